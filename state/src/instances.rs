@@ -37,6 +37,7 @@ impl Instance {
             limits: self.limits.clone(),
             ready: Default::default(),
             image: None,
+            update: 0,
             paused: false,
             exclusive: false,
             partitions: Default::default(),
@@ -320,6 +321,7 @@ mod tests {
             exit_code: None,
             since_ms: 0,
             message: Some("why".to_owned().into()),
+            update: 0,
             partitions: vec![],
         };
         let odd = (0..1000).map(|number| TaskId(format!("odd-{number}")));

@@ -191,6 +191,9 @@ pub struct TaskSpec {
     pub task: TaskId,
     /// Log index of the assignment. A higher one for the same task replaces what runs.
     pub revision: u64,
+    /// Rises when `paused` or `partitions` change under one revision. A start with a lower (revision, update) is ignored.
+    #[serde(default)]
+    pub update: u64,
     /// The instance that it is a copy of.
     pub instance: String,
     /// The app.
@@ -234,6 +237,9 @@ pub struct TaskStatus {
     pub task: TaskId,
     /// Revision of the specification that it runs.
     pub revision: u64,
+    /// The [`TaskSpec::update`] that the worker has taken.
+    #[serde(default)]
+    pub update: u64,
     /// Where it is.
     pub state: TaskState,
     /// Starts after the first one.
@@ -244,7 +250,7 @@ pub struct TaskStatus {
     pub since_ms: u64,
     /// Why, where a state needs a reason.
     pub message: Option<Note>,
-    /// The partitions that it has not let go of yet.
+    /// The partitions that it holds or may still hold, also in a process that is being replaced.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub partitions: Vec<u32>,
 }

@@ -163,6 +163,7 @@ fn the_workers_fields() {
         exit_code: None,
         since_ms: 0,
         message: None,
+        update: 0,
         partitions: vec![1],
     };
     check("### TaskStatus", &status);
@@ -184,6 +185,7 @@ fn the_workers_fields() {
         limits: Default::default(),
         ready: Default::default(),
         image: Some(String::new()),
+        update: 0,
         paused: false,
         exclusive: false,
         partitions: [(1, 1)].into(),

@@ -39,6 +39,7 @@ pub(crate) fn spec(task: &str, entry: &[&str]) -> TaskSpec {
         limits: Limits::default(),
         ready: Default::default(),
         image: None,
+        update: 0,
         paused: false,
         exclusive: false,
         partitions: Default::default(),

@@ -168,6 +168,7 @@ impl TestWorker {
                     exit_code: None,
                     since_ms: 1,
                     message: None,
+                    update: 0,
                     partitions: vec![],
                 });
             }

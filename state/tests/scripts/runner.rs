@@ -317,6 +317,7 @@ impl Runner {
             exit_code,
             since_ms,
             message,
+            update: 0,
             partitions: vec![],
         }
     }

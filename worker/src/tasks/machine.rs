@@ -127,6 +127,7 @@ impl Machine {
             exit_code: self.exit_code,
             since_ms: self.since_ms,
             message: self.message.clone().map(Into::into),
+            update: 0,
             partitions: vec![],
         }
     }

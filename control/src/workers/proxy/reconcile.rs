@@ -119,6 +119,7 @@ mod tests {
             limits: Default::default(),
             ready: Default::default(),
             image: None,
+            update: 0,
             paused: false,
             exclusive: false,
             partitions: Default::default(),
@@ -134,6 +135,7 @@ mod tests {
             exit_code: None,
             since_ms: 0,
             message: None,
+            update: 0,
             partitions: vec![],
         };
         Report {
