@@ -20,6 +20,8 @@ pub const ATTACH: &str = "attach";
 pub const REPORT: &str = "report";
 /// A worker asks which exclusive tasks it may run on. Nothing → [`Lease`](crate::worker::Lease).
 pub const LEASE: &str = "lease";
+/// A worker asks which of the apps that have left files there were removed. Their names → those of the removed ones.
+pub const REMOVED_APPS: &str = "removed_apps";
 /// A worker asks to be drained. [`Drain`](crate::worker::Drain) → nothing.
 pub const DRAIN: &str = "drain";
 /// What the worker's machine is and has. [`NodeInfo`](crate::info::NodeInfo).
