@@ -1,6 +1,9 @@
 //! Reads `app.toml`, which the author of an app writes.
 
+mod mistake;
+
 use crate::ArchiveError;
+use crate::manifest::{DOCKER, EXEC};
 use longshore_wire::app::{Flow, RequestEntry, check_name};
 use longshore_wire::task::{Limits, Ready, RestartPolicy};
 use serde::Deserialize;
@@ -12,19 +15,30 @@ use toml::Spanned;
 /// Its file name.
 pub(crate) const APP_TOML: &str = "app.toml";
 
+const ENTRY_ADVICE: &str = "write for example entry = [\"./run.sh\"]";
+
 /// Its checked content.
+#[derive(Default)]
 pub(crate) struct AppToml {
     pub(crate) name: Option<String>,
     pub(crate) runtime: String,
+    /// A command that makes the app's files; may be empty.
+    pub(crate) build: Vec<String>,
+    /// The files and folders to pack; empty for all.
+    pub(crate) include: Vec<String>,
     pub(crate) flows: BTreeMap<String, Flow>,
     pub(crate) requests: BTreeMap<String, RequestEntry>,
 }
 
 #[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(deny_unknown_fields, expecting = "a table")]
 struct Raw {
     name: Option<Spanned<String>>,
-    runtime: Spanned<String>,
+    runtime: Option<Spanned<String>>,
+    #[serde(default)]
+    build: Vec<String>,
+    #[serde(default)]
+    include: Vec<String>,
     #[serde(default)]
     flows: BTreeMap<String, Spanned<RawFlow>>,
     #[serde(default)]
@@ -32,7 +46,7 @@ struct Raw {
 }
 
 #[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(deny_unknown_fields, expecting = "a table")]
 struct RawRequest {
     /// Left out when a running task answers.
     entry: Option<Spanned<Vec<String>>>,
@@ -40,9 +54,11 @@ struct RawRequest {
 }
 
 #[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(deny_unknown_fields, expecting = "a table")]
 struct RawFlow {
-    entry: Spanned<Vec<String>>,
+    entry: Option<Spanned<Vec<String>>>,
+    image: Option<Spanned<String>>,
+    ready: Option<Spanned<String>>,
     #[serde(default)]
     args: toml::Table,
     #[serde(default)]
@@ -54,23 +70,25 @@ struct RawFlow {
 }
 
 #[derive(Default, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(deny_unknown_fields, expecting = "a table")]
 struct RawRequired {
     #[serde(default)]
     args: Vec<Spanned<String>>,
 }
 
 #[derive(Default, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(deny_unknown_fields, expecting = "a table")]
 struct RawRestart {
     #[serde(default)]
     policy: RestartPolicy,
 }
 
 #[derive(Default, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(deny_unknown_fields, expecting = "a table")]
 struct RawLimits {
     memory: Option<Spanned<String>>,
+    cpu: Option<Spanned<f64>>,
+    open_files: Option<Spanned<i64>>,
 }
 
 /// Reads the text of the file at `path`.
@@ -78,29 +96,31 @@ pub(crate) fn parse(path: &Path, text: &str) -> Result<AppToml, ArchiveError> {
     let source = Source { path, text };
     let raw: Raw = toml::from_str(text).map_err(|error| {
         let at = error.span().map_or(0, |span| span.start);
-        source.wrong(at, error.message().trim().replace('\n', ", "))
+        source.wrong(at, mistake::reword(error.message()))
     })?;
-    for (what, name) in [("app", raw.name.as_ref()), ("runtime", Some(&raw.runtime))] {
+    for (what, name) in [("app", raw.name.as_ref()), ("runtime", raw.runtime.as_ref())] {
         if let Some(name) = name {
             check_name(what, name.get_ref()).map_err(|why| source.wrong(name.span().start, why))?;
         }
     }
+    let runtime = raw.runtime.map_or(Ok(EXEC.to_owned()), |runtime| source.runtime(runtime))?;
     let flows = raw.flows.into_iter().map(|(name, flow)| {
         let at = flow.span().start;
         check_name("flow", &name).map_err(|why| source.wrong(at, why))?;
-        Ok((name, source.flow(at, flow.into_inner())?))
+        Ok((name, source.flow(at, &runtime, flow.into_inner())?))
     });
     let flows = flows.collect::<Result<BTreeMap<_, _>, ArchiveError>>()?;
     let requests = raw.requests.into_iter().map(|(name, request)| {
         let at = request.span().start;
         check_name("request", &name).map_err(|why| source.wrong(at, why))?;
-        Ok((name, source.request(request.into_inner())?))
+        Ok((name, source.request(&runtime, request.into_inner())?))
     });
     let requests = requests.collect::<Result<BTreeMap<_, _>, ArchiveError>>()?;
     if flows.is_empty() && requests.is_empty() {
-        return Err(source.wrong(0, "there is no flow; write [flows.main] with its entry".to_owned()));
+        let why = "there is no flow; write [flows.main] with its entry".to_owned();
+return Err(ArchiveError::AppToml { file: path.to_owned(), line: 1, why });
     }
-    Ok(AppToml { name: raw.name.map(Spanned::into_inner), runtime: raw.runtime.into_inner(), flows, requests })
+    Ok(AppToml { name: raw.name.map(Spanned::into_inner), runtime, build: raw.build, include: raw.include, flows, requests })
 }
 
 struct Source<'a> {
@@ -111,31 +131,73 @@ struct Source<'a> {
 impl Source<'_> {
     fn wrong(&self, at: usize, why: String) -> ArchiveError {
         let line = 1 + self.text.as_bytes().iter().take(at).filter(|byte| **byte == b'\n').count();
+        let key = mistake::key_at(self.text, at).map(|key| format!("{key}: "));
+        let why = key.unwrap_or_default() + &why;
         ArchiveError::AppToml { file: self.path.to_owned(), line, why }
     }
 
-    fn not_empty(&self, entry: &Spanned<Vec<String>>) -> Result<(), ArchiveError> {
-        if entry.get_ref().is_empty() {
-            let why = "entry is empty; write for example entry = [\"./run.sh\"]".to_owned();
-            return Err(self.wrong(entry.span().start, why));
+    /// Converts a value, if it is there. `expected` describes the right ones.
+    fn value<T: std::fmt::Debug, V>(
+        &self,
+        raw: Option<Spanned<T>>,
+        expected: &str,
+        convert: impl FnOnce(&T) -> Option<V>,
+    ) -> Result<Option<V>, ArchiveError> {
+        let Some(raw) = raw else { return Ok(None) };
+        let wrong = || self.wrong(raw.span().start, format!("{:?} is not {expected}", raw.get_ref()));
+        convert(raw.get_ref()).map(Some).ok_or_else(wrong)
+    }
+
+    /// Workers of other makers offer runtimes of their own, so only a misspelled name is refused.
+    fn runtime(&self, raw: Spanned<String>) -> Result<String, ArchiveError> {
+        let name = raw.get_ref();
+        match [EXEC, DOCKER].into_iter().find(|known| strsim::osa_distance(name, known) == 1) {
+            Some(meant) => Err(self.wrong(raw.span().start, format!("unknown value '{name}'; did you mean '{meant}'?"))),
+            None => Ok(raw.into_inner()),
         }
-        Ok(())
     }
 
-    fn request(&self, raw: RawRequest) -> Result<RequestEntry, ArchiveError> {
-        raw.entry.as_ref().map_or(Ok(()), |entry| self.not_empty(entry))?;
-        let timeout_ms = raw.timeout.map(|timeout| {
-            let time = humantime::parse_duration(timeout.get_ref()).ok().filter(|time| !time.is_zero());
-            time.and_then(|time| u64::try_from(time.as_millis()).ok()).ok_or_else(|| {
-                let why = format!("'{}' is not a time such as \"10s\"", timeout.get_ref());
-                self.wrong(timeout.span().start, why)
-            })
-        });
-        let entry = raw.entry.map(Spanned::into_inner).unwrap_or_default();
-        Ok(RequestEntry { entry, timeout_ms: timeout_ms.transpose()? })
+    fn entry(&self, raw: Option<Spanned<Vec<String>>>) -> Result<Vec<String>, ArchiveError> {
+        match raw {
+            Some(entry) if entry.get_ref().is_empty() => {
+                Err(self.wrong(entry.span().start, format!("it is empty; {ENTRY_ADVICE}")))
+            }
+            entry => Ok(entry.map(Spanned::into_inner).unwrap_or_default()),
+        }
     }
 
-    fn flow(&self, at: usize, raw: RawFlow) -> Result<Flow, ArchiveError> {
+    fn request(&self, runtime: &str, raw: RawRequest) -> Result<RequestEntry, ArchiveError> {
+        if let Some(entry) = raw.entry.as_ref().filter(|_| runtime == DOCKER) {
+            let why = "with runtime \"docker\" a running task answers requests; remove this line";
+            return Err(self.wrong(entry.span().start, why.to_owned()));
+        }
+        let timeout_ms = self.value(raw.timeout, "a time such as \"10s\"", |text| millis(text).filter(|ms| *ms > 0))?;
+        Ok(RequestEntry { entry: self.entry(raw.entry)?, timeout_ms })
+    }
+
+    fn limits(&self, raw: RawLimits) -> Result<Limits, ArchiveError> {
+        // The kernel gives no less than a hundredth of a processor.
+        let cpu = |count: &f64| (0.01..=1024.0).contains(count).then(|| (count * 1000.0).round() as u32);
+        let files = |count: &i64| (8..=1 << 20).contains(count).then(|| count.unsigned_abs());
+        Ok(Limits {
+            memory: self.value(raw.memory, "a size such as \"256MiB\"", |text| size(text))?,
+            cpu: self.value(raw.cpu, "a number of processors from 0.01 to 1024", cpu)?,
+            open_files: self.value(raw.open_files, "a number from 8 to 1048576", files)?,
+        })
+    }
+
+    fn flow(&self, at: usize, runtime: &str, raw: RawFlow) -> Result<Flow, ArchiveError> {
+        match (runtime, &raw.image, &raw.entry) {
+            (DOCKER, None, _) => {
+                let why = "image is missing; write for example image = \"nginx:1.27\" or image = \"./image.tar\"";
+                return Err(self.wrong(at, why.to_owned()));
+            }
+            (EXEC, Some(image), _) => {
+                return Err(self.wrong(image.span().start, "an image needs runtime = \"docker\"".to_owned()));
+            }
+            (EXEC, None, None) => return Err(self.wrong(at, format!("entry is missing; {ENTRY_ADVICE}"))),
+            _ => {}
+        }
         let mut args = BTreeMap::new();
         for (name, value) in raw.args {
             let value = json(value).map_err(|why| self.wrong(at, format!("argument '{name}': {why}")))?;
@@ -150,22 +212,21 @@ impl Source<'_> {
                 return Err(self.wrong(at, why));
             }
         }
-        self.not_empty(&raw.entry)?;
-        let memory = raw.limits.memory.map(|memory| {
-            size(memory.get_ref()).ok_or_else(|| {
-                let why = format!("'{}' is not a size such as \"256MiB\"", memory.get_ref());
-                self.wrong(memory.span().start, why)
-            })
-        });
+        let ready = |text: &String| if text == "socket" { Some(Ready::Socket) } else { millis(text).map(Ready::After) };
+        let image = |text: &String| (!text.is_empty() && !text.contains(' ')).then(|| text.clone());
         Ok(Flow {
-            entry: raw.entry.into_inner(),
+            entry: self.entry(raw.entry)?,
             args,
             restart: raw.restart.policy,
-            limits: Limits { memory: memory.transpose()?, ..Limits::default() },
-            ready: Ready::default(),
-            image: None,
+            limits: self.limits(raw.limits)?,
+            ready: self.value(raw.ready, "\"socket\" or a time such as \"10s\"", ready)?.unwrap_or_default(),
+            image: self.value(raw.image, "the name of an image or a file", image)?,
         })
     }
+}
+
+fn millis(text: &str) -> Option<u64> {
+    humantime::parse_duration(text).ok()?.as_millis().try_into().ok()
 }
 
 fn json(value: toml::Value) -> Result<Value, String> {
@@ -216,9 +277,9 @@ mod tests {
 
     #[test]
     fn a_complete_file_is_read() {
-        let text = "name = \"greeter\"\nruntime = \"exec\"\n[flows.main]\nentry = [\"./greet.sh\"]\n[flows.main.args]\n\
+        let text = "name = \"greeter\"\nruntime = \"exec\"\n[flows.main]\nentry = [\"./greet.sh\"]\nready = \"socket\"\n[flows.main.args]\n\
             greeting = \"hello\"\nlist = [1, 2.5, true]\n[flows.main.required]\nargs = [\"room\"]\n\
-            [flows.main.restart]\npolicy = \"on-failure\"\n[flows.main.limits]\nmemory = \"256MiB\"\n\
+            [flows.main.restart]\npolicy = \"on-failure\"\n[flows.main.limits]\nmemory = \"256MiB\"\ncpu = 2\nopen_files = 64\n\
             [requests.uptime]\nentry = [\"./uptime.sh\"]\ntimeout = \"10s\"\n[requests.state]\n";
         let app = parse(Path::new(APP_TOML), text).unwrap();
         let flow = &app.flows["main"];
@@ -226,18 +287,29 @@ mod tests {
             serde_json::to_string(&flow.args).unwrap(),
             r#"{"greeting":"hello","list":[1,2.5,true],"room":null}"#
         );
-        assert_eq!((flow.restart, flow.limits.memory), (RestartPolicy::OnFailure, Some(256 << 20)));
+        assert_eq!((flow.restart, flow.ready), (RestartPolicy::OnFailure, Ready::Socket));
+assert_eq!(flow.limits, Limits { memory: Some(256 << 20), cpu: Some(2000), open_files: Some(64) });
         let uptime = RequestEntry { entry: vec!["./uptime.sh".to_owned()], timeout_ms: Some(10_000) };
         let state = RequestEntry { entry: vec![], timeout_ms: None };
         assert_eq!(app.requests, BTreeMap::from([("uptime".to_owned(), uptime), ("state".to_owned(), state)]));
     }
 
     #[test]
-    fn an_error_names_its_line() {
+    fn an_error_names_line_key_and_the_nearest_right_one() {
         let head = "name = \"a\"\nruntime = \"exec\"\n";
         for (text, line, part) in [
             ("colour = 1\nruntime = \"exec\"\n[flows.main]\nentry = [\"x\"]\n", 1, "colour"),
-            (&format!("{head}[flows.main]\nentry = [\"x\"]\n[flows.main.limit]\n"), 5, "limit"),
+            (&format!("{head}[flows.main]\nentry = [\"x\"]\n[flows.main.limit]\n"), 5, "flows.main.limit: unknown key; did you mean 'limits'?"),
+("[flows.main]\nentyr = [\"x\"]\n", 2, "flows.main.entyr: unknown key; did you mean 'entry'?"),
+("[flows.main]\nrestart.policy = \"on_failure\"\n", 2, "did you mean 'on-failure'?"),
+("[flows.main]\nrestart = \"always\"\n", 2, "flows.main.restart: expected a table"),
+("[flows.main]\nentry = \"x\"\n", 2, "flows.main.entry: expected a list"),
+("[flows.main]\nentry = [\"x\"]\nready = \"soon\"\n", 3, "flows.main.ready: \"soon\" is not"),
+("[flows.main]\nentry = [\"x\"]\nlimits = { cpu = 0 }\n", 3, "flows.main.limits.cpu: "),
+("\n[flows.main]\n", 2, "flows.main: entry is missing"),
+("[flows.main]\nimage = \"x\"\n", 2, "needs runtime"),
+("runtime = \"docker\"\n[flows.main]\n", 2, "image is missing"),
+("runtime = \"doker\"\n", 1, "did you mean 'docker'?"),
             (&format!("{head}[flows.main]\nentry = []\n"), 4, "empty"),
             (&format!("{head}[flows.main]\nentry = [\"x\"]\nlimits.memory = \"256\"\n"), 5, "256MiB"),
             (&format!("{head}[flows.main]\nentry = [\"x\"]\nargs.a = 1\nrequired.args = [\"a\"]\n"), 6, "required"),

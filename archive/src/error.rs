@@ -149,6 +149,22 @@ pub enum ArchiveError {
         /// Its program.
         entry: String,
     },
+    /// The file of a flow's image is not a file of the app.
+    #[error("flow '{flow}': image '{image}' is not in the archive; write it with `docker save -o {image} NAME`")]
+    ImageMissing {
+        /// The flow.
+        flow: String,
+        /// The file.
+        image: String,
+    },
+    /// The command `build` of `app.toml` has failed.
+    #[error("the app's build command `{command}` failed: {why}")]
+    Build {
+        /// The command line.
+        command: String,
+        /// How it ended.
+        why: String,
+    },
     /// A file changed while it was packed.
     #[error("'{0}' changed while it was being packed; try again")]
     Changed(String),

@@ -9,6 +9,8 @@ use std::fmt::Write;
 
 /// The runtime whose entries are programs in the archive.
 pub(crate) const EXEC: &str = "exec";
+/// The runtime whose tasks are containers.
+pub(crate) const DOCKER: &str = "docker";
 
 /// SHA-256 over the files index: a line `path NUL size NUL x|- NUL sha256 LF` for each file, in order.
 pub(crate) fn index_digest(files: &[FileEntry]) -> Digest {
@@ -44,11 +46,15 @@ pub(crate) fn check(manifest: &Manifest, limits: &Limits) -> Result<(), ArchiveE
     }
     for (name, flow) in &manifest.flows {
         check_name("flow", name).map_err(ArchiveError::ManifestInvalid)?;
-        let Some(program) = flow.entry.first() else {
-            return Err(ArchiveError::ManifestInvalid(format!("flow '{name}' has an empty entry")));
-        };
-        if manifest.runtime == EXEC {
-            check_program(format!("flow '{name}'"), program, &files)?;
+        let invalid = |why: &str| Err(ArchiveError::ManifestInvalid(format!("flow '{name}' {why}")));
+        match (manifest.runtime.as_str(), flow.entry.first(), &flow.image) {
+            (EXEC, None, _) => return invalid("has an empty entry"),
+            (EXEC, Some(program), _) => check_program(format!("flow '{name}'"), program, &files)?,
+            (DOCKER, _, None) => return invalid("has no image"),
+            (DOCKER, _, Some(image)) if image.strip_prefix("./").is_some_and(|file| !files.contains_key(file)) => {
+                return Err(ArchiveError::ImageMissing { flow: name.clone(), image: image.clone() });
+            }
+            _ => {}
         }
     }
     for (name, request) in &manifest.requests {

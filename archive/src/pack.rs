@@ -4,11 +4,11 @@ use crate::app_toml::{self, APP_TOML, AppToml};
 use crate::{ArchiveError, Hashing, Limits, manifest, path};
 use longshore_wire::Digest;
 use longshore_wire::app::{FileEntry, MANIFEST_FORMAT, MANIFEST_NAME, Manifest, check_name};
-use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::path::Path;
+use std::process::Command;
 use tar::{Builder, EntryType, Header};
 
 /// Left out at every depth: the history of the source is not part of the app.
@@ -36,7 +36,8 @@ pub struct PackReport {
     pub size: u64,
 }
 
-/// Packs the folder `dir` into `out`: all files below it, hidden ones too. Left out are `.git` at any depth, empty folders
+/// Runs the app's build command, if it has one, and packs the folder `dir` into `out`: what `include` names, or else
+/// all files below it, hidden ones too. Left out are `.git` at any depth, empty folders
 /// and, at the top, what packing itself writes: `app.json`, the archive `NAME.tar`, and names that begin with
 /// [`UNFINISHED`]. The result depends on names, contents and executable bits only.
 ///
@@ -46,13 +47,20 @@ pub struct PackReport {
 pub fn pack(dir: &Path, options: &PackOptions, out: &mut impl Write) -> Result<PackReport, ArchiveError> {
     let app = read_app_toml(dir)?;
     let name = app_name(dir, options, &app)?;
+    build(dir, &app.build)?;
     let limits = Limits::default();
     let mut files = Vec::new();
     let archive = format!("{name}.tar");
-    let made = |name: &OsStr| {
-        name == MANIFEST_NAME || name == archive.as_str() || name.as_encoded_bytes().starts_with(UNFINISHED.as_bytes())
+    let include: Vec<&Path> = app.include.iter().map(|path| Path::new(path.trim_start_matches("./"))).collect();
+    for path in include.iter().map(|path| dir.join(path)) {
+        fs::metadata(&path).map_err(|error| ArchiveError::io(format!("include in {APP_TOML}: {}", path.display()), error))?;
+    }
+    let is_wanted = |path: &str| {
+        let is_made = path == MANIFEST_NAME || path == archive || path.starts_with(UNFINISHED);
+        let is_included = |named: &&Path| named.starts_with(path) || Path::new(path).starts_with(named);
+        !is_made && (include.is_empty() || include.iter().any(is_included))
     };
-    collect(dir, "", &made, &limits, &mut files)?;
+    collect(dir, "", &is_wanted, &limits, &mut files)?;
     files.sort_by(|one, other| one.path.cmp(&other.path));
     let sha256 = manifest::index_digest(&files);
     let AppToml { runtime, flows, requests, .. } = app;
@@ -73,6 +81,17 @@ fn read_app_toml(dir: &Path) -> Result<AppToml, ArchiveError> {
     }
 }
 
+fn build(dir: &Path, command: &[String]) -> Result<(), ArchiveError> {
+    let Some((program, args)) = command.split_first() else { return Ok(()) };
+    let failed = |why: String| ArchiveError::Build { command: command.join(" "), why };
+    // Standard output is for the caller's results.
+    match Command::new(program).args(args).current_dir(dir).stdout(io::stderr()).status() {
+        Ok(status) if status.success() => Ok(()),
+        Ok(status) => Err(failed(status.to_string())),
+        Err(error) => Err(failed(error.to_string())),
+    }
+}
+
 fn app_name(dir: &Path, options: &PackOptions, app: &AppToml) -> Result<String, ArchiveError> {
     let wrong = |why| ArchiveError::AppToml { file: dir.join(APP_TOML), line: 1, why };
     let name = options.name.clone().or_else(|| app.name.clone());
@@ -81,12 +100,11 @@ fn app_name(dir: &Path, options: &PackOptions, app: &AppToml) -> Result<String, 
     Ok(name)
 }
 
-/// Finds and hashes all files below `dir`. `prefix` is the path of `dir` inside the archive; at the top, files that packing
-/// has `made` are left out.
+/// Finds and hashes the wanted files below `dir`. `prefix` is the path of `dir` inside the archive.
 fn collect(
     dir: &Path,
     prefix: &str,
-    made: &dyn Fn(&OsStr) -> bool,
+    is_wanted: &dyn Fn(&str) -> bool,
     limits: &Limits,
     files: &mut Vec<FileEntry>,
 ) -> Result<(), ArchiveError> {
@@ -94,14 +112,14 @@ fn collect(
     for entry in fs::read_dir(dir).map_err(unreadable)? {
         let entry = entry.map_err(unreadable)?;
         let name = entry.file_name();
-        if name == LEFT_OUT || (prefix.is_empty() && made(&name)) {
+        if name == LEFT_OUT || !is_wanted(&format!("{prefix}{}", name.display())) {
             continue;
         }
         let inside = [prefix.as_bytes(), name.as_encoded_bytes()].concat();
         let inside = path::check(&inside)?;
         let kind = entry.file_type().map_err(unreadable)?;
         if kind.is_dir() {
-            collect(&entry.path(), &format!("{inside}/"), made, limits, files)?;
+            collect(&entry.path(), &format!("{inside}/"), is_wanted, limits, files)?;
         } else if kind.is_file() {
             if files.len() as u64 >= limits.max_files {
                 return Err(ArchiveError::TooManyFiles(limits.max_files));

@@ -94,11 +94,8 @@ fn check_manifest(manifest: &Manifest) -> Result<(), Failure> {
     if manifest.flows.is_empty() && manifest.requests.is_empty() {
         return Err(invalid(format!("app '{}' has neither a flow nor a request", manifest.name)));
     }
-    for (name, flow) in &manifest.flows {
+    for name in manifest.flows.keys() {
         check_name("flow", name).map_err(invalid)?;
-        if flow.entry.is_empty() {
-            return Err(invalid(format!("app '{}': the flow '{name}' has an empty entry", manifest.name)));
-        }
     }
     for name in manifest.requests.keys() {
         check_name("request", name).map_err(invalid)?;

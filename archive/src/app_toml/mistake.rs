@@ -1,0 +1,51 @@
+//! Says what is wrong in `app.toml` in the words of its author: which key, and what was probably meant.
+
+use toml::de::DeTable;
+
+/// Words that are less alike (Jaro-Winkler, 0 to 1) are no misspelling of each other.
+const ALIKE: f64 = 0.75;
+
+/// The whole key, such as `flows.main.entry`, whose name or value is at this byte.
+pub(super) fn key_at(text: &str, at: usize) -> Option<String> {
+    key_in(DeTable::parse(text).ok()?.get_ref(), at)
+}
+
+fn key_in(table: &DeTable<'_>, at: usize) -> Option<String> {
+    table.iter().find_map(|(key, value)| match value.get_ref().as_table().and_then(|inner| key_in(inner, at)) {
+        Some(rest) => Some(format!("{}.{rest}", key.get_ref())),
+        None => (key.span().contains(&at) || value.span().contains(&at)).then(|| key.get_ref().to_string()),
+    })
+}
+
+/// A message of serde, without the words of Rust.
+pub(super) fn reword(message: &str) -> String {
+    let message = message.trim().replace('\n', ", ");
+    if let Some((found, expected)) = message.strip_prefix("invalid type: ").and_then(|rest| rest.rsplit_once(", expected ")) {
+        let expected = match expected {
+            "a sequence" => "a list in [ ]",
+            "a map" => "a table",
+            "a string" => "a text in quotes",
+            "f64" => "a number",
+            "i64" => "a whole number",
+            other => other,
+        };
+        return format!("expected {expected}, found {found}");
+    }
+    // "unknown field `a`, expected one of `b`, `c`"
+    let quoted: Vec<&str> = message.split('`').skip(1).step_by(2).collect();
+    match quoted.split_first() {
+        Some((wrong, known)) if message.starts_with("unknown field") => format!("unknown key; {}", advice(wrong, known)),
+        Some((wrong, known)) if message.starts_with("unknown variant") => {
+            format!("unknown value '{wrong}'; {}", advice(wrong, known))
+        }
+        _ => message,
+    }
+}
+
+fn advice(wrong: &str, known: &[&str]) -> String {
+    let rated = known.iter().map(|word| (strsim::jaro_winkler(&wrong.to_lowercase(), word), word));
+    match rated.max_by(|a, b| a.0.total_cmp(&b.0)) {
+        Some((likeness, word)) if likeness >= ALIKE => format!("did you mean '{word}'?"),
+        _ => format!("possible here: {}", known.join(", ")),
+    }
+}
