@@ -118,9 +118,16 @@ pub(crate) fn parse(path: &Path, text: &str) -> Result<AppToml, ArchiveError> {
     let requests = requests.collect::<Result<BTreeMap<_, _>, ArchiveError>>()?;
     if flows.is_empty() && requests.is_empty() {
         let why = "there is no flow; write [flows.main] with its entry".to_owned();
-return Err(ArchiveError::AppToml { file: path.to_owned(), line: 1, why });
+        return Err(ArchiveError::AppToml { file: path.to_owned(), line: 1, why });
     }
-    Ok(AppToml { name: raw.name.map(Spanned::into_inner), runtime, build: raw.build, include: raw.include, flows, requests })
+    Ok(AppToml {
+        name: raw.name.map(Spanned::into_inner),
+        runtime,
+        build: raw.build,
+        include: raw.include,
+        flows,
+        requests,
+    })
 }
 
 struct Source<'a> {
@@ -152,7 +159,9 @@ impl Source<'_> {
     fn runtime(&self, raw: Spanned<String>) -> Result<String, ArchiveError> {
         let name = raw.get_ref();
         match [EXEC, DOCKER].into_iter().find(|known| strsim::osa_distance(name, known) == 1) {
-            Some(meant) => Err(self.wrong(raw.span().start, format!("unknown value '{name}'; did you mean '{meant}'?"))),
+            Some(meant) => {
+                Err(self.wrong(raw.span().start, format!("unknown value '{name}'; did you mean '{meant}'?")))
+            }
             None => Ok(raw.into_inner()),
         }
     }
@@ -288,7 +297,7 @@ mod tests {
             r#"{"greeting":"hello","list":[1,2.5,true],"room":null}"#
         );
         assert_eq!((flow.restart, flow.ready), (RestartPolicy::OnFailure, Ready::Socket));
-assert_eq!(flow.limits, Limits { memory: Some(256 << 20), cpu: Some(2000), open_files: Some(64) });
+        assert_eq!(flow.limits, Limits { memory: Some(256 << 20), cpu: Some(2000), open_files: Some(64) });
         let uptime = RequestEntry { entry: vec!["./uptime.sh".to_owned()], timeout_ms: Some(10_000) };
         let state = RequestEntry { entry: vec![], timeout_ms: None };
         assert_eq!(app.requests, BTreeMap::from([("uptime".to_owned(), uptime), ("state".to_owned(), state)]));
@@ -299,17 +308,21 @@ assert_eq!(flow.limits, Limits { memory: Some(256 << 20), cpu: Some(2000), open_
         let head = "name = \"a\"\nruntime = \"exec\"\n";
         for (text, line, part) in [
             ("colour = 1\nruntime = \"exec\"\n[flows.main]\nentry = [\"x\"]\n", 1, "colour"),
-            (&format!("{head}[flows.main]\nentry = [\"x\"]\n[flows.main.limit]\n"), 5, "flows.main.limit: unknown key; did you mean 'limits'?"),
-("[flows.main]\nentyr = [\"x\"]\n", 2, "flows.main.entyr: unknown key; did you mean 'entry'?"),
-("[flows.main]\nrestart.policy = \"on_failure\"\n", 2, "did you mean 'on-failure'?"),
-("[flows.main]\nrestart = \"always\"\n", 2, "flows.main.restart: expected a table"),
-("[flows.main]\nentry = \"x\"\n", 2, "flows.main.entry: expected a list"),
-("[flows.main]\nentry = [\"x\"]\nready = \"soon\"\n", 3, "flows.main.ready: \"soon\" is not"),
-("[flows.main]\nentry = [\"x\"]\nlimits = { cpu = 0 }\n", 3, "flows.main.limits.cpu: "),
-("\n[flows.main]\n", 2, "flows.main: entry is missing"),
-("[flows.main]\nimage = \"x\"\n", 2, "needs runtime"),
-("runtime = \"docker\"\n[flows.main]\n", 2, "image is missing"),
-("runtime = \"doker\"\n", 1, "did you mean 'docker'?"),
+            (
+                &format!("{head}[flows.main]\nentry = [\"x\"]\n[flows.main.limit]\n"),
+                5,
+                "flows.main.limit: unknown key; did you mean 'limits'?",
+            ),
+            ("[flows.main]\nentyr = [\"x\"]\n", 2, "flows.main.entyr: unknown key; did you mean 'entry'?"),
+            ("[flows.main]\nrestart.policy = \"on_failure\"\n", 2, "did you mean 'on-failure'?"),
+            ("[flows.main]\nrestart = \"always\"\n", 2, "flows.main.restart: expected a table"),
+            ("[flows.main]\nentry = \"x\"\n", 2, "flows.main.entry: expected a list"),
+            ("[flows.main]\nentry = [\"x\"]\nready = \"soon\"\n", 3, "flows.main.ready: \"soon\" is not"),
+            ("[flows.main]\nentry = [\"x\"]\nlimits = { cpu = 0 }\n", 3, "flows.main.limits.cpu: "),
+            ("\n[flows.main]\n", 2, "flows.main: entry is missing"),
+            ("[flows.main]\nimage = \"x\"\n", 2, "needs runtime"),
+            ("runtime = \"docker\"\n[flows.main]\n", 2, "image is missing"),
+            ("runtime = \"doker\"\n", 1, "did you mean 'docker'?"),
             (&format!("{head}[flows.main]\nentry = []\n"), 4, "empty"),
             (&format!("{head}[flows.main]\nentry = [\"x\"]\nlimits.memory = \"256\"\n"), 5, "256MiB"),
             (&format!("{head}[flows.main]\nentry = [\"x\"]\nargs.a = 1\nrequired.args = [\"a\"]\n"), 6, "required"),

@@ -53,7 +53,8 @@ pub fn pack(dir: &Path, options: &PackOptions, out: &mut impl Write) -> Result<P
     let archive = format!("{name}.tar");
     let include: Vec<&Path> = app.include.iter().map(|path| Path::new(path.trim_start_matches("./"))).collect();
     for path in include.iter().map(|path| dir.join(path)) {
-        fs::metadata(&path).map_err(|error| ArchiveError::io(format!("include in {APP_TOML}: {}", path.display()), error))?;
+        fs::metadata(&path)
+            .map_err(|error| ArchiveError::io(format!("include in {APP_TOML}: {}", path.display()), error))?;
     }
     let is_wanted = |path: &str| {
         let is_made = path == MANIFEST_NAME || path == archive || path.starts_with(UNFINISHED);

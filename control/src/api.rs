@@ -37,7 +37,6 @@ mod credentials;
 mod events;
 mod health;
 mod instances;
-mod kv;
 mod leases;
 mod metrics;
 mod nodes;
@@ -45,16 +44,16 @@ mod read;
 mod requests;
 mod serve;
 mod snapshot;
-mod sse;
 mod streams;
 mod tasks;
 mod tokens;
+mod watch;
 
 pub(crate) use events::Readers;
-pub(crate) use kv::LargeEvent;
 pub(crate) use metrics::{ApiMetrics, RequestCounts};
 pub use serve::ApiError;
 pub(crate) use serve::ApiListener;
+pub(crate) use watch::LargeEvent;
 
 use crate::consensus::Group;
 use crate::lifecycle::Lifecycle;
@@ -138,14 +137,13 @@ pub(crate) fn router(context: Arc<Context>, guard: access::Guard) -> Router {
         .route("/v1/credentials/{credential}/revoke", post(credentials::revoke))
         .route("/v1/tokens", get(tokens::list).post(tokens::create))
         .route("/v1/tokens/{token}", axum::routing::delete(tokens::revoke))
-        .route("/v1/kv/watch", get(kv::watch))
+        .route("/v1/kv/watch", get(watch::watch))
         .route("/v1/leases", get(leases::list).post(leases::grant))
         .route("/v1/leases/{lease}", get(leases::show).delete(leases::revoke))
         .route("/v1/leases/{lease}/keep", post(leases::keep))
         .route("/v1/cluster/limits", get(cluster::limits).put(cluster::set_limits))
         .layer(from_fn_with_state(MAX_BODY, whole_body))
         .merge(longshore_http::kv::routes(context.kv.clone()))
-        .route("/v1/kv/{*key}", post(kv::txn).layer(from_fn_with_state(kv::MAX_TXN_BODY, whole_body)))
         .route("/v1/apps", get(apps::list).put(apps::deploy))
         .route(
             "/v1/files",

@@ -1,8 +1,10 @@
-//! `/v1/kv` and `/v1/kv/KEY`: HTTP in, one [`KvRequest`] to a [`Store`], HTTP back.
+//! `/v1/kv`, `/v1/kv/KEY` and `/v1/kv/txn`: HTTP in, one [`KvRequest`] to a [`Store`], HTTP back.
 //!
 //! Values are raw bodies; revisions and leases are headers.
 
 mod headers;
+mod txn;
+pub mod watch;
 
 pub use headers::write_id;
 
@@ -13,7 +15,7 @@ use axum::extract::{Path, Query, State};
 use axum::http::{HeaderMap, HeaderName, header};
 use axum::middleware::from_fn_with_state;
 use axum::response::{IntoResponse, Response};
-use axum::routing::get;
+use axum::routing::{get, post};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use headers::condition;
 use longshore_wire::kv::{Consistency, KvEntry, KvReply, KvRequest, MAX_LIST, MAX_VALUE, WriteId};
@@ -43,6 +45,7 @@ pub fn routes<T: Store, S: Clone + Send + Sync + 'static>(store: T) -> Router<S>
         .route("/v1/kv", get(list::<T>))
         .route("/v1/kv/{*key}", get(read::<T>).put(write::<T>).delete(delete::<T>))
         .layer(from_fn_with_state(MAX_VALUE, whole_body))
+        .route("/v1/kv/{*key}", post(txn::txn::<T>).layer(from_fn_with_state(txn::MAX_BODY, whole_body)))
         .with_state(store)
 }
 
@@ -81,7 +84,21 @@ fn value_response(entry: KvEntry) -> Response {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct WriteQuery {
-    lease: Option<u64>,
+    lease: Option<String>,
+}
+
+/// The lease with this id, or a new one for a time such as `30s`.
+async fn lease_of(store: &impl Store, text: Option<String>) -> Result<Option<u64>, Problem> {
+    let Some(text) = text else { return Ok(None) };
+    if let Ok(id) = text.parse() {
+        return Ok(Some(id));
+    }
+    let wrong = |_| Problem::invalid(format!("lease: '{text}' is not the id of a lease, or a time such as 30s"));
+    let ttl_ms = humantime::parse_duration(&text).map_err(wrong)?.as_millis().try_into().unwrap_or(u64::MAX);
+    match store.request(None, KvRequest::Grant { ttl_ms }).await? {
+        KvReply::Granted(lease) => Ok(Some(lease)),
+        other => Err(unexpected(&other)),
+    }
 }
 
 async fn write<S: Store>(
@@ -92,6 +109,7 @@ async fn write<S: Store>(
     body: Bytes,
 ) -> Result<Response, Problem> {
     let value = body.into();
+    let lease = lease_of(&store, lease).await?;
     let request = KvRequest::Put { key: key.clone(), value, lease, expect: condition(&headers)? };
     match store.request(write_id(&headers)?, request).await? {
         KvReply::Written { revision, created } => {
@@ -153,12 +171,12 @@ fn unexpected(reply: &KvReply) -> Problem {
 }
 
 /// A JSON answer with the revision of the store.
-pub fn write_response(revision: u64, body: Value) -> Response {
+fn write_response(revision: u64, body: Value) -> Response {
     ([(REVISION, revision.to_string())], axum::Json(body)).into_response()
 }
 
 /// A key with its value as JSON. A value that is not text is in base64.
-pub fn entry_json(entry: KvEntry) -> Value {
+fn entry_json(entry: KvEntry) -> Value {
     let (encoding, value) = match String::from_utf8(entry.value) {
         Ok(text) => ("utf8", text),
         Err(error) => ("base64", BASE64_STANDARD.encode(error.as_bytes())),

@@ -5,12 +5,15 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod caller;
+mod json;
 pub mod kv;
 mod problem;
 mod serve;
+pub mod sse;
 mod upgrade;
 
 pub use caller::{Caller, whole_body};
+pub use json::json;
 pub use problem::{Problem, problem_from};
 pub use serve::{Server, Socket};
 pub use upgrade::upgrade;

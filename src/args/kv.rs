@@ -96,9 +96,9 @@ pub(crate) struct Put {
     /// The new value; `-` reads standard input
     #[arg(allow_hyphen_values = true)]
     pub(crate) value: String,
-    /// Delete the key when this lease ends
-    #[arg(long, value_name = "ID")]
-    pub(crate) lease: Option<u64>,
+    /// Delete the key after this time (30s), or when the lease with this id ends
+    #[arg(long, value_name = "TIME|ID")]
+    pub(crate) lease: Option<String>,
 }
 
 /// `longshore kv cas`

@@ -31,7 +31,6 @@ pub(crate) async fn kv(remote: &Remote, args: Kv) -> anyhow::Result<()> {
         Kv::Get { key, reading } => get(remote, &key, reading).await,
         Kv::Put(Put { key, value, lease }) => {
             let value = Bytes::from(read_value(value).await?);
-            let lease = lease.map(|lease| lease.to_string());
             let path = key_path(&key) + &query(&[("lease", lease.as_deref())]);
             write(remote, &key, || Call::new(Method::PUT, path.clone()).body(bytes(value.clone()))).await
         }

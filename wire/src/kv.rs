@@ -88,6 +88,22 @@ pub enum KvRequest {
         /// How fresh.
         consistency: Consistency,
     },
+    /// Carries out a transaction.
+    Txn(Txn),
+    /// Creates a lease.
+    Grant {
+        /// How long it lives, in milliseconds.
+        ttl_ms: u64,
+    },
+    /// Waits up to 10 s for changes of keys.
+    Watch {
+        /// What the keys start with; empty for all.
+        prefix: String,
+        /// The first revision of interest. Without it the answer comes at once, with the present revision.
+        from: Option<u64>,
+        /// How fresh.
+        consistency: Consistency,
+    },
 }
 
 impl KvRequest {
@@ -220,5 +236,35 @@ pub enum KvReply {
         more: bool,
         /// Revision of the store at which this was. A watch can go on from there.
         revision: u64,
+    },
+    /// To `Txn`.
+    Txn(TxnReply),
+    /// To `Grant`: the lease.
+    Granted(u64),
+    /// To `Watch`.
+    Changes {
+        /// Oldest first; may be empty.
+        changes: Vec<KvChange>,
+        /// Whether changes up to `revision` may be missing.
+        gap: bool,
+        /// The watch goes on after this revision.
+        revision: u64,
+    },
+}
+
+/// A change of one key.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum KvChange {
+    /// It was written.
+    Put(KvEntry),
+    /// It was deleted.
+    Delete {
+        /// The key.
+        key: String,
+        /// Revision of the deletion.
+        revision: u64,
+        /// The lease that it had.
+        lease: Option<u64>,
     },
 }

@@ -189,6 +189,7 @@ fn router(app: App) -> Router {
     Router::new()
         .route("/v1/self", get(describe))
         .route("/v1/status", get(status))
+        .merge(longshore_http::kv::watch::remote_route(store.clone(), app.stop.clone()))
         .merge(longshore_http::kv::routes(store))
         .merge(mailbox::routes())
         .fallback(async || Problem::from(Failure::new(Code::NotFound, "the app socket has no such path")))

@@ -20,7 +20,9 @@ fn key_in(table: &DeTable<'_>, at: usize) -> Option<String> {
 /// A message of serde, without the words of Rust.
 pub(super) fn reword(message: &str) -> String {
     let message = message.trim().replace('\n', ", ");
-    if let Some((found, expected)) = message.strip_prefix("invalid type: ").and_then(|rest| rest.rsplit_once(", expected ")) {
+    if let Some((found, expected)) =
+        message.strip_prefix("invalid type: ").and_then(|rest| rest.rsplit_once(", expected "))
+    {
         let expected = match expected {
             "a sequence" => "a list in [ ]",
             "a map" => "a table",
@@ -34,7 +36,9 @@ pub(super) fn reword(message: &str) -> String {
     // "unknown field `a`, expected one of `b`, `c`"
     let quoted: Vec<&str> = message.split('`').skip(1).step_by(2).collect();
     match quoted.split_first() {
-        Some((wrong, known)) if message.starts_with("unknown field") => format!("unknown key; {}", advice(wrong, known)),
+        Some((wrong, known)) if message.starts_with("unknown field") => {
+            format!("unknown key; {}", advice(wrong, known))
+        }
         Some((wrong, known)) if message.starts_with("unknown variant") => {
             format!("unknown value '{wrong}'; {}", advice(wrong, known))
         }

@@ -3,14 +3,14 @@
 //! A reader is a position in the node's events, so nothing is queued for it. A reader that is too slow for the events is
 //! disconnected, after an event that says so.
 
-use super::{Answer, Api, sse};
+use super::{Answer, Api};
 use crate::consensus::Group;
 use crate::consensus::machine::{Cursor, Event, EventKind, Events, Gap, MembershipView, RaftRole};
 use axum::extract::Query;
 use axum::http::HeaderMap;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
-use longshore_http::Problem;
+use longshore_http::{Problem, sse};
 use longshore_state::{Change, LeaveReason, NodeView};
 use longshore_wire::{Code, Epoch, Failure, NodeId};
 use prometheus_client::metrics::counter::Counter;

@@ -1,12 +1,12 @@
 //! What handlers have in common: fresh state and JSON bodies.
 
+pub(super) use longshore_http::json;
+
 use super::Context;
-use bytes::Bytes;
 use longshore_http::Problem;
 use longshore_state::State;
 use longshore_wire::kv::Consistency;
 use serde::Deserialize;
-use serde::de::DeserializeOwned;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
@@ -20,16 +20,6 @@ const NEWEST: Duration = Duration::from_secs(1);
 pub(super) struct Freshness {
     #[serde(default)]
     pub(super) consistency: Consistency,
-}
-
-/// A JSON object as body. An empty body means `{}`.
-pub(super) fn json<T: DeserializeOwned>(body: &Bytes) -> Result<T, Problem> {
-    let body: &[u8] = if body.is_empty() { b"{}" } else { body };
-    // serde would accept an array of the fields.
-    if body.trim_ascii_start().first() == Some(&b'[') {
-        return Err(Problem::invalid("the body: a JSON object is expected, not an array"));
-    }
-    serde_json::from_slice(body).map_err(|error| Problem::invalid(format!("the body: {error}")))
 }
 
 impl Context {
@@ -56,26 +46,5 @@ impl Context {
             tracing::debug!(%failure, "the answer to a write may be stale");
         }
         self.group.state()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[derive(Debug, Deserialize)]
-    #[serde(deny_unknown_fields)]
-    struct Body {
-        #[serde(default)]
-        name: String,
-    }
-
-    #[test]
-    fn bodies_are_strict() {
-        assert_eq!(json::<Body>(&Bytes::from_static(b"")).unwrap().name, "");
-        assert_eq!(json::<Body>(&Bytes::from_static(b"{\"name\":\"a\"}")).unwrap().name, "a");
-        for wrong in ["nonsense", "{\"nam\":\"a\"}", "[]", "{} {}"] {
-            assert!(json::<Body>(&Bytes::from_static(wrong.as_bytes())).is_err(), "{wrong}");
-        }
     }
 }

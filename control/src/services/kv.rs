@@ -6,14 +6,14 @@
 mod rate_limit;
 mod watch;
 
-pub(crate) use watch::{MAX_BYTES as MAX_CHANGES_BYTES, Seen, Watch};
+pub(crate) use watch::{MAX_BYTES as MAX_CHANGES_BYTES, Seen, Watch, change_of};
 
 use crate::consensus::Group;
 use crate::metrics::write_gauges;
 use longshore_http::kv::Store;
 use longshore_state::{Command, Reply, State, check_txn};
 use longshore_wire::kv::{
-    Consistency, KvAnswer, KvReply, KvRequest, MAX_KEY, MAX_LIST, MAX_VALUE, Txn, TxnReply, WriteId,
+    Consistency, KvAnswer, KvChange, KvReply, KvRequest, MAX_KEY, MAX_LIST, MAX_VALUE, TxnOp, WriteId,
 };
 use longshore_wire::worker::TaskKv;
 use longshore_wire::{Code, Failure, NodeId, TaskId};
@@ -79,19 +79,14 @@ impl Kv {
                 let (entries, more) = state.kv_list(&prefix, after.as_deref(), limit);
                 Ok(KvReply::Entries { entries, more, revision: state.kv_revision() })
             }
+            KvRequest::Watch { prefix, from, consistency } => {
+                let mut watch = self.watch(prefix, from, consistency).await?;
+                let seen = if from.is_some() { watch.next().await } else { Seen::Changes(Vec::new()) };
+                Ok(watch.reply(seen))
+            }
+            KvRequest::Grant { ttl_ms } => self.grant(id, ttl_ms).await.map(KvReply::Granted),
+            KvRequest::Txn(txn) => self.write(id, Command::Txn(txn)).await.and_then(reply_of),
             write => self.write(id, Command::Kv(write)).await.and_then(reply_of),
-        }
-    }
-
-    /// Carries out a transaction.
-    ///
-    /// # Errors
-    /// As [`Kv::execute`]; comparisons that do not hold are no error.
-    pub(crate) async fn txn(&self, id: Option<WriteId>, txn: Txn) -> Result<TxnReply, Failure> {
-        check_txn(&txn)?;
-        match self.write(id, Command::Txn(txn)).await? {
-            Reply::Txn(reply) => Ok(reply),
-            _ => Err(other_request()),
         }
     }
 
@@ -191,6 +186,7 @@ impl Kv {
 fn reply_of(reply: Reply) -> Result<KvReply, Failure> {
     match reply {
         Reply::Kv(reply) => Ok(reply),
+        Reply::Txn(reply) => Ok(KvReply::Txn(reply)),
         _ => Err(other_request()),
     }
 }
@@ -218,6 +214,17 @@ fn inside(prefix: &str, request: KvRequest) -> KvRequest {
         KvRequest::List { prefix, after, limit, consistency } => {
             KvRequest::List { prefix: full(prefix), after: after.map(full), limit, consistency }
         }
+        KvRequest::Watch { prefix, from, consistency } => KvRequest::Watch { prefix: full(prefix), from, consistency },
+        KvRequest::Grant { ttl_ms } => KvRequest::Grant { ttl_ms },
+        KvRequest::Txn(mut txn) => {
+            txn.compare.iter_mut().for_each(|compare| compare.key.insert_str(0, prefix));
+            for TxnOp::Put { key, .. } | TxnOp::Delete { key } | TxnOp::Get { key } in
+                txn.then.iter_mut().chain(&mut txn.otherwise)
+            {
+                key.insert_str(0, prefix);
+            }
+            KvRequest::Txn(txn)
+        }
     }
 }
 
@@ -230,7 +237,12 @@ fn outside(prefix: &str, mut reply: KvReply) -> KvReply {
     match &mut reply {
         KvReply::Entry(Some(entry)) => strip(&mut entry.key),
         KvReply::Entries { entries, .. } => entries.iter_mut().for_each(|entry| strip(&mut entry.key)),
-        KvReply::Entry(None) | KvReply::Written { .. } | KvReply::Deleted { .. } => (),
+        KvReply::Txn(txn) => txn.results = txn.results.drain(..).map(|result| outside(prefix, result)).collect(),
+        KvReply::Changes { changes, .. } => changes.iter_mut().for_each(|change| match change {
+            KvChange::Put(entry) => strip(&mut entry.key),
+            KvChange::Delete { key, .. } => strip(key),
+        }),
+        KvReply::Entry(None) | KvReply::Granted(_) | KvReply::Written { .. } | KvReply::Deleted { .. } => (),
     }
     reply
 }
@@ -239,6 +251,8 @@ fn outside(prefix: &str, mut reply: KvReply) -> KvReply {
 fn check(request: &KvRequest) -> Result<(), Failure> {
     match request {
         KvRequest::Get { key, .. } | KvRequest::Delete { key, .. } => check_key(key),
+        KvRequest::Txn(txn) => check_txn(txn),
+        KvRequest::Grant { .. } | KvRequest::Watch { .. } => Ok(()),
         KvRequest::Put { key, value, .. } => {
             check_key(key)?;
             check_value(value.len())

@@ -54,6 +54,8 @@ fn change(request: &KvRequest) -> Option<(&'static str, String)> {
     match request {
         KvRequest::Put { key, .. } => Some(("PUT", key.clone())),
         KvRequest::Delete { key, .. } => Some(("DELETE", key.clone())),
-        KvRequest::Get { .. } | KvRequest::List { .. } => None,
+        KvRequest::Txn(_) => Some(("POST", "txn".to_owned())),
+        KvRequest::Grant { .. } => Some(("POST", "leases".to_owned())),
+        KvRequest::Watch { .. } | KvRequest::Get { .. } | KvRequest::List { .. } => None,
     }
 }

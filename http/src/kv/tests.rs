@@ -137,7 +137,7 @@ async fn an_invalid_request_is_refused_before_it_reaches_the_store() {
         ("PUT /v1/kv/k", "If-Match: x\r\n", b"", "400", "invalid"),
         ("PUT /v1/kv/k", "If-Match: 1\r\nIf-None-Match: *\r\n", b"", "400", "invalid"),
         ("PUT /v1/kv/k", "X-Longshore-Request-Id: 1\r\n", b"", "400", "invalid"),
-        ("PUT /v1/kv/k?lease=30s", "", b"", "400", "invalid"),
+        ("PUT /v1/kv/k?lease=soon", "", b"", "400", "invalid"),
         ("PUT /v1/kv/k", "", &large, "413", "too_large"),
         ("DELETE /v1/kv/k?lease=3", "", b"", "400", "invalid"),
         ("GET /v1/kv/k?consistency=some", "", b"", "400", "invalid"),

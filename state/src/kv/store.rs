@@ -76,9 +76,7 @@ impl Store {
                 self.check_expected(key, expect.as_ref())?;
                 self.delete(key)
             }
-            KvRequest::Get { .. } | KvRequest::List { .. } => {
-                Err(Failure::new(Code::Invalid, "a read does not belong into the log; read the state instead"))
-            }
+            _ => Err(Failure::new(Code::Invalid, "this command takes only a put or a delete")),
         }
     }
 

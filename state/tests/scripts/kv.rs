@@ -77,7 +77,7 @@ pub(super) fn show_reply(reply: &KvReply) -> String {
             format!("revision {revision}{}", if *existed { ", deleted" } else { ", was absent" })
         }
         KvReply::Entry(entry) => entry.as_ref().map_or_else(|| "absent".to_owned(), show_entry),
-        other @ KvReply::Entries { .. } => panic!("{other:?}"),
+        other => panic!("{other:?}"),
     }
 }
 

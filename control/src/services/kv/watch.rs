@@ -5,9 +5,14 @@
 
 use crate::consensus::Group;
 use longshore_state::{KvRecord, State};
+use longshore_wire::kv::{KvChange, KvReply};
 use prometheus_client::metrics::counter::Counter;
+use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, watch};
+use tokio::time::{Instant, timeout_at};
 
+/// A reader gets a sign of life at least this often.
+const WAIT: Duration = Duration::from_secs(10);
 /// Most changes in one step.
 const MAX_CHANGES: usize = 256;
 /// Most bytes in one step, unless one change alone has more.
@@ -16,7 +21,7 @@ pub(crate) const MAX_BYTES: usize = 64 * 1024;
 /// What a watch has seen.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Seen {
-    /// Changes, oldest first. May be empty when other keys have changed.
+    /// Changes, oldest first. May be empty.
     Changes(Vec<KvRecord>),
     /// Changes up to this revision may be missing: list the keys. Later changes follow.
     Gap(u64),
@@ -55,13 +60,32 @@ impl Watch {
         self.after
     }
 
-    /// Waits for the next changes. Cancel safe.
+    /// Waits for the next changes, for [`WAIT`] at most. Cancel safe.
     pub(crate) async fn next(&mut self) -> Seen {
-        let seen = self.seen().await;
-        if matches!(seen, Seen::Gap(_)) {
-            self.gaps.inc();
+        let deadline = Instant::now() + WAIT;
+        while Instant::now() < deadline
+            && let Ok(seen) = timeout_at(deadline, self.seen()).await
+        {
+            match seen {
+                // Other keys have changed.
+                Seen::Changes(changes) if changes.is_empty() => tokio::task::yield_now().await,
+                Seen::Changes(_) => return seen,
+                Seen::Gap(_) => {
+                    self.gaps.inc();
+                    return seen;
+                }
+            }
         }
-        seen
+        Seen::Changes(Vec::new())
+    }
+
+    /// What was seen, for a reader on another node.
+    pub(super) fn reply(&self, seen: Seen) -> KvReply {
+        let (changes, gap) = match seen {
+            Seen::Changes(changes) => (changes.iter().map(change_of).collect(), false),
+            Seen::Gap(_) => (Vec::new(), true),
+        };
+        KvReply::Changes { changes, gap, revision: self.after }
     }
 
     async fn seen(&mut self) -> Seen {
@@ -83,6 +107,13 @@ impl Watch {
             }
         }
     }
+}
+
+/// A change as readers get it.
+pub(crate) fn change_of(record: &KvRecord) -> KvChange {
+    let deleted =
+        || KvChange::Delete { key: record.key().to_owned(), revision: record.revision(), lease: record.lease() };
+    record.entry().map_or_else(deleted, KvChange::Put)
 }
 
 /// The next step after revision `after`, and the position after it.

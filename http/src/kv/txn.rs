@@ -8,20 +8,19 @@
 //!
 //! A value that is not text has `"encoding": "base64"`.
 
-use super::super::read::json;
-use super::super::{Answer, Api};
+use super::{Store, entry_json, unexpected, write_id, write_response};
+use crate::{Problem, json};
 use axum::body::Body;
-use axum::extract::Path;
+use axum::extract::{Path, State};
 use axum::http::HeaderMap;
+use axum::response::Response;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use longshore_http::Problem;
-use longshore_http::kv::{entry_json, write_id, write_response};
-use longshore_wire::kv::{Compare, Condition, KvReply, MAX_TXN_BYTES, Txn, TxnOp, TxnReply};
+use longshore_wire::kv::{Compare, Condition, KvReply, KvRequest, MAX_TXN_BYTES, Txn, TxnOp, TxnReply};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 /// Largest body: the values in base64 or with every character escaped, and room for the rest.
-pub(in crate::api) const MAX_BODY: usize = 4 * MAX_TXN_BYTES;
+pub(super) const MAX_BODY: usize = 4 * MAX_TXN_BYTES;
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -67,7 +66,12 @@ enum Encoding {
 }
 
 /// `POST /v1/kv/txn`. There is nothing else below `/v1/kv` to post to.
-pub(in crate::api) async fn txn(api: Api, Path(path): Path<String>, headers: HeaderMap, body: Body) -> Answer {
+pub(super) async fn txn<S: Store>(
+    State(store): State<S>,
+    Path(path): Path<String>,
+    headers: HeaderMap,
+    body: Body,
+) -> Result<Response, Problem> {
     if path != "txn" {
         return Err(Problem::method_not_allowed());
     }
@@ -79,7 +83,10 @@ pub(in crate::api) async fn txn(api: Api, Path(path): Path<String>, headers: Hea
     drop(body);
     let keys = |ops: &[TxnOp]| ops.iter().map(|op| key(op).to_owned()).collect::<Vec<_>>();
     let (then, otherwise) = (keys(&txn.then), keys(&txn.otherwise));
-    let TxnReply { revision, unmet, results } = api.kv.txn(id, txn).await?;
+    let TxnReply { revision, unmet, results } = match store.request(id, KvRequest::Txn(txn)).await? {
+        KvReply::Txn(reply) => reply,
+        other => return Err(unexpected(&other)),
+    };
     let keys = if unmet.is_none() { then } else { otherwise };
     let results: Vec<Value> = keys.into_iter().zip(results).map(|(key, result)| result_json(&key, result)).collect();
     let body = json!({"succeeded": unmet.is_none(), "unmet": unmet, "revision": revision, "results": results});
@@ -144,7 +151,7 @@ fn result_json(key: &str, result: KvReply) -> Value {
         KvReply::Written { revision, created } => json!({"key": key, "revision": revision, "created": created}),
         KvReply::Deleted { revision, existed } => json!({"key": key, "revision": revision, "existed": existed}),
         KvReply::Entry(Some(entry)) => entry_json(entry),
-        KvReply::Entry(None) | KvReply::Entries { .. } => json!({"key": key, "absent": true}),
+        _ => json!({"key": key, "absent": true}),
     }
 }
 

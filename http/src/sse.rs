@@ -10,10 +10,10 @@ use std::convert::Infallible;
 use std::fmt::{Display, Write as _};
 
 /// Id of the last event that the client has received.
-pub(super) const LAST: HeaderName = HeaderName::from_static("last-event-id");
+pub const LAST: HeaderName = HeaderName::from_static("last-event-id");
 
 /// One event. Compact JSON has no line breaks, so one `data` line is enough.
-pub(super) fn event(name: &str, id: impl Display, data: &Value) -> String {
+pub fn event(name: &str, id: impl Display, data: &Value) -> String {
     let mut text = String::new();
     // Writing to a String cannot fail.
     let _ = write!(text, "event: {name}\nid: {id}\ndata: {data}\n\n");
@@ -21,7 +21,7 @@ pub(super) fn event(name: &str, id: impl Display, data: &Value) -> String {
 }
 
 /// The answer. Its body ends with the stream.
-pub(super) fn response(pieces: impl Stream<Item = Bytes> + Send + 'static) -> Response {
+pub fn response(pieces: impl Stream<Item = Bytes> + Send + 'static) -> Response {
     let headers = [
         (header::CONTENT_TYPE, "text/event-stream"),
         (header::CACHE_CONTROL, "no-store"),
