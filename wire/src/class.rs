@@ -87,6 +87,8 @@ pub const NODE_SUMMARIES: &str = "node_summaries";
 pub const UPGRADE: &str = "upgrade";
 /// Stores an archive. Its [`Digest`](crate::Digest), then its bytes; the receiver finishes when it has stored them.
 pub const BLOB_PUT: &str = "blob.put";
+/// The archive with this [`Digest`](crate::Digest) is still being deployed: the receiver keeps it longer, and finishes.
+pub const BLOB_KEEP: &str = "blob.keep";
 /// Fetches an archive by its [`Digest`](crate::Digest).
 pub const BLOB_GET: &str = "blob.get";
 

@@ -17,18 +17,17 @@ use super::incoming::{CHUNK, Incoming, Upload, failed};
 use longshore_archive::{ArchiveError, Inspection, Limits, inspect};
 use longshore_storage::{DiskSpace, durable};
 use longshore_wire::{Code, Digest, Failure};
-use std::collections::HashSet;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 use tokio::io::AsyncRead;
 use tokio::sync::watch;
 
-/// An archive that no app names is removed at this age. An upload that is being installed is much younger.
-const KEEP_UNNAMED: Duration = Duration::from_secs(3600);
+/// An archive that no app names is removed at this age. One that is being deployed is kept young until it is committed.
+const KEEP_UNNAMED: Duration = Duration::from_secs(35);
 
 /// The store. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -120,6 +119,7 @@ impl Blobs {
         if let Some(expected) = expected.filter(|expected| *expected != inspection.digest) {
             return Err(refused(&ArchiveError::DigestMismatch { expected, actual: inspection.digest }));
         }
+        touch(path).map_err(|error| failed(path, &error))?;
         let renamed = {
             let _naming = self.naming();
             fs::rename(path, self.path(&inspection.digest))
@@ -129,22 +129,37 @@ impl Blobs {
         Ok(inspection)
     }
 
-    /// Blocking: removes archives that no app names any more.
-    fn tidy(&self, named: &HashSet<Digest>) -> io::Result<()> {
-        for entry in fs::read_dir(&self.inner.dir)? {
-            let entry = entry?;
-            let Some(digest) = entry.file_name().to_str().and_then(|name| name.parse::<Digest>().ok()) else {
-                continue;
-            };
-            let _naming = self.naming();
-            let old = entry.metadata()?.modified()?.elapsed().is_ok_and(|age| age > KEEP_UNNAMED);
-            if old && !named.contains(&digest) {
-                tracing::info!(%digest, "archive removed: no app names it any more");
-                fs::remove_file(entry.path())?;
-            }
+    /// Starts an archive's age again.
+    fn keep(&self, digest: &Digest) -> Result<(), Failure> {
+        let (_naming, path) = (self.naming(), self.path(digest));
+        touch(&path).map_err(|error| failed(&path, &error))
+    }
+
+    fn is_old(&self, digest: &Digest) -> bool {
+        let changed = fs::metadata(self.path(digest)).and_then(|file| file.modified());
+        changed.is_ok_and(|time| time.elapsed().is_ok_and(|age| age > KEEP_UNNAMED))
+    }
+
+    /// Blocking: the archives that are not being deployed.
+    fn old(&self) -> io::Result<Vec<Digest>> {
+        let digests =
+            fs::read_dir(&self.inner.dir)?.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+        Ok(digests.filter(|digest| self.is_old(digest)).collect())
+    }
+
+    /// Blocking: removes an archive, unless it has just arrived again.
+    fn remove(&self, digest: &Digest) -> io::Result<()> {
+        let _naming = self.naming();
+        if self.is_old(digest) {
+            fs::remove_file(self.path(digest))?;
+            tracing::info!(%digest, "archive removed: no app names it any more");
         }
         Ok(())
     }
+}
+
+fn touch(path: &Path) -> io::Result<()> {
+    fs::File::open(path)?.set_modified(SystemTime::now())
 }
 
 /// What the sender learns about a bad archive.
@@ -165,7 +180,6 @@ fn refused(error: &ArchiveError) -> Failure {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::time::SystemTime;
     use tokio_util::sync::CancellationToken;
 
     fn open(folder: &Path, low: u64) -> Blobs {
@@ -173,17 +187,20 @@ mod tests {
     }
 
     #[test]
-    fn an_archive_that_no_app_names_is_removed_after_a_while() {
+    fn an_archive_is_not_removed_while_it_is_being_deployed() {
         let folder = tempfile::tempdir().unwrap();
         let blobs = open(folder.path(), 0);
         let digest = Digest([7; 32]);
         let file = fs::File::create(blobs.path(&digest)).unwrap();
-        blobs.tidy(&HashSet::new()).unwrap();
-        assert!(blobs.has(&digest), "it is new");
-        file.set_modified(SystemTime::now() - 2 * KEEP_UNNAMED).unwrap();
-        blobs.tidy(&HashSet::from([digest])).unwrap();
-        assert!(blobs.has(&digest), "an app names it");
-        blobs.tidy(&HashSet::new()).unwrap();
+        let age = || file.set_modified(SystemTime::now() - 2 * KEEP_UNNAMED).unwrap();
+        assert_eq!(blobs.old().unwrap(), [], "it is new");
+        age();
+        assert_eq!(blobs.old().unwrap(), [digest]);
+        blobs.keep(&digest).unwrap();
+        blobs.remove(&digest).unwrap();
+        assert!(blobs.has(&digest), "it is being deployed again");
+        age();
+        blobs.remove(&digest).unwrap();
         assert!(!blobs.has(&digest));
     }
 

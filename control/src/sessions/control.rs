@@ -34,6 +34,7 @@ enum Purpose {
     /// The connection of a worker.
     Tunnel(Tunnel),
     PutBlob(Digest),
+    KeepBlob(Digest),
     GetBlob(Digest),
     GetFile(FileGet),
 }
@@ -81,6 +82,7 @@ impl ControlService {
             },
             Purpose::Tunnel(tunnel) => self.acceptor.accept_tunnel(tunnel, stream).await,
             Purpose::PutBlob(digest) => self.replication.serve_put(stream, digest).await,
+            Purpose::KeepBlob(digest) => self.replication.serve_keep(stream, digest).await,
             Purpose::GetBlob(digest) => self.replication.serve_get(stream, digest).await,
             Purpose::GetFile(wish) => self.files.serve(wish, stream).await,
         }
@@ -94,6 +96,7 @@ fn purpose(head: Head<'_>, body: Bytes) -> Result<Purpose, Failure> {
         (class::FILE_READ, Some(worker)) => Purpose::Worker(worker, class::FILE_READ, body),
         (class::TUNNEL, None) => Purpose::Tunnel(decode(&body).map_err(unreadable)?),
         (class::BLOB_PUT, None) => Purpose::PutBlob(decode(&body).map_err(unreadable)?),
+        (class::BLOB_KEEP, None) => Purpose::KeepBlob(decode(&body).map_err(unreadable)?),
         (class::BLOB_GET, None) => Purpose::GetBlob(decode(&body).map_err(unreadable)?),
         (class::FILE_GET, None) => Purpose::GetFile(decode(&body).map_err(unreadable)?),
         (other, _) => {

@@ -1,20 +1,21 @@
 //! Copies archives between control nodes: a new one to a majority, and to this node all that the state names and its disk lacks.
+//! Removes those that the state no longer names.
 
 use super::{Blobs, push_file, send_file};
 use crate::consensus::Group;
 use crate::peers::Peers;
 use longshore_transport::Stream;
 use longshore_wire::{Code, Digest, Failure, NodeId, class, encode};
-use std::collections::HashSet;
+use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::io::AsyncWriteExt;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::Notify;
-use tokio::task::JoinSet;
-use tokio::time::timeout;
+use tokio::task::{JoinSet, spawn_blocking};
+use tokio::time::{sleep, timeout};
 
-/// How often missing archives are searched at least.
+/// How often missing and unused archives are searched, and those of a deployment are kept.
 const INTERVAL: Duration = Duration::from_secs(5);
 /// Time for one archive of the largest size over a slow line.
 const TRANSFER: Duration = Duration::from_secs(600);
@@ -46,21 +47,48 @@ impl Replication {
     pub(crate) async fn replicate(&self, digest: Digest) -> Result<(), Failure> {
         let voters = self.group.status().voters;
         let needed = voters.len() / 2 + 1;
-        let mut holders = usize::from(voters.contains(&self.me));
+        let mut holders = Vec::from_iter(voters.contains(&self.me).then_some(self.me));
         let mut sending = JoinSet::new();
         for peer in voters.into_iter().filter(|voter| *voter != self.me) {
             sending.spawn(put(self.peers.clone(), peer, digest, self.blobs.path(&digest)));
         }
         let mut last = None;
-        while holders < needed {
-            match sending.join_next().await {
-                Some(Ok(Ok(()))) => holders += 1,
+        while holders.len() < needed {
+            self.keep(digest, &holders).await?;
+            let Ok(sent) = timeout(INTERVAL, sending.join_next()).await else { continue };
+            match sent {
+                Some(Ok(Ok(peer))) => holders.push(peer),
                 Some(Ok(Err(failure))) => last = Some(failure.message),
                 Some(Err(_)) => last = Some("a transfer panicked".to_owned()),
-                None => return Err(too_few(holders, needed, last)),
+                None => return Err(too_few(holders.len(), needed, last)),
             }
         }
         Ok(())
+    }
+
+    /// No app names the archive yet, so its copies would be removed while a slow node still gets its own.
+    async fn keep(&self, digest: Digest, holders: &[NodeId]) -> Result<(), Failure> {
+        for peer in holders.iter().filter(|holder| **holder != self.me) {
+            let mut stream = self.peers.open(*peer, class::BLOB_KEEP, encode(&digest)).await?;
+            let _ = stream.shutdown().await;
+            if let Ok(Err(error)) = timeout(INTERVAL, stream.read(&mut [0])).await {
+                return Err(Failure::new(
+                    Code::Unavailable,
+                    format!("control node {peer} did not keep the archive: {error}"),
+                ));
+            }
+        }
+        self.blobs.keep(&digest)
+    }
+
+    /// Keeps an archive that another control node is deploying.
+    pub(crate) async fn serve_keep(&self, mut stream: Stream, digest: Digest) {
+        // Until the sender has finished: a stream that is dropped earlier is reset.
+        let _ = timeout(INTERVAL, stream.read(&mut [0])).await;
+        match self.blobs.keep(&digest) {
+            Ok(()) => drop(stream.shutdown().await),
+            Err(failure) => stream.reset(failure),
+        }
     }
 
     /// Stores an archive that another control node sends, and finishes then.
@@ -84,25 +112,44 @@ impl Replication {
         }
     }
 
-    /// Fetches what is missing.
+    /// Fetches what is missing, and removes what is not needed. A long transfer does not delay the removal.
     pub(crate) async fn run(self: Arc<Self>) {
+        tokio::join!(self.fetch_missing(), self.remove_unnamed());
+    }
+
+    async fn fetch_missing(&self) {
         loop {
             let _ = timeout(INTERVAL, self.wanted.notified()).await;
-            self.round().await;
+            let named = self.group.state().blobs();
+            for digest in named.keys().filter(|digest| !self.blobs.has(digest)) {
+                self.fetch(*digest).await;
+            }
         }
     }
 
-    async fn round(&self) {
-        let named: HashSet<Digest> = self.group.state().blobs().into_keys().collect();
-        for digest in named.iter().filter(|digest| !self.blobs.has(digest)) {
-            self.fetch(*digest).await;
+    async fn remove_unnamed(&self) {
+        loop {
+            sleep(INTERVAL).await;
+            if let Err(error) = self.tidy().await {
+                tracing::warn!(%error, "unused archives cannot be removed");
+            }
         }
+    }
+
+    async fn tidy(&self) -> io::Result<()> {
+        let unnamed = |mut digests: Vec<Digest>| {
+            let named = self.group.state().blobs();
+            digests.retain(|digest| !named.contains_key(digest));
+            digests
+        };
         let blobs = self.blobs.clone();
-        match tokio::task::spawn_blocking(move || blobs.tidy(&named)).await {
-            Ok(Ok(())) => (),
-            Ok(Err(error)) => tracing::warn!(%error, "the folder of archives cannot be tidied"),
-            Err(error) => tracing::error!(%error, "tidying the archives panicked"),
+        let unused = unnamed(spawn_blocking(move || blobs.old()).await??);
+        // A node that is behind or cut off does not know all apps, and may hold the last copy of one.
+        if unused.is_empty() || self.group.read_index().await.is_err() {
+            return Ok(());
         }
+        let (blobs, unused) = (self.blobs.clone(), unnamed(unused));
+        spawn_blocking(move || unused.iter().try_for_each(|digest| blobs.remove(digest))).await?
     }
 
     async fn fetch(&self, digest: Digest) {
@@ -122,10 +169,10 @@ impl Replication {
 }
 
 /// Sends one archive to one node.
-async fn put(peers: Peers, peer: NodeId, digest: Digest, path: PathBuf) -> Result<(), Failure> {
+async fn put(peers: Peers, peer: NodeId, digest: Digest, path: PathBuf) -> Result<NodeId, Failure> {
     let transfer = async { push_file(&path, peers.open(peer, class::BLOB_PUT, encode(&digest)).await?).await };
     let late = |_| Err(Failure::new(Code::Timeout, format!("control node {peer} takes the archive too slowly")));
-    timeout(TRANSFER, transfer).await.unwrap_or_else(late)
+    timeout(TRANSFER, transfer).await.unwrap_or_else(late).map(|()| peer)
 }
 
 fn too_few(holders: usize, needed: usize, last: Option<String>) -> Failure {
