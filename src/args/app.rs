@@ -1,12 +1,14 @@
 //! Arguments of `longshore app`.
 
 use super::Reading;
-use clap::{Args, Subcommand};
+use clap::{Args, Subcommand, ValueEnum};
 use std::path::PathBuf;
 
 /// `longshore app`
 #[derive(Debug, Subcommand)]
 pub(crate) enum App {
+    /// Write a working app to start from
+    New(New),
     /// Pack an app's folder into an archive
     Pack(Pack),
     /// Check an archive and print its content
@@ -27,6 +29,27 @@ pub(crate) enum App {
     },
     /// Remove an app that no instance uses
     Remove(AppName),
+}
+
+/// `longshore app new`
+#[derive(Debug, Args)]
+pub(crate) struct New {
+    /// A new or empty folder; the app is named after it
+    pub(crate) dir: PathBuf,
+    /// The app's language
+    #[arg(long, value_enum, default_value_t = Template::Shell)]
+    pub(crate) template: Template,
+}
+
+/// What a new app is made from.
+#[derive(Debug, Clone, Copy, ValueEnum)]
+pub(crate) enum Template {
+    /// Needs curl on the workers
+    Shell,
+    /// Needs python3 on the workers
+    Python,
+    /// Needs cargo on this machine
+    Rust,
 }
 
 /// `longshore app pack`

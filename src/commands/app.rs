@@ -1,5 +1,7 @@
 //! `longshore app`: archives.
 
+mod new;
+
 use super::{Remote, items};
 use crate::args::app::{App, AppName, Deploy, Pack};
 use crate::args::{Globals, Reading};
@@ -19,6 +21,7 @@ use std::path::Path;
 pub(crate) async fn app(globals: &Globals, args: App) -> anyhow::Result<()> {
     let remote = || Remote::new(globals);
     match args {
+        App::New(args) => new::new(&args, globals.format()),
         App::Pack(args) => pack(args).await,
         App::Inspect { file } => inspect(&file, globals.format()),
         App::Deploy(args) => {

@@ -1,0 +1,70 @@
+//! `longshore app new`: writes one of the examples under a new name.
+
+use crate::args::app::{New, Template};
+use crate::error::{Exit, Failed};
+use crate::output::{self, Format};
+use anyhow::Context as _;
+use longshore_wire::app::check_name;
+use longshore_wire::ask::service;
+use serde_json::json;
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::Path;
+
+/// A folder of `examples`, built into the program.
+struct Example {
+    name: &'static str,
+    /// Paths and contents.
+    files: &'static [(&'static str, &'static str)],
+}
+
+macro_rules! example {
+    ($name:literal: $($file:literal),+) => {
+        Example { name: $name, files: &[$(($file, include_str!(concat!("../../../examples/", $name, "/", $file)))),+] }
+    };
+}
+
+fn example(template: Template) -> Example {
+    match template {
+        Template::Shell => example!("greeter": "app.toml", "greet.sh", "answer.sh"),
+        Template::Python => example!("hello-python": "app.toml", "main.py"),
+        Template::Rust => example!("hello-rust": "app.toml", "Cargo.toml", "src/main.rs", ".gitignore"),
+    }
+}
+
+pub(super) fn new(args: &New, format: Format) -> anyhow::Result<()> {
+    let (example, app, dir) = (example(args.template), app_name(&args.dir)?, args.dir.display());
+    if fs::read_dir(&args.dir).is_ok_and(|entries| entries.flatten().any(|entry| entry.file_name() != ".git")) {
+        return Err(Failed::new(Exit::Conflict, format!("{dir} is not empty; name a new folder")).into());
+    }
+    for (file, text) in example.files {
+        let path = args.dir.join(file);
+        write(&path, &text.replace(example.name, &app)).with_context(|| format!("cannot write {}", path.display()))?;
+    }
+    let files: Vec<&str> = example.files.iter().map(|(file, _)| *file).collect();
+    if format == Format::Json {
+        return output::json(&json!({"app": app, "dir": dir.to_string(), "files": files}));
+    }
+    let program = output::program();
+    output::say(&format!("Wrote the app {app} to {dir}: {}\n", files.join(", ")));
+    output::say(&format!("Try it on this machine:\n\n  {program} dev {dir}\n"));
+    output::say(&format!("Run it on a cluster:\n\n  {program} app deploy {dir}\n  {program} flow start {app}"));
+    Ok(())
+}
+
+/// The folder's name, with only the characters that an app's name may have.
+fn app_name(dir: &Path) -> anyhow::Result<String> {
+    let name = std::path::absolute(dir)?.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
+    let name = name.replace(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_', "-");
+    let name = name.trim_matches(['-', '_']);
+    check_name("app", name).map_err(|why| Failed::usage(format!("{why}; name another folder")))?;
+    // These are taken by the workers' built-in services.
+    Ok(if [service::ECHO, service::NODE].contains(&name) { format!("{name}-app") } else { name.to_owned() })
+}
+
+fn write(path: &Path, text: &str) -> io::Result<()> {
+    path.parent().map_or(Ok(()), fs::create_dir_all)?;
+    let mode = if text.starts_with("#!/") { 0o777 } else { 0o666 };
+    File::options().write(true).create_new(true).mode(mode).open(path)?.write_all(text.as_bytes())
+}
