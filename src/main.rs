@@ -28,6 +28,9 @@ const LINGER: Duration = Duration::from_millis(200);
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 fn main() -> ExitCode {
+    if let Some(code) = longshore_worker::run_guard(std::env::args_os().skip(1)) {
+        return code;
+    }
     let args = Args::parse();
     let result = logging::start(args.command.log_level()).and_then(|()| {
         let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;

@@ -221,7 +221,7 @@ pub enum Parting {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Worker {
-    /// The runtimes that it offers.
+    /// The runtimes that it offers, as far as the machine has them.
     #[serde(deserialize_with = "list")]
     pub runtimes: Vec<String>,
     /// What happens to tasks when the worker's process stops.
@@ -239,7 +239,7 @@ pub struct Worker {
 
 impl Default for Worker {
     fn default() -> Self {
-        let (runtimes, on_stop) = (vec!["exec".to_owned()], OnStop::default());
+        let (runtimes, on_stop) = (["exec", "troy"].map(str::to_owned).into(), OnStop::default());
         Self { runtimes, on_stop, exec: Vec::new(), forward: Vec::new(), files: Vec::new() }
     }
 }

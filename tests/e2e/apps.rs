@@ -34,7 +34,8 @@ may_not() {{ what=$1; shift; if "$@" >/dev/null 2>&1; then echo "WRONG: it reach
 may() {{ what=$1; shift; "$@" >/dev/null || echo "WRONG: it does not reach $what"; }}
 ln -s {secret} "$LONGSHORE_DATA/link"
 may_not "the other app's data" cat {data}/gold
-may_not "the other app's output" cat {task}/log
+may_not "the other app's output" ls {task}/log
+may_not "the other app's plan" cat {task}/run.json
 may_not "the other app's arguments" cat /proc/{me}/environ
 may_not "the other app's file" cat {task}/task.json
 may_not "the other app's socket" curl -sf --max-time 5 --unix-socket {socket} http://app/v1/self

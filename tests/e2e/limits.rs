@@ -223,9 +223,8 @@ fn a_task_cannot_fill_its_worker() {
     single.cli().text(&["flow", "start", "greeter"]);
     let sockets = single.dir.path().join("worker-1/s");
     let socket = wait_for("the task's socket", || {
-        let mut found = std::fs::read_dir(&sockets).map_err(|error| error.to_string())?.flatten();
-        let of_task = found.find(|entry| entry.file_name() != "worker.sock");
-        of_task.map(|entry| entry.path()).ok_or_else(String::new)
+        let found = std::fs::read_dir(&sockets).map_err(|error| error.to_string())?.flatten();
+        found.map(|entry| entry.path().join("app.sock")).find(|path| path.exists()).ok_or_else(String::new)
     });
     let head = format!("PUT /v1/kv/large HTTP/1.1\r\nhost: x\r\ncontent-length: {MIB}\r\n\r\n");
     let body = [head.into_bytes(), vec![b'a'; MIB - 1]].concat().into();

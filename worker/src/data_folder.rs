@@ -1,8 +1,8 @@
 //! The worker's data folder: who uses it, what lies where, and how a file in it is replaced.
 //!
 //! ```text
-//! worker.lock  node-id  cluster.json  secrets     s/<short>.sock      cache/<digest>/…
-//! tasks/<task>/task.json  log  log.1  data/<app>/             arriving/<id>
+//! worker.lock  node-id  cluster.json  secrets  cache/<digest>/…  arriving/<id>  trash/  s/<short>/app.sock  s/<short>.guard
+//! tasks/<task>/task.json  run.json  guard.json  stopped.json  log/<position>  data/<app>/
 //! ```
 //!
 //! Nothing is written outside of it. Names that come from the cluster are checked before they become paths. Apps may run as
@@ -41,7 +41,7 @@ impl DataFolder {
         make_private(path).map_err(failed)?;
         let root = path.canonicalize().map_err(failed)?;
         let folder = Self { _lock: Arc::new(lock(&root)?), root };
-        for part in [folder.tasks(), folder.archives()] {
+        for part in [folder.tasks(), folder.archives(), folder.trash()] {
             make_passable(&part).map_err(|source| StartError::Folder { path: part, source })?;
         }
         Ok(folder)
@@ -99,9 +99,14 @@ impl DataFolder {
         self.tasks().join(task.as_str())
     }
 
-    /// A task's output.
-    pub(crate) fn task_log(&self, task: &TaskId) -> PathBuf {
-        self.task(task).join("log")
+    /// Folders that are being removed.
+    pub(crate) fn trash(&self) -> PathBuf {
+        self.root.join("trash")
+    }
+
+    /// Moves a folder there, which takes no time whatever its size.
+    pub(crate) fn throw_away(&self, path: &Path) -> io::Result<()> {
+        fs::rename(path, self.trash().join(Ulid::generate().to_string()))
     }
 
     /// The folder that a task may write to. Both names must have been checked.

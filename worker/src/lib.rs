@@ -33,4 +33,5 @@ mod worker;
 pub use error::StartError;
 pub use link::own_secret;
 pub use options::{Listen, OnStop, Options};
+pub use tasks::run_guard;
 pub use worker::Worker;

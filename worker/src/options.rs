@@ -30,7 +30,7 @@ pub struct Options {
     pub credential: String,
     /// How control nodes are dialled.
     pub dial: DialOptions,
-    /// Runtimes that it offers. `exec` runs a program of the archive.
+    /// Runtimes that it offers, as far as this machine has them.
     pub runtimes: Vec<String>,
     /// Programs that `longshore exec` may run here; `any` for all, empty for none.
     pub exec: Vec<String>,

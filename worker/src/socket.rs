@@ -12,20 +12,24 @@ mod folder;
 mod listener;
 mod local;
 mod mailbox;
+mod run_state;
 mod uplink;
 
 pub(crate) use folder::SocketFolder;
+pub(crate) use listener::bind;
 use local::LocalWorker;
-pub(crate) use mailbox::Mailbox;
-use mailbox::Reachable;
+pub(crate) use mailbox::{Intake, Mailbox, Reachable};
+pub(crate) use run_state::Partitions;
+use run_state::RunState;
 use uplink::TaskStore;
 pub(crate) use uplink::{CurrentSession, Uplink};
 
+use crate::data_folder::make_passable;
 use crate::status::Status;
 use crate::users::User;
 use axum::Router;
 use axum::extract::State;
-use axum::middleware::{map_response, map_response_with_state};
+use axum::middleware::{from_fn_with_state, map_response, map_response_with_state};
 use axum::response::Response;
 use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::routing::get;
@@ -40,7 +44,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
@@ -63,15 +67,19 @@ pub(crate) struct Sockets {
     tracker: TaskTracker,
     budget: Budget,
     mailbox: Mailbox,
+    news: Arc<Notify>,
 }
 
 /// An open socket; closed and removed when dropped.
-pub(crate) struct AppSocket {
+pub(crate) struct OpenSocket {
     path: PathBuf,
-    user: Option<User>,
-    /// For a task: requests can reach it.
-    _reachable: Option<Reachable>,
     _running: DropGuard,
+}
+
+/// The socket of one run of a task.
+pub(crate) struct AppSocket {
+    _open: OpenSocket,
+    state: Arc<RunState>,
 }
 
 /// What the handlers of one socket know.
@@ -86,6 +94,7 @@ struct App {
     name: String,
     short_id: Option<ShortId>,
     mailbox: Mailbox,
+    run: Arc<RunState>,
 }
 
 impl Sockets {
@@ -97,8 +106,22 @@ impl Sockets {
         (node, name): (NodeId, String),
         tracker: TaskTracker,
     ) -> Self {
-        let (budget, mailbox) = (Budget::new("the app sockets", MEMORY), Mailbox::default());
-        Self { folder, uplink, status, node, name, tracker, budget, mailbox }
+        let news = Arc::default();
+        let (budget, mailbox) = (Budget::new("the app sockets", MEMORY), Mailbox::new(Arc::clone(&news)));
+        Self { folder, uplink, status, node, name, tracker, budget, mailbox, news }
+    }
+
+    pub(crate) const fn folder(&self) -> &SocketFolder {
+        &self.folder
+    }
+
+    pub(crate) const fn uplink(&self) -> &Uplink {
+        &self.uplink
+    }
+
+    /// Wakes the supervisor when a task has done something that it must see.
+    pub(crate) fn news(&self) -> Arc<Notify> {
+        Arc::clone(&self.news)
     }
 
     /// The requests to the tasks.
@@ -108,7 +131,15 @@ impl Sockets {
 
     /// Opens a task's socket, for its app's user or the worker's own. Its path is the same at every start of the worker, since
     /// the task outlives it.
-    pub(crate) fn open(&self, spec: &TaskSpec, short_id: Option<ShortId>, user: Option<User>) -> io::Result<AppSocket> {
+    pub(crate) fn open(
+        &self,
+        spec: &TaskSpec,
+        partitions: Partitions,
+        short_id: Option<ShortId>,
+        user: Option<User>,
+    ) -> io::Result<AppSocket> {
+        make_passable(&self.folder.folder_of(&spec.task))?;
+        let state = Arc::new(RunState::new(partitions, self.news()));
         let path = self.folder.path_of(&spec.task);
         let socket = Socket::Unix(listener::bind(&path, user)?);
         let token = CancellationToken::new();
@@ -121,8 +152,8 @@ impl Sockets {
             name: self.name.clone(),
             short_id,
             mailbox: self.mailbox.clone(),
+            run: Arc::clone(&state),
         };
-        let reachable = self.mailbox.open(&spec.task, &spec.app);
         let server = Server {
             socket,
             router: router(app),
@@ -131,7 +162,7 @@ impl Sockets {
             caller_name: Some(spec.task.to_string()),
         };
         self.tracker.spawn(server.serve(token.clone()));
-        Ok(AppSocket { path, user, _reachable: Some(reachable), _running: token.drop_guard() })
+        Ok(AppSocket { _open: OpenSocket { path, _running: token.drop_guard() }, state })
     }
 
     /// Opens the worker's own socket, until `stop` is cancelled.
@@ -139,7 +170,7 @@ impl Sockets {
         &self,
         tasks: watch::Receiver<Vec<TaskStatus>>,
         stop: &CancellationToken,
-    ) -> Option<AppSocket> {
+    ) -> Option<OpenSocket> {
         let path = self.folder.path_of_worker();
         let failed = |error: &io::Error| {
             tracing::warn!(%error, "`longshore drain` will not work on this machine: the worker's socket cannot be made");
@@ -162,23 +193,24 @@ impl Sockets {
         };
         let token = stop.child_token();
         self.tracker.spawn(server.serve(token.clone()));
-        Some(AppSocket { path, user: None, _reachable: None, _running: token.drop_guard() })
+        Some(OpenSocket { path, _running: token.drop_guard() })
     }
 }
 
-impl AppSocket {
+impl OpenSocket {
     /// Where it is.
     pub(crate) fn path(&self) -> &Path {
         &self.path
     }
+}
 
-    /// Who can open it: its app's user; none if that is the worker's own.
-    pub(crate) const fn user(&self) -> Option<User> {
-        self.user
+impl AppSocket {
+    pub(crate) fn state(&self) -> &RunState {
+        &self.state
     }
 }
 
-impl Drop for AppSocket {
+impl Drop for OpenSocket {
     fn drop(&mut self) {
         let _ = std::fs::remove_file(&self.path);
     }
@@ -192,6 +224,8 @@ fn router(app: App) -> Router {
         .merge(longshore_http::kv::watch::remote_route(store.clone(), app.stop.clone()))
         .merge(longshore_http::kv::routes(store))
         .merge(mailbox::routes())
+        .merge(run_state::routes())
+        .layer(from_fn_with_state(app.clone(), run_state::fenced))
         .fallback(async || Problem::from(Failure::new(Code::NotFound, "the app socket has no such path")))
         .method_not_allowed_fallback(async || Problem::method_not_allowed())
         .layer(map_response(problem_from))
@@ -217,6 +251,8 @@ async fn describe(State(app): State<App>) -> axum::Json<Value> {
         "instance": spec.instance,
         "task": spec.task,
         "args": spec.args,
+        "lease": spec.revision,
+        "partitions": app.run.partitions.borrow().keep,
         "connected": app.uplink.is_connected(),
     }))
 }

@@ -1,15 +1,19 @@
 //! Keeps the tasks running that the owner has ordered.
 //!
 //! ```text
-//! Supervisor (handle) ──Message──▶ Actor ── a Machine for each task (pure) ──▶ processes, files, app sockets
-//!                     ◀──watch───    statuses
+//! Supervisor (handle) ──Message──▶ Actor ── a Machine for each task (pure) ──▶ guards, files, app sockets
+//!                     ◀──watch───    ▲ leases, janitor
 //! ```
 //!
-//! A task is a process group that does not depend on the worker: it writes its output itself, and its file is on disk. No
-//! task ends because the supervisor does. Where apps have users of their own, no process of an app outlives its last task.
+//! A task does not depend on the worker: its parent is a guard, and its file is on disk. No task ends because the supervisor does,
+//! unless its lease runs out. Where apps have users of their own, no process of an app outlives its last task.
 
 mod actor;
 pub(crate) mod archives;
+mod clock;
+mod guard;
+mod janitor;
+mod lease;
 mod log;
 pub(crate) mod log_stream;
 mod machine;
@@ -17,33 +21,35 @@ mod passage;
 mod process;
 mod record;
 mod request;
+mod runtimes;
 mod spawn;
 
-pub(crate) use machine::STOP_GRACE;
+pub use guard::run_guard;
 pub(crate) use process::Process;
+pub(crate) use runtimes::Runtimes;
 pub(crate) use spawn::inherited;
 
 use crate::background::Background;
-use crate::data_folder::DataFolder;
+use crate::data_folder::{DataFolder, check_task_id};
 use crate::fence::Fence;
 use crate::socket::Sockets;
 use crate::status::StatusKeeper;
 use crate::users::Users;
 use archives::Archives;
-use log::TaskLog;
-use longshore_wire::task::{TaskState, TaskStatus};
+use guard::link::GuardLink;
+use longshore_wire::task::TaskStatus;
 use longshore_wire::worker::Order;
 use longshore_wire::{Code, Epoch, Failure, TaskId};
-use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 
 /// Orders that wait for the actor: as many as a session lets be in flight.
 const QUEUE: usize = 1024;
-/// How often the sizes of the outputs are checked.
-const ROTATE_EVERY: Duration = Duration::from_millis(500);
+/// From SIGTERM to SIGKILL.
+pub(crate) const STOP_GRACE: Duration = Duration::from_secs(10);
 
 /// What the supervisor works with.
 pub(crate) struct Context {
@@ -54,10 +60,14 @@ pub(crate) struct Context {
     pub(crate) status: StatusKeeper,
     pub(crate) users: Users,
     pub(crate) name: String,
-    pub(crate) runtimes: Vec<String>,
+    pub(crate) runtimes: Runtimes,
 }
 
-type Logs = Arc<Mutex<BTreeMap<TaskId, Arc<TaskLog>>>>;
+impl Context {
+    fn guard(&self, task: &TaskId) -> GuardLink {
+        GuardLink { folder: self.folder.task(task), socket: self.sockets.folder().path_of_guard(task) }
+    }
+}
 
 /// A handle to the supervisor. Cheap to clone.
 #[derive(Clone)]
@@ -65,7 +75,6 @@ pub(crate) struct Supervisor {
     context: Arc<Context>,
     sender: mpsc::Sender<Message>,
     statuses: watch::Receiver<Vec<TaskStatus>>,
-    logs: Logs,
 }
 
 /// A message to the actor.
@@ -75,6 +84,16 @@ enum Message {
         order: Order,
         done: oneshot::Sender<Result<(), Failure>>,
     },
+    /// The owner lets these revisions run. It was asked at this time.
+    Lease {
+        asked: u64,
+        tasks: Vec<(TaskId, u64)>,
+    },
+    Discard {
+        garbage: janitor::Garbage,
+        done: oneshot::Sender<()>,
+    },
+    /// `done` is dropped when no task runs.
     StopAll {
         grace: Duration,
         done: oneshot::Sender<()>,
@@ -92,12 +111,13 @@ impl Supervisor {
     /// When the tasks' files cannot be read.
     pub(crate) async fn start(context: Context, background: &Background) -> io::Result<Self> {
         let (sender, messages) = mpsc::channel(QUEUE);
-        let (statuses, watched) = watch::channel(Vec::new());
-        let (logs, context) = (Logs::default(), Arc::new(context));
-        let actor = actor::Actor::start(Arc::clone(&context), messages, statuses, Arc::clone(&logs)).await?;
-        background.spawn("rotation", rotate(Arc::clone(&logs)));
-        background.spawn("supervisor", actor.run());
-        Ok(Self { context, sender, statuses: watched, logs })
+        let context = Arc::new(context);
+        let actor = actor::Actor::start(Arc::clone(&context)).await?;
+        let (statuses, exclusive) = (actor.statuses.subscribe(), actor.exclusive.subscribe());
+        background.spawn("leases", lease::renew(context.sockets.uplink().clone(), exclusive, sender.clone()));
+        background.spawn("janitor", janitor::run(Arc::clone(&context), sender.clone()));
+        background.spawn("supervisor", actor.run(messages));
+        Ok(Self { context, sender, statuses })
     }
 
     /// Follows the states of all tasks.
@@ -105,9 +125,10 @@ impl Supervisor {
         self.statuses.clone()
     }
 
-    /// A task's output; `None` when this worker does not have the task.
-    pub(crate) fn log(&self, task: &TaskId) -> Option<Arc<TaskLog>> {
-        self.logs.lock().unwrap_or_else(PoisonError::into_inner).get(task).cloned()
+    /// The folder of a task's log, also after its end; `None` when nothing of the task is here.
+    pub(crate) fn log(&self, task: &TaskId) -> Option<PathBuf> {
+        let folder = self.context.folder.task(task);
+        (check_task_id(task) && folder.exists()).then(|| folder.join(log::FOLDER))
     }
 
     /// Queues an order of the owner, and returns its result. Orders are carried out in this order, also when the result is not
@@ -129,34 +150,15 @@ impl Supervisor {
     /// Stops all tasks, with SIGKILL after `grace`, and starts none any more. Resolves when all have ended.
     pub(crate) async fn stop_all(&self, grace: Duration) {
         let (done, stopping) = oneshot::channel();
-        if self.sender.send(Message::StopAll { grace, done }).await.is_err() || stopping.await.is_err() {
-            return;
+        if self.sender.send(Message::StopAll { grace, done }).await.is_ok() {
+            let _ = stopping.await;
         }
-        let has_process =
-            |task: &TaskStatus| matches!(task.state, TaskState::Starting | TaskState::Running | TaskState::Stopping);
-        // Fails only when the supervisor has ended.
-        let _ = self.statuses.clone().wait_for(|tasks| !tasks.iter().any(has_process)).await;
     }
 }
 
-/// Keeps every output within its size.
-async fn rotate(logs: Logs) {
-    let mut timer = tokio::time::interval(ROTATE_EVERY);
-    timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    loop {
-        timer.tick().await;
-        let logs: Vec<_> = logs.lock().unwrap_or_else(PoisonError::into_inner).values().cloned().collect();
-        let rotating = tokio::task::spawn_blocking(move || {
-            for log in logs {
-                if let Err(error) = log.rotate() {
-                    tracing::warn!(path = %log.path().display(), %error, "a task's output cannot be rotated; some of it is lost");
-                }
-            }
-        });
-        if let Err(error) = rotating.await {
-            tracing::error!(%error, "the rotation of outputs has failed");
-        }
-    }
+/// Does file work on a blocking thread.
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
+    tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
 }
 
 #[cfg(test)]

@@ -5,8 +5,8 @@ use crate::fence::Fence;
 use crate::log_index::LogIndex;
 use crate::socket::{SocketFolder, Sockets, Uplink};
 use crate::status::StatusKeeper;
-use crate::tasks::Context;
 use crate::tasks::archives::Archives;
+use crate::tasks::{Context, Runtimes};
 use crate::users::Users;
 use longshore_archive::{PackOptions, pack};
 use longshore_wire::task::{Limits, RestartPolicy, TaskSpec};
@@ -94,7 +94,7 @@ pub(crate) async fn context(dir: &Path, script: &str, tracker: &TaskTracker) -> 
         archives,
         folder: folder.clone(),
         name: "w1".into(),
-        runtimes: vec!["exec".into()],
+        runtimes: Runtimes::find(&["exec".into()]),
     };
     (folder, context, TaskSpec { digest, ..spec("t-1", &["./run.sh"]) })
 }
@@ -109,4 +109,11 @@ pub(crate) async fn eventually<T>(what: &str, mut check: impl FnMut() -> Option<
         assert!(Instant::now() < end, "waited too long for: {what}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
+}
+
+/// A worker starts its own program as a guard. Here that is the program of the tests, which then runs only this one.
+#[test]
+fn the_tests_can_be_a_guard() {
+    let arguments = std::env::args_os().skip_while(|word| word != "testing::the_tests_can_be_a_guard");
+    crate::run_guard(arguments.skip(1));
 }

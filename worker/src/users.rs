@@ -26,7 +26,7 @@ const CONTAINER_IDS: Range<u32> = 40_000..60_000;
 const MAX_PROCESSES: u64 = 4096;
 
 /// Number of an app's user, and of its group.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub(crate) struct User(pub(crate) u32);
 
 /// Gives users to apps.

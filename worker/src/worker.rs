@@ -8,10 +8,10 @@ use crate::link::{Connector, Dispatch, Introduction, Link, Listeners, Reporter, 
 use crate::log_index::LogIndex;
 use crate::options::{OnStop, Options};
 use crate::services::{ServiceOptions, Services};
-use crate::socket::{AppSocket, CurrentSession, SocketFolder, Sockets, Uplink};
+use crate::socket::{CurrentSession, OpenSocket, SocketFolder, Sockets, Uplink};
 use crate::status::StatusKeeper;
 use crate::tasks::archives::Archives;
-use crate::tasks::{Context, STOP_GRACE, Supervisor};
+use crate::tasks::{Context, Runtimes, STOP_GRACE, Supervisor};
 use crate::users::Users;
 use longshore_discovery::Discovery;
 use longshore_transport::{Identity, Keyring};
@@ -40,7 +40,7 @@ pub struct Worker {
     session: watch::Receiver<CurrentSession>,
     background: Background,
     on_stop: OnStop,
-    socket: Option<AppSocket>,
+    socket: Option<OpenSocket>,
 }
 
 impl Worker {
@@ -55,7 +55,9 @@ impl Worker {
         let keyring = Keyring::new(options.secret.clone(), options.credential.clone());
         let opened = open(options.data_dir.clone(), options.cluster.clone(), keyring).await?;
         let Opened { folder, node, fence, archives, sockets, users, secrets } = opened;
-        tracing::info!(%node, name = options.name, "the worker starts");
+        let runtimes = Runtimes::find(&options.runtimes);
+        options.runtimes = runtimes.names();
+        tracing::info!(%node, name = options.name, runtimes = options.runtimes.join(","), "the worker starts");
 
         let background = Background::default();
         let _stop_on_drop = background.stop.clone().drop_guard();
@@ -73,7 +75,7 @@ impl Worker {
             status: status.clone(),
             users,
             name: options.name.clone(),
-            runtimes: options.runtimes.clone(),
+            runtimes,
         };
         let started = Supervisor::start(context, &background).await;
         let supervisor = started.map_err(|source| StartError::Folder { path: folder.tasks(), source })?;
@@ -126,7 +128,7 @@ impl Worker {
 
     /// The socket through which the user that runs this worker drains it.
     pub fn socket(&self) -> Option<&Path> {
-        self.socket.as_ref().map(AppSocket::path)
+        self.socket.as_ref().map(OpenSocket::path)
     }
 
     /// The current session.

@@ -131,6 +131,10 @@ impl Service for WorkerService {
                 }
                 Err(failure) => request.reply(Err(failure)),
             },
+            class::REMOVED_APPS => {
+                let removed = read(&request.body).and_then(|apps| this.removed_apps(apps));
+                request.reply(removed.map(|apps| encode(&apps).into()));
+            }
             class::OWN_SECRET => match read::<OwnSecret>(&request.body) {
                 Ok(own) => {
                     let (group, worker) = (this.shared.attaching.group.clone(), this.worker.clone());
@@ -185,6 +189,14 @@ impl Service for WorkerService {
 }
 
 impl WorkerSession {
+    /// Those of these apps that the cluster does not have. Only an owner answers: it knows every app that the worker was given.
+    fn removed_apps(&self, mut apps: Vec<String>) -> Result<Vec<String>, Failure> {
+        self.connection().as_ref().ok_or_else(not_attached)?;
+        let state = self.shared.attaching.group.state();
+        apps.retain(|app| state.app(app).is_none());
+        Ok(apps)
+    }
+
     fn connection(&self) -> MutexGuard<'_, Option<Arc<WorkerConnection>>> {
         self.connection.lock().unwrap_or_else(PoisonError::into_inner)
     }

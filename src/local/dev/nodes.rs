@@ -229,7 +229,7 @@ impl Plan {
             secret: self.worker.clone(),
             credential: Role::Worker.name().to_owned(),
             dial: dial_options()?,
-            runtimes: vec!["exec".to_owned()],
+            runtimes: longshore_config::Worker::default().runtimes,
             // It is the operator's own machine.
             exec: vec!["any".to_owned()],
             forward: vec![22],

@@ -72,9 +72,9 @@ async fn an_archive_a_task_its_output_and_requests_over_one_session() {
 
     let logs = LogRequest { task: spec.task.clone(), tail: Some(2), follow: true, run: None };
     let mut stream = control.session().open(class::LOGS, encode(&logs)).await.unwrap();
-    let mut seen = [0; 14];
+    let mut seen = [0; 86];
     stream.read_exact(&mut seen).await.unwrap();
-    assert_eq!(&seen, b"line 2\nline 3\n");
+    assert!(seen[..43].ends_with(b"Z 1 stdout F line 2\n") && seen.ends_with(b"Z 1 stdout F line 3\n"));
 
     // Without a worker's name a request is the owner's; with one it is for the apps.
     let (session, worker_id) = (control.session(), Some(worker.node_id()));
@@ -97,13 +97,15 @@ async fn an_order_to_stop_ends_a_followed_output() {
     let spec = run_script(&control, "trap 'echo bye; exit 0' TERM; echo hi; while :; do sleep 0.02; done").await;
     let logs = LogRequest { task: spec.task.clone(), tail: None, follow: true, run: None };
     let mut stream = control.session().open(class::LOGS, encode(&logs)).await.unwrap();
-    let mut seen = [0; 3];
-    stream.read_exact(&mut seen).await.unwrap();
+    let mut seen = Vec::new();
+    while !seen.ends_with(b"hi\n") {
+        seen.push(stream.read_u8().await.unwrap());
+    }
     control.order(1, Order::Stop { task: spec.task.clone(), grace_ms: None }).await.unwrap();
     control.order(1, Order::Stop { task: spec.task.clone(), grace_ms: None }).await.unwrap();
     let mut rest = String::new();
     tokio::time::timeout(SECONDS, stream.read_to_string(&mut rest)).await.unwrap().unwrap();
-    assert!(rest.ends_with("bye\n"), "{rest}");
+    assert!(rest.contains("bye\n"), "{rest}");
     let gone = || control.reports.lock().unwrap().last()?.tasks.is_empty().then_some(());
     eventually("a report without the task", gone).await;
     stop(&worker).await;
@@ -272,7 +274,9 @@ async fn a_write_is_repeated_with_its_id_when_the_session_is_lost() {
     assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
     let asked = control.kv.lock().unwrap().clone();
     assert_eq!(asked.len(), 3);
-    assert!(asked.iter().all(|kv| kv.write == asked[0].write && kv.task == TaskId("t-1".into())));
+    assert!(asked.iter().all(|kv| kv.write == asked[0].write
+        && kv.fence.is_some_and(|fence| fence.revision == 1)
+        && kv.task == TaskId("t-1".into())));
     stop(&worker).await;
 }
 

@@ -34,7 +34,7 @@ impl Apps {
         let request: AppRequest =
             decode(&ask.body).map_err(|error| Failure::new(Code::Unsupported, error.to_string()))?;
         if request.entry.is_empty() {
-            output.write(&self.mailbox.ask(request).await?).await;
+            output.write(&self.mailbox.ask(request, Duration::from_millis(ask.timeout_ms)).await?).await;
             return Ok(());
         }
         self.fetch(request.digest).await?;

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 /// Longest path of a Unix socket: `sun_path` has 108 bytes, the last one 0 (unix(7)).
 const MAX_PATH: usize = 107;
 /// Hexadecimal digits of a socket's name: enough that no two tasks of a worker get the same.
-const NAME_DIGITS: usize = 16;
+const NAME_DIGITS: usize = 12;
 
 /// The folder of all app sockets of a worker.
 #[derive(Debug, Clone)]
@@ -41,9 +41,23 @@ impl SocketFolder {
         Err(refused)
     }
 
-    /// A task's socket.
+    /// A task's socket. It has a folder of its own, which a container can mount: each start of the worker makes a new socket.
     pub(crate) fn path_of(&self, task: &TaskId) -> PathBuf {
-        self.folder.join(format!("{}.sock", short(task.as_str().as_bytes())))
+        self.folder_of(task).join("app.sock")
+    }
+
+    /// The socket of a task's guard.
+    pub(crate) fn path_of_guard(&self, task: &TaskId) -> PathBuf {
+        self.folder_of(task).with_extension("guard")
+    }
+
+    /// Removes what a task has here, if anything.
+    pub(crate) fn forget(&self, task: &TaskId) {
+        let _ = fs::remove_dir_all(self.folder_of(task));
+    }
+
+    pub(super) fn folder_of(&self, task: &TaskId) -> PathBuf {
+        self.folder.join(short(task.as_str().as_bytes()))
     }
 
     /// The worker's own socket.
@@ -53,7 +67,7 @@ impl SocketFolder {
 }
 
 fn fits(folder: &Path) -> bool {
-    folder.as_os_str().len() + "/".len() + NAME_DIGITS + ".sock".len() <= MAX_PATH
+    folder.as_os_str().len() + "/".len() + NAME_DIGITS + "/app.sock".len() <= MAX_PATH
 }
 
 /// Refuses a folder of another user, who could listen to the tasks.
@@ -82,6 +96,6 @@ mod tests {
         let path = SocketFolder::choose(&deep).unwrap().path_of(&task);
         assert!(path.as_os_str().len() <= MAX_PATH, "{}", path.display());
         assert_eq!(SocketFolder::choose(&deep).unwrap().path_of(&task), path);
-        fs::remove_dir_all(path.parent().unwrap()).unwrap();
+        fs::remove_dir_all(path.ancestors().nth(2).unwrap()).unwrap();
     }
 }

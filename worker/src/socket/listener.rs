@@ -12,7 +12,7 @@ const BACKLOG: u32 = 64;
 
 /// Listens at `path` for the app's user, or for the worker's own. Replaces the socket of an earlier run. Nobody can connect before
 /// the socket listens, and then only its owner can.
-pub(super) fn bind(path: &Path, user: Option<User>) -> io::Result<UnixListener> {
+pub(crate) fn bind(path: &Path, user: Option<User>) -> io::Result<UnixListener> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}

@@ -8,7 +8,7 @@ use std::os::unix::fs::PermissionsExt;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 
-fn open(dir: &Path) -> AppSocket {
+fn open(dir: &Path) -> OpenSocket {
     let node = (NodeId::from_u128(5), "w1".to_owned());
     let sockets = Sockets::new(
         SocketFolder::choose(dir).unwrap(),
@@ -17,10 +17,10 @@ fn open(dir: &Path) -> AppSocket {
         node,
         TaskTracker::new(),
     );
-    sockets.open(&spec("t-3", &["x"]), Some(ShortId(3)), None).unwrap()
+    sockets.open(&spec("t-3", &["x"]), Partitions::default(), Some(ShortId(3)), None).unwrap()._open
 }
 
-async fn ask(socket: &AppSocket, line: &str) -> String {
+async fn ask(socket: &OpenSocket, line: &str) -> String {
     let mut stream = UnixStream::connect(socket.path()).await.unwrap();
     let request = format!("{line} HTTP/1.1\r\nHost: app\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await.unwrap();

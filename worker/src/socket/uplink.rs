@@ -3,13 +3,15 @@
 //! A call waits for a session, and is repeated when its session is lost. All repeats have the same [`WriteId`], so the cluster
 //! carries the write out once. A task notices a new owner only by a slower answer.
 
+use super::run_state::FENCE;
 use crate::log_index::LogIndex;
 use bytes::Bytes;
 use longshore_http::kv::Store;
 use longshore_transport::{Backoff, Session};
 use longshore_wire::kv::{KvAnswer, KvReply, KvRequest, WriteId};
-use longshore_wire::worker::TaskKv;
+use longshore_wire::worker::{Lease, TaskKv};
 use longshore_wire::{Code, Failure, Outcome, RequestId, TaskId, class, decode, encode};
+use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout_at};
@@ -43,7 +45,9 @@ impl Store for TaskStore {
                 WriteId { id: RequestId::from(Ulid::generate()), since: self.uplink.index.last() }
             }
         };
-        self.uplink.call(TaskKv { task: self.task.clone(), fence: None, write: Some(write), request }).await
+        self.uplink
+            .call(TaskKv { task: self.task.clone(), fence: FENCE.try_get().ok(), write: Some(write), request })
+            .await
     }
 }
 
@@ -113,6 +117,32 @@ impl Uplink {
         let deadline = Instant::now() + DEADLINE;
         let session = self.session(deadline).await?;
         session.request(class, body, deadline.saturating_duration_since(Instant::now())).await
+    }
+
+    /// Resolves when there is a session, or the worker stops.
+    pub(crate) async fn connected(&self) {
+        let _ = self.session.clone().wait_for(is_live).await;
+    }
+
+    /// Asks the owner which exclusive tasks may run, with their revisions.
+    ///
+    /// # Errors
+    /// When it has not said so within this time.
+    pub(crate) async fn lease(&self, time: Duration) -> Result<Vec<(TaskId, u64)>, Failure> {
+        let answer = self.session(Instant::now()).await?.request(class::LEASE, Bytes::new(), time).await?;
+        let wrong = |error| Failure::new(Code::Internal, format!("the owner's answer: {error}"));
+        let Lease { tasks, index } = decode(&answer).map_err(wrong)?;
+        self.index.note(index);
+        Ok(tasks)
+    }
+
+    /// Those of these apps that the cluster no longer has; none without an answer.
+    pub(crate) async fn removed_apps(&self, apps: &BTreeSet<String>) -> BTreeSet<String> {
+        if apps.is_empty() {
+            return BTreeSet::new();
+        }
+        let answer = self.ask(class::REMOVED_APPS, encode(apps)).await;
+        answer.ok().and_then(|answer| decode(&answer).ok()).unwrap_or_default()
     }
 
     async fn attempt(&self, body: Bytes, deadline: Instant) -> Result<KvReply, Failure> {

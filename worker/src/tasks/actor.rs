@@ -1,173 +1,173 @@
-//! The supervisor's loop. It alone makes, signals and waits for processes.
+//! The supervisor's loop. It alone changes tasks: after each event it lets every task's machine decide, and does that.
 
-use super::log::TaskLog;
-use super::machine::{Action, AfterStop, Machine, Now, STOP_GRACE};
-use super::process::{Process, kill_all_of, leaders_below};
-use super::record;
-use super::spawn::{SpawnError, spawn};
-use super::{Context, Logs, Message};
+mod task;
+
+use super::clock::{boot_ms, millis};
+use super::guard::{Deadlines, Wish};
+use super::janitor::Garbage;
+use super::machine::{Action, Machine};
+use super::process::kill_all_of;
+use super::{Context, Message, STOP_GRACE, blocking, record};
 use crate::data_folder::check_task_id;
-use crate::socket::AppSocket;
 use longshore_wire::app::check_name;
 use longshore_wire::task::{TaskSpec, TaskStatus};
 use longshore_wire::worker::Order;
-use longshore_wire::{Code, Digest, Failure, TaskId};
+use longshore_wire::{Code, Digest, Epoch, Failure, TaskId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::sync::{Arc, PoisonError};
-use std::time::{Duration, Instant, SystemTime};
-use tokio::process::Child;
-use tokio::sync::{mpsc, watch};
-use tokio::task::JoinSet;
-use tokio::time::sleep_until;
+use std::sync::Arc;
+use std::time::Duration;
+use task::{Runs, Task};
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::{sleep, timeout};
 
-/// Longest time for a task to end after SIGTERM: 30 days.
-const LONGEST_GRACE: Duration = Duration::from_secs(30 * 24 * 3600);
-
-/// One task with what belongs to it.
-struct Task {
-    machine: Machine,
-    socket: Option<AppSocket>,
-}
-
-/// A process that has ended, and its exit code.
-type Ended = (TaskId, Process, Option<i32>);
+/// Longest time for a task to end after SIGTERM: 30 days, in milliseconds.
+const LONGEST_GRACE: u64 = 30 * 24 * 3600 * 1000;
 
 pub(super) struct Actor {
     context: Arc<Context>,
     tasks: BTreeMap<TaskId, Task>,
-    processes: JoinSet<Ended>,
-    messages: mpsc::Receiver<Message>,
-    statuses: watch::Sender<Vec<TaskStatus>>,
-    logs: Logs,
-    /// The worker stops: nothing is started any more.
-    stopping: bool,
+    runs: Runs,
+    pub(super) statuses: watch::Sender<Vec<TaskStatus>>,
+    /// The tasks that need a lease, with their revisions.
+    pub(super) exclusive: watch::Sender<Vec<(TaskId, u64)>>,
+    /// The worker stops: nothing is started any more. These wait until no task runs.
+    stopping: Option<Vec<oneshot::Sender<()>>>,
 }
 
 impl Actor {
     /// Finds the tasks of an earlier run of the worker. Their processes run on; nothing is started yet.
-    pub(super) async fn start(
-        context: Arc<Context>,
-        messages: mpsc::Receiver<Message>,
-        statuses: watch::Sender<Vec<TaskStatus>>,
-        logs: Logs,
-    ) -> io::Result<Self> {
+    pub(super) async fn start(context: Arc<Context>) -> io::Result<Self> {
         let folder = context.folder.clone();
-        let (machines, mut leaders) = blocking(move || {
-            record::sweep(&folder)?;
-            Ok((record::read_all(&folder)?, leaders_below(&folder.tasks())))
-        })
-        .await?;
-        let (tasks, processes) = (BTreeMap::new(), JoinSet::new());
-        let mut actor = Self { context, tasks, processes, messages, statuses, logs, stopping: false };
-        let apps: BTreeSet<_> = machines.iter().map(|machine| machine.spec().app.clone()).collect();
-        for machine in machines {
-            let leader = leaders.remove(&actor.context.folder.task_data(machine.spec()));
-            actor.resume(machine, leader).await;
-        }
-        for (data, process) in leaders {
-            tracing::warn!(data = %data.display(), "killing the process of a task that this worker does not know");
-            process.kill();
-        }
-        for app in apps {
-            actor.kill_rest(&app).await;
+        let records = blocking(move || record::read_all(&folder)).await?;
+        let (statuses, exclusive) = (watch::Sender::default(), watch::Sender::default());
+        let mut actor =
+            Self { context, tasks: BTreeMap::new(), runs: Runs::new(), statuses, exclusive, stopping: None };
+        for (id, machine) in records {
+            let Some(machine) = machine else {
+                actor.kill_unknown(&id).await;
+                continue;
+            };
+            let mut task = Task::new(machine, &actor.context);
+            task.adopt(&mut actor.runs).await;
+            actor.tasks.insert(id, task);
         }
         actor.publish();
         Ok(actor)
     }
 
-    /// Takes over a task of an earlier run. `leader` is the process that says that it is this task.
-    async fn resume(&mut self, mut machine: Machine, leader: Option<Process>) {
-        let task = machine.spec().task.clone();
-        let process = match machine.process() {
-            Some(process) => process.is_alive().then(|| process.clone()),
-            None => leader,
-        };
-        let is_forgotten = machine.found(process, now()).is_some();
-        let held = self.context.archives.find(machine.spec().digest).is_some();
-        if is_forgotten || (machine.process().is_none() && !held) {
-            // Without its archive it cannot start. The owner misses the task in the report, and sends both again.
-            return self.forget_record(&task).await;
+    /// Ends the run of a task without a file. The owner would start it a second time.
+    async fn kill_unknown(&self, task: &TaskId) {
+        let guard = self.context.guard(task);
+        if guard.exists().await {
+            tracing::warn!(%task, "killing a task that this worker does not know");
+            let stop = Some(Deadlines { term: boot_ms(), kill: boot_ms() });
+            let (_wishes, wished) = watch::channel(Wish { stop, ..Wish::default() });
+            let _ = timeout(STOP_GRACE, guard.follow(None, wished, drop)).await;
         }
-        tracing::info!(%task, running = machine.process().is_some(), "found a task of an earlier run");
-        if let Some(process) = machine.process().cloned() {
-            self.watch_process(task.clone(), process, None);
-        }
-        self.insert(machine);
-        self.open_socket(&task);
-        let _ = self.save(&task).await;
     }
 
     /// Runs until it is dropped. Tasks run on.
-    pub(super) async fn run(mut self) {
+    pub(super) async fn run(mut self, mut messages: mpsc::Receiver<Message>) {
+        let news = self.context.sockets.news();
         loop {
-            let next = self.next_deadline();
+            let pause = self.settle().await.map(|next| Duration::from_millis(next.saturating_sub(boot_ms())));
             tokio::select! {
                 biased;
-                Some(ended) = self.processes.join_next() => match ended {
-                    Ok(ended) => self.ended(ended).await,
-                    Err(error) => tracing::error!(%error, "waiting for a task's process has failed"),
-                },
-                Some(message) = self.messages.recv() => self.handle(message).await,
-                () = sleep_until(next.unwrap_or_else(Instant::now).into()), if next.is_some() => self.tick().await,
-                // All handles are gone, and nothing runs.
-                else => return,
+                Some(ended) = self.runs.join_next() => {
+                    // After a panic the worker stops, and its next start finds the guard.
+                    let Ok((id, end)) = ended else { return };
+                    let Some(task) = self.tasks.get_mut(&id) else { continue };
+                    let app = task.machine.run().map(|run| run.spec().app.clone()).unwrap_or_default();
+                    task.ended(end);
+                    // Before the next run removes what the guard has said of this one.
+                    let _ = task.save().await;
+                    self.kill_rest(&app).await;
+                }
+                Some(message) = messages.recv() => self.handle(message).await,
+                () = news.notified() => {}
+                () = sleep(pause.unwrap_or_default()), if pause.is_some() => {}
             }
-            self.publish();
         }
     }
 
-    fn next_deadline(&self) -> Option<Instant> {
-        let machines = self.tasks.values().map(|task| &task.machine);
-        machines.filter(|machine| self.may_act(machine)).filter_map(Machine::deadline).min()
+    /// Does what is due for each task. Returns when the next thing is.
+    async fn settle(&mut self) -> Option<u64> {
+        let (now, mut forgotten) = (boot_ms(), Vec::new());
+        for (id, task) in &mut self.tasks {
+            match task.tick(now) {
+                Some(Action::Start) if self.stopping.is_some() => {}
+                Some(Action::Start) if self.context.archives.find(task.machine.spec().digest).is_some() => {
+                    task.start(&mut self.runs).await;
+                }
+                // Without its archive the owner misses the task in the report, and sends both again.
+                Some(Action::Start | Action::Forget) => forgotten.push(id.clone()),
+                None => {}
+            }
+            task.apply(now).await;
+        }
+        for task in forgotten {
+            self.tasks.remove(&task);
+            self.context.sockets.folder().forget(&task);
+            let folder = self.context.folder.task(&task);
+            if let Err(error) = blocking(move || record::forget(&folder)).await {
+                tracing::error!(%task, %error, "a task's file cannot be removed");
+            }
+        }
+        self.publish();
+        if self.runs.is_empty() {
+            self.stopping.iter_mut().for_each(Vec::clear);
+        }
+        self.machines().filter_map(|machine| machine.deadline(now)).min()
     }
 
-    /// A worker that stops starts nothing, but still kills what does not end.
-    fn may_act(&self, machine: &Machine) -> bool {
-        !self.stopping || machine.process().is_some()
+    fn machines(&self) -> impl Iterator<Item = &Machine> {
+        self.tasks.values().map(|task| &task.machine)
     }
 
     async fn handle(&mut self, message: Message) {
         match message {
             Message::Order { epoch, order, done } => {
-                let result = match self.context.fence.admit(epoch).await {
-                    Ok(()) => self.carry_out(order).await,
-                    Err(failure) => Err(failure),
-                };
+                let result = self.carry_out(epoch, order).await;
+                self.publish();
                 // The owner may have gone.
                 let _ = done.send(result);
             }
-            Message::Tidy { app } => self.kill_rest(&app).await,
-            Message::StopAll { grace, done } => {
-                self.stopping = true;
-                let tasks: Vec<_> = self.tasks.keys().cloned().collect();
-                for task in tasks {
-                    self.stop(&task, AfterStop::Keep, grace).await;
+            Message::Lease { asked, tasks } => {
+                for (id, revision) in tasks {
+                    self.tasks.entry(id).and_modify(|task| task.machine.leased(revision, asked));
                 }
-                self.publish();
+            }
+            Message::Tidy { app } => self.kill_rest(&app).await,
+            Message::Discard { garbage, done } => {
+                self.discard(garbage).await;
                 let _ = done.send(());
             }
+            Message::StopAll { grace, done } => {
+                self.stopping.get_or_insert_default().push(done);
+                self.tasks.values_mut().for_each(|task| task.machine.interrupt(millis(grace), boot_ms()));
+            }
         }
     }
 
-    async fn carry_out(&mut self, order: Order) -> Result<(), Failure> {
+    async fn carry_out(&mut self, epoch: Epoch, order: Order) -> Result<(), Failure> {
+        self.context.fence.admit(epoch).await?;
         match order {
-            Order::Start(spec) => self.order_start(*spec).await,
+            Order::Start(spec) => return self.order_start(*spec, epoch).await,
             Order::Stop { task, grace_ms } => {
-                let grace = grace_ms.map_or(STOP_GRACE, Duration::from_millis).min(LONGEST_GRACE);
-                self.stop(&task, AfterStop::Forget, grace).await;
-                Ok(())
+                self.order_stop(&task, grace_ms.unwrap_or(millis(STOP_GRACE)).min(LONGEST_GRACE), epoch).await;
             }
-            Order::SetState { wanted } => {
-                self.context.status.obey(wanted);
-                Ok(())
+            Order::SetState { wanted } => self.context.status.obey(wanted),
+            Order::DropArchives { digests } => {
+                let failed = |error| Failure::unknown(Code::Internal, format!("an archive cannot be removed: {error}"));
+                self.drop_archives(digests).await.map_err(failed)?;
             }
-            Order::DropArchives { digests } => self.drop_archives(digests).await,
         }
+        Ok(())
     }
 
-    async fn order_start(&mut self, spec: TaskSpec) -> Result<(), Failure> {
-        if self.stopping {
+    async fn order_start(&mut self, spec: TaskSpec, epoch: Epoch) -> Result<(), Failure> {
+        if self.stopping.is_some() {
             return Err(Failure::new(Code::NotReady, "this worker is stopping and takes no tasks"));
         }
         if !check_task_id(&spec.task) {
@@ -177,66 +177,34 @@ impl Actor {
         if self.context.archives.find(spec.digest).is_none() {
             return Err(Failure::new(Code::NotFound, format!("archive {} is not on this worker", spec.digest)));
         }
-        let task = spec.task.clone();
-        let action = match self.tasks.get_mut(&task) {
-            Some(known) => known.machine.order(spec, now()),
-            None => {
-                self.insert(Machine::new(spec, now()));
-                None
-            }
-        };
-        // Written before anything is done: an order that was acknowledged outlives a power cut.
-        let saved = self.save(&task).await;
-        self.act(&task, action).await;
-        self.tick().await;
-        saved.map_err(|error| Failure::new(Code::Internal, format!("task '{task}' cannot be saved: {error}")))
+        let id = spec.task.clone();
+        let task = self.tasks.entry(id.clone()).or_insert_with(|| {
+            let was_stopped = record::was_stopped(&self.context.folder.task(&id), epoch, spec.revision);
+            let machine = if was_stopped { Machine::stopped(spec.clone()) } else { Machine::new(spec.clone()) };
+            Task::new(machine, &self.context)
+        });
+        let before = task.machine.clone();
+        task.machine.order(spec, boot_ms());
+        // A change counts only when it is on disk: a worker that starts again must not take back a partition that it gave up.
+        task.save().await.map_err(|error| {
+            task.machine = before;
+            Failure::new(Code::Internal, format!("task '{id}' cannot be saved: {error}"))
+        })
     }
 
-    async fn stop(&mut self, task: &TaskId, then: AfterStop, grace: Duration) {
-        let Some(known) = self.tasks.get_mut(task) else { return };
-        let action = known.machine.stop(then, grace, now());
-        // Written first, so that a worker that is killed now still knows why the process ends.
-        let _ = self.save(task).await;
-        self.act(task, action).await;
-    }
-
-    fn insert(&mut self, machine: Machine) {
-        let task = machine.spec().task.clone();
-        let log = Arc::new(TaskLog::open(&self.context.folder.task(&task)));
-        self.logs.lock().unwrap_or_else(PoisonError::into_inner).insert(task.clone(), log);
-        self.tasks.insert(task, Task { machine, socket: None });
-    }
-
-    async fn tick(&mut self) {
-        let tasks: Vec<_> = self.tasks.keys().cloned().collect();
-        for task in tasks {
-            let Some(known) = self.tasks.get_mut(&task) else { continue };
-            if self.stopping && known.machine.process().is_none() {
-                continue;
-            }
-            let action = known.machine.tick(now());
-            self.act(&task, action).await;
+    async fn order_stop(&mut self, id: &TaskId, grace: u64, epoch: Epoch) {
+        let Some(task) = self.tasks.get_mut(id) else { return };
+        task.machine.stop(grace, boot_ms());
+        let _ = task.save().await;
+        let (folder, revision) = (self.context.folder.task(id), task.machine.spec().revision);
+        if let Err(error) = blocking(move || record::note_stop(&folder, epoch, revision)).await {
+            tracing::warn!(task = %id, %error, "the order to stop a task cannot be written down");
         }
     }
 
-    async fn ended(&mut self, (task, process, code): Ended) {
-        let Some(known) = self.tasks.get_mut(&task).filter(|known| known.machine.process() == Some(&process)) else {
-            return;
-        };
-        let app = known.machine.spec().app.clone();
-        let action = known.machine.ended(code, now());
-        tracing::info!(%task, code, state = %known.machine.status().state, "a task's process has ended");
-        if action.is_none() {
-            let _ = self.save(&task).await;
-        }
-        self.kill_rest(&app).await;
-        self.act(&task, action).await;
-    }
-
-    /// Once no task of an app has a process, and none answers a request: kills what they have left outside of their process groups.
+    /// Once no task of an app has a process, and none answers a request: kills what else runs as its user.
     async fn kill_rest(&self, app: &str) {
-        let runs = |task: &Task| task.machine.spec().app == app && task.machine.process().is_some();
-        if self.tasks.values().any(runs) {
+        if self.machines().filter_map(Machine::run).any(|run| run.spec().app == app) {
             return;
         }
         let (users, name) = (self.context.users.clone(), app.to_owned());
@@ -246,108 +214,37 @@ impl Actor {
         }
     }
 
-    async fn act(&mut self, task: &TaskId, action: Option<Action>) {
-        match action {
-            None => {}
-            Some(Action::Terminate(process)) => process.terminate(),
-            Some(Action::Kill(process)) => {
-                tracing::warn!(%task, "a task did not end after SIGTERM; sending SIGKILL");
-                process.kill();
-            }
-            Some(Action::Spawn) => self.spawn(task).await,
-            Some(Action::Forget) => {
-                self.tasks.remove(task);
-                self.logs.lock().unwrap_or_else(PoisonError::into_inner).remove(task);
-                self.forget_record(task).await;
-            }
-        }
+    fn archives_in_use(&self) -> BTreeSet<Digest> {
+        self.machines().flat_map(Machine::specs).map(|spec| spec.digest).collect()
     }
 
-    async fn spawn(&mut self, task: &TaskId) {
-        self.open_socket(task);
-        // The file says `starting` before there is a process, so that a worker that is killed now searches for one.
-        let saved = self.save(task).await;
-        let Some(known) = self.tasks.get_mut(task) else { return };
-        let spawned = match saved {
-            Ok(()) => spawn(known.machine.spec(), &self.context, known.socket.as_ref()),
-            Err(error) => Err(SpawnError::Record(error)),
-        };
-        match spawned {
-            Ok((process, child)) => {
-                known.machine.started(process.clone(), now());
-                self.watch_process(task.clone(), process, Some(child));
-            }
-            Err(error) => {
-                tracing::warn!(%task, %error, "a task cannot be started");
-                match error.is_permanent() {
-                    true => known.machine.fail(error.to_string(), now()),
-                    false => known.machine.retry(error.to_string(), now()),
-                }
-            }
-        }
-        let _ = self.save(task).await;
+    async fn drop_archives(&self, mut digests: Vec<Digest>) -> io::Result<()> {
+        let (in_use, archives) = (self.archives_in_use(), Arc::clone(&self.context.archives));
+        digests.retain(|digest| !in_use.contains(digest));
+        blocking(move || digests.into_iter().try_for_each(|digest| archives.remove(digest))).await
     }
 
-    fn watch_process(&mut self, task: TaskId, process: Process, child: Option<Child>) {
-        self.processes.spawn(async move {
-            let code = process.clone().ended(child).await;
-            (task, process, code)
-        });
-    }
-
-    /// Makes the task's data folder, and opens its socket again, since its specification may have changed.
-    fn open_socket(&mut self, task: &TaskId) {
-        let short_id = self.context.fence.known().short_id;
-        let Some(known) = self.tasks.get_mut(task) else { return };
-        // Closed first: both have the same path.
-        known.socket = None;
-        let (spec, context) = (known.machine.spec(), &self.context);
-        match context.users.make_data(spec).and_then(|user| context.sockets.open(spec, short_id, user)) {
-            Ok(socket) => known.socket = Some(socket),
-            Err(error) => tracing::error!(%task, %error, "the data folder or the app socket cannot be made"),
-        }
-    }
-
-    async fn drop_archives(&self, digests: Vec<Digest>) -> Result<(), Failure> {
-        let in_use = |digest: &Digest| self.tasks.values().any(|task| task.machine.spec().digest == *digest);
-        let unused: Vec<_> = digests.into_iter().filter(|digest| !in_use(digest)).collect();
-        let archives = Arc::clone(&self.context.archives);
-        let removing = blocking(move || unused.into_iter().try_for_each(|digest| archives.remove(digest)));
-        let failed = |error| Failure::unknown(Code::Internal, format!("an archive cannot be removed: {error}"));
-        removing.await.map_err(failed)
-    }
-
-    /// Writes a task's file, and logs when that fails.
-    async fn save(&self, task: &TaskId) -> io::Result<()> {
-        let Some(known) = self.tasks.get(task) else { return Ok(()) };
-        let (machine, folder) = (known.machine.clone(), self.context.folder.clone());
-        let written = blocking(move || record::write(&folder, &machine)).await;
-        written.inspect_err(|error| tracing::error!(%task, %error, "a task's file cannot be written"))
-    }
-
-    async fn forget_record(&self, task: &TaskId) {
-        let (gone, folder) = (task.clone(), self.context.folder.clone());
-        if let Err(error) = blocking(move || record::forget(&folder, &gone)).await {
-            tracing::error!(%task, %error, "a task's file cannot be removed");
+    /// Takes away what the janitor has found, unless a task has come that needs it.
+    async fn discard(&self, Garbage { folders, archives }: Garbage) {
+        // This counts as a use, so that an archive ages only after the end of its last task.
+        self.archives_in_use().into_iter().for_each(|digest| drop(self.context.archives.find(digest)));
+        let folder = &self.context.folder;
+        let mut unused = folders.iter().filter(|path| self.tasks.keys().all(|task| folder.task(task) != **path));
+        let moved = unused.try_for_each(|path| folder.throw_away(path));
+        if let Err(error) = moved.and(self.drop_archives(archives).await) {
+            tracing::warn!(%error, "files that are no longer needed cannot be removed");
         }
     }
 
     fn publish(&self) {
-        let now: Vec<_> = self.tasks.values().map(|task| task.machine.status()).collect();
-        self.statuses.send_if_modified(|before| {
-            let is_changed = *before != now;
-            *before = now;
-            is_changed
-        });
+        let now = boot_ms();
+        set(&self.statuses, self.machines().map(|machine| machine.status(now)).collect());
+        let exclusive = self.machines().filter(|machine| machine.needs_lease()).map(Machine::spec);
+        set(&self.exclusive, exclusive.map(|spec| (spec.task.clone(), spec.revision)).collect());
     }
 }
 
-fn now() -> Now {
-    let unix = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    Now { instant: Instant::now(), unix_ms: u64::try_from(unix.as_millis()).unwrap_or(u64::MAX) }
-}
-
-/// Does file work on a blocking thread.
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
-    tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
+/// Sends a value, if it is another one.
+fn set<T: PartialEq>(sender: &watch::Sender<T>, new: T) {
+    sender.send_if_modified(|value| std::mem::replace(value, new) != *value);
 }

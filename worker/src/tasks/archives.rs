@@ -1,16 +1,16 @@
 //! The archives that this worker holds, unpacked, each in a folder named by its digest.
 //!
-//! No folder gets a digest's name before all of the archive is verified. The owner decides which archives come and go; the
-//! supervisor knows which are in use.
+//! No folder gets a digest's name before all of the archive is verified. The owner sends archives and takes them away; the
+//! janitor removes those that are not used.
 
 use longshore_archive::{ArchiveError, Limits, unpack};
 use longshore_wire::{Code, Digest, Failure};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::{self, Read};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -25,6 +25,8 @@ pub(crate) struct Archives {
     held: watch::Sender<BTreeSet<Digest>>,
     /// Archives that arrive now. Two transfers of one archive would end in the same folder.
     arriving: Mutex<BTreeSet<Digest>>,
+    /// When each was last looked for.
+    used: Mutex<BTreeMap<Digest, Instant>>,
 }
 
 impl Archives {
@@ -39,7 +41,7 @@ impl Archives {
                 None => {}
             }
         }
-        Ok(Self { folder, held: watch::channel(held).0, arriving: Mutex::default() })
+        Ok(Self { folder, held: watch::channel(held).0, arriving: Mutex::default(), used: Mutex::default() })
     }
 
     /// Follows which archives are here.
@@ -49,7 +51,16 @@ impl Archives {
 
     /// Where an archive is unpacked, if it is here.
     pub(crate) fn find(&self, digest: Digest) -> Option<PathBuf> {
+        self.used.lock().unwrap_or_else(PoisonError::into_inner).insert(digest, Instant::now());
         self.held.borrow().contains(&digest).then(|| self.folder.join(digest.to_string()))
+    }
+
+    /// For how long each archive was not used, counted from the worker's start at most.
+    pub(super) fn ages(&self) -> Vec<(Duration, Digest)> {
+        let held = self.held.borrow().clone();
+        let mut used = self.used.lock().unwrap_or_else(PoisonError::into_inner);
+        used.retain(|digest, _| held.contains(digest));
+        held.into_iter().map(|digest| (used.entry(digest).or_insert_with(Instant::now).elapsed(), digest)).collect()
     }
 
     /// Receives an archive: verifies and unpacks it while it arrives. An archive that is here already is not read again.

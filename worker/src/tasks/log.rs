@@ -1,223 +1,149 @@
-//! One task's output: the file to which the task appends, and the older part.
+//! A task's log: lines `TIME RUN STREAM F|P TEXT` in a few files, each named after the position of its first byte.
 //!
-//! ```text
-//! log.1 (older) │ log (newer)        positions count all bytes since this worker started
-//! ```
-//!
-//! The task holds `log` open, so renaming it would not help. When it grows past its size, its content is copied to `log.1`, and
-//! the file is emptied. Bytes that are written between the last read and the emptying are lost. All functions block.
+//! One process writes at a time: the guard, or the worker when there is none. Writing never fails: what the disk does not take is
+//! counted, and a later line says so. All functions block.
 
+use crate::data_folder::make_private;
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, Read, Seek, SeekFrom};
-use std::os::unix::fs::OpenOptionsExt;
+use std::io::{self, Write as _};
+use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::SystemTime;
 
-/// Size at which `log` is copied and emptied.
-const MAX_FILE: u64 = 8 * 1024 * 1024;
-/// Bytes of one read.
-const BLOCK: u64 = 64 * 1024;
+/// Name of the log's folder in the task's.
+pub(super) const FOLDER: &str = "log";
+/// Most bytes of a file, and the files that are kept: 16 MiB for each task.
+const MAX_FILE: u64 = 4 * 1024 * 1024;
+const MAX_FILES: usize = 4;
 
-/// A task's output.
-#[derive(Debug)]
-pub(crate) struct TaskLog {
-    current: PathBuf,
-    older: PathBuf,
-    max: u64,
-    starts: Mutex<Starts>,
+/// The files of a log with their positions, oldest first.
+pub(super) fn files(folder: &Path) -> Vec<(u64, PathBuf)> {
+    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+    let mut files: Vec<_> =
+        entries.filter_map(|entry| Some((entry.file_name().to_str()?.parse().ok()?, entry.path()))).collect();
+    files.sort();
+    files
 }
 
-/// Positions of the first bytes of both files.
-#[derive(Debug)]
-struct Starts {
-    older: u64,
-    current: u64,
+/// Writes the lines of one run.
+pub(super) struct LogWriter {
+    folder: PathBuf,
+    run: u32,
+    /// The newest file, and its size.
+    file: Option<(File, u64)>,
+    /// Lines that could not be written, and why.
+    lost: Option<(usize, io::Error)>,
 }
 
-/// Bytes at a position.
-#[derive(Debug)]
-pub(crate) struct Chunk {
-    /// Position of the first byte: after the requested one when the bytes between are gone.
-    pub(crate) at: u64,
-    /// Empty at the end.
-    pub(crate) bytes: Vec<u8>,
-}
-
-impl Chunk {
-    /// The position after it.
-    #[cfg(test)]
-    fn next(&self) -> u64 {
-        self.at + self.bytes.len() as u64
-    }
-}
-
-impl TaskLog {
-    /// The output in a task's folder.
-    pub(crate) fn open(folder: &Path) -> Self {
-        Self::sized(folder, MAX_FILE)
+impl LogWriter {
+    /// For the task with this folder.
+    pub(super) fn new(task: &Path, run: u32) -> Self {
+        Self { folder: task.join(FOLDER), run, file: None, lost: None }
     }
 
-    fn sized(folder: &Path, max: u64) -> Self {
-        let older = folder.join("log.1");
-        let starts = Mutex::new(Starts { older: 0, current: size(&older) });
-        Self { current: folder.join("log"), older, max, starts }
+    /// Writes a sentence about the run.
+    pub(super) fn event(&mut self, text: &str) {
+        self.write("event", format!("{text}\n").as_bytes());
     }
 
-    /// The file that the task appends to.
-    pub(crate) fn path(&self) -> &Path {
-        &self.current
-    }
-
-    fn starts(&self) -> MutexGuard<'_, Starts> {
-        self.starts.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Position after the last byte.
-    pub(crate) fn end(&self) -> u64 {
-        self.starts().current + size(&self.current)
-    }
-
-    /// Up to [`BLOCK`] bytes from a position on.
-    pub(crate) fn read(&self, at: u64) -> io::Result<Chunk> {
-        let starts = self.starts();
-        if at < starts.current {
-            let from = at.max(starts.older);
-            let bytes = read_block(&self.older, from - starts.older, BLOCK)?;
-            if !bytes.is_empty() {
-                return Ok(Chunk { at: from, bytes });
-            }
+    /// Writes lines, of which the last one may have no end. Returns their size in the log.
+    pub(super) fn write(&mut self, stream: &str, text: &[u8]) -> u64 {
+        if text.is_empty() {
+            return 0;
         }
-        let at = at.max(starts.current);
-        Ok(Chunk { at, bytes: read_block(&self.current, at - starts.current, BLOCK)? })
+        let head = format!("{} {}", humantime::format_rfc3339_millis(SystemTime::now()), self.run);
+        let (mut lines, mut count) = (Vec::new(), 0);
+        if let Some((lost, why)) = self.lost.take() {
+            lines.extend(format!("{head} event F up to {lost} lines of output are lost: {why}\n").bytes());
+            count = lost;
+        }
+        let (full, part) = (format!("{head} {stream} F "), format!("{head} {stream} P "));
+        for line in text.split_inclusive(|byte| *byte == b'\n') {
+            let (head, line) = line.strip_suffix(b"\n").map_or((&part, line), |line| (&full, line));
+            lines.extend_from_slice(head.as_bytes());
+            lines.extend_from_slice(line);
+            lines.push(b'\n');
+            count += 1;
+        }
+        self.lost = self.append(&lines).err().map(|why| (count, why));
+        lines.len() as u64
     }
 
-    /// Where the last `lines` lines begin; `None` for all that is kept.
-    pub(crate) fn tail(&self, lines: Option<u64>) -> io::Result<u64> {
-        let end = self.end();
-        let first = self.starts().older;
-        let Some(lines) = lines else { return Ok(first) };
-        if lines == 0 {
-            return Ok(end);
-        }
-        let mut found = 0;
-        let mut upper = end;
-        while upper > first {
-            let lower = upper.saturating_sub(BLOCK).max(first);
-            let mut block = Vec::new();
-            while lower + (block.len() as u64) < upper {
-                let chunk = self.read(lower + block.len() as u64)?;
-                if chunk.bytes.is_empty() {
-                    break;
-                }
-                block.extend(chunk.bytes);
-            }
-            block.truncate(usize::try_from(upper - lower).unwrap_or(usize::MAX));
-            for (index, _) in block.iter().enumerate().rev().filter(|(_, byte)| **byte == b'\n') {
-                let after = lower + index as u64 + 1;
-                // The newline at the end closes the last line, and begins no other.
-                found += u64::from(after != end);
-                if found == lines {
-                    return Ok(after);
-                }
-            }
-            upper = lower;
-        }
-        Ok(first)
-    }
-
-    /// Copies the output and empties its file, when it has grown past its size.
-    pub(crate) fn rotate(&self) -> io::Result<()> {
-        let mut starts = self.starts();
-        let size = size(&self.current);
-        if size <= self.max {
-            return Ok(());
-        }
-        let from = size - self.max;
-        let copied = self.copy_to_older(from);
-        // Emptied even when the copy fails: on a full disk the output must not grow.
-        OpenOptions::new().write(true).open(&self.current)?.set_len(0)?;
-        let until = starts.current + size;
-        *starts = Starts { older: starts.current + from, current: until };
-        copied
-    }
-
-    fn copy_to_older(&self, from: u64) -> io::Result<()> {
-        let new = self.older.with_extension("new");
-        let copy = || {
-            let mut source = File::open(&self.current)?;
-            source.seek(SeekFrom::Start(from))?;
-            let mut out = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
-            io::copy(&mut source.take(self.max), &mut out)?;
-            fs::rename(&new, &self.older)
+    fn append(&mut self, lines: &[u8]) -> io::Result<()> {
+        let more = lines.len() as u64;
+        let (mut file, size) = match self.file.take() {
+            Some((file, size)) if size + more <= MAX_FILE => (file, size),
+            _ => self.open(more)?,
         };
-        copy().inspect_err(|_| {
-            let _ = fs::remove_file(&new);
-            let _ = fs::remove_file(&self.older);
-        })
+        file.write_all(lines)?;
+        self.file = Some((file, size + more));
+        Ok(())
+    }
+
+    /// The newest file if it has room for `more` bytes, else a new one.
+    fn open(&self, more: u64) -> io::Result<(File, u64)> {
+        let open = |path: &Path| OpenOptions::new().read(true).append(true).create(true).mode(0o600).open(path);
+        let (files, mut position) = (files(&self.folder), 0);
+        if let Some((start, path)) = files.last() {
+            let file = open(path)?;
+            let size = cut_to_whole_lines(&file)?;
+            if size + more <= MAX_FILE {
+                return Ok((file, size));
+            }
+            position = start + size;
+        }
+        make_private(&self.folder)?;
+        files.iter().rev().skip(MAX_FILES - 1).try_for_each(|(_, path)| fs::remove_file(path))?;
+        Ok((open(&self.folder.join(format!("{position:020}")))?, 0))
     }
 }
 
-fn size(path: &Path) -> u64 {
-    fs::metadata(path).map_or(0, |metadata| metadata.len())
-}
-
-fn read_block(path: &Path, from: u64, max: u64) -> io::Result<Vec<u8>> {
-    let mut file = match File::open(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        other => other?,
-    };
-    file.seek(SeekFrom::Start(from))?;
-    let mut bytes = Vec::new();
-    file.take(max).read_to_end(&mut bytes)?;
-    Ok(bytes)
+/// Removes half a line that a full disk or a power cut has left. Returns the new size.
+fn cut_to_whole_lines(file: &File) -> io::Result<u64> {
+    let (mut size, mut block) = (file.metadata()?.len(), [0; 4096]);
+    while size > 0 {
+        let from = size.saturating_sub(block.len() as u64);
+        let count = file.read_at(&mut block, from)?;
+        size = from;
+        if let Some(end) = block[..count].iter().rposition(|byte| *byte == b'\n') {
+            size += end as u64 + 1;
+            break;
+        }
+    }
+    file.set_len(size).map(|()| size)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::io::Write;
 
-    fn all(log: &TaskLog, mut at: u64) -> String {
-        let mut text = Vec::new();
-        loop {
-            let chunk = log.read(at).unwrap();
-            if chunk.bytes.is_empty() {
-                return String::from_utf8(text).unwrap();
-            }
-            at = chunk.next();
-            text.extend(chunk.bytes);
-        }
+    #[test]
+    fn a_flood_is_bounded_and_positions_have_no_gaps() {
+        let dir = tempfile::tempdir().unwrap();
+        let (mut log, line) = (LogWriter::new(dir.path(), 1), [b'x'; 16_000]);
+        let written: u64 = (0..1500).map(|_| log.write("stdout", &line)).sum();
+        let files = files(&log.folder);
+        assert_eq!(files.len(), MAX_FILES);
+        let end = files.iter().fold(files[0].0, |position, (start, path)| {
+            let size = path.metadata().unwrap().len();
+            assert!(*start == position && size <= MAX_FILE);
+            position + size
+        });
+        assert_eq!(end, written);
     }
 
     #[test]
-    fn a_reader_sees_every_byte_across_a_rotation() {
+    fn after_a_full_disk_the_log_has_whole_lines_and_says_what_is_lost() {
         let dir = tempfile::tempdir().unwrap();
-        let log = TaskLog::sized(dir.path(), 100);
-        let mut writer = OpenOptions::new().append(true).create(true).open(log.path()).unwrap();
-        for number in 0..20 {
-            writeln!(writer, "line {number:03}").unwrap();
-        }
-        let seen = log.read(0).unwrap();
-        assert_eq!(seen.next(), 180);
-        writeln!(writer, "line 020").unwrap();
-        log.rotate().unwrap();
-        assert_eq!(size(log.path()), 0);
-        writeln!(writer, "line 021").unwrap();
-        assert_eq!(all(&log, seen.next()), "line 020\nline 021\n");
-        assert_eq!(all(&log, log.tail(Some(3)).unwrap()), "line 019\nline 020\nline 021\n");
-        assert!(all(&log, log.tail(None).unwrap()).len() <= 109);
-        assert_eq!(all(&log, log.tail(Some(0)).unwrap()), "");
-        let again = TaskLog::sized(dir.path(), 100);
-        assert_eq!(all(&again, again.tail(Some(2)).unwrap()), "line 020\nline 021\n");
-    }
-
-    #[test]
-    fn the_tail_of_a_short_or_missing_output_is_all_of_it() {
-        let dir = tempfile::tempdir().unwrap();
-        let log = TaskLog::sized(dir.path(), 1000);
-        assert_eq!(all(&log, log.tail(Some(5)).unwrap()), "");
-        fs::write(log.path(), "one\ntwo").unwrap();
-        assert_eq!(all(&log, log.tail(Some(1)).unwrap()), "two");
-        assert_eq!(all(&log, log.tail(Some(9)).unwrap()), "one\ntwo");
+        LogWriter::new(dir.path(), 1).write("stdout", b"one\n\npart");
+        let mut log = LogWriter::new(dir.path(), 2);
+        log.append(b"half a li").unwrap();
+        log.file = Some((OpenOptions::new().write(true).open("/dev/full").unwrap(), 0));
+        log.write("stdout", b"a\nb\n");
+        log.write("stderr", b"c\n");
+        let text = fs::read_to_string(&files(&log.folder)[0].1).unwrap();
+        let lines: Vec<_> = text.lines().map(|line| line.split_once("Z ").unwrap().1).collect();
+        let lost = "2 event F up to 2 lines of output are lost: No space left on device (os error 28)";
+        assert_eq!(lines, ["1 stdout F one", "1 stdout F ", "1 stdout P part", lost, "2 stderr F c"]);
     }
 }

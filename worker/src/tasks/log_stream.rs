@@ -1,12 +1,12 @@
 //! Sends a task's output to an operator.
 
-use super::log::{Chunk, TaskLog};
+use super::{blocking, log};
 use longshore_transport::{Stream, failure_of};
 use longshore_wire::task::TaskStatus;
 use longshore_wire::worker::LogRequest;
 use longshore_wire::{Code, Failure, TaskId};
-use std::io;
-use std::sync::Arc;
+use std::io::{self, Seek as _};
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::watch;
@@ -17,7 +17,7 @@ const POLL: Duration = Duration::from_millis(150);
 /// Sends the requested output, then finishes the stream.
 pub(crate) async fn serve(
     request: LogRequest,
-    log: Option<Arc<TaskLog>>,
+    log: Option<PathBuf>,
     statuses: watch::Receiver<Vec<TaskStatus>>,
     mut stream: Stream,
 ) {
@@ -36,29 +36,25 @@ pub(crate) async fn serve(
 
 async fn send(
     request: &LogRequest,
-    log: &Arc<TaskLog>,
+    log: &Path,
     statuses: &watch::Receiver<Vec<TaskStatus>>,
     stream: &mut Stream,
 ) -> io::Result<()> {
-    let lines = request.tail;
-    let (mut at, end) = blocking(log, move |log| Ok((log.tail(lines)?, log.end()))).await?;
+    let (mut at, mut tail) = (0, request.tail);
     loop {
         // Checked before the read, so that the last read has all that the task wrote before it ended.
         let live = request.follow && is_live(statuses, &request.task);
-        let Chunk { at: found, mut bytes } = blocking(log, move |log| log.read(at)).await?;
-        if !request.follow {
-            bytes.truncate(usize::try_from(end.saturating_sub(found)).unwrap_or(usize::MAX));
-        }
-        if bytes.is_empty() {
-            if !live {
-                return Ok(());
-            }
-            idle(stream).await?;
-            continue;
-        }
-        at = found + bytes.len() as u64;
-        stream.write_all(&bytes).await?;
+        let folder = log.to_owned();
+        let (next, bytes) = blocking(move || read(&folder, at)).await?;
+        at = next;
+        let lines: Vec<_> = bytes.split_inclusive(|byte| *byte == b'\n').collect();
+        let wanted = tail.take().and_then(|tail| usize::try_from(tail).ok()).unwrap_or(usize::MAX);
+        stream.write_all(&lines[lines.len().saturating_sub(wanted)..].concat()).await?;
         stream.flush().await?;
+        if !live {
+            return Ok(());
+        }
+        idle(stream).await?;
     }
 }
 
@@ -82,10 +78,17 @@ fn is_live(statuses: &watch::Receiver<Vec<TaskStatus>>, task: &TaskId) -> bool {
     statuses.borrow().iter().any(|status| status.task == *task && !status.state.is_final())
 }
 
-async fn blocking<T: Send + 'static>(
-    log: &Arc<TaskLog>,
-    work: impl FnOnce(&TaskLog) -> io::Result<T> + Send + 'static,
-) -> io::Result<T> {
-    let log = Arc::clone(log);
-    tokio::task::spawn_blocking(move || work(&log)).await.map_err(io::Error::other)?
+/// The whole lines from a position on, and the position after them.
+fn read(folder: &Path, mut at: u64) -> io::Result<(u64, Vec<u8>)> {
+    let mut lines = Vec::new();
+    for (start, path) in log::files(folder) {
+        let Ok(mut file) = std::fs::File::open(path) else { continue };
+        let before = lines.len();
+        at = at.max(start);
+        file.seek(io::SeekFrom::Start(at - start))?;
+        io::copy(&mut file, &mut lines)?;
+        lines.truncate(lines.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1));
+        at += (lines.len() - before) as u64;
+    }
+    Ok((at, lines))
 }

@@ -8,6 +8,7 @@ use rustix::fs::Mode;
 use rustix::mount::{MountFlags, MountPropagationFlags, mount, mount_bind_recursive, mount_change};
 use rustix::process::umask;
 use rustix::thread::UnshareFlags;
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -16,19 +17,20 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 /// What an app needs below closed folders.
-#[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Passage {
+#[derive(Debug, Default, PartialEq, Eq, Clone, Serialize, Deserialize)]
+pub(crate) struct Passage {
     /// The closed folders; of several above each other the uppermost.
     closed: BTreeSet<PathBuf>,
-    /// The folders below them that the app needs.
+    /// The folders and files below them that the app needs.
     needed: BTreeSet<PathBuf>,
 }
 
 impl Passage {
-    /// For a program in the data folder; `None` where the app can go by itself.
+    /// For the data folder and a program; `None` where the app can go by itself.
     pub(super) fn find(data: &Path, program: &Path) -> Option<Self> {
         let mut passage = Self::default();
-        for needed in installations(program).into_iter().chain([data.to_owned()]) {
+        let runtime = (!program.starts_with(data)).then(|| program.to_owned());
+        for needed in installations(program).into_iter().chain(runtime).chain([data.to_owned()]) {
             if let Some(closed) = needed.ancestors().skip(1).filter(|folder| is_closed(folder)).last() {
                 passage.closed.insert(closed.to_owned());
                 passage.needed.insert(needed);
@@ -37,15 +39,20 @@ impl Passage {
         (!passage.needed.is_empty()).then_some(passage)
     }
 
-    /// The closed folders, for people.
-    pub(super) fn closed(&self) -> String {
-        let shown: Vec<_> = self.closed.iter().map(|folder| folder.display().to_string()).collect();
-        shown.join(" and ")
+    /// Gives the calling thread mounts of its own, with the passage. Processes that it starts inherit them.
+    pub(super) fn open(&self) -> io::Result<()> {
+        self.mount().map_err(|error| {
+            let closed: Vec<_> = self.closed.iter().map(|folder| folder.display().to_string()).collect();
+            io::Error::other(format!(
+                "apps may not enter {}, and the worker cannot lead them through ({error}); run `chmod o+x` on it, or set \
+                 another node.data_dir",
+                closed.join(" and ")
+            ))
+        })
     }
 
-    /// Gives the calling thread mounts of its own, with the passage. Processes that it starts inherit them.
     #[expect(deprecated, reason = "its replacement is unsafe because of a flag that is not used here")]
-    pub(super) fn open(&self) -> io::Result<()> {
+    fn mount(&self) -> io::Result<()> {
         // Also gives the thread a mask for new files of its own.
         rustix::thread::unshare(UnshareFlags::NEWNS)?;
         // What is mounted on the machine from now on is seen here, but not the other way round.
@@ -58,7 +65,12 @@ impl Passage {
             mount("longshore", folder.as_path(), "tmpfs", MountFlags::NOSUID | MountFlags::NODEV, options)?;
         }
         for (path, folder) in needed {
-            fs::create_dir_all(path)?;
+            if folder.metadata()?.is_dir() {
+                fs::create_dir_all(path)?;
+            } else if !path.exists() {
+                path.parent().map_or(Ok(()), fs::create_dir_all)?;
+                File::create(path)?;
+            }
             mount_bind_recursive(format!("/proc/self/fd/{}", folder.as_raw_fd()), path.as_path())?;
         }
         umask(mask);

@@ -9,9 +9,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fs;
 use std::io;
-use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
-use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
 use std::time::Duration;
 use tokio::io::{Interest, unix::AsyncFd};
@@ -51,9 +49,8 @@ impl Process {
         Self { pid, start: 0, boot: String::new() }
     }
 
-    #[cfg(test)]
-    pub(crate) const fn fake(pid: i32) -> Self {
-        Self::vanished(pid)
+    pub(super) const fn pid(&self) -> i32 {
+        self.pid
     }
 
     /// Whether it still runs. When this worker has no file descriptor or memory left to check, the answer is yes: a wrong no
@@ -67,14 +64,11 @@ impl Process {
         }
     }
 
-    /// Sends SIGTERM to its group.
-    pub(crate) fn terminate(&self) {
-        self.signal(Signal::TERM);
-    }
-
     /// Sends SIGKILL to its group.
     pub(crate) fn kill(&self) {
-        self.signal(Signal::KILL);
+        if self.is_alive() {
+            self.kill_group();
+        }
     }
 
     /// Sends SIGKILL to its group, also when it has ended itself. Only for a child whose exit code was not read yet.
@@ -82,14 +76,7 @@ impl Process {
         signal_group(self.pid, Signal::KILL);
     }
 
-    fn signal(&self, signal: Signal) {
-        if self.is_alive() {
-            signal_group(self.pid, signal);
-        }
-    }
-
-    /// Resolves when it has ended. Returns the exit code if it was a child of this worker. Then kills the rest of its group, so
-    /// that a restarted task does not run beside its old processes.
+    /// Resolves when it has ended. Returns the exit code if it was a child of this worker. Then kills the rest of its group.
     ///
     /// A child is still a zombie then, so its pid cannot have been reused. One of another process is reaped by init; for
     /// another group to get its number, the whole pid range would have to be used within microseconds.
@@ -137,7 +124,12 @@ impl Process {
     }
 }
 
-fn signal_group(pid: i32, signal: Signal) {
+pub(super) fn signal_one(pid: i32, signal: Signal) {
+    // It may have ended.
+    let _ = Pid::from_raw(pid).map(|pid| kill_process(pid, signal));
+}
+
+pub(super) fn signal_group(pid: i32, signal: Signal) {
     let Some(pid) = Pid::from_raw(pid) else { return };
     match kill_process_group(pid, signal) {
         Ok(()) | Err(rustix::io::Errno::SRCH) => {}
@@ -148,7 +140,7 @@ fn signal_group(pid: i32, signal: Signal) {
 }
 
 /// 0 to 255, or 128 + the signal's number, as shells do.
-fn exit_code(status: ExitStatus) -> i32 {
+pub(super) fn exit_code(status: ExitStatus) -> i32 {
     status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or(0))
 }
 
@@ -167,26 +159,19 @@ fn running_since(stat: &str) -> Option<u64> {
     }
 }
 
-/// The processes that lead a group and whose environment names a task's data folder below `tasks`, by that folder.
-///
-/// Finds a process whose worker was killed before it wrote down the pid. Any process can claim to be a task: it is believed
-/// only if the folder belongs to its user.
-pub(crate) fn leaders_below(tasks: &Path) -> BTreeMap<PathBuf, Process> {
-    let mut found: BTreeMap<PathBuf, Process> = BTreeMap::new();
-    for pid in pids().filter(|pid| leads_its_group(*pid)) {
-        let Ok(environment) = fs::read(format!("/proc/{pid}/environ")) else { continue };
-        let Some(data) = data_of(&environment, tasks) else { continue };
-        let owner = fs::symlink_metadata(&data).ok().map(|data| data.uid());
-        if owner.is_some()
-            && owner == user_of(pid)
-            && let Ok(process) = Process::find(pid)
-        {
-            // A task may have made further groups. Its own is the oldest.
-            let oldest = found.entry(data).or_insert_with(|| process.clone());
-            if process.start < oldest.start {
-                *oldest = process;
-            }
+/// All processes below this one, with their groups; but not `except` and those below it.
+pub(super) fn descendants(except: Option<i32>) -> Vec<(i32, i32)> {
+    let mut children: BTreeMap<i32, Vec<(i32, i32)>> = BTreeMap::new();
+    for pid in pids().filter(|pid| Some(*pid) != except) {
+        if let Some((parent, group)) = parent_and_group(pid) {
+            children.entry(parent).or_default().push((pid, group));
         }
+    }
+    let (mut found, mut parents) = (Vec::new(), vec![std::process::id().cast_signed()]);
+    while let Some(parent) = parents.pop() {
+        let below = children.remove(&parent).unwrap_or_default();
+        parents.extend(below.iter().map(|(pid, _)| pid));
+        found.extend(below);
     }
     found
 }
@@ -194,10 +179,7 @@ pub(crate) fn leaders_below(tasks: &Path) -> BTreeMap<PathBuf, Process> {
 /// Kills all processes of an app's user. Blocks.
 pub(super) fn kill_all_of(User(id): User) -> io::Result<()> {
     // They may be as many as the user can have. Then there would be no place for the one that kills.
-    for pid in pids().filter(|pid| user_of(*pid) == Some(id)).filter_map(Pid::from_raw) {
-        // It may have ended.
-        let _ = kill_process(pid, Signal::KILL);
-    }
+    pids().filter(|pid| user_of(*pid) == Some(id)).for_each(|pid| signal_one(pid, Signal::KILL));
     // The system kills all processes of the calling user in one step, so none escapes by starting others meanwhile.
     let mut killer = Command::new("/bin/sh");
     killer.args(["-c", "kill -9 -1"]).uid(id).gid(id).env_clear().current_dir("/");
@@ -219,16 +201,11 @@ fn user_of(pid: i32) -> Option<u32> {
     status.lines().find_map(|line| line.strip_prefix("Uid:")?.split_ascii_whitespace().next()?.parse().ok())
 }
 
-fn data_of(environment: &[u8], tasks: &Path) -> Option<PathBuf> {
-    let mut variables = environment.split(|byte| *byte == 0).filter_map(|variable| std::str::from_utf8(variable).ok());
-    let data = Path::new(variables.find_map(|variable| variable.strip_prefix("LONGSHORE_DATA="))?);
-    data.starts_with(tasks).then(|| data.to_owned())
-}
-
-/// Field 5 of `/proc/PID/stat` is the group.
-fn leads_its_group(pid: i32) -> bool {
-    let group = |stat: &str| stat.rsplit_once(')')?.1.split_ascii_whitespace().nth(2)?.parse::<i32>().ok();
-    stat(pid).is_ok_and(|stat| group(&stat) == Some(pid))
+/// Fields 4 and 5 of `/proc/PID/stat`.
+fn parent_and_group(pid: i32) -> Option<(i32, i32)> {
+    let stat = stat(pid).ok()?;
+    let mut fields = stat.rsplit_once(')')?.1.split_ascii_whitespace().skip(1).map(|field| field.parse().ok());
+    fields.next()?.zip(fields.next()?)
 }
 
 #[cfg(test)]

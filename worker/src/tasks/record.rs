@@ -1,22 +1,18 @@
-//! A task's file, so that a worker that was killed finds the task again.
-//!
-//! Written before each step that must not be forgotten: before a process is made, and as soon as its pid is known.
+//! A task's file, so that a worker that was killed finds the task again. Written before each step that must not be forgotten.
 
 use super::machine::Machine;
 use crate::data_folder::{DataFolder, check_task_id, make_private, replace};
-use longshore_wire::TaskId;
+use longshore_wire::{Epoch, TaskId};
 use serde::{Deserialize, Serialize};
 use std::fs;
 use std::io;
 use std::path::Path;
-use std::time::{Duration, SystemTime};
 
 /// Version of the format.
 const FORMAT: u32 = 1;
-/// How long the output and the data of a forgotten task are kept: long enough to find out what happened, and to find the
-/// data again when the instance is started anew.
-const KEEP_FORGOTTEN: Duration = Duration::from_secs(7 * 24 * 3600);
-const NAME: &str = "task.json";
+pub(super) const NAME: &str = "task.json";
+/// The last order to stop: the owner's epoch and the task's revision.
+const STOPPED: &str = "stopped.json";
 
 /// The file's content.
 #[derive(Serialize, Deserialize)]
@@ -25,103 +21,64 @@ struct Record<T> {
     task: T,
 }
 
-/// Writes a task's file. It is on disk when this returns.
-pub(super) fn write(folder: &DataFolder, task: &Machine) -> io::Result<()> {
-    let path = folder.task(&task.spec().task);
-    make_private(&path)?;
-    replace(&path.join(NAME), &serde_json::to_vec_pretty(&Record { format: FORMAT, task })?)
+pub(super) fn content(task: &Machine) -> io::Result<Vec<u8>> {
+    Ok(serde_json::to_vec_pretty(&Record { format: FORMAT, task })?)
 }
 
-/// All tasks. A damaged file is renamed and reported: it must not keep the other tasks from running.
-pub(super) fn read_all(folder: &DataFolder) -> io::Result<Vec<Machine>> {
+/// Writes the file in a task's folder. It is on disk when this returns.
+pub(super) fn write(folder: &Path, content: &[u8]) -> io::Result<()> {
+    make_private(folder)?;
+    replace(&folder.join(NAME), content)
+}
+
+/// All tasks that have a folder, and their files. A damaged one is renamed and reported: it must not keep the other tasks from running.
+pub(super) fn read_all(folder: &DataFolder) -> io::Result<Vec<(TaskId, Option<Machine>)>> {
     let mut tasks = Vec::new();
     for entry in fs::read_dir(folder.tasks())? {
-        let path = entry?.path().join(NAME);
-        match read(&path) {
-            Ok(task) => tasks.push(task),
-            Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {}
-            Err(error) => {
-                let aside = path.with_extension("damaged");
-                let renamed = fs::rename(&path, &aside).is_ok();
+        let task = TaskId(entry?.file_name().to_string_lossy().into_owned());
+        let path = folder.task(&task).join(NAME);
+        let machine = read(&path, &task).inspect_err(|error| {
+            if !matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) {
+                let renamed = fs::rename(&path, path.with_extension("damaged")).is_ok();
                 tracing::error!(path = %path.display(), %error, renamed, "a task's file is damaged; the task is ignored");
             }
-        }
+        });
+        tasks.push((task, machine.ok()));
     }
     Ok(tasks)
 }
 
-fn read(path: &Path) -> io::Result<Machine> {
+fn read(path: &Path, expected: &TaskId) -> io::Result<Machine> {
     let record: Record<Machine> = serde_json::from_slice(&fs::read(path)?)?;
     if record.format != FORMAT {
         return Err(io::Error::other(format!("it has format {}; this release reads {FORMAT}", record.format)));
     }
     let task = &record.task.spec().task;
-    let folder = path.parent().and_then(Path::file_name).and_then(|name| name.to_str());
-    if folder != Some(task.as_str()) || !check_task_id(task) {
+    if task != expected || !check_task_id(task) {
         return Err(io::Error::other(format!("it belongs to task '{task}', not to its folder")));
     }
     Ok(record.task)
 }
 
-/// Removes a task's file. Its output and its data stay for [`KEEP_FORGOTTEN`].
-pub(super) fn forget(folder: &DataFolder, task: &TaskId) -> io::Result<()> {
-    match fs::remove_file(folder.task(task).join(NAME)) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => sweep(folder),
+/// Removes the file in a task's folder. The janitor removes the rest.
+pub(super) fn forget(folder: &Path) -> io::Result<()> {
+    match fs::remove_file(folder.join(NAME)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed.and_then(|()| fs::File::open(folder)?.sync_all()),
     }
 }
 
-/// Removes what tasks left that were forgotten long ago. What cannot be removed is reported and stays.
-pub(super) fn sweep(folder: &DataFolder) -> io::Result<()> {
-    for entry in fs::read_dir(folder.tasks())? {
-        let path = entry?.path();
-        if let Err(error) = sweep_one(&path) {
-            tracing::warn!(path = %path.display(), %error, "the files of a forgotten task cannot be removed");
-        }
-    }
-    Ok(())
-}
-
-fn sweep_one(path: &Path) -> io::Result<()> {
-    // The folder was last changed when the task's file was removed.
-    let age = SystemTime::now().duration_since(fs::symlink_metadata(path)?.modified()?).unwrap_or_default();
-    if age <= KEEP_FORGOTTEN || path.join(NAME).exists() {
+/// Writes down an order to stop, so that a late order cannot start this revision again.
+pub(super) fn note_stop(folder: &Path, epoch: Epoch, revision: u64) -> io::Result<()> {
+    if was_stopped(folder, epoch, revision) {
         return Ok(());
     }
-    if rustix::process::geteuid().is_root() {
-        // Changes no modes on its way, so the app's user cannot lead it out of the folder with a link.
-        return fs::remove_dir_all(path);
-    }
-    // Plain removal fails in folders that the task has made read-only.
-    longshore_archive::remove(path)
+    replace(&folder.join(STOPPED), &serde_json::to_vec(&(epoch, revision))?)
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::data_folder::DataFolder;
-    use std::os::unix::fs::PermissionsExt;
-
-    fn age(path: &Path) {
-        let file = fs::File::open(path).unwrap();
-        file.set_modified(SystemTime::now() - KEEP_FORGOTTEN - Duration::from_secs(60)).unwrap();
-    }
-
-    #[test]
-    fn old_files_of_forgotten_tasks_are_removed() {
-        let dir = tempfile::tempdir().unwrap();
-        let folder = DataFolder::open(dir.path()).unwrap();
-        let stray = folder.tasks().join("stray");
-        fs::write(&stray, "no task's").unwrap();
-        age(&stray);
-        std::os::unix::fs::symlink("/nowhere", folder.tasks().join("dangling")).unwrap();
-        let left = folder.tasks().join("old-1");
-        fs::create_dir_all(left.join("data/sealed")).unwrap();
-        fs::write(left.join("data/sealed/file"), "").unwrap();
-        fs::set_permissions(left.join("data/sealed"), fs::Permissions::from_mode(0o555)).unwrap();
-        age(&left);
-        sweep(&folder).unwrap();
-        assert!(!left.exists());
-        assert!(read_all(&folder).unwrap().is_empty());
-    }
+/// Whether this owner has stopped this revision. Orders of earlier owners are refused anyway. A later one knows of the stop, unless
+/// the cluster was restored from a snapshot, and then the task shall run.
+pub(super) fn was_stopped(folder: &Path, epoch: Epoch, revision: u64) -> bool {
+    let note = serde_json::from_slice::<(Epoch, u64)>(&fs::read(folder.join(STOPPED)).unwrap_or_default());
+    note.is_ok_and(|(by, stopped)| by == epoch && revision <= stopped)
 }

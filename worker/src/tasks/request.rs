@@ -16,7 +16,7 @@ use tokio::process::Child;
 use tokio::sync::mpsc;
 
 /// The folder of all requests beside those of the tasks. Every task has a number at the end of its name.
-const FOLDER: &str = "requests";
+pub(super) const FOLDER: &str = "requests";
 
 /// Keeps what the app's user runs, until this is dropped. Then the supervisor ends what is left.
 pub(crate) struct Running {
@@ -65,8 +65,8 @@ impl Supervisor {
             let answering = Some(context.users.begin_answer(&spec.app));
             let running = Running { app: spec.app.clone(), answering, sender };
             let made = context.users.make_data(&spec).and_then(|user| {
-                // Folders of tasks that were not used for a week are removed.
-                File::open(context.folder.task(&spec.task))?.set_modified(SystemTime::now())?;
+                // The janitor removes folders that were not used for long.
+                File::open(context.folder.task_data(&spec))?.set_modified(SystemTime::now())?;
                 Ok(user)
             });
             let user = made.map_err(|error| failed(&format!("its data folder cannot be made: {error}")))?;

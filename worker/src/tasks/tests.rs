@@ -1,9 +1,13 @@
 //! The supervisor with real processes.
 
+mod guards;
+
+use super::process::signal_one;
 use super::*;
 use crate::testing::{context, eventually};
 use longshore_wire::Digest;
-use longshore_wire::task::{Limits, RestartPolicy, TaskSpec};
+use longshore_wire::task::{Limits, Ready, RestartPolicy, TaskSpec, TaskState};
+use rustix::process::Signal;
 use std::fs;
 use std::path::Path;
 use std::time::Instant;
@@ -36,7 +40,9 @@ impl Rig {
     }
 
     fn output(&self) -> String {
-        fs::read_to_string(self.folder.task(&self.spec.task).join("log")).unwrap_or_default()
+        let files = log::files(&self.folder.task(&self.spec.task).join(log::FOLDER));
+        let all: String = files.iter().map(|(_, path)| fs::read_to_string(path).unwrap()).collect();
+        all.split_inclusive('\n').filter_map(|line| line.splitn(5, ' ').nth(4)).collect()
     }
 
     async fn order(&self, order: Order) -> Result<(), Failure> {
@@ -75,6 +81,10 @@ fn is_running(pid: i32) -> bool {
     process::Process::find(pid).is_ok()
 }
 
+async fn gone(pids: &[i32]) {
+    eventually("the end of the processes", || (!pids.iter().copied().any(is_running)).then_some(())).await;
+}
+
 #[tokio::test]
 async fn a_task_gets_its_environment_and_ends() {
     let dir = tempfile::tempdir().unwrap();
@@ -85,13 +95,13 @@ async fn a_task_gets_its_environment_and_ends() {
     spec.args.insert("room".into(), "blue".into());
     spec.entry.push("given".into());
     rig.run(&spec).await.unwrap();
-    let status = rig.reaches(TaskState::Stopped).await;
+    let status = rig.reaches(TaskState::Complete).await;
     assert_eq!((status.exit_code, status.restarts), (Some(0), 0));
     let output = rig.output();
     let data = rig.folder.task_data(&spec);
     assert!(output.contains(&format!("in {}/cache/{}", rig.folder.root().display(), spec.digest)), "{output}");
     assert!(output.contains(&format!("t-1 w1 {{\"room\":\"blue\"}} {} given\n", data.display())), "{output}");
-    assert!(output.contains("socket\nclean\n"), "{output}");
+    assert!(output.contains("\nsocket\n") && output.contains("\nclean\n"), "{output}");
     assert!(data.join("mine").exists());
     rig.end().await;
     assert!(data.join("mine").exists());
@@ -162,54 +172,56 @@ async fn a_killed_worker_finds_its_task_again() {
 }
 
 #[tokio::test]
-async fn a_task_that_ended_while_the_worker_was_away_follows_its_restart_policy() {
+async fn exit_code_and_output_are_kept_while_the_worker_is_away() {
     let dir = tempfile::tempdir().unwrap();
-    let script = "echo me=$$; exec sleep 100";
+    let script = "trap 'printf bye; exit 3' USR1; echo guard=$PPID; echo me=$$; sleep 100 & wait";
     let rig = Rig::start(dir.path(), script).await;
-    let never = TaskSpec { task: TaskId("t-2".into()), restart: RestartPolicy::Never, ..rig.spec.clone() };
-    rig.run(&rig.spec).await.unwrap();
-    rig.run(&never).await.unwrap();
-    let first = pid(&rig.says("me=").await, "me");
-    let log = rig.folder.task(&never.task).join("log");
-    let second = eventually("the second task", || {
-        fs::read_to_string(&log).ok().filter(|text| text.ends_with('\n')).map(|text| pid(&text, "me"))
-    })
-    .await;
-    rig.reaches(TaskState::Running).await;
+    rig.run(&TaskSpec { restart: RestartPolicy::Never, ..rig.spec.clone() }).await.unwrap();
+    let output = rig.says("me=").await;
     rig.crash().await;
-    for pid in [first, second] {
-        rustix::process::kill_process(rustix::process::Pid::from_raw(pid).unwrap(), rustix::process::Signal::KILL)
-            .unwrap();
-        eventually("the process is gone", || (!is_running(pid)).then_some(())).await;
-    }
+    signal_one(pid(&output, "me"), Signal::USR1);
+    gone(&[pid(&output, "guard")]).await;
     let rig = Rig::start(dir.path(), script).await;
-    let statuses = rig.supervisor.statuses();
-    let other = statuses.borrow().iter().find(|status| status.task == never.task).cloned().unwrap();
-    assert_eq!((other.state, other.exit_code), (TaskState::Failed, None));
-    eventually("a second run", || (rig.output().matches("me=").count() == 2).then_some(())).await;
-    rig.end().await;
+    assert_ne!(rig.status().unwrap().state, TaskState::Running);
+    assert_eq!(rig.reaches(TaskState::Failed).await.exit_code, Some(3));
+    assert!(rig.output().ends_with("bye\nended with code 3\n"), "{}", rig.output());
 }
 
 #[tokio::test]
-async fn a_process_whose_pid_was_not_written_down_is_found() {
+async fn a_task_with_a_damaged_file_is_killed_and_a_stopped_revision_never_starts_again() {
     let dir = tempfile::tempdir().unwrap();
-    let script = "echo me=$$; while :; do sleep 0.05; done";
+    let script = "echo me=$$; exec sleep 100";
     let rig = Rig::start(dir.path(), script).await;
     rig.run(&rig.spec).await.unwrap();
     let me = pid(&rig.says("me=").await, "me");
     rig.reaches(TaskState::Running).await;
-    let record = rig.folder.task(&rig.spec.task).join("task.json");
+    let record = rig.folder.task(&rig.spec.task).join(record::NAME);
     rig.crash().await;
-    let mut content: serde_json::Value = serde_json::from_slice(&fs::read(&record).unwrap()).unwrap();
-    content["task"]["phase"] = "starting".into();
-    fs::write(&record, content.to_string()).unwrap();
+    fs::write(&record, "{").unwrap();
 
     let rig = Rig::start(dir.path(), script).await;
-    assert_eq!(rig.status().unwrap().state, TaskState::Running);
-    assert!(is_running(me));
-    rig.end().await;
     assert!(!is_running(me));
-    assert_eq!(rig.output().matches("me=").count(), 1);
+    rig.run(&rig.spec).await.unwrap();
+    rig.end().await;
+    rig.crash().await;
+    let rig = Rig::start(dir.path(), script).await;
+    rig.run(&rig.spec).await.unwrap();
+    assert_eq!(rig.status().unwrap().state, TaskState::Stopped);
+}
+
+#[tokio::test]
+async fn old_folders_of_stopped_tasks_are_removed() {
+    let dir = tempfile::tempdir().unwrap();
+    let [old, new] = ["tasks/old-1", "tasks/new-1"].map(|name| dir.path().join(name));
+    fs::create_dir_all(&new).unwrap();
+    fs::create_dir_all(old.join("data/sealed/inner")).unwrap();
+    fs::set_permissions(old.join("data/sealed"), std::os::unix::fs::PermissionsExt::from_mode(0o555)).unwrap();
+    fs::File::open(&old).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+    std::os::unix::fs::symlink("/nowhere", dir.path().join("tasks/dangling")).unwrap();
+    let rig = Rig::start(dir.path(), "true").await;
+    let is_removed = || !old.exists() && fs::read_dir(rig.folder.trash()).unwrap().count() == 0;
+    eventually("the removal", || is_removed().then_some(())).await;
+    assert!(new.exists());
 }
 
 #[tokio::test]
@@ -219,8 +231,10 @@ async fn an_order_that_cannot_be_carried_out_is_refused() {
     let refused = async |spec: TaskSpec| rig.run(&spec).await.unwrap_err().code;
     assert_eq!(refused(TaskSpec { task: TaskId("../x".into()), ..rig.spec.clone() }).await, Code::Invalid);
     assert_eq!(refused(TaskSpec { digest: Digest([1; 32]), ..rig.spec.clone() }).await, Code::NotFound);
-    for (entry, runtime) in [("/bin/sh", "exec"), ("./absent", "exec"), ("./run.sh", "troy")] {
-        let spec = TaskSpec { entry: vec![entry.into()], runtime: runtime.into(), ..rig.spec.clone() };
+    for (revision, entry, runtime) in
+        [(1, "/bin/sh", "exec"), (2, "./absent", "exec"), (3, "./app.json", "exec"), (4, "./run.sh", "troy")]
+    {
+        let spec = TaskSpec { revision, entry: vec![entry.into()], runtime: runtime.into(), ..rig.spec.clone() };
         rig.run(&spec).await.unwrap();
         let status = rig.reaches(TaskState::Failed).await;
         assert!(status.message.is_some());
@@ -229,14 +243,11 @@ async fn an_order_that_cannot_be_carried_out_is_refused() {
 }
 
 #[tokio::test]
-async fn memory_is_limited_and_an_archive_in_use_is_kept() {
+async fn an_archive_in_use_is_kept() {
     let dir = tempfile::tempdir().unwrap();
-    let script = "while [ ! -e \"$LONGSHORE_DATA/go\" ]; do sleep 0.02; done; echo limit=$(ulimit -v); sleep 100";
-    let rig = Rig::start(dir.path(), script).await;
-    let spec = TaskSpec { limits: Limits { memory: Some(64 << 20), ..Limits::default() }, ..rig.spec.clone() };
-    rig.run(&spec).await.unwrap();
-    fs::write(rig.folder.task_data(&spec).join("go"), "").unwrap();
-    rig.says("limit=65536\n").await;
+    let rig = Rig::start(dir.path(), "sleep 100").await;
+    let spec = &rig.spec;
+    rig.run(spec).await.unwrap();
     let archive = rig.folder.archives().join(spec.digest.to_string());
     rig.order(Order::DropArchives { digests: vec![spec.digest] }).await.unwrap();
     assert!(archive.exists());

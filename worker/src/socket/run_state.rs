@@ -1,0 +1,138 @@
+//! What one run of a task and the supervisor tell each other over the app socket: readiness and partitions. Also the fence of the
+//! run's writes.
+
+use super::{App, KEEP_ALIVE};
+use axum::Router;
+use axum::extract::{Path, Request, State};
+use axum::http::StatusCode;
+use axum::middleware::Next;
+use axum::response::sse::{Event, KeepAlive, Sse};
+use axum::response::{IntoResponse, Response};
+use axum::routing::{delete, get, post};
+use futures_util::stream::{self, StreamExt as _};
+use longshore_http::Problem;
+use longshore_wire::worker::Fence;
+use longshore_wire::{Code, Failure};
+use serde_json::json;
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use tokio::sync::{Notify, watch};
+
+/// `P` or `P:FENCE`: a write that counts only while the task holds this partition.
+const PARTITION: &str = "x-longshore-partition";
+
+tokio::task_local! {
+    /// The fence of the request that is being answered. The routes of the keys are shared with the API, and know nothing of it.
+    pub(super) static FENCE: Fence;
+}
+
+/// The partitions that a task holds, with their fencing numbers.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Partitions {
+    pub(crate) keep: BTreeMap<u32, u64>,
+    /// Those that it must let go of.
+    pub(crate) release: BTreeMap<u32, u64>,
+}
+
+/// Shared by a run's socket and the supervisor.
+pub(crate) struct RunState {
+    ready: AtomicBool,
+    /// Each receiver is a connection that follows them.
+    pub(super) partitions: watch::Sender<Partitions>,
+    released: Mutex<BTreeSet<u32>>,
+    news: Arc<Notify>,
+}
+
+impl RunState {
+    pub(super) fn new(partitions: Partitions, news: Arc<Notify>) -> Self {
+        Self { ready: false.into(), partitions: watch::Sender::new(partitions), released: Mutex::default(), news }
+    }
+
+    pub(crate) fn is_ready(&self) -> bool {
+        self.ready.load(Ordering::Relaxed)
+    }
+
+    /// Whether the task follows its partitions now.
+    pub(crate) fn is_followed(&self) -> bool {
+        self.partitions.receiver_count() > 0
+    }
+
+    /// The partitions that the task has let go of since the last call.
+    pub(crate) fn take_released(&self) -> BTreeSet<u32> {
+        std::mem::take(&mut self.released())
+    }
+
+    /// Tells the task its partitions, if they have changed.
+    pub(crate) fn tell(&self, new: Partitions) {
+        let mut released = self.released();
+        // One that has come back meanwhile is held again.
+        released.retain(|number| !new.keep.contains_key(number));
+        self.partitions.send_if_modified(|told| std::mem::replace(told, new) != *told);
+    }
+
+    fn released(&self) -> MutexGuard<'_, BTreeSet<u32>> {
+        self.released.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The partition and the fencing number that a header means.
+    fn fence_of(&self, header: &str) -> Result<(u32, u64), Failure> {
+        let invalid =
+            |_| Failure::new(Code::Invalid, format!("{PARTITION} is '{header}'; write P or P:FENCE, such as 5:120"));
+        if let Some((number, fence)) = header.split_once(':') {
+            return Ok((number.parse().map_err(invalid)?, fence.parse().map_err(invalid)?));
+        }
+        let (number, held) = (header.parse().map_err(invalid)?, self.partitions.borrow());
+        let fence = held.keep.get(&number).or(held.release.get(&number)).map(|fence| (number, *fence));
+        fence.ok_or_else(|| Failure::new(Code::Conflict, format!("this task does not hold partition {number}")))
+    }
+}
+
+pub(super) fn routes() -> Router<App> {
+    Router::new()
+        .route("/v1/ready", post(ready))
+        .route("/v1/partitions", get(follow))
+        .route("/v1/partitions/{number}", delete(release))
+}
+
+/// Sets [`FENCE`] for a request.
+pub(super) async fn fenced(State(app): State<App>, request: Request, next: Next) -> Result<Response, Problem> {
+    let header = request.headers().get(PARTITION).map(|header| header.to_str().unwrap_or_default());
+    let partition = header.map(|header| app.run.fence_of(header)).transpose()?;
+    Ok(FENCE.scope(Fence { revision: app.spec.revision, partition }, next.run(request)).await)
+}
+
+async fn ready(State(app): State<App>) -> StatusCode {
+    if !app.run.ready.swap(true, Ordering::Relaxed) {
+        app.run.news.notify_one();
+    }
+    StatusCode::NO_CONTENT
+}
+
+/// All partitions of the task, now and after each change.
+async fn follow(State(app): State<App>) -> impl IntoResponse {
+    let mut partitions = app.run.partitions.subscribe();
+    partitions.mark_changed();
+    app.run.news.notify_one();
+    let events = stream::unfold(partitions, |mut partitions| async move {
+        partitions.changed().await.ok()?;
+        let Partitions { keep, release } = partitions.borrow_and_update().clone();
+        let data = json!({"partitions": keep, "release": Vec::from_iter(release.keys())});
+        Some((Ok::<_, Infallible>(Event::default().event("partitions").data(data.to_string())), partitions))
+    });
+    Sse::new(events.take_until(app.stop.cancelled_owned())).keep_alive(KeepAlive::new().interval(KEEP_ALIVE))
+}
+
+/// The task has let go of a partition. A repeat is no error.
+async fn release(State(app): State<App>, Path(number): Path<u32>) -> Result<StatusCode, Problem> {
+    let (mut released, held) = (app.run.released(), app.run.partitions.borrow());
+    if held.keep.contains_key(&number) {
+        let message = format!("partition {number} stays with this task; let go only of those in `release`");
+        return Err(Failure::new(Code::Conflict, message).into());
+    }
+    if held.release.contains_key(&number) && released.insert(number) {
+        app.run.news.notify_one();
+    }
+    Ok(StatusCode::NO_CONTENT)
+}

@@ -1,0 +1,149 @@
+//! One task with what belongs to it: its machine, its file, its socket and its guard.
+
+use crate::socket::{AppSocket, Intake, Reachable};
+use crate::tasks::clock::{boot_ms, millis};
+use crate::tasks::guard::{Cause, End, Wish};
+use crate::tasks::machine::{Action, Activity, Machine};
+use crate::tasks::spawn::{SpawnError, plan};
+use crate::tasks::{Context, blocking, record};
+use longshore_wire::TaskId;
+use longshore_wire::task::TaskState;
+use std::io;
+use std::sync::Arc;
+use std::time::SystemTime;
+use tokio::process::Child;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+/// The runs that are followed; each gives its task and its end.
+pub(super) type Runs = JoinSet<(TaskId, End)>;
+
+pub(super) struct Task {
+    pub(super) machine: Machine,
+    context: Arc<Context>,
+    /// What its file holds.
+    saved: Vec<u8>,
+    requests: Reachable,
+    socket: Option<AppSocket>,
+    /// To its guard, and from it.
+    guard: Option<(watch::Sender<Wish>, watch::Receiver<Option<Cause>>)>,
+}
+
+impl Task {
+    pub(super) fn new(machine: Machine, context: &Arc<Context>) -> Self {
+        let requests = context.sockets.mailbox().open(&machine.spec().task);
+        Self { machine, context: Arc::clone(context), saved: Vec::new(), requests, socket: None, guard: None }
+    }
+
+    fn id(&self) -> TaskId {
+        self.machine.spec().task.clone()
+    }
+
+    /// Takes over the run that an earlier worker has begun, if any.
+    pub(super) async fn adopt(&mut self, runs: &mut Runs) {
+        let task = self.id();
+        let running = self.context.guard(&task).exists().await;
+        tracing::info!(%task, running, "found a task of an earlier run");
+        let Some(run) = self.machine.run_mut() else { return };
+        if !running {
+            run.abandon();
+        } else if let Err(error) = self.open_socket() {
+            tracing::error!(%task, %error, "the app socket cannot be made");
+        }
+        self.follow(None, runs);
+    }
+
+    /// Lets the machine see what the task and its guard have said.
+    pub(super) fn tick(&mut self, now: u64) -> Option<Action> {
+        if let Some((run, (_, heard))) = self.machine.run_mut().zip(self.guard.as_mut()) {
+            let cause = heard.borrow_and_update();
+            if cause.has_changed() {
+                run.heard(*cause, now);
+            }
+        }
+        let mut activity = Activity { drained: self.requests.is_drained(), ..Activity::default() };
+        if let Some(state) = self.socket.as_ref().map(AppSocket::state) {
+            (activity.ready, activity.follows) = (state.is_ready(), state.is_followed());
+            activity.released = state.take_released();
+        }
+        self.machine.tick(activity, now)
+    }
+
+    /// Tells the disk what the machine has decided; then the guard, the socket and the mailbox.
+    pub(super) async fn apply(&mut self, now: u64) {
+        self.machine.stamp(now, millis(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default()));
+        // A full disk must not keep a task from being stopped.
+        let _ = self.save().await;
+        if let Some(run) = self.machine.run() {
+            self.guard.iter().for_each(|(wishes, _)| super::set(wishes, run.wish()));
+            self.socket.iter().for_each(|socket| socket.state().tell(run.partitions()));
+        }
+        let intake = match self.machine.run().map(|run| run.state().0) {
+            _ if self.machine.is_over() => Intake::Never,
+            Some(TaskState::Starting) => Intake::Starting,
+            Some(TaskState::Running) => Intake::Ready,
+            _ => Intake::Later,
+        };
+        self.requests.set(&self.machine.spec().app, intake);
+    }
+
+    /// Writes its file, if that has changed.
+    pub(super) async fn save(&mut self) -> io::Result<()> {
+        let content = record::content(&self.machine)?;
+        if content != self.saved {
+            let (task, copy) = (self.id(), content.clone());
+            let folder = self.context.folder.task(&task);
+            let written = blocking(move || record::write(&folder, &copy)).await;
+            written.inspect_err(|error| tracing::error!(%task, %error, "a task's file cannot be written"))?;
+            self.saved = content;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn start(&mut self, runs: &mut Runs) {
+        match self.start_guard().await {
+            Ok(child) => self.follow(Some(child), runs),
+            Err(error) => self.ended(End::NotStarted { why: error.to_string(), permanent: error.is_permanent() }),
+        }
+    }
+
+    async fn start_guard(&mut self) -> Result<Child, SpawnError> {
+        let wish = self.machine.begin(boot_ms()).wish();
+        let (link, spec) = (self.context.guard(&self.id()), self.machine.spec().clone());
+        let run = link.prepare()?;
+        // The file has the run before there is a guard, so that a worker that is killed now looks for one.
+        self.save().await?;
+        self.open_socket()?;
+        let plan = plan(&spec, &self.context, run, wish)?;
+        Ok(blocking(move || link.start(&plan)).await?)
+    }
+
+    fn open_socket(&mut self) -> io::Result<()> {
+        let Some(run) = self.machine.run() else { return Ok(()) };
+        let (user, short_id) = (self.context.users.make_data(run.spec())?, self.context.fence.known().short_id);
+        self.socket = Some(self.context.sockets.open(run.spec(), run.partitions(), short_id, user)?);
+        Ok(())
+    }
+
+    fn follow(&mut self, child: Option<Child>, runs: &mut Runs) {
+        let Some(run) = self.machine.run() else { return };
+        let ((wishes, wished), (tell, heard)) = (watch::channel(run.wish()), watch::channel(None));
+        let (task, news) = (self.id(), self.context.sockets.news());
+        let following = self.context.guard(&task).follow(child, wished, move |cause| {
+            tell.send_replace(cause);
+            news.notify_one();
+        });
+        runs.spawn(async move { (task, following.await) });
+        self.guard = Some((wishes, heard));
+    }
+
+    pub(super) fn ended(&mut self, end: End) {
+        match &end {
+            End::NotStarted { why, .. } => tracing::warn!(task = %self.id(), why, "a task cannot be started"),
+            End::Ran { how, .. } => tracing::info!(task = %self.id(), how, "a task's process has ended"),
+        }
+        (self.socket, self.guard) = (None, None);
+        self.requests.run_ended();
+        self.machine.ended(end, boot_ms());
+    }
+}

@@ -1,0 +1,171 @@
+//! The guard: the parent of one run of a task, in a process of its own (docs/decisions/0013-guards.md).
+//!
+//! ```text
+//! worker ── run.json (Plan), socket (Wish) ──▶ guard ─┬─▶ launcher, becomes the task ── output ─▶ guard ─▶ log/
+//!        ◀─ guard.json, socket (Status) ─────         └─▶ cleaner: kills what is left when the guard is gone
+//! ```
+//!
+//! This file has what worker and guard say to each other. After an upgrade they are of different releases: add fields with
+//! defaults, and change none. `link` runs in the worker; `process` is the guard itself.
+
+mod cgroup;
+mod cleaner;
+mod launch;
+pub(super) mod link;
+mod output;
+mod process;
+
+pub(super) use cgroup::Cgroup;
+pub(super) use launch::Launch;
+
+use super::process::Process;
+use longshore_wire::task::Limits;
+use longshore_wire::worker::{LEASE_KILL_MS, LEASE_TERM_MS};
+use rustix::net::SendFlags;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use std::ffi::OsString;
+use std::io;
+use std::os::fd::AsFd;
+use std::os::unix::process::CommandExt as _;
+use std::path::Path;
+use std::process::{Command, ExitCode};
+
+/// The hidden subcommands.
+const GUARD: &str = "guard";
+const LAUNCH: &str = "guard-launch";
+/// Files in the task's folder.
+const PLAN: &str = "run.json";
+const STATUS: &str = "guard.json";
+/// The variable that marks all processes of one run with [`Plan::id`].
+const MARK: &str = "LONGSHORE_RUN_ID";
+
+/// What a guard runs.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Plan {
+    /// Names this run among all on the machine.
+    pub(super) id: String,
+    /// Number of the run in the task's log, from 1.
+    pub(super) run: u32,
+    /// What runs, for the log.
+    pub(super) title: String,
+    pub(super) launch: Launch,
+    pub(super) limits: Limits,
+    pub(super) cgroup: Cgroup,
+    pub(super) pause: Pause,
+    /// A command that ends what the run has started outside of its own processes; mostly empty. It may run more than once.
+    pub(super) cleanup: Vec<OsString>,
+    /// The first wish, so that the lease holds even if the worker never says another word.
+    pub(super) wish: Wish,
+}
+
+/// How a task is paused.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Pause {
+    /// SIGSTOP and SIGCONT to all its processes.
+    Stop,
+    /// SIGUSR1 and SIGUSR2 to its program, once that is ready.
+    Signals,
+}
+
+/// All that the worker wants of a guard. Each wish replaces the one before. Times are those of [`super::clock`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub(super) struct Wish {
+    /// When the worker has asked for the last lease that it got. A guard keeps the latest one that it has heard of.
+    pub(super) lease: Option<u64>,
+    pub(super) stop: Option<Deadlines>,
+    pub(super) paused: bool,
+    pub(super) ready: bool,
+}
+
+/// When a task gets SIGTERM and SIGKILL.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Deadlines {
+    pub(super) term: u64,
+    pub(super) kill: u64,
+}
+
+impl Deadlines {
+    /// The earlier of each.
+    pub(super) fn or_earlier(self, other: Option<Self>) -> Self {
+        other.map_or(self, |other| Self { term: self.term.min(other.term), kill: self.kill.min(other.kill) })
+    }
+}
+
+impl Wish {
+    /// By the lease and by an order to stop.
+    fn deadlines(&self) -> Option<Deadlines> {
+        let lease = self.lease.map(|asked| Deadlines { term: asked + LEASE_TERM_MS, kill: asked + LEASE_KILL_MS });
+        lease.map(|lease| lease.or_earlier(self.stop)).or(self.stop)
+    }
+}
+
+/// What a guard knows. It is on disk before the task's program begins, and again after its end.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+struct Status {
+    guard: Process,
+    task: Option<Process>,
+    lease: Option<u64>,
+    /// Why the guard ends the task by itself.
+    cause: Option<Cause>,
+    end: Option<End>,
+}
+
+/// Why a guard ends its task without an order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Cause {
+    /// Its lease has run out.
+    Lease,
+    /// The guard got SIGTERM, as when the machine shuts down.
+    Shutdown,
+}
+
+/// How a run has ended. None of its processes is left.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum End {
+    /// The program has not begun. `permanent`: another attempt would fail in the same way.
+    NotStarted { why: String, permanent: bool },
+    /// The program has run. Without its guard the exit code is unknown.
+    Ran { code: Option<i32>, cause: Option<Cause>, how: String },
+}
+
+impl End {
+    fn text(&self) -> &str {
+        let (Self::NotStarted { why: text, .. } | Self::Ran { how: text, .. }) = self;
+        text
+    }
+}
+
+/// Runs a guard, if the program's arguments ask for one. A program with a worker calls this first, before it has any threads.
+pub fn run_guard(mut arguments: impl Iterator<Item = OsString>) -> Option<ExitCode> {
+    let (part, folder) = (arguments.next()?, arguments.next()?);
+    let result = match part.to_str()? {
+        GUARD => process::run(folder.as_ref()),
+        LAUNCH => launch::run(folder.as_ref()),
+        _ => return None,
+    };
+    Some(result.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS))
+}
+
+/// This very program, also when its file was replaced or removed meanwhile.
+fn own_program(part: &str, folder: &Path) -> Command {
+    let mut command = Command::new("/proc/self/exe");
+    if cfg!(test) {
+        command.args(["--quiet", "--test-threads=1", "--exact", "testing::the_tests_can_be_a_guard"]);
+    }
+    command.arg0("longshore").arg(part).arg(folder).current_dir("/").env_clear();
+    command
+}
+
+fn read<T: DeserializeOwned>(path: &Path) -> io::Result<T> {
+    Ok(serde_json::from_slice(&std::fs::read(path)?)?)
+}
+
+/// Sends a line without waiting: a halted peer must not hold up the sender. The end of a connection is noticed by reading.
+fn send(socket: impl AsFd, message: &impl Serialize) {
+    let line = serde_json::to_string(message).expect("it has only texts and numbers") + "\n";
+    let _ = rustix::net::send(socket, line.as_bytes(), SendFlags::DONTWAIT | SendFlags::NOSIGNAL);
+}

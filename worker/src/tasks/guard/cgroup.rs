@@ -1,0 +1,139 @@
+//! The cgroup of one run: it holds all processes of the task, and limits their memory and processor time together.
+//!
+//! With version 2 it lies below `/sys/fs/cgroup/longshore`. Below the worker's own cgroup it would keep systemd from starting the
+//! worker again: a cgroup whose children have limits takes no process. Version 1 has no such rule, and a folder for each controller.
+
+use longshore_wire::task::Limits;
+use serde::{Deserialize, Serialize};
+use std::fs::{self, OpenOptions};
+use std::io::Write as _;
+use std::path::{Path, PathBuf};
+
+const ROOT: &str = "/sys/fs/cgroup";
+/// Processor time is counted in periods of this length, in microseconds: the kernel's default. It takes no quota below 1 ms.
+const PERIOD: u64 = 100_000;
+const LEAST_QUOTA: u64 = 1000;
+
+/// Where the cgroup is, if the guard may make it.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Cgroup {
+    V1 { freezer: PathBuf, memory: PathBuf, cpu: PathBuf },
+    V2(PathBuf),
+}
+
+/// Which limits the cgroup enforces.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+pub(super) struct Enforced {
+    pub(super) memory: bool,
+    pub(super) cpu: bool,
+}
+
+impl Cgroup {
+    /// For the run with this id. Makes nothing.
+    pub(crate) fn choose(id: &str) -> Self {
+        if Path::new(ROOT).join("cgroup.controllers").exists() {
+            return Self::V2(Path::new(ROOT).join("longshore").join(id));
+        }
+        let own = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+        let [freezer, memory, cpu] = ["freezer", "memory", "cpu"].map(|controller| {
+            let top = Path::new(ROOT).join(controller);
+            // A container sees its own cgroup at the top.
+            let parent = own_path(&own, controller).map(|path| top.join(path)).filter(|parent| parent.exists());
+            parent.unwrap_or(top).join(format!("longshore-{id}"))
+        });
+        Self::V1 { freezer, memory, cpu }
+    }
+
+    /// The folders for processes, memory and processor time.
+    pub(super) fn folders(&self) -> [&Path; 3] {
+        match self {
+            Self::V1 { freezer, memory, cpu } => [freezer, memory, cpu],
+            Self::V2(all) => [all; 3],
+        }
+    }
+
+    /// Makes it and moves a process there, as far as this user may.
+    pub(super) fn enter(&self, pid: u32, limits: &Limits) -> Enforced {
+        let quota = limits.cpu.map(|thousandths| (u64::from(thousandths) * PERIOD / 1000).max(LEAST_QUOTA));
+        match self {
+            Self::V1 { freezer, memory, cpu } => {
+                join(freezer, pid);
+                let limit = |bytes| {
+                    let is_set = join(memory, pid) && set(memory, "memory.limit_in_bytes", bytes);
+                    set(memory, "memory.memsw.limit_in_bytes", bytes);
+                    is_set
+                };
+                let cpu = quota.is_some_and(|quota| join(cpu, pid) && set(cpu, "cpu.cfs_quota_us", quota));
+                Enforced { memory: limits.memory.is_some_and(limit), cpu }
+            }
+            Self::V2(all) => {
+                for parent in [Path::new(ROOT)].into_iter().chain(all.parent()) {
+                    let _ = fs::create_dir(parent);
+                    // In a container whose top cgroup has processes, `cpu` alone would make all cgroups below it unusable.
+                    if set(parent, "cgroup.subtree_control", "+memory") && quota.is_some() {
+                        set(parent, "cgroup.subtree_control", "+cpu");
+                    }
+                }
+                join(all, pid);
+                let limit = |bytes| {
+                    set(all, "memory.swap.max", 0);
+                    set(all, "memory.max", bytes)
+                };
+                let cpu = quota.is_some_and(|quota| set(all, "cpu.max", format!("{quota} {PERIOD}")));
+                Enforced { memory: limits.memory.is_some_and(limit), cpu }
+            }
+        }
+    }
+
+    /// Takes a cleaner out of the worker's cgroup where the task has left it too, so that `systemctl kill` does not end it.
+    pub(super) fn shelter(&self, pid: u32) {
+        if let Self::V2(all) = self {
+            let cleaners = all.with_file_name("cleaners");
+            let _ = fs::create_dir(&cleaners);
+            set(&cleaners, "cgroup.procs", pid);
+        }
+    }
+
+    /// Whether the kernel has killed one of its processes for lack of memory.
+    pub(super) fn was_out_of_memory(&self) -> bool {
+        let counters = match self {
+            Self::V1 { memory, .. } => memory.join("memory.oom_control"),
+            Self::V2(all) => all.join("memory.events"),
+        };
+        let counters = fs::read_to_string(counters).unwrap_or_default();
+        counters.lines().any(|line| line.strip_prefix("oom_kill ").is_some_and(|count| count != "0"))
+    }
+}
+
+/// Makes a cgroup with this process in it, or none.
+fn join(folder: &Path, pid: u32) -> bool {
+    let has_joined = fs::create_dir(folder).is_ok() && set(folder, "cgroup.procs", pid);
+    if !has_joined {
+        let _ = fs::remove_dir(folder);
+    }
+    has_joined
+}
+
+fn set(folder: &Path, name: &str, value: impl ToString) -> bool {
+    let file = OpenOptions::new().write(true).open(folder.join(name));
+    file.and_then(|mut file| file.write_all(value.to_string().as_bytes())).is_ok()
+}
+
+/// A controller's path in `/proc/self/cgroup`, whose lines are like `3:cpu,cpuacct:/a/b`.
+fn own_path<'a>(own: &'a str, controller: &str) -> Option<&'a str> {
+    own.lines().find_map(|line| {
+        let (controllers, path) = line.split_once(':')?.1.split_once(":/")?;
+        controllers.split(',').any(|name| name == controller).then_some(path)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn the_own_cgroup_is_found_for_each_controller() {
+        let own = "4:cpuset:/x\n3:cpuacct,cpu:/a/b:c\n2:memory:/\n0::/unified\n";
+        let found = ["cpu", "memory", "freezer"].map(|controller| super::own_path(own, controller));
+        assert_eq!(found, [Some("a/b:c"), Some(""), None]);
+    }
+}

@@ -1,0 +1,105 @@
+//! The launcher: a child of the guard that takes the task's mounts, limits and user, and then becomes the task's program.
+//!
+//! Its input is a socket to the guard. It waits there until the guard is able to end it, and says there why it has failed.
+
+use super::cgroup::Enforced;
+use super::{End, MARK, PLAN, Plan, read, send};
+use crate::tasks::passage::Passage;
+use crate::users::User;
+use rustix::process::{
+    Gid, Resource, Rlimit, Signal, Uid, getppid, getrlimit, set_parent_process_death_signal, setrlimit,
+};
+use rustix::thread::{set_thread_gid, set_thread_groups, set_thread_uid};
+use serde::{Deserialize, Serialize};
+use std::convert::Infallible;
+use std::ffi::OsString;
+use std::io::{self, ErrorKind};
+use std::os::fd::AsFd as _;
+use std::os::unix::process::CommandExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+/// A program of an app, and how it is started.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Launch {
+    pub(crate) program: PathBuf,
+    pub(crate) args: Vec<String>,
+    /// Its whole environment.
+    pub(crate) env: Vec<(String, OsString)>,
+    /// Its working directory.
+    pub(crate) folder: PathBuf,
+    /// None for the worker's own.
+    pub(crate) user: Option<User>,
+    pub(crate) passage: Option<Passage>,
+}
+
+impl Launch {
+    /// Gives a command the arguments, the folder and the environment.
+    pub(crate) fn prepare(&self, command: &mut Command) {
+        command.args(&self.args).current_dir(&self.folder).env_clear().envs(self.env.iter().cloned());
+    }
+
+    /// Why the system has refused the program, for people.
+    pub(crate) fn explain(&self, error: &io::Error) -> String {
+        let why = match error.kind() {
+            ErrorKind::NotFound => "; its interpreter (the `#!` line) or loader is not on this machine",
+            ErrorKind::PermissionDenied if self.user.is_some() => {
+                "; its interpreter (the `#!` line) is not for all users"
+            }
+            _ => "",
+        };
+        let program = self.program.strip_prefix(&self.folder).unwrap_or(&self.program);
+        format!("'{}' cannot be run: {error}{why}", program.display())
+    }
+}
+
+/// Returns only when the program cannot be started.
+pub(super) fn run(folder: &Path) -> io::Result<()> {
+    // This copy is closed when the program begins, which tells the guard.
+    let guard = io::stdin().as_fd().try_clone_to_owned()?;
+    let Err(end) = become_task(folder);
+    send(guard, &end);
+    Err(io::Error::other(end.text()))
+}
+
+fn become_task(folder: &Path) -> Result<Infallible, End> {
+    let failed = |error: io::Error| End::NotStarted { why: error.to_string(), permanent: false };
+    let plan: Plan = read(&folder.join(PLAN)).map_err(failed)?;
+    let mut command = Command::new(&plan.launch.program);
+    plan.launch.prepare(&mut command);
+    command.env(MARK, &plan.id).stdin(Stdio::null());
+    confine(&plan).map_err(failed)?;
+    let error = command.exec();
+    // An archive never changes.
+    let permanent = matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied | ErrorKind::InvalidInput);
+    Err(End::NotStarted { why: plan.launch.explain(&error), permanent })
+}
+
+fn confine(Plan { launch, limits, .. }: &Plan) -> io::Result<()> {
+    let mut line = String::new();
+    io::stdin().read_line(&mut line)?;
+    let (guard, enforced): (i32, Enforced) = serde_json::from_str(&line)?;
+    launch.passage.as_ref().map_or(Ok(()), Passage::open)?;
+    limit(Resource::Nofile, limits.open_files)?;
+    // Not the address space: Go and Java reserve far more of it than they use.
+    limit(Resource::Data, limits.memory.filter(|_| !enforced.memory))?;
+    if let Some(User(id)) = launch.user {
+        // This process has one thread.
+        set_thread_groups(&[])?;
+        set_thread_gid(Gid::from_raw(id))?;
+        set_thread_uid(Uid::from_raw(id))?;
+    }
+    // After the change of the user, which would undo it.
+    set_parent_process_death_signal(Some(Signal::KILL))?;
+    match getppid() {
+        Some(parent) if parent.as_raw_pid() == guard => Ok(()),
+        _ => Err(io::Error::other("its guard has ended")),
+    }
+}
+
+/// Sets a limit; where this process may not raise it so far, the highest one that it may have.
+fn limit(resource: Resource, most: Option<u64>) -> io::Result<()> {
+    let Some(most) = most else { return Ok(()) };
+    let set = |most| setrlimit(resource, Rlimit { current: Some(most), maximum: Some(most) });
+    Ok(set(most).or_else(|_| set(getrlimit(resource).maximum.unwrap_or(most).min(most)))?)
+}

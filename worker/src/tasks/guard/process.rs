@@ -1,0 +1,301 @@
+//! The guard's own process: starts the task, keeps its deadlines, and leaves none of its processes behind.
+//!
+//! While the task runs, this thread waits neither for the disk nor for the worker.
+
+use super::cgroup::Enforced;
+use super::{Cause, Deadlines, End, LAUNCH, PLAN, Pause, Plan, STATUS, Status, Wish};
+use super::{cleaner, output, own_program, read, send};
+use crate::data_folder::replace;
+use crate::tasks::STOP_GRACE;
+use crate::tasks::clock::{Timer, boot_ms, millis};
+use crate::tasks::log::LogWriter;
+use crate::tasks::process::{Process, descendants, exit_code, signal_group, signal_one};
+use crate::users::User;
+use longshore_wire::worker::LEASE_TERM_MS;
+use rustix::process::{Signal, WaitOptions, getpid, set_child_subreaper, setsid, wait};
+use std::collections::BTreeSet;
+use std::io::{self, BufRead as _, PipeWriter};
+use std::os::fd::{AsFd as _, OwnedFd};
+use std::os::unix::net;
+use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
+use std::path::Path;
+use std::process::{Child, ExitStatus, Stdio};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+use tokio::io::{AsyncBufReadExt as _, BufReader, Lines};
+use tokio::net::{UnixListener, UnixStream};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+/// How often the guard looks whether all processes have ended.
+const LOOK: Duration = Duration::from_millis(10);
+/// Time for the last output. It ends at once, unless the task has handed its pipe to another program.
+const LAST_OUTPUT: Duration = Duration::from_secs(2);
+/// How often a pause looks for processes that were started meanwhile.
+const PAUSE_ROUNDS: usize = 10;
+
+/// Guards the run that is planned in a task's folder. Its standard input is the socket at which it listens for the worker.
+pub(super) fn run(folder: &Path) -> io::Result<()> {
+    // Away from the worker's terminal: its Ctrl-C is not for tasks, and an app must not type there.
+    setsid()?;
+    // Processes of the task that lose their parent become children of the guard.
+    set_child_subreaper(Some(getpid()))?;
+    rustix::thread::set_name(c"longshore-guard")?;
+    let plan: Plan = read(&folder.join(PLAN))?;
+    let guard = Process::find(getpid().as_raw_pid())?;
+    let guard = Guard {
+        folder,
+        status: Status { guard, task: None, lease: plan.wish.lease, cause: None, end: None },
+        wish: plan.wish,
+        log: Arc::new(Mutex::new(LogWriter::new(folder, plan.run))),
+        plan,
+        outputs: JoinSet::new(),
+        worker: None,
+        cleaner: None,
+        enforced: Enforced::default(),
+        paused: false,
+        sent: None,
+    };
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let result = runtime.block_on(guard.run());
+    runtime.shutdown_background();
+    result
+}
+
+struct Guard<'a> {
+    folder: &'a Path,
+    plan: Plan,
+    status: Status,
+    wish: Wish,
+    log: Arc<Mutex<LogWriter>>,
+    outputs: JoinSet<()>,
+    worker: Option<Lines<BufReader<UnixStream>>>,
+    cleaner: Option<Child>,
+    enforced: Enforced,
+    paused: bool,
+    /// SIGTERM or SIGKILL.
+    sent: Option<Signal>,
+}
+
+impl Guard<'_> {
+    async fn run(mut self) -> io::Result<()> {
+        let end = match self.start() {
+            Ok((task, launcher)) => {
+                // After an error the guard ends, and the cleaner takes the task with it.
+                let code = self.watch(task).await?;
+                signal_group(task, Signal::KILL);
+                let refusal = io::BufReader::new(launcher).lines().next().and_then(Result::ok);
+                refusal.and_then(|line| serde_json::from_str(&line).ok()).unwrap_or_else(|| self.describe(code))
+            }
+            Err(error) => End::NotStarted { why: format!("it cannot be started: {error}"), permanent: false },
+        };
+        self.clean().await;
+        let _ = timeout(LAST_OUTPUT, async { while self.outputs.join_next().await.is_some() {} }).await;
+        self.event(end.text());
+        self.status.end = Some(end);
+        self.tell();
+        // A full disk has no room for a second file.
+        self.save().or_else(|_| std::fs::write(self.folder.join(STATUS), serde_json::to_vec(&self.status)?))
+    }
+
+    /// Returns the task's process id, and the socket on which the launcher says why it has failed.
+    fn start(&mut self) -> io::Result<(i32, net::UnixStream)> {
+        self.event(&format!("started: {}", self.plan.title));
+        let (launcher, input) = net::UnixStream::pair()?;
+        let mut command = own_program(LAUNCH, self.folder);
+        command.stdin(OwnedFd::from(input)).stdout(self.output("stdout")?).stderr(self.output("stderr")?);
+        let pid = command.process_group(0).spawn()?.id();
+        let task = pid.cast_signed();
+        self.start_cleaner(task)?;
+        self.enforced = self.plan.cgroup.enter(pid, &self.plan.limits);
+        if self.plan.limits.cpu.is_some() && !self.enforced.cpu {
+            self.event("limits.cpu has no effect here: the worker may not make a cgroup for it");
+        }
+        self.status.task = Some(Process::find(task)?);
+        self.save()?;
+        if self.lease_is_over(boot_ms()) {
+            return Err(io::Error::other("its lease has run out"));
+        }
+        send(&launcher, &(getpid().as_raw_pid(), self.enforced));
+        Ok((task, launcher))
+    }
+
+    fn output(&mut self, stream: &'static str) -> io::Result<PipeWriter> {
+        let (reader, writer) = io::pipe()?;
+        if let Some(User(id)) = self.plan.launch.user {
+            // So that the app can open `/dev/stderr`.
+            std::os::unix::fs::fchown(&writer, Some(id), Some(id))?;
+        }
+        let log = Arc::clone(&self.log);
+        self.outputs.spawn_blocking(move || output::copy(reader, stream, &log));
+        Ok(writer)
+    }
+
+    fn start_cleaner(&mut self, task: i32) -> io::Result<()> {
+        let cleaner = cleaner::command(&self.plan, Some(task)).stdin(Stdio::piped()).spawn()?;
+        self.plan.cgroup.shelter(cleaner.id());
+        self.cleaner = Some(cleaner);
+        Ok(())
+    }
+
+    /// Until the task's program has ended. Returns its exit code.
+    async fn watch(&mut self, task: i32) -> io::Result<i32> {
+        let listener = net::UnixListener::from(io::stdin().as_fd().try_clone_to_owned()?);
+        listener.set_nonblocking(true)?;
+        let (listener, timer) = (UnixListener::from_std(listener)?, Timer::new()?);
+        let (mut children, mut shutdown) = (signal(SignalKind::child())?, signal(SignalKind::terminate())?);
+        loop {
+            while let Some((pid, status)) = wait(WaitOptions::NOHANG)? {
+                if pid.as_raw_pid() == task {
+                    return Ok(exit_code(ExitStatus::from_raw(status.as_raw())));
+                } else if Some(pid.as_raw_pid()) == self.cleaner_pid() {
+                    self.start_cleaner(task)?;
+                }
+            }
+            let next = self.act(task);
+            tokio::select! {
+                result = timer.until(next) => result?,
+                _ = children.recv() => {}
+                _ = shutdown.recv() => {
+                    let term = boot_ms();
+                    self.take(Wish { stop: Some(Deadlines { term, kill: term + millis(STOP_GRACE) }), ..self.wish });
+                    self.status.cause.get_or_insert(Cause::Shutdown);
+                    self.tell();
+                }
+                accepted = listener.accept() => {
+                    self.worker = accepted.ok().map(|(stream, _)| BufReader::new(stream).lines());
+                    self.tell();
+                }
+                wish = next_wish(&mut self.worker) => self.take(wish),
+            }
+        }
+    }
+
+    /// A lease that has run out and an order to stop are final.
+    fn take(&mut self, wish: Wish) {
+        if self.status.cause != Some(Cause::Lease) {
+            self.status.lease = self.status.lease.max(wish.lease);
+        }
+        let stop = wish.stop.map(|stop| stop.or_earlier(self.wish.stop)).or(self.wish.stop);
+        self.wish = Wish { lease: self.status.lease, stop, ..wish };
+    }
+
+    fn lease_is_over(&self, now: u64) -> bool {
+        self.wish.lease.is_some_and(|asked| asked + LEASE_TERM_MS <= now)
+    }
+
+    /// Sends the signals that are due. Returns when the next one is.
+    fn act(&mut self, task: i32) -> Option<u64> {
+        let (now, deadlines) = (boot_ms(), self.wish.deadlines());
+        if self.status.cause.is_none() && self.lease_is_over(now) {
+            self.status.cause = Some(Cause::Lease);
+            self.tell();
+        }
+        let Some(Deadlines { kill, .. }) = deadlines.filter(|deadlines| deadlines.term <= now) else {
+            self.pause(task);
+            return deadlines.map(|deadlines| deadlines.term);
+        };
+        let due = if kill <= now { Signal::KILL } else { Signal::TERM };
+        if self.sent.replace(due) != Some(due) {
+            self.signal_all(task, due);
+            // A halted process would not see SIGTERM.
+            self.signal_all(task, Signal::CONT);
+        }
+        (now < kill).then_some(kill)
+    }
+
+    fn pause(&mut self, task: i32) {
+        let wanted = self.wish.paused && (self.wish.ready || self.plan.pause == Pause::Stop);
+        if std::mem::replace(&mut self.paused, wanted) == wanted {
+            return;
+        }
+        match (self.plan.pause, wanted) {
+            (Pause::Signals, true) => signal_one(task, Signal::USR1),
+            (Pause::Signals, false) => signal_one(task, Signal::USR2),
+            (Pause::Stop, false) => drop(self.signal_all(task, Signal::CONT)),
+            (Pause::Stop, true) => {
+                let mut halted = BTreeSet::new();
+                for _ in 0..PAUSE_ROUNDS {
+                    let found = self.signal_all(task, Signal::STOP);
+                    if std::mem::replace(&mut halted, found) == halted {
+                        break;
+                    }
+                }
+            }
+        }
+    }
+
+    /// Signals each process of the task once. Returns those that have left its group.
+    fn signal_all(&self, task: i32, signal: Signal) -> BTreeSet<i32> {
+        signal_group(task, signal);
+        let all = descendants(self.cleaner_pid()).into_iter();
+        all.filter(|(_, group)| *group != task).map(|(pid, _)| pid).inspect(|pid| signal_one(*pid, signal)).collect()
+    }
+
+    fn cleaner_pid(&self) -> Option<i32> {
+        self.cleaner.as_ref().map(|cleaner| cleaner.id().cast_signed())
+    }
+
+    /// Lets the cleaner work, and kills processes until the guard has no child left.
+    async fn clean(&mut self) {
+        let cleaner = self.cleaner_pid();
+        self.cleaner = None;
+        while let Ok(ended) = wait(WaitOptions::NOHANG) {
+            if ended.is_none() {
+                descendants(cleaner).into_iter().for_each(|(pid, _)| signal_one(pid, Signal::KILL));
+                sleep(LOOK).await;
+            }
+        }
+    }
+
+    fn describe(&self, code: i32) -> End {
+        let ended = match code {
+            129..=192 => format!("ended by signal {} (code {code})", code - 128),
+            _ => format!("ended with code {code}"),
+        };
+        let limit = self.plan.limits.memory.map(|bytes| format!("its limit is {} MiB", bytes.div_ceil(1 << 20)));
+        let how = match (self.status.cause, limit) {
+            (Some(Cause::Lease), _) => {
+                format!("stopped because its lease was not renewed for {} s; {ended}", LEASE_TERM_MS / 1000)
+            }
+            _ if self.sent == Some(Signal::KILL) => format!("killed because it did not stop in time; {ended}"),
+            _ if self.sent.is_some() => format!("stopped; {ended}"),
+            (_, limit) if self.plan.cgroup.was_out_of_memory() => {
+                format!("out of memory ({}); {ended}", limit.as_deref().unwrap_or("the machine has none left"))
+            }
+            // Without a cgroup the program is only refused more memory, and ends in its own way.
+            (_, Some(limit)) if code != 0 && !self.enforced.memory => {
+                format!("{ended}, perhaps out of memory ({limit})")
+            }
+            _ => ended,
+        };
+        End::Ran { code: Some(code), cause: self.status.cause, how }
+    }
+
+    fn event(&self, text: &str) {
+        self.log.lock().unwrap_or_else(PoisonError::into_inner).event(text);
+    }
+
+    fn tell(&mut self) {
+        if let Some(worker) = &mut self.worker {
+            send(worker.get_ref().get_ref(), &self.status);
+        }
+    }
+
+    fn save(&self) -> io::Result<()> {
+        replace(&self.folder.join(STATUS), &serde_json::to_vec(&self.status)?)
+    }
+}
+
+/// Never resolves while no worker is connected.
+async fn next_wish(worker: &mut Option<Lines<BufReader<UnixStream>>>) -> Wish {
+    if let Some(lines) = worker
+        && let Ok(Some(line)) = lines.next_line().await
+        && let Ok(wish) = serde_json::from_str(&line)
+    {
+        return wish;
+    }
+    *worker = None;
+    std::future::pending().await
+}

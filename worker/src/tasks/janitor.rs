@@ -1,0 +1,144 @@
+//! Removes what no task needs: the folders of stopped tasks and unused archives by age and size, and all of a removed app.
+//!
+//! It only searches and deletes. The actor takes each thing out of use in between, so that no task starts with half of it.
+
+use super::{Context, Message, blocking, record, request};
+use longshore_wire::Digest;
+use std::collections::BTreeSet;
+use std::fs;
+use std::io;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Instant, timeout};
+
+/// What was not used for this long is removed. Until then an operator can read its log, and a flow that starts again finds its data.
+const MAX_AGE: Duration = Duration::from_secs(7 * 24 * 3600);
+/// What was used within this time stays whatever its size, and is not counted.
+const MIN_AGE: Duration = Duration::from_secs(3600);
+/// Bytes of the older task folders, and as many of archives.
+const MAX_BYTES: u64 = 1 << 30;
+/// How often the owner is asked for removed apps, beside when it takes an archive away.
+const ASK_EVERY: Duration = Duration::from_secs(40);
+/// How often ages and sizes are checked, which reads many folders.
+const MEASURE_EVERY: Duration = Duration::from_secs(600);
+
+/// What can go.
+#[derive(Debug, Default)]
+pub(super) struct Garbage {
+    pub(super) folders: BTreeSet<PathBuf>,
+    pub(super) archives: Vec<Digest>,
+}
+
+/// The folder of a stopped task, or that of an app's requests.
+struct Leftover {
+    path: PathBuf,
+    apps: Vec<String>,
+}
+
+pub(super) async fn run(context: Arc<Context>, actor: mpsc::Sender<Message>) {
+    let (mut archives, mut next_measure) = (context.archives.held(), Instant::now());
+    loop {
+        if let Err(error) = sweep(&context, &actor, &mut next_measure).await {
+            tracing::warn!(%error, "files that are no longer needed cannot be removed");
+        }
+        let _ = timeout(ASK_EVERY, archives.changed()).await;
+    }
+}
+
+async fn sweep(context: &Arc<Context>, actor: &mpsc::Sender<Message>, next_measure: &mut Instant) -> io::Result<()> {
+    let measures = *next_measure <= Instant::now();
+    if measures {
+        *next_measure = Instant::now() + MEASURE_EVERY;
+    }
+    let own = Arc::clone(context);
+    let (leftovers, mut garbage) = blocking(move || {
+        let leftovers = leftovers(&own.folder.tasks());
+        let garbage = if measures { measure(&own, &leftovers) } else { Garbage::default() };
+        Ok((leftovers, garbage))
+    })
+    .await?;
+    let apps = leftovers.iter().flat_map(|leftover| leftover.apps.clone()).collect();
+    let removed = context.sockets.uplink().removed_apps(&apps).await;
+    let is_removed = |left: &Leftover| !left.apps.is_empty() && left.apps.iter().all(|app| removed.contains(app));
+    garbage.folders.extend(leftovers.into_iter().filter(is_removed).map(|leftover| leftover.path));
+    let (done, discarded) = oneshot::channel();
+    // Both fail only when the worker stops.
+    let _ = actor.send(Message::Discard { garbage, done }).await;
+    let _ = discarded.await;
+    let trash = context.folder.trash();
+    blocking(move || entries(&trash).map(|path| remove(&path)).fold(Ok(()), Result::and)).await
+}
+
+fn entries(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path())
+}
+
+fn leftovers(tasks: &Path) -> Vec<Leftover> {
+    let name = |path: &Path| path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+    let mut found = Vec::new();
+    for path in entries(tasks).filter(|path| path.is_dir() && !path.join(record::NAME).exists()) {
+        let data = entries(&path.join("data"));
+        match path.ends_with(request::FOLDER) {
+            true => found.extend(data.map(|path| Leftover { apps: vec![name(&path)], path })),
+            false => found.push(Leftover { apps: data.map(|path| name(&path)).collect(), path }),
+        }
+    }
+    found
+}
+
+fn measure(context: &Context, leftovers: &[Leftover]) -> Garbage {
+    // A task's folder was last changed when its file was removed.
+    let age = |path: &Path| path.symlink_metadata().ok()?.modified().ok()?.elapsed().ok();
+    let folders = leftovers.iter().filter_map(|left| Some((age(&left.path)?, left.path.clone()))).collect();
+    let archives = context.folder.archives();
+    Garbage {
+        folders: excess(folders, |path| size(path)).into_iter().collect(),
+        archives: excess(context.archives.ages(), |digest| size(&archives.join(digest.to_string()))),
+    }
+}
+
+/// Of things with their ages: those that are too old, and those for which the newer ones leave no room.
+fn excess<T>(mut things: Vec<(Duration, T)>, size: impl Fn(&T) -> u64) -> Vec<T> {
+    things.sort_by_key(|(age, _)| *age);
+    let mut room = MAX_BYTES;
+    let mut fits = |thing: &T| room.checked_sub(size(thing)).map(|left| room = left).is_some();
+    things.retain(|(age, thing)| *age > MAX_AGE || (*age > MIN_AGE && !fits(thing)));
+    things.into_iter().map(|(_, thing)| thing).collect()
+}
+
+/// Bytes on the disk. Follows no link.
+fn size(folder: &Path) -> u64 {
+    let (mut bytes, mut paths) = (0, vec![folder.to_owned()]);
+    while let Some(path) = paths.pop() {
+        let Ok(found) = path.symlink_metadata() else { continue };
+        bytes += found.blocks() * 512;
+        if found.is_dir() {
+            paths.extend(entries(&path));
+        }
+    }
+    bytes
+}
+
+fn remove(path: &Path) -> io::Result<()> {
+    if rustix::process::geteuid().is_root() {
+        // Changes no modes on its way, so the app's user cannot lead it out of the folder with a link.
+        return fs::remove_dir_all(path);
+    }
+    // Plain removal fails in folders that the task has made read-only.
+    longshore_archive::remove(path)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn old_things_go_and_the_oldest_when_there_is_no_room() {
+        let things = [(200, 1), (4, 600), (0, 5000), (2, 700), (5, 300)];
+        let things = things.map(|(hours, mib)| (Duration::from_secs(hours * 3600), mib));
+        assert_eq!(excess(things.into(), |mib| mib << 20), [600, 1]);
+    }
+}

@@ -1,0 +1,200 @@
+//! One run of a task, from the start of its guard to its end: readiness, lease, partitions, and why it is ended. Pure.
+
+use crate::socket::Partitions;
+use crate::tasks::STOP_GRACE;
+use crate::tasks::clock::millis;
+use crate::tasks::guard::{Cause, Deadlines, Wish};
+use longshore_wire::task::{Ready, TaskSpec, TaskState};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Time for a task that is replaced to answer the requests that it has taken: the usual timeout of a request.
+const FINISH_REQUESTS: u64 = 30_000;
+/// Time for a task to let go of a partition, or to hear of a new one. Then it is started anew.
+const LET_GO: u64 = 30_000;
+/// A task that is ready, has run for this long and has never asked for its partitions is not waited for.
+const FIRST_FOLLOW: u64 = 3000;
+
+/// What a task does at its socket.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Activity {
+    /// It has said that it is ready.
+    pub(crate) ready: bool,
+    /// It follows its partitions now.
+    pub(crate) follows: bool,
+    /// The partitions that it has let go of since the last time.
+    pub(crate) released: BTreeSet<u32>,
+    /// It gets no more requests, and has answered all.
+    pub(crate) drained: bool,
+}
+
+/// Why the worker ends a run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Reason {
+    Stop,
+    Revision,
+    Partitions,
+}
+
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+struct Ending {
+    reason: Reason,
+    /// At the latest: SIGTERM comes as soon as the task has answered its requests.
+    deadlines: Deadlines,
+    grace: u64,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Run {
+    spec: TaskSpec,
+    begun: u64,
+    /// When the guard has said that the program runs.
+    started: Option<u64>,
+    ready: bool,
+    /// The partitions that it was told of and has not let go of, with their fencing numbers.
+    held: BTreeMap<u32, u64>,
+    /// The partitions in which `held` differs from the specification, and since when.
+    changing: BTreeMap<u32, u64>,
+    has_followed: bool,
+    ending: Option<Ending>,
+    cause: Option<Cause>,
+    #[serde(skip)]
+    lease: Option<u64>,
+}
+
+impl Run {
+    pub(super) fn new(spec: TaskSpec, lease: Option<u64>, now: u64) -> Self {
+        Self {
+            held: spec.partitions.clone(),
+            spec,
+            begun: now,
+            started: None,
+            ready: false,
+            changing: BTreeMap::new(),
+            has_followed: false,
+            ending: None,
+            cause: None,
+            lease,
+        }
+    }
+
+    pub(crate) const fn spec(&self) -> &TaskSpec {
+        &self.spec
+    }
+
+    pub(super) const fn held(&self) -> &BTreeMap<u32, u64> {
+        &self.held
+    }
+
+    pub(super) const fn age(&self, now: u64) -> u64 {
+        now.saturating_sub(self.begun)
+    }
+
+    pub(super) fn reason(&self) -> Option<Reason> {
+        self.ending.map(|ending| ending.reason)
+    }
+
+    /// What its guard shall do.
+    pub(in crate::tasks) fn wish(&self) -> Wish {
+        let stop = self.ending.map(|ending| ending.deadlines);
+        Wish { lease: self.lease, stop, paused: self.spec.paused, ready: self.ready }
+    }
+
+    /// What the task is told of its partitions.
+    pub(crate) fn partitions(&self) -> Partitions {
+        let (keep, release) = self.held.iter().partition(|(number, _)| self.spec.partitions.contains_key(number));
+        Partitions { keep, release }
+    }
+
+    /// The guard says that the program runs, and perhaps that it ends it.
+    pub(in crate::tasks) fn heard(&mut self, cause: Option<Cause>, now: u64) {
+        self.started.get_or_insert(now);
+        self.cause = cause;
+    }
+
+    /// Its guard is gone, and what is left is being killed.
+    pub(crate) const fn abandon(&mut self) {
+        self.cause = Some(Cause::Shutdown);
+    }
+
+    pub(super) fn update(&mut self, spec: &TaskSpec) {
+        if spec.revision == self.spec.revision {
+            self.spec = spec.clone();
+        }
+    }
+
+    /// A later revision covers this run too: it is on this worker, and begins only after this run's end.
+    pub(super) fn leased(&mut self, revision: u64, asked: u64) {
+        if self.spec.exclusive && revision >= self.spec.revision && self.cause != Some(Cause::Lease) {
+            self.lease = Some(asked);
+        }
+    }
+
+    /// Ends it within `grace`, of which its requests may take half.
+    pub(super) fn stop(&mut self, grace: u64, now: u64) {
+        let deadlines = Deadlines { term: now + FINISH_REQUESTS.min(grace / 2), kill: now + grace };
+        self.end(Ending { reason: Reason::Stop, deadlines, grace });
+    }
+
+    /// Ends it for the sake of a successor.
+    pub(super) fn replace(&mut self, reason: Reason, now: u64) {
+        let (term, grace) = (now + FINISH_REQUESTS, millis(STOP_GRACE));
+        self.end(Ending { reason, deadlines: Deadlines { term, kill: term + grace }, grace });
+    }
+
+    /// A second reason can only bring the end nearer.
+    fn end(&mut self, new: Ending) {
+        let ending = self.ending.get_or_insert(new);
+        (ending.deadlines, ending.grace) =
+            (new.deadlines.or_earlier(Some(ending.deadlines)), ending.grace.min(new.grace));
+    }
+
+    pub(super) fn tick(&mut self, activity: Activity, now: u64) {
+        self.ready |= activity.ready || self.ready_at().is_some_and(|at| at <= now);
+        self.has_followed |= activity.follows;
+        self.held.retain(|number, _| !activity.released.contains(number));
+        if activity.follows && self.ending.is_none() {
+            self.held.extend(&self.spec.partitions);
+        }
+        let (held, wanted) = (&self.held, &self.spec.partitions);
+        let differing = held.keys().chain(wanted.keys()).filter(|number| held.get(number) != wanted.get(number));
+        self.changing = differing.map(|number| (*number, *self.changing.get(number).unwrap_or(&now))).collect();
+        if self.restart_at().is_some_and(|at| at <= now) {
+            self.replace(Reason::Partitions, now);
+        }
+        if let Some(ending) = self.ending.as_mut().filter(|_| activity.drained || self.spec.paused) {
+            ending.deadlines = Deadlines { term: now, kill: now + ending.grace }.or_earlier(Some(ending.deadlines));
+        }
+    }
+
+    pub(super) fn deadline(&self) -> Option<u64> {
+        self.ready_at().into_iter().chain(self.restart_at()).min()
+    }
+
+    fn ready_at(&self) -> Option<u64> {
+        match self.spec.ready {
+            Ready::After(time) if !self.ready => Some(self.started?.saturating_add(time)),
+            _ => None,
+        }
+    }
+
+    /// When it is started anew, since it has not taken a change of its partitions.
+    fn restart_at(&self) -> Option<u64> {
+        let since = self.changing.values().min().filter(|_| self.ending.is_none())?;
+        Some(if self.ready && !self.has_followed { self.begun + FIRST_FOLLOW } else { since + LET_GO })
+    }
+
+    pub(crate) fn state(&self) -> (TaskState, Option<&'static str>) {
+        match (self.cause, self.reason()) {
+            (Some(Cause::Lease), _) => (TaskState::Stopping, Some("its lease has run out")),
+            (_, Some(Reason::Revision)) => (TaskState::Stopping, Some("it is being replaced")),
+            (_, Some(Reason::Partitions)) => (TaskState::Stopping, Some("it starts again with other partitions")),
+            (Some(_), _) | (_, Some(_)) => (TaskState::Stopping, None),
+            _ if self.spec.paused => (TaskState::Paused, None),
+            _ if self.ready => (TaskState::Running, None),
+            _ if self.spec.ready == Ready::Socket => (TaskState::Starting, Some("waiting for its POST /v1/ready")),
+            _ => (TaskState::Starting, None),
+        }
+    }
+}

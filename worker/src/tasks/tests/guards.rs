@@ -1,0 +1,127 @@
+//! What a guard does by itself, and what happens when it is killed.
+
+use super::*;
+use longshore_wire::worker::LEASE_TERM_MS;
+
+/// Ignores SIGTERM, and has a child in its group and one in a session of its own.
+const FAMILY: &str = "trap '' TERM; sleep 100 & echo child=$!; setsid sh -c 'echo away=$$; exec sleep 100' &
+    echo guard=$PPID; echo me=$$; wait";
+
+/// The guard, and the processes of its task.
+async fn family(rig: &Rig) -> (i32, [i32; 3]) {
+    rig.says("away=").await;
+    let output = rig.says("me=").await;
+    (pid(&output, "guard"), ["me", "child", "away"].map(|name| pid(&output, name)))
+}
+
+fn stat(pid: i32) -> String {
+    fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default()
+}
+
+fn cleaner_of(guard: i32) -> Option<i32> {
+    let is_cleaner = |pid| fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|line| line.ends_with(b"task-cleaner\0"));
+    let mut all = process::descendants(None).into_iter().map(|(pid, _)| pid);
+    all.find(|pid| is_cleaner(*pid) && stat(*pid).contains(&format!(") S {guard} ")))
+}
+
+#[tokio::test]
+async fn a_killed_guard_takes_all_processes_with_it_while_there_is_no_worker() {
+    let dir = tempfile::tempdir().unwrap();
+    let rig = Rig::start(dir.path(), FAMILY).await;
+    rig.run(&rig.spec).await.unwrap();
+    let (guard, all) = family(&rig).await;
+    rig.crash().await;
+    let first = eventually("a cleaner", || cleaner_of(guard)).await;
+    signal_one(first, Signal::KILL);
+    eventually("a new cleaner", || cleaner_of(guard).filter(|pid| *pid != first)).await;
+    assert!(all.into_iter().all(is_running));
+    signal_one(guard, Signal::KILL);
+    gone(&all).await;
+}
+
+#[tokio::test]
+async fn the_next_worker_cleans_up_when_guard_and_cleaner_were_killed_together() {
+    let dir = tempfile::tempdir().unwrap();
+    let rig = Rig::start(dir.path(), FAMILY).await;
+    rig.run(&TaskSpec { restart: RestartPolicy::Never, ..rig.spec.clone() }).await.unwrap();
+    let (guard, all) = family(&rig).await;
+    rig.crash().await;
+    let cleaner = eventually("a cleaner", || cleaner_of(guard)).await;
+    signal_one(guard, Signal::STOP);
+    signal_one(cleaner, Signal::KILL);
+    signal_one(guard, Signal::KILL);
+    gone(&all[..1]).await;
+    let rig = Rig::start(dir.path(), FAMILY).await;
+    assert_eq!(rig.reaches(TaskState::Failed).await.exit_code, None);
+    assert!(!all.into_iter().any(is_running));
+    rig.says("its guard was killed").await;
+}
+
+#[tokio::test]
+async fn a_pause_halts_all_processes_and_a_halted_guard_does_not_prevent_a_stop() {
+    let dir = tempfile::tempdir().unwrap();
+    let rig = Rig::start(dir.path(), FAMILY).await;
+    rig.run(&rig.spec).await.unwrap();
+    let (guard, all) = family(&rig).await;
+    for (update, paused) in [(1, true), (2, false), (3, true)] {
+        rig.run(&TaskSpec { update, paused, ..rig.spec.clone() }).await.unwrap();
+        eventually("the signal", || all.iter().all(|pid| stat(*pid).contains(") T ") == paused).then_some(())).await;
+    }
+    signal_one(guard, Signal::STOP);
+    rig.supervisor.stop_all(Duration::ZERO).await;
+    assert!(!all.into_iter().any(is_running));
+}
+
+#[tokio::test]
+async fn a_paused_task_ends_with_its_lease_while_there_is_no_worker() {
+    let dir = tempfile::tempdir().unwrap();
+    let script = "trap 'exit 0' TERM; echo guard=$PPID; sleep 100 & wait";
+    let rig = Rig::start(dir.path(), script).await;
+    let spec = TaskSpec { exclusive: true, ..rig.spec.clone() };
+    rig.run(&spec).await.unwrap();
+    let asked = clock::boot_ms() - 12_000;
+    rig.supervisor.sender.send(Message::Lease { asked, tasks: vec![(spec.task.clone(), 1)] }).await.unwrap();
+    let guard = pid(&rig.says("guard=").await, "guard");
+    rig.run(&TaskSpec { paused: true, update: 1, ..spec.clone() }).await.unwrap();
+    tokio::time::sleep(Duration::from_secs(10)).await;
+    rig.crash().await;
+    gone(&[guard]).await;
+    assert!(clock::boot_ms() >= asked + LEASE_TERM_MS);
+    let rig = Rig::start(dir.path(), script).await;
+    rig.run(&TaskSpec { update: 2, ..spec }).await.unwrap();
+    assert_eq!(rig.reaches(TaskState::Pending).await.exit_code, Some(0));
+    rig.says("its lease was not renewed").await;
+}
+
+#[tokio::test]
+async fn limits_hold_and_out_of_memory_is_said() {
+    let dir = tempfile::tempdir().unwrap();
+    let rig =
+        Rig::start(dir.path(), "echo files=$(ulimit -n); exec dd if=/dev/zero of=/dev/null bs=200M count=1").await;
+    let limits = Limits { memory: Some(64 << 20), cpu: Some(500), open_files: Some(77) };
+    rig.run(&TaskSpec { limits, restart: RestartPolicy::Never, ..rig.spec.clone() }).await.unwrap();
+    let status = rig.reaches(TaskState::Failed).await;
+    assert!(format!("{status:?}").contains("out of memory (its limit is 64 MiB)"), "{status:?}");
+    rig.says("files=77\n").await;
+}
+
+#[tokio::test]
+async fn a_task_says_that_it_is_ready_and_lets_go_of_a_partition() {
+    let dir = tempfile::tempdir().unwrap();
+    let script = r#"ask() { curl -sN --unix-socket "$LONGSHORE_SOCKET" -X "$1" "http://app/v1/$2" -H "$3" -w "$2 %{http_code}\n"; }
+        echo "has $LONGSHORE_PARTITIONS under $LONGSHORE_LEASE"; ask DELETE partitions/0; ask PUT kv/k 'X-Longshore-Partition: 9'
+        ask GET partitions | while read -r line; do
+            echo "$line"; ask POST ready; case $line in *'[5]}') ask DELETE partitions/5; esac
+        done"#;
+    let rig = Rig::start(dir.path(), script).await;
+    let spec = TaskSpec { ready: Ready::Socket, partitions: [(0, 1), (5, 1)].into(), ..rig.spec.clone() };
+    rig.run(&spec).await.unwrap();
+    rig.reaches(TaskState::Running).await;
+    rig.run(&TaskSpec { update: 8, partitions: [(0, 1), (7, 8)].into(), ..spec }).await.unwrap();
+    eventually("the release", || rig.status().filter(|status| status.partitions == [0, 7])).await;
+    for text in ["has 0,5 under 1", "partitions/0 409", "kv/k 409", r#"{"partitions":{"0":1,"7":8},"release":[5]}"#] {
+        rig.says(text).await;
+    }
+    assert_eq!(rig.says("partitions/5 204").await.matches("started: ").count(), 1);
+    rig.end().await;
+}
