@@ -12,8 +12,10 @@
 //! | `/v1/upgrades` | POST `{nodes, sha256, size, holder}`, then `{nodes, sha256, start}`: a line for each answer |
 //! | `/v1/nodes/N/streams` | POST with `Upgrade: longshore/1`: a session for streams to one worker |
 //! | `/v1/nodes/connect` | POST `{uri}`: this node dials a worker that listens |
-//! | `/v1/apps`, `/v1/apps/A`, `/v1/apps/A/flows/F` | GET, PUT (a tar); GET, DELETE; POST `{instance, args, on, where}` |
-//! | `/v1/instances`, `/v1/instances/I`, `/v1/instances/I/stop` | GET; GET; POST |
+//! | `/v1/apps`, `/v1/apps/A`, `/v1/apps/A/flows/F` | GET, PUT (a tar); GET, DELETE; POST `{instance, args, on, where, when_lost, paused, dry_run}` |
+//! | `/v1/instances`, `/v1/instances/I`, `/v1/instances/I/stop`, `…/pause`, `…/resume` | GET; GET; POST |
+//! | `/v1/instances/I/upgrade`, `…/rollback` | POST `{to, batch, max_failures, deadline_ms}` |
+//! | `/v1/tasks/T/restart`, `…/stop` | POST |
 //! | `/v1/tasks?instance=&node=`, `/v1/tasks/T`, `/v1/tasks/T/logs?follow=&tail=` | GET |
 //! | `/v1/credentials`, `/v1/credentials/C`, `/v1/credentials/C/rotate`, `…/finish?force=`, `…/revoke` | GET, POST `{verifier, node}`; GET; POST `{verifier}`; POST |
 //! | `/v1/tokens`, `/v1/tokens/T` | GET, POST `{name, scope, expires_in_ms, uses}`; DELETE |
@@ -126,7 +128,13 @@ pub(crate) fn router(context: Arc<Context>, guard: access::Guard) -> Router {
         .route("/v1/apps/{app}/flows/{flow}", post(instances::start))
         .route("/v1/instances", get(instances::list))
         .route("/v1/instances/{instance}", get(instances::show))
+        .route("/v1/instances/{instance}/pause", post(instances::pause))
+        .route("/v1/instances/{instance}/resume", post(instances::resume))
         .route("/v1/instances/{instance}/stop", post(instances::stop))
+        .route("/v1/instances/{instance}/upgrade", post(instances::upgrade))
+        .route("/v1/instances/{instance}/rollback", post(instances::rollback))
+        .route("/v1/tasks/{task}/restart", post(tasks::restart))
+        .route("/v1/tasks/{task}/stop", post(tasks::stop))
         .route("/v1/tasks", get(tasks::list))
         .route("/v1/tasks/{task}", get(tasks::show))
         .route("/v1/tasks/{task}/logs", get(tasks::logs))

@@ -4,7 +4,8 @@
 //! ```text
 //! members    state + group + presence of peers ─▶ add learner, promote, replace, remove
 //! owners     state + presence of peers + reads ─▶ SetAlive, SetRing
-//! placement  state ─────────────────────────────▶ Assign
+//! placement  state ─────────────────────────────▶ Assign, CloseWorkers
+//! deadlines  state + clock ─────────────────────▶ ReleaseWorkers, EndWave, DropVersions
 //! leases     state + clock ─────────────────────▶ RevokeLease
 //! ephemeral  state + clock ─────────────────────▶ ForgetWorkers
 //! level      state + group ─────────────────────▶ SetLevel
@@ -14,6 +15,7 @@
 //! what to do. After an election each loop first waits until this node has applied all that was committed before: decisions on
 //! an old state would undo those of the previous leader. What a loop decides is committed in the same term or not at all.
 
+mod deadlines;
 mod ephemeral;
 mod leases;
 mod level;
@@ -35,6 +37,8 @@ use tokio::time::{Instant, sleep};
 const EVERY: Duration = Duration::from_millis(250);
 /// A longer time between two turns means that this process was halted, or waited for a majority.
 const HALTED: Duration = Duration::from_secs(1);
+/// Commands of a plan in one proposal: each names up to 1,000 workers, and a proposal is limited in bytes.
+const AT_ONCE: usize = 8;
 
 /// What a loop of the leader needs.
 #[derive(Debug, Clone)]
@@ -64,6 +68,7 @@ impl Leader {
         lifecycle.spawn("membership loop", members::run(self.clone()));
         lifecycle.spawn("owners loop", owners::run(self.clone()));
         lifecycle.spawn("placement loop", placement::run(self.clone()));
+        lifecycle.spawn("deadlines loop", deadlines::run(self.clone()));
         lifecycle.spawn("lease loop", leases::run(self.clone()));
         lifecycle.spawn("ephemeral workers loop", ephemeral::run(self.clone()));
         lifecycle.spawn("feature level loop", level::run(self.clone()));
@@ -100,6 +105,18 @@ impl Leading {
     /// Commits what was decided in this term.
     async fn propose(self, group: &Group, commands: Vec<Command>) -> Result<Vec<Outcome>, Failure> {
         group.propose_as_leader(self.term, commands).await
+    }
+
+    /// The same for the commands of a plan. What is not carried out is in the next plan again.
+    async fn propose_plan(self, group: &Group, commands: &[Command]) {
+        for chunk in commands.chunks(AT_ONCE) {
+            match self.propose(group, chunk.to_vec()).await {
+                Ok(outcomes) => outcomes.into_iter().filter_map(Result::err).for_each(|failure| {
+                    tracing::info!(%failure, "a change of tasks was refused; the state has changed since");
+                }),
+                Err(failure) => return tracing::warn!(%failure, "changes of tasks were not committed; trying again"),
+            }
+        }
     }
 
     /// The same for one command; also fails when it is refused.

@@ -1,6 +1,7 @@
 //! Arguments of `longshore app`.
 
 use super::Reading;
+use super::flow::Waves;
 use clap::{Args, Subcommand, ValueEnum};
 use std::path::PathBuf;
 
@@ -17,7 +18,17 @@ pub(crate) enum App {
         file: PathBuf,
     },
     /// Upload an app to the cluster, as a new version
-    Deploy(Deploy),
+    #[command(mut_group("Waves", |waves| waves.requires("upgrade")))]
+    #[group(skip)]
+    Deploy {
+        #[command(flatten)]
+        source: Deploy,
+        /// Then upgrade all instances of the app, one after the other
+        #[arg(long)]
+        upgrade: bool,
+        #[command(flatten)]
+        waves: Waves,
+    },
     /// List all apps
     List(Reading),
     /// Show an app with all its versions

@@ -2,6 +2,7 @@
 
 use super::Reading;
 use clap::{Args, Subcommand};
+use std::time::Duration;
 
 /// `longshore flow`
 #[derive(Debug, Subcommand)]
@@ -18,11 +19,32 @@ pub(crate) enum Flow {
         reading: Reading,
     },
     /// Stop an instance and all its tasks
-    Stop(Stop),
+    Stop(Change),
+    /// Hold all tasks of an instance; they keep their memory
+    Pause(Change),
+    /// Let a paused instance go on
+    Resume(Change),
+    /// Give an instance another version of its app, in waves. The cluster goes on with it after Ctrl-C
+    Upgrade {
+        #[command(flatten)]
+        instance: Instance,
+        /// The version [default: the newest]
+        #[arg(long, value_name = "VERSION")]
+        to: Option<u32>,
+        #[command(flatten)]
+        waves: Waves,
+    },
+    /// Return to the version before the last upgrade, in waves
+    Rollback {
+        #[command(flatten)]
+        instance: Instance,
+        #[command(flatten)]
+        waves: Waves,
+    },
 }
 
 /// `longshore flow start`
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 pub(crate) struct Start {
     /// The app, and the flow if it is not `main`
     #[arg(value_name = "APP[/FLOW]")]
@@ -31,7 +53,7 @@ pub(crate) struct Start {
     /// `main`, APP-FLOW]
     #[arg(long, value_name = "INSTANCE")]
     pub(crate) name: Option<String>,
-    /// How many workers run it: all, one, or a number
+    /// How many workers run it: all, one, a number, or partitions:N (the workers share N partitions)
     #[arg(long, default_value = "all")]
     pub(crate) on: String,
     /// Run it only on workers that this picks, for example `dc=eu && !gpu`
@@ -40,17 +62,47 @@ pub(crate) struct Start {
     /// An argument for the flow; can be repeated. The value is JSON (5, true, "5") or else text
     #[arg(long = "arg", value_name = "KEY=VALUE", value_parser = super::pair)]
     pub(crate) args: Vec<(String, String)>,
-    /// Wait until all tasks are running or have ended (at most --timeout)
+    /// When a worker is lost: `replace` ends its task and starts it elsewhere, `wait` lets it run on there
+    /// [default: replace; wait for `--on all`]
+    #[arg(long, value_parser = ["replace", "wait"], value_name = "WHAT")]
+    pub(crate) when_lost: Option<String>,
+    /// Place the tasks, but start them only at `flow resume`
+    #[arg(long)]
+    pub(crate) paused: bool,
+    /// Show where the tasks would run, and start nothing
+    #[arg(long, conflicts_with = "wait")]
+    pub(crate) dry_run: bool,
+    /// Wait until all tasks are ready or complete (at most --timeout); exit code 1 if one has failed
     #[arg(long)]
     pub(crate) wait: bool,
 }
 
-/// `longshore flow stop`
+/// How an upgrade goes.
+#[derive(Debug, Default, Args)]
+pub(crate) struct Waves {
+    /// Tasks in a wave, for example 5 or 25% [default: 10%; for a rollback, as in the last upgrade]
+    #[arg(long, value_name = "N")]
+    pub(crate) batch: Option<String>,
+    /// Stop when more tasks than this have failed [default: 0]
+    #[arg(long, value_name = "N")]
+    pub(crate) max_failures: Option<u32>,
+    /// A task that is not ready after this time has failed [default: 2m]
+    #[arg(long, value_name = "DURATION", value_parser = super::duration)]
+    pub(crate) deadline: Option<Duration>,
+    /// Show the progress until the last wave has ended (the default)
+    #[arg(long, overrides_with = "detach")]
+    wait: bool,
+    /// Return at once; `flow show` has the progress
+    #[arg(long)]
+    pub(crate) detach: bool,
+}
+
+/// `longshore flow stop`, `pause` and `resume`
 #[derive(Debug, Args)]
-pub(crate) struct Stop {
+pub(crate) struct Change {
     #[command(flatten)]
     pub(crate) instance: Instance,
-    /// Wait until all tasks have ended (at most --timeout)
+    /// Wait until all tasks have done so (at most --timeout)
     #[arg(long)]
     pub(crate) wait: bool,
 }

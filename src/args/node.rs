@@ -3,6 +3,7 @@
 use super::fleet::Picked;
 use super::{Reading, duration};
 use clap::{Args, Subcommand};
+use longshore_control::Batch;
 use longshore_wire::ClusterUri;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -53,7 +54,7 @@ pub(crate) enum Node {
     Remove {
         #[command(flatten)]
         node: NodeName,
-        /// Remove a worker even if its tasks may still run there
+        /// Remove a worker even if tasks without a lease may still run there. Turn its machine off first
         #[arg(long)]
         force: bool,
     },
@@ -103,40 +104,11 @@ pub(crate) struct Upgrade {
     #[arg(long = "where", value_name = "SELECTOR")]
     pub(crate) selector: Option<String>,
     /// Workers that are upgraded at a time, for example 10 or 10%
-    #[arg(long, value_name = "N", default_value = "10%", value_parser = batch)]
+    #[arg(long, value_name = "N", default_value = "10%")]
     pub(crate) batch: Batch,
     /// Begin no further wave when more nodes than this have failed
     #[arg(long, value_name = "N", default_value_t = 0)]
     pub(crate) max_failures: usize,
-}
-
-/// How many at a time.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Batch {
-    /// So many.
-    Count(usize),
-    /// So many of a hundred.
-    Percent(usize),
-}
-
-impl Batch {
-    /// How many that is of `all`; at least one.
-    pub(crate) fn of(self, all: usize) -> usize {
-        match self {
-            Self::Count(count) => count,
-            Self::Percent(percent) => (all * percent).div_ceil(100).max(1),
-        }
-    }
-}
-
-fn batch(text: &str) -> Result<Batch, String> {
-    let (number, most) = match text.strip_suffix('%') {
-        Some(number) => (number, 100),
-        None => (text, usize::MAX),
-    };
-    let number = number.parse().ok().filter(|number| (1..=most).contains(number));
-    let number = number.ok_or("write a number such as 10, or a part such as 10%")?;
-    Ok(if text.ends_with('%') { Batch::Percent(number) } else { Batch::Count(number) })
 }
 
 /// `longshore node drain`
@@ -178,7 +150,7 @@ mod tests {
 
     #[test]
     fn a_batch_is_a_number_or_a_part() {
-        let size = |text| batch(text).map(|batch| batch.of(45)).ok();
+        let size = |text: &str| text.parse::<Batch>().map(|batch| batch.of(45)).ok();
         assert_eq!(["10", "10%", "1%", "100%"].map(size), [10, 5, 1, 45].map(Some));
         assert_eq!(["0", "0%", "101%", "-1", "many", ""].map(size), [None; 6]);
     }

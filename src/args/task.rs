@@ -24,6 +24,16 @@ pub(crate) enum Task {
         #[command(flatten)]
         reading: Reading,
     },
+    /// Replace the process of a task, or start again a task that has ended
+    Restart {
+        /// The task, for example counter-2
+        task: String,
+    },
+    /// Stop one task until `task restart`. Its partitions go to the other tasks
+    Stop {
+        /// The task, for example counter-2
+        task: String,
+    },
     /// Print the output of a task
     Logs(Logs),
 }

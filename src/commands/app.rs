@@ -2,7 +2,7 @@
 
 mod new;
 
-use super::{Remote, items};
+use super::{Remote, flow, items};
 use crate::args::app::{App, AppName, Deploy, Pack};
 use crate::args::{Globals, Reading};
 use crate::client::{Call, Client, file, path};
@@ -24,13 +24,14 @@ pub(crate) async fn app(globals: &Globals, args: App) -> anyhow::Result<()> {
         App::New(args) => new::new(&args, globals.format()),
         App::Pack(args) => pack(args).await,
         App::Inspect { file } => inspect(&file, globals.format()),
-        App::Deploy(args) => {
+        App::Deploy { source, upgrade, waves } => {
             let remote = remote().await?;
-            let deployed = deploy(&remote.client, &args).await?;
+            let deployed = deploy(&remote.client, &source).await?;
             remote.print(&deployed, |deployed| {
                 let text = |name: &str| output::plain(&cell(&deployed[name]));
                 output::line(&format!("{} version {} ({})", text("app"), text("version"), text("sha256")))
-            })
+            })?;
+            if upgrade { flow::upgrade_all(&remote.client, &deployed, &waves).await } else { Ok(()) }
         }
         App::List(reading) => list(&remote().await?, reading).await,
         App::Show { app: AppName { app }, reading } => show(&remote().await?, &app, reading).await,

@@ -1,33 +1,27 @@
 //! `longshore flow`: instances of flows.
 
+mod wait;
+
 use super::{Remote, items, task};
-use crate::args::flow::{Flow, Instance, Start, Stop};
-use crate::client::{Call, Client, path, query};
-use crate::error::{Exit, Failed};
+use crate::args::flow::{Change, Flow, Instance, Start, Waves};
+use crate::client::{Call, Client, path};
+use crate::error::Failed;
 use crate::output::{self, Table, cell};
 use longshore_wire::task::TaskState;
 use serde::Deserialize as _;
 use serde_json::{Map, Value, json};
-use std::time::{Duration, Instant};
-
-/// Time between two questions while waiting.
-const POLL: Duration = Duration::from_millis(200);
 
 pub(crate) async fn flow(remote: &Remote, args: Flow) -> anyhow::Result<()> {
     match args {
+        Flow::Start(args) if args.dry_run => remote.print(&start(&remote.client, &args).await?, plan),
         Flow::Start(args) => {
             let mut instance = start(&remote.client, &args).await?;
-            if let Some(selector) = args.selector.as_deref() {
-                let call = Call::get(format!("/v1/nodes{}", query(&[("where", Some(selector))])));
-                if !items(&remote.client.json(call).await?).iter().any(|node| !node["owner"].is_null()) {
-                    output::say(&format!(
-                        "no worker matches '{}' now; see `longshore node list`",
-                        output::plain(selector)
-                    ));
-                }
+            say_lease(&instance);
+            if let Some(pending) = pending(&instance).filter(|pending| pending.contains("no worker")) {
+                output::say(&format!("pending: {pending}"));
             }
             if args.wait {
-                instance = wait(&remote.client, &instance, settled, "are running").await?;
+                instance = wait::settled(&remote.client, instance).await?;
             }
             remote.print(&instance, |instance| said(instance, "started"))
         }
@@ -39,15 +33,96 @@ pub(crate) async fn flow(remote: &Remote, args: Flow) -> anyhow::Result<()> {
             let instance = remote.read(&path("/v1/instances/{}", &[&instance]), &[], reading).await?;
             remote.print(&instance, |instance| show(remote, instance))
         }
-        Flow::Stop(Stop { instance: Instance { instance }, wait: patient }) => {
-            let call = Call::post(path("/v1/instances/{}/stop", &[&instance]), &json!({}));
-            let mut stopped = remote.client.json(call).await?;
-            if patient {
-                stopped = wait(&remote.client, &json!({"instance": instance}), over, "have ended").await?;
-            }
-            remote.print(&stopped, |_| said(&json!({"instance": instance}), "stopped"))
+        Flow::Stop(args) => change(remote, args, "stop", "stopped").await,
+        Flow::Pause(args) => change(remote, args, "pause", "paused").await,
+        Flow::Resume(args) => change(remote, args, "resume", "resumed").await,
+        Flow::Upgrade { instance: Instance { instance }, to, waves } => {
+            remote.print(&roll(&remote.client, &instance, "upgrade", &to.into(), &waves).await?, |_| Ok(()))
+        }
+        Flow::Rollback { instance: Instance { instance }, waves } => {
+            remote.print(&roll(&remote.client, &instance, "rollback", &Value::Null, &waves).await?, |_| Ok(()))
         }
     }
+}
+
+fn text(value: &Value) -> String {
+    output::plain(&cell(value))
+}
+
+async fn post(client: &Client, instance: &str, verb: &str, body: &Value) -> anyhow::Result<Value> {
+    client.json(Call::post(path("/v1/instances/{}/{}", &[instance, verb]), body)).await
+}
+
+async fn change(remote: &Remote, args: Change, verb: &str, done: &str) -> anyhow::Result<()> {
+    let mut instance = post(&remote.client, &args.instance.instance, verb, &json!({})).await?;
+    if args.wait {
+        instance = wait::settled(&remote.client, instance).await?;
+    }
+    remote.print(&instance, |instance| said(instance, done))
+}
+
+/// Stops an instance, and waits until its tasks have ended.
+pub(crate) async fn stop_and_wait(client: &Client, instance: &str) -> anyhow::Result<()> {
+    wait::settled(client, post(client, instance, "stop", &json!({})).await?).await.map(drop)
+}
+
+async fn roll(client: &Client, name: &str, verb: &str, to: &Value, waves: &Waves) -> anyhow::Result<Value> {
+    let deadline_ms = waves.deadline.map(|deadline| u64::try_from(deadline.as_millis()).unwrap_or(u64::MAX));
+    let wish = json!({"to": to, "batch": waves.batch, "max_failures": waves.max_failures, "deadline_ms": deadline_ms});
+    let instance = post(client, name, verb, &wish).await?;
+    if instance["upgrade"]["state"] == "running" {
+        output::say(&format!(
+            "the {verb} has begun, and goes on without this command; see `longshore flow show {name}`"
+        ));
+    }
+    if waves.detach { Ok(instance) } else { wait::upgraded(client, instance).await }
+}
+
+/// Upgrades the instances of an app that was just deployed, until one fails.
+pub(super) async fn upgrade_all(client: &Client, deployed: &Value, waves: &Waves) -> anyhow::Result<()> {
+    let all = client.json(Call::get("/v1/instances")).await?;
+    let of_app = |instance: &&Value| instance["app"] == deployed["app"] && instance["wanted"] != "stopped";
+    let mut instances: Vec<&Value> = items(&all).iter().filter(of_app).collect();
+    if instances.is_empty() {
+        output::say("the app has no instance to upgrade; start one with `longshore flow start`");
+    }
+    // The upgrade of a paused one waits, and must not keep the others from theirs.
+    instances.sort_by_key(|instance| instance["wanted"] == "paused");
+    for instance in instances {
+        roll(client, &text(&instance["instance"]), "upgrade", &deployed["version"], waves).await?;
+    }
+    Ok(())
+}
+
+fn say_lease(instance: &Value) {
+    if instance["when_lost"] == "replace" {
+        output::say(
+            "note: a task is stopped after 30 s without a majority of the control nodes, so that another worker can take it; `--when-lost wait` lets it run on",
+        );
+    }
+}
+
+/// What has no task, and why.
+fn pending(instance: &Value) -> Option<String> {
+    let what = if cell(&instance["on"]).starts_with("partitions") { "partition" } else { "task" };
+    let (count, reason) = (&instance["pending"], output::plain(instance["reason"].as_str()?));
+    Some(format!("{count} {what}{}: {reason}", if count == 1 { "" } else { "s" }))
+}
+
+/// The answer to a dry run.
+fn plan(instance: &Value) -> anyhow::Result<()> {
+    let mut table =
+        Table::new(&["TASK", "NODE", "VERSION", "(PARTITIONS)"], cell(&instance["on"]).starts_with("partitions"));
+    for task in items(&instance["tasks"]).iter().filter(|task| task["assigned"] == true) {
+        table.row(vec![cell(&task["task"]), cell(&task["node_name"]), cell(&task["version"]), task::partitions(task)]);
+    }
+    table.print()?;
+    if let Some(pending) = pending(instance) {
+        output::line(&format!("pending: {pending}"))?;
+    }
+    say_lease(instance);
+    output::say("dry run: nothing was started");
+    Ok(())
 }
 
 fn said(instance: &Value, what: &str) -> anyhow::Result<()> {
@@ -62,13 +137,15 @@ pub(crate) async fn start(client: &Client, args: &Start) -> anyhow::Result<Value
     if given.len() != args.args.len() {
         return Err(Failed::usage("--arg: the same key is given twice").into());
     }
-    let mut wish = json!({"args": given, "on": args.on});
-    if let Some(name) = &args.name {
-        wish["instance"] = name.clone().into();
-    }
-    if let Some(selector) = &args.selector {
-        wish["where"] = selector.clone().into();
-    }
+    let wish = json!({
+        "instance": args.name,
+        "args": given,
+        "on": args.on,
+        "where": args.selector,
+        "when_lost": args.when_lost,
+        "paused": args.paused,
+        "dry_run": args.dry_run,
+    });
     client.json(Call::post(path("/v1/apps/{}/flows/{}", &[app, flow]), &wish)).await
 }
 
@@ -82,38 +159,6 @@ pub(crate) fn state(task: &Value) -> Option<TaskState> {
     TaskState::deserialize(&task["state"]).ok()
 }
 
-/// Whether every task is running or has ended.
-fn settled(tasks: &[Value]) -> bool {
-    let settled = |state: TaskState| state == TaskState::Running || state.is_final();
-    !tasks.is_empty() && tasks.iter().all(|task| state(task).is_some_and(settled))
-}
-
-/// Whether every task has ended.
-fn over(tasks: &[Value]) -> bool {
-    tasks.iter().all(|task| state(task).is_some_and(TaskState::is_final))
-}
-
-async fn wait(client: &Client, instance: &Value, enough: fn(&[Value]) -> bool, what: &str) -> anyhow::Result<Value> {
-    let name = instance["instance"].as_str().unwrap_or_default();
-    let start = Instant::now();
-    loop {
-        let now = client.json(Call::get(path("/v1/instances/{}", &[name]))).await?;
-        if enough(items(&now["tasks"])) {
-            return Ok(now);
-        }
-        if start.elapsed() > client.timeout() {
-            let why = format!("not all tasks of {name} {what} yet; see `longshore flow show {name}`");
-            return Err(Failed::new(Exit::TimedOut, why).into());
-        }
-        tokio::time::sleep(POLL).await;
-    }
-}
-
-/// Waits until every task of the instance has ended.
-pub(crate) async fn wait_over(client: &Client, instance: &str) -> anyhow::Result<()> {
-    wait(client, &json!({"instance": instance}), over, "have ended").await.map(drop)
-}
-
 fn list(remote: &Remote, instances: &Value) -> anyhow::Result<()> {
     let names = ["INSTANCE", "APP", "VERSION", "FLOW", "ON", "WHERE", "WANTED", "TASKS"];
     let mut table = Table::new(&names, remote.wide());
@@ -122,29 +167,33 @@ fn list(remote: &Remote, instances: &Value) -> anyhow::Result<()> {
         table.row(vec![
             text("instance"),
             text("app"),
-            text("version"),
+            version(instance),
             text("flow"),
             text("on"),
             text("where"),
             text("wanted"),
-            task::summary(items(&instance["tasks"]), wanted(instance)),
+            task::summary(instance),
         ]);
     }
     table.print()
 }
 
-/// How many tasks the instance asks for. `all` asks for as many as there are workers.
-fn wanted(instance: &Value) -> usize {
-    match cell(&instance["on"]).as_str() {
-        _ if instance["wanted"] != "running" => 0,
-        "one" => 1,
-        number => number.parse().unwrap_or(0),
+/// The version, and the upgrade that is not complete.
+fn version(instance: &Value) -> String {
+    let (version, to) = (&instance["version"], &instance["upgrade"]["to"]);
+    match instance["upgrade"]["state"].as_str() {
+        Some("running") => format!("{version} (rolling out {to})"),
+        Some("failed") => format!("{version} ({to} failed)"),
+        _ => cell(version),
     }
 }
 
 fn show(remote: &Remote, instance: &Value) -> anyhow::Result<()> {
-    for name in ["instance", "app", "version", "flow", "on", "where", "args", "wanted"] {
-        output::line(&format!("{name:<8}  {}", output::plain(&cell(&instance[name]))))?;
+    let plain = ["instance", "app", "version", "flow", "on", "where", "when_lost", "args", "wanted"];
+    let upgrade = instance["upgrade"].is_object().then(|| ("upgrade", wait::progress(&instance["upgrade"])));
+    let more = [Some(("tasks", task::summary(instance))), upgrade, pending(instance).map(|why| ("pending", why))];
+    for (name, value) in plain.map(|name| (name, text(&instance[name]))).into_iter().chain(more.into_iter().flatten()) {
+        output::line(&format!("{name:<9}  {value}"))?;
     }
     output::line("")?;
     task::table(remote, items(&instance["tasks"]))
@@ -160,13 +209,5 @@ mod tests {
         assert_eq!(argument("\"5\""), json!("5"));
         assert_eq!(argument("hello world"), json!("hello world"));
         assert_eq!(argument(""), json!(""));
-    }
-
-    #[test]
-    fn when_waiting_ends() {
-        let tasks = |states: &[&str]| states.iter().map(|state| json!({"state": state})).collect::<Vec<_>>();
-        assert!(settled(&tasks(&["running", "stopped"])) && !settled(&tasks(&["running", "pending"])));
-        assert!(!settled(&[]) && over(&[]));
-        assert!(!over(&tasks(&["stopping"])));
     }
 }

@@ -13,7 +13,7 @@ use crate::output;
 use crate::run::{STOP_DEADLINE, Signals, end_now};
 use longshore_archive::{PackOptions, pack};
 use nodes::Nodes;
-use serde_json::{Value, json};
+use serde_json::Value;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -121,16 +121,14 @@ async fn launch(client: &Client, args: &Dev, dir: &Path) -> anyhow::Result<Strin
     let place = path("/v1/instances/{}", &[&app]);
     let earlier = client.json(Call::get(&place)).await;
     if earlier.is_ok_and(|earlier| earlier["wanted"] != "stopped") {
-        client.json(Call::post(format!("{place}/stop"), &json!({}))).await?;
-        flow::wait_over(client, &app).await?;
+        flow::stop_and_wait(client, &app).await?;
     }
     let start = Start {
         flow: app.clone(),
         name: Some(app.clone()),
         on: "all".to_owned(),
-        selector: None,
         args: args.args.clone(),
-        wait: false,
+        ..Start::default()
     };
     flow::start(client, &start).await?;
     Ok(app)

@@ -6,10 +6,14 @@ use crate::record::{App, AppVersion, Wanted};
 use longshore_wire::app::{MANIFEST_FORMAT, Manifest, check_name};
 use longshore_wire::ask::service;
 use longshore_wire::{Code, Digest, Failure};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// Most versions of one app that are kept; the oldest goes first. Each keeps its archive on every control node.
-const MAX_VERSIONS: usize = 100;
+/// Of the versions of an app that nothing needs, the newest stay for `flow upgrade --to`: so many, with so many bytes in all,
+/// for so long after they were deployed. Each keeps its archive on every control node.
+const SPARE_VERSIONS: usize = 10;
+const SPARE_BYTES: u64 = 1 << 30;
+const SPARE_MS: u64 = 30 * 24 * 3600 * 1000;
 
 /// An archive that control nodes hold.
 pub(crate) struct Stored {
@@ -31,23 +35,48 @@ impl State {
         let mut app = known.cloned().unwrap_or_else(|| App { name: name.clone(), versions: Default::default() });
         let manifest = Arc::new(manifest.clone());
         app.versions.insert(version, AppVersion { version, manifest, digest, size, installed_ms: at.now_ms });
-        self.drop_old_versions(&mut app);
         self.apps.insert(name.clone(), Arc::new(app));
+        self.drop_versions(at, name)?;
         Ok(Reply::Installed { app: name.clone(), version })
     }
 
-    /// Drops the oldest versions above [`MAX_VERSIONS`] that no instance needs.
-    fn drop_old_versions(&self, app: &mut App) {
-        let mut surplus = app.versions.len().saturating_sub(MAX_VERSIONS);
-        let needed = |version: u32| self.instances().any(|each| each.app == app.name && each.version == version);
-        let unneeded: Vec<u32> = app.versions.keys().copied().filter(|version| !needed(*version)).collect();
-        for version in unneeded {
-            if surplus == 0 {
-                return;
-            }
-            surplus -= 1;
-            app.versions.remove(&version);
+    pub(crate) fn drop_versions(&mut self, at: At, name: &str) -> Outcome {
+        let old = self.old_versions(self.app(name).ok_or_else(|| app_not_found(name))?, at.now_ms);
+        if let Some(app) = self.apps.get_mut(name) {
+            Arc::make_mut(app).versions.retain(|version, _| !old.contains(version));
         }
+        Ok(Reply::Done)
+    }
+
+    /// The versions of an app that can be dropped: not the newest, not needed by an instance, a task or a rollback, and not spare.
+    pub fn old_versions(&self, app: &App, now_ms: u64) -> Vec<u32> {
+        let mut needed = BTreeSet::new();
+        for instance in self.instances().filter(|instance| instance.app == app.name) {
+            needed.extend(self.tasks_of_instance(&instance.name).map(|task| task.version));
+            if instance.wanted != Wanted::Stopped {
+                let next = instance.rollout.as_ref().map(|rollout| rollout.to);
+                needed.extend([Some(instance.version), instance.previous, next].into_iter().flatten());
+            }
+        }
+        let mut bytes = 0_u64;
+        let unneeded = app.versions.values().rev().skip(1).filter(|each| !needed.contains(&each.version));
+        let old = unneeded.enumerate().filter(|(newer, each)| {
+            bytes = bytes.saturating_add(each.size);
+            *newer >= SPARE_VERSIONS || bytes > SPARE_BYTES || now_ms.saturating_sub(each.installed_ms) > SPARE_MS
+        });
+        old.map(|(_, each)| each.version).collect()
+    }
+
+    /// The version of an app that answers a request: the highest one of its instances that names the request, or else the newest.
+    /// So a version that was never rolled out, or was rolled back, takes no requests away from a good one.
+    pub fn answering(&self, app: &str, request: &str) -> Option<&AppVersion> {
+        let app = self.app(app)?;
+        let live = self.instances().filter(|each| each.app == app.name && each.wanted != Wanted::Stopped);
+        let versions = live.filter_map(|instance| app.versions.get(&instance.version));
+        versions
+            .filter(|each| each.manifest.requests.contains_key(request))
+            .max_by_key(|each| each.version)
+            .or(app.newest())
     }
 
     pub(crate) fn remove_app(&mut self, name: &str) -> Outcome {
@@ -106,21 +135,28 @@ fn check_manifest(manifest: &Manifest) -> Result<(), Failure> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::On;
+    use crate::On;
     use crate::snapshot::tests::{instance, manifest};
 
     #[test]
     fn the_oldest_unneeded_versions_go_first() {
         let mut state = State::default();
         let mut needs_first = instance("i", On::All);
-        needs_first.version = 1;
+        (needs_first.version, needs_first.previous) = (3, Some(1));
         state.instances.insert("i".into(), Arc::new(needs_first));
-        for version in 1..=u8::try_from(MAX_VERSIONS + 2).unwrap() {
+        for version in 1..=20_u8 {
             let at = At { index: version.into(), now_ms: 0, room: 0 };
             let archive = Stored { digest: Digest([version; 32]), size: 1 };
             state.install_app(at, &manifest(), archive).unwrap();
         }
-        let kept: Vec<u32> = state.app("greeter").unwrap().versions.keys().copied().collect();
-        assert_eq!((kept.len(), &kept[..2]), (MAX_VERSIONS, [1, 4].as_slice()));
+        let kept = |state: &State| state.app("greeter").unwrap().versions.keys().copied().collect::<Vec<_>>();
+        assert_eq!(kept(&state), [1, 3].into_iter().chain(10..=20).collect::<Vec<_>>());
+        let at = At { index: 21, now_ms: 0, room: 0 };
+        for digest in [21, 22] {
+            state.install_app(at, &manifest(), Stored { digest: Digest([digest; 32]), size: SPARE_BYTES }).unwrap();
+        }
+        assert_eq!(kept(&state), [1, 3, 21, 22]);
+        state.drop_versions(At { now_ms: SPARE_MS + 1, ..at }, "greeter").unwrap();
+        assert_eq!(kept(&state), [1, 3, 22]);
     }
 }

@@ -3,22 +3,21 @@
 //! These types are stored in the Raft log and travel between control nodes: add fields with a serde default, add
 //! variants, never change or reuse one.
 
-use crate::record::CloneAlarm;
+use crate::assign::Assignment;
+use crate::record::{CloneAlarm, Wanted};
+use crate::rollout::WaveResult;
+use crate::spec::{InstanceSpec, Target, UpgradeOptions};
 use crate::tokens::Token;
 use longshore_wire::app::Manifest;
 use longshore_wire::credential::Verifier;
 use longshore_wire::kv::{KvReply, KvRequest, Txn, TxnReply};
 use longshore_wire::peer::Join;
 use longshore_wire::task::{NodeState, TaskStatus, WantedState};
+use longshore_wire::worker::Fence;
 use longshore_wire::{
-    ClusterId, ClusterUri, Digest, Epoch, Failure, Generation, Labels, NodeId, RequestId, ShortId, TaskId,
+    ClusterId, ClusterUri, Digest, Epoch, Failure, Generation, Labels, NodeId, Note, RequestId, ShortId, TaskId,
 };
-use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
-use serde_json::Value;
-use std::collections::BTreeMap;
-use std::fmt;
-use std::num::NonZeroU32;
-use std::str::FromStr;
+use serde::{Deserialize, Serialize};
 
 /// One command on its way into the log.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -27,7 +26,7 @@ pub struct Proposal {
     pub request_id: RequestId,
     /// A log index that was committed before the request was sent for the first time. Every repeat carries the same one.
     pub since: u64,
-    /// Unix milliseconds by the proposer's clock. Shown to people. It decides only whether a join token has expired.
+    /// Unix milliseconds by the proposer's clock. Shown to people. It decides only whether a join token or an unused version has expired.
     pub now_ms: u64,
     /// What to do.
     pub command: Command,
@@ -86,7 +85,7 @@ pub enum Command {
         /// An odd number.
         wanted: u32,
     },
-    /// Removes a node and its tasks. Its short id stays reserved for a while.
+    /// Removes a node and its tasks. Its short id stays reserved for a while. Refused while a task there may have a lease.
     RemoveNode {
         /// Which.
         node: NodeId,
@@ -174,23 +173,55 @@ pub enum Command {
         /// Which.
         app: String,
     },
+    /// Drops the old versions of this app that nothing needs.
+    DropVersions(String),
     /// Starts a flow. Answer: [`Reply::Started`].
     StartInstance(InstanceSpec),
-    /// Ends an instance's tasks. It stays listed as stopped; its name can be used again once its tasks are gone.
-    StopInstance {
+    /// Pauses, resumes or stops an instance. A stopped one stays listed until its name is used again.
+    SetInstance {
         /// Which.
         instance: String,
+        /// What its tasks shall do.
+        wanted: Wanted,
     },
-    /// The placer's decision about one instance.
-    Assign {
-        /// The instance.
+    /// Begins to give an instance another version, in waves.
+    Upgrade {
+        /// Which.
         instance: String,
-        /// [`crate::Instance::revision`] that was planned for; refused when the instance has changed since.
+        /// The version.
+        to: Target,
+        /// How.
+        options: UpgradeOptions,
+    },
+    /// The leader has judged a wave: the next one begins, or the upgrade ends.
+    EndWave(WaveResult),
+    /// Replaces the process of a task, or starts one that has ended.
+    RestartTask(TaskId),
+    /// Ends a task until it is restarted.
+    StopTask(TaskId),
+    /// The placer's decision about one instance.
+    Assign(Assignment),
+    /// These workers get no more leases, if they are still not connected. `SetConnected` opens them again.
+    CloseWorkers(Vec<NodeId>),
+    /// The leases of these workers have ended: each loses its tasks, if the closing with this revision still stands.
+    ReleaseWorkers(Vec<(NodeId, u64)>),
+    /// Why the owner of a worker cannot start a task there.
+    NoteProblem {
+        /// The task.
+        task: TaskId,
+        /// Its revision.
         revision: u64,
-        /// Workers that get a task of it.
-        add: Vec<NodeId>,
-        /// Workers that must stop their task of it.
-        drop: Vec<NodeId>,
+        /// What has failed.
+        problem: Note,
+    },
+    /// A write of an exclusive task. Refused once its assignment has ended.
+    Fenced {
+        /// The task.
+        task: TaskId,
+        /// Under which assignment it writes.
+        fence: Fence,
+        /// The write.
+        write: Box<Command>,
     },
     /// The owner of a worker reports all tasks there. Refused with [`longshore_wire::Code::StaleEpoch`] under another epoch.
     ReportTasks {
@@ -322,84 +353,6 @@ pub struct WorkerNode {
     pub ephemeral: bool,
 }
 
-/// A flow to start.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct InstanceSpec {
-    /// Name of the instance.
-    pub instance: String,
-    /// The app; its newest version is taken.
-    pub app: String,
-    /// The flow of the app.
-    pub flow: String,
-    /// Arguments that differ from the flow's defaults.
-    pub args: BTreeMap<String, Value>,
-    /// On how many workers.
-    pub on: On,
-    /// Which workers: see [`crate::selector`]. Empty for all.
-    pub selector: String,
-}
-
-/// On how many workers an instance runs. Text: `all`, `one`, or a number.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum On {
-    /// Every worker that matches, present or future.
-    All,
-    /// Exactly one.
-    One,
-    /// This number of workers.
-    Count(NonZeroU32),
-}
-
-impl On {
-    /// The most tasks at a time; `None` for no limit.
-    pub fn limit(self) -> Option<usize> {
-        match self {
-            Self::All => None,
-            Self::One => Some(1),
-            Self::Count(count) => Some(usize::try_from(count.get()).unwrap_or(usize::MAX)),
-        }
-    }
-}
-
-/// A text that is not an [`On`].
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("'{0}': an instance runs on `all`, `one` or a number of workers")]
-pub struct OnError(String);
-
-impl FromStr for On {
-    type Err = OnError;
-
-    fn from_str(text: &str) -> Result<Self, OnError> {
-        match text {
-            "all" => Ok(Self::All),
-            "one" => Ok(Self::One),
-            other => other.parse().map(Self::Count).map_err(|_| OnError(other.chars().take(80).collect())),
-        }
-    }
-}
-
-impl fmt::Display for On {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::All => f.pad("all"),
-            Self::One => f.pad("one"),
-            Self::Count(count) => f.pad(&count.to_string()),
-        }
-    }
-}
-
-impl Serialize for On {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_str(self)
-    }
-}
-
-impl<'de> Deserialize<'de> for On {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        String::deserialize(deserializer)?.parse().map_err(D::Error::custom)
-    }
-}
-
 /// What a command that was carried out answers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -461,23 +414,15 @@ pub type Outcome = Result<Reply, Failure>;
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn on_is_all_one_or_a_number() {
-        for text in ["all", "one", "12"] {
-            assert_eq!(text.parse::<On>().unwrap().to_string(), text);
-        }
-        for wrong in ["", "0", "-1", "some", "vnodes:4", "99999999999"] {
-            assert!(wrong.parse::<On>().is_err(), "{wrong}");
-        }
-    }
+    use serde_json::Value;
+    use std::collections::BTreeMap;
 
     #[test]
     fn proposals_round_trip_as_messagepack() {
-        let on = On::Count(NonZeroU32::new(3).unwrap());
+        let on = "3".parse().unwrap();
         let (instance, app, flow) = ("i".to_owned(), "a".to_owned(), "main".to_owned());
         let args = BTreeMap::from([("list".to_owned(), Value::from(vec![1, 2])), ("float".to_owned(), 1.5.into())]);
-        let spec = InstanceSpec { instance, app, flow, args, on, selector: "core".into() };
+        let spec = InstanceSpec { instance, app, flow, args, on, selector: "core".into(), ..InstanceSpec::default() };
         let command = Command::StartInstance(spec);
         let proposal = Proposal { request_id: RequestId::from_u128(7), since: 2, now_ms: 3, command };
         let decoded: Proposal = longshore_wire::decode(&longshore_wire::encode(&proposal)).unwrap();

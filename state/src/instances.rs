@@ -1,278 +1,146 @@
-//! Instances and their tasks: start, stop, the placer's assignments, the workers' reports.
+//! Instances: start, pause, resume, stop, and what their tasks run.
 
 use crate::apps::app_not_found;
-use crate::command::{InstanceSpec, Outcome, Reply};
+use crate::command::{Outcome, Reply};
 use crate::machine::{At, State};
-use crate::record::{Instance, Node, Task, Wanted};
-use crate::registry::stale;
+use crate::record::{AppVersion, Instance, Wanted};
 use crate::selector::Selector;
+use crate::spec::{InstanceSpec, On, WhenLost};
+use crate::tasks::Task;
 use longshore_wire::app::{Flow, check_name};
-use longshore_wire::task::{TaskSpec, TaskStatus, WantedState};
-use longshore_wire::worker::Report;
-use longshore_wire::{Code, Epoch, Failure, NodeId, TaskId};
+use longshore_wire::task::TaskSpec;
+use longshore_wire::{Code, Failure, NodeId};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// Unknown tasks, and unknown archives, that are kept of a report.
-const MAX_UNKNOWN: usize = 16;
-/// Longest name of an unknown task that is kept, in bytes: that of an instance, a dash, and a short id.
-const MAX_TASK_ID: usize = 64 + 1 + 10;
-
-impl Instance {
-    /// What a worker must know to run this task.
-    pub(crate) fn task_spec(&self, task: &Task) -> TaskSpec {
-        TaskSpec {
-            task: task.id.clone(),
-            revision: task.revision,
-            instance: self.name.clone(),
-            app: self.app.clone(),
-            version: self.version,
-            digest: self.digest,
-            flow: self.flow.clone(),
-            runtime: self.runtime.clone(),
-            entry: self.entry.clone(),
-            args: self.args.clone(),
-            restart: self.restart,
-            limits: self.limits.clone(),
-            ready: Default::default(),
-            image: None,
-            update: 0,
-            paused: false,
-            exclusive: false,
-            partitions: Default::default(),
-        }
-    }
-}
-
 impl State {
+    /// The name of a stopped instance is free at once. Its tasks keep their places until they have ended.
     pub(crate) fn start_instance(&mut self, at: At, spec: &InstanceSpec) -> Outcome {
-        let invalid = |message: String| Failure::new(Code::Invalid, message);
-        check_name("instance", &spec.instance).map_err(invalid)?;
+        let (name, invalid) = (&spec.instance, |message: String| Failure::new(Code::Invalid, message));
+        check_name("instance", name).map_err(invalid)?;
         Selector::parse_for_flow(&spec.selector)?;
         let app = self.app(&spec.app).and_then(|app| app.newest()).ok_or_else(|| app_not_found(&spec.app))?;
         let flow = app.manifest.flows.get(&spec.flow).ok_or_else(|| flow_not_found(spec, &app.manifest.flows))?;
-        self.check_free(&spec.instance)?;
-        let mut instance = Instance {
-            name: spec.instance.clone(),
-            revision: 0,
+        if self.instance(name).is_some_and(|present| present.wanted != Wanted::Stopped) {
+            let why = format!("there is an instance '{name}' already; stop it, or choose another name with `--name`");
+            return Err(Failure::new(Code::Conflict, why));
+        }
+        check_args(spec, flow)?;
+        let when_lost = match (spec.on, spec.when_lost) {
+            (On::All, Some(WhenLost::Replace)) => {
+                return Err(invalid(
+                    "tasks on all workers cannot move; `--when-lost replace` needs another `--on`".into(),
+                ));
+            }
+            (On::All, _) => WhenLost::Wait,
+            (_, given) => given.unwrap_or(WhenLost::Replace),
+        };
+        let (version, revision) = (app.version, self.next_stamp(at));
+        let instance = Instance {
+            name: name.clone(),
+            revision,
             app: spec.app.clone(),
-            version: app.version,
-            digest: app.digest,
+            version,
+            previous: None,
+            rollout: None,
             flow: spec.flow.clone(),
-            runtime: app.manifest.runtime.clone(),
-            entry: flow.entry.clone(),
-            args: fill_args(spec, flow)?,
-            restart: flow.restart,
-            limits: flow.limits.clone(),
+            args: spec.args.clone(),
+            when_lost,
+            completed: 0,
+            completed_partitions: BTreeSet::new(),
             on: spec.on,
             selector: spec.selector.clone(),
-            wanted: Wanted::Running,
+            wanted: if spec.paused { Wanted::Paused } else { Wanted::Running },
             started_ms: at.now_ms,
         };
-        instance.revision = self.next_stamp(at);
-        let reply = Reply::Started { revision: instance.revision, version: instance.version };
-        self.instances.insert(instance.name.clone(), Arc::new(instance));
-        Ok(reply)
+        self.instances.insert(name.clone(), Arc::new(instance));
+        Ok(Reply::Started { revision, version })
     }
 
-    /// Refuses a name that is in use. The name of a stopped instance is free once its tasks have ended.
-    fn check_free(&self, name: &str) -> Result<(), Failure> {
-        let Some(present) = self.instance(name) else { return Ok(()) };
-        let message = match (present.wanted, self.tasks_of_instance(name).count()) {
-            (Wanted::Stopped, 0) => return Ok(()),
-            (Wanted::Stopped, tasks) => {
-                format!(
-                    "the instance '{name}' is stopping and still has {tasks} tasks; wait, or choose another name with `--name`"
-                )
-            }
-            (Wanted::Running, _) => {
-                format!("there is an instance '{name}' already; stop it, or choose another name with `--name`")
-            }
-        };
-        Err(Failure::new(Code::Conflict, message))
-    }
-
-    pub(crate) fn stop_instance(&mut self, name: &str) -> Outcome {
-        let Some(instance) = self.instances.get_mut(name) else {
-            return Err(instance_not_found(name));
-        };
-        Arc::make_mut(instance).wanted = Wanted::Stopped;
-        let nodes: Vec<NodeId> = self.tasks_of_instance(name).map(|task| task.node).collect();
-        self.unassign(name, &nodes);
-        Ok(Reply::Done)
-    }
-
-    pub(crate) fn assign(&mut self, at: At, name: &str, revision: u64, add: &[NodeId], drop: &[NodeId]) -> Outcome {
-        let Some(instance) = self.instances.get(name).cloned() else {
-            return Err(instance_not_found(name));
-        };
-        if instance.revision != revision || instance.wanted == Wanted::Stopped {
-            return Err(Failure::new(Code::Conflict, format!("the instance '{name}' has changed since; plan again")));
+    pub(crate) fn set_instance(&mut self, at: At, name: &str, wanted: Wanted) -> Outcome {
+        if self.find_instance(name)?.wanted == wanted {
+            return Ok(Reply::Done);
         }
-        let unassigned = |node: &&NodeId| !self.task_at(name, **node).is_some_and(|task| task.assigned);
-        let mut fresh: Vec<NodeId> = add.iter().filter(unassigned).copied().collect();
-        fresh.sort_unstable();
-        fresh.dedup();
-        if let Some(unknown) = fresh.iter().find(|node| !self.node(**node).is_some_and(Node::is_worker)) {
-            return Err(Failure::new(Code::NotFound, format!("no worker {unknown}; plan again")));
-        }
-        let unwilling = |node: &&NodeId| self.node(**node).is_some_and(|node| node.wanted != WantedState::Ready);
-        if let Some(unwilling) = fresh.iter().find(unwilling) {
-            let name = self.node_name(*unwilling);
-            return Err(Failure::new(Code::Conflict, format!("worker '{name}' shall take no new tasks; plan again")));
-        }
-        self.check_limit(&instance, &fresh)?;
-        let stamp = self.next_stamp(at);
-        for node in fresh {
-            self.put_task(name, node, stamp);
-        }
-        self.unassign(name, drop);
-        Ok(Reply::Done)
-    }
-
-    /// A task that must end counts until its worker has reported that it has ended, so `one` never runs twice.
-    fn check_limit(&self, instance: &Instance, fresh: &[NodeId]) -> Result<(), Failure> {
-        let Some(limit) = instance.on.limit() else { return Ok(()) };
-        let present: Vec<NodeId> = self.tasks_of_instance(&instance.name).map(|task| task.node).collect();
-        let total = present.len() + fresh.iter().filter(|node| !present.contains(node)).count();
-        if fresh.is_empty() || total <= limit {
-            return Ok(());
-        }
-        let message = format!("the instance '{}' would have {total} tasks; it runs on {}", instance.name, instance.on);
-        Err(Failure::new(Code::Conflict, message))
-    }
-
-    /// Marks tasks that must end. Their records stay until the workers have reported that they have ended.
-    fn unassign(&mut self, instance: &str, nodes: &[NodeId]) {
-        for node in nodes {
-            if let Some(task) = self.tasks.get_mut(&(Arc::from(instance), *node)) {
-                Arc::make_mut(task).assigned = false;
-            }
-        }
-    }
-
-    pub(crate) fn report_tasks(
-        &mut self,
-        worker: NodeId,
-        epoch: Epoch,
-        reported: &[TaskStatus],
-        ended: &[(TaskId, u64)],
-    ) -> Outcome {
-        match self.owner_of(worker) {
-            Some((_, current)) if current == epoch => {}
-            current => return Err(stale(worker, epoch, current.map(|(_, epoch)| epoch))),
-        }
-        for change in self.changes(worker, reported, ended) {
-            match change {
-                Change::Status(key, status) => {
-                    if let Some(task) = self.tasks.get_mut(&key) {
-                        Arc::make_mut(task).status = status;
-                    }
-                }
-                Change::Gone(key) => self.remove_task(&key),
-            }
-        }
-        Ok(Reply::Done)
-    }
-
-    /// A worker's report with what matters here, so that a proxy holds no more than the cluster knows of the worker, however much
-    /// it reports. Of tasks and archives that the state does not know, a few stay: the worker is told to end or to drop them, and
-    /// its next report shows the next ones.
-    pub fn relevant(&self, worker: NodeId, mut report: Report) -> Report {
-        let mut tasks: BTreeSet<&TaskId> = self.tasks_on(worker).map(|task| &task.id).collect();
-        let mut unknown = 0;
-        report.tasks.retain_mut(|status| {
-            if tasks.remove(&status.task) {
-                return true;
-            }
-            unknown += 1;
-            status.message = None;
-            unknown <= MAX_UNKNOWN && status.task.as_str().len() <= MAX_TASK_ID
+        self.live_instance(name)?;
+        self.change_instance(name, |instance| {
+            instance.wanted = wanted;
+            instance.rollout.take_if(|_| wanted == Wanted::Stopped);
         });
-        if report.archives.len() > MAX_UNKNOWN {
-            let (mut archives, mut unknown) = (self.blobs(), 0);
-            report.archives.retain(|digest| {
-                unknown += usize::from(!archives.contains_key(digest));
-                archives.remove(digest).is_some() || unknown <= MAX_UNKNOWN
+        let stamp = self.next_stamp(at);
+        let nodes: Vec<NodeId> = self.tasks_of_instance(name).map(|task| task.node).collect();
+        for node in nodes {
+            self.change_task(name, node, |task| match wanted {
+                Wanted::Stopped => task.assigned = false,
+                Wanted::Running | Wanted::Paused => task.update = stamp,
             });
         }
-        report.tasks.shrink_to_fit();
-        report.archives.shrink_to_fit();
-        report
+        Ok(Reply::Done)
     }
 
-    /// Whether committing this report of a worker's tasks would change anything.
-    pub fn report_differs(&self, worker: NodeId, reported: &[TaskStatus], ended: &[(TaskId, u64)]) -> bool {
-        !self.changes(worker, reported, ended).is_empty()
+    /// The instance that an operator names.
+    ///
+    /// # Errors
+    /// [`Code::NotFound`] when there is none.
+    pub fn find_instance(&self, name: &str) -> Result<&Instance, Failure> {
+        let missing =
+            || Failure::new(Code::NotFound, format!("there is no instance '{name}'; see `longshore flow list`"));
+        self.instance(name).ok_or_else(missing)
     }
 
-    /// The tasks of a worker that must end and are not in its report, with their revisions. The worker's proxy must leave out
-    /// those for which a start is still on its way.
-    pub fn ended_tasks(&self, worker: NodeId, reported: &[TaskStatus]) -> Vec<(TaskId, u64)> {
-        let ended = self.tasks_on(worker).filter(|task| !task.assigned);
-        let ended = ended.filter(|task| reported.iter().all(|status| status.task != task.id));
-        ended.map(|task| (task.id.clone(), task.revision)).collect()
+    /// The same, unless it is stopped.
+    pub(crate) fn live_instance(&self, name: &str) -> Result<&Instance, Failure> {
+        let instance = self.find_instance(name)?;
+        if instance.wanted == Wanted::Stopped {
+            let why = format!("the instance '{name}' is stopped; start it again with `longshore flow start`");
+            return Err(Failure::new(Code::Conflict, why));
+        }
+        Ok(instance)
     }
 
-    /// What a report of all tasks of a worker changes. Unknown tasks and those of an older assignment are ignored: the proxy
-    /// orders them to stop.
-    fn changes(&self, worker: NodeId, reported: &[TaskStatus], ended: &[(TaskId, u64)]) -> Vec<Change> {
-        let by_id: BTreeMap<&TaskId, &TaskStatus> = reported.iter().map(|status| (&status.task, status)).collect();
-        let change = |task: &Task| {
-            let key = (Arc::from(task.instance.as_str()), worker);
-            match by_id.get(&task.id) {
-                None if !task.assigned => {
-                    ended.iter().any(|(id, at)| *id == task.id && *at == task.revision).then_some(Change::Gone(key))
-                }
-                None => task.status.is_some().then_some(Change::Status(key, None)),
-                Some(status) if status.revision != task.revision => None,
-                Some(status) => {
-                    (task.status.as_ref() != Some(status)).then(|| Change::Status(key, Some((*status).clone())))
-                }
-            }
-        };
-        self.tasks_on(worker).filter_map(change).collect()
+    pub(crate) fn change_instance(&mut self, name: &str, change: impl FnOnce(&mut Instance)) {
+        if let Some(instance) = self.instances.get_mut(name) {
+            change(Arc::make_mut(instance));
+        }
     }
 
-    pub(crate) fn forget_tasks_on(&mut self, node: NodeId) {
-        let keys: Vec<TaskKey> = self.tasks_on(node).map(|task| (task.instance.as_str().into(), node)).collect();
-        keys.iter().for_each(|key| self.remove_task(key));
+    /// An instance's flow in one version of its app.
+    pub(crate) fn flow_of(&self, instance: &Instance, version: u32) -> Option<(&AppVersion, &Flow)> {
+        let app = self.app(&instance.app)?.versions.get(&version)?;
+        Some((app, app.manifest.flows.get(&instance.flow)?))
     }
 
-    pub(crate) fn task_at(&self, instance: &str, node: NodeId) -> Option<&Task> {
-        self.tasks.get(&(Arc::from(instance), node)).map(Arc::as_ref)
+    /// All arguments of an instance, defaults filled in.
+    pub fn args_of(&self, instance: &Instance) -> BTreeMap<String, Value> {
+        let flow = self.flow_of(instance, instance.version);
+        flow.map_or_else(|| instance.args.clone(), |(_, flow)| fill_args(&instance.args, flow))
     }
 
-    fn put_task(&mut self, instance: &str, node: NodeId, revision: u64) {
-        let Some(short_id) = self.node(node).map(|node| node.short_id) else { return };
-        let id = TaskId::new(instance, short_id);
-        self.insert_task(Task { id, instance: instance.to_owned(), node, revision, assigned: true, status: None });
+    /// What a worker must know to run a task; `None` when the task must end.
+    pub fn task_spec(&self, task: &Task) -> Option<TaskSpec> {
+        let instance = self.instance(&task.instance).filter(|_| task.is_wanted())?;
+        let (app, flow) = self.flow_of(instance, task.version)?;
+        Some(TaskSpec {
+            task: task.id.clone(),
+            revision: task.revision,
+            update: task.update,
+            instance: instance.name.clone(),
+            app: instance.app.clone(),
+            version: task.version,
+            digest: app.digest,
+            flow: instance.flow.clone(),
+            runtime: app.manifest.runtime.clone(),
+            entry: flow.entry.clone(),
+            args: fill_args(&instance.args, flow),
+            restart: flow.restart,
+            limits: flow.limits.clone(),
+            ready: flow.ready,
+            image: flow.image.clone(),
+            paused: instance.wanted == Wanted::Paused,
+            exclusive: task.leased,
+            partitions: task.partitions.clone(),
+        })
     }
-
-    /// Enters a task into all indexes.
-    pub(crate) fn insert_task(&mut self, task: Task) {
-        let instance: Arc<str> = task.instance.as_str().into();
-        self.tasks_by_node.insert((task.node, Arc::clone(&instance)));
-        self.tasks.insert((instance, task.node), Arc::new(task));
-    }
-
-    fn remove_task(&mut self, key: &TaskKey) {
-        self.tasks.remove(key);
-        self.tasks_by_node.remove(&(key.1, Arc::clone(&key.0)));
-    }
-}
-
-type TaskKey = (Arc<str>, NodeId);
-
-/// What one report changes of one task.
-enum Change {
-    Status(TaskKey, Option<TaskStatus>),
-    Gone(TaskKey),
-}
-
-fn instance_not_found(name: &str) -> Failure {
-    Failure::new(Code::NotFound, format!("there is no instance '{name}'; see `longshore flow list`"))
 }
 
 fn flow_not_found(spec: &InstanceSpec, flows: &BTreeMap<String, Flow>) -> Failure {
@@ -281,8 +149,18 @@ fn flow_not_found(spec: &InstanceSpec, flows: &BTreeMap<String, Flow>) -> Failur
     Failure::new(Code::NotFound, message)
 }
 
-/// The flow's defaults under the given arguments; all required ones must be there, and no others than the flow names.
-fn fill_args(spec: &InstanceSpec, flow: &Flow) -> Result<BTreeMap<String, Value>, Failure> {
+/// The arguments that the flow names: as given, or their defaults.
+fn fill_args(given: &BTreeMap<String, Value>, flow: &Flow) -> BTreeMap<String, Value> {
+    flow.args.iter().map(|(name, default)| (name.clone(), given.get(name).unwrap_or(default).clone())).collect()
+}
+
+/// The required arguments that are not given.
+pub(crate) fn missing_args(given: &BTreeMap<String, Value>, flow: &Flow) -> Vec<String> {
+    fill_args(given, flow).into_iter().filter(|(_, value)| value.is_null()).map(|(name, _)| name).collect()
+}
+
+/// All required arguments must be there, and no others than the flow names.
+fn check_args(spec: &InstanceSpec, flow: &Flow) -> Result<(), Failure> {
     let unknown: Vec<&str> =
         spec.args.keys().filter(|name| !flow.args.contains_key(*name)).map(String::as_str).collect();
     if !unknown.is_empty() {
@@ -292,48 +170,10 @@ fn fill_args(spec: &InstanceSpec, flow: &Flow) -> Result<BTreeMap<String, Value>
         let message = format!("the flow '{}' has no argument {}; {known}", spec.flow, unknown.join(", "));
         return Err(Failure::new(Code::Invalid, message));
     }
-    let mut args = flow.args.clone();
-    args.extend(spec.args.clone());
-    let missing: Vec<&str> = args.iter().filter(|(_, value)| value.is_null()).map(|(name, _)| name.as_str()).collect();
+    let missing = missing_args(&spec.args, flow);
     if !missing.is_empty() {
         let message = format!("the flow '{}' needs the argument {}; give it with --arg", spec.flow, missing.join(", "));
         return Err(Failure::new(Code::Invalid, message));
     }
-    Ok(args)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::snapshot::tests::full;
-    use longshore_wire::Digest;
-    use longshore_wire::task::{NodeState, TaskState};
-
-    #[test]
-    fn of_a_long_report_only_what_the_state_knows_is_kept() {
-        let (state, worker) = (full(), NodeId::from_u128(2));
-        let known = state.tasks_on(worker).next().unwrap().id.clone();
-        let status = |task: TaskId| TaskStatus {
-            task,
-            revision: 1,
-            state: TaskState::Running,
-            restarts: 0,
-            exit_code: None,
-            since_ms: 0,
-            message: Some("why".to_owned().into()),
-            update: 0,
-            partitions: vec![],
-        };
-        let odd = (0..1000).map(|number| TaskId(format!("odd-{number}")));
-        let tasks = [TaskId("x".repeat(1000))].into_iter().chain(odd).chain([known.clone(), known.clone()]);
-        let archives = (0..1000_u16).map(|number| Digest([number.to_be_bytes()[1]; 32])).collect();
-        let report = Report { state: NodeState::Ready, tasks: tasks.map(status).collect(), archives };
-        let kept = state.relevant(worker, report);
-        let with_reason: Vec<&TaskId> =
-            kept.tasks.iter().filter(|status| status.message.is_some()).map(|status| &status.task).collect();
-        assert_eq!(with_reason, [&known]);
-        assert!(kept.tasks.len() <= MAX_UNKNOWN + 1, "{}", kept.tasks.len());
-        assert!(kept.archives.contains(&Digest([7; 32])) && kept.archives.len() <= MAX_UNKNOWN + 1);
-        assert_eq!(state.relevant(worker, kept.clone()), kept);
-    }
+    Ok(())
 }

@@ -30,6 +30,7 @@ impl Command {
             | Self::Join { .. } => 2,
             Self::CreateToken(token) if token.join.is_some() => 2,
             Self::InstallApp { manifest, .. } if !manifest.requests.is_empty() => 2,
+            Self::Fenced { write, .. } => write.level(),
             _ => FIRST,
         }
     }

@@ -5,8 +5,9 @@ use crate::command::{Command, Outcome, Proposal, Reply};
 use crate::credentials::Credential;
 use crate::kv::Store;
 use crate::memory::{Memory, read_bytes};
-use crate::record::{App, Cluster, Instance, Node, Task, Via};
+use crate::record::{App, Cluster, Instance, Node, Via};
 use crate::ring::Ring;
+use crate::tasks::Task;
 use crate::tokens::Token;
 use imbl::{OrdMap, OrdSet};
 use longshore_wire::kv::MAX_TXN_BYTES;
@@ -100,12 +101,10 @@ impl State {
         Self { memory: Arc::new(self.memory.forgotten_up_to(self.applied)), ..self.clone() }
     }
 
-    fn execute(&mut self, at: At, command: &Command) -> Outcome {
+    pub(crate) fn execute(&mut self, at: At, command: &Command) -> Outcome {
         if self.cluster.is_none() && !matches!(command, Command::InitCluster { .. }) {
-            return Err(Failure::new(
-                Code::Conflict,
-                "the cluster is not founded yet; bootstrap its first control node",
-            ));
+            let why = "the cluster is not founded yet; bootstrap its first control node";
+            return Err(Failure::new(Code::Conflict, why));
         }
         match command {
             Command::InitCluster { cluster_id, name, verifiers } => self.init(at, *cluster_id, name, verifiers),
@@ -145,8 +144,19 @@ impl State {
             }
             Command::RemoveApp { app } => self.remove_app(app),
             Command::StartInstance(spec) => self.start_instance(at, spec),
-            Command::StopInstance { instance } => self.stop_instance(instance),
-            Command::Assign { instance, revision, add, drop } => self.assign(at, instance, *revision, add, drop),
+            Command::DropVersions(app) => self.drop_versions(at, app),
+            Command::SetInstance { instance, wanted } => self.set_instance(at, instance, *wanted),
+            Command::Upgrade { instance, to, options } => self.upgrade(at, instance, *to, *options),
+            Command::EndWave(result) => self.end_wave(at, result),
+            Command::RestartTask(task) => self.restart_task(at, task),
+            Command::StopTask(task) => self.stop_task(task),
+            Command::Assign(assignment) => self.assign(at, assignment),
+            Command::CloseWorkers(workers) => self.close_workers(at, workers),
+            Command::ReleaseWorkers(workers) => self.release_workers(workers),
+            Command::NoteProblem { task, revision, problem } => self.note_problem(task, *revision, problem),
+            Command::Fenced { task, fence, write } => {
+                self.check_fence(task, *fence).and_then(|()| self.execute(at, write))
+            }
             Command::ReportTasks { node, epoch, tasks, ended } => self.report_tasks(*node, *epoch, tasks, ended),
             Command::CreateCredential { verifier, holder } => self.create_credential(at, verifier, holder.as_ref()),
             Command::AddSecret { verifier } => self.add_secret(at, verifier),

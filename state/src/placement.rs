@@ -1,112 +1,239 @@
 //! The placer: compares what should run where with what is assigned, and says what to commit.
 //!
-//! Pure. It runs on the leader after each change. Its commands are checked again when they are applied, so a plan for an
-//! older state does no harm. A worker that is not connected keeps its tasks, because they may still run. One that is drained loses
-//! them once it has told them so.
+//! Pure and incremental: it keeps the state of its last plan, and looks only at the workers, tasks and instances that differ.
+//! Its commands are checked again when they are applied, so a plan for an older state does no harm. A worker that is not
+//! connected keeps its tasks until its leases have ended. One that is drained loses them once it has told them so.
 
+mod partitions;
+mod unplaced;
+
+pub use unplaced::Unplaced;
+
+use crate::assign::{Assignment, Move};
 use crate::command::Command;
-use crate::machine::State;
+use crate::machine::{At, State};
+use crate::read::key;
 use crate::record::{Instance, Node, Wanted};
 use crate::selector::Selector;
-use longshore_wire::NodeId;
-use longshore_wire::task::{NodeState, WantedState};
-use std::collections::BTreeMap;
+use crate::spec::{InstanceSpec, On};
+use crate::wishes::MAX_NODES;
+use imbl::ordmap::DiffItem;
+use longshore_wire::{Failure, NodeId, ShortId};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
-/// Most workers in one command: keeps log entries small, with ten thousand workers too.
-pub const MAX_ASSIGN: usize = 1_000;
+/// The placer. A new one looks at everything once.
+#[derive(Debug, Default)]
+pub struct Placer {
+    seen: State,
+    /// Number of tasks of each worker, by short id.
+    load: Vec<u32>,
+    instances: BTreeMap<String, Tracked>,
+}
 
-/// The commands that make the assignments match what is wanted.
-pub fn plan(state: &State) -> Vec<Command> {
-    let running = state.instances().filter(|instance| instance.wanted == Wanted::Running);
-    let mut planned = Planned::default();
-    for instance in running {
-        plan_instance(state, instance, &mut planned);
+/// What the placer remembers of an instance.
+#[derive(Debug)]
+struct Tracked {
+    /// `None` while it gets no tasks.
+    needs: Option<Needs>,
+    /// Which workers could get a task of it and have none, by short id.
+    free: Vec<bool>,
+    /// Workers to look at in the next plan.
+    changed: Vec<NodeId>,
+}
+
+/// What an instance needs of a worker.
+#[derive(Debug)]
+struct Needs {
+    selector: Selector,
+    runtime: String,
+}
+
+impl Needs {
+    fn of(state: &State, instance: &Instance) -> Option<Self> {
+        let (app, _) = state.flow_of(instance, instance.version).filter(|_| instance.wanted != Wanted::Stopped)?;
+        Some(Self {
+            selector: Selector::parse_for_flow(&instance.selector).ok()?,
+            runtime: app.manifest.runtime.clone(),
+        })
     }
-    planned.commands
+
+    fn fit(&self, node: &Node) -> bool {
+        node.runtimes.contains(&self.runtime) && !node.is_draining() && self.selector.matches(node, node.state)
+    }
 }
 
-/// What has been decided so far in this plan.
-#[derive(Default)]
-struct Planned {
-    commands: Vec<Command>,
-    /// Tasks given out by this plan, so that several instances do not all take the same idle worker.
-    given: BTreeMap<NodeId, usize>,
-}
-
-fn plan_instance(state: &State, instance: &Instance, planned: &mut Planned) {
-    // A selector is checked before it is stored. If one does not parse all the same, change nothing.
-    let Ok(selector) = Selector::parse_for_flow(&instance.selector) else { return };
-    let fits = |node: &Node| {
-        let can_run = node.is_worker() && node.runtimes.contains(&instance.runtime) && !node.is_draining();
-        can_run && selector.matches(node, node.state)
-    };
-    let tasks: Vec<_> = state.tasks_of_instance(&instance.name).collect();
-    let assigned: Vec<NodeId> = tasks.iter().filter(|task| task.assigned).map(|task| task.node).collect();
-    let (mut keep, mut drop): (Vec<NodeId>, Vec<NodeId>) =
-        assigned.into_iter().partition(|node| state.node(*node).is_some_and(fits));
-    // Tasks come in the order of their nodes, so `tasks` and `keep` are sorted.
-    let free = |node: &&Node| node.state == NodeState::Ready && node.wanted == WantedState::Ready && fits(node);
-    let add = match instance.on.limit() {
-        None => {
-            state.workers().filter(free).map(|node| node.id).filter(|node| keep.binary_search(node).is_err()).collect()
+impl Placer {
+    /// The commands that make the assignments match what is wanted. Those that are not committed come again.
+    pub fn plan(&mut self, state: &State) -> Vec<Command> {
+        self.note_changes(state);
+        // Counts the tasks of this plan too, so that several instances do not all take the same idle worker.
+        let mut load = self.load.clone();
+        let (mut commands, mut close) = (Vec::new(), BTreeSet::new());
+        for (name, tracked) in &mut self.instances {
+            let Some(instance) = state.instance(name) else { continue };
+            let moves = tracked.plan(state, instance, &load, &mut close);
+            for (node, _) in moves.iter().filter(|(_, each)| *each == Move::Add) {
+                count(&mut load, state.node(*node), 1);
+            }
+            commands.extend(moves.chunks(MAX_NODES).map(|moves| {
+                Command::Assign(Assignment {
+                    instance: name.clone(),
+                    revision: instance.revision,
+                    moves: moves.to_vec(),
+                })
+            }));
         }
-        Some(limit) => {
-            drop.extend(keep.split_off(limit.min(keep.len())));
-            // A task that must end counts until its worker has reported that it has ended.
-            let held = |node: &Node| tasks.binary_search_by_key(&node.id, |task| task.node).is_ok();
-            let candidates = state.workers().filter(free).filter(|node| !held(node));
-            idlest(state, candidates, limit.saturating_sub(tasks.len()), planned)
+        commands.extend(Vec::from_iter(close).chunks(MAX_NODES).map(|workers| Command::CloseWorkers(workers.to_vec())));
+        commands
+    }
+
+    fn note_changes(&mut self, state: &State) {
+        let seen = std::mem::replace(&mut self.seen, state.for_placer());
+        for item in seen.nodes.diff(&state.nodes) {
+            for tracked in self.instances.values_mut() {
+                tracked.changed.push(*key(&item));
+                if let DiffItem::Remove(_, old) | DiffItem::Update { old: (_, old), .. } = item {
+                    *cell(&mut tracked.free, old.short_id) = false;
+                }
+            }
         }
-    };
-    push_commands(instance, &add, &drop, planned);
+        for item in seen.tasks.diff(&state.tasks) {
+            let (instance, node) = key(&item);
+            count(&mut self.load, seen.node(*node).filter(|_| !matches!(item, DiffItem::Add(..))), -1);
+            count(&mut self.load, state.node(*node).filter(|_| !matches!(item, DiffItem::Remove(..))), 1);
+            if let Some(tracked) = self.instances.get_mut(&**instance) {
+                tracked.changed.push(*node);
+            }
+        }
+        for item in seen.instances.diff(&state.instances) {
+            self.instances.remove(key(&item));
+            if let Some(instance) = state.instance(key(&item).as_str()) {
+                let (needs, changed) = (Needs::of(state, instance), state.nodes.keys().copied().collect());
+                self.instances.insert(instance.name.clone(), Tracked { needs, free: Vec::new(), changed });
+            }
+        }
+    }
 }
 
-/// The `wanted` workers with the fewest tasks; among equals those with the smallest short ids.
-fn idlest<'a>(
-    state: &State,
-    candidates: impl Iterator<Item = &'a Node>,
-    wanted: usize,
-    planned: &Planned,
-) -> Vec<NodeId> {
-    if wanted == 0 {
-        return Vec::new();
+impl Tracked {
+    /// What to change of one instance. Adds the workers whose leases must end to `close`.
+    fn plan(
+        &mut self,
+        state: &State,
+        instance: &Instance,
+        load: &[u32],
+        close: &mut BTreeSet<NodeId>,
+    ) -> Vec<(NodeId, Move)> {
+        let mut changed = std::mem::take(&mut self.changed);
+        changed.sort_unstable();
+        changed.dedup();
+        let (name, mut moves) = (Arc::from(instance.name.as_str()), Vec::new());
+        for node in changed.iter().filter_map(|node| state.node(*node)) {
+            let task = state.tasks.get(&(Arc::clone(&name), node.id));
+            if node.is_away() && node.closing.is_none() && task.is_some_and(|task| task.has_lease()) {
+                close.insert(node.id);
+                self.changed.push(node.id);
+            }
+            let Some(fits) = self.needs.as_ref().map(|needs| needs.fit(node)) else { continue };
+            let is_free = task.is_none() && fits && node.takes_tasks();
+            *cell(&mut self.free, node.short_id) = is_free;
+            match task {
+                None if is_free && instance.on == On::All => moves.push((node.id, Move::Add)),
+                Some(task) if !fits && task.is_wanted() && !task.is_done() => moves.push((node.id, Move::Drop)),
+                Some(task) if fits && instance.must_catch_up(task, node) => moves.push((node.id, Move::CatchUp)),
+                _ => (),
+            }
+        }
+        // After the other moves, in the next plan: a task that is dropped now must not get partitions.
+        if let Some(needs) = self.needs.as_ref().filter(|_| !changed.is_empty() && moves.is_empty()) {
+            let idlest = |wanted| self.idlest(state, load, wanted);
+            moves = match instance.on {
+                On::All => Vec::new(),
+                On::Partitions(_) => partitions::plan(state, instance, needs, idlest),
+                On::One | On::Count(_) => {
+                    idlest(state.free_places(instance)).into_iter().map(|node| (node, Move::Add)).collect()
+                }
+            };
+        }
+        self.changed.extend(moves.iter().map(|(node, _)| *node));
+        moves
     }
-    let tasks = |node: &Node| state.tasks_on(node.id).count() + planned.given.get(&node.id).copied().unwrap_or(0);
-    let mut ranked: Vec<_> = candidates.map(|node| (tasks(node), node.short_id, node.id)).collect();
-    ranked.sort_unstable();
-    ranked.into_iter().take(wanted).map(|(_, _, node)| node).collect()
+
+    /// The `wanted` free workers with the fewest tasks; among equals those with the smallest short ids.
+    fn idlest(&self, state: &State, load: &[u32], wanted: usize) -> Vec<NodeId> {
+        if wanted == 0 {
+            return Vec::new();
+        }
+        let free = (0_u32..).zip(&self.free).filter(|(_, is_free)| **is_free);
+        let mut ranked: Vec<(u32, u32)> =
+            free.map(|(id, _)| (load.get(id as usize).copied().unwrap_or(0), id)).collect();
+        if wanted < ranked.len() {
+            ranked.select_nth_unstable(wanted);
+            ranked.truncate(wanted);
+        }
+        ranked.sort_unstable();
+        ranked.into_iter().filter_map(|(_, id)| state.short_ids.get(&ShortId(id)).copied()).collect()
+    }
 }
 
-fn push_commands(instance: &Instance, add: &[NodeId], drop: &[NodeId], planned: &mut Planned) {
-    for node in add {
-        *planned.given.entry(*node).or_default() += 1;
+/// A worker's place in a table by short id. Short ids are small, since free ones are used again.
+fn cell<T: Default + Clone>(table: &mut Vec<T>, id: ShortId) -> &mut T {
+    table.resize(table.len().max(id.0 as usize + 1), T::default());
+    &mut table[id.0 as usize]
+}
+
+fn count(load: &mut Vec<u32>, node: Option<&Node>, tasks: i32) {
+    if let Some(node) = node {
+        let load = cell(load, node.short_id);
+        *load = load.saturating_add_signed(tasks);
     }
-    let command = |add: &[NodeId], drop: &[NodeId]| Command::Assign {
-        instance: instance.name.clone(),
-        revision: instance.revision,
-        add: add.to_vec(),
-        drop: drop.to_vec(),
-    };
-    planned.commands.extend(drop.chunks(MAX_ASSIGN).map(|chunk| command(&[], chunk)));
-    planned.commands.extend(add.chunks(MAX_ASSIGN).map(|chunk| command(chunk, &[])));
+}
+
+impl State {
+    /// What the placer compares. Without the keys, whose old values it must not keep in memory.
+    fn for_placer(&self) -> Self {
+        Self {
+            nodes: self.nodes.clone(),
+            tasks: self.tasks.clone(),
+            instances: self.instances.clone(),
+            ..Self::default()
+        }
+    }
+
+    /// A copy of the state in which this flow was started and placed. It is the only instance there.
+    ///
+    /// # Errors
+    /// What a real start would be refused with.
+    pub fn dry_run(&self, spec: &InstanceSpec, now_ms: u64) -> Result<Self, Failure> {
+        let (mut state, at) = (self.clone(), At { index: self.applied + 1, now_ms, room: 0 });
+        state.start_instance(at, spec)?;
+        state.instances = state.instances.into_iter().filter(|(name, _)| *name == spec.instance).collect();
+        for command in Placer::default().plan(&state) {
+            state.execute(at, &command)?;
+        }
+        Ok(state)
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::On;
     use crate::registry::tests::worker;
-    use crate::snapshot::tests::instance;
-    use longshore_wire::ShortId;
-    use std::sync::Arc;
+    use crate::snapshot::tests::{full, instance};
+    use longshore_wire::task::NodeState;
+
+    fn plan(state: &State) -> Vec<Command> {
+        Placer::default().plan(state)
+    }
 
     fn state(workers: u32, on: On) -> State {
-        let mut state = State::default();
+        let mut state = State { apps: full().apps, ..State::default() };
         for number in 1..=workers {
             let mut node = worker(&format!("w{number}"), "");
             (node.id, node.short_id) = (NodeId::from_u128(number.into()), ShortId(number));
             (node.state, node.runtimes) = (NodeState::Ready, ["exec".into()].into());
-            state.nodes.insert(node.id, Arc::new(node));
+            state.insert_node(node);
         }
         for name in ["a", "b"] {
             state.instances.insert(name.into(), Arc::new(instance(name, on)));
@@ -116,7 +243,7 @@ mod tests {
 
     fn added(commands: &[Command]) -> Vec<usize> {
         let added = |command: &Command| match command {
-            Command::Assign { add, .. } => add.len(),
+            Command::Assign(assignment) => assignment.moves.len(),
             other => panic!("{other:?}"),
         };
         commands.iter().map(added).collect()
@@ -130,8 +257,8 @@ mod tests {
     #[test]
     fn instances_of_one_plan_go_to_different_workers() {
         let commands = plan(&state(2, On::One));
-        let Some(Command::Assign { add: first, .. }) = commands.first() else { panic!("{commands:?}") };
-        let Some(Command::Assign { add: second, .. }) = commands.last() else { panic!("{commands:?}") };
+        let Some(Command::Assign(Assignment { moves: first, .. })) = commands.first() else { panic!("{commands:?}") };
+        let Some(Command::Assign(Assignment { moves: second, .. })) = commands.last() else { panic!("{commands:?}") };
         assert_eq!((first.len(), second.len()), (1, 1));
         assert_ne!(first, second);
     }

@@ -3,11 +3,11 @@
 use crate::credentials::Credential;
 use crate::kv::{KvGap, KvRecord, Lease};
 use crate::machine::State;
-use crate::record::{App, Cluster, Instance, Node, Task};
+use crate::record::{App, Cluster, Instance, Node};
 use crate::ring::Ring;
+use crate::tasks::Task;
 use imbl::ordmap::DiffItem;
 use longshore_wire::kv::KvEntry;
-use longshore_wire::task::TaskSpec;
 use longshore_wire::{Code, Digest, Epoch, Failure, NodeId, ShortId, Slot, TaskId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -151,7 +151,7 @@ impl State {
 
     /// The tasks that a worker must run. All others there must end.
     pub fn tasks_of(&self, worker: NodeId) -> impl Iterator<Item = &Task> {
-        self.tasks_on(worker).filter(|task| task.assigned)
+        self.tasks_on(worker).filter(|task| task.is_wanted())
     }
 
     /// All tasks of a worker, including those that must end.
@@ -168,11 +168,6 @@ impl State {
         let (instance, short_id) = id.as_str().rsplit_once('-')?;
         let node = self.short_ids.get(&ShortId(short_id.parse().ok()?))?;
         self.tasks.get(&(instance.into(), *node)).map(Arc::as_ref).filter(|task| task.id == *id)
-    }
-
-    /// What a worker must know to run a task; `None` when its instance is gone.
-    pub fn task_spec(&self, task: &Task) -> Option<TaskSpec> {
-        self.instance(&task.instance).map(|instance| instance.task_spec(task))
     }
 
     /// Whether only the key-value store can differ from `other`, an earlier or later clone. Compares pointers, so it is cheap

@@ -1,11 +1,12 @@
 //! The records of the state, as readers see them.
 
-use crate::On;
 use crate::credentials::StoredSecret;
+use crate::rollout::Rollout;
+use crate::spec::{On, WhenLost};
 use longshore_wire::app::Manifest;
-use longshore_wire::task::{Limits, NodeState, RestartPolicy, TaskState, TaskStatus, WantedState};
+use longshore_wire::task::{NodeState, WantedState};
 use longshore_wire::{
-    ClusterId, ClusterUri, Digest, Epoch, Generation, Labels, NodeId, RequestId, Role, ShortId, Slot, TaskId,
+    ClusterId, ClusterUri, Digest, Epoch, Generation, Labels, NodeId, RequestId, Role, ShortId, Slot,
 };
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -86,6 +87,8 @@ pub struct Node {
     pub via: Option<Via>,
     /// Another live process that has its node id (workers).
     pub clone: Option<CloneAlarm>,
+    /// Set while it gets no leases (workers).
+    pub closing: Option<Closing>,
     /// Whether it is connected to the leader (control nodes).
     pub alive: bool,
     /// Unix milliseconds of the last change of `state` or `alive`. For a node that is away: when it was last heard of.
@@ -113,6 +116,16 @@ impl Node {
         self.wanted == WantedState::Drained && matches!(self.state, NodeState::Stopping | NodeState::Stopped)
     }
 
+    /// Whether it has no session with its owner (workers).
+    pub fn is_away(&self) -> bool {
+        matches!(self.state, NodeState::Launching | NodeState::NotConnected)
+    }
+
+    /// Whether it takes new tasks.
+    pub(crate) fn takes_tasks(&self) -> bool {
+        self.state == NodeState::Ready && self.wanted == WantedState::Ready
+    }
+
     /// The slot of the ring that it hashes to.
     pub fn slot(&self) -> Slot {
         self.id.slot()
@@ -122,6 +135,15 @@ impl Node {
     pub fn boot(&self, role: Role) -> Option<RequestId> {
         self.boots.get(&role).copied()
     }
+}
+
+/// A worker is not connected, and the leader waits for the end of its leases.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Closing {
+    /// Tells this closing from earlier ones.
+    pub revision: u64,
+    /// When the wait ends, in Unix milliseconds. Only for people: each leader measures the time itself.
+    pub until_ms: u64,
 }
 
 /// How a worker is connected.
@@ -179,6 +201,8 @@ pub struct AppVersion {
 pub enum Wanted {
     /// Its tasks run.
     Running,
+    /// Its tasks are held.
+    Paused,
     /// It has no tasks.
     Stopped,
 }
@@ -188,12 +212,13 @@ impl Wanted {
     pub const fn name(self) -> &'static str {
         match self {
             Self::Running => "running",
+            Self::Paused => "paused",
             Self::Stopped => "stopped",
         }
     }
 }
 
-/// A flow started with arguments: what each of its tasks runs is fixed here at the start.
+/// A flow started with arguments.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Instance {
     /// Its name.
@@ -202,22 +227,22 @@ pub struct Instance {
     pub revision: u64,
     /// The app.
     pub app: String,
-    /// The app's version.
+    /// The app's version, which new tasks get. It changes when an upgrade has succeeded.
     pub version: u32,
-    /// SHA-256 of the archive.
-    pub digest: Digest,
+    /// The version before that.
+    pub previous: Option<u32>,
+    /// The last upgrade.
+    pub rollout: Option<Rollout>,
     /// The flow.
     pub flow: String,
-    /// The runtime.
-    pub runtime: String,
-    /// Command line, relative to the unpacked archive.
-    pub entry: Vec<String>,
-    /// All arguments, defaults filled in.
+    /// The arguments that were given.
     pub args: BTreeMap<String, Value>,
-    /// When a task is started again.
-    pub restart: RestartPolicy,
-    /// What a task may use.
-    pub limits: Limits,
+    /// What happens to a task whose worker is lost.
+    pub when_lost: WhenLost,
+    /// Tasks that were complete when their workers were removed. They do not run again.
+    pub completed: usize,
+    /// Partitions whose work is complete, and that no task holds any more.
+    pub completed_partitions: BTreeSet<u32>,
     /// On how many workers.
     pub on: On,
     /// Which workers, as written.
@@ -226,28 +251,4 @@ pub struct Instance {
     pub wanted: Wanted,
     /// When it was started, in Unix milliseconds.
     pub started_ms: u64,
-}
-
-/// One copy of an instance on one worker.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Task {
-    /// Its name.
-    pub id: TaskId,
-    /// The instance.
-    pub instance: String,
-    /// The worker.
-    pub node: NodeId,
-    /// Revision of the assignment; rises when the same worker is assigned again.
-    pub revision: u64,
-    /// Whether the worker must run it. If not, the record stays until the worker has reported that the task has ended.
-    pub assigned: bool,
-    /// What the worker reported last; `None` before the first report.
-    pub status: Option<TaskStatus>,
-}
-
-impl Task {
-    /// Its state; pending until the worker has reported.
-    pub fn state(&self) -> TaskState {
-        self.status.as_ref().map_or(TaskState::Pending, |status| status.state)
-    }
 }

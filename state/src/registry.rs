@@ -4,10 +4,10 @@ mod limits;
 
 pub use limits::WORKERS_PER_CREDENTIAL;
 
-use crate::command::{ControlNode, On, Outcome, Reply, WorkerNode};
+use crate::command::{ControlNode, Outcome, Reply, WorkerNode};
 use crate::level;
 use crate::machine::{At, State};
-use crate::record::{CloneAlarm, Cluster, Node, Task, Via};
+use crate::record::{CloneAlarm, Cluster, Node, Via};
 use limits::check_control;
 use longshore_wire::credential::Verifier;
 use longshore_wire::task::{NodeState, WantedState};
@@ -150,6 +150,7 @@ impl State {
             node.state = state;
             node.since_ms = since_ms;
         }
+        node.closing = node.closing.filter(|_| node.is_away());
         node.via = via;
         node.clone = clone;
         Ok(Reply::Done)
@@ -185,6 +186,7 @@ impl State {
         let Some(node) = self.nodes.get(&id).cloned() else {
             return Err(Failure::new(Code::NotFound, format!("no node {id}")));
         };
+        self.check_no_leases(&node, at.now_ms)?;
         let owners = self.ring.owners();
         if owners.contains(&id) {
             let rest: Vec<NodeId> = owners.iter().copied().filter(|owner| *owner != id).collect();
@@ -218,13 +220,10 @@ impl State {
     /// Whether a node is an ephemeral worker without a session, and none of its tasks may run on unseen while another worker gets
     /// it: those of instances that run on all workers never move.
     pub fn may_forget(&self, node: &Node) -> bool {
-        let stays = |task: &Task| {
-            task.state().is_final() || self.instance(&task.instance).is_none_or(|instance| instance.on == On::All)
-        };
         node.ephemeral
             && node.state == NodeState::NotConnected
             && !node.is_control()
-            && self.tasks_on(node.id).all(stays)
+            && self.tasks_on(node.id).all(|task| !task.exclusive || task.state().is_final())
     }
 
     /// A worker's record, to be changed.
@@ -262,6 +261,7 @@ impl State {
             addresses: Default::default(),
             via: None,
             clone: None,
+            closing: None,
             alive: false,
             since_ms: at.now_ms,
         }

@@ -1,7 +1,8 @@
 //! What may be shown of nodes and tasks: what was reported last, as long as it can still be true.
 
 use crate::machine::State;
-use crate::record::{Node, Task};
+use crate::record::Node;
+use crate::tasks::Task;
 use longshore_wire::Epoch;
 use longshore_wire::task::{NodeState, TaskState};
 
@@ -28,20 +29,22 @@ impl State {
 
     /// A task at `now_ms`. `worker` is the state that is shown for its worker; `None` when that is not known.
     pub fn task_view(&self, task: &Task, worker: Option<NodeState>, now_ms: u64) -> TaskView {
-        let status = task.status.as_ref();
+        let status = task.current();
         let (last, is_over) = (task.state(), task.state().is_final());
         let reported = TaskView {
-            state: if task.assigned || is_over { last } else { TaskState::Stopping },
+            state: if task.is_wanted() || is_over { last } else { TaskState::Stopping },
             since_ms: status.map(|status| status.since_ms),
-            reason: status.and_then(|status| status.message.as_ref()).map(ToString::to_string),
+            reason: reason(task),
         };
         let name = self.node_name(task.node);
-        let never_started = status.is_none() && task.assigned;
+        let never_started = task.status.is_none() && task.assigned;
+        let closing = self.node(task.node).and_then(|node| node.closing).filter(|_| task.leased);
+        let moves = closing.map(|closing| format!("; its lease ends {}", closing.when(now_ms))).unwrap_or_default();
         match worker {
             Some(NodeState::Ready | NodeState::Standby | NodeState::Stopping | NodeState::Stopped) => reported,
             _ if is_over => reported,
             _ if never_started => {
-                TaskView { reason: Some(format!("its worker '{name}' is not connected")), ..reported }
+                TaskView { reason: Some(format!("its worker '{name}' is not connected{moves}")), ..reported }
             }
             Some(NodeState::NotConnected) => {
                 let since = self.node(task.node).map_or(0, |node| node.since_ms);
@@ -49,7 +52,9 @@ impl State {
                 TaskView {
                     state: if is_lost { TaskState::Lost } else { TaskState::Unknown },
                     since_ms: Some(since),
-                    reason: Some(format!("its worker '{name}' is not connected; before that, the task was {last}")),
+                    reason: Some(format!(
+                        "its worker '{name}' is not connected; before that, the task was {last}{moves}"
+                    )),
                 }
             }
             Some(NodeState::Launching | NodeState::Connecting) | None => TaskView {
@@ -58,6 +63,20 @@ impl State {
                 reason: Some(format!("nothing is heard of its worker '{name}'; before that, the task was {last}")),
             },
         }
+    }
+}
+
+/// Why a task on a connected worker does not run.
+fn reason(task: &Task) -> Option<String> {
+    match (task.current(), &task.problem) {
+        _ if task.assigned && task.stop.is_some() => {
+            Some(format!("stopped by an operator; `longshore task restart {}` starts it again", task.id))
+        }
+        (Some(status), _) => status.message.as_ref().map(ToString::to_string),
+        _ if !task.assigned => None,
+        (None, Some(problem)) => Some(problem.to_string()),
+        (None, None) if task.status.is_some() => Some("its old process is being replaced".to_owned()),
+        (None, None) => Some("it is being sent to its worker".to_owned()),
     }
 }
 

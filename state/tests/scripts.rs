@@ -104,3 +104,18 @@ fn apps() {
 fn placement() {
     check("placement");
 }
+
+#[test]
+fn exclusive() {
+    check("exclusive");
+}
+
+#[test]
+fn partitions() {
+    check("partitions");
+}
+
+#[test]
+fn rollouts() {
+    check("rollouts");
+}

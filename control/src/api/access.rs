@@ -68,9 +68,10 @@ fn needed(method: &Method, path: &str) -> Option<Scope> {
     // A node may be called `request`, too.
     let asks_worker = *method == Method::POST && path.starts_with("/v1/nodes/") && path.ends_with("/request");
     let steers = *method == Method::PATCH && below("/v1/nodes");
-    let operates = ["/v1/kv", "/v1/leases", "/v1/apps", "/v1/instances", "/v1/requests"].into_iter().any(below)
-        || asks_worker
-        || steers;
+    let operates =
+        ["/v1/kv", "/v1/leases", "/v1/apps", "/v1/instances", "/v1/tasks", "/v1/requests"].into_iter().any(below)
+            || asks_worker
+            || steers;
     Some(match (reads, operates) {
         _ if secret => Scope::Admin,
         (true, _) => Scope::Read,

@@ -1,14 +1,17 @@
 //! `/v1/instances`, and the start of flows.
 
-use super::read::{Freshness, json};
+use super::read::{Freshness, json, parse};
 use super::{Answer, Api, Context};
+use crate::clock::now_ms;
 use axum::extract::{Path, Query};
 use axum::http::StatusCode;
 use axum::response::IntoResponse;
 use bytes::Bytes;
 use longshore_http::Problem;
-use longshore_state::{Command, Instance, InstanceSpec, On, State};
-use longshore_wire::{Code, Failure};
+use longshore_state::{Command, Instance, InstanceSpec, Rollout, State, Target, UpgradeOptions, Wanted, WhenLost};
+use longshore_wire::kv::Consistency;
+use longshore_wire::task::TaskState;
+use longshore_wire::{Failure, Outcome};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -23,41 +26,49 @@ struct Start {
     on: Option<Value>,
     #[serde(default, rename = "where")]
     selector: Option<String>,
+    when_lost: Option<WhenLost>,
+    #[serde(default)]
+    paused: bool,
+    #[serde(default)]
+    dry_run: bool,
 }
 
 pub(super) async fn start(api: Api, Path((app, flow)): Path<(String, String)>, body: Bytes) -> Answer {
-    let Start { instance, args, on, selector } = json(&body)?;
+    let Start { instance, args, on, selector, when_lost, paused, dry_run } = json(&body)?;
     let instance = instance.unwrap_or_else(|| default_name(&app, &flow));
     let spec = InstanceSpec {
         instance: instance.clone(),
         app,
         flow,
         args,
-        on: placement(on.as_ref())?,
+        on: parse("on", on)?.unwrap_or_default(),
+        when_lost,
+        paused,
         selector: selector.unwrap_or_default(),
     };
-    api.group.propose_one(Command::StartInstance(spec)).await?;
-    let state = api.read_after_write().await;
-    match state.instance(&instance) {
-        Some(instance) => Ok((StatusCode::CREATED, axum::Json(api.instance(&state, instance))).into_response()),
-        None => Ok((StatusCode::CREATED, axum::Json(json!({"instance": instance}))).into_response()),
+    if dry_run {
+        let state = api.read(Consistency::Linearizable).await?.dry_run(&spec, now_ms())?;
+        let mut plan = api.instance(&state, state.find_instance(&instance)?);
+        plan["dry_run"] = true.into();
+        return Ok(axum::Json(plan).into_response());
     }
+    Ok((StatusCode::CREATED, change(&api, &instance, Command::StartInstance(spec)).await?).into_response())
+}
+
+/// Commits a command, and answers with the instance as it is after that: callers wait for what this answer shows.
+async fn change(api: &Context, instance: &str, command: Command) -> Answer {
+    api.group.propose_one(command).await?;
+    api.group.read_index().await.map_err(|failure| {
+        let message = format!("the change is made, but its result cannot be read now: {failure}");
+        Failure { message, outcome: Outcome::Done, ..failure }
+    })?;
+    let state = api.group.state();
+    Ok(axum::Json(api.instance(&state, state.find_instance(instance)?)).into_response())
 }
 
 /// Two apps may both have a flow `main`, so the app is in the name.
 fn default_name(app: &str, flow: &str) -> String {
     if flow == "main" { app.to_owned() } else { format!("{app}-{flow}") }
-}
-
-/// `all`, `one` or a number, as text or as a JSON number; nothing = `all`.
-fn placement(on: Option<&Value>) -> Result<On, Problem> {
-    let text = match on {
-        None | Some(Value::Null) => return Ok(On::All),
-        Some(Value::String(text)) => text.clone(),
-        Some(Value::Number(number)) => number.to_string(),
-        Some(other) => return Err(Problem::invalid(format!("on: {other} is neither a text nor a number"))),
-    };
-    text.parse().map_err(|error| Problem::invalid(format!("on: {error}")))
 }
 
 pub(super) async fn list(api: Api, Query(query): Query<Freshness>) -> Answer {
@@ -68,7 +79,7 @@ pub(super) async fn list(api: Api, Query(query): Query<Freshness>) -> Answer {
 
 pub(super) async fn show(api: Api, Path(instance): Path<String>, Query(query): Query<Freshness>) -> Answer {
     let state = api.read(query.consistency).await?;
-    let instance = state.instance(&instance).ok_or_else(|| not_found(&instance))?;
+    let instance = state.find_instance(&instance)?;
     Ok(axum::Json(api.instance(&state, instance)).into_response())
 }
 
@@ -77,21 +88,83 @@ pub(super) async fn show(api: Api, Path(instance): Path<String>, Query(query): Q
 #[serde(deny_unknown_fields)]
 struct Empty {}
 
-pub(super) async fn stop(api: Api, Path(instance): Path<String>, body: Bytes) -> Answer {
-    let Empty {} = json(&body)?;
-    api.group.propose_one(Command::StopInstance { instance: instance.clone() }).await?;
-    let state = api.read_after_write().await;
-    let answer = state.instance(&instance).map(|instance| api.instance(&state, instance));
-    Ok(axum::Json(answer.unwrap_or_else(|| json!({"instance": instance, "wanted": "stopped", "tasks": []})))
-        .into_response())
+pub(super) async fn pause(api: Api, Path(instance): Path<String>, body: Bytes) -> Answer {
+    set(&api, &instance, &body, Wanted::Paused).await
 }
 
-fn not_found(instance: &str) -> Failure {
-    Failure::new(Code::NotFound, format!("there is no instance '{instance}'; see `longshore flow list`"))
+pub(super) async fn resume(api: Api, Path(instance): Path<String>, body: Bytes) -> Answer {
+    set(&api, &instance, &body, Wanted::Running).await
+}
+
+pub(super) async fn stop(api: Api, Path(instance): Path<String>, body: Bytes) -> Answer {
+    set(&api, &instance, &body, Wanted::Stopped).await
+}
+
+async fn set(api: &Context, instance: &str, body: &Bytes, wanted: Wanted) -> Answer {
+    let Empty {} = json(body)?;
+    change(api, instance, Command::SetInstance { instance: instance.to_owned(), wanted }).await
+}
+
+/// Body of an upgrade or a rollback.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Upgrade {
+    to: Option<u32>,
+    batch: Option<Value>,
+    max_failures: Option<usize>,
+    deadline_ms: Option<u64>,
+}
+
+pub(super) async fn upgrade(api: Api, Path(instance): Path<String>, body: Bytes) -> Answer {
+    roll(&api, &instance, json(&body)?, Target::Newest, UpgradeOptions::default()).await
+}
+
+/// The way back is as fast as the way there.
+pub(super) async fn rollback(api: Api, Path(instance): Path<String>, body: Bytes) -> Answer {
+    let state = api.read(Consistency::Linearizable).await?;
+    let usual = UpgradeOptions::default();
+    let batch = state.find_instance(&instance)?.rollout.as_ref().map_or(usual.batch, |last| last.options.batch);
+    roll(&api, &instance, json(&body)?, Target::Back, UpgradeOptions { batch, ..usual }).await
+}
+
+async fn roll(api: &Context, instance: &str, wish: Upgrade, to: Target, usual: UpgradeOptions) -> Answer {
+    let options = UpgradeOptions {
+        batch: parse("batch", wish.batch)?.unwrap_or(usual.batch),
+        max_failures: wish.max_failures.unwrap_or(usual.max_failures),
+        deadline_ms: wish.deadline_ms.unwrap_or(usual.deadline_ms),
+    };
+    if options.deadline_ms < 1000 {
+        return Err(Problem::invalid("the deadline must be at least 1 s"));
+    }
+    let to = wish.to.map_or(to, Target::Version);
+    change(api, instance, Command::Upgrade { instance: instance.to_owned(), to, options }).await
+}
+
+fn progress(state: &State, instance: &Instance, rollout: &Rollout) -> Value {
+    let (mut tasks, mut ready, mut away) = (0, 0, 0);
+    for (task, node) in state.placed(instance) {
+        let works = task.is_done() || (task.state() == TaskState::Running && !node.is_away());
+        tasks += 1;
+        ready += usize::from(task.version == rollout.to && works);
+        away += usize::from(task.version != rollout.to && node.is_away());
+    }
+    json!({
+        "id": rollout.revision,
+        "to": rollout.to,
+        "state": rollout.state,
+        "wave": rollout.wave,
+        "tasks": tasks,
+        "ready": ready,
+        "away": away,
+        "failures": rollout.failures,
+        "reason": rollout.reason,
+        "waits": state.upgrade_waits(instance, rollout),
+    })
 }
 
 impl Context {
     fn instance(&self, state: &State, instance: &Instance) -> Value {
+        let unplaced = state.unplaced(instance, now_ms());
         json!({
             "instance": instance.name,
             "app": instance.app,
@@ -99,7 +172,13 @@ impl Context {
             "flow": instance.flow,
             "on": instance.on,
             "where": instance.selector,
-            "args": instance.args,
+            "args": state.args_of(instance),
+            "when_lost": instance.when_lost,
+            "previous_version": instance.previous,
+            "upgrade": instance.rollout.as_ref().map(|rollout| progress(state, instance, rollout)),
+            "completed": instance.completed,
+            "pending": unplaced.as_ref().map_or(0, |unplaced| unplaced.count),
+            "reason": unplaced.map(|unplaced| unplaced.reason),
             "wanted": instance.wanted.name(),
             "started": instance.started_ms,
             "tasks": self.tasks(state, state.tasks_of_instance(&instance.name)),
@@ -110,11 +189,13 @@ impl Context {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use longshore_state::On;
 
     #[test]
     fn on_is_all_one_or_a_number() {
-        let read = |on: Value| placement(Some(&on)).map(|on| on.to_string()).map_err(|problem| problem.status());
-        assert_eq!(placement(None).unwrap(), On::All);
+        let read = |on: Value| {
+            parse::<On>("on", Some(on)).map(|on| on.unwrap().to_string()).map_err(|problem| problem.status())
+        };
         assert_eq!(read(json!("one")).unwrap(), "one");
         assert_eq!(read(json!(3)).unwrap(), "3");
         for wrong in [json!("some"), json!(0), json!(-1), json!([]), json!(1.5)] {

@@ -64,7 +64,7 @@ pub(super) async fn show(api: Api, Path(node): Path<String>, Query(query): Query
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct RemoveQuery {
-    /// Whether to remove a worker whose tasks may still run.
+    /// Whether to remove a worker whose tasks without a lease may still run.
     #[serde(default)]
     force: bool,
 }
@@ -72,11 +72,11 @@ pub(super) struct RemoveQuery {
 pub(super) async fn remove(api: Api, Path(node): Path<String>, Query(query): Query<RemoveQuery>) -> Answer {
     let state = api.read(Consistency::Linearizable).await?;
     let node = state.find_node(&node)?;
-    let connected = !matches!(node.state, NodeState::Launching | NodeState::NotConnected);
-    if (node.is_control() && node.alive) || (node.is_worker() && connected) {
+    if (node.is_control() && node.alive) || (node.is_worker() && !node.is_away()) {
         let message = format!("node '{}' is connected and would register again at once; stop it first", node.name);
         return Err(Failure::new(Code::Conflict, message).into());
     }
+    state.check_no_leases(node, now_ms())?;
     // What a worker did last before it was cut off, it may still do.
     let left: Vec<&TaskId> =
         state.tasks_on(node.id).filter(|task| !task.state().is_final()).map(|task| &task.id).collect();
@@ -174,7 +174,7 @@ impl Context {
             "addresses": node.addresses,
             "clone": node.clone.as_ref().map(|clone| json!({"boot": clone.boot, "address": clone.remote})),
             "rtt_ms": rtt,
-            "tasks": state.tasks_on(node.id).count(),
+            "tasks": state.tasks_on(node.id).filter(|task| !task.is_done()).count(),
             "runtimes": node.runtimes,
             "version": node.release,
             "since": node.since_ms,

@@ -7,6 +7,8 @@ use longshore_http::Problem;
 use longshore_state::State;
 use longshore_wire::kv::Consistency;
 use serde::Deserialize;
+use serde_json::Value;
+use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
@@ -20,6 +22,12 @@ const NEWEST: Duration = Duration::from_secs(1);
 pub(super) struct Freshness {
     #[serde(default)]
     pub(super) consistency: Consistency,
+}
+
+/// A field that may be a text or a number.
+pub(super) fn parse<T: FromStr<Err = String>>(field: &str, value: Option<Value>) -> Result<Option<T>, Problem> {
+    let text = value.map(|value| value.as_str().map_or_else(|| value.to_string(), str::to_owned));
+    text.map(|text| text.parse().map_err(|error| Problem::invalid(format!("{field}: {error}")))).transpose()
 }
 
 impl Context {

@@ -25,7 +25,7 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, stream};
 use longshore_http::Problem;
-use longshore_state::{App, State};
+use longshore_state::State;
 use longshore_wire::ask::{AppRequest, service};
 use longshore_wire::{Code, Failure, NodeId, TaskId, encode};
 use serde::Deserialize;
@@ -143,18 +143,18 @@ impl Wish<'_> {
             service::NODE => return Ok(question(service::NODE, body, timeout)),
             _ => {}
         }
-        let newest = state.app(app).and_then(App::newest).ok_or_else(|| {
+        let chosen = state.answering(app, name).ok_or_else(|| {
             let message =
                 format!("there is no app '{app}', and no such built-in service (echo, node); see `longshore app list`");
             Failure::new(Code::NotFound, message)
         })?;
-        let known = newest.manifest.requests.get(name);
+        let known = chosen.manifest.requests.get(name);
         let limit = known.and_then(|known| known.timeout_ms).map_or(timeout, Duration::from_millis);
         let request = AppRequest {
             app: app.to_owned(),
-            version: newest.version,
-            digest: newest.digest,
-            runtime: newest.manifest.runtime.clone(),
+            version: chosen.version,
+            digest: chosen.digest,
+            runtime: chosen.manifest.runtime.clone(),
             name: name.to_owned(),
             // Without a program, a running task may answer.
             entry: known.map(|known| known.entry.clone()).unwrap_or_default(),

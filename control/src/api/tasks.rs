@@ -11,7 +11,7 @@ use axum::response::IntoResponse;
 use bytes::{Bytes, BytesMut};
 use futures_util::stream;
 use longshore_http::Problem;
-use longshore_state::{State, Task};
+use longshore_state::{Command, State, Task};
 use longshore_transport::{Stream, failure_of};
 use longshore_wire::kv::Consistency;
 use longshore_wire::worker::LogRequest;
@@ -112,6 +112,21 @@ fn find<'a>(state: &'a State, task: &str) -> Result<&'a Task, Failure> {
     state.task(&task).ok_or_else(missing)
 }
 
+pub(super) async fn restart(api: Api, Path(task): Path<TaskId>) -> Answer {
+    change(&api, &task, Command::RestartTask(task.clone())).await
+}
+
+pub(super) async fn stop(api: Api, Path(task): Path<TaskId>) -> Answer {
+    change(&api, &task, Command::StopTask(task.clone())).await
+}
+
+async fn change(api: &Context, task: &TaskId, command: Command) -> Answer {
+    api.group.propose_one(command).await?;
+    let state = api.read_after_write().await;
+    let answer = state.task(task).map_or_else(|| json!({"task": task}), |task| api.task(&state, task));
+    Ok(axum::Json(answer).into_response())
+}
+
 impl Context {
     /// Tasks as scripts see them, by instance and worker.
     pub(super) fn tasks<'a>(&self, state: &State, tasks: impl Iterator<Item = &'a Task>) -> Vec<Value> {
@@ -124,7 +139,7 @@ impl Context {
     fn task(&self, state: &State, task: &Task) -> Value {
         let node = state.node(task.node);
         let node_state = node.and_then(|node| self.node_state(state, node));
-        let status = task.status.as_ref();
+        let status = task.current();
         let view = state.task_view(task, node_state, now_ms());
         json!({
             "task": task.id,
@@ -138,6 +153,9 @@ impl Context {
             "restarts": status.map_or(0, |status| status.restarts),
             "exit_code": status.and_then(|status| status.exit_code),
             "message": status.and_then(|status| status.message.clone()),
+            "version": task.version,
+            "partitions": task.partitions.keys().collect::<Vec<_>>(),
+            "lease": task.exclusive.then_some(task.revision),
             "assigned": task.assigned,
         })
     }

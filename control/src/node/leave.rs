@@ -4,6 +4,7 @@
 //! The others must have removed its vote before it stops: otherwise they would count it as a failed voter. Never leaves a group
 //! that cannot go on without this node.
 
+use crate::clock::now_ms;
 use crate::lifecycle::{LeaveRequest, Lifecycle, StopReason};
 use crate::workers::Drain;
 use longshore_state::Command;
@@ -43,6 +44,7 @@ async fn leave(drain: &Drain) -> Result<(), Failure> {
         let why = "this node is the only voter of the control group, so the cluster would end with it: stop it, or let others join and vote first (`longshore cluster voters 3`)";
         return Err(Failure::new(Code::Conflict, why));
     }
+    group.state().node(*me).map_or(Ok(()), |node| group.state().check_no_leases(node, now_ms()))?;
     until_others_own(drain).await?;
     drain.run(LIMIT / 3).await;
     group.transfer_leadership(LIMIT / 4).await;

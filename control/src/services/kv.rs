@@ -15,7 +15,7 @@ use longshore_state::{Command, Reply, State, check_txn};
 use longshore_wire::kv::{
     Consistency, KvAnswer, KvChange, KvReply, KvRequest, MAX_KEY, MAX_LIST, MAX_VALUE, TxnOp, WriteId,
 };
-use longshore_wire::worker::TaskKv;
+use longshore_wire::worker::{Fence, TaskKv};
 use longshore_wire::{Code, Failure, NodeId, TaskId};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
@@ -36,6 +36,8 @@ pub(crate) struct Kv {
     watches: Arc<Semaphore>,
     /// Counts the gaps of all watches.
     gaps: Counter,
+    /// Set in the copy that serves an exclusive task: apply checks it for each write.
+    fence: Option<(TaskId, Fence)>,
 }
 
 impl Store for Kv {
@@ -62,7 +64,7 @@ impl Collector for Kv {
 impl Kv {
     pub(crate) fn new(group: Group) -> Self {
         let gaps = group.cut_off_readers("kv");
-        Self { group, rate_limit: Arc::default(), watches: Arc::new(Semaphore::new(MAX_WATCHES)), gaps }
+        Self { group, rate_limit: Arc::default(), watches: Arc::new(Semaphore::new(MAX_WATCHES)), gaps, fence: None }
     }
 
     /// Carries out one operation.
@@ -157,6 +159,10 @@ impl Kv {
 
     async fn commit(&self, id: Option<WriteId>, command: Command) -> Result<Reply, Failure> {
         self.group.admit_user()?;
+        let command = match self.fence.clone() {
+            Some((task, fence)) => Command::Fenced { task, fence, write: Box::new(command) },
+            None => command,
+        };
         self.group.propose_as(id, command).await
     }
 
@@ -165,8 +171,9 @@ impl Kv {
     /// # Errors
     /// [`Code::Forbidden`] when the worker has no such task; else as [`Kv::execute`].
     pub(crate) async fn execute_for(&self, worker: NodeId, asked: TaskKv) -> Result<KvAnswer, Failure> {
-        let prefix = app_prefix(&self.group.state(), worker, &asked.task)?;
-        let reply = self.execute(asked.write, inside(&prefix, asked.request)).await?;
+        let (prefix, fence) = rights(&self.group.state(), worker, &asked)?;
+        let kv = Self { fence: fence.map(|fence| (asked.task, fence)), ..self.clone() };
+        let reply = kv.execute(asked.write, inside(&prefix, asked.request)).await?;
         Ok(self.answer(outside(&prefix, reply)))
     }
 
@@ -195,14 +202,21 @@ fn other_request() -> Failure {
     Failure::unknown(Code::Conflict, "the request id belongs to another request; each write needs an id of its own")
 }
 
-/// What a task's keys start with.
-fn app_prefix(state: &State, worker: NodeId, task: &TaskId) -> Result<String, Failure> {
-    let known = state.task(task).filter(|task| task.node == worker);
-    let instance = known.and_then(|task| state.instance(&task.instance));
-    let Some(instance) = instance else {
-        return Err(Failure::new(Code::Forbidden, format!("task {task} is not one of this worker's tasks")));
-    };
-    Ok(format!("apps/{}/", instance.app))
+/// What a task's keys start with, and the fence of its writes.
+fn rights(state: &State, worker: NodeId, asked: &TaskKv) -> Result<(String, Option<Fence>), Failure> {
+    let id = &asked.task;
+    match state.task(id) {
+        Some(task) if task.node == worker => {
+            // No assignment has revision 0, so a write without a fence is refused.
+            let fence = asked.fence.unwrap_or(Fence { revision: 0, partition: None });
+            Ok((format!("apps/{}/", task.app), task.exclusive.then_some(fence)))
+        }
+        // Unknown: this may repeat a write that was made in time.
+        None if asked.fence.is_some() => {
+            Err(Failure::unknown(Code::Conflict, format!("the assignment of task {id} has ended")))
+        }
+        _ => Err(Failure::new(Code::Forbidden, format!("task {id} is not one of this worker's tasks"))),
+    }
 }
 
 fn inside(prefix: &str, request: KvRequest) -> KvRequest {

@@ -1,7 +1,7 @@
 //! Serves the sessions of workers.
 //!
 //! ```text
-//! attach ─▶ `workers` decide ─┬─ accepted ──▶ the proxy uses the session; then `report`, `drain` and `kv`
+//! attach ─▶ `workers` decide ─┬─ accepted ──▶ the proxy uses the session; then `report`, `lease`, `drain` and `kv`
 //!                             ├─ elsewhere ─▶ the session stays open for a tunnel
 //!                             └─ wait ──────▶ … or for the next attach
 //! tunnel ─▶ joined with a stream to the owner
@@ -122,6 +122,13 @@ impl Service for WorkerService {
                 let reply = read::<Report>(&request.body).and_then(|report| this.report(report));
                 request.reply(reply.map(|reply| encode(&reply).into()));
             }
+            class::LEASE => match this.connection().clone() {
+                Some(connection) => {
+                    let (proxies, number) = (this.shared.attaching.proxies.clone(), this.number);
+                    request.spawn(async move { Ok(encode(&proxies.lease(&connection, number).await?).into()) });
+                }
+                None => request.reply(Err(not_attached())),
+            },
             class::DRAIN => match read::<Drain>(&request.body) {
                 Ok(_) if this.connection().is_none() => request.reply(Err(not_attached())),
                 Ok(Drain { grace_ms }) => {

@@ -14,6 +14,7 @@
 mod actor;
 mod clones;
 mod connection;
+mod lease;
 mod reconcile;
 mod report;
 

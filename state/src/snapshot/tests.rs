@@ -1,8 +1,8 @@
 //! Round trips, and every kind of damage.
 
 use super::*;
-use crate::KvGap;
-use crate::command::{Command, ControlNode, InstanceSpec, On, Proposal, WorkerNode};
+use crate::command::{Command, ControlNode, Proposal, WorkerNode};
+use crate::{Assignment, InstanceSpec, KvGap, Move, On};
 use longshore_wire::app::{Flow, MANIFEST_FORMAT, Manifest};
 use longshore_wire::kv::{KvRequest, Txn, TxnOp};
 use longshore_wire::{ClusterId, Digest, Epoch, NodeId, RequestId};
@@ -78,17 +78,11 @@ pub(crate) fn full() -> State {
     propose(&mut state, Command::RemoveNode { node: node(4) });
     propose(&mut state, Command::InstallApp { manifest: manifest(), digest: Digest([7; 32]), size: 10 });
     let (instance, app, flow) = ("greeter".to_owned(), "greeter".to_owned(), "main".to_owned());
-    let spec = InstanceSpec {
-        instance: instance.clone(),
-        app,
-        flow,
-        args: BTreeMap::new(),
-        on: On::All,
-        selector: String::new(),
-    };
+    let spec = InstanceSpec { instance: instance.clone(), app, flow, ..InstanceSpec::default() };
     propose(&mut state, Command::StartInstance(spec));
     let revision = state.instance("greeter").unwrap().revision;
-    propose(&mut state, Command::Assign { instance, revision, add: vec![node(2), node(3)], drop: vec![] });
+    let moves = vec![(node(2), Move::Add), (node(3), Move::Add)];
+    propose(&mut state, Command::Assign(Assignment { instance, revision, moves }));
     for number in 0..200_u32 {
         let value = vec![u8::try_from(number).unwrap(); 1000];
         propose(&mut state, Command::Kv(KvRequest::put(format!("k/{number}"), value)));

@@ -4,18 +4,20 @@
 //! again under its request id, `reload` goes on with what a snapshot gives back, `skip N` lets the log index grow.
 
 use longshore_state::{
-    CloneAlarm, Command, ControlNode, Holder, InstanceSpec, JoinGrant, Outcome, Proposal, Reply, Scope, State, Token,
-    WorkerNode, placement, snapshot,
+    CloneAlarm, Command, ControlNode, Deadlines, Holder, InstanceSpec, JoinGrant, Outcome, Proposal, Reply, Scope,
+    State, Token, WorkerNode, placement, snapshot,
 };
 use longshore_wire::app::{Flow, MANIFEST_FORMAT, Manifest};
 use longshore_wire::credential::Verifier;
 use longshore_wire::kv::{Condition, KvEntry, KvRequest};
 use longshore_wire::task::{NodeState, TaskState, TaskStatus};
-use longshore_wire::{ClusterId, Digest, Epoch, NodeId, RequestId, Role, TaskId};
+use longshore_wire::{ClusterId, Digest, Epoch, NodeId, RequestId, Role};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
+#[path = "flows.rs"]
+mod flows;
 #[path = "kv.rs"]
 mod kv;
 #[path = "show.rs"]
@@ -32,6 +34,10 @@ pub(crate) struct Runner {
     ids: BTreeMap<String, NodeId>,
     last: Option<Proposal>,
     answers: String,
+    placer: placement::Placer,
+    deadlines: Deadlines,
+    /// The leader's clock.
+    clock_ms: u64,
 }
 
 /// One line: its words without options, and its options.
@@ -114,16 +120,23 @@ impl Runner {
             "list" => self.list(&line),
             "watch" => self.watch(&line),
             "leases" => self.leases(),
+            "pass" => self.pass(line.word(1).parse().unwrap()),
+            "flow" => self.show_flow(line.word(1)),
+            "covered" => self.show_covered(&line),
             "plan" => self.plan(),
             "credentials" => self.show_credentials(),
             "own-secrets" => self.show_own_secrets(line.word(1), line.word(2)),
             _ => {
                 let command = self.command(&line).unwrap_or_else(|| panic!("what is '{text}'?"));
-                self.requests += 1;
-                let request_id = RequestId::from_u128(self.requests);
-                self.propose(Proposal { request_id, since: 0, now_ms: 1_000 * self.index, command });
+                self.commit(command);
             }
         }
+    }
+
+    fn commit(&mut self, command: Command) {
+        self.requests += 1;
+        let request_id = RequestId::from_u128(self.requests);
+        self.propose(Proposal { request_id, since: 0, now_ms: 1_000 * self.index, command });
     }
 
     fn propose(&mut self, proposal: Proposal) {
@@ -195,8 +208,6 @@ impl Runner {
             "install" => install(&first, line),
             "remove-app" => Command::RemoveApp { app: first },
             "start" => Command::StartInstance(start(&first, line)),
-            "stop" => Command::StopInstance { instance: first },
-            "assign" => self.assign(first, line),
             "report" => self.report(&first, line),
             "credential" => self.credential(&first, line),
             "add-secret" => Command::AddSecret { verifier: verifier(&first, line) },
@@ -213,7 +224,7 @@ impl Runner {
                 Command::Join { token: first, name: line.word(2).into(), verifier: verifier(line.option("as"), line) }
             }
             "bind" => Command::BindCredential { credential: first, node: self.id(line.word(2)) },
-            _ => return None,
+            _ => return self.flow_command(line),
         })
     }
 
@@ -275,14 +286,7 @@ impl Runner {
         }
     }
 
-    /// `assign INSTANCE [add=W,…] [drop=W,…] [revision=N]`
-    fn assign(&mut self, instance: String, line: &Line) -> Command {
-        let known = self.state.instance(&instance).map_or(0, |instance| instance.revision);
-        let (add, drop) = (self.nodes(&line.list("add")), self.nodes(&line.list("drop")));
-        Command::Assign { instance, revision: line.number("revision", known), add, drop }
-    }
-
-    /// `report WORKER [epoch=N] [ended=none] TASK:STATE[@REVISION]…`, all tasks of the worker; `ended=none`: made before
+    /// `report WORKER [epoch=N] [ended=none] STATUS…`, all tasks of the worker; `ended=none`: made before
     /// anything was to end
     fn report(&mut self, worker: &str, line: &Line) -> Command {
         let node = self.id(worker);
@@ -302,54 +306,18 @@ impl Runner {
         Command::CreateCredential { verifier: verifier(name, line), holder }
     }
 
-    fn status(&self, word: &str) -> TaskStatus {
-        let (task, state) = word.split_once(':').unwrap();
-        let task = TaskId(task.to_owned());
-        let known = self.state.task(&task).map_or(0, |task| task.revision);
-        let (state, revision) =
-            state.split_once('@').map_or((state, known), |(state, at)| (state, at.parse().unwrap()));
-        let (restarts, exit_code, since_ms, message) = (0, None, 0, None);
-        TaskStatus {
-            task,
-            revision,
-            state: task_state(state),
-            restarts,
-            exit_code,
-            since_ms,
-            message,
-            update: 0,
-            partitions: vec![],
-        }
-    }
-
     /// Proposes the last proposal again, request id and all.
     fn repeat(&mut self) {
         let last = self.last.clone().unwrap();
         self.propose(last);
     }
 
-    /// Goes on with what a snapshot gives back.
+    /// Goes on with what a snapshot gives back, as a new leader.
     fn reload(&mut self) {
         let mut bytes = vec![];
         snapshot::write(&self.state, b"", &mut bytes).unwrap();
         self.state = snapshot::read(&mut bytes.as_slice()).unwrap().0;
-    }
-
-    fn plan(&mut self) {
-        let commands = placement::plan(&self.state);
-        if commands.is_empty() {
-            self.answer("nothing to do");
-        }
-        for command in commands {
-            let Command::Assign { instance, add, drop, .. } = &command else { panic!("{command:?}") };
-            let add = add.iter().map(|node| format!(" +{}", self.name(*node)));
-            let changes: String = add.chain(drop.iter().map(|node| format!(" -{}", self.name(*node)))).collect();
-            let text = format!("{instance}:{changes}");
-            self.answer(&text);
-            self.requests += 1;
-            let request_id = RequestId::from_u128(self.requests);
-            self.propose(Proposal { request_id, since: 0, now_ms: 0, command });
-        }
+        (self.placer, self.deadlines) = Default::default();
     }
 
     fn find(&mut self, text: &str) {
@@ -402,7 +370,7 @@ fn install(app: &str, line: &Line) -> Command {
     Command::InstallApp { manifest, digest, size: 100 }
 }
 
-/// `start INSTANCE app=A [flow=main] [on=all] [where=SELECTOR] [arg.NAME=VALUE]…`
+/// `start INSTANCE app=A [flow=main] [on=all] [where=SELECTOR] [lost=wait] [paused=yes] [arg.NAME=VALUE]…`
 fn start(instance: &str, line: &Line) -> InstanceSpec {
     let or = |key: &str, default: &str| line.options.get(key).map_or(default, String::as_str).to_owned();
     let args = line.options.iter().filter_map(|(key, value)| Some((key.strip_prefix("arg.")?, value)));
@@ -413,6 +381,8 @@ fn start(instance: &str, line: &Line) -> InstanceSpec {
         args: args.map(|(key, value)| (key.to_owned(), Value::from(value.as_str()))).collect(),
         on: or("on", "all").parse().unwrap(),
         selector: or("where", ""),
+        when_lost: serde_json::from_value(line.option("lost").into()).ok(),
+        paused: line.option("paused") == "yes",
     }
 }
 

@@ -92,7 +92,7 @@ impl Runner {
         let instances: Vec<_> = self.state.instances().cloned().collect();
         for each in instances {
             let (name, app, version, flow) = (&each.name, &each.app, each.version, &each.flow);
-            let args = serde_json::to_string(&each.args).unwrap();
+            let args = serde_json::to_string(&self.state.args_of(&each)).unwrap();
             self.answer(&format!("{name} {app}/{flow} version {version} on {} {} {args}", each.on, each.wanted.name()));
         }
     }
@@ -101,8 +101,8 @@ impl Runner {
         let tasks: Vec<Task> = self.state.tasks().cloned().collect();
         for task in tasks {
             let leaving = if task.assigned { "" } else { ", shall end" };
-            let spec = self.state.task_spec(&task).unwrap();
-            assert_eq!((spec.task, spec.revision), (task.id.clone(), task.revision));
+            let spec = self.state.task_spec(&task).map(|spec| (spec.task, spec.revision));
+            assert_eq!(spec, task.assigned.then(|| (task.id.clone(), task.revision)));
             self.answer(&format!("{} on {}: {}{leaving}", task.id, self.name(task.node), task.state()));
         }
     }

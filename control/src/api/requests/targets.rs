@@ -1,8 +1,9 @@
 //! Which workers are asked, how many at a time, and for how long.
 
+use crate::api::read::parse;
 use longshore_http::Problem;
-use longshore_state::{Node, Selector, State};
-use longshore_wire::{Code, Failure, NodeId, TaskId};
+use longshore_state::{Batch, Node, Selector, State};
+use longshore_wire::{NodeId, TaskId};
 use serde::de::{Deserializer, Error, Visitor};
 use serde_json::Value;
 use std::collections::HashSet;
@@ -71,9 +72,7 @@ impl Targets<'_> {
             }
             (Some(_), _, _) => return Err(Problem::invalid("there are nodes and a selector; send one of them")),
             (None, [], Some(task)) => {
-                let missing =
-                    || Failure::new(Code::NotFound, format!("there is no task '{task}'; see `longshore task list`"));
-                let task = state.task(task).ok_or_else(missing)?;
+                let task = state.find_task(task)?;
                 state.node(task.node).into_iter().collect()
             }
             (None, [], None) => {
@@ -97,19 +96,7 @@ pub(in crate::api) fn worker_of<'a>(state: &'a State, node: &str) -> Result<&'a 
 
 /// How many workers are asked at a time: a number, or a part of all.
 pub(super) fn batch(batch: Option<Value>, all: usize) -> Result<Option<usize>, Problem> {
-    let wrong = |batch: &Value| {
-        Problem::invalid(format!("batch: {batch} is neither a number such as 10 nor a part such as \"10%\""))
-    };
-    let Some(batch) = batch else { return Ok(None) };
-    let text = batch.as_str().map_or_else(|| batch.to_string(), str::to_owned);
-    let count = match text.strip_suffix('%') {
-        Some(part) => {
-            let part = part.trim().parse::<usize>().ok().filter(|part| (1..=100).contains(part));
-            part.map(|part| (all * part).div_ceil(100))
-        }
-        None => text.trim().parse().ok().filter(|count| *count > 0),
-    };
-    count.map(Some).ok_or_else(|| wrong(&batch))
+    Ok(parse::<Batch>("batch", batch)?.map(|batch| batch.of(all)))
 }
 
 #[cfg(test)]

@@ -20,7 +20,7 @@ use crate::services::blobs::push_file;
 use longshore_state::{Command, State};
 use longshore_transport::Session;
 use longshore_wire::worker::{ArchiveHead, Order, OwnerOrder};
-use longshore_wire::{Code, Digest, Epoch, Failure, NodeId, TaskId, class, encode};
+use longshore_wire::{Code, Digest, Epoch, Failure, NodeId, Note, TaskId, class, encode};
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -44,6 +44,7 @@ enum Job {
     Step(StepKey),
     ReportStatus,
     ReportTasks,
+    ReportProblem,
     /// Tells the worker whether this node is cut off.
     TellCutOff,
 }
@@ -55,6 +56,8 @@ struct Attempt {
     /// The next attempt starts no earlier.
     next: Instant,
     failures: u32,
+    /// Why it has failed.
+    problem: Option<String>,
 }
 
 /// The proxy of one worker: makes it run what the state wants.
@@ -154,7 +157,7 @@ impl Actor {
     fn forget_old_attempts(&mut self, view: &View, now: Instant) {
         let is_shown = |job: &Job| match (job, &view.report) {
             (Job::Step(StepKey::Start(task, revision)), Some(report)) => {
-                report.tasks.iter().any(|status| status.task == *task && status.revision >= *revision)
+                report.tasks.iter().any(|status| status.task == *task && (status.revision, status.update) >= *revision)
             }
             _ => false,
         };
@@ -190,7 +193,8 @@ impl Actor {
     fn report_tasks(&mut self, state: &State, view: &View, epoch: Epoch) {
         let (Some(_), Some(report)) = (&view.attached, &view.report) else { return };
         let mut ended = state.ended_tasks(self.worker(), &report.tasks);
-        ended.retain(|(task, _)| !self.may_start(task));
+        let is_proof = |task: &TaskId| view.has_reported || state.task(task).is_some_and(|task| !task.exclusive);
+        ended.retain(|(task, _)| is_proof(task) && !self.may_start(task));
         if state.report_differs(self.worker(), &report.tasks, &ended) {
             let command = Command::ReportTasks { node: self.worker(), epoch, tasks: report.tasks.clone(), ended };
             self.start(Job::ReportTasks, propose(self.shared().group.clone(), command));
@@ -209,10 +213,16 @@ impl Actor {
     fn order(&mut self, state: &State, view: &View, epoch: Epoch) {
         let (Some(attached), Some(report)) = (&view.attached, &view.report) else { return };
         let Some(node) = state.node(self.worker()) else { return };
-        let tasks = state.tasks_of(self.worker()).filter_map(|task| state.task_spec(task)).collect();
-        let wish = Wish { state: node.wanted, grace_ms: node.grace_ms, tasks };
+        let wish = Wish::of(state, node, report);
+        self.report_problem(state, &wish);
         let referenced: HashSet<Digest> = state.blobs().into_keys().collect();
         for step in reconcile::steps(&wish, report, &referenced) {
+            // A stop names no revision, so a start must not overtake it.
+            if let Step::Start(spec) = &step
+                && self.attempt(StepKey::Stop(spec.task.clone())).is_some_and(|stop| stop.is_running)
+            {
+                continue;
+            }
             let runner = StepRunner {
                 proxies: self.proxies.clone(),
                 connection: Arc::clone(&self.connection),
@@ -223,10 +233,38 @@ impl Actor {
         }
     }
 
+    fn attempt(&self, step: StepKey) -> Option<&Attempt> {
+        self.attempts.get(&Job::Step(step))
+    }
+
+    /// Tells the cluster why a task does not reach the worker. A single failure is normal, and not reported.
+    fn report_problem(&mut self, state: &State, wish: &Wish) {
+        let failed = |step| self.attempt(step).filter(|attempt| attempt.failures > 1)?.problem.as_ref();
+        let new = wish.tasks.iter().find_map(|spec| {
+            let start = failed(StepKey::Start(spec.task.clone(), (spec.revision, spec.update)));
+            let problem = Note::from(match start {
+                Some(why) => format!("its worker does not take it: {why}"),
+                None => format!("its archive does not reach the worker: {}", failed(StepKey::Push(spec.digest))?),
+            });
+            let task = state
+                .task(&spec.task)
+                .filter(|task| task.current().is_none() && task.problem.as_ref() != Some(&problem))?;
+            Some(Command::NoteProblem { task: task.id.clone(), revision: task.revision, problem })
+        });
+        if let Some(command) = new {
+            self.start(Job::ReportProblem, propose(self.shared().group.clone(), command));
+        }
+    }
+
     /// Starts a job unless it runs already or must wait. Returns whether it has started.
     fn start(&mut self, job: Job, work: impl Future<Output = Result<(), Failure>> + Send + 'static) -> bool {
         let now = Instant::now();
-        let attempt = self.attempts.entry(job.clone()).or_insert(Attempt { is_running: false, next: now, failures: 0 });
+        let attempt = self.attempts.entry(job.clone()).or_insert(Attempt {
+            is_running: false,
+            next: now,
+            failures: 0,
+            problem: None,
+        });
         let starts = !attempt.is_running && attempt.next <= now;
         if starts {
             attempt.is_running = true;
@@ -259,7 +297,7 @@ impl Actor {
             Err(failure) => {
                 tracing::info!(%worker, ?job, code = %failure.code, %failure, "a job for a worker has failed; trying again");
                 let pause = RETRY.0.saturating_mul(2_u32.saturating_pow(attempt.failures)).min(RETRY.1);
-                attempt.next = Instant::now() + pause;
+                (attempt.next, attempt.problem) = (Instant::now() + pause, Some(failure.message));
                 attempt.failures = attempt.failures.saturating_add(1);
             }
         }

@@ -35,6 +35,7 @@ pub(crate) struct WorkerConnection {
 struct State {
     attached: Option<Attached>,
     report: Option<Report>,
+    has_reported: bool,
     /// When the last session ended, or this node became the owner.
     without_since: Instant,
     /// When anything last arrived over the last session, or this node became the owner.
@@ -52,6 +53,8 @@ struct State {
 pub(crate) struct View {
     pub(crate) attached: Option<Attached>,
     pub(crate) report: Option<Report>,
+    /// Whether the report is newer than the attach. Until then, the worker may have obeyed its last owner.
+    pub(crate) has_reported: bool,
     /// Since when there is no session; means nothing while there is one.
     pub(crate) without_since: Instant,
     /// When the worker was last heard of; means nothing while there is a session.
@@ -75,6 +78,7 @@ impl WorkerConnection {
         let state = State {
             attached: None,
             report: None,
+            has_reported: false,
             without_since,
             last_heard,
             was_attached: false,
@@ -103,6 +107,7 @@ impl WorkerConnection {
         View {
             attached: state.attached.clone(),
             report: state.report.clone(),
+            has_reported: state.has_reported,
             without_since: state.without_since,
             last_heard: state.last_heard,
             was_attached: state.was_attached,
@@ -131,7 +136,7 @@ impl WorkerConnection {
         let boot = attached.boot;
         let before = {
             let mut state = self.state();
-            state.report = Some(report);
+            (state.report, state.has_reported) = (Some(report), false);
             state.was_attached = true;
             state.attached.replace(attached)
         };
@@ -150,7 +155,7 @@ impl WorkerConnection {
             if !state.uses(number) {
                 return false;
             }
-            state.report = Some(report);
+            (state.report, state.has_reported) = (Some(report), true);
         }
         self.wake_proxy();
         true

@@ -2,6 +2,7 @@
 //!
 //! Never acts, never waits, never remembers: the actor does.
 
+use longshore_state::{Node, State, Task};
 use longshore_wire::task::{NodeState, TaskSpec, WantedState};
 use longshore_wire::worker::Report;
 use longshore_wire::{Digest, TaskId};
@@ -16,6 +17,21 @@ pub(crate) struct Wish {
     pub(crate) grace_ms: Option<u64>,
     /// The tasks that it shall run.
     pub(crate) tasks: Vec<TaskSpec>,
+}
+
+impl Wish {
+    pub(crate) fn of(state: &State, node: &Node, report: &Report) -> Self {
+        let spec = |task: &Task| {
+            let spec = state.task_spec(task)?;
+            if !task.is_done() {
+                return Some(spec);
+            }
+            // Finished work is never ordered again. The worker keeps what it has of it, until it is drained.
+            let status = report.tasks.iter().find(|status| status.task == task.id && !node.is_draining())?;
+            Some(TaskSpec { revision: status.revision, update: status.update, ..spec })
+        };
+        Self { state: node.wanted, grace_ms: node.grace_ms, tasks: state.tasks_of(node.id).filter_map(spec).collect() }
+    }
 }
 
 /// One step towards the wishes. Steps of one comparison are independent of each other.
@@ -38,8 +54,8 @@ pub(crate) enum Step {
 pub(crate) enum StepKey {
     /// Of [`Step::Push`].
     Push(Digest),
-    /// Of [`Step::Start`], with the revision: a newer wish need not wait for an older one.
-    Start(TaskId, u64),
+    /// Of [`Step::Start`], with revision and update: a newer wish need not wait for an older one.
+    Start(TaskId, (u64, u64)),
     /// Of [`Step::Stop`].
     Stop(TaskId),
     /// Of [`Step::SetState`].
@@ -52,7 +68,7 @@ impl Step {
     pub(crate) fn key(&self) -> StepKey {
         match self {
             Self::Push(digest) => StepKey::Push(*digest),
-            Self::Start(spec) => StepKey::Start(spec.task.clone(), spec.revision),
+            Self::Start(spec) => StepKey::Start(spec.task.clone(), (spec.revision, spec.update)),
             Self::Stop(task, _) => StepKey::Stop(task.clone()),
             Self::SetState(wanted) => StepKey::SetState(*wanted),
             Self::DropArchives(_) => StepKey::DropArchives,
@@ -79,7 +95,11 @@ pub(crate) fn steps(wish: &Wish, report: &Report, referenced: &HashSet<Digest>) 
     let mut pushed = HashSet::new();
     for spec in wanted {
         // A higher revision at the worker means that this node is behind; its own state will come up to it.
-        if report.tasks.iter().any(|status| status.task == spec.task && status.revision >= spec.revision) {
+        if report
+            .tasks
+            .iter()
+            .any(|status| status.task == spec.task && (status.revision, status.update) >= (spec.revision, spec.update))
+        {
             continue;
         }
         if report.archives.contains(&spec.digest) {
@@ -174,6 +194,8 @@ mod tests {
         let used = HashSet::from([Digest([7; 32])]);
         let wanted = [spec("a-1", 5, 7)];
         assert_eq!(steps(&wish(&wanted), &report(&[("a-1", 5)], &[7]), &used), []);
+        let updated = [TaskSpec { update: 9, ..spec("a-1", 5, 7) }];
+        assert_eq!(steps(&wish(&updated), &report(&[("a-1", 5)], &[7]), &used).len(), 1);
         assert_eq!(steps(&wish(&wanted), &report(&[("a-1", 6)], &[7]), &used), []);
         assert_eq!(
             steps(&wish(&wanted), &report(&[("a-1", 4)], &[7]), &used),

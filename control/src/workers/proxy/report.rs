@@ -81,6 +81,7 @@ mod tests {
             addresses: Default::default(),
             via: None,
             clone: None,
+            closing: None,
             alive: false,
             since_ms: 0,
         }
@@ -90,7 +91,15 @@ mod tests {
         let report = report.map(|state| Report { state, tasks: vec![], archives: vec![] });
         let was_attached = report.is_some();
         let now = Instant::now();
-        View { attached: None, was_attached, report, without_since: now, last_heard: now, clone: None }
+        View {
+            attached: None,
+            was_attached,
+            report,
+            has_reported: false,
+            without_since: now,
+            last_heard: now,
+            clone: None,
+        }
     }
 
     #[test]

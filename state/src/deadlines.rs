@@ -1,0 +1,102 @@
+//! What the leader decides by its clock: that leases have ended, and how a wave went.
+//!
+//! Pure: the time is passed in. A new leader measures anew, so nothing happens early.
+
+use crate::command::Command;
+use crate::machine::State;
+use crate::record::Instance;
+use crate::rollout::{Rollout, WaveResult};
+use crate::tasks::Task;
+use crate::wishes::MAX_NODES;
+use longshore_wire::NodeId;
+use longshore_wire::task::{NodeState, Ready, TaskState};
+use longshore_wire::worker::LEASE_WAIT_MS;
+use std::collections::BTreeMap;
+
+/// A task of a wave is good when it has been ready for this many milliseconds, without a restart.
+const STEADY_MS: u64 = 10_000;
+
+/// Measures for how long things have been as they are.
+#[derive(Debug, Default)]
+pub struct Deadlines {
+    now_ms: u64,
+    /// Since when each fact holds: those of the last turn, and those of this one.
+    before: BTreeMap<Fact, u64>,
+    since: BTreeMap<Fact, u64>,
+}
+
+/// Each is named by a revision, which is never used twice.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Fact {
+    Closing(u64),
+    InWave(u64, NodeId),
+    Ready(u64, NodeId),
+}
+
+impl Deadlines {
+    /// The commands whose time has come. `now_ms` is of a monotonic clock, and was read after the state.
+    pub fn due(&mut self, state: &State, now_ms: u64) -> Vec<Command> {
+        (self.before, self.now_ms) = (std::mem::take(&mut self.since), now_ms);
+        let closing = state.nodes().filter_map(|node| Some((node.id, node.closing?.revision)));
+        let ended: Vec<_> =
+            closing.filter(|(_, revision)| self.age(Fact::Closing(*revision)) >= LEASE_WAIT_MS).collect();
+        let released = ended.chunks(MAX_NODES).map(|workers| Command::ReleaseWorkers(workers.to_vec()));
+        let waves = state.instances().filter_map(|instance| self.judge(state, instance, instance.rolling()?));
+        released.chain(waves.map(Command::EndWave)).collect()
+    }
+
+    /// Notes that a fact holds, and says for how many milliseconds it has held in every turn.
+    fn age(&mut self, fact: Fact) -> u64 {
+        let since = self.before.get(&fact).copied().unwrap_or(self.now_ms);
+        self.since.insert(fact, since);
+        self.now_ms.saturating_sub(since)
+    }
+
+    /// The result of the present wave, once it is known. Workers that are away do not count.
+    fn judge(&mut self, state: &State, instance: &Instance, rollout: &Rollout) -> Option<WaveResult> {
+        if state.upgrade_waits(instance, rollout).is_some() {
+            return None;
+        }
+        let deadline_ms = match state.flow_of(instance, rollout.to)?.1.ready {
+            Ready::After(millis) => rollout.options.deadline_ms.saturating_add(millis),
+            Ready::Socket => rollout.options.deadline_ms,
+        };
+        let wave_revision = rollout.wave_revision;
+        let mut result = WaveResult { instance: instance.name.clone(), wave_revision, ..WaveResult::default() };
+        let mut is_open = false;
+        for task in state.tasks_of_instance(&instance.name) {
+            if !task.is_wanted() || task.revision < wave_revision || task.version != rollout.to {
+                continue;
+            }
+            let Some(node) = state.node(task.node).filter(|node| !node.is_away()) else { continue };
+            let is_late = self.age(Fact::InWave(task.revision, node.id)) >= deadline_ms;
+            let is_ready = task.state() == TaskState::Running && state.node_state(node) != NodeState::Connecting;
+            if let Some(why) = failure(task, is_late.then_some(deadline_ms)) {
+                result.failures += 1;
+                result.reason = Some(format!("task {} on '{}' {why}", task.id, node.name));
+            } else if task.is_done() || (is_ready && self.age(Fact::Ready(task.revision, node.id)) >= STEADY_MS) {
+                result.good += 1;
+            } else {
+                is_open = true;
+            }
+        }
+        (!is_open || rollout.failures + result.failures > rollout.options.max_failures).then_some(result)
+    }
+}
+
+/// How a task of a wave has failed. `missed_ms` is the deadline, once it has passed.
+fn failure(task: &Task, missed_ms: Option<u64>) -> Option<String> {
+    let status = task.current();
+    let what = match task.state() {
+        TaskState::Failed | TaskState::Stopped => "has failed".to_owned(),
+        _ if status.is_some_and(|status| status.restarts > 0) => "had to be restarted".to_owned(),
+        TaskState::Running | TaskState::Complete => return None,
+        _ => format!("was not ready within {} s", missed_ms? / 1000),
+    };
+    let message = status.and_then(|status| status.message.as_ref()).or(task.problem.as_ref());
+    Some(match (message, status.and_then(|status| status.exit_code)) {
+        (Some(message), _) => format!("{what}: {message}"),
+        (None, Some(code)) => format!("{what}: ended with code {code}"),
+        (None, None) => what,
+    })
+}

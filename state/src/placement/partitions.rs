@@ -1,0 +1,53 @@
+//! Spreads the partitions of an instance evenly, with the fewest moves.
+//!
+//! A move has two steps: the partition is taken from its task, and given to another in a later plan, when it is free. Tasks that
+//! cannot take part (their worker is away or on standby, or they have ended) keep what they have; the others share the rest.
+
+use super::Needs;
+use crate::assign::Move;
+use crate::machine::State;
+use crate::record::{Instance, Wanted};
+use crate::tasks::Task;
+use longshore_wire::NodeId;
+use std::cmp::Reverse;
+
+/// `idlest` names up to so many workers for new tasks.
+pub(super) fn plan(
+    state: &State,
+    instance: &Instance,
+    needs: &Needs,
+    idlest: impl FnOnce(usize) -> Vec<NodeId>,
+) -> Vec<(NodeId, Move)> {
+    let mut free = state.free_partitions(instance).into_iter();
+    let willing = || state.placed(instance).filter(|(_, node)| node.takes_tasks());
+    let mut active: Vec<&Task> = willing().map(|(task, _)| task).filter(|task| !task.state().is_final()).collect();
+    // Those that have most get the larger shares: then the fewest partitions move.
+    active.sort_by_key(|task| Reverse(task.partitions.len()));
+    let shared = free.len() + active.iter().map(|task| task.held().count()).sum::<usize>();
+    let new = idlest(shared.saturating_sub(active.len()));
+    let tasks = active.len() + new.len();
+    if tasks == 0 {
+        // The work of a lost worker is left, and the other tasks have finished theirs.
+        let complete = willing().find(|(task, node)| free.len() > 0 && task.is_done() && needs.fit(node));
+        return Vec::from_iter(complete.map(|(_, node)| (node.id, Move::Give(free.collect()))));
+    }
+    let mut shares = (0..tasks).map(|rank| shared / tasks + usize::from(rank < shared % tasks));
+    let mut moves = Vec::new();
+    for (task, share) in active.into_iter().zip(&mut shares) {
+        let has = task.partitions.len();
+        if share == 0 {
+            moves.push((task.node, Move::Drop));
+        } else if has < share && free.len() > 0 {
+            moves.push((task.node, Move::Give(free.by_ref().take(share - has).collect())));
+        } else if has > share && instance.wanted == Wanted::Running {
+            // Not from a paused task, which cannot let go.
+            moves.push((task.node, Move::Take(task.partitions.keys().copied().skip(share).collect())));
+        }
+    }
+    for (node, share) in new.into_iter().zip(shares) {
+        if free.len() > 0 {
+            moves.extend([(node, Move::Add), (node, Move::Give(free.by_ref().take(share).collect()))]);
+        }
+    }
+    moves
+}

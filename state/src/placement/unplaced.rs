@@ -1,0 +1,86 @@
+//! Says why work of an instance has no task.
+
+use super::Needs;
+use crate::machine::State;
+use crate::record::{Instance, Node};
+use crate::spec::On;
+use crate::tasks::Task;
+
+/// Work that waits for a task.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Unplaced {
+    /// How many tasks are missing; under `partitions:N`, how many partitions have none.
+    pub count: usize,
+    /// Why.
+    pub reason: String,
+}
+
+impl State {
+    /// What an instance lacks; `None` when all its work is assigned.
+    pub fn unplaced(&self, instance: &Instance, now_ms: u64) -> Option<Unplaced> {
+        let needs = Needs::of(self, instance)?;
+        let tasks = || self.tasks_of_instance(&instance.name);
+        let assigned = || tasks().filter(|task| task.assigned);
+        let has_task = |node: &Node| self.task_at(&instance.name, node.id).is_some_and(|task| task.assigned);
+        let free = || self.workers().filter(|node| node.takes_tasks() && needs.fit(node) && !has_task(node));
+        let count = match instance.on {
+            On::All => free().count().max(usize::from(assigned().next().is_none())),
+            On::Partitions(count) => {
+                let held: usize = assigned().map(|task| task.partitions.len()).sum();
+                (count as usize).saturating_sub(held + instance.completed_partitions.len())
+            }
+            on => on.count()?.saturating_sub(assigned().count() + instance.completed),
+        };
+        if count == 0 {
+            return None;
+        }
+        let is_in_the_way = |task: &&Task| {
+            let matters = || task.exclusive || self.node(task.node).is_some_and(Node::takes_tasks);
+            (!task.assigned && matters()) || !task.leaving.is_empty()
+        };
+        let reason = match tasks().find(is_in_the_way) {
+            Some(task) => self.waits_for(task, now_ms)?,
+            None if free().next().is_some() => "workers are being chosen".to_owned(),
+            None => self.no_worker(&needs, has_task),
+        };
+        Some(Unplaced { count, reason })
+    }
+
+    fn waits_for(&self, task: &Task, now_ms: u64) -> Option<String> {
+        let node = self.node(task.node)?;
+        let what = if task.assigned { "let go of partitions" } else { "end" };
+        let more = match node.closing {
+            Some(closing) if task.leased => format!("; its lease ends {}", closing.when(now_ms)),
+            _ if node.is_away() && !task.leased => {
+                format!("; if that machine is off for good, run `longshore node remove {} --force`", node.name)
+            }
+            _ => String::new(),
+        };
+        Some(format!("task {} on '{}' must {what} first{more}", task.id, node.name))
+    }
+
+    /// Counts the workers by the first reason that rules them out.
+    fn no_worker(&self, needs: &Needs, has_task: impl Fn(&Node) -> bool) -> String {
+        let mut reasons = [
+            (0, format!("not matching `{}`", needs.selector)),
+            (0, format!("without the runtime '{}'", needs.runtime)),
+            (0, "not connected".to_owned()),
+            (0, "on standby or drained".to_owned()),
+            (0, "with a task of this instance already".to_owned()),
+        ];
+        for node in self.workers() {
+            let (matches, offers) = (needs.selector.matches(node, node.state), node.runtimes.contains(&needs.runtime));
+            let holds = [!matches, !offers, node.is_away(), !node.takes_tasks(), has_task(node)];
+            if let Some(((count, _), _)) = reasons.iter_mut().zip(holds).find(|(_, holds)| *holds) {
+                *count += 1;
+            }
+        }
+        let reasons: Vec<String> =
+            reasons.iter().filter(|(count, _)| *count > 0).map(|(count, why)| format!("{count} {why}")).collect();
+        if reasons.is_empty() {
+            "the cluster has no worker".to_owned()
+        } else {
+            format!("no worker fits: {}", reasons.join(", "))
+        }
+    }
+}

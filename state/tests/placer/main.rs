@@ -1,0 +1,73 @@
+//! The placer together with apply: under random schedules, and in a large cluster.
+
+#![allow(clippy::unwrap_used, clippy::print_stdout, reason = "helpers of tests")]
+
+mod scale;
+mod schedules;
+
+use longshore_state::{Command, ControlNode, InstanceSpec, Outcome, Proposal, State, WorkerNode};
+use longshore_wire::task::NodeState;
+use longshore_wire::{ClusterId, Digest, Epoch, NodeId, RequestId};
+use serde_json::json;
+
+/// There is one control node, so the epoch never changes.
+const EPOCH: Epoch = Epoch(1);
+
+fn id(worker: usize) -> NodeId {
+    NodeId::from_u128(worker as u128 + 2)
+}
+
+fn commit(state: &mut State, command: Command) -> Outcome {
+    let since = state.applied();
+    let proposal = Proposal { request_id: RequestId::from_u128(since.into()), since, now_ms: 0, command };
+    state.apply(since + 1, &[proposal]).remove(0)
+}
+
+/// Connected workers in 100 racks, and two versions of the app `app`.
+fn cluster(workers: usize) -> State {
+    let (mut state, node, name) = (State::default(), NodeId::from_u128(1), "c".to_owned());
+    let init = Command::InitCluster { cluster_id: ClusterId::default(), name: name.clone(), verifiers: vec![] };
+    let control =
+        ControlNode { node, name, boot: RequestId::default(), addresses: vec![], release: "1".into(), level: 1 };
+    let mut commands = vec![init, Command::RegisterControl(control), Command::SetRing { owners: vec![node] }];
+    commands.push(Command::SetWorkerLimit { workers: Some(20_000) });
+    for digest in [Digest([1; 32]), Digest([2; 32])] {
+        let flows = json!({"main": {"entry": ["./run"], "args": {}}});
+        let manifest =
+            json!({"format": 1, "name": "app", "sha256": digest, "runtime": "exec", "flows": flows, "files": []});
+        commands.push(Command::InstallApp { manifest: serde_json::from_value(manifest).unwrap(), digest, size: 1 });
+    }
+    commands.extend((0..workers).flat_map(|worker| [register(worker), connected(worker, NodeState::Ready)]));
+    for command in commands {
+        commit(&mut state, command).unwrap();
+    }
+    state
+}
+
+fn register(worker: usize) -> Command {
+    let (name, labels) = (format!("w{worker}"), format!("rack={}", worker % 100).parse().unwrap());
+    Command::RegisterWorker(WorkerNode {
+        node: id(worker),
+        name,
+        labels,
+        runtimes: vec!["exec".into()],
+        ..WorkerNode::default()
+    })
+}
+
+fn connected(worker: usize, state: NodeState) -> Command {
+    let (node, owner, transport) = (id(worker), NodeId::from_u128(1), String::new());
+    Command::SetConnected { node, epoch: EPOCH, owner, state, since_ms: 0, transport, remote: None, clone: None }
+}
+
+fn start(instance: &str, on: &str, selector: &str) -> Command {
+    let (instance, app, flow, selector) = (instance.into(), "app".into(), "main".into(), selector.into());
+    Command::StartInstance(InstanceSpec {
+        instance,
+        app,
+        flow,
+        on: on.parse().unwrap(),
+        selector,
+        ..InstanceSpec::default()
+    })
+}

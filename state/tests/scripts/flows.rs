@@ -1,0 +1,135 @@
+//! Commands about instances and tasks, the placer, and the leader's clock.
+
+use super::{Line, Runner, task_state};
+use longshore_state::{Assignment, Command, Move, Target, UpgradeOptions, Wanted};
+use longshore_wire::TaskId;
+use longshore_wire::kv::KvRequest;
+use longshore_wire::task::TaskStatus;
+use longshore_wire::worker::Fence;
+
+impl Runner {
+    pub(super) fn flow_command(&mut self, line: &Line) -> Option<Command> {
+        let (instance, task) = (line.word(1).to_owned(), TaskId(line.word(1).to_owned()));
+        let revision = line.number("revision", self.state.task(&task).map_or(0, |task| task.revision));
+        let usual = UpgradeOptions::default();
+        let options = UpgradeOptions {
+            batch: line.option("batch").parse().unwrap_or(usual.batch),
+            max_failures: line.option("failures").parse().unwrap_or(0),
+            ..usual
+        };
+        Some(match line.word(0) {
+            "stop" => Command::SetInstance { instance, wanted: Wanted::Stopped },
+            "pause" => Command::SetInstance { instance, wanted: Wanted::Paused },
+            "resume" => Command::SetInstance { instance, wanted: Wanted::Running },
+            "upgrade" => Command::Upgrade {
+                instance,
+                to: line.option("to").parse().map_or(Target::Newest, Target::Version),
+                options,
+            },
+            "rollback" => Command::Upgrade { instance, to: Target::Back, options },
+            "restart-task" => Command::RestartTask(task),
+            "stop-task" => Command::StopTask(task),
+            "problem" => Command::NoteProblem { task, revision, problem: line.word(2).to_owned().into() },
+            "assign" => self.assign(instance, line),
+            // `write TASK [revision=N] [partition=P fence=N]`
+            "write" => {
+                let partition = line.option("partition").parse().ok().map(|number| (number, line.number("fence", 0)));
+                let write = Box::new(Command::Kv(KvRequest::put("k", "v")));
+                Command::Fenced { task, fence: Fence { revision, partition }, write }
+            }
+            _ => return None,
+        })
+    }
+
+    /// `assign INSTANCE add=W,… [revision=N]`
+    fn assign(&mut self, instance: String, line: &Line) -> Command {
+        let known = self.state.instance(&instance).map_or(0, |instance| instance.revision);
+        let moves = self.nodes(&line.list("add")).into_iter().map(|node| (node, Move::Add)).collect();
+        Command::Assign(Assignment { instance, revision: line.number("revision", known), moves })
+    }
+
+    /// `TASK:STATE[@REVISION][:restarted][:old][:PARTITION]`; `old`: it has taken no update; `PARTITION`: it still holds this one
+    pub(super) fn status(&self, word: &str) -> TaskStatus {
+        let parts: Vec<&str> = word.split(':').collect();
+        let task = TaskId(parts[0].to_owned());
+        let known = self.state.task(&task);
+        let (state, revision) = parts[1].split_once('@').unwrap_or((parts[1], ""));
+        let spec = known.and_then(|task| self.state.task_spec(task)).filter(|_| !parts.contains(&"old"));
+        TaskStatus {
+            task,
+            revision: revision.parse().unwrap_or(known.map_or(0, |task| task.revision)),
+            update: spec.map_or(0, |spec| spec.update),
+            state: task_state(state),
+            restarts: parts.contains(&"restarted").into(),
+            exit_code: None,
+            since_ms: 0,
+            message: None,
+            partitions: parts.iter().filter_map(|part| part.parse().ok()).collect(),
+        }
+    }
+
+    pub(super) fn plan(&mut self) {
+        let commands = self.placer.plan(&self.state);
+        self.commit_all(commands);
+    }
+
+    /// Lets seconds pass on the leader's clock.
+    pub(super) fn pass(&mut self, seconds: u64) {
+        self.deadlines.due(&self.state, self.clock_ms);
+        self.clock_ms += 1000 * seconds;
+        let commands = self.deadlines.due(&self.state, self.clock_ms);
+        self.commit_all(commands);
+    }
+
+    fn commit_all(&mut self, commands: Vec<Command>) {
+        if commands.is_empty() {
+            self.answer("nothing to do");
+        }
+        for command in commands {
+            let show = |(node, each): &(_, Move)| match each {
+                Move::Add => format!(" +{}", self.name(*node)),
+                Move::Drop => format!(" -{}", self.name(*node)),
+                other => format!(" {}:{other:?}", self.name(*node)),
+            };
+            let text = match &command {
+                Command::Assign(each) => {
+                    format!("{}:{}", each.instance, each.moves.iter().map(show).collect::<String>())
+                }
+                Command::CloseWorkers(workers) => format!("close {}", self.name(workers[0])),
+                Command::ReleaseWorkers(workers) => format!("release {}", self.name(workers[0].0)),
+                Command::EndWave(_) => "the wave ends".to_owned(),
+                other => panic!("{other:?}"),
+            };
+            self.answer(&text);
+            self.commit(command);
+        }
+    }
+
+    /// `covered WORKER STATUS…`: the lease for a worker that has reported this
+    pub(super) fn show_covered(&mut self, line: &Line) {
+        let reported: Vec<TaskStatus> = line.words[2..].iter().map(|word| self.status(word)).collect();
+        let worker = self.id(line.word(1));
+        let covered =
+            self.state.covered(worker, &reported).into_iter().map(|(task, revision)| format!("{task}@{revision}"));
+        self.answer(&format!("lease [{}]", covered.collect::<Vec<_>>().join(" ")));
+    }
+
+    pub(super) fn show_flow(&mut self, name: &str) {
+        let state = self.state.clone();
+        let instance = state.instance(name).unwrap();
+        if let Some(rollout) = &instance.rollout {
+            let why = state.upgrade_waits(instance, rollout).or(rollout.reason.as_deref()).unwrap_or("-");
+            self.answer(&format!(
+                "version {} to {}: {:?} in wave {}: {why}",
+                instance.version, rollout.to, rollout.state, rollout.wave
+            ));
+        }
+        if let Some(unplaced) = state.unplaced(instance, 1000 * self.index) {
+            self.answer(&format!("{} pending: {}", unplaced.count, unplaced.reason));
+        }
+        for task in state.tasks_of_instance(name) {
+            let held: String = task.partitions.iter().map(|(number, fence)| format!(" {number}@{fence}")).collect();
+            self.answer(&format!("{}@{} version {} {}{held}", task.id, task.revision, task.version, task.state()));
+        }
+    }
+}
