@@ -24,6 +24,7 @@ mod failures;
 mod files;
 mod fleet;
 mod flood;
+mod flows;
 mod forward;
 mod full_disk;
 mod joining;

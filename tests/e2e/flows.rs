@@ -1,0 +1,99 @@
+//! Flows as an operator sees them: plans, ends, pauses, upgrades, partitions. `LONGSHORE_FULL=1` runs the full sizes.
+
+mod partitions;
+mod rollout;
+
+use crate::apps;
+use crate::cluster::{Cluster, Reach};
+use crate::process::{Cli, stderr, wait_for};
+use serde_json::Value;
+use std::fs;
+
+/// The start of an app in Python. It ends when the test's folder is gone.
+const PYTHON: &str = r#"#!/usr/bin/env python3
+import http.client, json, os, signal, socket, threading, time
+def call(method, path, body=None, headers={}):
+    connection = http.client.HTTPConnection("app")
+    connection.sock = socket.socket(socket.AF_UNIX)
+    connection.sock.connect(os.environ["LONGSHORE_SOCKET"])
+    connection.request(method, path, body, headers)
+    return connection.getresponse()
+def repeat(step):
+    while os.path.exists(os.environ["LONGSHORE_DATA"]):
+        try: step()
+        except (OSError, http.client.HTTPException): time.sleep(0.5)
+    os._exit(0)
+"#;
+
+/// Writes an app with more lines for its flow, in place of its last version. Returns its folder.
+fn write(cluster: &Cluster, app: &str, script: &str, more: &str) -> String {
+    let folder = cluster.dir.path().join(format!("app-{app}"));
+    drop(fs::remove_dir_all(&folder));
+    apps::write(&folder, app, script);
+    let manifest = folder.join("app.toml");
+    fs::write(&manifest, fs::read_to_string(&manifest).unwrap() + more).unwrap();
+    folder.to_str().unwrap().to_owned()
+}
+
+/// Runs a command line that must end with `code`. Returns all that it prints.
+fn run(cli: &Cli, line: &str, code: i32) -> String {
+    let output = cli.run(&["--timeout", "90s"].into_iter().chain(line.split(' ')).collect::<Vec<_>>());
+    let text = format!("{}{}", String::from_utf8_lossy(&output.stdout), stderr(&output));
+    println!("$ longshore {line}\n{text}");
+    assert_eq!(output.status.code(), Some(code), "{line}");
+    text
+}
+
+fn tasks(instance: &Value) -> &[Value] {
+    instance["tasks"].as_array().unwrap()
+}
+
+/// The instance, if it passes the test.
+fn shown(cli: &Cli, name: &str, test: impl Fn(&Value) -> bool) -> Result<Value, String> {
+    let instance = cli.try_json(&["flow", "show", name])?;
+    if test(&instance) { Ok(instance) } else { Err(format!("{instance:#}")) }
+}
+
+#[test]
+fn flows_are_planned_paused_restarted_and_end() {
+    let cluster = Cluster::start(2, Reach::All);
+    let cli = cluster.cli(1);
+    for (app, script) in
+        [("idle", "while [ -e \"$LONGSHORE_DATA\" ]; do sleep 0.5; done"), ("job", "true"), ("bad", "exit 3")]
+    {
+        let more = if app == "bad" { "ready = \"socket\"\nrestart.policy = \"never\"\n" } else { "" };
+        cli.text(&["app", "deploy", &write(&cluster, app, &format!("#!/bin/sh\n{script}\n"), more)]);
+    }
+    let reaches = |name: &str, state: &str| {
+        let is_there = |flow: &Value| tasks(flow).len() == 1 && flow["tasks"][0]["state"] == state;
+        wait_for(state, || shown(&cli, name, is_there))["tasks"][0].clone()
+    };
+    let plan = run(&cli, "flow start idle --on 3 --dry-run", 0);
+    assert!(plan.contains("worker-2") && plan.contains("pending: 1 task: no worker fits"));
+    run(&cli, "flow show idle", 3);
+    assert!(run(&cli, "flow start bad --wait", 1).contains("code 3"));
+
+    assert!(run(&cli, "flow start idle --on one --paused --wait", 0).contains("--when-lost wait"));
+    reaches("idle", "paused");
+    run(&cli, "flow resume idle --wait", 0);
+    run(&cli, "flow pause idle --wait", 0);
+    run(&cli, "flow stop idle", 0);
+    run(&cli, "flow start idle --on one --wait", 0);
+    let first = reaches("idle", "running");
+    let task = first["task"].as_str().unwrap();
+    run(&cli, &format!("task stop {task}"), 0);
+    reaches("idle", "stopped");
+    run(&cli, &format!("task restart {task}"), 0);
+    assert!(reaches("idle", "running")["lease"].as_u64() > first["lease"].as_u64());
+
+    // A drain moves what runs, and leaves finished work alone.
+    let worker = first["node_name"].as_str().unwrap();
+    run(&cli, &format!("flow start job --on one --where name={worker} --wait"), 0);
+    let done = reaches("job", "complete");
+    run(&cli, &format!("node drain {worker}"), 0);
+    run(&cli, &format!("node ready {worker}"), 0);
+    assert_ne!(reaches("idle", "running")["lease"], first["lease"]);
+    assert_eq!(reaches("job", "complete")["since"], done["since"]);
+    assert!(run(&cli, "flow list", 0).contains("1 complete"));
+    run(&cli, "flow stop idle --wait", 0);
+}

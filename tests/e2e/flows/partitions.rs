@@ -1,0 +1,166 @@
+//! 64 partitions on five workers, of which one is killed, one halted and one cut off. The tasks themselves write down what they
+//! hold.
+
+use super::{PYTHON, run, shown, tasks, write};
+use crate::acceptance::{full, seconds, within};
+use crate::cluster::{Cluster, Reach, Subnet, WSS_PORT};
+use crate::process::{Cli, wait_for};
+use rustix::process::Signal;
+use serde_json::Value;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, Permissions};
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::os::unix::fs::PermissionsExt as _;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::Instant;
+
+/// Appends what it holds to a file. It behaves badly: it ignores SIGTERM, and writes keys also for partitions that it has let go.
+const HOLDER: &str = r#"
+signal.signal(signal.SIGTERM, signal.SIG_IGN)
+ledger, lock, held, ever = os.open(LEDGER, os.O_WRONLY | os.O_APPEND), threading.Lock(), {}, set()
+def note(what, partition, fence, more):
+    os.write(ledger, f"{what} {partition} {fence} {more}\n".encode())
+def follow():
+    global held
+    for line in call("GET", "/v1/partitions"):
+        if not line.startswith(b"data:"): continue
+        change = json.loads(line[5:])
+        with lock:
+            held = change["partitions"]
+            ever.update(held.items())
+        for partition in change["release"]: call("DELETE", f"/v1/partitions/{partition}")
+def work():
+    with lock:
+        for partition, fence in held.items(): note("holds", partition, fence, os.environ["LONGSHORE_SHORT_ID"])
+    time.sleep(0.2)
+def write():
+    for partition, fence in list(ever):
+        answer = call("PUT", f"/v1/kv/{partition}", "x", {"X-Longshore-Partition": f"{partition}:{fence}"})
+        if answer.status < 300: note("wrote", partition, fence, answer.getheader("X-Longshore-Revision"))
+        if answer.status == 409: note("refused", partition, fence, 0)
+    time.sleep(2)
+for step in follow, work, write: threading.Thread(target=repeat, args=[step]).start()
+"#;
+
+/// An HTTP proxy to the control nodes, which passes nothing on while the returned flag is set.
+fn proxy(at: SocketAddr, subnet: Subnet) -> Arc<AtomicBool> {
+    let (listener, cut) = (TcpListener::bind(at).unwrap(), Arc::new(AtomicBool::new(false)));
+    let flag = Arc::clone(&cut);
+    let connect = move |mut client: TcpStream| {
+        let head: Vec<String> =
+            BufReader::new(&client).lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect();
+        let target = head.first()?.split(' ').nth(1)?;
+        let named =
+            || Some(SocketAddr::new(subnet.host(target.strip_prefix("control-")?[..1].parse().ok()?), WSS_PORT));
+        let server = TcpStream::connect(target.parse().ok().or_else(named)?).ok()?;
+        client.write_all(b"HTTP/1.1 200 OK\r\n\r\n").ok()?;
+        for (mut from, mut into) in [(client.try_clone().ok()?, server.try_clone().ok()?), (server, client)] {
+            let (cut, mut bytes) = (Arc::clone(&cut), [0; 4096]);
+            thread::spawn(move || {
+                while let Ok(read @ 1..) = from.read(&mut bytes) {
+                    if !cut.load(Ordering::Relaxed) && into.write_all(&bytes[..read]).is_err() {
+                        break;
+                    }
+                }
+                into.shutdown(Shutdown::Both)
+            });
+        }
+        Some(())
+    };
+    thread::spawn(move || listener.incoming().flatten().filter_map(connect).count());
+    flag
+}
+
+/// Waits until so many running tasks share all partitions evenly. Returns how many each worker has.
+fn spread(cli: &Cli, workers: usize) -> BTreeMap<String, usize> {
+    let held = |task: &Value| task["partitions"].as_array().unwrap().len();
+    let is_even =
+        |task: &Value| task["state"] == "running" && [64 / workers, 64_usize.div_ceil(workers)].contains(&held(task));
+    let is_spread =
+        |flow: &Value| flow["pending"] == 0 && tasks(flow).len() == workers && tasks(flow).iter().all(is_even);
+    let flow = within(seconds(100), format!("{workers} workers hold all"), || shown(cli, "parts", is_spread));
+    tasks(&flow).iter().map(|task| (task["node_name"].as_str().unwrap().to_owned(), held(task))).collect()
+}
+
+/// The ledger's lines of one kind: partition, fencing number, and worker or revision.
+fn lines(ledger: &str, kind: &str) -> Vec<[u64; 3]> {
+    let numbers = |line: &str| line.split_whitespace().map(|word| word.parse().unwrap()).collect::<Vec<u64>>();
+    let whole = ledger.split_inclusive('\n').filter(|line| line.ends_with('\n'));
+    whole.filter_map(|line| line.strip_prefix(kind)).map(|line| numbers(line).try_into().unwrap()).collect()
+}
+
+/// No holder of a partition may act after a later one has. Returns how often partitions have moved.
+fn audit(ledger: &str) -> usize {
+    let (holds, mut writes) = (lines(ledger, "holds"), lines(ledger, "wrote"));
+    writes.sort_by_key(|[.., revision]| *revision);
+    for acts in [&holds, &writes] {
+        let mut newest = BTreeMap::new();
+        for [partition, fence, _] in acts {
+            assert!(newest.insert(partition, fence) <= Some(fence), "partition {partition} was held by two");
+        }
+    }
+    let fences: BTreeSet<_> = holds.iter().map(|[partition, fence, _]| (partition, fence)).collect();
+    assert_eq!(fences.len(), BTreeSet::from_iter(&holds).len(), "two workers had one fencing number");
+    fences.len().saturating_sub(64)
+}
+
+#[test]
+fn no_partition_is_held_by_two() {
+    let mut cluster = Cluster::prepare(4, Reach::All);
+    let at = SocketAddr::new(cluster.subnet.host(60), 3128);
+    let cut = proxy(at, cluster.subnet);
+    cluster
+        .workers
+        .push(cluster.worker("worker-5", "worker.secret", "").with("LONGSHORE_PROXY__URL", &format!("http://{at}")));
+    cluster.start_controls();
+    cluster.workers.iter_mut().for_each(|worker| worker.start(&[]));
+    cluster.wait_driven();
+    // Apps may be users of their own, which cannot enter the test's folder.
+    let (cli, file) = (cluster.cli(0), tempfile::NamedTempFile::new_in("/tmp").unwrap());
+    fs::set_permissions(&file, Permissions::from_mode(0o666)).unwrap();
+    let ledger = || fs::read_to_string(&file).unwrap();
+    let all_write = |moves: usize| {
+        wait_for("each holder to write its keys", || {
+            let writers = BTreeSet::from_iter(lines(&ledger(), "wrote").iter().map(|line| (line[0], line[1]))).len();
+            if writers >= 64 + moves { Ok(()) } else { Err(format!("{writers} have")) }
+        });
+    };
+    cli.text(&["app", "deploy", &write(&cluster, "parts", &format!("{PYTHON}LEDGER = {:?}{HOLDER}", file.path()), "")]);
+    run(&cli, "flow start parts --on partitions:64 --wait", 0);
+    let shares = spread(&cli, 5);
+    all_write(0);
+
+    cluster.workers[2].kill();
+    cluster.workers[3].halt();
+    cut.store(true, Ordering::Relaxed);
+    let halted = Instant::now();
+    wait_for("the loss to be noticed", || shown(&cli, "parts", |flow| flow["tasks"][2]["state"] == "unknown"));
+    assert!(run(&cli, "node remove worker-3 --force", 4).contains("until their leases end at"));
+    assert!(run(&cli, "flow show parts", 0).contains("'worker-3' is not connected"));
+    spread(&cli, 2);
+    let mut least = 64 - shares["worker-1"] - shares["worker-2"];
+    all_write(least);
+    if full() {
+        thread::sleep(seconds(120).saturating_sub(halted.elapsed()));
+    }
+
+    for workers in 3..=5 {
+        match workers {
+            3 => cluster.workers[2].start(&[]),
+            4 => cluster.workers[3].signal(Signal::CONT),
+            _ => cut.store(false, Ordering::Relaxed),
+        }
+        spread(&cli, workers);
+        least += 64 / workers;
+        all_write(least);
+    }
+    wait_for("a write of an old holder to be refused", || lines(&ledger(), "refused").pop().ok_or("none".to_owned()));
+    let moves = audit(&ledger());
+    println!("{moves} moves, {least} are needed; {} late writes refused", lines(&ledger(), "refused").len());
+    assert!(moves <= least + least / 10);
+    // The tasks ignore SIGTERM, so a drain ends them sooner than a stop.
+    run(&cli, "node drain --where role=worker --deadline 1s", 0);
+}
