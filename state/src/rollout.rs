@@ -178,12 +178,10 @@ impl State {
     /// Why a running upgrade cannot go on now.
     pub fn upgrade_waits(&self, instance: &Instance, rollout: &Rollout) -> Option<&'static str> {
         let is_untried = rollout.good == 0 && rollout.to != instance.version;
-        let mut placed = self.placed(instance).peekable();
+        let mut placed = self.placed(instance);
         match rollout.state {
             RolloutState::Running if instance.wanted == Wanted::Paused => Some("the instance is paused"),
-            RolloutState::Running
-                if is_untried && placed.peek().is_some() && placed.all(|(_, node)| node.is_away()) =>
-            {
+            RolloutState::Running if is_untried && placed.all(|(_, node)| node.is_away()) => {
                 Some("no worker of the instance is connected")
             }
             _ => None,
