@@ -27,6 +27,7 @@ mod flood;
 mod flows;
 mod forward;
 mod full_disk;
+mod guards;
 mod joining;
 mod kv;
 mod levels;
