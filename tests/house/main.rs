@@ -65,7 +65,7 @@ const ROOMS: &[(&str, &str)] = &[
     ("src", "main local commands run client running args output logging error"),
     (
         "transport/src",
-        "lib fuzzing race dial listen session handshake memory quic ws proxy tls auth link admission budget descriptors trace tcp files backoff",
+        "lib fuzzing race dial listen session handshake memory quic ws proxy tls auth link admission budget descriptors log_limit trace tcp files backoff",
     ),
     (
         "worker/src",

@@ -13,7 +13,7 @@
 //! | `race`, `dial`, `listen` | make links: to the first of several endpoints that answers, to one endpoint, from clients |
 //! | `quic`, `ws`, `proxy`, `tls`, `tcp` | the layers of a link |
 //! | `admission` | limits the connections that are not authenticated |
-//! | `budget`, `descriptors` | limit the bytes and the open files that others can make this process keep |
+//! | `budget`, `descriptors`, `log_limit` | limit the bytes, open files and log lines that others can cause |
 //!
 //! It resolves no names but a proxy's, does not decide what an authenticated peer may do, and never logs a secret.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
@@ -30,6 +30,7 @@ pub mod fuzzing;
 mod handshake;
 mod link;
 mod listen;
+mod log_limit;
 mod memory;
 mod proxy;
 mod quic;
@@ -55,6 +56,7 @@ pub use handshake::{
 };
 pub use link::{Carrier, Io, Link, LinkInfo};
 pub use listen::{ListenError, ListenOptions, Listener, Pending, UpgradeError};
+pub use log_limit::LogLimit;
 pub use memory::memory_pair;
 pub use proxy::{Proxy, ProxyError};
 pub use race::{Dialled, Race};

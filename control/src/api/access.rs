@@ -17,6 +17,7 @@ use axum::response::{IntoResponse, Response};
 use futures_util::{StreamExt as _, stream};
 use longshore_http::{Caller, Problem, problem_from};
 use longshore_state::{Scope, Token};
+use longshore_transport::LogLimit;
 use longshore_wire::{ClusterUri, Code, Digest, Failure};
 use sha2::{Digest as _, Sha256};
 use std::future::pending;
@@ -36,6 +37,8 @@ pub(crate) enum Guard {
 
 /// How often the token of an answer that goes on is checked.
 const CHECK: Duration = Duration::from_secs(1);
+
+static REFUSALS: LogLimit = LogLimit::new("refused API requests");
 
 /// Who sends a request, for logs: the name of a token, or `socket`. Every request has it as an extension.
 #[derive(Debug, Clone)]
@@ -113,7 +116,9 @@ async fn checked(context: &Context, guard: Guard, mut request: Request, next: Ne
         Err(Refused { who, failure }) => {
             let (status, why) = (failure.code.http_status(), failure.message.as_str());
             let (method, path) = (request.method(), request.uri().path());
-            tracing::info!(target: "longshore::audit", who, %method, path, status, why, "audit: refused");
+            if REFUSALS.allows() {
+                tracing::info!(target: "longshore::audit", who, %method, path, status, why, "audit: refused");
+            }
             let mut response = Problem::from(failure).into_response();
             response.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
             response

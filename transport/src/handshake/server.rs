@@ -6,6 +6,7 @@ use crate::auth::{
     Guesser, KnownCredential, KnownSecret, Transcript, Verifiers, check_client, server_proof, session_key,
 };
 use crate::link::{Link, LinkInfo};
+use crate::log_limit::LogLimit;
 use longshore_wire::handshake::{Binding, Challenge, Hello, Membership, Message, Proof, Reject, RejectCode, VERSION};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -198,6 +199,7 @@ fn wrong_secret(hello: &Hello) -> String {
 
 /// Logs why a client was refused.
 fn log(info: &LinkInfo, hello: Option<&Hello>, error: &HandshakeError) {
+    static LIMIT: LogLimit = LogLimit::new("refused handshakes");
     let remote = info.remote.map(tracing::field::display);
     match error {
         // Health checks of balancers and port scans; and clients that no longer need this connection.
@@ -207,6 +209,7 @@ fn log(info: &LinkInfo, hello: Option<&Hello>, error: &HandshakeError) {
         HandshakeError::Refused { code: RejectCode::Busy, .. } => tracing::debug!(remote, "{error}"),
         // Discovery also leads a control node to its own address.
         HandshakeError::Refused { code: RejectCode::SelfDialled, .. } => tracing::debug!(remote, "{error}"),
+        _ if !LIMIT.allows() => tracing::debug!(remote, "{error}"),
         _ => tracing::warn!(
             remote,
             carrier = %info.carrier,
