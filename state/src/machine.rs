@@ -28,6 +28,8 @@ pub struct State {
     pub(crate) tokens: OrdMap<String, Arc<Token>>,
     pub(crate) nodes: OrdMap<NodeId, Arc<Node>>,
     pub(crate) short_ids: OrdMap<ShortId, NodeId>,
+    /// The few control nodes among them, which many loops read at every change.
+    pub(crate) controls: OrdSet<NodeId>,
     /// Names may repeat.
     pub(crate) names: OrdSet<(String, NodeId)>,
     pub(crate) reserved: OrdMap<ShortId, u64>,

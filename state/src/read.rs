@@ -48,7 +48,7 @@ impl State {
 
     /// All control nodes, by id.
     pub fn controls(&self) -> impl Iterator<Item = &Node> {
-        self.nodes().filter(|node| node.is_control())
+        self.controls.iter().filter_map(|id| self.node(*id))
     }
 
     /// All workers, by id.

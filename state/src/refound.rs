@@ -48,6 +48,7 @@ impl State {
         self.applied = index;
         self.memory = Arc::new(self.memory.forgotten_up_to(index));
         let controls: Vec<_> = self.controls().cloned().collect();
+        self.controls.clear();
         for mut node in controls {
             if node.is_worker() {
                 Arc::make_mut(&mut node.roles).remove(&Role::Control);

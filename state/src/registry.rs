@@ -203,6 +203,7 @@ impl State {
         self.forget_tasks_on(id);
         self.nodes.remove(&id);
         self.names.remove(&(node.name.clone(), id));
+        self.controls.remove(&id);
         self.short_ids.remove(&node.short_id);
         self.reserved.insert(node.short_id, at.index.saturating_add(SHORT_ID_RESERVED));
         Ok(Reply::Done)
@@ -277,6 +278,9 @@ impl State {
     pub(crate) fn insert_node(&mut self, node: Node) {
         let (id, name) = (node.id, node.name.clone());
         self.short_ids.insert(node.short_id, id);
+        if node.is_control() {
+            self.controls.insert(id);
+        }
         if let Some(before) = self.nodes.insert(id, Arc::new(node)) {
             self.names.remove(&(before.name.clone(), id));
         }
