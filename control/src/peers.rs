@@ -33,7 +33,7 @@ use longshore_transport::{
 use longshore_wire::{ClusterUri, Code, Endpoint, Failure, NodeId, class};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -73,7 +73,7 @@ struct Shared {
     table: Table,
     known: watch::Sender<BTreeMap<NodeId, Vec<ClusterUri>>>,
     /// Control nodes whose own credential was revoked.
-    banned: watch::Sender<BTreeSet<NodeId>>,
+    banned: watch::Sender<BTreeMap<NodeId, &'static str>>,
     /// Answers the classes that begin with `raft.`. `None` before the start is complete and after the stop.
     raft: Mutex<Option<Arc<dyn Service>>>,
     /// Answers all other classes.
@@ -103,7 +103,7 @@ impl Peers {
             options,
             table: Table::new(me),
             known: watch::Sender::new(BTreeMap::new()),
-            banned: watch::Sender::new(BTreeSet::new()),
+            banned: watch::Sender::new(BTreeMap::new()),
             raft: Mutex::default(),
             others: Mutex::default(),
             answered: Mutex::default(),
@@ -150,8 +150,8 @@ impl Peers {
 
     /// Starts the session with an authenticated control node, and serves it until it ends.
     pub(crate) fn adopt(&self, proven: AuthenticatedLink) {
-        if self.0.banned.borrow().contains(&proven.peer.node) {
-            self.decline(proven, revoked());
+        if let Some(why) = self.why_banned(proven.peer.node) {
+            self.decline(proven, why);
         } else if self.0.stop.is_cancelled() {
             self.decline(proven, stopping());
         } else {
@@ -174,17 +174,22 @@ impl Peers {
         self.0.table.nodes()
     }
 
-    /// Sets the control nodes whose own credential was revoked: their sessions are closed, and they are not dialled.
-    pub(crate) fn set_banned(&self, nodes: BTreeSet<NodeId>) {
+    /// Sets the control nodes that must not be talked to: their sessions are closed, and they are not dialled.
+    pub(crate) fn set_banned(&self, nodes: BTreeMap<NodeId, &'static str>) {
         self.0.banned.send_if_modified(|known| {
             let differs = *known != nodes;
             *known = nodes;
             differs
         });
-        let banned = self.0.banned.borrow().clone();
-        for session in self.sessions().iter().filter(|session| banned.contains(&session.peer().node)) {
-            session.close(revoked());
+        for session in self.sessions() {
+            if let Some(why) = self.why_banned(session.peer().node) {
+                session.close(why);
+            }
         }
+    }
+
+    fn why_banned(&self, node: NodeId) -> Option<Failure> {
+        self.0.banned.borrow().get(&node).map(|why| Failure::new(Code::Unauthenticated, *why))
     }
 
     /// All sessions with control nodes.
@@ -306,11 +311,6 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 fn stopping() -> Failure {
     Failure::new(Code::Unavailable, "this control node is stopping")
-}
-
-fn revoked() -> Failure {
-    let why = "this control node's own credential was revoked; create another one with `longshore credential create control --node`";
-    Failure::new(Code::Unauthenticated, why)
 }
 
 fn no_session(node: NodeId) -> Failure {

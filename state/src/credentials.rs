@@ -10,7 +10,7 @@ use imbl::OrdMap;
 use longshore_wire::credential::{MAX_ITERATIONS, MIN_ITERATIONS, Verifier};
 use longshore_wire::{Code, Failure, NodeId, Role};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// Most credentials of a cluster: one per node of a large one, in a few tens of MiB.
@@ -104,15 +104,19 @@ pub(crate) fn founding(verifiers: &[Verifier], founded_ms: u64) -> OrdMap<String
 }
 
 impl State {
-    /// Control nodes that must not be talked to: their own credential was revoked, and they have no other one.
-    pub fn banned(&self) -> BTreeSet<NodeId> {
+    /// Control nodes that must not be talked to, with what to tell them.
+    pub fn banned(&self) -> BTreeMap<NodeId, &'static str> {
+        const REVOKED: &str = "this control node's own credential was revoked; create another one with `longshore credential create control --node`";
+        const REPLACED: &str = "this control node's data is from before the cluster was recovered; stop it, empty its data folder and start it again";
         let own = |each: &Credential| match each.holder {
             Some(Holder::Node(node)) if each.role == Role::Control => Some((node, each.revoked_ms.is_some())),
             _ => None,
         };
         let (revoked, valid): (Vec<_>, Vec<_>) = self.credentials().filter_map(own).partition(|(_, revoked)| *revoked);
         let kept: BTreeSet<NodeId> = valid.into_iter().map(|(node, _)| node).collect();
-        revoked.into_iter().map(|(node, _)| node).filter(|node| !kept.contains(node)).collect()
+        let revoked = revoked.into_iter().filter(|(node, _)| !kept.contains(node)).map(|(node, _)| (node, REVOKED));
+        let replaced = self.cluster().into_iter().flat_map(|cluster| &cluster.replaced);
+        revoked.chain(replaced.map(|node| (*node, REPLACED))).collect()
     }
 
     /// Makes a credential. It may have the name of a revoked one. Then its secrets are numbered on from there, so that no session

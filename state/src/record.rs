@@ -34,6 +34,8 @@ pub struct Cluster {
     pub level: u32,
     /// A release that knows this level.
     pub level_release: String,
+    /// The control nodes from before a recovery. Their log could overwrite what was written since.
+    pub replaced: BTreeSet<NodeId>,
 }
 
 /// A node: control node, worker, or both in one process. Fields in an `Arc` change only when it registers, and are shared by

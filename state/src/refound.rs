@@ -48,7 +48,10 @@ impl State {
         self.applied = index;
         self.memory = Arc::new(self.memory.forgotten_up_to(index));
         let controls: Vec<_> = self.controls().cloned().collect();
-        self.controls.clear();
+        let replaced = std::mem::take(&mut self.controls);
+        if let Some(cluster) = &mut self.cluster {
+            Arc::make_mut(cluster).replaced.extend(replaced);
+        }
         for mut node in controls {
             if node.is_worker() {
                 Arc::make_mut(&mut node.roles).remove(&Role::Control);
@@ -90,7 +93,8 @@ mod tests {
         assert_eq!(is.control_nodes, 0);
         assert_eq!(crate::Counts { control_nodes: was.control_nodes, ..is }, was);
         assert_eq!((after.applied(), after.kv_revision()), (index, before.kv_revision()));
-        assert_eq!(after.cluster(), before.cluster());
+        let replaced = before.controls().map(|node| node.id).collect();
+        assert_eq!(after.cluster(), Some(&crate::Cluster { replaced, ..before.cluster().unwrap().clone() }));
         assert!((0..SLOTS).all(|number| after.ring().owner(Slot(number)).is_none()));
         after.ring.set_owners(&[founder]);
         assert!(after.ring().owner(Slot(0)).is_some_and(|(owner, epoch)| owner == founder && epoch.0 > 1_000_000));

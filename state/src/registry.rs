@@ -51,6 +51,7 @@ impl State {
             worker_limit: None,
             level: level::FIRST,
             level_release: String::new(),
+            replaced: Default::default(),
         }));
         Ok(Reply::Done)
     }

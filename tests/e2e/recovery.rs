@@ -104,10 +104,7 @@ fn a_lost_quorum_is_recovered() {
 
     // A read index first, so that the one that stays has applied all of it.
     cluster.cli(0).text(&["kv", "get", "keep/19"]);
-    for index in [1, 2] {
-        cluster.controls[index].kill();
-        std::fs::remove_dir_all(data(&cluster, index + 1)).unwrap();
-    }
+    cluster.controls[1..].iter_mut().for_each(|control| control.kill());
     for list in ["node", "task"] {
         let listed = cluster.cli(0).run(&[list, "list", "--local"]);
         assert!(listed.status.success() && stderr(&listed).contains("may be old"), "{listed:?}");
@@ -123,6 +120,15 @@ fn a_lost_quorum_is_recovered() {
 
     let recovered = offline_json(&["recover", "--data", text(&folder), "--accept-lost-writes"]);
     assert!(Path::new(recovered["founded"]["kept"].as_str().unwrap()).join("log").exists(), "{recovered}");
+
+    // The two others come back with their old data, and must not outvote the recovered node.
+    cluster.controls.iter_mut().for_each(|control| control.start(&[]));
+    cluster.controls[1].wait_log(&["from before the cluster was recovered", "empty its data folder"]);
+    assert_eq!(cluster.cli(0).json(&["cluster", "status"])["members"].as_array().unwrap().len(), 1);
+    cluster.controls.iter_mut().for_each(|control| control.kill());
+    for number in [2, 3] {
+        std::fs::remove_dir_all(data(&cluster, number)).unwrap();
+    }
     come_back(&mut cluster, &ids);
 
     assert_eq!(cluster.cli(2).json(&["kv", "get", "keep/7"]), kept, "value and revision");

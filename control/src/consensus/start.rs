@@ -188,6 +188,7 @@ impl Group {
             refusal: WriteRefusal::default(),
         };
         let group = spawn(Arc::new(engine), options.election.1 * 2);
+        options.peers.set_banned(group.state().banned());
         options.peers.serve_raft(Arc::new(group.clone()));
         group.spawn_loop(disk_guard::run(group.clone()));
         group.spawn_loop(freshness::keep(group.clone()));

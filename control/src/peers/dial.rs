@@ -37,7 +37,7 @@ pub(super) async fn keep_known(peers: Peers) {
     loop {
         let mut wanted = known.borrow_and_update().clone();
         wanted.remove(&peers.me().node);
-        wanted.retain(|node, _| !banned.borrow_and_update().contains(node));
+        wanted.retain(|node, _| !banned.borrow_and_update().contains_key(node));
         running.retain(|node, (addresses, stop)| {
             let keep = wanted.get(node) == Some(addresses);
             if !keep {

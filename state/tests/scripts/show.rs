@@ -39,7 +39,7 @@ impl Runner {
     }
 
     pub(super) fn show_credentials(&mut self) {
-        let banned: Vec<String> = self.state.banned().into_iter().map(|node| self.name(node)).collect();
+        let banned: Vec<String> = self.state.banned().into_keys().map(|node| self.name(node)).collect();
         if !banned.is_empty() {
             self.answer(&format!("banned: {}", banned.join(" ")));
         }
