@@ -64,7 +64,10 @@ async fn dispatch(args: Args) -> anyhow::Result<()> {
         Command::App(args) => commands::app(&globals, args).await,
         Command::Flow(args) => commands::flow(&remote().await?, args).await,
         Command::Task(args) => commands::task(&remote().await?, args).await,
-        Command::Exec(args) => commands::exec(&remote().await?, &args).await,
+        Command::Exec(args) => {
+            args.check().map_err(Failed::usage)?;
+            commands::exec(&remote().await?, &args).await
+        }
         Command::Request(args) => commands::request(&remote().await?, &args).await,
         Command::File(args) => commands::file(&remote().await?, args).await,
         Command::Forward(args) => commands::forward(&remote().await?, &args).await,

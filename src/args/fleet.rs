@@ -25,6 +25,7 @@ impl Picked {
 
 /// `longshore exec`
 #[derive(Debug, Args)]
+#[command(override_usage = "longshore exec [OPTIONS] <NODE...|--where SELECTOR|--all> -- COMMAND...")]
 #[command(
     after_help = "Each line of output begins with the worker's name. The exit code is the highest of all workers. \
 --timeout is the time for each worker.\n\nWorkers refuse this until their configuration allows it: worker.exec = \"any\", or a \
@@ -32,13 +33,26 @@ list of programs."
 )]
 pub(crate) struct Exec {
     /// Names, node ids or short ids of workers
-    #[arg(value_name = "NODE", required_unless_present_any = ["selector", "all"], conflicts_with_all = ["selector", "all"])]
+    #[arg(value_name = "NODE")]
     pub(crate) nodes: Vec<String>,
     #[command(flatten)]
     pub(crate) picked: Picked,
     /// The program and its arguments
-    #[arg(last = true, required = true, value_name = "COMMAND")]
+    #[arg(last = true, value_name = "COMMAND")]
     pub(crate) command: Vec<String>,
+}
+
+impl Exec {
+    /// What is missing, or too much.
+    pub(crate) fn check(&self) -> Result<(), &'static str> {
+        if self.command.is_empty() {
+            return Err("write `--` before the program, for example: longshore exec --all -- uptime");
+        }
+        if self.nodes.is_empty() == self.picked.selector().is_none() {
+            return Err("say which workers in one of three ways: their names, --where SELECTOR, or --all");
+        }
+        Ok(())
+    }
 }
 
 /// `longshore request`
@@ -110,7 +124,8 @@ mod tests {
         for wrong in
             [&["exec", "--", "ls"][..], &["exec", "a"], &["exec", "a", "--all", "--", "ls"], &["exec", "--all"]]
         {
-            assert!(Args::try_parse_from([&["longshore"][..], wrong].concat()).is_err(), "{wrong:?}");
+            let command = Args::parse_from([&["longshore"][..], wrong].concat()).command;
+            assert!(matches!(command, Command::Exec(exec) if exec.check().is_err()), "{wrong:?}");
         }
     }
 

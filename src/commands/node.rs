@@ -114,7 +114,8 @@ fn state(node: &Value) -> String {
         "-" => String::new(),
         others => format!(" (name also used by {others})"),
     };
-    format!("{state}{wanted}{clone}{same_name}")
+    let reason = node["reason"].as_str().map(|reason| format!(" ({reason})")).unwrap_or_default();
+    format!("{state}{wanted}{reason}{clone}{same_name}")
 }
 
 /// The used part of a memory or a disk.

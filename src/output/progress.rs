@@ -7,6 +7,9 @@ use std::time::{Duration, Instant};
 /// Time between two updates of the line.
 const PACE: Duration = Duration::from_millis(100);
 
+/// Characters of the bar.
+const BAR: usize = 20;
+
 /// The progress of a transfer.
 pub(crate) struct Progress {
     what: String,
@@ -34,8 +37,9 @@ impl Progress {
         if self.terminal && (due || self.done >= self.total) {
             self.drawn = Some(Instant::now());
             let percent = (self.done * 100).checked_div(self.total).unwrap_or(100);
-            let (what, done, total) = (&self.what, size(self.done), size(self.total));
-            drop(write!(std::io::stderr().lock(), "\r\x1b[K{what}: {percent} % of {total} ({done})"));
+            let bar = "=".repeat(BAR * percent.min(100) as usize / 100);
+            let (what, total) = (&self.what, size(self.total));
+            drop(write!(std::io::stderr().lock(), "\r\x1b[K{what} [{bar:<BAR$}] {percent} % of {total}"));
         }
     }
 

@@ -152,6 +152,7 @@ impl Context {
             Some(_) => Some(now_ms()),
         };
         let same_name: Vec<ShortId> = state.same_name(node).map(|other| other.short_id).take(MAX_NAMED).collect();
+        let is_refused = state.credential(&node.credential).is_some_and(|known| !known.accepts(node.secret));
         json!({
             "id": node.id,
             "name": node.name,
@@ -160,6 +161,7 @@ impl Context {
             "roles": node.roles,
             "state": shown.map_or_else(|| "unknown".to_owned(), |state| state.to_string()),
             "wanted": node.is_worker().then_some(node.wanted),
+            "reason": (is_refused && shown == Some(NodeState::NotConnected)).then_some("its secret is no longer valid"),
             "last_seen": last_seen,
             "alive": node.is_control().then_some(node.alive),
             "labels": node.labels.merged(&node.set_labels, &[]),

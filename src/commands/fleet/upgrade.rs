@@ -149,6 +149,7 @@ impl<'a> Rollout<'a> {
 
     /// Has all nodes get the program and look whether it runs there.
     async fn send(&mut self, mut targets: HashMap<String, Target>, size: u64) -> anyhow::Result<()> {
+        output::say(&format!("sending the program ({}); each node checks that it runs there", output::size(size)));
         let total = size.saturating_mul(targets.len() as u64);
         let (mut progress, mut received) = (Progress::new("sending the program", total), Received::new(size));
         let mut answers = self.ask(targets.keys(), false).await?;
@@ -195,6 +196,8 @@ impl<'a> Rollout<'a> {
 
     /// Has nodes go on with the program, and waits until each runs it or has failed.
     async fn start(&mut self, mut nodes: Vec<Target>) {
+        let names: Vec<String> = nodes.iter().map(|node| node.name.clone()).collect();
+        output::say(&format!("trying the new program on {}", some(&names)));
         let deadline = Instant::now() + BACK;
         loop {
             for line in self.states(&nodes).await {

@@ -59,7 +59,7 @@ pub(super) struct Targets<'a> {
 }
 
 impl Targets<'_> {
-    /// The workers with their names, each once; never none.
+    /// The workers with their names, each once; never none. A name that several have is followed by the short id.
     pub(super) fn find(self, state: &State) -> Result<Vec<(NodeId, String)>, Problem> {
         let found: Vec<&Node> = match (self.selector, self.nodes.as_slice(), self.task) {
             (Some(selector), [], _) => {
@@ -82,7 +82,11 @@ impl Targets<'_> {
         };
         let mut seen = HashSet::new();
         let workers = found.into_iter().filter(|worker| seen.insert(worker.id));
-        Ok(workers.map(|worker| (worker.id, worker.name.clone())).collect())
+        let name = |worker: &Node| match state.same_name(worker).next() {
+            Some(_) => format!("{} ({})", worker.name, worker.short_id),
+            None => worker.name.clone(),
+        };
+        Ok(workers.map(|worker| (worker.id, name(worker))).collect())
     }
 }
 
