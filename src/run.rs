@@ -38,7 +38,7 @@ pub(crate) async fn run(args: &Run) -> anyhow::Result<()> {
         Some(UpgradePart::Prove | UpgradePart::Run) => {}
     }
     let upgrades = match config.node.upgrade {
-        true => Upgrades::new(programs),
+        true => Upgrades::new(programs.clone()),
         false => Upgrades::refused("its configuration forbids it (node.upgrade = false)"),
     };
     // Not for workers: their tasks would inherit the limit, and some programs still use select(2).
@@ -59,7 +59,7 @@ pub(crate) async fn run(args: &Run) -> anyhow::Result<()> {
             None
         }
         end = roles.stopped() => Some(end),
-        () = replaced(args.upgrade, &roles, &upgrades) => Some(End::Replaced),
+        () = replaced(args.upgrade, &roles, &upgrades, &programs) => Some(End::Replaced),
     };
     if let Some(End::Replaced) = end {
         roles.keep_tasks();
@@ -86,10 +86,16 @@ pub(crate) async fn run(args: &Run) -> anyhow::Result<()> {
 }
 
 /// Resolves when another program shall take the place of this one.
-async fn replaced(part: Option<UpgradePart>, roles: &Roles, upgrades: &Upgrades) {
+async fn replaced(part: Option<UpgradePart>, roles: &Roles, upgrades: &Upgrades, programs: &Programs) {
     match part {
         Some(UpgradePart::Prove) => upgrade::prove(roles.connected()).await,
-        _ => upgrades.wanted().await,
+        _ => tokio::select! {
+            () = upgrades.wanted() => {}
+            () = roles.connected() => {
+                programs.forget_starts();
+                upgrades.wanted().await;
+            }
+        },
     }
 }
 

@@ -46,6 +46,12 @@ pub(super) fn choose(programs: &Programs) {
     programs.settle();
     let newer = own_program().ok().and_then(|installed| programs.newer(&installed));
     if let Some(newer) = newer {
+        if !programs.may_start_newer() {
+            tracing::error!(
+                "the program of the last upgrade ends again and again before it is connected; the installed one runs until the next start"
+            );
+            return;
+        }
         let error = become_program(&newer, UpgradePart::Run);
         tracing::error!(%error, "the program of the last upgrade cannot be started; the installed one runs");
     }

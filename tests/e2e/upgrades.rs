@@ -99,7 +99,8 @@ fn a_program_that_fails_gives_way_to_the_old_one_and_tasks_run_on() {
         task_runs_on();
     }
 
-    let good = program(folder, "good", 9, GOOD);
+    let broken = folder.join("broken");
+    let good = program(folder, "good", 9, &format!("[ -e {} ] && exit 3\n{GOOD}", broken.display()));
     for _ in 0..2 {
         assert_eq!(cli.text(&["node", "upgrade", &good, "w1"]), "w1 | runs release 9.0.0\n");
     }
@@ -116,6 +117,17 @@ fn a_program_that_fails_gives_way_to_the_old_one_and_tasks_run_on() {
     worker.kill();
     worker.start(&[]);
     wait_upgraded(&worker);
+
+    // If it breaks later, the installed one keeps the machine within reach.
+    let answers = || wait_for("an answer", || cli.try_json(&["request", "w1", "echo", "1"]));
+    answers();
+    worker.kill();
+    fs::write(broken, "").unwrap();
+    for _ in 0..5 {
+        assert_eq!(worker.command(&["run"]).status.code(), Some(3));
+    }
+    worker.start(&[]);
+    answers();
 }
 
 #[test]

@@ -13,6 +13,11 @@ const PROGRAM: &str = "longshore";
 /// The last upgrade.
 const LAST: &str = "upgrade.json";
 
+/// Has a byte for each start of the upgraded program since it was last connected.
+const STARTS: &str = "starts";
+/// After so many the installed program gets a turn.
+const MAX_STARTS: u64 = 5;
+
 /// The programs in a data folder.
 #[derive(Debug, Clone)]
 pub struct Programs {
@@ -45,7 +50,7 @@ impl Programs {
             };
             self.note_or_warn(sha256, state);
         }
-        for path in self.entries().filter(|path| path.is_file() && !path.ends_with(LAST)) {
+        for path in self.entries().filter(|path| path.is_file() && !path.ends_with(LAST) && !path.ends_with(STARTS)) {
             remove(&path, fs::remove_file(&path));
         }
     }
@@ -61,6 +66,32 @@ impl Programs {
             remove(&path, fs::remove_file(self.folder.join(LAST)));
         }
         fits.first().map(|folder| folder.join(PROGRAM)).filter(|program| program.exists())
+    }
+
+    /// Counts a start of the upgraded program. Returns false when the installed one shall run this time, because the upgraded one
+    /// ends again and again before it is connected.
+    pub fn may_start_newer(&self) -> bool {
+        let count = || -> io::Result<u64> {
+            let mut file = File::options().create(true).append(true).open(self.folder.join(STARTS))?;
+            file.write_all(b".")?;
+            Ok(file.metadata()?.len())
+        };
+        // A full disk is not the fault of the program.
+        if count().unwrap_or(0) <= MAX_STARTS {
+            return true;
+        }
+        self.forget_starts();
+        if let Some(Last { sha256, .. }) = self.last() {
+            let why = format!("it has ended {MAX_STARTS} times before it was connected");
+            self.note_or_warn(sha256, UpgradeState::Returned(why));
+        }
+        false
+    }
+
+    /// Counts the starts from zero again.
+    pub fn forget_starts(&self) {
+        let path = self.folder.join(STARTS);
+        remove(&path, fs::remove_file(&path));
     }
 
     /// The new program that is tried now.
