@@ -22,3 +22,8 @@ deny:
 package:
     cargo build --release --locked
     packaging/build-deb
+
+# The Debian package of the runtime for Troy, in target/.
+package-flow:
+    cargo build --release --locked -p longshore-flow
+    packaging/build-flow-deb

@@ -4,6 +4,7 @@ mod mistake;
 
 use crate::ArchiveError;
 use crate::manifest::{DOCKER, EXEC};
+use crate::troy::TROY;
 use longshore_wire::app::{Flow, RequestEntry, check_name};
 use longshore_wire::task::{Limits, Ready, RestartPolicy};
 use serde::Deserialize;
@@ -116,7 +117,7 @@ pub(crate) fn parse(path: &Path, text: &str) -> Result<AppToml, ArchiveError> {
         Ok((name, source.request(&runtime, request.into_inner())?))
     });
     let requests = requests.collect::<Result<BTreeMap<_, _>, ArchiveError>>()?;
-    if flows.is_empty() && requests.is_empty() {
+    if flows.is_empty() && requests.is_empty() && runtime != TROY {
         let why = "there is no flow; write [flows.main] with its entry".to_owned();
         return Err(ArchiveError::AppToml { file: path.to_owned(), line: 1, why });
     }
@@ -158,7 +159,7 @@ impl Source<'_> {
     /// Workers of other makers offer runtimes of their own, so only a misspelled name is refused.
     fn runtime(&self, raw: Spanned<String>) -> Result<String, ArchiveError> {
         let name = raw.get_ref();
-        match [EXEC, DOCKER].into_iter().find(|known| strsim::osa_distance(name, known) == 1) {
+        match [EXEC, DOCKER, TROY].into_iter().find(|known| strsim::osa_distance(name, known) == 1) {
             Some(meant) => {
                 Err(self.wrong(raw.span().start, format!("unknown value '{name}'; did you mean '{meant}'?")))
             }

@@ -121,8 +121,16 @@ pub enum ArchiveError {
     #[error("app.json: {0}")]
     ManifestInvalid(String),
     /// The folder has no `app.toml`.
-    #[error("{0} has no app.toml; every app needs one")]
+    #[error("{0} has no app.toml and no main.troy; every app needs one of them")]
     NoAppToml(PathBuf),
+    /// `main.troy` is wrong, or the program that reads it is missing.
+    #[error("cannot pack {file}: {why}")]
+    Troy {
+        /// Its path.
+        file: PathBuf,
+        /// What is wrong.
+        why: String,
+    },
     /// `app.toml` is wrong.
     #[error("{file}:{line}: {why}")]
     AppToml {

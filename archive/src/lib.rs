@@ -17,6 +17,7 @@ mod manifest;
 mod pack;
 mod path;
 mod read;
+mod troy;
 
 pub use digest::Hashing;
 pub use error::ArchiveError;

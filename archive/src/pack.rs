@@ -1,9 +1,11 @@
 //! From a folder to an archive.
 
 use crate::app_toml::{self, APP_TOML, AppToml};
+use crate::troy::{self, Libraries, MAIN_TROY, TROY};
 use crate::{ArchiveError, Hashing, Limits, manifest, path};
 use longshore_wire::Digest;
 use longshore_wire::app::{FileEntry, MANIFEST_FORMAT, MANIFEST_NAME, Manifest, check_name};
+use sha2::{Digest as _, Sha256};
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
@@ -39,15 +41,17 @@ pub struct PackReport {
 /// Runs the app's build command, if it has one, and packs the folder `dir` into `out`: what `include` names, or else
 /// all files below it, hidden ones too. Left out are `.git` at any depth, empty folders
 /// and, at the top, what packing itself writes: `app.json`, the archive `NAME.tar`, and names that begin with
-/// [`UNFINISHED`]. The result depends on names, contents and executable bits only.
+/// [`UNFINISHED`]. An app in Troy also gets the libraries that it uses. The result depends on
+/// names, contents and executable bits only.
 ///
 /// # Errors
 /// When the folder is not an app, holds anything but plain files and folders, exceeds the default [`Limits`], or cannot
 /// be read.
 pub fn pack(dir: &Path, options: &PackOptions, out: &mut impl Write) -> Result<PackReport, ArchiveError> {
-    let app = read_app_toml(dir)?;
+    let mut app = read_app_toml(dir)?;
     let name = app_name(dir, options, &app)?;
     build(dir, &app.build)?;
+    let libraries = if app.runtime == TROY { troy::add_flows(dir, &mut app)? } else { Libraries::new() };
     let limits = Limits::default();
     let mut files = Vec::new();
     let archive = format!("{name}.tar");
@@ -62,12 +66,16 @@ pub fn pack(dir: &Path, options: &PackOptions, out: &mut impl Write) -> Result<P
         !is_made && (include.is_empty() || include.iter().any(is_included))
     };
     collect(dir, "", &is_wanted, &limits, &mut files)?;
+    for (path, text) in &libraries {
+        let sha256 = Digest(Sha256::digest(text).into());
+        files.push(FileEntry { path: path.clone(), size: text.len() as u64, sha256, executable: false });
+    }
     files.sort_by(|one, other| one.path.cmp(&other.path));
     let sha256 = manifest::index_digest(&files);
     let AppToml { runtime, flows, requests, .. } = app;
     let manifest = Manifest { format: MANIFEST_FORMAT, name, sha256, runtime, flows, requests, files };
     manifest::check(&manifest, &limits)?;
-    let (digest, size) = write(dir, &manifest, &limits, out)?;
+    let (digest, size) = write((dir, &libraries), &manifest, &limits, out)?;
     Ok(PackReport { manifest, digest, size })
 }
 
@@ -75,6 +83,9 @@ fn read_app_toml(dir: &Path) -> Result<AppToml, ArchiveError> {
     let path = dir.join(APP_TOML);
     match fs::read_to_string(&path) {
         Ok(text) => app_toml::parse(&path, &text),
+        Err(error) if error.kind() == ErrorKind::NotFound && dir.join(MAIN_TROY).exists() => {
+            troy::without_app_toml(dir)
+        }
         Err(error) if error.kind() == ErrorKind::NotFound && dir.is_dir() => {
             Err(ArchiveError::NoAppToml(dir.to_owned()))
         }
@@ -155,7 +166,12 @@ fn hash(path: &Path, inside: &str) -> Result<FileEntry, ArchiveError> {
     Ok(FileEntry { path: inside.to_owned(), size, sha256, executable })
 }
 
-fn write(dir: &Path, manifest: &Manifest, limits: &Limits, out: impl Write) -> Result<(Digest, u64), ArchiveError> {
+fn write(
+    (dir, libraries): (&Path, &Libraries),
+    manifest: &Manifest,
+    limits: &Limits,
+    out: impl Write,
+) -> Result<(Digest, u64), ArchiveError> {
     let mut json = serde_json::to_vec_pretty(manifest).expect("a manifest can always be written as JSON");
     json.push(b'\n');
     let size = json.len() as u64;
@@ -166,6 +182,10 @@ fn write(dir: &Path, manifest: &Manifest, limits: &Limits, out: impl Write) -> R
     let mut archive = Builder::new(Hashing::new(out));
     archive.append(&header(MANIFEST_NAME, size, false)?, json.as_slice()).map_err(unwritable)?;
     for file in &manifest.files {
+        if let Some(text) = libraries.get(&file.path) {
+            archive.append(&header(&file.path, file.size, false)?, text.as_bytes()).map_err(unwritable)?;
+            continue;
+        }
         let path = dir.join(&file.path);
         let failed = |source| ArchiveError::io(path.display(), source);
         // One byte more than expected is enough to see that the file has grown.

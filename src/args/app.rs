@@ -61,12 +61,14 @@ pub(crate) enum Template {
     Python,
     /// Needs cargo on this machine
     Rust,
+    /// Needs longshore-flow on this machine and on the workers
+    Troy,
 }
 
 /// `longshore app pack`
 #[derive(Debug, Args)]
 pub(crate) struct Pack {
-    /// The folder with the app.toml
+    /// The folder with the app.toml or main.troy
     pub(crate) dir: PathBuf,
     /// The archive to write [default: NAME.tar]
     // Hides the global `-o`; see there.

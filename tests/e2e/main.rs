@@ -58,5 +58,6 @@ mod small_disk;
 mod states;
 mod stranger;
 mod tokens;
+mod troy;
 mod tunnel;
 mod upgrades;

@@ -51,6 +51,8 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     ("longshore-bench", &["longshore-transport", "longshore-wire"]),
     ("longshore-config", &["longshore-wire"]),
     ("longshore-discovery", &["longshore-wire"]),
+    // A program of its own, which talks to the worker like any task. No crate imports it.
+    ("longshore-flow", &[]),
     ("longshore-http", &["longshore-transport", "longshore-wire"]),
     ("longshore-state", &["longshore-wire"]),
     ("longshore-transport", &["longshore-wire"]),
@@ -62,6 +64,7 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
 /// import its own room and the rooms below it. So no circle of imports crosses rooms. Tests may import everything.
 const ROOMS: &[(&str, &str)] = &[
     ("control/src", "lib node api sessions workers services leader consensus peers lifecycle options clock metrics"),
+    ("flow/src", "main commands engine connectors hub pipeline operators format troy socket event log"),
     ("src", "main local commands run client running args output logging error"),
     (
         "transport/src",
@@ -102,6 +105,10 @@ fn imports_go_down() {
         let may = allowed.get(name).unwrap_or_else(|| panic!("crate {name} is not in the table: add it, and say why"));
         for dependency in package["dependencies"].as_array().expect("dependencies") {
             let import = dependency["name"].as_str().expect("a name");
+            assert!(
+                !import.starts_with("tremor") || name == "longshore-flow",
+                "only flow/ may build Tremor, not {name}"
+            );
             if import.starts_with("longshore") && dependency["kind"].is_null() {
                 assert!(
                     may.contains(import),

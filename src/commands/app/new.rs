@@ -30,6 +30,7 @@ fn example(template: Template) -> Example {
         Template::Shell => example!("greeter": "app.toml", "greet.sh", "answer.sh"),
         Template::Python => example!("hello-python": "app.toml", "main.py"),
         Template::Rust => example!("hello-rust": "app.toml", "Cargo.toml", "src/main.rs", ".gitignore"),
+        Template::Troy => example!("thermostat": "main.troy"),
     }
 }
 

@@ -1,0 +1,115 @@
+//! `cargo bench -p longshore-flow`: one script between JSON lines in and out, in a flow, in a query, and in a bare loop
+//! around `Script::run`. Each is a process, and they take turns. It compares processor time, so other load matters little.
+
+use anyhow::{Context as _, Result, anyhow, ensure};
+use std::fs::{self, File};
+use std::io::{BufRead, BufReader, BufWriter, Write, stdin, stdout};
+use std::path::Path;
+use std::process::Command;
+use tremor_script::prelude::*;
+
+#[global_allocator]
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+
+const EVENTS: u32 = 1_000_000;
+const ROUNDS: usize = 7;
+const BUFFER: usize = 64 << 10;
+const SCRIPT: &str = r#"
+    let event.fahrenheit = event.celsius * 1.8 + 32;
+    let event.level = match event of case %{celsius > 30} => "hot" case _ => "normal" end;
+    event
+"#;
+
+fn main() -> Result<()> {
+    match std::env::args().nth(1).as_deref() {
+        Some("bare") => bare(),
+        Some("--bench") => compare(tempfile::tempdir()?.path()),
+        // `cargo test --all-targets` starts benchmarks too.
+        _ => Ok(()),
+    }
+}
+
+fn bare() -> Result<()> {
+    let script = tremor_script::Script::parse(SCRIPT, &tremor_script::registry())?;
+    let (mut input, mut output) =
+        (BufReader::with_capacity(BUFFER, stdin()), BufWriter::with_capacity(BUFFER, stdout()));
+    let (mut line, mut buffers, mut state) = (Vec::new(), Default::default(), Value::null());
+    let context = EventContext::new(0, None);
+    while input.read_until(b'\n', &mut line)? > 0 {
+        {
+            let parsed = tremor_value::parse_to_value_with_buffers(&mut line, &mut buffers);
+            let mut event = parsed.map_err(|error| anyhow!("{error}"))?;
+            match script.run(&context, AggrType::Emit, &mut event, &mut state, &mut Value::object())? {
+                Return::Emit { value, .. } => value.write(&mut output)?,
+                _ => event.write(&mut output)?,
+            }
+        }
+        output.write_all(b"\n")?;
+        line.clear();
+    }
+    Ok(output.flush()?)
+}
+
+fn compare(dir: &Path) -> Result<()> {
+    prepare(dir)?;
+    let (own, flow) = (std::env::current_exe()?, Path::new(env!("CARGO_BIN_EXE_longshore-flow")));
+    let cases = [(own.as_path(), "bare", ""), (flow, "run", "main.troy"), (flow, "query", "query.trickle")];
+    let mut rounds = [[0.0; 3]; ROUNDS];
+    for round in &mut rounds {
+        for (rate, (program, name, file)) in round.iter_mut().zip(cases) {
+            let (input, output, before) =
+                (File::open(dir.join("in"))?, File::create(dir.join(name))?, children_seconds()?);
+            let status =
+                Command::new(program).args([name, file]).current_dir(dir).stdin(input).stdout(output).status()?;
+            *rate = f64::from(EVENTS) / (children_seconds()? - before);
+            ensure!(
+                status.success() && fs::read(dir.join(name))? == fs::read(dir.join("bare"))?,
+                "{name}: wrong output"
+            );
+        }
+    }
+    for (case, (_, name, _)) in cases.iter().enumerate() {
+        let (rate, ratio) = (median(rounds.map(|it| it[case])), median(rounds.map(|it| it[case] / it[0])));
+        writeln!(stdout(), "{name:5} {rate:9.0} events per second of processor time, {ratio:.2} of the bare loop")?;
+    }
+    Ok(())
+}
+
+fn prepare(dir: &Path) -> Result<()> {
+    let query = format!(
+        "define script convert script {SCRIPT} end; create script convert;
+         select event from in into convert; select event from convert into out;"
+    );
+    let flow = format!(
+        r#"define flow main flow
+             define connector io from stdio
+             with codec = "json", preprocessors = ["separate"], postprocessors = ["separate"] end;
+             define pipeline work pipeline {query} end;
+             create connector io; create pipeline work;
+             connect /connector/io to /pipeline/work; connect /pipeline/work to /connector/io;
+           end;"#
+    );
+    fs::write(dir.join("query.trickle"), query)?;
+    fs::write(dir.join("main.troy"), flow)?;
+    let mut input = BufWriter::new(File::create(dir.join("in"))?);
+    for id in 0..EVENTS {
+        let (site, celsius) = (id % 100, id % 40);
+        writeln!(
+            input,
+            r#"{{"id":{id},"site":"site-{site}","sensor":"hall","celsius":{celsius},"tags":["eu","indoor"]}}"#
+        )?;
+    }
+    Ok(input.flush()?)
+}
+
+/// User and system time of all children that have ended: fields 16 and 17 in proc_pid_stat(5), in hundredths.
+fn children_seconds() -> Result<f64> {
+    let stat = fs::read_to_string("/proc/self/stat")?;
+    let fields = stat.rsplit_once(") ").context("/proc/self/stat has no name")?.1.split(' ');
+    Ok(fields.skip(13).take(2).map(str::parse::<f64>).sum::<Result<f64, _>>()? / 100.0)
+}
+
+fn median(mut figures: [f64; ROUNDS]) -> f64 {
+    figures.sort_by(f64::total_cmp);
+    figures[ROUNDS / 2]
+}

@@ -1,0 +1,86 @@
+//! The command line.
+
+mod describe;
+mod query;
+
+use crate::engine::Engine;
+use crate::socket::AppSocket;
+use crate::troy::{Args, Modules, Program, Source};
+use anyhow::{Context as _, Result, ensure};
+use clap::Parser;
+use std::env;
+use std::path::{Path, PathBuf};
+
+const MAIN_FILE: &str = "main.troy";
+
+/// Runs flows and pipelines in Troy, the language of Tremor.
+///
+/// `use` finds modules in the file's folder, then in the folders of TREMOR_PATH, then in Tremor's standard library,
+/// which is part of this program.
+#[derive(Parser)]
+#[command(name = "longshore-flow", version)]
+pub(crate) enum Command {
+    /// Run a flow on this machine, without a cluster
+    ///
+    /// It ends when all sources have ended, or with SIGTERM or Ctrl-C. SIGUSR1 pauses it, SIGUSR2 resumes it.
+    Run {
+        /// A file with flows, such as main.troy
+        file: PathBuf,
+        /// The flow to run [default: main; without --arg the flows that the file deploys, if there are any]
+        #[arg(long)]
+        flow: Option<String>,
+        /// An argument of the flow. The value is JSON, or else text
+        #[arg(long = "arg", value_name = "NAME=VALUE", value_parser = argument)]
+        args: Vec<(String, serde_json::Value)>,
+    },
+    /// Run one pipeline: JSON lines on standard input, what leaves any port as JSON lines on standard output
+    Query {
+        /// A file with the statements of a pipeline
+        file: PathBuf,
+        /// Do not use the real time: event number n (0, 1, 2, …) arrives at n × NS nanoseconds
+        #[arg(long, value_name = "NS")]
+        clock: Option<u64>,
+    },
+    /// Check an app, and print its flows and libraries as JSON; `longshore app pack` calls this
+    Describe {
+        /// The app's main.troy
+        file: PathBuf,
+    },
+    /// Run a task in the current folder; a worker calls this
+    Task,
+}
+
+impl Command {
+    pub(crate) async fn run(self) -> Result<()> {
+        match self {
+            Self::Run { file, flow, args } => local(&file, flow.as_deref(), &args)?.run(None).await,
+            Self::Query { file, clock } => query::query(&file, clock).await,
+            Self::Describe { file } => describe::describe(&file),
+            Self::Task => task().await,
+        }
+    }
+}
+
+fn local(file: &Path, flow: Option<&str>, given: &[(String, serde_json::Value)]) -> Result<Engine> {
+    let args: Args = given.iter().cloned().collect();
+    ensure!(args.len() == given.len(), "--arg: the same name is given twice");
+    let program = Program::parse(&Source::open(file, Modules::Machine)?)?;
+    let deployed = program.deployed();
+    if flow.is_none() && args.is_empty() && !deployed.is_empty() {
+        return Engine::build(&deployed);
+    }
+    Engine::build(&[program.flow(flow.unwrap_or("main"), &args)?])
+}
+
+async fn task() -> Result<()> {
+    let variable = |name| env::var(name).with_context(|| format!("{name} is not set; without a worker, use `run`"));
+    let args = serde_json::from_str(&variable("LONGSHORE_ARGS")?).context("LONGSHORE_ARGS")?;
+    let program = Program::parse(&Source::open(Path::new(MAIN_FILE), Modules::Archive)?)?;
+    let engine = Engine::build(&[program.flow(&variable("LONGSHORE_FLOW")?, &args)?])?;
+    engine.run(Some(&AppSocket::open()?)).await
+}
+
+fn argument(text: &str) -> Result<(String, serde_json::Value), &'static str> {
+    let (name, value) = text.split_once('=').ok_or("write NAME=VALUE")?;
+    Ok((name.to_owned(), serde_json::from_str(value).unwrap_or_else(|_| value.into())))
+}

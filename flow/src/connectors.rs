@@ -1,0 +1,100 @@
+//! The sources and sinks of a flow. A new one is a file that implements [`Connector`], and a line in [`KINDS`].
+
+mod cluster_kv;
+mod exit;
+mod file;
+mod http_client;
+mod http_server;
+mod metrics;
+mod metronome;
+mod shared;
+mod stdio;
+mod tcp_client;
+mod tcp_server;
+
+use crate::format::{Format, Named};
+use crate::hub::Context;
+use anyhow::{Context as _, Result};
+use futures_util::future::LocalBoxFuture;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+
+trait Connector: Sized + 'static {
+    /// Whether its events are replies to the events that it gets.
+    const REPLIES: bool = false;
+
+    /// Checks the settings. It touches nothing, since packing calls it too.
+    fn new(settings: &Settings) -> Result<Self>;
+
+    fn inputs(&self) -> Inputs {
+        &[&["in"]]
+    }
+
+    /// Opens what it needs, calls [`Context::ready`], and works until it has no more events and its queues are closed.
+    /// An error ends the flow.
+    async fn run(self, context: Context<'_>) -> Result<()>;
+}
+
+const KINDS: &[(&str, Prepare)] = &[
+    ("cluster_kv", prepare::<cluster_kv::ClusterKv>),
+    ("exit", prepare::<exit::Exit>),
+    ("file", prepare::<file::File>),
+    ("http_client", prepare::<http_client::HttpClient>),
+    ("http_server", prepare::<http_server::HttpServer>),
+    ("metrics", prepare::<metrics::Metrics>),
+    ("metronome", prepare::<metronome::Metronome>),
+    ("stdio", prepare::<stdio::Stdio>),
+    ("tcp_client", prepare::<tcp_client::TcpClient>),
+    ("tcp_server", prepare::<tcp_server::TcpServer>),
+];
+
+/// For each queue of a connector, the names of the ports that lead to it.
+type Inputs = &'static [&'static [&'static str]];
+type Prepare = fn(&Settings) -> Result<Prepared>;
+type Run = Box<dyn for<'a> FnOnce(Context<'a>) -> LocalBoxFuture<'a, Result<()>>>;
+
+/// A connector of any kind that is ready to run.
+pub(crate) struct Prepared {
+    pub(crate) replies: bool,
+    pub(crate) inputs: Inputs,
+    pub(crate) run: Run,
+}
+
+fn prepare<C: Connector>(settings: &Settings) -> Result<Prepared> {
+    let connector = C::new(settings)?;
+    let inputs = connector.inputs();
+    Ok(Prepared { replies: C::REPLIES, inputs, run: Box::new(|context| Box::pin(connector.run(context))) })
+}
+
+pub(crate) fn find(kind: &str) -> Result<Prepare> {
+    KINDS.iter().find(|(name, _)| *name == kind).map(|(_, prepare)| *prepare).with_context(|| {
+        let known: Vec<&str> = KINDS.iter().map(|(name, _)| *name).collect();
+        format!("Unknown connector type {kind}. There are: {}", known.join(", "))
+    })
+}
+
+/// The `with` of a connector's definition.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Settings {
+    config: serde_json::Map<String, serde_json::Value>,
+    codec: Option<Named>,
+    preprocessors: Vec<Named>,
+    postprocessors: Vec<Named>,
+    reconnect: Option<tcp_client::Reconnect>,
+    pub(crate) metrics_interval_s: Option<u64>,
+}
+
+impl Settings {
+    fn config<T: DeserializeOwned>(&self) -> Result<T> {
+        T::deserialize(&self.config).context("config")
+    }
+
+    fn format(&self) -> Result<Format> {
+        self.format_with(self.codec.as_ref().context("it needs a codec; write for example `with codec = \"json\"`")?)
+    }
+
+    fn format_with(&self, codec: &Named) -> Result<Format> {
+        Format::new(codec, &self.preprocessors, &self.postprocessors)
+    }
+}

@@ -1,0 +1,207 @@
+//! `cluster_kv`: the cluster's keys. An event is a command in `$kv`; commands run one at a time, in order.
+
+use super::shared::local_origin;
+use super::{Connector, Settings};
+use crate::event::Port;
+use crate::hub::{Context, Delivery, Outlet};
+use crate::socket::{AppSocket, Consistency};
+use crate::troy::parse_json;
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use serde::Deserialize;
+use tremor_script::prelude::*;
+use tremor_value::utils::sorted_serialize;
+
+const OPERATIONS: [(&str, Operation); 6] = [
+    ("get", Operation::Get),
+    ("put", Operation::Put),
+    ("swap", Operation::Swap),
+    ("cas", Operation::Cas),
+    ("delete", Operation::Delete),
+    ("scan", Operation::Scan),
+];
+/// How often a change begins anew because another writer came between its read and its write.
+const ATTEMPTS: usize = 100;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct ClusterKv {
+    /// Put before each key, inside the app's keys. Without it `INSTANCE/CONNECTOR/`.
+    prefix: Option<String>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Operation {
+    Get,
+    Put,
+    Swap,
+    Cas,
+    Delete,
+    Scan,
+}
+
+struct Command<'a> {
+    name: &'static str,
+    operation: Operation,
+    key: &'a str,
+    consistency: Consistency,
+    /// All of `$kv`.
+    fields: &'a Value<'a>,
+}
+
+impl<'a> Command<'a> {
+    fn parse(meta: &'a Value<'a>) -> Result<Self> {
+        let fields = meta.get("kv").context("Missing `$kv` field for commands")?;
+        let consistency =
+            if fields.get_bool("strict") == Some(true) { Consistency::Strict } else { Consistency::Local };
+        let named = |(name, operation)| Some(Self { name, operation, key: fields.get_str(name)?, consistency, fields });
+        OPERATIONS.into_iter().find_map(named).ok_or_else(|| anyhow!("Invalid command: {}", fields.encode()))
+    }
+}
+
+impl Connector for ClusterKv {
+    const REPLIES: bool = true;
+
+    fn new(settings: &Settings) -> Result<Self> {
+        settings.config()
+    }
+
+    async fn run(self, context: Context<'_>) -> Result<()> {
+        let instance = std::env::var("LONGSHORE_INSTANCE").unwrap_or_else(|_| context.own().flow.clone());
+        let prefix = self.prefix.unwrap_or_else(|| format!("{instance}/{}/", context.own().alias));
+        let store = Store { socket: AppSocket::open().context("cluster_kv")?, prefix };
+        let origin = local_origin("tremor-cluster-kv", None);
+        context.ready();
+        while let Some(Delivery { event, ticket, .. }) = context.input().next().await {
+            let mut outlet = Outlet::new(context, origin.clone()).replying_to(&event);
+            let mut is_good = true;
+            for (value, meta) in event.elements() {
+                let mut replies = Replies { outlet: &mut outlet, correlation: meta.get("correlation") };
+                let (result, about) = match Command::parse(meta) {
+                    Ok(command) => {
+                        let about = literal!({"op": command.name, "key": command.key.to_owned()});
+                        (store.execute(&command, value, &mut replies).await, about)
+                    }
+                    Err(error) => (Err(error), Value::null()),
+                };
+                if let Err(error) = result {
+                    is_good = false;
+                    replies
+                        .send(Port::Err, Value::null(), literal!({"error": format!("{error:#}"), "kv": about}))
+                        .await;
+                }
+            }
+            if is_good {
+                ticket.ack();
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The replies to one command.
+struct Replies<'a, 'hub> {
+    outlet: &'a mut Outlet<'hub>,
+    correlation: Option<&'a Value<'a>>,
+}
+
+impl Replies<'_, '_> {
+    /// No value means that the key is absent.
+    async fn ok(&mut self, command: &Command<'_>, key: &str, value: Option<Value<'static>>) {
+        let mut about = literal!({"op": command.name, "ok": key.to_owned()});
+        if value.is_none() {
+            about.try_insert("missing", true);
+        }
+        self.send(Port::Out, value.unwrap_or_default(), literal!({"kv": about})).await;
+    }
+
+    async fn send(&mut self, port: Port, value: Value<'static>, mut meta: Value<'static>) {
+        if let Some(correlation) = self.correlation {
+            meta.try_insert("correlation", correlation.clone_static());
+        }
+        self.outlet.emit(port, value, meta).await;
+    }
+}
+
+struct Store {
+    socket: AppSocket,
+    prefix: String,
+}
+
+impl Store {
+    async fn execute(&self, command: &Command<'_>, value: &Value<'_>, replies: &mut Replies<'_, '_>) -> Result<()> {
+        let key = format!("{}{}", self.prefix, command.key);
+        let reply = match command.operation {
+            Operation::Get => self.get(&key, command).await?,
+            Operation::Put => {
+                self.socket.put(&key, sorted_serialize(value)?).await.map(|()| Some(value.clone_static()))?
+            }
+            Operation::Swap => self.change(&key, command, Some(value)).await?,
+            Operation::Cas => self.change(&key, command, Some(value)).await.map(|_| Some(Value::null()))?,
+            Operation::Delete => self.change(&key, command, None).await?,
+            Operation::Scan => return self.scan(key, command, replies).await,
+        };
+        replies.ok(command, command.key, reply).await;
+        Ok(())
+    }
+
+    async fn get(&self, key: &str, command: &Command<'_>) -> Result<Option<Value<'static>>> {
+        Ok(self.socket.get(key, command.consistency).await?.map(|entry| decode(&entry.value)))
+    }
+
+    /// Writes or deletes a key, and gives the very value that this has replaced.
+    async fn change(
+        &self,
+        key: &str,
+        command: &Command<'_>,
+        new: Option<&Value<'_>>,
+    ) -> Result<Option<Value<'static>>> {
+        let shown = |value: Option<&Value>| match value {
+            Some(value) => anyhow::Ok(String::from_utf8(sorted_serialize(value)?)?),
+            None => Ok("no value".to_owned()),
+        };
+        for _ in 0..ATTEMPTS {
+            let entry = self.socket.get(key, Consistency::Strict).await?;
+            let old = entry.as_ref().map(|entry| decode(&entry.value));
+            if command.operation == Operation::Cas {
+                let (expected, found) = (shown(command.fields.get("old"))?, shown(old.as_ref())?);
+                ensure!(expected == found, "CAS error: expected {expected} but found {found}.");
+            }
+            if self.socket.replace(key, entry.as_ref(), new.map(sorted_serialize).transpose()?).await? {
+                return Ok(old);
+            }
+        }
+        bail!("the write was refused {ATTEMPTS} times because of a conflict; nothing was written")
+    }
+
+    /// One reply for each key from `start` on, up to but without `end`.
+    async fn scan(&self, start: String, command: &Command<'_>, replies: &mut Replies<'_, '_>) -> Result<()> {
+        let is_inside = |key: &str| command.fields.get_str("end").is_none_or(|end| key < end);
+        // A listing begins after a key, not with it.
+        if !start.is_empty()
+            && is_inside(command.key)
+            && let Some(first) = self.get(&start, command).await?
+        {
+            replies.ok(command, command.key, Some(first)).await;
+        }
+        let mut after = start;
+        loop {
+            let page = self.socket.list(&self.prefix, &after, command.consistency).await?;
+            for entry in page.entries {
+                let Some(key) = entry.key.strip_prefix(&self.prefix).filter(|key| is_inside(key)) else {
+                    return Ok(());
+                };
+                replies.ok(command, key, Some(decode(&entry.value()?))).await;
+                after = entry.key;
+            }
+            if !page.more {
+                return Ok(());
+            }
+        }
+    }
+}
+
+/// Other programs may have stored something that is not JSON. That is a string, or else binary.
+fn decode(bytes: &[u8]) -> Value<'static> {
+    let plain = || String::from_utf8(bytes.to_vec()).map_or_else(|_| Value::Bytes(bytes.to_vec().into()), Value::from);
+    parse_json(bytes).unwrap_or_else(|_| plain())
+}

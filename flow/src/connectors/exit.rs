@@ -1,0 +1,38 @@
+//! `exit`: its first event stops the process.
+
+use super::{Connector, Settings};
+use crate::hub::{Context, Delivery, Phase};
+use anyhow::Result;
+use serde::Deserialize;
+use std::time::Duration;
+use tremor_script::prelude::*;
+
+/// Fields of the event with the same names go before these.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Exit {
+    /// Nanoseconds for which the flow runs on.
+    delay: Option<u64>,
+    /// If false, only the events that have reached a sink are still delivered.
+    graceful: Option<bool>,
+}
+
+impl Connector for Exit {
+    fn new(settings: &Settings) -> Result<Self> {
+        settings.config()
+    }
+
+    async fn run(self, context: Context<'_>) -> Result<()> {
+        context.ready();
+        while let Some(Delivery { event, ticket, .. }) = context.input().next().await {
+            let order = event.elements().next().map(|(value, _)| value);
+            if let Some(delay) = order.get_u64("delay").or(self.delay) {
+                context.before(Phase::Draining, tokio::time::sleep(Duration::from_nanos(delay))).await;
+            }
+            let is_graceful = order.get_bool("graceful").or(self.graceful).unwrap_or(true);
+            context.hub.enter(if is_graceful { Phase::Draining } else { Phase::Closing });
+            ticket.ack();
+        }
+        Ok(())
+    }
+}

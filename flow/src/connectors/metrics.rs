@@ -1,0 +1,39 @@
+//! `metrics`: the counts of all pipelines and connectors that have a `metrics_interval_s`, as events.
+
+use super::shared::local_origin;
+use super::{Connector, Inputs, Settings};
+use crate::event::Port;
+use crate::hub::{Context, Outlet, Phase};
+use anyhow::Result;
+use serde::Deserialize;
+use std::time::Duration;
+use tremor_script::prelude::*;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Metrics {}
+
+impl Connector for Metrics {
+    fn new(settings: &Settings) -> Result<Self> {
+        settings.config()
+    }
+
+    fn inputs(&self) -> Inputs {
+        &[]
+    }
+
+    async fn run(self, context: Context<'_>) -> Result<()> {
+        context.ready();
+        let mut outlet = Outlet::new(context, local_origin("tremor-metrics", None));
+        let measure = async {
+            for second in 1.. {
+                tokio::time::sleep(Duration::from_secs(1)).await;
+                for measurement in context.hub.measurements(second) {
+                    outlet.emit(Port::Out, measurement, Value::object()).await;
+                }
+            }
+        };
+        context.before(Phase::Draining, measure).await;
+        Ok(())
+    }
+}

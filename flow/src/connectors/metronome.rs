@@ -1,0 +1,49 @@
+//! `metronome`: an event at each interval. What is missed during a pause is not made up for.
+
+use super::shared::local_origin;
+use super::{Connector, Inputs, Settings};
+use crate::event::Port;
+use crate::hub::{Context, Outlet, Phase};
+use anyhow::Result;
+use serde::Deserialize;
+use std::num::NonZeroU64;
+use std::time::Duration;
+use tokio::time::{MissedTickBehavior, interval};
+use tremor_common::time::nanotime;
+use tremor_script::prelude::*;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Metronome {
+    /// Nanoseconds.
+    interval: NonZeroU64,
+}
+
+impl Connector for Metronome {
+    fn new(settings: &Settings) -> Result<Self> {
+        settings.config()
+    }
+
+    fn inputs(&self) -> Inputs {
+        &[]
+    }
+
+    async fn run(self, context: Context<'_>) -> Result<()> {
+        let _busy = context.busy();
+        context.ready();
+        let mut outlet = Outlet::new(context, local_origin("tremor-metronome", Some(self.interval.to_string())));
+        let mut timer = interval(Duration::from_nanos(self.interval.get()));
+        timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        timer.reset();
+        let beat = async {
+            for id in 0_u64.. {
+                timer.tick().await;
+                context.admit().await;
+                let value = literal!({"connector": "metronome", "ingest_ns": nanotime(), "id": id});
+                outlet.emit(Port::Out, value, Value::object()).await;
+            }
+        };
+        context.before(Phase::Draining, beat).await;
+        Ok(())
+    }
+}

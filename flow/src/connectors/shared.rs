@@ -1,0 +1,20 @@
+//! What several connectors need.
+
+pub(super) mod http;
+pub(super) mod net;
+pub(super) mod tls;
+
+use crate::format::MAX_MESSAGE;
+use crate::hub::READ_SIZE;
+use std::num::NonZeroUsize;
+use tremor_script::EventOriginUri;
+
+/// The origin of events that begin on this machine.
+pub(super) fn local_origin(scheme: &str, path: Option<String>) -> EventOriginUri {
+    let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    EventOriginUri { scheme: scheme.to_owned(), host, port: None, path: path.into_iter().collect() }
+}
+
+pub(super) fn read_size(wanted: Option<NonZeroUsize>) -> usize {
+    wanted.map_or(READ_SIZE, |size| size.get().min(MAX_MESSAGE))
+}

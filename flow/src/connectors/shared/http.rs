@@ -1,0 +1,99 @@
+//! Headers as values, and the codec for each content type.
+
+use crate::connectors::Settings;
+use crate::format::{Format, MAX_MESSAGE, Named};
+use anyhow::{Result, anyhow};
+use bytes::Bytes;
+use http_body_util::{BodyExt, Limited};
+use hyper::body::Body;
+use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
+use std::collections::BTreeMap;
+use tremor_script::prelude::*;
+
+const ANY: &str = "*/*";
+const BINARY: &str = "application/octet-stream";
+/// Content types with their codecs. The first one for a codec is what is sent.
+const KNOWN: &[(&str, &str)] = &[
+    ("application/json", "json"),
+    ("application/msgpack", "msgpack"),
+    ("application/vnd.msgpack", "msgpack"),
+    ("application/x-msgpack", "msgpack"),
+    ("application/yaml", "yaml"),
+    (BINARY, "binary"),
+    ("text/csv", "csv"),
+    ("text/plain", "string"),
+    ("text/html", "string"),
+    ("text/syslog", "syslog"),
+];
+
+/// The setting `mime_mapping`.
+pub(crate) type Mapping = BTreeMap<String, Named>;
+
+pub(crate) struct Formats {
+    /// Always has [`ANY`].
+    by_type: BTreeMap<String, Format>,
+    /// Sent where no header names a content type.
+    default_type: HeaderValue,
+}
+
+impl Formats {
+    /// `codec` counts as the mapping for all types. The known types are used where there is no such mapping.
+    pub(crate) fn new(settings: &Settings, given: &Mapping) -> Result<Self> {
+        let general = given.get(ANY).or(settings.codec.as_ref());
+        let mut mapping: Mapping = match general {
+            Some(codec) => [(ANY.to_owned(), codec.clone())].into(),
+            None => {
+                let known = KNOWN.iter().chain(&[(ANY, "binary")]);
+                known.map(|&(kind, codec)| (kind.to_owned(), Named::Plain(codec.to_owned()))).collect()
+            }
+        };
+        mapping.extend(given.clone());
+        let sent = general.map_or("json", Named::name);
+        let mut types = given.iter().map(|(kind, codec)| (kind.as_str(), codec.name())).chain(KNOWN.iter().copied());
+        let default_type = types.find(|&(kind, codec)| kind != ANY && codec == sent).map_or(BINARY, |(kind, _)| kind);
+        let formats = mapping.iter().map(|(kind, codec)| Ok((kind.to_lowercase(), settings.format_with(codec)?)));
+        Ok(Self { by_type: formats.collect::<Result<_>>()?, default_type: default_type.parse()? })
+    }
+
+    pub(crate) fn of(&self, headers: &HeaderMap) -> &Format {
+        let header = headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or(ANY);
+        let kind = header.split(';').next().unwrap_or(header).trim().to_lowercase();
+        self.by_type.get(&kind).unwrap_or(&self.by_type[ANY])
+    }
+
+    /// The body for some values with their metadata. Sets the content type if there is none.
+    pub(crate) async fn body(&self, headers: &mut HeaderMap, elements: &[(&Value<'_>, &Value<'_>)]) -> Result<Vec<u8>> {
+        headers.entry(CONTENT_TYPE).or_insert(self.default_type.clone());
+        let (mut encoder, mut body) = (self.of(headers).encoder()?, Vec::new());
+        for (value, meta) in elements {
+            encoder.encode(value, meta, &mut body).await?;
+        }
+        encoder.finish(&mut body)?;
+        Ok(body)
+    }
+}
+
+pub(crate) async fn read_body(body: impl Body<Error: std::error::Error + Send + Sync + 'static>) -> Result<Bytes> {
+    let whole = Limited::new(body, MAX_MESSAGE).collect().await;
+    Ok(whole.map_err(|error| anyhow!("cannot read the body (at most {MAX_MESSAGE} bytes): {error}"))?.to_bytes())
+}
+
+/// A record with a list of strings for each name.
+pub(crate) fn headers_to_value(headers: &HeaderMap) -> Value<'static> {
+    let text = |value: &HeaderValue| String::from_utf8_lossy(value.as_bytes()).into_owned();
+    headers.keys().map(|name| (name.to_string(), headers.get_all(name).iter().map(text).collect::<Vec<_>>())).collect()
+}
+
+/// From a record with a value or a list of values for each name.
+pub(crate) fn headers_from_value(record: Option<&Value>) -> Result<HeaderMap> {
+    let mut headers = HeaderMap::new();
+    for (name, values) in record.and_then(Value::as_object).into_iter().flatten() {
+        for value in values.as_array().map_or(std::slice::from_ref(values), Vec::as_slice) {
+            let text = value.as_str().map_or_else(|| value.encode(), str::to_owned);
+            headers.append(name.parse::<HeaderName>()?, text.parse()?);
+        }
+    }
+    // Headers that a script has copied from another message would give a wrong length.
+    headers.remove(hyper::header::CONTENT_LENGTH);
+    Ok(headers)
+}

@@ -1,0 +1,141 @@
+//! Addresses, and the loop that accepts the connections of a server.
+
+use super::tls::ServerTls;
+use crate::hub::{Context, Phase};
+use anyhow::{Context as _, Result};
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use reqwest::Url;
+use serde::Deserialize;
+use std::net::SocketAddr;
+use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpListener, TcpSocket, TcpStream, lookup_host};
+use tokio::time::{sleep, timeout};
+use tokio_rustls::TlsAcceptor;
+use tremor_script::prelude::*;
+
+/// For connecting and the TLS handshake.
+pub(crate) const CONNECT: Duration = Duration::from_secs(10);
+/// A peer that does not take one write in this time is disconnected.
+pub(crate) const WRITE: Duration = Duration::from_secs(30);
+/// Of one server; more wait in the system's backlog. Below the usual limit of 1,024 open files.
+const MAX_CONNECTIONS: usize = 900;
+const BACKLOG: u32 = 128;
+/// After `accept` has failed, mostly for lack of file descriptors.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+
+/// A connection with or without TLS.
+pub(crate) type Stream = Box<dyn Io>;
+pub(crate) trait Io: AsyncRead + AsyncWrite + Unpin {}
+impl<T: AsyncRead + AsyncWrite + Unpin> Io for T {}
+
+/// `HOST:PORT` or a URL.
+#[derive(Deserialize)]
+#[serde(try_from = "String")]
+pub(crate) struct Address {
+    pub(crate) scheme: String,
+    pub(crate) host: String,
+    pub(crate) port: u16,
+}
+
+impl TryFrom<String> for Address {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        let parse = || {
+            let url = parse_url(&text, "tcp").ok()?;
+            let host = url.host_str()?.trim_matches(['[', ']']).to_owned();
+            Some(Self { scheme: url.scheme().to_owned(), host, port: url.port_or_known_default()? })
+        };
+        parse().ok_or_else(|| format!("the url '{text}' needs a host and a port, such as 127.0.0.1:4242"))
+    }
+}
+
+pub(crate) fn parse_url(text: &str, scheme: &str) -> Result<Url> {
+    let whole = if text.contains("://") { text.to_owned() } else { format!("{scheme}://{text}") };
+    Url::parse(&whole).context("the url is not valid")
+}
+
+#[derive(Clone, Copy, Deserialize)]
+#[serde(default, deny_unknown_fields, rename_all = "SCREAMING_SNAKE_CASE")]
+pub(crate) struct SocketOptions {
+    so_reuseport: bool,
+    so_reuseaddr: bool,
+    pub(crate) tcp_nodelay: bool,
+}
+
+impl Default for SocketOptions {
+    fn default() -> Self {
+        Self { so_reuseport: false, so_reuseaddr: true, tcp_nodelay: true }
+    }
+}
+
+pub(crate) fn peer_meta(peer: SocketAddr) -> Value<'static> {
+    literal!({"host": peer.ip().to_string(), "port": peer.port()})
+}
+
+pub(crate) struct Listen<'a> {
+    pub(crate) address: &'a Address,
+    pub(crate) tls: Option<&'a ServerTls>,
+    pub(crate) options: SocketOptions,
+    pub(crate) backlog: Option<u32>,
+}
+
+impl Listen<'_> {
+    /// Accepts connections until the flow stops, and then waits for their end. A connection fails alone.
+    pub(crate) async fn serve(
+        &self,
+        context: Context<'_>,
+        serve: impl AsyncFn(Stream, SocketAddr) -> Result<()>,
+    ) -> Result<()> {
+        let Address { host, port, .. } = self.address;
+        let tls = self.tls.map(ServerTls::acceptor).transpose()?;
+        let listener = self.bind().await.with_context(|| format!("cannot listen on {host}:{port}"))?;
+        let busy = context.busy();
+        context.ready();
+        let connection = async |stream, peer| {
+            let Some(stream) = context.before(Phase::Draining, secure(stream, tls.as_ref())).await else { return };
+            if let Err(error) = async { serve(stream?, peer).await }.await {
+                context.report(&error.context(format!("connection from {peer}")));
+            }
+        };
+        let mut connections = FuturesUnordered::new();
+        loop {
+            tokio::select! {
+                () = context.reached(Phase::Draining) => break,
+                Some(()) = connections.next() => {}
+                accepted = listener.accept(), if connections.len() < MAX_CONNECTIONS => match accepted {
+                    Ok((stream, peer)) => connections.push(connection(stream, peer)),
+                    Err(error) => {
+                        context.report(&anyhow::Error::new(error).context("cannot accept a connection"));
+                        sleep(ACCEPT_PAUSE).await;
+                    }
+                },
+            }
+        }
+        drop((listener, busy));
+        while connections.next().await.is_some() {}
+        Ok(())
+    }
+
+    async fn bind(&self) -> Result<TcpListener> {
+        let found = lookup_host((self.address.host.as_str(), self.address.port)).await?;
+        let address = found.min_by_key(SocketAddr::is_ipv6).context("the name has no address")?;
+        let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+        socket.set_reuseaddr(self.options.so_reuseaddr)?;
+        socket.set_reuseport(self.options.so_reuseport)?;
+        // Accepted connections inherit these two.
+        socket.set_nodelay(self.options.tcp_nodelay)?;
+        socket.set_keepalive(true)?;
+        socket.bind(address)?;
+        Ok(socket.listen(self.backlog.unwrap_or(BACKLOG))?)
+    }
+}
+
+async fn secure(stream: TcpStream, tls: Option<&TlsAcceptor>) -> Result<Stream> {
+    Ok(match tls {
+        Some(tls) => Box::new(timeout(CONNECT, tls.accept(stream)).await.context("no TLS handshake")??),
+        None => Box::new(stream),
+    })
+}

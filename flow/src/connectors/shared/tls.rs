@@ -1,0 +1,76 @@
+//! The setting `tls` of clients and servers.
+
+use anyhow::{Context as _, Result, bail};
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::{ClientConfig, RootCertStore, ServerConfig};
+use serde::Deserialize;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use tokio_rustls::TlsAcceptor;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct ServerTls {
+    cert: PathBuf,
+    key: PathBuf,
+}
+
+impl ServerTls {
+    pub(crate) fn acceptor(&self) -> Result<TlsAcceptor> {
+        let builder = ServerConfig::builder().with_no_client_auth();
+        Ok(Arc::new(builder.with_single_cert(certificates(&self.cert)?, private_key(&self.key)?)?).into())
+    }
+}
+
+#[derive(Deserialize)]
+#[serde(untagged, expecting = "tls is true, false, or a record with some of `cafile`, `domain`, `cert`, `key`")]
+pub(crate) enum TlsChoice {
+    Switch(bool),
+    Custom(ClientTls),
+}
+
+impl TlsChoice {
+    pub(crate) fn settings(&self) -> Option<ClientTls> {
+        match self {
+            Self::Switch(on) => on.then(ClientTls::default),
+            Self::Custom(tls) => Some(tls.clone()),
+        }
+    }
+}
+
+#[derive(Clone, Default, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct ClientTls {
+    /// Trusted instead of the system's authorities.
+    cafile: Option<PathBuf>,
+    /// The name in the server's certificate, if it is not the host of the URL.
+    pub(crate) domain: Option<String>,
+    cert: Option<PathBuf>,
+    key: Option<PathBuf>,
+}
+
+impl ClientTls {
+    pub(crate) fn config(&self) -> Result<ClientConfig> {
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(match &self.cafile {
+            Some(file) => certificates(file)?,
+            None => rustls_native_certs::load_native_certs().certs,
+        });
+        let builder = ClientConfig::builder().with_root_certificates(roots);
+        Ok(match (&self.cert, &self.key) {
+            (Some(cert), Some(key)) => builder.with_client_auth_cert(certificates(cert)?, private_key(key)?)?,
+            (None, None) => builder.with_no_client_auth(),
+            _ => bail!("tls: give both `cert` and `key`, or none of them"),
+        })
+    }
+}
+
+fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>> {
+    let read = CertificateDer::pem_file_iter(file).and_then(Iterator::collect);
+    read.with_context(|| format!("cannot read certificates from {}", file.display()))
+}
+
+fn private_key(file: &Path) -> Result<PrivateKeyDer<'static>> {
+    PrivateKeyDer::from_pem_file(file).with_context(|| format!("cannot read a key from {}", file.display()))
+}

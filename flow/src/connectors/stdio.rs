@@ -1,0 +1,40 @@
+//! `stdio`: standard input, output and error. In a task, the output is the task's log.
+
+use super::shared::local_origin;
+use super::{Connector, Inputs, Settings};
+use crate::format::Format;
+use crate::hub::{Context, Outlet, READ_SIZE};
+use anyhow::{Result, ensure};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use tokio::io::{stderr, stdin, stdout};
+
+static HAS_READER: AtomicBool = AtomicBool::new(false);
+
+pub(super) struct Stdio(Format);
+
+impl Connector for Stdio {
+    fn new(settings: &Settings) -> Result<Self> {
+        settings.format().map(Self)
+    }
+
+    fn inputs(&self) -> Inputs {
+        &[&["in", "stdout"], &["stderr"]]
+    }
+
+    async fn run(self, context: Context<'_>) -> Result<()> {
+        let is_second = context.has_output() && HAS_READER.swap(true, Ordering::Relaxed);
+        ensure!(!is_second, "another connector reads standard input already; connect that one to both pipelines");
+        context.ready();
+        let read = async {
+            if context.has_output() {
+                Outlet::new(context, local_origin("tremor-stdin", None)).read(stdin(), &self.0, READ_SIZE).await?;
+            }
+            Ok(())
+        };
+        let queues = &context.own().queues;
+        let output = queues[0].write(context, stdout(), &self.0, Duration::MAX);
+        let errors = queues[1].write(context, stderr(), &self.0, Duration::MAX);
+        tokio::try_join!(read, output, errors).map(drop)
+    }
+}

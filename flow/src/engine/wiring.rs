@@ -1,0 +1,153 @@
+//! Carries out the `create` and `connect` statements of a flow.
+
+use super::Engine;
+use crate::connectors::{self, Settings};
+use crate::event::Port;
+use crate::hub::{Link, Queue, WiredConnector, WiredPipeline};
+use crate::pipeline::{Counted, Pipeline};
+use crate::troy::{Flow, error_at, explain, from_value, helper};
+use std::cell::Cell;
+use std::collections::HashMap;
+use tremor_script::Result;
+use tremor_script::ast::{
+    ConnectStmt, ConnectorDefinition, CreateStmt, CreateTargetDefinition, DeployEndpoint, PipelineDefinition,
+};
+use tremor_script::errors::Error;
+use tremor_script::prelude::*;
+
+/// The numbers in the hub of what one flow has created.
+#[derive(Default)]
+struct Names<'a> {
+    connectors: HashMap<&'a str, usize>,
+    pipelines: HashMap<&'a str, usize>,
+}
+
+impl Engine {
+    pub(crate) fn build(flows: &[Flow]) -> anyhow::Result<Self> {
+        let mut engine = Self::default();
+        flows.iter().try_for_each(|flow| engine.add_flow(flow)).map_err(explain)?;
+        Ok(engine)
+    }
+
+    fn add_flow(&mut self, flow: &Flow) -> Result<()> {
+        let mut names = Names::default();
+        // As in Tremor, the later of two with the same name is the one that is connected.
+        for create in &flow.creates {
+            match &create.defn {
+                CreateTargetDefinition::Connector(definition) => {
+                    names.connectors.insert(&create.instance_alias, self.hub.connectors.len());
+                    self.add_connector(flow, create, definition)?;
+                }
+                CreateTargetDefinition::Pipeline(definition) => {
+                    names.pipelines.insert(&create.instance_alias, self.hub.pipelines.len());
+                    self.add_pipeline(flow, create, definition)?;
+                }
+            }
+        }
+        flow.connections.iter().try_for_each(|connect| self.connect(connect, &names))
+    }
+
+    fn add_connector(
+        &mut self,
+        flow: &Flow,
+        create: &CreateStmt<'static>,
+        definition: &ConnectorDefinition<'static>,
+    ) -> Result<()> {
+        let wrong =
+            |error: anyhow::Error| error_at(definition, format!("connector `{}`: {error:#}", create.instance_alias));
+        let prepare = connectors::find(&definition.builtin_kind).map_err(wrong)?;
+        let mut params = definition.params.clone();
+        params.ingest_creational_with(&create.with)?;
+        let settings = params.generate_config(&mut helper())?;
+        let settings: Settings = from_value(&settings).map_err(|error| wrong(error.into()))?;
+        let connector = prepare(&settings).map_err(wrong)?;
+        self.hub.connectors.push(WiredConnector {
+            flow: flow.name.clone(),
+            alias: create.instance_alias.clone(),
+            replies: connector.replies,
+            queues: connector.inputs.iter().map(|_| Queue::default()).collect(),
+            metrics_interval_s: settings.metrics_interval_s,
+            ..WiredConnector::default()
+        });
+        self.connectors.push(connector);
+        Ok(())
+    }
+
+    fn add_pipeline(
+        &mut self,
+        flow: &Flow,
+        create: &CreateStmt<'static>,
+        definition: &PipelineDefinition<'static>,
+    ) -> Result<()> {
+        let query = definition.to_query(&create.with, &mut helper())?;
+        let pipeline = Pipeline::build(format!("{}::{}", flow.name, create.instance_alias), &query)?;
+        self.hub.pipelines.push(WiredPipeline {
+            links: vec![Vec::new(); pipeline.outputs.len()],
+            pipeline: pipeline.into(),
+            metrics_interval_s: query.config.get("metrics_interval_s").and_then(Value::as_u64),
+            results: Cell::default(),
+        });
+        Ok(())
+    }
+
+    fn connect(&mut self, connect: &ConnectStmt, names: &Names) -> Result<()> {
+        let link = match connect {
+            ConnectStmt::PipelineToConnector { to, .. } => {
+                let index = find(&names.connectors, "connector", to)?;
+                let inputs = self.connectors[index].inputs;
+                let queue = inputs.iter().position(|ports| ports.iter().any(|port| port == to.port()));
+                Link::Sink { index, queue: queue.ok_or_else(|| no_port(to, "input", inputs.concat()))? }
+            }
+            ConnectStmt::ConnectorToPipeline { to, .. } | ConnectStmt::PipelineToPipeline { to, .. } => {
+                let index = find(&names.pipelines, "pipeline", to)?;
+                Link::Pipeline {
+                    index,
+                    input: port(&self.hub.pipelines[index].pipeline.get_mut().inputs, "input", to)?,
+                }
+            }
+        };
+        match connect {
+            ConnectStmt::ConnectorToPipeline { from, .. } => {
+                let connector = &mut self.hub.connectors[find(&names.connectors, "connector", from)?];
+                match from.port() {
+                    Port::Out => connector.out.links.push(link),
+                    Port::Err => connector.err.links.push(link),
+                    _ => return Err(no_port(from, "output", ["out", "err"])),
+                }
+            }
+            ConnectStmt::PipelineToConnector { from, .. } | ConnectStmt::PipelineToPipeline { from, .. } => {
+                let index = find(&names.pipelines, "pipeline", from)?;
+                if self.leads_to(link, index) {
+                    return Err(error_at(connect, "this closes a cycle of pipelines; only a connector can lead back"));
+                }
+                let wired = &mut self.hub.pipelines[index];
+                wired.links[port(&wired.pipeline.get_mut().outputs, "output", from)?].push(link);
+            }
+        }
+        Ok(())
+    }
+
+    fn leads_to(&self, link: Link, pipeline: usize) -> bool {
+        let Link::Pipeline { index, .. } = link else { return false };
+        index == pipeline || self.hub.pipelines[index].links.iter().flatten().any(|next| self.leads_to(*next, pipeline))
+    }
+}
+
+fn find(names: &HashMap<&str, usize>, what: &str, end: &DeployEndpoint) -> Result<usize> {
+    let name = end.alias();
+    names
+        .get(name)
+        .copied()
+        .ok_or_else(|| error_at(end, format!("there is no {what} `{name}`; add `create {what} {name};`")))
+}
+
+fn port(ports: &[Counted], what: &str, end: &DeployEndpoint) -> Result<usize> {
+    let names = ports.iter().map(|counted| &counted.port);
+    names.clone().position(|port| port == end.port()).ok_or_else(|| no_port(end, what, names))
+}
+
+fn no_port(end: &DeployEndpoint, what: &str, known: impl IntoIterator<Item: ToString>) -> Error {
+    let known: Vec<String> = known.into_iter().map(|port| port.to_string()).collect();
+    let known = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
+    error_at(end, format!("`{}` has no {what} `{}`; it has: {known}", end.alias(), end.port()))
+}

@@ -1,0 +1,184 @@
+//! Events, their ids, and the way back of their acknowledgements.
+//!
+//! A source or an operator that wants to know what became of an event adds a [`Watcher`] to it. Copies, batches and
+//! results of windows carry the watchers of all events in them, and each sink reports to all of these.
+
+use std::cell::Cell;
+use std::fmt;
+use std::rc::Rc;
+use std::time::Duration;
+use tokio::sync::oneshot;
+use tremor_script::prelude::*;
+
+pub(crate) type Port = tremor_common::ports::Port<'static>;
+
+#[derive(Clone)]
+pub(crate) struct Event {
+    pub(crate) id: EventId,
+    /// The value and its metadata, `$`.
+    pub(crate) data: EventPayload,
+    pub(crate) ingest_ns: u64,
+    pub(crate) origin: Option<Rc<EventOriginUri>>,
+    /// The value is a list of `{"data": {"value", "meta", …}}`.
+    pub(crate) is_batch: bool,
+    pub(crate) watchers: Watchers,
+}
+
+impl Event {
+    pub(crate) fn new(id: EventId, data: EventPayload, ingest_ns: u64) -> Self {
+        Self { id, data, ingest_ns, origin: None, is_batch: false, watchers: Watchers::default() }
+    }
+
+    /// Value and metadata of this event, or of each event in a batch.
+    pub(crate) fn elements(&self) -> impl Iterator<Item = (&Value<'_>, &Value<'_>)> {
+        fn unwrap<'a>(element: &'a Value<'a>) -> Option<(&'a Value<'a>, &'a Value<'a>)> {
+            let data = element.get("data")?;
+            data.get("value").zip(data.get("meta"))
+        }
+        let (value, meta) = self.data.parts();
+        // A script may have made something else of a batch. That is one event then.
+        let batch = value.as_array().filter(|list| self.is_batch && list.iter().all(|one| unwrap(one).is_some()));
+        let single = batch.is_none().then_some((value, meta));
+        single.into_iter().chain(batch.into_iter().flatten().filter_map(unwrap))
+    }
+
+    /// About how many bytes of memory it takes.
+    pub(crate) fn size(&self) -> usize {
+        let (value, meta) = self.data.parts();
+        size_of::<Self>() + size(value) + size(meta)
+    }
+}
+
+fn size(value: &Value) -> usize {
+    let content = match value {
+        Value::Static(_) => 0,
+        Value::String(text) => text.len(),
+        Value::Bytes(bytes) => bytes.len(),
+        Value::Array(items) => items.iter().map(size).sum(),
+        Value::Object(fields) => fields.iter().map(|(key, value)| key.len() + size(value)).sum(),
+    };
+    size_of::<Value>() + content
+}
+
+/// A file, connection or request of one connector.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
+pub(crate) struct StreamId {
+    pub(crate) source: usize,
+    pub(crate) number: u64,
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct EventId {
+    pub(crate) stream: StreamId,
+    /// Counts the events of the stream.
+    pub(crate) event: u64,
+    /// Counts the reads of the stream. One read can bring many events.
+    pub(crate) pull: u64,
+}
+
+impl fmt::Display for EventId {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "{}:{}:{}:{}", self.stream.source, self.stream.number, self.event, self.pull)
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Outcome {
+    /// A sink has delivered the event, and needed this time for it.
+    Ack(Duration),
+    Fail,
+}
+
+pub(crate) trait Watcher {
+    fn report(&self, outcome: Outcome);
+
+    /// The stream that waits, if the watcher belongs to a source.
+    fn stream(&self) -> Option<StreamId> {
+        None
+    }
+
+    /// False when reports are of no use any more.
+    fn is_waiting(&self) -> bool {
+        true
+    }
+}
+
+#[derive(Clone, Default)]
+pub(crate) struct Watchers(Vec<Rc<dyn Watcher>>);
+
+impl Watchers {
+    pub(crate) fn add(&mut self, watcher: Rc<dyn Watcher>) {
+        // Keeps the list of a long window short.
+        self.0.retain(|known| known.is_waiting() && !Rc::ptr_eq(known, &watcher));
+        self.0.push(watcher);
+    }
+
+    pub(crate) fn merge(&mut self, other: &Self) {
+        other.0.iter().for_each(|watcher| self.add(watcher.clone()));
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(crate) fn report(&self, outcome: Outcome) {
+        self.0.iter().for_each(|watcher| watcher.report(outcome));
+    }
+
+    /// The streams that the event has come from and that wait for it.
+    pub(crate) fn streams(&self) -> impl Iterator<Item = StreamId> {
+        self.0.iter().filter_map(|watcher| watcher.stream())
+    }
+
+    /// Without the watchers of operators.
+    pub(crate) fn of_sources(&self) -> Self {
+        Self(self.0.iter().filter(|watcher| watcher.stream().is_some()).cloned().collect())
+    }
+}
+
+/// The watcher of a source. When the last event that carries it is gone, it says whether all went well.
+pub(crate) struct Receipt {
+    stream: StreamId,
+    is_good: Cell<bool>,
+    done: Option<oneshot::Sender<bool>>,
+}
+
+impl Receipt {
+    pub(crate) fn new(stream: StreamId) -> (Rc<Self>, oneshot::Receiver<bool>) {
+        let (done, result) = oneshot::channel();
+        (Rc::new(Self { stream, is_good: Cell::new(true), done: Some(done) }), result)
+    }
+}
+
+impl Watcher for Receipt {
+    fn report(&self, outcome: Outcome) {
+        self.is_good.set(self.is_good.get() && outcome != Outcome::Fail);
+    }
+
+    fn stream(&self) -> Option<StreamId> {
+        Some(self.stream)
+    }
+
+    fn is_waiting(&self) -> bool {
+        self.done.as_ref().is_some_and(|done| !done.is_closed())
+    }
+}
+
+impl Drop for Receipt {
+    fn drop(&mut self) {
+        if let Some(done) = self.done.take() {
+            let _ = done.send(self.is_good.get());
+        }
+    }
+}
+
+/// Whether the sinks after some point take events. Tremor calls this the circuit breaker.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Pressure {
+    #[default]
+    Open,
+    /// A sink works, but its queue is full.
+    Full,
+    /// A sink has no connection.
+    Down,
+}

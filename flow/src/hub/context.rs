@@ -1,0 +1,81 @@
+//! What a connector sees of its flow.
+
+use super::{Busy, Hub, Link, Phase, Queue, WiredConnector};
+use crate::event::{Pressure, StreamId};
+use crate::log::say;
+
+#[derive(Clone, Copy)]
+pub(crate) struct Context<'a> {
+    pub(crate) hub: &'a Hub,
+    index: usize,
+}
+
+impl<'a> Context<'a> {
+    pub(crate) fn new(hub: &'a Hub, index: usize) -> Self {
+        Self { hub, index }
+    }
+
+    pub(crate) fn own(self) -> &'a WiredConnector {
+        &self.hub.connectors[self.index]
+    }
+
+    /// The events at the port `in`.
+    pub(crate) fn input(self) -> &'a Queue {
+        &self.own().queues[0]
+    }
+
+    pub(crate) fn has_input(self) -> bool {
+        let own = Link::Sink { index: self.index, queue: 0 };
+        self.hub.pipelines.iter().flat_map(|wired| &wired.links).any(|links| links.contains(&own))
+    }
+
+    pub(crate) fn has_output(self) -> bool {
+        !self.own().out.links.is_empty()
+    }
+
+    /// Says, once, that files and ports are open. No source begins before all connectors have said so.
+    pub(crate) fn ready(self) {
+        self.hub.ready.update(|ready| ready + 1);
+        self.hub.activity.changed.notify_waiters();
+    }
+
+    /// Says whether a sink has lost its connection. Its sources wait until it is back.
+    pub(crate) fn set_down(self, is_down: bool) {
+        self.own().is_down.set(is_down);
+        self.hub.activity.changed.notify_waiters();
+    }
+
+    /// A source holds this as long as it may bring events. One that is not connected does not count.
+    pub(crate) fn busy(self) -> Option<Busy> {
+        self.has_output().then(|| Busy::new(&self.hub.activity))
+    }
+
+    /// Waits until the connector may emit events. Replies belong to work that is under way, and do not pause.
+    pub(crate) async fn admit(self) {
+        let may = || self.own().replies || self.hub.phase() != Phase::Paused;
+        self.hub.until(|| may() && self.hub.pressure(&[self.index]) == Pressure::Open).await;
+    }
+
+    /// Waits until the flow is in this phase or a later one.
+    pub(crate) async fn reached(self, phase: Phase) {
+        let _ = self.hub.phase.subscribe().wait_for(|now| *now >= phase).await;
+    }
+
+    /// The result of `work`, or none if the flow reaches `phase` first.
+    pub(crate) async fn before<T>(self, phase: Phase, work: impl Future<Output = T>) -> Option<T> {
+        tokio::select! {
+            biased;
+            () = self.reached(phase) => None,
+            result = work => Some(result),
+        }
+    }
+
+    pub(crate) fn stream(self, number: u64) -> StreamId {
+        StreamId { source: self.index, number }
+    }
+
+    /// Logs an error after which the connector goes on.
+    pub(crate) fn report(self, error: &anyhow::Error) {
+        say(format_args!("error: connector {}: {error:#}", self.own().name()));
+    }
+}

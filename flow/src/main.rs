@@ -1,0 +1,45 @@
+//! `longshore-flow`: runs apps in Troy, the language of Tremor (docs/troy.md). The rooms, from top to bottom:
+//!
+//! | | |
+//! |---|---|
+//! | `commands` | `run`, `query`, `task`, `describe` |
+//! | `engine` | builds flows; starts, pauses and drains them |
+//! | `connectors` | sources and sinks, one in each file |
+//! | `hub` | carries events between connectors and pipelines; queues and back-pressure |
+//! | `pipeline` | the graph of one pipeline |
+//! | `operators` | its nodes: select, windows, scripts, operators |
+//! | `format` | codecs, pre- and postprocessors |
+//! | `troy` | parsing, modules, arguments, errors with their place |
+//! | `socket`, `event`, `log` | the app socket; events and acknowledgements; messages |
+
+mod commands;
+mod connectors;
+mod engine;
+mod event;
+mod format;
+mod hub;
+mod log;
+mod operators;
+mod pipeline;
+mod socket;
+mod troy;
+
+use clap::Parser;
+use std::process::ExitCode;
+
+#[global_allocator]
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+
+fn main() -> ExitCode {
+    let Err(error) = run(commands::Command::parse()) else { return ExitCode::SUCCESS };
+    log::say(format_args!("error: {error:#}"));
+    ExitCode::FAILURE
+}
+
+fn run(command: commands::Command) -> anyhow::Result<()> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let result = runtime.block_on(command.run());
+    // A read of standard input cannot be cancelled.
+    runtime.shutdown_background();
+    result
+}

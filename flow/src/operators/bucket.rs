@@ -1,0 +1,78 @@
+//! `grouper::bucket`: lets `$rate` events pass in `$time_range` milliseconds, for each `$class` and `$dimensions`.
+
+use super::{Emitted, Operator};
+use crate::event::{Event, Port};
+use lru::LruCache;
+use serde::Deserialize;
+use std::collections::{HashMap, VecDeque};
+use std::num::NonZeroUsize;
+use tremor_script::Result;
+use tremor_script::prelude::*;
+
+/// Dimensions that a class remembers without `$cardinality`. The defaults in this file are Tremor's.
+const CARDINALITY: NonZeroUsize = NonZeroUsize::new(1000).expect("not zero");
+const TIME_RANGE_MS: u64 = 1000;
+const SLOTS: u64 = 100;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Buckets {
+    #[serde(skip)]
+    classes: HashMap<String, LruCache<String, Bucket>>,
+}
+
+impl Operator for Buckets {
+    fn on_event(&mut self, _: &Port, event: Event, out: &mut Emitted) -> Result<()> {
+        let port = self.bucket(event.data.parts().1).map_or(Port::Err, |bucket| bucket.count(event.ingest_ns));
+        out.push((port, event));
+        Ok(())
+    }
+}
+
+impl Buckets {
+    fn bucket(&mut self, meta: &Value) -> Option<&mut Bucket> {
+        let class = self.classes.entry(meta.get_str("class")?.to_owned()).or_insert_with(|| {
+            // `LruCache::new` would take all its memory at once, and an event says how much that is.
+            let mut class = LruCache::unbounded();
+            class.resize(meta.get_usize("cardinality").and_then(NonZeroUsize::new).unwrap_or(CARDINALITY));
+            class
+        });
+        let dimensions = meta.get("dimensions").unwrap_or(&NULL).encode();
+        class.try_get_or_insert_mut(dimensions, || Bucket::new(meta).ok_or(())).ok()
+    }
+}
+
+/// A sliding window that moves in whole slots.
+struct Bucket {
+    /// How many more events may pass now.
+    left: u64,
+    slots: u64,
+    slot_ns: u64,
+    /// Number of a slot, and the events that have passed in it.
+    passed: VecDeque<(u64, u64)>,
+}
+
+impl Bucket {
+    fn new(meta: &Value) -> Option<Self> {
+        let slots = meta.get_u64("windows").unwrap_or(SLOTS);
+        let range = meta.get_u64("time_range").unwrap_or(TIME_RANGE_MS).saturating_mul(1_000_000);
+        let slot_ns = range.checked_div(slots)?.max(1);
+        Some(Self { left: meta.get_u64("rate")?, slots, slot_ns, passed: VecDeque::new() })
+    }
+
+    fn count(&mut self, now: u64) -> Port {
+        let slot = now / self.slot_ns;
+        while let Some((_, count)) = self.passed.pop_front_if(|(old, _)| slot.saturating_sub(*old) >= self.slots) {
+            self.left += count;
+        }
+        if self.left == 0 {
+            return Port::Overflow;
+        }
+        self.left -= 1;
+        match self.passed.back_mut() {
+            Some((last, count)) if *last >= slot => *count += 1,
+            _ => self.passed.push_back((slot, 1)),
+        }
+        Port::Out
+    }
+}

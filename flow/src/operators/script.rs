@@ -1,0 +1,59 @@
+//! A script with its state. An event on which it fails leaves through the port `err`.
+
+use super::{Emitted, Operator};
+use crate::event::{Event, Port};
+use crate::troy::error_at;
+use std::mem::take;
+use tremor_script::Result;
+use tremor_script::ast::optimizer::Optimizer;
+use tremor_script::ast::visitors::ArgsRewriter;
+use tremor_script::ast::walkers::QueryWalker;
+use tremor_script::ast::{Helper, ScriptDefinition};
+use tremor_script::highlighter::Dumb;
+use tremor_script::prelude::*;
+
+pub(crate) struct Script {
+    definition: ScriptDefinition<'static>,
+    state: Value<'static>,
+}
+
+impl Script {
+    /// The definition must have all its arguments.
+    pub(crate) fn new(mut definition: ScriptDefinition<'static>, helper: &mut Helper<'static, '_>) -> Result<Self> {
+        Optimizer::new(helper).walk_definitional_args(&mut definition.params)?;
+        let mut rewriter = ArgsRewriter::new(definition.params.render()?, helper, definition.params.meta());
+        rewriter.walk_script_defn(&mut definition)?;
+        Optimizer::new(helper).walk_script_defn(&mut definition)?;
+        let state = match &definition.script.state {
+            Some(first) => first.as_lit().ok_or_else(|| error_at(first, "the first state must be a constant"))?.clone(),
+            None => Value::null(),
+        };
+        Ok(Self { definition, state })
+    }
+}
+
+impl Operator for Script {
+    fn on_event(&mut self, port: &Port, mut event: Event, out: &mut Emitted) -> Result<()> {
+        let script = if *port == Port::In { Some(&self.definition.script) } else { self.definition.named.get(port) };
+        let context = EventContext::new(event.ingest_ns, event.origin.as_deref());
+        let exit = event.data.rent_mut(|data| {
+            let (value, meta) = data.parts_mut();
+            let error = match script.map(|script| script.run(&context, AggrType::Emit, value, &mut self.state, meta)) {
+                Some(Ok(Return::Drop)) => return None,
+                Some(Ok(Return::EmitEvent { port })) => return port.or(Some(Port::Out)),
+                Some(Ok(Return::Emit { value: result, port })) => {
+                    *value = result;
+                    return port.or(Some(Port::Out));
+                }
+                Some(Err(error)) => Dumb::error_to_string(&error).unwrap_or_else(|_| error.to_string()),
+                None => format!("unknown port: `{port}`"),
+            };
+            *value = literal!({"error": error, "event": take(value)});
+            Some(Port::Err)
+        });
+        if let Some(port) = exit {
+            out.push((port, event));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,294 @@
+//! `select`: where, group by, windows, the result, having.
+//!
+//! Each group has one frame for each window of `from in[second, minute]`. Events go into the first frame. A frame
+//! that closes gives a result, and goes into the next frame like an event.
+
+use super::window::{Close, Progress, Window};
+use super::{Emitted, Operator};
+use crate::event::{Event, EventId, Outcome, Port, Watchers};
+use crate::troy::error_at;
+use indexmap::IndexMap;
+use std::mem::take;
+use tremor_script::ast::optimizer::Optimizer;
+use tremor_script::ast::{Aggregates, Helper, ImutExpr, RunConsts, SelectStmt, WindowDefinition};
+use tremor_script::errors::query_guard_not_bool_err;
+use tremor_script::interpreter::{Env, LocalStack};
+use tremor_script::prelude::*;
+use tremor_script::{Result, SelectType};
+use tremor_value::utils::sorted_serialize;
+
+const OPTIONS: ExecOpts = ExecOpts { result_needed: true, aggr: AggrType::Emit };
+
+/// The node for a select, or none if it passes all events on as they are.
+pub(crate) fn select(tree: &SelectStmt<'static>, helper: &Helper<'static, '_>) -> Result<Option<Box<dyn Operator>>> {
+    if matches!(tree.complexity(), SelectType::Passthrough) {
+        return Ok(None);
+    }
+    let mut windows = Vec::new();
+    for name in &tree.stmt.windows {
+        let unknown = || error_at(&name.id, format!("there is no window `{}`", name.id));
+        let mut definition: WindowDefinition = helper.get(&name.id)?.ok_or_else(unknown)?;
+        Optimizer::new(helper).walk_window_defn(&mut definition)?;
+        windows.push(Window::new(definition)?);
+    }
+    let statement = Statement { tree: tree.clone(), windows };
+    Ok(Some(if statement.windows.is_empty() && tree.stmt.maybe_group_by.is_none() {
+        Box::new(Plain { statement, group: literal!([null, "[null]"]) })
+    } else {
+        Box::new(Grouped { statement, groups: IndexMap::new() })
+    }))
+}
+
+/// A select without groups and windows. It changes the event in place.
+struct Plain {
+    statement: Statement,
+    group: Value<'static>,
+}
+
+impl Operator for Plain {
+    fn on_event(&mut self, _: &Port, mut event: Event, out: &mut Emitted) -> Result<()> {
+        let Self { statement, group } = self;
+        let select = &statement.tree.stmt;
+        let context = EventContext::new(event.ingest_ns, event.origin.as_deref());
+        let passes = event.data.rent_mut(|data| {
+            let env = statement.env(&context, group, &NULL);
+            let (value, meta) = data.parts_mut();
+            if !statement.holds(select.maybe_where.as_ref(), &env, (value, meta))? {
+                return Ok(false);
+            }
+            if matches!(statement.tree.complexity(), SelectType::Normal) {
+                *value = statement.compute(&select.target, &env, (value, meta))?;
+            }
+            statement.holds(select.maybe_having.as_ref(), &env, (value, meta))
+        })?;
+        if passes {
+            out.push((Port::Out, event));
+        }
+        Ok(())
+    }
+}
+
+struct Grouped {
+    statement: Statement,
+    groups: IndexMap<String, Group>,
+}
+
+struct Group {
+    /// The value of `group`: the values of `group by`, and last all of them as JSON text.
+    value: Value<'static>,
+    frames: Vec<Frame>,
+}
+
+struct Frame {
+    progress: Progress,
+    aggregates: Aggregates<'static>,
+    /// The id of the last event in it; none while it is empty.
+    last: Option<EventId>,
+    watchers: Watchers,
+}
+
+impl Operator for Grouped {
+    fn on_event(&mut self, _: &Port, mut event: Event, out: &mut Emitted) -> Result<()> {
+        let statement = &self.statement;
+        for values in statement.groups_of(&event, self.groups.len())? {
+            let mut value = Value::from(values);
+            let key = String::from_utf8(sorted_serialize(&value)?)?;
+            let cardinality = self.groups.len();
+            let entry = self.groups.entry(key);
+            let index = entry.index();
+            let group = entry.or_insert_with_key(|key| {
+                value.try_push(key.clone());
+                Group { value, frames: statement.new_frames() }
+            });
+            let mut step = Step { statement, group: &group.value, cardinality, event: &mut event, out };
+            let is_empty = match group.frames.is_empty() {
+                true => step.emit(&NULL, None).map(|()| true),
+                false => step.feed(&statement.windows, &mut group.frames, None),
+            };
+            if matches!(is_empty, Ok(true)) {
+                self.groups.swap_remove_index(index);
+            } else if let Some(window) = statement.windows.iter().find(|window| index >= window.max_groups) {
+                let key = self.groups.pop().map(|(key, _)| key).unwrap_or_default();
+                let message = format!("max_groups is {}, so the new group {key} is left out", window.max_groups);
+                return Err(error_at(&statement.tree, message));
+            }
+            is_empty?;
+        }
+        Ok(())
+    }
+
+    fn on_tick(&mut self, now: u64, out: &mut Emitted) -> Result<()> {
+        let statement = &self.statement;
+        if !statement.follows_ticks() {
+            return Ok(());
+        }
+        let mut tick = Event::new(EventId::default(), Value::null().into(), now);
+        let cardinality = self.groups.len();
+        let mut result = Ok(());
+        self.groups.retain(|_, group| {
+            let mut step = Step { statement, group: &group.value, cardinality, event: &mut tick, out };
+            // An error in one group must not hold up the others.
+            step.tick(&mut group.frames).map_err(|error| result = Err(error)) != Ok(true)
+        });
+        result
+    }
+
+    fn on_drain(&mut self, _: &mut Emitted) {
+        // Half a window has no result. Its sources must not take the events as delivered.
+        let frames = self.groups.values().flat_map(|group| &group.frames);
+        frames.for_each(|frame| frame.watchers.of_sources().report(Outcome::Fail));
+    }
+
+    fn awaits_tick(&self) -> bool {
+        let mut frames = self.groups.values().flat_map(|group| &group.frames);
+        self.statement.follows_ticks() && frames.any(|frame| frame.last.is_some())
+    }
+}
+
+/// What one event or tick does to one group. A result of `true` says that nothing is left of the group.
+struct Step<'a> {
+    statement: &'a Statement,
+    group: &'a Value<'static>,
+    cardinality: usize,
+    event: &'a mut Event,
+    out: &'a mut Emitted,
+}
+
+impl Step<'_> {
+    fn tick(&mut self, frames: &mut [Frame]) -> Result<bool> {
+        let windows = &self.statement.windows;
+        Ok(windows[0].on_tick(&mut frames[0].progress, self.event)? && self.close(windows, frames)?)
+    }
+
+    /// Gives the first of `frames` the frame that has `closed` before it, or else the event.
+    fn feed(&mut self, windows: &[Window], frames: &mut [Frame], closed: Option<&Frame>) -> Result<bool> {
+        let Some(window) = windows.first() else { return Ok(true) };
+        let close = window.on_event(&mut frames[0].progress, self.event)?;
+        let before = if close == Close::Before { self.close(windows, frames) } else { Ok(false) };
+        match closed {
+            Some(closed) => frames[0].merge(closed)?,
+            None => self.accumulate(window, &mut frames[0])?,
+        }
+        before?;
+        Ok(close == Close::After && self.close(windows, frames)?)
+    }
+
+    /// Closes the first of `frames`. It is empty afterwards, also after an error.
+    fn close(&mut self, windows: &[Window], frames: &mut [Frame]) -> Result<bool> {
+        let Some((frame, wider)) = frames.split_first_mut() else { return Ok(true) };
+        let emitted = if frame.last.is_some() { self.emit(&windows[0].name, Some(frame)) } else { Ok(()) };
+        let result = emitted.and(self.feed(&windows[1..], wider, Some(frame)));
+        frame.aggregates.iter_mut().for_each(|aggregate| aggregate.invocable.init());
+        frame.last = None;
+        let watchers = take(&mut frame.watchers);
+        result.inspect_err(|_| watchers.report(Outcome::Fail))
+    }
+
+    fn accumulate(&self, window: &Window, frame: &mut Frame) -> Result<()> {
+        frame.last = Some(self.event.id);
+        frame.watchers.merge(&self.event.watchers);
+        let context = context(self.event, self.cardinality);
+        let env = self.statement.env(&context, self.group, &window.name);
+        for aggregate in &mut frame.aggregates {
+            let args = aggregate.args.iter().map(|arg| self.statement.compute(arg, &env, self.event.data.parts()));
+            let args = args.collect::<Result<Vec<_>>>()?;
+            let added = aggregate.invocable.accumulate(&args.iter().collect::<Vec<_>>());
+            added.map_err(|error| error.into_err(aggregate, aggregate, None))?;
+        }
+        Ok(())
+    }
+
+    fn emit(&mut self, window: &Value<'static>, frame: Option<&Frame>) -> Result<()> {
+        let Self { statement, event, .. } = self;
+        let context = context(event, self.cardinality);
+        let aggrs = frame.map_or(&[][..], |frame| &frame.aggregates);
+        let env = Env { aggrs, ..statement.env(&context, self.group, window) };
+        let (value, meta) = event.data.parts();
+        let result = statement.compute(&statement.tree.stmt.target, &env, (value, meta))?;
+        if statement.holds(statement.tree.stmt.maybe_having.as_ref(), &env, (&result, meta))? {
+            let id = frame.and_then(|frame| frame.last).unwrap_or(event.id);
+            let watchers = frame.map_or(&event.watchers, |frame| &frame.watchers).clone();
+            let new = Event::new(id, (result.into_static(), meta.clone_static()).into(), event.ingest_ns);
+            self.out.push((Port::Out, Event { origin: event.origin.clone(), watchers, ..new }));
+        }
+        Ok(())
+    }
+}
+
+impl Frame {
+    fn merge(&mut self, closed: &Self) -> Result<()> {
+        if closed.last.is_none() {
+            return Ok(());
+        }
+        self.last = closed.last;
+        self.watchers.merge(&closed.watchers);
+        self.aggregates.iter_mut().zip(&closed.aggregates).try_for_each(|(own, other)| {
+            own.invocable.merge(&other.invocable).map_err(|error| error.into_err(other, other, None))
+        })
+    }
+}
+
+/// The part of a select that never changes.
+struct Statement {
+    tree: SelectStmt<'static>,
+    windows: Vec<Window>,
+}
+
+/// An event's value and metadata.
+type Data<'a, 'event> = (&'a Value<'event>, &'a Value<'event>);
+
+impl Statement {
+    fn follows_ticks(&self) -> bool {
+        self.windows.first().is_some_and(Window::follows_ticks)
+    }
+
+    fn new_frames(&self) -> Vec<Frame> {
+        let frame = |window: &Window| Frame {
+            progress: window.start.clone(),
+            aggregates: self.tree.aggregates.clone(),
+            last: None,
+            watchers: Watchers::default(),
+        };
+        self.windows.iter().map(frame).collect()
+    }
+
+    /// None if `where` refuses the event; several with `each`.
+    fn groups_of(&self, event: &Event, cardinality: usize) -> Result<Vec<Vec<Value<'static>>>> {
+        let context = context(event, cardinality);
+        let (value, meta) = event.data.parts();
+        if !self.holds(self.tree.stmt.maybe_where.as_ref(), &self.env(&context, &NULL, &NULL), (value, meta))? {
+            return Ok(Vec::new());
+        }
+        match &self.tree.stmt.maybe_group_by {
+            Some(group_by) => group_by.generate_groups(&context, value, meta),
+            None => Ok(vec![vec![Value::null()]]),
+        }
+    }
+
+    fn env<'a>(
+        &'a self,
+        context: &'a EventContext,
+        group: &'a Value<'static>,
+        window: &'a Value<'static>,
+    ) -> Env<'a, 'static> {
+        let consts = RunConsts { group, window, ..self.tree.consts.run() };
+        Env { context, consts, aggrs: &[], recursion_limit: tremor_script::recursion_limit() }
+    }
+
+    fn compute<'e>(&self, expression: &ImutExpr<'static>, env: &Env<'_, 'e>, data: Data<'_, 'e>) -> Result<Value<'e>> {
+        let locals = LocalStack::with_size(self.tree.locals);
+        Ok(expression.run(OPTIONS, env, data.0, &NULL, data.1, &locals)?.into_owned())
+    }
+
+    fn holds<'e>(&self, condition: Option<&ImutExpr<'static>>, env: &Env<'_, 'e>, data: Data<'_, 'e>) -> Result<bool> {
+        let Some(condition) = condition else { return Ok(true) };
+        let answer = self.compute(condition, env, data)?;
+        answer.as_bool().ok_or_else(|| query_guard_not_bool_err(&self.tree, condition, &answer))
+    }
+}
+
+fn context(event: &Event, cardinality: usize) -> EventContext<'_> {
+    let mut context = EventContext::new(event.ingest_ns, event.origin.as_deref());
+    context.cardinality = cardinality;
+    context
+}

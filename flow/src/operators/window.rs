@@ -1,0 +1,126 @@
+//! When a tumbling window closes: by count, by time, or when its script says so.
+
+use crate::event::Event;
+use crate::troy::error_at;
+use tremor_script::Result;
+use tremor_script::ast::{Script, WindowDefinition, WindowKind};
+use tremor_script::prelude::*;
+
+pub(super) struct Window {
+    /// The value of `window` in a select.
+    pub(super) name: Value<'static>,
+    pub(super) max_groups: usize,
+    definition: WindowDefinition<'static>,
+    /// How far a new group is.
+    pub(super) start: Progress,
+}
+
+/// How far the window of one group is.
+#[derive(Clone)]
+pub(super) enum Progress {
+    Count { size: u64, seen: u64 },
+    Time { interval: u64, end: Option<u64> },
+    State(Value<'static>),
+}
+
+/// What an event does to a window.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Close {
+    No,
+    /// The event is the first of the next window.
+    Before,
+    /// The event is the last of this window.
+    After,
+}
+
+impl Window {
+    pub(super) fn new(definition: WindowDefinition<'static>) -> Result<Self> {
+        if definition.kind != WindowKind::Tumbling {
+            return Err(error_at(&definition, "there are only tumbling windows"));
+        }
+        let settings = definition.params.render()?;
+        let start = match (settings.get_u64("size"), settings.get_u64("interval"), &definition.state) {
+            (Some(size), None, None) => Progress::Count { size, seen: 0 },
+            (None, Some(interval), None) => Progress::Time { interval, end: None },
+            (None, None, Some(state)) if definition.script.is_some() => Progress::State(state.clone()),
+            _ => {
+                let rule = "a window needs exactly one of: a number `size`, a number `interval`, `state` with a script";
+                return Err(error_at(&definition, rule));
+            }
+        };
+        let max_groups = settings.get_usize("max_groups").unwrap_or(usize::MAX);
+        Ok(Self { name: definition.id.clone().into(), max_groups, definition, start })
+    }
+
+    /// Whether time alone can close it.
+    pub(super) fn follows_ticks(&self) -> bool {
+        match self.start {
+            Progress::Count { .. } => false,
+            Progress::Time { .. } => self.definition.script.is_none(),
+            Progress::State(_) => self.definition.tick_script.is_some(),
+        }
+    }
+
+    pub(super) fn on_event(&self, progress: &mut Progress, event: &mut Event) -> Result<Close> {
+        progress.advance(self.definition.script.as_ref(), event)
+    }
+
+    /// Only for windows that follow ticks. Says whether the window closes.
+    pub(super) fn on_tick(&self, progress: &mut Progress, tick: &mut Event) -> Result<bool> {
+        let script = self.definition.tick_script.as_ref().filter(|_| matches!(progress, Progress::State(_)));
+        Ok(progress.advance(script, tick)? != Close::No)
+    }
+}
+
+impl Progress {
+    fn advance(&mut self, script: Option<&Script<'static>>, event: &mut Event) -> Result<Close> {
+        let ingest_ns = event.ingest_ns;
+        let mut number = |default| {
+            let Some(script) = script else { return Ok(default) };
+            let number = ask(script, event, &mut Value::null())?.as_u64();
+            number.ok_or_else(|| error_at(script, "the script of this window must give a whole number, 0 or more"))
+        };
+        match self {
+            Self::Count { size, seen } => {
+                *seen = seen.saturating_add(number(1)?);
+                let Some(rest) = seen.checked_sub(*size) else { return Ok(Close::No) };
+                *seen = rest;
+                Ok(Close::After)
+            }
+            Self::Time { interval, end } => {
+                let now = number(ingest_ns)?;
+                let is_over = end.take_if(|end| *end <= now).is_some();
+                end.get_or_insert(now.saturating_add(*interval));
+                Ok(if is_over { Close::Before } else { Close::No })
+            }
+            Self::State(state) => script.map_or(Ok(Close::No), |script| {
+                let rule = "the script of this window must give true, false, or two of these as [emit, include]";
+                decision(&ask(script, event, state)?).ok_or_else(|| error_at(script, rule))
+            }),
+        }
+    }
+}
+
+fn ask(script: &Script<'static>, event: &mut Event, state: &mut Value<'static>) -> Result<Value<'static>> {
+    let context = EventContext::new(event.ingest_ns, event.origin.as_deref());
+    event.data.rent_mut(|data| {
+        let (value, meta) = data.parts_mut();
+        Ok(match script.run(&context, AggrType::Emit, value, state, meta)? {
+            Return::Emit { value, .. } => value.into_static(),
+            Return::EmitEvent { .. } => value.clone_static(),
+            Return::Drop => Value::null(),
+        })
+    })
+}
+
+fn decision(answer: &Value) -> Option<Close> {
+    let (emit, include) = match answer.as_array().map(Vec::as_slice) {
+        Some([emit, include]) => (emit.as_bool()?, include.as_bool()?),
+        _ => (answer.as_bool()?, true),
+    };
+    Some(match (emit, include) {
+        (false, _) => Close::No,
+        (true, false) => Close::Before,
+        (true, true) => Close::After,
+    })
+}

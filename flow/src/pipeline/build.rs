@@ -1,0 +1,221 @@
+//! From statements to the graph. Nested pipelines become part of it. Streams, selects that change nothing, and nodes
+//! from which no output can be reached are left out.
+
+use super::{Counted, Node, Pipeline, Target};
+use crate::event::Port;
+use crate::operators::{self, Operator, Script};
+use crate::troy::{error_at, helper};
+use std::collections::HashMap;
+use std::mem::{replace, take};
+use tremor_script::Result;
+use tremor_script::ast::{
+    Helper, Ident, NodeId, OperatorDefinition, PipelineDefinition, Query, ScriptDefinition, SelectStmt, Stmt,
+};
+use tremor_script::errors::Error;
+use tremor_script::pos::Span;
+use tremor_script::prelude::*;
+
+impl Pipeline {
+    pub(crate) fn build(name: String, query: &Query<'static>) -> Result<Self> {
+        let mut graph = Graph::default();
+        let Ports { inputs, outputs } = graph.add_pipeline(query)?;
+        for (output, (_, vertex)) in outputs.iter().enumerate() {
+            graph.vertices[*vertex].state = State::Leads(vec![Target::Output(output)]);
+        }
+        let entries = inputs.iter().map(|(_, vertex)| graph.resolve(*vertex, &Port::In, query.extent()));
+        let entries = entries.collect::<Result<_>>()?;
+        let counted = |ports: Vec<_>| ports.into_iter().map(|(port, _)| Counted { port, events: 0 }).collect();
+        let (inputs, outputs, nodes) = (counted(inputs), counted(outputs), graph.nodes);
+        Ok(Self { name, inputs, outputs, errors: 0, entries, nodes, waiting: Vec::new(), emitted: Vec::new() })
+    }
+}
+
+#[derive(Default)]
+struct Graph {
+    vertices: Vec<Vertex>,
+    nodes: Vec<Node>,
+}
+
+struct Vertex {
+    state: State,
+    edges: Vec<Edge>,
+}
+
+enum State {
+    /// Not resolved yet. Without an operator it is a stream.
+    New(Option<Box<dyn Operator>>),
+    Resolving,
+    /// It has become the node with this number.
+    Node(usize),
+    /// It is left out, and its events go here.
+    Leads(Vec<Target>),
+}
+
+struct Edge {
+    from: Port,
+    to: (usize, Port),
+    statement: Span,
+}
+
+/// The ports of a pipeline with their vertices.
+#[derive(Default)]
+struct Ports {
+    inputs: Vec<(Port, usize)>,
+    outputs: Vec<(Port, usize)>,
+}
+
+/// What the statements of one pipeline can name.
+#[derive(Default)]
+struct Scope {
+    ports: Ports,
+    names: HashMap<String, Named>,
+}
+
+enum Named {
+    Vertex(usize),
+    Pipeline(Ports),
+}
+
+#[derive(Clone, Copy)]
+enum Side {
+    From,
+    Into,
+}
+
+impl Graph {
+    fn add(&mut self, operator: Option<Box<dyn Operator>>) -> usize {
+        self.vertices.push(Vertex { state: State::New(operator), edges: Vec::new() });
+        self.vertices.len() - 1
+    }
+
+    /// The vertex of a port, which is added if it is new.
+    fn port(&mut self, ports: &mut Vec<(Port, usize)>, port: Port) -> usize {
+        find(ports, &port).unwrap_or_else(|| {
+            let vertex = self.add(None);
+            ports.push((port, vertex));
+            vertex
+        })
+    }
+
+    fn add_pipeline(&mut self, query: &Query<'static>) -> Result<Ports> {
+        let mut helper = helper();
+        helper.scope = query.scope.clone();
+        let mut scope = Scope::default();
+        for (names, ports) in [(&query.from, &mut scope.ports.inputs), (&query.into, &mut scope.ports.outputs)] {
+            for name in names {
+                scope.names.insert(name.to_string(), Named::Vertex(self.port(ports, name.to_string().into())));
+            }
+        }
+        for statement in &query.stmts {
+            if let Stmt::SelectStmt(select) = statement {
+                self.add_select(select, &mut scope, &helper)?;
+            } else if let Some((name, created)) = self.create(statement, &mut helper)?
+                && scope.names.insert(name.to_owned(), created).is_some()
+            {
+                return Err(error_at(statement, format!("the name `{name}` is already used in this pipeline")));
+            }
+        }
+        Ok(scope.ports)
+    }
+
+    fn create<'a>(
+        &mut self,
+        statement: &'a Stmt<'static>,
+        helper: &mut Helper<'static, '_>,
+    ) -> Result<Option<(&'a str, Named)>> {
+        let unknown = |what: &str, id: &NodeId| error_at(statement, format!("the {what} `{id}` is not defined"));
+        let (name, operator) = match statement {
+            Stmt::StreamCreate(create) => (&create.id, None),
+            Stmt::OperatorCreate(create) => {
+                let found: Option<OperatorDefinition> = helper.get(&create.target)?;
+                let mut definition = found.ok_or_else(|| unknown("operator", &create.target))?;
+                definition.params.ingest_creational_with(&create.params)?;
+                (&create.id, Some(operators::create(&definition, helper)?))
+            }
+            Stmt::ScriptCreate(create) => {
+                let found: Option<ScriptDefinition> = helper.get(&create.target)?;
+                let mut definition = found.ok_or_else(|| unknown("script", &create.target))?;
+                definition.params.ingest_creational_with(&create.params)?;
+                (&create.id, Some(Box::new(Script::new(definition, helper)?) as Box<dyn Operator>))
+            }
+            Stmt::PipelineCreate(create) => {
+                let found: Option<PipelineDefinition> = helper.get(&create.target)?;
+                let definition = found.ok_or_else(|| unknown("pipeline", &create.target))?;
+                let ports = self.add_pipeline(&definition.to_query(&create.params, helper)?)?;
+                return Ok(Some((&create.alias, Named::Pipeline(ports))));
+            }
+            _ => return Ok(None),
+        };
+        Ok(Some((name, Named::Vertex(self.add(operator)))))
+    }
+
+    fn add_select(
+        &mut self,
+        select: &SelectStmt<'static>,
+        scope: &mut Scope,
+        helper: &Helper<'static, '_>,
+    ) -> Result<()> {
+        let (source, from) = self.endpoint(&select.stmt.from, Side::From, scope)?;
+        let to = self.endpoint(&select.stmt.into, Side::Into, scope)?;
+        let vertex = self.add(operators::select(select, helper)?);
+        let statement = select.extent();
+        self.vertices[source].edges.push(Edge { from, to: (vertex, Port::In), statement });
+        self.vertices[vertex].edges.push(Edge { from: Port::Out, to, statement });
+        Ok(())
+    }
+
+    fn endpoint(&mut self, (name, port): &(Ident, Ident), side: Side, scope: &mut Scope) -> Result<(usize, Port)> {
+        let port = Port::from(port.to_string());
+        let no_port = || error_at(name, format!("the pipeline `{name}` has no port `{port}`"));
+        let named = scope.names.get(name.as_str()).ok_or_else(|| not_created(name))?;
+        Ok(match (named, side) {
+            (Named::Pipeline(inner), Side::From) => (find(&inner.outputs, &port).ok_or_else(no_port)?, Port::Out),
+            (Named::Pipeline(inner), Side::Into) => (find(&inner.inputs, &port).ok_or_else(no_port)?, Port::In),
+            // `in/NAME` and `out/NAME` are further ports of this pipeline.
+            (_, Side::From) if name.as_str() == "in" && port != Port::Out => {
+                (self.port(&mut scope.ports.inputs, port), Port::Out)
+            }
+            (_, Side::Into) if name.as_str() == "out" && port != Port::In => {
+                (self.port(&mut scope.ports.outputs, port), Port::In)
+            }
+            (Named::Vertex(vertex), _) => (*vertex, port),
+        })
+    }
+
+    /// Where an event really goes that `statement` sends to this port of a vertex.
+    fn resolve(&mut self, vertex: usize, port: &Port, statement: Span) -> Result<Vec<Target>> {
+        let state = match replace(&mut self.vertices[vertex].state, State::Resolving) {
+            State::New(operator) => self.place(vertex, operator)?,
+            state => state,
+        };
+        let targets = match &state {
+            State::Node(node) => vec![Target::Node(*node, port.clone())],
+            State::Leads(targets) => targets.clone(),
+            _ => return Err(error_at(&statement, "this select closes a cycle; events in a pipeline go one way")),
+        };
+        self.vertices[vertex].state = state;
+        Ok(targets)
+    }
+
+    fn place(&mut self, vertex: usize, operator: Option<Box<dyn Operator>>) -> Result<State> {
+        let mut routes: HashMap<Port, Vec<Target>> = HashMap::new();
+        for Edge { from, to, statement } in take(&mut self.vertices[vertex].edges) {
+            routes.entry(from).or_default().extend(self.resolve(to.0, &to.1, statement)?);
+        }
+        Ok(match operator {
+            Some(operator) if routes.values().any(|targets| !targets.is_empty()) => {
+                self.nodes.push(Node { operator, routes: routes.into_iter().collect(), rank: vertex });
+                State::Node(self.nodes.len() - 1)
+            }
+            _ => State::Leads(routes.remove(&Port::Out).unwrap_or_default()),
+        })
+    }
+}
+
+fn find(ports: &[(Port, usize)], port: &Port) -> Option<usize> {
+    ports.iter().find(|(known, _)| known == port).map(|(_, vertex)| *vertex)
+}
+
+fn not_created(name: &Ident) -> Error {
+    error_at(name, format!("there is no stream, script, operator or pipeline `{name}`; create it before this select"))
+}

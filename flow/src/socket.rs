@@ -1,0 +1,160 @@
+//! The client of the task's app socket (docs/apps.md): keys, readiness, requests.
+
+use anyhow::{Context as _, Result, anyhow, ensure};
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use reqwest::header::{IF_MATCH, IF_NONE_MATCH};
+use reqwest::{Client, Method, RequestBuilder, Response, StatusCode};
+use serde::Deserialize;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+/// The worker itself answers within 40 s.
+const DEADLINE: Duration = Duration::from_secs(45);
+/// Tasks outlive their worker. A restarted worker opens the socket again within this time.
+const WORKER_RESTART: Duration = Duration::from_secs(10);
+const RETRY: Duration = Duration::from_millis(200);
+/// Less than the time after which the worker closes an idle connection.
+const IDLE: Duration = Duration::from_secs(2);
+
+pub(crate) struct AppSocket(Client);
+
+#[derive(Clone, Copy)]
+pub(crate) enum Consistency {
+    /// What the worker's control node knows.
+    Local,
+    /// Includes every write that was acknowledged before.
+    Strict,
+}
+
+impl Consistency {
+    fn query(self) -> [(&'static str, &'static str); 1] {
+        [("consistency", if matches!(self, Self::Local) { "local" } else { "linearizable" })]
+    }
+}
+
+pub(crate) struct Entry {
+    pub(crate) value: Vec<u8>,
+    revision: u64,
+}
+
+#[derive(Deserialize)]
+pub(crate) struct Page {
+    pub(crate) entries: Vec<Listed>,
+    pub(crate) more: bool,
+}
+
+#[derive(Deserialize)]
+pub(crate) struct Listed {
+    pub(crate) key: String,
+    value: String,
+    encoding: String,
+}
+
+impl Listed {
+    pub(crate) fn value(&self) -> Result<Vec<u8>> {
+        Ok(if self.encoding == "base64" { BASE64_STANDARD.decode(&self.value)? } else { self.value.clone().into() })
+    }
+}
+
+#[derive(Deserialize)]
+struct Problem {
+    code: String,
+    detail: String,
+    outcome: Option<String>,
+}
+
+impl From<Problem> for anyhow::Error {
+    fn from(Problem { detail, outcome, .. }: Problem) -> Self {
+        anyhow!("{detail}{}", if outcome.as_deref() == Some("unknown") { " (outcome unknown)" } else { "" })
+    }
+}
+
+#[derive(Deserialize)]
+struct AppRequest {
+    id: String,
+    name: String,
+}
+
+impl AppSocket {
+    pub(crate) fn open() -> Result<Self> {
+        let outside = "this works only in a cluster, and LONGSHORE_SOCKET is not set; try `longshore dev DIR`";
+        let path = PathBuf::from(std::env::var_os("LONGSHORE_SOCKET").context(outside)?);
+        let client = Client::builder().unix_socket(path).no_proxy().tls_built_in_root_certs(false);
+        Ok(Self(client.timeout(DEADLINE).pool_idle_timeout(IDLE).build()?))
+    }
+
+    pub(crate) async fn ready(&self) -> Result<()> {
+        send(self.0.post("http://app/v1/ready")).await??;
+        Ok(())
+    }
+
+    /// Waits a while for a request to the app, and answers it by its name.
+    pub(crate) async fn answer(&self, answer: impl Fn(&str) -> Result<String, String>) -> Result<()> {
+        let response = send(self.0.get("http://app/v1/requests")).await??;
+        if response.status() != StatusCode::NO_CONTENT {
+            let AppRequest { id, name } = response.json().await?;
+            let answer = answer(&name);
+            let url = format!("http://app/v1/requests/{id}/reply?failed={}", answer.is_err());
+            send(self.0.post(url).body(answer.unwrap_or_else(|why| why))).await??;
+        }
+        Ok(())
+    }
+
+    pub(crate) async fn get(&self, key: &str, consistency: Consistency) -> Result<Option<Entry>> {
+        let response = match send(self.request(Method::GET, key)?.query(&consistency.query())).await? {
+            // A task that the cluster does not know has the same code.
+            Err(problem) if problem.code == "not_found" && problem.detail.contains("no key") => return Ok(None),
+            answer => answer?,
+        };
+        let revision = response.headers().get("x-longshore-revision").context("the answer has no revision")?;
+        Ok(Some(Entry { revision: revision.to_str()?.parse()?, value: response.bytes().await?.into() }))
+    }
+
+    pub(crate) async fn put(&self, key: &str, value: Vec<u8>) -> Result<()> {
+        send(self.request(Method::PUT, key)?.body(value)).await??;
+        Ok(())
+    }
+
+    /// Writes or deletes a key if it is still as it was read. Says whether it was.
+    pub(crate) async fn replace(&self, key: &str, old: Option<&Entry>, new: Option<Vec<u8>>) -> Result<bool> {
+        let request = match new {
+            Some(value) => self.request(Method::PUT, key)?.body(value),
+            None if old.is_none() => return Ok(true),
+            None => self.request(Method::DELETE, key)?,
+        };
+        let request = match old {
+            Some(old) => request.header(IF_MATCH, old.revision),
+            None => request.header(IF_NONE_MATCH, "*"),
+        };
+        match send(request).await? {
+            Ok(_) => Ok(true),
+            Err(problem) if problem.code == "conflict" => Ok(false),
+            Err(problem) => Err(problem.into()),
+        }
+    }
+
+    pub(crate) async fn list(&self, prefix: &str, after: &str, consistency: Consistency) -> Result<Page> {
+        let request = self.0.get("http://app/v1/kv").query(&[("prefix", prefix), ("after", after)]);
+        Ok(send(request.query(&consistency.query())).await??.json().await?)
+    }
+
+    fn request(&self, method: Method, key: &str) -> Result<RequestBuilder> {
+        ensure!(!matches!(key, "" | "." | ".."), "'{key}' cannot be a key");
+        Ok(self.0.request(method, format!("http://app/v1/kv/{}", utf8_percent_encode(key, NON_ALPHANUMERIC))))
+    }
+}
+
+/// Repeats only what has surely not reached the worker.
+async fn send(request: RequestBuilder) -> Result<Result<Response, Problem>> {
+    let start = Instant::now();
+    loop {
+        match request.try_clone().context("the request to the worker is not valid")?.send().await {
+            Ok(response) if response.status().is_success() => return Ok(Ok(response)),
+            Ok(response) => return Ok(Err(response.json().await.context("cannot read the worker's answer")?)),
+            Err(error) if error.is_connect() && start.elapsed() < WORKER_RESTART => tokio::time::sleep(RETRY).await,
+            Err(error) if error.is_connect() => return Err(error.without_url()).context("cannot reach the worker"),
+            Err(error) => return Err(error.without_url()).context("no answer from the worker (outcome unknown)"),
+        }
+    }
+}

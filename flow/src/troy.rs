@@ -1,0 +1,40 @@
+//! From source files to syntax trees: the search path, the host's functions, arguments, and errors with their place.
+//!
+//! `tremor-script` keeps sources, modules and functions in globals. So a process loads one file.
+
+mod flows;
+mod functions;
+mod library;
+mod report;
+
+pub(crate) use flows::{Args, Flow, Program};
+pub(crate) use library::{Modules, Source};
+pub(crate) use report::{error_at, explain};
+
+use serde::de::DeserializeOwned;
+use tremor_script::ast::{Helper, Query};
+use tremor_script::prelude::*;
+
+/// Parses a file with the statements of one pipeline.
+pub(crate) fn query(source: &Source) -> anyhow::Result<Query<'static>> {
+    let (functions, aggregates) = functions::registries();
+    let parsed = tremor_script::Query::parse(&source.text, functions, aggregates).map_err(explain)?;
+    parsed.warnings.iter().for_each(|warning| report::warn(&warning.inner, &warning.msg));
+    Ok(parsed.query)
+}
+
+/// What `tremor-script` needs to look up definitions and to compute constants.
+pub(crate) fn helper() -> Helper<'static, 'static> {
+    let (functions, aggregates) = functions::registries();
+    Helper::new(functions, aggregates)
+}
+
+/// Reads settings out of a value of the language.
+pub(crate) fn from_value<T: DeserializeOwned>(value: &Value) -> serde_json::Result<T> {
+    serde_json::from_value(serde_json::to_value(value)?)
+}
+
+pub(crate) fn parse_json(text: impl Into<Vec<u8>>) -> anyhow::Result<Value<'static>> {
+    let mut text = text.into();
+    tremor_value::parse_to_value(&mut text).map(Value::into_static).map_err(|error| anyhow::anyhow!("{error}"))
+}

@@ -1,0 +1,128 @@
+//! The flows of a file, and how arguments get into them.
+
+use super::report::{explain, warn};
+use super::{Source, functions, helper, parse_json};
+use anyhow::{Context as _, Result, ensure};
+use std::collections::BTreeMap;
+use tremor_script::arena::Arena;
+use tremor_script::ast::optimizer::Optimizer;
+use tremor_script::ast::{ConnectStmt, CreateStmt, CreateTargetDefinition, FlowDefinition, ImutExpr};
+use tremor_script::deploy::Deploy;
+use tremor_script::lexer::{Lexer, Token};
+use tremor_script::pos::Span;
+use tremor_script::prelude::*;
+
+pub(crate) type Args = BTreeMap<String, serde_json::Value>;
+
+/// A parsed `.troy` file.
+pub(crate) struct Program(Deploy);
+
+/// A flow with its arguments filled in.
+pub(crate) struct Flow {
+    pub(crate) name: String,
+    pub(crate) creates: Vec<CreateStmt<'static>>,
+    pub(crate) connections: Vec<ConnectStmt>,
+}
+
+impl Flow {
+    fn new(name: &str, definition: FlowDefinition<'static>) -> Self {
+        Self { name: name.to_owned(), creates: definition.creates, connections: definition.connections }
+    }
+}
+
+impl Program {
+    pub(crate) fn parse(source: &Source) -> Result<Self> {
+        let (functions, aggregates) = functions::registries();
+        let parsed = Deploy::parse(&source.text, functions, aggregates).map_err(explain)?;
+        parsed.warnings.iter().for_each(|warning| warn(&warning.inner, &warning.msg));
+        Ok(Self(parsed))
+    }
+
+    pub(crate) fn definitions(&self) -> &BTreeMap<String, FlowDefinition<'static>> {
+        &self.0.deploy.scope.content.flows
+    }
+
+    /// The flows that `deploy` statements name.
+    pub(crate) fn deployed(&self) -> Vec<Flow> {
+        self.0.iter_flows().map(|deploy| Flow::new(&deploy.instance_alias, deploy.defn.clone())).collect()
+    }
+
+    pub(crate) fn warn_of_deploys(&self) {
+        for deploy in self.0.iter_flows() {
+            warn(deploy, "`deploy` is ignored in an app; start the flow with `longshore flow start`");
+        }
+    }
+
+    /// The kinds of all connectors that this file defines or creates.
+    pub(crate) fn connector_kinds(&self) -> Result<Vec<(String, Span)>> {
+        // The syntax tree lacks definitions that are never created.
+        let tokens = Lexer::new(Arena::io_get(self.0.aid)?, self.0.aid).tokenize_until_err();
+        let is_blank = |token: &Token| matches!(token, Token::Whitespace(_) | Token::NewLine | Token::SingleLineComment(_));
+        let tokens: Vec<_> = tokens.filter(|token| !is_blank(&token.value)).collect();
+        let defined = tokens.array_windows().filter_map(|[define, what, _name, _from, kind]| {
+            let (Token::Define, Token::Connector, Token::Ident(name, _)) = (&define.value, &what.value, &kind.value)
+            else {
+                return None;
+            };
+            Some((name.to_string(), kind.span))
+        });
+        let created = self.definitions().values().flat_map(|flow| &flow.creates).filter_map(|create| {
+            let CreateTargetDefinition::Connector(connector) = &create.defn else { return None };
+            Some((connector.builtin_kind.clone(), connector.extent()))
+        });
+        Ok(defined.chain(created).collect())
+    }
+
+    /// The arguments of a flow as `app.json` has them: with the default, or null if it must be given.
+    pub(crate) fn defaults(&self, flow: &str) -> Result<Args> {
+        let mut params = self.definition(flow)?.params.clone();
+        let helper = helper();
+        Optimizer::new(&helper).walk_definitional_args(&mut params).map_err(explain)?;
+        let mut defaults = Args::new();
+        for (name, default) in params.args.0 {
+            let default = default.map(|default| default.try_into_value(&helper)).transpose().map_err(explain)?;
+            if default.as_ref().is_some_and(Value::is_null) {
+                warn(&name, "null is no default in an app; this argument must be given at the start");
+            }
+            defaults.insert(name.to_string(), serde_json::to_value(default)?);
+        }
+        Ok(defaults)
+    }
+
+    pub(crate) fn flow(&self, name: &str, args: &Args) -> Result<Flow> {
+        let mut definition = self.definition(name)?.clone();
+        let params = &mut definition.params.args.0;
+        let known: Vec<String> = params.iter().map(|(name, _)| name.to_string()).collect();
+        let unknown: Vec<_> = args.keys().filter(|name| !known.contains(name)).collect();
+        ensure!(unknown.is_empty(), "flow '{name}' has no argument {}; it has {}", list(unknown), list(&known));
+        let mut missing = Vec::new();
+        for (name, value) in params {
+            if let Some(given) = args.get(name.as_str()) {
+                *value = Some(ImutExpr::literal(Box::new(name.meta().clone()), parse_json(given.to_string())?));
+            } else if value.is_none() {
+                missing.push(name.to_string());
+            }
+        }
+        ensure!(missing.is_empty(), "flow '{name}' needs the argument {}; add --arg NAME=VALUE", list(&missing));
+        pass_on_args(&mut definition).map_err(explain)?;
+        Ok(Flow::new(name, definition))
+    }
+
+    fn definition(&self, name: &str) -> Result<&FlowDefinition<'static>> {
+        let flows = self.definitions();
+        flows.get(name).with_context(|| format!("there is no flow '{name}'; the file has {}", list(flows.keys())))
+    }
+}
+
+/// Only `create … with` sees the flow's arguments. In a definition, `args` are the definition's own.
+fn pass_on_args(flow: &mut FlowDefinition<'static>) -> tremor_script::Result<()> {
+    let mut helper = helper();
+    Optimizer::new(&helper).walk_definitional_args(&mut flow.params)?;
+    let args = flow.params.render()?;
+    flow.creates.iter_mut().try_for_each(|create| create.with.substitute_args(&args, &mut helper))
+}
+
+fn list<'a>(names: impl IntoIterator<Item = &'a String>) -> String {
+    let quoted: Vec<String> = names.into_iter().map(|name| format!("'{name}'")).collect();
+    if quoted.is_empty() { "none".to_owned() } else { quoted.join(", ") }
+}

@@ -1,0 +1,41 @@
+//! The functions that tell a script where it runs.
+
+use std::env;
+use std::ops::RangeInclusive;
+use std::sync::{LazyLock, PoisonError};
+use tremor_script::prelude::*;
+use tremor_script::registry::FResult;
+use tremor_script::{FN_REGISTRY, TremorFn};
+
+static REGISTRIES: LazyLock<(Registry, AggrRegistry)> = LazyLock::new(|| {
+    let instance = env::var("LONGSHORE_INSTANCE").unwrap_or_else(|_| "tremor".to_owned());
+    let node: u64 = env::var("LONGSHORE_SHORT_ID").ok().and_then(|id| id.parse().ok()).unwrap_or(0);
+    // Modules are always parsed with the global registry.
+    let mut registry = FN_REGISTRY.write().unwrap_or_else(PoisonError::into_inner);
+    for (module, name, value) in [("system", "instance", Value::from(instance)), ("cluster", "node_id", node.into())] {
+        registry.insert(TremorFnWrapper::new(module.to_owned(), name.to_owned(), Box::new(Fixed(value))));
+    }
+    (registry.clone(), tremor_script::aggr_registry())
+});
+
+pub(super) fn registries() -> &'static (Registry, AggrRegistry) {
+    &REGISTRIES
+}
+
+/// Not marked as constant: a default of an argument would get the value of the machine that packs.
+#[derive(Clone)]
+struct Fixed(Value<'static>);
+
+impl TremorFn for Fixed {
+    fn invoke<'event>(&self, _: &EventContext, _: &[&Value<'event>]) -> FResult<Value<'event>> {
+        Ok(self.0.clone())
+    }
+
+    fn boxed_clone(&self) -> Box<dyn TremorFn> {
+        Box::new(self.clone())
+    }
+
+    fn arity(&self) -> RangeInclusive<usize> {
+        0..=0
+    }
+}

@@ -1,0 +1,30 @@
+//! Errors and warnings with file, line and the marked place.
+
+use super::library::file_of;
+use crate::log::say;
+use anyhow::anyhow;
+use std::fmt::Display;
+use tremor_script::errors::{Error, error_generic};
+use tremor_script::highlighter::Dumb;
+use tremor_script::prelude::*;
+
+/// `main.troy:3:7: what is wrong`, and below it the lines of the source.
+pub(crate) fn explain(error: Error) -> anyhow::Error {
+    let (Some(outer), inner) = error.context() else { return anyhow!("{error}") };
+    let marked = Dumb::error_to_string(&error).unwrap_or_default();
+    let marked = marked.strip_prefix("Error: \n").unwrap_or(&marked).trim_end();
+    anyhow!("{}: {error}\n{marked}", place(&inner.unwrap_or(outer)))
+}
+
+pub(crate) fn error_at(at: &impl Ranged, message: impl Display) -> Error {
+    error_generic(at, at, &message)
+}
+
+pub(super) fn warn(at: &impl Ranged, message: &str) {
+    say(format_args!("warning: {}: {message}", place(at)));
+}
+
+fn place(at: &impl Ranged) -> String {
+    let file = file_of(at.aid()).unwrap_or_else(|| "a module".into());
+    format!("{}:{}:{}", file.display(), at.s().line(), at.s().column())
+}

@@ -1,0 +1,98 @@
+//! Pause, resume, drain, the end of the input, and what acknowledgements do.
+
+use crate::running::{JSON_LINES, PASS, Running, connector, main_flow, through};
+use rustix::process::Signal;
+use serde_json::json;
+use std::time::Duration;
+
+/// A pipeline with one operator. What that holds back becomes "overflow".
+fn operator(definition: &str) -> String {
+    format!(
+        "define operator o from {definition} end; create operator o; select event from in into o;
+         select event from o into out; select \"overflow\" from o/overflow into err;"
+    )
+}
+
+#[test]
+fn a_pause_stops_sources_and_a_stop_delivers_what_is_under_way() {
+    let mut flow = Running::flow(&[
+        connector("beat", "metronome", r#"config = {"interval": 5000000}"#),
+        connector("kept", "file", &format!(r#"{JSON_LINES}, config = {{"path": "kept", "mode": "append"}}"#)),
+        through("beat", "direct", PASS, "io"),
+        through("beat", "batched", &operator("generic::batch with count = 1000000"), "kept"),
+    ]);
+    flow.wait_events(3);
+    flow.signal(Signal::USR1);
+    let paused = flow.wait(|flow| {
+        let before = flow.events().len();
+        std::thread::sleep(Duration::from_millis(500));
+        (flow.events().len() == before).then_some(before)
+    });
+    flow.signal(Signal::USR2);
+    flow.wait_events(paused + 3);
+    assert_eq!(flow.file("kept"), "");
+    flow.signal(Signal::TERM);
+    assert_eq!(flow.end(0), "");
+    assert!(flow.events().iter().enumerate().all(|(number, event)| event["id"] == number));
+    assert_eq!(flow.file("kept"), flow.file("out"));
+}
+
+#[test]
+fn a_flow_ends_after_its_input_and_its_last_window() {
+    let count = "define window w from tumbling with interval = 300000000 end;
+                 select aggr::stats::count() from in[w] into out;";
+    let file = |name, mode| {
+        connector(name, "file", &format!(r#"{JSON_LINES}, config = {{"path": "{name}", "mode": "{mode}"}}"#))
+    };
+    let statements = [
+        file("numbers", "read"),
+        file("twin", "write"),
+        through("numbers", "a", PASS, "twin"),
+        through("numbers", "b", count, "io"),
+    ];
+    let numbers: String = (0..30_000).map(|number| format!("{number}\n")).collect();
+    let files =
+        [("main.troy", &*main_flow(&statements.concat())), ("numbers", &format!("no json\n{}", numbers.trim_end()))];
+    let mut flow = Running::start(&["run", "main.troy"], &files);
+    assert!(flow.end(0).starts_with("error: connector main::numbers: "));
+    assert!(flow.file("twin") == numbers);
+    assert_eq!(flow.events().iter().map(|count| count.as_u64().unwrap()).sum::<u64>(), 30_000);
+}
+
+#[test]
+fn failed_deliveries_make_operators_hold_events_back() {
+    for kind in ["qos::backpressure with steps = [600000]", "qos::percentile with step_down = 1.0"] {
+        let mut flow = Running::flow(&[
+            // This codec takes only lists.
+            connector("picky", "stdio", r#"codec = "csv""#),
+            through("io", "p", &operator(&format!("{kind}, timeout = 600000000000")), "picky/stderr"),
+            "connect /pipeline/p/err to /connector/io;".to_owned(),
+        ]);
+        for (line, logged) in [("[\"first\"]", "first"), ("[\"second\"]", "second"), ("3", "cannot encode")] {
+            flow.send(line);
+            flow.wait(|flow| flow.file("log").contains(logged).then_some(()));
+        }
+        flow.send("[4]\n[5]");
+        assert_eq!(flow.wait_events(1)[0], "overflow", "{kind}");
+    }
+}
+
+#[test]
+fn metrics_count_the_events_of_a_pipeline_and_exit_ends_the_flow() {
+    let seen = "select event.tags from in where event.fields.count == 2 into out;";
+    let mut flow = Running::flow(&[
+        "define connector m from metrics; create connector m; define connector exit from exit; create connector exit;"
+            .to_owned(),
+        through(
+            "io",
+            "odd",
+            "\n#!config metrics_interval_s = 1\nselect event from in where event % 2 == 1 into out;",
+            "io/stderr",
+        ),
+        through("m", "seen", seen, "io"),
+        "connect /pipeline/seen to /connector/exit;".to_owned(),
+    ]);
+    flow.send("1\n2\n3");
+    flow.end(0);
+    assert_eq!(flow.events()[0], json!({"pipeline": "main::odd", "node": "out", "direction": "output", "port": "out"}));
+}

@@ -1,0 +1,8 @@
+//! Tests of the built `longshore-flow`, without a cluster. Those with one are in the workspace's `tests/e2e/troy.rs`.
+#![allow(clippy::unwrap_used)]
+
+mod life;
+mod mistakes;
+mod network;
+mod queries;
+mod running;

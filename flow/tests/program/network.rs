@@ -1,0 +1,120 @@
+//! The TCP and HTTP connectors.
+
+use crate::running::{JSON_LINES, PASS, PATIENCE, Running, connector, main_flow, through};
+use rustix::process::Signal;
+use serde_json::json;
+use std::io::{BufRead, BufReader, Write, read_to_string};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::sync::atomic::{AtomicU8, Ordering};
+use std::time::Duration;
+
+/// A loopback address that no other test uses.
+fn address() -> SocketAddr {
+    static NEXT: AtomicU8 = AtomicU8::new(1);
+    let [.., high, low] = std::process::id().to_be_bytes();
+    ([127, high | 0x80, low, NEXT.fetch_add(1, Ordering::Relaxed)], 14242).into()
+}
+
+fn tcp(name: &str, kind: &str, address: SocketAddr) -> String {
+    connector(name, kind, &format!(r#"{JSON_LINES}, config = {{"url": "{address}"}}"#))
+}
+
+fn connect(flow: &mut Running, address: SocketAddr) -> TcpStream {
+    let stream = flow.wait(|_| TcpStream::connect(address).ok());
+    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream
+}
+
+/// Sends a text, closes its side, and reads all of the answer.
+fn ask(flow: &mut Running, address: SocketAddr, text: &str) -> String {
+    let mut stream = connect(flow, address);
+    stream.write_all(text.as_bytes()).and_then(|()| stream.shutdown(Shutdown::Write)).unwrap();
+    read_to_string(stream).unwrap()
+}
+
+#[test]
+fn a_tcp_peer_that_does_not_read_holds_up_only_itself() {
+    let address = address();
+    let mut flow = Running::flow(&[tcp("server", "tcp_server", address), through("server", "echo", PASS, "server")]);
+    let mut deaf = connect(&mut flow, address);
+    deaf.set_write_timeout(Some(Duration::from_millis(500))).unwrap();
+    let line = format!("\"{}\"\n", "x".repeat(10_000));
+    assert!((0..10_000).any(|_| deaf.write_all(line.as_bytes()).is_err()), "the flow has taken 100 MB");
+    assert_eq!(ask(&mut flow, address, "1\nbroken\n[2]"), "1\n[2]\n");
+    drop(deaf);
+    let _idle = connect(&mut flow, address);
+    flow.signal(Signal::TERM);
+    flow.end(0);
+}
+
+#[test]
+fn events_wait_for_a_tcp_server_and_pass_by_one_that_is_down() {
+    let (late, never) = (address(), address());
+    let turns = r#"define operator o from qos::roundrobin with outputs = ["a", "b"] end; create operator o;
+                   select event from in into o; select event from o/a into out; select event from o/b into out/b;"#;
+    let mut flow = Running::flow(&[
+        tcp("late", "tcp_client", late),
+        tcp("never", "tcp_client", never),
+        through("io", "p", turns, "late"),
+        "connect /pipeline/p/b to /connector/never;".to_owned(),
+    ]);
+    for logged in [format!("cannot connect to {late}"), "the server has closed it".to_owned()] {
+        flow.wait(|flow| flow.file("log").contains(&logged).then_some(()));
+        flow.send("1\n2\n3");
+        let listener = TcpListener::bind(late).unwrap();
+        listener.set_nonblocking(true).unwrap();
+        let (stream, _) = flow.wait(|_| listener.accept().ok());
+        drop(listener);
+        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        assert_eq!(BufReader::new(stream).lines().take(3).map(Result::unwrap).collect::<Vec<_>>(), ["1", "2", "3"]);
+    }
+    flow.signal(Signal::TERM);
+    flow.end(0);
+}
+
+#[test]
+fn an_http_request_is_answered_by_the_acknowledgement_of_its_event() {
+    let address = address();
+    let sum = "define window w from tumbling with interval = 1000000 end;
+               select aggr::stats::sum(event.n) from in[w] where event.n > 0 into out;";
+    let server = connector("server", "http_server", &format!(r#"config = {{"url": "http://{address}"}}"#));
+    let mut flow = Running::flow(&[server, through("server", "p", sum, "io")]);
+    for (body, status) in [(r#"{"n": 5}"#, 202), (r#"{"n": 0}"#, 202), ("{}", 500), ("{", 400)] {
+        let head = format!("POST / HTTP/1.1\r\nContent-Type: application/json\r\nContent-Length: {}", body.len());
+        let answer = ask(&mut flow, address, &format!("{head}\r\n\r\n{body}"));
+        assert!(answer.starts_with(&format!("HTTP/1.1 {status}")), "{body}: {answer}");
+        assert_eq!(flow.events(), [5.0]);
+    }
+}
+
+/// Standard input → TCP client → TCP server → HTTP client → HTTP server, and all the way back.
+#[test]
+fn clients_and_servers_talk_over_tls_and_replies_find_their_connection() {
+    let (inner, outer) = (address(), address());
+    let made = rcgen::generate_simple_self_signed([inner.ip().to_string(), "dock".to_owned()]).unwrap();
+    let tls = r#""tls": {"cert": "cert.pem", "key": "key.pem"}"#;
+    let trust = r#""tls": {"cafile": "cert.pem", "domain": "dock"}"#;
+    let answer = r#"define script s script
+        let $http_server.response = {"status": 418}; [event + 1, $http_server.request.headers.authorization[0]]
+      end; create script s; select event from in into s; select event from s into out;"#;
+    let statements = [
+        connector("a", "tcp_client", &format!(r#"{JSON_LINES}, config = {{"url": "{outer}", {trust}}}"#)),
+        connector("b", "tcp_server", &format!(r#"{JSON_LINES}, config = {{"url": "{outer}", {tls}}}"#)),
+        connector("c", "http_client", &format!(r#"config = {{"url": "{inner}", "auth": {{"bearer": "t"}}, {trust}}}"#)),
+        connector("d", "http_server", &format!(r#"config = {{"url": "https://{inner}", {tls}}}"#)),
+        through("io", "p1", PASS, "a"),
+        through("b", "p2", PASS, "c"),
+        through("d", "p3", answer, "d"),
+        through("c", "p4", "select [$http_client.response.status, event] from in into out;", "b"),
+        through("a", "p5", PASS, "io"),
+    ];
+    let (cert, key) = (made.cert.pem(), made.signing_key.serialize_pem());
+    let files = [("main.troy", &*main_flow(&statements.concat())), ("cert.pem", &cert), ("key.pem", &key)];
+    let mut flow = Running::start(&["run", "main.troy"], &files);
+    (0..500).for_each(|number| flow.send(&number.to_string()));
+    let mut events = flow.wait_events(500);
+    events.sort_by_key(|event| event[1][0].as_u64());
+    assert_eq!(events, (1..=500).map(|number| json!([418, [number, "Bearer t"]])).collect::<Vec<_>>());
+    flow.signal(Signal::TERM);
+    flow.end(0);
+}

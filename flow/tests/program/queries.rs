@@ -1,0 +1,20 @@
+//! The cases in `tests/queries`. Comments in each file give its input, its output, and parts of its log.
+
+use crate::running::Running;
+use serde_json::Value;
+
+#[test]
+fn queries_give_the_output_that_their_files_name() {
+    for entry in std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/queries")).unwrap() {
+        let path = entry.unwrap().path().display().to_string();
+        let text = std::fs::read_to_string(&path).unwrap();
+        let marked = |mark: &'static str| text.lines().filter_map(move |line| line.strip_prefix(mark));
+        let mut query = Running::start(&["query", &path, "--clock", marked("# clock: ").next().unwrap_or("1")], &[]);
+        marked("# in: ").for_each(|line| query.send(line));
+        let log = query.close_input().end(0);
+        let expected: Vec<Value> = marked("# out: ").map(|line| serde_json::from_str(line).unwrap()).collect();
+        assert_eq!(query.events(), expected, "{path}: {log}");
+        assert!(marked("# log: ").all(|part| log.contains(part)), "{path}: {log}");
+        assert_eq!(log.matches("error: ").count(), marked("# log: ").count(), "{path}: {log}");
+    }
+}
