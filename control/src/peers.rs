@@ -72,7 +72,7 @@ struct Shared {
     options: PeersOptions,
     table: Table,
     known: watch::Sender<BTreeMap<NodeId, Vec<ClusterUri>>>,
-    /// Control nodes whose own credential was revoked.
+    /// Control nodes that must not be talked to, and why.
     banned: watch::Sender<BTreeMap<NodeId, &'static str>>,
     /// Answers the classes that begin with `raft.`. `None` before the start is complete and after the stop.
     raft: Mutex<Option<Arc<dyn Service>>>,
