@@ -10,7 +10,7 @@ mod forward;
 mod kv;
 mod node;
 mod remote;
-mod task;
+pub(crate) mod task;
 mod token;
 
 pub(crate) use app::app;

@@ -16,7 +16,8 @@
 //! | `/v1/instances`, `/v1/instances/I`, `/v1/instances/I/stop`, `…/pause`, `…/resume` | GET; GET; POST |
 //! | `/v1/instances/I/upgrade`, `…/rollback` | POST `{to, batch, max_failures, deadline_ms}` |
 //! | `/v1/tasks/T/restart`, `…/stop` | POST |
-//! | `/v1/tasks?instance=&node=`, `/v1/tasks/T`, `/v1/tasks/T/logs?follow=&tail=` | GET |
+//! | `/v1/tasks?instance=&node=`, `/v1/tasks/T` | GET |
+//! | `/v1/tasks/T/logs`, `/v1/instances/I/logs`, both `?follow=&tail=&run=&where=&format=` | GET |
 //! | `/v1/credentials`, `/v1/credentials/C`, `/v1/credentials/C/rotate`, `…/finish?force=`, `…/revoke` | GET, POST `{verifier, node}`; GET; POST `{verifier}`; POST |
 //! | `/v1/tokens`, `/v1/tokens/T` | GET, POST `{name, scope, expires_in_ms, uses}`; DELETE |
 //! | `/v1/kv?prefix=&after=&limit=`, `/v1/kv/KEY?lease=` | GET; GET, PUT, DELETE (raw bodies) |
@@ -40,6 +41,7 @@ mod events;
 mod health;
 mod instances;
 mod leases;
+mod logs;
 mod metrics;
 mod nodes;
 mod read;
@@ -66,7 +68,7 @@ use crate::services::kv::Kv;
 use crate::services::snapshot_schedule::Schedule;
 use crate::services::upgrade::ControlPrograms;
 use crate::sessions::{CredentialUsage, WorkerDialler};
-use crate::workers::{FanOut, Proxies, WorkerRouter};
+use crate::workers::{FanOut, Logs, Proxies, WorkerRouter};
 use axum::Router;
 use axum::middleware::from_fn_with_state;
 use axum::response::Response;
@@ -89,6 +91,7 @@ pub(crate) struct Context {
     pub(crate) proxies: Proxies,
     pub(crate) router: WorkerRouter,
     pub(crate) fan_out: FanOut,
+    pub(crate) logs: Logs,
     pub(crate) kv: Kv,
     pub(crate) blobs: Blobs,
     pub(crate) replication: Arc<Replication>,
@@ -137,7 +140,8 @@ pub(crate) fn router(context: Arc<Context>, guard: access::Guard) -> Router {
         .route("/v1/tasks/{task}/stop", post(tasks::stop))
         .route("/v1/tasks", get(tasks::list))
         .route("/v1/tasks/{task}", get(tasks::show))
-        .route("/v1/tasks/{task}/logs", get(tasks::logs))
+        .route("/v1/tasks/{task}/logs", get(logs::of_task))
+        .route("/v1/instances/{instance}/logs", get(logs::of_instance))
         .route("/v1/credentials", get(credentials::list).post(credentials::create))
         .route("/v1/credentials/{credential}", get(credentials::show))
         .route("/v1/credentials/{credential}/rotate", post(credentials::rotate))

@@ -4,6 +4,7 @@
 //! attach ─▶ decides who owns a worker that has come ─▶ proxy: its session, orders and reports (one actor per worker)
 //! fanout ─▶ requests ─▶ route ─▶ the worker's session, here or at its owner
 //! redirect, drain: send workers to other control nodes
+//! logs: merges the output of tasks
 //! machines: what the workers say of their machines
 //! ```
 //!
@@ -12,6 +13,7 @@
 mod attach;
 mod drain;
 mod fanout;
+mod logs;
 mod machines;
 mod ownership;
 mod proxy;
@@ -22,6 +24,7 @@ mod route;
 pub(crate) use attach::Attaching;
 pub(crate) use drain::Drain;
 pub(crate) use fanout::{Answer, Event, FanOut, Question};
+pub(crate) use logs::{Follow, LogContent, LogItem, LogReader, LogSelection, Logs};
 pub(crate) use machines::machines;
 pub(crate) use ownership::follow;
 pub(crate) use proxy::{Attached, Proxies, ProxyOptions, WorkerConnection};

@@ -1,9 +1,10 @@
 //! `longshore task`: what runs on the workers.
 
+pub(crate) mod logs;
+
 use super::{Remote, items, node};
-use crate::args::task::{Logs, Task};
-use crate::client::{Call, path, query};
-use crate::error::{Exit, Failed};
+use crate::args::task::Task;
+use crate::client::{Call, path};
 use crate::output::{self, Table, cell};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -21,7 +22,7 @@ pub(crate) async fn task(remote: &Remote, args: Task) -> anyhow::Result<()> {
         }
         Task::Restart { task } => change(remote, &task, "restart", "restarting").await,
         Task::Stop { task } => change(remote, &task, "stop", "stopping").await,
-        Task::Logs(args) => logs(remote, &args).await,
+        Task::Logs(args) => logs::logs(remote, &args).await,
     }
 }
 
@@ -101,19 +102,4 @@ pub(super) fn summary(instance: &Value) -> String {
     others.retain(|_, count| *count > 0);
     let others: String = others.iter().map(|(state, count)| format!(", {count} {state}")).collect();
     format!("{running}/{all} running{others}")
-}
-
-async fn logs(remote: &Remote, args: &Logs) -> anyhow::Result<()> {
-    let tail = args.tail.map(|tail| tail.to_string());
-    let query = query(&[("follow", args.follow.then_some("true")), ("tail", tail.as_deref())]);
-    let mut answer = remote.client.open(Call::get(path("/v1/tasks/{}/logs", &[&args.task]) + &query)).await?;
-    let broken = |_| {
-        let what =
-            format!("the output of {} was cut off: the connection to its worker or to the API has ended", args.task);
-        Failed::new(Exit::Unreachable, format!("{what}; run the command again"))
-    };
-    while let Some(chunk) = answer.chunk().await.map_err(broken)? {
-        output::raw(&chunk)?;
-    }
-    Ok(())
 }

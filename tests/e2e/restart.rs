@@ -2,10 +2,9 @@
 
 use crate::boxes::Middlebox;
 use crate::cluster::{Cluster, Reach};
-use crate::process::{BINARY, Process, stderr, wait_for};
+use crate::process::{BINARY, Process, wait_for};
 use crate::single::{Single, TCP_PORT};
 use serde_json::Value;
-use std::io::{BufRead as _, BufReader};
 use std::net::SocketAddr;
 
 #[test]
@@ -71,28 +70,6 @@ fn workers_find_control_nodes_at_new_addresses() {
     assert_eq!(identities(&cluster), nodes, "nodes keep their ids and short ids");
     let status = cluster.cli(0).json(&["cluster", "status"]);
     assert!(!status["members"].to_string().contains(&old), "{status}");
-}
-
-#[test]
-fn a_broken_log_stream_is_reported() {
-    let mut cluster = Cluster::start(1, Reach::All);
-    cluster.run_app("greeter", &[]);
-    let task = wait_for("the task to run", || {
-        let tasks = cluster.cli(0).try_json(&["task", "list"])?;
-        let running = tasks[0]["state"] == "running";
-        tasks[0]["task"].as_str().filter(|_| running).map(str::to_owned).ok_or_else(|| tasks.to_string())
-    });
-    let mut follower = cluster.cli(0).spawn(&["task", "logs", &task, "--follow"]);
-    let mut first = String::new();
-    BufReader::new(follower.stdout.take().unwrap()).read_line(&mut first).unwrap();
-    assert!(first.contains("hello from worker-1"), "{first}");
-    cluster.workers[0].kill();
-    let output = follower.wait_with_output().unwrap();
-    assert_eq!(output.status.code(), Some(6), "{}", stderr(&output));
-    assert!(stderr(&output).contains("cut off"), "{}", stderr(&output));
-    // A task outlives its worker.
-    cluster.workers[0].start(&[]);
-    stop_greeter(&cluster);
 }
 
 #[test]

@@ -8,7 +8,7 @@
 //! | client → control node | `kv` | | |
 //! | caller of the API, about one worker → control node | | | `forward`, `file.read` |
 //! | client, control node → a worker that is named | `echo` | | |
-//! | control node → a worker that is named | `ask`, `more`, `stop` | | `logs`, `forward`, `file.read` |
+//! | control node → a worker that is named | `ask`, `more`, `stop`, `logs` | | `forward`, `file.read` |
 //! | control node → control node | `leaving`, `superseded`, `credential_use`, `node_summaries`, `upgrade`, `raft.*` | | `tunnel`, `blob.*`, `file.get`, `raft.snapshot` |
 //!
 //! A request that names a worker is passed on until it reaches that worker, and is answered by the worker's apps there. So a
@@ -46,7 +46,7 @@ pub const CUT_OFF: &str = "cut_off";
 pub const NEW_SECRET: &str = "new_secret";
 /// An archive for a worker. [`ArchiveHead`](crate::worker::ArchiveHead), then its bytes; the receiver finishes when it has stored them.
 pub const ARCHIVE: &str = "archive";
-/// Output of a task. [`LogRequest`](crate::worker::LogRequest); the worker sends the output.
+/// Output of a task. [`LogRequest`](crate::log::LogRequest) → [`LogPage`](crate::log::LogPage).
 pub const LOGS: &str = "logs";
 /// A TCP connection to a port of the worker's machine. [`Forward`](crate::worker::Forward).
 pub const FORWARD: &str = "forward";
@@ -66,7 +66,7 @@ pub const STOP: &str = "stop";
 
 /// Whether only control nodes may send this class to a worker.
 pub fn is_for_control_nodes(class: &str) -> bool {
-    [ASK, MORE, STOP].contains(&class)
+    [ASK, MORE, STOP, LOGS].contains(&class)
 }
 
 /// A connection inside a stream. From a worker: the [`NodeId`](crate::NodeId) of the control node to reach. Between control

@@ -208,18 +208,3 @@ pub struct Forward {
     /// The worker does not connect. It finishes the stream if it allows the port, and otherwise resets it.
     pub only_check: bool,
 }
-
-/// Which part of a task's output. The answer is text: `TIME RUN STREAM F|P TEXT` for each line, where TIME is as in RFC 3339 with
-/// milliseconds, STREAM is `stdout`, `stderr` or `event` (a sentence about the run), and `P` marks a part without its end of line.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LogRequest {
-    /// The task.
-    pub task: TaskId,
-    /// Only the last lines, this many; `None` for all that are kept.
-    pub tail: Option<u64>,
-    /// Go on with new output until the task has ended or the stream is reset.
-    pub follow: bool,
-    /// Only this run of the task, from 1.
-    #[serde(default)]
-    pub run: Option<u32>,
-}

@@ -11,14 +11,14 @@ use longshore_wire::handshake::{
 };
 use longshore_wire::info::NodeInfo;
 use longshore_wire::kv::{KvRequest, WriteId};
+use longshore_wire::log::LogRequest;
 use longshore_wire::peer::{
     AskReadIndex, Confirm, Confirmed, CredentialReport, CredentialUse, CredentialUseRequest, Join, NodeHealth,
     ReadIndex, SnapshotStream, Tunnel,
 };
 use longshore_wire::task::{NodeState, TaskSpec, TaskState, TaskStatus};
 use longshore_wire::worker::{
-    Accepted, ArchiveHead, Attach, AttachReply, Forward, Lease, LogRequest, Moved, Order, OwnerOrder, Report,
-    ReportReply, TaskKv,
+    Accepted, ArchiveHead, Attach, AttachReply, Forward, Lease, Moved, Order, OwnerOrder, Report, ReportReply, TaskKv,
 };
 use longshore_wire::{
     ClusterUri, Code, Digest, Epoch, Failure, Generation, Labels, NodeId, RequestId, Role, ShortId, Slot, TaskId,
@@ -205,7 +205,7 @@ fn the_fields_of_what_a_worker_gets() {
     check("### Orders", &OwnerOrder { epoch, order: Order::DropArchives { digests: Vec::new() } });
     check("### Archive", &ArchiveHead { epoch, digest, size: 1 });
     check("### Lease", &Lease { tasks: vec![], index: 1 });
-    check("### Logs", &LogRequest { task: TaskId(String::new()), tail: None, follow: false, run: None });
+    check("### Logs", &LogRequest { task: TaskId(String::new()), tail: None, from: None, run: None, bytes: 1 });
     check("### Moved", &Moved { owner: id(), name: String::new(), addresses: Vec::new() });
     check("### New secrets", &NewSecret { secret: 1, salt: Vec::new(), iterations: 1 });
     assert_eq!(names("### New secrets", "own"), fields(&OwnSecret { secret: 1, verifier: Vec::new() }));

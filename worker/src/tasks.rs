@@ -15,7 +15,7 @@ mod guard;
 mod janitor;
 mod lease;
 mod log;
-pub(crate) mod log_stream;
+mod log_page;
 mod machine;
 mod passage;
 mod process;
@@ -37,19 +37,21 @@ use crate::status::StatusKeeper;
 use crate::users::Users;
 use archives::Archives;
 use guard::link::GuardLink;
+use longshore_wire::log::{LogPage, LogRequest};
 use longshore_wire::task::TaskStatus;
 use longshore_wire::worker::Order;
 use longshore_wire::{Code, Epoch, Failure, TaskId};
 use std::io;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 
 /// Orders that wait for the actor: as many as a session lets be in flight.
 const QUEUE: usize = 1024;
 /// From SIGTERM to SIGKILL.
 pub(crate) const STOP_GRACE: Duration = Duration::from_secs(10);
+/// Pages of logs that are read at a time: readers must leave threads for the files of tasks.
+static LOG_READERS: Semaphore = Semaphore::const_new(4);
 
 /// What the supervisor works with.
 pub(crate) struct Context {
@@ -125,10 +127,20 @@ impl Supervisor {
         self.statuses.clone()
     }
 
-    /// The folder of a task's log, also after its end; `None` when nothing of the task is here.
-    pub(crate) fn log(&self, task: &TaskId) -> Option<PathBuf> {
-        let folder = self.context.folder.task(task);
-        (check_task_id(task) && folder.exists()).then(|| folder.join(log::FOLDER))
+    /// A page of a task's log, also after its end.
+    ///
+    /// # Errors
+    /// [`Code::NotFound`] when there is no such log.
+    pub(crate) async fn read_log(&self, request: LogRequest) -> Result<LogPage, Failure> {
+        let missing = Failure::new(Code::NotFound, format!("this worker has no output of task '{}'", request.task));
+        if !check_task_id(&request.task) {
+            return Err(missing);
+        }
+        let folder = self.context.folder.task(&request.task).join(log::FOLDER);
+        let _turn = LOG_READERS.acquire().await;
+        let page = blocking(move || log_page::read(&folder, &request)).await;
+        page.map_err(|error| Failure::new(Code::Internal, format!("the output cannot be read: {error}")))?
+            .ok_or(missing)
     }
 
     /// Queues an order of the owner, and returns its result. Orders are carried out in this order, also when the result is not

@@ -1,33 +1,15 @@
-//! `/v1/tasks`: the tasks, where they run, and their output.
+//! `/v1/tasks`: the tasks, and where they run.
 
 use super::read::Freshness;
 use super::{Answer, Api, Context};
 use crate::clock::now_ms;
-use crate::workers::Hop;
-use axum::body::Body;
 use axum::extract::{Path, Query};
-use axum::http::header;
 use axum::response::IntoResponse;
-use bytes::{Bytes, BytesMut};
-use futures_util::stream;
-use longshore_http::Problem;
 use longshore_state::{Command, State, Task};
-use longshore_transport::{Stream, failure_of};
 use longshore_wire::kv::Consistency;
-use longshore_wire::worker::LogRequest;
-use longshore_wire::{Code, Failure, TaskId, class, encode};
+use longshore_wire::{Code, Failure, TaskId};
 use serde::Deserialize;
 use serde_json::{Value, json};
-use std::io;
-use std::time::Duration;
-use tokio::io::AsyncReadExt;
-use tokio_util::sync::CancellationToken;
-
-/// Time to wait for the first bytes. A refusal of the worker normally arrives within it, and becomes an error status instead of
-/// a broken body.
-const FIRST: Duration = Duration::from_secs(2);
-/// Bytes of output that are read at a time.
-const CHUNK: usize = 32 * 1024;
 
 /// Query of the list.
 #[derive(Debug, Deserialize)]
@@ -37,14 +19,6 @@ pub(super) struct ListQuery {
     node: Option<String>,
     #[serde(default)]
     consistency: Consistency,
-}
-
-/// Query of the output.
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct LogQuery {
-    follow: Option<String>,
-    tail: Option<u64>,
 }
 
 pub(super) async fn list(api: Api, Query(query): Query<ListQuery>) -> Answer {
@@ -61,49 +35,6 @@ pub(super) async fn show(api: Api, Path(task): Path<String>, Query(query): Query
     let state = api.read(query.consistency).await?;
     let task = find(&state, &task)?;
     Ok(axum::Json(api.task(&state, task)).into_response())
-}
-
-pub(super) async fn logs(api: Api, Path(task): Path<String>, Query(query): Query<LogQuery>) -> Answer {
-    let LogQuery { follow, tail } = query;
-    let follow = match follow.as_deref() {
-        None | Some("false" | "0") => false,
-        Some("" | "true" | "1") => true,
-        Some(other) => return Err(Problem::invalid(format!("follow: '{other}' is neither true nor false"))),
-    };
-    // What this node knows is enough to find the worker, and there may be no majority.
-    let mut state = api.group.state();
-    if find(&state, &task).is_err() {
-        state = api.read(Consistency::Linearizable).await?;
-    }
-    let task = find(&state, &task)?;
-    let request = LogRequest { task: task.id.clone(), tail, follow, run: None };
-    let mut stream = api.router.open(task.node, class::LOGS, encode(&request), Hop::Allowed).await?;
-    let mut first = BytesMut::with_capacity(CHUNK);
-    if let Ok(Err(error)) = tokio::time::timeout(FIRST, stream.read_buf(&mut first)).await {
-        let broken = || Failure::new(Code::Unavailable, format!("the task's output cannot be read: {error}"));
-        return Err(failure_of(&error).cloned().unwrap_or_else(broken).into());
-    }
-    let body = Body::from_stream(output(first.freeze(), stream, api.lifecycle.stop_token().clone()));
-    Ok(([(header::CONTENT_TYPE, "application/octet-stream")], body).into_response())
-}
-
-/// The bytes that are read already, then the rest, until it ends, fails, or the node stops.
-fn output(
-    first: Bytes,
-    stream: Stream,
-    stop: CancellationToken,
-) -> impl futures_util::Stream<Item = io::Result<Bytes>> + Send {
-    let head = stream::iter((!first.is_empty()).then_some(Ok(first)));
-    let rest = stream::try_unfold((stream, stop), |(mut stream, stop)| async move {
-        let mut chunk = BytesMut::with_capacity(CHUNK);
-        let read = tokio::select! {
-            biased;
-            () = stop.cancelled() => Err(io::Error::other("this control node is stopping")),
-            read = stream.read_buf(&mut chunk) => read,
-        };
-        Ok((read? > 0).then(|| (chunk.freeze(), (stream, stop))))
-    });
-    futures_util::StreamExt::chain(head, rest)
 }
 
 fn find<'a>(state: &'a State, task: &str) -> Result<&'a Task, Failure> {

@@ -15,7 +15,7 @@ use crate::services::upgrade::ControlPrograms;
 use crate::sessions::{
     self, Acceptor, ClientService, ControlService, CredentialUsage, LiveSessions, WorkerContext, WorkerDialler,
 };
-use crate::workers::{self, Attaching, Drain, FanOut, Proxies, ProxyOptions, WorkerRequests, WorkerRouter};
+use crate::workers::{self, Attaching, Drain, FanOut, Logs, Proxies, ProxyOptions, WorkerRequests, WorkerRouter};
 use longshore_discovery::Discovery;
 use longshore_storage::DiskSpace;
 use longshore_transport::{
@@ -153,6 +153,7 @@ impl FirstParts {
         let LaterParts { replication, files, programs, proxies, router, requests, kv, credentials, .. } = later;
         let drain = Drain { me: me.node, group: group.clone(), peers: peers.clone(), proxies: proxies.clone() };
         lifecycle.spawn("leave loop", leave::run(drain.clone(), lifecycle.clone(), leave_requests));
+        let logs = Logs::new(group.clone(), requests.clone());
         let dialler = WorkerDialler { acceptor: Arc::clone(&acceptor), discovery, dial, proxies: proxies.clone() };
         lifecycle.spawn("worker dialler", dialler.clone().run());
         let readers = api::Readers::new(&group);
@@ -170,6 +171,7 @@ impl FirstParts {
             peers,
             proxies,
             router,
+            logs,
             fan_out: FanOut::new(requests, lifecycle.clone()),
             kv,
             blobs,

@@ -91,7 +91,6 @@ impl ControlService {
 
 fn purpose(head: Head<'_>, body: Bytes) -> Result<Purpose, Failure> {
     Ok(match (head.class, head.worker) {
-        (class::LOGS, Some(worker)) => Purpose::Worker(worker, class::LOGS, body),
         (class::FORWARD, Some(worker)) => Purpose::Worker(worker, class::FORWARD, body),
         (class::FILE_READ, Some(worker)) => Purpose::Worker(worker, class::FILE_READ, body),
         (class::TUNNEL, None) => Purpose::Tunnel(decode(&body).map_err(unreadable)?),

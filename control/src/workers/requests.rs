@@ -129,7 +129,7 @@ impl WorkerRequest {
 
 /// Whether a request of this class may be sent again though it may have arrived: that does no harm.
 fn may_repeat(class: &str) -> bool {
-    [class::MORE, class::STOP].contains(&class)
+    [class::MORE, class::STOP, class::LOGS].contains(&class)
 }
 
 /// Whether a request waits until the session has room for it. Long ones do between control nodes: Raft's messages, which use the

@@ -5,6 +5,7 @@ use bytes::Bytes;
 use longshore_transport::{Head, RefuseAll, Request, Service, Session, SessionOptions, Stream};
 use longshore_transport::{Identity, Keyring, Link, Secret, client_handshake, dial};
 use longshore_wire::ask::{Ask, Part};
+use longshore_wire::log::LogPage;
 use longshore_wire::task::{NodeState, TaskState, TaskStatus, WantedState};
 use longshore_wire::worker::{Accepted, ArchiveHead, Attach, AttachReply, Moved, Order, OwnerOrder, Report};
 use longshore_wire::{
@@ -190,6 +191,10 @@ impl Service for TestWorker {
                     Ok(Bytes::new())
                 });
             }
+            (class::LOGS, Some(_)) => {
+                let lines = b"2026-01-01T00:00:00.000Z 1 stdout F a line\n".to_vec();
+                Ok(encode(&LogPage { lines, ..LogPage::default() }).into())
+            }
             (class::ECHO, Some(_)) => Ok(request.body.clone()),
             (class::ASK, Some(_)) => {
                 let Ask { service, body, .. } = decode(&request.body).unwrap();
@@ -207,17 +212,14 @@ impl Service for TestWorker {
     }
 
     fn open(&self, _session: &Session, head: Head<'_>, body: Bytes, mut stream: Stream) {
-        let (this, is_archive) = (self.clone(), head.class == class::ARCHIVE);
+        assert_eq!(head.class, class::ARCHIVE);
+        let this = self.clone();
         self.streams.spawn(async move {
-            if is_archive {
-                let ArchiveHead { digest, size, .. } = decode(&body).unwrap();
-                let mut bytes = Vec::new();
-                stream.read_to_end(&mut bytes).await.unwrap();
-                assert_eq!(bytes.len() as u64, size);
-                this.runs.lock().unwrap().archives.push(digest);
-            } else {
-                stream.write_all(b"a line\n").await.unwrap();
-            }
+            let ArchiveHead { digest, size, .. } = decode(&body).unwrap();
+            let mut bytes = Vec::new();
+            stream.read_to_end(&mut bytes).await.unwrap();
+            assert_eq!(bytes.len() as u64, size);
+            this.runs.lock().unwrap().archives.push(digest);
             stream.shutdown().await.unwrap();
         });
     }

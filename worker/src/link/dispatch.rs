@@ -7,12 +7,12 @@ use super::secrets::Secrets;
 use crate::background::Background;
 use crate::fence::Fence;
 use crate::services::Services;
+use crate::tasks::Supervisor;
 use crate::tasks::archives::Archives;
-use crate::tasks::{Supervisor, log_stream};
 use bytes::Bytes;
 use longshore_transport::{Head, RefuseAll, Request, Service, Session, Stream};
-use longshore_wire::worker::{ArchiveHead, LogRequest, Moved, OwnerOrder};
-use longshore_wire::{ClusterUri, Code, Failure, class, decode};
+use longshore_wire::worker::{ArchiveHead, Moved, OwnerOrder};
+use longshore_wire::{ClusterUri, Code, Failure, class, decode, encode};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::AsyncWriteExt;
@@ -42,6 +42,13 @@ pub(super) struct ControlService {
 impl Service for ControlService {
     fn request(&self, session: &Session, request: Request) {
         match request.class.as_str() {
+            class::LOGS => match decode(&request.body) {
+                Ok(wish) => {
+                    let tasks = self.dispatch.tasks.clone();
+                    request.spawn(async move { Ok(encode(&tasks.read_log(wish).await?).into()) });
+                }
+                Err(error) => request.reply(Err(Failure::new(Code::Unsupported, error.to_string()))),
+            },
             // A request that names this worker is for its services, and may come from a client. All others come from the owner.
             _ if request.worker.is_some() => self.dispatch.services.answer(request),
             class::ORDER => match decode::<OwnerOrder>(&request.body) {
@@ -86,13 +93,6 @@ impl Service for ControlService {
         match head.class {
             class::ARCHIVE => match decode(&body) {
                 Ok(archive) => drop(tracker.spawn(async move { dispatch.receive(archive, stream).await })),
-                Err(error) => stream.reset(unreadable(error)),
-            },
-            class::LOGS => match decode::<LogRequest>(&body) {
-                Ok(request) => {
-                    let (log, statuses) = (dispatch.tasks.log(&request.task), dispatch.tasks.statuses());
-                    tracker.spawn(log_stream::serve(request, log, statuses, stream));
-                }
                 Err(error) => stream.reset(unreadable(error)),
             },
             class::FORWARD | class::FILE_READ => self.dispatch.services.open(session, head.class, &body, stream),

@@ -10,8 +10,9 @@ use longshore_transport::{Carrier, Ending, Head, Secret, failure_of};
 use longshore_wire::ask::{Ask, More, Part};
 use longshore_wire::credential::{NewSecret, Verifier};
 use longshore_wire::kv::KvReply;
+use longshore_wire::log::{LogPage, LogRequest};
 use longshore_wire::task::{NodeState, TaskSpec, TaskState};
-use longshore_wire::worker::{ArchiveHead, AttachReply, LogRequest, Order};
+use longshore_wire::worker::{ArchiveHead, AttachReply, Order};
 use longshore_wire::{Code, Digest, Epoch, Failure, Outcome, RequestId, TaskId, class, decode, encode};
 use std::sync::Arc;
 use std::time::Duration;
@@ -56,6 +57,22 @@ async fn stop(worker: &Worker) {
     worker.stopped().await;
 }
 
+/// The task's log, once it contains `part`.
+async fn log_with(control: &Fake, spec: &TaskSpec, tail: Option<u64>, part: &str) -> String {
+    let request = LogRequest { task: spec.task.clone(), from: None, tail, run: None, bytes: 4096 };
+    let deadline = tokio::time::Instant::now() + SECONDS;
+    loop {
+        let page = control.session().request(class::LOGS, encode(&request), SECONDS).await;
+        let page: LogPage = page.map(|page| longshore_wire::decode(&page).unwrap()).unwrap_or_default();
+        let text = String::from_utf8(page.lines).unwrap();
+        if text.contains(part) {
+            return text;
+        }
+        assert!(tokio::time::Instant::now() < deadline, "no '{part}' in {text}");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}
+
 #[tokio::test]
 async fn an_archive_a_task_its_output_and_requests_over_one_session() {
     let (dir, control) = (tempfile::tempdir().unwrap(), Fake::start(1, 1).await);
@@ -70,10 +87,7 @@ async fn an_archive_a_task_its_output_and_requests_over_one_session() {
     assert_eq!(control.reports.lock().unwrap().last().unwrap().archives, [spec.digest]);
     assert_eq!(push(&control, 1, Digest([9; 32]), b"no tar").await.unwrap_err().code, Code::Corrupt);
 
-    let logs = LogRequest { task: spec.task.clone(), tail: Some(2), follow: true, run: None };
-    let mut stream = control.session().open(class::LOGS, encode(&logs)).await.unwrap();
-    let mut seen = [0; 86];
-    stream.read_exact(&mut seen).await.unwrap();
+    let seen = log_with(&control, &spec, Some(2), "line 3").await.into_bytes();
     assert!(seen[..43].ends_with(b"Z 1 stdout F line 2\n") && seen.ends_with(b"Z 1 stdout F line 3\n"));
 
     // Without a worker's name a request is the owner's; with one it is for the apps.
@@ -90,21 +104,15 @@ async fn an_archive_a_task_its_output_and_requests_over_one_session() {
 }
 
 #[tokio::test]
-async fn an_order_to_stop_ends_a_followed_output() {
+async fn the_output_of_a_stopped_task_can_be_read() {
     let (dir, control) = (tempfile::tempdir().unwrap(), Fake::start(1, 1).await);
     let worker = Worker::start(options(dir.path(), &[&control])).await.unwrap();
     attached(&worker, &control).await;
     let spec = run_script(&control, "trap 'echo bye; exit 0' TERM; echo hi; while :; do sleep 0.02; done").await;
-    let logs = LogRequest { task: spec.task.clone(), tail: None, follow: true, run: None };
-    let mut stream = control.session().open(class::LOGS, encode(&logs)).await.unwrap();
-    let mut seen = Vec::new();
-    while !seen.ends_with(b"hi\n") {
-        seen.push(stream.read_u8().await.unwrap());
-    }
+    log_with(&control, &spec, None, "F hi\n").await;
     control.order(1, Order::Stop { task: spec.task.clone(), grace_ms: None }).await.unwrap();
     control.order(1, Order::Stop { task: spec.task.clone(), grace_ms: None }).await.unwrap();
-    let mut rest = String::new();
-    tokio::time::timeout(SECONDS, stream.read_to_string(&mut rest)).await.unwrap().unwrap();
+    let rest = log_with(&control, &spec, None, "ended with code").await;
     assert!(rest.contains("bye\n"), "{rest}");
     let gone = || control.reports.lock().unwrap().last()?.tasks.is_empty().then_some(());
     eventually("a report without the task", gone).await;

@@ -1,0 +1,273 @@
+//! Merges the output of an instance's tasks, in the order of time.
+//!
+//! ```text
+//! each step: look at the state ─▶ ask workers for pages ─▶ give the lines that no later page can come before
+//! ```
+//!
+//! The logs stay on the workers. A reader is a position and about a page for each of them, so it goes on exactly where it was
+//! when a worker comes back. The state forgets ended tasks, so every worker is asked once.
+
+mod source;
+
+use super::requests::{WorkerRequest, WorkerRequests};
+use super::route::Hop;
+use crate::consensus::Group;
+use bytes::Bytes;
+use futures_util::{StreamExt as _, stream};
+use longshore_state::{Node, Selector, State, Task, Wanted};
+use longshore_transport::{Account, Budget};
+use longshore_wire::log::{LogPage, LogRequest, MAX_LOG_PAGE};
+use longshore_wire::{Code, Failure, NodeId, RequestId, TaskId, class, decode, encode};
+use source::Source;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep_until};
+
+/// Bytes that this node keeps for all readers. One caller can have half of it.
+const MEMORY: usize = 64 * 1024 * 1024;
+/// Bytes of one reader's pages together: with many tasks the pages are small.
+const PAGES: usize = 4 * 1024 * 1024;
+/// Workers that one reader asks at a time.
+const PARALLEL: usize = 128;
+/// Time for a page.
+const DEADLINE: Duration = Duration::from_secs(10);
+/// How often a followed task is asked for new lines.
+const POLL: Duration = Duration::from_millis(200);
+/// With many tasks less often: a reader that waits costs 1,000 requests a second at most.
+const POLL_PER_TASK: Duration = Duration::from_millis(1);
+
+/// For how long new output is read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Follow {
+    /// Only what is there now.
+    No,
+    /// Until the tasks have ended.
+    ToEnd,
+    /// Also after that: the instance may be started again.
+    Forever,
+}
+
+/// Which output.
+#[derive(Debug)]
+pub(crate) struct LogSelection {
+    pub(crate) instance: String,
+    /// Only the task on this worker.
+    pub(crate) worker: Option<NodeId>,
+    /// Only the tasks on these workers.
+    pub(crate) selector: Option<Selector>,
+    /// Only the last lines of each task.
+    pub(crate) tail: Option<u64>,
+    pub(crate) run: Option<u32>,
+    pub(crate) follow: Follow,
+}
+
+/// Where output comes from.
+#[derive(Debug)]
+pub(crate) struct Origin {
+    pub(crate) task: TaskId,
+    pub(crate) worker: NodeId,
+    pub(crate) name: String,
+}
+
+/// A line, or news of a worker.
+#[derive(Debug)]
+pub(crate) struct LogItem {
+    pub(crate) origin: Arc<Origin>,
+    pub(crate) content: LogContent,
+}
+
+/// What an item says.
+#[derive(Debug)]
+pub(crate) enum LogContent {
+    /// A line as the worker keeps it.
+    Line(Bytes),
+    /// The worker cannot be asked.
+    Unreachable(Failure),
+    /// It answers again.
+    Reachable,
+    /// So many bytes were removed before they were read.
+    Missed(u64),
+}
+
+/// Makes readers.
+#[derive(Debug)]
+pub(crate) struct Logs {
+    group: Group,
+    requests: WorkerRequests,
+    memory: Budget,
+}
+
+type Reply = (NodeId, Result<LogPage, Failure>);
+
+/// One caller's place in the output.
+pub(crate) struct LogReader {
+    group: Group,
+    requests: WorkerRequests,
+    memory: Account,
+    selection: LogSelection,
+    sources: BTreeMap<NodeId, Source>,
+    /// Requests to workers that did not answer before. No step waits for them.
+    retries: JoinSet<Reply>,
+    next_poll: Instant,
+    /// Whether new output may come.
+    is_following: bool,
+}
+
+impl Logs {
+    pub(crate) fn new(group: Group, requests: WorkerRequests) -> Self {
+        Self { group, requests, memory: Budget::new("readers of logs", MEMORY) }
+    }
+
+    /// A reader at the start of the selected output.
+    ///
+    /// # Errors
+    /// [`Code::Busy`] when there are too many.
+    pub(crate) fn read(&self, caller: &str, selection: LogSelection) -> Result<LogReader, Failure> {
+        let memory = self.memory.open(caller, 0).ok_or_else(busy)?;
+        // The HTTP server disconnects a caller that does not read.
+        memory.works();
+        let state = self.group.state();
+        let source = |node: &Node| (node.id, Source::new(&selection.instance, node, selection.tail));
+        Ok(LogReader {
+            group: self.group.clone(),
+            requests: self.requests.clone(),
+            memory,
+            sources: selection.workers(&state).into_iter().map(source).collect(),
+            retries: JoinSet::new(),
+            next_poll: Instant::now(),
+            is_following: selection.follow != Follow::No,
+            selection,
+        })
+    }
+}
+
+impl LogSelection {
+    /// The selected workers.
+    pub(crate) fn workers<'a>(&self, state: &'a State) -> Vec<&'a Node> {
+        match (self.worker, &self.selector) {
+            (Some(worker), _) => state.node(worker).into_iter().collect(),
+            (None, Some(selector)) => state.select(selector).into_iter().filter(|node| node.is_worker()).collect(),
+            (None, None) => state.workers().collect(),
+        }
+    }
+
+    fn tasks<'a>(&'a self, state: &'a State) -> BTreeMap<NodeId, &'a Task> {
+        let mut tasks: BTreeMap<_, _> = state.tasks_of_instance(&self.instance).map(|task| (task.node, task)).collect();
+        if self.worker.is_some() || self.selector.is_some() {
+            let workers: BTreeSet<NodeId> = self.workers(state).iter().map(|node| node.id).collect();
+            tasks.retain(|worker, _| workers.contains(worker));
+        }
+        tasks
+    }
+}
+
+impl LogReader {
+    /// Whether a worker has answered with a log.
+    pub(crate) fn has_found_log(&self) -> bool {
+        self.sources.values().any(Source::has_log)
+    }
+
+    /// The next items, perhaps none; `None` at the end.
+    ///
+    /// # Errors
+    /// [`Code::Busy`] when the lines need more memory than there is for this caller.
+    pub(crate) async fn step(&mut self) -> Result<Option<Vec<LogItem>>, Failure> {
+        if !self.sources.values().any(Source::is_behind) {
+            if !self.is_following {
+                return Ok(None);
+            }
+            sleep_until(self.next_poll).await;
+        }
+        if self.is_following && Instant::now() >= self.next_poll {
+            self.poll();
+        }
+        let mut items = self.fetch().await?;
+        let until = self.sources.values().filter_map(Source::complete_until).min();
+        let mut lines: Vec<_> = self.sources.values_mut().flat_map(|source| source.take_lines(until)).collect();
+        // Stable, so that the lines of one task keep their order.
+        lines.sort_by_key(|(time, _)| *time);
+        items.extend(lines.into_iter().map(|(_, item)| item));
+        Ok(Some(items))
+    }
+
+    /// Finds the tasks that may have new output. The state is read before the logs, so the last page of a task has its last line.
+    fn poll(&mut self) {
+        let (state, selection) = (self.group.state(), &self.selection);
+        let tasks = selection.tasks(&state);
+        for node in tasks.keys().filter_map(|worker| state.node(*worker)) {
+            self.sources.entry(node.id).or_insert_with(|| Source::new(&selection.instance, node, None));
+        }
+        for (worker, source) in &mut self.sources {
+            source.note_task(tasks.get(worker).map(|task| (task.revision, has_ended(task))));
+        }
+        let is_wanted = state.instance(&selection.instance).is_some_and(|instance| instance.wanted != Wanted::Stopped);
+        let awaits_task = tasks.is_empty() && is_wanted && selection.worker.is_none();
+        self.is_following =
+            selection.follow == Follow::Forever || awaits_task || !tasks.values().all(|task| has_ended(task));
+        self.next_poll = Instant::now() + POLL.max(POLL_PER_TASK * u32::try_from(tasks.len()).unwrap_or(u32::MAX));
+    }
+
+    /// Gets a page for each source that needs one. Returns the news of workers.
+    async fn fetch(&mut self) -> Result<Vec<LogItem>, Failure> {
+        self.sources.retain(|_, source| source.is_needed());
+        let bytes = (PAGES / self.sources.len().max(1)).clamp(1, MAX_LOG_PAGE as usize) as u32;
+        let (requests, run, mut news) = (self.requests.clone(), self.selection.run, Vec::new());
+        while let Some(retried) = self.retries.try_join_next() {
+            let reply = retried.map_err(|error| Failure::new(Code::Internal, error.to_string()))?;
+            self.accept(reply, &mut news);
+        }
+        let mut due = Vec::new();
+        for (worker, source) in &mut self.sources {
+            if source.needs_page(bytes) {
+                due.push((*worker, source.request(run, bytes)));
+            } else if self.retries.len() < PARALLEL && source.begin_retry() {
+                self.retries.spawn(ask(requests.clone(), *worker, source.request(run, bytes)));
+            }
+        }
+        let mut held: usize = self.sources.values().map(Source::memory).sum();
+        let asking = stream::iter(due).map(move |(worker, request)| ask(requests.clone(), worker, request));
+        let mut replies = asking.buffer_unordered(PARALLEL);
+        while let Some(reply) = replies.next().await {
+            held += self.accept(reply, &mut news);
+            if !self.memory.hold(held) {
+                return Err(busy());
+            }
+        }
+        Ok(news)
+    }
+
+    /// Gives a reply to its source. Returns the memory that it takes.
+    fn accept(&mut self, (worker, page): Reply, news: &mut Vec<LogItem>) -> usize {
+        let Some(source) = self.sources.get_mut(&worker) else { return 0 };
+        let before = source.memory();
+        source.accept(page, news);
+        source.memory() - before
+    }
+}
+
+/// Whether the task writes no more. One that is not assigned may still get a successor.
+fn has_ended(task: &Task) -> bool {
+    task.assigned && task.state().is_final()
+}
+
+async fn ask(requests: WorkerRequests, worker: NodeId, request: LogRequest) -> Reply {
+    let request = WorkerRequest {
+        worker,
+        id: RequestId::default(),
+        class: class::LOGS.to_owned(),
+        body: encode(&request).into(),
+        hop: Hop::Allowed,
+        deadline: Instant::now() + DEADLINE,
+    };
+    let unreadable = |error| Failure::new(Code::Corrupt, format!("the worker's answer cannot be read: {error}"));
+    (worker, requests.send(&request).await.and_then(|body| decode(&body).map_err(unreadable)))
+}
+
+fn busy() -> Failure {
+    Failure::new(
+        Code::Busy,
+        "this control node holds too much output of tasks; select fewer workers, or try again later",
+    )
+}

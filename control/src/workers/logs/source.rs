@@ -1,0 +1,154 @@
+//! A reader's place in the log of one task. No IO.
+
+use super::{LogContent, LogItem, Origin};
+use bytes::Bytes;
+use longshore_state::Node;
+use longshore_wire::log::{LogLine, LogPage, LogRequest};
+use longshore_wire::{Code, Failure, TaskId};
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+use tokio::time::Instant;
+
+/// Pause before a worker that did not answer is asked again.
+const RETRY: Duration = Duration::from_secs(1);
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Progress {
+    /// The worker may have more lines: up to this position, once a page has named it. So the reading ends, also of a task that
+    /// writes faster than the caller reads.
+    Behind(Option<u64>),
+    AtEnd,
+    /// The worker did not answer at this time.
+    Failed(Instant),
+    Retrying,
+}
+
+pub(super) struct Source {
+    origin: Arc<Origin>,
+    tail: Option<u64>,
+    /// Where the next page starts.
+    position: Option<u64>,
+    progress: Progress,
+    /// Revision of the task in the state, and whether it has ended.
+    task: Option<(u64, bool)>,
+    /// Lines that wait for those of other tasks.
+    lines: VecDeque<(SystemTime, Bytes)>,
+    bytes: usize,
+    /// The latest time of a line. A line counts as no earlier, since a worker's clock may be set back.
+    latest: SystemTime,
+}
+
+impl Source {
+    pub(super) fn new(instance: &str, node: &Node, tail: Option<u64>) -> Self {
+        let origin = Origin { task: TaskId::new(instance, node.short_id), worker: node.id, name: node.name.clone() };
+        Self {
+            origin: Arc::new(origin),
+            tail,
+            position: None,
+            progress: Progress::Behind(None),
+            task: None,
+            lines: VecDeque::new(),
+            bytes: 0,
+            latest: SystemTime::UNIX_EPOCH,
+        }
+    }
+
+    pub(super) fn has_log(&self) -> bool {
+        self.position.is_some()
+    }
+
+    /// Not so for a worker that has neither the task nor its log.
+    pub(super) fn is_needed(&self) -> bool {
+        self.has_log() || self.task.is_some() || self.progress != Progress::AtEnd
+    }
+
+    pub(super) fn is_behind(&self) -> bool {
+        matches!(self.progress, Progress::Behind(_))
+    }
+
+    /// Before its lines run out, so that many sources get their pages in one step.
+    pub(super) fn needs_page(&self, bytes: u32) -> bool {
+        self.is_behind() && self.bytes <= bytes as usize / 2
+    }
+
+    /// Whether it is time to ask again; then it counts as asked.
+    pub(super) fn begin_retry(&mut self) -> bool {
+        let is_due = matches!(self.progress, Progress::Failed(at) if at.elapsed() >= RETRY);
+        let begins = is_due && (self.task.is_some() || self.has_log());
+        if begins {
+            self.progress = Progress::Retrying;
+        }
+        begins
+    }
+
+    pub(super) fn memory(&self) -> usize {
+        size_of::<(Self, Origin)>() + self.bytes + self.lines.len() * size_of::<(SystemTime, LogItem)>()
+    }
+
+    /// There may be new lines while the task runs, and once more after each change.
+    pub(super) fn note_task(&mut self, task: Option<(u64, bool)>) {
+        let may_have_written = task != self.task || matches!(task, Some((_, false)));
+        if may_have_written && matches!(self.progress, Progress::AtEnd | Progress::Behind(_)) {
+            self.progress = Progress::Behind(None);
+        }
+        self.task = task;
+    }
+
+    pub(super) fn request(&self, run: Option<u32>, bytes: u32) -> LogRequest {
+        LogRequest { task: self.origin.task.clone(), from: self.position, tail: self.tail, run, bytes }
+    }
+
+    pub(super) fn accept(&mut self, page: Result<LogPage, Failure>, news: &mut Vec<LogItem>) {
+        let was_unreachable = self.progress == Progress::Retrying;
+        match page {
+            Ok(page) => {
+                news.extend(was_unreachable.then(|| self.item(LogContent::Reachable)));
+                news.extend((page.missed > 0).then(|| self.item(LogContent::Missed(page.missed))));
+                self.add(page);
+            }
+            // No log yet: all that comes later is new.
+            Err(failure) if matches!(failure.code, Code::NotFound | Code::Unsupported) => {
+                (self.progress, self.tail) = (Progress::AtEnd, None);
+            }
+            Err(failure) => {
+                news.extend((!was_unreachable).then(|| self.item(LogContent::Unreachable(failure))));
+                self.progress = Progress::Failed(Instant::now());
+            }
+        }
+    }
+
+    fn add(&mut self, page: LogPage) {
+        let (text, before) = (Bytes::from(page.lines), self.lines.len());
+        for line in text.split_inclusive(|byte| *byte == b'\n') {
+            let Some(parsed) = LogLine::parse(line) else { continue };
+            self.latest = humantime::parse_rfc3339(parsed.time).map_or(self.latest, |time| time.max(self.latest));
+            self.lines.push_back((self.latest, text.slice_ref(line)));
+            self.bytes += line.len();
+        }
+        let end = if let Progress::Behind(Some(end)) = self.progress { end } else { page.end };
+        // A worker that does not move on must not hold up the others.
+        let has_moved = self.lines.len() > before && self.position != Some(page.next);
+        self.progress = if has_moved && page.next < end { Progress::Behind(Some(end)) } else { Progress::AtEnd };
+        self.position = Some(page.next);
+    }
+
+    /// The worker may have lines after this time that are not here yet; `None` if no more are expected.
+    pub(super) fn complete_until(&self) -> Option<SystemTime> {
+        self.is_behind().then_some(self.latest)
+    }
+
+    /// The lines up to a time, or all.
+    pub(super) fn take_lines(&mut self, until: Option<SystemTime>) -> Vec<(SystemTime, LogItem)> {
+        let mut taken = Vec::new();
+        while let Some((time, line)) = self.lines.pop_front_if(|(time, _)| until.is_none_or(|until| *time <= until)) {
+            self.bytes -= line.len();
+            taken.push((time, self.item(LogContent::Line(line))));
+        }
+        taken
+    }
+
+    fn item(&self, content: LogContent) -> LogItem {
+        LogItem { origin: Arc::clone(&self.origin), content }
+    }
+}

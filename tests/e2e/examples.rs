@@ -1,0 +1,73 @@
+//! The templates of `app new` and the example with partitions, on a cluster.
+
+use crate::cluster::{Cluster, Reach};
+use crate::process::{Cli, wait_for};
+
+/// The folder of an example.
+pub(crate) fn example(name: &str) -> String {
+    format!("{}/examples/{name}", env!("CARGO_MANIFEST_DIR"))
+}
+
+pub(crate) fn wait_key(cli: &Cli, key: &str, value: &str) {
+    wait_for(&format!("{key} to be {value}"), || {
+        let entry = cli.try_json(&["kv", "get", key])?;
+        if entry["value"] == value { Ok(()) } else { Err(entry.to_string()) }
+    });
+}
+
+/// What `task logs` prints, once it contains `part`.
+pub(crate) fn wait_logs(cli: &Cli, arguments: &[&str], part: &str) -> String {
+    wait_for(&format!("'{part}' in the logs"), || {
+        let output = cli.run(&[&["task", "logs"], arguments].concat());
+        let text = String::from_utf8_lossy(&output.stdout).into_owned();
+        if text.contains(part) { Ok(text) } else { Err(format!("{output:?}")) }
+    })
+}
+
+#[test]
+fn every_template_works_and_its_removal_frees_the_space() {
+    let cluster = Cluster::start(1, Reach::All);
+    let (cli, mut archives) = (cluster.cli(0), Vec::new());
+    for template in ["shell", "python", "rust"] {
+        let (folder, app) = (cluster.dir.path().join(format!("My {template}")), format!("my-{template}"));
+        let folder = folder.to_str().unwrap();
+        cli.text(&["app", "new", folder, "--template", template]);
+        assert_eq!(cli.run(&["app", "new", folder]).status.code(), Some(4), "nothing is overwritten");
+        let deployed = cli.json(&["app", "deploy", folder]);
+        let copy = |node| cluster.socket(node).with_file_name("blobs").join(deployed["sha256"].as_str().unwrap());
+        assert!(copy(0).exists());
+        cli.text(&["flow", "start", &app, "--name", &app, "--arg", "greeting=ahoy", "--wait"]);
+        wait_logs(&cli, &[&app], "worker-1 | ahoy from worker-1");
+        assert!(cli.text(&["request", "worker-1", &app, "Ada"]).contains(" Ada, this is worker-1"));
+        cli.text(&["flow", "stop", &app, "--wait"]);
+        archives.push([0, 1, 2].map(copy));
+    }
+    cli.text(&["app", "remove", "my-python"]);
+    let left = || archives[1].iter().find(|copy| copy.exists());
+    wait_for("the archive's removal", || left().map_or(Ok(()), |copy| Err(copy.display().to_string())));
+    assert!(archives[0].iter().all(|copy| copy.exists()), "an older archive that is still named stays");
+}
+
+#[test]
+fn tally_counts_each_number_once_while_partitions_and_owners_change() {
+    let mut cluster = Cluster::start(2, Reach::All);
+    cluster.run_app("tally", &["--on", "partitions:4", "--wait"]);
+    let owner = cluster.cli(0).json(&["node", "show", "worker-2"])["owner_name"].clone();
+    let owner = (0..3).find(|index| owner == format!("control-{}", index + 1)).unwrap();
+    let cli = cluster.cli((owner + 1) % 3);
+    let add = |number: &str| {
+        for partition in 0..4 {
+            cli.text(&["kv", "put", &format!("apps/tally/inbox/{partition}/{number}"), number, "--lease", "1h"]);
+        }
+    };
+    let wait_sums = |sum| (0..4).for_each(|partition| wait_key(&cli, &format!("apps/tally/sum/{partition}"), sum));
+    add("1");
+    let drain = cli.spawn(&["node", "drain", "worker-1"]);
+    add("20");
+    assert!(drain.wait_with_output().unwrap().status.success());
+    wait_sums("21");
+    cluster.controls[owner].kill();
+    add("300");
+    wait_sums("321");
+    cli.text(&["flow", "stop", "tally", "--wait"]);
+}
