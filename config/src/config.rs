@@ -239,7 +239,7 @@ pub struct Worker {
 
 impl Default for Worker {
     fn default() -> Self {
-        let (runtimes, on_stop) = (["exec", "troy"].map(str::to_owned).into(), OnStop::default());
+        let (runtimes, on_stop) = (["exec", "troy", "docker"].map(str::to_owned).into(), OnStop::default());
         Self { runtimes, on_stop, exec: Vec::new(), forward: Vec::new(), files: Vec::new() }
     }
 }

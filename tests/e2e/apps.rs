@@ -106,10 +106,10 @@ fn stop(single: &Single, bank: &str) {
 }
 
 /// Whether apps can be separated here. If not, says so past the capture of the test's output: a skip must be seen.
-fn is_root() -> bool {
+pub(crate) fn is_root() -> bool {
     let is_root = rustix::process::geteuid().is_root();
     if !is_root {
-        drop(writeln!(std::io::stderr(), "\n!!! SKIPPED: apps are separated only where the worker is root\n"));
+        drop(writeln!(std::io::stderr(), "\n!!! SKIPPED: users and containers of apps are tested only as root\n"));
     }
     is_root
 }

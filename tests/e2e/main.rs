@@ -19,6 +19,7 @@ mod dialback;
 mod discovery;
 mod disk;
 mod dns;
+mod docker;
 mod events;
 mod examples;
 mod failures;

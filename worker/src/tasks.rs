@@ -11,6 +11,7 @@
 mod actor;
 pub(crate) mod archives;
 mod clock;
+mod docker;
 mod guard;
 mod janitor;
 mod lease;

@@ -23,7 +23,7 @@ const IDS: Range<u32> = 2_001_000_000..2_147_000_000;
 /// The same in a container that has only 65,536 users.
 const CONTAINER_IDS: Range<u32> = 40_000..60_000;
 /// Processes and threads of an app on one machine, so that one app cannot take all that the machine can have.
-const MAX_PROCESSES: u64 = 4096;
+pub(crate) const MAX_PROCESSES: u64 = 4096;
 
 /// Number of an app's user, and of its group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]

@@ -18,6 +18,7 @@ mod process;
 pub(super) use cgroup::Cgroup;
 pub(super) use launch::Launch;
 
+use super::docker::{Container, remove_container};
 use super::process::Process;
 use longshore_wire::task::Limits;
 use longshore_wire::worker::{LEASE_KILL_MS, LEASE_TERM_MS};
@@ -34,11 +35,12 @@ use std::process::{Command, ExitCode};
 /// The hidden subcommands.
 const GUARD: &str = "guard";
 const LAUNCH: &str = "guard-launch";
+pub(super) const REMOVE_CONTAINER: &str = "guard-remove-container";
 /// Files in the task's folder.
 const PLAN: &str = "run.json";
 const STATUS: &str = "guard.json";
 /// The variable that marks all processes of one run with [`Plan::id`].
-const MARK: &str = "LONGSHORE_RUN_ID";
+pub(super) const MARK: &str = "LONGSHORE_RUN_ID";
 
 /// What a guard runs.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -50,6 +52,8 @@ pub(super) struct Plan {
     /// What runs, for the log.
     pub(super) title: String,
     pub(super) launch: Launch,
+    /// What the launcher runs in place of a program.
+    pub(super) container: Option<Container>,
     pub(super) limits: Limits,
     pub(super) cgroup: Cgroup,
     pub(super) pause: Pause,
@@ -106,6 +110,8 @@ impl Wish {
 struct Status {
     guard: Process,
     task: Option<Process>,
+    /// The container has not started yet: its image may take long.
+    is_preparing: bool,
     lease: Option<u64>,
     /// Why the guard ends the task by itself.
     cause: Option<Cause>,
@@ -141,10 +147,11 @@ impl End {
 
 /// Runs a guard, if the program's arguments ask for one. A program with a worker calls this first, before it has any threads.
 pub fn run_guard(mut arguments: impl Iterator<Item = OsString>) -> Option<ExitCode> {
-    let (part, folder) = (arguments.next()?, arguments.next()?);
+    let (part, path) = (arguments.next()?, arguments.next()?);
     let result = match part.to_str()? {
-        GUARD => process::run(folder.as_ref()),
-        LAUNCH => launch::run(folder.as_ref()),
+        GUARD => process::run(path.as_ref()),
+        LAUNCH => launch::run(path.as_ref()),
+        REMOVE_CONTAINER => remove_container(path.to_str()?, arguments.next()?.to_str()?),
         _ => return None,
     };
     Some(result.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS))

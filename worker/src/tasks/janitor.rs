@@ -24,6 +24,8 @@ const MAX_BYTES: u64 = 1 << 30;
 const ASK_EVERY: Duration = Duration::from_secs(40);
 /// How often ages and sizes are checked, which reads many folders.
 const MEASURE_EVERY: Duration = Duration::from_secs(600);
+/// A container engine that hangs must not keep files from being removed.
+const ENGINE_WAIT: Duration = Duration::from_secs(15);
 
 /// What can go.
 #[derive(Debug, Default)]
@@ -44,6 +46,7 @@ pub(super) async fn run(context: Arc<Context>, actor: mpsc::Sender<Message>) {
         if let Err(error) = sweep(&context, &actor, &mut next_measure).await {
             tracing::warn!(%error, "files that are no longer needed cannot be removed");
         }
+        let _ = timeout(ENGINE_WAIT, context.runtimes.sweep(&context.folder.archives())).await;
         let _ = timeout(ASK_EVERY, archives.changed()).await;
     }
 }

@@ -1,10 +1,11 @@
 //! The table from a runtime's name to its program.
 
+use super::docker::{Container, Engine};
 use super::guard::{Pause, Plan};
 use super::spawn::{SpawnError, use_entry};
 use longshore_wire::task::TaskSpec;
 use std::os::unix::fs::PermissionsExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// How tasks are run.
 #[derive(Debug, Clone)]
@@ -13,6 +14,8 @@ enum Runtime {
     Exec,
     /// This `longshore-flow` runs the archive's Troy.
     Troy(PathBuf),
+    /// This engine runs a container. The path is this program's, for the cleaner.
+    Docker(Engine, PathBuf),
 }
 
 /// The runtimes that this worker offers.
@@ -25,6 +28,7 @@ impl Runtimes {
         let find = |name: &str| match name {
             "exec" => Some(Runtime::Exec),
             "troy" => installed("longshore-flow").map(Runtime::Troy),
+            "docker" => Some(Runtime::Docker(Engine::find()?, std::env::current_exe().ok()?)),
             _ => {
                 tracing::warn!(name, "worker.runtimes names a runtime that does not exist");
                 None
@@ -41,12 +45,22 @@ impl Runtimes {
     pub(super) fn adapt(&self, spec: &TaskSpec, plan: &mut Plan) -> Result<(), SpawnError> {
         match self.get(&spec.runtime)? {
             Runtime::Exec => use_entry(&mut plan.launch, &spec.entry)?,
+            Runtime::Docker(engine, program) => Container::plan(engine, program, spec, plan),
             Runtime::Troy(program) => {
                 (plan.launch.program, plan.launch.args) = (program.clone(), vec!["task".to_owned()]);
                 plan.pause = Pause::Signals;
             }
         }
         Ok(())
+    }
+
+    /// Removes what runtimes keep outside of the data folder and no longer need.
+    pub(super) async fn sweep(&self, archives: &Path) {
+        if let Ok(Runtime::Docker(engine, _)) = self.get("docker")
+            && let Err(error) = engine.sweep(archives).await
+        {
+            tracing::warn!(%error, "unused containers and images cannot be removed");
+        }
     }
 
     /// Fails unless programs of archives may run here.

@@ -68,6 +68,7 @@ pub(super) fn plan(spec: &TaskSpec, context: &Context, run: u32, wish: Wish) -> 
         run,
         title: format!("{}/{}, version {}", spec.app, spec.flow, spec.version),
         launch,
+        container: None,
         limits: spec.limits.clone(),
         pause: Pause::Stop,
         cleanup: Vec::new(),

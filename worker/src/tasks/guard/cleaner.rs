@@ -14,7 +14,7 @@ pub(super) fn command(plan: &Plan, group: Option<i32>) -> Command {
     command.args(["-c", r#"eval "$CLEAN""#, "task-cleaner"]).args(&plan.cleanup);
     command.env_clear().envs(crate::tasks::inherited()).env("CLEAN", include_str!("cleaner.sh"));
     command.env("GROUP", group.map(|group| group.to_string()).unwrap_or_default());
-    command.env("MARK", MARK).env("ID", &plan.id);
+    command.env("MARK", MARK).env("ID", &plan.id).envs(plan.container.is_some().then_some(("CONTAINER", "yes")));
     command.envs(["ALL", "MEMORY", "CPU"].into_iter().zip(plan.cgroup.folders()));
     command.current_dir("/").process_group(0).stdout(Stdio::null()).stderr(Stdio::null());
     command

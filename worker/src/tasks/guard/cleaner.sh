@@ -2,11 +2,12 @@ trap '' HUP INT TERM
 # Nothing is ever written: the input ends when the guard closes it or dies.
 read -r _
 [ -z "$GROUP" ] || kill -9 "-$GROUP"
+marked() { grep -lsF "$MARK=$ID" /proc/[0-9]*/environ | cut -d/ -f3; }
 left() {
     if [ -d "$ALL" ]; then
         while read -r pid; do echo "$pid"; done <"$ALL/cgroup.procs"
-    else
-        grep -lsF "$MARK=$ID" /proc/[0-9]*/environ | cut -d/ -f3
+    elif [ -z "$CONTAINER" ]; then
+        marked
     fi
 }
 while [ -n "$(left)" ]; do
@@ -18,5 +19,7 @@ while [ -n "$(left)" ]; do
     sleep 0.05
 done
 rmdir "$ALL" "$MEMORY" "$CPU"
+# A container is outside of the cgroup, and must end also when its engine hangs. Only once: a paused one stays until it is removed.
+[ -z "$CONTAINER" ] || kill -9 $(marked)
 "$@"
 exit 0

@@ -1,6 +1,7 @@
 //! The launcher: a child of the guard that takes the task's mounts, limits and user, and then becomes the task's program.
 //!
 //! Its input is a socket to the guard. It waits there until the guard is able to end it, and says there why it has failed.
+//! For a container it stays, and says there too when the container has started.
 
 use super::cgroup::Enforced;
 use super::{End, MARK, PLAN, Plan, read, send};
@@ -53,7 +54,7 @@ impl Launch {
     }
 }
 
-/// Returns only when the program cannot be started.
+/// Returns only when the program cannot be started, or a container's end needs more words than its exit code.
 pub(super) fn run(folder: &Path) -> io::Result<()> {
     // This copy is closed when the program begins, which tells the guard.
     let guard = io::stdin().as_fd().try_clone_to_owned()?;
@@ -69,6 +70,9 @@ fn become_task(folder: &Path) -> Result<Infallible, End> {
     plan.launch.prepare(&mut command);
     command.env(MARK, &plan.id).stdin(Stdio::null());
     confine(&plan).map_err(failed)?;
+    if let Some(container) = &plan.container {
+        std::process::exit(container.run(&plan, || send(io::stdin(), &"started"))?);
+    }
     let error = command.exec();
     // An archive never changes.
     let permanent = matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied | ErrorKind::InvalidInput);

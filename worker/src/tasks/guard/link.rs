@@ -143,7 +143,7 @@ async fn talk(
             line = lines.next_line() => {
                 let Ok(Some(line)) = line else { return };
                 if let Ok(status) = serde_json::from_str::<Status>(&line) {
-                    told(status.cause);
+                    if !status.is_preparing || status.cause.is_some() { told(status.cause); }
                     *heard = Some(status);
                 }
             }

@@ -22,6 +22,7 @@ use std::path::Path;
 use std::process::{Child, ExitStatus, Stdio};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
+use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncBufReadExt as _, BufReader, Lines};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::signal::unix::{SignalKind, signal};
@@ -46,7 +47,14 @@ pub(super) fn run(folder: &Path) -> io::Result<()> {
     let guard = Process::find(getpid().as_raw_pid())?;
     let guard = Guard {
         folder,
-        status: Status { guard, task: None, lease: plan.wish.lease, cause: None, end: None },
+        status: Status {
+            guard,
+            task: None,
+            is_preparing: plan.container.is_some(),
+            lease: plan.wish.lease,
+            cause: None,
+            end: None,
+        },
         wish: plan.wish,
         log: Arc::new(Mutex::new(LogWriter::new(folder, plan.run))),
         plan,
@@ -83,10 +91,13 @@ impl Guard<'_> {
         let end = match self.start() {
             Ok((task, launcher)) => {
                 // After an error the guard ends, and the cleaner takes the task with it.
-                let code = self.watch(task).await?;
+                let code = self.watch(task, &launcher).await?;
                 signal_group(task, Signal::KILL);
-                let refusal = io::BufReader::new(launcher).lines().next().and_then(Result::ok);
-                refusal.and_then(|line| serde_json::from_str(&line).ok()).unwrap_or_else(|| self.describe(code))
+                let mut lines = io::BufReader::new(launcher).lines().map_while(Result::ok);
+                match lines.find_map(|line| serde_json::from_str(&line).ok()) {
+                    Some(End::Ran { code, how, .. }) => End::Ran { code, cause: self.status.cause, how },
+                    said => said.unwrap_or_else(|| self.describe(code)),
+                }
             }
             Err(error) => End::NotStarted { why: format!("it cannot be started: {error}"), permanent: false },
         };
@@ -140,10 +151,11 @@ impl Guard<'_> {
     }
 
     /// Until the task's program has ended. Returns its exit code.
-    async fn watch(&mut self, task: i32) -> io::Result<i32> {
+    async fn watch(&mut self, task: i32, launcher: &net::UnixStream) -> io::Result<i32> {
         let listener = net::UnixListener::from(io::stdin().as_fd().try_clone_to_owned()?);
         listener.set_nonblocking(true)?;
         let (listener, timer) = (UnixListener::from_std(listener)?, Timer::new()?);
+        let launcher = AsyncFd::new(launcher.as_fd())?;
         let (mut children, mut shutdown) = (signal(SignalKind::child())?, signal(SignalKind::terminate())?);
         loop {
             while let Some((pid, status)) = wait(WaitOptions::NOHANG)? {
@@ -157,6 +169,10 @@ impl Guard<'_> {
             tokio::select! {
                 result = timer.until(next) => result?,
                 _ = children.recv() => {}
+                _ = launcher.readable(), if self.status.is_preparing => {
+                    self.status.is_preparing = false;
+                    self.tell();
+                }
                 _ = shutdown.recv() => {
                     let term = boot_ms();
                     self.take(Wish { stop: Some(Deadlines { term, kill: term + millis(STOP_GRACE) }), ..self.wish });
@@ -206,7 +222,8 @@ impl Guard<'_> {
     }
 
     fn pause(&mut self, task: i32) {
-        let wanted = self.wish.paused && (self.wish.ready || self.plan.pause == Pause::Stop);
+        let runs_container = self.plan.container.is_some() && !self.status.is_preparing;
+        let wanted = self.wish.paused && (self.wish.ready || runs_container || self.plan.pause == Pause::Stop);
         if std::mem::replace(&mut self.paused, wanted) == wanted {
             return;
         }

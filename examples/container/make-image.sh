@@ -1,0 +1,9 @@
+#!/bin/sh
+# Makes a small image out of this machine's own programs, so that it needs no registry.
+# With a Dockerfile this would be: docker build -t NAME . && docker save -o image.tar NAME
+set -eu
+[ ! -e image.tar ] || exit 0
+programs="/bin/sh /bin/cat /bin/sleep /usr/bin/curl"
+libraries=$(ldd $programs | grep -o '/[^ ]* (' | cut -d' ' -f1 | sort -u)
+printf '.%s\n' $programs $libraries | tar -ch -C / -T - | docker import - longshore-example:1
+docker save -o image.tar longshore-example:1

@@ -1,0 +1,130 @@
+//! The runtime `docker`: a run is a container of the machine's engine.
+//!
+//! ```text
+//! guard ─┬─▶ launcher ── signals ──▶ engine ─▶ container
+//!        │            ◀─ output, exit code ──
+//!        └─▶ cleaner: kills the container's first process, then has the engine remove it
+//! ```
+//!
+//! The launcher stands in for the container, so the guard treats it like any task. The engine is root: nothing that an app says
+//! may give its container more rights than a process of the app has.
+
+mod container;
+mod image;
+
+pub(super) use container::Container;
+
+use bollard::errors::Error;
+use bollard::query_parameters::{ListContainersOptions, RemoveContainerOptions};
+use bollard::{API_DEFAULT_VERSION, Docker};
+use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
+use std::collections::HashMap;
+use std::io;
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+use std::time::{Duration, SystemTime};
+
+/// Where the engine listens, unless `DOCKER_HOST` says otherwise.
+const SOCKET: &str = "/var/run/docker.sock";
+/// Seconds until the engine must begin to answer.
+const TIMEOUT_S: u64 = 120;
+/// The label of a container that names its worker. Several workers may share an engine.
+const WORKER_LABEL: &str = "longshore.worker";
+/// Pause before a removal is tried again.
+const RETRY: Duration = Duration::from_millis(200);
+/// A container that is younger may be about to start.
+const NEW: Duration = Duration::from_secs(2 * TIMEOUT_S);
+
+/// A Docker engine on this machine.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Engine {
+    socket: String,
+}
+
+impl Engine {
+    /// The engine, if this user can connect to it.
+    pub(super) fn find() -> Option<Self> {
+        let named = std::env::var("DOCKER_HOST").ok().filter(|host| !host.is_empty());
+        // An engine on another machine could not mount the task's folders.
+        let socket = named.as_deref().map_or(Some(SOCKET), |host| host.strip_prefix("unix://"))?;
+        Some(Self { socket: socket.to_owned() }).filter(Self::is_there)
+    }
+
+    fn is_there(&self) -> bool {
+        UnixStream::connect(&self.socket).is_ok()
+    }
+
+    fn client(&self) -> Result<Docker, Error> {
+        Docker::connect_with_unix(&self.socket, TIMEOUT_S, API_DEFAULT_VERSION)
+    }
+
+    /// Removes a container, and returns only when it cannot run any more: an engine that hangs may still have an order to start
+    /// it. An engine that has ended has none; [`Engine::sweep`] removes the container later.
+    async fn remove(&self, name: &str) {
+        let options = RemoveContainerOptions { force: true, v: true, link: false };
+        while self.is_there()
+            && let Ok(docker) = self.client()
+        {
+            match docker.remove_container(name, Some(options.clone())).await {
+                Err(error) if !is_missing(&error) && may_run(&docker, name).await => tokio::time::sleep(RETRY).await,
+                _ => return,
+            }
+        }
+    }
+
+    /// Removes what the worker with this folder of archives has left: ended containers, and images whose archives are gone.
+    pub(super) async fn sweep(&self, archives: &Path) -> Result<(), Error> {
+        let docker = self.client()?;
+        let filters = HashMap::from([
+            ("label".to_owned(), vec![format!("{WORKER_LABEL}={}", short_hash(archives))]),
+            ("status".to_owned(), ["created", "exited", "dead"].map(str::to_owned).into()),
+        ]);
+        let options = ListContainersOptions { all: true, filters: Some(filters), ..Default::default() };
+        for container in docker.list_containers(Some(options)).await? {
+            let created =
+                SystemTime::UNIX_EPOCH + Duration::from_secs(container.created.unwrap_or_default().unsigned_abs());
+            if let Some(id) = container.id.filter(|_| created.elapsed().is_ok_and(|age| age > NEW)) {
+                self.remove(&id).await;
+            }
+        }
+        image::remove_unused(&docker, archives).await
+    }
+}
+
+/// For the cleaner: removes a container of the engine with this socket. Blocks.
+pub(super) fn remove_container(socket: &str, name: &str) -> io::Result<()> {
+    block_on(Engine { socket: socket.to_owned() }.remove(name))
+}
+
+async fn may_run(docker: &Docker, name: &str) -> bool {
+    match docker.inspect_container(name, None).await {
+        // The engine never starts one again that it could remove only in part.
+        Ok(found) => found.state.is_none_or(|state| state.dead != Some(true)),
+        Err(error) => !is_missing(&error),
+    }
+}
+
+fn block_on<T>(work: impl Future<Output = T>) -> io::Result<T> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let result = runtime.block_on(work);
+    runtime.shutdown_background();
+    Ok(result)
+}
+
+fn is_missing(error: &Error) -> bool {
+    matches!(error, Error::DockerResponseServerError { status_code: 404, .. })
+}
+
+/// The engine's own words, where it has answered.
+fn explain(error: Error) -> String {
+    match error {
+        Error::DockerResponseServerError { message, .. } | Error::DockerStreamError { error: message } => message,
+        Error::IOError { err } => err.to_string(),
+        other => format!("the Docker engine does not answer ({other})"),
+    }
+}
+
+fn short_hash(path: &Path) -> String {
+    Sha256::digest(path.as_os_str().as_encoded_bytes()).iter().take(6).map(|byte| format!("{byte:02x}")).collect()
+}

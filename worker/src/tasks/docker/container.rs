@@ -1,0 +1,190 @@
+//! One container: what it is made of, and the launcher's work while it runs.
+
+use super::{Engine, WORKER_LABEL, block_on, explain, image, short_hash};
+use crate::tasks::guard::{End, Launch, MARK, Pause, Plan, REMOVE_CONTAINER};
+use crate::users::{MAX_PROCESSES, User};
+use bollard::Docker;
+use bollard::container::LogOutput;
+use bollard::errors::Error;
+use bollard::models::{
+    ContainerCreateBody, HealthConfig, HostConfig, HostConfigLogConfig, Mount, MountType, ResourcesUlimits,
+};
+use bollard::query_parameters::{AttachContainerOptions, CreateContainerOptions, KillContainerOptions};
+use futures_util::StreamExt as _;
+use futures_util::stream::BoxStream;
+use longshore_wire::task::{Limits, TaskSpec};
+use rustix::process::{getegid, geteuid};
+use serde::{Deserialize, Serialize};
+use std::io::{self, Write as _};
+use std::path::Path;
+use tokio::signal::unix::{SignalKind, signal};
+
+/// Where a container finds the unpacked archive, its data, and its socket.
+const APP: &str = "/longshore/app";
+const DATA: &str = "/longshore/data";
+const SOCKETS: &str = "/longshore/socket";
+/// The kernel shares out processor time in periods of so many microseconds.
+const CPU_PERIOD: i64 = 100_000;
+
+type Output = BoxStream<'static, Result<LogOutput, Error>>;
+
+/// The part of a plan that is for the engine.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(in crate::tasks) struct Container {
+    engine: Engine,
+    name: String,
+    image: String,
+    /// In place of the image's own command; may be empty.
+    entry: Vec<String>,
+    /// `UID:GID`.
+    user: String,
+    limits: Limits,
+}
+
+impl Container {
+    /// Moves the user and the limits of a plan into a container. `program` is this program's file.
+    pub(in crate::tasks) fn plan(engine: &Engine, program: &Path, spec: &TaskSpec, plan: &mut Plan) {
+        let name = format!("longshore-{}", plan.id);
+        let (uid, gid) = plan.launch.user.take().map_or((geteuid().as_raw(), getegid().as_raw()), |User(id)| (id, id));
+        plan.pause = Pause::Signals;
+        plan.cleanup = vec![program.into(), REMOVE_CONTAINER.into(), (&engine.socket).into(), (&name).into()];
+        plan.container = Some(Self {
+            engine: engine.clone(),
+            name,
+            image: spec.image.clone().unwrap_or_default(),
+            entry: spec.entry.clone(),
+            user: format!("{uid}:{gid}"),
+            limits: std::mem::take(&mut plan.limits),
+        });
+    }
+
+    /// Runs it to its end, and returns its exit code, or an end that needs more words. Blocks.
+    pub(in crate::tasks) fn run(&self, plan: &Plan, started: impl FnOnce()) -> Result<i32, End> {
+        let not_started = |why| End::NotStarted { why, permanent: false };
+        let running = async {
+            let docker = self.engine.client().map_err(|error| not_started(explain(error)))?;
+            let no_image = |error| not_started(format!("cannot get the image '{}': {}", self.image, explain(error)));
+            let image = image::provide(&docker, &plan.launch.folder, &self.image).await.map_err(no_image)?;
+            let refused = |error| not_started(format!("the container cannot be started: {}", explain(error)));
+            let output = self.start(&docker, self.config(image, plan)).await.map_err(refused)?;
+            let lost = |error| End::Ran { code: None, cause: None, how: format!("killed: {}", explain(error)) };
+            let code = self.follow(&docker, output, started).await.map_err(lost)?;
+            self.check_memory(&docker, code).await
+        };
+        block_on(running).map_err(|error| not_started(error.to_string()))?
+    }
+
+    async fn start(&self, docker: &Docker, config: ContainerCreateBody) -> Result<Output, Error> {
+        let options = CreateContainerOptions { name: Some(self.name.clone()), ..Default::default() };
+        for warning in docker.create_container(Some(options), config).await?.warnings {
+            // For example, that this machine cannot limit memory.
+            writeln!(io::stderr(), "docker: {warning}")?;
+        }
+        // Before the start, so that no output is lost.
+        let options = AttachContainerOptions { stream: true, stdout: true, stderr: true, ..Default::default() };
+        let attached = docker.attach_container(&self.name, Some(options)).await?;
+        docker.start_container(&self.name, None).await?;
+        Ok(attached.output)
+    }
+
+    /// Passes on output and signals until the container has ended.
+    async fn follow(&self, docker: &Docker, mut output: Output, started: impl FnOnce()) -> Result<i32, Error> {
+        let (mut pause, mut resume) = (signal(SignalKind::user_defined1())?, signal(SignalKind::user_defined2())?);
+        let mut stop = signal(SignalKind::terminate())?;
+        started();
+        loop {
+            // The engine refuses these orders when the container has just ended, or is in that state already.
+            tokio::select! {
+                biased;
+                _ = pause.recv() => drop(docker.pause_container(&self.name).await),
+                _ = resume.recv() => drop(docker.unpause_container(&self.name).await),
+                _ = stop.recv() => {
+                    let _ = docker.unpause_container(&self.name).await;
+                    let _ = docker.kill_container(&self.name, Some(KillContainerOptions { signal: "TERM".to_owned() })).await;
+                }
+                piece = output.next() => match piece.transpose()? {
+                    Some(LogOutput::StdErr { message }) => io::stderr().write_all(&message)?,
+                    Some(other) => io::stdout().write_all(other.as_ref()).and_then(|()| io::stdout().flush())?,
+                    None => break,
+                },
+            }
+        }
+        let code = match docker.wait_container(&self.name, None).next().await {
+            Some(Err(Error::DockerContainerWaitError { code, .. })) => code,
+            Some(ended) => ended?.status_code,
+            None => return Err(io::Error::other("the Docker engine has stopped").into()),
+        };
+        Ok(u8::try_from(code).unwrap_or(u8::MAX).into())
+    }
+
+    async fn check_memory(&self, docker: &Docker, code: i32) -> Result<i32, End> {
+        let state = docker.inspect_container(&self.name, None).await.ok().and_then(|found| found.state);
+        if code == 0 || state.is_none_or(|state| state.oom_killed != Some(true)) {
+            return Ok(code);
+        }
+        let limit = self.limits.memory.map(|bytes| format!("its limit is {} MiB", bytes.div_ceil(1 << 20)));
+        let how = format!(
+            "out of memory ({}); ended with code {code}",
+            limit.as_deref().unwrap_or("the machine has none left")
+        );
+        Err(End::Ran { code: Some(code), cause: None, how })
+    }
+
+    fn config(&self, image: String, Plan { id, launch, .. }: &Plan) -> ContainerCreateBody {
+        let inside = launch.env.iter().filter_map(|(name, value)| match name.as_str() {
+            "HOME" | "LONGSHORE_DATA" => Some(format!("{name}={DATA}")),
+            "LONGSHORE_SOCKET" => Some(format!("{name}={SOCKETS}/{}", Path::new(value).file_name()?.display())),
+            // The image has its own programs and languages.
+            "PATH" | "LANG" | "LC_ALL" | "LC_CTYPE" => None,
+            _ => Some(format!("{name}={}", value.display())),
+        });
+        let worker = short_hash(launch.folder.parent().unwrap_or(&launch.folder));
+        ContainerCreateBody {
+            image: Some(image),
+            entrypoint: Some(self.entry.clone()).filter(|entry| !entry.is_empty()),
+            working_dir: self.entry.first().filter(|program| program.starts_with("./")).map(|_| APP.to_owned()),
+            env: Some(inside.chain([format!("{MARK}={id}")]).collect()),
+            user: Some(self.user.clone()),
+            labels: Some([(WORKER_LABEL.to_owned(), worker)].into()),
+            healthcheck: Some(HealthConfig { test: Some(vec!["NONE".to_owned()]), ..Default::default() }),
+            host_config: Some(self.host_config(launch)),
+            ..Default::default()
+        }
+    }
+
+    fn host_config(&self, launch: &Launch) -> HostConfig {
+        let path = |variable| launch.env.iter().find(|(name, _)| name == variable).map(|(_, value)| Path::new(value));
+        // The socket's folder, since a worker that starts again makes a new socket.
+        let sockets = path("LONGSHORE_SOCKET").and_then(Path::parent);
+        let mounts = [(Some(launch.folder.as_path()), APP), (path("LONGSHORE_DATA"), DATA), (sockets, SOCKETS)];
+        let mounts = mounts.map(|(source, target)| Mount {
+            typ: Some(MountType::BIND),
+            source: source.map(|source| source.display().to_string()),
+            target: Some(target.to_owned()),
+            read_only: Some(target != DATA),
+            ..Default::default()
+        });
+        let signed = |number: u64| i64::try_from(number).unwrap_or(i64::MAX);
+        let files =
+            |most| vec![ResourcesUlimits { name: Some("nofile".to_owned()), soft: Some(most), hard: Some(most) }];
+        let Limits { memory, cpu, open_files } = self.limits;
+        HostConfig {
+            mounts: Some(mounts.into()),
+            network_mode: Some("host".to_owned()),
+            cap_drop: Some(vec!["ALL".to_owned()]),
+            // An image may hold setuid programs.
+            security_opt: Some(vec!["no-new-privileges".to_owned()]),
+            // As process 1 the app would ignore SIGTERM. The cleaner finds the engine's own process 1 by its environment.
+            init: Some(true),
+            // The guard keeps the output.
+            log_config: Some(HostConfigLogConfig { typ: Some("none".to_owned()), config: None }),
+            pids_limit: Some(signed(MAX_PROCESSES)),
+            memory: memory.map(signed),
+            memory_swap: memory.map(signed),
+            cpu_period: cpu.map(|_| CPU_PERIOD),
+            cpu_quota: cpu.map(|thousandths| i64::from(thousandths) * CPU_PERIOD / 1000),
+            ulimits: open_files.map(signed).map(files),
+            ..Default::default()
+        }
+    }
+}

@@ -1,0 +1,130 @@
+//! Gets a flow's image into the engine: from a registry, or from a file of the archive.
+
+use super::{is_missing, short_hash};
+use bollard::Docker;
+use bollard::errors::Error;
+use bollard::query_parameters::{CreateImageOptions, ImportImageOptions, ListImagesOptions, RemoveImageOptions};
+use futures_util::TryStreamExt as _;
+use serde_json::{Value, json};
+use std::fs::File;
+use std::io::{self, Read, Write};
+use std::path::Path;
+use std::time::Duration;
+use tokio::net::unix::pipe::Receiver;
+use tokio_util::io::ReaderStream;
+
+/// Images out of archives are `longshore.invalid/WORKER:ARCHIVE-FILE`. No registry can have this name (RFC 2606).
+const OWN: &str = "longshore.invalid/";
+/// The file of a saved image that lists its layers and its names.
+const MANIFEST: &str = "manifest.json";
+/// Most bytes of it.
+const MAX_MANIFEST: u64 = 1024 * 1024;
+/// Other files from which an engine would take names.
+const NAME_FILES: [&str; 3] = ["repositories", "index.json", "oci-layout"];
+/// Time to load the largest archive on a slow disk.
+const LOAD: Duration = Duration::from_secs(1800);
+
+/// Makes sure that the engine has the image. Returns its name there.
+pub(super) async fn provide(docker: &Docker, archive: &Path, image: &str) -> Result<String, Error> {
+    match image.strip_prefix("./") {
+        _ if image.contains("..") => Err(refused("the name contains '..'")),
+        Some(file) => load(docker, archive, file.trim_start_matches('/')).await,
+        None => pull(docker, image).await,
+    }
+}
+
+async fn pull(docker: &Docker, name: &str) -> Result<String, Error> {
+    // The name becomes a part of a URL.
+    if !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-/:@".contains(&byte)) {
+        return Err(refused("this is not the name of an image"));
+    }
+    // Without a tag the engine would pull all tags.
+    let has_tag = name.rsplit('/').next().is_some_and(|last| last.contains(':'));
+    let name = if has_tag { name.to_owned() } else { format!("{name}:latest") };
+    match docker.inspect_image(&name).await.map(|image| image.repo_tags.unwrap_or_default()) {
+        Ok(tags) if !tags.is_empty() && tags.iter().all(|tag| tag.starts_with(OWN)) => {
+            Err(refused("it belongs to another archive"))
+        }
+        Err(error) if is_missing(&error) => {
+            let options = CreateImageOptions { from_image: Some(name.clone()), ..Default::default() };
+            docker.create_image(Some(options), None, None).try_for_each(async |_| Ok(())).await.map(|()| name)
+        }
+        found => found.map(|_| name),
+    }
+}
+
+async fn load(docker: &Docker, archive: &Path, file: &str) -> Result<String, Error> {
+    let (archives, digest) = (archive.parent().unwrap_or(archive), archive.file_name().unwrap_or_default());
+    let name = format!("{}{}-{}", prefix(archives), digest.display(), short_hash(file.as_ref()));
+    if docker.inspect_image(&name).await.is_ok() {
+        return Ok(name);
+    }
+    let (saved, (reader, writer), new_name) = (File::open(archive.join(file))?, io::pipe()?, name.clone());
+    let body =
+        bollard::body_try_stream(ReaderStream::with_capacity(Receiver::from_owned_fd(reader.into())?, 64 * 1024));
+    let copying = tokio::task::spawn_blocking(move || rename(saved, &new_name, writer));
+    let docker = docker.clone().with_timeout(LOAD);
+    let loaded = docker.import_image(ImportImageOptions::default(), body, None).try_for_each(async |_| Ok(())).await;
+    match copying.await.map_err(io::Error::other)? {
+        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
+            Err(refused(&format!("{error}; write the file with `docker save`, and do not compress it")))
+        }
+        _ => loaded.map(|()| name),
+    }
+}
+
+/// Copies a saved image with `name` as its only name. With its own names it could replace any image of the machine, also one that
+/// runs as root.
+fn rename(saved: impl Read, name: &str, out: impl Write) -> io::Result<()> {
+    let (mut copy, mut images) = (tar::Builder::new(out), Vec::<Value>::new());
+    for entry in tar::Archive::new(saved).entries()? {
+        let entry = entry.map_err(|_| io::Error::other("it is not a tar file"))?;
+        let (path, kind) = (entry.path()?.into_owned(), entry.header().entry_type());
+        let mut header = header(kind, if kind.is_file() { entry.size() } else { 0 });
+        match path.file_name().and_then(|name| name.to_str()) {
+            Some(MANIFEST) => images = serde_json::from_reader(entry.take(MAX_MANIFEST))?,
+            Some(file) if NAME_FILES.contains(&file) => {}
+            Some(_) if kind.is_file() => copy.append_data(&mut header, &path, entry)?,
+            // A layer that the image has twice.
+            Some(_) if kind.is_symlink() => {
+                copy.append_link(&mut header, &path, entry.link_name()?.unwrap_or_default())?
+            }
+            _ => {}
+        }
+    }
+    let [image] = images.as_slice() else {
+        return Err(io::Error::other(format!("it holds {} images, not one", images.len())));
+    };
+    let manifest = json!([{"Config": image["Config"], "Layers": image["Layers"], "RepoTags": [name]}]).to_string();
+    copy.append_data(&mut header(tar::EntryType::Regular, manifest.len() as u64), MANIFEST, manifest.as_bytes())?;
+    copy.finish()
+}
+
+fn header(kind: tar::EntryType, size: u64) -> tar::Header {
+    let mut header = tar::Header::new_gnu();
+    header.set_entry_type(kind);
+    header.set_size(size);
+    header.set_mode(0o600);
+    header
+}
+
+/// Removes the images that came from archives which are no longer in this folder.
+pub(super) async fn remove_unused(docker: &Docker, archives: &Path) -> Result<(), Error> {
+    let (images, prefix) = (docker.list_images(None::<ListImagesOptions>).await?, prefix(archives));
+    let mut result = Ok(());
+    for name in images.iter().flat_map(|image| &image.repo_tags) {
+        let digest = name.strip_prefix(&prefix).and_then(|tag| tag.split('-').next());
+        if digest.is_some_and(|digest| !archives.join(digest).exists()) {
+            result = result.and(docker.remove_image(name, None::<RemoveImageOptions>, None).await.map(drop));
+        }
+    }
+    result
+}
+
+fn prefix(archives: &Path) -> String {
+    format!("{OWN}{}:", short_hash(archives))
+}
+
+fn refused(why: &str) -> Error {
+    io::Error::other(why).into()
+}
