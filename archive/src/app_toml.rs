@@ -59,6 +59,7 @@ struct RawRequest {
 struct RawFlow {
     entry: Option<Spanned<Vec<String>>>,
     image: Option<Spanned<String>>,
+    user: Option<Spanned<String>>,
     ready: Option<Spanned<String>>,
     #[serde(default)]
     args: toml::Table,
@@ -223,14 +224,15 @@ impl Source<'_> {
             }
         }
         let ready = |text: &String| if text == "socket" { Some(Ready::Socket) } else { millis(text).map(Ready::After) };
-        let image = |text: &String| (!text.is_empty() && !text.contains(' ')).then(|| text.clone());
+        let word = |text: &String| (!text.is_empty() && !text.contains(' ')).then(|| text.clone());
         Ok(Flow {
             entry: self.entry(raw.entry)?,
             args,
             restart: raw.restart.policy,
             limits: self.limits(raw.limits)?,
             ready: self.value(raw.ready, "\"socket\" or a time such as \"10s\"", ready)?.unwrap_or_default(),
-            image: self.value(raw.image, "the name of an image or a file", image)?,
+            image: self.value(raw.image, "the name of an image or a file", word)?,
+            user: self.value(raw.user, "the name of a user", word)?,
         })
     }
 }

@@ -224,6 +224,9 @@ pub struct Worker {
     /// The runtimes that it offers, as far as the machine has them.
     #[serde(deserialize_with = "list")]
     pub runtimes: Vec<String>,
+    /// The users of this machine that a flow may ask for with `user`.
+    #[serde(deserialize_with = "list")]
+    pub users: Vec<String>,
     /// What happens to tasks when the worker's process stops.
     pub on_stop: OnStop,
     /// The programs that `longshore exec` may run here; `any` for all.
@@ -240,7 +243,7 @@ pub struct Worker {
 impl Default for Worker {
     fn default() -> Self {
         let (runtimes, on_stop) = (["exec", "troy", "docker"].map(str::to_owned).into(), OnStop::default());
-        Self { runtimes, on_stop, exec: Vec::new(), forward: Vec::new(), files: Vec::new() }
+        Self { runtimes, users: Vec::new(), on_stop, exec: Vec::new(), forward: Vec::new(), files: Vec::new() }
     }
 }
 

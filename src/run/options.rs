@@ -226,6 +226,7 @@ pub(crate) fn worker_options(config: &Config, upgrades: Upgrades) -> anyhow::Res
         secret: Secret::from_file(config.auth.worker_secret())?,
         credential: config.auth.worker_credential.clone(),
         dial: dial_options(config)?,
+        users: config.worker.users.clone(),
         runtimes: config.worker.runtimes.clone(),
         exec: config.worker.exec.clone(),
         forward: config.worker.forward.clone(),

@@ -136,6 +136,7 @@ impl State {
             limits: flow.limits.clone(),
             ready: flow.ready,
             image: flow.image.clone(),
+            user: flow.user.clone(),
             paused: instance.wanted == Wanted::Paused,
             exclusive: task.leased,
             partitions: task.partitions.clone(),

@@ -151,6 +151,28 @@ fn an_app_reaches_nothing_of_another_app_or_of_the_worker() {
 }
 
 #[test]
+fn a_flow_gets_only_a_user_that_the_worker_allows() {
+    if !is_root() {
+        return;
+    }
+    let single = Single::start();
+    let secret = single.dir.path().join("made/worker.secret");
+    let claim = Claim { role: "worker", credential: "worker", secret: &secret, cluster: "test" };
+    let mut worker = single.peer("worker-1", claim, &single.wss()).with("LONGSHORE_WORKER__USERS", "daemon");
+    worker.start(&[]);
+    let (cli, folder) = (single.cli(), single.dir.path().join("app"));
+    let socket = "curl -sf -o /dev/null --unix-socket $LONGSHORE_SOCKET http://app/v1/self";
+    write(&folder, "who", &format!("#!/bin/sh -e\nid -un\ntouch $LONGSHORE_DATA/mine\n{socket}\necho complete\n"));
+    let flows = ["daemon", "root"].map(|user| format!("[flows.{user}]\nentry = ['./run.sh']\nuser = '{user}'\n"));
+    fs::write(folder.join("app.toml"), flows.concat()).unwrap();
+    cli.text(&["app", "deploy", folder.to_str().unwrap(), "--name", "who"]);
+    cli.text(&["flow", "start", "who/daemon", "--name", "allowed"]);
+    assert_eq!(output(&single, "allowed", 1), "daemon\ncomplete\n");
+    let refused = cli.run(&["flow", "start", "who/root", "--wait"]);
+    assert!(refused.status.code() == Some(1) && format!("{refused:?}").contains("worker.users"), "{refused:?}");
+}
+
+#[test]
 fn an_app_cannot_type_into_the_terminal_of_root() {
     if !is_root() {
         return;

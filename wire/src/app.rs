@@ -53,6 +53,9 @@ pub struct Flow {
     /// For the runtime `docker`: the name of an image, or `./FILE` for one in the archive that `docker save` has written.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image: Option<String>,
+    /// A user of the worker's machine, in place of the app's own. The worker's configuration must allow it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub user: Option<String>,
 }
 
 /// A request that an app answers.

@@ -219,6 +219,9 @@ pub struct TaskSpec {
     /// The container image, for the runtime `docker`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image: Option<String>,
+    /// A user of the worker's machine, in place of the app's own. The worker's configuration must allow it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub user: Option<String>,
     /// Whether it is held. A task that has not started yet waits.
     #[serde(default)]
     pub paused: bool,

@@ -185,6 +185,7 @@ fn the_workers_fields() {
         limits: Default::default(),
         ready: Default::default(),
         image: Some(String::new()),
+        user: Some(String::new()),
         update: 0,
         paused: false,
         exclusive: false,

@@ -32,6 +32,8 @@ pub struct Options {
     pub dial: DialOptions,
     /// Runtimes that it offers, as far as this machine has them.
     pub runtimes: Vec<String>,
+    /// The users of this machine that a flow may ask for.
+    pub users: Vec<String>,
     /// Programs that `longshore exec` may run here; `any` for all, empty for none.
     pub exec: Vec<String>,
     /// TCP ports of this machine to which `longshore forward` may connect.

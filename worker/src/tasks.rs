@@ -62,6 +62,8 @@ pub(crate) struct Context {
     pub(crate) sockets: Sockets,
     pub(crate) status: StatusKeeper,
     pub(crate) users: Users,
+    /// The users of the machine that a flow may ask for.
+    pub(crate) allowed_users: Vec<String>,
     pub(crate) name: String,
     pub(crate) runtimes: Runtimes,
 }

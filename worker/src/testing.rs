@@ -39,6 +39,7 @@ pub(crate) fn spec(task: &str, entry: &[&str]) -> TaskSpec {
         limits: Limits::default(),
         ready: Default::default(),
         image: None,
+        user: None,
         update: 0,
         paused: false,
         exclusive: false,
@@ -94,6 +95,7 @@ pub(crate) async fn context(dir: &Path, script: &str, tracker: &TaskTracker) -> 
         archives,
         folder: folder.clone(),
         name: "w1".into(),
+        allowed_users: Vec::new(),
         runtimes: Runtimes::find(&["exec".into()]),
     };
     (folder, context, TaskSpec { digest, ..spec("t-1", &["./run.sh"]) })

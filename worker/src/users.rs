@@ -29,6 +29,37 @@ pub(crate) const MAX_PROCESSES: u64 = 4096;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub(crate) struct User(pub(crate) u32);
 
+/// What a task runs as.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Identity {
+    pub(crate) uid: u32,
+    pub(crate) gid: u32,
+    /// More groups.
+    pub(crate) groups: Vec<u32>,
+}
+
+impl Identity {
+    /// An app's own user.
+    pub(crate) const fn of(User(id): User) -> Self {
+        Self { uid: id, gid: id, groups: Vec::new() }
+    }
+
+    /// A user of the machine. It gets the app's group too, and with that the app's files, data and socket. Blocks.
+    pub(crate) fn named(name: &str, User(app): User) -> io::Result<Self> {
+        // `id` also knows the users of a directory service.
+        let ask = |option| {
+            let output = Command::new("id").args([option, "--", name]).output()?.stdout;
+            io::Result::Ok(
+                String::from_utf8_lossy(&output).split_whitespace().flat_map(str::parse).collect::<Vec<u32>>(),
+            )
+        };
+        match (&ask("-u")?[..], &ask("-g")?[..]) {
+            (&[uid], &[gid]) => Ok(Self { uid, gid, groups: [ask("-G")?, vec![app]].concat() }),
+            _ => Err(io::Error::other(format!("this machine has no user '{name}'"))),
+        }
+    }
+}
+
 /// Gives users to apps.
 #[derive(Debug, Clone)]
 pub(crate) struct Users {
@@ -74,6 +105,9 @@ impl Users {
         data.parent().map_or(Ok(()), make_passable)?;
         make_private(&data)?;
         lchown(&data, Some(user.0), Some(user.0))?;
+        if spec.user.is_some() {
+            fs::set_permissions(&data, Permissions::from_mode(0o770))?;
+        }
         Ok(Some(user))
     }
 

@@ -74,6 +74,7 @@ impl Worker {
             sockets: sockets.clone(),
             status: status.clone(),
             users,
+            allowed_users: options.users.clone(),
             name: options.name.clone(),
             runtimes,
         };

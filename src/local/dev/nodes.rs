@@ -229,6 +229,7 @@ impl Plan {
             secret: self.worker.clone(),
             credential: Role::Worker.name().to_owned(),
             dial: dial_options()?,
+            users: Vec::new(),
             runtimes: longshore_config::Worker::default().runtimes,
             // It is the operator's own machine.
             exec: vec!["any".to_owned()],

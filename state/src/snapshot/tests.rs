@@ -23,6 +23,7 @@ pub(crate) fn manifest() -> Manifest {
         limits: Default::default(),
         ready: Default::default(),
         image: None,
+        user: None,
     };
     let (sha256, runtime) = (Digest([1; 32]), "exec".into());
     let flows = BTreeMap::from([("main".into(), flow)]);

@@ -354,6 +354,7 @@ fn install(app: &str, line: &Line) -> Command {
         limits: Default::default(),
         ready: Default::default(),
         image: None,
+        user: None,
     };
     let optional = line.list("args").into_iter().map(|name| (name, Value::from("default")));
     let args = optional.chain(line.list("required").into_iter().map(|name| (name, Value::Null))).collect();

@@ -19,7 +19,8 @@ pub(crate) fn bind(path: &Path, user: Option<User>) -> io::Result<UnixListener> 
     }
     let socket = UnixSocket::new_stream()?;
     socket.bind(path)?;
-    fs::set_permissions(path, fs::Permissions::from_mode(0o600))?;
+    // A task that runs as another user is in its app's group.
+    fs::set_permissions(path, fs::Permissions::from_mode(if user.is_some() { 0o660 } else { 0o600 }))?;
     if let Some(User(id)) = user {
         lchown(path, Some(id), Some(id))?;
     }

@@ -55,6 +55,7 @@ impl Supervisor {
             limits: Limits::default(),
             ready: Default::default(),
             image: None,
+            user: None,
             update: 0,
             paused: false,
             exclusive: false,

@@ -6,7 +6,7 @@
 use super::Context;
 use super::guard::{Cgroup, Launch, Pause, Plan, Wish};
 use super::passage::Passage;
-use crate::users::User;
+use crate::users::{Identity, User};
 use longshore_wire::Digest;
 use longshore_wire::task::TaskSpec;
 use std::ffi::OsString;
@@ -32,6 +32,8 @@ pub(super) enum SpawnError {
     Runtime(String, String),
     #[error("the flow's entry '{0}' is not a file of the archive")]
     Entry(String),
+    #[error("this worker runs no tasks as user '{0}'; it must be root, and have that user in worker.users")]
+    User(String),
     #[error("archive {0} is not on this worker")]
     Archive(Digest),
     #[error("it cannot be started: {0}")]
@@ -43,13 +45,19 @@ pub(super) enum SpawnError {
 impl SpawnError {
     /// Whether another attempt would fail the same way. An archive never changes.
     pub(super) const fn is_permanent(&self) -> bool {
-        matches!(self, Self::Runtime(..) | Self::Entry(_))
+        matches!(self, Self::Runtime(..) | Self::Entry(_) | Self::User(_))
     }
 }
 
 /// What the guard of a task's next run does.
 pub(super) fn plan(spec: &TaskSpec, context: &Context, run: u32, wish: Wish) -> Result<Plan, SpawnError> {
-    let mut launch = launch(spec, context, context.users.find(&spec.app)?)?;
+    let user = context.users.find(&spec.app)?;
+    let mut launch = launch(spec, context, user)?;
+    if let Some(name) = &spec.user {
+        let app =
+            user.filter(|_| context.allowed_users.contains(name)).ok_or_else(|| SpawnError::User(name.clone()))?;
+        launch.user = Some(Identity::named(name, app)?);
+    }
     let partitions: Vec<_> = spec.partitions.keys().map(ToString::to_string).collect();
     let ours: [(&str, OsString); 7] = [
         ("SOCKET", context.sockets.folder().path_of(&spec.task).into()),
@@ -109,7 +117,7 @@ fn launch(spec: &TaskSpec, context: &Context, user: Option<User>) -> Result<Laun
     let folder = context.archives.find(spec.digest).ok_or(SpawnError::Archive(spec.digest))?;
     user.map_or(Ok(()), |user| open_archive(&folder, user))?;
     let env = environment(spec, context, user);
-    Ok(Launch { program: PathBuf::new(), args: Vec::new(), env, folder, user, passage: None })
+    Ok(Launch { program: PathBuf::new(), args: Vec::new(), env, folder, user: user.map(Identity::of), passage: None })
 }
 
 /// Sets a program of the archive, with its arguments.
@@ -122,7 +130,7 @@ pub(super) fn use_entry(launch: &mut Launch, entry: &[String]) -> Result<(), Spa
 }
 
 fn passage(launch: &Launch, context: &Context) -> Option<Passage> {
-    launch.user.and_then(|_| Passage::find(context.folder.root(), &launch.program))
+    launch.user.as_ref().and_then(|_| Passage::find(context.folder.root(), &launch.program))
 }
 
 /// Lets one app read its archive, and no other one.
@@ -173,7 +181,9 @@ fn environment(spec: &TaskSpec, context: &Context, user: Option<User>) -> Vec<(S
     variables.push(("HOME".to_owned(), data.clone().into()));
     if user.is_some() {
         // Programs look here for a name before they ask /etc/passwd, which has none.
-        variables.extend(["USER", "LOGNAME"].map(|name| (name.to_owned(), OsString::from(&spec.app))));
+        variables.extend(
+            ["USER", "LOGNAME"].map(|name| (name.to_owned(), OsString::from(spec.user.as_ref().unwrap_or(&spec.app)))),
+        );
     }
     let short_id = context.fence.known().short_id;
     let ours: [(&str, OsString); 5] = [

@@ -139,6 +139,7 @@ mod tests {
             limits: Default::default(),
             ready: Default::default(),
             image: None,
+            user: None,
             update: 0,
             paused: false,
             exclusive: false,

@@ -203,6 +203,7 @@ pub(super) fn options(dir: &Path, known: &[&Fake]) -> Options {
         secret: Secret::from_bytes(SECRET).unwrap(),
         credential: "worker".into(),
         dial: DialOptions::new(tls),
+        users: Vec::new(),
         runtimes: vec!["exec".into()],
         exec: Vec::new(),
         forward: Vec::new(),

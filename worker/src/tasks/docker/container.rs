@@ -2,7 +2,7 @@
 
 use super::{Engine, WORKER_LABEL, block_on, explain, image, short_hash};
 use crate::tasks::guard::{End, Launch, MARK, Pause, Plan, REMOVE_CONTAINER};
-use crate::users::{MAX_PROCESSES, User};
+use crate::users::{Identity, MAX_PROCESSES};
 use bollard::Docker;
 use bollard::container::LogOutput;
 use bollard::errors::Error;
@@ -36,8 +36,7 @@ pub(in crate::tasks) struct Container {
     image: String,
     /// In place of the image's own command; may be empty.
     entry: Vec<String>,
-    /// `UID:GID`.
-    user: String,
+    user: Identity,
     limits: Limits,
 }
 
@@ -45,7 +44,7 @@ impl Container {
     /// Moves the user and the limits of a plan into a container. `program` is this program's file.
     pub(in crate::tasks) fn plan(engine: &Engine, program: &Path, spec: &TaskSpec, plan: &mut Plan) {
         let name = format!("longshore-{}", plan.id);
-        let (uid, gid) = plan.launch.user.take().map_or((geteuid().as_raw(), getegid().as_raw()), |User(id)| (id, id));
+        let own = Identity { uid: geteuid().as_raw(), gid: getegid().as_raw(), groups: Vec::new() };
         plan.pause = Pause::Signals;
         plan.cleanup = vec![program.into(), REMOVE_CONTAINER.into(), (&engine.socket).into(), (&name).into()];
         plan.container = Some(Self {
@@ -53,7 +52,7 @@ impl Container {
             name,
             image: spec.image.clone().unwrap_or_default(),
             entry: spec.entry.clone(),
-            user: format!("{uid}:{gid}"),
+            user: plan.launch.user.take().unwrap_or(own),
             limits: std::mem::take(&mut plan.limits),
         });
     }
@@ -144,7 +143,7 @@ impl Container {
             entrypoint: Some(self.entry.clone()).filter(|entry| !entry.is_empty()),
             working_dir: self.entry.first().filter(|program| program.starts_with("./")).map(|_| APP.to_owned()),
             env: Some(inside.chain([format!("{MARK}={id}")]).collect()),
-            user: Some(self.user.clone()),
+            user: Some(format!("{}:{}", self.user.uid, self.user.gid)),
             labels: Some([(WORKER_LABEL.to_owned(), worker)].into()),
             healthcheck: Some(HealthConfig { test: Some(vec!["NONE".to_owned()]), ..Default::default() }),
             host_config: Some(self.host_config(launch)),
@@ -171,6 +170,7 @@ impl Container {
         HostConfig {
             mounts: Some(mounts.into()),
             network_mode: Some("host".to_owned()),
+            group_add: Some(self.user.groups.iter().map(ToString::to_string).collect()),
             cap_drop: Some(vec!["ALL".to_owned()]),
             // An image may hold setuid programs.
             security_opt: Some(vec!["no-new-privileges".to_owned()]),

@@ -6,7 +6,7 @@
 use super::cgroup::Enforced;
 use super::{End, MARK, PLAN, Plan, read, send};
 use crate::tasks::passage::Passage;
-use crate::users::User;
+use crate::users::Identity;
 use rustix::process::{
     Gid, Resource, Rlimit, Signal, Uid, getppid, getrlimit, set_parent_process_death_signal, setrlimit,
 };
@@ -30,7 +30,7 @@ pub(crate) struct Launch {
     /// Its working directory.
     pub(crate) folder: PathBuf,
     /// None for the worker's own.
-    pub(crate) user: Option<User>,
+    pub(crate) user: Option<Identity>,
     pub(crate) passage: Option<Passage>,
 }
 
@@ -87,11 +87,11 @@ fn confine(Plan { launch, limits, .. }: &Plan) -> io::Result<()> {
     limit(Resource::Nofile, limits.open_files)?;
     // Not the address space: Go and Java reserve far more of it than they use.
     limit(Resource::Data, limits.memory.filter(|_| !enforced.memory))?;
-    if let Some(User(id)) = launch.user {
+    if let Some(Identity { uid, gid, groups }) = &launch.user {
         // This process has one thread.
-        set_thread_groups(&[])?;
-        set_thread_gid(Gid::from_raw(id))?;
-        set_thread_uid(Uid::from_raw(id))?;
+        set_thread_groups(&groups.iter().copied().map(Gid::from_raw).collect::<Vec<_>>())?;
+        set_thread_gid(Gid::from_raw(*gid))?;
+        set_thread_uid(Uid::from_raw(*uid))?;
     }
     // After the change of the user, which would undo it.
     set_parent_process_death_signal(Some(Signal::KILL))?;

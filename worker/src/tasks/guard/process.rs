@@ -10,7 +10,6 @@ use crate::tasks::STOP_GRACE;
 use crate::tasks::clock::{Timer, boot_ms, millis};
 use crate::tasks::log::LogWriter;
 use crate::tasks::process::{Process, descendants, exit_code, signal_group, signal_one};
-use crate::users::User;
 use longshore_wire::worker::LEASE_TERM_MS;
 use rustix::process::{Signal, WaitOptions, getpid, set_child_subreaper, setsid, wait};
 use std::collections::BTreeSet;
@@ -134,9 +133,9 @@ impl Guard<'_> {
 
     fn output(&mut self, stream: &'static str) -> io::Result<PipeWriter> {
         let (reader, writer) = io::pipe()?;
-        if let Some(User(id)) = self.plan.launch.user {
+        if let Some(user) = &self.plan.launch.user {
             // So that the app can open `/dev/stderr`.
-            std::os::unix::fs::fchown(&writer, Some(id), Some(id))?;
+            std::os::unix::fs::fchown(&writer, Some(user.uid), Some(user.gid))?;
         }
         let log = Arc::clone(&self.log);
         self.outputs.spawn_blocking(move || output::copy(reader, stream, &log));
