@@ -57,7 +57,8 @@ impl Program {
     pub(crate) fn connector_kinds(&self) -> Result<Vec<(String, Span)>> {
         // The syntax tree lacks definitions that are never created.
         let tokens = Lexer::new(Arena::io_get(self.0.aid)?, self.0.aid).tokenize_until_err();
-        let is_blank = |token: &Token| matches!(token, Token::Whitespace(_) | Token::NewLine | Token::SingleLineComment(_));
+        let is_blank =
+            |token: &Token| matches!(token, Token::Whitespace(_) | Token::NewLine | Token::SingleLineComment(_));
         let tokens: Vec<_> = tokens.filter(|token| !is_blank(&token.value)).collect();
         let defined = tokens.array_windows().filter_map(|[define, what, _name, _from, kind]| {
             let (Token::Define, Token::Connector, Token::Ident(name, _)) = (&define.value, &what.value, &kind.value)
