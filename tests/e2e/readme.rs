@@ -100,13 +100,15 @@ fn the_readme_works_as_written_and_web_pages_can_do_nothing() {
     let Some(mut machine) = Machine::new(test) else { return };
     let (_, section) = README.split_once("\n## A cluster that stays\n").expect("the section is there");
     let section = section.split("\n## ").next().unwrap();
-    let commands: Vec<&str> = section.lines().filter(|line| line.starts_with("longshore ")).collect();
+    let commands: Vec<&str> =
+        section.lines().filter(|line| line.starts_with("longshore ") || line.starts_with("echo ")).collect();
     assert!(commands.len() > 5, "{commands:?}");
     for line in commands {
         if line.starts_with("longshore run ") { machine.start(line) } else { drop(machine.until(line)) }
     }
     web_pages(&machine);
     machine.until("longshore flow stop counter --wait");
+    machine.until("longshore flow stop shop --wait");
     local_nodes(&mut machine);
 }
 
