@@ -2,8 +2,7 @@
 
 use crate::ArchiveError;
 use crate::app_toml::{APP_TOML, AppToml};
-use longshore_wire::app::Flow;
-use longshore_wire::task::{Limits, Ready, RestartPolicy};
+use longshore_wire::task::Ready;
 use serde::Deserialize;
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -43,14 +42,13 @@ pub(crate) fn add_flows(dir: &Path, app: &mut AppToml) -> Result<Libraries, Arch
         if !flows.contains_key(name) {
             return Err(failed(format!("it has no flow '{name}', which {APP_TOML} names")));
         }
-        if !flow.entry.is_empty() || !flow.args.is_empty() {
-            return Err(failed(format!("{APP_TOML} can set only `restart` and `limits` of its flow '{name}'")));
+        if !flow.entry.is_empty() || !flow.args.is_empty() || flow.image.is_some() {
+            return Err(failed(format!("{APP_TOML} can set only `restart`, `limits` and `user` of its flow '{name}'")));
         }
     }
     for (name, args) in flows {
-        let given = app.flows.remove(&name).map(|flow| (flow.restart, flow.limits));
-        let (restart, limits): (RestartPolicy, Limits) = given.unwrap_or_default();
-        app.flows.insert(name, Flow { entry: Vec::new(), args, restart, limits, ready: Ready::Socket, image: None });
+        let flow = app.flows.entry(name).or_default();
+        (flow.args, flow.ready) = (args, Ready::Socket);
     }
     Ok(libraries)
 }

@@ -33,7 +33,7 @@ pub struct Manifest {
 }
 
 /// A startable entry of an app.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Flow {
     /// Command line, relative to the unpacked archive. Empty where the runtime needs none.

@@ -6,6 +6,7 @@
 use crate::data_folder::{DataFolder, make_passable, make_private};
 use longshore_wire::task::TaskSpec;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs::{self, Permissions};
@@ -26,7 +27,7 @@ const CONTAINER_IDS: Range<u32> = 40_000..60_000;
 pub(crate) const MAX_PROCESSES: u64 = 4096;
 
 /// Number of an app's user, and of its group.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct User(pub(crate) u32);
 
 /// What a task runs as.
