@@ -5,7 +5,7 @@ mod wait;
 use super::{Remote, items, task};
 use crate::args::flow::{Change, Flow, Instance, Start, Waves};
 use crate::client::{Call, Client, path};
-use crate::error::Failed;
+use crate::error::{Exit, Failed};
 use crate::output::{self, Table, cell};
 use longshore_wire::task::TaskState;
 use serde::Deserialize as _;
@@ -82,16 +82,23 @@ async fn roll(client: &Client, name: &str, verb: &str, to: &Value, waves: &Waves
 pub(super) async fn upgrade_all(client: &Client, deployed: &Value, waves: &Waves) -> anyhow::Result<()> {
     let all = client.json(Call::get("/v1/instances")).await?;
     let of_app = |instance: &&Value| instance["app"] == deployed["app"] && instance["wanted"] != "stopped";
-    let mut instances: Vec<&Value> = items(&all).iter().filter(of_app).collect();
+    let instances: Vec<&Value> = items(&all).iter().filter(of_app).collect();
     if instances.is_empty() {
         output::say("the app has no instance to upgrade; start one with `longshore flow start`");
     }
-    // The upgrade of a paused one waits, and must not keep the others from theirs.
-    instances.sort_by_key(|instance| instance["wanted"] == "paused");
+    let mut result = Ok(());
     for instance in instances {
-        roll(client, &text(&instance["instance"]), "upgrade", &deployed["version"], waves).await?;
+        match roll(client, &text(&instance["instance"]), "upgrade", &deployed["version"], waves).await {
+            // One that waits must not keep the others from theirs.
+            Err(error)
+                if error.downcast_ref::<Failed>().is_some_and(|failed| failed.exit() == Exit::TimedOut as u8) =>
+            {
+                result = Err(error)
+            }
+            rolled => drop(rolled?),
+        }
     }
-    Ok(())
+    result
 }
 
 fn say_lease(instance: &Value) {

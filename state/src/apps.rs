@@ -3,6 +3,7 @@
 use crate::command::{Outcome, Reply};
 use crate::machine::{At, State};
 use crate::record::{App, AppVersion, Wanted};
+use crate::tasks::Task;
 use longshore_wire::app::{MANIFEST_FORMAT, Manifest, check_name};
 use longshore_wire::ask::service;
 use longshore_wire::{Code, Digest, Failure};
@@ -14,6 +15,8 @@ use std::sync::Arc;
 const SPARE_VERSIONS: usize = 10;
 const SPARE_BYTES: u64 = 1 << 30;
 const SPARE_MS: u64 = 30 * 24 * 3600 * 1000;
+/// So many removed apps are remembered.
+const REMOVED_APPS: usize = 256;
 
 /// An archive that control nodes hold.
 pub(crate) struct Stored {
@@ -79,22 +82,39 @@ impl State {
             .or(app.newest())
     }
 
+    /// Whether an operator has removed this app, so that workers may delete its data. One that is only missing may be newer than a
+    /// restored snapshot.
+    pub fn was_removed(&self, app: &str) -> bool {
+        self.app(app).is_none()
+            && self.cluster().is_some_and(|cluster| cluster.removed_apps.iter().any(|name| name == app))
+    }
+
     pub(crate) fn remove_app(&mut self, name: &str) -> Outcome {
         if !self.apps.contains_key(name) {
             return Err(app_not_found(name));
         }
-        let ended = |instance: &str| self.tasks_of_instance(instance).next().is_none();
-        let of_app = self.instances().filter(|instance| instance.app == name);
-        let (gone, alive): (Vec<_>, Vec<_>) =
-            of_app.partition(|instance| instance.wanted == Wanted::Stopped && ended(&instance.name));
+        let of_app = || self.instances().filter(|instance| instance.app == name);
+        let alive = of_app().filter(|instance| instance.wanted != Wanted::Stopped);
+        let alive: Vec<&str> = alive.map(|instance| instance.name.as_str()).collect();
         if !alive.is_empty() {
-            let names: Vec<&str> = alive.iter().map(|instance| instance.name.as_str()).collect();
-            let message = format!("the app '{name}' still has instances: {}; stop them first", names.join(", "));
+            let message = format!("the app '{name}' still has instances: {}; stop them first", alive.join(", "));
             return Err(Failure::new(Code::Conflict, message));
         }
-        let gone: Vec<String> = gone.into_iter().map(|instance| instance.name.clone()).collect();
-        for instance in &gone {
-            self.instances.remove(instance);
+        // A worker that is away ends unknown tasks when it returns. Only exclusive ones must be remembered until then.
+        let matters = |task: &&Task| task.exclusive || self.node(task.node).is_some_and(|node| !node.is_away());
+        if let Some(task) = of_app().flat_map(|instance| self.tasks_of_instance(&instance.name)).find(matters) {
+            let (id, node) = (&task.id, self.node_name(task.node));
+            let message = format!("task {id} on '{node}' has not ended yet; see `longshore task show {id}`");
+            return Err(Failure::new(Code::Conflict, message));
+        }
+        for instance in of_app().map(|instance| instance.name.clone()).collect::<Vec<_>>() {
+            let nodes: Vec<_> = self.tasks_of_instance(&instance).map(|task| task.node).collect();
+            nodes.into_iter().for_each(|node| self.remove_task(&instance, node));
+            self.instances.remove(&instance);
+        }
+        if let Some(cluster) = self.cluster.as_mut().map(Arc::make_mut) {
+            cluster.removed_apps.insert(0, name.to_owned());
+            cluster.removed_apps.truncate(REMOVED_APPS);
         }
         self.apps.remove(name);
         Ok(Reply::Done)

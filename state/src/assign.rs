@@ -114,6 +114,11 @@ impl State {
     /// The partitions that need a task.
     pub(crate) fn free_partitions(&self, instance: &Instance) -> BTreeSet<u32> {
         let On::Partitions(count) = instance.on else { return BTreeSet::new() };
+        // A stopped instance of this name may have divided the same work in another way.
+        let is_older = |task: &Task| task.exclusive && task.revision < instance.revision && !task.state().is_final();
+        if self.tasks_of_instance(&instance.name).any(is_older) {
+            return BTreeSet::new();
+        }
         let mut free = vec![true; count as usize];
         let held = self.tasks_of_instance(&instance.name).flat_map(Task::held);
         for number in held.chain(instance.completed_partitions.iter().copied()) {

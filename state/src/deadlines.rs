@@ -52,7 +52,7 @@ impl Deadlines {
         self.now_ms.saturating_sub(since)
     }
 
-    /// The result of the present wave, once it is known. Workers that are away do not count.
+    /// The result of the present wave, once it is known. Workers that are away do not count, unless the version may be why they are.
     fn judge(&mut self, state: &State, instance: &Instance, rollout: &Rollout) -> Option<WaveResult> {
         if state.upgrade_waits(instance, rollout).is_some() {
             return None;
@@ -63,21 +63,34 @@ impl Deadlines {
         };
         let wave_revision = rollout.wave_revision;
         let mut result = WaveResult { instance: instance.name.clone(), wave_revision, ..WaveResult::default() };
-        let mut is_open = false;
+        let (mut is_open, mut vanished) = (false, None);
         for task in state.tasks_of_instance(&instance.name) {
             if !task.is_wanted() || task.revision < wave_revision || task.version != rollout.to {
                 continue;
             }
-            let Some(node) = state.node(task.node).filter(|node| !node.is_away()) else { continue };
+            let Some(node) = state.node(task.node).filter(|node| !node.is_away() || task.current().is_some()) else {
+                continue;
+            };
             let is_late = self.age(Fact::InWave(task.revision, node.id)) >= deadline_ms;
             let is_ready = task.state() == TaskState::Running && state.node_state(node) != NodeState::Connecting;
-            if let Some(why) = failure(task, is_late.then_some(deadline_ms)) {
+            if let Some(why) = failure(task, (is_late && !node.is_away()).then_some(deadline_ms)) {
                 result.failures += 1;
                 result.reason = Some(format!("task {} on '{}' {why}", task.id, node.name));
+            } else if node.is_away() && !task.is_done() {
+                vanished = Some((node, is_late));
             } else if task.is_done() || (is_ready && self.age(Fact::Ready(task.revision, node.id)) >= STEADY_MS) {
                 result.good += 1;
             } else {
                 is_open = true;
+            }
+        }
+        if let Some((node, is_late)) =
+            vanished.filter(|_| rollout.good + result.good == 0 && rollout.to != instance.version)
+        {
+            is_open |= !is_late;
+            if is_late {
+                result.failures += 1;
+                result.reason = Some(format!("worker '{}' was lost after it had started this version", node.name));
             }
         }
         (!is_open || rollout.failures + result.failures > rollout.options.max_failures).then_some(result)

@@ -14,6 +14,9 @@ use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+/// So many stopped instances stay, for their logs.
+const STOPPED_INSTANCES: usize = 100;
+
 impl State {
     /// The name of a stopped instance is free at once. Its tasks keep their places until they have ended.
     pub(crate) fn start_instance(&mut self, at: At, spec: &InstanceSpec) -> Outcome {
@@ -55,7 +58,17 @@ impl State {
             started_ms: at.now_ms,
         };
         self.instances.insert(name.clone(), Arc::new(instance));
+        self.forget_old_instances();
         Ok(Reply::Started { revision, version })
+    }
+
+    fn forget_old_instances(&mut self) {
+        let has_ended =
+            |each: &&Instance| each.wanted == Wanted::Stopped && self.tasks_of_instance(&each.name).next().is_none();
+        let ended = self.instances().filter(has_ended).map(|each| (each.revision, each.name.clone()));
+        for (_, name) in ended.collect::<BTreeSet<_>>().into_iter().rev().skip(STOPPED_INSTANCES) {
+            self.instances.remove(&name);
+        }
     }
 
     pub(crate) fn set_instance(&mut self, at: At, name: &str, wanted: Wanted) -> Outcome {

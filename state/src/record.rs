@@ -36,6 +36,8 @@ pub struct Cluster {
     pub level_release: String,
     /// The control nodes from before a recovery. Their log could overwrite what was written since.
     pub replaced: BTreeSet<NodeId>,
+    /// The apps that were removed last, the newest first.
+    pub removed_apps: Vec<String>,
 }
 
 /// A node: control node, worker, or both in one process. Fields in an `Arc` change only when it registers, and are shared by

@@ -3,6 +3,7 @@
 use crate::command::Holder;
 use crate::machine::State;
 use crate::registry::SHORT_ID_RESERVED;
+use crate::tasks::Task;
 use longshore_wire::{NodeId, Role};
 use std::sync::Arc;
 
@@ -74,6 +75,17 @@ impl State {
             }
         }
         self.ring.refound(epoch);
+        self.renew_fences(epoch);
+    }
+
+    /// The old group may have given out higher revisions and fencing numbers than this state knows: but not a million a second.
+    fn renew_fences(&mut self, seconds: u64) {
+        self.stamp = seconds.saturating_mul(1_000_000).max(self.stamp + 1);
+        let leased = self.tasks.values().filter(|task| task.is_wanted() && task.has_lease());
+        for mut task in leased.map(|task| Task::clone(task)).collect::<Vec<_>>() {
+            task.start_anew(self.stamp);
+            self.insert_task(task);
+        }
     }
 }
 

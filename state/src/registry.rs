@@ -52,6 +52,7 @@ impl State {
             level: level::FIRST,
             level_release: String::new(),
             replaced: Default::default(),
+            removed_apps: Vec::new(),
         }));
         Ok(Reply::Done)
     }

@@ -19,6 +19,8 @@ const MAX_TASK_ID: usize = 64 + 1 + 10;
 enum Change {
     Status(Option<TaskStatus>),
     Ended,
+    /// The worker has had orders that were lost with a recovery.
+    Ahead,
 }
 
 impl State {
@@ -37,6 +39,11 @@ impl State {
             match change {
                 Change::Status(status) => self.change_task(&instance, worker, |task| task.take_status(status)),
                 Change::Ended => self.end_task(&instance, worker),
+                Change::Ahead => {
+                    self.stamp += 1;
+                    let stamp = self.stamp;
+                    self.change_task(&instance, worker, |task| task.start_anew(stamp));
+                }
             }
         }
         Ok(Reply::Done)
@@ -96,12 +103,16 @@ impl State {
     /// the proxy stops or replaces them.
     fn changes(&self, worker: NodeId, reported: &[TaskStatus], ended: &[(TaskId, u64)]) -> Vec<(String, Change)> {
         let by_id: BTreeMap<&TaskId, &TaskStatus> = reported.iter().map(|status| (&status.task, status)).collect();
+        let is_ahead = |status: &TaskStatus, task: &Task| {
+            (status.revision, status.update) > (task.revision, task.update) && status.revision <= self.stamp
+        };
         let change = |task: &Task| match by_id.get(&task.id) {
             _ if task.is_done() => None,
             None if task.must_end() => {
                 ended.iter().any(|(id, at)| *id == task.id && *at == task.revision).then_some(Change::Ended)
             }
             None => task.status.is_some().then_some(Change::Status(None)),
+            Some(status) if task.is_wanted() && is_ahead(status, task) => Some(Change::Ahead),
             Some(status) if !task.may_run(status.revision) || task.status.as_ref() == Some(status) => None,
             Some(status) => Some(Change::Status(Some((*status).clone()))),
         };

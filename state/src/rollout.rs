@@ -18,6 +18,10 @@ use serde::{Deserialize, Serialize};
 pub struct Rollout {
     /// When it began; tells it from others.
     pub revision: u64,
+    /// When the first one began that has not led to a complete version. Tasks with later revisions were touched by one of these.
+    pub(crate) first: u64,
+    /// Whether it is a rollback. Its repeat must not undo it.
+    pub(crate) goes_back: bool,
     /// The version that the tasks get.
     pub to: u32,
     /// How.
@@ -79,7 +83,9 @@ impl Instance {
             _ if node.is_away() => task.current().is_none(),
             _ if self.wanted == Wanted::Paused => false,
             Some(rollout) => {
-                rollout.state == RolloutState::Failed && ![task.version, self.version].contains(&rollout.to)
+                rollout.state == RolloutState::Failed
+                    && task.revision < rollout.first
+                    && ![task.version, self.version].contains(&rollout.to)
             }
             None => true,
         }
@@ -89,22 +95,29 @@ impl Instance {
 impl State {
     pub(crate) fn upgrade(&mut self, at: At, name: &str, target: Target, options: UpgradeOptions) -> Outcome {
         let instance = self.live_instance(name)?;
+        let back = |last: &Rollout| if last.goes_back { last.to } else { instance.version };
         let to = match target {
             Target::Version(version) => version,
             Target::Newest => self.app(&instance.app).and_then(App::newest).map_or(0, |newest| newest.version),
-            Target::Back => instance.unfinished().map(|_| instance.version).or(instance.previous).ok_or_else(|| {
+            Target::Back => instance.unfinished().map(back).or(instance.previous).ok_or_else(|| {
                 let why = format!("the instance '{name}' has had no other version; choose one with `longshore flow upgrade {name} --to VERSION`");
                 Failure::new(Code::Conflict, why)
             })?,
         };
         let has_it = instance.unfinished().is_none() && to == instance.version;
         if has_it || instance.rolling().is_some_and(|rollout| rollout.to == to) {
+            self.change_instance(name, |instance| {
+                instance.rollout.iter_mut().for_each(|rollout| rollout.options = options)
+            });
             return Ok(Reply::Done);
         }
         self.check_version(instance, to)?;
+        let first = instance.unfinished().map(|last| last.first);
         let (revision, state) = (self.next_stamp(at), RolloutState::Running);
         let rollout = Rollout {
             revision,
+            first: first.unwrap_or(revision),
+            goes_back: target == Target::Back,
             to,
             options,
             state,
@@ -178,10 +191,12 @@ impl State {
     /// Why a running upgrade cannot go on now.
     pub fn upgrade_waits(&self, instance: &Instance, rollout: &Rollout) -> Option<&'static str> {
         let is_untried = rollout.good == 0 && rollout.to != instance.version;
-        let mut placed = self.placed(instance);
+        let mut placed = self.placed(instance).peekable();
         match rollout.state {
             RolloutState::Running if instance.wanted == Wanted::Paused => Some("the instance is paused"),
-            RolloutState::Running if is_untried && placed.all(|(_, node)| node.is_away()) => {
+            RolloutState::Running
+                if is_untried && placed.peek().is_some() && placed.all(|(_, node)| node.is_away()) =>
+            {
                 Some("no worker of the instance is connected")
             }
             _ => None,
@@ -194,7 +209,7 @@ impl State {
         // An earlier upgrade to the same version has failed here: that must not pass for a success now.
         let failed_before = |task: &Task| {
             let is_good = works(task) && task.current().is_some_and(|status| status.restarts == 0);
-            rollout.to != instance.version && task.revision < rollout.revision && !is_good
+            (rollout.first..rollout.revision).contains(&task.revision) && !is_good
         };
         let due =
             |(task, node): &(&Task, &Node)| !node.is_away() && (task.version != rollout.to || failed_before(task));

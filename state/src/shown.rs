@@ -40,7 +40,11 @@ impl State {
         let never_started = task.status.is_none() && task.assigned;
         let closing = self.node(task.node).and_then(|node| node.closing).filter(|_| task.leased);
         let moves = closing.map(|closing| format!("; its lease ends {}", closing.when(now_ms))).unwrap_or_default();
+        let is_on_its_way = never_started && task.is_wanted() && task.problem.is_none();
         match worker {
+            Some(NodeState::Ready | NodeState::Standby) if is_on_its_way => {
+                TaskView { state: TaskState::Fetching, ..reported }
+            }
             Some(NodeState::Ready | NodeState::Standby | NodeState::Stopping | NodeState::Stopped) => reported,
             _ if is_over => reported,
             _ if never_started => {

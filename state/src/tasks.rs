@@ -138,6 +138,13 @@ impl Task {
         (self.revision, self.version, self.problem) = (revision, version, None);
     }
 
+    /// Replaces the process, and ends the rights of all earlier ones at once.
+    pub(crate) fn start_anew(&mut self, stamp: u64) {
+        self.replace(stamp, self.version);
+        (self.oldest, self.update) = (stamp, stamp);
+        self.partitions.values_mut().for_each(|fence| *fence = stamp);
+    }
+
     pub(crate) fn take_status(&mut self, status: Option<TaskStatus>) {
         if let Some(status) = status.as_ref().filter(|status| status.revision == self.revision) {
             self.problem = None;
@@ -229,7 +236,7 @@ impl State {
         self.tasks.insert((instance, task.node), Arc::new(task));
     }
 
-    fn remove_task(&mut self, instance: &str, node: NodeId) {
+    pub(crate) fn remove_task(&mut self, instance: &str, node: NodeId) {
         self.tasks.remove(&(instance.into(), node));
         self.tasks_by_node.remove(&(node, instance.into()));
     }

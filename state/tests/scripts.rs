@@ -119,3 +119,8 @@ fn partitions() {
 fn rollouts() {
     check("rollouts");
 }
+
+#[test]
+fn mishaps() {
+    check("mishaps");
+}

@@ -92,6 +92,9 @@ pub struct AppRequest {
     pub name: String,
     /// The program that answers, relative to the unpacked archive; empty when a running task does.
     pub entry: Vec<String>,
+    /// Whether the app's manifest names this request. Then it waits also for a task that has never asked for one.
+    #[serde(default)]
+    pub declared: bool,
     /// The task that shall answer; `None` for any of the app.
     pub task: Option<TaskId>,
     /// What is asked.

@@ -8,7 +8,9 @@ use axum::http::StatusCode;
 use axum::response::IntoResponse;
 use bytes::Bytes;
 use longshore_http::Problem;
-use longshore_state::{Command, Instance, InstanceSpec, Rollout, State, Target, UpgradeOptions, Wanted, WhenLost};
+use longshore_state::{
+    Command, Instance, InstanceSpec, Rollout, RolloutState, State, Target, UpgradeOptions, Wanted, WhenLost,
+};
 use longshore_wire::kv::Consistency;
 use longshore_wire::task::TaskState;
 use longshore_wire::{Failure, Outcome};
@@ -116,18 +118,21 @@ struct Upgrade {
 }
 
 pub(super) async fn upgrade(api: Api, Path(instance): Path<String>, body: Bytes) -> Answer {
-    roll(&api, &instance, json(&body)?, Target::Newest, UpgradeOptions::default()).await
+    roll(&api, &instance, json(&body)?, Target::Newest).await
 }
 
 /// The way back is as fast as the way there.
 pub(super) async fn rollback(api: Api, Path(instance): Path<String>, body: Bytes) -> Answer {
-    let state = api.read(Consistency::Linearizable).await?;
-    let usual = UpgradeOptions::default();
-    let batch = state.find_instance(&instance)?.rollout.as_ref().map_or(usual.batch, |last| last.options.batch);
-    roll(&api, &instance, json(&body)?, Target::Back, UpgradeOptions { batch, ..usual }).await
+    roll(&api, &instance, json(&body)?, Target::Back).await
 }
 
-async fn roll(api: &Context, instance: &str, wish: Upgrade, to: Target, usual: UpgradeOptions) -> Answer {
+async fn roll(api: &Context, instance: &str, wish: Upgrade, to: Target) -> Answer {
+    let state = api.read(Consistency::Linearizable).await?;
+    let usual = match &state.find_instance(instance)?.rollout {
+        Some(last) if last.state == RolloutState::Running => last.options,
+        Some(last) if to == Target::Back => UpgradeOptions { batch: last.options.batch, ..UpgradeOptions::default() },
+        _ => UpgradeOptions::default(),
+    };
     let options = UpgradeOptions {
         batch: parse("batch", wish.batch)?.unwrap_or(usual.batch),
         max_failures: wish.max_failures.unwrap_or(usual.max_failures),

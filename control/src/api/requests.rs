@@ -158,6 +158,7 @@ impl Wish<'_> {
             name: name.to_owned(),
             // Without a program, a running task may answer.
             entry: known.map(|known| known.entry.clone()).unwrap_or_default(),
+            declared: known.is_some(),
             task,
             body,
         };

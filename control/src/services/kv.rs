@@ -27,6 +27,8 @@ use tokio::sync::Semaphore;
 
 /// Most watches on one node.
 const MAX_WATCHES: usize = 4096;
+/// And of tasks, so that these cannot take the places of operators.
+const MAX_TASK_WATCHES: usize = 32_768;
 
 /// The service. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -34,6 +36,7 @@ pub(crate) struct Kv {
     group: Group,
     rate_limit: Arc<WriteRateLimit>,
     watches: Arc<Semaphore>,
+    task_watches: Arc<Semaphore>,
     /// Counts the gaps of all watches.
     gaps: Counter,
     /// Set in the copy that serves an exclusive task: apply checks it for each write.
@@ -48,7 +51,8 @@ impl Store for Kv {
 
 impl Collector for Kv {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let (state, watches) = (self.group.state(), MAX_WATCHES - self.watches.available_permits());
+        let free = self.watches.available_permits() + self.task_watches.available_permits();
+        let (state, watches) = (self.group.state(), MAX_WATCHES + MAX_TASK_WATCHES - free);
         let (bytes, quota) = state.kv_usage();
         let gauges = [
             ("longshore_kv_revision", "Revision of the key-value store.", Some(state.kv_revision())),
@@ -64,7 +68,14 @@ impl Collector for Kv {
 impl Kv {
     pub(crate) fn new(group: Group) -> Self {
         let gaps = group.cut_off_readers("kv");
-        Self { group, rate_limit: Arc::default(), watches: Arc::new(Semaphore::new(MAX_WATCHES)), gaps, fence: None }
+        Self {
+            group,
+            rate_limit: Arc::default(),
+            watches: Arc::new(Semaphore::new(MAX_WATCHES)),
+            task_watches: Arc::new(Semaphore::new(MAX_TASK_WATCHES)),
+            gaps,
+            fence: None,
+        }
     }
 
     /// Carries out one operation.
@@ -139,8 +150,7 @@ impl Kv {
             return Err(too_long("the prefix", prefix.len(), MAX_KEY));
         }
         let full = || {
-            let message =
-                format!("{MAX_WATCHES} watches run on this node already; use another one, or try again later");
+            let message = "too many watches run on this node already; use another one, or try again later";
             Failure::new(Code::Busy, message)
         };
         let place = Arc::clone(&self.watches).try_acquire_owned().map_err(|_| full())?;
@@ -172,7 +182,11 @@ impl Kv {
     /// [`Code::Forbidden`] when the worker has no such task; else as [`Kv::execute`].
     pub(crate) async fn execute_for(&self, worker: NodeId, asked: TaskKv) -> Result<KvAnswer, Failure> {
         let (prefix, fence) = rights(&self.group.state(), worker, &asked)?;
-        let kv = Self { fence: fence.map(|fence| (asked.task, fence)), ..self.clone() };
+        let kv = Self {
+            fence: fence.map(|fence| (asked.task, fence)),
+            watches: Arc::clone(&self.task_watches),
+            ..self.clone()
+        };
         let reply = kv.execute(asked.write, inside(&prefix, asked.request)).await?;
         Ok(self.answer(outside(&prefix, reply)))
     }

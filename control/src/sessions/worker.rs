@@ -196,11 +196,11 @@ impl Service for WorkerService {
 }
 
 impl WorkerSession {
-    /// Those of these apps that the cluster does not have. Only an owner answers: it knows every app that the worker was given.
+    /// Those of these apps that were removed. Only an owner answers: it knows every app that the worker was given.
     fn removed_apps(&self, mut apps: Vec<String>) -> Result<Vec<String>, Failure> {
         self.connection().as_ref().ok_or_else(not_attached)?;
         let state = self.shared.attaching.group.state();
-        apps.retain(|app| state.app(app).is_none());
+        apps.retain(|app| state.was_removed(app));
         Ok(apps)
     }
 

@@ -129,12 +129,15 @@ impl Logs {
         // The HTTP server disconnects a caller that does not read.
         memory.works();
         let state = self.group.state();
+        // In a large fleet some worker is always away. It is named only if it has a task.
+        let tasks: BTreeSet<NodeId> = selection.tasks(&state).into_keys().collect();
+        let is_asked = |node: &&Node| !node.is_away() || selection.worker.is_some() || tasks.contains(&node.id);
         let source = |node: &Node| (node.id, Source::new(&selection.instance, node, selection.tail));
         Ok(LogReader {
             group: self.group.clone(),
             requests: self.requests.clone(),
             memory,
-            sources: selection.workers(&state).into_iter().map(source).collect(),
+            sources: selection.workers(&state).into_iter().filter(is_asked).map(source).collect(),
             retries: JoinSet::new(),
             next_poll: Instant::now(),
             is_following: selection.follow != Follow::No,
@@ -204,8 +207,9 @@ impl LogReader {
         }
         let is_wanted = state.instance(&selection.instance).is_some_and(|instance| instance.wanted != Wanted::Stopped);
         let awaits_task = tasks.is_empty() && is_wanted && selection.worker.is_none();
-        self.is_following =
-            selection.follow == Follow::Forever || awaits_task || !tasks.values().all(|task| has_ended(task));
+        let is_away = |task: &Task| state.node(task.node).is_none_or(Node::is_away);
+        let may_write = |task: &&Task| !has_ended(task) && (is_wanted || !is_away(task));
+        self.is_following = selection.follow == Follow::Forever || awaits_task || tasks.values().any(may_write);
         self.next_poll = Instant::now() + POLL.max(POLL_PER_TASK * u32::try_from(tasks.len()).unwrap_or(u32::MAX));
     }
 

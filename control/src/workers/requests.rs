@@ -106,11 +106,14 @@ impl WorkerRequests {
 
     /// The session that leads to the worker; waits for one that should come soon.
     async fn session(&self, request: &WorkerRequest, until: Instant) -> Result<Session, Failure> {
+        let begun = Instant::now();
         loop {
+            // Ever more seldom: the thousands that wait must leave the processor to the workers that come back.
+            let pause = (begun.elapsed() / 4).clamp(LOOK_AGAIN, 10 * LOOK_AGAIN);
             match self.0.route(request.worker, request.hop) {
                 Route::Found(session) => return Ok(session),
                 Route::None(failure) => return Err(failure),
-                Route::Soon(failure) => timeout_at(until, sleep(LOOK_AGAIN)).await.map_err(|_| failure)?,
+                Route::Soon(failure) => timeout_at(until, sleep(pause)).await.map_err(|_| failure)?,
             }
         }
     }

@@ -58,6 +58,7 @@ fn missing(instance: &Value) -> Option<String> {
     };
     instance["reason"]
         .as_str()
+        .filter(|reason| instance["wanted"] != "paused" || !reason.contains("no worker"))
         .map(output::plain)
         .or_else(|| items(&instance["tasks"]).iter().find(is_open).map(describe))
 }

@@ -68,6 +68,12 @@ impl Runner {
         }
     }
 
+    /// A new control group takes over this state.
+    pub(super) fn recover(&mut self) {
+        let founder = self.id("c2");
+        self.state.refound(self.index, None, founder, 1);
+    }
+
     pub(super) fn plan(&mut self) {
         let commands = self.placer.plan(&self.state);
         self.commit_all(commands);

@@ -106,6 +106,7 @@ impl Runner {
         match line.word(0) {
             "skip" => self.index += line.word(1).parse::<u64>().unwrap(),
             "repeat" => self.repeat(),
+            "recover" => self.recover(),
             "reload" => self.reload(),
             "nodes" => self.show_nodes(),
             "owners" => self.show_owners(),

@@ -332,7 +332,11 @@ impl StepRunner {
     async fn run(self, step: Step) -> Result<(), Failure> {
         match step {
             Step::Push(digest) => self.push(digest).await,
-            Step::Start(spec) => self.order(Order::Start(spec)).await,
+            Step::Start(spec) => {
+                let result = self.order(Order::Start(spec)).await;
+                self.connection.note_start();
+                result
+            }
             Step::Stop(task, grace_ms) => self.order(Order::Stop { task, grace_ms }).await,
             Step::SetState(wanted) => self.order(Order::SetState { wanted }).await,
             Step::DropArchives(digests) => self.order(Order::DropArchives { digests }).await,

@@ -6,7 +6,7 @@ use super::clones::ALARM_ENDS_AFTER;
 use longshore_state::CloneAlarm;
 use longshore_transport::{Ending, Session};
 use longshore_wire::info::{NodeInfo, NodeSummary};
-use longshore_wire::worker::Report;
+use longshore_wire::worker::{LEASE_WAIT_MS, Report};
 use longshore_wire::{Code, Digest, Failure, NodeId, RequestId};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -44,6 +44,8 @@ struct State {
     was_attached: bool,
     /// A clone that has come, and when it last did.
     clone: Option<(CloneAlarm, Instant)>,
+    /// When a clone has taken the place of the connected process.
+    clone_attached: Option<Instant>,
     /// What the worker last said of its machine.
     summary: Option<Arc<NodeSummary>>,
 }
@@ -53,7 +55,7 @@ struct State {
 pub(crate) struct View {
     pub(crate) attached: Option<Attached>,
     pub(crate) report: Option<Report>,
-    /// Whether the report is newer than the attach. Until then, the worker may have obeyed its last owner.
+    /// Whether the report is newer than the attach and the last order to start. Until then, it may lack a task that runs.
     pub(crate) has_reported: bool,
     /// Since when there is no session; means nothing while there is one.
     pub(crate) without_since: Instant,
@@ -83,6 +85,7 @@ impl WorkerConnection {
             last_heard,
             was_attached: false,
             clone: None,
+            clone_attached: None,
             summary: None,
         };
         Self { worker, state: Mutex::new(state), changed: Notify::new() }
@@ -122,6 +125,16 @@ impl WorkerConnection {
         before.is_none_or(|(before, _)| before.boot != alarm.boot)
     }
 
+    /// Whether another process with this node id may still have a lease.
+    pub(super) fn clone_may_run(&self) -> bool {
+        self.state().clone_attached.is_some_and(|since| since.elapsed() < Duration::from_millis(LEASE_WAIT_MS))
+    }
+
+    /// The worker may have started a task that its last report does not show.
+    pub(super) fn note_start(&self) {
+        self.state().has_reported = false;
+    }
+
     /// Makes the proxy compare again.
     pub(crate) fn wake_proxy(&self) {
         self.changed.notify_one();
@@ -138,6 +151,9 @@ impl WorkerConnection {
             let mut state = self.state();
             (state.report, state.has_reported) = (Some(report), false);
             state.was_attached = true;
+            if state.clone.as_ref().is_some_and(|(alarm, _)| alarm.boot == boot) {
+                state.clone_attached = Some(Instant::now());
+            }
             state.attached.replace(attached)
         };
         // A worker that renews its session closes the older one itself, once nothing is under way there.

@@ -24,7 +24,7 @@ impl Proxies {
             let report = connection.view().report.filter(|_| connection.uses(session) && self.owned(worker).is_some());
             let moved = || Failure::new(Code::NotOwner, "this control node does not own this worker; attach again");
             let (report, state) = (report.ok_or_else(moved)?, group.state());
-            let tasks = state.covered(worker, &report.tasks);
+            let tasks = if connection.clone_may_run() { Vec::new() } else { state.covered(worker, &report.tasks) };
             let is_whole = state.leased_tasks(worker).all(|task| tasks.iter().any(|(covered, _)| *covered == task.id));
             if is_whole || Instant::now() >= until {
                 return Ok(Lease { tasks, index: group.index() });
