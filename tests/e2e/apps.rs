@@ -180,7 +180,7 @@ fn an_app_cannot_type_into_the_terminal_of_root() {
     let dir = tempfile::tempdir().unwrap();
     let folder = dir.path().join("app");
     write(&folder, "typist", "#!/bin/sh\n(exec 2>&1 </dev/tty) >/dev/null && echo has it || echo has none\n");
-    let command = format!("{BINARY} dev --once --workers 1 {}", folder.display());
+    let command = format!("NO_COLOR=1 {BINARY} dev --once --workers 1 {}", folder.display());
     // `script` runs it in a terminal.
     let ran = Command::new("script").args(["-qec", &command, "/dev/null"]).stdin(Stdio::null()).output().unwrap();
     let output = String::from_utf8_lossy(&ran.stdout);

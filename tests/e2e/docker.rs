@@ -103,7 +103,7 @@ fn a_container_is_a_task_like_others() {
     cli.text(&["flow", "start", "container", "--name", "container", "--wait"]);
     wait_start(&cli, "1");
     assert_eq!(engine.shell("docker images -q longshore-example"), "", "an app cannot give names to images");
-    let limits = "{{.HostConfig.Memory}} {{.HostConfig.CpuQuota}} {{.HostConfig.Ulimits}}";
+    let limits = "{{.HostConfig.Memory}} {{.HostConfig.CpuQuota}} {{range .HostConfig.Ulimits}}[{{.Name}}={{.Soft}}:{{.Hard}}]{{end}}";
     assert_eq!(
         engine.shell(&format!("docker inspect -f '{limits}' $(docker ps -q)")),
         "67108864 50000 [nofile=256:256]"

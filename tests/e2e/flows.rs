@@ -25,6 +25,11 @@ def repeat(step):
     os._exit(0)
 "#;
 
+/// Ends with 0 as soon as it hears of a drain. That does not make it complete.
+const UNTIL_DRAINED: &str = r#"trap 'exit 0' USR1
+curl -sN --unix-socket "$LONGSHORE_SOCKET" http://app/v1/status | { grep -q stopping; kill -USR1 $$; } &
+wait"#;
+
 /// Writes an app with more lines for its flow, in place of its last version. Returns its folder.
 fn write(cluster: &Cluster, app: &str, script: &str, more: &str) -> String {
     let folder = cluster.dir.path().join(format!("app-{app}"));
@@ -58,9 +63,7 @@ fn shown(cli: &Cli, name: &str, test: impl Fn(&Value) -> bool) -> Result<Value, 
 fn flows_are_planned_paused_restarted_and_end() {
     let cluster = Cluster::start(2, Reach::All);
     let cli = cluster.cli(1);
-    for (app, script) in
-        [("idle", "while [ -e \"$LONGSHORE_DATA\" ]; do sleep 0.5; done"), ("job", "true"), ("bad", "exit 3")]
-    {
+    for (app, script) in [("idle", UNTIL_DRAINED), ("job", "true"), ("bad", "exit 3")] {
         let more = if app == "bad" { "ready = \"socket\"\nrestart.policy = \"never\"\n" } else { "" };
         cli.text(&["app", "deploy", &write(&cluster, app, &format!("#!/bin/sh\n{script}\n"), more)]);
     }

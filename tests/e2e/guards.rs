@@ -89,7 +89,7 @@ fn deploy(cluster: &Cluster, app: &str, script: &str, more_toml: &str) {
 }
 
 /// Starts an HTTP proxy to the control nodes that drops all bytes while `cut` is set. Returns its URL.
-fn cable(subnet: Subnet, cut: &Arc<AtomicBool>) -> String {
+pub(crate) fn cable(subnet: Subnet, cut: &Arc<AtomicBool>) -> String {
     let (listener, cut) = (TcpListener::bind((subnet.host(60), 0)).unwrap(), Arc::clone(cut));
     let url = format!("http://{}", listener.local_addr().unwrap());
     let connect = move |mut client: TcpStream| {
@@ -162,10 +162,14 @@ fn an_exclusive_task_moves_and_never_runs_twice_whatever_happens_to_its_worker()
     // The leader changes, and so does the owner of the worker that is well.
     let owner = cli.json(&["node", "show", "well"])["owner_name"].clone();
     let owner = cluster.controls.iter().position(|control| owner == control.name.as_str()).unwrap();
-    wait_for("the owner to lead", || {
-        let said = cli.run(&["cluster", "transfer", &cluster.controls[owner].name]);
-        if cluster.leader_seen_by(0)? == owner { Ok(()) } else { Err(stderr(&said)) }
-    });
+    let leader = wait_for("a leader", || cluster.leader_seen_by(0));
+    if leader != owner {
+        cluster.controls[leader].kill();
+        wait_for("another leader", || {
+            Some(cluster.leader_seen_by(owner)?).filter(|new| *new != leader).ok_or(String::new())
+        });
+        cluster.controls[leader].start(&[]);
+    }
     cluster.controls[owner].kill();
     let cli = cluster.cli((owner + 1) % 3);
     wait_for("the end of the leases", || if now() > faults + 35.0 { Ok(()) } else { Err(String::new()) });

@@ -217,7 +217,7 @@ impl Drop for OpenSocket {
 }
 
 fn router(app: App) -> Router {
-    let store = TaskStore { uplink: app.uplink.clone(), task: app.spec.task.clone() };
+    let store = TaskStore::new(app.uplink.clone(), app.spec.task.clone());
     Router::new()
         .route("/v1/self", get(describe))
         .route("/v1/status", get(status))

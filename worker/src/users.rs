@@ -47,9 +47,9 @@ impl Identity {
 
     /// A user of the machine. It gets the app's group too, and with that the app's files, data and socket. Blocks.
     pub(crate) fn named(name: &str, User(app): User) -> io::Result<Self> {
-        // `id` also knows the users of a directory service.
+        // `id` also knows the users of a directory service, which may hang.
         let ask = |option| {
-            let output = Command::new("id").args([option, "--", name]).output()?.stdout;
+            let output = Command::new("timeout").args(["2", "id", option, "--", name]).output()?.stdout;
             io::Result::Ok(
                 String::from_utf8_lossy(&output).split_whitespace().flat_map(str::parse).collect::<Vec<u32>>(),
             )
@@ -98,6 +98,8 @@ impl Users {
     pub(crate) fn make_data(&self, spec: &TaskSpec) -> io::Result<Option<User>> {
         let data = self.folder.task_data(spec);
         let Some(ids) = &self.ids else { return make_private(&data).map(|()| None) };
+        // A first request and a first task must not choose a user each.
+        let _alone = self.answering();
         let user = match self.find(&spec.app)? {
             Some(user) => user,
             None => self.unused(ids)?,

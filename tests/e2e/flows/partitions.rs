@@ -3,14 +3,13 @@
 
 use super::{PYTHON, run, shown, tasks, write};
 use crate::acceptance::{full, seconds, within};
-use crate::cluster::{Cluster, Reach, Subnet, WSS_PORT};
+use crate::cluster::{Cluster, Reach};
+use crate::guards::cable;
 use crate::process::{Cli, wait_for};
 use rustix::process::Signal;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, Permissions};
-use std::io::{BufRead as _, BufReader, Read as _, Write as _};
-use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -44,35 +43,6 @@ def write():
     time.sleep(2)
 for step in follow, work, write: threading.Thread(target=repeat, args=[step]).start()
 "#;
-
-/// An HTTP proxy to the control nodes, which passes nothing on while the returned flag is set.
-fn proxy(at: SocketAddr, subnet: Subnet) -> Arc<AtomicBool> {
-    let (listener, cut) = (TcpListener::bind(at).unwrap(), Arc::new(AtomicBool::new(false)));
-    let flag = Arc::clone(&cut);
-    let connect = move |mut client: TcpStream| {
-        let head: Vec<String> =
-            BufReader::new(&client).lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect();
-        let target = head.first()?.split(' ').nth(1)?;
-        let named =
-            || Some(SocketAddr::new(subnet.host(target.strip_prefix("control-")?[..1].parse().ok()?), WSS_PORT));
-        let server = TcpStream::connect(target.parse().ok().or_else(named)?).ok()?;
-        client.write_all(b"HTTP/1.1 200 OK\r\n\r\n").ok()?;
-        for (mut from, mut into) in [(client.try_clone().ok()?, server.try_clone().ok()?), (server, client)] {
-            let (cut, mut bytes) = (Arc::clone(&cut), [0; 4096]);
-            thread::spawn(move || {
-                while let Ok(read @ 1..) = from.read(&mut bytes) {
-                    if !cut.load(Ordering::Relaxed) && into.write_all(&bytes[..read]).is_err() {
-                        break;
-                    }
-                }
-                into.shutdown(Shutdown::Both)
-            });
-        }
-        Some(())
-    };
-    thread::spawn(move || listener.incoming().flatten().filter_map(connect).count());
-    flag
-}
 
 /// Waits until so many running tasks share all partitions evenly. Returns how many each worker has.
 fn spread(cli: &Cli, workers: usize) -> BTreeMap<String, usize> {
@@ -110,11 +80,10 @@ fn audit(ledger: &str) -> usize {
 #[test]
 fn no_partition_is_held_by_two() {
     let mut cluster = Cluster::prepare(4, Reach::All);
-    let at = SocketAddr::new(cluster.subnet.host(60), 3128);
-    let cut = proxy(at, cluster.subnet);
-    cluster
-        .workers
-        .push(cluster.worker("worker-5", "worker.secret", "").with("LONGSHORE_PROXY__URL", &format!("http://{at}")));
+    let cut = Arc::new(AtomicBool::new(false));
+    cluster.workers.push(
+        cluster.worker("worker-5", "worker.secret", "").with("LONGSHORE_PROXY__URL", &cable(cluster.subnet, &cut)),
+    );
     cluster.start_controls();
     cluster.workers.iter_mut().for_each(|worker| worker.start(&[]));
     cluster.wait_driven();

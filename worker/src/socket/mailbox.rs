@@ -36,9 +36,10 @@ const FIRST_POLL: Duration = Duration::from_secs(3);
 const LOOK: Duration = Duration::from_millis(250);
 /// A request that no task has taken fails this long before its time is over, while it is still certain that nothing was done.
 const MARGIN: Duration = Duration::from_millis(50);
-/// Requests that may wait, or be in work, and bytes of their bodies.
-const MAX_WAITING: usize = 1024;
-const MAX_BYTES: usize = 16 * 1024 * 1024;
+/// Requests to one app that may wait, or be in work, and bytes of their bodies. Half of what the worker takes, so that a paused app
+/// leaves room for the others.
+const MAX_WAITING: usize = 256;
+const MAX_BYTES: usize = 8 * 1024 * 1024;
 /// Longest answer, in bytes.
 const MAX_REPLY: usize = 1024 * 1024;
 
@@ -236,7 +237,7 @@ impl Waiting {
                 ),
             };
             Failure::new(Code::NotFound, message)
-        } else if !takers.any(|(_, taker)| may_poll(taker)) {
+        } else if !pending.request.declared && !takers.any(|(_, taker)| may_poll(taker)) {
             let message = format!(
                 "app '{app}' has no program for request '{name}', and its task here takes no requests (GET /v1/requests); see `longshore app show {app}`"
             );
@@ -253,11 +254,12 @@ impl Waiting {
     }
 
     fn add(&mut self, pending: Pending) -> Result<(), Failure> {
-        let bytes: usize = self.requests.iter().map(|pending| pending.request.body.len()).sum();
-        if self.requests.len() >= MAX_WAITING || bytes + pending.request.body.len() > MAX_BYTES {
+        let of_app = || self.requests.iter().filter(|other| other.request.app == pending.request.app);
+        let bytes: usize = of_app().map(|other| other.request.body.len()).sum();
+        if of_app().count() >= MAX_WAITING || bytes + pending.request.body.len() > MAX_BYTES {
             return Err(Failure::new(
                 Code::Busy,
-                "too many requests wait for the tasks of this worker; try again later",
+                "too many requests wait for this app on this worker; try again later",
             ));
         }
         self.requests.push_back(pending);
@@ -334,6 +336,7 @@ mod tests {
 
     fn request(task: Option<&str>) -> AppRequest {
         AppRequest {
+            declared: false,
             app: "a".into(),
             version: 1,
             digest: Digest([0; 32]),

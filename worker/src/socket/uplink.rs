@@ -12,8 +12,9 @@ use longshore_wire::kv::{KvAnswer, KvReply, KvRequest, WriteId};
 use longshore_wire::worker::{Lease, TaskKv};
 use longshore_wire::{Code, Failure, Outcome, RequestId, TaskId, class, decode, encode};
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep_until, timeout_at};
 use ulid::Ulid;
 
@@ -21,6 +22,8 @@ use ulid::Ulid;
 const SESSION_WAIT: Duration = Duration::from_secs(10);
 /// How long a call may take with all its repeats.
 const DEADLINE: Duration = Duration::from_secs(30);
+/// Calls of one task at a time. The session must keep room for leases, reports and other tasks.
+const CALLS: usize = 128;
 /// Pauses between repeats.
 const FIRST_PAUSE: Duration = Duration::from_millis(50);
 const LONGEST_PAUSE: Duration = Duration::from_secs(1);
@@ -31,12 +34,22 @@ pub(crate) type CurrentSession = Result<Session, String>;
 /// The key-value store as one task sees it.
 #[derive(Clone)]
 pub(super) struct TaskStore {
-    pub(super) uplink: Uplink,
-    pub(super) task: TaskId,
+    uplink: Uplink,
+    task: TaskId,
+    calls: Arc<Semaphore>,
+}
+
+impl TaskStore {
+    pub(super) fn new(uplink: Uplink, task: TaskId) -> Self {
+        Self { uplink, task, calls: Arc::new(Semaphore::new(CALLS)) }
+    }
 }
 
 impl Store for TaskStore {
     async fn request(&self, id: Option<WriteId>, request: KvRequest) -> Result<KvReply, Failure> {
+        let busy =
+            |_| Failure::new(Code::Busy, format!("this task has {CALLS} requests and watches under way already"));
+        let _place = timeout_at(Instant::now() + DEADLINE, self.calls.acquire()).await.map_err(busy)?;
         let write = match id {
             Some(id) => id,
             None => {

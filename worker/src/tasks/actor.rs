@@ -10,7 +10,7 @@ use super::process::kill_all_of;
 use super::{Context, Message, STOP_GRACE, blocking, record};
 use crate::data_folder::check_task_id;
 use longshore_wire::app::check_name;
-use longshore_wire::task::{TaskSpec, TaskStatus};
+use longshore_wire::task::{NodeState, TaskSpec, TaskStatus};
 use longshore_wire::worker::Order;
 use longshore_wire::{Code, Digest, Epoch, Failure, TaskId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -77,7 +77,12 @@ impl Actor {
                 Some(ended) = self.runs.join_next() => {
                     // After a panic the worker stops, and its next start finds the guard.
                     let Ok((id, end)) = ended else { return };
+                    let winds_down = self.winds_down();
                     let Some(task) = self.tasks.get_mut(&id) else { continue };
+                    if winds_down {
+                        // It was told to finish, so exit code 0 does not mean that its work is complete.
+                        task.machine.interrupt(0, boot_ms());
+                    }
                     let app = task.machine.run().map(|run| run.spec().app.clone()).unwrap_or_default();
                     task.ended(end);
                     // Before the next run removes what the guard has said of this one.
@@ -93,10 +98,10 @@ impl Actor {
 
     /// Does what is due for each task. Returns when the next thing is.
     async fn settle(&mut self) -> Option<u64> {
-        let (now, mut forgotten) = (boot_ms(), Vec::new());
+        let (now, winds_down, mut forgotten) = (boot_ms(), self.winds_down(), Vec::new());
         for (id, task) in &mut self.tasks {
             match task.tick(now) {
-                Some(Action::Start) if self.stopping.is_some() => {}
+                Some(Action::Start) if winds_down => {}
                 Some(Action::Start) if self.context.archives.find(task.machine.spec().digest).is_some() => {
                     task.start(&mut self.runs).await;
                 }
@@ -119,6 +124,11 @@ impl Actor {
             self.stopping.iter_mut().for_each(Vec::clear);
         }
         self.machines().filter_map(|machine| machine.deadline(now)).min()
+    }
+
+    /// Whether the worker stops or is drained.
+    fn winds_down(&self) -> bool {
+        self.stopping.is_some() || self.context.status.watch().borrow().state == NodeState::Stopping
     }
 
     fn machines(&self) -> impl Iterator<Item = &Machine> {
@@ -229,8 +239,8 @@ impl Actor {
         // This counts as a use, so that an archive ages only after the end of its last task.
         self.archives_in_use().into_iter().for_each(|digest| drop(self.context.archives.find(digest)));
         let folder = &self.context.folder;
-        let mut unused = folders.iter().filter(|path| self.tasks.keys().all(|task| folder.task(task) != **path));
-        let moved = unused.try_for_each(|path| folder.throw_away(path));
+        let unused = folders.iter().filter(|path| self.tasks.keys().all(|task| folder.task(task) != **path));
+        let moved = unused.map(|path| folder.throw_away(path)).fold(Ok(()), Result::and);
         if let Err(error) = moved.and(self.drop_archives(archives).await) {
             tracing::warn!(%error, "files that are no longer needed cannot be removed");
         }

@@ -84,7 +84,9 @@ impl Engine {
         for container in docker.list_containers(Some(options)).await? {
             let created =
                 SystemTime::UNIX_EPOCH + Duration::from_secs(container.created.unwrap_or_default().unsigned_abs());
-            if let Some(id) = container.id.filter(|_| created.elapsed().is_ok_and(|age| age > NEW)) {
+            if let Some(id) = container.id.filter(|_| created.elapsed().is_ok_and(|age| age > NEW))
+                && !has_just_ended(&docker, &id).await
+            {
                 self.remove(&id).await;
             }
         }
@@ -95,6 +97,12 @@ impl Engine {
 /// For the cleaner: removes a container of the engine with this socket. Blocks.
 pub(super) fn remove_container(socket: &str, name: &str) -> io::Result<()> {
     block_on(Engine { socket: socket.to_owned() }.remove(name))
+}
+
+/// Its launcher may not have read the exit code yet.
+async fn has_just_ended(docker: &Docker, name: &str) -> bool {
+    let ended = docker.inspect_container(name, None).await.ok().and_then(|found| found.state?.finished_at);
+    ended.and_then(|time| humantime::parse_rfc3339(&time).ok()).is_some_and(|time| time + NEW > SystemTime::now())
 }
 
 async fn may_run(docker: &Docker, name: &str) -> bool {

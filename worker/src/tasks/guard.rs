@@ -57,7 +57,7 @@ pub(super) struct Plan {
     pub(super) limits: Limits,
     pub(super) cgroup: Cgroup,
     pub(super) pause: Pause,
-    /// A command that ends what the run has started outside of its own processes; mostly empty. It may run more than once.
+    /// For a container: the four words of the command that removes it. It may run more than once.
     pub(super) cleanup: Vec<OsString>,
     /// The first wish, so that the lease holds even if the worker never says another word.
     pub(super) wish: Wish,

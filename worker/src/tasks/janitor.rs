@@ -18,8 +18,8 @@ use tokio::time::{Instant, timeout};
 const MAX_AGE: Duration = Duration::from_secs(7 * 24 * 3600);
 /// What was used within this time stays whatever its size, and is not counted.
 const MIN_AGE: Duration = Duration::from_secs(3600);
-/// Bytes of the older task folders, and as many of archives.
-const MAX_BYTES: u64 = 1 << 30;
+/// Bytes of the older archives.
+const ARCHIVE_BYTES: u64 = 1 << 30;
 /// How often the owner is asked for removed apps, beside when it takes an archive away.
 const ASK_EVERY: Duration = Duration::from_secs(40);
 /// How often ages and sizes are checked, which reads many folders.
@@ -97,16 +97,18 @@ fn measure(context: &Context, leftovers: &[Leftover]) -> Garbage {
     let age = |path: &Path| path.symlink_metadata().ok()?.modified().ok()?.elapsed().ok();
     let folders = leftovers.iter().filter_map(|left| Some((age(&left.path)?, left.path.clone()))).collect();
     let archives = context.folder.archives();
+    // Data cannot be fetched again, and its task may only be drained. So it goes early only when the disk gets full.
+    let free =
+        rustix::fs::statvfs(context.folder.root()).map_or(u64::MAX, |disk| disk.f_bavail.saturating_mul(disk.f_frsize));
     Garbage {
-        folders: excess(folders, |path| size(path)).into_iter().collect(),
-        archives: excess(context.archives.ages(), |digest| size(&archives.join(digest.to_string()))),
+        folders: excess(folders, free, |path| size(path)).into_iter().collect(),
+        archives: excess(context.archives.ages(), ARCHIVE_BYTES, |digest| size(&archives.join(digest.to_string()))),
     }
 }
 
 /// Of things with their ages: those that are too old, and those for which the newer ones leave no room.
-fn excess<T>(mut things: Vec<(Duration, T)>, size: impl Fn(&T) -> u64) -> Vec<T> {
+fn excess<T>(mut things: Vec<(Duration, T)>, mut room: u64, size: impl Fn(&T) -> u64) -> Vec<T> {
     things.sort_by_key(|(age, _)| *age);
-    let mut room = MAX_BYTES;
     let mut fits = |thing: &T| room.checked_sub(size(thing)).map(|left| room = left).is_some();
     things.retain(|(age, thing)| *age > MAX_AGE || (*age > MIN_AGE && !fits(thing)));
     things.into_iter().map(|(_, thing)| thing).collect()
@@ -128,7 +130,13 @@ fn size(folder: &Path) -> u64 {
 fn remove(path: &Path) -> io::Result<()> {
     if rustix::process::geteuid().is_root() {
         // Changes no modes on its way, so the app's user cannot lead it out of the folder with a link.
-        return fs::remove_dir_all(path);
+        // In a process of its own: a very deep tree would use up this one's open files.
+        let output = std::process::Command::new("rm").arg("-rf").arg(path).output()?;
+        return output
+            .status
+            .success()
+            .then_some(())
+            .ok_or_else(|| io::Error::other(String::from_utf8_lossy(&output.stderr)));
     }
     // Plain removal fails in folders that the task has made read-only.
     longshore_archive::remove(path)
@@ -142,6 +150,6 @@ mod tests {
     fn old_things_go_and_the_oldest_when_there_is_no_room() {
         let things = [(200, 1), (4, 600), (0, 5000), (2, 700), (5, 300)];
         let things = things.map(|(hours, mib)| (Duration::from_secs(hours * 3600), mib));
-        assert_eq!(excess(things.into(), |mib| mib << 20), [600, 1]);
+        assert_eq!(excess(things.into(), 1024, |mib| *mib), [600, 1]);
     }
 }

@@ -58,6 +58,8 @@ pub(super) struct Machine {
 struct History {
     /// It does not start again.
     result: Option<TaskState>,
+    /// Once it is complete: the update that gave it its newest partition. The work of later ones is not done.
+    last_update: Option<u64>,
     restarts: u32,
     /// Whether the next start counts as a restart.
     is_restart: bool,
@@ -65,6 +67,9 @@ struct History {
     failures: u32,
     exit_code: Option<i32>,
     message: Option<String>,
+    /// The pause before the next start, and its end.
+    #[serde(skip)]
+    pause: u64,
     #[serde(skip)]
     next_start: u64,
 }
@@ -199,6 +204,7 @@ impl Machine {
             }
             _ if is_stopped => history.message = Some(how),
             RestartPolicy::OnFailure | RestartPolicy::Never if code == Some(0) => {
+                history.last_update = Some(run.held().values().copied().max().unwrap_or(0));
                 history.finish(TaskState::Complete, None);
             }
             RestartPolicy::Never => history.finish(TaskState::Failed, Some(how)),
@@ -224,7 +230,7 @@ impl Machine {
         TaskStatus {
             task: spec.task.clone(),
             revision: spec.revision,
-            update: spec.update,
+            update: self.history.last_update.unwrap_or(spec.update),
             state,
             restarts: self.history.restarts,
             exit_code: self.history.exit_code,
@@ -239,13 +245,18 @@ impl Machine {
         match (&self.run, self.history.result) {
             (Some(run), _) => {
                 let (state, why) = run.state();
-                (state, why.map(str::to_owned))
+                // Until it is ready, the end of its last run says more.
+                let before = message.filter(|_| state == TaskState::Starting && self.history.restarts > 0);
+                (state, before.map(|how| format!("its last run: {how}")).or(why.map(str::to_owned)))
             }
             (None, Some(result)) => (result, message),
             (None, None) if self.spec.paused => (TaskState::Paused, None),
             (None, None) if self.lacks_lease(now) => {
                 let before = message.map(|message| message + "; ").unwrap_or_default();
                 (TaskState::Pending, Some(before + "waiting for a lease from the control nodes"))
+            }
+            (None, None) if now < self.history.next_start => {
+                (TaskState::Pending, message.map(|why| format!("{why}; restarting in {} s", self.history.pause / 1000)))
             }
             (None, None) => (TaskState::Pending, message),
         }
@@ -260,8 +271,7 @@ impl History {
     fn retry(&mut self, why: &str, now: u64) {
         let pause = FIRST_PAUSE.saturating_mul(2_u64.saturating_pow(self.failures)).min(LONGEST_PAUSE);
         self.failures = self.failures.saturating_add(1);
-        self.message = Some(format!("{why}; restarting in {} s", pause / 1000));
-        self.next_start = now + pause;
+        (self.message, self.pause, self.next_start) = (Some(why.to_owned()), pause, now + pause);
     }
 }
 

@@ -6,14 +6,14 @@
 
 use rustix::fs::Mode;
 use rustix::mount::{MountFlags, MountPropagationFlags, mount, mount_bind_recursive, mount_change};
-use rustix::process::umask;
+use rustix::process::{geteuid, umask};
 use rustix::thread::UnshareFlags;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 /// What an app needs below closed folders.
@@ -30,7 +30,8 @@ impl Passage {
     pub(super) fn find(data: &Path, program: &Path) -> Option<Self> {
         let mut passage = Self::default();
         let runtime = (!program.starts_with(data)).then(|| program.to_owned());
-        for needed in installations(program).into_iter().chain(runtime).chain([data.to_owned()]) {
+        let installations = installations(program).into_iter().filter(|folder| !folder.starts_with(data));
+        for needed in installations.chain(runtime).chain([data.to_owned()]) {
             if let Some(closed) = needed.ancestors().skip(1).filter(|folder| is_closed(folder)).last() {
                 passage.closed.insert(closed.to_owned());
                 passage.needed.insert(needed);
@@ -86,10 +87,18 @@ fn is_closed(folder: &Path) -> bool {
 /// Where a script's interpreter is installed: `/root/python` for `#!/root/python/bin/python3`; and the same for the file to
 /// which a link there leads.
 fn installations(program: &Path) -> Vec<PathBuf> {
-    let named = interpreter(program);
+    let named = interpreter(program).filter(|path| path.is_absolute() && path.is_file());
     let real = named.as_ref().and_then(|path| path.canonicalize().ok());
     let installation = |path: PathBuf| Some(path.parent().filter(|bin| bin.ends_with("bin"))?.parent()?.to_owned());
-    [named, real].into_iter().flatten().filter_map(installation).filter(|folder| folder.is_dir()).collect()
+    [named, real].into_iter().flatten().filter_map(installation).filter(|folder| is_of_root(folder)).collect()
+}
+
+/// Whether a path leads only through folders of root. An app chooses it, and must not be able to change where it leads.
+fn is_of_root(folder: &Path) -> bool {
+    let is_own = |path: &Path| {
+        path.symlink_metadata().is_ok_and(|found| found.is_dir() && [0, geteuid().as_raw()].contains(&found.uid()))
+    };
+    folder.canonicalize().is_ok_and(|real| real == folder) && folder.ancestors().all(is_own)
 }
 
 /// The path after `#!` in a program's first line.
@@ -97,7 +106,7 @@ fn interpreter(program: &Path) -> Option<PathBuf> {
     let mut start = [0; 256];
     let count = File::open(program).and_then(|mut file| file.read(&mut start)).ok()?;
     let text = String::from_utf8_lossy(&start[..count]);
-    text.strip_prefix("#!")?.split_whitespace().next().map(PathBuf::from)
+    text.lines().next()?.strip_prefix("#!")?.split_whitespace().next().map(PathBuf::from)
 }
 
 #[cfg(test)]
@@ -124,6 +133,15 @@ mod tests {
         assert_eq!((passage.closed, passage.needed), ([root.join("home/a")].into(), [data.clone()].into()));
         mode("home", 0o750);
         let passage = Passage::find(&data, &program).unwrap();
-        assert_eq!((passage.closed, passage.needed), ([root.join("home")].into(), [data, python].into()));
+        assert_eq!((passage.closed, passage.needed), ([root.join("home")].into(), [data.clone(), python].into()));
+
+        // The data of another app is no installation, also not through a link.
+        fs::create_dir_all(data.join("other/bin")).unwrap();
+        fs::write(data.join("other/bin/x"), "").unwrap();
+        std::os::unix::fs::symlink(data.join("other"), root.join("home/link")).unwrap();
+        for folder in [data.join("other"), root.join("home/link"), root.join("home/python/../a/data/other")] {
+            fs::write(&program, format!("#!{}/bin/x\n", folder.display())).unwrap();
+            assert_eq!(Passage::find(&data, &program).unwrap().needed, [data.clone()].into());
+        }
     }
 }

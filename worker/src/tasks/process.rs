@@ -11,12 +11,14 @@ use std::fs;
 use std::io;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Command, ExitStatus, Stdio};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::io::{Interest, unix::AsyncFd};
 use tokio::process::Child;
 
 /// How often a process is checked where the kernel has no pidfd (before Linux 5.3).
 const POLL: Duration = Duration::from_millis(250);
+/// Time for the process that kills all of a user.
+const KILLING: Duration = Duration::from_secs(2);
 
 /// One process, the leader of its own group.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -184,8 +186,15 @@ pub(super) fn kill_all_of(User(id): User) -> io::Result<()> {
     let mut killer = Command::new("/bin/sh");
     killer.args(["-c", "kill -9 -1"]).uid(id).gid(id).env_clear().current_dir("/");
     killer.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-    // It fails when nothing is left.
-    killer.status().map(drop)
+    let (mut killer, begun) = (killer.spawn()?, Instant::now());
+    while killer.try_wait()?.is_none() {
+        // The app can halt a process of its own user.
+        if begun.elapsed() > KILLING {
+            killer.kill()?;
+        }
+        std::thread::sleep(Duration::from_millis(1));
+    }
+    Ok(())
 }
 
 /// All processes of this machine or container.

@@ -11,10 +11,12 @@ use std::process::{Command, Stdio};
 pub(super) fn command(plan: &Plan, group: Option<i32>) -> Command {
     let mut command = Command::new("/bin/sh");
     // In a variable, so that lists of processes stay readable.
-    command.args(["-c", r#"eval "$CLEAN""#, "task-cleaner"]).args(&plan.cleanup);
-    command.env_clear().envs(crate::tasks::inherited()).env("CLEAN", include_str!("cleaner.sh"));
+    command.args(["-c", r#"eval "$CLEAN""#, "task-cleaner"]);
+    // Not as arguments, which `pkill -f longshore` would find.
+    command.env_clear().envs(["PROGRAM", "REMOVE", "ENGINE", "CONTAINER"].into_iter().zip(&plan.cleanup));
+    command.envs(crate::tasks::inherited()).env("CLEAN", include_str!("cleaner.sh"));
     command.env("GROUP", group.map(|group| group.to_string()).unwrap_or_default());
-    command.env("MARK", MARK).env("ID", &plan.id).envs(plan.container.is_some().then_some(("CONTAINER", "yes")));
+    command.env("MARK", MARK).env("ID", &plan.id);
     command.envs(["ALL", "MEMORY", "CPU"].into_iter().zip(plan.cgroup.folders()));
     command.current_dir("/").process_group(0).stdout(Stdio::null()).stderr(Stdio::null());
     command

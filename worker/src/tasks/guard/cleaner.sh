@@ -20,6 +20,8 @@ while [ -n "$(left)" ]; do
 done
 rmdir "$ALL" "$MEMORY" "$CPU"
 # A container is outside of the cgroup, and must end also when its engine hangs. Only once: a paused one stays until it is removed.
-[ -z "$CONTAINER" ] || kill -9 $(marked)
-"$@"
+if [ -n "$CONTAINER" ]; then
+    kill -9 $(marked)
+    "$PROGRAM" "$REMOVE" "$ENGINE" "$CONTAINER"
+fi
 exit 0

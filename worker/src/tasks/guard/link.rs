@@ -18,11 +18,13 @@ use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::net::UnixStream;
 use tokio::process::{Child, Command};
 use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 /// A guard that is still there so long after it had to kill its task is halted or stuck, and is killed. In milliseconds, and
 /// well within the 10 s after which another worker may get the task.
 const OVERDUE: u64 = 3000;
+/// A guard that has not answered a new connection within this time is halted.
+const GREETING: Duration = Duration::from_secs(8);
 /// Pause before what has failed is tried again.
 const RETRY: Duration = Duration::from_millis(200);
 
@@ -66,6 +68,10 @@ impl GuardLink {
         let mut heard: Option<Status> = None;
         while heard.as_ref().is_none_or(|status| status.end.is_none()) {
             match UnixStream::connect(&self.socket).await {
+                Ok(stream) if timeout(GREETING, stream.readable()).await.is_err() => {
+                    tracing::warn!(folder = %self.folder.display(), "a guard does not answer; killing it and its task");
+                    read::<Status>(&self.folder.join(STATUS)).iter().for_each(|status| status.guard.kill());
+                }
                 Ok(stream) => talk(stream, &mut wishes, &mut heard, &told).await,
                 Err(error) if is_absent(&error) => break,
                 Err(_) => sleep(RETRY).await,

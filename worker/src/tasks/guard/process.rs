@@ -21,7 +21,6 @@ use std::path::Path;
 use std::process::{Child, ExitStatus, Stdio};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
-use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncBufReadExt as _, BufReader, Lines};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::signal::unix::{SignalKind, signal};
@@ -154,28 +153,37 @@ impl Guard<'_> {
         let listener = net::UnixListener::from(io::stdin().as_fd().try_clone_to_owned()?);
         listener.set_nonblocking(true)?;
         let (listener, timer) = (UnixListener::from_std(listener)?, Timer::new()?);
-        let launcher = AsyncFd::new(launcher.as_fd())?;
+        launcher.set_nonblocking(true)?;
+        let launcher = UnixStream::from_std(launcher.try_clone()?)?;
         let (mut children, mut shutdown) = (signal(SignalKind::child())?, signal(SignalKind::terminate())?);
+        let mut code = None;
         loop {
             while let Some((pid, status)) = wait(WaitOptions::NOHANG)? {
                 if pid.as_raw_pid() == task {
-                    return Ok(exit_code(ExitStatus::from_raw(status.as_raw())));
+                    code = Some(exit_code(ExitStatus::from_raw(status.as_raw())));
                 } else if Some(pid.as_raw_pid()) == self.cleaner_pid() {
                     self.start_cleaner(task)?;
                 }
             }
+            // A shell ends at once on SIGTERM. The program that it has started still gets its time.
+            let others_end = || self.sent == Some(Signal::TERM) && !descendants(self.cleaner_pid()).is_empty();
+            if let Some(code) = code.filter(|_| !others_end()) {
+                return Ok(code);
+            }
             let next = self.act(task);
             tokio::select! {
-                result = timer.until(next) => result?,
-                _ = children.recv() => {}
-                _ = launcher.readable(), if self.status.is_preparing => {
-                    self.status.is_preparing = false;
-                    self.tell();
-                }
+                // When the machine shuts down, the task gets SIGTERM too. Its exit code 0 must not count as complete work.
+                biased;
                 _ = shutdown.recv() => {
                     let term = boot_ms();
                     self.take(Wish { stop: Some(Deadlines { term, kill: term + millis(STOP_GRACE) }), ..self.wish });
                     self.status.cause.get_or_insert(Cause::Shutdown);
+                    self.tell();
+                }
+                result = timer.until(next) => result?,
+                _ = children.recv() => {}
+                _ = launcher.readable(), if self.status.is_preparing => {
+                    self.status.is_preparing = false;
                     self.tell();
                 }
                 accepted = listener.accept() => {

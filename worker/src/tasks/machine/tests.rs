@@ -169,3 +169,12 @@ fn a_partition_is_reported_until_the_task_has_let_go_or_ended() {
         assert_eq!((machine.status(36_000).partitions, machine.status(36_000).restarts), (vec![1, 2], 0));
     }
 }
+
+#[test]
+fn a_partition_that_the_process_has_not_heard_of_is_not_complete() {
+    let first = TaskSpec { update: 5, partitions: [(0, 5)].into(), restart: RestartPolicy::OnFailure, ..spec() };
+    let mut machine = started(first.clone());
+    machine.order(TaskSpec { update: 9, partitions: [(0, 5), (1, 9)].into(), ..first }, 1);
+    machine.ended(exit(0), 2);
+    assert_eq!((machine.status(2).state, machine.status(2).update), (TaskState::Complete, 5));
+}

@@ -125,3 +125,14 @@ async fn a_task_says_that_it_is_ready_and_lets_go_of_a_partition() {
     assert_eq!(rig.says("partitions/5 204").await.matches("started: ").count(), 1);
     rig.end().await;
 }
+
+#[tokio::test]
+async fn the_child_of_a_shell_gets_its_time_to_end() {
+    let dir = tempfile::tempdir().unwrap();
+    let script = r#"sh -c 'trap "sleep 0.5; echo saved; exit" TERM; echo works; while sleep 0.1; do :; done'; exit"#;
+    let rig = Rig::start(dir.path(), script).await;
+    rig.run(&rig.spec).await.unwrap();
+    rig.says("works").await;
+    rig.supervisor.stop_all(STOP_GRACE).await;
+    rig.says("saved").await;
+}
