@@ -3,12 +3,12 @@
 //! A source or an operator that wants to know what became of an event adds a [`Watcher`] to it. Copies, batches and
 //! results of windows carry the watchers of all events in them, and each sink reports to all of these.
 
+use crate::prelude::*;
 use std::cell::Cell;
 use std::fmt;
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::sync::oneshot;
-use tremor_script::prelude::*;
 
 pub(crate) type Port = tremor_common::ports::Port<'static>;
 

@@ -2,7 +2,9 @@
 
 mod compression;
 mod framing;
+mod limits;
 
+use crate::prelude::*;
 use crate::troy::parse_json;
 use anyhow::{Context as _, Result, anyhow, bail};
 use compression::{Algorithm, Compress, Decompress};
@@ -12,7 +14,6 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use std::panic::AssertUnwindSafe;
 use tremor_codec::Codec;
-use tremor_script::prelude::*;
 
 /// The longest message, so that a peer cannot take all memory.
 pub(crate) const MAX_MESSAGE: usize = 16 << 20;
@@ -43,16 +44,19 @@ impl Named {
 /// How a connector reads and writes. Each stream gets its own decoder and encoder.
 pub(crate) struct Format {
     codec: Box<dyn Codec>,
+    check: limits::Check,
     preprocessors: Vec<Named>,
     postprocessors: Vec<Named>,
 }
 
 impl Format {
     pub(crate) fn new(codec: &Named, preprocessors: &[Named], postprocessors: &[Named]) -> Result<Self> {
+        let check = limits::check_for(codec.name());
         let config = codec.given().map(|config| parse_json(config.to_string())).transpose()?;
         let codec = tremor_codec::resolve(&tremor_codec::Config { name: codec.name().to_owned(), config });
         let codec = codec.map_err(|error| anyhow!("{error}"))?;
-        let format = Self { codec, preprocessors: preprocessors.to_vec(), postprocessors: postprocessors.to_vec() };
+        let format =
+            Self { codec, check, preprocessors: preprocessors.to_vec(), postprocessors: postprocessors.to_vec() };
         format.decoder()?;
         format.encoder()?;
         Ok(format)
@@ -60,7 +64,7 @@ impl Format {
 
     pub(crate) fn decoder(&self) -> Result<Decoder> {
         let steps = self.preprocessors.iter().map(preprocessor).collect::<Result<_>>()?;
-        Ok(Decoder { steps, codec: self.codec.boxed_clone() })
+        Ok(Decoder { unread: None, has_ended: false, steps, check: self.check, codec: self.codec.boxed_clone() })
     }
 
     pub(crate) fn encoder(&self) -> Result<Encoder> {
@@ -69,14 +73,23 @@ impl Format {
     }
 }
 
-/// Messages, with an error in the place of each broken one.
-pub(crate) type Messages = Vec<Result<Vec<u8>>>;
+/// A message, or the error in the place of a broken one.
+pub(crate) type Message = Result<Vec<u8>>;
 
+/// Gives one message at a time, since a few compressed bytes can hold millions.
 trait Preprocessor {
-    fn read(&mut self, bytes: &[u8], out: &mut Messages);
+    /// Takes more bytes, and gives the first message that they complete.
+    fn read(&mut self, bytes: Vec<u8>) -> Option<Message>;
 
-    /// The stream has ended.
-    fn finish(&mut self, _out: &mut Messages) {}
+    /// A further message. It is called until there is none, before the next `read`.
+    fn more(&mut self) -> Option<Message> {
+        None
+    }
+
+    /// Takes out what is left at the end of the stream.
+    fn finish(&mut self) -> Option<Message> {
+        None
+    }
 }
 
 trait Postprocessor {
@@ -116,27 +129,36 @@ fn postprocessor(named: &Named) -> Result<Box<dyn Postprocessor>> {
 }
 
 pub(crate) struct Decoder {
+    unread: Option<Vec<u8>>,
+    has_ended: bool,
     steps: Vec<Box<dyn Preprocessor>>,
+    check: limits::Check,
     codec: Box<dyn Codec>,
 }
 
 impl Decoder {
-    /// The messages that these bytes complete. As with `read`, no bytes mean the end of the stream.
-    pub(crate) fn split(&mut self, bytes: &[u8]) -> Messages {
-        let first = if bytes.is_empty() { Vec::new() } else { vec![Ok(bytes.to_vec())] };
-        self.steps.iter_mut().fold(first, |messages, step| {
-            let mut next = Vec::new();
-            for message in messages {
-                match message {
-                    Ok(message) => step.read(&message, &mut next),
-                    broken => next.push(broken),
-                }
-            }
-            if bytes.is_empty() {
-                step.finish(&mut next);
-            }
-            next
-        })
+    /// Takes more bytes, after all messages were taken out. As with `read`, no bytes mean the end of the stream.
+    pub(crate) fn push(&mut self, bytes: &[u8]) {
+        self.has_ended = bytes.is_empty();
+        self.unread = (!self.has_ended).then(|| bytes.to_vec());
+    }
+
+    pub(crate) fn next_message(&mut self) -> Option<Message> {
+        self.message_after(self.steps.len())
+    }
+
+    /// The next message that has passed the first `steps` preprocessors.
+    fn message_after(&mut self, steps: usize) -> Option<Message> {
+        let Some(last) = steps.checked_sub(1) else { return self.unread.take().map(Ok) };
+        let mut message = self.steps[last].more();
+        while message.is_none() {
+            message = match self.message_after(last) {
+                Some(Ok(bytes)) => self.steps[last].read(bytes),
+                None if self.has_ended => return self.steps[last].finish(),
+                broken_or_none => return broken_or_none,
+            };
+        }
+        message
     }
 
     /// Some codecs have messages that are no event.
@@ -146,6 +168,7 @@ impl Decoder {
         meta: Value<'static>,
         mut now: u64,
     ) -> Result<Option<EventPayload>> {
+        (self.check)(&message)?;
         let decoding = AssertUnwindSafe(EventPayload::from_codec(message, meta, &mut now, &mut self.codec));
         let decoded = decoding.catch_unwind().await.map_err(|_| anyhow!("the codec has failed on a message"))?;
         decoded.map_err(|error| anyhow!("{error}"))

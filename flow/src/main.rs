@@ -10,7 +10,7 @@
 //! | `operators` | its nodes: select, windows, scripts, operators |
 //! | `format` | codecs, pre- and postprocessors |
 //! | `troy` | parsing, modules, arguments, errors with their place |
-//! | `socket`, `event`, `log` | the app socket; events and acknowledgements; messages |
+//! | `socket`, `event`, `log`, `prelude` | the app socket; events and acknowledgements; messages; Tremor's values |
 
 mod commands;
 mod connectors;
@@ -21,6 +21,7 @@ mod hub;
 mod log;
 mod operators;
 mod pipeline;
+mod prelude;
 mod socket;
 mod troy;
 

@@ -12,11 +12,11 @@ pub(crate) use script::Script;
 pub(crate) use select::select;
 
 use crate::event::{Event, Port, Pressure};
+use crate::prelude::*;
 use crate::troy::{error_at, from_value};
 use serde::de::DeserializeOwned;
 use tremor_script::Result;
 use tremor_script::ast::{Helper, OperatorDefinition};
-use tremor_script::prelude::*;
 
 /// Events with the ports through which they leave a node.
 pub(crate) type Emitted = Vec<(Port, Event)>;

@@ -8,10 +8,10 @@ mod build;
 use crate::event::{Event, Outcome, Port, Pressure};
 use crate::log::say;
 use crate::operators::{Emitted, Operator};
+use crate::prelude::*;
 use crate::troy::explain;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use tremor_script::Result;
-use tremor_script::prelude::*;
 
 /// Events with the number of the output through which they have left.
 pub(crate) type Results = Vec<(usize, Event)>;

@@ -4,16 +4,18 @@
 
 mod flows;
 mod functions;
+mod json;
 mod library;
 mod report;
 
 pub(crate) use flows::{Args, Flow, Program};
+pub(crate) use json::{MAX_NESTING, check_nesting, parse_json};
 pub(crate) use library::{Modules, Source};
 pub(crate) use report::{error_at, explain};
 
+use crate::prelude::*;
 use serde::de::DeserializeOwned;
 use tremor_script::ast::{Helper, Query};
-use tremor_script::prelude::*;
 
 /// Parses a file with the statements of one pipeline.
 pub(crate) fn query(source: &Source) -> anyhow::Result<Query<'static>> {
@@ -32,9 +34,4 @@ pub(crate) fn helper() -> Helper<'static, 'static> {
 /// Reads settings out of a value of the language.
 pub(crate) fn from_value<T: DeserializeOwned>(value: &Value) -> serde_json::Result<T> {
     serde_json::from_value(serde_json::to_value(value)?)
-}
-
-pub(crate) fn parse_json(text: impl Into<Vec<u8>>) -> anyhow::Result<Value<'static>> {
-    let mut text = text.into();
-    tremor_value::parse_to_value(&mut text).map(Value::into_static).map_err(|error| anyhow::anyhow!("{error}"))
 }

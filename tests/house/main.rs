@@ -64,7 +64,7 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
 /// import its own room and the rooms below it. So no circle of imports crosses rooms. Tests may import everything.
 const ROOMS: &[(&str, &str)] = &[
     ("control/src", "lib node api sessions workers services leader consensus peers lifecycle options clock metrics"),
-    ("flow/src", "main commands engine connectors hub pipeline operators format troy socket event log"),
+    ("flow/src", "main commands engine connectors hub pipeline operators format troy socket event log prelude"),
     ("src", "main local commands run client running args output logging error"),
     (
         "transport/src",

@@ -6,6 +6,7 @@ use crate::format::{Decoder, Format, Named};
 use crate::hub::READ_SIZE;
 use crate::log::say;
 use crate::pipeline::{Pipeline, Results};
+use crate::prelude::*;
 use crate::troy::{self, Modules, Source, explain};
 use anyhow::{Context as _, Result};
 use std::io::{BufWriter, StdoutLock, Write, stdout};
@@ -13,7 +14,6 @@ use std::path::Path;
 use std::rc::Rc;
 use tokio::io::{AsyncReadExt, stdin};
 use tremor_common::time::nanotime;
-use tremor_script::prelude::*;
 
 struct Query {
     pipeline: Pipeline,
@@ -52,8 +52,9 @@ impl Query {
         let name = file.file_stem().unwrap_or_default().to_string_lossy().into_owned();
         let pipeline = Pipeline::build(name, &tree).map_err(explain)?;
         let format = Format::new(&Named::Plain("json".to_owned()), &[Named::Plain("separate".to_owned())], &[])?;
+        let input = pipeline.inputs.iter().position(|input| input.port == Port::In).unwrap_or(0);
         Ok(Self {
-            input: pipeline.inputs.iter().position(|input| input.port == Port::In).unwrap_or(0),
+            input,
             pipeline,
             clock,
             decoder: format.decoder()?,
@@ -66,7 +67,8 @@ impl Query {
 
     async fn feed(&mut self, bytes: &[u8]) -> Result<()> {
         let arrived = nanotime();
-        for line in self.decoder.split(bytes) {
+        self.decoder.push(bytes);
+        while let Some(line) = self.decoder.next_message() {
             self.lines += 1;
             let number = self.pipeline.inputs[self.input].events;
             let now = self.clock.map_or(arrived, |step| step.saturating_mul(number));

@@ -4,11 +4,11 @@ use super::shared::local_origin;
 use super::{Connector, Settings};
 use crate::event::Port;
 use crate::hub::{Context, Delivery, Outlet};
+use crate::prelude::*;
 use crate::socket::{AppSocket, Consistency};
 use crate::troy::parse_json;
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use serde::Deserialize;
-use tremor_script::prelude::*;
 use tremor_value::utils::sorted_serialize;
 
 const OPERATIONS: [(&str, Operation); 6] = [

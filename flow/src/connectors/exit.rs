@@ -2,10 +2,10 @@
 
 use super::{Connector, Settings};
 use crate::hub::{Context, Delivery, Phase};
+use crate::prelude::*;
 use anyhow::Result;
 use serde::Deserialize;
 use std::time::Duration;
-use tremor_script::prelude::*;
 
 /// Fields of the event with the same names go before these.
 #[derive(Deserialize)]

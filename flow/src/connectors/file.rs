@@ -4,13 +4,13 @@ use super::shared::{local_origin, read_size};
 use super::{Connector, Inputs, Settings};
 use crate::format::Format;
 use crate::hub::{Context, Outlet};
+use crate::prelude::*;
 use anyhow::{Context as _, Result};
 use serde::Deserialize;
 use std::num::NonZeroUsize;
 use std::path::PathBuf;
 use std::time::Duration;
 use tokio::fs;
-use tremor_script::prelude::*;
 
 pub(super) struct File {
     config: Config,

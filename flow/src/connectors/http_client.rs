@@ -7,6 +7,7 @@ use super::shared::tls::TlsChoice;
 use super::{Connector, Settings};
 use crate::event::Event;
 use crate::hub::{Context, Delivery, Outlet};
+use crate::prelude::*;
 use crate::troy::parse_json;
 use anyhow::{Context as _, Result};
 use futures_util::stream::{StreamExt, unfold};
@@ -15,7 +16,6 @@ use reqwest::{Client, Method, Request, Url, redirect};
 use serde::Deserialize;
 use std::num::NonZeroUsize;
 use std::time::Duration;
-use tremor_script::prelude::*;
 
 /// Tremor's defaults.
 const CONCURRENCY: usize = 4;

@@ -8,6 +8,7 @@ use super::shared::tls::ServerTls;
 use super::{Connector, Settings};
 use crate::event::{Event, StreamId};
 use crate::hub::{Context, Delivery, Outlet, Phase};
+use crate::prelude::*;
 use anyhow::{Result, ensure};
 use bytes::Bytes;
 use http_body_util::Full;
@@ -24,7 +25,6 @@ use std::pin::pin;
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
-use tremor_script::prelude::*;
 
 /// For a request's body and the flow's answer together. Proxies commonly wait as long.
 const DEADLINE: Duration = Duration::from_secs(60);

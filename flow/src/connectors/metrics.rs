@@ -4,10 +4,10 @@ use super::shared::local_origin;
 use super::{Connector, Inputs, Settings};
 use crate::event::Port;
 use crate::hub::{Context, Outlet, Phase};
+use crate::prelude::*;
 use anyhow::Result;
 use serde::Deserialize;
 use std::time::Duration;
-use tremor_script::prelude::*;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]

@@ -4,13 +4,13 @@ use super::shared::local_origin;
 use super::{Connector, Inputs, Settings};
 use crate::event::Port;
 use crate::hub::{Context, Outlet, Phase};
+use crate::prelude::*;
 use anyhow::Result;
 use serde::Deserialize;
 use std::num::NonZeroU64;
 use std::time::Duration;
 use tokio::time::{MissedTickBehavior, interval};
 use tremor_common::time::nanotime;
-use tremor_script::prelude::*;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]

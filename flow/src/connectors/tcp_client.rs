@@ -6,6 +6,7 @@ use super::shared::tls::TlsChoice;
 use super::{Connector, Settings};
 use crate::format::Format;
 use crate::hub::{Context, Outlet, Phase};
+use crate::prelude::*;
 use anyhow::{Context as _, Result, ensure};
 use rustls::pki_types::ServerName;
 use serde::Deserialize;
@@ -17,7 +18,6 @@ use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsConnector;
 use tremor_common::time::nanotime;
-use tremor_script::prelude::*;
 
 /// Pauses grow up to this, so that a server that is back is soon used.
 const LONGEST_PAUSE_MS: u64 = 5000;

@@ -8,6 +8,7 @@ use super::{Connector, Settings};
 use crate::event::{Event, StreamId};
 use crate::format::Format;
 use crate::hub::{Context, Delivery, Outlet, Phase, Queue};
+use crate::prelude::*;
 use anyhow::{Context as _, Result};
 use serde::Deserialize;
 use std::cell::RefCell;
@@ -18,7 +19,6 @@ use std::rc::Rc;
 use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 use tokio::time::timeout;
-use tremor_script::prelude::*;
 
 /// How long a peer that has closed its side can wait for answers that are under way.
 const LAST_ANSWERS: Duration = Duration::from_secs(30);

@@ -5,6 +5,7 @@ use crate::connectors::{self, Settings};
 use crate::event::Port;
 use crate::hub::{Link, Queue, WiredConnector, WiredPipeline};
 use crate::pipeline::{Counted, Pipeline};
+use crate::prelude::*;
 use crate::troy::{Flow, error_at, explain, from_value, helper};
 use std::cell::Cell;
 use std::collections::HashMap;
@@ -13,7 +14,6 @@ use tremor_script::ast::{
     ConnectStmt, ConnectorDefinition, CreateStmt, CreateTargetDefinition, DeployEndpoint, PipelineDefinition,
 };
 use tremor_script::errors::Error;
-use tremor_script::prelude::*;
 
 /// The numbers in the hub of what one flow has created.
 #[derive(Default)]

@@ -1,6 +1,6 @@
 //! gzip and xz, of single messages or of a whole stream.
 
-use super::{MAX_MESSAGE, Messages, Postprocessor, Preprocessor};
+use super::{MAX_MESSAGE, Message, Postprocessor, Preprocessor};
 use anyhow::{Context as _, Result};
 use flate2::Compression;
 use flate2::write::{GzEncoder, MultiGzDecoder};
@@ -114,24 +114,21 @@ impl Decompress {
 }
 
 impl Preprocessor for Decompress {
-    fn read(&mut self, bytes: &[u8], out: &mut Messages) {
-        pass_on(self.unpack(bytes), out);
+    fn read(&mut self, bytes: Vec<u8>) -> Option<Message> {
+        message(self.unpack(&bytes))
     }
 
-    fn finish(&mut self, out: &mut Messages) {
-        let rest = match self.unpacker.take() {
-            Some(Unpacker::Gzip(gzip)) => gzip.finish(),
-            Some(Unpacker::Xz(mut xz)) => xz.finish(),
-            None => return,
+    fn finish(&mut self) -> Option<Message> {
+        let rest = match self.unpacker.take()? {
+            Unpacker::Gzip(gzip) => gzip.finish(),
+            Unpacker::Xz(mut xz) => xz.finish(),
         };
-        pass_on(rest.map(|rest| rest.0), out);
+        message(rest.map(|rest| rest.0))
     }
 }
 
-fn pass_on(unpacked: io::Result<Vec<u8>>, out: &mut Messages) {
-    if !unpacked.as_ref().is_ok_and(Vec::is_empty) {
-        out.push(unpacked.context("cannot decompress"));
-    }
+fn message(unpacked: io::Result<Vec<u8>>) -> Option<Message> {
+    (!unpacked.as_ref().is_ok_and(Vec::is_empty)).then(|| unpacked.context("cannot decompress"))
 }
 
 #[derive(Default)]

@@ -1,9 +1,9 @@
 //! Processors that mark where messages begin and end, and base64.
 
-use super::{MAX_MESSAGE, Messages, Postprocessor, Preprocessor};
+use super::{MAX_MESSAGE, Message, Postprocessor, Preprocessor};
 use anyhow::{Context as _, Result, anyhow};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use bytes::{Buf, BytesMut};
+use bytes::{Buf, Bytes, BytesMut};
 use serde::Deserialize;
 use std::mem::take;
 
@@ -16,6 +16,8 @@ pub(super) struct Separate {
     max_length: usize,
     /// If false, the end of each read also ends a message.
     buffered: bool,
+    #[serde(skip)]
+    unread: Bytes,
     #[serde(skip)]
     begun: Vec<u8>,
     /// The current message is too long.
@@ -37,43 +39,47 @@ impl TryFrom<String> for Byte {
 
 impl Default for Separate {
     fn default() -> Self {
-        Self { separator: Byte(b'\n'), max_length: 0, buffered: true, begun: Vec::new(), is_skipping: false }
-    }
-}
-
-impl Separate {
-    fn append(&mut self, part: &[u8], out: &mut Messages) {
-        let limit = if self.max_length == 0 { MAX_MESSAGE } else { self.max_length };
-        if !self.is_skipping && self.begun.len() + part.len() > limit {
-            out.push(Err(anyhow!("a message is longer than {limit} bytes and is left out; see max_length")));
-            (self.begun, self.is_skipping) = (Vec::new(), true);
-        }
-        if !self.is_skipping {
-            self.begun.extend_from_slice(part);
+        Self {
+            separator: Byte(b'\n'),
+            max_length: 0,
+            buffered: true,
+            unread: Bytes::new(),
+            begun: Vec::new(),
+            is_skipping: false,
         }
     }
 }
 
 impl Preprocessor for Separate {
-    fn read(&mut self, mut bytes: &[u8], out: &mut Messages) {
-        while let Some(end) = memchr::memchr(self.separator.0, bytes) {
-            self.append(&bytes[..end], out);
-            if !take(&mut self.is_skipping) {
-                out.push(Ok(take(&mut self.begun)));
-            }
-            bytes = &bytes[end + 1..];
-        }
-        self.append(bytes, out);
-        if !self.buffered {
-            Preprocessor::finish(self, out);
-        }
+    fn read(&mut self, bytes: Vec<u8>) -> Option<Message> {
+        self.unread = bytes.into();
+        self.more()
     }
 
-    fn finish(&mut self, out: &mut Messages) {
-        self.is_skipping = false;
-        if !self.begun.is_empty() {
-            out.push(Ok(take(&mut self.begun)));
+    fn more(&mut self) -> Option<Message> {
+        let limit = if self.max_length == 0 { MAX_MESSAGE } else { self.max_length };
+        while !self.unread.is_empty() {
+            let end = memchr::memchr(self.separator.0, &self.unread);
+            let length = end.unwrap_or(self.unread.len());
+            if !self.is_skipping {
+                if self.begun.len() + length > limit {
+                    (self.begun, self.is_skipping) = (Vec::new(), true);
+                    return Some(Err(anyhow!(
+                        "a message is longer than {limit} bytes and is left out; see max_length"
+                    )));
+                }
+                self.begun.extend_from_slice(&self.unread[..length]);
+            }
+            self.unread.advance(end.map_or(length, |end| end + 1));
+            if (end.is_some() || !self.buffered) && !take(&mut self.is_skipping) {
+                return Some(Ok(take(&mut self.begun)));
+            }
         }
+        None
+    }
+
+    fn finish(&mut self) -> Option<Message> {
+        (!self.begun.is_empty()).then(|| Ok(take(&mut self.begun)))
     }
 }
 
@@ -89,34 +95,32 @@ impl Postprocessor for Separate {
 #[derive(Default)]
 pub(super) struct LengthPrefixed {
     unread: BytesMut,
-    /// Bytes that are left of a message that is too long.
+    /// Bytes of the last message that are still to be removed.
     skip: usize,
 }
 
 impl Preprocessor for LengthPrefixed {
-    fn read(&mut self, bytes: &[u8], out: &mut Messages) {
-        self.unread.extend_from_slice(bytes);
-        loop {
-            let skipped = self.skip.min(self.unread.len());
-            self.unread.advance(skipped);
-            self.skip -= skipped;
-            let Some((prefix, rest)) = self.unread.split_first_chunk() else { return };
-            let length = usize::try_from(u64::from_be_bytes(*prefix)).unwrap_or(usize::MAX);
-            if length > MAX_MESSAGE {
-                out.push(Err(anyhow!("a message of {length} bytes is left out; the limit is {MAX_MESSAGE}")));
-            } else if let Some(message) = rest.get(..length) {
-                out.push(Ok(message.to_vec()));
-            } else {
-                return;
-            }
-            self.skip = length.saturating_add(prefix.len());
-        }
+    fn read(&mut self, bytes: Vec<u8>) -> Option<Message> {
+        self.unread.extend_from_slice(&bytes);
+        self.more()
     }
 
-    fn finish(&mut self, out: &mut Messages) {
-        if !take(&mut self.unread).is_empty() {
-            out.push(Err(anyhow!("the stream has ended in the middle of a message")));
-        }
+    fn more(&mut self) -> Option<Message> {
+        let skipped = self.skip.min(self.unread.len());
+        self.unread.advance(skipped);
+        self.skip -= skipped;
+        let (prefix, rest) = self.unread.split_first_chunk()?;
+        let length = usize::try_from(u64::from_be_bytes(*prefix)).unwrap_or(usize::MAX);
+        let message = match length {
+            ..=MAX_MESSAGE => Ok(rest.get(..length)?.to_vec()),
+            _ => Err(anyhow!("a message of {length} bytes is left out; the limit is {MAX_MESSAGE}")),
+        };
+        self.skip = length.saturating_add(prefix.len());
+        Some(message)
+    }
+
+    fn finish(&mut self) -> Option<Message> {
+        (!take(&mut self.unread).is_empty()).then(|| Err(anyhow!("the stream has ended in the middle of a message")))
     }
 }
 
@@ -131,8 +135,8 @@ impl Postprocessor for LengthPrefixed {
 pub(super) struct Base64;
 
 impl Preprocessor for Base64 {
-    fn read(&mut self, bytes: &[u8], out: &mut Messages) {
-        out.push(BASE64_STANDARD.decode(bytes).context("a message is not base64"));
+    fn read(&mut self, bytes: Vec<u8>) -> Option<Message> {
+        Some(BASE64_STANDARD.decode(bytes).context("a message is not base64"))
     }
 }
 
@@ -146,9 +150,7 @@ impl Postprocessor for Base64 {
 pub(super) struct RemoveEmpty;
 
 impl Preprocessor for RemoveEmpty {
-    fn read(&mut self, bytes: &[u8], out: &mut Messages) {
-        if !bytes.is_empty() {
-            out.push(Ok(bytes.to_vec()));
-        }
+    fn read(&mut self, bytes: Vec<u8>) -> Option<Message> {
+        (!bytes.is_empty()).then_some(Ok(bytes))
     }
 }

@@ -11,7 +11,10 @@ fn format(pre: serde_json::Value, post: serde_json::Value) -> Format {
 /// The messages as text, `!` for a broken one.
 fn split(format: &Format, bytes: &[u8], piece: usize) -> Vec<String> {
     let mut decoder = format.decoder().unwrap();
-    let messages = bytes.chunks(piece).chain([&[][..]]).flat_map(|bytes| decoder.split(bytes));
+    let messages = bytes.chunks(piece).chain([&[][..]]).flat_map(|bytes| {
+        decoder.push(bytes);
+        Vec::from_iter(std::iter::from_fn(|| decoder.next_message()))
+    });
     messages.map(|message| message.map_or("!".into(), |bytes| String::from_utf8(bytes).unwrap())).collect()
 }
 
@@ -56,4 +59,22 @@ async fn a_broken_message_is_an_error_and_the_next_one_is_read() {
     assert_eq!(split(&packed, &bytes, 5), ["good", "!", "good", "!"]);
     assert_eq!(split(&packed, &[0xff; 100], 5), ["!"]);
     assert_eq!(split(&format(json!(["gzip"]), json!([])), &good[8..good.len() - 2], 100), ["good", "!"]);
+}
+
+#[tokio::test]
+async fn a_message_that_would_exhaust_stack_or_memory_is_an_error() {
+    let nested = |levels| "[".repeat(levels) + &"]".repeat(levels);
+    for (codec, message, is_good) in [
+        ("json", nested(256).into_bytes(), true),
+        ("json", nested(1_000_000).into(), false),
+        ("json", format!(r#"["\"{}"]"#, nested(1000)).into(), true),
+        ("json", format!(r#"["\\", {}]"#, nested(256)).into(), false),
+        ("msgpack", b"\x92\x01\x81\xa1k\xc4\x01\xff".into(), true),
+        ("msgpack", b"\xdf\xff\xff\xff\xff".into(), false),
+        ("msgpack", vec![0x91; 1_000_000], false),
+    ] {
+        let mut decoder = Format::new(&Named::Plain(codec.into()), &[], &[]).unwrap().decoder().unwrap();
+        let length = message.len();
+        assert_eq!(decoder.decode(message, Value::object(), 0).await.is_ok(), is_good, "{length} bytes of {codec}");
+    }
 }

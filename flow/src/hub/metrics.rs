@@ -2,9 +2,9 @@
 
 use super::{Hub, Queue, WiredConnector};
 use crate::pipeline::Counted;
+use crate::prelude::*;
 use serde_json::{Map, json};
 use tremor_common::time::nanotime;
-use tremor_script::prelude::*;
 
 impl WiredConnector {
     fn counts(&self) -> [(&'static str, u64); 3] {

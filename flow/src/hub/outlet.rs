@@ -4,13 +4,13 @@ use super::{Context, Phase, Queue};
 use crate::event::{Event, EventId, Port, Receipt, StreamId, Watchers};
 use crate::format::{Decoder, Format};
 use crate::pipeline::report_unhandled;
+use crate::prelude::*;
 use anyhow::Result;
 use std::rc::Rc;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::sync::oneshot;
 use tokio::task::yield_now;
 use tremor_common::time::nanotime;
-use tremor_script::prelude::*;
 
 /// Bytes in one read: what a pipe holds.
 pub(crate) const READ_SIZE: usize = 64 << 10;
@@ -97,7 +97,9 @@ impl<'a> Outlet<'a> {
 
     async fn feed(&mut self, decoder: &mut Decoder, bytes: &[u8]) -> bool {
         let (mut now, mut is_good) = (0, true);
-        for (number, message) in decoder.split(bytes).into_iter().enumerate() {
+        decoder.push(bytes);
+        for number in 0.. {
+            let Some(message) = decoder.next_message() else { break };
             if number % TURN == 0 {
                 yield_now().await;
                 self.context.admit().await;

@@ -2,10 +2,10 @@
 
 use super::{Emitted, Operator};
 use crate::event::{Event, Port};
+use crate::prelude::*;
 use serde::Deserialize;
 use std::num::NonZeroUsize;
 use tremor_script::Result;
-use tremor_script::prelude::*;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]

@@ -2,12 +2,12 @@
 
 use super::{Emitted, Operator};
 use crate::event::{Event, Port};
+use crate::prelude::*;
 use lru::LruCache;
 use serde::Deserialize;
 use std::collections::{HashMap, VecDeque};
 use std::num::NonZeroUsize;
 use tremor_script::Result;
-use tremor_script::prelude::*;
 
 /// Dimensions that a class remembers without `$cardinality`. The defaults in this file are Tremor's.
 const CARDINALITY: NonZeroUsize = NonZeroUsize::new(1000).expect("not zero");

@@ -2,10 +2,10 @@
 
 use super::{Emitted, Operator};
 use crate::event::{Event, Port};
+use crate::prelude::*;
 use serde::Deserialize;
 use std::mem::take;
 use tremor_script::Result;
-use tremor_script::prelude::*;
 
 /// Makes `{"count": N, "event": …}` of each event.
 #[derive(Deserialize)]

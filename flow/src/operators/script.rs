@@ -2,6 +2,7 @@
 
 use super::{Emitted, Operator};
 use crate::event::{Event, Port};
+use crate::prelude::*;
 use crate::troy::error_at;
 use std::mem::take;
 use tremor_script::Result;
@@ -10,7 +11,6 @@ use tremor_script::ast::visitors::ArgsRewriter;
 use tremor_script::ast::walkers::QueryWalker;
 use tremor_script::ast::{Helper, ScriptDefinition};
 use tremor_script::highlighter::Dumb;
-use tremor_script::prelude::*;
 
 pub(crate) struct Script {
     definition: ScriptDefinition<'static>,

@@ -6,6 +6,7 @@
 use super::window::{Close, Progress, Window};
 use super::{Emitted, Operator};
 use crate::event::{Event, EventId, Outcome, Port, Watchers};
+use crate::prelude::*;
 use crate::troy::error_at;
 use indexmap::IndexMap;
 use std::mem::take;
@@ -13,7 +14,6 @@ use tremor_script::ast::optimizer::Optimizer;
 use tremor_script::ast::{Aggregates, Helper, ImutExpr, RunConsts, SelectStmt, WindowDefinition};
 use tremor_script::errors::query_guard_not_bool_err;
 use tremor_script::interpreter::{Env, LocalStack};
-use tremor_script::prelude::*;
 use tremor_script::{Result, SelectType};
 use tremor_value::utils::sorted_serialize;
 

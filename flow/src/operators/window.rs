@@ -1,10 +1,10 @@
 //! When a tumbling window closes: by count, by time, or when its script says so.
 
 use crate::event::Event;
+use crate::prelude::*;
 use crate::troy::error_at;
 use tremor_script::Result;
 use tremor_script::ast::{Script, WindowDefinition, WindowKind};
-use tremor_script::prelude::*;
 
 pub(super) struct Window {
     /// The value of `window` in a select.

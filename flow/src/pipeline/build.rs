@@ -4,6 +4,7 @@
 use super::{Counted, Node, Pipeline, Target};
 use crate::event::Port;
 use crate::operators::{self, Operator, Script};
+use crate::prelude::*;
 use crate::troy::{error_at, helper};
 use std::collections::HashMap;
 use std::mem::{replace, take};
@@ -13,7 +14,6 @@ use tremor_script::ast::{
 };
 use tremor_script::errors::Error;
 use tremor_script::pos::Span;
-use tremor_script::prelude::*;
 
 impl Pipeline {
     pub(crate) fn build(name: String, query: &Query<'static>) -> Result<Self> {

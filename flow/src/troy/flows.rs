@@ -2,6 +2,7 @@
 
 use super::report::{explain, warn};
 use super::{Source, functions, helper, parse_json};
+use crate::prelude::*;
 use anyhow::{Context as _, Result, ensure};
 use std::collections::BTreeMap;
 use tremor_script::arena::Arena;
@@ -10,7 +11,6 @@ use tremor_script::ast::{ConnectStmt, CreateStmt, CreateTargetDefinition, FlowDe
 use tremor_script::deploy::Deploy;
 use tremor_script::lexer::{Lexer, Token};
 use tremor_script::pos::Span;
-use tremor_script::prelude::*;
 
 pub(crate) type Args = BTreeMap<String, serde_json::Value>;
 

@@ -1,9 +1,9 @@
 //! The functions that tell a script where it runs.
 
+use crate::prelude::*;
 use std::env;
 use std::ops::RangeInclusive;
 use std::sync::{LazyLock, PoisonError};
-use tremor_script::prelude::*;
 use tremor_script::registry::FResult;
 use tremor_script::{FN_REGISTRY, TremorFn};
 

@@ -2,11 +2,11 @@
 
 use super::library::file_of;
 use crate::log::say;
+use crate::prelude::*;
 use anyhow::anyhow;
 use std::fmt::Display;
 use tremor_script::errors::{Error, error_generic};
 use tremor_script::highlighter::Dumb;
-use tremor_script::prelude::*;
 
 /// `main.troy:3:7: what is wrong`, and below it the lines of the source.
 pub(crate) fn explain(error: Error) -> anyhow::Error {

@@ -52,7 +52,7 @@ fn arguments_reach_the_pipeline_and_wrong_ones_are_refused_by_name() {
         assert_eq!(flow.file("out"), line);
     }
     assert!(run(&["--flow", "main"]).end(1).contains("needs the argument 'room'"));
-    assert!(run(&["--arg", "rom=a"]).end(1).contains("no argument 'rom'; it has 'room', 'floor'"));
+    assert!(run(&["--arg", "rom=a"]).end(1).contains("no argument 'rom'; it has 'floor', 'room'"));
     assert!(run(&["--flow", "other"]).end(1).contains("no flow 'other'; the file has 'main'"));
 }
 

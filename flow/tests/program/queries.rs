@@ -15,6 +15,10 @@ fn queries_give_the_output_that_their_files_name() {
         let expected: Vec<Value> = marked("# out: ").map(|line| serde_json::from_str(line).unwrap()).collect();
         assert_eq!(query.events(), expected, "{path}: {log}");
         assert!(marked("# log: ").all(|part| log.contains(part)), "{path}: {log}");
-        assert_eq!(log.matches("error: ").count(), marked("# log: ").count(), "{path}: {log}");
+        assert_eq!(
+            log.lines().filter(|line| line.starts_with("error: ")).count(),
+            marked("# log: ").count(),
+            "{path}: {log}"
+        );
     }
 }

@@ -2,13 +2,13 @@
 
 use crate::connectors::Settings;
 use crate::format::{Format, MAX_MESSAGE, Named};
+use crate::prelude::*;
 use anyhow::{Result, anyhow};
 use bytes::Bytes;
 use http_body_util::{BodyExt, Limited};
 use hyper::body::Body;
 use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
 use std::collections::BTreeMap;
-use tremor_script::prelude::*;
 
 const ANY: &str = "*/*";
 const BINARY: &str = "application/octet-stream";

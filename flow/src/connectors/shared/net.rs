@@ -2,6 +2,7 @@
 
 use super::tls::ServerTls;
 use crate::hub::{Context, Phase};
+use crate::prelude::*;
 use anyhow::{Context as _, Result};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -13,7 +14,6 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpSocket, TcpStream, lookup_host};
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
-use tremor_script::prelude::*;
 
 /// For connecting and the TLS handshake.
 pub(crate) const CONNECT: Duration = Duration::from_secs(10);

@@ -1,0 +1,32 @@
+//! From JSON text to values of the language.
+
+use anyhow::{Result, anyhow, ensure};
+use tremor_value::Value;
+
+/// Levels of lists and records in a message. Values are parsed, copied and printed by recursion, and this many fit on the stack.
+pub(crate) const MAX_NESTING: usize = 256;
+
+pub(crate) fn parse_json(text: impl Into<Vec<u8>>) -> Result<Value<'static>> {
+    let mut text = text.into();
+    check_nesting(&text)?;
+    tremor_value::parse_to_value(&mut text).map(Value::into_static).map_err(|error| anyhow!("{error}"))
+}
+
+/// Tremor's parser has no limit of its own.
+pub(crate) fn check_nesting(text: &[u8]) -> Result<()> {
+    if text.len() <= MAX_NESTING || memchr::memchr2_iter(b'[', b'{', text).nth(MAX_NESTING).is_none() {
+        return Ok(());
+    }
+    let (mut bytes, mut depth, mut in_string) = (text.iter(), 0_usize, false);
+    while let Some(byte) = bytes.next() {
+        match byte {
+            b'\\' => _ = bytes.next(),
+            b'"' => in_string = !in_string,
+            b'[' | b'{' if !in_string => depth += 1,
+            b']' | b'}' if !in_string => depth = depth.saturating_sub(1),
+            _ => {}
+        }
+        ensure!(depth <= MAX_NESTING, "lists and records are nested more than {MAX_NESTING} levels deep");
+    }
+    Ok(())
+}
