@@ -13,6 +13,8 @@ use xz2::write::{XzDecoder, XzEncoder};
 const MAX_UNPACKED: usize = 5 * MAX_MESSAGE;
 /// The highest level of both algorithms.
 const BEST: u32 = 9;
+/// The default of both. At the highest level xz takes 674 MiB.
+const USUAL: u32 = 6;
 
 #[derive(Clone, Copy, Default, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -34,12 +36,10 @@ pub(super) struct Compress {
 
 impl Compress {
     pub(super) fn stream(&self) -> Packer {
-        let level = self.level.map(|level| level.min(BEST));
+        let level = self.level.unwrap_or(USUAL).min(BEST);
         match self.algorithm {
-            Algorithm::Gzip => {
-                Packer::Gzip(GzEncoder::new(Vec::new(), level.map(Compression::new).unwrap_or_default()))
-            }
-            Algorithm::Xz2 => Packer::Xz(XzEncoder::new(Vec::new(), level.unwrap_or(BEST))),
+            Algorithm::Gzip => Packer::Gzip(GzEncoder::new(Vec::new(), Compression::new(level))),
+            Algorithm::Xz2 => Packer::Xz(XzEncoder::new(Vec::new(), level)),
         }
     }
 }

@@ -4,7 +4,7 @@ use super::report::{explain, warn};
 use super::{Source, functions, helper, parse_json};
 use crate::prelude::*;
 use anyhow::{Context as _, Result, ensure};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use tremor_script::arena::Arena;
 use tremor_script::ast::optimizer::Optimizer;
 use tremor_script::ast::{ConnectStmt, CreateStmt, CreateTargetDefinition, FlowDefinition, ImutExpr};
@@ -93,8 +93,8 @@ impl Program {
     pub(crate) fn flow(&self, name: &str, args: &Args) -> Result<Flow> {
         let mut definition = self.definition(name)?.clone();
         let params = &mut definition.params.args.0;
-        let known: Vec<String> = params.iter().map(|(name, _)| name.to_string()).collect();
-        let unknown: Vec<_> = args.keys().filter(|name| !known.contains(name)).collect();
+        let known: BTreeSet<String> = params.iter().map(|(name, _)| name.to_string()).collect();
+        let unknown: Vec<_> = args.keys().filter(|name| !known.contains(*name)).collect();
         ensure!(unknown.is_empty(), "flow '{name}' has no argument {}; it has {}", list(unknown), list(&known));
         let mut missing = Vec::new();
         for (name, value) in params {
