@@ -121,7 +121,7 @@ impl Pipeline {
 
     /// Says whether it went well.
     fn call(&mut self, node: usize, call: impl FnOnce(&mut dyn Operator, &mut Emitted) -> Result<()>) -> bool {
-        // The interpreter panics on some values, such as a remainder by 0.
+        // The interpreter panics on some values, such as the remainder of the lowest integer by -1.
         let error = match catch_unwind(AssertUnwindSafe(|| call(&mut *self.nodes[node].operator, &mut self.emitted))) {
             Ok(Ok(())) => return true,
             Ok(Err(error)) => explain(error).to_string(),

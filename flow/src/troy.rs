@@ -11,7 +11,7 @@ mod report;
 pub(crate) use flows::{Args, Flow, Program};
 pub(crate) use json::{MAX_NESTING, check_nesting, parse_json};
 pub(crate) use library::{Modules, Source};
-pub(crate) use report::{error_at, explain};
+pub(crate) use report::{error_at, explain, warn};
 
 use crate::prelude::*;
 use serde::de::DeserializeOwned;
@@ -21,7 +21,7 @@ use tremor_script::ast::{Helper, Query};
 pub(crate) fn query(source: &Source) -> anyhow::Result<Query<'static>> {
     let (functions, aggregates) = functions::registries();
     let parsed = tremor_script::Query::parse(&source.text, functions, aggregates).map_err(explain)?;
-    parsed.warnings.iter().for_each(|warning| report::warn(&warning.inner, &warning.msg));
+    parsed.warnings.iter().for_each(|warning| warn(&warning.inner, &warning.msg));
     Ok(parsed.query)
 }
 

@@ -170,7 +170,7 @@ fn an_app_shares_keys_and_lives_through_pause_upgrade_rollback_and_a_kill_of_eve
         tasks
     };
     deploy(&cli, "two");
-    cli.text(&["flow", "upgrade", "books"]);
+    cli.text(&["flow", "upgrade", "books", "--batch=2"]);
     let _upgraded = new_tasks("TWO");
     cli.text(&["flow", "rollback", "books"]);
     let _rolled_back = new_tasks("ONE");

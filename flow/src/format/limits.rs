@@ -1,7 +1,7 @@
 //! Refuses messages on which a codec would run out of stack or memory. That would end the process, not only the event.
 
 use crate::troy::{MAX_NESTING, check_nesting};
-use anyhow::{Context as _, Result};
+use anyhow::{Result, anyhow};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
@@ -19,5 +19,5 @@ pub(super) fn check_for(codec: &str) -> Check {
 fn check_msgpack(message: &[u8]) -> Result<()> {
     let mut reader = rmp_serde::Deserializer::from_read_ref(message);
     reader.set_max_depth(MAX_NESTING + 1);
-    IgnoredAny::deserialize(&mut reader).map(drop).context("a message is not valid msgpack")
+    IgnoredAny::deserialize(&mut reader).map(drop).map_err(|error| anyhow!("a message is not valid msgpack: {error}"))
 }

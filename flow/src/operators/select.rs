@@ -24,6 +24,9 @@ pub(crate) fn select(tree: &SelectStmt<'static>, helper: &Helper<'static, '_>) -
     if matches!(tree.complexity(), SelectType::Passthrough) {
         return Ok(None);
     }
+    if let Some(aggregate) = tree.aggregates.first().filter(|_| tree.stmt.windows.is_empty()) {
+        return Err(error_at(aggregate, "an aggregate function needs a window; write `from STREAM[WINDOW]`"));
+    }
     let mut windows = Vec::new();
     for name in &tree.stmt.windows {
         let unknown = || error_at(&name.id, format!("there is no window `{}`", name.id));

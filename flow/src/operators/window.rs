@@ -2,7 +2,7 @@
 
 use crate::event::Event;
 use crate::prelude::*;
-use crate::troy::error_at;
+use crate::troy::{error_at, warn};
 use tremor_script::Result;
 use tremor_script::ast::{Script, WindowDefinition, WindowKind};
 
@@ -37,6 +37,11 @@ impl Window {
     pub(super) fn new(definition: WindowDefinition<'static>) -> Result<Self> {
         if definition.kind != WindowKind::Tumbling {
             return Err(error_at(&definition, "there are only tumbling windows"));
+        }
+        for (name, _) in &definition.params.with.0 {
+            if !matches!(name.as_str(), "size" | "interval" | "max_groups") {
+                warn(name, &format!("`{name}` is ignored; a window has the settings size, interval and max_groups"));
+            }
         }
         let settings = definition.params.render()?;
         let start = match (settings.get_u64("size"), settings.get_u64("interval"), &definition.state) {

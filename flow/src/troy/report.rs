@@ -20,7 +20,7 @@ pub(crate) fn error_at(at: &impl Ranged, message: impl Display) -> Error {
     error_generic(at, at, &message)
 }
 
-pub(super) fn warn(at: &impl Ranged, message: &str) {
+pub(crate) fn warn(at: &impl Ranged, message: &str) {
     say(format_args!("warning: {}: {message}", place(at)));
 }
 

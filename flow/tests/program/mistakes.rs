@@ -15,6 +15,7 @@ fn a_mistake_is_shown_with_file_line_and_place() {
         (connector("s", "stdio", r#"codec = "jason""#), "main.troy:2:", "jason"),
         (pipeline("define operator o from no::such; create operator o;"), "main.troy:2:", "no::such"),
         (pipeline("select event from in into nowhere;"), "main.troy:2:", "`nowhere`"),
+        (pipeline("select aggr::stats::count() from in into out;"), "main.troy:2:", "needs a window"),
         (pipeline("create stream s; select 1 from in into s; select 2 from s into s;"), "main.troy:2:", "cycle"),
         (pipeline(PASS) + "connect /pipeline/p to /pipeline/p;", "main.troy:3:", "cycle"),
         (through("io", "p", PASS, "io/side"), "main.troy:3:", "no input `side`; it has: in, stdout, stderr"),
