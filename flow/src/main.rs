@@ -12,6 +12,8 @@
 //! | `troy` | parsing, modules, arguments, errors with their place |
 //! | `socket`, `event`, `log`, `prelude` | the app socket; events and acknowledgements; messages; Tremor's values |
 
+#![expect(clippy::result_large_err, reason = "the error type is that of tremor-script")]
+
 mod commands;
 mod connectors;
 mod engine;
