@@ -131,7 +131,7 @@ fn wait_ended(cluster: &Cluster, index: usize) {
     wait_for("the tasks to end", || {
         let tasks = cluster.cli(index).try_json(&["task", "list", "--instance", "counter"])?;
         let list = tasks.as_array().ok_or("no list")?;
-        let ended = |task: &&Value| task["state"] == "stopped" && task["exit_code"] == 0;
+        let ended = |task: &&Value| task["state"] == "complete" && task["exit_code"] == 0;
         if list.len() == 3 && list.iter().filter(ended).count() == 3 { Ok(()) } else { Err(tasks.to_string()) }
     });
 }

@@ -137,7 +137,7 @@ impl Runner {
     fn commit(&mut self, command: Command) {
         self.requests += 1;
         let request_id = RequestId::from_u128(self.requests);
-        self.propose(Proposal { request_id, since: 0, now_ms: 1_000 * self.index, command });
+        self.propose(Proposal { request_id, since: self.index, now_ms: 1_000 * self.index, command });
     }
 
     fn propose(&mut self, proposal: Proposal) {

@@ -19,6 +19,7 @@ use crate::consensus::Group;
 use crate::services::blobs::push_file;
 use longshore_state::{Command, State};
 use longshore_transport::Session;
+use longshore_wire::task::NodeState;
 use longshore_wire::worker::{ArchiveHead, Order, OwnerOrder};
 use longshore_wire::{Code, Digest, Epoch, Failure, NodeId, Note, TaskId, class, encode};
 use std::collections::{HashMap, HashSet};
@@ -174,7 +175,12 @@ impl Actor {
         let record = state.node(self.worker())?;
         let grace_ends = report::grace_ends(view, self.shared().attach_grace);
         let in_grace = grace_ends > Instant::now();
-        if let Some(status) = report::status(record, epoch, view, in_grace) {
+        // First the ends of its tasks, so that no list shows a stopped worker with a task.
+        let is_early = |status: &report::Status| {
+            (record.state, status.state) == (NodeState::Stopping, NodeState::Stopped)
+                && state.tasks_on(record.id).any(|task| !task.assigned)
+        };
+        if let Some(status) = report::status(record, epoch, view, in_grace).filter(|status| !is_early(status)) {
             let command = Command::SetConnected {
                 node: self.worker(),
                 epoch,
