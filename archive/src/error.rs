@@ -142,7 +142,9 @@ pub enum ArchiveError {
         why: String,
     },
     /// The entry of a flow or a request is not a file of the app.
-    #[error("{of}: entry '{entry}' is not in the archive")]
+    #[error(
+        "{of}: entry '{entry}' is not in the archive; name a file of the app, such as [\"./run.sh\", \"-v\"]. A script can call the machine's programs"
+    )]
     EntryMissing {
         /// The flow or request.
         of: String,

@@ -84,7 +84,7 @@ fn read_app_toml(dir: &Path) -> Result<AppToml, ArchiveError> {
     match fs::read_to_string(&path) {
         Ok(text) => app_toml::parse(&path, &text),
         Err(error) if error.kind() == ErrorKind::NotFound && dir.join(MAIN_TROY).exists() => {
-            troy::without_app_toml(dir)
+            Ok(AppToml { runtime: TROY.to_owned(), ..AppToml::default() })
         }
         Err(error) if error.kind() == ErrorKind::NotFound && dir.is_dir() => {
             Err(ArchiveError::NoAppToml(dir.to_owned()))
@@ -107,9 +107,16 @@ fn build(dir: &Path, command: &[String]) -> Result<(), ArchiveError> {
 fn app_name(dir: &Path, options: &PackOptions, app: &AppToml) -> Result<String, ArchiveError> {
     let wrong = |why| ArchiveError::AppToml { file: dir.join(APP_TOML), line: 1, why };
     let name = options.name.clone().or_else(|| app.name.clone());
-    let name = name.ok_or_else(|| wrong("the app has no name; write name = \"…\"".to_owned()))?;
+    let name = name.map_or_else(|| folder_name(dir), Ok)?;
     check_name("app", &name).map_err(wrong)?;
     Ok(name)
+}
+
+fn folder_name(dir: &Path) -> Result<String, ArchiveError> {
+    let folder = dir.canonicalize().map_err(|error| ArchiveError::io(dir.display(), error))?;
+    let name = folder.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
+    let name = name.replace(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_', "-");
+    Ok(name.trim_matches(['-', '_']).to_owned())
 }
 
 /// Finds and hashes the wanted files below `dir`. `prefix` is the path of `dir` inside the archive.

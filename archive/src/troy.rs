@@ -25,14 +25,6 @@ struct Description {
     libraries: Libraries,
 }
 
-/// An app without `app.toml` has the name of its folder.
-pub(crate) fn without_app_toml(dir: &Path) -> Result<AppToml, ArchiveError> {
-    let folder = dir.canonicalize().map_err(|error| ArchiveError::io(dir.display(), error))?;
-    let name = folder.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
-    let name = name.replace(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_', "-");
-    Ok(AppToml { name: Some(name.trim_matches(['-', '_']).to_owned()), runtime: TROY.to_owned(), ..AppToml::default() })
-}
-
 /// Adds the flows of `main.troy`. Of a flow in `app.toml`, restart policy and limits are kept.
 pub(crate) fn add_flows(dir: &Path, app: &mut AppToml) -> Result<Libraries, ArchiveError> {
     let file = dir.join(MAIN_TROY);

@@ -53,6 +53,9 @@ pub(crate) struct Start {
     /// `main`, APP-FLOW]
     #[arg(long, value_name = "INSTANCE")]
     pub(crate) name: Option<String>,
+    /// The app's version [default: the newest]
+    #[arg(long, value_name = "N")]
+    pub(crate) app_version: Option<u32>,
     /// How many workers run it: all, one, a number, or partitions:N (the workers share N partitions)
     #[arg(long, default_value = "all")]
     pub(crate) on: String,

@@ -153,7 +153,7 @@ async fn list(remote: &Remote, reading: Reading) -> anyhow::Result<()> {
             table.row(vec![
                 cell(&app["app"]),
                 cell(&app["version"]),
-                flows(&app["flows"]),
+                names(&app["flows"]),
                 bytes,
                 cell(&app["sha256"]),
             ]);
@@ -162,8 +162,8 @@ async fn list(remote: &Remote, reading: Reading) -> anyhow::Result<()> {
     })
 }
 
-/// The names of flows; the API gives a list of names or a map.
-fn flows(value: &Value) -> String {
+/// The names of flows or requests; the API gives a list of names or a map.
+fn names(value: &Value) -> String {
     match value {
         Value::Object(flows) => flows.keys().cloned().collect::<Vec<_>>().join(","),
         other => cell(other),
@@ -185,6 +185,9 @@ async fn show(remote: &Remote, app: &str, reading: Reading) -> anyhow::Result<()
         }
         flows.print()?;
         output::line("")?;
+        if app["requests"].as_object().is_some_and(|requests| !requests.is_empty()) {
+            output::line(&format!("requests {}\n", output::plain(&names(&app["requests"]))))?;
+        }
         let mut versions = Table::new(&["VERSION", "INSTALLED", "SIZE", "SHA256"], remote.wide());
         for version in items(&app["versions"]) {
             let installed = version["installed"].as_u64().map_or_else(|| "-".to_owned(), output::time);

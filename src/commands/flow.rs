@@ -33,9 +33,9 @@ pub(crate) async fn flow(remote: &Remote, args: Flow) -> anyhow::Result<()> {
             let instance = remote.read(&path("/v1/instances/{}", &[&instance]), &[], reading).await?;
             remote.print(&instance, |instance| show(remote, instance))
         }
-        Flow::Stop(args) => change(remote, args, "stop", "stopped").await,
-        Flow::Pause(args) => change(remote, args, "pause", "paused").await,
-        Flow::Resume(args) => change(remote, args, "resume", "resumed").await,
+        Flow::Stop(args) => change(remote, args, ["stop", "stopping", "stopped"]).await,
+        Flow::Pause(args) => change(remote, args, ["pause", "pausing", "paused"]).await,
+        Flow::Resume(args) => change(remote, args, ["resume", "resuming", "resumed"]).await,
         Flow::Upgrade { instance: Instance { instance }, to, waves } => {
             remote.print(&roll(&remote.client, &instance, "upgrade", &to.into(), &waves).await?, |_| Ok(()))
         }
@@ -53,12 +53,12 @@ async fn post(client: &Client, instance: &str, verb: &str, body: &Value) -> anyh
     client.json(Call::post(path("/v1/instances/{}/{}", &[instance, verb]), body)).await
 }
 
-async fn change(remote: &Remote, args: Change, verb: &str, done: &str) -> anyhow::Result<()> {
+async fn change(remote: &Remote, args: Change, [verb, doing, done]: [&str; 3]) -> anyhow::Result<()> {
     let mut instance = post(&remote.client, &args.instance.instance, verb, &json!({})).await?;
     if args.wait {
         instance = wait::settled(&remote.client, instance).await?;
     }
-    remote.print(&instance, |instance| said(instance, done))
+    remote.print(&instance, |instance| said(instance, if args.wait { done } else { doing }))
 }
 
 /// Stops an instance, and waits until its tasks have ended.
@@ -87,15 +87,20 @@ pub(super) async fn upgrade_all(client: &Client, deployed: &Value, waves: &Waves
         output::say("the app has no instance to upgrade; start one with `longshore flow start`");
     }
     let mut result = Ok(());
+    let mut has_failed = false;
     for instance in instances {
-        match roll(client, &text(&instance["instance"]), "upgrade", &deployed["version"], waves).await {
-            // One that waits must not keep the others from theirs.
-            Err(error)
-                if error.downcast_ref::<Failed>().is_some_and(|failed| failed.exit() == Exit::TimedOut as u8) =>
-            {
-                result = Err(error)
-            }
-            rolled => drop(rolled?),
+        let (name, tasks) = (text(&instance["instance"]), items(&instance["tasks"]));
+        let has_worked = !tasks.is_empty() || instance["completed"] != 0;
+        if has_worked && tasks.iter().all(|task| task["state"] == "complete") {
+            output::say(&format!(
+                "{name} is complete and stays so; `longshore flow upgrade {name}` would run it again"
+            ));
+        } else if has_failed {
+            output::say(&format!("{name} keeps version {}, since another instance has failed", instance["version"]));
+        } else if let Err(error) = roll(client, &name, "upgrade", &deployed["version"], waves).await {
+            // One that only waits must not keep the others from theirs.
+            has_failed = error.downcast_ref::<Failed>().is_none_or(|failed| failed.exit() != Exit::TimedOut as u8);
+            result = Err(error);
         }
     }
     result
@@ -133,7 +138,7 @@ fn plan(instance: &Value) -> anyhow::Result<()> {
 }
 
 fn said(instance: &Value, what: &str) -> anyhow::Result<()> {
-    output::say(&format!("{what} instance {}", output::plain(&cell(&instance["instance"]))));
+    output::say(&format!("{what} instance {} (version {})", text(&instance["instance"]), instance["version"]));
     Ok(())
 }
 
@@ -146,6 +151,7 @@ pub(crate) async fn start(client: &Client, args: &Start) -> anyhow::Result<Value
     }
     let wish = json!({
         "instance": args.name,
+        "version": args.app_version,
         "args": given,
         "on": args.on,
         "where": args.selector,

@@ -44,7 +44,7 @@ pub(super) fn partitions(task: &Value) -> String {
     if numbers.is_empty() {
         "-".to_owned()
     } else {
-        format!("{} ({})", numbers.len(), ranges.collect::<Vec<_>>().join(","))
+        format!("{} ({} in all)", ranges.collect::<Vec<_>>().join(","), numbers.len())
     }
 }
 

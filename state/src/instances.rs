@@ -23,7 +23,10 @@ impl State {
         let (name, invalid) = (&spec.instance, |message: String| Failure::new(Code::Invalid, message));
         check_name("instance", name).map_err(invalid)?;
         Selector::parse_for_flow(&spec.selector)?;
-        let app = self.app(&spec.app).and_then(|app| app.newest()).ok_or_else(|| app_not_found(&spec.app))?;
+        let app = self.app(&spec.app).ok_or_else(|| app_not_found(&spec.app))?;
+        let missing = || format!("the app '{0}' does not have this version; see `longshore app show {0}`", spec.app);
+        let app = spec.version.map_or(app.newest(), |version| app.versions.get(&version));
+        let app = app.ok_or_else(|| Failure::new(Code::NotFound, missing()))?;
         let flow = app.manifest.flows.get(&spec.flow).ok_or_else(|| flow_not_found(spec, &app.manifest.flows))?;
         if self.instance(name).is_some_and(|present| present.wanted != Wanted::Stopped) {
             let why = format!("there is an instance '{name}' already; stop it, or choose another name with `--name`");

@@ -15,8 +15,10 @@ pub const MAX_PARTITIONS: u32 = 4096;
 pub struct InstanceSpec {
     /// Name of the instance.
     pub instance: String,
-    /// The app; its newest version is taken.
+    /// The app.
     pub app: String,
+    /// Its version; `None` for the newest.
+    pub version: Option<u32>,
     /// The flow of the app.
     pub flow: String,
     /// Arguments that differ from the flow's defaults.

@@ -115,6 +115,22 @@ pub(crate) fn cable(subnet: Subnet, cut: &Arc<AtomicBool>) -> String {
     url
 }
 
+/// Returns the command line of a control node that is left.
+fn change_leader_and_owner(cluster: &mut Cluster, worker: &str) -> Cli {
+    let owner = cluster.cli(0).json(&["node", "show", worker])["owner_name"].clone();
+    let owner = cluster.controls.iter().position(|control| owner == control.name.as_str()).unwrap();
+    let leader = wait_for("a leader", || cluster.leader_seen_by(0));
+    if leader != owner {
+        cluster.controls[leader].kill();
+        wait_for("another leader", || {
+            Some(cluster.leader_seen_by(owner)?).filter(|new| *new != leader).ok_or(String::new())
+        });
+        cluster.controls[leader].start(&[]);
+    }
+    cluster.controls[owner].kill();
+    cluster.cli((owner + 1) % 3)
+}
+
 /// Each worker has an instance of its name, which may move to `spare`. All faults happen at once, so the leases run out only once.
 #[test]
 fn an_exclusive_task_moves_and_never_runs_twice_whatever_happens_to_its_worker() {
@@ -159,19 +175,7 @@ fn an_exclusive_task_moves_and_never_runs_twice_whatever_happens_to_its_worker()
     let early = cli.run(&["node", "remove", "removed", "--force"]);
     assert_eq!(early.status.code(), Some(4), "{}", stderr(&early));
     wait_states(&cli, "killed", &["unknown"]);
-    // The leader changes, and so does the owner of the worker that is well.
-    let owner = cli.json(&["node", "show", "well"])["owner_name"].clone();
-    let owner = cluster.controls.iter().position(|control| owner == control.name.as_str()).unwrap();
-    let leader = wait_for("a leader", || cluster.leader_seen_by(0));
-    if leader != owner {
-        cluster.controls[leader].kill();
-        wait_for("another leader", || {
-            Some(cluster.leader_seen_by(owner)?).filter(|new| *new != leader).ok_or(String::new())
-        });
-        cluster.controls[leader].start(&[]);
-    }
-    cluster.controls[owner].kill();
-    let cli = cluster.cli((owner + 1) % 3);
+    let cli = change_leader_and_owner(&mut cluster, "well");
     wait_for("the end of the leases", || if now() > faults + 35.0 { Ok(()) } else { Err(String::new()) });
     wait_for("the removal", || {
         let said = cli.run(&["node", "remove", "removed", "--force"]);

@@ -23,6 +23,7 @@ use std::collections::BTreeMap;
 #[serde(deny_unknown_fields)]
 struct Start {
     instance: Option<String>,
+    version: Option<u32>,
     #[serde(default)]
     args: BTreeMap<String, Value>,
     on: Option<Value>,
@@ -36,11 +37,12 @@ struct Start {
 }
 
 pub(super) async fn start(api: Api, Path((app, flow)): Path<(String, String)>, body: Bytes) -> Answer {
-    let Start { instance, args, on, selector, when_lost, paused, dry_run } = json(&body)?;
+    let Start { instance, version, args, on, selector, when_lost, paused, dry_run } = json(&body)?;
     let instance = instance.unwrap_or_else(|| default_name(&app, &flow));
     let spec = InstanceSpec {
         instance: instance.clone(),
         app,
+        version,
         flow,
         args,
         on: parse("on", on)?.unwrap_or_default(),

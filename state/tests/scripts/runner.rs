@@ -377,6 +377,7 @@ fn start(instance: &str, line: &Line) -> InstanceSpec {
     let or = |key: &str, default: &str| line.options.get(key).map_or(default, String::as_str).to_owned();
     let args = line.options.iter().filter_map(|(key, value)| Some((key.strip_prefix("arg.")?, value)));
     InstanceSpec {
+        version: line.option("version").parse().ok(),
         instance: instance.to_owned(),
         app: or("app", ""),
         flow: or("flow", "main"),

@@ -233,7 +233,7 @@ impl Waiting {
             let message = match task {
                 Some(task) => format!("task '{task}' of app '{app}' does not run on this worker"),
                 None => format!(
-                    "no task of app '{app}' runs on this worker, and its app.toml has no program for requests: write `entry` below [requests.{name}], or start a flow that takes requests"
+                    "no task of app '{app}' runs on this worker, and request '{name}' has no program of its own; see `longshore app show {app}` and `longshore task list`"
                 ),
             };
             Failure::new(Code::NotFound, message)

@@ -66,11 +66,13 @@ fn selected(line: &[u8], run: Option<u32>) -> Option<LogLine<'_>> {
 fn tail(parts: &[Part], run: Option<u32>, lines: u64) -> io::Result<Option<u64>> {
     let mut missing = usize::try_from(lines).unwrap_or(usize::MAX);
     for part in parts.iter().rev() {
-        let (mut starts, mut end, mut is_inside) = (Vec::new(), part.start, false);
+        let (mut starts, mut end, mut is_inside, mut marks) = (Vec::new(), part.start, false, 0_usize);
         part.each_line(part.start, |at, line| {
             end = at + line.len() as u64;
             if let Some(line) = selected(line, run) {
-                starts.extend((!is_inside && !line.is_event()).then_some(at));
+                // The end of a run and the start of the next do not count; but the marks of runs without output do.
+                marks = if line.is_event() { marks + 1 } else { 0 };
+                starts.extend((!is_inside && !(1..=2).contains(&marks)).then_some(at));
                 is_inside = line.is_partial;
             }
             ControlFlow::Continue(())

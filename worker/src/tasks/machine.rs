@@ -185,7 +185,10 @@ impl Machine {
         let (code, cause, how) = match end {
             End::NotStarted { why, permanent: true } => return history.finish(TaskState::Failed, Some(why)),
             // Under every restart policy: a task that never ran does not run twice.
-            End::NotStarted { why, .. } => return history.retry(&why, now),
+            End::NotStarted { why, .. } => {
+                history.is_restart = true;
+                return history.retry(&why, now);
+            }
             End::Ran { code, cause, how } => (code, cause, how),
         };
         if run.reason() == Some(Reason::Partitions) {

@@ -43,7 +43,9 @@ impl Launch {
     /// Why the system has refused the program, for people.
     pub(crate) fn explain(&self, error: &io::Error) -> String {
         let why = match error.kind() {
-            ErrorKind::NotFound => "; its interpreter (the `#!` line) or loader is not on this machine",
+            ErrorKind::NotFound => {
+                "; its interpreter (the `#!` line) or loader is not on this machine, or the file has Windows line ends"
+            }
             ErrorKind::PermissionDenied if self.user.is_some() => {
                 "; its interpreter (the `#!` line) is not for all users"
             }

@@ -155,8 +155,10 @@ async fn talk(
             }
             Ok(()) = wishes.changed() => send(writer.as_ref(), &*wishes.borrow_and_update()),
             () = sleep(Duration::from_millis(left.unwrap_or(0)).max(RETRY)), if left.is_some() => {
-                tracing::warn!("a guard has not ended its task in time; killing both");
-                heard.iter().for_each(|status| status.guard.kill());
+                if let Some(guard) = heard.as_ref().map(|status| &status.guard).filter(|guard| guard.is_alive()) {
+                    tracing::warn!(pid = guard.pid(), "a guard has not ended its task in time; killing both");
+                    guard.kill();
+                }
             }
         }
     }

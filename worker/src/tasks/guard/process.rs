@@ -25,10 +25,12 @@ use tokio::io::{AsyncBufReadExt as _, BufReader, Lines};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{interval, sleep, timeout};
 
 /// How often the guard looks whether all processes have ended.
 const LOOK: Duration = Duration::from_millis(10);
+/// How often it looks whether the task has run out of memory.
+const CHECK_MEMORY: Duration = Duration::from_secs(1);
 /// Time for the last output. It ends at once, unless the task has handed its pipe to another program.
 const LAST_OUTPUT: Duration = Duration::from_secs(2);
 /// How often a pause looks for processes that were started meanwhile.
@@ -156,7 +158,7 @@ impl Guard<'_> {
         launcher.set_nonblocking(true)?;
         let launcher = UnixStream::from_std(launcher.try_clone()?)?;
         let (mut children, mut shutdown) = (signal(SignalKind::child())?, signal(SignalKind::terminate())?);
-        let mut code = None;
+        let (mut code, mut memory) = (None, interval(CHECK_MEMORY));
         loop {
             while let Some((pid, status)) = wait(WaitOptions::NOHANG)? {
                 if pid.as_raw_pid() == task {
@@ -182,6 +184,10 @@ impl Guard<'_> {
                 }
                 result = timer.until(next) => result?,
                 _ = children.recv() => {}
+                // The kernel kills only one process. The rest must not look like a task that works.
+                _ = memory.tick(), if self.enforced.memory => if self.plan.cgroup.was_out_of_memory() {
+                    self.signal_all(task, Signal::KILL);
+                },
                 _ = launcher.readable(), if self.status.is_preparing => {
                     self.status.is_preparing = false;
                     self.tell();
