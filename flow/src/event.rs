@@ -15,8 +15,8 @@ pub(crate) type Port = tremor_common::ports::Port<'static>;
 #[derive(Clone)]
 pub(crate) struct Event {
     pub(crate) id: EventId,
-    /// The value and its metadata, `$`.
-    pub(crate) data: EventPayload,
+    /// The value and its metadata, `$`. Boxed, since an event is moved at each step.
+    pub(crate) data: Box<EventPayload>,
     pub(crate) ingest_ns: u64,
     pub(crate) origin: Option<Rc<EventOriginUri>>,
     /// The value is a list of `{"data": {"value", "meta", …}}`.
@@ -26,7 +26,7 @@ pub(crate) struct Event {
 
 impl Event {
     pub(crate) fn new(id: EventId, data: EventPayload, ingest_ns: u64) -> Self {
-        Self { id, data, ingest_ns, origin: None, is_batch: false, watchers: Watchers::default() }
+        Self { id, data: Box::new(data), ingest_ns, origin: None, is_batch: false, watchers: Watchers::default() }
     }
 
     /// Value and metadata of this event, or of each event in a batch.

@@ -12,6 +12,7 @@ use framing::{Base64, LengthPrefixed, RemoveEmpty, Separate};
 use futures_util::FutureExt;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use std::io::{BufWriter, Write};
 use std::panic::AssertUnwindSafe;
 use tremor_codec::Codec;
 
@@ -69,7 +70,8 @@ impl Format {
 
     pub(crate) fn encoder(&self) -> Result<Encoder> {
         let steps = self.postprocessors.iter().map(postprocessor).collect::<Result<_>>()?;
-        Ok(Encoder { steps, codec: self.codec.boxed_clone() })
+        let json = (self.codec.name() == "json").then(|| BufWriter::new(Vec::new()));
+        Ok(Encoder { steps, json, codec: self.codec.boxed_clone() })
     }
 }
 
@@ -177,12 +179,19 @@ impl Decoder {
 
 pub(crate) struct Encoder {
     steps: Vec<Box<dyn Postprocessor>>,
+    /// Unsorted JSON is written here. The codec gives the same bytes, but allocates twice for each event.
+    json: Option<BufWriter<Vec<u8>>>,
     codec: Box<dyn Codec>,
 }
 
 impl Encoder {
     /// Appends the bytes of one value to `out`.
     pub(crate) async fn encode(&mut self, value: &Value<'_>, meta: &Value<'_>, out: &mut Vec<u8>) -> Result<()> {
+        if let Some(json) = &mut self.json {
+            json.get_mut().clear();
+            value.write(json).and(json.flush())?;
+            return postprocess(&mut self.steps, json.get_ref(), out);
+        }
         let encoded = AssertUnwindSafe(self.codec.encode(value, meta)).catch_unwind().await;
         let encoded = encoded.map_err(|_| anyhow!("the codec has failed on an event"))?;
         postprocess(&mut self.steps, &encoded.map_err(|error| anyhow!("cannot encode an event: {error}"))?, out)

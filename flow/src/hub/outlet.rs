@@ -122,7 +122,7 @@ impl<'a> Outlet<'a> {
 
     fn send(&mut self, port: &Port, data: EventPayload, ingest_ns: u64) {
         let (origin, watchers) = (Some(self.origin.clone()), self.watchers.clone());
-        let event = Event { id: self.next, data, ingest_ns, origin, is_batch: false, watchers };
+        let event = Event { id: self.next, data: Box::new(data), ingest_ns, origin, is_batch: false, watchers };
         self.next.event += 1;
         let own = self.context.own();
         let output = if *port == Port::Err { &own.err } else { &own.out };
