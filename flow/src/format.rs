@@ -2,6 +2,7 @@
 
 mod compression;
 mod framing;
+mod json;
 mod limits;
 
 use crate::prelude::*;
@@ -12,8 +13,7 @@ use framing::{Base64, LengthPrefixed, RemoveEmpty, Separate};
 use futures_util::FutureExt;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use std::io::{BufWriter, Write};
-use std::panic::AssertUnwindSafe;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use tremor_codec::Codec;
 
 /// The longest message, so that a peer cannot take all memory.
@@ -65,12 +65,13 @@ impl Format {
 
     pub(crate) fn decoder(&self) -> Result<Decoder> {
         let steps = self.preprocessors.iter().map(preprocessor).collect::<Result<_>>()?;
-        Ok(Decoder { unread: None, has_ended: false, steps, check: self.check, codec: self.codec.boxed_clone() })
+        let json = (self.codec.name() == "json").then(json::Reader::default);
+        Ok(Decoder { json, unread: None, has_ended: false, steps, check: self.check, codec: self.codec.boxed_clone() })
     }
 
     pub(crate) fn encoder(&self) -> Result<Encoder> {
         let steps = self.postprocessors.iter().map(postprocessor).collect::<Result<_>>()?;
-        let json = (self.codec.name() == "json").then(|| BufWriter::new(Vec::new()));
+        let json = (self.codec.name() == "json").then(json::Writer::new);
         Ok(Encoder { steps, json, codec: self.codec.boxed_clone() })
     }
 }
@@ -131,6 +132,7 @@ fn postprocessor(named: &Named) -> Result<Box<dyn Postprocessor>> {
 }
 
 pub(crate) struct Decoder {
+    json: Option<json::Reader>,
     unread: Option<Vec<u8>>,
     has_ended: bool,
     steps: Vec<Box<dyn Preprocessor>>,
@@ -169,18 +171,21 @@ impl Decoder {
         message: Vec<u8>,
         meta: Value<'static>,
         mut now: u64,
-    ) -> Result<Option<EventPayload>> {
+    ) -> Result<Option<Box<EventPayload>>> {
         (self.check)(&message)?;
+        let failed = |_| anyhow!("the codec has failed on a message");
+        if let Some(json) = &mut self.json {
+            return catch_unwind(AssertUnwindSafe(|| json.read(message, meta))).map_err(failed)?.map(Some);
+        }
         let decoding = AssertUnwindSafe(EventPayload::from_codec(message, meta, &mut now, &mut self.codec));
-        let decoded = decoding.catch_unwind().await.map_err(|_| anyhow!("the codec has failed on a message"))?;
-        decoded.map_err(|error| anyhow!("{error}"))
+        let decoded = decoding.catch_unwind().await.map_err(failed)?;
+        Ok(decoded.map_err(|error| anyhow!("{error}"))?.map(Box::new))
     }
 }
 
 pub(crate) struct Encoder {
     steps: Vec<Box<dyn Postprocessor>>,
-    /// Unsorted JSON is written here. The codec gives the same bytes, but allocates twice for each event.
-    json: Option<BufWriter<Vec<u8>>>,
+    json: Option<json::Writer>,
     codec: Box<dyn Codec>,
 }
 
@@ -188,9 +193,7 @@ impl Encoder {
     /// Appends the bytes of one value to `out`.
     pub(crate) async fn encode(&mut self, value: &Value<'_>, meta: &Value<'_>, out: &mut Vec<u8>) -> Result<()> {
         if let Some(json) = &mut self.json {
-            json.get_mut().clear();
-            value.write(json).and(json.flush())?;
-            return postprocess(&mut self.steps, json.get_ref(), out);
+            return postprocess(&mut self.steps, json.write(value)?, out);
         }
         let encoded = AssertUnwindSafe(self.codec.encode(value, meta)).catch_unwind().await;
         let encoded = encoded.map_err(|_| anyhow!("the codec has failed on an event"))?;

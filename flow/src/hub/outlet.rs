@@ -55,7 +55,7 @@ impl<'a> Outlet<'a> {
     /// Emits one value through `out` or `err`.
     pub(crate) async fn emit(&mut self, port: Port, value: Value<'static>, meta: Value<'static>) {
         self.context.admit().await;
-        self.send(&port, (value, meta).into(), nanotime());
+        self.send(&port, Box::new((value, meta).into()), nanotime());
         self.next.pull += 1;
     }
 
@@ -64,7 +64,7 @@ impl<'a> Outlet<'a> {
         meta.try_insert("error", error.clone());
         let (source, EventId { stream, pull, .. }) = (self.context.own().name(), self.next);
         let value = literal!({"error": error, "source": source, "stream_id": stream.number, "pull_id": pull});
-        self.send(&Port::Err, (value, meta).into(), nanotime());
+        self.send(&Port::Err, Box::new((value, meta).into()), nanotime());
     }
 
     /// Emits the events in a whole body, or null for an empty one. Says whether all of it could be decoded.
@@ -120,9 +120,9 @@ impl<'a> Outlet<'a> {
         is_good
     }
 
-    fn send(&mut self, port: &Port, data: EventPayload, ingest_ns: u64) {
+    fn send(&mut self, port: &Port, data: Box<EventPayload>, ingest_ns: u64) {
         let (origin, watchers) = (Some(self.origin.clone()), self.watchers.clone());
-        let event = Event { id: self.next, data: Box::new(data), ingest_ns, origin, is_batch: false, watchers };
+        let event = Event { id: self.next, data, ingest_ns, origin, is_batch: false, watchers };
         self.next.event += 1;
         let own = self.context.own();
         let output = if *port == Port::Err { &own.err } else { &own.out };

@@ -1,0 +1,35 @@
+//! Unsorted JSON, with the parser and printer of Tremor's codec but without its trait. That trait allocates a future
+//! for each call and a copy of each result.
+
+use crate::prelude::*;
+use anyhow::{Result, anyhow};
+use std::io::{BufWriter, Write};
+
+#[derive(Default)]
+pub(super) struct Reader(simd_json::Buffers);
+
+impl Reader {
+    pub(super) fn read(&mut self, message: Vec<u8>, meta: Value<'static>) -> Result<Box<EventPayload>> {
+        let mut result = Ok(());
+        let data = Box::new(EventPayload::new(message, |text| {
+            let parsed = tremor_value::parse_to_value_with_buffers(text, &mut self.0);
+            (parsed.map_err(|error| result = Err(anyhow!("{error}"))).unwrap_or_default(), meta).into()
+        }));
+        result.map(|()| data)
+    }
+}
+
+/// A `BufWriter` takes the printer's single bytes faster than a `Vec`.
+pub(super) struct Writer(BufWriter<Vec<u8>>);
+
+impl Writer {
+    pub(super) fn new() -> Self {
+        Self(BufWriter::new(Vec::new()))
+    }
+
+    pub(super) fn write(&mut self, value: &Value) -> Result<&[u8]> {
+        self.0.get_mut().clear();
+        value.write(&mut self.0).and(self.0.flush())?;
+        Ok(self.0.get_ref())
+    }
+}
