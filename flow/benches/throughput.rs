@@ -11,8 +11,9 @@ use tremor_script::prelude::*;
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-const EVENTS: u32 = 1_000_000;
-const ROUNDS: usize = 7;
+/// Many short rounds, since the speed of a shared processor changes within seconds.
+const EVENTS: u32 = 400_000;
+const ROUNDS: usize = 21;
 const BUFFER: usize = 64 << 10;
 const SCRIPT: &str = r#"
     let event.fahrenheit = event.celsius * 1.8 + 32;

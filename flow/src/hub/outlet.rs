@@ -96,24 +96,29 @@ impl<'a> Outlet<'a> {
     }
 
     async fn feed(&mut self, decoder: &mut Decoder, bytes: &[u8]) -> bool {
-        let (mut now, mut is_good) = (0, true);
+        let (mut turn, mut is_good) = (Vec::new(), true);
         decoder.push(bytes);
-        for number in 0.. {
-            let Some(message) = decoder.next_message() else { break };
-            if number % TURN == 0 {
-                yield_now().await;
-                self.context.admit().await;
-                now = nanotime();
+        let mut next = decoder.next_message();
+        while next.is_some() {
+            yield_now().await;
+            self.context.admit().await;
+            let (now, mut size) = (nanotime(), 0);
+            // Decoding a whole turn first keeps the code of each step in the processor's cache.
+            while let Some(message) = next.take_if(|_| turn.len() < TURN && size < READ_SIZE) {
+                size += message.as_ref().map_or(0, Vec::len);
+                turn.push(match message {
+                    Ok(message) => decoder.decode(message, self.meta.clone(), now).await,
+                    Err(error) => Err(error),
+                });
+                next = decoder.next_message();
             }
-            let decoded = match message {
-                Ok(message) => decoder.decode(message, self.meta.clone(), now).await,
-                Err(error) => Err(error),
-            };
-            is_good &= decoded.is_ok();
-            match decoded {
-                Ok(Some(data)) => self.send(&Port::Out, data, now),
-                Ok(None) => {}
-                Err(error) => self.emit_error(&error),
+            for decoded in turn.drain(..) {
+                is_good &= decoded.is_ok();
+                match decoded {
+                    Ok(Some(data)) => self.send(&Port::Out, data, now),
+                    Ok(None) => {}
+                    Err(error) => self.emit_error(&error),
+                }
             }
         }
         self.next.pull += 1;
