@@ -2,6 +2,7 @@
 
 mod compression;
 mod framing;
+mod json;
 mod limits;
 
 use crate::prelude::*;
@@ -12,7 +13,7 @@ use framing::{Base64, LengthPrefixed, RemoveEmpty, Separate};
 use futures_util::FutureExt;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use std::panic::AssertUnwindSafe;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use tremor_codec::Codec;
 
 /// The longest message, so that a peer cannot take all memory.
@@ -64,12 +65,14 @@ impl Format {
 
     pub(crate) fn decoder(&self) -> Result<Decoder> {
         let steps = self.preprocessors.iter().map(preprocessor).collect::<Result<_>>()?;
-        Ok(Decoder { unread: None, has_ended: false, steps, check: self.check, codec: self.codec.boxed_clone() })
+        let json = (self.codec.name() == "json").then(json::Reader::default);
+        Ok(Decoder { json, unread: None, has_ended: false, steps, check: self.check, codec: self.codec.boxed_clone() })
     }
 
     pub(crate) fn encoder(&self) -> Result<Encoder> {
         let steps = self.postprocessors.iter().map(postprocessor).collect::<Result<_>>()?;
-        Ok(Encoder { steps, codec: self.codec.boxed_clone() })
+        let json = (self.codec.name() == "json").then(json::Writer::new);
+        Ok(Encoder { steps, json, codec: self.codec.boxed_clone() })
     }
 }
 
@@ -129,6 +132,7 @@ fn postprocessor(named: &Named) -> Result<Box<dyn Postprocessor>> {
 }
 
 pub(crate) struct Decoder {
+    json: Option<json::Reader>,
     unread: Option<Vec<u8>>,
     has_ended: bool,
     steps: Vec<Box<dyn Preprocessor>>,
@@ -167,22 +171,30 @@ impl Decoder {
         message: Vec<u8>,
         meta: Value<'static>,
         mut now: u64,
-    ) -> Result<Option<EventPayload>> {
+    ) -> Result<Option<Box<EventPayload>>> {
         (self.check)(&message)?;
+        let failed = |_| anyhow!("the codec has failed on a message");
+        if let Some(json) = &mut self.json {
+            return catch_unwind(AssertUnwindSafe(|| json.read(message, meta))).map_err(failed)?.map(Some);
+        }
         let decoding = AssertUnwindSafe(EventPayload::from_codec(message, meta, &mut now, &mut self.codec));
-        let decoded = decoding.catch_unwind().await.map_err(|_| anyhow!("the codec has failed on a message"))?;
-        decoded.map_err(|error| anyhow!("{error}"))
+        let decoded = decoding.catch_unwind().await.map_err(failed)?;
+        Ok(decoded.map_err(|error| anyhow!("{error}"))?.map(Box::new))
     }
 }
 
 pub(crate) struct Encoder {
     steps: Vec<Box<dyn Postprocessor>>,
+    json: Option<json::Writer>,
     codec: Box<dyn Codec>,
 }
 
 impl Encoder {
     /// Appends the bytes of one value to `out`.
     pub(crate) async fn encode(&mut self, value: &Value<'_>, meta: &Value<'_>, out: &mut Vec<u8>) -> Result<()> {
+        if let Some(json) = &mut self.json {
+            return postprocess(&mut self.steps, json.write(value)?, out);
+        }
         let encoded = AssertUnwindSafe(self.codec.encode(value, meta)).catch_unwind().await;
         let encoded = encoded.map_err(|_| anyhow!("the codec has failed on an event"))?;
         postprocess(&mut self.steps, &encoded.map_err(|error| anyhow!("cannot encode an event: {error}"))?, out)

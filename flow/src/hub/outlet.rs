@@ -55,7 +55,7 @@ impl<'a> Outlet<'a> {
     /// Emits one value through `out` or `err`.
     pub(crate) async fn emit(&mut self, port: Port, value: Value<'static>, meta: Value<'static>) {
         self.context.admit().await;
-        self.send(&port, (value, meta).into(), nanotime());
+        self.send(&port, Box::new((value, meta).into()), nanotime());
         self.next.pull += 1;
     }
 
@@ -64,7 +64,7 @@ impl<'a> Outlet<'a> {
         meta.try_insert("error", error.clone());
         let (source, EventId { stream, pull, .. }) = (self.context.own().name(), self.next);
         let value = literal!({"error": error, "source": source, "stream_id": stream.number, "pull_id": pull});
-        self.send(&Port::Err, (value, meta).into(), nanotime());
+        self.send(&Port::Err, Box::new((value, meta).into()), nanotime());
     }
 
     /// Emits the events in a whole body, or null for an empty one. Says whether all of it could be decoded.
@@ -96,31 +96,36 @@ impl<'a> Outlet<'a> {
     }
 
     async fn feed(&mut self, decoder: &mut Decoder, bytes: &[u8]) -> bool {
-        let (mut now, mut is_good) = (0, true);
+        let (mut turn, mut is_good) = (Vec::new(), true);
         decoder.push(bytes);
-        for number in 0.. {
-            let Some(message) = decoder.next_message() else { break };
-            if number % TURN == 0 {
-                yield_now().await;
-                self.context.admit().await;
-                now = nanotime();
+        let mut next = decoder.next_message();
+        while next.is_some() {
+            yield_now().await;
+            self.context.admit().await;
+            let (now, mut size) = (nanotime(), 0);
+            // Decoding a whole turn first keeps the code of each step in the processor's cache.
+            while let Some(message) = next.take_if(|_| turn.len() < TURN && size < READ_SIZE) {
+                size += message.as_ref().map_or(0, Vec::len);
+                turn.push(match message {
+                    Ok(message) => decoder.decode(message, self.meta.clone(), now).await,
+                    Err(error) => Err(error),
+                });
+                next = decoder.next_message();
             }
-            let decoded = match message {
-                Ok(message) => decoder.decode(message, self.meta.clone(), now).await,
-                Err(error) => Err(error),
-            };
-            is_good &= decoded.is_ok();
-            match decoded {
-                Ok(Some(data)) => self.send(&Port::Out, data, now),
-                Ok(None) => {}
-                Err(error) => self.emit_error(&error),
+            for decoded in turn.drain(..) {
+                is_good &= decoded.is_ok();
+                match decoded {
+                    Ok(Some(data)) => self.send(&Port::Out, data, now),
+                    Ok(None) => {}
+                    Err(error) => self.emit_error(&error),
+                }
             }
         }
         self.next.pull += 1;
         is_good
     }
 
-    fn send(&mut self, port: &Port, data: EventPayload, ingest_ns: u64) {
+    fn send(&mut self, port: &Port, data: Box<EventPayload>, ingest_ns: u64) {
         let (origin, watchers) = (Some(self.origin.clone()), self.watchers.clone());
         let event = Event { id: self.next, data, ingest_ns, origin, is_batch: false, watchers };
         self.next.event += 1;
