@@ -98,7 +98,7 @@ async fn drain_deadline(hub: &Hub) -> anyhow::Error {
     hub.until(|| hub.phase() >= Phase::Draining).await;
     sleep(DRAIN).await;
     let late = hub.connectors.iter().filter(|connector| connector.waiting() > 0);
-    let late: String = late.map(|it| format!("; {} wait for connector {}", it.waiting(), it.name())).collect();
+    let late: String = late.map(|it| format!("; at least {} wait for connector {}", it.waiting(), it.name())).collect();
     anyhow!("stopped after {} s although events were still under way{late}", DRAIN.as_secs())
 }
 

@@ -19,27 +19,36 @@ pub(crate) struct Event {
     pub(crate) data: Box<EventPayload>,
     pub(crate) ingest_ns: u64,
     pub(crate) origin: Option<Rc<EventOriginUri>>,
-    /// The value is a list of `{"data": {"value", "meta", …}}`.
-    pub(crate) is_batch: bool,
+    /// For a batch: the watchers of each event in it. Its value is a list of `{"data": {"value", "meta", …}}`.
+    pub(crate) batch: Option<Rc<Vec<Watchers>>>,
     pub(crate) watchers: Watchers,
 }
 
 impl Event {
     pub(crate) fn new(id: EventId, data: EventPayload, ingest_ns: u64) -> Self {
-        Self { id, data: Box::new(data), ingest_ns, origin: None, is_batch: false, watchers: Watchers::default() }
+        Self { id, data: Box::new(data), ingest_ns, origin: None, batch: None, watchers: Watchers::default() }
     }
 
     /// Value and metadata of this event, or of each event in a batch.
     pub(crate) fn elements(&self) -> impl Iterator<Item = (&Value<'_>, &Value<'_>)> {
-        fn unwrap<'a>(element: &'a Value<'a>) -> Option<(&'a Value<'a>, &'a Value<'a>)> {
-            let data = element.get("data")?;
-            data.get("value").zip(data.get("meta"))
-        }
-        let (value, meta) = self.data.parts();
-        // A script may have made something else of a batch. That is one event then.
-        let batch = value.as_array().filter(|list| self.is_batch && list.iter().all(|one| unwrap(one).is_some()));
-        let single = batch.is_none().then_some((value, meta));
-        single.into_iter().chain(batch.into_iter().flatten().filter_map(unwrap))
+        let list = self.list();
+        list.is_none().then(|| self.data.parts()).into_iter().chain(list.into_iter().flatten().filter_map(unwrap))
+    }
+
+    /// The watchers of each of [`Self::elements`], so that no client gets the answer for another one. Never ends.
+    pub(crate) fn watchers_by_element(&self) -> impl Iterator<Item = Watchers> {
+        let known = match self.list().zip(self.batch.as_deref()) {
+            Some((list, watchers)) if list.len() == watchers.len() => watchers.as_slice(),
+            Some(_) => &[],
+            None => std::slice::from_ref(&self.watchers),
+        };
+        known.iter().cloned().chain(std::iter::repeat_with(Watchers::default))
+    }
+
+    /// The events of a batch. A script may have made something else of it; that is one event then.
+    fn list(&self) -> Option<&Vec<Value<'_>>> {
+        self.batch.as_ref()?;
+        self.data.parts().0.as_array().filter(|list| list.iter().all(|one| unwrap(one).is_some()))
     }
 
     /// About how many bytes of memory it takes.
@@ -47,6 +56,11 @@ impl Event {
         let (value, meta) = self.data.parts();
         size_of::<Self>() + size(value) + size(meta)
     }
+}
+
+fn unwrap<'a>(element: &'a Value<'a>) -> Option<(&'a Value<'a>, &'a Value<'a>)> {
+    let data = element.get("data")?;
+    data.get("value").zip(data.get("meta"))
 }
 
 fn size(value: &Value) -> usize {

@@ -72,9 +72,10 @@ impl Connector for ClusterKv {
         let origin = local_origin("tremor-cluster-kv", None);
         context.ready();
         while let Some(Delivery { event, ticket, .. }) = context.input().next().await {
-            let mut outlet = Outlet::new(context, origin.clone()).replying_to(&event);
+            let mut outlet = Outlet::new(context, origin.clone());
             let mut is_good = true;
-            for (value, meta) in event.elements() {
+            for ((value, meta), asker) in event.elements().zip(event.watchers_by_element()) {
+                outlet = outlet.replying_to(&asker);
                 let mut replies = Replies { outlet: &mut outlet, correlation: meta.get("correlation") };
                 let (result, about) = match Command::parse(meta) {
                     Ok(command) => {

@@ -1,4 +1,5 @@
 //! `http_client`: one request for each event or batch. A response of any status is an event, and acknowledges it.
+//! If no pipeline takes responses, a status other than 2xx fails the event.
 
 use super::shared::http::{Formats, Mapping, headers_from_value, headers_to_value, read_body};
 use super::shared::local_origin;
@@ -103,6 +104,7 @@ impl HttpClient {
         let response = client.execute(request).await.map_err(reqwest::Error::without_url);
         let (head, body) = hyper::Response::from(response.context(url.origin().ascii_serialization())?).into_parts();
         let body = read_body(body).await?;
+        anyhow::ensure!(context.has_output() || head.status.is_success(), "{host} has answered {}", head.status);
         if context.has_output() {
             let path = url.path().split('/').map(str::to_owned).collect();
             let origin = EventOriginUri { scheme: "http_client".to_owned(), host, port: url.port(), path };
@@ -146,7 +148,7 @@ fn method(name: &str) -> Result<Method> {
 }
 
 fn reply_outlet<'a>(context: Context<'a>, origin: EventOriginUri, request: &Event) -> Outlet<'a> {
-    let mut outlet = Outlet::new(context, origin).replying_to(request);
+    let mut outlet = Outlet::new(context, origin).replying_to(&request.watchers);
     if let Some(correlation) = request.elements().next().and_then(|(_, meta)| meta.get("correlation")) {
         outlet.meta.try_insert("correlation", correlation.clone_static());
     }

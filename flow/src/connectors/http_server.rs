@@ -142,10 +142,10 @@ impl HttpServer {
     /// The events of a batch may answer different requests.
     async fn answer(&self, context: Context<'_>, event: &Event) -> Result<()> {
         let mut answers: HashMap<StreamId, Vec<_>> = HashMap::new();
-        for element in event.elements() {
+        for (element, watchers) in event.elements().zip(event.watchers_by_element()) {
             let streams = match element.1.get("http_server").get_u64("request_id") {
                 Some(id) => vec![context.stream(id.wrapping_sub(1))],
-                None => event.watchers.streams().collect(),
+                None => watchers.streams().collect(),
             };
             streams.into_iter().for_each(|stream| answers.entry(stream).or_default().push(element));
         }

@@ -152,7 +152,9 @@ impl TcpClient {
             ensure!(context.hub.phase() >= Phase::Draining, "the server has closed it");
             Ok(())
         };
-        tokio::try_join!(read, context.input().write(context, &mut writer, &self.format, WRITE))?;
+        // A server that has only closed its own side still gets what is being written.
+        let read = async { Ok(read.await.inspect_err(|_| context.input().interrupt())) };
+        tokio::try_join!(context.input().write(context, &mut writer, &self.format, WRITE), read)?.1?;
         let _ =
             timeout(LINGER, async { (writer.shutdown().await, io::copy(&mut reader, &mut io::sink()).await) }).await;
         Ok(())

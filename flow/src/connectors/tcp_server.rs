@@ -10,11 +10,13 @@ use crate::format::Format;
 use crate::hub::{Context, Delivery, Outlet, Phase, Queue};
 use crate::prelude::*;
 use anyhow::{Context as _, Result};
+use futures_util::future::{FusedFuture as _, FutureExt as _};
 use serde::Deserialize;
 use std::cell::RefCell;
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::num::NonZeroUsize;
+use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::io::AsyncWriteExt;
@@ -83,7 +85,13 @@ impl TcpServer {
             queue.close();
             Ok(())
         };
-        let result = tokio::try_join!(read, queue.write(context, &mut writer, &self.format, WRITE));
+        let mut read = pin!(read.fuse());
+        let result = tokio::try_join!(&mut read, queue.write(context, &mut writer, &self.format, WRITE));
+        if !read.is_terminated() {
+            // The peer takes no answers. What it has sent still counts.
+            queue.abandon();
+            let _ = timeout(WRITE, read).await;
+        }
         self.queues.borrow_mut().remove(&id);
         self.peers.borrow_mut().remove(&peer);
         result?;

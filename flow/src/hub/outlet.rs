@@ -47,9 +47,9 @@ impl<'a> Outlet<'a> {
         result
     }
 
-    /// Makes its events replies to `request`: they can answer the connection from which that has come.
-    pub(crate) fn replying_to(self, request: &Event) -> Self {
-        Self { watchers: request.watchers.of_sources(), ..self }
+    /// Makes its events replies to an event with these watchers: they can answer the connection from which that has come.
+    pub(crate) fn replying_to(self, request: &Watchers) -> Self {
+        Self { watchers: request.of_sources(), ..self }
     }
 
     /// Emits one value through `out` or `err`.
@@ -127,7 +127,7 @@ impl<'a> Outlet<'a> {
 
     fn send(&mut self, port: &Port, data: Box<EventPayload>, ingest_ns: u64) {
         let (origin, watchers) = (Some(self.origin.clone()), self.watchers.clone());
-        let event = Event { id: self.next, data, ingest_ns, origin, is_batch: false, watchers };
+        let event = Event { id: self.next, data, ingest_ns, origin, batch: None, watchers };
         self.next.event += 1;
         let own = self.context.own();
         let output = if *port == Port::Err { &own.err } else { &own.out };

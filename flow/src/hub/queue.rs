@@ -45,14 +45,16 @@ impl Delivery {
 
     /// One delivery for each event in a batch, for a sink that sends them to different places.
     pub(crate) fn unbatch(mut self) -> Vec<Self> {
-        if !self.event.is_batch {
+        if self.event.batch.is_none() {
             return vec![self];
         }
         let watchers = take(&mut self.ticket.watchers);
-        let each = self.event.elements().map(|(value, meta)| {
+        let each = self.event.elements().zip(self.event.watchers_by_element()).map(|((value, meta), own)| {
             let new =
                 Event::new(self.event.id, (value.clone_static(), meta.clone_static()).into(), self.event.ingest_ns);
-            Self::new(Event { watchers: watchers.clone(), ..new }, self.ticket.busy.clone())
+            let mut one = Self::new(Event { watchers: own, ..new }, self.ticket.busy.clone());
+            one.ticket.watchers = watchers.clone();
+            one
         });
         each.collect()
     }
@@ -75,6 +77,7 @@ pub(crate) struct Queue {
     waiting: RefCell<VecDeque<Delivery>>,
     bytes: Cell<usize>,
     is_closed: Cell<bool>,
+    is_interrupted: Cell<bool>,
     arrived: Notify,
 }
 
@@ -94,6 +97,18 @@ impl Queue {
         self.arrived.notify_one();
     }
 
+    /// Closes it, and fails the events that wait.
+    pub(crate) fn abandon(&self) {
+        self.close();
+        while self.pop().is_some() {}
+    }
+
+    /// Ends [`Self::write`] after the events that it has taken. The others wait for the next call.
+    pub(crate) fn interrupt(&self) {
+        self.is_interrupted.set(true);
+        self.arrived.notify_one();
+    }
+
     pub(crate) fn len(&self) -> usize {
         self.waiting.borrow().len()
     }
@@ -106,14 +121,14 @@ impl Queue {
     pub(crate) async fn next(&self) -> Option<Delivery> {
         // A connector that feeds itself must not keep the thread.
         consume_budget().await;
-        while self.len() == 0 && !self.is_closed.get() {
+        while self.len() == 0 && !self.is_closed.get() && !self.is_interrupted.get() {
             self.arrived.notified().await;
         }
         self.pop()
     }
 
     fn pop(&self) -> Option<Delivery> {
-        let mut delivery = self.waiting.borrow_mut().pop_front()?;
+        let mut delivery = self.waiting.borrow_mut().pop_front_if(|_| !self.is_interrupted.get())?;
         let was_full = self.is_full();
         self.bytes.update(|bytes| bytes - delivery.size);
         if was_full && !self.is_full() {
@@ -137,6 +152,7 @@ impl Queue {
         };
         let (mut encoder, mut bytes, mut tickets) = (format.encoder()?, Vec::new(), Vec::new());
         let mut is_used = false;
+        self.is_interrupted.set(false);
         while let Some(first) = self.next().await {
             is_used = true;
             let mut next = Some(first);

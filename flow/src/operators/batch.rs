@@ -5,6 +5,7 @@ use crate::event::{Event, Port};
 use crate::prelude::*;
 use serde::Deserialize;
 use std::num::NonZeroUsize;
+use std::rc::Rc;
 use tremor_script::Result;
 
 #[derive(Deserialize)]
@@ -38,7 +39,9 @@ impl Operator for Batch {
     fn on_drain(&mut self, out: &mut Emitted) {
         let Some(first) = self.events.first() else { return };
         let elements: Vec<Value> = self.events.iter().map(element).collect();
-        let mut batch = Event { is_batch: true, ..Event::new(first.id, Value::from(elements).into(), first.ingest_ns) };
+        let each = Rc::new(self.events.iter().map(|event| event.watchers.clone()).collect());
+        let mut batch =
+            Event { batch: Some(each), ..Event::new(first.id, Value::from(elements).into(), first.ingest_ns) };
         self.events.drain(..).for_each(|event| batch.watchers.merge(&event.watchers));
         out.push((Port::Out, batch));
     }
@@ -55,6 +58,6 @@ fn element(event: &Event) -> Value<'static> {
         "meta": meta.clone_static(),
         "ingest_ns": event.ingest_ns,
         "kind": null,
-        "is_batch": event.is_batch,
+        "is_batch": event.batch.is_some(),
     }})
 }

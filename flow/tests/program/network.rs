@@ -118,3 +118,17 @@ fn clients_and_servers_talk_over_tls_and_replies_find_their_connection() {
     flow.signal(Signal::TERM);
     flow.end(0);
 }
+
+#[test]
+fn each_client_gets_only_its_own_part_of_a_batch() {
+    let address = address();
+    // The script takes away the metadata that names the client.
+    let pairs = "define script s script let $tcp_server = null; event end; create script s;
+                 define operator b from generic::batch with count = 2 end; create operator b;
+                 select event from in into s; select event from s into b; select event from b into out;";
+    let mut flow = Running::flow(&[tcp("server", "tcp_server", address), through("server", "p", pairs, "server")]);
+    let mut first = connect(&mut flow, address);
+    first.write_all(b"1\n").and_then(|()| first.shutdown(Shutdown::Write)).unwrap();
+    assert_eq!(ask(&mut flow, address, "2\n"), "2\n");
+    assert_eq!(read_to_string(first).unwrap(), "1\n");
+}
