@@ -93,19 +93,26 @@ impl Instance {
 }
 
 impl State {
+    /// The version that an operator means; `None` when there is none to go back to.
+    pub fn version_for(&self, instance: &Instance, target: Target) -> Option<u32> {
+        let back = |last: &Rollout| if last.goes_back { last.to } else { instance.version };
+        match target {
+            Target::Version(version) => Some(version),
+            Target::Newest => self.app(&instance.app).and_then(App::newest).map(|newest| newest.version),
+            Target::Back => instance.unfinished().map(back).or(instance.previous),
+        }
+    }
+
     pub(crate) fn upgrade(&mut self, at: At, name: &str, target: Target, options: UpgradeOptions) -> Outcome {
         let instance = self.live_instance(name)?;
-        let back = |last: &Rollout| if last.goes_back { last.to } else { instance.version };
-        let to = match target {
-            Target::Version(version) => version,
-            Target::Newest => self.app(&instance.app).and_then(App::newest).map_or(0, |newest| newest.version),
-            Target::Back => instance.unfinished().map(back).or(instance.previous).ok_or_else(|| {
-                let why = format!("the instance '{name}' has had no other version; choose one with `longshore flow upgrade {name} --to VERSION`");
-                Failure::new(Code::Conflict, why)
-            })?,
-        };
-        let has_it = instance.unfinished().is_none() && to == instance.version;
-        if has_it || instance.rolling().is_some_and(|rollout| rollout.to == to) {
+        let to = self.version_for(instance, target).ok_or_else(|| {
+            let why = format!("the instance '{name}' has had no other version; choose one with `longshore flow upgrade {name} --to VERSION`");
+            Failure::new(Code::Conflict, why)
+        })?;
+        if instance.unfinished().is_none() && to == instance.version {
+            return Ok(Reply::Done);
+        }
+        if instance.rolling().is_some_and(|rollout| rollout.to == to) {
             self.change_instance(name, |instance| {
                 instance.rollout.iter_mut().for_each(|rollout| rollout.options = options)
             });

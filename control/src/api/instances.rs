@@ -130,8 +130,12 @@ pub(super) async fn rollback(api: Api, Path(instance): Path<String>, body: Bytes
 
 async fn roll(api: &Context, instance: &str, wish: Upgrade, to: Target) -> Answer {
     let state = api.read(Consistency::Linearizable).await?;
-    let usual = match &state.find_instance(instance)?.rollout {
-        Some(last) if last.state == RolloutState::Running => last.options,
+    let found = state.find_instance(instance)?;
+    let to = wish.to.map_or(to, Target::Version);
+    let usual = match &found.rollout {
+        Some(last) if last.state == RolloutState::Running && state.version_for(found, to) == Some(last.to) => {
+            last.options
+        }
         Some(last) if to == Target::Back => UpgradeOptions { batch: last.options.batch, ..UpgradeOptions::default() },
         _ => UpgradeOptions::default(),
     };
@@ -143,7 +147,6 @@ async fn roll(api: &Context, instance: &str, wish: Upgrade, to: Target) -> Answe
     if options.deadline_ms < 1000 {
         return Err(Problem::invalid("the deadline must be at least 1 s"));
     }
-    let to = wish.to.map_or(to, Target::Version);
     change(api, instance, Command::Upgrade { instance: instance.to_owned(), to, options }).await
 }
 

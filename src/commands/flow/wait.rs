@@ -106,8 +106,12 @@ pub(super) async fn upgraded(client: &Client, mut instance: Value) -> anyhow::Re
     }
     let (upgrade, version) = (&instance["upgrade"], &instance["version"]);
     if upgrade["state"] == "failed" {
+        let back = match upgrade["to"].as_u64() < version.as_u64() {
+            true => format!("upgrade {name} --to {version}"),
+            false => format!("rollback {name}"),
+        };
         let advice = format!(
-            "`longshore task logs {name}` shows the output; `longshore flow rollback {name}` returns to version {version}"
+            "`longshore task logs {name}` shows the output; `longshore flow {back}` returns to version {version}"
         );
         return Err(Failed::new(Exit::Failed, format!("{name}: {}. {advice}", progress(upgrade))).into());
     }

@@ -6,7 +6,7 @@
 //!        └─▶ cleaner: kills the container's first process, then has the engine remove it
 //! ```
 //!
-//! The launcher stands in for the container, so the guard treats it like any task. The engine is root: nothing that an app says
+//! The launcher runs as long as the container, so the guard treats it like any task. The engine is root: nothing that an app says
 //! may give its container more rights than a process of the app has.
 
 mod container;
