@@ -237,4 +237,5 @@ fn a_task_cannot_fill_its_worker() {
     println!("bodies without their last byte on an app socket: the worker had {before} MiB, then {most} MiB at most");
     assert!(answer.is_ok_and(|answer| answer.status == 200), "the task's own small write");
     assert!(most < before + 64, "the worker had {most} MiB");
+    single.cli().text(&["flow", "stop", "greeter", "--wait"]);
 }
