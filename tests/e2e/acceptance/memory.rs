@@ -5,6 +5,7 @@ use super::{limit, seconds};
 use crate::process::{BINARY, wait_for};
 use rustix::process::{Pid, Signal, kill_process};
 use std::io::{BufRead as _, BufReader};
+use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
@@ -13,6 +14,14 @@ use std::time::Instant;
 fn written(pid: u32) -> u64 {
     let io = std::fs::read_to_string(format!("/proc/{pid}/io")).unwrap();
     io.lines().find_map(|line| line.strip_prefix("write_bytes: ")).unwrap().parse().unwrap()
+}
+
+/// The files that a process has opened, and not inherited from this one.
+fn open_files(pid: u32) -> Vec<PathBuf> {
+    let of =
+        |pid: u32| std::fs::read_dir(format!("/proc/{pid}/fd")).unwrap().flatten().flat_map(|fd| fd.path().read_link());
+    let inherited: Vec<PathBuf> = of(std::process::id()).collect();
+    of(pid).filter(|path| path.is_file() && !path.starts_with("/proc") && !inherited.contains(path)).collect()
 }
 
 #[test]
@@ -36,11 +45,15 @@ fn a20_dev_in_memory_starts_and_stops_fast() {
         api.map(|(api, _)| api.to_owned()).ok_or(said)
     });
     println!("up: {:.2} s", start.elapsed().as_secs_f64());
+    // The start may count a few blocks: its link in /run, where that is on a disk.
+    let at_start = written(child.id());
     let status = http::call(&api, "GET", "/v1/cluster", b"").unwrap().good().unwrap();
     assert_eq!(status["members"].as_array().map(Vec::len), Some(3), "{status}");
     http::call(&api, "PUT", "/v1/kv/key", b"value").unwrap().good().unwrap();
     assert_eq!(http::call(&api, "GET", "/v1/kv/key", b"").unwrap().body, b"value");
-    assert_eq!(written(child.id()), 0, "nothing goes to a disk");
+    assert_eq!(written(child.id()), at_start, "nothing goes to a disk");
+    let files = open_files(child.id());
+    assert!(!files.is_empty() && files.iter().all(|file| file.starts_with("/dev/shm")), "{files:?}");
     kill_process(Pid::from_raw(i32::try_from(child.id()).unwrap()).unwrap(), Signal::TERM).unwrap();
     let status = wait_for("its end", || child.try_wait().unwrap().ok_or_else(String::new));
     println!("up and down: {:.2} s", start.elapsed().as_secs_f64());
