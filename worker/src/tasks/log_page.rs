@@ -3,7 +3,7 @@
 use super::log::files;
 use longshore_wire::log::{LogLine, LogPage, LogRequest, MAX_LOG_PAGE};
 use std::fs::File;
-use std::io::{self, BufRead as _, BufReader, ErrorKind, Seek as _, SeekFrom};
+use std::io::{self, BufRead as _, BufReader, ErrorKind, Read as _, Seek as _, SeekFrom};
 use std::ops::ControlFlow;
 use std::path::Path;
 
@@ -90,6 +90,8 @@ impl Part {
     fn each_line(&self, from: u64, mut visit: impl FnMut(u64, &[u8]) -> ControlFlow<()>) -> io::Result<()> {
         let (mut reader, mut at, mut line) = (BufReader::new(&self.file), from.max(self.start), Vec::new());
         reader.seek(SeekFrom::Start(at - self.start))?;
+        // Each pass must see the same lines, although the task writes on.
+        let mut reader = reader.take(self.end.saturating_sub(at));
         while reader.read_until(b'\n', &mut line)? > 0 && line.ends_with(b"\n") && visit(at, &line).is_continue() {
             at += line.len() as u64;
             line.clear();
@@ -131,5 +133,15 @@ mod tests {
         }
         assert_eq!(read(dir.path(), &request(Some(30), None, None)).unwrap().unwrap().missed, 70);
         assert_eq!(read(&dir.path().join("none"), &request(None, None, None)).unwrap(), None);
+    }
+
+    #[test]
+    fn the_tail_is_that_of_the_moment_when_the_log_was_opened() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut log = crate::tasks::log::LogWriter::new(dir.path(), 1);
+        log.write("stdout", b"before\n");
+        let parts = open(&dir.path().join(crate::tasks::log::FOLDER)).unwrap();
+        log.write("stdout", b"meanwhile\n");
+        assert_eq!(tail(&parts, None, 1).unwrap(), Some(0));
     }
 }
