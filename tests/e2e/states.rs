@@ -66,8 +66,12 @@ fn machines_are_shown_as_they_are_and_drained() {
 
     // On the machine itself.
     let socket = cluster.dir.path().join("worker-1/s/worker.sock");
-    cluster.cli(0).text(&["drain", "--socket", socket.to_str().unwrap()]);
-    assert_eq!(cluster.cli(2).json(&["node", "show", "worker-1"])["state"], "stopped");
+    let drained = cluster.cli(0).json(&["drain", "--socket", socket.to_str().unwrap()]);
+    assert!(drained["state"] == "stopped" && drained["tasks"][0].is_null(), "{drained}");
+    wait_for("its report to be committed", || {
+        let node = cluster.cli(2).try_json(&["node", "show", "worker-1"])?;
+        if node["state"] == "stopped" && node["tasks"] == 0 { Ok(()) } else { Err(node.to_string()) }
+    });
     cluster.cli(0).text(&["node", "ready", "--where", "role=worker && state=stopped"]);
     wait_summary(&cluster, "2/2 running");
     let nobody = cluster.cli(0).run(&["node", "ready", "--where", "state=stopped"]);
