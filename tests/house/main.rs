@@ -55,6 +55,8 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     ("longshore-flow", &[]),
     ("longshore-http", &["longshore-transport", "longshore-wire"]),
     ("longshore-state", &["longshore-wire"]),
+    // Only tests import it.
+    ("longshore-testkit", &[]),
     ("longshore-transport", &["longshore-wire"]),
     ("longshore-upgrade", &["longshore-wire"]),
     ("longshore-wire", &[]),
