@@ -14,6 +14,7 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
             "longshore-config",
             "longshore-control",
             "longshore-discovery",
+            "longshore-input",
             "longshore-storage",
             "longshore-transport",
             "longshore-upgrade",
@@ -27,6 +28,7 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
             "longshore-archive",
             "longshore-discovery",
             "longshore-http",
+            "longshore-input",
             "longshore-state",
             "longshore-storage",
             "longshore-transport",
@@ -46,18 +48,20 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
             "longshore-wire",
         ],
     ),
-    ("longshore-archive", &["longshore-wire"]),
+    ("longshore-archive", &["longshore-input", "longshore-wire"]),
     // Not shipped: it uses the built program from outside.
     ("longshore-bench", &["longshore-transport", "longshore-wire"]),
-    ("longshore-config", &["longshore-wire"]),
+    ("longshore-config", &["longshore-input", "longshore-wire"]),
     ("longshore-discovery", &["longshore-wire"]),
     // A program of its own, which talks to the worker like any task. No crate imports it.
-    ("longshore-flow", &[]),
-    ("longshore-http", &["longshore-transport", "longshore-wire"]),
+    ("longshore-flow", &["longshore-input"]),
+    ("longshore-http", &["longshore-input", "longshore-transport", "longshore-wire"]),
+    // A leaf, so that both programs parse input alike.
+    ("longshore-input", &[]),
     ("longshore-state", &["longshore-wire"]),
     // Only tests import it.
     ("longshore-testkit", &[]),
-    ("longshore-transport", &["longshore-wire"]),
+    ("longshore-transport", &["longshore-input", "longshore-wire"]),
     ("longshore-upgrade", &["longshore-wire"]),
     ("longshore-wire", &[]),
 ];

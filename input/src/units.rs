@@ -1,0 +1,69 @@
+//! Sizes and durations. Both need a unit.
+
+use bytesize::ByteSize;
+use std::time::Duration;
+
+/// A positive number of bytes: `256MiB`, `1.5 GB`, `512k`, `2Gi`. Units with `i` are powers of 1,024, others of 1,000.
+///
+/// # Errors
+/// What to write instead.
+pub fn size(text: &str) -> Result<u64, String> {
+    let text = text.trim();
+    let unit = text.trim_start_matches(|character: char| !character.is_alphabetic());
+    if matches!(unit, "Kb" | "Mb" | "Gb" | "Tb") || unit.contains("bit") || unit.ends_with("bps") {
+        return Err(format!("`{unit:.20}` usually means bits; write bytes, for example 10MB or 10MiB"));
+    }
+    match text.parse() {
+        // The library saturates on overflow.
+        Ok(ByteSize(u64::MAX)) => Err("the size is too large".to_owned()),
+        Ok(ByteSize(0)) => Err("it must be more than 0".to_owned()),
+        Ok(ByteSize(bytes)) if !unit.is_empty() => Ok(bytes),
+        _ => Err("write a number with its unit, for example 256MiB or 1.5GB".to_owned()),
+    }
+}
+
+/// A duration: `500ms`, `1m 30s`, `7days`.
+///
+/// # Errors
+/// What to write instead.
+pub fn duration(text: &str) -> Result<Duration, String> {
+    if text.split(|character: char| !character.is_alphabetic()).any(|unit| unit == "M") {
+        return Err("the unit `M` is ambiguous; write `m` for minutes, or `months`".to_owned());
+    }
+    humantime::parse_duration(text.trim())
+        .map_err(|_| "write a number with its unit, for example 30s or 500ms".to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sizes_take_the_usual_spellings() {
+        for text in ["512MiB", "512 MiB", "512mib", "512Mi", " 0.5GiB\r", "524288KiB", "536870912B"] {
+            assert_eq!(size(text), Ok(512 << 20), "{text}");
+        }
+        for text in ["1500MB", "1500M", "1500m", "1500mb", "1.5G", "1.5 GB", "1500000kB", "1500000KB"] {
+            assert_eq!(size(text), Ok(1_500_000_000), "{text}");
+        }
+    }
+
+    #[test]
+    fn unclear_sizes_are_refused_with_the_cause() {
+        for text in ["", "256", "1.5", "MiB", "-1MiB", "1,5GB", "1,000MB", "1 500MB", "1GB 500MB"] {
+            assert!(size(text).is_err_and(|why| why.contains("with its unit")), "{text}");
+        }
+        for (text, cause) in [("10Mb", "bits"), ("10Mbit", "bits"), ("0B", "than 0"), ("99999999999GiB", "large")] {
+            assert!(size(text).is_err_and(|why| why.contains(cause)), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_capital_m_is_neither_minutes_nor_months() {
+        for text in ["20M", "20 M", "1h30M", "1M 5s"] {
+            assert!(duration(text).is_err_and(|why| why.contains("ambiguous")), "{text}");
+        }
+        assert_eq!(duration("20m"), Ok(Duration::from_secs(1200)));
+        assert_eq!(duration("1month"), Ok(Duration::from_secs(2_630_016)));
+    }
+}
