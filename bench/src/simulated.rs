@@ -198,6 +198,7 @@ impl Worker {
             epoch: Epoch(0),
             published: Vec::new(),
             ephemeral: false,
+            level: longshore_wire::level::FLEET,
             report: report(),
         }
     }

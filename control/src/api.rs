@@ -46,6 +46,7 @@ mod metrics;
 mod nodes;
 mod read;
 mod requests;
+mod routes;
 mod serve;
 mod snapshot;
 mod streams;
@@ -69,17 +70,15 @@ use crate::services::snapshot_schedule::Schedule;
 use crate::services::upgrade::ControlPrograms;
 use crate::sessions::{CredentialUsage, WorkerDialler};
 use crate::workers::{FanOut, Logs, Proxies, WorkerRouter};
+use access::Access::{Admin, Probe, ReadOrAdmin, ReadOrOperate};
 use axum::Router;
-use axum::middleware::from_fn_with_state;
 use axum::response::Response;
-use axum::routing::{get, post, put};
-use longshore_http::{Problem, whole_body};
-use longshore_wire::{Code, Failure, NodeId};
+use axum::routing::{delete, get, post, put};
+use longshore_http::Problem;
+use longshore_wire::NodeId;
 use prometheus_client::registry::Registry;
+use routes::Routes;
 use std::sync::Arc;
-
-/// Largest JSON body, in bytes. Archives, values and transactions have limits of their own.
-const MAX_BODY: usize = 1024 * 1024;
 
 /// The services that the handlers call.
 #[derive(Debug)]
@@ -113,60 +112,56 @@ type Answer = Result<Response, Problem>;
 
 /// All routes of a listener with this guard.
 pub(crate) fn router(context: Arc<Context>, guard: access::Guard) -> Router {
-    let entrance = from_fn_with_state((Arc::clone(&context), guard), access::enter);
-    Router::new()
-        .route("/v1/cluster", get(cluster::status))
-        .route("/v1/cluster/voters", get(cluster::voters).put(cluster::set_voters))
-        .route("/v1/cluster/leave", post(cluster::leave))
-        .route("/v1/events", get(events::events))
-        .route("/v1/nodes", get(nodes::list).patch(nodes::change_all))
-        .route("/v1/nodes/connect", post(nodes::connect))
-        .route("/v1/nodes/{node}", get(nodes::show).patch(nodes::change).delete(nodes::remove))
-        .route("/v1/nodes/{node}/request", post(requests::request))
-        .route("/v1/nodes/{node}/streams", post(streams::open))
-        .route("/v1/requests", post(requests::requests))
-        .route("/v1/exec", post(requests::exec))
-        .route("/v1/upgrades", post(requests::upgrade))
-        .route("/v1/apps/{app}", get(apps::show).delete(apps::remove))
-        .route("/v1/apps/{app}/flows/{flow}", post(instances::start))
-        .route("/v1/instances", get(instances::list))
-        .route("/v1/instances/{instance}", get(instances::show))
-        .route("/v1/instances/{instance}/pause", post(instances::pause))
-        .route("/v1/instances/{instance}/resume", post(instances::resume))
-        .route("/v1/instances/{instance}/stop", post(instances::stop))
-        .route("/v1/instances/{instance}/upgrade", post(instances::upgrade))
-        .route("/v1/instances/{instance}/rollback", post(instances::rollback))
-        .route("/v1/tasks/{task}/restart", post(tasks::restart))
-        .route("/v1/tasks/{task}/stop", post(tasks::stop))
-        .route("/v1/tasks", get(tasks::list))
-        .route("/v1/tasks/{task}", get(tasks::show))
-        .route("/v1/tasks/{task}/logs", get(logs::of_task))
-        .route("/v1/instances/{instance}/logs", get(logs::of_instance))
-        .route("/v1/credentials", get(credentials::list).post(credentials::create))
-        .route("/v1/credentials/{credential}", get(credentials::show))
-        .route("/v1/credentials/{credential}/rotate", post(credentials::rotate))
-        .route("/v1/credentials/{credential}/finish", post(credentials::finish))
-        .route("/v1/credentials/{credential}/revoke", post(credentials::revoke))
-        .route("/v1/tokens", get(tokens::list).post(tokens::create))
-        .route("/v1/tokens/{token}", axum::routing::delete(tokens::revoke))
-        .route("/v1/kv/watch", get(watch::watch))
-        .route("/v1/leases", get(leases::list).post(leases::grant))
-        .route("/v1/leases/{lease}", get(leases::show).delete(leases::revoke))
-        .route("/v1/leases/{lease}/keep", post(leases::keep))
-        .route("/v1/cluster/limits", get(cluster::limits).put(cluster::set_limits))
-        .layer(from_fn_with_state(MAX_BODY, whole_body))
-        .merge(longshore_http::kv::routes(context.kv.clone()))
-        .route("/v1/apps", get(apps::list).put(apps::deploy))
-        .route(
-            "/v1/files",
-            put(requests::upload).merge(post(requests::send).layer(from_fn_with_state(MAX_BODY, whole_body))),
-        )
-        .route("/v1/snapshot", get(snapshot::save))
-        .route("/livez", get(health::live))
-        .route("/readyz", get(health::ready))
-        .route("/metrics", get(metrics::metrics))
-        .fallback(|| async { Problem::from(Failure::new(Code::NotFound, "there is no such path in the API")) })
-        .method_not_allowed_fallback(|| async { Problem::method_not_allowed() })
-        .layer(entrance)
-        .with_state(context)
+    let keys = longshore_http::kv::routes(context.kv.clone());
+    Routes::new(context, guard)
+        .route("/v1/cluster", ReadOrAdmin, get(cluster::status))
+        .route("/v1/cluster/voters", ReadOrAdmin, get(cluster::voters).put(cluster::set_voters))
+        .route("/v1/cluster/leave", Admin, post(cluster::leave))
+        .route("/v1/events", ReadOrAdmin, get(events::events))
+        .route("/v1/nodes", ReadOrOperate, get(nodes::list).patch(nodes::change_all))
+        .route("/v1/nodes/connect", Admin, post(nodes::connect))
+        .route("/v1/nodes/{node}", ReadOrOperate, get(nodes::show).patch(nodes::change))
+        .route("/v1/nodes/{node}", Admin, delete(nodes::remove))
+        .route("/v1/nodes/{node}/request", ReadOrOperate, post(requests::request))
+        .route("/v1/nodes/{node}/streams", Admin, post(streams::open))
+        .route("/v1/requests", ReadOrOperate, post(requests::requests))
+        .route("/v1/exec", Admin, post(requests::exec))
+        .route("/v1/upgrades", Admin, post(requests::upgrade))
+        .route("/v1/apps/{app}", ReadOrOperate, get(apps::show).delete(apps::remove))
+        .route("/v1/apps/{app}/flows/{flow}", ReadOrOperate, post(instances::start))
+        .route("/v1/instances", ReadOrOperate, get(instances::list))
+        .route("/v1/instances/{instance}", ReadOrOperate, get(instances::show))
+        .route("/v1/instances/{instance}/pause", ReadOrOperate, post(instances::pause))
+        .route("/v1/instances/{instance}/resume", ReadOrOperate, post(instances::resume))
+        .route("/v1/instances/{instance}/stop", ReadOrOperate, post(instances::stop))
+        .route("/v1/instances/{instance}/upgrade", ReadOrOperate, post(instances::upgrade))
+        .route("/v1/instances/{instance}/rollback", ReadOrOperate, post(instances::rollback))
+        .route("/v1/tasks/{task}/restart", ReadOrOperate, post(tasks::restart))
+        .route("/v1/tasks/{task}/stop", ReadOrOperate, post(tasks::stop))
+        .route("/v1/tasks", ReadOrOperate, get(tasks::list))
+        .route("/v1/tasks/{task}", ReadOrOperate, get(tasks::show))
+        .route("/v1/tasks/{task}/logs", ReadOrOperate, get(logs::of_task))
+        .route("/v1/instances/{instance}/logs", ReadOrOperate, get(logs::of_instance))
+        .route("/v1/credentials", ReadOrAdmin, get(credentials::list).post(credentials::create))
+        .route("/v1/credentials/{credential}", ReadOrAdmin, get(credentials::show))
+        .route("/v1/credentials/{credential}/rotate", Admin, post(credentials::rotate))
+        .route("/v1/credentials/{credential}/finish", Admin, post(credentials::finish))
+        .route("/v1/credentials/{credential}/revoke", Admin, post(credentials::revoke))
+        .route("/v1/tokens", Admin, get(tokens::list).post(tokens::create))
+        .route("/v1/tokens/{token}", Admin, delete(tokens::revoke))
+        .route("/v1/kv/watch", ReadOrOperate, get(watch::watch))
+        .route("/v1/leases", ReadOrOperate, get(leases::list).post(leases::grant))
+        .route("/v1/leases/{lease}", ReadOrOperate, get(leases::show).delete(leases::revoke))
+        .route("/v1/leases/{lease}/keep", ReadOrOperate, post(leases::keep))
+        .route("/v1/cluster/limits", ReadOrAdmin, get(cluster::limits).put(cluster::set_limits))
+        .merge(ReadOrOperate, keys)
+        .raw("/v1/apps", ReadOrOperate, get(apps::list).put(apps::deploy))
+        .raw("/v1/files", Admin, put(requests::upload))
+        .route("/v1/files", Admin, post(requests::send))
+        // A snapshot holds every value and verifier.
+        .raw("/v1/snapshot", Admin, get(snapshot::save))
+        .raw("/livez", Probe, get(health::live))
+        .raw("/readyz", Probe, get(health::ready))
+        .raw("/metrics", ReadOrAdmin, get(metrics::metrics))
+        .finish()
 }

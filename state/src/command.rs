@@ -123,6 +123,15 @@ pub enum Command {
         /// The new level.
         level: u32,
     },
+    /// Records the highest feature level that a worker knows.
+    SetWorkerLevel {
+        /// The worker.
+        node: NodeId,
+        /// The process that reported it. Refused once another one has registered.
+        boot: RequestId,
+        /// The level.
+        level: u32,
+    },
     /// A write to the key-value store; reads never enter the log. Answer: [`Reply::Kv`].
     Kv(KvRequest),
     /// A transaction on the key-value store. Answer: [`Reply::Txn`].

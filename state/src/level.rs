@@ -4,35 +4,25 @@
 //! program knows, and the leader raises the cluster's level once all of them know a higher one, absent ones too. A command that
 //! needs more is refused before it enters the log. The level never falls, and an older program refuses to go on with it.
 //!
-//! To add a command, name it with the next level in [`Command::level`], and set [`LEVEL`] to that. Do the same for a new field
-//! that changes what an old command does.
+//! The level gates all that apply does, so replaying an old log gives the old state. CONTRIBUTING.md has the checklist.
+
+mod commands;
 
 use crate::command::{Command, Outcome, Reply};
 use crate::machine::State;
 use crate::record::Node;
-use longshore_wire::{Code, Failure};
+use crate::tasks::Task;
+use longshore_wire::level::{FLEET, HOLD_KEY, WORKER_LEVELS};
+use longshore_wire::{Code, Digest, Failure, NodeId, RequestId, Role};
 use std::sync::Arc;
 
-/// The highest feature level that this program knows.
-pub const LEVEL: u32 = 2;
-/// The feature level of a new cluster.
-pub(crate) const FIRST: u32 = 1;
+pub use longshore_wire::level::CURRENT as LEVEL;
+pub(crate) use longshore_wire::level::FIRST;
 
-impl Command {
-    /// The feature level that the command needs.
-    pub fn level(&self) -> u32 {
-        match self {
-            Self::ForgetWorkers { .. }
-            | Self::SetWorkerLimit { .. }
-            | Self::SetWanted { .. }
-            | Self::SetLabels { .. }
-            | Self::AddOwnSecret { .. }
-            | Self::Join { .. } => 2,
-            Self::CreateToken(token) if token.join.is_some() => 2,
-            Self::InstallApp { manifest, .. } if !manifest.requests.is_empty() => 2,
-            Self::Fenced { write, .. } => write.level(),
-            _ => FIRST,
-        }
+impl Node {
+    /// The highest feature level that this worker is known to support.
+    pub fn known_level(&self) -> u32 {
+        self.level.max(FLEET)
     }
 }
 
@@ -78,6 +68,12 @@ impl State {
         if needed <= level {
             return Ok(());
         }
+        if self.is_level_held() {
+            let message = format!(
+                "this needs feature level {needed}, and the cluster is held at level {level}; `longshore cluster level --release` lets it rise"
+            );
+            return Err(Failure::new(Code::Unsupported, message));
+        }
         let older = |node: &&Node| node.level < needed;
         let older: Vec<String> =
             self.controls().filter(older).map(|node| format!("'{}' (release {})", node.name, node.release)).collect();
@@ -101,6 +97,50 @@ impl State {
     /// The level to which the feature level can be raised: all control nodes know it.
     pub fn next_level(&self) -> Option<u32> {
         self.controls().map(|node| node.level).min().filter(|level| *level > self.level())
+    }
+
+    /// Whether an operator keeps the level from rising. Apply must not depend on this: release 0.1.0 does not know the hold.
+    pub fn is_level_held(&self) -> bool {
+        self.kv_get(HOLD_KEY).is_some()
+    }
+
+    /// The level that a control node registers if its binary knows `known`. During a hold it claims no more than the cluster's
+    /// level, because a leader that was downgraded to 0.1.0 would raise the level to what the records say.
+    pub fn level_to_register(&self, known: u32) -> u32 {
+        if self.is_level_held() { known.min(self.level()) } else { known }
+    }
+
+    /// The feature level that a worker needs for the app in this archive.
+    pub fn archive_level(&self, digest: Digest) -> u32 {
+        let mut versions = self.apps().flat_map(|app| app.versions.values());
+        versions.find(|version| version.digest == digest).map_or(FIRST, |version| version.manifest.level())
+    }
+
+    /// Why a task is not sent to its worker, if the worker's binary is too old for it.
+    pub(crate) fn needs_newer_worker(&self, task: &Task) -> Option<String> {
+        let node = self.node(task.node).filter(|node| node.known_level() < self.level())?;
+        let (app, _) = self.flow_of(self.instance(&task.instance)?, task.version)?;
+        let (needed, known) = (app.manifest.level(), node.known_level());
+        (needed > known).then(|| {
+            format!("upgrade this worker: the app needs feature level {needed}, and '{}' has level {known}", node.name)
+        })
+    }
+
+    /// The command that records a connected worker's level, if the record differs and the cluster can store it.
+    pub fn worker_level_update(&self, node: NodeId, boot: RequestId, level: u32) -> Option<Command> {
+        let record =
+            self.node(node).filter(|record| !record.is_control() && record.boot(Role::Worker) == Some(boot))?;
+        let is_due = self.level() >= WORKER_LEVELS && record.known_level() != level.max(FLEET);
+        is_due.then_some(Command::SetWorkerLevel { node, boot, level })
+    }
+
+    pub(crate) fn set_worker_level(&mut self, node: NodeId, boot: RequestId, level: u32) -> Outcome {
+        let record = self.worker_mut(node)?;
+        if record.is_control() || record.boot(Role::Worker) != Some(boot) {
+            return Err(Failure::new(Code::Conflict, format!("worker {node} has registered again meanwhile")));
+        }
+        record.level = level;
+        Ok(Reply::Done)
     }
 
     pub(crate) fn set_level(&mut self, level: u32) -> Outcome {

@@ -103,6 +103,7 @@ impl State {
         Self { memory: Arc::new(self.memory.forgotten_up_to(self.applied)), ..self.clone() }
     }
 
+    #[allow(clippy::too_many_lines, reason = "one arm for each command")]
     pub(crate) fn execute(&mut self, at: At, command: &Command) -> Outcome {
         if self.cluster.is_none() && !matches!(command, Command::InitCluster { .. }) {
             let why = "the cluster is not founded yet; bootstrap its first control node";
@@ -127,6 +128,7 @@ impl State {
             Command::ForgetWorkers { workers } => self.forget_workers(at, workers),
             Command::SetWorkerLimit { workers } => self.set_worker_limit(*workers),
             Command::SetLevel { level } => self.set_level(*level),
+            Command::SetWorkerLevel { node, boot, level } => self.set_worker_level(*node, *boot, *level),
             Command::Kv(request) => self.kv.apply(request).map(Reply::Kv),
             Command::Txn(txn) => self.kv.txn(txn, at.room).map(Reply::Txn),
             Command::GrantLease { ttl_ms } => {

@@ -47,6 +47,8 @@ struct Tracked {
 struct Needs {
     selector: Selector,
     runtime: String,
+    /// Under `--on all` a worker below this feature level gets a task that stays pending; otherwise it is passed over.
+    level: u32,
 }
 
 impl Needs {
@@ -55,6 +57,7 @@ impl Needs {
         Some(Self {
             selector: Selector::parse_for_flow(&instance.selector).ok()?,
             runtime: app.manifest.runtime.clone(),
+            level: app.manifest.level(),
         })
     }
 
@@ -137,7 +140,8 @@ impl Tracked {
             }
             let Some(fits) = self.needs.as_ref().map(|needs| needs.fit(node)) else { continue };
             let is_free = task.is_none() && fits && node.takes_tasks();
-            *cell(&mut self.free, node.short_id) = is_free;
+            let can_run = self.needs.as_ref().is_some_and(|needs| needs.level <= node.known_level());
+            *cell(&mut self.free, node.short_id) = is_free && can_run;
             match task {
                 None if is_free && instance.on == On::All => moves.push((node.id, Move::Add)),
                 Some(task) if !fits && task.is_wanted() && !task.is_done() => moves.push((node.id, Move::Drop)),

@@ -73,7 +73,7 @@ pub struct Node {
     pub set_labels: Arc<Labels>,
     /// Release of its program.
     pub release: String,
-    /// The highest feature level that its program knows (control nodes).
+    /// The highest feature level that its binary knows; 0 for a worker until it is recorded. See [`Node::known_level`].
     pub level: u32,
     /// The credential with which it registered (workers).
     pub credential: Arc<str>,

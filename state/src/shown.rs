@@ -41,6 +41,13 @@ impl State {
         let closing = self.node(task.node).and_then(|node| node.closing).filter(|_| task.leased);
         let moves = closing.map(|closing| format!("; its lease ends {}", closing.when(now_ms))).unwrap_or_default();
         let is_on_its_way = never_started && task.is_wanted() && task.problem.is_none();
+        if task.is_wanted()
+            && status.is_none()
+            && matches!(worker, Some(NodeState::Ready | NodeState::Standby))
+            && let Some(reason) = self.needs_newer_worker(task)
+        {
+            return TaskView { state: TaskState::Pending, since_ms: None, reason: Some(reason) };
+        }
         match worker {
             Some(NodeState::Ready | NodeState::Standby) if is_on_its_way => {
                 TaskView { state: TaskState::Fetching, ..reported }

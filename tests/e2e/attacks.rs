@@ -292,6 +292,7 @@ fn attack_08_a_worker_cannot_command_others() {
             epoch: longshore_wire::Epoch(0),
             published: Vec::new(),
             ephemeral: false,
+            level: longshore_wire::level::FLEET,
             report,
         };
         let reply = session.request(class::ATTACH, encode(&attach), WAIT).await.unwrap();

@@ -51,6 +51,7 @@ async fn attach(session: &Session, name: &str, release: String, archives: Vec<Di
         epoch: Epoch(0),
         published: Vec::new(),
         ephemeral: false,
+        level: longshore_wire::level::FLEET,
         report: Report { state: NodeState::Ready, tasks: Vec::new(), archives },
     };
     session.request(class::ATTACH, encode(&attach), PATIENCE).await.map(drop)

@@ -95,6 +95,7 @@ fn messages() -> Vec<Vec<u8>> {
         epoch: Epoch(1),
         published: vec!["longshore://c1:8139".parse().unwrap()],
         ephemeral: false,
+        level: longshore_wire::level::FLEET,
         report,
     };
     let kv = TaskKv {

@@ -1,7 +1,7 @@
 //! `app.json`: what an archive says of itself.
 
-use crate::Digest;
 use crate::task::{Limits, Ready, RestartPolicy};
+use crate::{Digest, level};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -32,6 +32,17 @@ pub struct Manifest {
     pub files: Vec<FileEntry>,
 }
 
+impl Manifest {
+    /// The feature level that the cluster needs to store this app, and a worker to run it. Every field is named, so a new one
+    /// does not compile until it has a level.
+    pub fn level(&self) -> u32 {
+        let Self { format: _, name: _, sha256: _, runtime: _, flows, requests, files } = self;
+        let requests = requests.values().map(|RequestEntry { entry: _, timeout_ms: _ }| level::FLEET);
+        let files = files.iter().map(|FileEntry { path: _, size: _, sha256: _, executable: _ }| level::FIRST);
+        flows.values().map(Flow::level).chain(requests).chain(files).fold(level::FIRST, u32::max)
+    }
+}
+
 /// A startable entry of an app.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -56,6 +67,14 @@ pub struct Flow {
     /// A user of the worker's machine, in place of the app's own. The worker's configuration must allow it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user: Option<String>,
+}
+
+impl Flow {
+    fn level(&self) -> u32 {
+        let Self { entry: _, args: _, restart: _, limits, ready: _, image: _, user: _ } = self;
+        let Limits { memory: _, cpu: _, open_files: _ } = limits;
+        level::FIRST
+    }
 }
 
 /// A request that an app answers.

@@ -3,7 +3,8 @@
 //! Names instead of positions let a newer side add fields that an older one skips. Sizes are checked by whoever reads
 //! the length in front, before anything is allocated.
 
-use serde::{Serialize, de::DeserializeOwned};
+use serde::de::{DeserializeOwned, Deserializer, IntoDeserializer as _, value};
+use serde::{Deserialize, Serialize};
 
 /// Bytes that are not the message they should be.
 #[derive(Debug, thiserror::Error)]
@@ -61,6 +62,12 @@ pub fn decode_all<T: DeserializeOwned>(bytes: &[u8]) -> Result<Vec<T>, DecodeErr
         messages.push(message.map_err(|source| DecodeError { what: short_name::<T>(), source })?);
     }
     Ok(messages)
+}
+
+/// Reads a variant without content; `None` for one that a later release has added.
+pub(crate) fn if_known<'de, T: Deserialize<'de>, D: Deserializer<'de>>(deserializer: D) -> Result<Option<T>, D::Error> {
+    let name: value::StringDeserializer<value::Error> = String::deserialize(deserializer)?.into_deserializer();
+    Ok(T::deserialize(name).ok())
 }
 
 /// The type's name without its path, for errors.

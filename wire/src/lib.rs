@@ -17,6 +17,7 @@ pub mod ids;
 pub mod info;
 pub mod kv;
 pub mod labels;
+pub mod level;
 pub mod log;
 pub mod note;
 pub mod peer;

@@ -1,7 +1,8 @@
 //! Nodes' states, tasks' specifications and tasks' states.
 
+use crate::codec::if_known;
 use crate::{Digest, Note, TaskId};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::fmt;
@@ -37,6 +38,11 @@ impl NodeState {
         Self::Stopped,
         Self::NotConnected,
     ];
+
+    /// A worker in a state of a later release keeps its tasks and gets no new ones.
+    pub(crate) fn or_standby<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        Ok(if_known(deserializer)?.unwrap_or(Self::Standby))
+    }
 }
 
 impl fmt::Display for NodeState {
@@ -108,9 +114,9 @@ pub enum TaskState {
     Stopped,
     /// The process cannot be run, or ended badly and shall not run again.
     Failed,
-    /// The worker is not connected, so nobody knows. Never reported.
+    /// The worker is not connected, or reports a state of a later release.
     Unknown,
-    /// The same for longer. Never reported.
+    /// The worker has not been connected for long. Never reported.
     Lost,
 }
 
@@ -118,6 +124,11 @@ impl TaskState {
     /// Whether nothing more will happen to the task by itself.
     pub const fn is_final(self) -> bool {
         matches!(self, Self::Complete | Self::Stopped | Self::Failed)
+    }
+
+    /// A task in a state of a later release stays in the report: leaving it out would say that it has ended.
+    fn or_unknown<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        Ok(if_known(deserializer)?.unwrap_or(Self::Unknown))
     }
 }
 
@@ -244,6 +255,7 @@ pub struct TaskStatus {
     #[serde(default)]
     pub update: u64,
     /// Where it is.
+    #[serde(deserialize_with = "TaskState::or_unknown")]
     pub state: TaskState,
     /// Starts after the first one.
     pub restarts: u32,

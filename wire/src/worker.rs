@@ -16,6 +16,9 @@ pub struct Attach {
     pub labels: Labels,
     /// Release of its program.
     pub release: String,
+    /// The highest feature level that its binary knows.
+    #[serde(default = "crate::level::unreported")]
+    pub level: u32,
     /// Runtimes that it offers.
     pub runtimes: Vec<String>,
     /// The lowest epoch of an owner that it accepts: the highest one that it has obeyed, or one more while its owner is cut off.
@@ -68,6 +71,9 @@ pub struct Accepted {
     pub owner: NodeId,
     /// The owner's name.
     pub owner_name: String,
+    /// The highest feature level that the owner's binary knows.
+    #[serde(default = "crate::level::unreported")]
+    pub level: u32,
     /// A committed log index, for [`WriteId::since`] of the next write.
     pub index: u64,
 }
@@ -76,6 +82,7 @@ pub struct Accepted {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Report {
     /// Its state.
+    #[serde(deserialize_with = "NodeState::or_standby")]
     pub state: NodeState,
     /// All its tasks.
     pub tasks: Vec<TaskStatus>,

@@ -139,6 +139,7 @@ fn the_workers_fields() {
         epoch: Epoch(0),
         published: Vec::new(),
         ephemeral: false,
+        level: longshore_wire::level::FLEET,
         report: report(),
     };
     check("### Attach", &attach);
@@ -149,6 +150,7 @@ fn the_workers_fields() {
         generation: Generation(1),
         owner: id::<NodeId>(),
         owner_name: String::new(),
+        level: 1,
         index: 1,
     };
     check("### Accepted", &accepted);

@@ -56,6 +56,7 @@ pub(crate) fn accepted(epoch: u64) -> Accepted {
         generation: Generation(1),
         owner: NodeId::from_u128(1),
         owner_name: "c1".into(),
+        level: longshore_wire::level::CURRENT,
         index: 5,
     }
 }

@@ -1,7 +1,7 @@
 //! Access control: tokens, scopes, and an audit line for every change.
 //!
-//! The Unix socket needs no token, since only its owner can open it. All other requests need one, except probes. A path that is
-//! not listed here needs the scope `admin`. Tokens are never logged.
+//! The Unix socket needs no token, since only its owner can open it. All other requests need one, except probes. Each route
+//! declares its scope. Tokens are never logged.
 //!
 //! Requests of foreign web pages are refused everywhere. The socket is no exception: people forward it to a port of their machine.
 
@@ -59,46 +59,53 @@ impl ShownToken {
     }
 }
 
-/// The scope that a request needs; `None` for probes, which need no token.
-fn needed(method: &Method, path: &str) -> Option<Scope> {
-    let below = |folder: &str| path.strip_prefix(folder).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'));
-    let reads = [Method::GET, Method::HEAD].contains(method);
-    if reads && ["/livez", "/readyz"].contains(&path) {
-        return None;
+/// The scope that a route needs.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Access {
+    /// No token.
+    Probe,
+    /// `read` for GET and HEAD, `operate` for other methods.
+    ReadOrOperate,
+    /// `read` for GET and HEAD, `admin` for other methods.
+    ReadOrAdmin,
+    /// `admin` for every method.
+    Admin,
+}
+
+impl Access {
+    fn scope(self, method: &Method) -> Option<Scope> {
+        match self {
+            Self::Probe => None,
+            Self::ReadOrOperate | Self::ReadOrAdmin if [Method::GET, Method::HEAD].contains(method) => {
+                Some(Scope::Read)
+            }
+            Self::ReadOrOperate => Some(Scope::Operate),
+            Self::ReadOrAdmin | Self::Admin => Some(Scope::Admin),
+        }
     }
-    // A snapshot holds every value and verifier.
-    let secret = ["/v1/snapshot", "/v1/tokens"].into_iter().any(below);
-    // A node may be called `request`, too.
-    let asks_worker = *method == Method::POST && path.starts_with("/v1/nodes/") && path.ends_with("/request");
-    let steers = *method == Method::PATCH && below("/v1/nodes");
-    let operates =
-        ["/v1/kv", "/v1/leases", "/v1/apps", "/v1/instances", "/v1/tasks", "/v1/requests"].into_iter().any(below)
-            || asks_worker
-            || steers;
-    Some(match (reads, operates) {
-        _ if secret => Scope::Admin,
-        (true, _) => Scope::Read,
-        (false, true) => Scope::Operate,
-        (false, false) => Scope::Admin,
-    })
 }
 
 /// Authorizes a request, writes the audit line of a change, and counts the answer.
 pub(super) async fn enter(
-    State((context, guard)): State<(Arc<Context>, Guard)>,
+    State((context, guard, access)): State<(Arc<Context>, Guard, Access)>,
     request: Request,
     next: Next,
 ) -> Response {
     let (begun, method) = (Instant::now(), request.method().clone());
-    let response = checked(&context, guard, request, next).await;
+    let allowed = allowed(&context, guard, access, &request);
+    let response = checked(&context, allowed, request, next).await;
     let mut response = problem_from(response).await;
     response.headers_mut().insert(longshore_http::INDEX, context.group.index().into());
     context.request_counts.count(&method, response.status(), begun.elapsed());
     response
 }
 
-async fn checked(context: &Context, guard: Guard, mut request: Request, next: Next) -> Response {
-    let allowed = allowed(context, guard, &request);
+async fn checked(
+    context: &Context,
+    allowed: Result<(String, ShownToken), Refused>,
+    mut request: Request,
+    next: Next,
+) -> Response {
     match allowed {
         Ok((who, shown)) => {
             request.extensions_mut().insert(CallerName(who.clone()));
@@ -151,7 +158,12 @@ struct Refused {
 }
 
 /// Who the caller is, if it may send this request.
-fn allowed(context: &Context, guard: Guard, request: &Request) -> Result<(String, ShownToken), Refused> {
+fn allowed(
+    context: &Context,
+    guard: Guard,
+    access: Access,
+    request: &Request,
+) -> Result<(String, ShownToken), Refused> {
     let (state, headers) = (context.group.state(), request.headers());
     let refused =
         |who: &str, code: Code, why: String| Refused { who: who.to_owned(), failure: Failure::new(code, why) };
@@ -166,7 +178,7 @@ fn allowed(context: &Context, guard: Guard, request: &Request) -> Result<(String
         return Ok(("socket".to_owned(), ShownToken(None)));
     }
     // A balancer may probe under any name, and the answer is no secret.
-    let Some(needed) = needed(request.method(), request.uri().path()) else {
+    let Some(needed) = access.scope(request.method()) else {
         return Ok(("probe".to_owned(), ShownToken(None)));
     };
     let advice = "on the node's own machine the user that runs it needs none; others get one from an admin (`longshore token create`), and the command line takes it from --token-file or LONGSHORE_TOKEN_FILE";
@@ -210,49 +222,4 @@ fn find<'a>(tokens: impl Iterator<Item = &'a Token>, shown: &str) -> Option<&'a 
 /// What is stored of a token.
 pub(super) fn hash(token: &str) -> Digest {
     Digest(Sha256::digest(token).into())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_path_that_is_not_listed_needs_admin() {
-        let needs = |method: Method, path: &str| needed(&method, path);
-        for path in ["/livez", "/readyz"] {
-            assert_eq!(needs(Method::GET, path), None);
-        }
-        for path in ["/v1/nodes", "/v1/kv/a", "/metrics", "/v1/events", "/v1/credentials"] {
-            assert_eq!(needs(Method::GET, path), Some(Scope::Read), "{path}");
-        }
-        for path in ["/v1/snapshot", "/v1/tokens"] {
-            assert_eq!(needs(Method::GET, path), Some(Scope::Admin), "{path}");
-        }
-        for path in [
-            "/v1/kv/a",
-            "/v1/requests",
-            "/v1/apps",
-            "/v1/apps/a/flows/main",
-            "/v1/instances/i/stop",
-            "/v1/nodes/w/request",
-        ] {
-            assert_eq!(needs(Method::POST, path), Some(Scope::Operate), "{path}");
-        }
-        assert_eq!(needs(Method::PATCH, "/v1/nodes/w"), Some(Scope::Operate));
-        assert_eq!(needs(Method::DELETE, "/v1/nodes/request"), Some(Scope::Admin));
-        for path in [
-            "/v1/nodes/w",
-            "/v1/exec",
-            "/v1/files",
-            "/v1/upgrades",
-            "/v1/nodes/w/streams",
-            "/v1/tokens",
-            "/v1/credentials/c/revoke",
-            "/v1/cluster/voters",
-            "/v1/kvx",
-            "/livez",
-        ] {
-            assert_eq!(needs(Method::POST, path), Some(Scope::Admin), "{path}");
-        }
-    }
 }

@@ -127,6 +127,7 @@ impl Context {
             "quorum": leadership.leader.is_some(),
             "saved_snapshots": self.schedule.describe(),
             "feature_level": state.level(),
+            "level_held": state.is_level_held(),
             "held_back_by": state.holding_back().map(|node| &node.name).collect::<Vec<_>>(),
             "voters_wanted": state.cluster().map(|cluster| cluster.voters_wanted),
             "voters_changing": status.unfinished.is_some(),

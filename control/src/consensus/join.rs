@@ -52,7 +52,14 @@ pub(super) async fn register(group: &Group, from: NodeId, joiner: Join) -> Resul
     let founded = async { while group.state().cluster().is_none() && changed.changed().await.is_ok() {} };
     // If there is still no cluster then, the group says why.
     let _ = timeout(FOUNDED, founded).await;
-    group.propose_one(Command::RegisterControl(joiner.into())).await.map(drop)
+    propose_record(group, joiner).await
+}
+
+async fn propose_record(group: &Group, mut node: Join) -> Result<(), Failure> {
+    // A node that has just started may not have applied the hold yet.
+    group.read_index().await?;
+    node.level = group.state().level_to_register(node.level);
+    group.propose_one(Command::RegisterControl(node.into())).await.map(drop)
 }
 
 /// Asks other control nodes to register this one, until it is a member of the group.
@@ -130,13 +137,14 @@ async fn correct_record(group: &Group, me: &Join) {
     loop {
         changed.borrow_and_update();
         if !is_member(group, me) || is_up_to_date(&group.state(), me) {
-            if changed.changed().await.is_err() {
+            // The hold on the feature level is a key, and keys do not signal a change.
+            if let Ok(Err(_)) = timeout(ROUND, changed.changed()).await {
                 return;
             }
             continue;
         }
         if !group.engine().peers.is_leaving(me.node)
-            && let Err(failure) = group.propose_one(Command::RegisterControl(me.clone().into())).await
+            && let Err(failure) = propose_record(group, me.clone()).await
         {
             tracing::info!(%failure, "this node's record is not up to date yet");
         }
@@ -173,6 +181,6 @@ fn is_up_to_date(state: &State, me: &Join) -> bool {
             && node.name == me.name
             && *node.addresses == *me.addresses
             && node.release == me.release
-            && node.level == me.level
+            && node.level == state.level_to_register(me.level)
     })
 }

@@ -22,5 +22,5 @@ pub(super) async fn run(mut leader: Leader) {
 fn next_level(state: &State, status: &GroupStatus) -> Option<u32> {
     let mut members = status.voters.union(&status.learners);
     let all_registered = members.all(|member| state.node(*member).is_some_and(Node::is_control));
-    state.next_level().filter(|_| all_registered)
+    state.next_level().filter(|_| all_registered && !state.is_level_held())
 }

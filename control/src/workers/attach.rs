@@ -133,6 +133,7 @@ impl Attaching {
             generation: record.generation,
             owner: self.me,
             owner_name: self.name.clone(),
+            level: longshore_wire::level::CURRENT,
             index: self.group.index(),
         }))
     }

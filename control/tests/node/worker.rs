@@ -120,6 +120,7 @@ impl TestWorker {
             epoch: Epoch(0),
             published: vec![],
             ephemeral: false,
+            level: longshore_wire::level::FLEET,
             report: self.report(),
         };
         let reply = session.request(class::ATTACH, encode(&attach), WAIT).await;

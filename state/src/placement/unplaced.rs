@@ -40,8 +40,13 @@ impl State {
         };
         let reason = match tasks().find(is_in_the_way) {
             Some(task) => self.waits_for(task, now_ms)?,
-            None if free().next().is_some() => "workers are being chosen".to_owned(),
-            None => self.no_worker(&needs, has_task),
+            None if free().any(|node| needs.level <= node.known_level()) => "workers are being chosen".to_owned(),
+            None => match free().next() {
+                Some(old) => {
+                    format!("the app needs feature level {}; upgrade this worker: '{}'", needs.level, old.name)
+                }
+                None => self.no_worker(&needs, has_task),
+            },
         };
         Some(Unplaced { count, reason })
     }

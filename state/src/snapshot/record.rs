@@ -9,7 +9,7 @@ use crate::ring::{Ring, SlotState};
 use crate::tasks::Task;
 use crate::tokens::Token;
 use longshore_wire::kv::KvEntry;
-use longshore_wire::{NodeId, RequestId, ShortId};
+use longshore_wire::{NodeId, RequestId, ShortId, level};
 use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -59,8 +59,54 @@ pub(super) enum Record<'a> {
     },
 }
 
+impl Record<'_> {
+    /// The feature level from which a snapshot may hold this record.
+    const fn level(&self) -> u32 {
+        match self {
+            Self::Head { .. }
+            | Self::Ring { .. }
+            | Self::Credential(_)
+            | Self::Token(_)
+            | Self::Node(_)
+            | Self::Reserved { .. }
+            | Self::Lease(_)
+            | Self::Kv(_)
+            | Self::AppVersion(_)
+            | Self::Instance(_)
+            | Self::Task(_)
+            | Self::Outcomes { .. }
+            | Self::End { .. } => level::FIRST,
+        }
+    }
+}
+
 /// Hands every record of a state to `push`, in a fixed order, the trailer excepted.
 pub(super) fn each<'a>(state: &'a State, mut push: impl FnMut(Record<'a>) -> io::Result<()>) -> io::Result<()> {
+    // Every field is named, so a new one does not compile until it is written below or listed as derived.
+    let State {
+        applied: _,
+        stamp: _,
+        cluster: _,
+        credentials: _,
+        tokens: _,
+        nodes: _,
+        reserved: _,
+        ring: _,
+        kv: _,
+        apps: _,
+        instances: _,
+        tasks: _,
+        memory: _,
+        // Derived when the snapshot is read.
+        short_ids: _,
+        controls: _,
+        names: _,
+        tasks_by_node: _,
+    } = state;
+    let mut push = |record: Record<'a>| {
+        debug_assert!(record.level() <= state.level(), "a record above the cluster's feature level");
+        push(record)
+    };
     push(Record::Head {
         applied: state.applied,
         stamp: state.stamp,

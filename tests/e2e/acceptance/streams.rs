@@ -62,6 +62,7 @@ async fn come_and_go(fleet: &Fleet, workers: usize) {
             epoch: longshore_wire::Epoch(0),
             published: Vec::new(),
             ephemeral: false,
+            level: longshore_wire::level::FLEET,
             report: worker::Report { state: NodeState::Ready, tasks: Vec::new(), archives: Vec::new() },
         };
         session.request(class::ATTACH, encode(&attach), PATIENCE).await.unwrap();

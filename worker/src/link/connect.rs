@@ -164,6 +164,7 @@ impl Connector {
             epoch: Epoch(obeyed.saturating_add(u64::from(wanted == Wanted::Successor))),
             published: addresses.clone(),
             ephemeral: *ephemeral,
+            level: longshore_wire::level::CURRENT,
             report: self.reporter.report(),
         };
         let session = &connection.session;

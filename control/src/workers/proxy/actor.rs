@@ -43,6 +43,7 @@ const RETRY: (Duration, Duration) = (Duration::from_millis(500), Duration::from_
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 enum Job {
     Step(StepKey),
+    ReportLevel,
     ReportStatus,
     ReportTasks,
     ReportProblem,
@@ -131,6 +132,7 @@ impl Actor {
         if is_cut_off {
             return Some(now + EVERY);
         }
+        self.report_level(&state, &view);
         let grace_ends = self.report_status(&state, &view, epoch);
         self.report_tasks(&state, &view, epoch);
         self.order(&state, &view, epoch);
@@ -166,6 +168,13 @@ impl Actor {
         if self.attempts.is_empty() {
             // There is an actor for every worker, and most workers are idle.
             self.attempts.shrink_to_fit();
+        }
+    }
+
+    fn report_level(&mut self, state: &State, view: &View) {
+        let Some(attached) = &view.attached else { return };
+        if let Some(command) = state.worker_level_update(self.worker(), attached.boot, attached.level) {
+            self.start(Job::ReportLevel, propose(self.shared().group.clone(), command));
         }
     }
 
@@ -223,6 +232,10 @@ impl Actor {
         self.report_problem(state, &wish);
         let referenced: HashSet<Digest> = state.blobs().into_keys().collect();
         for step in reconcile::steps(&wish, report, &referenced) {
+            // The worker would ignore what it does not know. An older version of the task keeps running.
+            if step.archive().is_some_and(|digest| state.archive_level(digest) > attached.level) {
+                continue;
+            }
             // A stop names no revision, so a start must not overtake it.
             if let Step::Start(spec) = &step
                 && self.attempt(StepKey::Stop(spec.task.clone())).is_some_and(|stop| stop.is_running)

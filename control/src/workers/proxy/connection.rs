@@ -20,6 +20,8 @@ pub(crate) struct Attached {
     pub(crate) number: u64,
     /// The worker's process.
     pub(crate) boot: RequestId,
+    /// The highest feature level that this process knows.
+    pub(crate) level: u32,
     pub(crate) session: Session,
 }
 

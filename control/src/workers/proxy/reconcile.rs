@@ -65,6 +65,15 @@ pub(crate) enum StepKey {
 }
 
 impl Step {
+    /// The archive that the worker must understand for this step.
+    pub(crate) fn archive(&self) -> Option<Digest> {
+        match self {
+            Self::Push(digest) => Some(*digest),
+            Self::Start(spec) => Some(spec.digest),
+            _ => None,
+        }
+    }
+
     pub(crate) fn key(&self) -> StepKey {
         match self {
             Self::Push(digest) => StepKey::Push(*digest),

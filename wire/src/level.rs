@@ -1,0 +1,21 @@
+//! Feature levels: one scale for what control nodes can apply and what workers can run.
+//!
+//! A released level never changes. CONTRIBUTING.md says when a change needs a new one.
+
+/// A new cluster starts here.
+pub const FIRST: u32 = 1;
+/// Release 0.1.0. A node that reports no level has this one.
+pub const FLEET: u32 = 2;
+/// The cluster records each worker's level.
+pub const WORKER_LEVELS: u32 = 3;
+/// Data policies, admission after a restore, resumable archives, numeric selectors.
+pub const DURABLE_WORKERS: u32 = 4;
+/// The highest level that this build knows.
+pub const CURRENT: u32 = DURABLE_WORKERS;
+
+/// The cluster's level does not rise while this key exists. It is an ordinary key so that every release can store it.
+pub const HOLD_KEY: &str = "longshore/level-hold";
+
+pub(crate) const fn unreported() -> u32 {
+    FLEET
+}
