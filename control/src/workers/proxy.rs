@@ -30,7 +30,7 @@ use longshore_transport::{Session, Stream};
 use longshore_wire::info::NodeSummary;
 use longshore_wire::task::NodeState;
 use longshore_wire::worker::{Moved, Report};
-use longshore_wire::{Digest, Epoch, Failure, NodeId, class, encode};
+use longshore_wire::{Code, Digest, Epoch, Failure, NodeId, class, encode};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
 use std::collections::{BTreeSet, HashMap};
@@ -126,7 +126,12 @@ impl Proxies {
 
     /// Sends an archive to a worker that needs it for a request.
     pub(crate) async fn send_archive(&self, digest: Digest, stream: Stream) {
-        let ProxyOptions { blobs, replication, .. } = &*self.shared;
+        let ProxyOptions { blobs, replication, group, .. } = &*self.shared;
+        // Only an archive that an app names can still arrive. This node may lag, so it catches up before it refuses.
+        let is_unknown = || !blobs.has(&digest) && !group.state().blobs().contains_key(&digest);
+        if is_unknown() && group.read_index().await.is_ok() && is_unknown() {
+            return stream.reset(Failure::new(Code::NotFound, format!("no app has the archive {digest}")));
+        }
         let mut arrivals = blobs.arrivals();
         while !blobs.has(&digest) {
             replication.fetch_now();
