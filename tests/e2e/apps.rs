@@ -2,9 +2,9 @@
 
 use crate::process::{BINARY, wait_for};
 use crate::single::{Claim, Single};
+use longshore_testkit::{has_programs, has_root};
 use std::collections::BTreeSet;
 use std::fs::{self, Permissions};
-use std::io::Write as _;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -105,18 +105,9 @@ fn stop(single: &Single, bank: &str) {
     }
 }
 
-/// Whether apps can be separated here. If not, says so past the capture of the test's output: a skip must be seen.
-pub(crate) fn is_root() -> bool {
-    let is_root = rustix::process::geteuid().is_root();
-    if !is_root {
-        drop(writeln!(std::io::stderr(), "\n!!! SKIPPED: users and containers of apps are tested only as root\n"));
-    }
-    is_root
-}
-
 #[test]
 fn an_app_reaches_nothing_of_another_app_or_of_the_worker() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let single = Single::start();
@@ -152,7 +143,7 @@ fn an_app_reaches_nothing_of_another_app_or_of_the_worker() {
 
 #[test]
 fn a_flow_gets_only_a_user_that_the_worker_allows() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let single = Single::start();
@@ -174,7 +165,7 @@ fn a_flow_gets_only_a_user_that_the_worker_allows() {
 
 #[test]
 fn an_app_cannot_type_into_the_terminal_of_root() {
-    if !is_root() {
+    if !has_root() || !has_programs(&["script"]) {
         return;
     }
     let dir = tempfile::tempdir().unwrap();

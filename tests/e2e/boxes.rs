@@ -10,16 +10,6 @@ use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-/// Where a program is, or a line that says what is skipped for want of it.
-pub(crate) fn installed(program: &str, skipped: &str) -> Option<PathBuf> {
-    let folders = ["/usr/sbin", "/usr/bin", "/usr/local/sbin", "/usr/local/bin", "/sbin", "/bin"];
-    let found = folders.iter().map(|folder| Path::new(folder).join(program)).find(|path| path.exists());
-    if found.is_none() {
-        println!("{program} is not installed: {skipped} is skipped");
-    }
-    found
-}
-
 /// A program that listens somewhere; ends when dropped.
 pub(crate) struct Middlebox {
     program: PathBuf,

@@ -1,9 +1,10 @@
 //! Certificates: reloading, verification by the system store, and old TLS versions.
 
-use crate::boxes::{Authority, Middlebox, installed};
+use crate::boxes::{Authority, Middlebox};
 use crate::middlebox::{arrivals, doctor, worker, works};
 use crate::process::{Process, wait_for};
 use crate::single::Single;
+use longshore_testkit::program;
 use rustix::process::Signal;
 use std::io::Write as _;
 use std::net::SocketAddr;
@@ -105,7 +106,7 @@ const NO_EMS: &str = "MaxProtocol = TLSv1.2\nOptions = -ExtendedMasterSecret";
 
 #[test]
 fn a_dialler_refuses_old_tls() {
-    let Some(openssl) = installed("openssl", "the test with old TLS") else { return };
+    let Some(openssl) = program("openssl") else { return };
     let authority = Authority::new();
     let single = certified(&authority);
     let folder = single.dir.path();
@@ -139,7 +140,7 @@ fn a_dialler_refuses_old_tls() {
 
 #[test]
 fn a_listener_refuses_old_tls() {
-    let Some(openssl) = installed("openssl", "the test with old TLS") else { return };
+    let Some(openssl) = program("openssl") else { return };
     let single = certified(&Authority::new());
     let door = SocketAddr::new(single.subnet.host(1), 8143);
     let shakes_hands = |settings: &str| {

@@ -1,7 +1,7 @@
 //! A cluster of real processes on loopback addresses of its own, with its own DNS.
 
 use crate::dns::Dns;
-use crate::process::{BINARY, Cli, Process, wait_for};
+use crate::process::{BINARY, Cli, Process, TaskReaper, wait_for};
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -53,6 +53,7 @@ pub(crate) struct Cluster {
     pub(crate) controls: Vec<Process>,
     pub(crate) workers: Vec<Process>,
     pub(crate) subnet: Subnet,
+    _tasks: TaskReaper,
     pub(crate) dir: TempDir,
     edge_dns: Dns,
     core_dns: Dns,
@@ -71,7 +72,8 @@ impl Cluster {
             .output()
             .unwrap();
         assert!(output.status.success(), "init: {}", String::from_utf8_lossy(&output.stderr));
-        let mut cluster = Self { controls: Vec::new(), workers: Vec::new(), subnet, dir, edge_dns, core_dns };
+        let _tasks = TaskReaper(dir.path().to_owned());
+        let mut cluster = Self { controls: Vec::new(), workers: Vec::new(), subnet, _tasks, dir, edge_dns, core_dns };
         cluster.controls = (1..=3).map(|number| cluster.control(number)).collect();
         cluster.workers =
             (1..=workers).map(|number| cluster.worker(&format!("worker-{number}"), "worker.secret", "")).collect();

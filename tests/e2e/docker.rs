@@ -1,9 +1,10 @@
 //! The runtime `docker`, with a real engine that belongs to the test and leaves the machine's network alone.
 
-use crate::apps::{is_root, write};
+use crate::apps::write;
 use crate::examples::{example, wait_key, wait_logs};
 use crate::process::{BINARY, Cli, Process, wait_for};
 use crate::single::{Claim, Single};
+use longshore_testkit::{has_programs, has_root, or_skip};
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs::{self, File};
 use std::path::Path;
@@ -17,7 +18,11 @@ struct Engine {
 }
 
 impl Engine {
-    fn start() -> Self {
+    /// Skips the test if no engine can run on this machine.
+    fn start() -> Option<Self> {
+        if !has_root() || !has_programs(&["docker", "dockerd", "unshare"]) {
+            return None;
+        }
         let dir = tempfile::tempdir().unwrap();
         let (at, log) = (dir.path().display(), File::create(dir.path().join("log")).unwrap());
         fs::write(dir.path().join("config"), "{}").unwrap();
@@ -29,10 +34,16 @@ impl Engine {
         );
         let process =
             Command::new("sh").args(["-c", &line]).stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap();
-        let engine = Self { process, host, dir };
-        let log = |_| fs::read_to_string(engine.dir.path().join("log")).unwrap();
-        wait_for("the Docker engine", || engine.try_shell("docker ps").map_err(log));
-        engine
+        let mut engine = Self { process, host, dir };
+        let started = wait_for("the Docker engine", || {
+            let ended = engine.process.try_wait().unwrap();
+            let log = fs::read_to_string(engine.dir.path().join("log")).unwrap();
+            match ended {
+                Some(_) => Ok(Err(format!("dockerd does not start: {}", log.lines().last().unwrap_or_default()))),
+                None => engine.try_shell("docker ps").map(Ok).map_err(|_| log),
+            }
+        });
+        or_skip(started).map(|_| engine)
     }
 
     fn try_shell(&self, line: &str) -> Result<String, String> {
@@ -68,23 +79,25 @@ impl Engine {
 
 impl Drop for Engine {
     fn drop(&mut self) {
-        self.signal(Signal::CONT);
-        self.signal(Signal::TERM);
+        if matches!(self.process.try_wait(), Ok(None)) {
+            self.signal(Signal::CONT);
+            self.signal(Signal::TERM);
+        }
         let _ = self.process.wait();
         let _ = self.try_shell("umount exec/netns/default");
     }
 }
 
 /// An engine, a control node that has the example, and a worker.
-fn start() -> (Engine, Single, Process) {
-    let (engine, single) = (Engine::start(), Single::start());
+fn start() -> Option<(Engine, Single, Process)> {
+    let (engine, single) = (Engine::start()?, Single::start());
     let secret = single.dir.path().join("made/worker.secret");
     let claim = Claim { role: "worker", credential: "worker", secret: &secret, cluster: "test" };
     let mut worker = single.peer("worker-1", claim, &single.wss()).with("DOCKER_HOST", &engine.host);
     worker.start(&[]);
     let (example, api) = (example("container"), single.cli().api);
     engine.shell(&format!("cp -r '{example}' app; rm -f app/image.tar; '{BINARY}' --api {api} app deploy app"));
-    (engine, single, worker)
+    Some((engine, single, worker))
 }
 
 fn wait_start(cli: &Cli, number: &str) {
@@ -93,10 +106,7 @@ fn wait_start(cli: &Cli, number: &str) {
 
 #[test]
 fn a_container_is_a_task_like_others() {
-    if !is_root() {
-        return;
-    }
-    let (engine, single, mut worker) = start();
+    let Some((engine, single, mut worker)) = start() else { return };
     let cli = single.cli();
     run_named_images(&single);
     engine.shell("docker rmi longshore-example:1");
@@ -170,10 +180,7 @@ limits.memory = "32MiB"
 
 #[test]
 fn a_container_ends_with_its_lease_while_worker_and_engine_are_halted() {
-    if !is_root() {
-        return;
-    }
-    let (engine, single, worker) = start();
+    let Some((engine, single, worker)) = start() else { return };
     let cli = single.cli();
     cli.text(&["flow", "start", "container", "--name", "container", "--on", "one", "--wait"]);
     let pid = engine.shell("docker inspect -f '{{.State.Pid}}' $(docker ps -q)");

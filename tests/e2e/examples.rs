@@ -28,6 +28,10 @@ pub(crate) fn wait_logs(cli: &Cli, arguments: &[&str], part: &str) -> String {
 fn every_template_works_and_its_removal_frees_the_space() {
     let cluster = Cluster::start(1, Reach::All);
     let (cli, mut archives) = (cluster.cli(0), Vec::new());
+    // The build of this workspace has downloaded all that the Rust template needs.
+    let cargo = cluster.dir.path().join(".cargo");
+    std::fs::create_dir(&cargo).unwrap();
+    std::fs::write(cargo.join("config.toml"), "net.offline = true\n").unwrap();
     for template in ["shell", "python", "rust"] {
         let (folder, app) = (cluster.dir.path().join(format!("My {template}")), format!("my-{template}"));
         let folder = folder.to_str().unwrap();

@@ -2,6 +2,7 @@
 
 use crate::process::{PATIENCE, wait_for};
 use crate::single::{Claim, Single, TCP_PORT};
+use longshore_testkit::skip;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -68,7 +69,7 @@ fn strangers() -> usize {
     setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }).unwrap();
     let most = limit.maximum.map_or(MANY, |maximum| usize::try_from(maximum).unwrap().saturating_sub(500));
     if most < MANY {
-        println!("only {most} strangers: this machine gives a process no more file descriptors");
+        skip(format!("the file descriptor limit allows only {most} of the {MANY} connections"));
     }
     MANY.min(most)
 }

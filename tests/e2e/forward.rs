@@ -2,6 +2,7 @@
 
 use crate::fleet::scene;
 use crate::process::{BINARY, Cli, stderr, wait_for};
+use longshore_testkit::{has_programs, has_root, program};
 use std::fs;
 use std::io::{BufRead as _, BufReader, ErrorKind, Read as _, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -112,13 +113,8 @@ struct Ssh {
 impl Ssh {
     /// `None`, with a note, if this machine has not all programs.
     fn start(dir: &Path) -> Option<Self> {
-        let programs = ["/usr/sbin/sshd", "/usr/bin/ssh", "/usr/bin/scp", "/usr/bin/rsync"];
-        if let Some(missing) = programs.into_iter().find(|program| !Path::new(program).exists()) {
-            println!("skipped: {missing} is missing");
-            return None;
-        }
-        if !rustix::process::geteuid().is_root() {
-            println!("skipped: only root can run an SSH server");
+        let sshd = program("sshd")?;
+        if !has_root() || !has_programs(&["ssh", "ssh-keygen", "scp", "rsync"]) {
             return None;
         }
         for name in ["host", "key"] {
@@ -133,7 +129,7 @@ impl Ssh {
         fs::write(dir.join("sshd_config"), config).unwrap();
         // Its package makes this folder only when the machine starts.
         fs::create_dir_all("/run/sshd").unwrap();
-        let mut server = Command::new("/usr/sbin/sshd");
+        let mut server = Command::new(sshd);
         server.args(["-D", "-E"]).arg(dir.join("sshd.log")).arg("-f").arg(dir.join("sshd_config"));
         let server = Running(server.stdin(Stdio::null()).spawn().unwrap());
         wait_for("the SSH server", || {

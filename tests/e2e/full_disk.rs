@@ -4,8 +4,8 @@ use crate::acceptance::http::{Answer, call};
 use crate::cluster::{Cluster, Reach};
 use crate::process::{PATIENCE, Process, wait_for};
 use crate::small_disk::SmallDisk;
+use longshore_testkit::or_skip;
 use serde_json::Value;
-use std::io::{self, Write as _};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -24,18 +24,11 @@ struct Town {
 }
 
 impl Town {
-    fn start(test: &str) -> Option<Self> {
+    fn start() -> Option<Self> {
         let mut cluster = Cluster::prepare(0, Reach::All);
         let folders = (1..=3).map(|number| cluster.dir.path().join(format!("control-{number}")));
         let disks: Result<Vec<SmallDisk>, String> = folders.map(|folder| SmallDisk::at(&folder, SIZE)).collect();
-        let disks = match disks {
-            Ok(disks) => disks,
-            Err(why) => {
-                // Past the capture of a test's output: a skip must be seen.
-                drop(writeln!(io::stderr(), "\n!!! SKIPPED: {test} did not run and shows nothing: {why}\n"));
-                return None;
-            }
-        };
+        let disks = or_skip(disks)?;
         let low = |process: Process| process.with("LONGSHORE_LIMITS__DISK_LOW_MIB", LOW_MIB);
         cluster.controls = std::mem::take(&mut cluster.controls).into_iter().map(low).collect();
         cluster.start_controls();
@@ -75,7 +68,7 @@ fn text(answer: &Answer) -> String {
 
 #[test]
 fn a_leader_with_a_full_disk_hands_over_leadership() {
-    let Some(town) = Town::start("a_leader_with_a_full_disk_hands_over_leadership") else { return };
+    let Some(town) = Town::start() else { return };
     let full = wait_for("a leader", || town.cluster.leader_seen_by(0));
     let (other, third) = ((full + 1) % 3, (full + 2) % 3);
     assert_eq!(town.put(full, "before").unwrap().status, 200);
@@ -119,7 +112,7 @@ fn a_leader_with_a_full_disk_hands_over_leadership() {
 
 #[test]
 fn writes_are_refused_when_all_disks_are_full() {
-    let Some(mut town) = Town::start("writes_are_refused_when_all_disks_are_full") else { return };
+    let Some(mut town) = Town::start() else { return };
     let writer = Writer::start(town.cluster.socket(0), "kept");
     writer.wait(20);
     town.disks.iter().for_each(|disk| disk.fill_but(0));

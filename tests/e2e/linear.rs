@@ -72,7 +72,7 @@ fn a_history_under_faults_is_linearizable_and_watches_tell_all_of_it() {
 /// Eight clients, three observers, some faults; then everything is compared with everything.
 fn run(controls: u8, faults: &[Fault], progress: usize, operations: usize) {
     let start = Instant::now();
-    let mut ground = Ground::start("a_history_under_faults_is_linearizable", controls);
+    let mut ground = Ground::start(controls);
     let (runtime, sockets) = (runtime(), ground.sockets());
     let limits = json!({"outcomes": REMEMBERED}).to_string();
     let reply = runtime.block_on(Door::new(&sockets[0]).ask(PATIENCE, ("PUT", "/v1/cluster/limits"), NONE, limits));

@@ -4,6 +4,7 @@ use crate::apps::write;
 use crate::cluster::{Cluster, Reach};
 use crate::examples::wait_logs;
 use crate::process::{BINARY, stderr, wait_for};
+use longshore_testkit::has_programs;
 use serde_json::Value;
 use std::fs::{self, File};
 use std::process::{Command, Stdio};
@@ -61,6 +62,9 @@ fn logs_are_merged_followed_and_kept() {
     );
     for missing in [&["talker", "--run", "9"][..], &["nothing"], &[&format!("no-{task}")]] {
         assert_eq!(cli.run(&[&["task", "logs"], missing].concat()).status.code(), Some(3), "{missing:?}");
+    }
+    if !has_programs(&["script"]) {
+        return;
     }
     // `script` runs it in a terminal.
     let command = format!("NO_COLOR= {BINARY} --api {} task logs talker --tail 1", cli.api);

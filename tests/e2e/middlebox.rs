@@ -1,9 +1,10 @@
 //! Workers behind real nginx and HAProxy, with the configuration of docs/configuration.md.
 
-use crate::boxes::{Authority, Middlebox, forgetful, installed, wait_silence_cut};
+use crate::boxes::{Authority, Middlebox, forgetful, wait_silence_cut};
 use crate::cluster::WSS_PORT as WSS;
 use crate::process::{Process, wait_for};
 use crate::single::{Claim, Single, TCP_PORT};
+use longshore_testkit::{program, skip};
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -179,7 +180,10 @@ fn pings_keep_a_session_alive_through_a_firewall() {
 
 #[test]
 fn a_worker_connects_through_nginx() {
-    let Some(program) = installed("nginx", "the test behind nginx") else { return };
+    let Some(program) = program("nginx") else { return };
+    if !std::path::Path::new("/usr/share/nginx/modules/ngx_stream_module.so").exists() {
+        return skip("nginx has no stream module (Debian: libnginx-mod-stream)");
+    }
     let between = Between::new();
     let folder = between.single.dir.path();
     let shown = documented("nginx", &between.single);
@@ -196,7 +200,7 @@ fn a_worker_connects_through_nginx() {
 
 #[test]
 fn a_worker_connects_through_haproxy() {
-    let Some(program) = installed("haproxy", "the test behind HAProxy") else { return };
+    let Some(program) = program("haproxy") else { return };
     let between = Between::new();
     let file = between.file("haproxy.cfg", &documented("haproxy", &between.single));
     between.check(between.start(program, &["-db", "-f", file.to_str().unwrap()]));
@@ -204,7 +208,7 @@ fn a_worker_connects_through_haproxy() {
 
 #[test]
 fn a_tls_terminating_proxy_is_detected() {
-    let Some(program) = installed("haproxy", "the test with a box that opens TLS") else { return };
+    let Some(program) = program("haproxy") else { return };
     let between = Between::new();
     let (edge, node) = (between.edge, between.single.subnet.host(1));
     let both = between.single.dir.path().join("edge.both.pem");

@@ -7,7 +7,9 @@
 //! host 3  10.9.3.2 ─┘
 //! ```
 
-use std::io::{self, Write as _};
+use longshore_testkit::or_skip;
+use rustix::process::{Pid, Signal, kill_process};
+use std::io::Write as _;
 use std::net::Ipv4Addr;
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -23,13 +25,8 @@ pub(crate) struct Net {
 
 impl Net {
     /// Hosts 1 to `hosts`; `None`, said loudly, when this machine lets the test have none.
-    pub(crate) fn new(test: &str, hosts: u8) -> Option<Self> {
-        let net = Self::try_new(hosts);
-        if let Err(why) = &net {
-            // Past the capture of a test's output: a skip must be seen.
-            drop(writeln!(io::stderr(), "\n!!! SKIPPED: {test} did not run and shows nothing: {why}\n"));
-        }
-        net.ok()
+    pub(crate) fn new(hosts: u8) -> Option<Self> {
+        or_skip(Self::try_new(hosts))
     }
 
     fn try_new(hosts: u8) -> Result<Self, String> {
@@ -133,7 +130,7 @@ impl Drop for Net {
         for namespace in hosts.chain([self.router()]) {
             // Tasks outlive their worker, but not their network.
             for process in run(&["ip", "netns", "pids", &namespace]).unwrap_or_default().split_whitespace() {
-                drop(run(&["kill", "-KILL", process]));
+                let _ = process.parse().ok().and_then(Pid::from_raw).map(|pid| kill_process(pid, Signal::KILL));
             }
             // One that was never made is none to take away.
             drop(run(&["ip", "netns", "del", &namespace]));

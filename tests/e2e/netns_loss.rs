@@ -15,8 +15,8 @@ const NOTICED_WITHIN: Duration = Duration::from_secs(18);
 
 /// Packets are dropped silently: both ways, and each way alone. Both sides notice within three pings; the worker is back as
 /// soon as packets pass again, and its task has never stopped.
-fn silence(test: &str, transport: &str) {
-    let Some(shore) = Shore::start(test, transport) else { return };
+fn silence(transport: &str) {
+    let Some(shore) = Shore::start(transport) else { return };
     shore.greet();
     let tasks = shore.tasks(0);
     let (control, worker) = (Net::address(CONTROL), Net::address(WORKER));
@@ -49,24 +49,24 @@ fn silence(test: &str, transport: &str) {
 
 #[test]
 fn lost_packets_are_noticed_on_tcp() {
-    silence("lost_packets_are_noticed_on_tcp", "tcp");
+    silence("tcp");
 }
 
 #[test]
 fn lost_packets_are_noticed_on_wss() {
-    silence("lost_packets_are_noticed_on_wss", "wss");
+    silence("wss");
 }
 
 #[test]
 fn lost_packets_are_noticed_on_quic() {
-    silence("lost_packets_are_noticed_on_quic", "quic");
+    silence("quic");
 }
 
 /// A firewall forgets the connection and drops what belongs to it, without a reset; new connections pass.
 #[test]
 fn a_connection_that_nat_forgot_is_replaced() {
     for transport in ["tcp", "wss"] {
-        let Some(shore) = Shore::start("a_connection_that_nat_forgot_is_replaced", transport) else { return };
+        let Some(shore) = Shore::start(transport) else { return };
         shore.greet();
         let (tasks, port) = (shore.tasks(0), shore.local_port());
         shore.net.rules(&format!("tcp sport {port} drop\ntcp dport {port} drop"));
@@ -83,7 +83,7 @@ fn a_connection_that_nat_forgot_is_replaced() {
 #[test]
 fn a_worker_reconnects_after_its_address_changes() {
     for transport in ["tcp", "wss"] {
-        let Some(shore) = Shore::start("a_worker_reconnects_after_its_address_changes", transport) else { return };
+        let Some(shore) = Shore::start(transport) else { return };
         shore.greet();
         let tasks = shore.tasks(0);
         shore.net.renumber(WORKER, 2, 77);
@@ -99,7 +99,7 @@ fn a_worker_reconnects_after_its_address_changes() {
 #[test]
 fn the_last_dns_answer_is_used_while_dns_is_down() {
     const DNS: u8 = 3;
-    let Some(net) = Net::new("the_last_dns_answer_is_used_while_dns_is_down", 3) else { return };
+    let Some(net) = Net::new(3) else { return };
     let records = format!(
         "_longshore._tcp IN SRV 10 10 8140 control-1.cluster.test.\ncontrol-1 IN A {}\n",
         Net::address(CONTROL)
@@ -125,7 +125,7 @@ fn part(controls: &[(u8, u8)]) -> String {
 /// control node has a majority, workers stay where they are, and requests still reach them.
 #[test]
 fn workers_leave_an_owner_that_is_cut_off_and_stay_when_all_are() {
-    let Some(net) = Net::new("workers_leave_an_owner_that_is_cut_off_and_stay_when_all_are", 4) else { return };
+    let Some(net) = Net::new(4) else { return };
     let shore = Shore::start_in(net, Plan { controls: 3, workers: 3, ..Plan::pair("tcp") });
     shore.greet();
     let tasks = shore.tasks(0);

@@ -33,8 +33,8 @@ fn large_app(folder: &Path) {
 
 /// Something happens to the network while an archive is on its way to the worker: the same session carries it to its end,
 /// and goes on.
-fn outlives(test: &str, change: fn(&Net)) -> Option<Shore> {
-    let net = Net::new(test, 2)?;
+fn outlives(change: fn(&Net)) -> Option<Shore> {
+    let net = Net::new(2)?;
     net.shape(WORKER, RATE);
     let shore = Shore::start_in(net, Plan { common: TIMERS, ..Plan::pair("quic") });
     let folder = shore.dir.path().join("large");
@@ -49,7 +49,7 @@ fn outlives(test: &str, change: fn(&Net)) -> Option<Shore> {
     change(&shore.net);
     let changed = Instant::now();
     shore.workers[0].wait_log(&["an archive was received"]);
-    println!("{test}: the transfer ended {:?} after the change", changed.elapsed());
+    println!("the transfer ended {:?} after the change", changed.elapsed());
     shore.tasks(0);
     // Long enough for either side to miss the pings of a dead session.
     wait_for("the timers to have their say", || {
@@ -63,7 +63,7 @@ fn outlives(test: &str, change: fn(&Net)) -> Option<Shore> {
 /// The worker's only address is replaced by another.
 #[test]
 fn a_quic_session_survives_an_address_change() {
-    let shore = outlives("a_quic_session_survives_an_address_change", |net| net.renumber(WORKER, 2, 77));
+    let shore = outlives(|net| net.renumber(WORKER, 2, 77));
     // It did not wait for something to send.
     if let Some(shore) = shore {
         shore.workers[0].wait_log(&["the QUIC connection continues from it", "10.9.2.77"]);
@@ -73,5 +73,5 @@ fn a_quic_session_survives_an_address_change() {
 /// A part of the way takes only small packets from now on, and drops the larger ones without a word.
 #[test]
 fn a_quic_session_works_with_a_small_mtu() {
-    drop(outlives("a_quic_session_works_with_a_small_mtu", |net| net.narrow(WORKER, 1300)));
+    drop(outlives(|net| net.narrow(WORKER, 1300)));
 }

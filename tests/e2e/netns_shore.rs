@@ -59,8 +59,8 @@ impl<'a> Plan<'a> {
 impl Shore {
     /// Starts one control node, and one worker on host 2, and waits until the worker is driven; `None` when this machine
     /// has no namespaces.
-    pub(crate) fn start(test: &str, transport: &str) -> Option<Self> {
-        Some(Self::start_in(Net::new(test, 2)?, Plan::pair(transport)))
+    pub(crate) fn start(transport: &str) -> Option<Self> {
+        Some(Self::start_in(Net::new(2)?, Plan::pair(transport)))
     }
 
     /// Starts what `plan` says, and waits until every worker is driven.

@@ -1,7 +1,7 @@
 //! The Debian package: installed, used and removed on a copy of this machine's files.
 
 use crate::process::{BINARY, stderr};
-use std::io::{self, Write as _};
+use longshore_testkit::{has_programs, has_root, skip};
 use std::path::Path;
 use std::process::{Command, Output};
 
@@ -52,19 +52,17 @@ fn on_a_copy(script: &str, package: &str) -> Output {
 
 #[test]
 fn the_package_is_installed_used_and_removed() {
-    let skip = |why: &str| {
-        // Past the capture of a test's output: a skip must be seen.
-        let test = "the_package_is_installed_used_and_removed";
-        drop(writeln!(io::stderr(), "\n!!! SKIPPED: {test} did not run and shows nothing: {why}\n"));
-    };
-    if !rustix::process::geteuid().is_root() || Command::new("dpkg-deb").arg("--version").output().is_err() {
-        return skip("it needs root and dpkg");
+    if !has_root() || !has_programs(&["dpkg", "dpkg-deb", "strip", "unshare"]) {
+        return;
+    }
+    if !Command::new("unshare").args(["--mount", "true"]).output().unwrap().status.success() {
+        return skip("this machine allows no mount namespace");
     }
     let folder = tempfile::tempdir().unwrap();
     let package = build(folder.path()).unwrap();
     let output = on_a_copy(USE, &package);
     if output.status.code() == Some(99) {
-        return skip(&format!("no overlay of the file system: {}", stderr(&output)));
+        return skip(format!("no overlay of the file system: {}", stderr(&output)));
     }
     assert!(output.status.success(), "{}", stderr(&output));
     assert!(String::from_utf8_lossy(&output.stdout).ends_with("all done\n"));

@@ -3,6 +3,7 @@
 use crate::disk::Disk;
 use crate::process::{PATIENCE, wait_for};
 use crate::single::Single;
+use longshore_testkit::or_skip;
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::os::unix::net::UnixStream;
@@ -20,16 +21,6 @@ const WRITES: usize = 400;
 /// Records of the plain files.
 const RECORDS: usize = 2000;
 const RECORD: usize = 256;
-
-/// A disk, or a loud skip.
-fn disk(test: &str) -> Option<Disk> {
-    let disk = Disk::new();
-    if let Err(why) = &disk {
-        // Past the capture of a test's output: a skip must be seen.
-        drop(writeln!(io::stderr(), "\n!!! SKIPPED: {test} did not run and shows nothing: {why}\n"));
-    }
-    disk.ok()
-}
 
 /// How the power goes.
 #[derive(Debug, Clone, Copy)]
@@ -64,7 +55,7 @@ impl Cut {
 
 #[test]
 fn a_power_cut_loses_no_acknowledged_key() {
-    let Some(mut disk) = disk("a_power_cut_loses_no_acknowledged_key") else { return };
+    let Some(mut disk) = or_skip(Disk::new()) else { return };
     let mut single = Single::start_on(&disk.path().join("data"));
     let mut acknowledged: Vec<Vec<usize>> = Vec::new();
     for round in 0..CUTS {
@@ -86,7 +77,7 @@ fn a_power_cut_loses_no_acknowledged_key() {
 
 #[test]
 fn the_power_cut_loses_data_that_was_not_synced() {
-    let Some(disk) = disk("the_power_cut_loses_data_that_was_not_synced") else { return };
+    let Some(disk) = or_skip(Disk::new()) else { return };
     for (name, sync) in [("synced", File::sync_data as fn(&File) -> io::Result<()>), ("unsynced", |_| Ok(()))] {
         let mut file = File::create(disk.path().join(name)).unwrap();
         for number in 0..RECORDS {

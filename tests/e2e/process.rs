@@ -193,6 +193,23 @@ impl Drop for Process {
     }
 }
 
+/// When dropped, kills the guards whose folders are below this one, and with them their tasks. Tasks outlive a killed
+/// worker by design, so they would outlive the test too.
+pub(crate) struct TaskReaper(pub(crate) PathBuf);
+
+impl Drop for TaskReaper {
+    fn drop(&mut self) {
+        for entry in std::fs::read_dir("/proc").into_iter().flatten().flatten() {
+            let pid = entry.file_name().to_str().and_then(|name| name.parse().ok());
+            let Some(pid) = pid.and_then(rustix::process::Pid::from_raw) else { continue };
+            let line = std::fs::read_to_string(entry.path().join("cmdline")).unwrap_or_default();
+            if line.strip_prefix("longshore\0guard\0").is_some_and(|folder| Path::new(folder).starts_with(&self.0)) {
+                let _ = rustix::process::kill_process(pid, rustix::process::Signal::KILL);
+            }
+        }
+    }
+}
+
 /// The command line, pointed at one API.
 #[derive(Clone)]
 pub(crate) struct Cli {

@@ -1,9 +1,10 @@
 //! Workers that reach their cluster through a forward proxy.
 
-use crate::boxes::{Middlebox, installed, knowing};
+use crate::boxes::{Middlebox, knowing};
 use crate::middlebox::{arrivals, control, doctor, worker, works};
 use crate::process::wait_for;
 use crate::single::Single;
+use longshore_testkit::program;
 use std::net::SocketAddr;
 use std::path::Path;
 
@@ -59,7 +60,7 @@ fn said(single: &Single, url: &str) -> String {
 }
 
 fn tinyproxy(single: &Single, more: &str) -> Option<Middlebox> {
-    let program = installed("tinyproxy", "the test through an HTTP proxy")?;
+    let program = program("tinyproxy")?;
     let door = at(single, 20, PORT);
     let config = format!(
         "Port {PORT}\nListen {}\nTimeout 600\nMaxClients 50\nLogLevel Warning\nBasicAuth me {PLAIN}\n{more}",
@@ -114,7 +115,7 @@ fn a_proxy_that_refuses_the_port_is_reported() {
 
 #[test]
 fn a_worker_connects_through_a_socks_proxy() {
-    let Some(program) = installed("microsocks", "the test through a SOCKS proxy") else { return };
+    let Some(program) = program("microsocks") else { return };
     let single = control();
     let door = at(&single, 21, 1080);
     let ip = door.ip().to_string();

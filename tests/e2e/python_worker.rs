@@ -3,6 +3,7 @@
 use crate::boxes::Authority;
 use crate::process::{stderr, wait_for};
 use crate::single::Single;
+use longshore_testkit::or_skip;
 use serde_json::{Value, json};
 use std::fs::File;
 use std::os::unix::fs::PermissionsExt as _;
@@ -15,7 +16,7 @@ fn folder() -> PathBuf {
 
 /// A Python that has the packages of requirements.txt: the system's, or one that the tests make under target/. The lock
 /// lets one test make it while the others wait.
-fn python() -> PathBuf {
+fn python() -> Result<PathBuf, String> {
     let runs = |program: &Path| {
         let mut command = Command::new(program);
         command.arg("-c").arg("import msgpack, websockets.sync.client").stderr(Stdio::null());
@@ -23,26 +24,26 @@ fn python() -> PathBuf {
     };
     let system = PathBuf::from("python3");
     if runs(&system) {
-        return system;
+        return Ok(system);
     }
     let made = Path::new(env!("CARGO_TARGET_TMPDIR")).join("python-worker");
     let program = made.join("bin/python3");
     let lock = File::create(made.with_extension("lock")).unwrap();
     lock.lock().unwrap();
     if runs(&program) {
-        return program;
+        return Ok(program);
     }
     let requirements = folder().join("requirements.txt");
     // `--clear`: an earlier run may have been killed in the middle.
-    let venv = Command::new("python3").args(["-m", "venv", "--clear"]).arg(&made).output();
-    let pip = Command::new(&program).args(["-m", "pip", "install", "-q", "-r"]).arg(&requirements).output();
-    assert!(
-        runs(&program),
-        "the worker in Python needs Python 3.11 or newer with the packages of {}: apt-get install python3 python3-venv, and \
-         let pip reach its registry, or install both packages for python3. It said: {venv:?} {pip:?}",
-        requirements.display()
-    );
-    program
+    let run = |command: &mut Command| match command.output() {
+        Ok(output) if output.status.success() => Ok(()),
+        Ok(output) => Err(stderr(&output).lines().last().unwrap_or("python3-venv is missing").to_owned()),
+        Err(error) => Err(format!("python3: {error}")),
+    };
+    run(Command::new("python3").args(["-m", "venv", "--clear"]).arg(&made))
+        .and_then(|()| run(Command::new(&program).args(["-m", "pip", "install", "-q", "-r"]).arg(&requirements)))
+        .map_err(|why| format!("cannot install the packages of {}: {why}", requirements.display()))?;
+    Ok(program)
 }
 
 /// The worker in Python; ends when dropped.
@@ -105,7 +106,7 @@ fn comes_back(single: &mut Single, name: &str) {
 
 #[test]
 fn the_python_worker_works_over_tcp() {
-    let python = python();
+    let Some(python) = or_skip(python()) else { return };
     let mut single = Single::start();
     let uri = format!("longshore://{};transport=tcp", single.subnet.host(1));
     let _worker = PythonWorker::start(&python, &single, "python", &uri, &["--runtimes", "exec"]);
@@ -138,7 +139,7 @@ fn the_python_worker_works_over_tcp() {
 
 #[test]
 fn the_python_worker_works_over_wss() {
-    let python = python();
+    let Some(python) = or_skip(python()) else { return };
     let authority = Authority::new();
     let mut single = Single::start_with(|folder, ip| {
         authority.issue(&ip.to_string(), &folder.join("node"));

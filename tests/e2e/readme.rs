@@ -1,8 +1,9 @@
 //! The README's commands as they are written there, on a machine without other nodes; and what a web page can do to it.
 
-use crate::process::{BINARY, stderr, wait_for};
+use crate::process::{BINARY, TaskReaper, stderr, wait_for};
+use longshore_testkit::{has_programs, has_root, or_skip};
 use std::fs::File;
-use std::io::{self, BufRead as _, BufReader, Write as _};
+use std::io::{BufRead as _, BufReader};
 use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
@@ -14,18 +15,17 @@ const README: &str = include_str!("../../README.md");
 struct Machine {
     keeper: Child,
     started: Vec<Child>,
+    _tasks: TaskReaper,
     dir: TempDir,
 }
 
 impl Machine {
     /// `None`, said loudly, when this machine lets the test have none.
-    fn new(test: &str) -> Option<Self> {
-        let machine = Self::try_new();
-        if let Err(why) = &machine {
-            // Past the capture of a test's output: a skip must be seen.
-            drop(writeln!(io::stderr(), "\n!!! SKIPPED: {test} did not run and shows nothing: {why}\n"));
+    fn new() -> Option<Self> {
+        if !has_root() || !has_programs(&["ip", "mount", "nsenter", "unshare"]) {
+            return None;
         }
-        machine.ok()
+        or_skip(Self::try_new())
     }
 
     fn try_new() -> Result<Self, String> {
@@ -37,10 +37,11 @@ impl Machine {
         let mut command = Command::new("unshare");
         command.args(["--mount", "--net", "sh", "-c", script]).stdout(Stdio::piped()).stderr(Stdio::null());
         let keeper = command.spawn().map_err(|error| format!("unshare: {error}"))?;
-        let mut machine = Self { keeper, started: Vec::new(), dir };
+        let _tasks = TaskReaper(dir.path().to_owned());
+        let mut machine = Self { keeper, started: Vec::new(), _tasks, dir };
         let mut said = String::new();
         BufReader::new(machine.keeper.stdout.take().unwrap()).read_line(&mut said).unwrap();
-        if said == "ready\n" { Ok(machine) } else { Err("namespaces need root".to_owned()) }
+        if said == "ready\n" { Ok(machine) } else { Err("this machine allows no namespaces".to_owned()) }
     }
 
     /// A command as somebody types it there.
@@ -96,8 +97,7 @@ impl Drop for Machine {
 
 #[test]
 fn the_readme_works_as_written_and_web_pages_can_do_nothing() {
-    let test = "the_readme_works_as_written_and_web_pages_can_do_nothing";
-    let Some(mut machine) = Machine::new(test) else { return };
+    let Some(mut machine) = Machine::new() else { return };
     let (_, section) = README.split_once("\n## A cluster that stays\n").expect("the section is there");
     let section = section.split("\n## ").next().unwrap();
     let commands: Vec<&str> =

@@ -1,7 +1,7 @@
 //! One control node as a process, and peers that dial it.
 
 use crate::cluster::{Subnet, WSS_PORT};
-use crate::process::{BINARY, Cli, Process, wait_for};
+use crate::process::{BINARY, Cli, Process, TaskReaper, wait_for};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -11,6 +11,7 @@ use tempfile::TempDir;
 pub(crate) struct Single {
     // Before its folder, which holds the log that it shows when a test fails.
     pub(crate) control: Process,
+    _tasks: TaskReaper,
     pub(crate) dir: TempDir,
     pub(crate) subnet: Subnet,
     data: PathBuf,
@@ -60,7 +61,8 @@ impl Single {
         assert!(init.status.success());
         let control = Process::new("control-1", dir.path().join("control-1.toml"));
         let extra = extra(dir.path(), subnet.host(1));
-        let mut single = Self { control, dir, subnet, data: data.to_owned(), extra };
+        let _tasks = TaskReaper(dir.path().to_owned());
+        let mut single = Self { control, _tasks, dir, subnet, data: data.to_owned(), extra };
         single.configure();
         single.control.start(&["--bootstrap"]);
         single.wait_api();

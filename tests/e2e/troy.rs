@@ -2,10 +2,11 @@
 
 use crate::cluster::{Cluster, Reach};
 use crate::process::{BINARY, Cli, PATIENCE, stderr, wait_for};
+use longshore_testkit::skip;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use std::fs;
-use std::io::{self, BufRead, BufReader, Write};
+use std::io::{BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
 use std::path::Path;
 use std::process::Command;
@@ -47,7 +48,7 @@ deploy flow main with url = "nowhere:1" end;
 fn is_built() -> bool {
     let is_built = Path::new(BINARY).with_file_name("longshore-flow").exists();
     if !is_built {
-        let _ = writeln!(io::stderr(), "skipped: longshore-flow is not built; run `cargo test --workspace`");
+        skip("longshore-flow is not built; run `cargo test --workspace`");
     }
     is_built
 }

@@ -205,7 +205,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let users = Users::open(DataFolder::open(dir.path()).unwrap()).unwrap();
         if users.ids.is_none() {
-            return println!("skipped: only root can make users");
+            return longshore_testkit::skip("it needs root, with the right to change users");
         }
         let make = |task: &str, app: &str| {
             users.make_data(&TaskSpec { task: TaskId(task.into()), app: app.into(), ..spec("", &[]) }).unwrap().unwrap()

@@ -17,9 +17,9 @@ pub(crate) enum Ground {
 
 impl Ground {
     /// Starts `controls` nodes, all of them voters, in namespaces if that is possible.
-    pub(crate) fn start(test: &str, controls: u8) -> Self {
+    pub(crate) fn start(controls: u8) -> Self {
         let common = common(controls);
-        match Net::new(&format!("{test} (networks that are cut)"), controls) {
+        match Net::new(controls) {
             Some(net) => {
                 let plan = Plan { controls, workers: 0, common: &common, ..Plan::pair("tcp") };
                 Self::Apart(Shore::start_in(net, plan))

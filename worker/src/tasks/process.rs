@@ -245,8 +245,8 @@ mod tests {
 
     #[test]
     fn no_process_of_an_app_escapes_by_starting_others() {
-        if !rustix::process::geteuid().is_root() {
-            return println!("skipped: only root can start programs as other users");
+        if !longshore_testkit::has_root() {
+            return;
         }
         let user = User(2_100_000_007);
         // Each process of this chain starts the next one, and ends. All of them hold the pipe.
