@@ -13,8 +13,11 @@ pub(crate) mod snapshot;
 pub(crate) mod task;
 pub(crate) mod token;
 
+pub(crate) use longshore_input::size as bytes;
+
 use crate::output::Format;
 use clap::{Args as ClapArgs, Parser, Subcommand};
+use longshore_control::Selector;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -158,20 +161,19 @@ const LONGEST: Duration = Duration::from_secs(100 * 366 * 24 * 3600);
 
 /// A duration with a unit, such as `500ms` or `1m 30s`.
 pub(crate) fn duration(text: &str) -> Result<Duration, String> {
-    match humantime::parse_duration(text) {
+    match longshore_input::duration(text) {
         Ok(duration) if duration.is_zero() => Err("it must be more than 0".to_owned()),
         Ok(duration) if duration > LONGEST => Err("it can be 100 years at most".to_owned()),
-        Ok(duration) => Ok(duration),
-        Err(_) => Err("write a number with its unit, for example 30s or 500ms".to_owned()),
+        other => other,
     }
 }
 
-/// A number of bytes with a binary unit.
-pub(crate) fn bytes(text: &str) -> Result<u64, String> {
-    let units = [("GiB", 30), ("MiB", 20), ("KiB", 10)];
-    let unit = units.into_iter().find_map(|(unit, shift)| Some((text.strip_suffix(unit)?, shift)));
-    let bytes = unit.and_then(|(number, shift)| number.trim().parse::<u64>().ok()?.checked_mul(1 << shift));
-    bytes.filter(|bytes| *bytes > 0).ok_or_else(|| "write for example 256MiB or 1GiB".to_owned())
+/// The value of `--where`. It is parsed here too, because an older control node would misread `ram<16` instead of refusing it.
+pub(crate) fn selector(text: &str) -> Result<String, String> {
+    if text.trim().is_empty() {
+        return Err("the selector is empty (an unset shell variable?); for all workers write role=worker".to_owned());
+    }
+    Selector::parse(text).map(|selector| selector.to_string()).map_err(|failure| failure.message)
 }
 
 /// `key=value`.
@@ -193,6 +195,20 @@ mod tests {
     }
 
     #[test]
+    fn every_where_refuses_an_empty_selector() {
+        let (mut commands, mut checked) = (vec![Args::command()], 0);
+        while let Some(command) = commands.pop() {
+            commands.extend(command.get_subcommands().cloned());
+            if command.get_arguments().any(|argument| argument.get_long() == Some("where")) {
+                let refusal = command.clone().try_get_matches_from(["command", "--where", " "]);
+                assert!(refusal.is_err_and(|error| error.to_string().contains("selector is empty")), "{command}");
+                checked += 1;
+            }
+        }
+        assert!(checked >= 10, "{checked}");
+    }
+
+    #[test]
     fn pack_has_its_own_output() {
         let args = Args::parse_from(["longshore", "app", "pack", "dir", "-o", "file.tar"]);
         let Command::App(app::App::Pack(pack)) = args.command else { panic!("app pack") };
@@ -205,6 +221,6 @@ mod tests {
     #[test]
     fn durations_have_units() {
         assert_eq!(duration("500ms"), Ok(Duration::from_millis(500)));
-        assert!(["30", "0s", "101years"].into_iter().all(|wrong| duration(wrong).is_err()));
+        assert!(["30", "0s", "20M", "101years"].into_iter().all(|wrong| duration(wrong).is_err()));
     }
 }

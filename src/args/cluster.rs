@@ -87,8 +87,9 @@ mod tests {
     #[test]
     fn limits_have_units() {
         assert_eq!(quota("512MiB"), Ok(Setting(Some(512 << 20))));
+        assert_eq!(quota("1.5 GB"), Ok(Setting(Some(1_500_000_000))));
         assert_eq!(quota("default"), Ok(Setting(None)));
-        for wrong in ["", "7", "MiB", "1MB", "-1MiB", "99999999999GiB"] {
+        for wrong in ["", "7", "MiB", "1Mb", "-1MiB", "99999999999GiB"] {
             assert!(quota(wrong).is_err(), "{wrong}");
         }
         assert_eq!((write_limit("50"), write_limit("off")), (Ok(Setting(Some(50))), Ok(Setting(None))));

@@ -6,7 +6,7 @@ use clap::Args;
 #[derive(Debug, Args)]
 pub(crate) struct Picked {
     /// All workers that this picks, for example `dc=eu && !gpu`
-    #[arg(long = "where", value_name = "SELECTOR", conflicts_with = "all")]
+    #[arg(long = "where", value_parser = super::selector, value_name = "SELECTOR", conflicts_with = "all")]
     pub(crate) selector: Option<String>,
     /// All workers
     #[arg(long)]

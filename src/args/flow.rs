@@ -60,9 +60,9 @@ pub(crate) struct Start {
     #[arg(long, default_value = "all")]
     pub(crate) on: String,
     /// Run it only on workers that this picks, for example `dc=eu && !gpu`
-    #[arg(long = "where", value_name = "SELECTOR")]
+    #[arg(long = "where", value_parser = super::selector, value_name = "SELECTOR")]
     pub(crate) selector: Option<String>,
-    /// An argument for the flow; can be repeated. The value is JSON (5, true, "5") or else text
+    /// An argument for the flow; can be repeated. Text if its default is text; otherwise JSON (5, true, "5") or else text
     #[arg(long = "arg", value_name = "KEY=VALUE", value_parser = super::pair)]
     pub(crate) args: Vec<(String, String)>,
     /// When a worker is lost: `replace` ends its task and starts it elsewhere, `wait` lets it run on there

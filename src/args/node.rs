@@ -14,7 +14,7 @@ pub(crate) enum Node {
     /// List nodes
     List {
         /// Only those that this picks, for example `dc=eu && !gpu`
-        #[arg(long = "where", value_name = "SELECTOR")]
+        #[arg(long = "where", value_parser = super::selector, value_name = "SELECTOR")]
         selector: Option<String>,
         #[command(flatten)]
         reading: Reading,
@@ -74,7 +74,7 @@ pub(crate) struct Targets {
     #[arg(value_name = "NODE", required_unless_present = "selector", conflicts_with = "selector")]
     pub(crate) nodes: Vec<String>,
     /// All nodes that this picks, for example `dc=eu && !gpu`
-    #[arg(long = "where", value_name = "SELECTOR")]
+    #[arg(long = "where", value_parser = super::selector, value_name = "SELECTOR")]
     pub(crate) selector: Option<String>,
 }
 
@@ -101,7 +101,7 @@ pub(crate) struct Upgrade {
     #[arg(value_name = "NODE", conflicts_with = "selector")]
     pub(crate) nodes: Vec<String>,
     /// All nodes that this picks, for example `dc=eu && !gpu`
-    #[arg(long = "where", value_name = "SELECTOR")]
+    #[arg(long = "where", value_parser = super::selector, value_name = "SELECTOR")]
     pub(crate) selector: Option<String>,
     /// Workers that are upgraded at a time, for example 10 or 10%
     #[arg(long, value_name = "N", default_value = "10%")]
@@ -129,7 +129,7 @@ pub(crate) struct Label {
     #[arg(value_name = "LABEL", required = true)]
     pub(crate) words: Vec<String>,
     /// All nodes that this picks, for example `dc=eu && !gpu`
-    #[arg(long = "where", value_name = "SELECTOR")]
+    #[arg(long = "where", value_parser = super::selector, value_name = "SELECTOR")]
     pub(crate) selector: Option<String>,
 }
 

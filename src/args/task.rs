@@ -54,7 +54,7 @@ pub(crate) struct Logs {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) run: Option<u32>,
     /// Only the instance's tasks on the workers that match this selector
-    #[arg(long = "where", value_name = "SELECTOR")]
+    #[arg(long = "where", value_parser = super::selector, value_name = "SELECTOR")]
     pub(crate) selector: Option<String>,
     /// Show time and worker also when the output of one task goes to a pipe or a file
     #[arg(short, long)]

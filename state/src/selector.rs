@@ -4,22 +4,33 @@
 //! selector = [ any ]                      an empty selector picks every node
 //! any      = all *( "||" all )            one of them holds
 //! all      = test *( "&&" test )          all of them hold; binds closer than ||
-//! test     = "!" test / "(" any ")" / name [ ( "=" / "!=" / "~" ) value ]
+//! test     = "!" test / "(" any ")" / name [ match value / order number ]
+//! match    = "=" / "==" / "!=" / "~" / "!~"
+//! order    = "<" / "<=" / ">" / ">="
 //! name     = word                         a field, else a label; in quotes always a label
 //! value    = word
-//! word     = characters without blanks and ! = ~ & | ( ) , ' " / text in quotes
+//! word     = characters without blanks and ! = ~ < > & | ( ) , ' " / text in quotes
 //! ```
 //!
 //! `gpu` picks nodes with the label `gpu`, whatever its value; `dc=eu` those whose label `dc` has the value `eu`; `dc!=eu` all
 //! others, also those without the label; `name~"edge-*"` compares with a pattern: `*` stands for any text, `?` for one character.
 //! The keys of a label are named as in the configuration: `core;group=group1`.
+//!
+//! `ram<16` is unknown for a node whose `ram` is missing or not a number, and so is its negation, as with NULL in SQL.
+//!
+//! **Stored selectors keep their meaning.** The original grammar had only `=`, `!=` and `~`, and took `ram<16` for the name of a
+//! label. So a stored text is read with that grammar if possible, and a comparison is stored as `ram < 16`, which it rejects.
 
+mod number;
 mod parse;
 
 use crate::machine::State;
 use crate::record::Node;
 use longshore_wire::task::NodeState;
 use longshore_wire::{Code, Failure};
+use number::Number;
+use parse::Grammar;
+use std::cmp::Ordering;
 use std::fmt;
 
 /// Longest selector, in bytes.
@@ -69,6 +80,8 @@ enum Field {
 enum Pattern {
     Equal(String),
     Like(String),
+    /// The text is a number with one of these orderings to this one.
+    Order(&'static [Ordering], Number),
 }
 
 const FIELDS: [(&str, Field); 7] = [
@@ -82,21 +95,38 @@ const FIELDS: [(&str, Field); 7] = [
 ];
 
 impl Selector {
-    /// Reads a selector.
+    /// Reads a selector that a user has typed. It displays as the text to store.
     ///
     /// # Errors
     /// [`Code::Invalid`]: the character where it is wrong, what stands there, and what to write.
     pub fn parse(text: &str) -> Result<Self, Failure> {
-        let test = parse::parse(text)?;
+        let test = parse::parse(text, Grammar::Typed)?;
+        let text = parse::space_comparisons(text.trim());
+        parse::check_length(&text)?;
+        Ok(Self { text: text.into(), test })
+    }
+
+    fn parse_stored(text: &str) -> Result<Self, Failure> {
+        let test = parse::parse(text, Grammar::Original).or_else(|_| parse::parse(text, Grammar::Extended))?;
         Ok(Self { text: text.trim().into(), test })
     }
 
-    /// Reads the selector of a flow.
+    /// Checks that a stored selector needs only the original grammar, which every feature level knows.
+    pub(crate) fn check_original(text: &str) -> Result<(), Failure> {
+        parse::parse(text, Grammar::Original).map(drop)
+    }
+
+    /// Whether a stored selector is valid, but not in the original grammar.
+    pub fn is_extended(text: &str) -> bool {
+        Self::check_original(text).is_err() && Self::parse_stored(text).is_ok()
+    }
+
+    /// Reads the stored selector of a flow.
     ///
     /// # Errors
     /// Also when it depends on the nodes' states: these change by themselves, and the tasks would be stopped and moved each time.
     pub fn parse_for_flow(text: &str) -> Result<Self, Failure> {
-        let selector = Self::parse(text)?;
+        let selector = Self::parse_stored(text)?;
         if selector.test.as_ref().is_some_and(Test::depends_on_state) {
             let message = format!(
                 "the selector `{selector}` of a flow cannot use `state` or `wanted`, because its tasks would move with each change; tasks are only given to workers that are ready anyway"
@@ -108,7 +138,7 @@ impl Selector {
 
     /// Whether the selector picks this node, whose state is shown as `state`.
     pub fn matches(&self, node: &Node, state: NodeState) -> bool {
-        self.test.as_ref().is_none_or(|test| test.matches(node, state))
+        self.test.as_ref().is_none_or(|test| test.matches(node, state) == Some(true))
     }
 
     /// What every command says that finds no node to work on.
@@ -136,16 +166,30 @@ impl State {
 }
 
 impl Test {
-    fn matches(&self, node: &Node, state: NodeState) -> bool {
+    /// `None` if the result depends on a number that the node does not have.
+    fn matches(&self, node: &Node, state: NodeState) -> Option<bool> {
         match self {
-            Self::Any(tests) => tests.iter().any(|test| test.matches(node, state)),
-            Self::All(tests) => tests.iter().all(|test| test.matches(node, state)),
-            Self::Not(test) => !test.matches(node, state),
-            Self::Has(label) => node.label(label).is_some(),
-            Self::Compare(Subject::Label(label), pattern) => {
-                node.label(label).is_some_and(|value| pattern.matches(value.unwrap_or_default()))
+            Self::Any(tests) | Self::All(tests) => {
+                let decisive = matches!(self, Self::Any(_));
+                let mut result = Some(!decisive);
+                for test in tests {
+                    match test.matches(node, state) {
+                        Some(value) if value == decisive => return Some(decisive),
+                        Some(_) => (),
+                        None => result = None,
+                    }
+                }
+                result
             }
-            Self::Compare(Subject::Field(field), pattern) => field.matches(node, state, pattern),
+            Self::Not(test) => test.matches(node, state).map(|value| !value),
+            Self::Has(label) => Some(node.label(label).is_some()),
+            Self::Compare(Subject::Label(label), Pattern::Order(accepted, bound)) => {
+                Some(accepted.contains(&Number::parse(node.label(label)??)?.cmp(bound)))
+            }
+            Self::Compare(Subject::Label(label), pattern) => {
+                Some(node.label(label).is_some_and(|value| pattern.matches(value.unwrap_or_default())))
+            }
+            Self::Compare(Subject::Field(field), pattern) => Some(field.matches(node, state, pattern)),
         }
     }
 
@@ -178,6 +222,9 @@ impl Pattern {
         match self {
             Self::Equal(value) => value == text,
             Self::Like(pattern) => is_like(text, pattern),
+            Self::Order(accepted, bound) => {
+                Number::parse(text).is_some_and(|number| accepted.contains(&number.cmp(bound)))
+            }
         }
     }
 }
@@ -259,6 +306,39 @@ mod tests {
         ] {
             assert!(!picks(no, labels), "{no}");
         }
+    }
+
+    #[test]
+    fn comparisons_are_numeric() {
+        let labels = "ram=8, load=-0.5, disk=8GB, gpu, site=live-1";
+        for yes in ["ram<16", "ram <= 8.0", "ram>=008", "!(ram>8)", "load<0", "short_id<2", "ram==8", "site!~test-*"] {
+            assert!(picks(yes, labels), "{yes}");
+        }
+        for no in ["!(ram<16)", "ram<8", "ram>10", "load>-0.5", "ram==8.0", "site!~live-*", "site='live-*'"] {
+            assert!(!picks(no, labels), "{no}");
+        }
+    }
+
+    #[test]
+    fn a_missing_number_matches_neither_a_comparison_nor_its_negation() {
+        for labels in ["gpu", "gpu, ram", "gpu, ram=8GB"] {
+            for no in ["ram<16", "!(ram<16)", "!(ram<16 && gpu)", "!(ram<16 || tape)"] {
+                assert!(!picks(no, labels), "{no} on {labels}");
+            }
+            assert!(picks("ram<16 || gpu", labels) && picks("!(ram<16 && tape)", labels), "{labels}");
+        }
+    }
+
+    #[test]
+    fn stored_selectors_keep_their_meaning() {
+        let node = worker("edge-7", "ram=8, site=live-1, a<b, c>=1");
+        let stored = |text: &str| Selector::parse_for_flow(text).unwrap().matches(&node, NodeState::Ready);
+        for text in ["!(ram<16)", "site!=live-*", "a<b", "c>=1"] {
+            assert!(stored(text) && !Selector::is_extended(text), "{text}");
+        }
+        let typed = Selector::parse("!(ram<16)").unwrap().to_string();
+        assert_eq!(typed, "!(ram < 16)");
+        assert!(!stored(&typed) && Selector::is_extended(&typed));
     }
 
     #[test]

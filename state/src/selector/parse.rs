@@ -1,13 +1,25 @@
 //! Reads selectors: text into words and signs, these into a [`Test`].
 
-use super::{FIELDS, Field, MAX_SELECTOR, Pattern, Subject, Test};
+use super::{FIELDS, Field, MAX_SELECTOR, Number, Pattern, Subject, Test};
 use longshore_wire::task::{NodeState, WantedState};
 use longshore_wire::{Code, Failure, Role};
+use std::cmp::Ordering;
 
 /// Deepest nesting of parentheses and `!`.
 const MAX_DEPTH: usize = 32;
 /// How much of a wrong place an error shows, in characters.
 const SHOWN: usize = 20;
+
+/// Which texts are valid. Apply uses the first two, so they must never change.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Grammar {
+    /// `<` and `>` are ordinary characters of a word.
+    Original,
+    /// Adds [`EXTENDED_SIGNS`].
+    Extended,
+    /// The same, but refuses likely mistakes.
+    Typed,
+}
 
 /// A word or a sign.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -20,6 +32,8 @@ enum Token<'a> {
     Equal,
     NotEqual,
     Like,
+    NotLike,
+    Order(&'static [Ordering]),
     Word(&'a str),
     Quoted(&'a str),
 }
@@ -36,11 +50,21 @@ const SIGNS: [(&str, Token<'static>); 8] = [
     ("~", Token::Like),
 ];
 
+/// Tried before [`SIGNS`].
+const EXTENDED_SIGNS: [(&str, Token<'static>); 6] = [
+    ("==", Token::Equal),
+    ("!~", Token::NotLike),
+    ("<=", Token::Order(&[Ordering::Less, Ordering::Equal])),
+    (">=", Token::Order(&[Ordering::Greater, Ordering::Equal])),
+    ("<", Token::Order(&[Ordering::Less])),
+    (">", Token::Order(&[Ordering::Greater])),
+];
+
 /// What is wrong, and at which byte.
 type Located<T> = Result<T, (usize, String)>;
 
 /// `None` for an empty selector.
-pub(super) fn parse(text: &str) -> Result<Option<Test>, Failure> {
+pub(super) fn parse(text: &str, grammar: Grammar) -> Result<Option<Test>, Failure> {
     let located = |(at, why): (usize, String)| {
         let shown: String = text[at..].chars().take(SHOWN).collect();
         let place = match shown.trim() {
@@ -49,15 +73,12 @@ pub(super) fn parse(text: &str) -> Result<Option<Test>, Failure> {
         };
         Failure::new(Code::Invalid, format!("the selector is wrong {place}: {why}"))
     };
-    if text.len() > MAX_SELECTOR {
-        let message = format!("the selector has {} bytes; the limit is {MAX_SELECTOR}", text.len());
-        return Err(Failure::new(Code::Invalid, message));
-    }
-    let tokens = tokens(text).map_err(located)?;
+    check_length(text)?;
+    let tokens = tokens(text, grammar).map_err(located)?;
     if tokens.is_empty() {
         return Ok(None);
     }
-    let mut parser = Parser { tokens: &tokens, end: text.len() };
+    let mut parser = Parser { tokens: &tokens, end: text.len(), grammar };
     let test = parser.any(0).map_err(located)?;
     match parser.tokens.first() {
         None => Ok(Some(test)),
@@ -66,14 +87,38 @@ pub(super) fn parse(text: &str) -> Result<Option<Test>, Failure> {
     }
 }
 
-fn tokens(text: &str) -> Located<Vec<(usize, Token<'_>)>> {
+pub(super) fn check_length(text: &str) -> Result<(), Failure> {
+    if text.len() > MAX_SELECTOR {
+        let message = format!("the selector has {} bytes; the limit is {MAX_SELECTOR}", text.len());
+        return Err(Failure::new(Code::Invalid, message));
+    }
+    Ok(())
+}
+
+/// Puts spaces around the `<`, `<=`, `>` and `>=` of a valid selector, so that the original grammar rejects it.
+pub(super) fn space_comparisons(text: &str) -> String {
+    let (mut spaced, mut copied) = (String::new(), 0);
+    for pair in tokens(text, Grammar::Extended).unwrap_or_default().windows(2) {
+        if let [(sign, Token::Order(_)), (value, _)] = *pair {
+            spaced.extend([text[copied..sign].trim_end(), " ", text[sign..value].trim_end(), " "]);
+            copied = value;
+        }
+    }
+    spaced + &text[copied..]
+}
+
+fn tokens(text: &str, grammar: Grammar) -> Located<Vec<(usize, Token<'_>)>> {
+    let (extended, delimiters) = match grammar {
+        Grammar::Original => (&[][..], "!=~&|(),'\""),
+        Grammar::Extended | Grammar::Typed => (&EXTENDED_SIGNS[..], "!=~&|(),'\"<>"),
+    };
     let mut tokens = Vec::new();
     let mut at = 0;
     while let Some(next) = text[at..].chars().next() {
         let rest = &text[at..];
         if next.is_whitespace() {
             at += next.len_utf8();
-        } else if let Some((sign, token)) = SIGNS.iter().find(|(sign, _)| rest.starts_with(sign)) {
+        } else if let Some((sign, token)) = extended.iter().chain(&SIGNS).find(|(sign, _)| rest.starts_with(sign)) {
             tokens.push((at, *token));
             at += sign.len();
         } else if let '"' | '\'' = next {
@@ -83,8 +128,11 @@ fn tokens(text: &str) -> Located<Vec<(usize, Token<'_>)>> {
         } else if let '&' | '|' | ',' = next {
             return Err((at, "write && for `and`, || for `or`".to_owned()));
         } else {
-            let ends = |character: char| character.is_whitespace() || "!=~&|(),'\"".contains(character);
+            let ends = |character: char| character.is_whitespace() || delimiters.contains(character);
             let length = rest.find(ends).unwrap_or(rest.len());
+            if grammar == Grammar::Typed && "“”„‘’".contains(next) {
+                return Err((at, format!("{next} is a typographic quote; write \" or '")));
+            }
             tokens.push((at, Token::Word(&rest[..length])));
             at += length;
         }
@@ -97,6 +145,7 @@ struct Parser<'a> {
     tokens: &'a [(usize, Token<'a>)],
     /// Length of the whole text.
     end: usize,
+    grammar: Grammar,
 }
 
 impl<'a> Parser<'a> {
@@ -155,6 +204,9 @@ impl<'a> Parser<'a> {
             }
             Some(Token::Word(name)) => match FIELDS.iter().find(|(field, _)| *field == name) {
                 Some((_, field)) => self.field(name, *field),
+                None if self.grammar == Grammar::Typed && name.contains(['*', '?']) => {
+                    Err((at, "a label's name cannot be a pattern; to match node names, write name~edge-*".to_owned()))
+                }
                 None => self.label(at, name),
             },
             Some(Token::Quoted(name)) => self.label(at, name),
@@ -181,26 +233,47 @@ impl<'a> Parser<'a> {
         if let Pattern::Equal(value) = &comparison.pattern {
             field.check(value).map_err(|why| (after, why))?;
         }
+        if matches!(comparison.pattern, Pattern::Order(..)) && field != Field::ShortId {
+            return Err((after, format!("`{name}` is not a number; compare it with =, !=, ~ or !~")));
+        }
         Ok(comparison.of(Subject::Field(field)))
     }
 
     fn comparison(&mut self) -> Located<Option<Comparison>> {
-        let sign = self.peek();
-        if !matches!(sign, Some(Token::Equal | Token::NotEqual | Token::Like)) {
+        let Some(sign @ (Token::Equal | Token::NotEqual | Token::Like | Token::NotLike | Token::Order(_))) =
+            self.peek()
+        else {
             return Ok(None);
-        }
+        };
         self.next();
         let at = self.at();
-        let Some(Token::Word(value) | Token::Quoted(value)) = self.next() else {
-            return Err((at, "a value is missing".to_owned()));
+        let (value, is_quoted) = match self.next() {
+            Some(Token::Word(value)) => (value, false),
+            Some(Token::Quoted(value)) => (value, true),
+            Some(Token::Order(_)) => {
+                return Err((at, "the operators are =, ==, !=, ~, !~, <, <=, > and >=".to_owned()));
+            }
+            _ => return Err((at, "a value is missing".to_owned())),
         };
         if value.contains(';') {
             let why = "a value has no ; in it; write && between two conditions: core;group=a && core;master";
             return Err((at, why.to_owned()));
         }
-        let value = value.to_owned();
-        let pattern = if sign == Some(Token::Like) { Pattern::Like(value) } else { Pattern::Equal(value) };
-        Ok(Some(Comparison { is_negated: sign == Some(Token::NotEqual), pattern }))
+        // Quotes do not excuse `!=`: patterns are often quoted, and the mistake would match every node.
+        let is_suspect = sign == Token::NotEqual || (sign == Token::Equal && !is_quoted);
+        if self.grammar == Grammar::Typed && is_suspect && value.contains(['*', '?']) {
+            let why = "= and != do not expand the wildcards * and ?; write ~ or !~ for a pattern (site!~live-*), or = with quotes for the literal text";
+            return Err((at, why.to_owned()));
+        }
+        let pattern = match sign {
+            Token::Like | Token::NotLike => Pattern::Like(value.to_owned()),
+            Token::Order(accepted) => {
+                let why = "< and > compare plain numbers, such as 16 or 0.5; quote a text that contains them";
+                Pattern::Order(accepted, Number::parse(value).ok_or_else(|| (at, why.to_owned()))?)
+            }
+            _ => Pattern::Equal(value.to_owned()),
+        };
+        Ok(Some(Comparison { is_negated: matches!(sign, Token::NotEqual | Token::NotLike), pattern }))
     }
 }
 
@@ -252,6 +325,28 @@ impl Field {
 mod tests {
     use super::*;
 
+    fn parse(text: &str) -> Result<Option<Test>, Failure> {
+        super::parse(text, Grammar::Typed)
+    }
+
+    #[test]
+    fn likely_mistakes_are_refused_with_their_cause() {
+        for (text, cause) in [
+            ("site!=live-*", "wildcards"),
+            ("site!='live-?'", "wildcards"),
+            ("!(name=edge-*)", "wildcards"),
+            ("!edge-*", "pattern"),
+            ("site!=“live”", "typographic"),
+            ("ram<16GB", "plain numbers"),
+            ("version<0.2", "not a number"),
+            ("ram=>16", "operators"),
+            ("dc<>eu", "operators"),
+        ] {
+            assert!(parse(text).is_err_and(|failure| failure.message.contains(cause)), "{text}");
+            assert!(super::parse(text, Grammar::Original).is_ok(), "a stored {text} stays valid");
+        }
+    }
+
     #[test]
     fn errors_name_the_place_and_what_to_write() {
         for (text, place) in [
@@ -259,7 +354,7 @@ mod tests {
             ("ä & b", "character 3 (`& b`)"),
             ("dc=eu gpu", "character 7 (`gpu`)"),
             ("dc=", "at its end"),
-            ("dc==eu", "character 4"),
+            ("dc===eu", "character 5"),
             ("!", "at its end"),
             ("(gpu", "at its end"),
             ("gpu)", "character 4"),
