@@ -3,6 +3,7 @@
 mod change;
 mod drain;
 mod inventory;
+mod machines;
 
 pub(crate) use drain::drain_here;
 
@@ -19,17 +20,18 @@ pub(crate) async fn node(remote: &Remote, args: Node) -> anyhow::Result<()> {
             let machines = (remote.format != Format::Table).then_some("true");
             let wanted = [("where", selector.as_deref()), ("machines", machines)];
             let nodes = remote.read("/v1/nodes", &wanted, reading).await?;
-            if let Some(selector) = selector.filter(|_| items(&nodes).is_empty()) {
-                output::say(&format!("no node matches `{}`", output::plain(&selector)));
+            if let Some(selector) = selector.as_ref().filter(|_| items(&nodes).is_empty()) {
+                output::say(&format!("no node matches `{}`", output::plain(selector)));
             }
             if format.as_deref() == Some("ansible") {
-                return output::json(&inventory::inventory(&nodes));
+                let all = if selector.is_some() { &remote.read("/v1/nodes", &[], reading).await? } else { &nodes };
+                return output::json(&inventory::inventory(&nodes, all));
             }
             remote.print(&nodes, |nodes| list(remote, nodes))
         }
         Node::Show { node: NodeName { node }, reading } => {
             let node = remote.read(&path("/v1/nodes/{}", &[&node]), &[], reading).await?;
-            remote.print(&node, details)
+            remote.print(&node, |node| details(&machines::flattened(node)))
         }
         Node::Info(args) => fleet::info(remote, &args.picked, &args.nodes).await,
         Node::Upgrade(args) => fleet::upgrade(remote, &args).await,
@@ -71,7 +73,7 @@ fn list(remote: &Remote, nodes: &Value) -> anyhow::Result<()> {
     let wide = ["(SYSTEM)", "(CPUS)", "(LOAD)", "(MEMORY)", "(DISK)", "(ADDRESS)", "(RTT MS)", "(VERSION)"];
     let inner = ["(ID)", "(GENERATION)", "(EPOCH)"];
     let mut table = Table::new(&[&names[..], &wide[..], &inner[..]].concat(), remote.wide());
-    for node in items(nodes) {
+    for node in &machines::rows(nodes) {
         let text = |name: &str| cell(&node[name]);
         let machine = &node["machine"];
         table.row(vec![

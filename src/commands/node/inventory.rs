@@ -3,47 +3,147 @@
 use crate::commands::items;
 use crate::output::cell;
 use serde_json::{Map, Value, json};
+use std::collections::{BTreeSet, HashMap, HashSet};
 
 /// How OpenSSH gets to a worker.
 const PROXY: &str = "-o ProxyCommand='longshore forward --stdio %h %p'";
 
-/// The workers, and a group for each of their labels. It is JSON, which every reader of YAML takes.
-pub(super) fn inventory(nodes: &Value) -> Value {
+/// Names with a meaning of their own in Ansible.
+const RESERVED: [&str; 4] = ["all", "ungrouped", "localhost", "_meta"];
+
+/// The `selected` workers, and a group for each of their labels. It is JSON, which every reader of YAML takes.
+///
+/// Names are chosen among `all` nodes, so they do not depend on the selection.
+pub(super) fn inventory(selected: &Value, all: &Value) -> Value {
+    let selected: HashSet<&Value> = items(selected).iter().map(|node| &node["id"]).collect();
+    let workers: Vec<&Value> =
+        items(all).iter().filter(|node| items(&node["roles"]).contains(&"worker".into())).collect();
+    // Hosts and groups share one namespace in Ansible's patterns.
+    let mut taken: HashSet<String> =
+        workers.iter().map(|node| cell(&node["name"])).chain(RESERVED.map(str::to_owned)).collect();
+    let group_of = group_names(&workers.iter().flat_map(|node| labels(node)).collect(), &mut taken);
+    // OpenSSH passes a host name on in lower case.
+    let spellings: HashSet<String> = items(all).iter().map(|node| cell(&node["name"])).collect();
+    let spellings = counts(spellings.iter().map(|name| name.to_ascii_lowercase()));
     let (mut hosts, mut groups) = (Map::new(), Map::new());
-    for node in items(nodes).iter().filter(|node| items(&node["roles"]).contains(&"worker".into())) {
-        let (name, short_id) = (cell(&node["name"]), cell(&node["short_id"]));
-        // Several may have one name.
-        let is_unique = items(&node["same_name"]).is_empty();
-        let host = if is_unique { name.clone() } else { format!("{name}-{short_id}") };
-        for label in node["labels"].as_str().unwrap_or_default().split(", ").filter(|label| !label.is_empty()) {
-            let group = groups.entry(group(label)).or_insert_with(|| json!({"hosts": {}}));
-            group["hosts"][&host] = json!({});
+    for node in workers {
+        let name = cell(&node["name"]);
+        let is_usable = items(&node["same_name"]).is_empty() && !RESERVED.contains(&name.as_str());
+        let host = if is_usable { name.clone() } else { unique(format!("{name}-{}", node["short_id"]), &mut taken) };
+        if !selected.contains(&node["id"]) {
+            continue;
         }
-        hosts.insert(host, json!({"ansible_host": if is_unique { name } else { short_id }}));
+        for label in labels(node) {
+            groups.entry(&group_of[label]).or_insert_with(|| json!({"hosts": {}}))["hosts"][&host] = json!({});
+        }
+        let by_name = is_usable && spellings[&name.to_ascii_lowercase()] == 1 && !is_numeric(&name);
+        hosts.insert(host, json!({"ansible_host": node[if by_name { "name" } else { "id" }]}));
     }
     json!({"all": {"hosts": hosts, "children": groups, "vars": {"ansible_ssh_common_args": PROXY}}})
 }
 
+fn labels(node: &Value) -> impl Iterator<Item = &str> {
+    node["labels"].as_str().unwrap_or_default().split(", ").filter(|label| !label.is_empty())
+}
+
+/// Whether OpenSSH may take a name for an IPv4 address: it rewrites `3` to `0.0.0.3`.
+fn is_numeric(name: &str) -> bool {
+    name.to_ascii_lowercase()
+        .split('.')
+        .all(|part| part.starts_with("0x") || part.bytes().all(|byte| byte.is_ascii_digit()))
+}
+
+/// The group of each label. Labels that would share a group are spelled out, so that a play never runs on the hosts of another.
+fn group_names<'a>(labels: &BTreeSet<&'a str>, taken: &mut HashSet<String>) -> HashMap<&'a str, String> {
+    let short = |label: &str| identifier(label, |_| "_".to_owned());
+    let uses = counts(labels.iter().map(|label| short(label)));
+    let group = |label: &&'a str| {
+        let name = if uses[&short(label)] == 1 { short(label) } else { identifier(label, spell) };
+        (*label, unique(if taken.contains(&name) { format!("label_{name}") } else { name }, taken))
+    };
+    labels.iter().map(group).collect()
+}
+
 /// A label as Ansible allows names of groups: letters, digits and `_`.
-fn group(label: &str) -> String {
-    let fine = |letter: char| if letter.is_ascii_alphanumeric() { letter } else { '_' };
-    let name: String = label.chars().map(fine).collect();
+fn identifier(label: &str, replace: fn(char) -> String) -> String {
+    let convert = |letter: char| if letter.is_ascii_alphanumeric() { letter.to_string() } else { replace(letter) };
+    let name: String = label.chars().map(convert).collect();
     if name.starts_with(|letter: char| letter.is_ascii_digit()) { format!("_{name}") } else { name }
+}
+
+fn spell(character: char) -> String {
+    match character {
+        '_' => "_".to_owned(),
+        '=' => "_eq_".to_owned(),
+        other => format!("_{:x}_", u32::from(other)),
+    }
+}
+
+fn unique(mut name: String, taken: &mut HashSet<String>) -> String {
+    while !taken.insert(name.clone()) {
+        name.push('_');
+    }
+    name
+}
+
+fn counts(names: impl Iterator<Item = String>) -> HashMap<String, usize> {
+    let mut counts = HashMap::new();
+    names.for_each(|name| *counts.entry(name).or_default() += 1);
+    counts
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    /// A control node, and workers with these names and labels. Their short ids count from 2.
+    fn nodes(workers: &[(&str, &str)]) -> Value {
+        let control = json!({"id": "ID1", "name": "c1", "short_id": 1, "roles": ["control"], "labels": "dc=eu"});
+        let worker = |(id, (name, labels)): (u32, &(&str, &str))| {
+            let twins: Vec<u32> =
+                (2..).zip(workers).filter(|(other, it)| *other != id && it.0 == *name).map(|it| it.0).collect();
+            json!({"id": format!("ID{id}"), "name": name, "short_id": id, "roles": ["worker"], "labels": labels, "same_name": twins})
+        };
+        std::iter::once(control).chain((2..).zip(workers).map(worker)).collect()
+    }
+
     #[test]
     fn workers_are_hosts_and_labels_are_groups() {
-        let nodes = json!([
-            {"name": "c1", "short_id": 1, "roles": ["control"], "labels": "dc=eu", "same_name": []},
-            {"name": "w1", "short_id": 2, "roles": ["worker"], "labels": "dc=eu-1, gpu", "same_name": []},
-            {"name": "w2", "short_id": 3, "roles": ["worker"], "labels": "", "same_name": [4]},
-        ]);
-        let all = &inventory(&nodes)["all"];
-        assert_eq!(all["hosts"], json!({"w1": {"ansible_host": "w1"}, "w2-3": {"ansible_host": "3"}}));
+        let nodes = nodes(&[("w1", "dc=eu-1, gpu"), ("w2", "")]);
+        let all = &inventory(&nodes, &nodes)["all"];
+        assert_eq!(all["hosts"], json!({"w1": {"ansible_host": "w1"}, "w2": {"ansible_host": "w2"}}));
         assert_eq!(all["children"], json!({"dc_eu_1": {"hosts": {"w1": {}}}, "gpu": {"hosts": {"w1": {}}}}));
+    }
+
+    #[test]
+    fn hosts_with_ambiguous_names_are_reached_by_node_id() {
+        let nodes = nodes(&["w", "w", "w-3", "all", "1042", "Web", "web"].map(|name| (name, "")));
+        let expected = [
+            ("w-2", "ID2"),
+            ("w-3_", "ID3"),
+            ("w-3", "w-3"),
+            ("all-5", "ID5"),
+            ("1042", "ID6"),
+            ("Web", "ID7"),
+            ("web", "ID8"),
+        ];
+        let expected: Value =
+            expected.into_iter().map(|(host, address)| (host, json!({"ansible_host": address}))).collect();
+        assert_eq!(inventory(&nodes, &nodes)["all"]["hosts"], expected);
+        assert_eq!(inventory(&json!([nodes[6]]), &nodes)["all"]["hosts"], json!({"Web": {"ansible_host": "ID7"}}));
+    }
+
+    #[test]
+    fn every_label_gets_a_group_of_its_own() {
+        let nodes = nodes(&[("db", "all, dc=eu-1"), ("w", "db, dc=eu_1, ungrouped")]);
+        let expected = [
+            ("label_all", "db"),
+            ("dc_eq_eu_2d_1", "db"),
+            ("label_db", "w"),
+            ("dc_eq_eu_1", "w"),
+            ("label_ungrouped", "w"),
+        ];
+        let expected: Value = expected.into_iter().map(|(group, host)| (group, json!({"hosts": {host: {}}}))).collect();
+        assert_eq!(inventory(&nodes, &nodes)["all"]["children"], expected);
     }
 }
