@@ -102,12 +102,12 @@ impl Client {
         let (is_guess, target) = (target.is_none(), target.unwrap_or_else(Target::standard));
         let token = match &globals.token_file {
             Some(path) => {
-                let text = std::fs::read_to_string(path);
+                let text = longshore_input::read_text(path);
                 Some(text.with_context(|| format!("cannot read the token file {}", path.display()))?)
             }
             None => std::env::var("LONGSHORE_TOKEN").ok().filter(|token| !token.is_empty()),
         };
-        let token = token.map(|token| bearer(token.trim())).transpose()?;
+        let token = token.map(|token| bearer(longshore_input::trim(&token))).transpose()?;
         if token.is_some() && !target.keeps_secrets() {
             let why = "a token is not sent over plain HTTP to another machine; use https:// or unix://";
             return Err(Failed::usage(why).into());

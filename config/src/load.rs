@@ -17,7 +17,8 @@ pub fn load(path: &Path, environment: impl Iterator<Item = (String, String)>) ->
     let conf_d = path.with_file_name("conf.d");
     let mut layers = Layers::builder();
     for file in std::iter::once(path.to_owned()).chain(drop_ins(&conf_d)?) {
-        let text = fs::read_to_string(&file).map_err(|source| ConfigError::Read { path: file.clone(), source })?;
+        let text =
+            longshore_input::read_text(&file).map_err(|source| ConfigError::Read { path: file.clone(), source })?;
         // Errors have a line only when a file is read by itself.
         toml::from_str::<Config>(&text).map_err(|error| wrong(&file, &text, &error))?;
         layers = layers.add_source(File::from_str(&text, FileFormat::Toml));

@@ -32,9 +32,11 @@ pub(crate) mod duration {
 
         fn visit_str<E: Error>(self, text: &str) -> Result<Duration, E> {
             let wrong = |_| E::custom(format!("'{text}' is not a duration with its unit, such as \"5s\" or \"250ms\""));
+            // Not the stricter parser of typed durations: a stored configuration must stay valid. It only explains a refusal.
             let duration = humantime::parse_duration(text).map_err(wrong)?;
             // A longer one is a mistake in every key that there is.
             if duration.is_zero() || duration > Duration::from_secs(24 * 3600) {
+                longshore_input::duration(text).map_err(|why| E::custom(format!("'{text}': {why}")))?;
                 return Err(E::custom(format!("'{text}' is not more than 0 and at most 24h")));
             }
             Ok(duration)

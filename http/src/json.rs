@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 /// # Errors
 /// When the body is something else.
 pub fn json<T: DeserializeOwned>(body: &Bytes) -> Result<T, Problem> {
-    let body: &[u8] = if body.is_empty() { b"{}" } else { body };
+    let body: &[u8] = if body.is_empty() { b"{}" } else { longshore_input::without_bom(body) };
     // serde would accept an array of the fields.
     if body.trim_ascii_start().first() == Some(&b'[') {
         return Err(Problem::invalid("the body: a JSON object is expected, not an array"));
@@ -32,6 +32,7 @@ mod tests {
     fn bodies_are_strict() {
         assert_eq!(json::<Body>(&Bytes::from_static(b"")).unwrap().name, "");
         assert_eq!(json::<Body>(&Bytes::from_static(b"{\"name\":\"a\"}")).unwrap().name, "a");
+        assert_eq!(json::<Body>(&Bytes::from("\u{feff}{\"name\":\"a\"} \r\n")).unwrap().name, "a");
         for wrong in ["nonsense", "{\"nam\":\"a\"}", "[]", "{} {}"] {
             assert!(json::<Body>(&Bytes::from_static(wrong.as_bytes())).is_err(), "{wrong}");
         }

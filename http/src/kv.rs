@@ -93,8 +93,8 @@ async fn lease_of(store: &impl Store, text: Option<String>) -> Result<Option<u64
     if let Ok(id) = text.parse() {
         return Ok(Some(id));
     }
-    let wrong = |_| Problem::invalid(format!("lease: '{text}' is not the id of a lease, or a time such as 30s"));
-    let ttl_ms = humantime::parse_duration(&text).map_err(wrong)?.as_millis().try_into().unwrap_or(u64::MAX);
+    let wrong = |why| Problem::invalid(format!("lease: '{text}' is not the id of a lease, or a time: {why}"));
+    let ttl_ms = longshore_input::duration(&text).map_err(wrong)?.as_millis().try_into().unwrap_or(u64::MAX);
     match store.request(None, KvRequest::Grant { ttl_ms }).await? {
         KvReply::Granted(lease) => Ok(Some(lease)),
         other => Err(unexpected(&other)),

@@ -190,7 +190,7 @@ async fn read_value(value: String) -> anyhow::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Reads a file, or standard input for `-`.
+/// Reads a text file as UTF-8, or standard input for `-`.
 async fn read_file(file: PathBuf) -> anyhow::Result<Vec<u8>> {
     let shown = file.display().to_string();
     let reading = tokio::task::spawn_blocking(move || match file.as_os_str() == "-" {
@@ -200,7 +200,8 @@ async fn read_file(file: PathBuf) -> anyhow::Result<Vec<u8>> {
         }
         false => std::fs::read(&file),
     });
-    reading.await?.with_context(|| format!("cannot read {shown}"))
+    let text = reading.await?.and_then(|bytes| longshore_input::decode(&bytes).map(String::into_bytes));
+    text.with_context(|| format!("cannot read {shown}"))
 }
 
 #[cfg(test)]

@@ -101,10 +101,12 @@ pub(crate) async fn join(globals: &Globals, args: Join) -> anyhow::Result<()> {
 fn token(text: &str) -> anyhow::Result<JoinToken> {
     let mut text = text.to_owned();
     if text == "-" {
-        text.clear();
-        io::stdin().take(MAX_TOKEN).read_to_string(&mut text).context("cannot read the token from standard input")?;
+        let mut bytes = Vec::new();
+        let read = io::stdin().take(MAX_TOKEN).read_to_end(&mut bytes);
+        text =
+            read.and_then(|_| longshore_input::decode(&bytes)).context("cannot read the token from standard input")?;
     }
-    Ok(text.trim().parse().map_err(Failed::usage)?)
+    Ok(longshore_input::trim(&text).parse().map_err(Failed::usage)?)
 }
 
 /// The worker's data folder, beside the configuration unless that is where the package has it.

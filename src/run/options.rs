@@ -125,8 +125,9 @@ fn scheduled(config: &Config) -> Option<Scheduled> {
 fn new_cluster(config: &Config, how: args::local::Bootstrap) -> anyhow::Result<Bootstrap> {
     let missing = "auth.verifiers_file is missing: --bootstrap reads the new cluster's credentials from it (`longshore init` writes one)";
     let path = config.auth.verifiers_file.as_ref().ok_or_else(|| Failed::usage(missing))?;
-    let text = std::fs::read(path).with_context(|| format!("cannot read auth.verifiers_file {}", path.display()))?;
-    let verifiers: Vec<Verifier> = serde_json::from_slice(&text)
+    let text = longshore_input::read_text(path)
+        .with_context(|| format!("cannot read auth.verifiers_file {}", path.display()))?;
+    let verifiers: Vec<Verifier> = serde_json::from_str(&text)
         .with_context(|| format!("auth.verifiers_file {} is not a list of verifiers", path.display()))?;
     Ok(Bootstrap { verifiers, voters: config.control.voters, force: how == args::local::Bootstrap::Force })
 }

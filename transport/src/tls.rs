@@ -68,7 +68,8 @@ fn provider() -> Arc<CryptoProvider> {
 
 /// All certificates of a PEM file; at least one.
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let read = CertificateDer::pem_file_iter(path).and_then(Iterator::collect);
+    let pem = longshore_input::read_pem(path).map_err(|error| TlsError::file(path, error))?;
+    let read: Result<_, _> = CertificateDer::pem_slice_iter(&pem).collect();
     let found: Vec<_> = read.map_err(|error| TlsError::file(path, error))?;
     if found.is_empty() { Err(TlsError::file(path, "it holds no PEM certificate")) } else { Ok(found) }
 }
@@ -84,4 +85,22 @@ fn exporter<Data>(connection: &ConnectionCommon<Data>) -> std::io::Result<[u8; 3
     connection
         .export_keying_material([0; 32], b"EXPORTER-Channel-Binding", Some(b""))
         .map_err(|error| std::io::Error::other(format!("no TLS exporter: {error}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pem_files_with_byte_order_marks_and_blanks_are_read_whole() {
+        let dir = tempfile::tempdir().unwrap();
+        ServerTls::self_signed(&["c1".to_owned()], Some(dir.path())).unwrap();
+        let (cert, key) = (dir.path().join("tls.crt"), dir.path().join("tls.key"));
+        let clean = certificates(&cert).unwrap().remove(0);
+        let saved = |path| format!("\u{feff}{}", std::fs::read_to_string(path).unwrap().replace('\n', " \t\r\n  "));
+        std::fs::write(&cert, saved(&cert).repeat(2)).unwrap();
+        std::fs::write(&key, saved(&key)).unwrap();
+        assert_eq!(certificates(&cert).unwrap(), [clean.clone(), clean]);
+        ServerTls::from_files(&cert, &key).unwrap();
+    }
 }

@@ -13,6 +13,8 @@ use zeroize::Zeroizing;
 const MIN_BYTES: usize = 16;
 /// Longest secret, in bytes. Anything longer is the wrong file.
 const MAX_BYTES: usize = 4096;
+/// Bytes read of a file: room for the longest secret in UTF-16, with whitespace around it.
+const MAX_FILE: usize = 3 * MAX_BYTES;
 
 /// Why a secret cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -60,7 +62,7 @@ pub(super) struct SecretFile {
 }
 
 impl Secret {
-    /// Reads a secret from a file. Line ends after it are ignored.
+    /// Reads a secret from a file. A byte order mark and whitespace around it are ignored.
     ///
     /// # Errors
     /// When the file cannot be read, or does not contain 16 to 4,096 bytes of UTF-8 text.
@@ -68,8 +70,9 @@ impl Secret {
         let path = path.as_ref();
         let seen = Files::new([path.to_owned()]);
         let bytes = read(path).map_err(|source| SecretError::Read { path: path.to_owned(), source })?;
-        let end = bytes.iter().rposition(|byte| !b"\r\n".contains(byte)).map_or(0, |last| last + 1);
-        let text = check(&bytes[..end], Some(path))?;
+        let saved = longshore_input::decode(&bytes).map(Zeroizing::new);
+        let text =
+            check(saved.as_ref().map_or(&bytes[..], |saved| longshore_input::trim(saved).as_bytes()), Some(path))?;
         Ok(Self { text, file: Some(Arc::new(SecretFile { path: path.to_owned(), seen })) })
     }
 
@@ -104,8 +107,8 @@ fn read(path: &Path) -> std::io::Result<Zeroizing<Vec<u8>>> {
         tracing::warn!(path = %path.display(), "other users can read the secret file; run `chmod 600` on it");
     }
     // Never grows: that would leave a copy of the secret in memory.
-    let mut bytes = Zeroizing::new(Vec::with_capacity(MAX_BYTES + 8));
-    file.take(MAX_BYTES as u64 + 4).read_to_end(&mut bytes)?;
+    let mut bytes = Zeroizing::new(Vec::with_capacity(MAX_FILE + 4));
+    file.take(MAX_FILE as u64).read_to_end(&mut bytes)?;
     Ok(bytes)
 }
 
@@ -138,6 +141,16 @@ mod tests {
         assert_eq!(Secret::from_file(&path).unwrap().text(), secret.text());
         assert_ne!(Secret::generate().text(), secret.text());
         assert!(!format!("{secret:?}").contains(secret.text()));
+    }
+
+    #[test]
+    fn what_editors_add_is_not_part_of_the_secret() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let saved = "\u{feff} a secret with spaces \t\r\n\r\n";
+        for bytes in [saved.as_bytes().to_vec(), saved.encode_utf16().flat_map(u16::to_le_bytes).collect()] {
+            std::fs::write(&file, bytes).unwrap();
+            assert_eq!(Secret::from_file(&file).unwrap().text(), "a secret with spaces");
+        }
     }
 
     #[test]

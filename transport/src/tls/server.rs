@@ -39,7 +39,8 @@ struct Source {
 impl Source {
     fn read(&self) -> Result<CertifiedKey, TlsError> {
         let chain = certificates(&self.cert)?;
-        let secret = PrivateKeyDer::from_pem_file(&self.key).map_err(|error| TlsError::file(&self.key, error))?;
+        let pem = longshore_input::read_pem(&self.key).map_err(|error| TlsError::file(&self.key, error))?;
+        let secret = PrivateKeyDer::from_pem_slice(&pem).map_err(|error| TlsError::file(&self.key, error))?;
         CertifiedKey::from_der(chain, secret, &provider()).map_err(|error| TlsError::file(&self.cert, error))
     }
 }

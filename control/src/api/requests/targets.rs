@@ -44,8 +44,8 @@ impl Visitor<'_> for TimeoutVisitor {
     }
 
     fn visit_str<E: Error>(self, text: &str) -> Result<Timeout, E> {
-        let time = humantime::parse_duration(text);
-        let time = time.map_err(|_| E::custom(format!("'{text}' is not a time such as \"30s\"")))?;
+        let time = longshore_input::duration(text);
+        let time = time.map_err(|why| E::custom(format!("'{text}' is not a time: {why}")))?;
         Ok(Timeout(time.min(MAX_TIMEOUT)))
     }
 }
