@@ -2,7 +2,7 @@
 //!
 //! | from → to | requests | notices | streams |
 //! |---|---|---|---|
-//! | worker → control node | `attach`, `report`, `lease`, `drain`, `kv`, `own_secret` | `node_info` | `tunnel`, `blob.get`, `file.get` |
+//! | worker → control node | `attach`, `report`, `lease`, `drain`, `drain_status`, `kv`, `own_secret` | `node_info` | `tunnel`, `blob.get`, `file.get` |
 //! | control node → its own worker | `order` | `moved`, `cut_off`, `new_secret` | `archive` |
 //! | joiner → control node | `join` | | |
 //! | client → control node | `kv` | | |
@@ -24,6 +24,8 @@ pub const LEASE: &str = "lease";
 pub const REMOVED_APPS: &str = "removed_apps";
 /// A worker asks to be drained. [`Drain`](crate::worker::Drain) → nothing.
 pub const DRAIN: &str = "drain";
+/// A worker asks how far its drain is committed. Nothing → [`DrainStatus`](crate::drain::DrainStatus).
+pub const DRAIN_STATUS: &str = "drain_status";
 /// What the worker's machine is and has. [`NodeInfo`](crate::info::NodeInfo).
 pub const NODE_INFO: &str = "node_info";
 /// An operation of the key-value store. A worker sends a [`TaskKv`](crate::worker::TaskKv), a client a
