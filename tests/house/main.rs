@@ -15,6 +15,7 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
             "longshore-control",
             "longshore-discovery",
             "longshore-input",
+            "longshore-migrate",
             "longshore-storage",
             "longshore-transport",
             "longshore-upgrade",
@@ -29,6 +30,7 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
             "longshore-discovery",
             "longshore-http",
             "longshore-input",
+            "longshore-migrate",
             "longshore-state",
             "longshore-storage",
             "longshore-transport",
@@ -36,6 +38,7 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
             "longshore-wire",
         ],
     ),
+    ("longshore-migrate", &["longshore-state", "longshore-storage", "longshore-wire"]),
     ("longshore-storage", &["longshore-state", "longshore-wire"]),
     (
         "longshore-worker",
@@ -50,7 +53,7 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     ),
     ("longshore-archive", &["longshore-input", "longshore-wire"]),
     // Not shipped: it uses the built program from outside.
-    ("longshore-bench", &["longshore-transport", "longshore-wire"]),
+    ("longshore-bench", &["longshore-input", "longshore-transport", "longshore-wire"]),
     ("longshore-config", &["longshore-input", "longshore-wire"]),
     ("longshore-discovery", &["longshore-wire"]),
     // A program of its own, which talks to the worker like any task. No crate imports it.
