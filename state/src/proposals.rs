@@ -2,6 +2,7 @@
 
 use crate::command::{Outcome, Proposal};
 use crate::machine::State;
+use crate::snapshot::EDITS;
 
 /// First byte of the encoding.
 const FORMAT: u8 = 1;
@@ -24,6 +25,10 @@ impl State {
     /// # Errors
     /// When a newer program wrote the entry. The state must not be used after that.
     pub fn apply_entry(&mut self, index: u64, bytes: &[u8], known: u32) -> Result<Vec<Outcome>, EntryError> {
+        if let [EDITS, body @ ..] = bytes {
+            self.apply_edits(index, body).map_err(|error| EntryError { index, why: error.to_string() })?;
+            return Ok(Vec::new());
+        }
         let proposals = decode_proposals(bytes)
             .map_err(|why| EntryError { index, why: format!("{why}; {}", self.needed_release()) })?;
         let outcomes = self.apply(index, &proposals);

@@ -13,7 +13,11 @@
 //! a part; it never allocates more than it has read, plus one block.
 
 mod block;
+mod edit;
 mod record;
+
+pub(crate) use edit::EDITS;
+pub use edit::{Edit, pack_edits};
 
 use crate::level::{LEVEL, TooOld};
 use crate::machine::State;

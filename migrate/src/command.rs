@@ -1,0 +1,112 @@
+//! The log entries of 650837d. A [`Value`] stands for fields that pass through unchanged.
+
+use longshore_state::{Holder, On};
+use longshore_wire::credential::Verifier;
+use longshore_wire::kv::{Condition, Txn};
+use longshore_wire::task::TaskStatus;
+use longshore_wire::{Digest, Epoch, NodeId, RequestId, TaskId};
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+use std::collections::BTreeMap;
+
+/// Named fields of a command or record.
+pub(crate) type Fields = Map<String, Value>;
+
+#[derive(Deserialize)]
+pub(crate) struct Proposal {
+    pub(crate) request_id: RequestId,
+    pub(crate) now_ms: u64,
+    pub(crate) command: Command,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Command {
+    InitCluster {
+        cluster_id: Value,
+        name: String,
+        verifiers: Vec<Verifier>,
+    },
+    RegisterControl(Fields),
+    RegisterWorker(Fields),
+    SetConnected(Fields),
+    SetAlive(Value),
+    SetRing(Value),
+    SetVoters(Value),
+    RemoveNode {
+        node: NodeId,
+    },
+    Kv(Write),
+    Txn(Txn),
+    GrantLease(Value),
+    KeepLease(Value),
+    RevokeLease(Value),
+    SetQuota(Value),
+    SetBrake(Value),
+    /// A client's retry.
+    Again(Box<Command>),
+    InstallApp {
+        manifest: Value,
+        digest: Digest,
+        size: u64,
+    },
+    RemoveApp {
+        app: String,
+    },
+    StartInstance(Start),
+    StopInstance {
+        instance: String,
+    },
+    Assign(Assign),
+    ReportTasks(Report),
+    CreateCredential {
+        verifier: Verifier,
+        holder: Option<Holder>,
+    },
+    AddSecret {
+        verifier: Verifier,
+    },
+    RetireSecret(Value),
+    RevokeCredential(Value),
+    BindCredential {
+        credential: String,
+        node: NodeId,
+    },
+    CreateToken(Value),
+    RevokeToken(Value),
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Write {
+    Put { key: String, value: serde_bytes::ByteBuf },
+    Delete { key: String },
+    Cas { key: String, value: serde_bytes::ByteBuf, expect: Condition },
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Start {
+    pub(crate) instance: String,
+    pub(crate) app: String,
+    pub(crate) flow: String,
+    pub(crate) args: BTreeMap<String, Value>,
+    pub(crate) on: On,
+    pub(crate) selector: String,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Assign {
+    pub(crate) instance: String,
+    pub(crate) revision: u64,
+    pub(crate) add: Vec<NodeId>,
+    pub(crate) drop: Vec<NodeId>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Report {
+    pub(crate) node: NodeId,
+    pub(crate) epoch: Epoch,
+    pub(crate) tasks: Vec<TaskStatus>,
+    #[serde(default)]
+    pub(crate) ended: Vec<(TaskId, u64)>,
+}

@@ -1,0 +1,42 @@
+//! Environment variables of 650837d, which had one underscore between section and key.
+
+use std::collections::BTreeMap;
+
+/// Every key of that build. Other variables are left alone: Kubernetes makes some with the same prefix.
+const KEYS: [(&str, &str); 13] = [
+    ("NODE", "NAME ROLES DATA_DIR LABELS"),
+    ("CLUSTER", "NAME DISCOVERY"),
+    ("AUTH", "SECRET_FILE CREDENTIAL WORKER_SECRET_FILE WORKER_CREDENTIAL VERIFIERS_FILE"),
+    ("TLS", "CERT_FILE KEY_FILE CA_FILE PIN_FILE VERIFY"),
+    ("PROXY", "URL NO_PROXY"),
+    ("API", "LISTEN SOCKET LOOPBACK TLS"),
+    ("DNS", "NAMESERVERS TIMEOUT"),
+    ("CONTROL", "VOTERS ON_STOP"),
+    ("WORKER", "RUNTIMES ON_STOP"),
+    ("LIMITS", "PENDING PENDING_PER_ADDRESS SESSIONS DISK_LOW_MIB"),
+    ("SNAPSHOTS", "FOLDER EVERY KEEP"),
+    (
+        "TIMERS",
+        "PING_EVERY PING_DEADLINE SESSION_LOST_AFTER CONNECT_TIMEOUT RECONNECT_MIN RECONNECT_MAX HEARTBEAT ELECTION_MIN \
+         ELECTION_MAX VOTER_GRACE",
+    ),
+    ("LISTEN", "URI ADVERTISE"),
+];
+
+/// Renames `LONGSHORE_NODE_NAME` to `LONGSHORE_NODE__NAME`, and so on. Where both are set, the new name wins.
+pub fn environment(variables: impl Iterator<Item = (String, String)>) -> impl Iterator<Item = (String, String)> {
+    let mut variables: BTreeMap<String, String> = variables.collect();
+    for (section, key) in KEYS.iter().flat_map(|(section, keys)| keys.split(' ').map(move |key| (section, key))) {
+        let (old, new) = (format!("LONGSHORE_{section}_{key}"), format!("LONGSHORE_{section}__{key}"));
+        let Some(mut value) = variables.remove(&old) else { continue };
+        tracing::warn!("environment variable {old} is deprecated; rename it to {new}");
+        // Paths in variables were relative to the working directory, not to the configuration file.
+        if ["FILE", "DIR", "FOLDER", "SOCKET"].iter().any(|end| key.ends_with(end))
+            && let Ok(path) = std::path::absolute(&value)
+        {
+            value = path.to_string_lossy().into_owned();
+        }
+        variables.entry(new).or_insert(value);
+    }
+    variables.into_iter()
+}

@@ -1,0 +1,219 @@
+//! Replays log entries under the rules of 650837d, and records their effects as [`Edit`]s.
+//!
+//! The edits of an entry depend only on the entries before it. Raft guarantees that these are equal wherever the entry is, so all
+//! nodes translate it alike, committed or not. Commands whose rules did not change run in today's state machine, which keeps
+//! the behaviour of the first feature level.
+
+mod dedup;
+mod flows;
+
+use crate::command::{Command, Fields, Proposal, Write};
+use crate::records;
+use dedup::{Dedup, read_bytes};
+use longshore_state::snapshot::{Edit, pack_edits};
+use longshore_state::{Holder, Outcome, Reply, State};
+use longshore_wire::kv::{Condition, KvRequest, Txn};
+use longshore_wire::{Code, Failure, NodeId, decode, encode};
+use serde::Serialize;
+use serde_json::json;
+use std::collections::BTreeMap;
+use std::io;
+
+/// First byte of an entry.
+const FORMAT: u8 = 1;
+/// Bytes that the transactions of one entry may read.
+const ROOM: usize = longshore_wire::kv::MAX_TXN_BYTES;
+
+/// The state after the entries so far.
+#[derive(Default)]
+pub(crate) struct Replay {
+    pub(crate) state: State,
+    pub(crate) dedup: Dedup,
+    /// The last revision or lease id.
+    pub(crate) stamp: u64,
+    index: u64,
+    now_ms: u64,
+    room: usize,
+    edits: Vec<Edit>,
+}
+
+const DONE: io::Result<Outcome> = Ok(Ok(Reply::Done));
+
+/// Nobody reads the message, but its length counts in [`Dedup`].
+fn refuse(message: impl Into<String>) -> io::Result<Outcome> {
+    Ok(Err(Failure::new(Code::Conflict, message)))
+}
+
+/// Encodes `{kind: fields}`.
+pub(crate) fn record(kind: &str, fields: &impl Serialize) -> Edit {
+    Edit::Put(encode(&BTreeMap::from([(kind, fields)])))
+}
+
+impl Replay {
+    /// Applies the next entry and returns its new payload.
+    pub(crate) fn entry(&mut self, index: u64, payload: &[u8]) -> io::Result<Vec<u8>> {
+        let [FORMAT, body @ ..] = payload else { return Err(io::Error::other("unknown format")) };
+        (self.index, self.room) = (index, ROOM);
+        for Proposal { request_id, now_ms, command } in decode::<Vec<_>>(body).map_err(io::Error::other)? {
+            self.now_ms = now_ms;
+            if let Some(read) = self.dedup.find(request_id) {
+                self.room = self.room.checked_sub(read).unwrap_or(self.room);
+                continue;
+            }
+            let outcome = match command {
+                Command::Again(_) if self.dedup.may_have_evicted(request_id) => continue,
+                Command::Again(retried) => self.execute(*retried)?,
+                command => self.execute(command)?,
+            };
+            self.room = self.room.saturating_sub(read_bytes(&outcome));
+            if !matches!(&outcome, Err(failure) if failure.code == Code::Busy) {
+                self.dedup.insert(request_id, &outcome);
+            }
+        }
+        Ok(pack_edits(&std::mem::take(&mut self.edits)))
+    }
+
+    fn execute(&mut self, command: Command) -> io::Result<Outcome> {
+        match command {
+            Command::InitCluster { cluster_id, name, verifiers } => {
+                self.run(&Command::InitCluster { cluster_id, name: records::name(&name), verifiers })
+            }
+            _ if self.state.cluster().is_none() => refuse("no cluster yet"),
+            Command::Again(_) => refuse("a retry of a retry"),
+            Command::RegisterControl(node) | Command::RegisterWorker(node)
+                if !node.get("name").and_then(|name| name.as_str()).is_some_and(records::is_name) =>
+            {
+                refuse("invalid name")
+            }
+            Command::RegisterControl(node) => self.run(&json!({"register_control": records::control(node.into())})),
+            Command::RegisterWorker(node) => self.register_worker(node),
+            Command::SetConnected(fields) => {
+                self.run(&json!({"set_connected": records::with(fields, json!({"since_ms": self.now_ms}))}))
+            }
+            Command::RemoveNode { node } => self.remove_node(node),
+            Command::Kv(write) => self.write(write),
+            Command::Txn(txn) => self.txn(txn),
+            Command::GrantLease(_) => {
+                let outcome = self.run(&command);
+                // A refused grant uses up an id too.
+                self.next_stamp().and(outcome)
+            }
+            Command::SetBrake(fields) => self.run(&json!({"set_write_limit": fields})),
+            Command::InstallApp { manifest, digest, size } => self.install_app(&manifest, digest, size),
+            Command::RemoveApp { app } => self.remove_app(app),
+            Command::StartInstance(start) => self.start_instance(start),
+            Command::StopInstance { instance } => self.stop_instance(&instance),
+            Command::Assign(assign) => self.assign(assign),
+            Command::ReportTasks(report) => self.report_tasks(&report),
+            Command::BindCredential { credential, node } => self.bind_credential(credential, node),
+            Command::SetAlive(_)
+            | Command::SetRing(_)
+            | Command::SetVoters(_)
+            | Command::KeepLease(_)
+            | Command::RevokeLease(_)
+            | Command::SetQuota(_)
+            | Command::CreateCredential { .. }
+            | Command::AddSecret { .. }
+            | Command::RetireSecret(_)
+            | Command::RevokeCredential(_)
+            | Command::CreateToken(_)
+            | Command::RevokeToken(_) => self.run(&command),
+        }
+    }
+
+    /// Runs the command of today that has this encoding.
+    fn run(&mut self, command: &impl Serialize) -> io::Result<Outcome> {
+        let command = decode(&encode(command)).map_err(io::Error::other)?;
+        let edit = Edit::Run { now_ms: self.now_ms, room: self.room, command };
+        let outcome = self.state.edit(self.index, &edit).map_err(io::Error::other)?;
+        self.edits.extend(outcome.is_ok().then_some(edit));
+        Ok(outcome)
+    }
+
+    /// Runs a command that 650837d has accepted.
+    fn must_run(&mut self, command: &impl Serialize) -> io::Result<Reply> {
+        self.run(command)?.map_err(io::Error::other)
+    }
+
+    fn edit(&mut self, edit: Edit) -> io::Result<()> {
+        self.state.edit(self.index, &edit).map_err(io::Error::other)?.map_err(io::Error::other)?;
+        self.edits.push(edit);
+        Ok(())
+    }
+
+    fn next_stamp(&mut self) -> io::Result<u64> {
+        self.stamp = self.index.max(self.stamp + 1);
+        self.edit(Edit::Stamp(self.stamp)).map(|()| self.stamp)
+    }
+
+    fn register_worker(&mut self, node: Fields) -> io::Result<Outcome> {
+        let command = json!({"register_worker": records::worker(node.into())});
+        if self.run(&command)?.is_err() {
+            // There was no limit on the number of workers.
+            self.must_run(&json!({"set_worker_limit": {"workers": u32::MAX}}))?;
+            self.must_run(&command)?;
+            self.must_run(&json!({"set_worker_limit": {}}))?;
+        }
+        DONE
+    }
+
+    fn remove_node(&mut self, node: NodeId) -> io::Result<Outcome> {
+        if self.state.ring().owners() != [node] {
+            // Removed first, or today's rules would count the complete ones in their instances.
+            let tasks = self.state.tasks_on(node).map(|task| Edit::RemoveTask(task.instance.clone(), node));
+            tasks.collect::<Vec<_>>().into_iter().try_for_each(|edit| self.edit(edit))?;
+        }
+        self.run(&Command::RemoveNode { node })
+    }
+
+    /// A registered worker could take an unbound credential too.
+    fn bind_credential(&mut self, name: String, node: NodeId) -> io::Result<Outcome> {
+        match self.state.credential(&name).filter(|found| found.revoked_ms.is_none()).cloned() {
+            Some(mut credential) if matches!(credential.holder, Some(Holder::Awaited(_))) => {
+                credential.holder = Some(Holder::Node(node));
+                self.edit(record("credential", &credential)).and(DONE)
+            }
+            _ => self.run(&Command::BindCredential { credential: name, node }),
+        }
+    }
+
+    fn write(&mut self, write: Write) -> io::Result<Outcome> {
+        if let Write::Cas { key, expect, .. } = &write
+            && let Some(message) = self.unmet(key, expect)
+        {
+            return refuse(message);
+        }
+        self.run(&longshore_state::Command::Kv(match write {
+            Write::Put { key, value } | Write::Cas { key, value, .. } => KvRequest::put(key, value.into_vec()),
+            Write::Delete { key } => KvRequest::delete(key),
+        }))
+    }
+
+    fn txn(&mut self, txn: Txn) -> io::Result<Outcome> {
+        let unmet = txn.compare.iter().find_map(|compare| self.unmet(&compare.key, &compare.condition));
+        let mut outcome = self.run(&Command::Txn(txn))?;
+        if let Ok(Reply::Txn(reply)) = &mut outcome {
+            reply.unmet = unmet;
+        }
+        Ok(outcome)
+    }
+
+    /// Why a condition fails, in the words of 650837d: their length counts in [`Dedup`].
+    fn unmet(&self, key: &str, condition: &Condition) -> Option<String> {
+        let found = self.state.kv_get(key).map(|entry| (entry.revision, entry.value));
+        let why = match (condition, found) {
+            (Condition::Absent, Some((at, _))) => format!("exists at revision {at}; it was expected to be absent"),
+            (Condition::Exists, None) => "is absent; it was expected to exist".to_owned(),
+            (Condition::Revision(wanted), None) => format!("is absent; it was expected at revision {wanted}"),
+            (Condition::Revision(wanted), Some((at, _))) if *wanted != at => {
+                format!("is at revision {at}; it was expected at {wanted}")
+            }
+            (Condition::Value(_), None) => "is absent; it was expected with another value".to_owned(),
+            (Condition::Value(wanted), Some((at, value))) if *wanted != value => {
+                format!("has another value than expected since revision {at}")
+            }
+            _ => return None,
+        };
+        Some(format!("'{key}' {why}"))
+    }
+}

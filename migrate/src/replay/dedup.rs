@@ -1,0 +1,66 @@
+//! The request cache of 650837d. It decided whether a retry in the log ran, so the replay must evict exactly as it did.
+
+use longshore_state::{Outcome, Reply};
+use longshore_wire::RequestId;
+use longshore_wire::kv::KvReply;
+use std::collections::{HashMap, VecDeque};
+
+/// Total weight of the cache. An outcome weighs 1, plus 1 for each `UNIT` bytes in it.
+const CAPACITY: usize = 65_536;
+const UNIT: usize = 256;
+/// What one result of a transaction counted in the 64-bit build.
+const RESULT_BYTES: usize = 80;
+
+#[derive(Default)]
+pub(crate) struct Dedup {
+    read_bytes: HashMap<RequestId, usize>,
+    weights: VecDeque<(RequestId, usize)>,
+    weight: usize,
+    /// The latest timestamp in an evicted id.
+    pub(crate) evicted_ms: u64,
+}
+
+impl Dedup {
+    /// The bytes that a cached request has read.
+    pub(super) fn find(&self, request: RequestId) -> Option<usize> {
+        self.read_bytes.get(&request).copied()
+    }
+
+    pub(super) fn may_have_evicted(&self, request: RequestId) -> bool {
+        timestamp(request) <= self.evicted_ms
+    }
+
+    pub(crate) fn insert(&mut self, request: RequestId, outcome: &Outcome) {
+        let read = read_bytes(outcome);
+        let bytes = match outcome {
+            Err(failure) => failure.message.len(),
+            Ok(Reply::Txn(reply)) => reply.results.len() * RESULT_BYTES + reply.unmet.as_ref().map_or(0, String::len),
+            Ok(_) => 0,
+        };
+        let weight = 1 + (bytes + read) / UNIT;
+        self.read_bytes.insert(request, read);
+        self.weights.push_back((request, weight));
+        self.weight += weight;
+        while self.weight > CAPACITY
+            && let Some((oldest, weight)) = self.weights.pop_front()
+        {
+            self.read_bytes.remove(&oldest);
+            self.weight -= weight;
+            self.evicted_ms = self.evicted_ms.max(timestamp(oldest));
+        }
+    }
+}
+
+pub(super) fn read_bytes(outcome: &Outcome) -> usize {
+    let Ok(Reply::Txn(reply)) = outcome else { return 0 };
+    let size = |result: &KvReply| match result {
+        KvReply::Entry(Some(entry)) => entry.key.len() + entry.value.len(),
+        _ => 0,
+    };
+    reply.results.iter().map(size).sum()
+}
+
+/// The Unix milliseconds in a ULID.
+fn timestamp(request: RequestId) -> u64 {
+    (request.as_u128() >> 80) as u64
+}

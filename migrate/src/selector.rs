@@ -1,0 +1,71 @@
+//! Selectors of 650837d, such as `core;group=a;master, !node=edge-7`, in today's grammar.
+
+use longshore_state::{Selector, State};
+use longshore_wire::NodeId;
+
+const MAX_BYTES: usize = 4096;
+/// Words that mean a field of the node unless they are quoted.
+const FIELDS: [&str; 7] = ["name", "id", "short_id", "role", "state", "wanted", "version"];
+
+/// Translates a selector that a caller sent, if only the old grammar makes sense of it.
+pub fn accept(text: String, state: &State) -> String {
+    // `node=NAME` compares a label today, so it keeps its old meaning only where no node has that label.
+    let name = text.trim().trim_start_matches('!').strip_prefix("node=");
+    let names_node = name.is_some_and(|name| {
+        state.nodes().any(|node| node.name == name || name.parse() == Ok(node.id))
+            && state.nodes().all(|node| node.label("node").is_none())
+    });
+    // Blanks inside a term and today's operators are more likely typing mistakes than parts of an old label.
+    let is_plain = |part: &str| !part.trim().contains(|c: char| c.is_whitespace() || "&|()<>~*'\"".contains(c));
+    let is_list = text.contains([',', ';']) && text.split([',', ';', '=', '!']).all(is_plain) && !text.contains("!=");
+    if names_node || (is_list && Selector::parse(&text).is_err()) { translate(&text).unwrap_or(text) } else { text }
+}
+
+/// `None` if 650837d refused it.
+pub(crate) fn translate(old: &str) -> Option<String> {
+    if old.len() > MAX_BYTES {
+        return None;
+    }
+    if old.trim().is_empty() {
+        return Some(String::new());
+    }
+    Some(old.split(',').map(term).collect::<Option<Vec<_>>>()?.join(" && "))
+}
+
+fn term(old: &str) -> Option<String> {
+    let Some(negated) = old.trim().strip_prefix('!') else { return Some(conditions(old.trim())?.join(" && ")) };
+    Some(match conditions(negated.trim())?.as_slice() {
+        [one] => format!("!{one}"),
+        all => format!("!({})", all.join(" && ")),
+    })
+}
+
+fn conditions(term: &str) -> Option<Vec<String>> {
+    if let Some(node) = term.strip_prefix("node=") {
+        let node = filled(node).filter(|node| !node.contains([';', '!', '=']))?;
+        let id = node.to_ascii_uppercase().parse::<NodeId>();
+        let name = format!("name={}", word(node));
+        return Some(vec![id.map_or(name.clone(), |id| format!("(id={id} || {name})"))]);
+    }
+    let mut parts = term.split(';');
+    let item = filled(parts.next()?).filter(|item| !item.contains(['=', '!']))?;
+    let label = |key| Some(word(&format!("{item};{}", filled(key)?)));
+    let keys = parts.map(|part| match part.split_once('=') {
+        Some((key, value)) => Some(format!("{}={}", label(key)?, word(filled(value)?))),
+        None => label(part),
+    });
+    let keys = keys.collect::<Option<Vec<_>>>()?;
+    Some(if keys.is_empty() { vec![word(item)] } else { keys })
+}
+
+fn filled(text: &str) -> Option<&str> {
+    Some(text.trim()).filter(|text| !text.is_empty())
+}
+
+fn word(text: &str) -> String {
+    if text.chars().all(|c| c.is_alphanumeric() || "-_.;".contains(c)) && !FIELDS.contains(&text) {
+        return text.to_owned();
+    }
+    let quote = if text.contains('"') { '\'' } else { '"' };
+    format!("{quote}{text}{quote}")
+}

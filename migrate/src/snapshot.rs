@@ -1,0 +1,143 @@
+//! Reads the snapshot formats that 650837d read: 3, 2 (no leases) and its own 1 (one verifier for each credential).
+//!
+//! The blocks are those of today's format. The records differ, and the meta block begins with a format byte and a checksum.
+
+use crate::records;
+use crate::replay::{Replay, record};
+use longshore_state::snapshot::MAGIC;
+use longshore_state::{Credential, Outcome};
+use longshore_wire::credential::Verifier;
+use longshore_wire::kv::KvEntry;
+use longshore_wire::{RequestId, decode};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, BufReader, Read};
+use std::path::Path;
+
+/// First byte of the meta block. Today it begins with a MessagePack map.
+const SEALED: u8 = 1;
+const MAX_BLOCK: u32 = 64 * 1024 * 1024;
+
+#[derive(Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Record {
+    Head(Value),
+    Ring(Value),
+    Verifier(Verifier),
+    Credential(Credential),
+    Token(Value),
+    Node(Value),
+    Resting(Value),
+    Lease(Value),
+    Kv(KvEntry),
+    App { versions: BTreeMap<u32, Value> },
+    Instance(Value),
+    Task(Value),
+    Outcome { request: RequestId, outcome: Outcome },
+    End { records: u64 },
+}
+
+/// Whether this is an old snapshot. Unreadable files are left to today's reader, which explains them.
+pub(crate) fn is_old(path: &Path) -> bool {
+    let mut head = [0; 21];
+    // Reading a pipe would take the bytes away.
+    let is_read = path.is_file() && File::open(path).and_then(|mut file| file.read_exact(&mut head)).is_ok();
+    is_read && matches!(head.strip_prefix(&MAGIC), Some([0, 0, 0, 1..=3, .., SEALED]))
+}
+
+/// The state and the meta block in today's format.
+pub(crate) fn read_file(path: &Path) -> io::Result<(Replay, Vec<u8>)> {
+    let (replay, meta) = read(BufReader::new(File::open(path)?))?;
+    match meta.as_slice() {
+        [SEALED, _, _, _, _, meta @ ..] => Ok((replay, meta.to_vec())),
+        _ => Err(damaged(0)),
+    }
+}
+
+fn damaged(block: u64) -> io::Error {
+    io::Error::other(format!("the snapshot is damaged or truncated in block {block}"))
+}
+
+pub(crate) fn read(mut input: impl Read) -> io::Result<(Replay, Vec<u8>)> {
+    let header = take(&mut input, 12)?;
+    let format = header.strip_prefix(&MAGIC).ok_or_else(|| damaged(0))?;
+    let meta = block(&mut input, format, 0)?;
+    let (mut replay, mut count, mut number) = (Replay::default(), 0, 0);
+    loop {
+        number += 1;
+        let payload = block(&mut input, format, number)?;
+        let mut rest = payload.as_slice();
+        while let Some((length, tail)) = rest.split_first_chunk() {
+            let bytes;
+            (bytes, rest) =
+                tail.split_at_checked(u32::from_be_bytes(*length) as usize).ok_or_else(|| damaged(number))?;
+            match decode(bytes).map_err(io::Error::other)? {
+                Record::End { records } if records == count && take(&mut input, 1)?.is_empty() => {
+                    replay.state.finish_records();
+                    return Ok((replay, meta));
+                }
+                record => restore(&mut replay, record)?,
+            }
+            count += 1;
+        }
+    }
+}
+
+/// Up to `length` bytes. Allocates only as much as there is.
+fn take(input: &mut impl Read, length: u32) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    input.take(length.into()).read_to_end(&mut bytes).map(|_| bytes)
+}
+
+fn block(input: &mut impl Read, format: &[u8], number: u64) -> io::Result<Vec<u8>> {
+    let head = take(input, 8)?;
+    let ([length, expected], _) = head.as_chunks::<4>() else { return Err(damaged(number)) };
+    let payload = take(input, u32::from_be_bytes(*length).min(MAX_BLOCK))?;
+    let mut sum = crc32fast::Hasher::new();
+    [format, &number.to_be_bytes(), length, &payload].into_iter().for_each(|part| sum.update(part));
+    if sum.finalize().to_be_bytes() == *expected { Ok(payload) } else { Err(damaged(number)) }
+}
+
+fn put(replay: &mut Replay, kind: &str, fields: &impl Serialize) -> io::Result<()> {
+    replay.state.edit(0, &record(kind, fields)).map(drop).map_err(io::Error::other)
+}
+
+fn restore(replay: &mut Replay, record: Record) -> io::Result<()> {
+    match record {
+        Record::Head(head) => {
+            replay.stamp = head["stamp"].as_u64().unwrap_or(0);
+            replay.dedup.evicted_ms = head["forgotten_ms"].as_u64().unwrap_or(0);
+            let cluster = records::cluster(head["cluster"].clone());
+            let more = json!({"cluster": cluster, "remembered": longshore_state::REMEMBERED, "forgotten": 1});
+            put(replay, "head", &records::with(head, more))
+        }
+        Record::Ring(ring) => put(replay, "ring", &ring),
+        Record::Verifier(verifier) => {
+            let created = replay.state.cluster().map_or(0, |cluster| cluster.founded_ms);
+            let secrets = json!([{"number": 1, "verifier": verifier, "created_ms": created}]);
+            let fields =
+                json!({"name": verifier.credential, "role": verifier.role, "secrets": secrets, "created_ms": created});
+            put(replay, "credential", &fields)
+        }
+        Record::Credential(credential) => put(replay, "credential", &credential),
+        Record::Token(token) => put(replay, "token", &token),
+        Record::Node(node) => put(replay, "node", &records::node(node)),
+        Record::Resting(short_id) => put(replay, "reserved", &short_id),
+        Record::Lease(lease) => put(replay, "lease", &lease),
+        Record::Kv(entry) => put(replay, "kv", &entry),
+        Record::App { versions } => versions.values().try_for_each(|version| put(replay, "app_version", version)),
+        Record::Instance(instance) => put(replay, "instance", &records::instance(instance)),
+        Record::Task(task) => {
+            let instance = task["instance"].as_str().and_then(|name| replay.state.instance(name));
+            let task = records::task(task, instance.ok_or_else(|| io::Error::other("a task has no instance"))?)?;
+            put(replay, "task", &task)
+        }
+        Record::Outcome { request, outcome } => {
+            replay.dedup.insert(request, &outcome);
+            Ok(())
+        }
+        Record::End { .. } => Err(io::Error::other("the snapshot is damaged at its end")),
+    }
+}

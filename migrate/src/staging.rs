@@ -1,0 +1,86 @@
+//! Replaces several entries of a folder so that a crash at any step loses nothing.
+//!
+//! ```text
+//! migrated.tmp/       being written; the originals are untouched, and the next start begins again
+//! migrated/           complete and synced; the next start goes on moving its entries into place
+//! before-migration/   the originals, which only the operator deletes
+//! ```
+
+use crate::list;
+use longshore_storage::durable;
+use std::fs::{self, DirBuilder};
+use std::io;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::Path;
+
+const UNFINISHED: &str = "migrated.tmp";
+pub(crate) const STAGED: &str = "migrated";
+pub(crate) const ORIGINALS: &str = "before-migration";
+
+#[cfg(test)]
+thread_local! {
+    /// The number of steps after which the migration fails as if it was killed.
+    pub(crate) static STEPS: std::cell::Cell<usize> = const { std::cell::Cell::new(usize::MAX) };
+}
+
+fn step() -> io::Result<()> {
+    #[cfg(test)]
+    STEPS.set(STEPS.get().checked_sub(1).ok_or_else(|| io::Error::other("killed"))?);
+    Ok(())
+}
+
+pub(crate) fn is_staged(folder: &Path) -> bool {
+    folder.join(STAGED).is_dir()
+}
+
+pub(crate) fn make_folder(path: &Path) -> io::Result<()> {
+    step()?;
+    DirBuilder::new().recursive(true).mode(0o700).create(path)?;
+    path.parent().map_or(Ok(()), durable::sync)
+}
+
+pub(crate) fn rename(from: &Path, to: &Path) -> io::Result<()> {
+    step()?;
+    fs::rename(from, to)?;
+    [to, from].iter().filter_map(|path| path.parent()).try_for_each(durable::sync)
+}
+
+/// Lets `write` fill an empty folder with synced files, unless an earlier start has done so.
+pub(crate) fn stage(folder: &Path, write: impl FnOnce(&Path) -> io::Result<()>) -> io::Result<()> {
+    if is_staged(folder) {
+        return Ok(());
+    }
+    // Left by an earlier migration, after which the operator went back.
+    let unused = (1..).map(|number| folder.join(format!("{ORIGINALS}.{number}"))).find(|path| !path.exists());
+    if let Some(unused) = unused.filter(|_| folder.join(ORIGINALS).exists()) {
+        rename(&folder.join(ORIGINALS), &unused)?;
+    }
+    let unfinished = folder.join(UNFINISHED);
+    durable::remove(&unfinished)?;
+    make_folder(&unfinished)?;
+    // On a full disk the old build needs the space to start again.
+    write(&unfinished).inspect_err(|_| drop(durable::remove(&unfinished)))?;
+    durable::sync(&unfinished)?;
+    rename(&unfinished, &folder.join(STAGED))
+}
+
+/// Moves an entry to the originals, if it exists.
+pub(crate) fn retire(folder: &Path, name: impl AsRef<Path>) -> io::Result<()> {
+    if folder.join(&name).symlink_metadata().is_err() {
+        return Ok(());
+    }
+    make_folder(&folder.join(ORIGINALS))?;
+    rename(&folder.join(&name), &folder.join(ORIGINALS).join(&name))
+}
+
+/// Moves the staged entries into place.
+pub(crate) fn commit(folder: &Path) -> io::Result<()> {
+    for new in list(&folder.join(STAGED))? {
+        let name = new.file_name().unwrap_or_default();
+        retire(folder, name)?;
+        rename(&new, &folder.join(name))?;
+    }
+    step()?;
+    fs::remove_dir(folder.join(STAGED))?;
+    durable::sync(folder)
+}

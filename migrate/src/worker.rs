@@ -1,0 +1,127 @@
+//! Migrates a worker's task folders, one by one. Its id, `cluster.json` and unpacked archives need no change.
+//!
+//! ```text
+//! task.json    →  task.json, with the result of a task that has ended
+//! log.1, log   →  log/<position>
+//! data/        →  data/<app>/, by renaming: the data is never copied
+//! ```
+
+mod log;
+mod processes;
+
+use crate::{list, records, staging};
+use longshore_storage::durable;
+use longshore_wire::app::check_name;
+use longshore_wire::task::TaskState;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use std::fs::{self, File};
+use std::io;
+use std::path::Path;
+
+const RECORD: &str = "task.json";
+const DATA: &str = "data";
+/// Stands for the app of a stopped task, which has left no record. The next task of the instance takes the folder.
+const UNKNOWN_APP: &str = "unknown.app";
+
+/// The old `task.json`.
+#[derive(Deserialize)]
+struct Record {
+    spec: Value,
+    step: Step,
+    runs: u32,
+    exit_code: Option<i32>,
+    since_ms: u64,
+    message: Option<String>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Step {
+    Waiting,
+    Starting,
+    Running { process: processes::Process },
+    Stopping { process: processes::Process, then: Then },
+    Ended { state: TaskState },
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Then {
+    Forget,
+    Replace(Value),
+    Rest,
+}
+
+pub(crate) fn migrate(folder: &Path) -> io::Result<()> {
+    let old_tasks = || {
+        let mut tasks = list(&folder.join("tasks")).unwrap_or_default();
+        tasks.retain(|task| staging::is_staged(task) || task.join("log").is_file() || read(task).is_some());
+        tasks
+    };
+    if old_tasks().is_empty() {
+        return Ok(());
+    }
+    let lock = File::options().create(true).append(true).open(folder.join("worker.lock"))?;
+    lock.try_lock().map_err(|_| io::Error::other("another process uses this data folder; stop it first"))?;
+    let tasks = old_tasks();
+    tracing::info!(folder = %folder.display(), tasks = tasks.len(), "migrating a worker's data from build 650837d");
+    // Tasks outlive their worker. They have no guard and know the old path of their data, so they must start again.
+    let recorded = tasks.iter().filter_map(|task| match read(task)?.step {
+        Step::Running { process } | Step::Stopping { process, .. } => Some(process),
+        _ => None,
+    });
+    processes::stop(recorded.collect(), &tasks)?;
+    tasks.iter().try_for_each(|task| migrate_task(task))?;
+    // Closing would not be enough while another thread starts a process.
+    lock.unlock()
+}
+
+fn read(task: &Path) -> Option<Record> {
+    serde_json::from_slice(&fs::read(task.join(RECORD)).ok()?).ok()
+}
+
+fn migrate_task(task: &Path) -> io::Result<()> {
+    staging::stage(task, |to| {
+        log::convert(task, &to.join("log"))?;
+        staging::make_folder(&to.join(DATA))?;
+        let Some(record) = read(task).map(convert) else { return Ok(()) };
+        durable::replace(to, RECORD, |out| Ok(serde_json::to_writer_pretty(out, &record)?))
+    })?;
+    // `data` is committed first, so the old record is in place while this folder exists.
+    let staged = task.join(staging::STAGED).join(DATA);
+    if staged.exists() && task.join(DATA).symlink_metadata().is_ok() {
+        let spec = read(task).map(|record| record.spec).unwrap_or_default();
+        let app = spec["app"].as_str().filter(|app| check_name("app", app).is_ok());
+        staging::rename(&task.join(DATA), &staged.join(app.unwrap_or(UNKNOWN_APP)))?;
+    }
+    staging::retire(task, "log.1")?;
+    staging::commit(task)
+}
+
+/// The record of release 0.1.0 for a task without a process.
+fn convert(old: Record) -> Value {
+    let Record { mut spec, step, runs, exit_code, since_ms, message } = old;
+    let leaves = matches!(step, Step::Stopping { then: Then::Forget, .. });
+    let mut since = None;
+    let progress = match step {
+        Step::Stopping { then: Then::Replace(next), .. } => {
+            spec = next;
+            json!({"restarts": 0, "is_restart": false, "exit_code": null})
+        }
+        Step::Ended { state } => {
+            let result = records::task_state(state, exit_code, message.as_ref());
+            since = Some((result, since_ms));
+            json!({"result": result, "message": message})
+        }
+        Step::Starting | Step::Running { .. } | Step::Stopping { .. } if spec["restart"] == "never" => {
+            json!({"result": TaskState::Stopped, "message": "stopped with its worker; its restart policy is never"})
+        }
+        _ => json!({}),
+    };
+    let history =
+        json!({"restarts": runs.saturating_sub(1), "is_restart": runs > 0, "failures": 0, "exit_code": exit_code});
+    let spec = records::with(spec, json!({"ready": {"after": 1000}}));
+    let task = json!({"spec": spec, "leaves": leaves, "run": null, "history": records::with(history, progress), "since": since});
+    json!({"format": 1, "task": task})
+}

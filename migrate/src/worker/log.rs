@@ -1,0 +1,39 @@
+//! Converts a task's raw output to log lines. All get the file's modification time, run 1 and the stream `stdout`.
+
+use crate::staging;
+use longshore_storage::durable;
+use std::collections::VecDeque;
+use std::fs::File;
+use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
+use std::path::Path;
+
+/// The limits of today's logs. Older lines remain only in the original files.
+const MAX_LINE: u64 = 16 * 1024;
+const MAX_FILE: usize = 4 * 1024 * 1024;
+const MAX_FILES: usize = 4;
+
+pub(super) fn convert(task: &Path, to: &Path) -> io::Result<()> {
+    let (mut files, mut current) = (VecDeque::new(), Vec::new());
+    for path in [task.join("log.1"), task.join("log")].iter().filter(|path| path.is_file()) {
+        let time =
+            humantime::format_rfc3339_millis(path.metadata()?.modified()?.max(std::time::UNIX_EPOCH)).to_string();
+        let (mut input, mut text) = (BufReader::new(File::open(path)?), Vec::new());
+        while input.by_ref().take(MAX_LINE).read_until(b'\n', &mut text)? > 0 {
+            let mark = if text.pop_if(|last| *last == b'\n').is_some() { "F" } else { "P" };
+            let line = [format!("{time} 1 stdout {mark} ").as_bytes(), &text, b"\n"].concat();
+            if current.len() + line.len() > MAX_FILE {
+                files.push_back(std::mem::take(&mut current));
+                files.drain(..files.len().saturating_sub(MAX_FILES - 1));
+            }
+            current.extend(line);
+            text.clear();
+        }
+    }
+    staging::make_folder(to)?;
+    let mut position = 0;
+    for lines in files.into_iter().chain([current]) {
+        durable::replace(to, &format!("{position:020}"), |out| out.write_all(&lines))?;
+        position += lines.len();
+    }
+    Ok(())
+}

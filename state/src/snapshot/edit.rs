@@ -1,0 +1,96 @@
+//! Edits: log entries that name their effects, for history that was decided under other rules.
+//!
+//! Nothing proposes them. A migration writes them into a stopped node's log, so that a node that replays the log and one that
+//! starts from a converted snapshot reach the same state.
+
+use super::record;
+use crate::command::{Command, Outcome, Reply};
+use crate::machine::{At, State};
+use longshore_wire::task::TaskStatus;
+use longshore_wire::{DecodeError, NodeId};
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+
+/// First byte of a log entry of edits.
+pub(crate) const EDITS: u8 = 2;
+
+/// One change of the state. Stored in the Raft log.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Edit {
+    /// Runs a command without deduplication.
+    Run {
+        /// The proposer's clock.
+        now_ms: u64,
+        /// Bytes that a transaction may read.
+        room: usize,
+        /// The command.
+        command: Box<Command>,
+    },
+    /// Inserts or replaces an encoded snapshot record.
+    Put(#[serde(with = "serde_bytes")] Vec<u8>),
+    /// Sets the last number that was handed out as a revision or lease id.
+    Stamp(u64),
+    /// Sets the reported status of an instance's task on a worker.
+    Status(String, NodeId, Option<TaskStatus>),
+    /// Marks an instance's tasks on these workers as ending.
+    Unassign(String, Vec<NodeId>),
+    /// Removes an instance's task on a worker.
+    RemoveTask(String, NodeId),
+    /// Removes a version of an app.
+    RemoveVersion(String, u32),
+    /// Removes an app and its instances, which have no tasks.
+    RemoveApp(String),
+}
+
+/// Encodes the edits of one log entry.
+pub fn pack_edits(edits: &[Edit]) -> Vec<u8> {
+    let mut bytes = vec![EDITS];
+    longshore_wire::encode_into(&mut bytes, &edits);
+    bytes
+}
+
+impl State {
+    /// Applies one edit of the log entry `index`.
+    ///
+    /// # Errors
+    /// When it holds a record that cannot be read.
+    pub fn edit(&mut self, index: u64, edit: &Edit) -> Result<Outcome, DecodeError> {
+        match edit {
+            Edit::Run { now_ms, room, command } => {
+                return Ok(self.execute(At { index, now_ms: *now_ms, room: *room }, command));
+            }
+            Edit::Put(bytes) => record::restore(self, longshore_wire::decode(bytes)?),
+            Edit::Stamp(stamp) => self.stamp = *stamp,
+            Edit::Status(instance, node, status) => {
+                self.change_task(instance, *node, |task| task.status.clone_from(status))
+            }
+            Edit::Unassign(instance, nodes) => {
+                nodes.iter().for_each(|node| self.change_task(instance, *node, |task| task.assigned = false));
+            }
+            Edit::RemoveTask(instance, node) => self.remove_task(instance, *node),
+            Edit::RemoveVersion(app, version) => {
+                if let Some(app) = self.apps.get_mut(app) {
+                    Arc::make_mut(app).versions.remove(version);
+                }
+            }
+            Edit::RemoveApp(app) => {
+                self.instances = self.instances.clone().into_iter().filter(|(_, each)| each.app != *app).collect();
+                self.apps.remove(app);
+            }
+        }
+        Ok(Ok(Reply::Done))
+    }
+
+    /// Computes the derived fields. Call it once, after all records of a snapshot were put into an empty state.
+    pub fn finish_records(&mut self) {
+        record::finish(self);
+    }
+
+    pub(crate) fn apply_edits(&mut self, index: u64, body: &[u8]) -> Result<(), DecodeError> {
+        self.applied = index;
+        // Edits leave no outcomes, so a retry of one of their requests, which has `since` 0, must be refused.
+        self.memory = Arc::new(self.memory.forgotten_up_to(1));
+        longshore_wire::decode::<Vec<Edit>>(body)?.iter().try_for_each(|edit| self.edit(index, edit).map(drop))
+    }
+}
