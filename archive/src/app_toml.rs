@@ -157,6 +157,18 @@ impl Source<'_> {
         convert(raw.get_ref()).map(Some).ok_or_else(wrong)
     }
 
+    /// The same with a parser that names the cause.
+    fn parsed<V>(
+        &self,
+        raw: Option<Spanned<String>>,
+        expected: &str,
+        parse: impl FnOnce(&str) -> Result<V, String>,
+    ) -> Result<Option<V>, ArchiveError> {
+        let Some(raw) = raw else { return Ok(None) };
+        let wrong = |why| self.wrong(raw.span().start, format!("{:?} is not {expected}: {why}", raw.get_ref()));
+        parse(raw.get_ref()).map(Some).map_err(wrong)
+    }
+
     /// Workers of other makers offer runtimes of their own, so only a misspelled name is refused.
     fn runtime(&self, raw: Spanned<String>) -> Result<String, ArchiveError> {
         let name = raw.get_ref();
@@ -182,7 +194,10 @@ impl Source<'_> {
             let why = "with runtime \"docker\" a running task answers requests; remove this line";
             return Err(self.wrong(entry.span().start, why.to_owned()));
         }
-        let timeout_ms = self.value(raw.timeout, "a time such as \"10s\"", |text| millis(text).filter(|ms| *ms > 0))?;
+        let timeout_ms = self.parsed(raw.timeout, "a time such as \"10s\"", |text| match millis(text)? {
+            0 => Err("it must be at least 1ms".to_owned()),
+            millis => Ok(millis),
+        })?;
         Ok(RequestEntry { entry: self.entry(raw.entry)?, timeout_ms })
     }
 
@@ -191,7 +206,7 @@ impl Source<'_> {
         let cpu = |count: &f64| (0.01..=1024.0).contains(count).then(|| (count * 1000.0).round() as u32);
         let files = |count: &i64| (8..=1 << 20).contains(count).then(|| count.unsigned_abs());
         Ok(Limits {
-            memory: self.value(raw.memory, "a size such as \"256MiB\"", |text| size(text))?,
+            memory: self.parsed(raw.memory, "a size", longshore_input::size)?,
             cpu: self.value(raw.cpu, "a number of processors from 0.01 to 1024", cpu)?,
             open_files: self.value(raw.open_files, "a number from 8 to 1048576", files)?,
         })
@@ -223,22 +238,22 @@ impl Source<'_> {
                 return Err(self.wrong(at, why));
             }
         }
-        let ready = |text: &String| if text == "socket" { Some(Ready::Socket) } else { millis(text).map(Ready::After) };
+        let ready = |text: &str| if text == "socket" { Ok(Ready::Socket) } else { millis(text).map(Ready::After) };
         let word = |text: &String| (!text.is_empty() && !text.contains(' ')).then(|| text.clone());
         Ok(Flow {
             entry: self.entry(raw.entry)?,
             args,
             restart: raw.restart.policy,
             limits: self.limits(raw.limits)?,
-            ready: self.value(raw.ready, "\"socket\" or a time such as \"10s\"", ready)?.unwrap_or_default(),
+            ready: self.parsed(raw.ready, "\"socket\" or a time", ready)?.unwrap_or_default(),
             image: self.value(raw.image, "the name of an image or a file", word)?,
             user: self.value(raw.user, "the name of a user", word)?,
         })
     }
 }
 
-fn millis(text: &str) -> Option<u64> {
-    humantime::parse_duration(text).ok()?.as_millis().try_into().ok()
+fn millis(text: &str) -> Result<u64, String> {
+    longshore_input::duration(text)?.as_millis().try_into().map_err(|_| "it is too long".to_owned())
 }
 
 fn json(value: toml::Value) -> Result<Value, String> {
@@ -257,35 +272,9 @@ fn json(value: toml::Value) -> Result<Value, String> {
     })
 }
 
-/// Bytes, from a number with a unit. At least 1.
-fn size(text: &str) -> Option<u64> {
-    let digits = text.find(|letter: char| !letter.is_ascii_digit()).unwrap_or(text.len());
-    let (number, unit) = text.split_at(digits);
-    let factor: u64 = match unit.trim() {
-        "B" => 1,
-        "kB" | "KB" => 1000,
-        "MB" => 1_000_000,
-        "GB" => 1_000_000_000,
-        "KiB" => 1 << 10,
-        "MiB" => 1 << 20,
-        "GiB" => 1 << 30,
-        _ => return None,
-    };
-    number.parse::<u64>().ok()?.checked_mul(factor).filter(|bytes| *bytes > 0)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_size_needs_a_unit() {
-        assert_eq!(size("256MiB"), Some(256 << 20));
-        assert_eq!(size("1 GB"), Some(1_000_000_000));
-        for wrong in ["256", "MiB", "-1MiB", "0B", "1mib", "99999999999999999999GiB", ""] {
-            assert_eq!(size(wrong), None, "{wrong}");
-        }
-    }
 
     #[test]
     fn a_complete_file_is_read() {
@@ -323,6 +312,7 @@ mod tests {
             ("[flows.main]\nentry = [\"x\"]\nready = \"soon\"\n", 3, "flows.main.ready: \"soon\" is not"),
             ("[flows.main]\nentry = [\"x\"]\nlimits = { cpu = 0 }\n", 3, "flows.main.limits.cpu: "),
             ("\n[flows.main]\n", 2, "flows.main: entry is missing"),
+            ("[requests.a]\ntimeout = \"20M\"\n", 2, "ambiguous"),
             ("[flows.main]\nimage = \"x\"\n", 2, "needs runtime"),
             ("runtime = \"docker\"\n[flows.main]\n", 2, "image is missing"),
             ("runtime = \"doker\"\n", 1, "did you mean 'docker'?"),
