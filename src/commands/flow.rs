@@ -1,6 +1,8 @@
 //! `longshore flow`: instances of flows.
 
+mod arguments;
 mod wait;
+mod warnings;
 
 use super::{Remote, items, task};
 use crate::args::flow::{Change, Flow, Instance, Start, Waves};
@@ -9,7 +11,8 @@ use crate::error::{Exit, Failed};
 use crate::output::{self, Table, cell};
 use longshore_wire::task::TaskState;
 use serde::Deserialize as _;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
+use warnings::warnings;
 
 pub(crate) async fn flow(remote: &Remote, args: Flow) -> anyhow::Result<()> {
     match args {
@@ -17,6 +20,9 @@ pub(crate) async fn flow(remote: &Remote, args: Flow) -> anyhow::Result<()> {
         Flow::Start(args) => {
             let mut instance = start(&remote.client, &args).await?;
             say_lease(&instance);
+            for (heading, warning) in warnings(&instance) {
+                output::say(&format!("{heading}: {warning}"));
+            }
             if let Some(pending) = pending(&instance).filter(|pending| pending.contains("no worker")) {
                 output::say(&format!("pending: {pending}"));
             }
@@ -91,7 +97,11 @@ pub(super) async fn upgrade_all(client: &Client, deployed: &Value, waves: &Waves
     for instance in instances {
         let (name, tasks) = (text(&instance["instance"]), items(&instance["tasks"]));
         let has_worked = !tasks.is_empty() || instance["completed"] != 0;
-        if has_worked && tasks.iter().all(|task| task["state"] == "complete") {
+        // After a failed upgrade, complete tasks may be a service that has exited.
+        if has_worked
+            && instance["upgrade"]["state"] != "failed"
+            && tasks.iter().all(|task| task["state"] == "complete")
+        {
             output::say(&format!(
                 "{name} is complete and stays so; `longshore flow upgrade {name}` would run it again"
             ));
@@ -132,6 +142,9 @@ fn plan(instance: &Value) -> anyhow::Result<()> {
     if let Some(pending) = pending(instance) {
         output::line(&format!("pending: {pending}"))?;
     }
+    for (heading, warning) in warnings(instance) {
+        output::line(&format!("{heading}: {warning}"))?;
+    }
     say_lease(instance);
     output::say("dry run: nothing was started");
     Ok(())
@@ -145,10 +158,7 @@ fn said(instance: &Value, what: &str) -> anyhow::Result<()> {
 /// Starts a flow.
 pub(crate) async fn start(client: &Client, args: &Start) -> anyhow::Result<Value> {
     let (app, flow) = args.flow.split_once('/').unwrap_or((&args.flow, "main"));
-    let given: Map<String, Value> = args.args.iter().map(|(key, value)| (key.clone(), argument(value))).collect();
-    if given.len() != args.args.len() {
-        return Err(Failed::usage("--arg: the same key is given twice").into());
-    }
+    let given = arguments::resolve(client, app, flow, args).await?;
     let wish = json!({
         "instance": args.name,
         "version": args.app_version,
@@ -160,11 +170,6 @@ pub(crate) async fn start(client: &Client, args: &Start) -> anyhow::Result<Value
         "dry_run": args.dry_run,
     });
     client.json(Call::post(path("/v1/apps/{}/flows/{}", &[app, flow]), &wish)).await
-}
-
-/// `5` is a number; `hello` and `"5"` are text.
-fn argument(text: &str) -> Value {
-    serde_json::from_str(text).unwrap_or_else(|_| Value::String(text.to_owned()))
 }
 
 /// The state in a task's record.
@@ -205,22 +210,10 @@ fn show(remote: &Remote, instance: &Value) -> anyhow::Result<()> {
     let plain = ["instance", "app", "version", "flow", "on", "where", "when_lost", "args", "wanted"];
     let upgrade = instance["upgrade"].is_object().then(|| ("upgrade", wait::progress(&instance["upgrade"])));
     let more = [Some(("tasks", task::summary(instance))), upgrade, pending(instance).map(|why| ("pending", why))];
-    for (name, value) in plain.map(|name| (name, text(&instance[name]))).into_iter().chain(more.into_iter().flatten()) {
+    let more = more.into_iter().flatten().chain(warnings(instance));
+    for (name, value) in plain.map(|name| (name, text(&instance[name]))).into_iter().chain(more) {
         output::line(&format!("{name:<9}  {value}"))?;
     }
     output::line("")?;
     task::table(remote, items(&instance["tasks"]))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn arguments_are_json_or_text() {
-        assert_eq!(argument("5"), json!(5));
-        assert_eq!(argument("\"5\""), json!("5"));
-        assert_eq!(argument("hello world"), json!("hello world"));
-        assert_eq!(argument(""), json!(""));
-    }
 }

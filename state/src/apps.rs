@@ -37,7 +37,8 @@ impl State {
         let version = newest.map_or(1, |newest| newest.version + 1);
         let mut app = known.cloned().unwrap_or_else(|| App { name: name.clone(), versions: Default::default() });
         let manifest = Arc::new(manifest.clone());
-        app.versions.insert(version, AppVersion { version, manifest, digest, size, installed_ms: at.now_ms });
+        app.versions
+            .insert(version, AppVersion { version, manifest, digest, size, installed_ms: at.now_ms, warning: None });
         self.apps.insert(name.clone(), Arc::new(app));
         self.drop_versions(at, name)?;
         Ok(Reply::Installed { app: name.clone(), version })

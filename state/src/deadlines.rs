@@ -15,6 +15,7 @@ use std::collections::BTreeMap;
 
 /// A task of a wave is good when it has been ready for this many milliseconds, without a restart.
 const STEADY_MS: u64 = 10_000;
+const EXITED: &str = "exited with code 0, but the previous version kept running; a service must stay in the foreground, and a job can declare restart = \"never\"";
 
 /// Measures for how long things have been as they are.
 #[derive(Debug, Default)]
@@ -31,6 +32,7 @@ enum Fact {
     Closing(u64),
     InWave(u64, NodeId),
     Ready(u64, NodeId),
+    Steady(u64, NodeId),
 }
 
 impl Deadlines {
@@ -52,6 +54,19 @@ impl Deadlines {
         self.now_ms.saturating_sub(since)
     }
 
+    /// Whether a task has been ready for long enough, or had been when it completed.
+    fn is_steady(&mut self, task: &Task, is_ready: bool) -> bool {
+        let steady = Fact::Steady(task.revision, task.node);
+        let holds = match task.state() {
+            TaskState::Complete => self.before.contains_key(&steady),
+            _ => is_ready && self.age(Fact::Ready(task.revision, task.node)) >= STEADY_MS,
+        };
+        if holds {
+            self.age(steady);
+        }
+        holds
+    }
+
     /// The result of the present wave, once it is known. Workers that are away do not count, unless the version may be why they are.
     fn judge(&mut self, state: &State, instance: &Instance, rollout: &Rollout) -> Option<WaveResult> {
         if state.upgrade_waits(instance, rollout).is_some() {
@@ -64,6 +79,7 @@ impl Deadlines {
         let wave_revision = rollout.wave_revision;
         let mut result = WaveResult { instance: instance.name.clone(), wave_revision, ..WaveResult::default() };
         let (mut is_open, mut vanished) = (false, None);
+        let must_keep_running = state.must_keep_running(instance, rollout);
         for task in state.tasks_of_instance(&instance.name) {
             if !task.is_wanted() || task.revision < wave_revision || task.version != rollout.to {
                 continue;
@@ -73,12 +89,15 @@ impl Deadlines {
             };
             let is_late = self.age(Fact::InWave(task.revision, node.id)) >= deadline_ms;
             let is_ready = task.state() == TaskState::Running && state.node_state(node) != NodeState::Connecting;
-            if let Some(why) = failure(task, (is_late && !node.is_away()).then_some(deadline_ms)) {
+            let is_steady = self.is_steady(task, is_ready && !node.is_away());
+            let exited =
+                (must_keep_running && !is_steady && task.state() == TaskState::Complete).then(|| EXITED.to_owned());
+            if let Some(why) = failure(task, (is_late && !node.is_away()).then_some(deadline_ms)).or(exited) {
                 result.failures += 1;
                 result.reason = Some(format!("task {} on '{}' {why}", task.id, node.name));
             } else if node.is_away() && !task.is_done() {
                 vanished = Some((node, is_late));
-            } else if task.is_done() || (is_ready && self.age(Fact::Ready(task.revision, node.id)) >= STEADY_MS) {
+            } else if task.is_done() || is_steady {
                 result.good += 1;
             } else {
                 is_open = true;

@@ -8,6 +8,7 @@ use crate::selector::Selector;
 use crate::spec::{InstanceSpec, On, WhenLost};
 use crate::tasks::Task;
 use longshore_wire::app::{Flow, check_name};
+use longshore_wire::level::DURABLE_WORKERS;
 use longshore_wire::task::TaskSpec;
 use longshore_wire::{Code, Failure, NodeId};
 use serde_json::Value;
@@ -22,6 +23,9 @@ impl State {
     pub(crate) fn start_instance(&mut self, at: At, spec: &InstanceSpec) -> Outcome {
         let (name, invalid) = (&spec.instance, |message: String| Failure::new(Code::Invalid, message));
         check_name("instance", name).map_err(invalid)?;
+        if self.level() < DURABLE_WORKERS {
+            Selector::check_original(&spec.selector)?;
+        }
         Selector::parse_for_flow(&spec.selector)?;
         let app = self.app(&spec.app).ok_or_else(|| app_not_found(&spec.app))?;
         let missing = || format!("the app '{0}' does not have this version; see `longshore app show {0}`", spec.app);

@@ -9,12 +9,14 @@
 mod apps;
 mod assign;
 mod command;
+mod coverage;
 mod credentials;
 mod deadlines;
 mod exclusive;
 mod instances;
 mod kv;
 mod level;
+mod lookup;
 mod machine;
 mod memory;
 mod own_secrets;
@@ -38,6 +40,7 @@ mod wishes;
 
 pub use assign::{Assignment, Move};
 pub use command::{Command, ControlNode, Holder, Outcome, Proposal, Reply, WorkerNode};
+pub use coverage::{Shortages, SkipReason};
 pub use credentials::{Credential, MAX_CREDENTIALS, MAX_VALID, StoredSecret, not_its_holder};
 pub use deadlines::Deadlines;
 pub use kv::{KV_QUOTA, KvGap, KvRecord, Lease, MAX_TTL_MS, MIN_TTL_MS, check_txn};
@@ -49,7 +52,7 @@ pub use record::{App, AppVersion, CloneAlarm, Closing, Cluster, Instance, Node, 
 pub use refound::Counts;
 pub use registry::{SHORT_ID_RESERVED, WORKERS_PER_CREDENTIAL};
 pub use ring::Ring;
-pub use rollout::{Rollout, RolloutState, WaveResult};
+pub use rollout::{Rollout, RolloutState, VersionWarning, WaveResult};
 pub use roster::{Change, LeaveReason, NodeView, Roster};
 pub use selector::Selector;
 pub use shown::TaskView;

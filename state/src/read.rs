@@ -8,12 +8,9 @@ use crate::ring::Ring;
 use crate::tasks::Task;
 use imbl::ordmap::DiffItem;
 use longshore_wire::kv::KvEntry;
-use longshore_wire::{Code, Digest, Epoch, Failure, NodeId, ShortId, Slot, TaskId};
+use longshore_wire::{Digest, Epoch, NodeId, ShortId, Slot, TaskId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-
-/// How many candidates an ambiguity names.
-const SHOWN_CANDIDATES: usize = 5;
 
 impl State {
     /// Index of the last log entry applied; 0 before the first.
@@ -71,35 +68,6 @@ impl State {
         let name = name.to_owned();
         let from = self.names.range((name.clone(), NodeId::default())..);
         from.take_while(move |(known, _)| *known == name).filter_map(move |(_, id)| self.node(*id))
-    }
-
-    /// The node that an operator means: its name, its node id, its short id, or a prefix of its node id.
-    ///
-    /// A number is never taken for a prefix: `1`, a removed node, must not mean node 12.
-    ///
-    /// # Errors
-    /// [`Code::NotFound`] when there is none, [`Code::Conflict`] with the candidates when there are several.
-    pub fn find_node(&self, text: &str) -> Result<&Node, Failure> {
-        let id = text.to_ascii_uppercase();
-        let by_id = id.parse::<NodeId>().ok().filter(|known| known.to_string() == id);
-        let short_id = text.parse().ok().map(ShortId).filter(|known| known.to_string() == text);
-        let by_short_id = short_id.and_then(|short_id| self.short_ids.get(&short_id).copied());
-        let by_name = self.named(text).map(|node| node.id);
-        let exact: BTreeSet<NodeId> = by_name.chain(by_id).chain(by_short_id).collect();
-        let mut found: Vec<&Node> = exact.into_iter().filter_map(|id| self.node(id)).collect();
-        if found.is_empty() {
-            // OpenSSH writes the names of hosts in small letters.
-            found = self.nodes().filter(|node| node.name.eq_ignore_ascii_case(text)).collect();
-        }
-        let number = !text.starts_with('0') && text.bytes().all(|byte| byte.is_ascii_digit());
-        if found.is_empty() && !number {
-            found = self.nodes().filter(|node| node.id.to_string().starts_with(&id)).collect();
-        }
-        match found.as_slice() {
-            [node] => Ok(node),
-            [] => Err(Failure::new(Code::NotFound, format!("no node '{text}'; see `longshore node list`"))),
-            several => Err(ambiguous(text, several)),
-        }
     }
 
     /// The ring.
@@ -255,17 +223,4 @@ pub(crate) fn key<'a, K, V>(item: &DiffItem<'a, 'a, K, V>) -> &'a K {
     match item {
         DiffItem::Add(key, _) | DiffItem::Remove(key, _) | DiffItem::Update { old: (key, _), .. } => key,
     }
-}
-
-fn ambiguous(text: &str, candidates: &[&Node]) -> Failure {
-    let shown: Vec<String> = candidates
-        .iter()
-        .take(SHOWN_CANDIDATES)
-        .map(|node| format!("{} (short id {}, {})", node.name, node.short_id, node.id))
-        .collect();
-    let more = match candidates.len().saturating_sub(SHOWN_CANDIDATES) {
-        0 => String::new(),
-        rest => format!(" and {rest} more"),
-    };
-    Failure::new(Code::Conflict, format!("'{text}' can mean several nodes: {}{more}", shown.join(", ")))
 }

@@ -1,7 +1,7 @@
 //! The records of the state, as readers see them.
 
 use crate::credentials::StoredSecret;
-use crate::rollout::Rollout;
+use crate::rollout::{Rollout, VersionWarning};
 use crate::spec::{On, WhenLost};
 use longshore_wire::app::Manifest;
 use longshore_wire::task::{NodeState, WantedState};
@@ -197,6 +197,9 @@ pub struct AppVersion {
     pub size: u64,
     /// When it was installed, in Unix milliseconds.
     pub installed_ms: u64,
+    /// Set when it has failed in an upgrade or was rolled back.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warning: Option<VersionWarning>,
 }
 
 /// What an operator wants of an instance.

@@ -3,6 +3,10 @@
 //! The instance keeps its old version until the last wave is good. So new tasks, and workers that come back, get a version that
 //! is known to work.
 
+mod verdict;
+
+pub use verdict::VersionWarning;
+
 use crate::command::{Outcome, Reply};
 use crate::instances::missing_args;
 use crate::machine::{At, State};
@@ -22,6 +26,9 @@ pub struct Rollout {
     pub(crate) first: u64,
     /// Whether it is a rollback. Its repeat must not undo it.
     pub(crate) goes_back: bool,
+    /// Whether the tasks that it replaces kept running, unlike those of a job.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) service: bool,
     /// The version that the tasks get.
     pub to: u32,
     /// How.
@@ -120,11 +127,14 @@ impl State {
         }
         self.check_version(instance, to)?;
         let first = instance.unfinished().map(|last| last.first);
+        let (service, before) = (self.replaces_service(instance), instance.clone());
+        self.note_rollback(&before, to);
         let (revision, state) = (self.next_stamp(at), RolloutState::Running);
         let rollout = Rollout {
             revision,
             first: first.unwrap_or(revision),
             goes_back: target == Target::Back,
+            service,
             to,
             options,
             state,
@@ -191,6 +201,7 @@ impl State {
             instance.previous = Some(std::mem::replace(&mut instance.version, rollout.to));
             (instance.completed, instance.completed_partitions) = Default::default();
         }
+        self.note_result(&instance.app, &rollout);
         self.change_instance(name, |stored| *stored = Instance { rollout: Some(rollout), ..instance });
         Ok(Reply::Done)
     }
@@ -212,7 +223,9 @@ impl State {
 
     /// The workers of the next wave. Tasks that do not work anyway come first.
     fn next_wave(&self, instance: &Instance, rollout: &Rollout) -> Vec<NodeId> {
-        let works = |task: &Task| matches!(task.state(), TaskState::Running | TaskState::Complete);
+        let may_complete = !(rollout.service && self.must_keep_running(instance, rollout));
+        let works =
+            |task: &Task| task.state() == TaskState::Running || (may_complete && task.state() == TaskState::Complete);
         // An earlier upgrade to the same version has failed here: that must not pass for a success now.
         let failed_before = |task: &Task| {
             let is_good = works(task) && task.current().is_some_and(|status| status.restarts == 0);

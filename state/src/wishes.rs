@@ -52,9 +52,9 @@ impl State {
         Ok(Reply::Done)
     }
 
-    /// Other workers with the name of this one. Names are for people, who cannot tell such workers apart.
+    /// Workers on other machines with the name of this node. Names are for people, who cannot tell such workers apart.
     pub fn same_name(&self, node: &Node) -> impl Iterator<Item = &Node> {
-        let id = node.id;
-        self.named(&node.name).filter(move |other| other.id != id && other.is_worker())
+        let own = [Some(node.id), self.other_role(node).map(|other| other.id)];
+        self.named(&node.name).filter(move |other| !own.contains(&Some(other.id)) && other.is_worker())
     }
 }

@@ -78,10 +78,13 @@ fn summary(app: &App, newest: &AppVersion) -> Value {
 }
 
 fn version(version: &AppVersion) -> Value {
+    let args: Value = version.manifest.flows.iter().map(|(name, flow)| (name, json!(flow.args))).collect();
     json!({
         "version": version.version,
         "sha256": version.digest,
         "size": version.size,
         "installed": version.installed_ms,
+        "args": args,
+        "warning": version.warning,
     })
 }

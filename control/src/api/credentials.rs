@@ -63,7 +63,7 @@ pub(super) async fn create(api: Api, body: Bytes) -> Answer {
 
 /// The node that an operator means: a registered one, else the one that will have this name.
 fn holder(state: &State, role: Role, text: &str) -> Result<Holder, Problem> {
-    match state.find_node(text) {
+    match state.find_node_as(text, role) {
         Ok(node) if node.roles.contains(&role) => Ok(Holder::Node(node.id)),
         Ok(node) => Err(Problem::invalid(format!("node '{}' is not a {role} node", node.name))),
         Err(failure) if failure.code != Code::NotFound => Err(failure.into()),

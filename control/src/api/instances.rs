@@ -9,7 +9,7 @@ use axum::response::IntoResponse;
 use bytes::Bytes;
 use longshore_http::Problem;
 use longshore_state::{
-    Command, Instance, InstanceSpec, Rollout, RolloutState, State, Target, UpgradeOptions, Wanted, WhenLost,
+    Command, Instance, InstanceSpec, Rollout, RolloutState, Selector, State, Target, UpgradeOptions, Wanted, WhenLost,
 };
 use longshore_wire::kv::Consistency;
 use longshore_wire::task::TaskState;
@@ -17,6 +17,9 @@ use longshore_wire::{Failure, Outcome};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
+
+/// Most skipped workers that are named for each reason; the rest are counted.
+const MAX_NAMED: usize = 10;
 
 /// Body of a start.
 #[derive(Debug, Deserialize)]
@@ -38,6 +41,7 @@ struct Start {
 
 pub(super) async fn start(api: Api, Path((app, flow)): Path<(String, String)>, body: Bytes) -> Answer {
     let Start { instance, version, args, on, selector, when_lost, paused, dry_run } = json(&body)?;
+    longshore_input::check_integers(&String::from_utf8_lossy(&body)).map_err(Problem::invalid)?;
     let instance = instance.unwrap_or_else(|| default_name(&app, &flow));
     let spec = InstanceSpec {
         instance: instance.clone(),
@@ -48,7 +52,7 @@ pub(super) async fn start(api: Api, Path((app, flow)): Path<(String, String)>, b
         on: parse("on", on)?.unwrap_or_default(),
         when_lost,
         paused,
-        selector: selector.unwrap_or_default(),
+        selector: Selector::parse(&selector.unwrap_or_default())?.to_string(),
     };
     if dry_run {
         let state = api.read(Consistency::Linearizable).await?.dry_run(&spec, now_ms())?;
@@ -151,11 +155,12 @@ async fn roll(api: &Context, instance: &str, wish: Upgrade, to: Target) -> Answe
 }
 
 fn progress(state: &State, instance: &Instance, rollout: &Rollout) -> Value {
-    let (mut tasks, mut ready, mut away) = (0, 0, 0);
+    let (mut tasks, mut ready, mut complete, mut away) = (0, 0, 0, 0);
     for (task, node) in state.placed(instance) {
         let works = task.is_done() || (task.state() == TaskState::Running && !node.is_away());
         tasks += 1;
         ready += usize::from(task.version == rollout.to && works);
+        complete += usize::from(task.version == rollout.to && task.state() == TaskState::Complete);
         away += usize::from(task.version != rollout.to && node.is_away());
     }
     json!({
@@ -165,11 +170,20 @@ fn progress(state: &State, instance: &Instance, rollout: &Rollout) -> Value {
         "wave": rollout.wave,
         "tasks": tasks,
         "ready": ready,
+        "complete": complete,
         "away": away,
         "failures": rollout.failures,
         "reason": rollout.reason,
         "waits": state.upgrade_waits(instance, rollout),
     })
+}
+
+fn skipped(state: &State, instance: &Instance) -> Value {
+    let groups = state.skipped(instance).into_iter().map(|(reason, nodes)| {
+        let names: Vec<&String> = nodes.iter().take(MAX_NAMED).map(|node| &node.name).collect();
+        json!({"reason": reason, "count": nodes.len(), "nodes": names})
+    });
+    groups.collect()
 }
 
 impl Context {
@@ -189,6 +203,9 @@ impl Context {
             "completed": instance.completed,
             "pending": unplaced.as_ref().map_or(0, |unplaced| unplaced.count),
             "reason": unplaced.map(|unplaced| unplaced.reason),
+            "runtime": state.runtime_of(instance),
+            "skipped": skipped(state, instance),
+            "version_warning": state.version_warning(instance),
             "wanted": instance.wanted.name(),
             "started": instance.started_ms,
             "tasks": self.tasks(state, state.tasks_of_instance(&instance.name)),

@@ -19,6 +19,7 @@ use longshore_wire::task::NodeState;
 use longshore_wire::{ClusterUri, Code, Failure, ShortId, TaskId};
 use serde::Deserialize;
 use serde_json::{Value, json};
+use std::cell::LazyCell;
 use std::collections::HashMap;
 
 /// Most tasks that an error names, and most nodes with the same name.
@@ -42,8 +43,12 @@ pub(super) async fn list(api: Api, Query(query): Query<ListQuery>) -> Answer {
     let selector = Selector::parse(&selector.unwrap_or_default())?;
     let state = api.read(consistency).await?;
     let machines = if machines { workers::machines(&api.proxies, &api.peers).await } else { HashMap::new() };
+    let shortages = LazyCell::new(|| state.shortages(now_ms()));
     let describe = |node: &Node| {
         let mut shown = api.describe(&state, node);
+        if state.is_drained(node) {
+            shown["stranded"] = json!(shortages.of(node));
+        }
         if let Some(NodeSummary { system, cpus, load, memory, disk, .. }) = machines.get(&node.id) {
             shown["machine"] =
                 json!({"system": system, "cpus": cpus, "load": load, "memory_used": memory, "disk_used": disk});
@@ -71,9 +76,26 @@ pub(super) struct RemoveQuery {
 
 pub(super) async fn remove(api: Api, Path(node): Path<String>, Query(query): Query<RemoveQuery>) -> Answer {
     let state = api.read(Consistency::Linearizable).await?;
-    let node = state.find_node(&node)?;
+    let machine = state.find_machine(&node)?;
+    let mut answer = Value::Null;
+    // Neither role is removed unless both can be. The answer describes the last one, the worker.
+    for node in &machine {
+        let left = check_removal(&state, node, &query)?;
+        answer = json!({"id": node.id, "name": node.name, "removed": true, "may_still_run": left});
+    }
+    for node in machine {
+        api.group.propose_one(Command::RemoveNode { node: node.id }).await?;
+    }
+    Ok(axum::Json(answer).into_response())
+}
+
+/// Checks that a node may be removed, and returns its tasks that may still run.
+fn check_removal<'a>(state: &'a State, node: &Node, query: &RemoveQuery) -> Result<Vec<&'a TaskId>, Problem> {
     if (node.is_control() && node.alive) || (node.is_worker() && !node.is_away()) {
-        let message = format!("node '{}' is connected and would register again at once; stop it first", node.name);
+        let mut message = format!("node '{}' is connected and would register again at once; stop it first", node.name);
+        if let Some(other) = state.other_role(node).filter(|other| state.node_state(other) == NodeState::NotConnected) {
+            message += &format!(", or remove only its disconnected role by the short id {}", other.short_id);
+        }
         return Err(Failure::new(Code::Conflict, message).into());
     }
     state.check_no_leases(node, now_ms())?;
@@ -88,9 +110,7 @@ pub(super) async fn remove(api: Api, Path(node): Path<String>, Query(query): Que
         );
         return Err(Failure::new(Code::Conflict, message).into());
     }
-    api.group.propose_one(Command::RemoveNode { node: node.id }).await?;
-    let answer = json!({"id": node.id, "name": node.name, "removed": true, "may_still_run": left});
-    Ok(axum::Json(answer).into_response())
+    Ok(left)
 }
 
 /// The first tasks, and how many more there are.
@@ -134,6 +154,13 @@ impl Context {
         }
     }
 
+    /// The other entry of a machine with both roles.
+    fn other_role(&self, state: &State, node: &Node) -> Option<Value> {
+        let other = state.other_role(node)?;
+        let shown = self.node_state(state, other).map_or_else(|| "unknown".to_owned(), |state| state.to_string());
+        Some(json!({"role": other.roles.first(), "id": other.id, "short_id": other.short_id, "state": shown}))
+    }
+
     fn describe(&self, state: &State, node: &Node) -> Value {
         let owned = if node.is_worker() { state.owner_of(node.id) } else { None };
         let owner_name = owned.and_then(|(owner, _)| state.node(owner)).map(|owner| &owner.name);
@@ -168,6 +195,7 @@ impl Context {
             "labels_set": node.set_labels,
             "labels_configured": node.labels,
             "same_name": same_name,
+            "other_role": self.other_role(state, node),
             "owner": owned.map(|(owner, _)| owner),
             "owner_name": owner_name,
             "epoch": owned.map(|(_, epoch)| epoch),

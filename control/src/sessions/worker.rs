@@ -9,6 +9,8 @@
 //!
 //! A session that its proxy does not use and that carries no stream is closed after a while, with the way to the owner.
 
+mod drain;
+
 use super::credentials::{bind, unseal};
 use crate::consensus::Group;
 use crate::lifecycle::Lifecycle;
@@ -24,8 +26,7 @@ use longshore_wire::credential::{NewSecret, OwnSecret};
 use longshore_wire::file::FileGet;
 use longshore_wire::info::{MAX_INFO, NodeSummary};
 use longshore_wire::peer::Tunnel;
-use longshore_wire::task::WantedState;
-use longshore_wire::worker::{Attach, AttachReply, Drain, Report, ReportReply, TaskKv};
+use longshore_wire::worker::{Attach, AttachReply, Report, ReportReply, TaskKv};
 use longshore_wire::{Code, Digest, Failure, NodeId, class, decode, encode};
 use serde::de::DeserializeOwned;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -129,15 +130,13 @@ impl Service for WorkerService {
                 }
                 None => request.reply(Err(not_attached())),
             },
-            class::DRAIN => match read::<Drain>(&request.body) {
-                Ok(_) if this.connection().is_none() => request.reply(Err(not_attached())),
-                Ok(Drain { grace_ms }) => {
-                    let (group, nodes) = (this.shared.attaching.group.clone(), vec![this.worker.node]);
-                    let command = Command::SetWanted { nodes, wanted: WantedState::Drained, grace_ms };
-                    request.spawn(async move { group.propose_one(command).await.map(|_| Bytes::new()) });
-                }
-                Err(failure) => request.reply(Err(failure)),
-            },
+            class::DRAIN | class::DRAIN_STATUS if this.connection().is_none() => request.reply(Err(not_attached())),
+            class::DRAIN => {
+                let drain = read(&request.body);
+                let (group, worker) = (this.shared.attaching.group.clone(), this.worker.node);
+                request.spawn(async move { drain::start(&group, worker, drain?).await });
+            }
+            class::DRAIN_STATUS => request.spawn(drain::status(this.shared.attaching.group.clone(), this.worker.node)),
             class::REMOVED_APPS => {
                 let removed = read(&request.body).and_then(|apps| this.removed_apps(apps));
                 request.reply(removed.map(|apps| encode(&apps).into()));

@@ -133,7 +133,12 @@ pub(super) fn progress(upgrade: &Value) -> String {
         "failed" => format!("version {to} stopped in wave {wave}"),
         _ => format!("version {to} is rolled out"),
     };
-    line += &format!(": {ready} of {tasks} tasks ready");
+    // The API counts complete tasks as ready.
+    let complete = upgrade["complete"].as_u64().unwrap_or_default();
+    line += &format!(": {} of {tasks} tasks ready", ready.as_u64().unwrap_or_default().saturating_sub(complete));
+    if complete != 0 {
+        line += &format!(", {complete} complete");
+    }
     if away != 0 && state != "failed" {
         line += &format!(", {away} follow when their workers connect");
     }

@@ -21,13 +21,13 @@ pub(super) async fn change(remote: &Remote, targets: &Targets, wish: &Value) -> 
     // Nothing changes unless all names are right.
     let mut nodes = Vec::new();
     for node in &targets.nodes {
-        nodes.push(remote.client.json(Call::get(path("/v1/nodes/{}", &[node]))).await?);
+        nodes.push((node, remote.client.json(Call::get(path("/v1/nodes/{}", &[node]))).await?));
     }
     // Control nodes first: they may refuse it.
-    nodes.sort_by_key(|node| items(&node["roles"]).contains(&"worker".into()));
+    nodes.sort_by_key(|(_, node)| items(&node["roles"]).contains(&"worker".into()));
     let mut changed = Vec::new();
-    for node in &nodes {
-        changed.push(patch(path("/v1/nodes/{}", &[&cell(&node["id"])])).await?);
+    for (name, _) in nodes {
+        changed.push(patch(path("/v1/nodes/{}", &[name])).await?);
     }
     Ok(Value::Array(changed))
 }

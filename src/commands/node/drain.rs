@@ -31,6 +31,7 @@ pub(super) async fn drain(remote: &Remote, args: &Drain) -> anyhow::Result<()> {
             said = line;
         }
         if progress.ending == 0 {
+            warn_of_stranded(&nodes);
             remote.print(&Value::Array(nodes), |_| {
                 output::say(&progress.to_string());
                 Ok(())
@@ -43,6 +44,20 @@ pub(super) async fn drain(remote: &Remote, args: &Drain) -> anyhow::Result<()> {
         }
         tokio::time::sleep(POLL).await;
     }
+}
+
+/// Names each instance that lacks a worker without these.
+fn warn_of_stranded(workers: &[Value]) {
+    let warning = |stranded: &Value| {
+        let [instance, reason] = ["instance", "reason"].map(|field| plain(&cell(&stranded[field])));
+        match stranded["remaining"].as_u64().unwrap_or_default() {
+            0 => format!("warning: {instance} now runs nowhere: {reason}"),
+            count => format!("warning: {instance} has too few tasks ({count} left): {reason}"),
+        }
+    };
+    let warnings: BTreeSet<String> =
+        workers.iter().flat_map(|worker| items(&worker["stranded"])).map(warning).collect();
+    warnings.iter().for_each(|warning| output::say(warning));
 }
 
 fn millis(time: Duration) -> u64 {
@@ -83,7 +98,7 @@ impl Progress {
         let mut progress = Self::default();
         for node in nodes {
             match node["state"].as_str() {
-                Some("stopped") => progress.done += 1,
+                Some("stopped") if node["tasks"] == 0 => progress.done += 1,
                 Some("not_connected" | "launching") => progress.away.push(plain(&cell(&node["name"]))),
                 _ => {
                     progress.ending += 1;
@@ -125,19 +140,31 @@ pub(crate) async fn drain_here(globals: &Globals, args: &DrainHere) -> anyhow::R
     let mut worker = client.json(Call::post(path, &json!({}))).await?;
     let until = Instant::now() + args.deadline + REST;
     let mut said = 0;
-    while worker["state"] != "stopped" {
+    // A worker of release 0.1.0 knows only its own state.
+    let status = if worker.get("committed").is_some() { "/v1/worker/drain" } else { "/v1/worker" };
+    while worker["state"] != "stopped" || worker["committed"] == false {
         let left = items(&worker["tasks"]).len();
         if left != said {
             output::say(&format!("{left} tasks left"));
             said = left;
         }
         if Instant::now() > until {
-            let why = format!("{left} tasks have not ended in time; the worker's log says more");
+            let why = match left {
+                0 => "no task runs here, but the cluster has not confirmed the drain; the worker's log says more"
+                    .to_owned(),
+                _ => format!("{left} tasks have not ended in time; the worker's log says more"),
+            };
             return Err(Failed::new(Exit::TimedOut, why).into());
         }
         tokio::time::sleep(POLL).await;
-        worker = client.json(Call::get("/v1/worker")).await?;
+        worker = client.json(Call::get(status)).await?;
     }
+    if worker["committed"].is_null() {
+        output::say(
+            "note: the worker or its control node is too old to confirm that the cluster has recorded the drain",
+        );
+    }
+    warn_of_stranded(std::slice::from_ref(&worker));
     if globals.format() == Format::Json {
         return output::json(&worker);
     }
@@ -152,7 +179,8 @@ mod tests {
 
     #[test]
     fn a_worker_that_is_away_is_not_drained() {
-        let node = |name: &str, state: &str| json!({"name": name, "state": state, "tasks": 2});
+        let node = |name: &str, state: &str| json!({"name": name, "state": state, "tasks": if state == "stopped" { 0 } else { 2 }});
+        assert_eq!(Progress::of(&[json!({"state": "stopped", "tasks": 1})]).ending, 1, "its end is not committed");
         let busy = Progress::of(&[node("a", "stopped"), node("b", "stopping"), node("c", "connecting")]);
         assert_eq!(busy.to_string(), "1 of 3 workers drained, 4 tasks left");
         let away = Progress::of(&[node("a", "stopped"), node("b", "not_connected")]);

@@ -3,9 +3,10 @@
 use crate::assign::Assignment;
 use crate::command::{Command, ControlNode, WorkerNode};
 use crate::rollout::WaveResult;
+use crate::selector::Selector;
 use crate::spec::{InstanceSpec, UpgradeOptions};
 use crate::tokens::Token;
-use longshore_wire::level::{FIRST, FLEET, WORKER_LEVELS};
+use longshore_wire::level::{DURABLE_WORKERS, FIRST, FLEET, WORKER_LEVELS};
 
 impl Command {
     /// The feature level that the command needs.
@@ -32,10 +33,16 @@ impl Command {
                 flow: _,
                 args: _,
                 on: _,
-                selector: _,
+                selector,
                 when_lost: _,
                 paused: _,
-            }) => FIRST,
+            }) => {
+                if Selector::is_extended(selector) {
+                    DURABLE_WORKERS
+                } else {
+                    FIRST
+                }
+            }
             Self::InitCluster { cluster_id: _, name: _, verifiers: _ }
             | Self::RegisterControl(ControlNode { node: _, name: _, boot: _, addresses: _, release: _, level: _ })
             | Self::RegisterWorker(WorkerNode {

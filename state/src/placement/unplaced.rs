@@ -6,6 +6,8 @@ use crate::record::{Instance, Node};
 use crate::spec::On;
 use crate::tasks::Task;
 
+const BEING_PLACED: &str = "workers are being chosen";
+
 /// Work that waits for a task.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Unplaced {
@@ -13,6 +15,13 @@ pub struct Unplaced {
     pub count: usize,
     /// Why.
     pub reason: String,
+}
+
+impl Unplaced {
+    /// Whether the work gets a worker in a moment.
+    pub(crate) fn is_being_placed(&self) -> bool {
+        self.reason == BEING_PLACED
+    }
 }
 
 impl State {
@@ -40,7 +49,7 @@ impl State {
         };
         let reason = match tasks().find(is_in_the_way) {
             Some(task) => self.waits_for(task, now_ms)?,
-            None if free().any(|node| needs.level <= node.known_level()) => "workers are being chosen".to_owned(),
+            None if free().any(|node| needs.level <= node.known_level()) => BEING_PLACED.to_owned(),
             None => match free().next() {
                 Some(old) => {
                     format!("the app needs feature level {}; upgrade this worker: '{}'", needs.level, old.name)

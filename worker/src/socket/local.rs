@@ -5,14 +5,20 @@ use crate::status::Status;
 use axum::Router;
 use axum::extract::{Query, State};
 use axum::middleware::map_response;
-use axum::routing::{get, post};
+use axum::routing::get;
 use longshore_http::{Problem, problem_from};
+use longshore_wire::drain::DrainStatus;
 use longshore_wire::task::{NodeState, TaskStatus};
 use longshore_wire::worker::Drain;
-use longshore_wire::{Code, Failure, NodeId, TaskId, class, encode};
+use longshore_wire::{Code, Failure, NodeId, TaskId, class, decode, encode};
 use serde::Deserialize;
 use serde_json::{Value, json};
+use std::time::Duration;
 use tokio::sync::watch;
+use tokio::time::timeout;
+
+/// Time for the owner to confirm a drain. The caller asks again until its own deadline.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What the handlers know.
 #[derive(Clone)]
@@ -35,7 +41,7 @@ struct Deadline {
 pub(super) fn router(worker: LocalWorker) -> Router {
     Router::new()
         .route("/v1/worker", get(describe))
-        .route("/v1/worker/drain", post(drain))
+        .route("/v1/worker/drain", get(drain_status).post(drain))
         .fallback(async || Problem::from(Failure::new(Code::NotFound, "the worker's socket has no such path")))
         .method_not_allowed_fallback(async || Problem::method_not_allowed())
         .layer(map_response(problem_from))
@@ -51,7 +57,23 @@ async fn drain(
     Query(Deadline { deadline_ms }): Query<Deadline>,
 ) -> Result<axum::Json<Value>, Problem> {
     worker.uplink.ask(class::DRAIN, encode(&Drain { grace_ms: deadline_ms })).await?;
-    Ok(axum::Json(worker.describe()))
+    Ok(drain_status(State(worker)).await)
+}
+
+/// The worker, and whether the cluster has committed its drain: `null` if the owner's release cannot tell.
+async fn drain_status(State(worker): State<LocalWorker>) -> axum::Json<Value> {
+    let mut answer = worker.describe();
+    let mut status = Some(DrainStatus::default());
+    if answer["state"] == "stopped" {
+        match timeout(CONFIRM_TIMEOUT, worker.uplink.ask(class::DRAIN_STATUS, Vec::new())).await {
+            Ok(Ok(reply)) => status = decode(&reply).ok(),
+            Ok(Err(failure)) if failure.code == Code::Unsupported => status = None,
+            Ok(Err(_)) | Err(_) => (),
+        }
+    }
+    answer["committed"] = json!(status.as_ref().map(|status| status.committed));
+    answer["stranded"] = json!(status.unwrap_or_default().stranded);
+    axum::Json(answer)
 }
 
 impl LocalWorker {

@@ -12,6 +12,7 @@ use longshore_wire::task::WantedState;
 use longshore_wire::{Code, Failure, Labels, NodeId};
 use serde::Deserialize;
 use serde_json::Value;
+use serde_json::value::RawValue;
 use std::collections::BTreeMap;
 
 /// Body of a change. What is absent stays.
@@ -21,20 +22,22 @@ struct Change {
     state: Option<WantedState>,
     /// How long tasks may take to end on a worker that is drained.
     deadline_ms: Option<u64>,
-    /// Names and values; `true` for a label without value, `null` takes it away.
+    /// Names and values; `true` for a label without value, `null` takes it away. Raw, so that `4.20` keeps its digits.
     #[serde(default)]
-    labels: BTreeMap<String, Value>,
+    labels: BTreeMap<String, Box<RawValue>>,
 }
 
-pub(in crate::api) async fn change(api: Api, Path(node): Path<String>, body: Bytes) -> Answer {
+pub(in crate::api) async fn change(api: Api, Path(name): Path<String>, body: Bytes) -> Answer {
     let change: Change = json(&body)?;
     let state = api.read(Consistency::Linearizable).await?;
-    let node = state.find_node(&node)?;
+    let node = state.find_node(&name)?;
     if change.state.is_some() && !node.is_worker() {
         let message = format!("'{}' is a control node and runs no tasks; only workers have such a state", node.name);
         return Err(Failure::new(Code::Invalid, message).into());
     }
-    change.carry_out(&api, vec![node.id]).await?;
+    // Labels describe the machine, so a name sets them on both of its roles.
+    let other = state.other_role(node).filter(|other| other.name.eq_ignore_ascii_case(&name));
+    change.carry_out(&api, other.into_iter().chain([node]).map(|node| node.id).collect()).await?;
     let state = api.read_after_write().await;
     let node = state.node(node.id).ok_or_else(|| Failure::new(Code::NotFound, "the node was removed meanwhile"))?;
     Ok(axum::Json(api.describe(&state, node)).into_response())
@@ -82,7 +85,8 @@ impl Change {
     /// The labels to set, and the names of those to take away.
     fn labels(&self) -> Result<(Labels, Vec<String>), Problem> {
         let (mut set, mut removed) = (Labels::default(), Vec::new());
-        for (name, value) in &self.labels {
+        for (name, raw) in &self.labels {
+            let value = raw.get().parse().map_err(|error| Problem::invalid(format!("labels: {name}: {error}")))?;
             let label = match value {
                 Value::Null => {
                     removed.push(name.clone());
@@ -90,7 +94,7 @@ impl Change {
                 }
                 Value::Bool(true) => name.clone(),
                 Value::String(value) => format!("{name}={value}"),
-                Value::Number(value) => format!("{name}={value}"),
+                Value::Number(_) => format!("{name}={raw}"),
                 other => return Err(Problem::invalid(format!("labels: {name}: {other} is no value of a label"))),
             };
             let label: Labels = label.parse().map_err(|error| Problem::invalid(format!("labels: {error}")))?;
@@ -111,6 +115,12 @@ mod tests {
     fn labels(labels: Value) -> Result<(String, Vec<String>), String> {
         let change: Change = serde_json::from_value(json!({"labels": labels})).unwrap();
         change.labels().map(|(set, removed)| (set.to_string(), removed)).map_err(|problem| format!("{problem:?}"))
+    }
+
+    #[test]
+    fn a_number_keeps_its_digits() {
+        let change: Change = serde_json::from_str(r#"{"labels": {"fw": 4.20, "sim": 89310410106543789301}}"#).unwrap();
+        assert_eq!(change.labels().unwrap().0.to_string(), "fw=4.20, sim=89310410106543789301");
     }
 
     #[test]

@@ -1,0 +1,23 @@
+//! Answers a worker that drains itself.
+
+use crate::clock::now_ms;
+use crate::consensus::Group;
+use bytes::Bytes;
+use longshore_state::Command;
+use longshore_wire::drain::DrainStatus;
+use longshore_wire::task::WantedState;
+use longshore_wire::worker::Drain;
+use longshore_wire::{Failure, NodeId, encode};
+
+pub(super) async fn start(group: &Group, worker: NodeId, Drain { grace_ms }: Drain) -> Result<Bytes, Failure> {
+    let command = Command::SetWanted { nodes: vec![worker], wanted: WantedState::Drained, grace_ms };
+    group.propose_one(command).await.map(|_| Bytes::new())
+}
+
+pub(super) async fn status(group: Group, worker: NodeId) -> Result<Bytes, Failure> {
+    group.read_index().await?;
+    let state = group.state();
+    let drained = state.node(worker).filter(|node| state.is_drained(node));
+    let status = drained.map(|node| DrainStatus { committed: true, stranded: state.shortages(now_ms()).of(node) });
+    Ok(encode(&status.unwrap_or_default()).into())
+}
