@@ -80,6 +80,7 @@ pub(crate) struct Supervisor {
     context: Arc<Context>,
     sender: mpsc::Sender<Message>,
     statuses: watch::Receiver<Vec<TaskStatus>>,
+    exclusive: watch::Receiver<Vec<(TaskId, u64)>>,
 }
 
 /// A message to the actor.
@@ -119,10 +120,15 @@ impl Supervisor {
         let context = Arc::new(context);
         let actor = actor::Actor::start(Arc::clone(&context)).await?;
         let (statuses, exclusive) = (actor.statuses.subscribe(), actor.exclusive.subscribe());
-        background.spawn("leases", lease::renew(context.sockets.uplink().clone(), exclusive, sender.clone()));
+        background.spawn("leases", lease::renew(context.sockets.uplink().clone(), exclusive.clone(), sender.clone()));
         background.spawn("janitor", janitor::run(Arc::clone(&context), sender.clone()));
         background.spawn("supervisor", actor.run(messages));
-        Ok(Self { context, sender, statuses })
+        Ok(Self { context, sender, statuses, exclusive })
+    }
+
+    /// Whether a task here needs a lease.
+    pub(crate) fn has_leases(&self) -> bool {
+        !self.exclusive.borrow().is_empty()
     }
 
     /// Follows the states of all tasks.

@@ -149,6 +149,11 @@ impl Worker {
         let _ = self.session.clone().wait_for(Result::is_ok).await;
     }
 
+    /// Whether tasks lose their leases if this worker is down for long.
+    pub fn sustains_leases(&self) -> bool {
+        self.supervisor.has_leases()
+    }
+
     /// Lets the tasks run on when the worker stops, whatever [`Options::on_stop`] says: another process takes over.
     pub const fn keep_tasks(&mut self) {
         self.on_stop = OnStop::KeepTasks;

@@ -3,7 +3,6 @@
 mod task;
 
 use super::clock::{boot_ms, millis};
-use super::guard::{Deadlines, Wish};
 use super::janitor::Garbage;
 use super::machine::{Action, Machine};
 use super::process::kill_all_of;
@@ -19,7 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use task::{Runs, Task};
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 /// Longest time for a task to end after SIGTERM: 30 days, in milliseconds.
 const LONGEST_GRACE: u64 = 30 * 24 * 3600 * 1000;
@@ -44,9 +43,13 @@ impl Actor {
         let mut actor =
             Self { context, tasks: BTreeMap::new(), runs: Runs::new(), statuses, exclusive, stopping: None };
         for (id, machine) in records {
-            let Some(machine) = machine else {
-                actor.kill_unknown(&id).await;
-                continue;
+            let guard = actor.context.guard(&id);
+            let machine = match machine {
+                Some(machine) => machine,
+                None if check_task_id(&id) && guard.exists().await => {
+                    Machine::orphan(&id, guard.plan().as_ref(), boot_ms())
+                }
+                None => continue,
             };
             let mut task = Task::new(machine, &actor.context);
             task.adopt(&mut actor.runs).await;
@@ -54,17 +57,6 @@ impl Actor {
         }
         actor.publish();
         Ok(actor)
-    }
-
-    /// Ends the run of a task without a file. The owner would start it a second time.
-    async fn kill_unknown(&self, task: &TaskId) {
-        let guard = self.context.guard(task);
-        if guard.exists().await {
-            tracing::warn!(%task, "killing a task that this worker does not know");
-            let stop = Some(Deadlines { term: boot_ms(), kill: boot_ms() });
-            let (_wishes, wished) = watch::channel(Wish { stop, ..Wish::default() });
-            let _ = timeout(STOP_GRACE, guard.follow(None, wished, drop)).await;
-        }
     }
 
     /// Runs until it is dropped. Tasks run on.
@@ -195,6 +187,9 @@ impl Actor {
         });
         let before = task.machine.clone();
         task.machine.order(spec, boot_ms());
+        if before.is_orphan() {
+            task.reopen_socket();
+        }
         // A change counts only when it is on disk: a worker that starts again must not take back a partition that it gave up.
         task.save().await.map_err(|error| {
             task.machine = before;

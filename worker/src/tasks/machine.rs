@@ -9,15 +9,17 @@
 //!
 //! Times are milliseconds of [`super::clock`].
 
+mod orphan;
 mod run;
+mod stored;
 
 use super::guard::{Cause, End};
 use longshore_wire::task::{RestartPolicy, TaskSpec, TaskState, TaskStatus};
 use longshore_wire::worker::LEASE_TERM_MS;
 use run::Reason;
 pub(super) use run::{Activity, Run};
-use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
+pub(super) use stored::StoredTask;
 
 /// Pause before the first restart; doubles with each further failure.
 const FIRST_PAUSE: u64 = 1000;
@@ -37,8 +39,8 @@ pub(super) enum Action {
     Forget,
 }
 
-/// One task. Its serialized form is what a worker that starts again reads.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+/// One task.
+#[derive(Debug, Clone)]
 pub(super) struct Machine {
     /// The last one that was ordered. A run that is being replaced has an older one.
     spec: TaskSpec,
@@ -49,12 +51,13 @@ pub(super) struct Machine {
     /// The state that was last reported, and since when, in Unix milliseconds.
     since: Option<(TaskState, u64)>,
     /// When the last lease for this revision was asked for. A worker that starts again must ask again.
-    #[serde(skip)]
     lease: Option<u64>,
+    /// For an orphan: the revision whose order takes its process over.
+    adoptable: Option<u64>,
 }
 
 /// What has happened under one revision.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default)]
 struct History {
     /// It does not start again.
     result: Option<TaskState>,
@@ -68,16 +71,14 @@ struct History {
     exit_code: Option<i32>,
     message: Option<String>,
     /// The pause before the next start, and its end.
-    #[serde(skip)]
     pause: u64,
-    #[serde(skip)]
     next_start: u64,
 }
 
 impl Machine {
     /// A task that starts as soon as it may.
     pub(super) fn new(spec: TaskSpec) -> Self {
-        Self { spec, leaves: false, run: None, history: History::default(), since: None, lease: None }
+        Self { spec, leaves: false, run: None, history: History::default(), since: None, lease: None, adoptable: None }
     }
 
     /// A task whose revision was stopped before.
@@ -115,6 +116,7 @@ impl Machine {
 
     /// The owner orders a start. A higher revision replaces what runs; a repeat or a late order changes nothing.
     pub(super) fn order(&mut self, spec: TaskSpec, now: u64) {
+        self.adopt(&spec);
         if spec.revision > self.spec.revision {
             let mut run = self.run.take();
             run.iter_mut().for_each(|run| run.replace(Reason::Revision, now));
@@ -150,12 +152,13 @@ impl Machine {
 
     /// Time has passed, or something has happened.
     pub(super) fn tick(&mut self, activity: Activity, now: u64) -> Option<Action> {
+        let is_orphan = self.is_orphan();
         match &mut self.run {
             Some(run) => {
                 run.tick(activity, now);
                 None
             }
-            None if self.leaves => Some(Action::Forget),
+            None if self.leaves || is_orphan => Some(Action::Forget),
             None => {
                 let waits = self.spec.paused || self.lacks_lease(now) || now < self.history.next_start;
                 (!waits && !self.is_over()).then_some(Action::Start)

@@ -1,6 +1,6 @@
 //! A task's file, so that a worker that was killed finds the task again. Written before each step that must not be forgotten.
 
-use super::machine::Machine;
+use super::machine::{Machine, StoredTask};
 use crate::data_folder::{DataFolder, check_task_id, make_private, replace};
 use longshore_wire::{Epoch, TaskId};
 use serde::{Deserialize, Serialize};
@@ -16,13 +16,13 @@ const STOPPED: &str = "stopped.json";
 
 /// The file's content.
 #[derive(Serialize, Deserialize)]
-struct Record<T> {
+struct Record {
     format: u32,
-    task: T,
+    task: StoredTask,
 }
 
 pub(super) fn content(task: &Machine) -> io::Result<Vec<u8>> {
-    Ok(serde_json::to_vec_pretty(&Record { format: FORMAT, task })?)
+    Ok(serde_json::to_vec_pretty(&Record { format: FORMAT, task: task.clone().into() })?)
 }
 
 /// Writes the file in a task's folder. It is on disk when this returns.
@@ -40,7 +40,7 @@ pub(super) fn read_all(folder: &DataFolder) -> io::Result<Vec<(TaskId, Option<Ma
         let machine = read(&path, &task).inspect_err(|error| {
             if !matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) {
                 let renamed = fs::rename(&path, path.with_extension("damaged")).is_ok();
-                tracing::error!(path = %path.display(), %error, renamed, "a task's file is damaged; the task is ignored");
+                tracing::error!(path = %path.display(), %error, renamed, "a task's file is unreadable; its owner will send it again");
             }
         });
         tasks.push((task, machine.ok()));
@@ -49,15 +49,16 @@ pub(super) fn read_all(folder: &DataFolder) -> io::Result<Vec<(TaskId, Option<Ma
 }
 
 fn read(path: &Path, expected: &TaskId) -> io::Result<Machine> {
-    let record: Record<Machine> = serde_json::from_slice(&fs::read(path)?)?;
-    if record.format != FORMAT {
-        return Err(io::Error::other(format!("it has format {}; this release reads {FORMAT}", record.format)));
+    let record: Record = serde_json::from_slice(&fs::read(path)?)?;
+    if record.format > FORMAT {
+        return Err(io::Error::other(format!("it has format {}; this release reads up to {FORMAT}", record.format)));
     }
-    let task = &record.task.spec().task;
+    let machine = Machine::from(record.task);
+    let task = &machine.spec().task;
     if task != expected || !check_task_id(task) {
         return Err(io::Error::other(format!("it belongs to task '{task}', not to its folder")));
     }
-    Ok(record.task)
+    Ok(machine)
 }
 
 /// Removes the file in a task's folder. The janitor removes the rest.

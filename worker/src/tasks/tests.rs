@@ -188,7 +188,7 @@ async fn exit_code_and_output_are_kept_while_the_worker_is_away() {
 }
 
 #[tokio::test]
-async fn a_task_with_a_damaged_file_is_killed_and_a_stopped_revision_never_starts_again() {
+async fn a_task_with_a_damaged_file_runs_on_and_a_stopped_revision_never_starts_again() {
     let dir = tempfile::tempdir().unwrap();
     let script = "echo me=$$; exec sleep 100";
     let rig = Rig::start(dir.path(), script).await;
@@ -200,9 +200,12 @@ async fn a_task_with_a_damaged_file_is_killed_and_a_stopped_revision_never_start
     fs::write(&record, "{").unwrap();
 
     let rig = Rig::start(dir.path(), script).await;
-    assert!(!is_running(me));
+    assert_eq!(rig.status().unwrap().revision, 0, "the owner must not take it for ended");
     rig.run(&rig.spec).await.unwrap();
+    assert_eq!(rig.reaches(TaskState::Running).await.revision, rig.spec.revision);
+    assert!(is_running(me) && record.exists());
     rig.end().await;
+    assert!(!is_running(me));
     rig.crash().await;
     let rig = Rig::start(dir.path(), script).await;
     rig.run(&rig.spec).await.unwrap();

@@ -45,12 +45,21 @@ impl Task {
         let running = self.context.guard(&task).exists().await;
         tracing::info!(%task, running, "found a task of an earlier run");
         let Some(run) = self.machine.run_mut() else { return };
-        if !running {
+        if running {
+            self.reopen_socket();
+        } else {
             run.abandon();
-        } else if let Err(error) = self.open_socket() {
-            tracing::error!(%task, %error, "the app socket cannot be made");
         }
         self.follow(None, runs);
+    }
+
+    /// Serves a process that was started before this worker, once its specification is known.
+    pub(super) fn reopen_socket(&mut self) {
+        if self.machine.run().is_some_and(|run| run.spec().revision > 0)
+            && let Err(error) = self.open_socket()
+        {
+            tracing::error!(task = %self.id(), %error, "the app socket cannot be made");
+        }
     }
 
     /// Lets the machine see what the task and its guard have said.
@@ -90,7 +99,7 @@ impl Task {
     /// Writes its file, if that has changed.
     pub(super) async fn save(&mut self) -> io::Result<()> {
         let content = record::content(&self.machine)?;
-        if content != self.saved {
+        if content != self.saved && !self.machine.is_orphan() {
             let (task, copy) = (self.id(), content.clone());
             let folder = self.context.folder.task(&task);
             let written = blocking(move || record::write(&folder, &copy)).await;

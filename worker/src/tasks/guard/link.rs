@@ -45,6 +45,11 @@ impl GuardLink {
         }
     }
 
+    /// What the last guard was told to run. Blocks.
+    pub(in crate::tasks) fn plan(&self) -> Option<Plan> {
+        read(&self.folder.join(PLAN)).ok()
+    }
+
     /// Starts a guard. Blocks.
     pub(in crate::tasks) fn start(&self, plan: &Plan) -> io::Result<Child> {
         replace(&self.folder.join(PLAN), &serde_json::to_vec(plan)?)?;

@@ -5,7 +5,6 @@ use crate::tasks::STOP_GRACE;
 use crate::tasks::clock::millis;
 use crate::tasks::guard::{Cause, Deadlines, Wish};
 use longshore_wire::task::{Ready, TaskSpec, TaskState};
-use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Time for a task that is replaced to answer the requests that it has taken: the usual timeout of a request.
@@ -29,38 +28,36 @@ pub(crate) struct Activity {
 }
 
 /// Why the worker ends a run.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Reason {
     Stop,
     Revision,
     Partitions,
 }
 
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-struct Ending {
-    reason: Reason,
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Ending {
+    pub(super) reason: Reason,
     /// At the latest: SIGTERM comes as soon as the task has answered its requests.
-    deadlines: Deadlines,
-    grace: u64,
+    pub(super) deadlines: Deadlines,
+    pub(super) grace: u64,
 }
 
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone)]
 pub(crate) struct Run {
-    spec: TaskSpec,
-    begun: u64,
+    pub(super) spec: TaskSpec,
+    pub(super) begun: u64,
     /// When the guard has said that the program runs.
-    started: Option<u64>,
-    ready: bool,
+    pub(super) started: Option<u64>,
+    pub(super) ready: bool,
     /// The partitions that it was told of and has not let go of, with their fencing numbers.
-    held: BTreeMap<u32, u64>,
+    pub(super) held: BTreeMap<u32, u64>,
     /// The partitions in which `held` differs from the specification, and since when.
-    changing: BTreeMap<u32, u64>,
-    has_followed: bool,
-    ending: Option<Ending>,
-    cause: Option<Cause>,
-    #[serde(skip)]
-    lease: Option<u64>,
+    pub(super) changing: BTreeMap<u32, u64>,
+    pub(super) has_followed: bool,
+    pub(super) ending: Option<Ending>,
+    pub(super) cause: Option<Cause>,
+    pub(super) lease: Option<u64>,
 }
 
 impl Run {

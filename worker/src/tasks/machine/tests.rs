@@ -34,7 +34,8 @@ fn stop_of(machine: &Machine) -> Option<(u64, u64)> {
 
 /// As a worker that starts again finds it.
 fn reread(machine: &Machine) -> Machine {
-    serde_json::from_slice(&serde_json::to_vec(machine).unwrap()).unwrap()
+    let stored = serde_json::to_vec(&StoredTask::from(machine.clone())).unwrap();
+    serde_json::from_slice::<StoredTask>(&stored).unwrap().into()
 }
 
 #[test]

@@ -1,0 +1,100 @@
+//! The content of `task.json`. The previous release reads it after a failed upgrade, so no name here may change, and a new field
+//! needs a default.
+
+use super::run::{Ending, Reason};
+use super::{History, Machine, Run};
+use crate::tasks::guard::{Cause, Deadlines};
+use longshore_wire::task::{TaskSpec, TaskState};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// A task without its lease and its backoff: a restarted worker asks again, and retries at once.
+#[derive(Serialize, Deserialize)]
+pub(in crate::tasks) struct StoredTask {
+    spec: TaskSpec,
+    leaves: bool,
+    run: Option<StoredRun>,
+    history: StoredHistory,
+    since: Option<(TaskState, u64)>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct StoredHistory {
+    result: Option<TaskState>,
+    last_update: Option<u64>,
+    restarts: u32,
+    is_restart: bool,
+    failures: u32,
+    exit_code: Option<i32>,
+    message: Option<String>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct StoredRun {
+    spec: TaskSpec,
+    begun: u64,
+    started: Option<u64>,
+    ready: bool,
+    held: BTreeMap<u32, u64>,
+    changing: BTreeMap<u32, u64>,
+    has_followed: bool,
+    ending: Option<StoredEnding>,
+    cause: Option<Cause>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct StoredEnding {
+    #[serde(with = "StoredReason")]
+    reason: Reason,
+    deadlines: Deadlines,
+    grace: u64,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "Reason", rename_all = "snake_case")]
+enum StoredReason {
+    Stop,
+    Revision,
+    Partitions,
+}
+
+impl From<Machine> for StoredTask {
+    fn from(Machine { spec, leaves, run, history, since, lease: _, adoptable: _ }: Machine) -> Self {
+        let History {
+            result,
+            last_update,
+            restarts,
+            is_restart,
+            failures,
+            exit_code,
+            message,
+            pause: _,
+            next_start: _,
+        } = history;
+        let history = StoredHistory { result, last_update, restarts, is_restart, failures, exit_code, message };
+        Self { spec, leaves, run: run.map(Into::into), history, since }
+    }
+}
+
+impl From<StoredTask> for Machine {
+    fn from(StoredTask { spec, leaves, run, history, since }: StoredTask) -> Self {
+        let StoredHistory { result, last_update, restarts, is_restart, failures, exit_code, message } = history;
+        let history =
+            History { result, last_update, restarts, is_restart, failures, exit_code, message, ..History::default() };
+        Self { leaves, run: run.map(Into::into), history, since, ..Self::new(spec) }
+    }
+}
+
+impl From<Run> for StoredRun {
+    fn from(Run { spec, begun, started, ready, held, changing, has_followed, ending, cause, lease: _ }: Run) -> Self {
+        let ending = ending.map(|Ending { reason, deadlines, grace }| StoredEnding { reason, deadlines, grace });
+        Self { spec, begun, started, ready, held, changing, has_followed, ending, cause }
+    }
+}
+
+impl From<StoredRun> for Run {
+    fn from(StoredRun { spec, begun, started, ready, held, changing, has_followed, ending, cause }: StoredRun) -> Self {
+        let ending = ending.map(|StoredEnding { reason, deadlines, grace }| Ending { reason, deadlines, grace });
+        Self { spec, begun, started, ready, held, changing, has_followed, ending, cause, lease: None }
+    }
+}
