@@ -3,6 +3,8 @@
 use crate::error::Failed;
 use std::io::IsTerminal as _;
 use tracing_subscriber::EnvFilter;
+use tracing_subscriber::field::RecordFields;
+use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
 
 const LEVELS: &str = "LONGSHORE_LOG";
 const FORMAT: &str = "LONGSHORE_LOG_FORMAT";
@@ -19,10 +21,24 @@ pub(crate) fn start(default: &str) -> anyhow::Result<()> {
     let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
     match std::env::var(FORMAT).as_deref() {
         Ok("json") => builder.json().flatten_event(true).init(),
-        Ok("text" | "") | Err(_) => builder.with_ansi(colours()).with_target(false).init(),
+        Ok("text" | "") | Err(_) => builder.fmt_fields(EscapedFields).with_ansi(colours()).with_target(false).init(),
         Ok(other) => return Err(Failed::usage(format!("{FORMAT}='{other}': write text or json")).into()),
     }
     Ok(())
+}
+
+/// Escapes control characters in fields, which often hold text from other nodes.
+struct EscapedFields;
+
+impl<'a> FormatFields<'a> for EscapedFields {
+    fn format_fields<R: RecordFields>(&self, mut writer: Writer<'a>, fields: R) -> std::fmt::Result {
+        let mut text = String::new();
+        DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
+        text.chars().try_for_each(|letter| match letter.is_control() {
+            true => write!(writer, "{}", letter.escape_debug()),
+            false => writer.write_char(letter),
+        })
+    }
 }
 
 /// Whether to use colours: on a terminal, unless `NO_COLOR` is set (<https://no-color.org>).

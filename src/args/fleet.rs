@@ -37,6 +37,9 @@ pub(crate) struct Exec {
     pub(crate) nodes: Vec<String>,
     #[command(flatten)]
     pub(crate) picked: Picked,
+    /// Read standard input to its end, and pass it to the program on each worker
+    #[arg(short = 'i', long)]
+    pub(crate) stdin: bool,
     /// The program and its arguments
     #[arg(last = true, value_name = "COMMAND")]
     pub(crate) command: Vec<String>,

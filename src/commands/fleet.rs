@@ -47,6 +47,8 @@ struct Answers<'a> {
     answer: Answer,
     /// How many workers will answer.
     total: usize,
+    /// The text of the latest line.
+    line: Vec<u8>,
     /// What has come of the next line.
     rest: Vec<u8>,
     /// Bytes of it without an end.
@@ -66,16 +68,16 @@ impl<'a> Answers<'a> {
         let answer = remote.client.open(Call::post(path, &question)).await?;
         let total = answer.header(WORKERS).and_then(|total| total.parse().ok()).unwrap_or_default();
         let idle = remote.client.timeout() + MARGIN;
-        Ok(Self { remote, question, answer, total, rest: Vec::new(), searched: 0, idle })
+        Ok(Self { remote, question, answer, total, line: Vec::new(), rest: Vec::new(), searched: 0, idle })
     }
 
     /// The next line; `None` at the end.
     async fn next(&mut self) -> anyhow::Result<Option<Value>> {
         loop {
             if let Some(end) = self.rest[self.searched..].iter().position(|byte| *byte == b'\n') {
-                let line: Vec<u8> = self.rest.drain(..=self.searched + end).collect();
+                self.line = self.rest.drain(..=self.searched + end).collect();
                 self.searched = 0;
-                return serde_json::from_slice(&line).context("the API's answer is not JSON").map(Some);
+                return serde_json::from_slice(&self.line).context("the API's answer is not JSON").map(Some);
             }
             self.searched = self.rest.len();
             anyhow::ensure!(self.searched <= MAX_LINE, "the API sent a line that is too long");
@@ -96,7 +98,17 @@ impl<'a> Answers<'a> {
 
     /// Gives every line to `each` until all workers have answered, or Ctrl-C was pressed, or the control node is lost. Then prints
     /// what became of all, and fails unless it is good.
-    async fn print(mut self, mut each: impl FnMut(&Value, &mut Summary) -> anyhow::Result<()>) -> anyhow::Result<()> {
+    async fn print(self, mut each: impl FnMut(&Value, &mut Summary) -> anyhow::Result<()>) -> anyhow::Result<()> {
+        self.print_with_text(move |line, _, summary| each(line, summary)).await
+    }
+
+    /// Like [`Self::print`], and `each` also gets the line's text, in which no number is rounded.
+    async fn print_with_text(
+        mut self,
+        mut each: impl FnMut(&Value, &[u8], &mut Summary) -> anyhow::Result<()>,
+    ) -> anyhow::Result<()> {
+        // Output that cannot be written is no reason to stop the work halfway.
+        let mut printed = Ok(());
         let mut summary = Summary::new(self.total);
         let mut interrupted = std::pin::pin!(ctrl_c());
         let why = loop {
@@ -104,7 +116,7 @@ impl<'a> Answers<'a> {
                 biased;
                 _ = &mut interrupted => break Some("stopped by Ctrl-C".to_owned()),
                 line = self.next() => match line {
-                    Ok(Some(line)) => each(&line, &mut summary)?,
+                    Ok(Some(line)) => printed = printed.and(each(&line, &self.line, &mut summary)),
                     Ok(None) => break None,
                     Err(error) => break Some(error.to_string()),
                 },
@@ -119,7 +131,7 @@ impl<'a> Answers<'a> {
             Some(_) => stragglers(remote, &question, &summary).await,
             None => Vec::new(),
         };
-        summary.finish(why.as_deref(), &left)
+        printed.and(summary.finish(why.as_deref(), &left))
     }
 }
 
@@ -173,9 +185,7 @@ fn name(line: &Value) -> String {
 
 /// Lines of a worker, each behind its name.
 fn labelled(name: &str, text: &str) -> String {
-    // Tabs stay: they do no harm, and keep columns.
-    let safe = |line: &str| line.split('\t').map(output::plain).collect::<Vec<_>>().join("\t");
-    text.lines().map(|line| format!("{name} | {}\n", safe(line))).collect()
+    output::plain_lines(text).lines().map(|line| format!("{name} | {line}\n")).collect()
 }
 
 #[cfg(test)]

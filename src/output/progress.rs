@@ -1,6 +1,6 @@
 //! A progress line on a terminal; elsewhere nothing.
 
-use super::size;
+use super::{plain, size};
 use std::io::{IsTerminal as _, Write as _};
 use std::time::{Duration, Instant};
 
@@ -22,7 +22,7 @@ pub(crate) struct Progress {
 impl Progress {
     /// A transfer of `total` bytes.
     pub(crate) fn new(what: impl Into<String>, total: u64) -> Self {
-        Self { what: what.into(), total, done: 0, drawn: None, terminal: std::io::stderr().is_terminal() }
+        Self { what: plain(&what.into()), total, done: 0, drawn: None, terminal: std::io::stderr().is_terminal() }
     }
 
     /// Adds transferred bytes.

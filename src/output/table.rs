@@ -1,6 +1,6 @@
 //! Tables with aligned columns. On a terminal, states have colours.
 
-use super::{line, plain};
+use super::{line, plain, styled};
 use clap::builder::styling::AnsiColor;
 use serde_json::Value;
 use std::io::IsTerminal as _;
@@ -61,7 +61,7 @@ impl Table {
         let widths: Vec<usize> = (0..self.columns.len()).map(|at| self.width(&heading, at)).collect();
         let coloured = std::io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none();
         line(&self.render(&heading, &widths, false))?;
-        self.rows.iter().try_for_each(|row| line(&self.render(row, &widths, coloured)))
+        self.rows.iter().try_for_each(|row| styled((self.render(row, &widths, coloured) + "\n").as_bytes()))
     }
 
     /// Prints the rows without the heading, each after `indent`.

@@ -16,6 +16,7 @@ pub mod frame;
 pub mod handshake;
 pub mod ids;
 pub mod info;
+pub mod json;
 pub mod kv;
 pub mod labels;
 pub mod level;

@@ -24,6 +24,9 @@ pub(super) async fn events(remote: &Remote, args: &Args) -> anyhow::Result<()> {
             }
             printer.print(&event)?;
         }
+        if output::is_closed() {
+            return Ok(());
+        }
     }
     if args.no_follow { Ok(()) } else { Err(broken(&printer.last).into()) }
 }

@@ -7,7 +7,10 @@ use crate::error::Failed;
 use crate::output::{self, Format};
 use anyhow::Context as _;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
+use longshore_wire::json::ExactJson;
+use serde_json::value::RawValue;
 use serde_json::{Value, json};
+use std::collections::HashMap;
 use tokio::io::AsyncReadExt as _;
 
 /// Bytes that the API refuses. More need not be read.
@@ -35,35 +38,40 @@ pub(crate) async fn request(remote: &Remote, args: &Request) -> anyhow::Result<(
     let is_one = args.picked.selector().is_none();
     let answers = Answers::ask(remote, "/v1/requests", question).await?;
     answers
-        .print(|line, summary| {
+        .print_with_text(|line, source, summary| {
             summary.add(line);
             match remote.format {
-                Format::Json => output::json_line(line),
+                Format::Json => output::json_line(&ExactJson::parse(source)?),
                 _ if !line["error"].is_null() => Ok(()),
-                _ if is_one => print_reply(line),
-                _ => output::raw(labelled(&name(line), &text(line)).as_bytes()),
+                _ if is_one => print_reply(line, source),
+                _ => output::raw(labelled(&name(line), &text(line, source)?).as_bytes()),
             }
         })
         .await
 }
 
 /// Prints a reply as it came; a text ends its line.
-fn print_reply(line: &Value) -> anyhow::Result<()> {
+fn print_reply(line: &Value, source: &[u8]) -> anyhow::Result<()> {
     match (&line["reply"], line["reply_base64"].as_str()) {
         (_, Some(bytes)) => output::raw(&BASE64_STANDARD.decode(bytes).context("the API's answer is not base64")?),
         (Value::String(text), None) => {
             let end = if text.is_empty() || text.ends_with('\n') { "" } else { "\n" };
             output::raw(format!("{text}{end}").as_bytes())
         }
-        (reply, None) => output::json(reply),
+        (_, None) => output::json(&exact_reply(source)?),
     }
 }
 
 /// A reply in one or more lines.
-fn text(line: &Value) -> String {
+fn text(line: &Value, source: &[u8]) -> serde_json::Result<String> {
     match (&line["reply"], line["reply_base64"].as_str()) {
-        (_, Some(bytes)) => format!("base64: {bytes}"),
-        (Value::String(text), None) => text.clone(),
-        (reply, None) => reply.to_string(),
+        (_, Some(bytes)) => Ok(format!("base64: {bytes}")),
+        (Value::String(text), None) => Ok(text.clone()),
+        (_, None) => serde_json::to_string(&exact_reply(source)?),
     }
+}
+
+fn exact_reply(source: &[u8]) -> serde_json::Result<ExactJson<'_>> {
+    let mut fields: HashMap<String, &RawValue> = serde_json::from_slice(source)?;
+    ExactJson::parse(fields.remove("reply").unwrap_or(RawValue::NULL).get().as_bytes())
 }

@@ -59,7 +59,7 @@ async fn follow(remote: &Remote, args: &Watch, progress: &mut Progress) -> anyho
         for event in events.feed(&piece)? {
             let first = progress.last.is_none();
             progress.last = event.id.parse().ok().or(progress.last);
-            if show(remote, &event, first)? && progress.is_enough() {
+            if (show(remote, &event, first)? && progress.is_enough()) || output::is_closed() {
                 return Ok(());
             }
         }

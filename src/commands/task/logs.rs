@@ -1,5 +1,7 @@
 //! `longshore task logs`: prints the output of tasks, which a control node merges.
 
+mod join;
+
 use crate::args::task::Logs;
 use crate::client::{Answer, Call, path, query};
 use crate::commands::Remote;
@@ -7,10 +9,11 @@ use crate::commands::fleet::some;
 use crate::error::{Exit, Failed};
 use crate::output::{self, Format};
 use anyhow::Context as _;
-use base64::prelude::{BASE64_STANDARD, Engine as _};
-use serde::Deserialize;
+use join::{Item, Joiner};
 use std::collections::HashMap;
 use std::io::{IsTerminal as _, stdout};
+use std::time::Duration;
+use tokio::time::timeout;
 
 /// ANSI colours for workers, in turn. No red, which looks like an error.
 const COLOURS: [u8; 10] = [36, 33, 32, 35, 34, 96, 93, 92, 95, 94];
@@ -18,6 +21,8 @@ const COLOURS: [u8; 10] = [36, 33, 32, 35, 34, 96, 93, 92, 95, 94];
 const FAINT: u8 = 2;
 /// Bytes of a line of the API; far more than a worker's longest line with every character escaped.
 const MAX_LINE: usize = 8 * 1024 * 1024;
+/// An unfinished line, such as a prompt, is printed after this much silence.
+const SILENCE: Duration = Duration::from_secs(2);
 
 /// How a line is printed.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -30,22 +35,6 @@ pub(crate) enum Layout {
     Timed,
     /// As JSON.
     Json,
-}
-
-/// A line of the API.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Item {
-    node_name: String,
-    time: String,
-    run: u32,
-    stream: String,
-    text: String,
-    text_base64: Option<String>,
-    partial: bool,
-    notice: Option<String>,
-    detail: String,
-    bytes: u64,
 }
 
 pub(super) async fn logs(remote: &Remote, args: &Logs) -> anyhow::Result<()> {
@@ -99,14 +88,10 @@ pub(crate) async fn print(mut answer: Answer, layout: Layout) -> anyhow::Result<
         lines: 0,
         unreachable: 0,
     };
-    let why = "the output was cut off: the control node has stopped or is too busy; run the command again";
-    let mut rest = Vec::new();
-    while let Some(chunk) = answer.chunk().await.map_err(|_| Failed::new(Exit::Unreachable, why))? {
-        rest.extend_from_slice(&chunk);
-        let whole = rest.iter().rposition(|byte| *byte == b'\n').map_or(0, |last| last + 1);
-        printer.print(rest.drain(..whole).as_slice())?;
-        anyhow::ensure!(rest.len() <= MAX_LINE, "the API sent a line that is too long");
-    }
+    let mut joiner = Joiner::default();
+    let result = printer.follow(&mut answer, &mut joiner).await;
+    printer.print(joiner.rest())?;
+    result?;
     if printer.lines == 0 && printer.unreachable > 0 {
         return Err(Failed::new(Exit::Unreachable, "no output was read; see `longshore node list`").into());
     }
@@ -125,11 +110,32 @@ struct Printer {
 }
 
 impl Printer {
-    /// Prints whole lines of the API.
-    fn print(&mut self, lines: &[u8]) -> anyhow::Result<()> {
+    /// Prints until the answer ends or nobody reads the output.
+    async fn follow(&mut self, answer: &mut Answer, joiner: &mut Joiner) -> anyhow::Result<()> {
+        let why = "the output was cut off: the control node has stopped or is too busy; run the command again";
+        let mut rest = Vec::new();
+        while !output::is_closed() {
+            let Ok(chunk) = timeout(SILENCE, answer.chunk()).await else {
+                self.print(joiner.prompts())?;
+                continue;
+            };
+            let Some(chunk) = chunk.map_err(|_| Failed::new(Exit::Unreachable, why))? else { break };
+            rest.extend_from_slice(&chunk);
+            let (whole, mut items) =
+                (rest.iter().rposition(|byte| *byte == b'\n').map_or(0, |last| last + 1), Vec::new());
+            for line in rest.drain(..whole).as_slice().split_inclusive(|byte| *byte == b'\n') {
+                let item = Item::parse(line).context("the API's answer is not JSON")?;
+                items.extend(joiner.push(item));
+            }
+            self.print(items)?;
+            anyhow::ensure!(rest.len() <= MAX_LINE, "the API sent a line that is too long");
+        }
+        Ok(())
+    }
+
+    fn print(&mut self, items: Vec<Item>) -> anyhow::Result<()> {
         let (mut out, mut unreachable, mut why) = (Vec::new(), Vec::new(), String::new());
-        for line in lines.split_inclusive(|byte| *byte == b'\n') {
-            let item: Item = serde_json::from_slice(line).context("the API's answer is not JSON")?;
+        for item in items {
             let name = output::plain(&item.node_name);
             self.lines += u64::from(item.notice.is_none());
             match (item.notice.as_deref(), self.layout) {
@@ -145,27 +151,26 @@ impl Printer {
                     ));
                 }
                 (Some(_), _) => {}
-                (None, Layout::Json) => output::json_line(&serde_json::from_slice(line)?)?,
+                (None, Layout::Json) => output::json_line(&item.to_json()?)?,
                 (None, Layout::Bare) if item.stream == "event" => {
                     output::raw(&std::mem::take(&mut out))?;
                     output::say(&event(&item));
                 }
                 (None, Layout::Bare) => {
-                    let exact = item.text_base64.and_then(|text| BASE64_STANDARD.decode(text).ok());
-                    out.extend(exact.unwrap_or(item.text.into_bytes()));
+                    out.extend(item.content);
                     out.extend((!item.partial).then_some(b'\n'));
                 }
-                (None, Layout::Named | Layout::Timed) => out.extend(self.labelled(name, item).as_bytes()),
+                (None, Layout::Named | Layout::Timed) => out.extend(self.labelled(name, item)),
             }
         }
         if !unreachable.is_empty() {
             self.unreachable += unreachable.len();
             output::say(&format!("cannot reach {}, so output may be missing: {why}", some(&unreachable)));
         }
-        output::raw(&out)
+        output::styled(&out)
     }
 
-    fn labelled(&mut self, name: String, item: Item) -> String {
+    fn labelled(&mut self, name: String, item: Item) -> Vec<u8> {
         self.width = self.width.max(name.len());
         let label = format!("{name:<0$} |", self.width);
         let next = COLOURS[self.colours.len() % COLOURS.len()];
@@ -176,12 +181,12 @@ impl Printer {
             String::new()
         };
         let text = match item.stream.as_str() {
-            "event" => self.paint(FAINT, event(&item)),
+            "event" => self.paint(FAINT, event(&item)).into_bytes(),
             // A task must not steer the operator's terminal. Tabs do no harm.
-            _ if self.is_terminal => item.text.split('\t').map(output::plain).collect::<Vec<_>>().join("\t"),
-            _ => item.text,
+            _ if self.is_terminal => output::plain_lines(&String::from_utf8_lossy(&item.content)).into_bytes(),
+            _ => item.content,
         };
-        format!("{time}{} {text}\n", self.paint(colour, label))
+        [format!("{time}{} ", self.paint(colour, label)).as_bytes(), &text, b"\n"].concat()
     }
 
     fn paint(&self, code: u8, text: String) -> String {
@@ -190,5 +195,5 @@ impl Printer {
 }
 
 fn event(item: &Item) -> String {
-    format!("--- run {}: {}", item.run, output::plain(&item.text))
+    format!("--- run {}: {}", item.run, output::plain(&String::from_utf8_lossy(&item.content)))
 }

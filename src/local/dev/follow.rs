@@ -36,6 +36,9 @@ async fn watch(client: &Client, instance: &str, args: &Dev) -> anyhow::Result<u8
                 output::say(&format!("{}: {}", node_name(task), output::plain(message)));
             }
         }
+        if !args.once && output::is_closed() {
+            return Ok(0);
+        }
         if args.once
             && let Some(code) = ended(items(&tasks), usize::from(args.workers))
         {

@@ -1,0 +1,60 @@
+//! The standard input of `longshore exec`.
+
+use crate::client::{Call, file};
+use crate::commands::Remote;
+use crate::output::{self, Progress};
+use anyhow::Context as _;
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use hyper::Method;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::fs::{FileType, fstat};
+use serde_json::{Value, json};
+use std::fs::File;
+use std::io::{self, IsTerminal as _, Seek as _};
+use tokio::io::AsyncReadExt as _;
+
+/// Input up to this size travels inside the request and touches no disk. As base64 it must fit into the API's 1 MiB.
+const MAX_INLINE: usize = 512 * 1024;
+
+/// Reads standard input to its end, and adds it to the request. No command starts with half of its input.
+pub(super) async fn attach(remote: &Remote, request: &mut Value) -> anyhow::Result<()> {
+    if io::stdin().is_terminal() {
+        output::say("reading standard input; the command starts after Ctrl-D");
+    }
+    let (mut stdin, mut head) = (tokio::io::stdin(), Vec::new());
+    (&mut stdin).take(MAX_INLINE as u64 + 1).read_to_end(&mut head).await.context("cannot read standard input")?;
+    if head.len() <= MAX_INLINE {
+        request["stdin_base64"] = BASE64_STANDARD.encode(head).into();
+        return Ok(());
+    }
+    let (spooled, size) = spool(&head, stdin).await.context("cannot copy standard input to a temporary file")?;
+    let body = file(spooled, size, Progress::new("uploading standard input", size));
+    let call = Call::new(Method::PUT, "/v1/files").header("content-length", &size.to_string()).body(body);
+    let uploaded = remote.client.for_upload(size).json(call).await?;
+    request["stdin_file"] = json!({"sha256": uploaded["sha256"], "size": size, "holder": uploaded["holder"]});
+    Ok(())
+}
+
+async fn spool(head: &[u8], rest: tokio::io::Stdin) -> io::Result<(File, u64)> {
+    let mut spooled = tokio::fs::File::from_std(tempfile::tempfile()?);
+    let size = tokio::io::copy(&mut head.chain(rest), &mut spooled).await?;
+    let mut spooled = spooled.into_std().await;
+    spooled.rewind()?;
+    Ok((spooled, size))
+}
+
+/// Warns if there is input that the command will not get. Reads none of it: it may belong to a `while read` loop.
+pub(super) fn warn_if_ignored() {
+    let stdin = io::stdin();
+    let has_data = || rustix::io::ioctl_fionread(&stdin).is_ok_and(|bytes| bytes > 0);
+    let may_get_data = || poll(&mut [PollFd::new(&stdin, PollFlags::IN)], Some(&Timespec::default())) == Ok(0);
+    let is_ignored = fstat(&stdin).is_ok_and(|stat| match FileType::from_raw_mode(stat.st_mode) {
+        FileType::Fifo => may_get_data() || has_data(),
+        FileType::RegularFile => stat.st_size > 0,
+        FileType::Socket => has_data(),
+        _ => false,
+    });
+    if is_ignored {
+        output::say("longshore: standard input is not passed to the command; add -i to pass it");
+    }
+}

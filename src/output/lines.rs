@@ -1,0 +1,65 @@
+//! Joins lines that arrive in pieces, from many sources at once.
+
+use std::collections::BTreeMap;
+
+/// Bytes of all unfinished lines together. Beyond that a line is printed in parts.
+const MAX_BYTES: usize = 64 * 1024 * 1024;
+
+/// The unfinished line of each source.
+#[derive(Default)]
+pub(crate) struct PartialLines<K> {
+    lines: BTreeMap<K, Vec<u8>>,
+    bytes: usize,
+}
+
+impl<K: Ord + Clone> PartialLines<K> {
+    /// Adds a piece, and returns the lines that it completes.
+    pub(crate) fn push(&mut self, source: &K, piece: &[u8]) -> Vec<u8> {
+        let complete = match piece.iter().rposition(|byte| *byte == b'\n') {
+            _ if self.bytes + piece.len() > MAX_BYTES => piece.len(),
+            Some(last) => last + 1,
+            None => 0,
+        };
+        let (complete, rest) = piece.split_at(complete);
+        let mut lines = if complete.is_empty() { Vec::new() } else { self.take(source) };
+        lines.extend_from_slice(complete);
+        if !rest.is_empty() {
+            self.bytes += rest.len();
+            self.lines.entry(source.clone()).or_default().extend_from_slice(rest);
+        }
+        lines
+    }
+
+    /// Takes a source's unfinished line, which may be empty.
+    pub(crate) fn take(&mut self, source: &K) -> Vec<u8> {
+        let line = self.lines.remove(source).unwrap_or_default();
+        self.bytes -= line.len();
+        line
+    }
+
+    /// All unfinished lines.
+    pub(crate) fn into_rest(self) -> impl Iterator<Item = (K, Vec<u8>)> {
+        self.lines.into_iter()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn interleaved_pieces_are_joined_by_source() {
+        let mut lines = PartialLines::default();
+        let pieces = [(1, "a"), (2, "x"), (1, "b\nc\nd"), (2, ""), (2, "y\n")];
+        let seen = pieces.map(|(source, piece)| String::from_utf8(lines.push(&source, piece.as_bytes())).unwrap());
+        assert_eq!(seen, ["", "", "ab\nc\n", "", "xy\n"]);
+        assert_eq!(lines.into_rest().collect::<Vec<_>>(), [(1, b"d".to_vec())]);
+    }
+
+    #[test]
+    fn an_endless_line_is_given_out_when_the_budget_is_used() {
+        let mut lines = PartialLines { bytes: MAX_BYTES - 3, ..PartialLines::default() };
+        assert_eq!(lines.push(&1, b"ab"), b"");
+        assert_eq!(lines.push(&1, b"cd"), b"abcd");
+    }
+}

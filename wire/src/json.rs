@@ -1,0 +1,66 @@
+//! Users' JSON in requests and replies. A `serde_json::Value` would round long numbers and turn `4.20` into `4.2`.
+
+use serde::{Serialize, Serializer};
+use serde_json::value::RawValue;
+use serde_json::{Map, Value};
+use std::collections::HashMap;
+
+/// A JSON document that serializes, compact or pretty, with its numbers exactly as they were written.
+#[derive(Debug)]
+pub struct ExactJson<'a> {
+    text: &'a RawValue,
+    value: Value,
+}
+
+impl<'a> ExactJson<'a> {
+    /// Parses a document.
+    ///
+    /// # Errors
+    /// When it is not JSON, or is nested deeper than `serde_json` reads.
+    pub fn parse(json: &'a [u8]) -> serde_json::Result<Self> {
+        Ok(Self { value: serde_json::from_slice(json)?, text: serde_json::from_slice(json)? })
+    }
+}
+
+impl Serialize for ExactJson<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        Node(&self.value, self.text).serialize(serializer)
+    }
+}
+
+/// A value and its source text. The value gives the order of keys, and bounds the recursion.
+struct Node<'a>(&'a Value, &'a RawValue);
+
+impl Serialize for Node<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let Self(value, text) = self;
+        match value {
+            Value::Number(_) => text.serialize(serializer),
+            Value::Array(items) => {
+                let texts: Vec<&RawValue> = serde_json::from_str(text.get()).map_err(serde::ser::Error::custom)?;
+                serializer.collect_seq(items.iter().zip(texts).map(|(item, text)| Node(item, text)))
+            }
+            Value::Object(fields) => object(fields, text, serializer),
+            _ => value.serialize(serializer),
+        }
+    }
+}
+
+fn object<S: Serializer>(fields: &Map<String, Value>, text: &RawValue, serializer: S) -> Result<S::Ok, S::Error> {
+    let texts: HashMap<String, &RawValue> = serde_json::from_str(text.get()).map_err(serde::ser::Error::custom)?;
+    serializer.collect_map(fields.iter().filter_map(|(key, value)| Some((key, Node(value, texts.get(key)?)))))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn numbers_keep_their_digits_in_both_layouts() {
+        let text = b" {\"z\": [89014103211118510720123,\n 4.20, -0, 1E3], \"a\\n\": \"\\u00e9 \", \"e\": {}}\n";
+        let compact = serde_json::to_string(&ExactJson::parse(text).unwrap()).unwrap();
+        assert_eq!(compact, r#"{"z":[89014103211118510720123,4.20,-0,1E3],"a\n":"é ","e":{}}"#);
+        assert_eq!(serde_json::to_string_pretty(&ExactJson::parse(b"[0.10]").unwrap()).unwrap(), "[\n  0.10\n]");
+        assert!(ExactJson::parse(("[".repeat(100_000) + &"]".repeat(100_000)).as_bytes()).is_err());
+    }
+}
