@@ -150,12 +150,14 @@ pub struct Api {
     pub socket: PathBuf,
     /// Whether the addresses speak HTTPS, with the listeners' certificate.
     pub tls: ApiTls,
+    /// Accepted and ignored: TCP always needs a token.
+    pub loopback: Option<String>,
 }
 
 impl Default for Api {
     fn default() -> Self {
         let listen = vec![([127, 0, 0, 1], 8138).into()];
-        Self { listen, socket: PathBuf::new(), tls: ApiTls::default() }
+        Self { listen, socket: PathBuf::new(), tls: ApiTls::default(), loopback: None }
     }
 }
 
@@ -334,6 +336,8 @@ pub struct Timers {
     /// A new program must be connected within this time, or the old one returns.
     #[serde(with = "duration")]
     pub upgrade_grace: Duration,
+    /// Accepted and ignored: `session_lost_after` alone ends a silent session.
+    pub ping_deadline: Option<String>,
 }
 
 impl Default for Timers {
@@ -351,6 +355,7 @@ impl Default for Timers {
             voter_grace: millis(10_000),
             ephemeral_grace: millis(600_000),
             upgrade_grace: millis(120_000),
+            ping_deadline: None,
         }
     }
 }

@@ -25,7 +25,16 @@ pub(crate) fn load(args: &ConfigFile) -> anyhow::Result<Config> {
     // A variable that is not UTF-8 cannot be a valid one of ours.
     let environment =
         std::env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
-    Ok(longshore_config::load(&args.file, environment)?)
+    let config = longshore_config::load(&args.file, longshore_migrate::environment(environment))?;
+    if config.api.loopback.is_some() {
+        tracing::warn!(
+            "api.loopback is ignored: TCP always needs a token (`longshore token create`), the Unix socket none"
+        );
+    }
+    if config.timers.ping_deadline.is_some() {
+        tracing::warn!("timers.ping_deadline is ignored; timers.session_lost_after ends a silent session");
+    }
+    Ok(config)
 }
 
 /// How names are resolved.

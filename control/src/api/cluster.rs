@@ -45,8 +45,7 @@ pub(super) async fn limits(api: Api) -> Answer {
     let state = api.group.state();
     let (used, quota) = state.kv_usage();
     let write_limit = state.cluster().and_then(|cluster| cluster.kv_write_limit);
-    let limits =
-        json!({"quota": quota, "used": used, "write_limit": write_limit, "worker_limit": state.worker_limit()});
+    let limits = json!({"quota": quota, "used": used, "write_limit": write_limit, "brake": write_limit, "worker_limit": state.worker_limit()});
     Ok(axum::Json(limits).into_response())
 }
 
@@ -56,7 +55,7 @@ pub(super) async fn limits(api: Api) -> Answer {
 struct Limits {
     #[serde(default, deserialize_with = "given")]
     quota: Option<Option<u64>>,
-    #[serde(default, deserialize_with = "given")]
+    #[serde(default, alias = "brake", deserialize_with = "given")]
     write_limit: Option<Option<u32>>,
     #[serde(default, deserialize_with = "given")]
     worker_limit: Option<Option<u32>>,
