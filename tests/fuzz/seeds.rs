@@ -146,6 +146,12 @@ pub(crate) fn seeds() -> Vec<(&'static str, Vec<Vec<u8>>)> {
     let hello = framed(&encode(&hello()));
     let challenge = framed(&encode(&challenge()));
     let welcome = framed(&encode(&Message::Welcome(Proof { proof: [1; 32] })));
+    let selectors = [
+        "dc=eu && !(gpu || core;group!=a)",
+        "!(ram<16) && load >=-0.5 || short_id<='7'",
+        "name!~'edge-*' && 'a<b'==Köln",
+        "role=worker && state=ready",
+    ];
     let uris = [
         "longshore://c1",
         "longshore://[::1]:8139;transport=wss;path=/a?b=c;tls_verify=pin",
@@ -158,6 +164,7 @@ pub(crate) fn seeds() -> Vec<(&'static str, Vec<Vec<u8>>)> {
         ("messages", messages()),
         ("middle", vec![vec![], vec![0, 0, 1], vec![0x80, 9, 0x40], vec![1, 2, 0, 0x81, 3, 0xff], vec![5; 6]]),
         ("proxy", proxies()),
+        ("selector", selectors.map(|text| text.as_bytes().to_vec()).to_vec()),
         ("session", vec![[&[0][..], &conversation(2)].concat(), [&[1][..], &conversation(1)].concat()]),
         ("uri", uris.map(|text| text.as_bytes().to_vec()).to_vec()),
         ("websocket", websockets()),

@@ -1,4 +1,4 @@
-//! Everything that reads bytes of a peer that is not authenticated. Called by the fuzzer (`fuzz/`) and by the test.
+//! Everything that reads bytes of a peer that is not authenticated, and selectors. Called by the fuzzer (`fuzz/`) and by the test.
 
 pub(crate) mod client;
 pub(crate) mod common;
@@ -6,6 +6,7 @@ pub(crate) mod dns;
 pub(crate) mod messages;
 pub(crate) mod middle;
 pub(crate) mod proxy;
+pub(crate) mod selector;
 pub(crate) mod server;
 pub(crate) mod session;
 pub(crate) mod uri;
@@ -21,6 +22,7 @@ pub(crate) const ALL: &[Target] = &[
     ("messages", messages::run),
     ("middle", middle::run),
     ("proxy", proxy::run),
+    ("selector", selector::run),
     ("server", server::run),
     ("session", session::run),
     ("uri", uri::run),

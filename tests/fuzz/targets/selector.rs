@@ -1,0 +1,17 @@
+//! Selectors: typed by operators, and parsed again by apply on every control node.
+
+use longshore_state::Selector;
+
+/// The stored form of a selector means what was typed.
+pub(crate) fn run(data: &[u8]) {
+    let text = String::from_utf8_lossy(data);
+    // An older release may have stored any text.
+    let _ = Selector::parse_for_flow(&text);
+    let Ok(typed) = Selector::parse(&text) else { return };
+    let stored = typed.to_string();
+    assert_eq!(Selector::parse(&stored).expect("the server accepts what the client sends"), typed);
+    match Selector::parse_for_flow(&stored) {
+        Ok(read) => assert_eq!(read, typed),
+        Err(failure) => assert!(failure.message.contains("cannot use `state`"), "{failure}"),
+    }
+}
