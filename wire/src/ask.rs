@@ -7,6 +7,7 @@
 //! The asker takes the next part when it has room for it, so neither side keeps more than a part. A part stays at the worker until
 //! the next one is asked for: so a reply that was lost with its session is fetched again, and nothing is carried out twice.
 
+use crate::file::FileContent;
 use crate::{Digest, Failure, RequestId, TaskId};
 use serde::{Deserialize, Serialize};
 
@@ -23,6 +24,8 @@ pub mod service {
     pub const APP: &str = "app";
     /// Runs a program: [`ExecRequest`](super::ExecRequest) → many [`ExecOutput`](super::ExecOutput).
     pub const EXEC: &str = "exec";
+    /// The same with input. It has a name of its own so that older workers refuse it, and never run the program without its input.
+    pub const EXEC_WITH_INPUT: &str = "exec_with_input";
     /// Writes a file: [`FileWrite`](crate::file::FileWrite) → many [`FileProgress`](crate::file::FileProgress).
     pub const FILE: &str = "file";
     /// Replaces the worker's program: [`UpgradeStep`](crate::upgrade::UpgradeStep) → many
@@ -107,6 +110,24 @@ pub struct AppRequest {
 pub struct ExecRequest {
     /// The program, and its arguments.
     pub command: Vec<String>,
+    /// Its standard input; only with [`service::EXEC_WITH_INPUT`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub input: Option<ExecInput>,
+}
+
+/// The standard input of a program.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ExecInput {
+    /// These bytes.
+    Inline(#[serde(with = "serde_bytes")] Vec<u8>),
+    /// A file that the worker downloads first.
+    File {
+        /// Which one.
+        content: FileContent,
+        /// Its length in bytes.
+        size: u64,
+    },
 }
 
 /// What a program does. One is never longer than [`MIN_PART`], and a part holds only whole ones.

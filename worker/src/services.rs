@@ -7,7 +7,8 @@
 //! ```
 //!
 //! A service is an `async` function that writes its answer to an [`Output`]. When it is dropped, all that it has begun ends. It is
-//! never run twice for one question, and it holds up neither the session nor the other services.
+//! never run twice for one question, and it holds up neither the session nor the other services. Only the commands of `exec`
+//! outlive the worker: each has a guard process.
 
 mod app;
 mod download;
@@ -83,7 +84,13 @@ impl Services {
             files: Files::new(folders, folder.arriving(), session.clone()),
             program: Program { upgrades: options.upgrades.clone(), session: session.clone() },
             ports: Ports::new(name.clone(), options.forward.clone()),
-            exec: Exec { name, allowed: options.exec.clone() },
+            exec: Exec {
+                name,
+                allowed: options.exec.clone(),
+                data_dir: folder.root().to_owned(),
+                session: session.clone(),
+                worker_stop: background.stop.clone(),
+            },
             apps: Apps { tasks, archives, mailbox, session },
             machine,
             background,
@@ -166,7 +173,7 @@ impl Services {
                 Ok(())
             }
             service::APP => self.0.apps.run(&ask, &output).await,
-            service::EXEC => self.0.exec.run(&ask, &output).await,
+            service::EXEC | service::EXEC_WITH_INPUT => self.0.exec.run(&ask, &output).await,
             service::FILE => self.0.files.write(&ask, &output).await,
             service::UPGRADE => self.0.program.upgrade(&ask, &output).await,
             other => {

@@ -26,6 +26,7 @@ mod runtimes;
 mod spawn;
 
 pub use guard::run_guard;
+pub(crate) use guard::{ExecGuard, ExecPlan, TasksUnit};
 pub(crate) use process::Process;
 pub(crate) use runtimes::Runtimes;
 pub(crate) use spawn::inherited;

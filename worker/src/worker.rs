@@ -11,7 +11,7 @@ use crate::services::{ServiceOptions, Services};
 use crate::socket::{CurrentSession, OpenSocket, SocketFolder, Sockets, Uplink};
 use crate::status::StatusKeeper;
 use crate::tasks::archives::Archives;
-use crate::tasks::{Context, Runtimes, STOP_GRACE, Supervisor};
+use crate::tasks::{Context, Runtimes, STOP_GRACE, Supervisor, TasksUnit};
 use crate::users::Users;
 use longshore_discovery::Discovery;
 use longshore_transport::{Identity, Keyring};
@@ -216,6 +216,7 @@ async fn open(data_dir: PathBuf, cluster: String, keyring: Keyring) -> Result<Op
 /// See [`open`]. Blocks.
 fn read(data_dir: &Path, cluster: &str, keyring: Keyring) -> Result<Opened, StartError> {
     let folder = DataFolder::open(data_dir)?;
+    TasksUnit::init(folder.root());
     let failed = |path: PathBuf| move |source| StartError::Folder { path, source };
     Ok(Opened {
         node: folder.node_id()?,

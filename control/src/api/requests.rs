@@ -27,8 +27,10 @@ use futures_util::{Stream, StreamExt as _, stream};
 use longshore_http::Problem;
 use longshore_state::State;
 use longshore_wire::ask::{AppRequest, service};
+use longshore_wire::json::ExactJson;
 use longshore_wire::{Code, Failure, NodeId, TaskId, encode};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
 use serde_json::{Value, json};
 use std::collections::HashMap;
 use std::io;
@@ -46,8 +48,7 @@ const MAIN: &str = "main";
 struct AskOne {
     /// `echo`, `node`, `APP` or `APP/NAME`.
     class: String,
-    #[serde(default)]
-    body: Value,
+    body: Option<Box<RawValue>>,
     #[serde(default)]
     timeout_ms: Timeout,
 }
@@ -66,9 +67,8 @@ pub(super) async fn request(
     let question = wish.question(&state, vec![worker.id], timeout)?;
     let answers = api.fan_out.ask_whole(Question { caller, ..question })?;
     let (_, reply) = std::pin::pin!(answers).next().await.ok_or_else(no_answer)?;
-    let mut answer = json!({"node": worker.id, "node_name": worker.name, "class": class, "outcome": "done"});
-    add_reply(&mut answer, &reply?);
-    Ok(axum::Json(answer).into_response())
+    let answer = json!({"node": worker.id, "node_name": worker.name, "class": class, "outcome": "done"});
+    Ok(([(header::CONTENT_TYPE, "application/json")], with_reply(answer, &reply?)).into_response())
 }
 
 /// Body of a request to many workers.
@@ -89,8 +89,7 @@ struct AskMany {
     name: Option<String>,
     /// The task that shall answer.
     task: Option<TaskId>,
-    #[serde(default)]
-    body: Value,
+    body: Option<Box<RawValue>>,
     /// In place of `body`, for what is no text.
     body_base64: Option<String>,
 }
@@ -114,11 +113,13 @@ pub(super) async fn requests(api: Api, Extension(CallerName(caller)): Extension<
         match reply {
             Ok(reply) => {
                 answer["outcome"] = "done".into();
-                add_reply(&mut answer, &reply);
+                with_reply(answer, &reply) + "\n"
             }
-            Err(failure) => add_failure(&mut answer, &failure),
+            Err(failure) => {
+                add_failure(&mut answer, &failure);
+                format!("{answer}\n")
+            }
         }
-        format!("{answer}\n")
     });
     Ok(answer_lines(&api, count, lines))
 }
@@ -167,25 +168,37 @@ impl Wish<'_> {
 }
 
 /// The bytes of a question: a text as it is, other JSON as JSON.
-fn bytes_of(body: Value, base64: Option<String>) -> Result<Vec<u8>, Problem> {
+fn bytes_of(body: Option<Box<RawValue>>, base64: Option<String>) -> Result<Vec<u8>, Problem> {
     match (body, base64) {
-        (Value::Null, Some(text)) => {
+        (None, Some(text)) => {
             BASE64_STANDARD.decode(text).map_err(|error| Problem::invalid(format!("body_base64: {error}")))
         }
         (_, Some(_)) => Err(Problem::invalid("there are a body and a body_base64; only one can be sent")),
-        (Value::Null, None) => Ok(Vec::new()),
-        (Value::String(text), None) => Ok(text.into_bytes()),
-        (other, None) => Ok(other.to_string().into_bytes()),
+        (None, None) => Ok(Vec::new()),
+        (Some(body), None) => serde_json::from_str(body.get())
+            .or_else(|_| serde_json::to_string(&ExactJson::parse(body.get().as_bytes())?))
+            .map(String::into_bytes)
+            .map_err(|error| Problem::invalid(format!("body: {error}"))),
     }
 }
 
-/// Adds a worker's reply: JSON as it is, other text as a text, and other bytes in base64.
-fn add_reply(answer: &mut Value, reply: &[u8]) {
-    match (serde_json::from_slice::<Value>(reply), std::str::from_utf8(reply)) {
-        (Ok(reply), _) => answer["reply"] = reply,
-        (Err(_), Ok(text)) => answer["reply"] = text.into(),
-        (Err(_), Err(_)) => answer["reply_base64"] = BASE64_STANDARD.encode(reply).into(),
+/// The answer with a worker's reply: JSON as it is, other text as a text, and other bytes in base64.
+fn with_reply(mut answer: Value, reply: &[u8]) -> String {
+    #[derive(Serialize)]
+    struct Line<'a> {
+        #[serde(flatten)]
+        answer: &'a Value,
+        reply: ExactJson<'a>,
     }
+    if let Ok(line) = ExactJson::parse(reply).and_then(|reply| serde_json::to_string(&Line { answer: &answer, reply }))
+    {
+        return line;
+    }
+    match str::from_utf8(reply) {
+        Ok(text) => answer["reply"] = text.into(),
+        Err(_) => answer["reply_base64"] = BASE64_STANDARD.encode(reply).into(),
+    }
+    answer.to_string()
 }
 
 fn add_failure(answer: &mut Value, failure: &Failure) {
@@ -218,16 +231,15 @@ mod tests {
 
     #[test]
     fn bodies_and_replies_keep_their_kind() {
-        for (body, bytes) in [(json!("a text"), "a text"), (json!({"a": 1}), "{\"a\":1}"), (Value::Null, "")] {
-            assert_eq!(bytes_of(body, None).unwrap(), bytes.as_bytes());
+        let body = |text| serde_json::from_str(text).unwrap();
+        let long = "[89014103211118510720123,4.20]";
+        for (text, bytes) in [("\"a text\"", "a text"), ("{\"a\": 1}", "{\"a\":1}"), ("null", ""), (long, long)] {
+            assert_eq!(bytes_of(body(text), None).unwrap(), bytes.as_bytes());
         }
-        assert_eq!(bytes_of(Value::Null, Some("AP8=".to_owned())).unwrap(), [0, 255]);
-        assert!(bytes_of(json!(1), Some("AP8=".to_owned())).is_err());
-        let reply = |bytes: &[u8]| {
-            let mut answer = json!({});
-            add_reply(&mut answer, bytes);
-            answer
-        };
+        assert_eq!(bytes_of(None, Some("AP8=".to_owned())).unwrap(), [0, 255]);
+        assert!(bytes_of(body("1"), Some("AP8=".to_owned())).is_err());
+        assert_eq!(with_reply(json!({"n": 1}), long.as_bytes()), format!("{{\"n\":1,\"reply\":{long}}}"));
+        let reply = |bytes: &[u8]| serde_json::from_str::<Value>(&with_reply(json!({}), bytes)).unwrap();
         assert_eq!(reply(b"{\"a\":1}\n"), json!({"reply": {"a": 1}}));
         assert_eq!(reply(b"up 3 days\n"), json!({"reply": "up 3 days\n"}));
         assert_eq!(reply(&[0, 255]), json!({"reply_base64": "AP8="}));

@@ -18,7 +18,7 @@ use bytes::Bytes;
 use conversation::{Asking, Conversation};
 use futures_util::{Stream, StreamExt as _, stream};
 use longshore_transport::Budget;
-use longshore_wire::ask::{Ask, MIN_PART};
+use longshore_wire::ask::{Ask, MIN_PART, service};
 use longshore_wire::{Code, Failure, NodeId, encode};
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,6 +35,8 @@ const MAX_PART: usize = 64 * 1024;
 const MAX_WHOLE: usize = 1024 * 1024;
 /// Answers of more than one part that are put together at a time, for one question.
 const LONG_ANSWERS: usize = 16;
+/// A command outlives a restart of its worker, so its result is worth waiting for this long.
+const RESTART: Duration = Duration::from_secs(60);
 
 /// What workers are asked.
 #[derive(Debug)]
@@ -134,7 +136,7 @@ impl FanOut {
             body: encode(&ask).into(),
             part,
             timeout,
-            away,
+            away: if [service::EXEC, service::EXEC_WITH_INPUT].contains(&service) { RESTART } else { away },
             _memory: memory,
         });
         let begin = move |worker| Conversation::new(Arc::clone(&asking), worker);

@@ -1,23 +1,26 @@
 //! Runs programs of the machine, as the worker's user. Only those that the worker's configuration allows: at first none.
 
+use super::download::Download;
 use super::jobs::Output;
-use super::program::{Pipe, piped, run};
-use crate::tasks::inherited;
-use longshore_wire::ask::{Ask, ExecOutput, ExecRequest, MIN_PART};
-use longshore_wire::{Code, Failure, decode, encode, shorten};
-use std::io;
-use tokio::io::AsyncRead;
-use tokio::process::Command;
+use crate::socket::CurrentSession;
+use crate::tasks::{ExecGuard, ExecPlan, inherited};
+use longshore_wire::ask::{Ask, ExecInput, ExecRequest};
+use longshore_wire::{Code, Failure, decode, shorten};
+use rustix::fs::{MemfdFlags, memfd_create};
+use std::ffi::OsString;
+use std::fs::File;
+use std::io::{self, Seek as _, Write as _};
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 /// `worker.exec` has this instead of programs when all are allowed.
 const ANY: &str = "any";
-/// Bytes of output that are sent at a time. With their envelope they fit into a piece.
-const MAX_LINE: usize = MIN_PART - 64;
 /// Bytes of a command that the log shows.
 const MAX_SHOWN: usize = 512;
-/// What a program finds besides the environment of a task.
-const OF_THE_USER: [&str; 4] = ["HOME", "USER", "LOGNAME", "SHELL"];
+/// What a program gets besides the environment of a task, and the field of passwd(5) that has it.
+const OF_THE_USER: [(&str, usize); 4] = [("HOME", 5), ("USER", 0), ("LOGNAME", 0), ("SHELL", 6)];
 
 /// Runs programs.
 pub(super) struct Exec {
@@ -25,14 +28,19 @@ pub(super) struct Exec {
     pub(super) name: String,
     /// The programs that are allowed, or [`ANY`].
     pub(super) allowed: Vec<String>,
+    /// Large input is stored here, in a file without a name.
+    pub(super) data_dir: PathBuf,
+    pub(super) session: watch::Receiver<CurrentSession>,
+    pub(super) worker_stop: CancellationToken,
 }
 
 impl Exec {
-    /// Runs a program until it ends, and sends what it writes.
+    /// Starts a program under a guard, which answers from then on.
     pub(super) async fn run(&self, ask: &Ask, output: &Output) -> Result<(), Failure> {
-        let ExecRequest { command } =
+        let start = Instant::now();
+        let ExecRequest { command, input } =
             decode(&ask.body).map_err(|error| Failure::new(Code::Unsupported, error.to_string()))?;
-        let Some((program, arguments)) = command.split_first() else {
+        let Some(program) = command.first() else {
             return Err(Failure::new(Code::Invalid, "there is no program to run"));
         };
         let allowed = self.check(program);
@@ -40,24 +48,37 @@ impl Exec {
         tracing::info!(target: "longshore::audit", who, command = shown, allowed = allowed.is_ok(), "audit: exec");
         allowed?;
 
-        let mut command = Command::new(program);
-        command.args(arguments).current_dir("/").env_clear().envs(inherited());
-        command.envs(OF_THE_USER.into_iter().filter_map(|name| Some((name, std::env::var_os(name)?))));
-        let mut child = piped(&mut command).spawn().map_err(|error| self.not_started(program, &error))?;
-        // It reads nothing.
-        drop(child.stdin.take());
-        let (out, err) = (child.stdout.take(), child.stderr.take());
-        let ended = CancellationToken::new();
-        let reading = async {
-            tokio::join!(
-                lines(out.map(|reader| Pipe { reader, ended: &ended }), output, ExecOutput::Stdout),
-                lines(err.map(|reader| Pipe { reader, ended: &ended }), output, ExecOutput::Stderr),
-            )
+        let input = match input {
+            Some(input) => Some(self.receive(input, output).await?),
+            None => None,
         };
-        let (code, _) = run(child, &ended, reading).await;
-        let unknown = || Failure::unknown(Code::Internal, "the program has ended, but its exit code cannot be read");
-        output.piece(encode(&ExecOutput::Exit(code.ok_or_else(unknown)?))).await;
+        let plan = ExecPlan {
+            job: output.job,
+            worker: &self.name,
+            command: &command,
+            env: environment(),
+            input,
+            timeout: Duration::from_millis(ask.timeout_ms),
+            elapsed: start.elapsed(),
+        };
+        output.hand_over(ExecGuard::start(plan, self.worker_stop.clone())?).await;
         Ok(())
+    }
+
+    /// All input, before the program starts: a cut must not look like its end.
+    async fn receive(&self, input: ExecInput, output: &Output) -> Result<File, Failure> {
+        let failed =
+            |error: io::Error| Failure::new(Code::Internal, format!("cannot store the command's input: {error}"));
+        let mut file = match input {
+            ExecInput::Inline(bytes) => in_memory(&bytes).map_err(failed)?,
+            ExecInput::File { content, size } => {
+                let mut file = tokio::fs::File::from_std(tempfile::tempfile_in(&self.data_dir).map_err(failed)?);
+                Download::new(self.session.clone(), content, size).run(&mut file, &output.discard()).await?;
+                file.into_std().await
+            }
+        };
+        file.rewind().map_err(failed)?;
+        Ok(file)
     }
 
     fn check(&self, program: &str) -> Result<(), Failure> {
@@ -71,45 +92,23 @@ impl Exec {
         );
         Err(Failure::new(Code::Forbidden, message))
     }
-
-    fn not_started(&self, program: &str, error: &io::Error) -> Failure {
-        let program = shorten(program.to_owned(), MAX_SHOWN);
-        let (code, why) = match error.kind() {
-            io::ErrorKind::NotFound => (Code::NotFound, "there is no such program".to_owned()),
-            io::ErrorKind::ArgumentListTooLong => (Code::TooLarge, "its arguments are too long".to_owned()),
-            _ => (Code::Invalid, error.to_string()),
-        };
-        Failure::new(code, format!("'{program}' cannot be run on worker '{}': {why}", self.name))
-    }
 }
 
-/// Sends the lines of a pipe as they come.
-async fn lines<R: AsyncRead + Unpin>(pipe: Option<Pipe<'_, R>>, output: &Output, wrap: fn(Vec<u8>) -> ExecOutput) {
-    let Some(mut pipe) = pipe else { return };
-    let mut buffer = Vec::with_capacity(MAX_LINE);
-    loop {
-        let is_end = pipe.read(&mut buffer, MAX_LINE).await == 0;
-        let whole = if is_end { buffer.len() } else { whole_lines(&buffer) };
-        if whole > 0 {
-            let rest = buffer.split_off(whole);
-            output.piece(encode(&wrap(std::mem::replace(&mut buffer, rest)))).await;
-        }
-        if is_end {
-            return;
-        }
-    }
+fn in_memory(bytes: &[u8]) -> io::Result<File> {
+    let mut file = File::from(memfd_create("stdin", MemfdFlags::CLOEXEC)?);
+    file.write_all(bytes).map(|()| file)
 }
 
-/// How many bytes are whole lines. A line that fills the buffer is cut between two letters.
-fn whole_lines(buffer: &[u8]) -> usize {
-    match buffer.iter().rposition(|byte| *byte == b'\n') {
-        Some(end) => end + 1,
-        None if buffer.len() < MAX_LINE => 0,
-        None => match std::str::from_utf8(buffer) {
-            Err(error) if error.error_len().is_none() => error.valid_up_to(),
-            _ => buffer.len(),
-        },
-    }
+/// systemd sets the user's variables only for units with `User=`, so those that the worker lacks come from `/etc/passwd`.
+fn environment() -> Vec<(String, OsString)> {
+    let passwd = String::from_utf8_lossy(&std::fs::read("/etc/passwd").unwrap_or_default()).into_owned();
+    let uid = rustix::process::geteuid().as_raw().to_string();
+    let entry = passwd.lines().find(|line| line.split(':').nth(2) == Some(&uid));
+    let of_the_user = OF_THE_USER.into_iter().filter_map(|(name, field)| {
+        let value = std::env::var_os(name).or_else(|| Some(entry?.split(':').nth(field)?.into()))?;
+        Some((name.to_owned(), value))
+    });
+    inherited().into_iter().chain(of_the_user).collect()
 }
 
 #[cfg(test)]
@@ -118,21 +117,27 @@ mod tests {
     use crate::background::Background;
     use crate::services::jobs::Jobs;
     use crate::testing::eventually;
-    use longshore_wire::ask::Part;
-    use longshore_wire::{RequestId, decode_all};
+    use longshore_wire::ask::{ExecOutput, Part};
+    use longshore_wire::{RequestId, decode_all, encode};
     use std::sync::Arc;
-    use std::time::Duration;
 
     /// The answer to a command, put together; `lines` of the two outputs and the exit code.
     async fn exec(allowed: &[&str], command: &[&str], limit: Duration) -> Result<(String, String, i32), Failure> {
         let allowed = allowed.iter().map(ToString::to_string).collect();
-        let exec = Exec { name: "w1".into(), allowed };
+        let exec = Exec {
+            name: "w1".into(),
+            allowed,
+            data_dir: PathBuf::new(),
+            session: watch::channel(Err(String::new())).1,
+            worker_stop: CancellationToken::new(),
+        };
         let command = command.iter().map(ToString::to_string).collect();
-        let body = encode(&ExecRequest { command });
-        let ask = Ask { service: String::new(), body, caller: "test".into(), timeout_ms: 0, away_ms: 0, part: 0 };
+        let body = encode(&ExecRequest { command, input: None });
+        let timeout_ms = limit.as_millis().try_into().unwrap();
+        let ask = Ask { service: String::new(), body, caller: "test".into(), timeout_ms, away_ms: 0, part: 0 };
         let jobs = Arc::new(Jobs::new(RequestId::default(), Background::default()));
         let work = |output| async move { exec.run(&ask, &output).await };
-        let job = jobs.begin(RequestId::from_u128(1), limit, work).unwrap();
+        let job = jobs.begin(ulid::Ulid::generate().into(), limit, work).unwrap();
         let (mut out, mut err, mut code) = (Vec::new(), Vec::new(), None);
         for number in 0.. {
             let (bytes, is_last) = match job.part(number, 4096).await {
@@ -171,6 +176,27 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_program_gets_sigterm_at_its_timeout() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("cleaned");
+        let script = "trap 'sleep 1; echo bye; touch $0' TERM; sleep 1000 & wait";
+        let late = exec(&["any"], &["sh", "-c", script, file.to_str().unwrap()], Duration::from_secs(3)).await;
+        assert_eq!(late.unwrap_err().code, Code::Timeout);
+        eventually("the handler", || file.exists().then_some(())).await;
+    }
+
+    #[tokio::test]
+    async fn only_a_detached_process_outlives_the_program_and_it_may_still_write() {
+        let dir = tempfile::tempdir().unwrap();
+        let script = "cd $0; for _ in $(seq 600); do [ -e go ] && echo late && exec touch lived; sleep 0.1; done";
+        exec(&["any"], &["setsid", "sh", "-c", script, dir.path().to_str().unwrap()], LONG).await.unwrap();
+        let (pid, ..) = exec(&["any"], &["sh", "-c", "sleep 1000 & echo $!"], LONG).await.unwrap();
+        assert_eq!(std::fs::read(format!("/proc/{}/cmdline", pid.trim())).unwrap_or_default(), b"");
+        std::fs::write(dir.path().join("go"), "").unwrap();
+        eventually("the detached process", || dir.path().join("lived").exists().then_some(())).await;
+    }
+
+    #[tokio::test]
     async fn what_cannot_run_is_explained() {
         let refused = exec(&["uptime"], &["sh", "-c", "true"], LONG).await.unwrap_err();
         assert!(refused.code == Code::Forbidden && refused.message.contains("exec = [\"sh\"]"), "{refused}");
@@ -184,8 +210,8 @@ mod tests {
     async fn nothing_of_a_program_is_left_after_its_time() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("pids");
-        let script = format!("sleep 1000 & echo $! $$ >{0}.new; mv {0}.new {0}; wait", file.display());
-        let late = exec(&["any"], &["sh", "-c", &script], Duration::from_secs(1)).await.unwrap_err();
+        let script = format!("trap '' TERM; sleep 1000 & echo $! $$ >{0}.new; mv {0}.new {0}; wait", file.display());
+        let late = exec(&["any"], &["sh", "-c", &script], Duration::from_secs(3)).await.unwrap_err();
         assert_eq!(late.code, Code::Timeout);
         let pids = std::fs::read_to_string(file).unwrap();
         for pid in pids.split_whitespace() {

@@ -7,8 +7,10 @@
 //! A service waits while nobody takes its pieces. A job ends when its answer was taken, when its time is over, when it is told to
 //! stop, or when nobody has asked for its answer for a while. An asker that has lost its session comes back for the same part.
 //! The table remembers jobs that are over: none is ever begun twice, or after it was reported as never asked.
+//! The parts of an `exec` job come from its guard, which the next worker process adopts when it is asked for them.
 
 use crate::background::Background;
+use crate::tasks::ExecGuard;
 use longshore_wire::ask::{MIN_PART, Part};
 use longshore_wire::{Code, Failure, RequestId};
 use std::collections::{HashMap, HashSet, VecDeque};
@@ -44,6 +46,8 @@ pub(super) struct Jobs {
     boot: RequestId,
     background: Background,
     table: Mutex<Table>,
+    /// Held while a job is looked up: a second handle to a guard would stop its command when dropped.
+    adopting: Mutex<()>,
 }
 
 #[derive(Default)]
@@ -56,19 +60,33 @@ struct Table {
 }
 
 /// Where a service writes its answer.
-pub(crate) struct Output(mpsc::Sender<Piece>);
+pub(crate) struct Output {
+    pub(super) job: RequestId,
+    pieces: mpsc::Sender<Piece>,
+}
 
 enum Piece {
     Bytes(Vec<u8>),
+    Guard(ExecGuard),
     End(Result<(), Failure>),
 }
 
 impl Output {
+    /// An output that nobody reads.
+    pub(super) fn discard(&self) -> Self {
+        Self { job: self.job, pieces: mpsc::channel(1).0 }
+    }
+
+    /// Leaves the whole answer, and the timeout, to a guard. Nothing may have been written.
+    pub(super) async fn hand_over(&self, guard: ExecGuard) {
+        let _ = self.pieces.send(Piece::Guard(guard)).await;
+    }
+
     /// Writes a piece that stays whole: at most [`MIN_PART`] bytes. Waits while the asker does not take it.
     pub(crate) async fn piece(&self, bytes: Vec<u8>) {
         debug_assert!(bytes.len() <= MIN_PART);
         // When nobody asks any more, the service is dropped.
-        let _ = self.0.send(Piece::Bytes(bytes)).await;
+        let _ = self.pieces.send(Piece::Bytes(bytes)).await;
     }
 
     /// Writes bytes of any length.
@@ -106,7 +124,7 @@ impl Interest {
 
 impl Jobs {
     pub(super) fn new(boot: RequestId, background: Background) -> Self {
-        Self { boot, background, table: Mutex::default() }
+        Self { boot, background, table: Mutex::default(), adopting: Mutex::default() }
     }
 
     fn table(&self) -> MutexGuard<'_, Table> {
@@ -133,14 +151,18 @@ impl Jobs {
                 return Ok(Arc::clone(known));
             }
             if id == RequestId::default() || table.past.contains(&id) {
-                return Err(Failure::new(Code::Conflict, format!("job {id} is over, or was reported as never asked")));
+                return Err(Failure::unknown(
+                    Code::Conflict,
+                    format!("job {id} is over, or was reported as never asked"),
+                ));
             }
             table.make_room()?;
             let job = Arc::new(Job::new(pieces));
             table.jobs.insert(id, Arc::clone(&job));
             job
         };
-        let (jobs, own, working) = (Arc::clone(self), Arc::clone(&job), work(Output(sender.clone())));
+        let (jobs, own, working) =
+            (Arc::clone(self), Arc::clone(&job), work(Output { job: id, pieces: sender.clone() }));
         let running = async move {
             own.run(limit, working, sender).await;
             jobs.table().end(id);
@@ -150,10 +172,15 @@ impl Jobs {
     }
 
     /// The job with this id; without one, what its asker must know.
-    pub(super) fn find(&self, id: RequestId, boot: Option<RequestId>) -> Result<Arc<Job>, Part> {
+    pub(super) fn find(self: &Arc<Self>, id: RequestId, boot: Option<RequestId>) -> Result<Arc<Job>, Part> {
+        let _adopting = self.adopting.lock().unwrap_or_else(PoisonError::into_inner);
         let mut table = self.table();
         if let Some(job) = table.jobs.get(&id) {
             return Ok(Arc::clone(job));
+        }
+        if let Some(guard) = ExecGuard::find(id, self.background.stop.clone()) {
+            drop(table);
+            return self.adopt(id, guard).ok_or(Part::Forgotten);
         }
         let remembers_all = table.forgot.is_none_or(|forgot| forgot.elapsed() > KEEP_PAST);
         if table.past.contains(&id) || boot != Some(self.boot) || !remembers_all {
@@ -163,12 +190,25 @@ impl Jobs {
         Err(Part::NeverAsked)
     }
 
+    /// Continues the job of an earlier worker process.
+    fn adopt(self: &Arc<Self>, id: RequestId, guard: ExecGuard) -> Option<Arc<Job>> {
+        let work = move |output: Output| {
+            // The queue is empty, and the guard must be in it before a part is asked for.
+            let _ = output.pieces.try_send(Piece::Guard(guard));
+            async { Ok(()) }
+        };
+        self.begin(id, AWAY, work).ok()
+    }
+
     /// Ends a job. One that arrives later is refused.
     pub(super) fn stop(&self, id: RequestId) {
         let mut table = self.table();
         match table.jobs.get(&id) {
             Some(job) => job.stop.cancel(),
-            None => table.remember(id),
+            None => {
+                drop(ExecGuard::find(id, self.background.stop.clone()));
+                table.remember(id);
+            }
         }
     }
 }
@@ -222,6 +262,7 @@ impl Job {
                 next: None,
                 end: None,
                 given: None,
+                guard: None,
             }),
             interest: Mutex::new(interest),
             stop: CancellationToken::new(),
@@ -271,7 +312,8 @@ impl Job {
     pub(super) async fn part(&self, number: u32, most: u32) -> Part {
         let mut waiting = Waiting::new(self);
         let most = usize::try_from(most).unwrap_or(usize::MAX).clamp(MIN_PART, MAX_PART);
-        let part = self.answer.lock().await.part(number, most).await;
+        let part = self.stop.run_until_cancelled(async { self.answer.lock().await.part(number, most).await }).await;
+        let part = part.unwrap_or_else(|| Part::Failed(stopped()));
         waiting.patience = if matches!(part, Part::More(_)) { waiting.patience.max(SLOW) } else { AWAY };
         waiting.is_over = !matches!(part, Part::More(_));
         part
@@ -312,6 +354,8 @@ struct Answer {
     end: Option<Result<(), Failure>>,
     /// The last part that was given, and its number.
     given: Option<(u32, Part)>,
+    /// Makes the parts in place of the service.
+    guard: Option<ExecGuard>,
 }
 
 impl Answer {
@@ -321,10 +365,21 @@ impl Answer {
             Some((last, _)) => last + 1,
             None => 0,
         };
+        // An adopted job starts at any number.
+        if number == next || (self.given.is_none() && !self.pieces.is_empty()) {
+            self.gather(most).await;
+        }
+        if let Some(guard) = &self.guard {
+            let part = guard.part(number, most).await;
+            if matches!(part, Part::Last(_) | Part::Failed(_)) {
+                // Lets the guard exit; a repeat is answered from here.
+                (self.guard, self.given) = (None, Some((number, part.clone())));
+            }
+            return part;
+        }
         if number != next {
             return Part::Forgotten;
         }
-        self.gather(most).await;
         let bytes = std::mem::take(&mut self.gathered);
         let part = match &self.end {
             Some(Ok(())) => Part::Last(bytes),
@@ -342,7 +397,7 @@ impl Answer {
             self.gathered.extend_from_slice(&next);
         }
         let mut until = None;
-        while self.end.is_none() && self.next.is_none() {
+        while self.end.is_none() && self.next.is_none() && self.guard.is_none() {
             let piece = match self.gathered.is_empty() {
                 true => self.pieces.recv().await,
                 false => {
@@ -356,94 +411,17 @@ impl Answer {
             match piece {
                 Some(Piece::Bytes(bytes)) if self.gathered.len() + bytes.len() > most => self.next = Some(bytes),
                 Some(Piece::Bytes(bytes)) => self.gathered.extend_from_slice(&bytes),
+                Some(Piece::Guard(guard)) => self.guard = Some(guard),
                 Some(Piece::End(result)) => self.end = Some(result),
-                None => self.end = Some(Err(Failure::unknown(Code::Unavailable, "the job was stopped"))),
+                None => self.end = Some(Err(stopped())),
             }
         }
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const BOOT: RequestId = RequestId::from_u128(99);
-    const LONG: Duration = Duration::from_secs(3600);
-    const PART: u32 = 4096;
-
-    fn id(number: u128) -> RequestId {
-        RequestId::from_u128(number)
-    }
-
-    fn jobs() -> Arc<Jobs> {
-        Arc::new(Jobs::new(BOOT, Background::default()))
-    }
-
-    /// A service that writes two pieces of a part's size, and fails.
-    async fn write(output: Output) -> Result<(), Failure> {
-        output.write(&[1; 5000]).await;
-        Err(Failure::new(Code::NotFound, "the rest"))
-    }
-
-    #[tokio::test]
-    async fn an_answer_comes_in_parts_and_each_can_be_asked_for_again() {
-        let jobs = jobs();
-        let job = jobs.begin(id(1), LONG, write).unwrap();
-        assert_eq!(job.part(0, PART).await, Part::More(vec![1; 4096]));
-        assert_eq!(job.part(0, PART).await, Part::More(vec![1; 4096]), "the reply was lost");
-        let repeat = jobs.begin(id(1), LONG, |_| async { panic!("carried out twice") }).unwrap();
-        assert_eq!(repeat.part(1, PART).await, Part::More(vec![1; 904]));
-        let failed = Part::Failed(Failure::new(Code::NotFound, "the rest"));
-        assert_eq!(jobs.find(id(1), None).unwrap().part(2, PART).await, failed);
-        assert_eq!(job.part(9, PART).await, Part::Forgotten);
-    }
-
-    #[tokio::test]
-    async fn a_job_ends_when_it_is_stopped_or_nobody_asks_for_it() {
-        let jobs = jobs();
-        let (alive, dropped) = tokio::sync::oneshot::channel::<()>();
-        let work = |_: Output| async move {
-            let _alive = alive;
-            pending().await
-        };
-        let job = jobs.begin(id(1), LONG, work).unwrap();
-        let is_lost = |after| job.interest().is_lost(Instant::now() + after);
-        {
-            let _waiting = Waiting::new(&job);
-            // The session was lost, and the asker is back before the worker has noticed.
-            assert!(timeout(Duration::from_millis(10), job.part(0, PART)).await.is_err());
-            assert!(!is_lost(LONG), "somebody still waits");
-        }
-        assert!(!is_lost(AWAY / 2) && is_lost(AWAY));
-        jobs.stop(id(1));
-        assert!(dropped.await.is_err(), "the work is dropped");
-    }
-
-    #[tokio::test]
-    async fn never_asked_is_said_only_when_it_is_certain_and_then_it_stays_so() {
-        let jobs = jobs();
-        assert_eq!(jobs.find(id(1), Some(id(98))).err(), Some(Part::Forgotten), "another start of the worker");
-        assert_eq!(jobs.find(id(1), Some(BOOT)).err(), Some(Part::NeverAsked));
-        let late = jobs.begin(id(1), LONG, |_| async { panic!("carried out after all") }).err().unwrap();
-        assert_eq!(late.code, Code::Conflict);
-        jobs.stop(id(2));
-        assert!(jobs.begin(id(2), LONG, |_| async { Ok(()) }).is_err(), "it was stopped before it came");
-        for number in 0..=MAX_PAST as u128 {
-            jobs.stop(id(1000 + number));
-        }
-        assert_eq!(jobs.find(id(3), Some(BOOT)).err(), Some(Part::Forgotten), "too many to remember");
-    }
-
-    #[tokio::test]
-    async fn there_is_room_for_new_jobs_when_old_answers_were_taken() {
-        let jobs = jobs();
-        let first = jobs.begin(id(1), LONG, |_| async { Ok(()) }).unwrap();
-        for number in 2..=MAX_JOBS as u128 {
-            jobs.begin(id(number), LONG, |_| pending()).unwrap();
-        }
-        let refused = jobs.begin(id(0x1_0000), LONG, |_| async { Ok(()) }).err().unwrap();
-        assert_eq!(refused.code, Code::Busy);
-        assert_eq!(first.part(0, PART).await, Part::Last(vec![]));
-        assert!(jobs.begin(id(0x1_0000), LONG, |_| async { Ok(()) }).is_ok());
-    }
+fn stopped() -> Failure {
+    Failure::unknown(Code::Unavailable, "the job was stopped")
 }
+
+#[cfg(test)]
+mod tests;

@@ -1,10 +1,9 @@
 //! A program that runs for somebody who waits: with its whole process group, and never longer than the job.
 
 use crate::tasks::Process;
-use std::process::Stdio;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt};
-use tokio::process::{Child, Command};
+use tokio::process::Child;
 use tokio_util::sync::CancellationToken;
 
 /// Once a program has ended, its output is read for this long after the last bytes. Processes that have left its group may keep the
@@ -23,11 +22,6 @@ impl Drop for KillOnDrop<'_> {
             self.process.kill_group();
         }
     }
-}
-
-/// Sets the pipes of a program that runs for somebody who waits.
-pub(super) fn piped(command: &mut Command) -> &mut Command {
-    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).process_group(0)
 }
 
 /// Waits until a program has ended and `talking`, which uses its pipes, has finished. Cancels `ended` when the program has. Returns

@@ -10,13 +10,17 @@
 
 mod cgroup;
 mod cleaner;
+mod exec;
 mod launch;
 pub(super) mod link;
 mod output;
 mod process;
+mod systemd;
 
 pub(super) use cgroup::Cgroup;
+pub(crate) use exec::{ExecGuard, ExecPlan};
 pub(super) use launch::Launch;
+pub(crate) use systemd::TasksUnit;
 
 use super::docker::{Container, remove_container};
 use super::process::Process;
@@ -34,6 +38,7 @@ use std::process::{Command, ExitCode};
 
 /// The hidden subcommands.
 const GUARD: &str = "guard";
+const EXEC: &str = "guard-exec";
 const LAUNCH: &str = "guard-launch";
 pub(super) const REMOVE_CONTAINER: &str = "guard-remove-container";
 /// Files in the task's folder.
@@ -150,6 +155,7 @@ pub fn run_guard(mut arguments: impl Iterator<Item = OsString>) -> Option<ExitCo
     let (part, path) = (arguments.next()?, arguments.next()?);
     let result = match part.to_str()? {
         GUARD => process::run(path.as_ref()),
+        EXEC => exec::process::run(),
         LAUNCH => launch::run(path.as_ref()),
         REMOVE_CONTAINER => remove_container(path.to_str()?, arguments.next()?.to_str()?),
         _ => return None,

@@ -178,6 +178,16 @@ pub(super) fn descendants(except: Option<i32>) -> Vec<(i32, i32)> {
     found
 }
 
+/// The state letter of each living process in a group (field 3 of `/proc/PID/stat`).
+pub(super) fn group_states(group: i32) -> String {
+    if Pid::from_raw(group).is_none_or(|group| rustix::process::test_kill_process_group(group).is_err()) {
+        return String::new();
+    }
+    let members = pids().filter(|pid| parent_and_group(*pid).is_some_and(|(_, found)| found == group));
+    let states = members.filter_map(|pid| stat(pid).ok()?.rsplit_once(") ")?.1.chars().next());
+    states.filter(|state| !matches!(state, 'Z' | 'X' | 'x')).collect()
+}
+
 /// Kills all processes of an app's user. Blocks.
 pub(super) fn kill_all_of(User(id): User) -> io::Result<()> {
     // They may be as many as the user can have. Then there would be no place for the one that kills.

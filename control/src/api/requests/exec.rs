@@ -1,7 +1,7 @@
 //! `/v1/exec`: runs a program on workers.
 //!
 //! Each line is JSON: `{node, node_name, stdout}` or `{…, stderr}` with what the program writes, and at the end of each worker
-//! `{…, outcome, exit_code}` or `{…, outcome, error}`.
+//! `{…, outcome, exit_code}` or `{…, outcome, error}`. Output that is not UTF-8 is also in `stdout_base64` or `stderr_base64`.
 
 use super::targets::{self, Targets, Timeout};
 use super::{add_failure, answer_lines};
@@ -10,17 +10,21 @@ use crate::api::read::json;
 use crate::api::{Answer, Api};
 use crate::workers::{Answer as Part, Event, Question};
 use axum::extract::Extension;
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use longshore_http::Problem;
-use longshore_wire::ask::{ExecOutput, ExecRequest, service};
-use longshore_wire::{Code, Failure, NodeId, decode_all, encode, shorten};
+use longshore_wire::ask::{ExecInput, ExecOutput, ExecRequest, service};
+use longshore_wire::file::FileContent;
+use longshore_wire::{Code, Digest, Failure, NodeId, decode_all, encode, shorten};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::collections::{HashMap, HashSet};
 
 /// Bytes of a command, and of the selector, that the log shows.
 const MAX_SHOWN: usize = 512;
+/// Workers that download a large input at a time, unless the caller sets `batch`.
+const DOWNLOADS: usize = 128;
 
 /// Body of the request.
 #[derive(Debug, Deserialize)]
@@ -36,6 +40,18 @@ struct Exec {
     timeout: Timeout,
     /// The program and its arguments.
     command: Vec<String>,
+    stdin_base64: Option<String>,
+    /// For input that does not fit into the body.
+    stdin_file: Option<Uploaded>,
+}
+
+/// What `PUT /v1/files` has answered.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Uploaded {
+    sha256: Digest,
+    size: u64,
+    holder: NodeId,
 }
 
 pub(in crate::api) async fn exec(
@@ -43,7 +59,7 @@ pub(in crate::api) async fn exec(
     Extension(CallerName(caller)): Extension<CallerName>,
     body: Bytes,
 ) -> Answer {
-    let Exec { selector, nodes, batch, timeout: Timeout(timeout), command } = json(&body)?;
+    let Exec { selector, nodes, batch, timeout: Timeout(timeout), command, stdin_base64, stdin_file } = json(&body)?;
     if command.is_empty() {
         return Err(Problem::invalid("command: write the program and its arguments, for example [\"uptime\"]"));
     }
@@ -51,19 +67,36 @@ pub(in crate::api) async fn exec(
     let to = shorten(selector.clone().unwrap_or_else(|| nodes.join(" ")), MAX_SHOWN);
     let state = api.read_newest().await;
     let targets = Targets { selector, nodes, task: None }.find(&state)?;
+    let (input, kept) = match (stdin_base64, stdin_file) {
+        (None, None) => (None, None),
+        (Some(text), None) => {
+            let bytes =
+                BASE64_STANDARD.decode(text).map_err(|error| Problem::invalid(format!("stdin_base64: {error}")))?;
+            (Some(ExecInput::Inline(bytes)), None)
+        }
+        (None, Some(Uploaded { sha256, size, holder })) => {
+            let content = FileContent { digest: sha256, holder, rate: None };
+            let kept = api.files.get(content).await?;
+            (Some(ExecInput::File { content: FileContent { holder: api.me, ..content }, size }), Some(kept))
+        }
+        (Some(_), Some(_)) => return Err(Problem::invalid("send either stdin_base64 or stdin_file, not both")),
+    };
     tracing::info!(target: "longshore::audit", who = caller, command = shown, to, workers = targets.len(), "audit: exec");
     let answers = api.fan_out.ask(Question {
         workers: targets.iter().map(|(id, _)| *id).collect(),
-        service: service::EXEC,
-        body: encode(&ExecRequest { command }),
+        service: if input.is_some() { service::EXEC_WITH_INPUT } else { service::EXEC },
+        body: encode(&ExecRequest { command, input }),
         caller,
         timeout,
-        batch: targets::batch(batch, targets.len())?,
+        batch: targets::batch(batch, targets.len())?.or(kept.is_some().then_some(DOWNLOADS)),
         away: None,
     })?;
     let (count, names) = (targets.len(), targets.into_iter().collect::<HashMap<NodeId, String>>());
     let mut ended = HashSet::new();
-    let lines = answers.map(move |part| lines(&part, names.get(&part.worker).map(String::as_str), &mut ended));
+    let lines = answers.map(move |part| {
+        let _kept = &kept;
+        lines(&part, names.get(&part.worker).map(String::as_str), &mut ended)
+    });
     Ok(answer_lines(&api, count, lines))
 }
 
@@ -80,8 +113,8 @@ fn lines(part: &Part, name: Option<&str>, ended: &mut HashSet<NodeId>) -> String
     for output in decode_all::<ExecOutput>(bytes.map_or(&[][..], |bytes| &bytes[..])).unwrap_or_default() {
         let mut line = line();
         match output {
-            ExecOutput::Stdout(bytes) => line["stdout"] = String::from_utf8_lossy(&bytes).into(),
-            ExecOutput::Stderr(bytes) => line["stderr"] = String::from_utf8_lossy(&bytes).into(),
+            ExecOutput::Stdout(bytes) => add_output(&mut line, "stdout", &bytes),
+            ExecOutput::Stderr(bytes) => add_output(&mut line, "stderr", &bytes),
             ExecOutput::Exit(code) => {
                 (line["outcome"], line["exit_code"]) = ("done".into(), code.into());
                 ended.insert(part.worker);
@@ -98,6 +131,13 @@ fn lines(part: &Part, name: Option<&str>, ended: &mut HashSet<NodeId>) -> String
         text.push_str(&format!("{end}\n"));
     }
     text
+}
+
+fn add_output(line: &mut Value, stream: &str, bytes: &[u8]) {
+    line[stream] = String::from_utf8_lossy(bytes).into();
+    if str::from_utf8(bytes).is_err() {
+        line[format!("{stream}_base64")] = BASE64_STANDARD.encode(bytes).into();
+    }
 }
 
 #[cfg(test)]

@@ -149,7 +149,9 @@ impl Conversation {
 
     async fn part(&self, number: u32, boot: Option<RequestId>) -> Result<Part, Failure> {
         let more = More { job: self.job.unwrap_or_default(), number, part: self.asking.part, boot };
-        self.send(class::MORE, RequestId::default(), encode(&more).into()).await
+        let part = self.send(class::MORE, RequestId::default(), encode(&more).into()).await;
+        // The outcome of a failed poll says nothing about the job.
+        part.map_err(|failure| Failure { outcome: Outcome::Unknown, ..failure })
     }
 
     async fn send(&self, class: &str, id: RequestId, body: Bytes) -> Result<Part, Failure> {
@@ -165,7 +167,7 @@ impl Conversation {
                 }
                 Err(failure) if class == class::MORE && is_cut_off(failure.code) => {
                     let since = *lost_since.get_or_insert_with(Instant::now);
-                    if since.elapsed() >= self.asking.away {
+                    if since.elapsed() >= self.asking.away || Instant::now() + 2 * AWAY >= deadline {
                         return Err(failure);
                     }
                     sleep(AWAY).await;

@@ -1,8 +1,10 @@
 //! The cgroup of one run: it holds all processes of the task, and limits their memory and processor time together.
 //!
-//! With version 2 it lies below `/sys/fs/cgroup/longshore`. Below the worker's own cgroup it would keep systemd from starting the
-//! worker again: a cgroup whose children have limits takes no process. Version 1 has no such rule, and a folder for each controller.
+//! With version 2 it lies in the subtree that systemd delegates to the [`TasksUnit`]; without systemd, below
+//! `/sys/fs/cgroup/longshore`. Below the worker's own cgroup it would keep systemd from starting the worker again: a cgroup whose
+//! children have limits takes no process. Version 1 has no such rule, and a folder for each controller.
 
+use super::TasksUnit;
 use longshore_wire::task::Limits;
 use serde::{Deserialize, Serialize};
 use std::fs::{self, OpenOptions};
@@ -10,6 +12,7 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
 const ROOT: &str = "/sys/fs/cgroup";
+const WITHOUT_SYSTEMD: &str = "/sys/fs/cgroup/longshore";
 /// Processor time is counted in periods of this length, in microseconds: the kernel's default. It takes no quota below 1 ms.
 const PERIOD: u64 = 100_000;
 const LEAST_QUOTA: u64 = 1000;
@@ -33,7 +36,7 @@ impl Cgroup {
     /// For the run with this id. Makes nothing.
     pub(crate) fn choose(id: &str) -> Self {
         if Path::new(ROOT).join("cgroup.controllers").exists() {
-            return Self::V2(Path::new(ROOT).join("longshore").join(id));
+            return Self::V2(TasksUnit::get().map_or_else(|| WITHOUT_SYSTEMD.into(), TasksUnit::cgroup).join(id));
         }
         let own = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
         let [freezer, memory, cpu] = ["freezer", "memory", "cpu"].map(|controller| {
@@ -68,8 +71,12 @@ impl Cgroup {
                 Enforced { memory: limits.memory.is_some_and(limit), cpu }
             }
             Self::V2(all) => {
-                for parent in [Path::new(ROOT)].into_iter().chain(all.parent()) {
-                    let _ = fs::create_dir(parent);
+                // Only systemd may write above a delegated cgroup, or create it.
+                let root = all.starts_with(WITHOUT_SYSTEMD).then_some(Path::new(ROOT));
+                if root.is_some() {
+                    let _ = fs::create_dir(WITHOUT_SYSTEMD);
+                }
+                for parent in root.into_iter().chain(all.parent()) {
                     // In a container whose top cgroup has processes, `cpu` alone would make all cgroups below it unusable.
                     if set(parent, "cgroup.subtree_control", "+memory") && quota.is_some() {
                         set(parent, "cgroup.subtree_control", "+cpu");

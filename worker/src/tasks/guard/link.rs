@@ -3,7 +3,7 @@
 //! The worker makes the guard's socket and hands it over. So there is a guard exactly while the socket takes connections, at
 //! whatever moment a worker was killed. A guard of an earlier worker is followed like a new one.
 
-use super::{Cause, End, GUARD, PLAN, Plan, STATUS, Status, Wish, cleaner, own_program, read, send};
+use super::{Cause, End, GUARD, PLAN, Plan, STATUS, Status, TasksUnit, Wish, cleaner, own_program, read, send};
 use crate::data_folder::replace;
 use crate::tasks::blocking;
 use crate::tasks::clock::boot_ms;
@@ -52,6 +52,9 @@ impl GuardLink {
 
     /// Starts a guard. Blocks.
     pub(in crate::tasks) fn start(&self, plan: &Plan) -> io::Result<Child> {
+        if let Some(unit) = TasksUnit::get() {
+            unit.ensure_running();
+        }
         replace(&self.folder.join(PLAN), &serde_json::to_vec(plan)?)?;
         let listener = OwnedFd::from(crate::socket::bind(&self.socket, None)?.into_std()?);
         let mut command = Command::from(own_program(GUARD, &self.folder));

@@ -1,0 +1,165 @@
+//! The guard of an `exec` command, and the worker's handle to it (docs/decisions/0019-systemd-and-exec-guards.md).
+//!
+//! ```text
+//! worker ── Call (a line of JSON) ──▶ exec guard ─▶ command
+//!        ◀─ Part (MessagePack) ─────
+//! ```
+//!
+//! The guard owns the command's pipes, timeout and numbered parts, so the worker can restart at any time. Its socket is abstract and
+//! named after the job: nothing touches the disk, which may be full. After an upgrade the two sides are of different releases.
+
+mod group;
+mod output;
+pub(super) mod process;
+
+use super::{EXEC, own_program, send};
+use crate::tasks::clock::{boot_ms, millis};
+use longshore_wire::ask::Part;
+use longshore_wire::{Code, Failure, RequestId, decode, shorten};
+use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, socket_with, sockopt};
+use serde::{Deserialize, Serialize};
+use std::ffi::OsString;
+use std::fs::File;
+use std::io::{self, ErrorKind};
+use std::os::fd::{AsFd, OwnedFd};
+use std::path::Path;
+use std::process::Stdio;
+use std::time::Duration;
+use tokio::io::AsyncReadExt as _;
+use tokio::net::UnixStream;
+use tokio::process::Command;
+use tokio_util::sync::CancellationToken;
+
+/// Prefix of the variables that carry the command to the guard. As arguments, `pgrep -f` would take the guard for the command.
+const WORD: &str = "_W";
+/// The variables with the worker's name, the timeout in milliseconds, and its end by the boot clock.
+const WORKER: &str = "_NODE";
+const TIMEOUT: &str = "_TIMEOUT";
+const DEADLINE: &str = "_DEADLINE";
+/// Connections that wait to be accepted.
+const BACKLOG: i32 = 64;
+/// Pause before reconnecting after a lack of descriptors or memory.
+const RETRY: Duration = Duration::from_millis(200);
+/// Bytes of a program's name that an error shows.
+const MAX_SHOWN: usize = 512;
+
+/// What to run.
+pub(crate) struct ExecPlan<'a> {
+    pub(crate) job: RequestId,
+    /// The worker's name, for errors.
+    pub(crate) worker: &'a str,
+    /// The program and its arguments.
+    pub(crate) command: &'a [String],
+    /// The whole environment. Names must not start with `_`.
+    pub(crate) env: Vec<(String, OsString)>,
+    pub(crate) input: Option<File>,
+    pub(crate) timeout: Duration,
+    /// How much of the timeout has passed already.
+    pub(crate) elapsed: Duration,
+}
+
+/// The one message of a connection.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Call {
+    /// The next part, or the last one again.
+    Part { number: u32, most: usize },
+    /// Stop the command, if it still runs, and exit.
+    Stop,
+}
+
+/// Handle to a guard. Dropping it stops the command, unless the worker itself is stopping.
+pub(crate) struct ExecGuard {
+    job: RequestId,
+    /// Idle until the stop. While it is open, the guard knows that a worker will take its output.
+    connection: OwnedFd,
+    worker_stop: CancellationToken,
+}
+
+impl ExecGuard {
+    /// Starts a guard, which starts the command. After an error the command has certainly not run.
+    pub(crate) fn start(plan: ExecPlan<'_>, worker_stop: CancellationToken) -> Result<Self, Failure> {
+        let (job, worker, command) = (plan.job, plan.worker, plan.command);
+        let connection = spawn(plan).map_err(|error| not_started(command, worker, &error))?;
+        Ok(Self { job, connection, worker_stop })
+    }
+
+    /// The guard that an earlier worker process started for this job.
+    pub(crate) fn find(job: RequestId, worker_stop: CancellationToken) -> Option<Self> {
+        connect(job).ok().map(|connection| Self { job, connection, worker_stop })
+    }
+
+    /// Waits for a part of the answer. Cancel safe.
+    pub(crate) async fn part(&self, number: u32, most: usize) -> Part {
+        loop {
+            match self.request(&Call::Part { number, most }).await {
+                Ok(part) => return part,
+                Err(error) if error.kind() == ErrorKind::ConnectionRefused => {
+                    let message = "the command's guard process was killed; the command may still be running";
+                    return Part::Failed(Failure::unknown(Code::Internal, message));
+                }
+                Err(_) => tokio::time::sleep(RETRY).await,
+            }
+        }
+    }
+
+    async fn request(&self, call: &Call) -> io::Result<Part> {
+        let (mut stream, mut reply) = (UnixStream::from_std(connect(self.job)?.into())?, Vec::new());
+        send(&stream, call);
+        stream.read_to_end(&mut reply).await?;
+        decode(&reply).map_err(io::Error::other)
+    }
+}
+
+impl Drop for ExecGuard {
+    fn drop(&mut self) {
+        if !self.worker_stop.is_cancelled() {
+            send(&self.connection, &Call::Stop);
+        }
+    }
+}
+
+/// The guard gets its listener as descriptor 0, and the command's input as descriptor 2.
+fn spawn(plan: ExecPlan<'_>) -> io::Result<OwnedFd> {
+    let listener = socket()?;
+    rustix::net::bind(&listener, &address(plan.job)?)?;
+    rustix::net::listen(&listener, BACKLOG)?;
+    let connection = connect(plan.job)?;
+    let deadline = boot_ms().saturating_add(millis(plan.timeout.saturating_sub(plan.elapsed)));
+    let input = plan.input.map_or_else(|| File::open("/dev/null"), Ok)?;
+    let mut command = Command::from(own_program(EXEC, Path::new(&plan.job.to_string())));
+    command.envs(plan.env).envs(plan.command.iter().enumerate().map(|(at, word)| (format!("{WORD}{at}"), word)));
+    command.env(WORKER, plan.worker).env(TIMEOUT, millis(plan.timeout).to_string()).env(DEADLINE, deadline.to_string());
+    // Tokio reaps a child that was dropped.
+    command.stdin(listener).stdout(Stdio::null()).stderr(input).spawn()?;
+    Ok(connection)
+}
+
+fn socket() -> io::Result<OwnedFd> {
+    Ok(socket_with(AddressFamily::UNIX, SocketType::STREAM, SocketFlags::CLOEXEC | SocketFlags::NONBLOCK, None)?)
+}
+
+fn address(job: RequestId) -> io::Result<SocketAddrUnix> {
+    Ok(SocketAddrUnix::new_abstract_name(format!("longshore-exec-{job}").as_bytes())?)
+}
+
+fn connect(job: RequestId) -> io::Result<OwnedFd> {
+    let socket = socket()?;
+    rustix::net::connect(&socket, &address(job)?)?;
+    if is_same_user(&socket) { Ok(socket) } else { Err(ErrorKind::ConnectionRefused.into()) }
+}
+
+/// Abstract sockets have no permissions, so both sides check their peer.
+fn is_same_user(socket: impl AsFd) -> bool {
+    sockopt::socket_peercred(socket).is_ok_and(|peer| peer.uid == rustix::process::geteuid())
+}
+
+fn not_started(command: &[String], worker: &str, error: &io::Error) -> Failure {
+    let program = shorten(command.first().cloned().unwrap_or_default(), MAX_SHOWN);
+    let (code, why) = match error.kind() {
+        ErrorKind::NotFound => (Code::NotFound, "there is no such program".to_owned()),
+        ErrorKind::ArgumentListTooLong => (Code::TooLarge, "its arguments are too long".to_owned()),
+        _ => (Code::Invalid, error.to_string()),
+    };
+    Failure::new(code, format!("'{program}' cannot be run on worker '{worker}': {why}"))
+}

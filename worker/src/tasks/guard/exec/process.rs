@@ -1,0 +1,207 @@
+//! The exec guard's own process: runs the command, enforces its timeout, and serves its output to whichever worker connects.
+
+use super::output::{Buffer, Stream};
+use super::{Call, DEADLINE, RETRY, TIMEOUT, WORD, WORKER, group, is_same_user, not_started};
+use crate::tasks::clock::Timer;
+use crate::tasks::process::exit_code;
+use longshore_wire::ask::Part;
+use longshore_wire::{Code, Failure, encode};
+use std::collections::BTreeMap;
+use std::env;
+use std::io;
+use std::os::fd::AsFd as _;
+use std::pin::pin;
+use std::process::Stdio;
+use std::time::Duration;
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::net::unix::pipe;
+use tokio::net::{UnixListener, UnixStream};
+use tokio::process::{Child, Command};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+/// Bytes that are read at a time.
+const CHUNK: usize = 16 * 1024;
+/// Output within this time goes into one part: most commands write little and exit at once.
+const GATHER: Duration = Duration::from_millis(5);
+/// Time for the output of a SIGTERM handler, or of a process that has left the group.
+const LAST_OUTPUT: Duration = Duration::from_millis(500);
+/// How long a result waits for the next worker. Control nodes give up sooner.
+const LINGER: Duration = Duration::from_secs(90);
+
+/// Guards the command that the environment describes.
+pub(in crate::tasks::guard) fn run() -> io::Result<()> {
+    rustix::process::setsid()?;
+    rustix::thread::set_name(c"longshore-exec")?;
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+        let listener = UnixListener::from_std(io::stdin().as_fd().try_clone_to_owned()?.into())?;
+        // Handled from here on, so that `pkill longshore` does not leave the command without a timeout.
+        let mut terminate = signal(SignalKind::terminate())?;
+        let guard = Guard::default();
+        let lifetime = async {
+            guard.supervise().await;
+            let _ = guard
+                .stop
+                .run_until_cancelled(async {
+                    guard.until(|buffer| buffer.connections == 0).await;
+                    let _ = timeout(LINGER, terminate.recv()).await;
+                    guard.until(|buffer| buffer.connections == 0).await;
+                })
+                .await;
+        };
+        tokio::select! {
+            biased;
+            () = guard.listen(listener) => {}
+            () = lifetime => {}
+        }
+        Ok(())
+    })
+}
+
+#[derive(Clone, Default)]
+struct Guard {
+    buffer: watch::Sender<Buffer>,
+    /// The caller has gone, or has the result.
+    stop: CancellationToken,
+}
+
+impl Guard {
+    async fn until(&self, condition: impl FnMut(&Buffer) -> bool) {
+        // Cannot fail: `self` holds the sender.
+        let _ = self.buffer.subscribe().wait_for(condition).await;
+    }
+
+    fn finish(&self, result: Result<i32, Failure>) {
+        self.buffer.send_modify(|buffer| buffer.finish(result));
+    }
+
+    /// Runs the command until nothing of its process group is left.
+    async fn supervise(&self) {
+        let words = words();
+        let (child, timer, [stdout, stderr]) = match start(&words) {
+            Ok(started) => started,
+            Err(error) => return self.finish(Err(not_started(&words, &env::var(WORKER).unwrap_or_default(), &error))),
+        };
+        let ended = CancellationToken::new();
+        let waiting = async {
+            let result = self.wait(child, &timer).await;
+            ended.cancel();
+            result
+        };
+        let (result, (), ()) =
+            tokio::join!(waiting, self.copy(stdout, Stream::Stdout, &ended), self.copy(stderr, Stream::Stderr, &ended));
+        self.finish(result);
+    }
+
+    async fn wait(&self, mut child: Child, timer: &Timer) -> Result<i32, Failure> {
+        let group = child.id().expect("it was not waited for yet").cast_signed();
+        let result = tokio::select! {
+            biased;
+            status = child.wait() => {
+                group::let_detach(group).await;
+                let unknown = |error| Failure::unknown(Code::Internal, format!("cannot read the exit code: {error}"));
+                status.map(exit_code).map_err(unknown)
+            }
+            () = self.stop.cancelled() => Err(Failure::unknown(Code::Unavailable, "the command was stopped")),
+            _ = timer.until(number(DEADLINE)) => {
+                let seconds = Duration::from_millis(number(TIMEOUT).unwrap_or_default()).as_secs_f32();
+                Err(Failure::unknown(Code::Timeout, format!("it had not ended after {seconds} s and was stopped")))
+            }
+        };
+        let mut stopping = pin!(group::stop(group));
+        if timeout(LAST_OUTPUT, &mut stopping).await.is_err() {
+            if result.is_err() {
+                // The caller's deadline does not cover the grace period.
+                self.finish(result.clone());
+            }
+            stopping.await;
+        }
+        result
+    }
+
+    /// Copies one output until it is closed, or only detached processes still hold it.
+    async fn copy(&self, mut pipe: pipe::Receiver, stream: Stream, ended: &CancellationToken) {
+        let write = |bytes: &[u8]| self.buffer.send_modify(|buffer| buffer.write(stream, bytes));
+        let mut chunk = vec![0; CHUNK];
+        let copying = async {
+            while let Ok(count @ 1..) = pipe.read(&mut chunk).await {
+                write(&chunk[..count]);
+                self.until(Buffer::has_room).await;
+            }
+        };
+        tokio::select! {
+            () = copying => return,
+            () = async { ended.cancelled().await; sleep(LAST_OUTPUT).await } => {}
+        }
+        // With a slow caller, the command's last output is still in the pipe.
+        let mut rest = vec![0; rustix::io::ioctl_fionread(&pipe).map_or(0, |bytes| bytes as usize)];
+        let count = rustix::io::read(&pipe, &mut rest[..]).unwrap_or_default();
+        rest[..count].chunks(CHUNK).for_each(write);
+        // Without a reader, a detached process would die of SIGPIPE at its next write.
+        if let Ok(pipe) = pipe.into_blocking_fd() {
+            let _ = Command::new("cat").stdin(pipe).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
+        }
+    }
+
+    /// Never returns.
+    async fn listen(&self, listener: UnixListener) {
+        let mut connections = JoinSet::new();
+        loop {
+            tokio::select! {
+                accepted = listener.accept() => match accepted {
+                    Ok((stream, _)) if is_same_user(&stream) => drop(connections.spawn(self.clone().serve(stream))),
+                    Ok(_) => {}
+                    Err(_) => sleep(RETRY).await,
+                },
+                Some(_) = connections.join_next() => {}
+            }
+            self.buffer.send_modify(|buffer| buffer.connections = connections.len());
+        }
+    }
+
+    async fn serve(self, stream: UnixStream) -> io::Result<()> {
+        let (mut stream, mut line) = (BufReader::new(stream), String::new());
+        stream.read_line(&mut line).await?;
+        match serde_json::from_str(&line)? {
+            Call::Stop => self.stop.cancel(),
+            Call::Part { number, most } => tokio::select! {
+                part = self.part(number, most) => stream.write_all(&encode(&part)).await?,
+                _closed = stream.read_u8() => {}
+            },
+        }
+        Ok(())
+    }
+
+    async fn part(&self, number: u32, most: usize) -> Part {
+        self.until(|buffer| buffer.has_part(number)).await;
+        let _ = timeout(GATHER, self.until(Buffer::is_full_or_finished)).await;
+        let mut part = Part::Forgotten;
+        self.buffer.send_modify(|buffer| part = buffer.part(number, most));
+        part
+    }
+}
+
+/// Spawns last, so that an error means that the command has not run.
+fn start(words: &[String]) -> io::Result<(Child, Timer, [pipe::Receiver; 2])> {
+    let (program, arguments) = words.split_first().ok_or(io::ErrorKind::InvalidInput)?;
+    let (timer, stdout, stderr) = (Timer::new()?, pipe::pipe()?, pipe::pipe()?);
+    let mut command = Command::new(program);
+    command.args(arguments).process_group(0).env_clear();
+    command.envs(env::vars_os().filter(|(name, _)| !name.as_encoded_bytes().starts_with(b"_")));
+    command.stdin(io::stderr().as_fd().try_clone_to_owned()?);
+    command.stdout(stdout.0.into_blocking_fd()?).stderr(stderr.0.into_blocking_fd()?);
+    Ok((command.spawn()?, timer, [stdout.1, stderr.1]))
+}
+
+fn words() -> Vec<String> {
+    let numbered = env::vars_os()
+        .filter_map(|(name, word)| Some((name.to_str()?.strip_prefix(WORD)?.parse().ok()?, word.into_string().ok()?)));
+    numbered.collect::<BTreeMap<usize, String>>().into_values().collect()
+}
+
+fn number(variable: &str) -> Option<u64> {
+    env::var(variable).ok()?.parse().ok()
+}
