@@ -5,6 +5,10 @@ verify:
     RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --locked
     cargo test --workspace --locked
 
+# The package under real systemd, in an emulated guest. Needs root and QEMU; not part of CI.
+test-systemd *scenarios:
+    python3 -B tests/systemd/run.py {{scenarios}}
+
 # Formats, and applies what clippy can mend by itself.
 fix:
     cargo fmt --all

@@ -69,7 +69,7 @@ fn exec_runs_where_it_is_allowed_and_leaves_nothing() {
     assert!(stderr(&missing).contains("'no-such-program' cannot be run on worker 'w1'"), "{}", stderr(&missing));
     assert_eq!(missing.status.code(), Some(3));
 
-    // One that never ends: stopped by its time, by Ctrl-C, and, while it floods its output, when nobody reads any more.
+    // One that never ends: stopped by its time, by Ctrl-C, and, while it floods its output, when the caller is killed.
     let late = cli.run(&["exec", "w1", "--timeout", "1s", "--", "sh", "-c", "echo $$; sleep 1000"]);
     assert!(stderr(&late).contains("had not ended after 1 s"), "{}", stderr(&late));
     assert_eq!(late.status.code(), Some(5));
@@ -82,10 +82,12 @@ fn exec_runs_where_it_is_allowed_and_leaves_nothing() {
         if interrupt {
             kill_process(Pid::from_raw(running.id().try_into().unwrap()).unwrap(), Signal::INT).unwrap();
             std::io::copy(&mut output, &mut std::io::sink()).unwrap();
+        } else {
+            running.kill().unwrap();
         }
         drop(output);
         let ended = running.wait_with_output().unwrap();
-        assert_eq!(ended.status.success(), !interrupt, "{}", stderr(&ended));
+        assert!(!ended.status.success(), "{}", stderr(&ended));
         assert_eq!(stderr(&ended).contains("1 of 1 workers had not answered: w1"), interrupt, "{}", stderr(&ended));
         wait_gone(first.trim().trim_start_matches("w1 | "));
     }

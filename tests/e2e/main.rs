@@ -22,6 +22,7 @@ mod dns;
 mod docker;
 mod events;
 mod examples;
+mod exec;
 mod failures;
 mod files;
 mod fleet;
