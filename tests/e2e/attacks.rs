@@ -191,13 +191,14 @@ fn attack_06_a_secret_is_valid_for_one_role_only() {
         assert_eq!(session.request(other, "", WAIT).await.unwrap_err().code, Code::Forbidden);
         let snapshot = SnapshotStream { head: Vec::new(), size: 1, stamp: 1 };
         let streams = [
-            (class::RAFT_SNAPSHOT, encode(&snapshot)),
-            (class::BLOB_GET, encode(&longshore_wire::Digest([0; 32]))),
-            (class::TUNNEL, encode(&node)),
+            (class::RAFT_SNAPSHOT, encode(&snapshot), "does not know"),
+            (class::BLOB_GET, encode(&longshore_wire::Digest([0; 32])), "no app has the archive"),
+            (class::TUNNEL, encode(&node), "no session"),
         ];
-        for (class, body) in streams {
+        for (class, body, reason) in streams {
             let mut stream = session.open(class, body).await.unwrap();
-            assert!(stream.read(&mut [0; 1]).await.is_err(), "a worker opened a control node's stream");
+            let refusal = stream.read(&mut [0; 1]).await.unwrap_err().to_string();
+            assert!(refusal.contains(reason), "{class}: {refusal}");
         }
     });
     assert!(!single.known("evil"));

@@ -270,8 +270,10 @@ impl WorkerSession {
     /// Closes the session when it has not been used for a while. Returns when it has ended.
     async fn watch(self: Arc<Self>, session: Session) {
         let mut used_at = Instant::now();
+        let mut had_streams = false;
         while timeout(CHECK, session.closed()).await.is_err() {
-            if self.is_used(&session) {
+            // A stream that was open at the last check may have ended only now.
+            if std::mem::replace(&mut had_streams, session.streams() > 0) || self.is_used(&session) {
                 used_at = Instant::now();
             }
             if let Some(asked) = self.new_secret().map(|asked| encode(&asked)) {
