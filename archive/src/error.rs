@@ -15,6 +15,14 @@ pub enum ArchiveError {
         /// How.
         source: io::Error,
     },
+    /// A file of another kind.
+    #[error(
+        "this is not an archive of an app: it is {0}; name the app's directory, or a file from `longshore app pack`"
+    )]
+    NotAnArchive(&'static str),
+    /// A file of an unpacked archive differs from the manifest.
+    #[error("'{0}' is damaged or missing")]
+    Damaged(String),
     /// The bytes are not a tar archive.
     #[error("this is not a tar archive, or it is damaged: {0}")]
     Corrupt(String),
@@ -69,14 +77,24 @@ pub enum ArchiveError {
         /// What is wrong.
         why: &'static str,
     },
-    /// A symbolic link.
-    #[error("'{0}' is a symbolic link; archives hold plain files only, copy its target instead")]
+    /// A symbolic link about which archive and manifest disagree.
+    #[error("'{0}' is a symbolic link that does not match the manifest")]
     Symlink(String),
+    /// A symbolic link that leaves the app.
+    #[error(
+        "'{path}' is a symbolic link to {target:?}, outside the app; copy its target, or leave it out of `include`"
+    )]
+    LinkOutside {
+        /// The link.
+        path: String,
+        /// Where it points.
+        target: String,
+    },
     /// A hard link.
-    #[error("'{0}' is a hard link; archives hold plain files only")]
+    #[error("'{0}' is a hard link; archives hold only files and symbolic links")]
     HardLink(String),
     /// A device, pipe or socket.
-    #[error("'{path}' is {kind}; archives hold plain files only")]
+    #[error("'{path}' is {kind}; archives hold only files and symbolic links")]
     SpecialFile {
         /// The entry.
         path: String,

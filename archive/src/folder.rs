@@ -1,12 +1,17 @@
 //! Unpacks an archive into a folder: all of it or nothing.
 
+mod verify;
+
+pub use verify::{Fingerprint, repair, verify};
+
+use crate::manifest::is_empty_marker;
 use crate::read::read;
 use crate::{ArchiveError, Limits, path};
 use longshore_wire::Digest;
 use longshore_wire::app::{FileEntry, Manifest};
 use std::fs::{self, File, Permissions};
-use std::io::{self, ErrorKind, Read};
-use std::os::unix::fs::PermissionsExt;
+use std::io::{self, ErrorKind, Read, Write};
+use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -33,12 +38,9 @@ pub fn unpack(
         return Err(ArchiveError::Exists(target));
     }
     let folder = Unfinished::create(parent, name)?;
-    let found = read(archive, limits, |file| folder.create_file(file))?;
-    if found.digest != expected {
-        return Err(ArchiveError::DigestMismatch { expected, actual: found.digest });
-    }
+    let manifest = folder.fill(archive, expected, limits, |_| true)?;
     folder.finish(&target)?;
-    Ok(found.manifest)
+    Ok(manifest)
 }
 
 /// Removes a folder that [`unpack`] has made, if it exists. Its folders are read-only, so only root could simply delete it.
@@ -47,6 +49,7 @@ pub fn unpack(
 /// When something cannot be removed.
 pub fn remove(folder: &Path) -> io::Result<()> {
     match folder.symlink_metadata() {
+        Ok(found) if !found.is_dir() => fs::remove_file(folder),
         Ok(_) => {
             make_writable(folder)?;
             fs::remove_dir_all(folder)
@@ -81,15 +84,54 @@ impl Unfinished {
         Ok(Self(path))
     }
 
-    fn create_file(&self, file: &FileEntry) -> Result<File, ArchiveError> {
+    /// Checks all of an archive, and writes the wanted entries.
+    fn fill(
+        &self,
+        archive: impl Read,
+        expected: Digest,
+        limits: &Limits,
+        mut is_wanted: impl FnMut(&FileEntry) -> bool,
+    ) -> Result<Manifest, ArchiveError> {
+        let found =
+            read(
+                archive,
+                limits,
+                |file| if is_wanted(file) { self.create_file(file) } else { Ok(Box::new(io::sink())) },
+            )?;
+        if found.digest != expected {
+            return Err(ArchiveError::DigestMismatch { expected, actual: found.digest });
+        }
+        // Links come after all files and directories, so that nothing is written through one.
+        let mut links = Vec::new();
+        for file in &found.manifest.files {
+            if let Some(target) = file.link.as_ref().filter(|_| is_wanted(file)) {
+                links.push((target, self.create_parents(file)?));
+            }
+        }
+        for (target, path) in links {
+            symlink(target, &path).map_err(|source| ArchiveError::io(path.display(), source))?;
+        }
+        Ok(found.manifest)
+    }
+
+    fn create_parents(&self, file: &FileEntry) -> Result<PathBuf, ArchiveError> {
         let path = self.0.join(&file.path);
-        let create = || -> io::Result<File> {
-            fs::create_dir_all(path.parent().unwrap_or(&self.0))?;
+        fs::create_dir_all(path.parent().unwrap_or(&self.0))
+            .map_err(|source| ArchiveError::io(path.display(), source))?;
+        Ok(path)
+    }
+
+    fn create_file(&self, file: &FileEntry) -> Result<Box<dyn Write>, ArchiveError> {
+        let path = self.create_parents(file)?;
+        if is_empty_marker(file) {
+            return Ok(Box::new(io::sink()));
+        }
+        let create = || -> io::Result<Box<dyn Write>> {
             // `create_new` overwrites nothing and follows no link.
             let created = File::create_new(&path)?;
             let mode = if file.executable { 0o555 } else { 0o444 };
             created.set_permissions(Permissions::from_mode(mode))?;
-            Ok(created)
+            Ok(Box::new(created))
         };
         create().map_err(|source| ArchiveError::io(path.display(), source))
     }
@@ -115,7 +157,11 @@ impl Drop for Unfinished {
 fn seal(folder: &Path) -> io::Result<()> {
     for entry in fs::read_dir(folder)? {
         let entry = entry?;
-        if entry.file_type()?.is_dir() { seal(&entry.path())? } else { File::open(entry.path())?.sync_all()? }
+        match entry.file_type()? {
+            kind if kind.is_dir() => seal(&entry.path())?,
+            kind if kind.is_file() => File::open(entry.path())?.sync_all()?,
+            _ => {}
+        }
     }
     fs::set_permissions(folder, Permissions::from_mode(0o555))?;
     File::open(folder)?.sync_all()

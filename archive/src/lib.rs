@@ -1,7 +1,8 @@
 //! Application archives: pack, verify, unpack safely.
 //!
 //! An archive is a plain tar: `app.json` first (the manifest), then every file of the manifest in its order, then the
-//! end mark, and nothing else. Packing the same folder gives the same bytes on every machine.
+//! end mark, and nothing else. Packing the same folder gives the same bytes on every machine. Format 2 adds symbolic links
+//! and GNU long names, and is used only by archives that have them.
 //!
 //! Owns the format and its limits. It trusts nothing that an archive says about itself: manifest, headers and lengths are
 //! compared with the bytes, [`Limits`] bound the memory, and nothing is written outside the folder that the caller names.
@@ -13,14 +14,17 @@ mod digest;
 mod error;
 mod folder;
 mod input;
+mod link;
 mod manifest;
 mod pack;
 mod path;
 mod read;
+mod sniff;
 mod troy;
 
 pub use digest::Hashing;
 pub use error::ArchiveError;
-pub use folder::{remove, unpack};
+pub use folder::{Fingerprint, remove, repair, unpack, verify};
 pub use pack::{PackOptions, PackReport, UNFINISHED, pack};
-pub use read::{Inspection, Limits, inspect};
+pub use read::{Inspection, Limits, inspect, peek};
+pub use sniff::sniff;

@@ -1,8 +1,8 @@
 //! The rules for a manifest, `app.json`.
 
-use crate::{ArchiveError, Limits, path};
+use crate::{ArchiveError, Limits, link, path};
 use longshore_wire::Digest;
-use longshore_wire::app::{FileEntry, MANIFEST_FORMAT, MANIFEST_NAME, Manifest, check_name};
+use longshore_wire::app::{FileEntry, LINKS_FORMAT, MANIFEST_FORMAT, MANIFEST_NAME, Manifest, check_name};
 use sha2::{Digest as _, Sha256};
 use std::collections::HashMap;
 use std::fmt::Write;
@@ -12,11 +12,30 @@ pub(crate) const EXEC: &str = "exec";
 /// The runtime whose tasks are containers.
 pub(crate) const DOCKER: &str = "docker";
 
-/// SHA-256 over the files index: a line `path NUL size NUL x|- NUL sha256 LF` for each file, in order.
+/// An empty file of this name stands for its directory, and is not unpacked. Unlike a directory entry, it is valid in format 1.
+pub(crate) const EMPTY_MARKER: &str = ".longshore-empty";
+
+pub(crate) fn is_empty_marker(file: &FileEntry) -> bool {
+    file.size == 0 && file.path.rsplit('/').next() == Some(EMPTY_MARKER)
+}
+
+/// The entry of a plain file with this content.
+pub(crate) fn entry(path: &str, content: &[u8]) -> FileEntry {
+    let sha256 = Digest(Sha256::digest(content).into());
+    FileEntry { path: path.to_owned(), size: content.len() as u64, sha256, executable: false, link: None }
+}
+
+/// SHA-256 over the files index: a line `path NUL size NUL l|x|- NUL sha256 LF` for each file, in order.
 pub(crate) fn index_digest(files: &[FileEntry]) -> Digest {
     let mut index = String::new();
-    for FileEntry { path, size, sha256, executable } in files {
-        let mode = if *executable { 'x' } else { '-' };
+    for FileEntry { path, size, sha256, executable, link } in files {
+        let mode = if link.is_some() {
+            'l'
+        } else if *executable {
+            'x'
+        } else {
+            '-'
+        };
         writeln!(index, "{path}\0{size}\0{mode}\0{sha256}").expect("writing to a String cannot fail");
     }
     Digest(Sha256::digest(index).into())
@@ -26,8 +45,8 @@ pub(crate) fn index_digest(files: &[FileEntry]) -> Digest {
 pub(crate) fn parse(json: &[u8], limits: &Limits) -> Result<Manifest, ArchiveError> {
     let invalid = ArchiveError::ManifestInvalid;
     let manifest: Manifest = serde_json::from_slice(json).map_err(|error| invalid(error.to_string()))?;
-    if manifest.format != MANIFEST_FORMAT {
-        return Err(invalid(format!("format {} is unknown; this release reads {MANIFEST_FORMAT}", manifest.format)));
+    if ![MANIFEST_FORMAT, LINKS_FORMAT].contains(&manifest.format) {
+        return Err(invalid(format!("format {} is unknown; this release reads up to {LINKS_FORMAT}", manifest.format)));
     }
     check(&manifest, limits)?;
     if manifest.sha256 != index_digest(&manifest.files) {
@@ -41,6 +60,7 @@ pub(crate) fn check(manifest: &Manifest, limits: &Limits) -> Result<(), ArchiveE
     check_name("app", &manifest.name).map_err(ArchiveError::ManifestInvalid)?;
     check_name("runtime", &manifest.runtime).map_err(ArchiveError::ManifestInvalid)?;
     let files = check_files(&manifest.files, limits)?;
+    manifest.files.iter().try_for_each(|file| check_link(file, manifest.format))?;
     if manifest.flows.is_empty() && manifest.requests.is_empty() {
         return Err(ArchiveError::ManifestInvalid("there is neither a flow nor a request".to_owned()));
     }
@@ -51,7 +71,7 @@ pub(crate) fn check(manifest: &Manifest, limits: &Limits) -> Result<(), ArchiveE
             (EXEC, None, _) => return invalid("has an empty entry"),
             (EXEC, Some(program), _) => check_program(format!("flow '{name}'"), program, &files)?,
             (DOCKER, _, None) => return invalid("has no image"),
-            (DOCKER, _, Some(image)) if image.strip_prefix("./").is_some_and(|file| !files.contains_key(file)) => {
+            (DOCKER, _, Some(image)) if image.strip_prefix("./").is_some_and(|file| find(&files, file).is_none()) => {
                 return Err(ArchiveError::ImageMissing { flow: name.clone(), image: image.clone() });
             }
             _ => {}
@@ -68,10 +88,25 @@ pub(crate) fn check(manifest: &Manifest, limits: &Limits) -> Result<(), ArchiveE
     Ok(())
 }
 
+fn check_link(file: &FileEntry, format: u32) -> Result<(), ArchiveError> {
+    let Some(target) = &file.link else { return Ok(()) };
+    if format < LINKS_FORMAT || *file != (FileEntry { link: file.link.clone(), ..entry(&file.path, target.as_bytes()) })
+    {
+        return Err(ArchiveError::Symlink(file.path.clone()));
+    }
+    let outside = || ArchiveError::LinkOutside { path: file.path.clone(), target: target.chars().take(255).collect() };
+    link::destination(&file.path, target).map(drop).ok_or_else(outside)
+}
+
+/// The plain file to which a path leads.
+fn find<'a>(files: &HashMap<&str, &'a FileEntry>, path: &str) -> Option<&'a FileEntry> {
+    files.get(link::resolve(files, path::check(path.as_bytes()).ok()?)?.as_str()).copied()
+}
+
 /// The program of the runtime `exec` must be in the archive: nodes run nothing else for an app.
 fn check_program(of: String, program: &str, files: &HashMap<&str, &FileEntry>) -> Result<(), ArchiveError> {
     let entry = program.to_owned();
-    match files.get(program.strip_prefix("./").unwrap_or(program)) {
+    match find(files, program.strip_prefix("./").unwrap_or(program)) {
         None => Err(ArchiveError::EntryMissing { of, entry }),
         Some(file) if !file.executable => Err(ArchiveError::EntryNotExecutable { of, entry }),
         Some(_) => Ok(()),

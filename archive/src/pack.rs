@@ -1,22 +1,21 @@
 //! From a folder to an archive.
 
+mod collect;
+mod warnings;
+
 use crate::app_toml::{self, APP_TOML, AppToml};
 use crate::troy::{self, Libraries, MAIN_TROY, TROY};
-use crate::{ArchiveError, Hashing, Limits, manifest, path};
+use crate::{ArchiveError, Hashing, Limits, link, manifest};
+use collect::Selection;
 use longshore_wire::Digest;
-use longshore_wire::app::{FileEntry, MANIFEST_FORMAT, MANIFEST_NAME, Manifest, check_name};
-use sha2::{Digest as _, Sha256};
-use std::fs::{self, File};
+use longshore_wire::app::{FileEntry, LINKS_FORMAT, MANIFEST_FORMAT, MANIFEST_NAME, Manifest, check_name};
+use std::fs::File;
 use std::io::{self, ErrorKind, Read, Write};
-use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::path::Path;
 use std::process::Command;
 use tar::{Builder, EntryType, Header};
 
-/// Left out at every depth: the history of the source is not part of the app.
-const LEFT_OUT: &str = ".git";
-
-/// Prefix of an archive that is still being written. Left out at the top, since the archive may be written into the folder
+/// Prefix of an archive that is still being written. Left out, since the archive may be written into the folder
 /// that is packed.
 pub const UNFINISHED: &str = ".longshore-pack-";
 
@@ -36,16 +35,18 @@ pub struct PackReport {
     pub digest: Digest,
     /// Bytes of the archive.
     pub size: u64,
+    /// Likely mistakes, to be shown to the user.
+    pub warnings: Vec<String>,
 }
 
 /// Runs the app's build command, if it has one, and packs the folder `dir` into `out`: what `include` names, or else
-/// all files below it, hidden ones too. Left out are `.git` at any depth, empty folders
+/// all files below it, hidden ones too. Left out are `.git` at any depth
 /// and, at the top, what packing itself writes: `app.json`, the archive `NAME.tar`, and names that begin with
 /// [`UNFINISHED`]. An app in Troy also gets the libraries that it uses. The result depends on
 /// names, contents and executable bits only.
 ///
 /// # Errors
-/// When the folder is not an app, holds anything but plain files and folders, exceeds the default [`Limits`], or cannot
+/// When the folder is not an app, holds anything but files, folders and links among them, exceeds the default [`Limits`], or cannot
 /// be read.
 pub fn pack(dir: &Path, options: &PackOptions, out: &mut impl Write) -> Result<PackReport, ArchiveError> {
     let mut app = read_app_toml(dir)?;
@@ -54,35 +55,30 @@ pub fn pack(dir: &Path, options: &PackOptions, out: &mut impl Write) -> Result<P
     let libraries = if app.runtime == TROY { troy::add_flows(dir, &mut app)? } else { Libraries::new() };
     let limits = Limits::default();
     let mut files = Vec::new();
-    let archive = format!("{name}.tar");
-    let include: Vec<&Path> = app.include.iter().map(|path| Path::new(path.trim_start_matches("./"))).collect();
-    for path in include.iter().map(|path| dir.join(path)) {
-        fs::metadata(&path)
-            .map_err(|error| ArchiveError::io(format!("include in {APP_TOML}: {}", path.display()), error))?;
-    }
-    let is_wanted = |path: &str| {
-        let is_made = path == MANIFEST_NAME || path == archive || path.starts_with(UNFINISHED);
-        let is_included = |named: &&Path| named.starts_with(path) || Path::new(path).starts_with(named);
-        !is_made && (include.is_empty() || include.iter().any(is_included))
-    };
-    collect(dir, "", &is_wanted, &limits, &mut files)?;
-    for (path, text) in &libraries {
-        let sha256 = Digest(Sha256::digest(text).into());
-        files.push(FileEntry { path: path.clone(), size: text.len() as u64, sha256, executable: false });
-    }
+    let selection = Selection::new(dir, &name, &app.include)?;
+    selection.collect("", &limits, &mut files)?;
+    // A module behind a linked directory replaces the file that the link leads to.
+    let by_path = files.iter().map(|file| (file.path.as_str(), file)).collect();
+    let libraries: Libraries =
+        libraries.into_iter().map(|(path, text)| (link::resolve(&by_path, &path).unwrap_or(path), text)).collect();
+    files.retain(|file| !libraries.contains_key(&file.path));
+    files.extend(libraries.iter().map(|(path, text)| manifest::entry(path, text.as_bytes())));
     files.sort_by(|one, other| one.path.cmp(&other.path));
     let sha256 = manifest::index_digest(&files);
     let AppToml { runtime, flows, requests, .. } = app;
-    let manifest = Manifest { format: MANIFEST_FORMAT, name, sha256, runtime, flows, requests, files };
+    let is_plain = |file: &FileEntry| file.link.is_none() && fits_ustar(&file.path);
+    let format = if files.iter().all(is_plain) { MANIFEST_FORMAT } else { LINKS_FORMAT };
+    let manifest = Manifest { format, name, sha256, runtime, flows, requests, files };
     manifest::check(&manifest, &limits)?;
     let (digest, size) = write((dir, &libraries), &manifest, &limits, out)?;
-    Ok(PackReport { manifest, digest, size })
+    let warnings = warnings::find(&selection, &manifest.files);
+    Ok(PackReport { manifest, digest, size, warnings })
 }
 
 fn read_app_toml(dir: &Path) -> Result<AppToml, ArchiveError> {
     let path = dir.join(APP_TOML);
-    match fs::read_to_string(&path) {
-        Ok(text) => app_toml::parse(&path, &text),
+    match longshore_input::read_text(&path) {
+        Ok(text) => app_toml::parse(&path, &text.replace("\r\n", "\n")),
         Err(error) if error.kind() == ErrorKind::NotFound && dir.join(MAIN_TROY).exists() => {
             Ok(AppToml { runtime: TROY.to_owned(), ..AppToml::default() })
         }
@@ -119,60 +115,6 @@ fn folder_name(dir: &Path) -> Result<String, ArchiveError> {
     Ok(name.trim_matches(['-', '_']).to_owned())
 }
 
-/// Finds and hashes the wanted files below `dir`. `prefix` is the path of `dir` inside the archive.
-fn collect(
-    dir: &Path,
-    prefix: &str,
-    is_wanted: &dyn Fn(&str) -> bool,
-    limits: &Limits,
-    files: &mut Vec<FileEntry>,
-) -> Result<(), ArchiveError> {
-    let unreadable = |source| ArchiveError::io(dir.display(), source);
-    for entry in fs::read_dir(dir).map_err(unreadable)? {
-        let entry = entry.map_err(unreadable)?;
-        let name = entry.file_name();
-        if name == LEFT_OUT || !is_wanted(&format!("{prefix}{}", name.display())) {
-            continue;
-        }
-        let inside = [prefix.as_bytes(), name.as_encoded_bytes()].concat();
-        let inside = path::check(&inside)?;
-        let kind = entry.file_type().map_err(unreadable)?;
-        if kind.is_dir() {
-            collect(&entry.path(), &format!("{inside}/"), is_wanted, limits, files)?;
-        } else if kind.is_file() {
-            if files.len() as u64 >= limits.max_files {
-                return Err(ArchiveError::TooManyFiles(limits.max_files));
-            }
-            files.push(hash(&entry.path(), inside)?);
-        } else {
-            return Err(refusal(kind, inside));
-        }
-    }
-    Ok(())
-}
-
-fn refusal(kind: fs::FileType, inside: &str) -> ArchiveError {
-    let path = inside.to_owned();
-    let kind = match kind {
-        kind if kind.is_symlink() => return ArchiveError::Symlink(path),
-        kind if kind.is_fifo() => "a pipe",
-        kind if kind.is_socket() => "a socket",
-        kind if kind.is_block_device() => "a block device",
-        _ => "a character device",
-    };
-    ArchiveError::SpecialFile { path, kind }
-}
-
-fn hash(path: &Path, inside: &str) -> Result<FileEntry, ArchiveError> {
-    let unreadable = |source| ArchiveError::io(path.display(), source);
-    let file = File::open(path).map_err(unreadable)?;
-    let executable = file.metadata().map_err(unreadable)?.permissions().mode() & 0o111 != 0;
-    let mut reader = Hashing::new(file);
-    io::copy(&mut reader, &mut io::sink()).map_err(unreadable)?;
-    let (sha256, size) = reader.finish();
-    Ok(FileEntry { path: inside.to_owned(), size, sha256, executable })
-}
-
 fn write(
     (dir, libraries): (&Path, &Libraries),
     manifest: &Manifest,
@@ -180,24 +122,29 @@ fn write(
     out: impl Write,
 ) -> Result<(Digest, u64), ArchiveError> {
     let mut json = serde_json::to_vec_pretty(manifest).expect("a manifest can always be written as JSON");
+    if json.len() as u64 >= limits.max_manifest {
+        json = serde_json::to_vec(manifest).expect("a manifest can always be written as JSON");
+    }
     json.push(b'\n');
     let size = json.len() as u64;
     if size > limits.max_manifest {
-        return Err(ArchiveError::TooLarge { what: MANIFEST_NAME.to_owned(), limit: limits.max_manifest });
+        let what = format!("the list of the app's {} files ({MANIFEST_NAME})", manifest.files.len());
+        return Err(ArchiveError::TooLarge { what, limit: limits.max_manifest });
     }
     let unwritable = |source| ArchiveError::io("archive", source);
     let mut archive = Builder::new(Hashing::new(out));
-    archive.append(&header(MANIFEST_NAME, size, false)?, json.as_slice()).map_err(unwritable)?;
+    append(&mut archive, &manifest::entry(MANIFEST_NAME, &json), json.as_slice()).map_err(unwritable)?;
     for file in &manifest.files {
-        if let Some(text) = libraries.get(&file.path) {
-            archive.append(&header(&file.path, file.size, false)?, text.as_bytes()).map_err(unwritable)?;
+        let nothing = (file.link.is_some() || manifest::is_empty_marker(file)).then_some("");
+        if let Some(text) = libraries.get(&file.path).map(String::as_str).or(nothing) {
+            append(&mut archive, file, text.as_bytes()).map_err(unwritable)?;
             continue;
         }
         let path = dir.join(&file.path);
         let failed = |source| ArchiveError::io(path.display(), source);
         // One byte more than expected is enough to see that the file has grown.
         let mut content = Hashing::new(File::open(&path).map_err(failed)?.take(file.size + 1));
-        archive.append(&header(&file.path, file.size, file.executable)?, &mut content).map_err(failed)?;
+        append(&mut archive, file, &mut content).map_err(failed)?;
         if content.finish().0 != file.sha256 {
             return Err(ArchiveError::Changed(file.path.clone()));
         }
@@ -211,19 +158,23 @@ fn write(
     Ok((digest, size))
 }
 
-/// A header without anything of this machine: no owner, no time, one of two modes.
-fn header(path: &str, size: u64, executable: bool) -> Result<Header, ArchiveError> {
-    let mut header = Header::new_ustar();
-    header.set_path(path).map_err(|_| ArchiveError::BadPath {
-        path: path.to_owned(),
-        why: "the path is longer than a tar header can hold (155 bytes before a '/', 100 after it)",
-    })?;
-    header.set_entry_type(EntryType::Regular);
-    header.set_size(size);
-    header.set_mode(if executable { 0o755 } else { 0o644 });
+fn fits_ustar(path: &str) -> bool {
+    Header::new_ustar().set_path(path).is_ok()
+}
+
+/// Adds an entry without anything of this machine: no owner, no time, one of two modes.
+fn append(archive: &mut Builder<impl Write>, file: &FileEntry, content: impl Read) -> io::Result<()> {
+    let mut header = if fits_ustar(&file.path) { Header::new_ustar() } else { Header::new_gnu() };
+    header.set_mode(if file.executable { 0o755 } else { 0o644 });
     header.set_mtime(0);
     header.set_uid(0);
     header.set_gid(0);
-    header.set_cksum();
-    Ok(header)
+    if let Some(target) = &file.link {
+        header.set_entry_type(EntryType::Symlink);
+        header.set_size(0);
+        return archive.append_link(&mut header, &file.path, target);
+    }
+    header.set_entry_type(EntryType::Regular);
+    header.set_size(file.size);
+    archive.append_data(&mut header, &file.path, content)
 }

@@ -2,12 +2,14 @@
 
 use crate::ArchiveError;
 
-/// Longest path: a tar header has 155 bytes for a prefix and 100 for a name, with a slash between them.
-const MAX_PATH: usize = 256;
+/// Longest path. It leaves room for the data directory within the 4,096 bytes that Linux allows.
+pub(crate) const MAX_PATH: usize = 2048;
+/// Longest part of a path on Linux.
+const MAX_NAME: usize = 255;
 
 /// Checks a path: parts with `/` between them, none of them empty, `.` or `..`.
 pub(crate) fn check(bytes: &[u8]) -> Result<&str, ArchiveError> {
-    let shown = || String::from_utf8_lossy(&bytes[..bytes.len().min(MAX_PATH)]).escape_debug().to_string();
+    let shown = || String::from_utf8_lossy(&bytes[..bytes.len().min(MAX_NAME)]).escape_debug().to_string();
     let bad = |why| Err(ArchiveError::BadPath { path: shown(), why });
     if bytes.first() == Some(&b'/') {
         return Err(ArchiveError::AbsolutePath(shown()));
@@ -16,8 +18,8 @@ pub(crate) fn check(bytes: &[u8]) -> Result<&str, ArchiveError> {
         return Err(ArchiveError::PathTraversal(shown()));
     }
     let Ok(path) = std::str::from_utf8(bytes) else { return bad("the path is not UTF-8") };
-    if path.len() > MAX_PATH {
-        return bad("the path is longer than a tar header can hold");
+    if path.len() > MAX_PATH || path.split('/').any(|part| part.len() > MAX_NAME) {
+        return bad("the path is longer than 2048 bytes, or a name in it longer than 255");
     }
     if path.split('/').any(|part| part.is_empty() || part == ".") {
         return bad("the path has an empty part or '.'");

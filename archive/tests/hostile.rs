@@ -28,13 +28,20 @@ fn manifest(files: &[Value]) -> Vec<u8> {
     let index: String = files
         .iter()
         .map(|file| {
-            let mode = if file["executable"] == true { 'x' } else { '-' };
+            let mode = if file["link"].is_string() {
+                'l'
+            } else if file["executable"] == true {
+                'x'
+            } else {
+                '-'
+            };
             let text = |key: &str| file[key].as_str().unwrap().to_owned();
             format!("{}\0{}\0{mode}\0{}\n", text("path"), file["size"], text("sha256"))
         })
         .collect();
     let flows = json!({"main": {"entry": ["./run.sh"], "args": {}}});
-    let whole = json!({"format": 1, "name": "app", "sha256": digest(index.as_bytes()), "runtime": "exec", "flows": flows, "files": files});
+    let format = if files.iter().any(|file| file["link"].is_string()) { 2 } else { 1 };
+    let whole = json!({"format": format, "name": "app", "sha256": digest(index.as_bytes()), "runtime": "exec", "flows": flows, "files": files});
     serde_json::to_vec(&whole).unwrap()
 }
 
@@ -149,7 +156,7 @@ fn corrupt_header() {
     let mut bytes = sound().end();
     bytes[100] ^= 1;
     refused!(bytes, ArchiveError::Corrupt(_));
-    refused!(vec![0xff; 4096], ArchiveError::Corrupt(_));
+    refused!(vec![0xff; 4096], ArchiveError::NotAnArchive(_));
 }
 
 #[test]
@@ -220,6 +227,28 @@ fn symlink_escape() {
         .end();
     refused!(bytes, ArchiveError::Symlink(_));
     assert!(tree(outside.path()).is_empty());
+}
+
+#[test]
+fn listed_links_stay_inside_and_match_their_entries() {
+    let with = |links: &[(&str, &str)]| {
+        let mut files = sound_files().to_vec();
+        for (path, target) in links {
+            files.push(listed(path, target.as_bytes(), false));
+            files.last_mut().unwrap()["link"] = json!(target);
+        }
+        Tar::default().file("app.json", &manifest(&files))
+    };
+    for target in ["/outside", "..", "here/.."] {
+        refused!(with(&[("here", "."), ("out", target)]).end(), ArchiveError::LinkOutside { .. });
+    }
+    refused!(with(&[("here", "."), ("here/out", "..")]).end(), ArchiveError::FileAndFolder(_));
+    let one = || with(&[("link", "data")]);
+    refused!(one().link(EntryType::Symlink, "link", "..").end(), ArchiveError::Symlink(_));
+    refused!(one().file("link", b"data").end(), ArchiveError::Symlink(_));
+    let named = |name: &[u8]| one().entry(EntryType::GNULongName, "long", 0o644, name).file("data/a.txt", DATA).end();
+    refused!(named(b"../evil"), ArchiveError::PathTraversal(_));
+    refused!(named(&[b'a'; 5000]), ArchiveError::UnsupportedEntry { .. });
 }
 
 #[test]
@@ -320,7 +349,8 @@ fn too_many_files() {
 fn truncated_anywhere() {
     let bytes = sound().end();
     // Also on a border between entries, and in the end mark.
-    for length in (0..bytes.len()).step_by(128).chain([bytes.len() - 1]) {
+    refused!(bytes[..0], ArchiveError::NotAnArchive("empty"));
+    for length in (128..bytes.len()).step_by(128).chain([bytes.len() - 1]) {
         let error = refused(&bytes[..length]);
         assert!(matches!(error, ArchiveError::Truncated(at) if at == length as u64), "{length}: {error:?}");
     }
@@ -352,7 +382,7 @@ fn manifest_invalid() {
         Tar::default().file("app.json", value.to_string().as_bytes()).end()
     };
     refused!(Tar::default().file("app.json", b"{not json").end(), ArchiveError::ManifestInvalid(_));
-    refused!(with(|value| value["format"] = json!(2)), ArchiveError::ManifestInvalid(_));
+    refused!(with(|value| value["format"] = json!(3)), ArchiveError::ManifestInvalid(_));
     refused!(with(|value| value["name"] = json!("../app")), ArchiveError::ManifestInvalid(_));
     refused!(with(|value| value["sha256"] = json!(Digest([0; 32]))), ArchiveError::ManifestInvalid(_));
     refused!(with(|value| value["colour"] = json!("red")), ArchiveError::ManifestInvalid(_));

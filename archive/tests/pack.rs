@@ -43,14 +43,13 @@ fn the_same_content_gives_the_same_archive() {
     // Made in another order, at another time, with other bits that do not count.
     fs::remove_file(other.path().join("greet.sh")).unwrap();
     script(&other.path().join("greet.sh"), 0o700);
-    fs::create_dir(other.path().join("empty")).unwrap();
     fs::write(other.path().join("app.json"), "left over").unwrap();
     // What `app pack .` has made here, and is making.
     fs::write(other.path().join("greeter.tar"), "an earlier archive").unwrap();
     fs::write(other.path().join(format!("{}x", longshore_archive::UNFINISHED)), "").unwrap();
     let ((first, bytes), (second, again)) = (packed(one.path()).unwrap(), packed(other.path()).unwrap());
     assert_eq!(bytes, again);
-    assert_eq!(first, second);
+    assert_eq!((&first.manifest, first.digest), (&second.manifest, second.digest));
     let paths: Vec<&str> = first.manifest.files.iter().map(|file| file.path.as_str()).collect();
     assert_eq!(paths, ["app.toml", "greet.sh", "lib/.hidden", "lib/deep/a.txt"]);
     let inspection = inspect(&bytes[..], &Limits::default()).unwrap();
@@ -87,10 +86,10 @@ fn an_archive_can_get_another_name() {
 }
 
 #[test]
-fn links_and_special_files_are_refused_by_name() {
+fn outside_links_and_special_files_are_refused_by_name() {
     let dir = app();
     symlink("/etc/passwd", dir.path().join("lib/link")).unwrap();
-    assert!(matches!(packed(dir.path()), Err(ArchiveError::Symlink(path)) if path == "lib/link"));
+    assert!(matches!(packed(dir.path()), Err(ArchiveError::LinkOutside { path, .. }) if path == "lib/link"));
     let dir = app();
     let _socket = UnixListener::bind(dir.path().join("socket")).unwrap();
     assert!(matches!(packed(dir.path()), Err(ArchiveError::SpecialFile { path, .. }) if path == "socket"));
@@ -113,7 +112,7 @@ fn a_folder_without_app_toml_is_refused() {
 }
 
 #[test]
-fn the_longest_path_is_that_of_a_tar_header() {
+fn only_a_path_beyond_a_tar_header_needs_format_2() {
     let dir = app();
     let folder = dir.path().join("x".repeat(90)).join("y".repeat(60));
     fs::create_dir_all(&folder).unwrap();
@@ -121,7 +120,7 @@ fn the_longest_path_is_that_of_a_tar_header() {
     let (report, bytes) = packed(dir.path()).unwrap();
     assert_eq!(inspect(&bytes[..], &Limits::default()).unwrap().manifest, report.manifest);
     fs::write(folder.join("z".repeat(101)), "too far").unwrap();
-    assert!(matches!(packed(dir.path()), Err(ArchiveError::BadPath { .. })));
+    assert_eq!((report.manifest.format, packed(dir.path()).unwrap().0.manifest.format), (1, 2));
 }
 
 #[test]

@@ -4,7 +4,7 @@ use crate::command::{Outcome, Reply};
 use crate::machine::{At, State};
 use crate::record::{App, AppVersion, Wanted};
 use crate::tasks::Task;
-use longshore_wire::app::{MANIFEST_FORMAT, Manifest, check_name};
+use longshore_wire::app::{LINKS_FORMAT, MANIFEST_FORMAT, Manifest, check_name};
 use longshore_wire::ask::service;
 use longshore_wire::{Code, Digest, Failure};
 use std::collections::BTreeSet;
@@ -134,9 +134,9 @@ fn check_manifest(manifest: &Manifest) -> Result<(), Failure> {
         let message = format!("'{}' is a built-in service of all workers; give the app another name", manifest.name);
         return Err(invalid(message));
     }
-    if manifest.format != MANIFEST_FORMAT {
+    if ![MANIFEST_FORMAT, LINKS_FORMAT].contains(&manifest.format) {
         let message = format!(
-            "app '{}': manifest format {} is unknown here; this release reads {MANIFEST_FORMAT}",
+            "app '{}': manifest format {} is unknown here; this release reads up to {LINKS_FORMAT}",
             manifest.name, manifest.format
         );
         return Err(Failure::new(Code::Unsupported, message));

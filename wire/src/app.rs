@@ -8,6 +8,8 @@ use std::collections::BTreeMap;
 
 /// Version of the manifest's format.
 pub const MANIFEST_FORMAT: u32 = 1;
+/// The format of an archive with symbolic links or long paths.
+pub const LINKS_FORMAT: u32 = 2;
 /// Name of the manifest inside an archive; always the first entry.
 pub const MANIFEST_NAME: &str = "app.json";
 
@@ -15,7 +17,7 @@ pub const MANIFEST_NAME: &str = "app.json";
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Manifest {
-    /// [`MANIFEST_FORMAT`].
+    /// [`MANIFEST_FORMAT`] or [`LINKS_FORMAT`].
     pub format: u32,
     /// The app's name: see [`check_name`].
     pub name: String,
@@ -36,10 +38,15 @@ impl Manifest {
     /// The feature level that the cluster needs to store this app, and a worker to run it. Every field is named, so a new one
     /// does not compile until it has a level.
     pub fn level(&self) -> u32 {
-        let Self { format: _, name: _, sha256: _, runtime: _, flows, requests, files } = self;
+        let Self { format, name: _, sha256: _, runtime: _, flows, requests, files } = self;
         let requests = requests.values().map(|RequestEntry { entry: _, timeout_ms: _ }| level::FLEET);
-        let files = files.iter().map(|FileEntry { path: _, size: _, sha256: _, executable: _ }| level::FIRST);
-        flows.values().map(Flow::level).chain(requests).chain(files).fold(level::FIRST, u32::max)
+        let files = files.iter().map(
+            |FileEntry { path: _, size: _, sha256: _, executable: _, link }| {
+                if link.is_some() { level::DURABLE_WORKERS } else { level::FIRST }
+            },
+        );
+        let format = if *format == LINKS_FORMAT { level::DURABLE_WORKERS } else { level::FIRST };
+        flows.values().map(Flow::level).chain(requests).chain(files).fold(format, u32::max)
     }
 }
 
@@ -101,6 +108,9 @@ pub struct FileEntry {
     pub sha256: Digest,
     /// Whether it may be executed.
     pub executable: bool,
+    /// The target, if this is a symbolic link. It then counts as the content.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub link: Option<String>,
 }
 
 /// Checks a name of an app, flow, request or instance: 1 to 64 of `a-z 0-9 - _ .`, first a letter or digit.

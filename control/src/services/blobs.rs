@@ -167,6 +167,7 @@ fn refused(error: &ArchiveError) -> Failure {
     let code = match error {
         ArchiveError::Io { .. } => Code::Internal,
         ArchiveError::Corrupt { .. }
+        | ArchiveError::NotAnArchive(_)
         | ArchiveError::Truncated(_)
         | ArchiveError::TrailingGarbage(_)
         | ArchiveError::DigestMismatch { .. }

@@ -1,0 +1,110 @@
+//! Points out what the author of an app probably did not intend. None of it keeps the app from being packed.
+
+use super::collect::Selection;
+use crate::app_toml::APP_TOML;
+use crate::troy::MAIN_TROY;
+use crate::{Limits, link, manifest, path};
+use longshore_wire::app::{FileEntry, MANIFEST_NAME};
+use std::collections::{HashMap, HashSet};
+use std::fs::File;
+use std::io::Read as _;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Component, Path};
+
+/// Warnings of one kind. A dependency directory may have hundreds.
+const MAX_SHOWN: usize = 10;
+/// Linux reads no more of a `#!` line.
+const MAX_SHEBANG: u64 = 256;
+const SECRET_NAMES: [&str; 6] = [".envrc", ".netrc", ".pgpass", "id_rsa", "id_ecdsa", "id_ed25519"];
+const TEMPLATE_SUFFIXES: [&str; 4] = [".example", ".sample", ".template", ".dist"];
+
+pub(super) fn find(selection: &Selection, files: &[FileEntry]) -> Vec<String> {
+    // The app's own files come before those of its dependencies.
+    let mut files: Vec<&FileEntry> = files.iter().collect();
+    files.sort_by_key(|file| path::parents(&file.path).count());
+    let kinds = [left_out(selection), secrets(selection, &files), scripts(&selection.root, &files), dangling(&files)];
+    kinds.into_iter().flat_map(shorten).collect()
+}
+
+fn shorten(mut warnings: Vec<String>) -> Vec<String> {
+    if warnings.len() > MAX_SHOWN {
+        let more = warnings.split_off(MAX_SHOWN).len();
+        warnings.push(format!("and {more} more like that"));
+    }
+    warnings
+}
+
+/// The author's files under a reserved name, and includes that are not below the directory.
+fn left_out(selection: &Selection) -> Vec<String> {
+    let limits = Limits::default();
+    let is_foreign = |name: &&String| {
+        let path = selection.root.join(name);
+        let is_ours = |head: Vec<u8>| {
+            head.is_empty() || head.starts_with(MANIFEST_NAME.as_bytes()) || manifest::parse(&head, &limits).is_ok()
+        };
+        selection.includes(name.as_ref()) && path.is_file() && !is_ours(head(&path, limits.max_manifest))
+    };
+    let reserved = selection.reserved.iter().filter(is_foreign).map(|name| {
+        format!(
+            "'{name}' is not packed: Longshore uses that name itself; rename the file or move it into a subdirectory"
+        )
+    });
+    let outside =
+        selection.include.iter().filter(|path| !path.components().all(|it| matches!(it, Component::Normal(_))));
+    let outside = outside.map(|path| {
+        format!("'{}' is not packed: `include` takes relative paths below the app's directory", path.display())
+    });
+    reserved.chain(outside).collect()
+}
+
+fn secrets(selection: &Selection, files: &[&FileEntry]) -> Vec<String> {
+    let is_private =
+        |path: &str| selection.root.join(path).metadata().is_ok_and(|file| file.permissions().mode() & 0o177 == 0);
+    // Under umask 077 the mode says nothing.
+    let mode_tells = !is_private(APP_TOML) && !is_private(MAIN_TROY);
+    let paths = files.iter().map(|file| file.path.as_str());
+    paths
+        .filter(|path| !selection.include.iter().any(|named| named == Path::new(path)))
+        .filter(|path| has_secret_name(path) || (mode_tells && is_private(path)))
+        .map(|path| {
+            format!("'{path}' looks private, and is packed for every worker even if git ignores it; list what to pack in `include` of {APP_TOML}")
+        })
+        .collect()
+}
+
+fn has_secret_name(path: &str) -> bool {
+    let name = path.rsplit('/').next().unwrap_or(path);
+    let is_template = TEMPLATE_SUFFIXES.iter().any(|suffix| name.ends_with(suffix));
+    SECRET_NAMES.contains(&name) || name.ends_with(".env") || (name.starts_with(".env.") && !is_template)
+}
+
+fn scripts(root: &Path, files: &[&FileEntry]) -> Vec<String> {
+    let warning = |file: &&FileEntry| {
+        let head = head(&root.join(&file.path), MAX_SHEBANG);
+        let fault = match head.split(|byte| *byte == b'\n').next()? {
+            [0xef, 0xbb, 0xbf, b'#', b'!', ..] => "a byte order mark before its #! line",
+            [0xff, 0xfe, b'#', 0, b'!', ..] | [0xfe, 0xff, 0, b'#', 0, b'!', ..] => "the encoding UTF-16",
+            [b'#', b'!', rest @ ..] if rest.contains(&b'\r') => "Windows line endings (CRLF)",
+            _ => return None,
+        };
+        Some(format!("'{}' has {fault}, so Linux will not find its interpreter; convert it with dos2unix", file.path))
+    };
+    files.iter().filter(|file| file.executable).filter_map(warning).collect()
+}
+
+fn dangling(files: &[&FileEntry]) -> Vec<String> {
+    let by_path: HashMap<&str, &FileEntry> = files.iter().map(|file| (file.path.as_str(), *file)).collect();
+    let present: HashSet<&str> = by_path.keys().flat_map(|file| path::parents(file).chain([*file, ""])).collect();
+    let links = files.iter().filter_map(|file| Some((&file.path, file.link.as_ref()?)));
+    links
+        .filter(|(path, _)| link::resolve(&by_path, path).is_none_or(|end| !present.contains(end.as_str())))
+        .map(|(path, target)| format!("the link '{path}' points to '{target}', which is not in the archive"))
+        .collect()
+}
+
+/// The first bytes of a file, as far as they can be read.
+fn head(path: &Path, most: u64) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    let _ = File::open(path).and_then(|file| file.take(most).read_to_end(&mut bytes));
+    bytes
+}

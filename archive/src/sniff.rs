@@ -1,0 +1,37 @@
+//! Tells what a file is that was mistaken for an archive.
+
+use crate::ArchiveError;
+use longshore_wire::app::MANIFEST_NAME;
+use std::io::Read;
+
+/// A tar header, and where its magic is.
+const HEADER: u64 = 512;
+const TAR_MAGIC: std::ops::Range<usize> = 257..262;
+
+const KNOWN: [(&[u8], &str); 7] = [
+    (b"\x1f\x8b", "compressed with gzip"),
+    (b"\xfd7zXZ", "compressed with xz"),
+    (b"\x28\xb5\x2f\xfd", "compressed with zstd"),
+    (b"BZh", "compressed with bzip2"),
+    (b"PK\x03\x04", "a zip file"),
+    (b"\x7fELF", "an executable"),
+    (b"#!", "a script"),
+];
+
+/// Reads the first bytes of a file, and returns them if they can begin a tar archive.
+///
+/// # Errors
+/// [`ArchiveError::NotAnArchive`] with what the file is instead, or a failed read.
+pub fn sniff(file: impl Read) -> Result<Vec<u8>, ArchiveError> {
+    let mut head = Vec::new();
+    file.take(HEADER).read_to_end(&mut head).map_err(|source| ArchiveError::io("archive", source))?;
+    if head.is_empty() {
+        return Err(ArchiveError::NotAnArchive("empty"));
+    }
+    let is_tar = head.get(TAR_MAGIC) == Some(b"ustar") || head.iter().all(|byte| *byte == 0);
+    if is_tar || head.starts_with(MANIFEST_NAME.as_bytes()) {
+        return Ok(head);
+    }
+    let known = KNOWN.iter().find(|(magic, _)| head.starts_with(magic));
+    Err(ArchiveError::NotAnArchive(known.map_or("not a tar file", |(_, what)| what)))
+}

@@ -1,0 +1,178 @@
+//! Project directories as people have them: links, long names, empty directories, files from Windows. And damage after unpacking.
+#![allow(clippy::unwrap_used)]
+
+use longshore_archive::{ArchiveError, Limits, PackOptions, PackReport, inspect, pack, remove, repair, unpack, verify};
+use longshore_wire::level::{DURABLE_WORKERS, FIRST};
+use std::fs::{self, Permissions};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, symlink};
+use std::path::{Path, PathBuf};
+
+const APP: &str = "[flows.main]\nentry = [\"./run\"]\n";
+
+struct Project(tempfile::TempDir);
+
+impl Project {
+    fn new() -> Self {
+        let project = Self(tempfile::tempdir().unwrap());
+        project.write("app.toml", APP, 0o644);
+        project.write("run", "#!/bin/sh\n", 0o755);
+        project
+    }
+
+    fn path(&self, path: &str) -> PathBuf {
+        let path = self.0.path().join("shop").join(path);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        path
+    }
+
+    fn write(&self, path: &str, content: impl AsRef<[u8]>, mode: u32) {
+        fs::write(self.path(path), content).unwrap();
+        chmod(&self.path(path), mode);
+    }
+
+    fn pack(&self) -> Result<(PackReport, Vec<u8>), ArchiveError> {
+        let mut bytes = Vec::new();
+        pack(&self.path(""), &PackOptions::default(), &mut bytes).map(|report| (report, bytes))
+    }
+
+    fn unpack(&self) -> (PackReport, PathBuf) {
+        let (report, bytes) = self.pack().unwrap();
+        unpack(&bytes[..], report.digest, &Limits::default(), self.0.path(), "out").unwrap();
+        (report, self.0.path().join("out"))
+    }
+}
+
+impl Drop for Project {
+    fn drop(&mut self) {
+        remove(&self.0.path().join("out")).unwrap();
+    }
+}
+
+fn chmod(path: &Path, mode: u32) {
+    fs::set_permissions(path, Permissions::from_mode(mode)).unwrap();
+}
+
+#[test]
+fn links_inside_the_app_are_kept() {
+    let project = Project::new();
+    project.write("modules/serve/cli.js", "served", 0o755);
+    fs::remove_file(project.path("run")).unwrap();
+    symlink("../serve/cli.js", project.path("modules/.bin/serve")).unwrap();
+    symlink("./modules/.bin/", project.path("bin")).unwrap();
+    symlink("bin/serve", project.path("run")).unwrap();
+    symlink(project.path("run"), project.path("modules/absolute")).unwrap();
+    symlink("bin/../serve", project.path("detour")).unwrap();
+    symlink(".", project.path("here")).unwrap();
+    let (report, out) = project.unpack();
+    assert_eq!((report.manifest.level(), report.warnings), (DURABLE_WORKERS, vec![]));
+    assert_eq!(fs::read_link(out.join("modules/.bin/serve")).unwrap(), Path::new("../serve/cli.js"));
+    fs::remove_dir_all(project.path("")).unwrap();
+    for path in ["run", "modules/absolute", "detour/cli.js", "here/here/run"] {
+        assert_eq!(fs::read_to_string(out.join(path)).unwrap(), "served", "{path}");
+    }
+}
+
+#[test]
+fn a_link_that_leaves_through_another_link_is_refused() {
+    let project = Project::new();
+    symlink(".", project.path("here")).unwrap();
+    symlink("here/..", project.path("out")).unwrap();
+    assert!(matches!(project.pack(), Err(ArchiveError::LinkOutside { path, .. }) if path == "out"));
+}
+
+#[test]
+fn long_names_are_kept_and_other_tar_readers_agree() {
+    let project = Project::new();
+    let paths = ["港".repeat(85), "deep/".repeat(120) + "file", "x".repeat(97) + "/..y" + &"z".repeat(120)];
+    paths.iter().for_each(|path| project.write(path, path, 0o644));
+    symlink(&paths[1], project.path(&"l".repeat(200))).unwrap();
+    let (report, out) = project.unpack();
+    paths.iter().for_each(|path| assert_eq!(fs::read_to_string(out.join(path)).unwrap(), *path));
+    assert_eq!(fs::read_to_string(out.join("l".repeat(200))).unwrap(), paths[1]);
+    let bytes = project.pack().unwrap().1;
+    let mut tar = tar::Archive::new(&bytes[..]);
+    let listed = tar.entries().unwrap().skip(1).map(|entry| entry.unwrap().path().unwrap().display().to_string());
+    assert!(listed.eq(report.manifest.files.into_iter().map(|file| file.path)));
+}
+
+#[test]
+fn empty_directories_are_kept_and_need_no_newer_worker() {
+    let project = Project::new();
+    fs::create_dir(project.path("var/empty")).unwrap();
+    project.write("app.toml", format!("include = [\".\"]\n{APP}"), 0o644);
+    let (report, out) = project.unpack();
+    assert_eq!((report.manifest.format, report.manifest.level()), (1, FIRST));
+    assert_eq!(fs::read_dir(out.join("var/empty")).unwrap().count(), 0);
+}
+
+#[test]
+fn likely_mistakes_are_named() {
+    for (path, content, mode, words) in [
+        (".env", "PIN=1", 0o644, "looks private"),
+        ("web/.env.local", "PIN=1", 0o644, "looks private"),
+        ("server.key", "key", 0o600, "looks private"),
+        ("run", "#!/bin/sh\r\n", 0o755, "CRLF"),
+        ("bin/helper", "\u{feff}#!/bin/sh\n", 0o755, "byte order mark"),
+        ("app.json", "{}", 0o644, "not packed"),
+        ("shop.tar", "an image", 0o644, "not packed"),
+    ] {
+        let project = Project::new();
+        project.write(".env.example", "PIN=", 0o644);
+        project.write(path, content, mode);
+        let warnings = project.pack().unwrap().0.warnings;
+        assert!(matches!(&warnings[..], [one] if one.contains(path) && one.contains(words)), "{path}: {warnings:?}");
+    }
+    let project = Project::new();
+    project.write(".env", "PIN=1", 0o600);
+    symlink("app.toml", project.path("link")).unwrap();
+    project.write("app.toml", format!("include = [\"run\", \"./.env\", \"link\"]\n{APP}"), 0o644);
+    assert_eq!(
+        project.pack().unwrap().0.warnings,
+        ["the link 'link' points to 'app.toml', which is not in the archive"]
+    );
+}
+
+#[test]
+fn app_toml_means_the_same_as_windows_saves_it() {
+    let (project, clean) = (Project::new(), format!("{APP}args.text = \"\"\"\none\ntwo\"\"\" \t\n\n"));
+    let windows = format!("\u{feff}{}", clean.replace('\n', "\r\n"));
+    for saved in [windows.encode_utf16().flat_map(u16::to_le_bytes).collect(), windows.into_bytes()] {
+        project.write("app.toml", saved, 0o644);
+        assert_eq!(project.pack().unwrap().0.manifest.flows["main"].args["text"], "one\ntwo");
+    }
+}
+
+#[test]
+fn a_file_that_is_no_archive_is_told_apart_from_a_damaged_one() {
+    for (bytes, words) in [(APP.as_bytes(), "not a tar file"), (b"\x1f\x8b\x08", "gzip"), (b"#!/bin/sh", "a script")] {
+        let message = inspect(bytes, &Limits::default()).unwrap_err().to_string();
+        assert!(message.contains("not an archive") && message.contains(words), "{message}");
+    }
+}
+
+#[test]
+fn damage_is_found_and_repaired_in_place() {
+    let (project, limits) = (Project::new(), Limits::default());
+    project.write("lib/deep/data", "data", 0o644);
+    fs::create_dir(project.path("empty")).unwrap();
+    symlink("run", project.path("link")).unwrap();
+    let ((report, out), (_, bytes)) = (project.unpack(), project.pack().unwrap());
+    let inode = out.join("app.toml").metadata().unwrap().ino();
+    let delete: fn(&Path) = |path| remove(path).unwrap();
+    let overwrite: fn(&Path) = |path| {
+        chmod(path, 0o755);
+        fs::write(path, vec![0; fs::read(path).unwrap().len()]).unwrap();
+    };
+    let deleted = ["app.json", "run", "lib", "empty", "link"].map(|path| (path, delete));
+    let changed = [("app.json", overwrite), ("lib/deep/data", overwrite), ("run", |path| chmod(path, 0o444))];
+    for (path, damage) in deleted.into_iter().chain(changed) {
+        let known = verify(&out, &limits, None).unwrap();
+        chmod(&out, 0o755);
+        damage(&out.join(path));
+        chmod(&out, 0o555);
+        assert!(verify(&out, &limits, Some(known)).is_err(), "{path}");
+        repair(&bytes[..], report.digest, &limits, &out).unwrap();
+    }
+    verify(&out, &limits, None).unwrap();
+    assert_eq!(out.join("app.toml").metadata().unwrap().ino(), inode, "an intact file was replaced");
+}
