@@ -3,12 +3,14 @@
 //! The only place that writes to either. Control characters never reach a terminal, except through [`styled`]. When the reader is
 //! gone (`longshore exec … | head -1`), output is discarded: the work goes on, and the exit code is that of the work.
 
+mod file;
 mod lines;
 mod progress;
 mod stdio;
 mod table;
 mod units;
 
+pub(crate) use file::OutputFile;
 pub(crate) use lines::PartialLines;
 pub(crate) use progress::Progress;
 pub(crate) use stdio::Stdio;

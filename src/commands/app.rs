@@ -7,12 +7,12 @@ use crate::args::app::{App, AppName, Deploy, Pack};
 use crate::args::{Globals, Reading};
 use crate::client::{Call, Client, file, path};
 use crate::error::Failed;
-use crate::output::{self, Format, Progress, Table, cell, size};
+use crate::output::{self, Format, OutputFile, Progress, Table, cell, size};
 use anyhow::Context as _;
 use hyper::Method;
-use longshore_archive::{Limits, PackOptions, PackReport, UNFINISHED};
+use longshore_archive::{Limits, PackOptions, PackReport};
 use longshore_wire::Digest;
-use longshore_wire::app::Manifest;
+use longshore_wire::app::{LINKS_FORMAT, Manifest};
 use serde_json::{Value, json};
 use std::fs::File;
 use std::io::{BufWriter, Seek as _, Write as _};
@@ -22,7 +22,7 @@ pub(crate) async fn app(globals: &Globals, args: App) -> anyhow::Result<()> {
     let remote = || Remote::new(globals);
     match args {
         App::New(args) => new::new(&args, globals.format()),
-        App::Pack(args) => pack(args).await,
+        App::Pack(args) => tokio::task::spawn_blocking(move || pack(args)).await?,
         App::Inspect { file } => inspect(&file, globals.format()),
         App::Deploy { source, upgrade, waves } => {
             let remote = remote().await?;
@@ -46,28 +46,31 @@ pub(crate) async fn app(globals: &Globals, args: App) -> anyhow::Result<()> {
     }
 }
 
-/// Packs into a temporary file and renames it, so that a failed pack leaves no partial archive.
-async fn pack(args: Pack) -> anyhow::Result<()> {
-    let packing = tokio::task::spawn_blocking(move || {
-        let folder = args.file.as_deref().map(Path::new).and_then(Path::parent).unwrap_or_else(|| Path::new(""));
-        let folder = if folder.as_os_str().is_empty() { Path::new(".") } else { folder }.to_owned();
-        let temporary = tempfile::Builder::new().prefix(UNFINISHED).tempfile_in(&folder);
-        let mut temporary = temporary.with_context(|| format!("cannot write to {}", folder.display()))?;
-        let report = pack_into(&args.dir, args.name, temporary.as_file_mut())?;
-        let own = format!("{}.tar", report.manifest.name);
-        let name = args.file.unwrap_or_else(|| own.clone());
-        let (into, from) = (folder.canonicalize()?, args.dir.canonicalize()?);
-        if into.starts_with(&from) && (into != from || Path::new(&name).file_name() != Some(own.as_ref())) {
-            let why = "is inside the folder that is packed, so the next archive would contain it; choose another place";
-            return Err(Failed::usage(format!("{name} {why}")).into());
-        }
-        // An archive contains no secret, so it gets the mode of any new file.
-        let mode = std::os::unix::fs::PermissionsExt::from_mode(0o644);
-        temporary.as_file().set_permissions(mode)?;
-        temporary.persist(&name).with_context(|| format!("cannot write {name}"))?;
-        Ok::<_, anyhow::Error>((name, report))
-    });
-    let (name, report) = packing.await??;
+/// A failed pack leaves no partial archive.
+fn pack(args: Pack) -> anyhow::Result<()> {
+    let (report, out) = if let Some(name) = &args.file {
+        let mut out = OutputFile::create(name.as_ref())?;
+        (pack_into(&args.dir, args.name, out.file())?, out)
+    } else {
+        // The file is named after the app, which only packing tells.
+        let mut packed = tempfile::tempfile_in(".").context("cannot write to .")?;
+        let report = pack_into(&args.dir, args.name, &mut packed)?;
+        let mut out = OutputFile::create(format!("{}.tar", report.manifest.name).as_ref())?;
+        packed.rewind().and_then(|()| std::io::copy(&mut packed, out.file())).context("cannot write the archive")?;
+        (report, out)
+    };
+    let own = format!("{}.tar", report.manifest.name);
+    let name = args.file.unwrap_or_else(|| own.clone());
+    let (into, from) = (out.temporary().with_file_name("").canonicalize()?, args.dir.canonicalize()?);
+    if into.starts_with(&from) && (into != from || Path::new(&name).file_name() != Some(own.as_ref())) {
+        let why = "is inside the folder that is packed, so the next archive would contain it; choose another place";
+        return Err(Failed::usage(format!("{name} {why}")).into());
+    }
+    let (mode, is_stdout) = (out.existing_mode().unwrap_or(0o644), out.is_stdout());
+    out.commit(mode)?;
+    if is_stdout {
+        return Ok(());
+    }
     let (app, files) = (&report.manifest.name, report.manifest.files.len());
     output::line(&format!("{name}: {app}, {files} files, {}, sha256 {}", size(report.size), report.digest))
 }
@@ -76,6 +79,9 @@ fn pack_into(dir: &Path, name: Option<String>, out: &mut File) -> anyhow::Result
     let mut out = BufWriter::new(out);
     let report = longshore_archive::pack(dir, &PackOptions { name }, &mut out)?;
     out.flush().context("cannot write the archive")?;
+    for warning in &report.warnings {
+        output::say(&format!("warning: {}", output::plain(warning)));
+    }
     Ok(report)
 }
 
@@ -111,7 +117,11 @@ fn print_manifest(manifest: &Manifest, digest: Digest, bytes: u64) -> anyhow::Re
     }
     let mut files = Table::new(&["FILE", "SIZE", "SHA256"], false);
     for file in &manifest.files {
-        let name = if file.executable { format!("{}*", file.path) } else { file.path.clone() };
+        let name = match &file.link {
+            Some(target) => format!("{} -> {target}", file.path),
+            None if file.executable => format!("{}*", file.path),
+            None => file.path.clone(),
+        };
         files.row(vec![name, size(file.size), file.sha256.to_string()]);
     }
     files.print()
@@ -121,7 +131,7 @@ fn print_manifest(manifest: &Manifest, digest: Digest, bytes: u64) -> anyhow::Re
 pub(crate) async fn deploy(client: &Client, args: &Deploy) -> anyhow::Result<Value> {
     let shown = args.path.display();
     let is_folder = std::fs::metadata(&args.path).with_context(|| format!("cannot read {shown}"))?.is_dir();
-    let archive = if is_folder {
+    let mut archive = if is_folder {
         let (dir, name) = (args.path.clone(), args.name.clone());
         let packing = tokio::task::spawn_blocking(move || {
             let mut file = tempfile::tempfile().context("cannot make a temporary file")?;
@@ -135,13 +145,21 @@ pub(crate) async fn deploy(client: &Client, args: &Deploy) -> anyhow::Result<Val
     } else {
         File::open(&args.path).with_context(|| format!("cannot read {shown}"))?
     };
+    longshore_archive::sniff(&archive).with_context(|| format!("cannot deploy {shown}"))?;
+    archive.rewind()?;
+    let has_links = longshore_archive::peek(&archive, &Limits::default()).is_ok_and(|it| it.format == LINKS_FORMAT);
+    archive.rewind()?;
     let bytes = archive.metadata()?.len();
     let progress = Progress::new(format!("deploying {shown}"), bytes);
     let call = Call::new(Method::PUT, "/v1/apps")
         .header("content-type", "application/x-tar")
         .header("content-length", &bytes.to_string())
         .body(file(archive, bytes, progress));
-    client.for_upload(bytes).json(call).await
+    client.for_upload(bytes).json(call).await.inspect_err(|error| {
+        if has_links && ["app.json", "feature level"].iter().any(|words| error.to_string().contains(words)) {
+            output::say("the app has symbolic links or long paths, which release 0.1.0 cannot unpack");
+        }
+    })
 }
 
 async fn list(remote: &Remote, reading: Reading) -> anyhow::Result<()> {

@@ -4,15 +4,13 @@ use super::forward::{explain, lost};
 use super::{Remote, fleet};
 use crate::args::file::{FetchFile, File};
 use crate::error::Failed;
-use crate::output::{self, Format, Progress, size};
+use crate::output::{self, Format, OutputFile, Progress, size};
 use anyhow::Context as _;
-use longshore_archive::{Hashing, UNFINISHED};
+use longshore_archive::Hashing;
 use longshore_wire::file::{DIGEST, FileHead, FileRead};
 use longshore_wire::{Digest, class, decode, encode};
 use serde_json::json;
-use std::fs::Permissions;
 use std::io::Write;
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use tokio::io::AsyncReadExt as _;
@@ -40,19 +38,18 @@ async fn fetch(remote: &Remote, args: &FetchFile) -> anyhow::Result<()> {
         Some(local) => local.clone(),
         None => PathBuf::from(name),
     };
-    let folder = target.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or_else(|| Path::new("."));
-    let temporary = tempfile::Builder::new().prefix(UNFINISHED).tempfile_in(folder);
-    let mut temporary = temporary.with_context(|| format!("cannot write to {}", folder.display()))?;
-    let mut fetching = Fetching { remote, args, file: Hashing::new(temporary.as_file_mut()), progress: None };
+    let mut out = OutputFile::create(&target)?;
+    let mut fetching = Fetching { remote, args, file: Hashing::new(out.file()), progress: None };
     let (head, expected) = fetching.run().await?;
     let (found, bytes) = fetching.file.finish();
     if found != expected {
         anyhow::bail!("{} has changed on {} while it was read; fetch it again", args.path, args.node);
     }
     // Whatever the worker says: no program of its runs here with the rights of this user.
-    temporary.as_file().set_permissions(Permissions::from_mode(head.mode & 0o777))?;
-    temporary.persist(&target).with_context(|| format!("cannot write {}", target.display()))?;
+    let (mode, is_stdout) = (out.existing_mode().unwrap_or(head.mode & 0o777), out.is_stdout());
+    out.commit(mode)?;
     match remote.format {
+        _ if is_stdout => Ok(()),
         Format::Json => output::json(&json!({"path": target, "size": bytes, "sha256": found})),
         _ => output::line(&format!("{} ({})", target.display(), size(bytes))),
     }

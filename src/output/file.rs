@@ -1,0 +1,168 @@
+//! A file that a command writes under a name that the user gave.
+//!
+//! Nothing reaches that name before the content is complete. A regular file is replaced atomically, also behind symbolic
+//! links. A device or a pipe is written to, never replaced.
+
+use anyhow::Context as _;
+use longshore_archive::UNFINISHED;
+use std::fs::{self, File, Metadata, Permissions};
+use std::io::{self, ErrorKind, Seek as _, Write as _};
+use std::os::fd::AsFd as _;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, fchown};
+use std::path::{Path, PathBuf};
+use tempfile::NamedTempFile;
+
+/// As many symbolic links as Linux follows.
+const MAX_LINKS: usize = 40;
+
+/// An output file. Dropped without [`OutputFile::commit`], it leaves the destination untouched.
+pub(crate) struct OutputFile {
+    name: PathBuf,
+    destination: Destination,
+    temporary: NamedTempFile,
+}
+
+enum Destination {
+    /// A regular file with links resolved, and what is there now.
+    File(PathBuf, Option<Box<Metadata>>),
+    /// A device, a pipe or an inherited descriptor.
+    Stream,
+    Stdout,
+}
+
+impl OutputFile {
+    pub(crate) fn create(name: &Path) -> anyhow::Result<Self> {
+        let destination = Destination::of(name).with_context(|| format!("cannot write {}", name.display()))?;
+        let folder = match &destination {
+            Destination::File(path, _) => parent(path).to_owned(),
+            Destination::Stream | Destination::Stdout => std::env::temp_dir(),
+        };
+        let temporary = tempfile::Builder::new().prefix(UNFINISHED).tempfile_in(&folder);
+        let temporary = temporary.with_context(|| format!("cannot write to {}", folder.display()))?;
+        Ok(Self { name: name.to_owned(), destination, temporary })
+    }
+
+    /// Takes the content.
+    pub(crate) fn file(&mut self) -> &mut File {
+        self.temporary.as_file_mut()
+    }
+
+    /// Where the content is until it is committed.
+    pub(crate) fn temporary(&self) -> &Path {
+        self.temporary.path()
+    }
+
+    /// Whether the content goes to standard output, where the command must then print nothing else.
+    pub(crate) const fn is_stdout(&self) -> bool {
+        matches!(self.destination, Destination::Stdout)
+    }
+
+    /// The permissions of the regular file that will be replaced.
+    pub(crate) fn existing_mode(&self) -> Option<u32> {
+        match &self.destination {
+            Destination::File(_, Some(old)) => Some(old.mode() & 0o777),
+            _ => None,
+        }
+    }
+
+    /// Delivers the content. A regular file gets the permissions `mode`, and is synced.
+    pub(crate) fn commit(self, mode: u32) -> anyhow::Result<()> {
+        let failed = format!("cannot write {}", self.name.display());
+        self.deliver(mode).context(failed)
+    }
+
+    fn deliver(mut self, mode: u32) -> io::Result<()> {
+        let file = self.temporary.as_file_mut();
+        file.rewind()?;
+        match self.destination {
+            Destination::Stdout => io::copy(file, &mut io::stdout()).and_then(|_| io::stdout().flush()),
+            Destination::Stream => {
+                // A descriptor of a regular file may have been opened with `>>`.
+                let mut stream = File::options().write(true).append(self.name.is_file()).open(&self.name)?;
+                io::copy(file, &mut stream).map(drop)
+            }
+            Destination::File(path, old) => {
+                if let Some(old) = old {
+                    // Only root may give a file away.
+                    let _ = fchown(&*file, Some(old.uid()), Some(old.gid()));
+                }
+                file.set_permissions(Permissions::from_mode(mode))?;
+                file.sync_all()?;
+                self.temporary.persist(&path)?;
+                // A directory without read permission cannot be synced.
+                File::open(parent(&path)).map_or(Ok(()), |folder| folder.sync_all())
+            }
+        }
+    }
+}
+
+impl Destination {
+    fn of(name: &Path) -> io::Result<Self> {
+        let old = match fs::metadata(name) {
+            Ok(old) if old.is_dir() => return Err(ErrorKind::IsADirectory.into()),
+            Ok(old) if is_stdout(&old) => return Ok(Self::Stdout),
+            Ok(old) if !old.is_file() => return Ok(Self::Stream),
+            Ok(old) => Some(Box::new(old)),
+            Err(error) if error.kind() == ErrorKind::NotFound => None,
+            Err(error) => return Err(error),
+        };
+        let mut path = name.to_owned();
+        for _ in 0..MAX_LINKS {
+            let Ok(target) = fs::read_link(&path) else { break };
+            let folder = parent(&path).canonicalize()?;
+            if folder.starts_with("/proc") {
+                return Ok(Self::Stream);
+            }
+            path = folder.join(target);
+        }
+        Ok(Self::File(path, old))
+    }
+}
+
+fn is_stdout(file: &Metadata) -> bool {
+    let stdout = io::stdout().as_fd().try_clone_to_owned().and_then(|copy| File::from(copy).metadata());
+    stdout.is_ok_and(|stdout| (stdout.dev(), stdout.ino()) == (file.dev(), file.ino()))
+}
+
+fn parent(path: &Path) -> &Path {
+    path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or_else(|| Path::new("."))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rustix::fs::{CWD, Mode, mkfifoat};
+    use std::os::unix::fs::{FileTypeExt as _, symlink};
+
+    fn written(path: &Path, text: &str) -> OutputFile {
+        let mut output = OutputFile::create(path).unwrap();
+        output.file().write_all(text.as_bytes()).unwrap();
+        output
+    }
+
+    #[test]
+    fn a_link_stays_and_its_target_changes_only_on_commit() {
+        let dir = tempfile::tempdir().unwrap();
+        let link = dir.path().join("link");
+        symlink("target", &link).unwrap();
+        written(&link, "first").commit(0o640).unwrap();
+        assert_eq!(written(&link, "abandoned").existing_mode(), Some(0o640));
+        assert_eq!(fs::read_to_string(dir.path().join("target")).unwrap(), "first");
+        written(&link, "second").commit(0o640).unwrap();
+        assert_eq!(fs::read_to_string(&link).unwrap(), "second");
+        assert!(link.is_symlink());
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2);
+    }
+
+    #[test]
+    fn a_pipe_is_written_to() {
+        let dir = tempfile::tempdir().unwrap();
+        let pipe = dir.path().join("pipe");
+        mkfifoat(CWD, &pipe, Mode::RWXU).unwrap();
+        let path = pipe.clone();
+        let reader = std::thread::spawn(move || fs::read_to_string(path).unwrap());
+        written(&pipe, "through").commit(0o600).unwrap();
+        assert!(pipe.metadata().unwrap().file_type().is_fifo());
+        assert_eq!(reader.join().unwrap(), "through");
+    }
+}
