@@ -9,6 +9,7 @@ pub(crate) mod flow;
 pub(crate) mod kv;
 pub(crate) mod local;
 pub(crate) mod node;
+pub(crate) mod outcome;
 pub(crate) mod snapshot;
 pub(crate) mod task;
 pub(crate) mod token;
@@ -125,6 +126,8 @@ pub(crate) enum Command {
     Exec(fleet::Exec),
     /// Ask an app on workers, and print the replies
     Request(fleet::Request),
+    /// Ask a worker what became of a request whose reply was lost
+    Outcome(outcome::Outcome),
     /// Send files to workers, and get files from them
     #[command(subcommand)]
     File(file::File),
@@ -138,6 +141,12 @@ pub(crate) enum Command {
     Snapshot(snapshot::Snapshot),
     /// Start over with one control node after a majority is lost for good
     Recover(snapshot::Recover),
+    /// Measure this binary with longshore-bench, which must be beside it or on the PATH
+    Bench {
+        /// rpc, push, workers, fanout or kv, and its options
+        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+        arguments: Vec<std::ffi::OsString>,
+    },
     /// Print the version
     Version,
     /// Print a completion script for your shell
@@ -173,7 +182,9 @@ pub(crate) fn selector(text: &str) -> Result<String, String> {
     if text.trim().is_empty() {
         return Err("the selector is empty (an unset shell variable?); for all workers write role=worker".to_owned());
     }
-    Selector::parse(text).map(|selector| selector.to_string()).map_err(|failure| failure.message)
+    Selector::parse(&longshore_migrate::selector::accept_list(text))
+        .map(|selector| selector.to_string())
+        .map_err(|failure| failure.message)
 }
 
 /// `key=value`.

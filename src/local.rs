@@ -1,5 +1,6 @@
 //! Commands that need no running cluster, or bring their own.
 
+mod bench;
 mod config;
 mod dev;
 mod discover;
@@ -10,6 +11,7 @@ mod join;
 mod recover;
 mod snapshot;
 
+pub(crate) use bench::bench;
 pub(crate) use config::config;
 pub(crate) use dev::dev;
 pub(crate) use discover::discover;

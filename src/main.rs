@@ -69,11 +69,13 @@ async fn dispatch(args: Args) -> anyhow::Result<()> {
             commands::exec(&remote().await?, &args).await
         }
         Command::Request(args) => commands::request(&remote().await?, &args).await,
+        Command::Outcome(args) => commands::outcome(&remote().await?, &args).await,
         Command::File(args) => commands::file(&remote().await?, args).await,
         Command::Forward(args) => commands::forward(&remote().await?, &args).await,
         Command::Kv(args) => commands::kv(&remote().await?, args).await,
         Command::Snapshot(args) => local::snapshot(&globals, args).await,
         Command::Recover(args) => local::recover(&args, globals.format()).await,
+        Command::Bench { arguments } => local::bench(&arguments, globals.format()),
         Command::Version => local::version(globals.format()),
         Command::Completions(args) => local::completions(args.shell),
     }

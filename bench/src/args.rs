@@ -12,7 +12,7 @@ use std::time::Duration;
 #[command(name = "longshore-bench", version)]
 pub(crate) struct Args {
     /// How results are printed
-    #[arg(short, long, global = true, value_parser = ["table", "json"], default_value = "table")]
+    #[arg(short, long, global = true, value_parser = ["table", "json", "wide"], default_value = "table")]
     pub(crate) output: String,
     /// The program to measure [default: `longshore` in the folder of this program]
     #[arg(long, global = true, env = "LONGSHORE", value_name = "PATH")]
@@ -114,15 +114,23 @@ pub(crate) struct Rpc {
 /// `longshore-bench push`
 #[derive(Debug, clap::Args)]
 pub(crate) struct Push {
-    /// Size of the archive in MiB; the largest that longshore takes is a little below 1024
-    #[arg(long, default_value_t = 512, value_name = "MIB", value_parser = clap::value_parser!(u32).range(1..1024))]
+    /// Size of the archive in MiB or with a unit, up to 1GiB
+    #[arg(long, default_value_t = 512, value_name = "MIB", value_parser = mebibytes)]
     pub(crate) size: u32,
     /// Which transports
-    #[arg(long, value_delimiter = ',', default_value = "tcp,tls,wss")]
+    #[arg(long, alias = "transport", value_delimiter = ',', default_value = "tcp,tls,wss")]
     pub(crate) transports: Vec<Transport>,
     /// Instead: requests to the worker while an archive comes over a line of 100 Mbit/s; needs root, `ip` and `tc`
-    #[arg(long)]
+    #[arg(long, alias = "link")]
     pub(crate) line: bool,
+}
+
+fn mebibytes(text: &str) -> Result<u32, String> {
+    match text.parse().or_else(|_| longshore_input::size(text).map(|bytes| bytes.div_ceil(1 << 20)))? {
+        // The archive's own headers must fit into the limit too.
+        size @ 1..=1024 => Ok(size.min(1023) as u32),
+        _ => Err("the size must be 1MiB to 1GiB".to_owned()),
+    }
 }
 
 /// `longshore-bench workers`
@@ -137,6 +145,9 @@ pub(crate) struct Workers {
     /// How long they are watched while idle
     #[arg(long, default_value = "30s", value_parser = humantime::parse_duration)]
     pub(crate) idle: Duration,
+    /// Time before memory is measured; by default all have been pinged and have reported by then
+    #[arg(long, default_value = "15s", value_parser = longshore_input::duration)]
+    pub(crate) settle: Duration,
 }
 
 /// `longshore-bench fanout`
@@ -185,6 +196,9 @@ pub(crate) struct Kv {
     /// Instead: kill the leader in every round, and say how long no write was acknowledged
     #[arg(long, conflicts_with = "keys")]
     pub(crate) kill_leader: bool,
+    /// The same as --kill-leader --rounds COUNT
+    #[arg(long, value_name = "COUNT", conflicts_with = "keys", value_parser = clap::value_parser!(u32).range(1..))]
+    pub(crate) kills: Option<u32>,
 }
 
 /// An operation of a store.
@@ -236,4 +250,20 @@ pub(crate) enum Kind {
     Relay,
     /// Sends as many bytes as it is asked for
     Copy,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_flags_of_every_release_are_accepted() {
+        for line in ["push --size 1GiB --transport tcp --link --time 8s", "workers --settle 1s", "kv --kills 3"] {
+            Args::try_parse_from(format!("longshore-bench {line}").split(' ')).unwrap();
+        }
+        assert_eq!(
+            ["64", "64MiB", "1GiB", "2GiB"].map(|text| mebibytes(text).ok()),
+            [Some(64), Some(64), Some(1023), None]
+        );
+    }
 }

@@ -42,7 +42,9 @@ pub(crate) async fn kv(args: &Kv, pace: Pace, builds: &[Build]) -> anyhow::Resul
     let peers: Vec<Other> = stores.iter().skip(1).map(|store| Other::Peer(store.name.clone())).collect();
     match args.keys {
         Some(count) => keys::keys(count, stores, &peers).await,
-        None if args.kill_leader => failover::failover(pace, stores, &peers).await,
+        None if args.kill_leader || args.kills.is_some() => {
+            failover::failover(Pace { rounds: args.kills.unwrap_or(pace.rounds), ..pace }, stores, &peers).await
+        }
         None => rates(args, pace, &stores, &peers).await,
     }
 }

@@ -12,8 +12,6 @@ use tokio::time::sleep;
 
 /// Time for all workers to be attached.
 const ATTACH: Duration = Duration::from_secs(180);
-/// Time for memory to settle after that; all have been pinged and have reported by then.
-const SETTLE: Duration = Duration::from_secs(15);
 /// Pause between two looks.
 const POLL: Duration = Duration::from_millis(20);
 
@@ -46,7 +44,7 @@ pub(crate) async fn workers(args: &Workers, pace: Pace, builds: &[Build]) -> any
 async fn measure(args: &Workers, pace: Pace, build: &Build) -> anyhow::Result<[f64; 7]> {
     let (count, idle, settle) = match pace.quick {
         true => (5, pace.time, pace.time),
-        false => (args.count, args.idle, SETTLE),
+        false => (args.count, args.idle, args.settle),
     };
     let mut cluster = Cluster::start(build, None, 1, &[args.transport]).await?;
     sleep(settle / 5).await;

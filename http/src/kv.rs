@@ -6,7 +6,7 @@ mod headers;
 mod txn;
 pub mod watch;
 
-pub use headers::write_id;
+pub use headers::{default_since, write_id};
 
 use crate::{Problem, whole_body};
 use axum::Router;

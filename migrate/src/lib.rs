@@ -44,6 +44,14 @@ pub fn data_folder(data: &Path) -> Result<(), MigrateError> {
     Ok(())
 }
 
+/// The same for the control role only.
+///
+/// # Errors
+/// As [`data_folder`].
+pub fn control_folder(folder: &Path) -> Result<(), MigrateError> {
+    control::migrate(folder).map_err(at(folder))
+}
+
 /// A temporary converted copy of a control node's folder, for commands that must leave the original as it is.
 ///
 /// # Errors

@@ -8,17 +8,22 @@ const MAX_BYTES: usize = 4096;
 const FIELDS: [&str; 7] = ["name", "id", "short_id", "role", "state", "wanted", "version"];
 
 /// Translates a selector that a caller sent, if only the old grammar makes sense of it.
-pub fn accept(text: String, state: &State) -> String {
+pub fn accept(text: &str, state: &State) -> String {
     // `node=NAME` compares a label today, so it keeps its old meaning only where no node has that label.
     let name = text.trim().trim_start_matches('!').strip_prefix("node=");
     let names_node = name.is_some_and(|name| {
         state.nodes().any(|node| node.name == name || name.parse() == Ok(node.id))
             && state.nodes().all(|node| node.label("node").is_none())
     });
+    translate(text).filter(|_| names_node).unwrap_or_else(|| accept_list(text))
+}
+
+/// The part of [`accept`] that needs no state: several terms or keys, which today's grammar refuses.
+pub fn accept_list(text: &str) -> String {
     // Blanks inside a term and today's operators are more likely typing mistakes than parts of an old label.
     let is_plain = |part: &str| !part.trim().contains(|c: char| c.is_whitespace() || "&|()<>~*'\"".contains(c));
     let is_list = text.contains([',', ';']) && text.split([',', ';', '=', '!']).all(is_plain) && !text.contains("!=");
-    if names_node || (is_list && Selector::parse(&text).is_err()) { translate(&text).unwrap_or(text) } else { text }
+    translate(text).filter(|_| is_list && Selector::parse(text).is_err()).unwrap_or_else(|| text.to_owned())
 }
 
 /// `None` if 650837d refused it.

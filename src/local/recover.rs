@@ -9,7 +9,8 @@ use serde_json::{Value, json};
 
 pub(crate) async fn recover(args: &Recover, format: Format) -> anyhow::Result<()> {
     if !args.accept_lost_writes {
-        let remains = longshore_storage::inspect(&args.data)?;
+        let copy = longshore_migrate::control_copy(&args.data)?;
+        let remains = longshore_storage::inspect(copy.as_ref().map_or(&args.data, |copy| copy.path()))?;
         if format == Format::Json {
             output::json(&describe(&remains))?
         } else {
@@ -21,6 +22,7 @@ pub(crate) async fn recover(args: &Recover, format: Format) -> anyhow::Result<()
                    2. There, run it again with --accept-lost-writes. Writes that only the lost nodes had stored are lost.";
         return Err(Failed::new(Exit::Conflict, why).into());
     }
+    longshore_migrate::control_folder(&args.data)?;
     let (remains, founded) = longshore_storage::recover(&args.data).await?;
     if format == Format::Json {
         let mut described = describe(&remains);

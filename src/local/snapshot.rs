@@ -19,7 +19,9 @@ pub(crate) async fn snapshot(globals: &Globals, args: Snapshot) -> anyhow::Resul
     match args {
         Snapshot::Save { file } => save(&Remote::new(globals).await?, &file).await,
         Snapshot::Verify { file } => {
-            let summary = saved_snapshot::verify(&file)?;
+            let copy = longshore_migrate::snapshot_copy(&file)?;
+            let summary = saved_snapshot::verify(copy.as_ref().map_or(&file, |copy| copy.path()))?;
+            let summary = Summary { size: fs::metadata(&file)?.len(), ..summary };
             print(&summary, &file, globals.format(), "is complete")
         }
         Snapshot::Restore(args) => restore(&args, globals.format()).await,
@@ -65,7 +67,10 @@ impl Drop for Unfinished {
 }
 
 async fn restore(args: &Restore, format: Format) -> anyhow::Result<()> {
-    let (summary, founded) = saved_snapshot::restore(&args.file, &args.data).await?;
+    let copy = longshore_migrate::snapshot_copy(&args.file)?;
+    let (summary, founded) =
+        saved_snapshot::restore(copy.as_ref().map_or(&args.file, |copy| copy.path()), &args.data).await?;
+    let summary = Summary { size: fs::metadata(&args.file)?.len(), ..summary };
     if format == Format::Json {
         return output::json(&json!({"snapshot": describe(&summary), "node": founded.node, "data": args.data}));
     }

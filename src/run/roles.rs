@@ -32,6 +32,7 @@ pub(super) enum End {
 impl Roles {
     /// Starts the roles of the configuration.
     pub(super) async fn start(config: &Config, args: &Run, upgrades: &Upgrades) -> anyhow::Result<Self> {
+        longshore_migrate::data_folder(&config.node.data_dir)?;
         let mut roles = Self { control: None, worker: None, certificates: Certificates::default() };
         if config.has_role(Role::Control) {
             let control = match roles.start_control(config, args.bootstrap, upgrades).await? {

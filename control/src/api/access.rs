@@ -110,6 +110,7 @@ async fn checked(
         Ok((who, shown)) => {
             request.extensions_mut().insert(CallerName(who.clone()));
             request.extensions_mut().insert(shown);
+            longshore_http::kv::default_since(request.headers_mut(), context.group.index());
             let changes = ![Method::GET, Method::HEAD].contains(request.method());
             let noted = changes && tracing::enabled!(target: "longshore::audit", tracing::Level::INFO);
             let change = noted.then(|| (request.method().clone(), request.uri().clone()));

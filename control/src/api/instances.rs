@@ -52,7 +52,11 @@ pub(super) async fn start(api: Api, Path((app, flow)): Path<(String, String)>, b
         on: parse("on", on)?.unwrap_or_default(),
         when_lost,
         paused,
-        selector: Selector::parse(&selector.unwrap_or_default())?.to_string(),
+        selector: Selector::parse(&longshore_migrate::selector::accept(
+            &selector.unwrap_or_default(),
+            &api.group.state(),
+        ))?
+        .to_string(),
     };
     if dry_run {
         let state = api.read(Consistency::Linearizable).await?.dry_run(&spec, now_ms())?;

@@ -40,7 +40,8 @@ pub(super) struct ListQuery {
 
 pub(super) async fn list(api: Api, Query(query): Query<ListQuery>) -> Answer {
     let ListQuery { selector, machines, consistency } = query;
-    let selector = Selector::parse(&selector.unwrap_or_default())?;
+    let selector =
+        Selector::parse(&longshore_migrate::selector::accept(&selector.unwrap_or_default(), &api.group.state()))?;
     let state = api.read(consistency).await?;
     let machines = if machines { workers::machines(&api.proxies, &api.peers).await } else { HashMap::new() };
     let shortages = LazyCell::new(|| state.shortages(now_ms()));

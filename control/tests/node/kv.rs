@@ -221,7 +221,7 @@ async fn repeats(node: &Node) {
     assert_eq!(node.ask("PUT /v1/kv/r", &named, b"1").await.json(), first, "a repeat gets the first answer");
     let other = node.ask("POST /v1/leases", &named, br#"{"ttl_ms":1000}"#).await;
     assert_eq!((other.status, other.json()["code"].as_str()), (409, Some("conflict")), "the id of another request");
-    for wrong in [ID, &since().await, "x-longshore-request-id: 1\r\nx-longshore-since: 1\r\n"] {
+    for wrong in [since().await.as_str(), "x-longshore-request-id: 1\r\nx-longshore-since: 1\r\n"] {
         assert_eq!(node.ask("PUT /v1/kv/r", wrong, b"").await.status, 400, "{wrong}");
     }
 

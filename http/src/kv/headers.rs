@@ -49,6 +49,15 @@ pub fn write_id(headers: &HeaderMap) -> Result<Option<WriteId>, Problem> {
     Ok(Some(WriteId { id, since }))
 }
 
+/// Fills in `X-Longshore-Since` for a caller that marks its retries with `X-Longshore-Repeat: yes` instead. `index` is committed.
+pub fn default_since(headers: &mut HeaderMap, index: u64) {
+    if headers.contains_key(REQUEST_ID) && !headers.contains_key(SINCE) {
+        // The first attempt of a retry may have been at any index.
+        let is_first = headers.get("x-longshore-repeat").is_none_or(|repeat| repeat == "no");
+        headers.insert(SINCE, if is_first { index } else { 0 }.into());
+    }
+}
+
 fn single<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<Option<&'a str>, Problem> {
     let mut values = headers.get_all(name).iter();
     let Some(value) = values.next() else { return Ok(None) };

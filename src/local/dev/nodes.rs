@@ -57,6 +57,10 @@ impl Nodes {
         };
         // With it comes the folder above, through which apps can pass to the workers' folders.
         make_folder(&folder.join("control-1"))?;
+        let controls = (1..=args.control).map(|number| format!("control-{number}"));
+        for node in controls.chain((1..=args.workers).map(|number| format!("worker-{number}"))) {
+            longshore_migrate::data_folder(&folder.join(node))?;
+        }
         let plan = Plan::new(args, folder)?;
         let api = format!("unix://{}", plan.socket(1).display());
         let mut nodes =
