@@ -3,6 +3,7 @@
 //! These types are stored in the Raft log and travel between control nodes: add fields with a serde default, add
 //! variants, never change or reuse one.
 
+use crate::admission::AdmissionCommand;
 use crate::assign::Assignment;
 use crate::record::{CloneAlarm, Wanted};
 use crate::rollout::WaveResult;
@@ -293,6 +294,12 @@ pub enum Command {
         /// What checks the credential's secret; holds its name.
         verifier: Verifier,
     },
+    /// Changes which workers may return with a secret that the cluster has lost.
+    Admission(AdmissionCommand),
+    /// The leases from before a restore have expired.
+    EndLeaseWait,
+    /// Starts the tasks of this instance that no worker has reported since a restore.
+    ReleaseInstance(String),
     /// Makes a token. Refused when its name is taken.
     CreateToken(Token),
     /// Ends a token at once.

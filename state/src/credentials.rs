@@ -86,7 +86,7 @@ impl Credential {
         Self::new(At { index: 0, now_ms: founded_ms, room: 0 }, verifier, None)
     }
 
-    fn next_number(&self) -> u32 {
+    pub(crate) fn next_number(&self) -> u32 {
         self.secrets.iter().map(|secret| secret.number).max().unwrap_or(0).saturating_add(1)
     }
 

@@ -30,6 +30,7 @@ pub struct Deadlines {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Fact {
     Closing(u64),
+    LeaseWait,
     InWave(u64, NodeId),
     Ready(u64, NodeId),
     Steady(u64, NodeId),
@@ -43,6 +44,8 @@ impl Deadlines {
         let ended: Vec<_> =
             closing.filter(|(_, revision)| self.age(Fact::Closing(*revision)) >= LEASE_WAIT_MS).collect();
         let released = ended.chunks(MAX_NODES).map(|workers| Command::ReleaseWorkers(workers.to_vec()));
+        let has_waited = state.waits_for_old_leases() && self.age(Fact::LeaseWait) >= LEASE_WAIT_MS;
+        let released = released.chain(has_waited.then_some(Command::EndLeaseWait));
         let waves = state.instances().filter_map(|instance| self.judge(state, instance, instance.rolling()?));
         released.chain(waves.map(Command::EndWave)).collect()
     }

@@ -39,7 +39,7 @@ impl State {
     /// The tasks and revisions that a lease covers now. Only tasks in the worker's last report: so a later report without a task
     /// proves its end, even if an order to start it is still on its way.
     pub fn covered(&self, worker: NodeId, reported: &[TaskStatus]) -> Vec<(TaskId, u64)> {
-        let is_open = self.node(worker).is_some_and(|node| node.closing.is_none());
+        let is_open = !self.waits_for_old_leases() && self.node(worker).is_some_and(|node| node.closing.is_none());
         let mut covered = Vec::new();
         for task in self.leased_tasks(worker).filter(|_| is_open) {
             let Some(status) = reported.iter().find(|status| status.task == task.id) else { continue };

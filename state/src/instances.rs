@@ -63,6 +63,7 @@ impl State {
             selector: spec.selector.clone(),
             wanted: if spec.paused { Wanted::Paused } else { Wanted::Running },
             started_ms: at.now_ms,
+            adopt_after: None,
         };
         self.instances.insert(name.clone(), Arc::new(instance));
         self.forget_old_instances();

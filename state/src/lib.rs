@@ -6,6 +6,7 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+mod admission;
 mod apps;
 mod assign;
 mod command;
@@ -27,6 +28,7 @@ mod record;
 mod refound;
 mod registry;
 mod reports;
+mod restore;
 pub mod ring;
 mod rollout;
 mod roster;
@@ -38,6 +40,7 @@ mod tasks;
 mod tokens;
 mod wishes;
 
+pub use admission::{Admission, AdmissionCommand, AdmissionStatus, Ticket, TicketKey};
 pub use assign::{Assignment, Move};
 pub use command::{Command, ControlNode, Holder, Outcome, Proposal, Reply, WorkerNode};
 pub use coverage::{Shortages, SkipReason};

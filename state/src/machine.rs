@@ -1,5 +1,6 @@
 //! The state itself, and the one way to change it.
 
+use crate::admission::{Admission, TicketKey};
 use crate::apps::Stored;
 use crate::command::{Command, Outcome, Proposal, Reply};
 use crate::credentials::Credential;
@@ -26,6 +27,8 @@ pub struct State {
     pub(crate) cluster: Option<Arc<Cluster>>,
     pub(crate) credentials: OrdMap<String, Arc<Credential>>,
     pub(crate) tokens: OrdMap<String, Arc<Token>>,
+    pub(crate) ticket_key: Option<TicketKey>,
+    pub(crate) admissions: OrdMap<NodeId, Arc<Admission>>,
     pub(crate) nodes: OrdMap<NodeId, Arc<Node>>,
     pub(crate) short_ids: OrdMap<ShortId, NodeId>,
     /// The few control nodes among them, which many loops read at every change.
@@ -169,6 +172,9 @@ impl State {
             Command::BindCredential { credential, node } => self.bind_credential(credential, *node),
             Command::AddOwnSecret { node, secret, verifier } => self.add_own_secret(at, *node, *secret, verifier),
             Command::Join { token, name, verifier } => self.join(at, token, name, verifier),
+            Command::Admission(command) => self.change_admission(at, command),
+            Command::EndLeaseWait => self.end_lease_wait(),
+            Command::ReleaseInstance(instance) => self.release_instance(at, instance),
             Command::CreateToken(token) => self.create_token(at, token),
             Command::RevokeToken { name } => self.revoke_token(name),
         }

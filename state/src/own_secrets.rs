@@ -3,6 +3,7 @@
 //! Each takes the place of the credential's newest secret, for one worker. So a rotation sends no secret anywhere, and what
 //! leaks from one machine is worthless on another.
 
+use crate::admission::Admission;
 use crate::command::{Holder, Outcome, Reply};
 use crate::credentials::{Credential, StoredSecret, check_verifier, not_its_holder};
 use crate::machine::{At, State};
@@ -13,7 +14,8 @@ impl State {
     /// The secrets that a node has made for itself for this credential, oldest first.
     pub fn own_secrets(&self, credential: &Credential, node: NodeId) -> Vec<&StoredSecret> {
         let own = self.node(node).map_or(&[][..], |node| &*node.own_secrets);
-        own.iter().filter(|own| own.verifier.credential == credential.name).collect()
+        let admitted = self.admission(node).and_then(Admission::secret);
+        own.iter().chain(admitted).filter(|own| own.verifier.credential == credential.name).collect()
     }
 
     /// Notes a worker's own secret. A repeat is no error.

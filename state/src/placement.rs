@@ -150,7 +150,9 @@ impl Tracked {
             }
         }
         // After the other moves, in the next plan: a task that is dropped now must not get partitions.
-        if let Some(needs) = self.needs.as_ref().filter(|_| !changed.is_empty() && moves.is_empty()) {
+        if let Some(needs) =
+            self.needs.as_ref().filter(|_| !changed.is_empty() && moves.is_empty() && instance.adopt_after.is_none())
+        {
             let idlest = |wanted| self.idlest(state, load, wanted);
             moves = match instance.on {
                 On::All => Vec::new(),

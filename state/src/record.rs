@@ -36,6 +36,9 @@ pub struct Cluster {
     pub level_release: String,
     /// The control nodes from before a recovery. Their log could overwrite what was written since.
     pub replaced: BTreeSet<NodeId>,
+    /// Set from a restore until the leases of the old control group have expired.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub lease_wait: bool,
     /// The apps that were removed last, the newest first.
     pub removed_apps: Vec<String>,
 }
@@ -258,4 +261,7 @@ pub struct Instance {
     pub wanted: Wanted,
     /// When it was started, in Unix milliseconds.
     pub started_ms: u64,
+    /// Set after a restore while its tasks may run on workers that have not reported: the last revision that the snapshot knew.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub adopt_after: Option<u64>,
 }

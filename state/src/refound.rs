@@ -41,7 +41,7 @@ impl State {
     }
 
     /// Prepares the state for a new group with one control node, as if by log entry `index`. Cluster id, credentials, workers,
-    /// apps, flows, keys and revisions stay. All control nodes are removed; a control credential that only `former` could use
+    /// apps, flows and keys stay, and counters jump ahead. All control nodes are removed; a control credential that only `former` could use
     /// becomes `founder`'s. Every slot gets its next owner under an epoch above `epoch`: workers obey no lower epoch than the
     /// highest they have seen, and this state may be older than that. All outcomes are forgotten, because the old group may
     /// have carried out requests that this state does not know.
@@ -75,12 +75,20 @@ impl State {
             }
         }
         self.ring.refound(epoch);
-        self.renew_fences(epoch);
+        self.hold_exclusive_tasks();
+        self.skip_counters(epoch);
     }
 
     /// The old group may have given out higher revisions and fencing numbers than this state knows: but not a million a second.
-    fn renew_fences(&mut self, seconds: u64) {
-        self.stamp = seconds.saturating_mul(1_000_000).max(self.stamp + 1);
+    fn skip_counters(&mut self, seconds: u64) {
+        let least = seconds.saturating_mul(1_000_000).max(self.applied);
+        self.stamp = least.max(self.stamp + 1);
+        // The history begins here, so every older watch gets a gap.
+        self.kv.restore_revision(least.max(self.kv.revision() + 1));
+        for mut node in self.nodes().cloned().collect::<Vec<_>>() {
+            node.generation.0 = node.generation.0.max(seconds);
+            self.insert_node(node);
+        }
         let leased = self.tasks.values().filter(|task| task.is_wanted() && task.has_lease());
         for mut task in leased.map(|task| Task::clone(task)).collect::<Vec<_>>() {
             task.start_anew(self.stamp);
@@ -104,7 +112,8 @@ mod tests {
         assert!(was.control_nodes > 0 && was.workers > 0 && was.keys > 0, "{was:?}");
         assert_eq!(is.control_nodes, 0);
         assert_eq!(crate::Counts { control_nodes: was.control_nodes, ..is }, was);
-        assert_eq!((after.applied(), after.kv_revision()), (index, before.kv_revision()));
+        assert_eq!((after.applied(), after.kv_revision()), (index, 1_000_000_000_000));
+        assert!(after.kv_changes(before.kv_revision()).is_err(), "a watch gets a gap");
         let replaced = before.controls().map(|node| node.id).collect();
         assert_eq!(after.cluster(), Some(&crate::Cluster { replaced, ..before.cluster().unwrap().clone() }));
         assert!((0..SLOTS).all(|number| after.ring().owner(Slot(number)).is_none()));

@@ -52,6 +52,7 @@ impl State {
             level: level::FIRST,
             level_release: String::new(),
             replaced: Default::default(),
+            lease_wait: false,
             removed_apps: Vec::new(),
         }));
         Ok(Reply::Done)
@@ -126,6 +127,7 @@ impl State {
             node.addresses = worker.addresses.as_slice().into();
         }
         let reply = self.put_node(node);
+        self.finish_admission(worker.node);
         if is_new {
             self.ring.add_worker(worker.node.slot());
         }
@@ -155,6 +157,9 @@ impl State {
         node.closing = node.closing.filter(|_| node.is_away());
         node.via = via;
         node.clone = clone;
+        if !node.is_away() {
+            self.finish_admission(worker);
+        }
         Ok(Reply::Done)
     }
 
@@ -202,6 +207,7 @@ impl State {
         if node.is_worker() {
             self.ring.remove_worker(id.slot());
         }
+        self.keep_own_secret(at, id);
         self.forget_tasks_on(id);
         self.nodes.remove(&id);
         self.names.remove(&(node.name.clone(), id));
@@ -215,6 +221,7 @@ impl State {
         for worker in workers {
             if self.node(*worker).is_some_and(|node| self.may_forget(node)) {
                 self.remove_node(at, *worker)?;
+                self.admit_expired(at, *worker);
             }
         }
         Ok(Reply::Done)

@@ -3,6 +3,7 @@
 use crate::command::{Outcome, Reply};
 use crate::machine::State;
 use crate::registry::stale;
+use crate::restore::instance_of;
 use crate::spec::MAX_PARTITIONS;
 use crate::tasks::Task;
 use longshore_wire::task::TaskStatus;
@@ -35,6 +36,7 @@ impl State {
             Some((_, current)) if current == epoch => {}
             current => return Err(stale(worker, epoch, current.map(|(_, epoch)| epoch))),
         }
+        self.adopt_tasks(worker, reported);
         for (instance, change) in self.changes(worker, reported, ended) {
             match change {
                 Change::Status(status) => self.change_task(&instance, worker, |task| task.take_status(status)),
@@ -61,9 +63,10 @@ impl State {
     /// its next report shows the next ones.
     pub fn relevant(&self, worker: NodeId, mut report: Report) -> Report {
         let mut tasks: BTreeSet<&TaskId> = self.tasks_on(worker).map(|task| &task.id).collect();
-        let mut unknown = 0;
+        let (mut unknown, mut adopting) = (0, BTreeSet::new());
         report.tasks.retain_mut(|status| {
-            if tasks.remove(&status.task) {
+            let adopter = self.adopting(worker, status).filter(|_| status.task.as_str().len() <= MAX_TASK_ID);
+            if tasks.remove(&status.task) || adopter.is_some_and(|instance| adopting.insert(&instance.name)) {
                 status.partitions.retain(|partition| *partition < MAX_PARTITIONS);
                 status.partitions.sort_unstable();
                 status.partitions.dedup();
@@ -88,14 +91,15 @@ impl State {
 
     /// Whether committing this report of a worker's tasks would change anything.
     pub fn report_differs(&self, worker: NodeId, reported: &[TaskStatus], ended: &[(TaskId, u64)]) -> bool {
-        !self.changes(worker, reported, ended).is_empty()
+        self.would_adopt(worker, reported) || !self.changes(worker, reported, ended).is_empty()
     }
 
     /// The tasks of a worker that must end and are not in its report, with their revisions. The worker's proxy must leave out
     /// those for which a start is still on its way.
     pub fn ended_tasks(&self, worker: NodeId, reported: &[TaskStatus]) -> Vec<(TaskId, u64)> {
         let ended = self.tasks_on(worker).filter(|task| task.must_end());
-        let ended = ended.filter(|task| reported.iter().all(|status| status.task != task.id));
+        // After a restore it may still run under the name of an earlier short id.
+        let ended = ended.filter(|task| reported.iter().all(|status| instance_of(&status.task) != task.instance));
         ended.map(|task| (task.id.clone(), task.revision)).collect()
     }
 

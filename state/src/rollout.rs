@@ -211,6 +211,9 @@ impl State {
         let is_untried = rollout.good == 0 && rollout.to != instance.version;
         let mut placed = self.placed(instance).peekable();
         match rollout.state {
+            RolloutState::Running if self.placed(instance).any(|(task, _)| self.restore_reason(task).is_some()) => {
+                Some("its tasks wait after a restore")
+            }
             RolloutState::Running if instance.wanted == Wanted::Paused => Some("the instance is paused"),
             RolloutState::Running
                 if is_untried && placed.peek().is_some() && placed.all(|(_, node)| node.is_away()) =>

@@ -48,6 +48,11 @@ impl State {
         {
             return TaskView { state: TaskState::Pending, since_ms: None, reason: Some(reason) };
         }
+        if matches!(worker, Some(NodeState::Ready | NodeState::Standby))
+            && let Some(reason) = self.restore_reason(task)
+        {
+            return TaskView { state: TaskState::Pending, since_ms: None, reason: Some(reason) };
+        }
         match worker {
             Some(NodeState::Ready | NodeState::Standby) if is_on_its_way => {
                 TaskView { state: TaskState::Fetching, ..reported }

@@ -37,6 +37,9 @@ pub struct Task {
     pub exclusive: bool,
     /// Whether it runs only with a lease.
     pub leased: bool,
+    /// Set after a restore until its worker reports it. It is not started, since it may have moved.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) unconfirmed: bool,
     /// Set when an operator has stopped it.
     pub(crate) stop: Option<Stop>,
     /// Its partitions with their fencing numbers.
@@ -79,6 +82,7 @@ impl Task {
             assigned: true,
             exclusive: instance.on != On::All,
             leased: instance.when_lost == WhenLost::Replace,
+            unconfirmed: false,
             stop: None,
             partitions: BTreeMap::new(),
             leaving: BTreeMap::new(),
@@ -182,7 +186,10 @@ impl State {
         // Upgrades pass over a stopped task.
         let version = if task.stop.is_some() { instance.version } else { task.version };
         task.replace(self.next_stamp(at), version);
-        self.insert_task(task);
+        self.insert_task(task.clone());
+        if task.unconfirmed {
+            self.confirm_task(&task.instance, task.node, task.revision);
+        }
         Ok(Reply::Done)
     }
 

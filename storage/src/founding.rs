@@ -14,6 +14,7 @@ use crate::durable;
 use crate::entry::{Members, Position, Vote};
 use crate::layout::{LOG_FOLDER, NODE_ID, SNAPSHOT_FOLDER};
 use crate::log::Log;
+use crate::restored::{self, Review};
 use crate::snapshots::{Meta, Snapshots};
 use longshore_state::State;
 use longshore_wire::NodeId;
@@ -24,6 +25,8 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 use ulid::Ulid;
 
+/// Counters jump to the time in microseconds, and must stay below 2^53 for JSON parsers, whatever the clock says.
+const MAX_MS: u64 = (1 << 52) / 1000;
 /// What is being written.
 const UNFINISHED: &str = "founding.tmp";
 /// What is complete, and being moved into place.
@@ -49,6 +52,8 @@ pub struct Founded {
     pub index: u64,
     /// Where the old log and snapshots are, if there were any.
     pub kept: Option<PathBuf>,
+    /// What the operator must look at.
+    pub review: Review,
 }
 
 fn fault<E: ToString>(path: &Path, doing: &'static str) -> impl FnOnce(E) -> FoundingError {
@@ -67,9 +72,15 @@ pub(crate) async fn found(
 ) -> Result<Founded, FoundingError> {
     let node = NodeId::from(Ulid::generate());
     let (index, term) = meta.applied.map_or((0, 1), |position| (position.index + 1, position.term + 1));
-    let seconds = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
-    // Seconds rise faster than any epoch does, so a group that is founded later has higher ones.
-    state.refound(index, old, node, seconds);
+    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    // A replacement machine may not have set its clock yet.
+    let seen_ms = state.nodes().map(|node| node.since_ms).max().unwrap_or(0);
+    let now_ms = u64::try_from(now.as_millis()).unwrap_or(MAX_MS);
+    let latest_ms = now_ms.max(seen_ms).min(MAX_MS);
+    // Time rises faster than any counter: epochs jump to it in seconds, the others in microseconds. Event ids are log indexes.
+    let index = index.max(latest_ms * 1000);
+    state.raise_level_for_restore();
+    state.refound(index, old, node, latest_ms / 1000);
     let position = Position { term, leader: node, index };
     let members = Members { voters: vec![[node].into()], nodes: [node].into() };
     let meta = Meta { applied: Some(position), members, members_at: Some(position) };
@@ -85,11 +96,12 @@ pub(crate) async fn found(
     let id = format!("{node}\n");
     durable::replace(&unfinished, NODE_ID, |file| file.write_all(id.as_bytes()))
         .map_err(fault(&unfinished, "writing the node id"))?;
+    restored::mark(folder, node).map_err(fault(folder, "writing the marker"))?;
     let finished = folder.join(FINISHED);
     let renamed = fs::rename(&unfinished, &finished).and_then(|()| durable::sync(folder));
     renamed.map_err(fault(&finished, "renaming the folder"))?;
     let kept = finish(folder)?;
-    Ok(Founded { node, index, kept })
+    Ok(Founded { node, index, kept, review: Review::of(&state, now_ms) })
 }
 
 /// A log that begins after the snapshot, and a vote in the snapshot's term.

@@ -21,6 +21,7 @@ mod layout;
 mod log;
 mod quarantine;
 mod recovery;
+mod restored;
 pub mod saved_snapshot;
 mod snapshots;
 
@@ -33,4 +34,5 @@ pub use log::{Log, LogError};
 pub use longshore_state::Counts;
 pub use quarantine::{after_damage, set_aside, write_members};
 pub use recovery::{RecoverError, Remains, inspect, recover};
+pub use restored::{Review, ValidCredential, ValidToken, finish_restore, is_restored};
 pub use snapshots::{Meta, Partial, PartialId, SnapshotFile, SnapshotFileError, Snapshots};

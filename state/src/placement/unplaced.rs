@@ -3,6 +3,7 @@
 use super::Needs;
 use crate::machine::State;
 use crate::record::{Instance, Node};
+use crate::restore::adoption_reason;
 use crate::spec::On;
 use crate::tasks::Task;
 
@@ -28,6 +29,9 @@ impl State {
     /// What an instance lacks; `None` when all its work is assigned.
     pub fn unplaced(&self, instance: &Instance, now_ms: u64) -> Option<Unplaced> {
         let needs = Needs::of(self, instance)?;
+        if instance.adopt_after.is_some() {
+            return Some(Unplaced { count: self.unclaimed(instance), reason: adoption_reason(&instance.name) });
+        }
         let tasks = || self.tasks_of_instance(&instance.name);
         let assigned = || tasks().filter(|task| task.assigned);
         let has_task = |node: &Node| self.task_at(&instance.name, node.id).is_some_and(|task| task.assigned);

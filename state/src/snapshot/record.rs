@@ -1,5 +1,6 @@
 //! Records: the state taken apart and put together again. Indexes and sums are not written but worked out anew.
 
+use crate::admission::{Admission, TicketKey};
 use crate::credentials::Credential;
 use crate::kv::Lease;
 use crate::machine::State;
@@ -36,6 +37,8 @@ pub(super) enum Record<'a> {
     },
     Credential(Cow<'a, Credential>),
     Token(Cow<'a, Token>),
+    TicketKey(TicketKey),
+    Admission(Cow<'a, Admission>),
     Node(Cow<'a, Node>),
     Reserved {
         short_id: ShortId,
@@ -76,6 +79,7 @@ impl Record<'_> {
             | Self::Task(_)
             | Self::Outcomes { .. }
             | Self::End { .. } => level::FIRST,
+            Self::TicketKey(_) | Self::Admission(_) => level::DURABLE_WORKERS,
         }
     }
 }
@@ -89,6 +93,8 @@ pub(super) fn each<'a>(state: &'a State, mut push: impl FnMut(Record<'a>) -> io:
         cluster: _,
         credentials: _,
         tokens: _,
+        ticket_key: _,
+        admissions: _,
         nodes: _,
         reserved: _,
         ring: _,
@@ -131,6 +137,8 @@ pub(super) fn each<'a>(state: &'a State, mut push: impl FnMut(Record<'a>) -> io:
     let kv = leases.chain(state.kv.iter().map(Record::Kv));
     let mut all = credentials
         .chain(tokens)
+        .chain(state.ticket_key.map(Record::TicketKey))
+        .chain(state.admissions.values().map(|each| Record::Admission(Cow::Borrowed(each))))
         .chain(nodes)
         .chain(reserved)
         .chain(apps)
@@ -158,6 +166,10 @@ pub(super) fn restore(state: &mut State, record: Record<'_>) {
         }
         Record::Token(token) => {
             state.tokens.insert(token.name.clone(), Arc::new(token.into_owned()));
+        }
+        Record::TicketKey(key) => state.ticket_key = Some(key),
+        Record::Admission(admission) => {
+            state.admissions.insert(admission.node, Arc::new(admission.into_owned()));
         }
         Record::Node(node) => state.insert_node(node.into_owned()),
         Record::Reserved { short_id, until } => {

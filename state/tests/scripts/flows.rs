@@ -27,6 +27,7 @@ impl Runner {
                 options,
             },
             "rollback" => Command::Upgrade { instance, to: Target::Back, options },
+            "release" => Command::ReleaseInstance(instance),
             "restart-task" => Command::RestartTask(task),
             "stop-task" => Command::StopTask(task),
             "problem" => Command::NoteProblem { task, revision, problem: line.word(2).to_owned().into() },
@@ -103,6 +104,7 @@ impl Runner {
                 }
                 Command::CloseWorkers(workers) => format!("close {}", self.name(workers[0])),
                 Command::ReleaseWorkers(workers) => format!("release {}", self.name(workers[0].0)),
+                Command::EndLeaseWait => "the old leases have expired".to_owned(),
                 Command::EndWave(_) => "the wave ends".to_owned(),
                 other => panic!("{other:?}"),
             };

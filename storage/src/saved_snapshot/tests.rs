@@ -83,16 +83,20 @@ async fn a_snapshot_is_restored_into_an_empty_folder_only() {
     assert_eq!(meta.members.voters, [[founded.node].into()]);
     assert_eq!(
         meta.applied.map(|position| (position.term, position.leader, position.index)),
-        Some((4, founded.node, 10))
+        Some((4, founded.node, founded.index))
     );
     assert_eq!(state.kv_get("a").map(|entry| entry.revision), Some(1));
+    for counter in [founded.index, state.kv_revision()] {
+        assert!((1 << 50..1 << 53).contains(&counter), "it has jumped, and is exact in JSON: {counter}");
+    }
+    assert!(founded.review.protects_exclusive_tasks && !founded.review.has_ticket_key);
     let log = Log::open(&data.join(LOG_FOLDER)).unwrap();
     assert_eq!(log.ends(), (meta.applied, meta.applied));
     assert_eq!(log.vote().map(|vote| (vote.term, vote.node)), Some((4, founded.node)));
     log.close();
 
     let remains = inspect(&data).unwrap();
-    assert_eq!((remains.node, remains.last_term, remains.last_index), (founded.node, 4, 10));
+    assert_eq!((remains.node, remains.last_term, remains.last_index), (founded.node, 4, founded.index));
     let (_, again) = recover(&data).await.unwrap();
     assert_ne!(again.node, founded.node);
     assert!(again.kept.is_some_and(|kept| kept.join(LOG_FOLDER).exists()));
