@@ -240,12 +240,23 @@ pub struct Worker {
     /// The folders in which `longshore file` may read and write.
     #[serde(deserialize_with = "list")]
     pub files: Vec<PathBuf>,
+    /// Most bytes a second for each download of an archive, a file or a binary.
+    #[serde(deserialize_with = "crate::values::rate", skip_serializing_if = "Option::is_none")]
+    pub download_rate: Option<u64>,
 }
 
 impl Default for Worker {
     fn default() -> Self {
         let (runtimes, on_stop) = (["exec", "troy", "docker"].map(str::to_owned).into(), OnStop::default());
-        Self { runtimes, users: Vec::new(), on_stop, exec: Vec::new(), forward: Vec::new(), files: Vec::new() }
+        Self {
+            runtimes,
+            users: Vec::new(),
+            on_stop,
+            exec: Vec::new(),
+            forward: Vec::new(),
+            files: Vec::new(),
+            download_rate: None,
+        }
     }
 }
 

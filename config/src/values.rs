@@ -99,3 +99,19 @@ pub(crate) fn ports<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<u1
     };
     list::<Port, D>(deserializer)?.into_iter().map(port).collect()
 }
+
+/// Bytes a second: a size with its unit, or a number.
+pub(crate) fn rate<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u64>, D::Error> {
+    #[derive(serde::Deserialize)]
+    #[serde(untagged, expecting = "expected a size such as \"512KiB\"")]
+    enum Rate {
+        Number(u64),
+        Text(String),
+    }
+    let bytes = match Rate::deserialize(deserializer)? {
+        Rate::Number(bytes) => bytes,
+        Rate::Text(text) => longshore_input::size(&text).map_err(|why| D::Error::custom(format!("'{text}': {why}")))?,
+    };
+    // A lower one is a forgotten unit, and would keep the worker from ever being upgraded.
+    if bytes < 1000 { Err(D::Error::custom("it must be at least \"1kB\"")) } else { Ok(Some(bytes)) }
+}

@@ -29,6 +29,12 @@ pub(crate) struct SendFile {
     /// Where it goes: a file or a folder [default: the first folder that the worker allows]
     #[arg(long, value_name = "PATH")]
     pub(crate) to: Option<String>,
+    /// Permissions in octal, for example 640 [default: those of the replaced file, or else of the local one]
+    #[arg(long, value_parser = mode)]
+    pub(crate) mode: Option<u32>,
+    /// Owner on the worker, by name or number [default: that of the replaced file, or else the worker's user]
+    #[arg(long, value_name = "USER[:GROUP]", value_parser = owner)]
+    pub(crate) owner: Option<String>,
     #[command(flatten)]
     pub(crate) picked: Picked,
     /// Most bytes a second for each worker, for example 512KiB
@@ -75,6 +81,19 @@ pub(crate) struct Ports {
     pub(crate) remote: u16,
 }
 
+fn mode(text: &str) -> Result<u32, &'static str> {
+    match u32::from_str_radix(text, 8).ok().filter(|_| text.len() >= 3 && !text.starts_with('+')) {
+        Some(mode @ ..=0o777) => Ok(mode),
+        Some(..=0o7777) => Err("the setuid, setgid and sticky bits cannot be sent"),
+        _ => Err("write three octal digits, such as 640"),
+    }
+}
+
+fn owner(text: &str) -> Result<String, &'static str> {
+    let last = text.split_once(':').map_or(text, |(_, group)| group);
+    if last.is_empty() || last.contains(':') { Err("write USER, USER:GROUP or :GROUP") } else { Ok(text.to_owned()) }
+}
+
 fn ports(text: &str) -> Result<Ports, String> {
     let (local, remote) = text.split_once(':').unwrap_or((text, text));
     match (local.parse::<u16>(), remote.parse::<u16>()) {
@@ -88,6 +107,14 @@ mod tests {
     use super::*;
     use crate::args::{Args, Command};
     use clap::Parser as _;
+
+    #[test]
+    fn modes_are_octal_and_owners_are_complete() {
+        assert_eq!([mode("640"), mode("0755")], [Ok(0o640), Ok(0o755)]);
+        assert!(["", "6", "u+x", "+111", "688", "4755"].iter().all(|wrong| mode(wrong).is_err()));
+        assert!(["www-data", "33:33", ":adm"].iter().all(|right| owner(right).is_ok()));
+        assert!(["", ":", "www:", "a:b:c"].iter().all(|wrong| owner(wrong).is_err()));
+    }
 
     #[test]
     fn ports_of_both_sides() {

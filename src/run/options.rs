@@ -239,6 +239,7 @@ pub(crate) fn worker_options(config: &Config, upgrades: Upgrades) -> anyhow::Res
         users: config.worker.users.clone(),
         runtimes: config.worker.runtimes.clone(),
         exec: config.worker.exec.clone(),
+        download_rate: config.worker.download_rate,
         forward: config.worker.forward.clone(),
         files: config.worker.files.clone(),
         session: session(config),

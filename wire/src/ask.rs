@@ -28,6 +28,8 @@ pub mod service {
     pub const EXEC_WITH_INPUT: &str = "exec_with_input";
     /// Writes a file: [`FileWrite`](crate::file::FileWrite) → many [`FileProgress`](crate::file::FileProgress).
     pub const FILE: &str = "file";
+    /// [`FILE`] with an owner. It has its own name so that a worker which would ignore the owner refuses it.
+    pub const FILE_AS: &str = "file_as";
     /// Replaces the worker's program: [`UpgradeStep`](crate::upgrade::UpgradeStep) → many
     /// [`UpgradeState`](crate::upgrade::UpgradeState).
     pub const UPGRADE: &str = "upgrade";
@@ -89,6 +91,9 @@ pub struct AppRequest {
     pub version: u32,
     /// SHA-256 of its archive.
     pub digest: Digest,
+    /// Bytes of its archive.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub size: Option<u64>,
     /// The runtime.
     pub runtime: String,
     /// Which of its requests.

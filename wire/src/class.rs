@@ -3,7 +3,7 @@
 //! | from → to | requests | notices | streams |
 //! |---|---|---|---|
 //! | worker → control node | `attach`, `report`, `lease`, `drain`, `drain_status`, `kv`, `own_secret` | `node_info` | `tunnel`, `blob.get`, `file.get` |
-//! | control node → its own worker | `order` | `moved`, `cut_off`, `new_secret` | `archive` |
+//! | control node → its own worker | `order`, `fetch` | `moved`, `cut_off`, `new_secret` | `archive` |
 //! | joiner → control node | `join` | | |
 //! | client → control node | `kv` | | |
 //! | caller of the API, about one worker → control node | | | `forward`, `file.read` |
@@ -46,7 +46,9 @@ pub const MOVED: &str = "moved";
 pub const CUT_OFF: &str = "cut_off";
 /// The worker's credential is being rotated, and the worker still uses its older secret. [`NewSecret`](crate::credential::NewSecret).
 pub const NEW_SECRET: &str = "new_secret";
-/// An archive for a worker. [`ArchiveHead`](crate::worker::ArchiveHead), then its bytes; the receiver finishes when it has stored them.
+/// The owner orders the download of an archive. [`ArchiveHead`](crate::worker::ArchiveHead) → whether the worker has it by now.
+pub const FETCH: &str = "fetch";
+/// An archive for a worker that does not know [`FETCH`]. [`ArchiveHead`](crate::worker::ArchiveHead), then its bytes; the receiver finishes when it has stored them.
 pub const ARCHIVE: &str = "archive";
 /// Output of a task. [`LogRequest`](crate::log::LogRequest) → [`LogPage`](crate::log::LogPage).
 pub const LOGS: &str = "logs";
@@ -54,7 +56,7 @@ pub const LOGS: &str = "logs";
 pub const FORWARD: &str = "forward";
 /// A file of the worker's machine. [`FileRead`](crate::file::FileRead).
 pub const FILE_READ: &str = "file.read";
-/// A file that control nodes keep for workers. [`FileGet`](crate::file::FileGet).
+/// Downloads a file, a binary or an archive. [`FileGet`](crate::file::FileGet).
 pub const FILE_GET: &str = "file.get";
 
 /// Built into every worker: the reply is the body.

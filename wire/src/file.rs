@@ -22,6 +22,12 @@ pub struct FileWrite {
     pub size: u64,
     /// Its permissions.
     pub mode: u32,
+    /// Whether a file that exists keeps its own permissions instead.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub keep_mode: bool,
+    /// `USER`, `USER:GROUP` or `:GROUP`, by name or number. A file that exists keeps what is not given.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub owner: Option<String>,
     /// Where the worker gets it. Without one it only says whether it could write the file.
     pub content: Option<FileContent>,
 }
@@ -31,7 +37,7 @@ pub struct FileWrite {
 pub struct FileContent {
     /// SHA-256 of it.
     pub digest: Digest,
-    /// The control node that has got it from the caller.
+    /// The control node that has got it from the caller. For an archive, the one that is asked.
     pub holder: NodeId,
     /// Most bytes a second; `None` for no limit.
     pub rate: Option<u64>,

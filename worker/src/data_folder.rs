@@ -1,7 +1,7 @@
 //! The worker's data folder: who uses it, what lies where, and how a file in it is replaced.
 //!
 //! ```text
-//! worker.lock  node-id  cluster.json  secrets  cache/<digest>/…  arriving/<id>  trash/  s/<short>/app.sock  s/<short>.guard
+//! worker.lock  node-id  cluster.json  secrets  cache/<digest>/…  downloads/<digest>  arriving/<id>  trash/  s/<short>/app.sock  s/<short>.guard
 //! tasks/<task>/task.json  run.json  guard.json  stopped.json  log/<position>  data/<app>/
 //! ```
 //!
@@ -82,6 +82,11 @@ impl DataFolder {
     /// The unpacked archives.
     pub(crate) fn archives(&self) -> PathBuf {
         self.root.join("cache")
+    }
+
+    /// Partial downloads.
+    pub(crate) fn downloads(&self) -> PathBuf {
+        self.root.join("downloads")
     }
 
     /// Notes of files that arrive in other folders.

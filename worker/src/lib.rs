@@ -16,6 +16,7 @@
 
 mod background;
 mod data_folder;
+mod download;
 mod error;
 mod fence;
 mod link;

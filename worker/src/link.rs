@@ -157,6 +157,8 @@ impl Link {
         let reporting = CancellationToken::new();
         let reporter = self.connector.reporter.clone().run(session.clone());
         self.background.tracker.spawn(reporting.clone().run_until_cancelled_owned(reporter));
+        let announcing = Arc::clone(&self.connector).announce_runtimes(session.clone());
+        self.background.tracker.spawn(reporting.clone().run_until_cancelled_owned(announcing));
         let carrier = session.peer().carrier;
         tracing::info!(owner = accepted.owner_name, epoch = %accepted.epoch, %carrier, "connected to a control node");
         self.current.send_modify(|current| *current = Ok(session.clone()));

@@ -40,6 +40,8 @@ pub struct Options {
     pub forward: Vec<u16>,
     /// Folders in which `longshore file` may read and write.
     pub files: Vec<PathBuf>,
+    /// Most bytes a second for each download.
+    pub download_rate: Option<u64>,
     /// Pings and limits of its sessions.
     pub session: SessionOptions,
     /// Pauses between attempts to reach the cluster.

@@ -11,7 +11,6 @@
 //! outlive the worker: each has a guard process.
 
 mod app;
-mod download;
 mod exec;
 mod files;
 mod folders;
@@ -19,10 +18,12 @@ mod forward;
 mod info;
 mod jobs;
 mod program;
+mod progress;
 mod upgrade;
 
 use crate::background::Background;
 use crate::data_folder::DataFolder;
+use crate::download::Downloader;
 use crate::options::Options;
 use crate::socket::{CurrentSession, Mailbox};
 use crate::tasks::Supervisor;
@@ -51,6 +52,7 @@ pub(crate) struct ServiceOptions<'a> {
     pub(crate) boot: RequestId,
     pub(crate) tasks: Supervisor,
     pub(crate) archives: Arc<Archives>,
+    pub(crate) downloader: Downloader,
     pub(crate) mailbox: Mailbox,
     pub(crate) session: watch::Receiver<CurrentSession>,
     pub(crate) background: Background,
@@ -74,24 +76,24 @@ struct Inner {
 impl Services {
     /// Also begins to report on the machine.
     pub(crate) fn new(parts: ServiceOptions<'_>) -> Self {
-        let ServiceOptions { options, folder, boot, tasks, archives, mailbox, session, background } = parts;
+        let ServiceOptions { options, folder, boot, tasks, archives, downloader, mailbox, session, background } = parts;
         let name = options.name.clone();
         let machine = Arc::new(Machine::new(folder.root().to_owned(), options.release.clone()));
-        background.spawn("machine report", Arc::clone(&machine).report(session.clone()));
+        background.spawn("machine report", Arc::clone(&machine).report(session));
         let folders = Folders { worker: name.clone(), allowed: options.files.clone() };
         Self(Arc::new(Inner {
             jobs: Arc::new(Jobs::new(boot, background.clone())),
-            files: Files::new(folders, folder.arriving(), session.clone()),
-            program: Program { upgrades: options.upgrades.clone(), session: session.clone() },
+            files: Files::new(folders, folder.arriving(), downloader.clone()),
+            program: Program { upgrades: options.upgrades.clone(), downloader: downloader.clone() },
             ports: Ports::new(name.clone(), options.forward.clone()),
             exec: Exec {
                 name,
                 allowed: options.exec.clone(),
                 data_dir: folder.root().to_owned(),
-                session: session.clone(),
+                downloader,
                 worker_stop: background.stop.clone(),
             },
-            apps: Apps { tasks, archives, mailbox, session },
+            apps: Apps { tasks, archives, mailbox },
             machine,
             background,
         }))
@@ -174,7 +176,7 @@ impl Services {
             }
             service::APP => self.0.apps.run(&ask, &output).await,
             service::EXEC | service::EXEC_WITH_INPUT => self.0.exec.run(&ask, &output).await,
-            service::FILE => self.0.files.write(&ask, &output).await,
+            service::FILE | service::FILE_AS => self.0.files.write(&ask, &output).await,
             service::UPGRADE => self.0.program.upgrade(&ask, &output).await,
             other => {
                 let message = format!("this worker has no service '{other}'; it may run an older release");

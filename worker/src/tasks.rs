@@ -12,6 +12,7 @@ mod actor;
 pub(crate) mod archives;
 mod clock;
 mod docker;
+mod foreign;
 mod guard;
 mod janitor;
 mod lease;
@@ -123,6 +124,7 @@ impl Supervisor {
         let (statuses, exclusive) = (actor.statuses.subscribe(), actor.exclusive.subscribe());
         background.spawn("leases", lease::renew(context.sockets.uplink().clone(), exclusive.clone(), sender.clone()));
         background.spawn("janitor", janitor::run(Arc::clone(&context), sender.clone()));
+        background.spawn("runtimes", context.runtimes.clone().keep_searching(actor.runtimes_in_use()));
         background.spawn("supervisor", actor.run(messages));
         Ok(Self { context, sender, statuses, exclusive })
     }
@@ -130,6 +132,11 @@ impl Supervisor {
     /// Whether a task here needs a lease.
     pub(crate) fn has_leases(&self) -> bool {
         !self.exclusive.borrow().is_empty()
+    }
+
+    /// Follows the runtimes that this worker offers.
+    pub(crate) fn runtimes(&self) -> watch::Receiver<Vec<String>> {
+        self.context.runtimes.offered()
     }
 
     /// Follows the states of all tasks.

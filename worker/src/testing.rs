@@ -1,6 +1,7 @@
 //! What the tests share.
 
 use crate::data_folder::DataFolder;
+use crate::download::Downloader;
 use crate::fence::Fence;
 use crate::log_index::LogIndex;
 use crate::socket::{SocketFolder, Sockets, Uplink};
@@ -14,7 +15,6 @@ use longshore_wire::worker::Accepted;
 use longshore_wire::{Digest, Epoch, Generation, NodeId, ShortId, Slot, TaskId};
 use std::collections::BTreeMap;
 use std::fs;
-use std::io::Cursor;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::Arc;
@@ -82,9 +82,10 @@ pub(crate) fn no_uplink() -> Uplink {
 /// What a supervisor needs, in `dir`, with one script among its archives.
 pub(crate) async fn context(dir: &Path, script: &str, tracker: &TaskTracker) -> (DataFolder, Context, TaskSpec) {
     let folder = DataFolder::open(dir).unwrap();
-    let archives = Arc::new(Archives::open(folder.archives()).unwrap());
+    let downloader = Downloader::new(folder.downloads(), watch::channel(Err(String::new())).1, None);
+    let archives = Archives::start(folder.archives(), downloader, &Default::default()).await.unwrap();
     let (digest, bytes) = pack_script(script);
-    archives.receive(digest, Cursor::new(bytes)).await.unwrap().1.unwrap();
+    archives.receive(digest, bytes.len() as u64, &bytes[..]).await.unwrap();
     let sockets = SocketFolder::choose(folder.root()).unwrap();
     let node = (NodeId::from_u128(5), "w1".to_owned());
     let status = StatusKeeper::new();

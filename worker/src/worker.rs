@@ -2,6 +2,7 @@
 
 use crate::background::Background;
 use crate::data_folder::DataFolder;
+use crate::download::Downloader;
 use crate::error::StartError;
 use crate::fence::Fence;
 use crate::link::{Connector, Dispatch, Introduction, Link, Listeners, Reporter, Secrets};
@@ -51,17 +52,16 @@ impl Worker {
     /// When the data folder, a listener or the resolver cannot be used.
     pub async fn start(mut options: Options) -> Result<Self, StartError> {
         let listeners = Listeners::bind(std::mem::take(&mut options.listen)).await?;
-        let discovery = Discovery::new(options.resolver.clone());
         let keyring = Keyring::new(options.secret.clone(), options.credential.clone());
         let opened = open(options.data_dir.clone(), options.cluster.clone(), keyring).await?;
-        let Opened { folder, node, fence, archives, sockets, users, secrets } = opened;
+        let Opened { folder, node, fence, sockets, users, secrets } = opened;
         let runtimes = Runtimes::find(&options.runtimes);
-        options.runtimes = runtimes.names();
-        tracing::info!(%node, name = options.name, runtimes = options.runtimes.join(","), "the worker starts");
+        tracing::info!(%node, name = options.name, runtimes = runtimes.names().join(","), "the worker starts");
 
         let background = Background::default();
         let _stop_on_drop = background.stop.clone().drop_guard();
         let (current, session) = watch::channel(Err("not connected yet".to_owned()));
+        let (downloader, archives) = start_downloads(&folder, &options, session.clone(), &background).await?;
         let index = LogIndex::default();
         let uplink = Uplink::new(session.clone(), index.clone());
         let status = StatusKeeper::new();
@@ -90,6 +90,7 @@ impl Worker {
             boot,
             tasks: supervisor.clone(),
             archives: Arc::clone(&archives),
+            downloader,
             mailbox: sockets.mailbox(),
             session: session.clone(),
             background: background.clone(),
@@ -102,11 +103,11 @@ impl Worker {
             secrets: Arc::clone(&secrets),
             background: background.clone(),
         };
-        let introduction = introduction(&options, boot, listeners.addresses.clone());
+        let introduction = introduction(&options, boot, &supervisor, listeners.addresses.clone());
         let connector = Arc::new(Connector {
             identity: identity(node, &options, &fence),
             secrets,
-            discovery,
+            discovery: Discovery::new(options.resolver),
             uris: options.discovery,
             dial: options.dial,
             session: options.session,
@@ -200,7 +201,6 @@ struct Opened {
     folder: DataFolder,
     node: NodeId,
     fence: Arc<Fence>,
-    archives: Arc<Archives>,
     sockets: SocketFolder,
     users: Users,
     secrets: Arc<Secrets>,
@@ -221,7 +221,6 @@ fn read(data_dir: &Path, cluster: &str, keyring: Keyring) -> Result<Opened, Star
     Ok(Opened {
         node: folder.node_id()?,
         fence: Arc::new(Fence::open(&folder.cluster(), cluster)?),
-        archives: Arc::new(Archives::open(folder.archives()).map_err(failed(folder.archives()))?),
         sockets: SocketFolder::choose(folder.root()).map_err(failed(folder.root().to_owned()))?,
         users: Users::open(folder.clone()).map_err(failed(folder.root().to_owned()))?,
         secrets: Arc::new(Secrets::open(&folder, keyring)),
@@ -229,15 +228,26 @@ fn read(data_dir: &Path, cluster: &str, keyring: Keyring) -> Result<Opened, Star
     })
 }
 
+async fn start_downloads(
+    folder: &DataFolder,
+    options: &Options,
+    session: watch::Receiver<CurrentSession>,
+    background: &Background,
+) -> Result<(Downloader, Arc<Archives>), StartError> {
+    let downloader = Downloader::new(folder.downloads(), session, options.download_rate);
+    let archives = Archives::start(folder.archives(), downloader.clone(), background).await;
+    Ok((downloader, archives.map_err(|source| StartError::Folder { path: folder.archives(), source })?))
+}
+
 /// What this worker says of itself to its owner.
-fn introduction(options: &Options, boot: RequestId, addresses: Vec<ClusterUri>) -> Introduction {
+fn introduction(options: &Options, boot: RequestId, tasks: &Supervisor, addresses: Vec<ClusterUri>) -> Introduction {
     Introduction {
         name: options.name.clone(),
         boot,
         labels: options.labels.clone(),
         ephemeral: options.ephemeral,
         release: options.release.clone(),
-        runtimes: options.runtimes.clone(),
+        runtimes: tasks.runtimes(),
         addresses,
     }
 }

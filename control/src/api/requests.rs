@@ -155,6 +155,7 @@ impl Wish<'_> {
             app: app.to_owned(),
             version: chosen.version,
             digest: chosen.digest,
+            size: Some(chosen.size),
             runtime: chosen.manifest.runtime.clone(),
             name: name.to_owned(),
             // Without a program, a running task may answer.

@@ -9,6 +9,7 @@
 
 mod replication;
 mod send;
+mod verify;
 
 pub(crate) use replication::Replication;
 pub(crate) use send::{Part, push_file, send_file, send_part};
@@ -45,6 +46,7 @@ struct Inner {
     /// Held while names in the folder change, so that an archive that has just arrived again is not removed as old.
     naming: Mutex<()>,
     arrivals: watch::Sender<u64>,
+    verified: verify::Verified,
 }
 
 impl Blobs {
@@ -65,6 +67,7 @@ impl Blobs {
             disk,
             naming: Mutex::default(),
             arrivals,
+            verified: verify::Verified::default(),
         };
         Ok(Self { inner: Arc::new(inner) })
     }

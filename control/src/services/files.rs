@@ -30,9 +30,8 @@ use tokio::time::{Instant, sleep};
 const KEEP: Duration = Duration::from_secs(600);
 /// How often that is checked.
 const CHECK: Duration = Duration::from_secs(30);
-/// Workers that get files from this node at a time, and the memory for each. Others wait.
+/// Workers that get files from this node at a time. Others wait.
 const PLACES: usize = 512;
-const BLOCK: usize = 64 * 1024;
 
 /// The files. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -85,6 +84,11 @@ impl Files {
 
     fn table(&self) -> MutexGuard<'_, HashMap<Digest, Arc<Kept>>> {
         self.0.table.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whether this node has the file, or can ask another one for it.
+    pub(crate) fn knows(&self, content: FileContent) -> bool {
+        content.holder != self.0.me || self.table().contains_key(&content.digest)
     }
 
     /// Takes a file of a caller. Returns its SHA-256 and its length.
@@ -151,7 +155,7 @@ impl Files {
             let kept = self.get(content).await?;
             let gone = || Failure::new(Code::NotFound, "the file is gone");
             let path = kept.path().ok_or_else(gone)?;
-            let sent = send_part(path, &Part { offset, block: BLOCK, rate: content.rate }, &mut stream).await;
+            let sent = send_part(path, &Part { offset, rate: content.rate }, &mut stream).await;
             *kept.used() = Instant::now();
             sent
         };

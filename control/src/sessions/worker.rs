@@ -14,6 +14,7 @@ mod drain;
 use super::credentials::{bind, unseal};
 use crate::consensus::Group;
 use crate::lifecycle::Lifecycle;
+use crate::services::blobs::Part;
 use crate::services::files::Files;
 use crate::services::kv::Kv;
 use crate::workers::{Attached, Attaching, WorkerConnection, redirect};
@@ -45,10 +46,8 @@ const MOVED: Duration = Duration::from_secs(20);
 const MAX_NAMED: usize = 10;
 /// How often the use of a session is checked.
 const CHECK: Duration = Duration::from_secs(5);
-/// What one worker can fetch at a time: so many files, or a quarter as many archives. The rest waits, so that a slow worker does not
-/// take the places of all others.
+/// Downloads of one worker at a time. The rest waits, so that a slow worker does not take the places of all others.
 const FETCHES: usize = 16;
-const ARCHIVE: u32 = 4;
 
 /// What the sessions of all workers share.
 #[derive(Debug)]
@@ -64,6 +63,14 @@ pub(crate) struct WorkerContext {
 impl WorkerContext {
     pub(crate) fn new(attaching: Attaching, kv: Kv, files: Files, lifecycle: Lifecycle) -> Self {
         Self { attaching, kv, files, lifecycle, next: AtomicU64::new(0) }
+    }
+
+    async fn serve_download(&self, get: FileGet, stream: Stream) {
+        let FileGet { content, offset } = get;
+        if self.files.knows(content) || !self.attaching.group.state().blobs().contains_key(&content.digest) {
+            return self.files.serve_worker(get, stream).await;
+        }
+        self.attaching.proxies.send_archive(content.digest, Part { offset, rate: content.rate }, stream).await;
     }
 
     /// The machines of this node's workers.
@@ -173,15 +180,15 @@ impl Service for WorkerService {
         match head.class {
             class::BLOB_GET => match read::<Digest>(&body) {
                 Ok(digest) => lifecycle.spawn_work(async move {
-                    let _turn = worker.fetches.acquire_many(ARCHIVE).await;
-                    worker.shared.attaching.proxies.send_archive(digest, stream).await;
+                    let _turn = worker.fetches.acquire().await;
+                    worker.shared.attaching.proxies.send_archive(digest, Part::default(), stream).await;
                 }),
                 Err(failure) => stream.reset(failure),
             },
             class::FILE_GET => match read::<FileGet>(&body) {
                 Ok(wish) => lifecycle.spawn_work(async move {
                     let _turn = worker.fetches.acquire().await;
-                    worker.shared.files.serve_worker(wish, stream).await;
+                    worker.shared.serve_download(wish, stream).await;
                 }),
                 Err(failure) => stream.reset(failure),
             },

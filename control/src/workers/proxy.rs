@@ -12,6 +12,7 @@
 //! not connected, and it does so under the epoch under which this node owns the worker.
 
 mod actor;
+mod archive;
 mod clones;
 mod connection;
 mod lease;
@@ -26,11 +27,11 @@ use crate::lifecycle::{Lifecycle, restart_on_panic};
 use crate::metrics::write_gauges;
 use crate::services::blobs::{Blobs, Replication};
 use longshore_state::State;
-use longshore_transport::{Session, Stream};
+use longshore_transport::Session;
 use longshore_wire::info::NodeSummary;
 use longshore_wire::task::NodeState;
 use longshore_wire::worker::{Moved, Report};
-use longshore_wire::{Code, Digest, Epoch, Failure, NodeId, class, encode};
+use longshore_wire::{Epoch, Failure, NodeId, class, encode};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
 use std::collections::{BTreeSet, HashMap};
@@ -38,13 +39,9 @@ use std::fmt;
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Duration;
 use tokio::sync::Semaphore;
-use tokio::time::timeout;
 
-/// Archives that this node sends to its workers at a time, all proxies together.
-const MAX_PUSHES: usize = 32;
-
-/// Time for an archive to come from another control node.
-const ARRIVAL: Duration = Duration::from_secs(10);
+/// Archives that this node sends to its workers at a time, all proxies together. Many, because a slow line holds its place for hours.
+const MAX_TRANSFERS: usize = 512;
 
 type Connections = HashMap<NodeId, Arc<WorkerConnection>>;
 
@@ -52,7 +49,7 @@ type Connections = HashMap<NodeId, Arc<WorkerConnection>>;
 #[derive(Debug, Clone)]
 pub(crate) struct Proxies {
     shared: Arc<ProxyOptions>,
-    pushes: Arc<Semaphore>,
+    transfers: Arc<Semaphore>,
     connections: Arc<RwLock<Connections>>,
 }
 
@@ -90,8 +87,8 @@ impl Collector for Proxies {
 
 impl Proxies {
     pub(crate) fn new(options: ProxyOptions) -> Self {
-        let pushes = Arc::new(Semaphore::new(MAX_PUSHES));
-        Self { shared: Arc::new(options), pushes, connections: Arc::default() }
+        let transfers = Arc::new(Semaphore::new(MAX_TRANSFERS));
+        Self { shared: Arc::new(options), transfers, connections: Arc::default() }
     }
 
     fn read(&self) -> RwLockReadGuard<'_, Connections> {
@@ -122,25 +119,6 @@ impl Proxies {
     /// The state as this node has it.
     pub(super) fn state(&self) -> Arc<State> {
         self.shared.group.state()
-    }
-
-    /// Sends an archive to a worker that needs it for a request.
-    pub(crate) async fn send_archive(&self, digest: Digest, stream: Stream) {
-        let ProxyOptions { blobs, replication, group, .. } = &*self.shared;
-        // Only an archive that an app names can still arrive. This node may lag, so it catches up before it refuses.
-        let is_unknown = || !blobs.has(&digest) && !group.state().blobs().contains_key(&digest);
-        if is_unknown() && group.read_index().await.is_ok() && is_unknown() {
-            return stream.reset(Failure::new(Code::NotFound, format!("no app has the archive {digest}")));
-        }
-        let mut arrivals = blobs.arrivals();
-        while !blobs.has(&digest) {
-            replication.fetch_now();
-            if !matches!(timeout(ARRIVAL, arrivals.changed()).await, Ok(Ok(()))) {
-                break;
-            }
-        }
-        let _place = self.pushes.acquire().await;
-        replication.serve_get(stream, digest).await;
     }
 
     /// The epoch under which this node owns a worker.
@@ -251,6 +229,7 @@ mod tests {
     use longshore_wire::credential::MIN_ITERATIONS;
     use longshore_wire::{RequestId, Role};
     use tokio::sync::watch;
+    use tokio::time::timeout;
 
     const PATIENCE: Duration = Duration::from_secs(10);
 

@@ -23,8 +23,15 @@ pub(crate) async fn send(remote: &Remote, args: &SendFile) -> anyhow::Result<()>
     let size = about.len();
     let mut question = question(remote, &args.picked, &args.nodes);
     (question["name"], question["to"]) = (json!(name), json!(args.to.as_deref().unwrap_or_default()));
-    (question["size"], question["mode"]) = (json!(size), json!(about.permissions().mode() & 0o777));
-    if !would_take(remote, question.clone()).await? {
+    (question["size"], question["mode"]) =
+        (json!(size), json!(args.mode.unwrap_or(about.permissions().mode() & 0o777)));
+    if args.mode.is_none() {
+        question["keep_mode"] = true.into();
+    }
+    if let Some(owner) = &args.owner {
+        question["owner"] = json!(owner);
+    }
+    if !would_take(remote, &mut question).await? {
         return Ok(());
     }
 
@@ -39,8 +46,19 @@ pub(crate) async fn send(remote: &Remote, args: &SendFile) -> anyhow::Result<()>
 }
 
 /// Asks the workers before anything is uploaded in vain. When none would take the file, says why and fails.
-async fn would_take(remote: &Remote, question: Value) -> anyhow::Result<bool> {
-    let mut answers = Answers::ask(remote, "/v1/files", question).await?;
+async fn would_take(remote: &Remote, question: &mut Value) -> anyhow::Result<bool> {
+    let mut answers = match Answers::ask(remote, "/v1/files", question.clone()).await {
+        // Release 0.1.0 knows neither `keep_mode` nor `owner`.
+        Err(error) if error.to_string().contains("unknown field") => {
+            anyhow::ensure!(question["owner"].is_null(), "this control node does not support --owner; upgrade it");
+            output::say(
+                "warning: this control node cannot keep the mode of a replaced file; upgrade it, or use --mode",
+            );
+            question.as_object_mut().and_then(|fields| fields.remove("keep_mode"));
+            Answers::ask(remote, "/v1/files", question.clone()).await?
+        }
+        answers => answers?,
+    };
     let (mut summary, mut refusals) = (Summary::new(answers.total), Vec::new());
     while let Some(line) = answers.next().await? {
         if line["error"].is_null() {
@@ -70,6 +88,9 @@ async fn deliver(remote: &Remote, question: Value, what: String, size: u64) -> a
             }
             progress.clear();
             summary.add(line);
+            if let Some(warning) = line["warning"].as_str() {
+                output::say(&format!("warning: {}: {}", name(line), output::plain(warning)));
+            }
             match (remote.format, line["path"].as_str()) {
                 (Format::Json, _) => output::json_line(line),
                 (_, Some(path)) => output::raw(labelled(&name(line), path).as_bytes()),

@@ -238,6 +238,7 @@ impl Plan {
             // It is the operator's own machine.
             exec: vec!["any".to_owned()],
             forward: vec![22],
+            download_rate: None,
             files: vec![files],
             session: SessionOptions::default(),
             backoff: Backoff::default(),

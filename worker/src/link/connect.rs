@@ -41,7 +41,7 @@ pub(crate) struct Introduction {
     pub(crate) labels: Labels,
     pub(crate) ephemeral: bool,
     pub(crate) release: String,
-    pub(crate) runtimes: Vec<String>,
+    pub(crate) runtimes: tokio::sync::watch::Receiver<Vec<String>>,
     /// Where control nodes can dial it.
     pub(crate) addresses: Vec<ClusterUri>,
 }
@@ -152,22 +152,42 @@ impl Connector {
         }
     }
 
-    async fn introduce(&self, connection: &Connection, wanted: Wanted) -> Result<AttachReply, ConnectError> {
+    /// Attaches again over the same session whenever the runtimes change: only an attach tells them. If they have changed since
+    /// the worker's start it does so at once, because the change may have crossed the first attach.
+    pub(super) async fn announce_runtimes(self: Arc<Self>, session: Session) {
+        let mut runtimes = self.introduction.runtimes.clone();
+        while runtimes.changed().await.is_ok() {
+            let reply =
+                session.request(class::ATTACH, encode(&self.attach_request(Wanted::Owner)), ATTACH_TIMEOUT).await;
+            if reply.is_ok_and(|reply| matches!(decode(&reply), Ok(AttachReply::Accepted(_)))) {
+                // The report in the attach may have replaced a newer one.
+                let _ = self.reporter.send(&session).await;
+            } else {
+                tokio::time::sleep(ATTACH_TIMEOUT).await;
+                runtimes.mark_changed();
+            }
+        }
+    }
+
+    fn attach_request(&self, wanted: Wanted) -> Attach {
         let Epoch(obeyed) = self.fence.known().epoch;
         let Introduction { name, boot, labels, ephemeral, release, runtimes, addresses } = &self.introduction;
-        let attach = Attach {
+        Attach {
             name: name.clone(),
             boot: *boot,
             labels: labels.clone(),
             release: release.clone(),
-            runtimes: runtimes.clone(),
+            runtimes: runtimes.borrow().clone(),
             epoch: Epoch(obeyed.saturating_add(u64::from(wanted == Wanted::Successor))),
             published: addresses.clone(),
             ephemeral: *ephemeral,
             level: longshore_wire::level::CURRENT,
             report: self.reporter.report(),
-        };
-        let session = &connection.session;
+        }
+    }
+
+    async fn introduce(&self, connection: &Connection, wanted: Wanted) -> Result<AttachReply, ConnectError> {
+        let (session, attach) = (&connection.session, self.attach_request(wanted));
         match session.request(class::ATTACH, encode(&attach), ATTACH_TIMEOUT).await {
             Ok(reply) => decode(&reply).map_err(ConnectError::new),
             Err(failure) if session.is_closed() => match timeout(LAST_WORDS, session.closed()).await {

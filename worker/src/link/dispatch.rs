@@ -21,6 +21,8 @@ use tokio::time::timeout;
 
 /// Time for the sender of an archive to finish.
 const FINISH: Duration = Duration::from_secs(10);
+/// After this time the owner hears that a download still goes on.
+const FETCH_POLL: Duration = Duration::from_secs(20);
 
 /// The parts of the worker that answer.
 pub(crate) struct Dispatch {
@@ -55,6 +57,13 @@ impl Service for ControlService {
                 Ok(OwnerOrder { epoch, order }) => {
                     let result = self.dispatch.tasks.order(epoch, order);
                     request.spawn(async move { result.await.map(|()| Bytes::new()) });
+                }
+                Err(error) => request.reply(Err(Failure::new(Code::Unsupported, error.to_string()))),
+            },
+            class::FETCH => match decode(&request.body) {
+                Ok(archive) => {
+                    let dispatch = Arc::clone(&self.dispatch);
+                    request.spawn(async move { Ok(encode(&dispatch.fetch(archive).await?).into()) });
                 }
                 Err(error) => request.reply(Err(Failure::new(Code::Unsupported, error.to_string()))),
             },
@@ -102,18 +111,22 @@ impl Service for ControlService {
 }
 
 impl Dispatch {
-    /// Receives an archive. Finishes the stream when the archive is stored, and resets it with the reason when it is not.
-    async fn receive(&self, ArchiveHead { epoch, digest, .. }: ArchiveHead, stream: Stream) {
-        let received = match self.fence.admit(epoch).await {
-            Ok(()) => self.archives.receive(digest, stream).await,
-            Err(failure) => Some((stream, Err(failure))),
+    /// Downloads an archive. Returns whether it is here by now.
+    async fn fetch(&self, ArchiveHead { epoch, digest, size }: ArchiveHead) -> Result<bool, Failure> {
+        self.fence.admit(epoch).await?;
+        timeout(FETCH_POLL, self.archives.fetch(digest, Some(size))).await.map_or(Ok(false), |done| done.map(|()| true))
+    }
+
+    /// Receives an archive that an owner of 0.1.0 pushes. Finishes the stream when it is stored, or resets it with the reason.
+    async fn receive(&self, ArchiveHead { epoch, digest, size }: ArchiveHead, mut stream: Stream) {
+        let receiving = async {
+            self.fence.admit(epoch).await?;
+            self.archives.receive(digest, size, &mut stream).await
         };
-        let Some((mut stream, result)) = received else { return };
-        if let Err(failure) = result {
+        if let Err(failure) = receiving.await {
             tracing::warn!(%digest, %failure, "an archive was refused");
             return stream.reset(failure);
         }
-        tracing::info!(%digest, "an archive was received");
         let finishing = async {
             // An archive that was here already is still being sent.
             tokio::io::copy(&mut stream, &mut tokio::io::sink()).await?;

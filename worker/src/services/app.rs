@@ -2,31 +2,26 @@
 
 use super::jobs::Output;
 use super::program::{Pipe, run};
-use crate::socket::{CurrentSession, Mailbox};
+use crate::socket::Mailbox;
 use crate::tasks::Supervisor;
 use crate::tasks::archives::Archives;
 use longshore_wire::ask::{AppRequest, Ask};
-use longshore_wire::{Code, Digest, Failure, Outcome, class, decode, encode};
+use longshore_wire::{Code, Failure, Outcome, decode};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWriteExt};
-use tokio::sync::watch;
-use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 /// Bytes of an answer that are read at a time.
 const CHUNK: usize = 16 * 1024;
 /// Last bytes of the standard error that an error shows.
 const TAIL: usize = 1024;
-/// How often an archive that another request fetches is looked for.
-const LOOK: Duration = Duration::from_secs(1);
 
 /// Asks apps.
 pub(super) struct Apps {
     pub(super) tasks: Supervisor,
     pub(super) archives: Arc<Archives>,
     pub(super) mailbox: Mailbox,
-    pub(super) session: watch::Receiver<CurrentSession>,
 }
 
 impl Apps {
@@ -37,7 +32,7 @@ impl Apps {
             output.write(&self.mailbox.ask(request, Duration::from_millis(ask.timeout_ms)).await?).await;
             return Ok(());
         }
-        self.fetch(request.digest).await?;
+        self.archives.fetch(request.digest, request.size).await?;
         let (mut child, _running) = self.tasks.start_answer(&request).await?;
         let (input, out, err) = (child.stdin.take(), child.stdout.take(), child.stderr.take());
         let ended = CancellationToken::new();
@@ -61,25 +56,6 @@ impl Apps {
         let errors = String::from_utf8_lossy(&errors);
         let message = format!("{}/{} has ended with code {code}: {}", request.app, request.name, errors.trim());
         Err(Failure { outcome: Outcome::Done, ..Failure::new(Code::Internal, message) })
-    }
-
-    /// Brings an archive from the control node, unless it is here.
-    async fn fetch(&self, digest: Digest) -> Result<(), Failure> {
-        let mut held = self.archives.held();
-        while self.archives.find(digest).is_none() {
-            let session = self.session.borrow().clone();
-            let session = session.map_err(|why| Failure::new(Code::NotConnected, why))?;
-            let stream = session.open(class::BLOB_GET, encode(&digest)).await?;
-            match self.archives.receive(digest, stream).await {
-                // Another request brings it.
-                Some((_, Err(Failure { code: Code::Busy, .. }))) => {
-                    let _ = timeout(LOOK, held.changed()).await;
-                }
-                Some((_, result)) => return result,
-                None => return Err(Failure::new(Code::Unavailable, "this worker is stopping")),
-            }
-        }
-        Ok(())
     }
 }
 

@@ -1,8 +1,7 @@
 //! Runs programs of the machine, as the worker's user. Only those that the worker's configuration allows: at first none.
 
-use super::download::Download;
 use super::jobs::Output;
-use crate::socket::CurrentSession;
+use crate::download::Downloader;
 use crate::tasks::{ExecGuard, ExecPlan, inherited};
 use longshore_wire::ask::{Ask, ExecInput, ExecRequest};
 use longshore_wire::{Code, Failure, decode, shorten};
@@ -12,7 +11,6 @@ use std::fs::File;
 use std::io::{self, Seek as _, Write as _};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
-use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 /// `worker.exec` has this instead of programs when all are allowed.
@@ -30,7 +28,7 @@ pub(super) struct Exec {
     pub(super) allowed: Vec<String>,
     /// Large input is stored here, in a file without a name.
     pub(super) data_dir: PathBuf,
-    pub(super) session: watch::Receiver<CurrentSession>,
+    pub(super) downloader: Downloader,
     pub(super) worker_stop: CancellationToken,
 }
 
@@ -49,7 +47,7 @@ impl Exec {
         allowed?;
 
         let input = match input {
-            Some(input) => Some(self.receive(input, output).await?),
+            Some(input) => Some(self.receive(input).await?),
             None => None,
         };
         let plan = ExecPlan {
@@ -66,15 +64,15 @@ impl Exec {
     }
 
     /// All input, before the program starts: a cut must not look like its end.
-    async fn receive(&self, input: ExecInput, output: &Output) -> Result<File, Failure> {
+    async fn receive(&self, input: ExecInput) -> Result<File, Failure> {
         let failed =
             |error: io::Error| Failure::new(Code::Internal, format!("cannot store the command's input: {error}"));
         let mut file = match input {
             ExecInput::Inline(bytes) => in_memory(&bytes).map_err(failed)?,
             ExecInput::File { content, size } => {
-                let mut file = tokio::fs::File::from_std(tempfile::tempfile_in(&self.data_dir).map_err(failed)?);
-                Download::new(self.session.clone(), content, size).run(&mut file, &output.discard()).await?;
-                file.into_std().await
+                let file = tempfile::tempfile_in(&self.data_dir).map_err(failed)?;
+                self.downloader.verified(content, size, &file).await?;
+                file
             }
         };
         file.rewind().map_err(failed)?;
@@ -128,7 +126,7 @@ mod tests {
             name: "w1".into(),
             allowed,
             data_dir: PathBuf::new(),
-            session: watch::channel(Err(String::new())).1,
+            downloader: Downloader::new(Default::default(), tokio::sync::watch::channel(Err(String::new())).1, None),
             worker_stop: CancellationToken::new(),
         };
         let command = command.iter().map(ToString::to_string).collect();

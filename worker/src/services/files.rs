@@ -4,30 +4,33 @@
 //! FOLDER/.longshore-ID   arrives; removed when anything fails
 //! FOLDER/NAME            complete: appears by rename, with its permissions
 //! DATA/arriving/ID       a link to the first, so that the next start removes what a power cut has left
+//! DATA/downloads/KEY     a hard link to the first, from which sending the same file again resumes
 //! ```
 
-use super::download::Download;
+mod attributes;
+
 use super::folders::{Folders, Place};
 use super::jobs::Output;
+use super::progress::with_progress;
 use crate::data_folder::make_private;
-use crate::socket::CurrentSession;
+use crate::download::{Downloader, Partial, blocking, disk};
+use attributes::Attributes;
 use bytes::{Buf as _, BytesMut};
 use longshore_transport::Stream;
 use longshore_wire::ask::{Ask, MIN_PART};
 use longshore_wire::file::{FileHead, FileProgress, FileRead, FileWrite};
-use longshore_wire::{Code, Failure, decode, encode, shorten};
-use rustix::fs::{AtFlags, Mode, OFlags, fstatvfs, openat, renameat, unlinkat};
+use longshore_wire::{Code, Digest, Failure, decode, encode, shorten};
+use rustix::fs::{AtFlags, CWD, Mode, OFlags, linkat, openat, renameat, unlinkat};
 use rustix::io::Errno;
 use sha2::{Digest as _, Sha256};
-use std::fs::{self, Permissions};
+use std::fs;
 use std::io;
-use std::os::unix::fs::{PermissionsExt as _, symlink};
-use std::path::{Path, PathBuf};
+use std::os::fd::AsRawFd as _;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, symlink};
+use std::path::PathBuf;
 use std::sync::Arc;
 use tokio::fs::File;
 use tokio::io::AsyncReadExt;
-use tokio::sync::watch;
-use tokio::task::spawn_blocking;
 use ulid::Ulid;
 
 /// The permissions that are kept: those of owner, group and others. No file gets the rights of its owner from far away.
@@ -41,12 +44,12 @@ const MAX_SHOWN: usize = 512;
 pub(super) struct Files {
     folders: Arc<Folders>,
     arriving: PathBuf,
-    session: watch::Receiver<CurrentSession>,
+    downloader: Downloader,
 }
 
 impl Files {
     /// Removes what an earlier run has left unfinished.
-    pub(super) fn new(folders: Folders, arriving: PathBuf, session: watch::Receiver<CurrentSession>) -> Self {
+    pub(super) fn new(folders: Folders, arriving: PathBuf, downloader: Downloader) -> Self {
         for entry in fs::read_dir(&arriving).into_iter().flatten().flatten() {
             let link = entry.path();
             let removed = fs::read_link(&link).and_then(|left| match fs::remove_file(left) {
@@ -57,30 +60,35 @@ impl Files {
                 tracing::warn!(link = %link.display(), %error, "a part of a file stays on the disk");
             }
         }
-        Self { folders: Arc::new(folders), arriving, session }
+        Self { folders: Arc::new(folders), arriving, downloader }
     }
 
     /// Writes a file, or says whether that would work.
     pub(super) async fn write(&self, ask: &Ask, output: &Output) -> Result<(), Failure> {
         let wish: FileWrite = decode(&ask.body).map_err(|error| Failure::new(Code::Unsupported, error.to_string()))?;
-        let FileWrite { path, name, size, mode, content } = wish;
-        let (folders, arriving) = (Arc::clone(&self.folders), self.arriving.clone());
-        let shown = shorten(format!("{path} {name}"), MAX_SHOWN);
-        let created =
-            blocking(move || Unfinished::create(&folders, folders.place(&path, &name)?, size, arriving)).await;
+        let FileWrite { size, content, .. } = wish;
+        let (folders, arriving, spool) =
+            (Arc::clone(&self.folders), self.arriving.clone(), Arc::clone(&self.downloader.spool));
+        let shown = shorten(format!("{} {}", wish.path, wish.name), MAX_SHOWN);
+        let created = blocking(move || {
+            let (place, attributes) = (folders.place(&wish.path, &wish.name)?, Attributes::of(&wish)?);
+            let partial = content.and_then(|content| spool.try_claim(spool_key(content.digest, &place)));
+            let (unfinished, file) = Unfinished::create(&folders, place, arriving, partial)?;
+            spool.check_room(&file, size)?;
+            attributes.check(&file, &unfinished.place)?;
+            Ok((unfinished, file, attributes))
+        })
+        .await;
         if content.is_some() {
             let (who, allowed) = (&ask.caller, created.is_ok());
             tracing::info!(target: "longshore::audit", who, file = shown, size, allowed, "audit: file send");
         }
-        let (unfinished, file) = created?;
+        let (unfinished, file, attributes) = created?;
         let path = shorten(unfinished.place.path.display().to_string(), MIN_PART - 64);
         if let Some(content) = content {
-            let mut file = File::from_std(file);
-            Download::new(self.session.clone(), content, size).run(&mut file, output).await?;
-            let (file, folders) = (file.into_std().await, Arc::clone(&self.folders));
-            let failed = move |path: &Path, error| folders.failed(path, error);
-            blocking(move || unfinished.finish(&file, mode).map_err(|error| failed(&unfinished.place.path, error)))
-                .await?;
+            with_progress(self.downloader.verified(content, size, &file), &file, output).await?;
+            let folders = Arc::clone(&self.folders);
+            blocking(move || unfinished.finish(&file, &attributes, &folders)).await?;
         }
         output.piece(encode(&FileProgress::Written(path))).await;
         Ok(())
@@ -142,51 +150,64 @@ struct Unfinished {
     name: String,
     /// The link in the data folder.
     link: PathBuf,
+    /// None while another job writes the same file.
+    partial: Option<Partial>,
 }
 
 impl Unfinished {
-    /// Makes an empty file beside the place, if the disk has room for `size` bytes. Blocks.
-    fn create(folders: &Folders, place: Place, size: u64, arriving: PathBuf) -> Result<(Self, fs::File), Failure> {
-        let failed = |error: Errno| folders.failed(&place.path, error);
-        let disk = fstatvfs(&place.folder).map_err(failed)?;
-        let free = disk.f_bavail.saturating_mul(disk.f_frsize);
-        if free < size {
-            let message = format!(
-                "worker '{}' has {} MiB free for {}, and the file has {} MiB",
-                folders.worker,
-                free >> 20,
-                place.path.display(),
-                size.div_ceil(1 << 20)
-            );
-            return Err(Failure::new(Code::NoSpace, message));
-        }
+    /// Makes a file beside the place, with what an earlier attempt has downloaded. Blocks.
+    fn create(
+        folders: &Folders,
+        place: Place,
+        arriving: PathBuf,
+        partial: Option<Partial>,
+    ) -> Result<(Self, fs::File), Failure> {
         let id = Ulid::generate().to_string();
         let (name, link) = (format!(".longshore-{id}"), arriving.join(id));
         let noted = make_private(&arriving).and_then(|()| symlink(place.path.with_file_name(&name), &link));
         noted.map_err(|error| Failure::new(Code::Internal, format!("{}: {error}", link.display())))?;
-        let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let file = match openat(&place.folder, &name, flags, Mode::RUSR | Mode::WUSR) {
-            Ok(file) => file,
-            Err(error) => {
-                // It is only a note.
-                let _ = fs::remove_file(&link);
-                return Err(failed(error));
-            }
-        };
-        Ok((Self { place, name, link }, file.into()))
+        let unfinished = Self { place, name, link, partial };
+        let file = unfinished.resume().map_or_else(|| unfinished.begin(), Ok);
+        let file = file.map_err(|error| folders.failed(&unfinished.place.path, error))?;
+        Ok((unfinished, file))
     }
 
-    /// Gives the file its permissions and its name, so that it survives a power cut. Blocks.
-    fn finish(&self, file: &fs::File, mode: u32) -> Result<(), Errno> {
-        let system = |error: io::Error| Errno::from_io_error(&error).unwrap_or(Errno::IO);
-        file.set_permissions(Permissions::from_mode(mode & MODE)).and_then(|()| file.sync_all()).map_err(system)?;
-        let folder = &self.place.folder;
-        renameat(folder, &self.name, folder, &self.place.name)?;
-        // A folder that may not be read cannot be synced.
-        match openat(folder, ".", OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty()) {
-            Ok(folder) => rustix::fs::fsync(folder),
-            Err(Errno::ACCESS) => Ok(()),
-            Err(error) => Err(error),
+    fn resume(&self) -> Option<fs::File> {
+        let partial = self.partial.as_ref()?;
+        let path = partial.path().ok()?;
+        // After a power cut it may also be the finished file.
+        let is_private =
+            |found: &fs::Metadata| found.nlink() == 1 && found.uid() == rustix::process::geteuid().as_raw();
+        let file = path.metadata().ok().filter(is_private).and_then(|_| partial.open().ok())?;
+        linkat(CWD, path, &self.place.folder, &self.name, AtFlags::empty()).ok().map(|()| file)
+    }
+
+    fn begin(&self) -> Result<fs::File, Errno> {
+        self.partial.iter().for_each(Partial::discard);
+        let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let file = openat(&self.place.folder, &self.name, flags, Mode::RUSR | Mode::WUSR)?;
+        if let Some(path) = self.partial.as_ref().and_then(|partial| partial.path().ok()) {
+            // By its descriptor, since others may rename files there. Across file systems this fails, and nothing is kept.
+            let _ = linkat(CWD, format!("/proc/self/fd/{}", file.as_raw_fd()), CWD, path, AtFlags::SYMLINK_FOLLOW);
+        }
+        Ok(file.into())
+    }
+
+    /// Gives the file its owner, its permissions and its name, so that it survives a power cut. Blocks.
+    fn finish(&self, file: &fs::File, attributes: &Attributes, folders: &Folders) -> Result<(), Failure> {
+        let Place { folder, name, path } = &self.place;
+        self.partial.iter().for_each(Partial::discard);
+        attributes.apply(file, &self.place)?;
+        file.sync_all().map_err(disk)?;
+        renameat(folder, &self.name, folder, name).map_err(|error| folders.failed(path, error))?;
+        let opened = openat(folder, ".", OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty());
+        match opened.and_then(rustix::fs::fsync) {
+            // A folder that may not be read cannot be synced.
+            Ok(()) | Err(Errno::ACCESS) => Ok(()),
+            Err(error) => {
+                let message = format!("{} is written, but may not survive a power cut: {error}", path.display());
+                Err(Failure::unknown(Code::Internal, message))
+            }
         }
     }
 }
@@ -194,8 +215,9 @@ impl Unfinished {
 impl Drop for Unfinished {
     fn drop(&mut self) {
         // After `finish` there is none.
+        let exists = || rustix::fs::statat(&self.place.folder, &self.name, AtFlags::SYMLINK_NOFOLLOW).is_ok();
         let removed = match unlinkat(&self.place.folder, &self.name, AtFlags::empty()) {
-            Err(error) if error != Errno::NOENT => Err(error.into()),
+            Err(error) if exists() => Err(error.into()),
             _ => fs::remove_file(&self.link),
         };
         if let Err(error) = removed {
@@ -205,9 +227,11 @@ impl Drop for Unfinished {
     }
 }
 
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T, Failure> + Send + 'static) -> Result<T, Failure> {
-    let panicked = |_| Err(Failure::unknown(Code::Internal, "the access to the file panicked"));
-    spawn_blocking(work).await.unwrap_or_else(panicked)
+/// A partial file is resumed only at the same place, from whose directory it has inherited its group and its ACL.
+fn spool_key(content: Digest, place: &Place) -> Digest {
+    Digest(
+        Sha256::new().chain_update(content.0).chain_update(place.path.as_os_str().as_encoded_bytes()).finalize().into(),
+    )
 }
 
 fn unreadable(error: &io::Error) -> Failure {

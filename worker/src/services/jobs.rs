@@ -72,11 +72,6 @@ enum Piece {
 }
 
 impl Output {
-    /// An output that nobody reads.
-    pub(super) fn discard(&self) -> Self {
-        Self { job: self.job, pieces: mpsc::channel(1).0 }
-    }
-
     /// Leaves the whole answer, and the timeout, to a guard. Nothing may have been written.
     pub(super) async fn hand_over(&self, guard: ExecGuard) {
         let _ = self.pieces.send(Piece::Guard(guard)).await;

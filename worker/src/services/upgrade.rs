@@ -1,19 +1,18 @@
 //! Gets a new program for this worker, and has the worker go on with it. What follows is decided where the node was started.
 
-use super::download::Download;
 use super::jobs::Output;
-use crate::socket::CurrentSession;
+use super::progress::with_progress;
+use crate::download::{Downloader, blocking, disk};
 use longshore_upgrade::{Delivery, Upgrades};
 use longshore_wire::ask::Ask;
 use longshore_wire::file::FileContent;
 use longshore_wire::upgrade::{UpgradeState, UpgradeStep};
 use longshore_wire::{Code, Failure, decode, encode};
-use tokio::sync::watch;
 
 /// The program of this worker.
 pub(super) struct Program {
     pub(super) upgrades: Upgrades,
-    pub(super) session: watch::Receiver<CurrentSession>,
+    pub(super) downloader: Downloader,
 }
 
 impl Program {
@@ -36,8 +35,17 @@ impl Program {
     async fn receive(&self, content: FileContent, size: u64, output: &Output) -> Result<UpgradeState, Failure> {
         match self.upgrades.expect(content.digest, size).await? {
             Delivery::Here(state) => Ok(state),
-            Delivery::Missing(mut arriving) => {
-                Download::new(self.session.clone(), content, size).run(&mut arriving.file, output).await?;
+            Delivery::Missing(arriving) => {
+                let partial = self.downloader.spool.claim(content.digest).await;
+                let file = partial.open()?;
+                with_progress(self.downloader.verified(content, size, &file), &file, output).await?;
+                let mut binary = arriving.file.try_clone().await.map_err(disk)?.into_std().await;
+                blocking(move || {
+                    std::io::copy(&mut partial.reader(size)?, &mut binary).map_err(disk)?;
+                    partial.discard();
+                    Ok(())
+                })
+                .await?;
                 // Any release can be a worker.
                 self.upgrades.keep(arriving, |_| Ok(())).await
             }

@@ -336,6 +336,7 @@ mod tests {
 
     fn request(task: Option<&str>) -> AppRequest {
         AppRequest {
+            size: None,
             declared: false,
             app: "a".into(),
             version: 1,

@@ -94,11 +94,13 @@ impl Actor {
         for (id, task) in &mut self.tasks {
             match task.tick(now) {
                 Some(Action::Start) if winds_down => {}
-                Some(Action::Start) if self.context.archives.find(task.machine.spec().digest).is_some() => {
-                    task.start(&mut self.runs).await;
-                }
-                // Without its archive the owner misses the task in the report, and sends both again.
-                Some(Action::Start | Action::Forget) => forgotten.push(id.clone()),
+                Some(Action::Start) => match task.archive_is_intact() {
+                    Some(true) => task.start(&mut self.runs).await,
+                    // Without its archive the owner misses the task in the report, and sends both again.
+                    Some(false) => forgotten.push(id.clone()),
+                    None => {}
+                },
+                Some(Action::Forget) => forgotten.push(id.clone()),
                 None => {}
             }
             task.apply(now).await;
@@ -219,6 +221,10 @@ impl Actor {
         }
     }
 
+    pub(super) fn runtimes_in_use(&self) -> BTreeSet<String> {
+        self.machines().map(|machine| machine.spec().runtime.clone()).collect()
+    }
+
     fn archives_in_use(&self) -> BTreeSet<Digest> {
         self.machines().flat_map(Machine::specs).map(|spec| spec.digest).collect()
     }
@@ -243,6 +249,9 @@ impl Actor {
 
     fn publish(&self) {
         let now = boot_ms();
+        self.context
+            .archives
+            .set_running(self.machines().filter_map(Machine::run).map(|run| run.spec().digest).collect());
         set(&self.statuses, self.machines().map(|machine| machine.status(now)).collect());
         let exclusive = self.machines().filter(|machine| machine.needs_lease()).map(Machine::spec);
         set(&self.exclusive, exclusive.map(|spec| (spec.task.clone(), spec.revision)).collect());

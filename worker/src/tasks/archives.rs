@@ -1,47 +1,63 @@
 //! The archives that this worker holds, unpacked, each in a folder named by its digest.
 //!
-//! No folder gets a digest's name before all of the archive is verified. The owner sends archives and takes them away; the
-//! janitor removes those that are not used.
+//! No folder gets a digest's name before all of the archive is verified, and it is checked again before a program starts from it.
+//! A damaged one no longer counts as held, so the owner orders it again. The janitor removes those that are not used.
 
-use longshore_archive::{ArchiveError, Limits, unpack};
-use longshore_wire::{Code, Digest, Failure};
+mod fetch;
+
+use crate::background::Background;
+use crate::download::{Downloader, Locks};
+use longshore_archive::{ArchiveError, Fingerprint, Limits, verify};
+use longshore_wire::Digest;
+use longshore_wire::app::MANIFEST_NAME;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::io::{self, Read};
+use std::io;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
-use tokio::io::{AsyncRead, AsyncReadExt};
-use tokio::runtime::Handle;
-use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::sync::{Notify, oneshot, watch};
+use tokio::task::spawn_blocking;
 
-/// A transfer fails when nothing arrives for this long.
-const STALLED: Duration = Duration::from_secs(30);
+/// For this long, files whose metadata has not changed are not hashed again.
+const TRUST: Duration = Duration::from_secs(3600);
+/// How often deleted archives and abandoned downloads are looked for.
+const SWEEP: Duration = Duration::from_secs(30);
 
 /// The archives of this worker.
 pub(crate) struct Archives {
     folder: PathBuf,
+    downloader: Downloader,
+    background: Background,
     held: watch::Sender<BTreeSet<Digest>>,
-    /// Archives that arrive now. Two transfers of one archive would end in the same folder.
-    arriving: Mutex<BTreeSet<Digest>>,
+    checking: Locks,
+    notes: Mutex<Notes>,
+}
+
+#[derive(Default)]
+struct Notes {
     /// When each was last looked for.
-    used: Mutex<BTreeMap<Digest, Instant>>,
+    used: BTreeMap<Digest, Instant>,
+    /// When each was last hashed.
+    verified: BTreeMap<Digest, (Fingerprint, Instant)>,
+    /// Those in whose folders tasks run.
+    running: BTreeSet<Digest>,
+    fetches: BTreeMap<Digest, fetch::Outcome>,
 }
 
 impl Archives {
     /// Lists the folder, and removes what an earlier run has left unfinished there.
-    pub(crate) fn open(folder: PathBuf) -> io::Result<Self> {
-        let mut held = BTreeSet::new();
-        for entry in fs::read_dir(&folder)? {
-            let entry = entry?;
-            match entry.file_name().to_str().and_then(|name| name.parse().ok()) {
-                Some(digest) => drop(held.insert(digest)),
-                None if entry.file_type()?.is_dir() => longshore_archive::remove(&entry.path())?,
-                None => {}
-            }
-        }
-        Ok(Self { folder, held: watch::channel(held).0, arriving: Mutex::default(), used: Mutex::default() })
+    pub(crate) async fn start(
+        folder: PathBuf,
+        downloader: Downloader,
+        background: &Background,
+    ) -> io::Result<Arc<Self>> {
+        let listed = folder.clone();
+        let held = watch::Sender::new(super::blocking(move || list(listed)).await?);
+        let (checking, notes) = Default::default();
+        let archives = Arc::new(Self { folder, downloader, background: background.clone(), held, checking, notes });
+        background.spawn("archives", Arc::clone(&archives).sweep());
+        Ok(archives)
     }
 
     /// Follows which archives are here.
@@ -51,155 +67,114 @@ impl Archives {
 
     /// Where an archive is unpacked, if it is here.
     pub(crate) fn find(&self, digest: Digest) -> Option<PathBuf> {
-        self.used.lock().unwrap_or_else(PoisonError::into_inner).insert(digest, Instant::now());
-        self.held.borrow().contains(&digest).then(|| self.folder.join(digest.to_string()))
+        self.notes().used.insert(digest, Instant::now());
+        self.held.borrow().contains(&digest).then(|| self.path(digest))
+    }
+
+    /// Whether an archive is here and intact. This may read all of it.
+    pub(crate) async fn check(self: &Arc<Self>, digest: Digest) -> bool {
+        let (archives, turn) = (Arc::clone(self), self.checking.of(digest).lock_owned().await);
+        let checking = spawn_blocking(move || {
+            let _turn = turn;
+            archives.find(digest).is_some() && archives.verify(digest)
+        });
+        checking.await.unwrap_or(false)
+    }
+
+    /// Runs [`Archives::check`] in the background, and notifies `done` when the result is there.
+    pub(super) fn begin_check(self: &Arc<Self>, digest: Digest, done: Arc<Notify>) -> oneshot::Receiver<bool> {
+        let (archives, (sender, result)) = (Arc::clone(self), oneshot::channel());
+        self.background.tracker.spawn(async move {
+            let _ = sender.send(archives.check(digest).await);
+            done.notify_one();
+        });
+        result
+    }
+
+    /// Tells in which archives tasks run: those are repaired in place.
+    pub(super) fn set_running(&self, digests: BTreeSet<Digest>) {
+        self.notes().running = digests;
     }
 
     /// For how long each archive was not used, counted from the worker's start at most.
     pub(super) fn ages(&self) -> Vec<(Duration, Digest)> {
         let held = self.held.borrow().clone();
-        let mut used = self.used.lock().unwrap_or_else(PoisonError::into_inner);
+        let Notes { used, verified, .. } = &mut *self.notes();
         used.retain(|digest, _| held.contains(digest));
+        verified.retain(|digest, _| held.contains(digest));
         held.into_iter().map(|digest| (used.entry(digest).or_insert_with(Instant::now).elapsed(), digest)).collect()
-    }
-
-    /// Receives an archive: verifies and unpacks it while it arrives. An archive that is here already is not read again.
-    /// Returns the stream, for the answer, and the result; nothing when the program is ending.
-    ///
-    /// # Errors
-    /// [`Code::Corrupt`] when it is not the announced archive, [`Code::Busy`] when it arrives already, [`Code::Unavailable`]
-    /// when the stream or the disk fails.
-    pub(crate) async fn receive<S>(self: &Arc<Self>, digest: Digest, stream: S) -> Option<(S, Result<(), Failure>)>
-    where
-        S: AsyncRead + Unpin + Send + 'static,
-    {
-        if self.find(digest).is_some() {
-            return Some((stream, Ok(())));
-        }
-        if !self.arriving.lock().unwrap_or_else(PoisonError::into_inner).insert(digest) {
-            let text = format!("archive {digest} is already being received");
-            return Some((stream, Err(Failure::new(Code::Busy, text))));
-        }
-        let (archives, mut stream) = (Arc::clone(self), BlockingReader { stream, runtime: Handle::current() });
-        let unpacking = tokio::task::spawn_blocking(move || {
-            let result = archives.unpack(digest, &mut stream);
-            archives.arriving.lock().unwrap_or_else(PoisonError::into_inner).remove(&digest);
-            (stream.stream, result)
-        });
-        let (stream, result) = unpacking.await.ok()?;
-        Some((stream, result.map_err(|error| failure(digest, &error))))
-    }
-
-    fn unpack(&self, digest: Digest, stream: impl Read) -> Result<(), ArchiveError> {
-        unpack(stream, digest, &Limits::default(), &self.folder, &digest.to_string())?;
-        self.held.send_if_modified(|held| held.insert(digest));
-        Ok(())
     }
 
     /// Removes an archive. Blocks. The caller makes sure that nothing uses it.
     pub(crate) fn remove(&self, digest: Digest) -> io::Result<()> {
-        let Some(folder) = self.find(digest) else { return Ok(()) };
         let removed = self.folder.join(format!(".{digest}.removed"));
         longshore_archive::remove(&removed)?;
         // Renamed first, so that half an archive never has the archive's name.
-        match fs::rename(folder, &removed) {
+        match fs::rename(self.path(digest), &removed) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => self.held.send_if_modified(|held| held.remove(&digest)),
         };
         longshore_archive::remove(&removed)
     }
-}
 
-fn failure(digest: Digest, error: &ArchiveError) -> Failure {
-    // The stream or the disk failed: the archive itself may be fine.
-    let code = if matches!(error, ArchiveError::Io { .. }) { Code::Unavailable } else { Code::Corrupt };
-    Failure::new(code, format!("archive {digest}: {error}"))
-}
-
-/// Reads a stream on a blocking thread.
-struct BlockingReader<S> {
-    stream: S,
-    runtime: Handle,
-}
-
-impl<S: AsyncRead + Unpin> Read for BlockingReader<S> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let reading = async { timeout(STALLED, self.stream.read(buffer)).await };
-        self.runtime.block_on(reading).unwrap_or_else(|_| {
-            let text = format!("no data arrived for {} s", STALLED.as_secs());
-            Err(io::Error::new(io::ErrorKind::TimedOut, text))
-        })
+    fn verify(&self, digest: Digest) -> bool {
+        let known = self.notes().verified.get(&digest).filter(|(_, at)| at.elapsed() < TRUST).map(|(known, _)| *known);
+        match verify(&self.path(digest), &Limits::default(), known) {
+            Ok(found) if known == Some(found) => {}
+            Ok(found) => drop(self.notes().verified.insert(digest, (found, Instant::now()))),
+            // Giving up an intact archive would keep an offline worker from starting its task.
+            Err(error @ ArchiveError::Io { .. }) => {
+                tracing::warn!(%digest, %error, "an unpacked app cannot be checked")
+            }
+            Err(error) => {
+                tracing::warn!(%digest, %error, "an unpacked app is damaged; it will be downloaded again");
+                self.held.send_if_modified(|held| held.remove(&digest));
+                return false;
+            }
+        }
+        true
     }
+
+    /// Notices a deleted archive while its task still runs: at the task's next start the line may be down.
+    async fn sweep(self: Arc<Self>) {
+        loop {
+            tokio::time::sleep(SWEEP).await;
+            let archives = Arc::clone(&self);
+            let looking = spawn_blocking(move || {
+                archives.downloader.spool.sweep();
+                let mut deleted = archives.held.borrow().clone();
+                deleted.retain(|digest| !archives.path(*digest).join(MANIFEST_NAME).exists());
+                deleted
+            });
+            for digest in looking.await.unwrap_or_default() {
+                self.check(digest).await;
+            }
+        }
+    }
+
+    fn path(&self, digest: Digest) -> PathBuf {
+        self.folder.join(digest.to_string())
+    }
+
+    fn notes(&self) -> MutexGuard<'_, Notes> {
+        self.notes.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn list(folder: PathBuf) -> io::Result<BTreeSet<Digest>> {
+    let mut held = BTreeSet::new();
+    for entry in fs::read_dir(folder)? {
+        let entry = entry?;
+        if let Some(digest) = entry.file_name().to_str().and_then(|name| name.parse().ok()) {
+            held.insert(digest);
+        } else if entry.path().is_dir()
+            && let Err(error) = longshore_archive::remove(&entry.path())
+        {
+            tracing::warn!(path = %entry.path().display(), %error, "an unfinished archive cannot be removed");
+        }
+    }
+    Ok(held)
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::testing::pack_script;
-    use std::io::Cursor;
-    use std::path::Path;
-    use tokio::io::AsyncWriteExt;
-
-    fn files(folder: &Path) -> usize {
-        fs::read_dir(folder).unwrap().count()
-    }
-
-    async fn receive(archives: &Arc<Archives>, digest: Digest, bytes: &[u8]) -> Result<(), Failure> {
-        archives.receive(digest, Cursor::new(bytes.to_vec())).await.unwrap().1
-    }
-
-    #[tokio::test]
-    async fn an_archive_is_verified_kept_and_removed() {
-        let dir = tempfile::tempdir().unwrap();
-        let (digest, bytes) = pack_script("echo hello");
-        fs::create_dir(dir.path().join(".unfinished")).unwrap();
-        let archives = Arc::new(Archives::open(dir.path().to_owned()).unwrap());
-        assert_eq!(files(dir.path()), 0);
-
-        let other = receive(&archives, Digest([7; 32]), &bytes).await.unwrap_err();
-        assert!(other.code == Code::Corrupt && other.message.contains("expected 0707"), "{other}");
-        let mut damaged = bytes.clone();
-        damaged[bytes.len() / 2] ^= 0x41;
-        for wrong in [&bytes[..100], &damaged] {
-            assert_eq!(receive(&archives, digest, wrong).await.unwrap_err().code, Code::Corrupt);
-        }
-        assert_eq!(files(dir.path()), 0, "a refused archive leaves files");
-
-        receive(&archives, digest, &bytes).await.unwrap();
-        receive(&archives, digest, b"not read again").await.unwrap();
-        assert!(archives.find(digest).unwrap().join("run.sh").exists());
-        assert!(Archives::open(dir.path().to_owned()).unwrap().find(digest).is_some());
-        archives.remove(digest).unwrap();
-        assert!(archives.find(digest).is_none());
-        assert_eq!(files(dir.path()), 0);
-    }
-
-    #[tokio::test]
-    async fn a_transfer_that_breaks_off_leaves_nothing_and_can_be_repeated() {
-        let dir = tempfile::tempdir().unwrap();
-        let (digest, bytes) = pack_script("echo hello");
-        let archives = Arc::new(Archives::open(dir.path().to_owned()).unwrap());
-        let (mut sender, stream) = tokio::io::duplex(bytes.len());
-        sender.write_all(&bytes[..bytes.len() - 1]).await.unwrap();
-        let receiving = archives.receive(digest, stream);
-        tokio::pin!(receiving);
-        assert!(timeout(Duration::from_millis(50), &mut receiving).await.is_err(), "it ended before the last byte");
-        assert_eq!(receive(&archives, digest, &bytes).await.unwrap_err().code, Code::Busy);
-        drop(sender);
-        assert_eq!(receiving.await.unwrap().1.unwrap_err().code, Code::Corrupt);
-        assert_eq!(files(dir.path()), 0);
-        receive(&archives, digest, &bytes).await.unwrap();
-    }
-
-    #[tokio::test]
-    async fn a_failing_disk_is_not_reported_as_a_damaged_archive() {
-        let dir = tempfile::tempdir().unwrap();
-        let (digest, bytes) = pack_script("echo hello");
-        let folder = dir.path().join("cache");
-        fs::create_dir(&folder).unwrap();
-        let archives = Arc::new(Archives::open(folder.clone()).unwrap());
-        fs::remove_dir(&folder).unwrap();
-        let failure = receive(&archives, digest, &bytes).await.unwrap_err();
-        assert_eq!(failure.code, Code::Unavailable, "{failure}");
-    }
-}
+mod tests;

@@ -115,12 +115,19 @@ impl Wish {
 struct Status {
     guard: Process,
     task: Option<Process>,
-    /// The container has not started yet: its image may take long.
+    /// The program does not run, so the task must not become ready: it has not started yet, or it has already ended.
     is_preparing: bool,
     lease: Option<u64>,
     /// Why the guard ends the task by itself.
     cause: Option<Cause>,
     end: Option<End>,
+}
+
+/// What a guard says while its run lasts.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct News {
+    pub(super) is_running: bool,
+    pub(super) cause: Option<Cause>,
 }
 
 /// Why a guard ends its task without an order.

@@ -1,11 +1,22 @@
-//! The table from a runtime's name to its program.
+//! The table from a runtime's name to its program. A runtime may appear at any time: Docker often starts after the worker.
 
 use super::docker::{Container, Engine};
 use super::guard::{Pause, Plan};
 use super::spawn::{SpawnError, use_entry};
 use longshore_wire::task::TaskSpec;
+use std::collections::BTreeSet;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+
+/// How often missing runtimes are looked for.
+const SEARCH: Duration = Duration::from_secs(3);
+/// For this long after its start, the worker offers the runtimes of its own tasks even if they are missing. Otherwise each
+/// reboot would move those tasks away from their data.
+const GRACE: Duration = Duration::from_secs(120);
 
 /// How tasks are run.
 #[derive(Debug, Clone)]
@@ -18,27 +29,73 @@ enum Runtime {
     Docker(Engine, PathBuf),
 }
 
-/// The runtimes that this worker offers.
+/// The runtimes that this worker offers. Cheap to clone.
 #[derive(Debug, Clone)]
-pub(crate) struct Runtimes(Vec<(String, Runtime)>);
+pub(crate) struct Runtimes {
+    allowed: Arc<[(String, OnceLock<Runtime>)]>,
+    /// This binary's path at the start: once the file is replaced, the kernel calls it deleted.
+    binary: Option<PathBuf>,
+    offered: watch::Sender<Vec<String>>,
+}
 
 impl Runtimes {
     /// Those of the allowed ones that this machine has.
     pub(crate) fn find(allowed: &[String]) -> Self {
-        let find = |name: &str| match name {
-            "exec" => Some(Runtime::Exec),
-            "troy" => installed("longshore-flow").map(Runtime::Troy),
-            "docker" => Some(Runtime::Docker(Engine::find()?, std::env::current_exe().ok()?)),
-            _ => {
-                tracing::warn!(name, "worker.runtimes names a runtime that does not exist");
-                None
-            }
-        };
-        Self(allowed.iter().filter_map(|name| Some((name.clone(), find(name)?))).collect())
+        for name in allowed.iter().filter(|name| !["exec", "troy", "docker"].contains(&name.as_str())) {
+            tracing::warn!(name, "worker.runtimes names a runtime that does not exist");
+        }
+        let allowed = allowed.iter().map(|name| (name.clone(), OnceLock::new())).collect();
+        let runtimes = Self { allowed, binary: std::env::current_exe().ok(), offered: watch::Sender::default() };
+        runtimes.search();
+        runtimes.offer(&BTreeSet::new());
+        runtimes
     }
 
     pub(crate) fn names(&self) -> Vec<String> {
-        self.0.iter().map(|(name, _)| name.clone()).collect()
+        self.offered.borrow().clone()
+    }
+
+    /// Follows [`Runtimes::names`].
+    pub(crate) fn offered(&self) -> watch::Receiver<Vec<String>> {
+        self.offered.subscribe()
+    }
+
+    /// Offers the runtimes `in_use` at once. The future keeps looking for missing ones.
+    pub(super) fn keep_searching(self, mut in_use: BTreeSet<String>) -> impl Future<Output = ()> {
+        self.offer(&in_use);
+        let start = Instant::now();
+        async move {
+            loop {
+                sleep(SEARCH).await;
+                let runtimes = self.clone();
+                let _ = tokio::task::spawn_blocking(move || runtimes.search()).await;
+                in_use.retain(|_| start.elapsed() < GRACE);
+                if self.offer(&in_use) {
+                    tracing::info!(runtimes = self.names().join(","), "the runtimes of this worker have changed");
+                }
+            }
+        }
+    }
+
+    fn search(&self) {
+        let find = |name: &str| match name {
+            "exec" => Some(Runtime::Exec),
+            "troy" => installed("longshore-flow").map(Runtime::Troy),
+            "docker" => Some(Runtime::Docker(Engine::find()?, self.binary.clone()?)),
+            _ => None,
+        };
+        for (name, slot) in self.allowed.iter().filter(|(_, slot)| slot.get().is_none()) {
+            if let Some(runtime) = find(name) {
+                slot.get_or_init(|| runtime);
+            }
+        }
+    }
+
+    /// Returns whether the offer has changed.
+    fn offer(&self, expected: &BTreeSet<String>) -> bool {
+        let offered = self.allowed.iter().filter(|(name, slot)| slot.get().is_some() || expected.contains(name));
+        let names = offered.map(|(name, _)| name.clone()).collect();
+        self.offered.send_if_modified(|known| std::mem::replace(known, names) != *known)
     }
 
     /// Puts the program of a task's runtime into its plan.
@@ -69,8 +126,9 @@ impl Runtimes {
     }
 
     fn get(&self, name: &str) -> Result<&Runtime, SpawnError> {
-        let found = self.0.iter().find_map(|(known, runtime)| (known == name).then_some(runtime));
-        found.ok_or_else(|| SpawnError::Runtime(name.to_owned(), self.names().join(", ")))
+        let found = self.allowed.iter().find_map(|(known, runtime)| (known == name).then_some(runtime));
+        let slot = found.ok_or_else(|| SpawnError::Runtime(name.to_owned(), self.names().join(", ")))?;
+        slot.get().ok_or_else(|| SpawnError::RuntimeMissing(name.to_owned()))
     }
 }
 

@@ -30,6 +30,10 @@ const DEFAULT_PATH: &str = "/usr/local/bin:/usr/bin:/bin";
 pub(super) enum SpawnError {
     #[error("this worker has no runtime '{0}'; it offers {1}")]
     Runtime(String, String),
+    #[error("the runtime '{0}' is not available on this machine yet")]
+    RuntimeMissing(String),
+    #[error("'{0}' is built for another CPU or system: {1}; this worker is Linux on {arch}", arch = std::env::consts::ARCH)]
+    Foreign(String, &'static str),
     #[error("the flow's entry '{0}' is not a file of the archive")]
     Entry(String),
     #[error("this worker runs no tasks as user '{0}'; it must be root, and have that user in worker.users")]
@@ -45,7 +49,7 @@ pub(super) enum SpawnError {
 impl SpawnError {
     /// Whether another attempt would fail the same way. An archive never changes.
     pub(super) const fn is_permanent(&self) -> bool {
-        matches!(self, Self::Runtime(..) | Self::Entry(_) | Self::User(_))
+        matches!(self, Self::Runtime(..) | Self::Foreign(..) | Self::Entry(_) | Self::User(_))
     }
 }
 
@@ -125,6 +129,9 @@ pub(super) fn use_entry(launch: &mut Launch, entry: &[String]) -> Result<(), Spa
     let name = entry.first().map_or("", String::as_str);
     let program = inside(&launch.folder, name).filter(|program| program.is_file());
     launch.program = program.ok_or_else(|| SpawnError::Entry(name.to_owned()))?;
+    if let Some(target) = super::foreign::built_for(&launch.program) {
+        return Err(SpawnError::Foreign(name.to_owned(), target));
+    }
     launch.args = entry.iter().skip(1).cloned().collect();
     Ok(())
 }

@@ -18,10 +18,11 @@ use futures_util::{StreamExt as _, TryStreamExt as _};
 use longshore_http::Caller;
 use longshore_wire::ask::service;
 use longshore_wire::file::{FileContent, FileProgress, FileWrite};
+use longshore_wire::level::DURABLE_WORKERS;
 use longshore_wire::{Digest, NodeId, decode_all, encode, shorten};
 use serde::Deserialize;
 use serde_json::{Value, json};
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::io;
 use std::time::Duration;
 use tokio_util::io::StreamReader;
@@ -34,6 +35,7 @@ const LONGEST: Duration = Duration::from_secs(24 * 3600);
 const LONGEST_AWAY: Duration = Duration::from_secs(300);
 /// Bytes of a path, and of the selector, that the log shows.
 const MAX_SHOWN: usize = 512;
+const OLD_WORKER: &str = "this worker does not keep the mode and owner of a file that it replaces; upgrade it";
 
 pub(in crate::api) async fn upload(api: Api, Extension(connection): Extension<Caller>, body: Body) -> Answer {
     connection.keep(UPLOAD)?;
@@ -63,6 +65,10 @@ struct Wanted {
     size: u64,
     /// Permissions.
     mode: u32,
+    /// Whether `mode` is only for a new file.
+    #[serde(default)]
+    keep_mode: bool,
+    owner: Option<String>,
     /// What PUT has answered. Without it the workers only say whether they could write the file.
     sha256: Option<Digest>,
     holder: Option<NodeId>,
@@ -97,14 +103,18 @@ pub(in crate::api) async fn send(
         tracing::info!(target: "longshore::audit", who = caller, file, path, to = shown, workers = targets.len(), "audit: file send");
     }
     let content = content.map(|content| FileContent { holder: api.me, ..content });
-    let write = FileWrite { path: wish.to, name: wish.name, size: wish.size, mode: wish.mode, content };
+    let Wanted { to: path, name, size, mode, keep_mode, owner, .. } = wish;
+    let write = FileWrite { path, name, size, mode, keep_mode, owner, content };
+    let is_old =
+        |id: &NodeId| state.node(*id).is_some_and(|node| node.known_level() < state.level().min(DURABLE_WORKERS));
+    let old: HashSet<NodeId> = targets.iter().map(|(id, _)| *id).filter(is_old).collect();
     let (timeout, away) = match kept {
         Some(_) => (LONGEST, Some(timeout.min(LONGEST_AWAY))),
         None => (timeout, None),
     };
     let answers = api.fan_out.ask(Question {
         workers: targets.iter().map(|(id, _)| *id).collect(),
-        service: service::FILE,
+        service: if write.owner.is_some() { service::FILE_AS } else { service::FILE },
         body: encode(&write),
         caller,
         timeout,
@@ -114,7 +124,7 @@ pub(in crate::api) async fn send(
     let (count, names) = (targets.len(), targets.into_iter().collect::<HashMap<NodeId, String>>());
     let lines = answers.map(move |part| {
         let _kept = &kept;
-        lines(&part, names.get(&part.worker).map(String::as_str))
+        lines(&part, names.get(&part.worker).map(String::as_str), old.contains(&part.worker).then_some(OLD_WORKER))
     });
     Ok(answer_lines(&api, count, lines))
 }
@@ -126,7 +136,7 @@ fn rate(each: Option<u64>, total: Option<u64>, at_a_time: usize) -> Option<u64> 
 }
 
 /// The lines for a part of a worker's answer.
-fn lines(part: &Part, name: Option<&str>) -> String {
+fn lines(part: &Part, name: Option<&str>, warning: Option<&str>) -> String {
     let mut line = json!({"node": part.worker, "node_name": name});
     match &part.event {
         Event::End(Err(failure)) => add_failure(&mut line, failure),
@@ -138,6 +148,9 @@ fn lines(part: &Part, name: Option<&str>) -> String {
                 None => return String::new(),
             }
         }
+    }
+    if let Some(warning) = warning.filter(|_| line["path"].is_string()) {
+        line["warning"] = warning.into();
     }
     format!("{line}\n")
 }
@@ -158,7 +171,7 @@ mod tests {
     #[test]
     fn each_worker_has_one_line_with_its_end() {
         let shown = |event| {
-            let text = lines(&Part { worker: NodeId::from_u128(7), event }, Some("w1"));
+            let text = lines(&Part { worker: NodeId::from_u128(7), event }, Some("w1"), None);
             serde_json::from_str::<Value>(&text).unwrap_or_default()
         };
         let progress = |steps: &[FileProgress]| Bytes::from(steps.iter().flat_map(encode).collect::<Vec<u8>>());

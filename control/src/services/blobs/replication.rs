@@ -17,8 +17,6 @@ use tokio::time::{sleep, timeout};
 
 /// How often missing and unused archives are searched, and those of a deployment are kept.
 const INTERVAL: Duration = Duration::from_secs(5);
-/// Time for one archive of the largest size over a slow line.
-const TRANSFER: Duration = Duration::from_secs(600);
 
 /// Copies archives between control nodes.
 #[derive(Debug)]
@@ -103,7 +101,7 @@ impl Replication {
 
     /// Sends an archive to another control node.
     pub(crate) async fn serve_get(&self, mut stream: Stream, digest: Digest) {
-        if !self.blobs.has(&digest) {
+        if self.blobs.verify(digest).await.is_none() {
             return stream.reset(Failure::new(Code::NotFound, format!("archive {digest} is not on this node")));
         }
         if let Err(failure) = send_file(&self.blobs.path(&digest), &mut stream).await {
@@ -154,10 +152,9 @@ impl Replication {
 
     async fn fetch(&self, digest: Digest) {
         for peer in self.peers.connected() {
-            match timeout(TRANSFER, self.fetch_from(peer, digest)).await {
-                Ok(Ok(())) => return tracing::info!(%digest, %peer, "archive fetched"),
-                Ok(Err(failure)) => tracing::debug!(%digest, %peer, %failure, "archive not fetched"),
-                Err(_) => tracing::warn!(%digest, %peer, "archive not fetched in time"),
+            match self.fetch_from(peer, digest).await {
+                Ok(()) => return tracing::info!(%digest, %peer, "archive fetched"),
+                Err(failure) => tracing::debug!(%digest, %peer, %failure, "archive not fetched"),
             }
         }
     }
@@ -170,9 +167,7 @@ impl Replication {
 
 /// Sends one archive to one node.
 async fn put(peers: Peers, peer: NodeId, digest: Digest, path: PathBuf) -> Result<NodeId, Failure> {
-    let transfer = async { push_file(&path, peers.open(peer, class::BLOB_PUT, encode(&digest)).await?).await };
-    let late = |_| Err(Failure::new(Code::Timeout, format!("control node {peer} takes the archive too slowly")));
-    timeout(TRANSFER, transfer).await.unwrap_or_else(late).map(|()| peer)
+    push_file(&path, peers.open(peer, class::BLOB_PUT, encode(&digest)).await?).await.map(|()| peer)
 }
 
 fn too_few(holders: usize, needed: usize, last: Option<String>) -> Failure {

@@ -11,11 +11,11 @@ use tokio::io::{AsyncReadExt, AsyncSeekExt, AsyncWriteExt};
 use tokio::time::{Instant, sleep_until, timeout};
 
 /// Bytes read from the file at a time.
-const BLOCK: usize = 512 * 1024;
-/// A receiver that takes nothing for this long has gone.
-const IDLE: Duration = Duration::from_secs(30);
-/// Time for the receiver to unpack and sync the archive.
-const STORE: Duration = Duration::from_secs(60);
+const BLOCK: usize = 64 * 1024;
+/// A receiver that takes nothing for this long has gone. On a slow line, its window opens only every few minutes.
+const IDLE: Duration = Duration::from_secs(600);
+/// Time for the last window to arrive, and for the receiver to unpack and sync the archive.
+const STORE: Duration = Duration::from_secs(1800);
 
 /// Sends a file, and waits until the receiver has stored it: it finishes then, and otherwise resets the stream.
 ///
@@ -36,16 +36,14 @@ pub(crate) async fn push_file(path: &Path, mut stream: Stream) -> Result<(), Fai
 /// # Errors
 /// When the file cannot be read, or the receiver takes nothing.
 pub(crate) async fn send_file(path: &Path, stream: &mut Stream) -> Result<(), Failure> {
-    send_part(path, &Part { offset: 0, block: BLOCK, rate: None }, stream).await
+    send_part(path, &Part::default(), stream).await
 }
 
 /// What is sent of a file, and how.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Part {
     /// From this byte on.
     pub(crate) offset: u64,
-    /// Bytes in memory.
-    pub(crate) block: usize,
     /// Most bytes a second.
     pub(crate) rate: Option<u64>,
 }
@@ -60,7 +58,7 @@ pub(crate) async fn send_part(path: &Path, part: &Part, stream: &mut Stream) -> 
     file.seek(SeekFrom::Start(part.offset)).await.map_err(unreadable)?;
     // A slow one gets a little every second. Workers name the rate, too: 0 would last forever.
     let rate = part.rate.map(|rate| rate.max(1));
-    let most = rate.map_or(part.block, |rate| usize::try_from(rate).unwrap_or(usize::MAX).clamp(1, part.block));
+    let most = rate.map_or(BLOCK, |rate| usize::try_from(rate).unwrap_or(usize::MAX).clamp(1, BLOCK));
     let mut next = Instant::now();
     loop {
         let mut block = BytesMut::with_capacity(most);

@@ -12,15 +12,15 @@
 
 use super::connection::{View, WorkerConnection};
 use super::reconcile::{self, Step, StepKey, Wish};
-use super::report;
 use super::{Proxies, ProxyOptions};
+use super::{archive, report};
 use crate::clock::now_ms;
 use crate::consensus::Group;
-use crate::services::blobs::push_file;
 use longshore_state::{Command, State};
 use longshore_transport::Session;
+use longshore_wire::level::DURABLE_WORKERS;
 use longshore_wire::task::NodeState;
-use longshore_wire::worker::{ArchiveHead, Order, OwnerOrder};
+use longshore_wire::worker::{Order, OwnerOrder};
 use longshore_wire::{Code, Digest, Epoch, Failure, NodeId, Note, TaskId, class, encode};
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -32,12 +32,12 @@ use tokio::time::Instant;
 const EVERY: Duration = Duration::from_secs(10);
 /// Time for a worker to take an order.
 const ORDER: Duration = Duration::from_secs(10);
-/// Time to send an archive of the largest size over a slow line.
-const PUSH: Duration = Duration::from_secs(600);
 /// An order that was carried out shows in the worker's reports within this time; otherwise it is repeated.
 const SHOWS: Duration = Duration::from_secs(2);
 /// First and longest pause after a job that failed.
 const RETRY: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(10));
+/// The same after an archive was transferred in vain.
+const RESEND: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(3600));
 
 /// Something that runs beside the actor, at most once at a time.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -58,6 +58,8 @@ struct Attempt {
     /// The next attempt starts no earlier.
     next: Instant,
     failures: u32,
+    /// How often an archive was transferred in vain.
+    resends: u32,
     /// Why it has failed.
     problem: Option<String>,
 }
@@ -231,7 +233,8 @@ impl Actor {
         let wish = Wish::of(state, node, report);
         self.report_problem(state, &wish);
         let referenced: HashSet<Digest> = state.blobs().into_keys().collect();
-        for step in reconcile::steps(&wish, report, &referenced) {
+        let repairs = if attached.level >= DURABLE_WORKERS { reconcile::repairs(&wish, report) } else { Vec::new() };
+        for step in reconcile::steps(&wish, report, &referenced).into_iter().chain(repairs) {
             // The worker would ignore what it does not know. An older version of the task keeps running.
             if step.archive().is_some_and(|digest| state.archive_level(digest) > attached.level) {
                 continue;
@@ -258,10 +261,20 @@ impl Actor {
 
     /// Tells the cluster why a task does not reach the worker. A single failure is normal, and not reported.
     fn report_problem(&mut self, state: &State, wish: &Wish) {
-        let failed = |step| self.attempt(step).filter(|attempt| attempt.failures > 1)?.problem.as_ref();
+        let failed = |step| {
+            self.attempt(step)
+                .filter(|attempt| attempt.failures > 1 || (attempt.failures > 0 && attempt.resends > 0))?
+                .problem
+                .as_ref()
+        };
         let new = wish.tasks.iter().find_map(|spec| {
             let start = failed(StepKey::Start(spec.task.clone(), (spec.revision, spec.update)));
+            let push = self.attempt(StepKey::Push(spec.digest));
+            let has_recovered = push.is_some_and(|attempt| attempt.failures == 0 && attempt.problem.is_some());
             let problem = Note::from(match start {
+                None if has_recovered && state.task(&spec.task)?.problem.is_some() => {
+                    "it is being sent to its worker".to_owned()
+                }
                 Some(why) => format!("its worker does not take it: {why}"),
                 None => format!("its archive does not reach the worker: {}", failed(StepKey::Push(spec.digest))?),
             });
@@ -282,6 +295,7 @@ impl Actor {
             is_running: false,
             next: now,
             failures: 0,
+            resends: 0,
             problem: None,
         });
         let starts = !attempt.is_running && attempt.next <= now;
@@ -315,7 +329,11 @@ impl Actor {
             Ok(()) => drop(self.attempts.remove(&job)),
             Err(failure) => {
                 tracing::info!(%worker, ?job, code = %failure.code, %failure, "a job for a worker has failed; trying again");
-                let pause = RETRY.0.saturating_mul(2_u32.saturating_pow(attempt.failures)).min(RETRY.1);
+                let is_costly = matches!(job, Job::Step(StepKey::Push(_))) && archive::is_costly(&failure);
+                let ((first, longest), count) =
+                    if is_costly { (RESEND, attempt.resends) } else { (RETRY, attempt.failures) };
+                let pause = first.saturating_mul(2_u32.saturating_pow(count)).min(longest);
+                attempt.resends = attempt.resends.saturating_add(is_costly.into());
                 (attempt.next, attempt.problem) = (Instant::now() + pause, Some(failure.message));
                 attempt.failures = attempt.failures.saturating_add(1);
             }
@@ -350,7 +368,7 @@ struct StepRunner {
 impl StepRunner {
     async fn run(self, step: Step) -> Result<(), Failure> {
         match step {
-            Step::Push(digest) => self.push(digest).await,
+            Step::Push(digest) => self.proxies.deliver(&self.connection, digest, self.epoch).await,
             Step::Start(spec) => {
                 let result = self.order(Order::Start(spec)).await;
                 self.connection.note_start();
@@ -365,22 +383,6 @@ impl StepRunner {
     async fn order(&self, order: Order) -> Result<(), Failure> {
         let order = encode(&OwnerOrder { epoch: self.epoch, order });
         self.session.request(class::ORDER, order, ORDER).await.map(drop)
-    }
-
-    async fn push(&self, digest: Digest) -> Result<(), Failure> {
-        let ProxyOptions { blobs, replication, .. } = &*self.proxies.shared;
-        let path = blobs.path(&digest);
-        let Ok(meta) = tokio::fs::metadata(&path).await else {
-            replication.fetch_now();
-            return Err(Failure::new(Code::Unavailable, format!("archive {digest} has not reached this node yet")));
-        };
-        let _place = self.proxies.pushes.acquire().await;
-        let head = encode(&ArchiveHead { epoch: self.epoch, digest, size: meta.len() });
-        let transfer = async { push_file(&path, self.session.open(class::ARCHIVE, head).await?).await };
-        let late = |_| Err(Failure::unknown(Code::Timeout, "the worker receives the archive too slowly"));
-        tokio::time::timeout(PUSH, transfer).await.unwrap_or_else(late)?;
-        self.connection.note_archive(digest);
-        Ok(())
     }
 }
 

@@ -50,6 +50,7 @@ struct State {
     clone_attached: Option<Instant>,
     /// What the worker last said of its machine.
     summary: Option<Arc<NodeSummary>>,
+    free_space: Option<u64>,
 }
 
 /// The connection as its proxy sees it at one moment.
@@ -89,6 +90,7 @@ impl WorkerConnection {
             clone: None,
             clone_attached: None,
             summary: None,
+            free_space: None,
         };
         Self { worker, state: Mutex::new(state), changed: Notify::new() }
     }
@@ -181,7 +183,14 @@ impl WorkerConnection {
 
     /// Notes what the worker says of its machine.
     pub(crate) fn note_info(&self, info: &NodeInfo) {
-        self.state().summary = Some(Arc::new(info.summary(self.worker)));
+        let mut state = self.state();
+        state.summary = Some(Arc::new(info.summary(self.worker)));
+        state.free_space = info.disks.first().filter(|disk| disk.total > 0).map(|disk| disk.available);
+    }
+
+    /// Free bytes in the worker's data folder, as it last reported.
+    pub(super) fn free_space(&self) -> Option<u64> {
+        self.state().free_space
     }
 
     /// The worker's machine, if it is connected and has described it.

@@ -127,6 +127,14 @@ pub(crate) fn steps(wish: &Wish, report: &Report, referenced: &HashSet<Digest>) 
     steps
 }
 
+/// The archives that the worker has lost while their tasks may still restart.
+pub(crate) fn repairs(wish: &Wish, report: &Report) -> Vec<Step> {
+    let is_live =
+        |spec: &&TaskSpec| report.tasks.iter().any(|status| status.task == spec.task && !status.state.is_final());
+    let lost = wish.tasks.iter().filter(|spec| !report.archives.contains(&spec.digest));
+    lost.filter(is_live).map(|spec| Step::Push(spec.digest)).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -197,6 +205,13 @@ mod tests {
         assert_eq!(steps(&wish(&wanted), &report(&[], &[]), &HashSet::new()), [Step::Push(Digest([7; 32]))]);
         let started = steps(&wish(&wanted), &report(&[("b-1", 5)], &[7]), &HashSet::from([Digest([7; 32])]));
         assert_eq!(started, [Step::Start(Box::new(wanted[0].clone()))]);
+    }
+
+    #[test]
+    fn the_lost_archive_of_a_running_task_is_sent_again() {
+        let wanted = wish(&[spec("a-1", 5, 7)]);
+        assert_eq!(repairs(&wanted, &report(&[("a-1", 5)], &[])), [Step::Push(Digest([7; 32]))]);
+        assert_eq!(repairs(&wanted, &report(&[("a-1", 5)], &[7])), []);
     }
 
     #[test]

@@ -207,6 +207,7 @@ pub(super) fn options(dir: &Path, known: &[&Fake]) -> Options {
         runtimes: vec!["exec".into()],
         exec: Vec::new(),
         forward: Vec::new(),
+        download_rate: None,
         files: Vec::new(),
         session: SessionOptions::default(),
         backoff: Backoff::new(Duration::from_millis(10), Duration::from_millis(100)),

@@ -3,14 +3,16 @@
 use super::*;
 use crate::background::Background;
 use crate::services::jobs::Jobs;
+use crate::socket::CurrentSession;
 use crate::testing::eventually;
 use bytes::Bytes;
 use longshore_transport::{AuthenticatedLink, Head, RefuseAll, Service, Session, SessionOptions};
 use longshore_wire::ask::Part;
 use longshore_wire::file::{DIGEST, FileContent, FileGet};
 use longshore_wire::{Digest, NodeId, RequestId, Role, class, decode_all};
+use std::path::Path;
 use std::time::Duration;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio_util::task::TaskTracker;
 
 const LONG: Duration = Duration::from_secs(60);
@@ -66,7 +68,11 @@ impl Scene {
         fs::create_dir(&allowed).unwrap();
         let (current, session) = watch::channel(Err("none yet".to_owned()));
         let folders = Folders { worker: "w1".into(), allowed: vec![allowed.clone()] };
-        let files = Arc::new(Files::new(folders, arriving.clone(), session));
+        let files = Arc::new(Files::new(
+            folders,
+            arriving.clone(),
+            Downloader::new(dir.path().join("data/downloads"), session, None),
+        ));
         Self { allowed, arriving, files, current, _dir: dir }
     }
 
@@ -117,7 +123,15 @@ fn jobs() -> Arc<Jobs> {
 fn wish(path: &str, bytes: &[u8]) -> FileWrite {
     let digest = Digest(Sha256::digest(bytes).into());
     let content = Some(FileContent { digest, holder: NodeId::from_u128(1), rate: None });
-    FileWrite { path: path.into(), name: "a.txt".into(), size: bytes.len() as u64, mode: 0o4750, content }
+    FileWrite {
+        path: path.into(),
+        name: "a.txt".into(),
+        size: bytes.len() as u64,
+        mode: 0o4750,
+        keep_mode: true,
+        owner: None,
+        content,
+    }
 }
 
 #[tokio::test]
@@ -171,8 +185,48 @@ async fn what_fails_leaves_nothing() {
     fs::write(scene.allowed.join(".longshore-1"), "half").unwrap();
     symlink(scene.allowed.join(".longshore-1"), scene.arriving.join("1")).unwrap();
     let folders = Folders { worker: "w1".into(), allowed: vec![scene.allowed.clone()] };
-    Files::new(folders, scene.arriving.clone(), scene.current.subscribe());
+    Files::new(folders, scene.arriving.clone(), scene.files.downloader.clone());
     assert_eq!(scene.left(), 0);
+}
+
+#[tokio::test]
+async fn sending_a_file_again_resumes_it() {
+    let (scene, jobs) = (Scene::new(), jobs());
+    let request = wish("", b"first second");
+    let (worker, _control) = session(Holder { bytes: b"first second".to_vec(), most: 6 });
+    drop(scene.current.send_replace(Ok(worker)));
+    let _job = scene.write(&jobs, &request);
+    let arrived = || fs::read_dir(&scene.allowed).unwrap().flatten().find(|file| file.metadata().unwrap().len() == 6);
+    eventually("the first part", arrived).await;
+    jobs.stop(RequestId::from_u128(1));
+    eventually("the job's end", || (scene.left() == 0).then_some(())).await;
+    // This control node could not supply the first part.
+    let (worker, _control) = session(Holder { bytes: b"wrong second".to_vec(), most: 100 });
+    drop(scene.current.send_replace(Ok(worker)));
+    scene.written(&request).await.unwrap();
+    assert_eq!(fs::read(scene.allowed.join("a.txt")).unwrap(), b"first second");
+    assert_eq!(scene.allowed.join("a.txt").metadata().unwrap().nlink(), 1);
+}
+
+#[tokio::test]
+async fn a_replaced_file_keeps_its_mode_and_owner_unless_they_are_given() {
+    let scene = Scene::new();
+    let (request, path) = (wish("", b""), scene.allowed.join("a.txt"));
+    let attributes = || path.metadata().map(|file| (file.mode() & 0o7777, file.uid(), file.gid())).unwrap();
+    fs::write(&path, "old").unwrap();
+    fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
+    let is_root = std::os::unix::fs::chown(&path, Some(4100), Some(4200)).is_ok();
+    let (_, uid, gid) = attributes();
+    let owned_by = |owner: &str| FileWrite { owner: Some(owner.into()), ..request.clone() };
+    assert_eq!(scene.written(&owned_by("no-such-user")).await.unwrap_err().code, Code::NotFound);
+    assert_eq!(fs::read(&path).unwrap(), b"old");
+    scene.written(&request).await.unwrap();
+    assert_eq!((attributes(), fs::read(&path).unwrap()), ((0o600, uid, gid), vec![]));
+    scene.written(&FileWrite { keep_mode: false, ..request.clone() }).await.unwrap();
+    assert_eq!(attributes(), (0o750, uid, gid));
+    let refusal = scene.written(&owned_by("root:4300")).await.err().map(|failure| failure.code);
+    let expected = if is_root { (None, (0o750, 0, 4300)) } else { (Some(Code::Forbidden), (0o750, uid, gid)) };
+    assert_eq!((refusal, attributes()), expected);
 }
 
 /// Gives away the streams that the peer opens.

@@ -2,17 +2,17 @@
 
 use crate::socket::{AppSocket, Intake, Reachable};
 use crate::tasks::clock::{boot_ms, millis};
-use crate::tasks::guard::{Cause, End, Wish};
+use crate::tasks::guard::{End, News, Wish};
 use crate::tasks::machine::{Action, Activity, Machine};
 use crate::tasks::spawn::{SpawnError, plan};
 use crate::tasks::{Context, blocking, record};
-use longshore_wire::TaskId;
 use longshore_wire::task::TaskState;
+use longshore_wire::{Digest, TaskId};
 use std::io;
 use std::sync::Arc;
 use std::time::SystemTime;
 use tokio::process::Child;
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 
 /// The runs that are followed; each gives its task and its end.
@@ -25,14 +25,24 @@ pub(super) struct Task {
     saved: Vec<u8>,
     requests: Reachable,
     socket: Option<AppSocket>,
+    /// The check of an archive for which the next start waits.
+    check: Option<(Digest, oneshot::Receiver<bool>)>,
     /// To its guard, and from it.
-    guard: Option<(watch::Sender<Wish>, watch::Receiver<Option<Cause>>)>,
+    guard: Option<(watch::Sender<Wish>, watch::Receiver<News>)>,
 }
 
 impl Task {
     pub(super) fn new(machine: Machine, context: &Arc<Context>) -> Self {
         let requests = context.sockets.mailbox().open(&machine.spec().task);
-        Self { machine, context: Arc::clone(context), saved: Vec::new(), requests, socket: None, guard: None }
+        Self {
+            machine,
+            context: Arc::clone(context),
+            saved: Vec::new(),
+            requests,
+            socket: None,
+            check: None,
+            guard: None,
+        }
     }
 
     fn id(&self) -> TaskId {
@@ -65,9 +75,12 @@ impl Task {
     /// Lets the machine see what the task and its guard have said.
     pub(super) fn tick(&mut self, now: u64) -> Option<Action> {
         if let Some((run, (_, heard))) = self.machine.run_mut().zip(self.guard.as_mut()) {
-            let cause = heard.borrow_and_update();
-            if cause.has_changed() {
-                run.heard(*cause, now);
+            let news = heard.borrow_and_update();
+            if news.has_changed() {
+                run.heard(news.cause, now);
+                if !news.is_running {
+                    run.not_running();
+                }
             }
         }
         let mut activity = Activity { drained: self.requests.is_drained(), ..Activity::default() };
@@ -75,7 +88,19 @@ impl Task {
             (activity.ready, activity.follows) = (state.is_ready(), state.is_followed());
             activity.released = state.take_released();
         }
-        self.machine.tick(activity, now)
+        let action = self.machine.tick(activity, now);
+        self.check.take_if(|(digest, _)| action != Some(Action::Start) || *digest != self.machine.spec().digest);
+        action
+    }
+
+    /// Checks the unpacked app before a start. `None` while that runs, which must not hold up other tasks.
+    pub(super) fn archive_is_intact(&mut self) -> Option<bool> {
+        let (context, digest) = (&self.context, self.machine.spec().digest);
+        let (_, result) =
+            self.check.get_or_insert_with(|| (digest, context.archives.begin_check(digest, context.sockets.news())));
+        let is_intact = result.try_recv().ok()?;
+        self.check = None;
+        Some(is_intact)
     }
 
     /// Tells the disk what the machine has decided; then the guard, the socket and the mailbox.
@@ -136,10 +161,10 @@ impl Task {
 
     fn follow(&mut self, child: Option<Child>, runs: &mut Runs) {
         let Some(run) = self.machine.run() else { return };
-        let ((wishes, wished), (tell, heard)) = (watch::channel(run.wish()), watch::channel(None));
+        let ((wishes, wished), (tell, heard)) = (watch::channel(run.wish()), watch::channel(News::default()));
         let (task, news) = (self.id(), self.context.sockets.news());
-        let following = self.context.guard(&task).follow(child, wished, move |cause| {
-            tell.send_replace(cause);
+        let following = self.context.guard(&task).follow(child, wished, move |said| {
+            tell.send_replace(said);
             news.notify_one();
         });
         runs.spawn(async move { (task, following.await) });

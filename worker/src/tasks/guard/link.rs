@@ -3,7 +3,7 @@
 //! The worker makes the guard's socket and hands it over. So there is a guard exactly while the socket takes connections, at
 //! whatever moment a worker was killed. A guard of an earlier worker is followed like a new one.
 
-use super::{Cause, End, GUARD, PLAN, Plan, STATUS, Status, TasksUnit, Wish, cleaner, own_program, read, send};
+use super::{End, GUARD, News, PLAN, Plan, STATUS, Status, TasksUnit, Wish, cleaner, own_program, read, send};
 use crate::data_folder::replace;
 use crate::tasks::blocking;
 use crate::tasks::clock::boot_ms;
@@ -66,12 +66,12 @@ impl GuardLink {
         !UnixStream::connect(&self.socket).await.is_err_and(|error| is_absent(&error))
     }
 
-    /// Resolves when no process of the run is left. `told` is called once the task is started, and when the guard begins to end it.
+    /// Resolves when no process of the run is left. `told` is called whenever the guard reports.
     pub(in crate::tasks) async fn follow(
         self,
         child: Option<Child>,
         mut wishes: watch::Receiver<Wish>,
-        told: impl Fn(Option<Cause>),
+        told: impl Fn(News),
     ) -> End {
         let mut heard: Option<Status> = None;
         while heard.as_ref().is_none_or(|status| status.end.is_none()) {
@@ -142,7 +142,7 @@ async fn talk(
     mut stream: UnixStream,
     wishes: &mut watch::Receiver<Wish>,
     heard: &mut Option<Status>,
-    told: &impl Fn(Option<Cause>),
+    told: &impl Fn(News),
 ) {
     let (reader, writer) = stream.split();
     let mut lines = BufReader::new(reader).lines();
@@ -157,7 +157,7 @@ async fn talk(
             line = lines.next_line() => {
                 let Ok(Some(line)) = line else { return };
                 if let Ok(status) = serde_json::from_str::<Status>(&line) {
-                    if !status.is_preparing || status.cause.is_some() { told(status.cause); }
+                    told(News { is_running: !status.is_preparing && status.end.is_none(), cause: status.cause });
                     *heard = Some(status);
                 }
             }

@@ -47,14 +47,7 @@ pub(super) fn run(folder: &Path) -> io::Result<()> {
     let guard = Process::find(getpid().as_raw_pid())?;
     let guard = Guard {
         folder,
-        status: Status {
-            guard,
-            task: None,
-            is_preparing: plan.container.is_some(),
-            lease: plan.wish.lease,
-            cause: None,
-            end: None,
-        },
+        status: Status { guard, task: None, is_preparing: true, lease: plan.wish.lease, cause: None, end: None },
         wish: plan.wish,
         log: Arc::new(Mutex::new(LogWriter::new(folder, plan.run))),
         plan,
@@ -92,6 +85,9 @@ impl Guard<'_> {
             Ok((task, launcher)) => {
                 // After an error the guard ends, and the cleaner takes the task with it.
                 let code = self.watch(task, &launcher).await?;
+                // Cleaning up may take longer than the task needs to count as ready.
+                self.status.is_preparing = true;
+                self.tell();
                 signal_group(task, Signal::KILL);
                 let mut lines = io::BufReader::new(launcher).lines().map_while(Result::ok);
                 match lines.find_map(|line| serde_json::from_str(&line).ok()) {
@@ -158,7 +154,7 @@ impl Guard<'_> {
         launcher.set_nonblocking(true)?;
         let launcher = UnixStream::from_std(launcher.try_clone()?)?;
         let (mut children, mut shutdown) = (signal(SignalKind::child())?, signal(SignalKind::terminate())?);
-        let (mut code, mut memory) = (None, interval(CHECK_MEMORY));
+        let (mut code, mut memory, mut is_launching) = (None, interval(CHECK_MEMORY), true);
         loop {
             while let Some((pid, status)) = wait(WaitOptions::NOHANG)? {
                 if pid.as_raw_pid() == task {
@@ -188,8 +184,8 @@ impl Guard<'_> {
                 _ = memory.tick(), if self.enforced.memory => if self.plan.cgroup.was_out_of_memory() {
                     self.signal_all(task, Signal::KILL);
                 },
-                _ = launcher.readable(), if self.status.is_preparing => {
-                    self.status.is_preparing = false;
+                has_started = has_started(&launcher, &self.plan), if is_launching => {
+                    (is_launching, self.status.is_preparing) = (false, !has_started);
                     self.tell();
                 }
                 accepted = listener.accept() => {
@@ -315,6 +311,18 @@ impl Guard<'_> {
 
     fn save(&self) -> io::Result<()> {
         replace(&self.folder.join(STATUS), &serde_json::to_vec(&self.status)?)
+    }
+}
+
+/// Waits for the launcher: `exec` closes its socket, and a container's start is a JSON string. Anything else is a failure, which
+/// stays in the socket to be read at the end.
+async fn has_started(launcher: &UnixStream, plan: &Plan) -> bool {
+    let mut first = [0];
+    let peek = || Ok(rustix::net::recv(launcher, &mut first, rustix::net::RecvFlags::PEEK)?.0);
+    match launcher.async_io(tokio::io::Interest::READABLE, peek).await {
+        Ok(0) => plan.container.is_none(),
+        Ok(_) => first == *b"\"",
+        Err(_) => false,
     }
 }
 

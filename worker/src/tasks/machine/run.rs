@@ -110,6 +110,11 @@ impl Run {
         self.cause = cause;
     }
 
+    /// The program has not started yet, or has ended: time no longer makes it ready.
+    pub(in crate::tasks) const fn not_running(&mut self) {
+        self.started = None;
+    }
+
     /// Its guard is gone, and what is left is being killed.
     pub(crate) const fn abandon(&mut self) {
         self.cause = Some(Cause::Shutdown);

@@ -1,0 +1,224 @@
+//! The one way in which archives, files and binaries reach this worker (docs/decisions/0018-one-download.md).
+//!
+//! ```text
+//! reserve disk space ─▶ file.get from the end of the local file ─▶ verify SHA-256
+//!                            ▲ cut, new owner, restart │
+//!                            └─────────────────────────┘
+//! ```
+//!
+//! The local file is the only state, so a download may be dropped at any point. It has no overall time limit.
+
+mod locks;
+mod spool;
+
+pub(crate) use locks::Locks;
+pub(crate) use spool::{Partial, Spool};
+
+use crate::socket::CurrentSession;
+use longshore_archive::{Hashing, Limits};
+use longshore_transport::{Session, failure_of};
+use longshore_wire::file::{FileContent, FileGet};
+use longshore_wire::{Code, Digest, Failure, class, encode};
+use std::fs::File;
+use std::io::{self, BufReader, Seek as _, SeekFrom};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncSeekExt as _, AsyncWriteExt as _};
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+/// Pause before another attempt.
+const RETRY: Duration = Duration::from_millis(500);
+/// The control nodes cannot deliver when so many attempts in a row have brought nothing.
+const ATTEMPTS: u32 = 60;
+/// A stream that is silent for this long is opened again. It may be queued behind other workers; pings find a dead line.
+const STALLED: Duration = Duration::from_secs(600);
+/// Bytes that are written at a time.
+const BLOCK: usize = 256 * 1024;
+
+/// What is downloaded.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Source {
+    /// A file that a caller has uploaded, and its size.
+    File(FileContent, u64),
+    /// An app's archive. Control nodes of 0.1.0 do not tell the size of one that a request needs.
+    Archive(Digest, Option<u64>),
+}
+
+impl Source {
+    const fn size(self) -> Option<u64> {
+        match self {
+            Self::File(_, size) => Some(size),
+            Self::Archive(_, size) => size,
+        }
+    }
+}
+
+/// Downloads from the current owner. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct Downloader {
+    pub(crate) spool: Arc<Spool>,
+    session: watch::Receiver<CurrentSession>,
+    /// Most bytes a second for each download.
+    rate: Option<u64>,
+}
+
+impl Downloader {
+    /// Keeps partial downloads in `folder`.
+    pub(crate) fn new(folder: PathBuf, session: watch::Receiver<CurrentSession>, rate: Option<u64>) -> Self {
+        Self { spool: Arc::new(Spool::new(folder)), session, rate }
+    }
+
+    /// Completes `file` and verifies it. A file with the wrong content is emptied.
+    ///
+    /// # Errors
+    /// [`Code::Corrupt`], or those of [`Downloader::complete`].
+    pub(crate) async fn verified(&self, content: FileContent, size: u64, file: &File) -> Result<(), Failure> {
+        loop {
+            let is_resumed = length(file)? > 0;
+            self.complete(Source::File(content, size), file).await?;
+            let copy = file.try_clone().map_err(disk)?;
+            if blocking(move || digest_of(&copy).map_err(disk)).await? == content.digest {
+                return Ok(());
+            }
+            file.set_len(0).map_err(disk)?;
+            // A power cut may have damaged the part that was there.
+            if !is_resumed {
+                return Err(Failure::new(Code::Corrupt, "the file was changed on its way; send it again"));
+            }
+        }
+    }
+
+    /// Appends what `file` lacks. Waits while there is no session. The caller verifies the content.
+    ///
+    /// # Errors
+    /// [`Code::NoSpace`] before anything is sent, or why the control nodes cannot deliver it.
+    pub(crate) async fn complete(&self, source: Source, file: &File) -> Result<(), Failure> {
+        self.reserve(file, source.size().unwrap_or(0)).await?;
+        let mut attempts = 0;
+        loop {
+            let offset = length(file)?;
+            if source.size().is_some_and(|size| offset >= size) {
+                return Ok(());
+            }
+            let Err(failure) = self.attempt(source, file, offset).await else { return Ok(()) };
+            attempts = if length(file)? > offset { 0 } else { attempts + 1 };
+            if !is_temporary(failure.code) || attempts >= ATTEMPTS {
+                return Err(failure);
+            }
+            tracing::debug!(%failure, ?source, "a download was interrupted; resuming");
+            sleep(RETRY).await;
+        }
+    }
+
+    /// Like [`Downloader::complete`], from a stream on which an owner of 0.1.0 pushes the whole content.
+    pub(crate) async fn accept(&self, stream: impl AsyncRead + Unpin, size: u64, file: &File) -> Result<(), Failure> {
+        self.reserve(file, size).await?;
+        if length(file)? >= size { Ok(()) } else { write(stream, file, 0, Some(size)).await }
+    }
+
+    async fn reserve(&self, file: &File, size: u64) -> Result<(), Failure> {
+        let (spool, file) = (Arc::clone(&self.spool), file.try_clone().map_err(disk)?);
+        blocking(move || spool.reserve(&file, size)).await
+    }
+
+    /// Takes what comes over one session.
+    async fn attempt(&self, source: Source, file: &File, offset: u64) -> Result<(), Failure> {
+        // Held until the end: it outlasts a change of the owner.
+        let session = self.session().await?;
+        let mut content = match source {
+            Source::File(content, _) => content,
+            Source::Archive(digest, _) => FileContent { digest, holder: session.peer().node, rate: None },
+        };
+        content.rate = content.rate.into_iter().chain(self.rate).min();
+        let stream = session.open(class::FILE_GET, encode(&FileGet { content, offset })).await?;
+        match (write(stream, file, offset, source.size()).await, source) {
+            // An owner of 0.1.0 serves archives only as a whole.
+            (Err(Failure { code: Code::NotFound, .. }), Source::Archive(digest, size)) => {
+                write(session.open(class::BLOB_GET, encode(&digest)).await?, file, 0, size).await
+            }
+            (result, _) => result,
+        }
+    }
+
+    async fn session(&self) -> Result<Session, Failure> {
+        let stopping = |_| Failure::new(Code::Internal, "this worker is stopping");
+        let is_live = |session: &CurrentSession| session.as_ref().is_ok_and(|session| !session.is_closed());
+        let live = self.session.clone().wait_for(is_live).await.map_err(stopping)?.clone();
+        live.map_err(|why| Failure::new(Code::NotConnected, why))
+    }
+}
+
+/// Writes a stream into a file, from `offset` on.
+async fn write(
+    mut stream: impl AsyncRead + Unpin,
+    file: &File,
+    mut offset: u64,
+    size: Option<u64>,
+) -> Result<(), Failure> {
+    let mut out = tokio::fs::File::from_std(file.try_clone().map_err(disk)?);
+    out.seek(SeekFrom::Start(offset)).await.map_err(disk)?;
+    let (mut block, most) = (vec![0; BLOCK], size.unwrap_or(Limits::default().max_bytes));
+    let copying = async {
+        loop {
+            let stalled = |_| Failure::new(Code::Timeout, "the control node sends no data");
+            let count = timeout(STALLED, stream.read(&mut block)).await.map_err(stalled)?.map_err(broken)?;
+            offset += count as u64;
+            if offset > most || (count == 0 && size.is_some_and(|size| offset < size)) {
+                return Err(Failure::new(
+                    Code::Corrupt,
+                    "the download does not have the announced size; send it again",
+                ));
+            }
+            if count == 0 {
+                return Ok(());
+            }
+            out.write_all(&block[..count]).await.map_err(disk)?;
+        }
+    };
+    let copied = copying.await;
+    let result = out.flush().await.map_err(disk).and(copied);
+    if result.as_ref().is_err_and(|failure| matches!(failure.code, Code::Corrupt | Code::NoSpace)) {
+        file.set_len(0).map_err(disk)?;
+    }
+    result
+}
+
+/// SHA-256 of a whole file. Blocks.
+pub(crate) fn digest_of(mut file: &File) -> io::Result<Digest> {
+    file.rewind()?;
+    let mut hash = Hashing::new(io::sink());
+    io::copy(&mut BufReader::with_capacity(BLOCK, file), &mut hash)?;
+    Ok(hash.finish().0)
+}
+
+/// Does file work on a blocking thread.
+pub(crate) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, Failure> + Send + 'static,
+) -> Result<T, Failure> {
+    let panicked = |_| Err(Failure::unknown(Code::Internal, "the access to the file panicked"));
+    tokio::task::spawn_blocking(work).await.unwrap_or_else(panicked)
+}
+
+/// A failure of this worker's disk.
+pub(crate) fn disk(error: io::Error) -> Failure {
+    let code = match error.kind() {
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => Code::NoSpace,
+        _ => Code::Internal,
+    };
+    Failure::new(code, format!("the download cannot be written: {error}"))
+}
+
+fn length(file: &File) -> Result<u64, Failure> {
+    Ok(file.metadata().map_err(disk)?.len())
+}
+
+const fn is_temporary(code: Code) -> bool {
+    matches!(code, Code::Unavailable | Code::NotConnected | Code::NotOwner | Code::Busy | Code::Timeout)
+}
+
+fn broken(error: io::Error) -> Failure {
+    let lost = || Failure::new(Code::Unavailable, format!("the connection to the control node broke: {error}"));
+    failure_of(&error).cloned().unwrap_or_else(lost)
+}

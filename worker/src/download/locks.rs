@@ -1,0 +1,18 @@
+//! One lock for each digest.
+
+use longshore_wire::Digest;
+use std::collections::BTreeMap;
+use std::sync::{Arc, PoisonError};
+use tokio::sync::Mutex;
+
+/// Keeps only the locks that somebody holds or waits for.
+#[derive(Default)]
+pub(crate) struct Locks(std::sync::Mutex<BTreeMap<Digest, Arc<Mutex<()>>>>);
+
+impl Locks {
+    pub(crate) fn of(&self, digest: Digest) -> Arc<Mutex<()>> {
+        let mut locks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        locks.retain(|_, lock| Arc::strong_count(lock) > 1);
+        Arc::clone(locks.entry(digest).or_default())
+    }
+}

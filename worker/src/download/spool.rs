@@ -1,0 +1,168 @@
+//! Partial downloads, kept across restarts, and the disk space for them. All but [`Spool::claim`] blocks.
+
+use super::{BLOCK, Locks, disk};
+use crate::data_folder::make_private;
+use longshore_wire::{Code, Digest, Failure};
+use rustix::fs::{FallocateFlags, fallocate, fstatvfs};
+use rustix::io::Errno;
+use std::fs::{self, File, Metadata};
+use std::io::{self, BufReader, Read};
+use std::os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant, SystemTime};
+use tokio::sync::OwnedMutexGuard;
+
+/// A partial download that nobody resumes for this long is removed.
+const KEEP: Duration = Duration::from_secs(24 * 3600);
+/// After this long it gives way to one that needs its space. Sooner, two downloads could evict each other for ever.
+const EVICT: Duration = Duration::from_secs(60);
+const PUNCH: FallocateFlags = FallocateFlags::PUNCH_HOLE.union(FallocateFlags::KEEP_SIZE);
+
+/// The directory of partial downloads.
+pub(crate) struct Spool {
+    folder: PathBuf,
+    locks: Locks,
+    opened: Instant,
+}
+
+/// Exclusive use of one partial download, which need not exist yet.
+pub(crate) struct Partial {
+    path: PathBuf,
+    _lock: OwnedMutexGuard<()>,
+}
+
+impl Spool {
+    pub(super) fn new(folder: PathBuf) -> Self {
+        Self { folder, locks: Locks::default(), opened: Instant::now() }
+    }
+
+    /// Waits while somebody else works on this download.
+    pub(crate) async fn claim(&self, key: Digest) -> Partial {
+        Partial { _lock: self.locks.of(key).lock_owned().await, path: self.folder.join(key.to_string()) }
+    }
+
+    pub(crate) fn try_claim(&self, key: Digest) -> Option<Partial> {
+        Some(Partial { _lock: self.locks.of(key).try_lock_owned().ok()?, path: self.folder.join(key.to_string()) })
+    }
+
+    /// Checks that `file` could grow to `size`, if abandoned downloads were removed.
+    pub(crate) fn check_room(&self, file: &File, size: u64) -> Result<(), Failure> {
+        self.victims(file, size, Duration::ZERO).map(drop)
+    }
+
+    /// Allocates the space for `file` to grow to `size`, so that two downloads cannot both count on it.
+    pub(super) fn reserve(&self, file: &File, size: u64) -> Result<(), Failure> {
+        self.victims(file, size, EVICT)?.into_iter().for_each(|key| self.remove(key));
+        match fallocate(file, FallocateFlags::KEEP_SIZE, 0, size) {
+            Err(error @ (Errno::NOSPC | Errno::DQUOT | Errno::FBIG)) => Err(disk(error.into())),
+            // Not every file system can allocate ahead.
+            _ => Ok(()),
+        }
+    }
+
+    /// Removes abandoned downloads. Time in which the worker was off does not count.
+    pub(crate) fn sweep(&self) {
+        if self.opened.elapsed() > KEEP {
+            self.idle(KEEP).for_each(|(key, _)| self.remove(key));
+        }
+    }
+
+    /// The downloads, idle for `age`, that must go before `file` can grow to `size`.
+    fn victims(&self, file: &File, size: u64, age: Duration) -> Result<Vec<Digest>, Failure> {
+        let own = file.metadata().map_err(disk)?;
+        let (needed, mut free) = (size.saturating_sub(own.len().max(own.blocks() * 512)), free_space(file)?);
+        let (mut idle, mut victims) = (self.idle(age).filter(|(_, other)| other.dev() == own.dev()), Vec::new());
+        while free < needed {
+            let (key, other) = idle.next().ok_or_else(|| no_space(needed, free))?;
+            free += other.blocks() * 512;
+            victims.push(key);
+        }
+        Ok(victims)
+    }
+
+    fn idle(&self, age: Duration) -> impl Iterator<Item = (Digest, Metadata)> {
+        fs::read_dir(&self.folder).into_iter().flatten().flatten().filter_map(move |entry| {
+            let (key, found) = (entry.file_name().to_str()?.parse().ok()?, entry.metadata().ok()?);
+            let is_old = found.modified().ok()?.elapsed().unwrap_or(Duration::MAX) >= age;
+            (is_old && self.locks.of(key).try_lock().is_ok()).then_some((key, found))
+        })
+    }
+
+    fn remove(&self, key: Digest) {
+        self.try_claim(key).iter().for_each(Partial::discard);
+    }
+}
+
+impl Partial {
+    /// Where it is kept. Creates the directory.
+    pub(crate) fn path(&self) -> io::Result<&Path> {
+        self.path.parent().map_or(Ok(()), make_private)?;
+        Ok(&self.path)
+    }
+
+    /// What has arrived so far; empty at first.
+    pub(crate) fn open(&self) -> Result<File, Failure> {
+        let open = |path| File::options().read(true).write(true).create(true).truncate(false).mode(0o600).open(path);
+        self.path().and_then(open).map_err(disk)
+    }
+
+    /// Reads the complete download for a caller that writes `needed` bytes to the same disk. If there is no room for both,
+    /// the download is discarded, and its space is freed as it is read.
+    pub(crate) fn reader(&self, needed: u64) -> Result<impl Read + use<>, Failure> {
+        let file = self.open()?;
+        let (size, free) = (file.metadata().map_err(disk)?.len(), free_space(&file)?);
+        let frees = free < needed;
+        if frees {
+            let freed = if fallocate(&file, PUNCH, size, 1).is_ok() { size } else { 0 };
+            if free + freed < needed {
+                return Err(no_space(needed - freed, free));
+            }
+            self.discard();
+        }
+        Ok(BufReader::with_capacity(BLOCK, Reader { file, offset: 0, frees }))
+    }
+
+    pub(crate) fn discard(&self) {
+        // The sweep tries again.
+        let _ = fs::remove_file(&self.path);
+    }
+}
+
+/// Gives back the space that was allocated ahead, and notes the time.
+impl Drop for Partial {
+    fn drop(&mut self) {
+        let Ok(file) = File::options().write(true).open(&self.path) else { return };
+        match file.metadata().map(|found| found.len()) {
+            Ok(0) | Err(_) => self.discard(),
+            Ok(size) => drop(file.set_len(size).and_then(|()| file.set_modified(SystemTime::now()))),
+        }
+    }
+}
+
+struct Reader {
+    file: File,
+    offset: u64,
+    frees: bool,
+}
+
+impl Read for Reader {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.file.read_at(buffer, self.offset)?;
+        if self.frees && count > 0 {
+            fallocate(&self.file, PUNCH, self.offset, count as u64)?;
+        }
+        self.offset += count as u64;
+        Ok(count)
+    }
+}
+
+fn free_space(file: &File) -> Result<u64, Failure> {
+    let found = fstatvfs(file).map_err(|error| disk(error.into()))?;
+    // ramfs and some FUSE file systems report no size at all.
+    Ok(if found.f_blocks == 0 { u64::MAX } else { found.f_bavail.saturating_mul(found.f_frsize) })
+}
+
+fn no_space(needed: u64, free: u64) -> Failure {
+    let (needed, free) = (needed.div_ceil(1 << 20), free >> 20);
+    Failure::new(Code::NoSpace, format!("no space: it needs {needed} MiB, and the worker's disk has {free} MiB free"))
+}

@@ -1,0 +1,110 @@
+//! The owner and the permissions of a file that is sent. Everything here blocks.
+
+use super::MODE;
+use crate::services::folders::Place;
+use longshore_wire::file::FileWrite;
+use longshore_wire::{Code, Failure};
+use rustix::fs::{AtFlags, FileType, Stat, XattrFlags, fremovexattr, fsetxattr, lgetxattr, statat};
+use std::fs::{File, Permissions};
+use std::io;
+use std::os::fd::AsRawFd as _;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, fchown};
+use std::path::Path;
+use std::process::Command;
+
+/// With an ACL, the group bits of the mode are its mask: copied alone, they could give the group more than it had.
+const ACL: &str = "system.posix_acl_access";
+const SELINUX_LABEL: &str = "security.selinux";
+/// Largest extended attribute on Linux.
+const MAX_XATTR: usize = 64 * 1024;
+
+/// What the caller has asked for. The rest comes from the file that is replaced.
+#[derive(Debug)]
+pub(super) struct Attributes {
+    mode: u32,
+    keep_mode: bool,
+    uid: Option<u32>,
+    gid: Option<u32>,
+}
+
+impl Attributes {
+    /// Looks up the names of user and group on this machine.
+    pub(super) fn of(request: &FileWrite) -> Result<Self, Failure> {
+        let owner = request.owner.as_deref().unwrap_or_default();
+        let (user, group) = owner.split_once(':').unwrap_or((owner, ""));
+        let (uid, gid) = (look_up("passwd", "user", user)?, look_up("group", "group", group)?);
+        Ok(Self { mode: request.mode, keep_mode: request.keep_mode, uid, gid })
+    }
+
+    /// Fails before the download if the worker may not set the owner. Root gives the file away only when it is verified.
+    pub(super) fn check(&self, file: &File, place: &Place) -> Result<(), Failure> {
+        if rustix::process::geteuid().is_root() { Ok(()) } else { self.set_owner(file, place) }
+    }
+
+    /// Sets them on the `file` that is about to take `place`.
+    pub(super) fn apply(&self, file: &File, place: &Place) -> Result<(), Failure> {
+        self.set_owner(file, place)?;
+        self.set_permissions(file, place).map_err(|error| {
+            Failure::new(Code::Internal, format!("cannot set the permissions of {}: {error}", place.path.display()))
+        })
+    }
+
+    fn set_owner(&self, file: &File, place: &Place) -> Result<(), Failure> {
+        let (old, new) = (existing(place), file.metadata().map_err(crate::download::disk)?);
+        let uid = self.uid.or(old.map(|old| old.st_uid)).unwrap_or(new.uid());
+        let gid = self.gid.or(old.map(|old| old.st_gid)).unwrap_or(new.gid());
+        if (uid, gid) == (new.uid(), new.gid()) {
+            return Ok(());
+        }
+        fchown(file, Some(uid), Some(gid)).map_err(|error| {
+            let (path, own) = (place.path.display(), format!("{}:{}", new.uid(), new.gid()));
+            let message =
+                format!("the worker cannot give {path} the owner {uid}:{gid}: {error}; --owner {own} would work");
+            Failure::new(Code::Forbidden, message)
+        })
+    }
+
+    fn set_permissions(&self, file: &File, place: &Place) -> io::Result<()> {
+        if let Some(label) = xattr(place, SELINUX_LABEL) {
+            // A policy may forbid it; the directory's default label then stays.
+            let _ = fsetxattr(file, SELINUX_LABEL, &label, XattrFlags::empty());
+        }
+        let old = existing(place).filter(|_| self.keep_mode);
+        match old.map(|_| xattr(place, ACL)) {
+            Some(Some(acl)) => fsetxattr(file, ACL, &acl, XattrFlags::empty())?,
+            // The new file may have inherited one from its directory.
+            Some(None) => drop(fremovexattr(file, ACL)),
+            None => {}
+        }
+        file.set_permissions(Permissions::from_mode(old.map_or(self.mode, |old| old.st_mode) & MODE))
+    }
+}
+
+fn existing(place: &Place) -> Option<Stat> {
+    let found = statat(&place.folder, &place.name, AtFlags::SYMLINK_NOFOLLOW).ok()?;
+    FileType::from_raw_mode(found.st_mode).is_file().then_some(found)
+}
+
+fn xattr(place: &Place, name: &str) -> Option<Vec<u8>> {
+    let path = Path::new("/proc/self/fd").join(place.folder.as_raw_fd().to_string()).join(&place.name);
+    let mut value = vec![0; MAX_XATTR];
+    let length = lgetxattr(path, name, &mut value[..]).ok()?;
+    value.truncate(length);
+    Some(value)
+}
+
+/// The id for a name or a number; none for an empty name.
+fn look_up(database: &str, what: &str, name: &str) -> Result<Option<u32>, Failure> {
+    if name.is_empty() {
+        return Ok(None);
+    }
+    let find = |lines: Vec<u8>| {
+        let id = |line: &str| line.strip_prefix(name)?.strip_prefix(':')?.split(':').nth(1)?.parse().ok();
+        String::from_utf8_lossy(&lines).lines().find_map(id)
+    };
+    let local = || find(std::fs::read(Path::new("/etc").join(database)).ok()?);
+    // A directory service may hang.
+    let remote = || find(Command::new("timeout").args(["5", "getent", "--", database, name]).output().ok()?.stdout);
+    let id = name.parse().ok().or_else(local).or_else(remote).filter(|id| *id != u32::MAX);
+    id.map(Some).ok_or_else(|| Failure::new(Code::NotFound, format!("this machine has no {what} {name:?}")))
+}

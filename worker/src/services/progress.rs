@@ -1,0 +1,24 @@
+//! Tells the asker of a job how far its download is.
+
+use super::jobs::Output;
+use longshore_wire::encode;
+use longshore_wire::file::FileProgress;
+use std::fs::File;
+use std::time::Duration;
+
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// Reports the length of `file` until `download` has ended.
+pub(super) async fn with_progress<T>(download: impl Future<Output = T>, file: &File, output: &Output) -> T {
+    let reporting = async {
+        loop {
+            let received = file.metadata().map_or(0, |found| found.len());
+            output.piece(encode(&FileProgress::Received(received))).await;
+            tokio::time::sleep(INTERVAL).await;
+        }
+    };
+    tokio::select! {
+        result = download => result,
+        never = reporting => never,
+    }
+}

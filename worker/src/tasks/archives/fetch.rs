@@ -1,0 +1,143 @@
+//! Downloads an archive and unpacks it.
+
+use super::Archives;
+use crate::data_folder::make_passable;
+use crate::download::{Partial, Source, blocking, digest_of, disk};
+use longshore_archive::{ArchiveError, Limits, peek, repair, unpack};
+use longshore_wire::app::Manifest;
+use longshore_wire::{Code, Digest, Failure};
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::io::AsyncRead;
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+/// A download pauses when nobody has waited for it for this long. The owner asks again sooner.
+const LINGER: Duration = Duration::from_secs(15);
+/// What a file system allocates for the smallest file or directory.
+const DISK_BLOCK: u64 = 4096;
+
+/// How a download has ended, for all who wait for it.
+pub(super) type Outcome = watch::Sender<Option<Result<(), Failure>>>;
+
+impl Archives {
+    /// Makes sure that an archive is here and intact. All callers share one download, which outlives them for a moment.
+    ///
+    /// # Errors
+    /// [`Code::NoSpace`], [`Code::Corrupt`], [`Code::Unsupported`] when this release cannot unpack it, or why it cannot be had.
+    pub(crate) async fn fetch(self: &Arc<Self>, digest: Digest, size: Option<u64>) -> Result<(), Failure> {
+        if self.check(digest).await {
+            return Ok(());
+        }
+        let begin = || {
+            let outcome = Outcome::default();
+            let running = Arc::clone(self).run_fetch(digest, size, outcome.clone());
+            self.background.tracker.spawn(self.background.stop.clone().run_until_cancelled_owned(running));
+            outcome
+        };
+        let mut outcome = self.notes().fetches.entry(digest).or_insert_with(begin).subscribe();
+        let result = outcome.wait_for(Option::is_some).await.ok().and_then(|result| result.clone());
+        result.unwrap_or_else(|| Err(Failure::new(Code::Unavailable, "the download was paused; try again")))
+    }
+
+    /// Takes an archive that an owner of 0.1.0 pushes. One that is here already is not read.
+    ///
+    /// # Errors
+    /// [`Code::Busy`] when it is being downloaded, or those of [`Archives::fetch`].
+    pub(crate) async fn receive(
+        self: &Arc<Self>,
+        digest: Digest,
+        size: u64,
+        stream: impl AsyncRead + Unpin,
+    ) -> Result<(), Failure> {
+        let busy = || Failure::new(Code::Busy, format!("archive {digest} is already being received"));
+        let partial = self.downloader.spool.try_claim(digest).ok_or_else(busy)?;
+        let Some(file) = self.prepare(digest, &partial).await? else { return Ok(()) };
+        self.downloader.accept(stream, size, &file).await?;
+        self.install(digest, partial).await
+    }
+
+    async fn run_fetch(self: Arc<Self>, digest: Digest, size: Option<u64>, outcome: Outcome) {
+        let abandoned = async {
+            loop {
+                outcome.closed().await;
+                sleep(LINGER).await;
+                if outcome.is_closed() {
+                    return;
+                }
+            }
+        };
+        let result = tokio::select! {
+            result = self.download(digest, size) => Some(result),
+            () = abandoned => None,
+        };
+        self.notes().fetches.remove(&digest);
+        outcome.send_replace(result);
+    }
+
+    async fn download(self: &Arc<Self>, digest: Digest, size: Option<u64>) -> Result<(), Failure> {
+        let partial = self.downloader.spool.claim(digest).await;
+        let Some(file) = self.prepare(digest, &partial).await? else { return Ok(()) };
+        self.downloader.complete(Source::Archive(digest, size), &file).await?;
+        self.install(digest, partial).await
+    }
+
+    /// The file to download into; none if the archive has arrived meanwhile. A damaged copy makes room, unless a task runs in it.
+    async fn prepare(self: &Arc<Self>, digest: Digest, partial: &Partial) -> Result<Option<File>, Failure> {
+        if self.find(digest).is_some() {
+            return Ok(None);
+        }
+        if !self.notes().running.contains(&digest) {
+            let archives = Arc::clone(self);
+            blocking(move || archives.remove(digest).map_err(disk)).await?;
+        }
+        partial.open().map(Some)
+    }
+
+    async fn install(self: &Arc<Self>, digest: Digest, partial: Partial) -> Result<(), Failure> {
+        let archives = Arc::clone(self);
+        blocking(move || {
+            archives.unpack(digest, &partial)?;
+            partial.discard();
+            tracing::info!(%digest, "an archive was received");
+            archives.held.send_if_modified(|held| held.insert(digest));
+            Ok(())
+        })
+        .await
+    }
+
+    /// Unpacking verifies the digest. A correct download is kept after a failure, so that it is not sent again.
+    fn unpack(&self, digest: Digest, partial: &Partial) -> Result<(), Failure> {
+        let (limits, folder, file) = (Limits::default(), self.path(digest), partial.open()?);
+        let refused = |error| {
+            let message = format!("archive {digest}: {error}");
+            match error {
+                ArchiveError::Io { source, .. } => disk(source),
+                _ if digest_of(&file).is_ok_and(|found| found == digest) => Failure::new(Code::Unsupported, message),
+                _ => {
+                    partial.discard();
+                    Failure::new(Code::Corrupt, message)
+                }
+            }
+        };
+        let manifest = peek(&file, &limits).map_err(refused)?;
+        make_passable(&self.folder).map_err(disk)?;
+        let reader = partial.reader(disk_usage(&manifest))?;
+        if folder.is_dir() {
+            return repair(reader, digest, &limits, &folder).map_err(refused);
+        }
+        unpack(reader, digest, &limits, &self.folder, &digest.to_string()).map(drop).map_err(refused)
+    }
+}
+
+/// About how many bytes an unpacked archive takes.
+fn disk_usage(manifest: &Manifest) -> u64 {
+    let folders: BTreeSet<_> =
+        manifest.files.iter().flat_map(|file| Path::new(&file.path).ancestors().skip(1)).collect();
+    let files: u64 = manifest.files.iter().map(|file| file.size.next_multiple_of(DISK_BLOCK)).sum();
+    let own = serde_json::to_vec_pretty(manifest).map_or(0, |json| json.len() as u64);
+    files + own.next_multiple_of(DISK_BLOCK) + folders.len() as u64 * DISK_BLOCK
+}
