@@ -20,6 +20,7 @@ mod discovery;
 mod disk;
 mod dns;
 mod docker;
+mod downloads;
 mod events;
 mod examples;
 mod exec;

@@ -1,0 +1,1 @@
+//! Archives reach a worker despite full disks, restarts and damage; so does a runtime that starts late.
