@@ -21,9 +21,13 @@ pub(super) async fn deploy(api: Api, Extension(caller): Extension<Caller>, body:
     caller.keep(UPLOAD)?;
     let reader = StreamReader::new(body.into_data_stream().map_err(io::Error::other));
     let inspection = api.blobs.store(std::pin::pin!(reader), None).await?;
-    api.replication.replicate(inspection.digest).await?;
     let (digest, size) = (inspection.digest, inspection.size);
     let install = Command::InstallApp { manifest: inspection.manifest, digest, size };
+    // Before it is copied: an older control node would call the archive invalid.
+    if api.group.state().check_command(&install).is_err() {
+        api.read_newest().await.check_command(&install)?;
+    }
+    api.replication.replicate(digest).await?;
     match api.group.propose_one(install).await? {
         Reply::Installed { app, version } => {
             tracing::info!(app, version, sha256 = %digest, size, "app installed");

@@ -181,7 +181,7 @@ impl Service for WorkerService {
             class::BLOB_GET => match read::<Digest>(&body) {
                 Ok(digest) => lifecycle.spawn_work(async move {
                     let _turn = worker.fetches.acquire().await;
-                    worker.shared.attaching.proxies.send_archive(digest, Part::default(), stream).await;
+                    worker.shared.attaching.proxies.send_whole_archive(worker.worker.node, digest, stream).await;
                 }),
                 Err(failure) => stream.reset(failure),
             },

@@ -6,7 +6,7 @@ use crate::services::blobs::{Part, push_file, send_part};
 use longshore_transport::Stream;
 use longshore_wire::level::DURABLE_WORKERS;
 use longshore_wire::worker::ArchiveHead;
-use longshore_wire::{Code, Digest, Epoch, Failure, class, decode, encode};
+use longshore_wire::{Code, Digest, Epoch, Failure, NodeId, class, decode, encode};
 use std::path::PathBuf;
 use std::time::Duration;
 use tokio::time::timeout;
@@ -33,6 +33,16 @@ impl Proxies {
             tracing::debug!(%digest, %failure, "an archive was not sent");
             stream.reset(failure);
         }
+    }
+
+    /// Answers `blob.get`, with which a worker of 0.1.0 gets the archive for a request.
+    pub(crate) async fn send_whole_archive(&self, worker: NodeId, digest: Digest, stream: Stream) {
+        let needed = self.state().archive_level(digest);
+        if self.attached(worker).is_some_and(|attached| attached.level < needed) {
+            let message = format!("upgrade this worker: the app needs feature level {needed}");
+            return stream.reset(Failure::new(Code::Unsupported, message));
+        }
+        self.send_archive(digest, Part::default(), stream).await;
     }
 
     /// Has the worker get an archive. Also succeeds while the download goes on: the proxy asks again as long as it is needed.
