@@ -5,6 +5,7 @@
 
 mod certificates;
 mod descriptors;
+mod installed;
 mod options;
 mod proxy;
 mod roles;
@@ -28,14 +29,18 @@ use std::time::Duration;
 /// Time for a graceful stop: ten seconds for tasks, and some for the rest.
 pub(crate) const STOP_DEADLINE: Duration = Duration::from_secs(15);
 
+/// An upgraded binary that has run for this long is not in a crash loop.
+const STABLE: Duration = Duration::from_secs(30);
+
 pub(crate) async fn run(args: &Run) -> anyhow::Result<()> {
-    let config = load(&args.config)?;
-    let programs = Programs::new(&config.node.data_dir);
     upgrade::forget_children();
+    let config = upgrade::hand_over_or_load(args)?;
+    let programs = Programs::new(&config.node.data_dir);
     match args.upgrade {
-        None => upgrade::choose(&programs),
-        Some(UpgradePart::Try) => return upgrade::try_new(&programs, &config).await,
-        Some(UpgradePart::Prove | UpgradePart::Run) => {}
+        Some(UpgradePart::Try) => return upgrade::try_new(&programs, &config, Duration::MAX).await,
+        Some(UpgradePart::TryBriefly) => return upgrade::try_new(&programs, &config, upgrade::LEASED_TRIAL).await,
+        Some(UpgradePart::Prove | UpgradePart::Run) => installed::link_runtime(&config.node.data_dir, args.upgrade),
+        None => {}
     }
     let upgrades = match config.node.upgrade {
         true => Upgrades::new(programs.clone()),
@@ -61,6 +66,10 @@ pub(crate) async fn run(args: &Run) -> anyhow::Result<()> {
         end = roles.stopped() => Some(end),
         () = replaced(args.upgrade, &roles, &upgrades, &programs) => Some(End::Replaced),
     };
+    let trial = if roles.sustains_leases() { UpgradePart::TryBriefly } else { UpgradePart::Try };
+    if !matches!(end, Some(End::Fault(_))) {
+        programs.forget_starts();
+    }
     if let Some(End::Replaced) = end {
         roles.keep_tasks();
     } else {
@@ -77,7 +86,7 @@ pub(crate) async fn run(args: &Run) -> anyhow::Result<()> {
     }
     match end {
         Some(End::Fault(fault)) => Err(Failed::new(Exit::Failed, fault).into()),
-        Some(End::Replaced) if args.upgrade != Some(UpgradePart::Prove) => Err(upgrade::begin()),
+        Some(End::Replaced) if args.upgrade != Some(UpgradePart::Prove) => Err(upgrade::begin(trial)),
         Some(End::Left | End::Replaced) | None => {
             tracing::info!("stopped");
             Ok(())
@@ -91,7 +100,7 @@ async fn replaced(part: Option<UpgradePart>, roles: &Roles, upgrades: &Upgrades,
         Some(UpgradePart::Prove) => upgrade::prove(roles.connected()).await,
         _ => tokio::select! {
             () = upgrades.wanted() => {}
-            () = roles.connected() => {
+            () = tokio::time::sleep(STABLE) => {
                 programs.forget_starts();
                 upgrades.wanted().await;
             }

@@ -22,5 +22,5 @@ pub use config::{
 };
 pub use error::ConfigError;
 pub use listen::Listen;
-pub use load::load;
+pub use load::{data_dir, load, load_known};
 pub use proxy::{Proxy, ProxyUrl};

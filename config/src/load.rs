@@ -1,5 +1,7 @@
 //! Merges the layers: defaults, files, environment.
 
+mod unknown;
+
 use crate::check::check;
 use crate::{Config, ConfigError};
 use ::config::{Config as Layers, File, FileFormat};
@@ -8,17 +10,71 @@ use std::collections::{BTreeMap, HashMap};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Loads the configuration: the file at `path`, then `conf.d/*.toml` beside it in the order of their names, then the
+/// Directories in `conf.d` for keys that older releases would refuse. A release that adds keys adds its own here.
+const RELEASE_DIRS: [&str; 1] = ["0.2"];
+
+/// Loads the configuration: the file at `path`, then `conf.d/*.toml` beside it in the order of their names, then
+/// `conf.d/MAJOR.MINOR/*.toml` of this and earlier releases, then the
 /// `LONGSHORE_…` variables of `environment`. A worker also takes `HTTPS_PROXY` and `NO_PROXY` from there.
 ///
 /// # Errors
 /// The first thing that is wrong, with its place.
 pub fn load(path: &Path, environment: impl Iterator<Item = (String, String)>) -> Result<Config, ConfigError> {
+    merge(path, read_files(path)?, environment)
+}
+
+/// Like [`load`], but skips unknown keys with a warning: after a failed upgrade the files may be meant for the newer binary.
+///
+/// # Errors
+/// The first other thing that is wrong.
+pub fn load_known(path: &Path, environment: impl Iterator<Item = (String, String)>) -> Result<Config, ConfigError> {
+    let mut files = read_files(path)?;
+    for (file, text) in &mut files {
+        while let Err(error) = toml::from_str::<Config>(text)
+            && error.message().starts_with("unknown field")
+            && let Some(rest) = error.span().and_then(|span| unknown::remove_key(text, span.start))
+        {
+            tracing::warn!(file = %file.display(), error = error.message(), "a configuration key is ignored");
+            *text = rest;
+        }
+    }
+    merge(path, files, environment)
+}
+
+/// `node.data_dir` alone. The installed binary needs it to find an upgraded one, and must not validate that one's keys.
+pub fn data_dir(path: &Path, mut environment: impl Iterator<Item = (String, String)>) -> Option<PathBuf> {
+    let mut dir = Config::default().node.data_dir;
+    for (_, text) in read_files(path).ok()? {
+        let table: toml::Table = text.parse().ok()?;
+        if let Some(value) = table.get("node").and_then(|node| node.get("data_dir")) {
+            dir = value.as_str()?.into();
+        }
+    }
+    let variable = environment.find(|(name, _)| name == "LONGSHORE_NODE__DATA_DIR");
+    Some(path.parent()?.join(variable.map_or(dir, |(_, value)| value.into())))
+}
+
+/// All files with their text, in the order in which they apply.
+fn read_files(path: &Path) -> Result<Vec<(PathBuf, String)>, ConfigError> {
     let conf_d = path.with_file_name("conf.d");
+    let mut files = [vec![path.to_owned()], drop_ins(&conf_d)?].concat();
+    for release in RELEASE_DIRS {
+        files.extend(drop_ins(&conf_d.join(release))?);
+    }
+    let read = |path: PathBuf| match longshore_input::read_text(&path) {
+        Ok(text) => Ok((path, text)),
+        Err(source) => Err(ConfigError::Read { path, source }),
+    };
+    files.into_iter().map(read).collect()
+}
+
+fn merge(
+    path: &Path,
+    files: Vec<(PathBuf, String)>,
+    environment: impl Iterator<Item = (String, String)>,
+) -> Result<Config, ConfigError> {
     let mut layers = Layers::builder();
-    for file in std::iter::once(path.to_owned()).chain(drop_ins(&conf_d)?) {
-        let text =
-            longshore_input::read_text(&file).map_err(|source| ConfigError::Read { path: file.clone(), source })?;
+    for (file, text) in files {
         // Errors have a line only when a file is read by itself.
         toml::from_str::<Config>(&text).map_err(|error| wrong(&file, &text, &error))?;
         layers = layers.add_source(File::from_str(&text, FileFormat::Toml));

@@ -329,3 +329,19 @@ fn unreadable_file() {
     let dir = tempfile::tempdir().unwrap();
     assert!(matches!(load_in(dir.path(), &[]), Err(ConfigError::Read { .. })));
 }
+
+#[test]
+fn keys_of_a_later_release_do_not_strand_this_one() {
+    let later = "new_key = 1\n[[listen]]\nuri = 'longshore://127.0.0.1:1'\nnew_key = 2\n[new_section]\na = 3\n";
+    let dir = folder(&format!("{CONTROL}{later}"));
+    let path = dir.path().join("node.toml");
+    for (release, text) in [("0.2", "node.data_dir = 'data'"), ("99.0", "node.data_dir = 'not read'")] {
+        let drop_ins = dir.path().join("conf.d").join(release);
+        fs::create_dir_all(&drop_ins).unwrap();
+        fs::write(drop_ins.join("a.toml"), text).unwrap();
+    }
+    assert!(load_in(dir.path(), &[]).is_err());
+    assert_eq!(longshore_config::data_dir(&path, std::iter::empty()), Some(dir.path().join("data")));
+    let known = longshore_config::load_known(&path, std::iter::empty()).unwrap();
+    assert_eq!((known.node.name.as_str(), &known.node.data_dir), ("control-1", &dir.path().join("data")));
+}

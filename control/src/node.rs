@@ -197,6 +197,12 @@ impl ControlNode {
         }
     }
 
+    /// Whether tasks lose their leases if this node is down for long: one or two voters have no quorum without it.
+    pub fn sustains_leases(&self) -> bool {
+        let group = &self.drain.group;
+        group.status().voters.len() < 3 && group.state().tasks().any(|task| task.leased && !task.is_done())
+    }
+
     /// Resolves when the node has stopped, or cannot go on: then [`ControlNode::stop`] should follow.
     pub async fn stopped(&self) -> StopReason {
         self.lifecycle.stopped().await

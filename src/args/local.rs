@@ -79,6 +79,8 @@ pub(crate) struct Run {
 pub(crate) enum UpgradePart {
     /// It starts the new program, and watches it.
     Try,
+    /// The same, with a deadline that lets the old one renew the leases of exclusive tasks.
+    TryBriefly,
     /// It is the new program, and proves that it works.
     Prove,
     /// It was chosen, and looks for no other program.

@@ -92,6 +92,12 @@ impl Roles {
         }
     }
 
+    /// Whether exclusive tasks end if this process is down for long.
+    pub(super) fn sustains_leases(&self) -> bool {
+        self.worker.as_ref().is_some_and(Worker::sustains_leases)
+            || self.control.as_ref().is_some_and(ControlNode::sustains_leases)
+    }
+
     /// Lets the worker's tasks run on when it stops.
     pub(super) fn keep_tasks(&mut self) {
         if let Some(worker) = &mut self.worker {

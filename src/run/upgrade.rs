@@ -10,8 +10,9 @@
 //! The process id stays, so systemd, containers and the parents of tasks notice nothing. Each exec frees all that the program before
 //! had locked or bound. Tasks run on: a program that ends leaves them to the next one.
 
-use super::{STOP_DEADLINE, Signals};
-use crate::args::local::UpgradePart;
+use super::options::environment;
+use super::{STOP_DEADLINE, Signals, load};
+use crate::args::local::{Run, UpgradePart};
 use crate::output;
 use clap::ValueEnum as _;
 use longshore_config::Config;
@@ -28,7 +29,7 @@ use std::time::Duration;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
 use tokio::process::{Child, ChildStderr, Command};
 use tokio::task::JoinSet;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 /// What the new program writes to its standard output when it is connected. All releases must keep to it.
 const PROOF: &str = "connected";
@@ -41,15 +42,32 @@ const FAILED: Duration = Duration::from_secs(2);
 /// Time for the last line of a log to arrive.
 const LAST_LINE: Duration = Duration::from_millis(500);
 
+/// Longest trial while leases depend on this node. A lease has 25 s left when the node stops; the rest is for stopping both
+/// binaries and reconnecting.
+pub(super) const LEASED_TRIAL: Duration = Duration::from_secs(12);
+
+/// Becomes the upgraded binary if there is one, which may know keys that this one does not. Otherwise reads the configuration.
+pub(super) fn hand_over_or_load(args: &Run) -> anyhow::Result<Config> {
+    let file = &args.config.file;
+    let programs = longshore_config::data_dir(file, environment()).map(|dir| Programs::new(&dir));
+    if let (Some(programs), None) = (&programs, args.upgrade) {
+        choose(programs);
+    }
+    let is_fallback = match args.upgrade {
+        Some(UpgradePart::Try | UpgradePart::TryBriefly) => true,
+        Some(UpgradePart::Prove) => false,
+        Some(UpgradePart::Run) | None => programs.is_some_and(|programs| programs.last_upgrade_failed()),
+    };
+    if is_fallback { Ok(longshore_config::load_known(file, environment())?) } else { load(&args.config) }
+}
+
 /// Becomes the program that the last upgrade has brought, unless there is none.
-pub(super) fn choose(programs: &Programs) {
+fn choose(programs: &Programs) {
     programs.settle();
     let newer = own_program().ok().and_then(|installed| programs.newer(&installed));
     if let Some(newer) = newer {
         if !programs.may_start_newer() {
-            tracing::error!(
-                "the program of the last upgrade ends again and again before it is connected; the installed one runs until the next start"
-            );
+            tracing::error!("the upgraded binary keeps crashing; the installed one runs until the next start");
             return;
         }
         let error = become_program(&newer, UpgradePart::Run);
@@ -63,23 +81,25 @@ pub(super) fn forget_children() {
 }
 
 /// Goes on as the same program, which tries the new one. Returns only if that fails.
-pub(super) fn begin() -> anyhow::Error {
+pub(super) fn begin(trial: UpgradePart) -> anyhow::Error {
     match own_program() {
-        Ok(own) => become_program(&own, UpgradePart::Try),
+        Ok(own) => become_program(&own, trial),
         Err(error) => error.into(),
     }
 }
 
 /// Tries the new program while this process only watches. Then becomes the new one or the old one. Returns when a signal came, or
 /// when neither can be started.
-pub(super) async fn try_new(programs: &Programs, config: &Config) -> anyhow::Result<()> {
-    let (grace, level) = (config.timers.upgrade_grace, config.control.feature_level.unwrap_or(FEATURE_LEVEL));
+pub(super) async fn try_new(programs: &Programs, config: &Config, limit: Duration) -> anyhow::Result<()> {
+    let (grace, level) =
+        (config.timers.upgrade_grace.min(limit), config.control.feature_level.unwrap_or(FEATURE_LEVEL));
     let (own, mut signals) = (own_program()?, Signals::new()?);
     let proven = match programs.tried().map(|new| Trial::start(&new, level)) {
         None => Err("it is gone".to_owned()),
         Some(Err(error)) => Err(format!("it cannot be started: {error}")),
         Some(Ok(mut trial)) => {
             tracing::info!(?grace, "trying the new program; unless it is connected in time, the old one returns");
+            let begun = Instant::now();
             let proven = tokio::select! {
                 proven = trial.prove(grace) => proven,
                 signal = signals.wanted() => {
@@ -89,6 +109,8 @@ pub(super) async fn try_new(programs: &Programs, config: &Config) -> anyhow::Res
                     return Ok(());
                 }
             };
+            let hint = " (the leases of exclusive tasks allow no longer trial; move or stop those tasks first)";
+            let proven = proven.map_err(|why| if begun.elapsed() >= limit { why + hint } else { why });
             trial.end(if proven.is_ok() { STOP_DEADLINE } else { FAILED }).await;
             proven
         }

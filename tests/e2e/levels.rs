@@ -2,6 +2,7 @@
 
 use crate::cluster::{Cluster, Reach};
 use crate::process::{Process, stderr, wait_for};
+use longshore_wire::level::CURRENT;
 use serde_json::json;
 
 /// A control node of the prepared cluster; `old`: its release knows feature level 1 only.
@@ -59,7 +60,7 @@ fn an_old_control_node_holds_back_new_commands_until_it_is_upgraded() {
 
     cluster.controls[0] = control(&cluster, 1, false);
     cluster.controls[0].start(&[]);
-    wait_level(&cluster, 2, &[]);
+    wait_level(&cluster, CURRENT.into(), &[]);
     let set = set_limit(&cluster);
     assert!(set.status.success(), "{}", stderr(&set));
     assert_eq!(cluster.cli(1).json(&["cluster", "worker-limit"])["worker_limit"], 5000);
@@ -73,4 +74,40 @@ fn an_old_control_node_holds_back_new_commands_until_it_is_upgraded() {
     let log = cluster.controls[0].log();
     let last = log.lines().last().unwrap_or_default();
     assert!(last.contains("knows only level 1; install release") && !last.contains("LogId"), "{log}");
+}
+
+#[test]
+fn a_held_level_lets_an_upgraded_control_node_go_back() {
+    let mut cluster = Cluster::prepare(0, Reach::All);
+    let cli = cluster.cli(0);
+    let mut restart = |old: bool| {
+        cluster.controls[0] = control(&cluster, 1, old);
+        cluster.controls[0].start(&["--bootstrap=force"]);
+    };
+    let registered = |generation: u64| {
+        wait_for("the node to register", || {
+            let status = cli.try_json(&["cluster", "status"])?;
+            if status["members"][0]["generation"] == generation { Ok(status) } else { Err(status.to_string()) }
+        })
+    };
+    restart(true);
+    registered(1);
+    assert_eq!(cli.json(&["cluster", "level", "--hold"]), json!({"level": 1, "held": true, "held_back_by": []}));
+
+    restart(false);
+    assert_eq!(registered(2)["members"][0]["feature_level"], 1);
+    let refused = stderr(&cli.run(&["cluster", "worker-limit", "5000"]));
+    assert!(refused.contains("cluster level --release"), "{refused}");
+    restart(true);
+    assert_eq!(registered(3)["feature_level"], 1);
+
+    restart(false);
+    let member = registered(4)["members"][0].clone();
+    let binary = cli.json(&["version"]);
+    assert_eq!((&member["version"], &member["build"]), (&binary["release"], &binary["build"]));
+    assert_eq!(cli.json(&["cluster", "level", "--release"])["held"], false);
+    wait_for("the level to rise", || {
+        let level = cli.try_json(&["cluster", "level", "--release"])?;
+        if level["level"] == CURRENT { Ok(()) } else { Err(level.to_string()) }
+    });
 }

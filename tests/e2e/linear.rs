@@ -10,7 +10,7 @@ mod door;
 mod faults;
 mod ground;
 mod history;
-mod load;
+pub(crate) mod load;
 mod observers;
 
 pub(crate) use door::Door;

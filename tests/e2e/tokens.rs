@@ -1,7 +1,9 @@
 //! API tokens: what each scope allows, over HTTPS.
 
+use crate::acceptance::http::Connection;
 use crate::cluster::{Cluster, Reach};
 use crate::process::{BINARY, stderr, wait_for};
+use crate::single::Single;
 use std::io::{BufRead as _, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
@@ -96,5 +98,32 @@ fn a_token_allows_what_its_scope_says() {
     control.wait_log(&["audit: refused", "reader", "403"]);
     for secret in &secrets {
         assert!(!control.log().contains(secret) && !listed.contains(secret), "a token is shown twice");
+    }
+}
+
+#[test]
+fn routes_need_exactly_their_scope() {
+    let single = Single::start();
+    let bearer = |scope| {
+        let token = wait_for("a token", || single.cli().try_json(&["token", "create", scope, "--scope", scope]));
+        format!("authorization: Bearer {}", token["token"].as_str().unwrap())
+    };
+    let callers = ["accept: */*".to_owned(), bearer("read"), bearer("operate"), bearer("admin")];
+    // The routes that each caller is the first to be allowed.
+    let routes = [
+        "GET /livez, GET /readyz",
+        "GET /v1/nodes, GET /v1/kv/a, GET /metrics, GET /v1/events, GET /v1/credentials, GET /v1/kvx",
+        "PUT /v1/kv/a, POST /v1/kv/txn, POST /v1/requests, PUT /v1/apps, POST /v1/apps/a/flows/main, \
+         POST /v1/instances/i/stop, POST /v1/nodes/w/request, PATCH /v1/nodes/w, PATCH /v1/nodes, POST /livez",
+        "GET /v1/snapshot, GET /v1/tokens, POST /v1/tokens, DELETE /v1/nodes/request, POST /v1/exec, POST /v1/files, \
+         PUT /v1/files, POST /v1/upgrades, POST /v1/nodes/w/streams, POST /v1/credentials/c/revoke, PUT /v1/cluster/voters",
+    ];
+    for (needed, routes) in routes.into_iter().enumerate() {
+        for (method, path) in routes.split(", ").map(|route| route.split_once(' ').unwrap()) {
+            for (scope, header) in callers.iter().enumerate() {
+                let answer = Connection::tcp((single.subnet.host(1), 8138)).call(method, path, &[header], b"").unwrap();
+                assert_eq!([401, 403].contains(&answer.status), scope < needed, "{method} {path}, caller {scope}");
+            }
+        }
     }
 }

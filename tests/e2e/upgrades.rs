@@ -9,16 +9,16 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 /// Works like the present program.
-const GOOD: &str = "exec PROGRAM \"$@\"";
+pub(crate) const GOOD: &str = "exec PROGRAM \"$@\"";
 
 /// A program that says it is release 9 of Longshore. `run` is what it does as a node.
-fn program(folder: &Path, name: &str, level: u32, run: &str) -> String {
+pub(crate) fn program(folder: &Path, name: &str, level: u32, run: &str) -> String {
     let version = format!("{{\"release\":\"9.0.0\",\"protocol\":1,\"feature_level\":{level}}}");
     let run = run.replace("PROGRAM", BINARY);
     script(folder, name, &format!("[ \"$1\" = version ] && echo '{version}' && exit\n{run}"))
 }
 
-fn script(folder: &Path, name: &str, text: &str) -> String {
+pub(crate) fn script(folder: &Path, name: &str, text: &str) -> String {
     let path = folder.join(name);
     fs::write(&path, format!("#!/bin/sh\n{text}\n")).unwrap();
     fs::set_permissions(&path, Permissions::from_mode(0o755)).unwrap();
@@ -26,14 +26,14 @@ fn script(folder: &Path, name: &str, text: &str) -> String {
 }
 
 /// Starts a task that runs for long, and prints its process id first.
-fn start_task(cli: &Cli, folder: &Path) -> Pid {
+fn start_task(cli: &Cli, folder: &Path, on: &str) -> Pid {
     let app = folder.join("app");
     fs::create_dir(&app).unwrap();
     fs::write(app.join("app.toml"), "name = \"sleeper\"\nruntime = \"exec\"\n[flows.main]\nentry = [\"./run\"]\n")
         .unwrap();
     script(&app, "run", "echo $$\nexec sleep 1000");
     cli.text(&["app", "deploy", app.to_str().unwrap()]);
-    cli.text(&["flow", "start", "sleeper", "--name", "s", "--where", "name=w1", "--wait"]);
+    cli.text(&["flow", "start", "sleeper", "--name", "s", "--where", "name=w1", "--on", on, "--wait"]);
     wait_for("the task's process id", || {
         let text = task_log(cli)?;
         text.trim().parse().ok().and_then(Pid::from_raw).ok_or(text)
@@ -72,7 +72,7 @@ fn a_program_that_fails_gives_way_to_the_old_one_and_tasks_run_on() {
         list if list.as_array().map(Vec::len) == Some(2) => Ok(()),
         list => Err(list.to_string()),
     });
-    let task = start_task(&cli, folder);
+    let task = start_task(&cli, folder, "all");
     let task_runs_on = || {
         let log = wait_for("the task's output", || task_log(&cli));
         assert_eq!(log.trim(), task.as_raw_nonzero().to_string(), "it was started once");
@@ -121,8 +121,11 @@ fn a_program_that_fails_gives_way_to_the_old_one_and_tasks_run_on() {
     // If it breaks later, the installed one keeps the machine within reach.
     let answers = || wait_for("an answer", || cli.try_json(&["request", "w1", "echo", "1"]));
     answers();
-    worker.kill();
+    worker.terminate();
     fs::write(broken, "").unwrap();
+    // Neither the hand-over nor the fallback may fail on a key of the newer release.
+    let config = folder.join("w1.toml");
+    fs::write(&config, fs::read_to_string(&config).unwrap() + "key_of_release_9 = true\n").unwrap();
     for _ in 0..5 {
         assert_eq!(worker.command(&["run"]).status.code(), Some(3));
     }
@@ -150,4 +153,33 @@ fn control_nodes_are_upgraded_one_by_one_before_the_workers() {
     cluster.controls.iter().chain(&cluster.workers).for_each(wait_upgraded);
     cluster.wait_voters();
     cli.text(&["kv", "put", "a", "1"]);
+}
+
+#[test]
+fn an_upgrade_keeps_the_troy_runtime_and_a_failed_one_keeps_leases() {
+    let single = Single::start();
+    let (cli, folder) = (single.cli(), single.dir.path());
+    let secret = folder.join("made/worker.secret");
+    let claim = Claim { role: "worker", credential: "worker", secret: &secret, cluster: "test" };
+    let mut worker = single.peer("w1", claim, &single.wss()).with("LONGSHORE_WORKER__RUNTIMES", "exec,troy");
+    worker.start(&[]);
+    let connected = |generation: u64| {
+        wait_for("the worker", || {
+            let node = cli.try_json(&["node", "show", "w1"])?;
+            if node["state"] == "ready" && node["generation"] == generation { Ok(node) } else { Err(node.to_string()) }
+        })
+    };
+    let before = connected(1);
+    if before["runtimes"].to_string().contains("troy") {
+        cli.text(&["node", "upgrade", BINARY, "w1"]);
+        assert_eq!(connected(3)["runtimes"], before["runtimes"]);
+    } else {
+        longshore_testkit::skip("longshore-flow, which `cargo test --workspace` builds");
+    }
+
+    let task = start_task(&cli, folder, "one");
+    let failed = cli.run(&["node", "upgrade", &program(folder, "is-silent", 9, "exec cat"), "w1"]);
+    assert!(stderr(&failed).contains("not connected after 12s"), "{}", stderr(&failed));
+    assert_eq!(wait_for("the task's output", || task_log(&cli)).trim(), task.as_raw_nonzero().to_string());
+    assert_eq!(rustix::process::test_kill_process(task), Ok(()));
 }

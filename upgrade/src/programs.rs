@@ -13,7 +13,7 @@ const PROGRAM: &str = "longshore";
 /// The last upgrade.
 const LAST: &str = "upgrade.json";
 
-/// Has a byte for each start of the upgraded program since it was last connected.
+/// Has a byte for each start of the upgraded program since it last ran steadily or stopped cleanly.
 const STARTS: &str = "starts";
 /// After so many the installed program gets a turn.
 const MAX_STARTS: u64 = 5;
@@ -69,7 +69,7 @@ impl Programs {
     }
 
     /// Counts a start of the upgraded program. Returns false when the installed one shall run this time, because the upgraded one
-    /// ends again and again before it is connected.
+    /// keeps crashing.
     pub fn may_start_newer(&self) -> bool {
         let count = || -> io::Result<u64> {
             let mut file = File::options().create(true).append(true).open(self.folder.join(STARTS))?;
@@ -82,7 +82,7 @@ impl Programs {
         }
         self.forget_starts();
         if let Some(Last { sha256, .. }) = self.last() {
-            let why = format!("it has ended {MAX_STARTS} times before it was connected");
+            let why = format!("it crashed {MAX_STARTS} times in a row");
             self.note_or_warn(sha256, UpgradeState::Returned(why));
         }
         false
@@ -92,6 +92,16 @@ impl Programs {
     pub fn forget_starts(&self) {
         let path = self.folder.join(STARTS);
         remove(&path, fs::remove_file(&path));
+    }
+
+    /// Whether the last upgrade was rolled back.
+    pub fn last_upgrade_failed(&self) -> bool {
+        self.last().is_some_and(|last| matches!(last.state, UpgradeState::Returned(_)))
+    }
+
+    /// Whether an upgrade has brought this binary.
+    pub fn contains(&self, binary: &Path) -> bool {
+        binary.starts_with(&self.folder)
     }
 
     /// The new program that is tried now.
