@@ -77,7 +77,16 @@ impl Call {
 
     /// A POST of JSON.
     pub(crate) fn post(path: impl Into<String>, json: &Value) -> Self {
-        Self::new(Method::POST, path).header("content-type", "application/json").body(bytes(json.to_string()))
+        Self::new(Method::POST, path).json(json)
+    }
+
+    /// With a JSON body. Unset options are left out, because an older server refuses fields that it does not know.
+    pub(crate) fn json(self, json: &Value) -> Self {
+        let mut json = json.clone();
+        if let Some(fields) = json.as_object_mut() {
+            fields.retain(|_, value| !value.is_null());
+        }
+        self.header("content-type", "application/json").body(bytes(json.to_string()))
     }
 
     /// With a body.

@@ -23,7 +23,6 @@ pub(crate) use snapshot::snapshot;
 
 use crate::args::Args;
 use crate::output::{self, Format};
-use crate::run::RELEASE;
 use clap::CommandFactory as _;
 use longshore_control::FEATURE_LEVEL;
 use longshore_wire::handshake::VERSION;
@@ -31,10 +30,15 @@ use serde_json::json;
 
 /// `longshore version`
 pub(crate) fn version(format: Format) -> anyhow::Result<()> {
+    let (release, build) = (env!("CARGO_PKG_VERSION"), env!("LONGSHORE_BUILD"));
     match format {
         // Nodes that are to be upgraded read this.
-        Format::Json => output::json(&json!({"release": RELEASE, "protocol": VERSION, "feature_level": FEATURE_LEVEL})),
-        _ => output::line(&format!("longshore {RELEASE} (protocol {VERSION})")),
+        Format::Json => output::json(
+            &json!({"release": release, "build": build, "protocol": VERSION, "feature_level": FEATURE_LEVEL}),
+        ),
+        _ => output::line(&format!(
+            "longshore {release} (protocol {VERSION}), build {build}, feature level {FEATURE_LEVEL}"
+        )),
     }
 }
 

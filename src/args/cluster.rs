@@ -16,6 +16,8 @@ pub(crate) enum Cluster {
         /// An odd number up to 9. Further control nodes follow without a vote, and replace a lost voter
         count: Option<u32>,
     },
+    /// Show the feature level, or keep it from rising so that an upgrade can be undone
+    Level(Level),
     /// Permanently remove this control node from the cluster and stop it
     Leave,
     /// Show or set how much the key-value store may hold
@@ -37,6 +39,17 @@ pub(crate) enum Cluster {
         #[arg(value_parser = worker_limit)]
         workers: Option<Setting<u32>>,
     },
+}
+
+/// `longshore cluster level`
+#[derive(Debug, Args)]
+pub(crate) struct Level {
+    /// Keep the level where it is. Run this before upgrading the last control node
+    #[arg(long, conflicts_with = "release")]
+    pub(crate) hold: bool,
+    /// Let the level rise. Older releases cannot run a control node afterwards
+    #[arg(long)]
+    pub(crate) release: bool,
 }
 
 /// Which events.

@@ -1,6 +1,7 @@
 //! `longshore cluster`: the control nodes, and the limits of the cluster.
 
 mod events;
+mod level;
 
 use super::{Remote, items};
 use crate::args::cluster::{Cluster, Setting};
@@ -22,6 +23,7 @@ pub(crate) async fn cluster(remote: &Remote, args: &Cluster) -> anyhow::Result<(
             return limits(remote, "worker_limit", workers.map(|Setting(workers)| json!(workers))).await;
         }
         Cluster::Voters { count } => return voters(remote, *count).await,
+        Cluster::Level(args) => return level::level(remote, args).await,
         Cluster::Leave => return leave(remote).await,
         Cluster::Status | Cluster::Members => (),
     }
@@ -107,20 +109,11 @@ fn summary(status: &Value) -> anyhow::Result<()> {
                 cell(&status["applied"])
             ),
         ),
-        ("level", level(status)),
+        ("level", level::describe(status)),
     ] {
         output::line(&format!("{name:<8} {}", output::plain(&text)))?;
     }
     Ok(())
-}
-
-/// The feature level, and which control nodes keep it low.
-fn level(status: &Value) -> String {
-    let level = cell(&status["feature_level"]);
-    match cell(&status["held_back_by"]).as_str() {
-        "-" => level,
-        nodes => format!("{level}; it rises when these control nodes run the newest release: {nodes}"),
-    }
 }
 
 fn members(remote: &Remote, list: &Value) -> anyhow::Result<()> {

@@ -71,7 +71,7 @@ pub(crate) async fn node(remote: &Remote, args: Node) -> anyhow::Result<()> {
 fn list(remote: &Remote, nodes: &Value) -> anyhow::Result<()> {
     let names = ["NAME", "SHORT ID", "ROLES", "STATE", "LAST SEEN", "OWNER", "TRANSPORT", "TASKS", "LABELS"];
     let wide = ["(SYSTEM)", "(CPUS)", "(LOAD)", "(MEMORY)", "(DISK)", "(ADDRESS)", "(RTT MS)", "(VERSION)"];
-    let inner = ["(ID)", "(GENERATION)", "(EPOCH)"];
+    let inner = ["(ID)", "(GENERATION)", "(EPOCH)", "(BUILD)"];
     let mut table = Table::new(&[&names[..], &wide[..], &inner[..]].concat(), remote.wide());
     for node in &machines::rows(nodes) {
         let text = |name: &str| cell(&node[name]);
@@ -97,6 +97,7 @@ fn list(remote: &Remote, nodes: &Value) -> anyhow::Result<()> {
             text("id"),
             text("generation"),
             text("epoch"),
+            text("build"),
         ]);
     }
     table.print()

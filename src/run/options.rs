@@ -17,24 +17,17 @@ use longshore_wire::credential::Verifier;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
-/// Release of this program.
-pub(crate) const RELEASE: &str = env!("CARGO_PKG_VERSION");
+/// The version with the build after a `+`, as in Semantic Versioning.
+pub(crate) const RELEASE: &str = concat!(env!("CARGO_PKG_VERSION"), "+", env!("LONGSHORE_BUILD"));
 
 /// Reads the configuration: the file, then the environment.
 pub(crate) fn load(args: &ConfigFile) -> anyhow::Result<Config> {
-    // A variable that is not UTF-8 cannot be a valid one of ours.
-    let environment =
-        std::env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
-    let config = longshore_config::load(&args.file, longshore_migrate::environment(environment))?;
-    if config.api.loopback.is_some() {
-        tracing::warn!(
-            "api.loopback is ignored: TCP always needs a token (`longshore token create`), the Unix socket none"
-        );
-    }
-    if config.timers.ping_deadline.is_some() {
-        tracing::warn!("timers.ping_deadline is ignored; timers.session_lost_after ends a silent session");
-    }
-    Ok(config)
+    Ok(longshore_config::load(&args.file, environment())?)
+}
+
+/// A variable that is not UTF-8 cannot be a valid one of ours.
+pub(super) fn environment() -> impl Iterator<Item = (String, String)> {
+    std::env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
 }
 
 /// How names are resolved.

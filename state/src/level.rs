@@ -20,6 +20,16 @@ pub use longshore_wire::level::CURRENT as LEVEL;
 pub(crate) use longshore_wire::level::FIRST;
 
 impl Node {
+    /// Its release without the build.
+    pub fn version(&self) -> &str {
+        self.release.split_once('+').map_or(&self.release, |(version, _)| version)
+    }
+
+    /// What its binary was built from; release 0.1.0 does not say.
+    pub fn build(&self) -> Option<&str> {
+        self.release.split_once('+').map(|(_, build)| build)
+    }
+
     /// The highest feature level that this worker is known to support.
     pub fn known_level(&self) -> u32 {
         self.level.max(FLEET)

@@ -212,7 +212,7 @@ impl Field {
             Self::Role => node.roles.iter().any(|role| pattern.matches(role.name())),
             Self::State => pattern.matches(&state.to_string()),
             Self::Wanted => node.is_worker() && pattern.matches(node.wanted.name()),
-            Self::Version => pattern.matches(&node.release),
+            Self::Version => pattern.matches(node.version()) || pattern.matches(&node.release),
         }
     }
 }

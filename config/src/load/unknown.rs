@@ -12,7 +12,8 @@ pub(super) fn remove_key(text: &str, at: usize) -> Option<String> {
 
 fn remove(table: &mut DeTable<'_>, at: usize) -> bool {
     let key = table.keys().find(|key| key.span().start == at).cloned();
-    key.and_then(|key| table.remove(&key)).is_some() || table.iter_mut().any(|(_, value)| remove_below(value.get_mut(), at))
+    key.and_then(|key| table.remove(&key)).is_some()
+        || table.iter_mut().any(|(_, value)| remove_below(value.get_mut(), at))
 }
 
 fn remove_below(value: &mut DeValue<'_>, at: usize) -> bool {

@@ -166,7 +166,8 @@ fn member(node: &Node, voters: &BTreeSet<NodeId>, learners: &BTreeSet<NodeId>) -
         "alive": node.alive,
         "address": node.addresses.first(),
         "addresses": node.addresses,
-        "version": node.release,
+        "version": node.version(),
+        "build": node.build(),
         "feature_level": node.level,
     })
 }

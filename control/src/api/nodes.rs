@@ -207,7 +207,9 @@ impl Context {
             "rtt_ms": rtt,
             "tasks": state.tasks_on(node.id).filter(|task| !task.is_done()).count(),
             "runtimes": node.runtimes,
-            "version": node.release,
+            "version": node.version(),
+            "build": node.build(),
+            "feature_level": if node.is_control() { node.level } else { node.known_level() },
             "since": node.since_ms,
         })
     }

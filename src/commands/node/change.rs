@@ -1,7 +1,7 @@
 //! `longshore node ready`, `standby` and `label`.
 
 use crate::args::node::{Label, Targets};
-use crate::client::{Call, bytes, path, query};
+use crate::client::{Call, path, query};
 use crate::commands::{Remote, items};
 use crate::error::Failed;
 use crate::output::{self, cell, plain};
@@ -11,10 +11,7 @@ use serde_json::{Map, Value, json};
 
 /// Changes nodes, and gives them as they are then.
 pub(super) async fn change(remote: &Remote, targets: &Targets, wish: &Value) -> anyhow::Result<Value> {
-    let patch = |path: String| {
-        let call = Call::new(Method::PATCH, path).header("content-type", "application/json");
-        remote.client.json(call.body(bytes(wish.to_string())))
-    };
+    let patch = |path: String| remote.client.json(Call::new(Method::PATCH, path).json(wish));
     if let Some(selector) = &targets.selector {
         return patch(format!("/v1/nodes{}", query(&[("where", Some(selector.as_str()))]))).await;
     }
