@@ -1,6 +1,7 @@
 # Everything that CI checks, without changing a file.
 verify:
     cargo fmt --all --check
+    .ci/python
     cargo clippy --workspace --all-targets --locked -- -D warnings
     RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --locked
     cargo test --workspace --locked
@@ -8,6 +9,20 @@ verify:
 # The package under real systemd, in an emulated guest. Needs root and QEMU; not part of CI.
 test-systemd *scenarios:
     python3 -B tests/systemd/run.py {{scenarios}}
+
+# Release a29bf41 beside today's binary. LONGSHORE_OLD and LONGSHORE_NEW may name prebuilt ones.
+compat *options:
+    [ -n "${LONGSHORE_NEW:-}" ] || cargo build --locked
+    old=$(tests/compat/build-old) && LONGSHORE_OLD=$old LONGSHORE_NEW=${LONGSHORE_NEW:-${CARGO_TARGET_DIR:-target}/debug/longshore} \
+        PYTHONPATH=tests/compat python3 -B -m unittest -v test_mixed {{options}}
+
+# Has a29bf41 write tests/compat/a29bf41 again. Parts: archives, troy, folders, interface.
+fixtures *parts:
+    old=$(tests/compat/build-old longshore-flow) && LONGSHORE_OLD=$old python3 -B tests/compat/record.py {{parts}}
+
+# The release build, and the README's first example with it.
+release:
+    .ci/try-it cargo run --release --locked --
 
 # Formats, and applies what clippy can mend by itself.
 fix:

@@ -1,0 +1,104 @@
+//! The log and the snapshots that release a29bf41 wrote (tests/compat/record.py), compared byte for byte.
+//!
+//! Equal bytes show both directions: this release loses nothing of them, and writes what a29bf41 reads.
+
+#![allow(clippy::unwrap_used)]
+
+use bytes::Bytes;
+use longshore_state::{LEVEL, State, decode_proposals, pack_proposals, snapshot};
+use longshore_storage::{Log, Meta, Payload};
+use longshore_wire::{decode, encode};
+use serde::de::IgnoredAny;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::process::Command;
+
+/// All variants of `Command` in a29bf41.
+const COMMANDS: &str = "init_cluster register_control register_worker set_connected set_alive set_ring set_voters
+    remove_node set_wanted set_labels forget_workers set_worker_limit set_level kv txn grant_lease keep_lease
+    revoke_lease set_quota set_write_limit set_remembered install_app remove_app drop_versions start_instance
+    set_instance upgrade end_wave restart_task stop_task assign close_workers release_workers note_problem fenced
+    report_tasks create_credential add_secret retire_secret revoke_credential bind_credential add_own_secret join
+    create_token revoke_token";
+
+struct Fixture {
+    /// The proposals of each log entry, by its index.
+    entries: Vec<(u64, Bytes)>,
+    /// Snapshots that were saved while the log was written, oldest first.
+    snapshots: Vec<Vec<u8>>,
+}
+
+fn fixture() -> Fixture {
+    let dir = tempfile::tempdir().unwrap();
+    let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/compat/a29bf41/folders.tar.gz");
+    let unpacked = Command::new("tar").args(["-xzf", archive, "c1/log", "states"]).current_dir(&dir).status();
+    assert!(unpacked.unwrap().success());
+    let log = Log::open(&dir.path().join("c1/log")).unwrap();
+    let entries = log.read(0, u64::MAX, usize::MAX).unwrap().into_iter().filter_map(|entry| match entry.payload {
+        Payload::Proposals(bytes) => Some((entry.position.index, bytes)),
+        _ => None,
+    });
+    log.close();
+    let files: BTreeSet<_> =
+        fs::read_dir(dir.path().join("states")).unwrap().map(|file| file.unwrap().path()).collect();
+    assert!(!files.is_empty());
+    Fixture { entries: entries.collect(), snapshots: files.iter().map(|file| fs::read(file).unwrap()).collect() }
+}
+
+/// Shows where the two differ. MessagePack has its field names as text.
+fn assert_same(what: &str, old: &[u8], new: &[u8]) {
+    let words = |bytes: &[u8]| -> Vec<String> {
+        let words = bytes.split(|byte| !byte.is_ascii_graphic()).filter(|word| word.len() > 1);
+        words.map(|word| word.escape_ascii().to_string()).collect()
+    };
+    if old != new {
+        let (old, new) = (words(old), words(new));
+        let only =
+            |a: &[String], b: &[String]| a.iter().filter(|word| !b.contains(word)).cloned().collect::<BTreeSet<_>>();
+        panic!("{what} differs; only in a29bf41: {:?}; only now: {:?}", only(&old, &new), only(&new, &old));
+    }
+}
+
+fn written(state: &State, meta: &[u8]) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    snapshot::write(state, meta, &mut bytes).unwrap();
+    bytes
+}
+
+#[test]
+fn every_command_is_decoded_and_encoded_to_the_same_bytes() {
+    let mut seen = BTreeSet::new();
+    for (index, old) in fixture().entries {
+        let proposals = decode_proposals(&old).unwrap();
+        for proposal in &proposals {
+            assert!(proposal.command.level() <= 2, "a held cluster would refuse {proposal:?}");
+            seen.extend(decode::<BTreeMap<String, IgnoredAny>>(&encode(&proposal.command)).unwrap().into_keys());
+        }
+        let parts: Vec<_> = proposals.iter().map(encode).collect();
+        let new = pack_proposals(parts.len().try_into().unwrap(), parts.iter().map(Vec::as_slice), old.len());
+        assert_same(&format!("log entry {index}"), &old, &new);
+    }
+    assert_eq!(seen, COMMANDS.split_whitespace().map(str::to_owned).collect());
+}
+
+#[test]
+fn every_snapshot_is_read_and_written_to_the_same_bytes() {
+    for (number, old) in fixture().snapshots.iter().enumerate() {
+        let (state, meta) = snapshot::read(&mut &old[..]).unwrap();
+        assert_same(&format!("snapshot {number}"), old, &written(&state, &meta));
+    }
+}
+
+#[test]
+fn replaying_the_log_gives_the_states_that_a29bf41_had() {
+    let Fixture { entries, snapshots } = fixture();
+    let (mut state, mut entries) = (State::default(), entries.into_iter().peekable());
+    for old in snapshots {
+        let (_, meta) = snapshot::read(&mut &old[..]).unwrap();
+        let applied = decode::<Meta>(&meta).unwrap().applied.unwrap().index;
+        while let Some((index, bytes)) = entries.next_if(|(index, _)| *index <= applied) {
+            state.apply_entry(index, &bytes, LEVEL).unwrap();
+        }
+        assert_same(&format!("the state after log entry {applied}"), &old, &written(&state, &meta));
+    }
+}

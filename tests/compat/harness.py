@@ -1,0 +1,224 @@
+"""A cluster on loopback addresses in which each node, and the CLI, can be of a different release."""
+
+import contextlib
+import http.client
+import json
+import os
+import random
+import shlex
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+from pathlib import Path
+
+HERE = Path(__file__).resolve().parent
+FIXTURES = HERE / "a29bf41"
+# Seconds. Generous: no test depends on speed.
+TIMEOUT = 120
+
+
+def binary(which):
+    """The binary that LONGSHORE_OLD or LONGSHORE_NEW names."""
+    return Path(os.environ[f"LONGSHORE_{which}"]).resolve(strict=True)
+
+
+def wait_for(what, probe):
+    """Polls until `probe` returns something true. A failed assertion counts as "not yet"."""
+    deadline = time.monotonic() + TIMEOUT
+    while True:
+        try:
+            if last := probe():
+                return last
+        except (AssertionError, OSError) as error:
+            last = error
+        assert time.monotonic() < deadline, f"waited {TIMEOUT} s for {what}: {last}"
+        time.sleep(0.2)
+
+
+def call(path, request, body=None):
+    """Sends `METHOD /path` to a Unix socket. The caller closes the response."""
+    connection = http.client.HTTPConnection("localhost")
+    with socket.socket(socket.AF_UNIX) as connection.sock:
+        connection.sock.settimeout(TIMEOUT)
+        connection.sock.connect(str(path))
+        connection.request(*request.split(), json.dumps(body) if isinstance(body, dict) else body)
+        return connection.getresponse()
+
+
+class Node:
+    def __init__(self, cluster, name, program):
+        self.cluster, self.name, self.program = cluster, name, program
+        self.data = cluster.dir / name
+        self.socket = self.data / "api.sock"
+        self.log = cluster.dir / f"{name}.log"
+        self.process = None
+
+    def start(self, *flags):
+        with self.log.open("a") as log:
+            self.process = subprocess.Popen(
+                [self.program, "run", "-c", self.cluster.dir / f"{self.name}.toml", *flags],
+                env=self.cluster.env,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+            )
+
+    def stop(self, how=signal.SIGTERM):
+        self.process.send_signal(how)
+        self.process.wait(TIMEOUT)
+
+    def restart(self, program=None, how=signal.SIGTERM):
+        """With `program`, this is an upgrade or a downgrade by package."""
+        self.stop(how)
+        self.program = program or self.program
+        self.start()
+        self.wait_up()
+
+    def wait_up(self):
+        if self.name.startswith("c"):
+            wait_for(f"{self.name} to serve reads", lambda: self.cluster.text("node list", at=self.name))
+        else:
+            wait_for(f"{self.name} to answer", lambda: self.cluster.text(f"request {self.name} echo 1"))
+        wait_for(f"{self.name} to be ready", lambda: self.cluster.json(f"node show {self.name}")["state"] == "ready")
+
+
+class Cluster:
+    """Control nodes are c1, c2, …, workers w1, w2, …. Leaving the `with` block ends all nodes and tasks."""
+
+    def __init__(self, cli, folder=None):
+        self.cli = cli
+        self.dir = Path(folder or tempfile.mkdtemp()).resolve()
+        self.dir.chmod(0o711)
+        self.env = {"PATH": os.environ["PATH"], "HOME": str(self.dir)}
+        # Above the subnets of tests/e2e.
+        self.subnet = f"127.{random.randrange(230, 255)}.{random.randrange(256)}"
+        self.nodes = {}
+        shutil.copytree(HERE / "apps", self.dir / "apps")
+        (self.dir / "inbox").mkdir()
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, failure, *_):
+        self.kill_all()
+        if failure:
+            for node in self.nodes.values():
+                print(f"--- {node.name}:", *node.log.read_text().splitlines()[-15:], sep="\n", file=sys.stderr)
+        # Unpacked archives are read-only.
+        subprocess.run(["chmod", "-R", "u+rwX", self.dir], check=False)
+        shutil.rmtree(self.dir, ignore_errors=True)
+
+    def guards(self):
+        found = []
+        for line in Path("/proc").glob("[0-9]*"):
+            with contextlib.suppress(OSError):
+                if (line / "cmdline").read_bytes().startswith(f"longshore\0guard\0{self.dir}/".encode()):
+                    found.append(int(line.name))
+        return found
+
+    def kill_all(self):
+        for node in self.nodes.values():
+            node.stop(signal.SIGKILL)
+        for guard in self.guards():
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(guard, signal.SIGKILL)
+
+    def uri(self, number=1):
+        return f"longshore://{self.subnet}.{number}:8139;transport=tls"
+
+    def add(self, name, program, *flags, settings=None):
+        """Configures a node, starts it, and waits until it is ready."""
+        role = "control" if name.startswith("c") else "worker"
+        keys = {
+            "node.name": name,
+            "node.roles": [role],
+            "node.data_dir": name,
+            "cluster.name": "compat",
+            "cluster.discovery": [self.uri(number) for number in (1, 2, 3)],
+            "auth.secret_file": f"init/{role}.secret",
+        }
+        if role == "control":
+            keys |= {"auth.verifiers_file": "init/verifiers.json", "api.listen": f"{self.subnet}.{name[1:]}:8138"}
+            # No elections just because the machine is busy.
+            keys |= {"timers.election_min": "1s", "timers.election_max": "2s"}
+        else:
+            keys |= {"node.labels": f"edge;site={name}", "worker.runtimes": ["exec", "troy"]}
+            keys |= {"worker.exec": "any", "worker.files": [str(self.dir / "inbox")]}
+        text = "".join(f"{key} = {json.dumps(value)}\n" for key, value in (keys | (settings or {})).items())
+        if role == "control":
+            text += f'[[listen]]\nuri = "{self.uri(name[1:])}"\n'
+        (self.dir / f"{name}.toml").write_text(text)
+        node = self.nodes[name] = Node(self, name, program)
+        node.start(*flags)
+        node.wait_up()
+        return node
+
+    def start(self, controls, workers=(), settings=None):
+        """Creates the cluster, with a node for each binary. `settings` go to the control nodes."""
+        self.text("init init --cluster compat --iterations 4096", cli=controls[0])
+        for number, program in enumerate(controls, 1):
+            self.add(f"c{number}", program, *["--bootstrap=force"] if number == 1 else [], settings=settings)
+        self.wait_voters(len(controls))
+        for number, program in enumerate(workers, 1):
+            self.add(f"w{number}", program)
+
+    def wait_voters(self, count):
+        def settled():
+            status = self.json("cluster status")
+            voters = [each for each in status["members"] if each["role"] == "voter" and each["alive"]]
+            assert len(voters) == count and status["leader"] and not status["voters_changing"], status
+            return status
+
+        return wait_for(f"{count} live voters", settled)
+
+    def run(self, line, at="c1", cli=None):
+        return subprocess.run(
+            [cli or self.cli, f"--timeout={TIMEOUT}s", *shlex.split(line)],
+            env=self.env | {"LONGSHORE_API": f"unix://{self.dir}/{at}/api.sock"},
+            cwd=self.dir,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            encoding="utf-8",
+            timeout=10 * TIMEOUT,
+            check=False,
+        )
+
+    def text(self, line, **options):
+        done = self.run(line, **options)
+        assert done.returncode == 0, f"longshore {line}: exit code {done.returncode}: {done.stdout}{done.stderr}"
+        return done.stdout
+
+    def json(self, line, **options):
+        return json.loads(self.text(f"{line} -o json", **options))
+
+    def api(self, request, body=None, at="c1"):
+        with call(self.nodes[at].socket, request, body) as response:
+            answer = response.read()
+        assert response.status < 300, f"{request}: {response.status} {answer}"
+        return json.loads(answer)
+
+    def deploy(self, release, name="ledger"):
+        (self.dir / "apps/ledger/release").write_text(f"{release}\n")
+        self.text(f"app deploy apps/ledger --name {name}")
+
+    def report(self, instance, node="w1", app="ledger", after=None):
+        """What a task of apps/ledger has published. With `after`, waits for a later run than that one."""
+
+        def published():
+            value = self.json(f"kv get apps/{app}/{instance}/{node}")["value"]
+            report = dict(line.split("=", 1) for line in value.splitlines())
+            return report != after and report
+
+        return wait_for(f"the report of {instance} on {node}", published)
+
+    def wait_tasks(self, instance, *states):
+        def reached():
+            tasks = self.json(f"task list --instance {instance}")
+            assert sorted(task["state"] for task in tasks) == sorted(states), tasks
+            return True
+
+        wait_for(f"the tasks of {instance} to be {states}", reached)

@@ -1,0 +1,63 @@
+//! The built program with what release a29bf41 wrote and printed.
+//!
+//! The tests are in test_fixtures.py, since they share their steps with the recipe of the fixtures and `just compat`.
+
+use longshore_testkit::skip;
+use std::path::Path;
+use std::process::Command;
+
+const BINARY: &str = env!("CARGO_BIN_EXE_longshore");
+
+fn run(test: &str) {
+    let output = Command::new("python3")
+        .args(["-B", "-m", "unittest", &format!("test_fixtures.Fixtures.test_{test}")])
+        .current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/compat"))
+        .env("LONGSHORE_NEW", BINARY)
+        .env_remove("PYTHONOPTIMIZE")
+        .output()
+        .expect("python3 is installed");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+}
+
+#[test]
+fn old_control_and_worker_folders_open_with_all_their_data() {
+    run("folders");
+}
+
+#[test]
+fn an_old_snapshot_restores() {
+    run("snapshots");
+}
+
+#[test]
+fn old_configuration_files_keep_their_meaning() {
+    run("configuration");
+}
+
+#[test]
+fn old_archives_deploy_and_their_folders_pack_to_the_same_bytes() {
+    run("archives");
+}
+
+#[test]
+fn no_command_flag_or_default_is_gone() {
+    run("usage");
+}
+
+#[test]
+fn no_route_json_field_or_exit_code_is_gone() {
+    run("shapes");
+}
+
+#[test]
+fn the_comparison_allows_only_additions() {
+    run("comparison");
+}
+
+#[test]
+fn an_old_troy_archive_runs() {
+    if !Path::new(BINARY).with_file_name("longshore-flow").exists() {
+        return skip("longshore-flow is not built; run `cargo test --workspace`");
+    }
+    run("troy");
+}

@@ -1,0 +1,176 @@
+"""Has the binary in LONGSHORE_OLD write the fixtures. `just fixtures [PART…]` runs this."""
+
+import json
+import os
+import re
+import shutil
+import signal
+import sys
+import tarfile
+from pathlib import Path
+
+from harness import FIXTURES, HERE, Cluster, binary, wait_for
+from tour import TXN, Tour, usage
+
+OLD = binary("OLD")
+# Task records hold absolute paths and the PATH, so both are the same on every machine.
+FOLDER = Path("/tmp/longshore-fixtures")
+os.environ["PATH"] = "/usr/bin:/bin"
+READS = [
+    *("kv list stored/", "kv lease list", "token list", "credential list", "cluster quota"),
+    *("app list", "app show ledger", "app show boxed", "flow list", "node list"),
+]
+
+
+def save(name, value):
+    text = json.dumps(value, indent=1, ensure_ascii=False, default=lambda words: " ".join(sorted(words)))
+    (FIXTURES / name).write_text(text + "\n", encoding="utf-8")
+
+
+def pack(cluster, *apps):
+    for app in apps:
+        cluster.text(f"app pack apps/{app} -o {app}.tar")
+        save(f"{app}.json", cluster.json(f"app inspect {app}.tar"))
+        shutil.copyfile(cluster.dir / f"{app}.tar", FIXTURES / f"{app}.tar")
+
+
+def archives(cluster):
+    pack(cluster, "ledger", "boxed")
+
+
+def troy(cluster):
+    pack(cluster, "ticker")
+
+
+def interface(cluster):
+    save("usage.json", usage(cluster))
+    cluster.start([OLD], [OLD])
+    seen = Tour(cluster).run()
+    # Progress lines appear only if a transfer is slow.
+    save("shapes.json", {step: words - {".received:number"} for step, words in seen.items()})
+
+
+def wait_logged(cluster, *commands):
+    for command in commands:
+        wait_for(
+            f"{command} in the log",
+            lambda name=command: any(name.encode() in file.read_bytes() for file in cluster.dir.glob("c1/log/*.seg")),
+        )
+
+
+def do(cluster, *lines):
+    """Runs commands, and saves the state after them for the replay test."""
+    for line in lines:
+        cluster.text(line)
+    (cluster.dir / "states").mkdir(exist_ok=True)
+    cluster.text(f"snapshot save states/{len(os.listdir(cluster.dir / 'states')):02}.snap")
+
+
+def write_keys(cluster):
+    cluster.api("PUT /v1/cluster/limits", {"quota": 2**28, "write_limit": 9000, "worker_limit": 99, "outcomes": 200000})
+    cluster.api("PUT /v1/kv/stored/bytes", b"\xff\x00\n")
+    kept, revoked = (cluster.json("kv lease grant 24h")["lease"] for _ in range(2))
+    do(cluster, "kv put t/a 1", "kv put stored/größe ''", "kv put stored/text old", "kv put t/short 1 --lease 1s")
+    cluster.api("POST /v1/kv/txn", TXN)
+    cluster.api("POST /v1/kv/txn", {"if": [{"key": "t/a", "revision": 999}], "else": [{"get": "t/a"}]})
+    do(cluster, f"kv put stored/leased 1 --lease {kept}", f"kv lease keep {kept}", f"kv lease revoke {revoked}")
+    assert cluster.run("kv cas stored/text refused --revision 999").returncode != 0
+    do(cluster, "kv cas stored/text new --expect old", "kv delete t/a")
+
+
+def grant_access(cluster):
+    (cluster.dir / "init/ci.token").write_text(cluster.text("token create ci --scope operate --expires 99y"))
+    do(cluster, "token create boss --scope admin", "token create gone --scope read", "token revoke gone")
+    token = cluster.json("token create site --scope join --uses 5 --expires 99y")["token"]
+    do(cluster, f"join {cluster.uri()} --token {token} --name w9 --labels a=b --exec any --forward 22 --dir joined")
+    secret = cluster.dir / "init/bound.secret"
+    secret.write_text(cluster.text("credential create worker --name bound --node w3 --iterations 4096"))
+    secret.chmod(0o600)
+    bound = {"auth.secret_file": "init/bound.secret", "auth.credential": "bound", "node.ephemeral": True}
+    cluster.add("w3", OLD, settings=bound).stop()
+    do(cluster, "credential create client --name tool --iterations 4096", "credential revoke tool")
+    # From here on w1 gets in only with the secret in its data folder.
+    do(cluster, "credential rotate client", "credential rotate worker")
+    wait_for("the rotation", lambda: cluster.run("credential rotate worker --finish").returncode == 0)
+
+
+def run_flows(cluster):
+    do(cluster, f"app deploy '{FIXTURES}/ledger.tar'", f"app deploy '{FIXTURES}/boxed.tar'")
+    do(cluster, "flow start boxed --name unplaced --on 2 --paused --where '!(ram<16) && site!=live-*'")
+    do(cluster, "node label w1 rack=7 gpu spare", "node label w1 spare-", "node standby w1")
+    do(cluster, "flow start ledger --name moved --on one --wait", "node ready w1")
+    do(cluster, "flow start ledger --name parts --on partitions:4 --wait")
+    do(cluster, "flow start ledger --name web --where rack=7 --arg count=4 --arg text=4.20 --wait")
+    do(cluster, "flow start ledger --name waits --on one --when-lost wait --where name=w1 --wait")
+    do(cluster, "flow start ledger --name stopped --where name=w1 --wait", "flow stop stopped --wait")
+    cluster.deploy(2)
+    do(cluster, "flow upgrade web --batch 50% --max-failures 1 --deadline 5m", "flow rollback web --batch 1")
+    do(cluster, "flow upgrade web --to 2", "flow pause web --wait")
+    task = cluster.report("web")["LONGSHORE_TASK"]
+    do(cluster, "flow resume web --wait", f"task stop {task}")
+    do(cluster, f"task restart {task}", "request w1 ledger stored", "node drain w1 --deadline 20s")
+    do(cluster, "node ready w1", "flow start ledger/once --name done --where name=w1")
+    do(cluster, "flow start ledger/fails --name failed --where name=w1 --arg room=7")
+
+
+def lose_nodes(cluster):
+    cluster.add("c2", OLD).stop(signal.SIGKILL)
+    wait_for("the removal of c2", lambda: cluster.run("node remove c2").returncode == 0)
+    # w2 can store no more archives, so its next task has a problem.
+    cache = cluster.nodes["w2"].data / "cache"
+    cache.rename(cache.with_name("aside"))
+    cache.touch()
+    cluster.deploy(0, "removed")
+    do(cluster, "flow start removed --name stuck --where name=w2")
+    for release in range(1, 13):
+        cluster.deploy(release, "removed")
+    wait_logged(cluster, "note_problem")
+    do(cluster)
+    do(cluster, "flow stop stuck --wait")
+    cluster.nodes["w2"].stop(signal.SIGKILL)
+    wait_logged(cluster, "close_workers")
+    do(cluster)
+    wait_logged(cluster, "release_workers", "drop_versions", "forget_workers")
+    do(cluster, "app remove removed", "node remove w2")
+
+
+def folders(cluster):
+    cluster.start([OLD], [OLD, OLD], {"control.voters": 1, "timers.ephemeral_grace": "2s"})
+    for part in (write_keys, grant_access, run_flows, lose_nodes):
+        part(cluster)
+    for instance in ("moved", "parts", "web", "waits"):
+        cluster.wait_tasks(instance, "running")
+    cluster.wait_tasks("done", "complete")
+    cluster.wait_tasks("failed", "failed")
+    do(cluster, "snapshot save saved.snap", "snapshot restore saved.snap --data restored")
+    shutil.copyfile(cluster.dir / "saved.snap", FIXTURES / "saved.snap")
+    shutil.copytree(HERE / "config", cluster.dir / "config")
+    configs = ["init/control.toml", "init/worker.toml", "joined/worker.toml", "config/every-key.toml"]
+    answers = {
+        "reads": {line: cluster.json(line) for line in READS},
+        "configs": {file: cluster.json(f"config show -c {file}") for file in configs},
+        "snapshot": cluster.json("snapshot verify saved.snap"),
+    }
+    save("answers.json", answers)
+    # As a power cut would: the task records still say "running".
+    cluster.kill_all()
+    # The only edit: the cgroup in which this script runs is cut out of the tasks' cgroup paths.
+    for plan in cluster.dir.glob("w1/tasks/*/run.json"):
+        plan.write_bytes(re.sub(rb'(/sys/fs/cgroup/[^/"]+)/[^"]+(/longshore-)', rb"\1\2", plan.read_bytes()))
+
+    def anonymous(entry):
+        entry.uid, entry.gid, entry.uname, entry.gname = 0, 0, "", ""
+        return entry
+
+    with tarfile.open(FIXTURES / "folders.tar.gz", "w:gz", format=tarfile.GNU_FORMAT) as archive:
+        for name in ("c1", "w1", "restored", "states", "init", "joined", "config"):
+            archive.add(cluster.dir / name, name, filter=anonymous)
+
+
+if __name__ == "__main__":
+    parts = {part.__name__: part for part in (archives, troy, folders, interface)}
+    FIXTURES.mkdir(exist_ok=True)
+    for part in [parts[name] for name in sys.argv[1:] or parts]:
+        FOLDER.mkdir()
+        with Cluster(OLD, FOLDER) as cluster:
+            part(cluster)

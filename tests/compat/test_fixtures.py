@@ -1,0 +1,136 @@
+"""The binary in LONGSHORE_NEW with what a29bf41 wrote and printed. main.rs runs these tests."""
+
+import http.client
+import json
+import subprocess
+import unittest
+
+from harness import FIXTURES, Cluster, binary, wait_for
+from shapes import changed, missing, shape
+from tour import Tour, load, usage
+
+NEW = binary("NEW")
+# What a restart changes, or what is not stored.
+VOLATILE = {
+    "node list": set("state reason since last_seen generation version address addresses transport rtt_ms".split()),
+    "flow list": {"state", "node_state", "since", "reason", "message", "ready", "away"},
+    "credential list": {"sessions", "last_used", "nodes"},
+}
+
+
+def unpack(cluster):
+    """Unpacks the folders, and returns what a29bf41 said about them."""
+    subprocess.run(["tar", "-xzf", FIXTURES / "folders.tar.gz", "-C", cluster.dir], check=True)
+    answers = (FIXTURES / "answers.json").read_text(encoding="utf-8")
+    return json.loads(answers.replace("/tmp/longshore-fixtures", str(cluster.dir)))
+
+
+def assert_same(what, old, new, ignore=()):
+    differences = changed(old, new, ignore)
+    assert not differences, f"{what}: " + "\n".join(differences)
+
+
+class Fixtures(unittest.TestCase):
+    def test_folders(self):
+        with Cluster(NEW) as cluster:
+            answers = unpack(cluster)
+            cluster.add("c1", NEW)
+            for line, old in answers["reads"].items():
+                assert_same(line, old, cluster.json(line), VOLATILE.get(line, ()))
+            token = (cluster.dir / "init/ci.token").read_text().strip()
+            api = http.client.HTTPConnection(f"{cluster.subnet}.1", 8138)
+            api.request("GET", "/v1/kv/stored/bytes", headers={"Authorization": f"Bearer {token}"})
+            self.assertEqual(api.getresponse().read(), b"\xff\x00\n")
+            api.close()
+
+            services = {name: cluster.report(name) for name in ("web", "moved", "parts", "waits", "stopped")}
+            ended = {name: cluster.report(name) for name in ("done", "failed")}
+            records = [cluster.dir / "w1/cluster.json", *cluster.dir.glob("w1/tasks/*/task.json")]
+            records = {file: shape(json.loads(file.read_bytes())) for file in records}
+            worker = cluster.add("w1", NEW)
+            cluster.text("flow start ledger --name stopped --where name=w1")
+            for name, before in services.items():
+                now = cluster.report(name, after=before)
+                for kept in ("FIRST_RUN", "LONGSHORE_ARGS", "LONGSHORE_TASK"):
+                    self.assertEqual(now[kept], before[kept], f"{kept} of {name}")
+                self.assertIn(before["LONGSHORE_RUN_ID"], cluster.text(f"task logs {name}"))
+            self.assertEqual(cluster.text("request w1 ledger other").strip(), "stored")
+            cluster.wait_tasks("done", "complete")
+            cluster.wait_tasks("failed", "failed")
+            self.assertEqual({name: cluster.report(name) for name in ended}, ended, "an ended task ran again")
+            self.assertNotRegex(worker.log.read_text(), "ERROR|damaged")
+            for file, old in records.items():
+                rewritten = shape(json.loads(file.read_bytes()))
+                self.assertEqual(missing(old, rewritten, settled=False), [], f"a29bf41 needs these in {file}")
+
+            credential = answers["configs"]["joined/worker.toml"]["auth"]["credential"]
+            cluster.add("w9", NEW, settings={"auth.credential": credential, "auth.secret_file": "joined/worker.secret"})
+
+    def test_snapshots(self):
+        for restored_by in ("old", "new"):
+            with self.subTest(restored_by), Cluster(NEW) as cluster:
+                answers = unpack(cluster)
+                (cluster.dir / "saved.snap").symlink_to(FIXTURES / "saved.snap")
+                assert_same("snapshot verify", answers["snapshot"], cluster.json("snapshot verify saved.snap"))
+                (cluster.dir / "c1").rename(cluster.dir / "lost")
+                if restored_by == "old":
+                    (cluster.dir / "restored").rename(cluster.dir / "c1")
+                else:
+                    cluster.text("snapshot restore saved.snap --data c1")
+                cluster.add("c1", NEW)
+                for line, old in answers["reads"].items():
+                    # A restore makes a new control node, and moves the store's revision and the fencing numbers ahead.
+                    if line.startswith("kv list"):
+                        assert_same(line, old["entries"], cluster.json(line)["entries"])
+                    elif line == "flow list":
+                        assert_same(line, old, cluster.json(line), {"tasks", "reason", "pending", "upgrade"})
+                    elif line != "node list":
+                        assert_same(line, old, cluster.json(line), VOLATILE.get(line, ()))
+
+    def test_configuration(self):
+        with Cluster(NEW) as cluster:
+            for file, old in unpack(cluster)["configs"].items():
+                cluster.text(f"config check -c {file}")
+                assert_same(file, old, cluster.json(f"config show -c {file}"))
+
+    def deploy(self, cluster, app):
+        (cluster.dir / f"{app}.tar").symlink_to(FIXTURES / f"{app}.tar")
+        old = json.loads((FIXTURES / f"{app}.json").read_text(encoding="utf-8"))
+        assert_same(app, old, cluster.json(f"app inspect {app}.tar"))
+        self.assertEqual(cluster.json(f"app deploy {app}.tar")["sha256"], old["sha256"])
+        return old
+
+    def test_archives(self):
+        with Cluster(NEW) as cluster:
+            cluster.start([NEW], [NEW])
+            for app in ("ledger", "boxed"):
+                old = self.deploy(cluster, app)
+                packed = cluster.json(f"app deploy apps/{app}")
+                self.assertEqual(packed["sha256"], old["sha256"], "the same folder gives the same archive")
+            cluster.text("flow start ledger --wait")
+
+    def test_troy(self):
+        with Cluster(NEW) as cluster:
+            cluster.start([NEW], [NEW])
+            self.deploy(cluster, "ticker")
+            cluster.text("flow start ticker --name ticker --arg word=tock --wait")
+            wait_for("an event", lambda: "TOCK" in cluster.text("task logs ticker"))
+
+    def test_usage(self):
+        with Cluster(NEW) as cluster:
+            now = usage(cluster)
+        lost = {command: flags - now.get(command, set()) for command, flags in load("usage.json").items()}
+        self.assertEqual({command: flags for command, flags in lost.items() if flags}, {})
+
+    def test_shapes(self):
+        with Cluster(NEW) as cluster:
+            cluster.start([NEW], [NEW])
+            Tour(cluster, load("shapes.json")).run()
+
+    def test_comparison(self):
+        old = shape({"a": [{"b": 1}], "c": None})
+        self.assertEqual(missing(old, shape({"a": [{"b": 2, "new": 1}], "c": "set"})), [])
+        self.assertEqual(missing(old, shape({"a": [{"b": "1"}]}), settled=False), [".a[].b:number", ".c:null"])
+        self.assertEqual(missing(old, shape({"a": [], "c": None}), settled=False), [])
+        self.assertEqual(missing(old, shape({"a": [], "c": None})), [".a[].b:number", ".a[]:object"])
+        self.assertEqual(changed({"a": [1], "b": 2}, {"a": [3], "b": 2, "new": 1}), [".a.0: 1 is now 3"])

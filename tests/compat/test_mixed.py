@@ -1,0 +1,249 @@
+"""The binaries in LONGSHORE_OLD and LONGSHORE_NEW in one cluster. `just compat` runs these tests."""
+
+import contextlib
+import filecmp
+import http.client
+import itertools
+import signal
+import threading
+import unittest
+from pathlib import Path
+
+from harness import TIMEOUT, Cluster, binary, wait_for
+from tour import Tour, load
+
+OLD, NEW = binary("OLD"), binary("NEW")
+OLD_LEVEL = 2
+PLACEMENTS = {"web": "all", "solo": "one", "parts": "partitions:4"}
+
+
+class Writer:
+    """Writes keys through all control nodes in turn. At the end, each node must have every acknowledged one."""
+
+    def __init__(self, cluster):
+        self.cluster, self.acknowledged, self.done = cluster, {}, threading.Event()
+        self.controls = [name for name in cluster.nodes if name.startswith("c")]
+        self.thread = threading.Thread(target=self.write)
+
+    def __enter__(self):
+        self.thread.start()
+        return self
+
+    def write(self):
+        for number, node in enumerate(itertools.cycle(self.controls)):
+            if self.done.wait(0.05):
+                return
+            with contextlib.suppress(AssertionError, OSError, http.client.HTTPException):
+                reply = self.cluster.api(f"PUT /v1/kv/load/{number}", node, at=node)
+                self.acknowledged[f"load/{number}"] = (node, reply["revision"])
+
+    def wait_progress(self):
+        start = len(self.acknowledged)
+        wait_for(
+            "writes through every control node",
+            lambda: {node for node, _ in list(self.acknowledged.values())[start:]} == set(self.controls),
+        )
+
+    def __exit__(self, failure, *_):
+        self.done.set()
+        self.thread.join()
+        for node in () if failure else self.controls:
+            wait_for(f"every acknowledged key on {node}", lambda node=node: self.has_all(node))
+
+    def has_all(self, node):
+        entries, more = [], True
+        while more:
+            after = entries[-1]["key"] if entries else "load/"
+            page = self.cluster.json(f"kv list load/ --local --after {after}", at=node)
+            entries, more = entries + page["entries"], page["more"]
+        lost = self.acknowledged.items() - {(each["key"], (each["value"], each["revision"])) for each in entries}
+        assert self.acknowledged and not lost, lost
+        return True
+
+
+def runs(pid, program):
+    # `cmp` caches by path, and a process keeps its id when it becomes another program.
+    filecmp.clear_cache()
+    return filecmp.cmp(f"/proc/{pid}/exe", program, shallow=False)
+
+
+def wait_all_run(cluster, program):
+    for node in cluster.nodes.values():
+        wait_for(f"{node.name} to run {program}", lambda node=node: runs(node.process.pid, program))
+        node.wait_up()
+
+
+def level(cluster, at="c1"):
+    return cluster.json("cluster level", cli=NEW, at=at)["level"]
+
+
+def wait_new_level(cluster):
+    newest = cluster.json("version", cli=NEW)["feature_level"]
+    wait_for(f"feature level {newest}", lambda: level(cluster) == newest)
+
+
+def elect(cluster, program):
+    """Kills and restarts leaders until one runs this binary."""
+    for _ in range(30):
+        status = cluster.wait_voters(3)
+        leader = next(cluster.nodes[each["name"]] for each in status["members"] if each["id"] == status["leader"])
+        if leader.program == program:
+            return
+        leader.stop(signal.SIGKILL)
+        other = "c2" if leader.name == "c1" else "c1"
+        wait_for("another leader", lambda other=other: cluster.text("kv put elected yes", at=other))
+        leader.restart()
+    raise AssertionError(f"no node with {program} was elected")
+
+
+def start_tasks(cluster, prefix=""):
+    cluster.deploy(f"for {prefix}")
+    for name, on in PLACEMENTS.items():
+        cluster.text(f"flow start ledger --name {prefix}{name} --on {on} --where name=w1 --wait")
+    return {prefix + name: cluster.report(prefix + name) for name in PLACEMENTS}
+
+
+def assert_undisturbed(cluster, tasks):
+    for name, before in tasks.items():
+        cluster.wait_tasks(name, "running")
+        assert cluster.report(name) == before and Path("/proc", before["PID"]).exists(), f"{name} was restarted"
+
+
+def assert_controllable(cluster, tasks):
+    """The worker can pause, read and replace these tasks, and their next runs find their data."""
+    for name, before in tasks.items():
+        process = Path("/proc", before["PID"])
+        cluster.text(f"flow pause {name} --wait")
+        wait_for(f"{name} to be paused", lambda process=process: ") T " in (process / "stat").read_text())
+        cluster.text(f"flow resume {name} --wait")
+        assert before["LONGSHORE_RUN_ID"] in cluster.text(f"task logs {name}")
+        cluster.text(f"task restart {before['LONGSHORE_TASK']}")
+        assert cluster.report(name, after=before)["FIRST_RUN"] == before["FIRST_RUN"], f"{name} lost its data"
+        assert not process.exists(), f"{name} runs twice"
+
+
+class Interfaces(unittest.TestCase):
+    def tour(self, cli, control, worker):
+        with Cluster(cli) as cluster:
+            cluster.start([control], [worker])
+            Tour(cluster, load("shapes.json")).run()
+
+    def test_old_worker_with_new_control_node(self):
+        self.tour(NEW, NEW, OLD)
+
+    def test_new_worker_with_old_control_node(self):
+        self.tour(OLD, OLD, NEW)
+
+    def test_old_cli_with_new_nodes(self):
+        self.tour(OLD, NEW, NEW)
+
+    def test_new_cli_with_old_nodes(self):
+        self.tour(NEW, OLD, OLD)
+
+    def test_rotation_with_workers_of_both_releases(self):
+        for control in (OLD, NEW):
+            with self.subTest(control), Cluster(control) as cluster:
+                cluster.start([control], [OLD, NEW])
+                cluster.text("credential rotate worker")
+                wait_for("the rotation", lambda: cluster.run("credential rotate worker --finish").returncode == 0)
+                # Each gets in with the secret that the other release has stored.
+                cluster.nodes["w1"].restart(NEW)
+                cluster.nodes["w2"].restart(OLD)
+
+
+class Upgrades(unittest.TestCase):
+    def test_mixed_control_nodes_under_writes(self):
+        with Cluster(NEW) as cluster:
+            cluster.start([OLD, OLD, NEW], [OLD, NEW])
+            tasks = start_tasks(cluster)
+            with Writer(cluster) as writer:
+                for name, leader in itertools.product(("c3", "c2"), (NEW, OLD)):
+                    cluster.nodes[name].restart(NEW)
+                    elect(cluster, leader)
+                    writer.wait_progress()
+                    self.assertEqual(level(cluster, at="c3"), OLD_LEVEL)
+                    self.use_every_control_node(cluster, f"{name}-{'new' if leader == NEW else 'old'}")
+                cluster.nodes["c1"].restart(NEW)
+                wait_new_level(cluster)
+                writer.wait_progress()
+            assert_undisturbed(cluster, tasks)
+
+    def use_every_control_node(self, cluster, instance):
+        for worker in ("w1", "w2"):
+            cluster.nodes[worker].wait_up()
+        cluster.deploy(instance)
+        cluster.text(f"flow start ledger --name {instance} --wait", at="c3")
+        for node in ("c1", "c2", "c3"):
+            self.assertEqual(cluster.text("exec --all -- echo reached", at=node).count("reached"), 2)
+            cluster.text(f"file send {node}.toml --all --to {cluster.dir}/inbox/{instance}-{node} --batch 1", at=node)
+        cluster.text(f"flow stop {instance} --wait", at="c2")
+
+    def upgrade(self, cli, controls):
+        with Cluster(cli) as cluster:
+            cluster.start([OLD] * controls, [OLD])
+            tasks, guards = start_tasks(cluster), cluster.guards()
+            with Writer(cluster) as writer:
+                cluster.text(f"node upgrade '{NEW}'")
+                wait_all_run(cluster, NEW)
+                wait_new_level(cluster)
+                writer.wait_progress()
+            # The installed old binary hands over at every start.
+            for name in ("c1", "w1"):
+                cluster.nodes[name].restart(how=signal.SIGKILL)
+            wait_all_run(cluster, NEW)
+            assert_undisturbed(cluster, tasks)
+            self.assertEqual([runs(guard, OLD) for guard in guards], [True] * len(tasks))
+            assert_controllable(cluster, tasks)
+
+    def test_node_upgrade_with_the_new_cli(self):
+        self.upgrade(NEW, controls=3)
+
+    def test_node_upgrade_with_the_old_cli(self):
+        self.upgrade(OLD, controls=1)
+
+    def there_and_back(self, cluster, change):
+        tasks = start_tasks(cluster)
+        cluster.text("cluster level --hold")
+        with Writer(cluster) as writer:
+            change(NEW)
+            wait_all_run(cluster, NEW)
+            assert_undisturbed(cluster, tasks)
+            # The new release writes all it can. The tour drains w1, so these tasks get new guards.
+            Tour(cluster, load("shapes.json")).run()
+            del cluster.nodes["w6"], cluster.nodes["w7"]
+            for name, before in tasks.items():
+                tasks[name] = cluster.report(name, after=before)
+                self.assertEqual(tasks[name]["FIRST_RUN"], before["FIRST_RUN"])
+            tasks |= start_tasks(cluster, "new-")
+            self.assertEqual(level(cluster), OLD_LEVEL)
+            cluster.text("snapshot save held.snap")
+            cluster.text("snapshot verify held.snap", cli=OLD)
+            change(OLD)
+            wait_all_run(cluster, OLD)
+            writer.wait_progress()
+        assert_undisturbed(cluster, tasks)
+        assert_controllable(cluster, tasks)
+
+    def test_way_back_with_node_upgrade(self):
+        with Cluster(NEW) as cluster:
+            cluster.start([OLD], [OLD])
+            self.there_and_back(cluster, lambda program: cluster.text(f"node upgrade '{program}'"))
+
+    def test_way_back_by_package_until_the_hold_is_released(self):
+        def install(program):
+            for node in cluster.nodes.values():
+                node.restart(program)
+
+        with Cluster(NEW) as cluster:
+            cluster.start([OLD] * 3, [OLD])
+            self.there_and_back(cluster, install)
+            install(NEW)
+            cluster.text("cluster level --release")
+            wait_new_level(cluster)
+            control = cluster.nodes["c1"]
+            control.stop()
+            control.program = OLD
+            control.start()
+            self.assertNotEqual(control.process.wait(TIMEOUT), 0, "the old binary refuses the new level")
+            control.restart(NEW)
+            cluster.wait_voters(3)

@@ -1,0 +1,206 @@
+"""Uses the commands and routes of a29bf41 as a script would, and records or compares the shape of each answer."""
+
+import contextlib
+import json
+import re
+
+from harness import FIXTURES, call, wait_for
+from shapes import missing, shape
+
+TXN = {
+    "if": [{"key": "t/a", "exists": True}, {"key": "t/none", "absent": True}],
+    "then": [{"put": "t/b", "value": "2"}, {"get": "t/a"}, {"delete": "t/b"}],
+    "else": [{"get": "t/a"}],
+}
+
+
+def usage(cluster, command=""):
+    """Each command with its flags, their values, defaults and variables, from `-h`."""
+    text = cluster.text(f"{command} -h")
+    entries = re.findall(r"^ {2,6}(?:(-\w), )?(--[\w-]+)( <)?", text, re.MULTILINE)
+    flags = {flag + ("=" if value else "") for short, long, value in entries for flag in (short, long) if flag}
+    for kind, values in re.findall(r"\[(default|env|possible values): (.*?)(?:=.*?)?\]", " ".join(text.split())):
+        # Defaults in prose may be reworded.
+        if " " not in values.replace(", ", ""):
+            flags |= {f"{kind.split()[0]}:{value}" for value in values.split(", ")}
+    found = {command: flags}
+    for name in re.findall(r"^  ([a-z][\w-]*)", text.partition("Commands:\n")[2].split("\n\n")[0], re.MULTILINE):
+        if name != "help":
+            found |= usage(cluster, f"{command} {name}".strip())
+    return found
+
+
+def load(name):
+    return {key: set(words.split()) for key, words in json.loads((FIXTURES / name).read_text()).items()}
+
+
+def parse(text):
+    """The JSON values in a document, in JSON lines or in server-sent events."""
+    with contextlib.suppress(ValueError):
+        return [json.loads(text)]
+    return [json.loads(line) for line in re.findall(r"^(?:data: ?)?(\{.*)$", text, re.MULTILINE)]
+
+
+class Tour:
+    """Needs the nodes c1 and w1. Steps may name earlier results as `{name}`."""
+
+    def __init__(self, cluster, expected=None):
+        self.cluster, self.expected = cluster, expected
+        self.names = {"dir": cluster.dir, "uri": cluster.uri()}
+        self.seen, self.broken = {}, []
+
+    def run(self):
+        for part in (self.keys, self.access, self.flows, self.flow_routes, self.fleet, self.nodes, self.local):
+            part()
+        assert not self.broken, "\n".join(self.broken)
+        assert self.expected is None or self.expected.keys() == self.seen.keys(), "record the interface again"
+        return self.seen
+
+    def attempt(self, line, body, settled):
+        step = line.format(**self.names)
+        if step[0].isupper():
+            socket = self.names["socket"] if step.startswith("APP ") else self.cluster.nodes["c1"].socket
+            with call(socket, step.removeprefix("APP "), body) as response:
+                headers = [name for name in map(str.lower, response.headers) if re.match("x-longshore|etag", name)]
+                kind = response.headers.get_content_type()
+                facts = {f"status={response.status}", f"type={kind}", *headers}
+                # Event streams do not end: the first event is enough.
+                lines = iter(lambda: response.readline().strip(), b"") if kind == "text/event-stream" else response
+                said = text = b"\n".join(lines).decode(errors="replace")
+            facts |= set(re.findall(r"^# TYPE (\w+)", text, re.MULTILINE))
+        else:
+            command, dashes, rest = step.partition(" -- ")
+            done = self.cluster.run(f"{command} -o json{dashes}{rest}")
+            facts, text, said = {f"exit={done.returncode}"}, done.stdout, done.stderr + done.stdout
+        values = parse(text)
+        self.last = values[0] if values else None
+        self.seen[line] = facts.union(*map(shape, values))
+        lost = missing(self.expected[line], self.seen[line], settled) if self.expected else []
+        assert not lost, f"{line}: lacks {lost}; it said: {said[:500]}"
+        return True
+
+    def do(self, *lines, body=None):
+        """Runs each step once: `METHOD /path`, `APP METHOD /path` on a task's socket, or a command."""
+        for line in lines:
+            assert line not in self.seen, f"two steps are called {line}"
+            try:
+                self.attempt(line, body, settled=False)
+            except AssertionError as error:
+                self.broken.append(str(error))
+        return self.last
+
+    def read(self, *lines):
+        """Repeats each step until its answer has every recorded field."""
+        assert not self.broken, "\n".join(self.broken)
+        for line in lines:
+            wait_for("the recorded fields", lambda line=line: self.attempt(line, None, settled=True))
+
+    def keys(self):
+        do, read = self.do, self.read
+        self.names["revision"] = do("kv put t/a 1")["revision"]
+        do("kv cas t/a 2 --revision {revision}", "kv cas t/a 3 --expect 2", "kv cas t/a 4 --revision {revision}")
+        (self.cluster.dir / "txn.json").write_text(json.dumps(TXN))
+        do("kv txn txn.json", "POST /v1/kv/txn", body=TXN)
+        self.names["lease"] = do("kv lease grant 1h")["lease"]
+        do("kv put t/leased x --lease {lease}", "kv lease keep {lease}", "POST /v1/leases/{lease}/keep")
+        do("PUT /v1/kv/t/bytes", body=b"\xff\x00")
+        read("kv get t/a", "kv get t/bytes --local", "kv get t/none", "kv list t/ --limit 9 --after t/")
+        read("kv watch t/ --from {revision} --count 1", "kv lease list", "kv lease show {lease}")
+        read("GET /v1/kv/t/a?consistency=local", "GET /v1/kv/t/none", "GET /v1/kv?prefix=t/&limit=2")
+        read("GET /v1/kv/watch?prefix=t/", "GET /v1/leases", "GET /v1/leases/{lease}")
+        do("kv lease revoke {lease}", "kv delete t/a", "DELETE /v1/kv/t/bytes")
+        self.names["lease"] = do("POST /v1/leases", body={"ttl_ms": 3600000})["lease"]
+        do("DELETE /v1/leases/{lease}", "cluster quota 1GiB", "cluster write-limit 9000", "cluster worker-limit 99")
+        read("cluster quota", "GET /v1/cluster/limits")
+        do("PUT /v1/cluster/limits", body={"quota": None, "write_limit": None, "worker_limit": None})
+
+    def access(self):
+        do, read = self.do, self.read
+        do("token create ci --scope operate --expires 90d", "token create ci --scope read")
+        do("POST /v1/tokens", body={"name": "api", "scope": "read", "expires_in_ms": None, "uses": None})
+        self.names["token"] = do("token create site --scope join --uses 2")["token"]
+        do("join {uri} --token {token} --name w9 --labels a=b --exec any --forward 22 --dir joined")
+        do("credential create client --name tool --iterations 4096", "credential rotate tool")
+        do("credential create worker --name edge --node w8 --iterations 4096")
+        read("token list", "credential list", "credential show worker")
+        read("GET /v1/tokens", "GET /v1/credentials", "GET /v1/credentials/worker")
+        do("credential rotate tool --finish --force", "credential revoke tool", "POST /v1/credentials/edge/revoke")
+        do("token revoke ci", "DELETE /v1/tokens/api")
+
+    def flows(self):
+        do, read, cluster = self.do, self.read, self.cluster
+        do("app deploy apps/ledger --name shop", "flow start shop --dry-run", "flow start none")
+        do("flow start shop --name web --on partitions:2 --where name=w1 --arg count=4 --wait")
+        cluster.deploy("next", "shop")
+        do("flow upgrade web --to 2 --batch 50% --max-failures 1 --deadline 5m", "flow rollback web")
+        do("flow pause web --wait", "flow resume web --wait")
+        report = cluster.report("web", app="shop")
+        self.seen["environment of a task"] = set(report)
+        assert not self.expected or self.expected["environment of a task"] <= set(report), report
+        self.names |= {"task": report["LONGSHORE_TASK"], "socket": report["LONGSHORE_SOCKET"]}
+        do("APP PUT /v1/kv/t/a", body=b"1")
+        do("APP POST /v1/kv/txn", body=TXN)
+        read("APP GET /v1/self", "APP GET /v1/status", "APP GET /v1/partitions", "APP GET /v1/kv/t/a")
+        read("APP GET /v1/kv?prefix=t/", "APP GET /v1/kv/watch?prefix=t/")
+        do("APP DELETE /v1/kv/t/a", "flow start shop/fails --name bad --where name=w1 --arg room=1")
+        cluster.wait_tasks("bad", "failed")
+        read("app list", "app show shop", "flow list", "flow show web", "flow show none", "task list --node w1")
+        read("task show {task}", "task logs web --tail 5", "GET /v1/apps", "GET /v1/apps/shop", "GET /v1/instances")
+        read("GET /v1/instances/web", "GET /v1/instances/web/logs?tail=5", "GET /v1/tasks?instance=bad")
+        read("GET /v1/tasks/{task}", "GET /v1/tasks/{task}/logs?format=json", "GET /v1/instances/none")
+        do("task stop {task}", "task restart {task}", "POST /v1/tasks/{task}/stop", "POST /v1/tasks/{task}/restart")
+        do("app remove shop --timeout 1m", "flow stop web --wait", "flow stop bad --wait")
+
+    def flow_routes(self):
+        do, cluster = self.do, self.cluster
+        start = {"instance": "api", "version": 1, "args": {"count": 5}, "on": "one", "where": "name=w1"}
+        do("POST /v1/apps/shop/flows/main", body=start | {"when_lost": "wait", "paused": False, "dry_run": False})
+        cluster.wait_tasks("api", "running")
+        waves = {"batch": "10%", "max_failures": 0, "deadline_ms": None}
+        for step, body in (("upgrade", waves | {"to": 2}), ("rollback", waves)):
+            do(f"POST /v1/instances/api/{step}", body=body)
+            wait_for(step, lambda: cluster.api("GET /v1/instances/api")["upgrade"]["state"] == "complete")
+        do("POST /v1/instances/api/pause", "POST /v1/instances/api/resume", "POST /v1/instances/api/stop")
+        cluster.text("flow stop api --wait")
+        do("PUT /v1/apps", body=(FIXTURES / "boxed.tar").read_bytes())
+        do("DELETE /v1/apps/boxed")
+
+    def fleet(self):
+        do, folder = self.do, self.cluster.dir
+        do("request w1 shop hello", "request --all --batch 1 echo 1", "request nobody echo 1", "node info w1")
+        do("exec w1 -- sh -c 'echo out; echo err >&2'", "exec --where name=w1 -- sh -c 'exit 3'")
+        do("POST /v1/requests", body={"where": "", "app": "shop", "body": "x", "timeout": "60s", "batch": 1})
+        do("POST /v1/exec", body={"nodes": ["w1"], "command": ["echo", "hello"], "timeout": 60000})
+        do("POST /v1/nodes/w1/request", body={"class": "shop/main", "body": "x", "timeout_ms": 60000})
+        assert "größe" in self.cluster.text("exec w1 -- echo größe")
+        content = bytes(range(256)) * 4096
+        (folder / "sent").write_bytes(content)
+        do("file send sent w1 --to {dir}/inbox/ --limit-rate 100MiB", "file fetch w1 {dir}/inbox/sent fetched")
+        held = do("PUT /v1/files", body=content)
+        target = {"nodes": ["w1"], "to": f"{folder}/inbox/", "name": "posted", "mode": 0o644}
+        do("POST /v1/files", body=target | {key: held[key] for key in ("sha256", "size", "holder")})
+        assert not self.broken, "\n".join(self.broken)
+        assert (folder / "fetched").read_bytes() == (folder / "inbox/posted").read_bytes() == content
+        do("app remove shop")
+
+    def nodes(self):
+        do, read = self.do, self.read
+        do("node label w1 rack=7 gpu", "node standby w1", "node drain w1 --deadline 5s", "node ready --where rack=7")
+        do("PATCH /v1/nodes/w1", "PATCH /v1/nodes?where=rack=7", body={"state": "ready", "labels": {"gpu": None}})
+        do("cluster voters 3", "PUT /v1/cluster/voters", body={"voters": 3})
+        self.cluster.nodes["w1"].wait_up()
+        read("node list", "node show w1", "node show c1", "node show nobody", "cluster status", "cluster members")
+        read("cluster events --no-follow", "GET /v1/cluster", "GET /v1/cluster/voters", "GET /v1/events")
+        read("GET /v1/nodes?where=edge", "GET /v1/nodes/w1", "GET /livez", "GET /readyz", "GET /metrics")
+        for name, step in (("w6", "node remove w6 --force"), ("w7", "DELETE /v1/nodes/w7?force=true")):
+            self.cluster.add(name, self.cluster.nodes["w1"].program).stop()
+            wait_for("its absence", lambda name=name: self.cluster.json(f"node show {name}")["state"] != "ready")
+            do(step)
+
+    def local(self):
+        do = self.do
+        do("version", "config check -c w1.toml", "config show -c c1.toml", "doctor -c w1.toml", "discover {uri}")
+        do("init other --cluster other --iterations 4096", "app new fresh --template shell", "no-such-command")
+        self.names["snapshot"] = FIXTURES / "saved.snap"
+        do("snapshot verify {snapshot}", "snapshot restore {snapshot} --data restored")
+        do("recover --data restored --accept-lost-writes", "snapshot save tour.snap")
