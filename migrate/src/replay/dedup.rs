@@ -49,6 +49,11 @@ impl Dedup {
             self.evicted_ms = self.evicted_ms.max(timestamp(oldest));
         }
     }
+
+    #[cfg(test)]
+    pub(crate) fn weights(&self) -> &VecDeque<(RequestId, usize)> {
+        &self.weights
+    }
 }
 
 pub(super) fn read_bytes(outcome: &Outcome) -> usize {

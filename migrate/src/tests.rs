@@ -1,0 +1,62 @@
+//! Tests against what the real 650837d wrote (`fixtures/make.py`).
+
+mod control;
+mod rules;
+mod worker;
+
+use crate::staging::STEPS;
+use longshore_state::State;
+use serde_json::Value;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use tempfile::TempDir;
+
+/// Unpacks these members of the fixture, or all.
+fn fixture(members: &[&str]) -> TempDir {
+    let folder = TempDir::new().unwrap();
+    let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/fixtures/650837d.tar.gz");
+    assert!(
+        Command::new("tar").args(["-xmzf", archive, "-C"]).arg(folder.path()).args(members).status().unwrap().success()
+    );
+    folder
+}
+
+fn json_file(path: &Path) -> Value {
+    serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap()
+}
+
+/// Equal states have equal snapshots.
+fn dump(state: &State) -> String {
+    let mut bytes = Vec::new();
+    longshore_state::snapshot::write(state, b"", &mut bytes).unwrap();
+    bytes.escape_ascii().to_string()
+}
+
+/// All files below a folder.
+fn tree(root: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let (mut files, mut paths) = (BTreeMap::new(), vec![root.to_owned()]);
+    while let Some(path) = paths.pop() {
+        paths.extend(crate::list(&path).unwrap());
+        if path.is_file() {
+            files.insert(path.strip_prefix(root).unwrap().to_owned(), std::fs::read(&path).unwrap());
+        }
+    }
+    files
+}
+
+/// Interrupts the migration of a fresh copy after 0, 1, 2 … steps, resumes it, and lets `check` look at the result.
+fn interrupt_everywhere(member: &str, check: impl Fn(&Path)) {
+    for steps in 0.. {
+        let root = fixture(&[member]);
+        let folder = root.path().join(member);
+        STEPS.set(steps);
+        let first = crate::data_folder(&folder);
+        STEPS.set(usize::MAX);
+        crate::data_folder(&folder).unwrap();
+        check(&folder);
+        if first.is_ok() {
+            return assert!(steps > 8, "only {steps} steps");
+        }
+    }
+}

@@ -1,0 +1,70 @@
+//! Worker folders.
+
+use super::{fixture, interrupt_everywhere, json_file};
+use crate::{data_folder, list};
+use longshore_wire::log::LogLine;
+use serde_json::Value;
+use std::fs;
+use std::os::unix::process::ExitStatusExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+fn task(worker: &Path, instance: &str) -> PathBuf {
+    let mut tasks = list(&worker.canonicalize().unwrap().join("tasks")).unwrap().into_iter();
+    tasks.find(|path| path.file_name().unwrap().to_str().unwrap().starts_with(instance)).unwrap()
+}
+
+fn result(task: &Path) -> Value {
+    json_file(&task.join("task.json"))["task"]["history"]["result"].take()
+}
+
+fn output(task: &Path) -> Vec<u8> {
+    let log = fs::read(task.join("log/00000000000000000000")).unwrap();
+    let lines = log.split_inclusive(|byte| *byte == b'\n').map(|line| LogLine::parse(line).unwrap());
+    lines.flat_map(|line| [line.text, if line.is_partial { b"" } else { b"\n" }].concat()).collect()
+}
+
+#[test]
+fn data_output_and_results_survive_an_interruption_at_any_step() {
+    interrupt_everywhere("./worker-1", |worker| {
+        for (instance, app) in [("notes", "notes"), ("single", "notes"), ("job", "notes"), ("stopped", "unknown.app")] {
+            let task = task(worker, instance);
+            assert_eq!(fs::read_to_string(task.join(format!("data/{app}/notes/starts"))).unwrap(), "started\n");
+            assert_eq!(output(&task), fs::read(task.join("before-migration/log")).unwrap());
+        }
+        assert_eq!(result(&task(worker, "job")), "complete");
+        assert_eq!(result(&task(worker, "notes")), Value::Null);
+    });
+}
+
+#[test]
+fn rotated_long_and_binary_output_is_unchanged() {
+    let root = fixture(&["./worker-2"]);
+    let worker = root.path().join("worker-2");
+    let (task, older) = (task(&worker, "notes"), [&b"a\n\n"[..], &[0xff; 40_000]].concat());
+    fs::write(task.join("log.1"), &older).unwrap();
+    fs::write(task.join("log"), "rest\r\nno end").unwrap();
+    data_folder(&worker).unwrap();
+    assert!(output(&task) == [&older[..], b"rest\r\nno end"].concat());
+}
+
+#[test]
+fn old_processes_are_stopped_and_no_others() {
+    let root = fixture(&["./worker-2"]);
+    let worker = root.path().join("worker-2");
+    let task = task(&worker, "never");
+    let spawn =
+        |data| Command::new("cat").env("LONGSHORE_DATA", task.join(data)).stdin(Stdio::piped()).spawn().unwrap();
+    let (mut old, mut other) = (spawn("data"), spawn("data/notes"));
+    // A reused pid.
+    let mut record = json_file(&task.join("task.json"));
+    record["step"]["running"]["process"]["pid"] = other.id().into();
+    fs::write(task.join("task.json"), record.to_string()).unwrap();
+    while fs::read(format!("/proc/{}/environ", old.id())).unwrap().is_empty() {
+        std::thread::yield_now();
+    }
+    data_folder(&worker).unwrap();
+    assert_eq!(old.wait().unwrap().signal(), Some(15));
+    assert!(other.wait().unwrap().success());
+    assert_eq!(result(&task), "stopped", "it must not run twice");
+}
