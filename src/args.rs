@@ -3,6 +3,7 @@
 pub(crate) mod app;
 pub(crate) mod cluster;
 pub(crate) mod credential;
+pub(crate) mod data;
 pub(crate) mod file;
 pub(crate) mod fleet;
 pub(crate) mod flow;
@@ -122,6 +123,9 @@ pub(crate) enum Command {
     /// List tasks and read their output
     #[command(subcommand)]
     Task(task::Task),
+    /// List, delete and restore the data of apps on workers
+    #[command(subcommand)]
+    Data(data::Data),
     /// Run a program on workers
     Exec(fleet::Exec),
     /// Ask an app on workers, and print the replies

@@ -18,7 +18,7 @@ pub(crate) use app::app;
 pub(crate) use cluster::cluster;
 pub(crate) use credential::{credential, generated_name};
 pub(crate) use file::file;
-pub(crate) use fleet::{exec, request};
+pub(crate) use fleet::{data, exec, request};
 pub(crate) use flow::flow;
 pub(crate) use forward::forward;
 pub(crate) use kv::kv;

@@ -64,6 +64,7 @@ async fn dispatch(args: Args) -> anyhow::Result<()> {
         Command::App(args) => commands::app(&globals, args).await,
         Command::Flow(args) => commands::flow(&remote().await?, args).await,
         Command::Task(args) => commands::task(&remote().await?, args).await,
+        Command::Data(args) => commands::data(&remote().await?, args).await,
         Command::Exec(args) => {
             args.check().map_err(Failed::usage)?;
             commands::exec(&remote().await?, &args).await

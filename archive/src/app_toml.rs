@@ -6,6 +6,7 @@ use crate::ArchiveError;
 use crate::manifest::{DOCKER, EXEC};
 use crate::troy::TROY;
 use longshore_wire::app::{Flow, RequestEntry, check_name};
+use longshore_wire::data::DataPolicy;
 use longshore_wire::task::{Limits, Ready, RestartPolicy};
 use serde::Deserialize;
 use serde_json::Value;
@@ -69,6 +70,8 @@ struct RawFlow {
     restart: RawRestart,
     #[serde(default)]
     limits: RawLimits,
+    #[serde(default)]
+    data: DataPolicy,
 }
 
 #[derive(Default, Deserialize)]
@@ -241,6 +244,7 @@ impl Source<'_> {
         let ready = |text: &str| if text == "socket" { Ok(Ready::Socket) } else { millis(text).map(Ready::After) };
         let word = |text: &String| (!text.is_empty() && !text.contains(' ')).then(|| text.clone());
         Ok(Flow {
+            data: raw.data,
             entry: self.entry(raw.entry)?,
             args,
             restart: raw.restart.policy,

@@ -8,6 +8,7 @@
 //! | `/v1/nodes?where=` | GET, PATCH `{state, deadline_ms, labels}` |
 //! | `/v1/nodes/N`, `/v1/nodes/N/request` | GET, PATCH, DELETE `?force=`; POST `{class, body, timeout_ms}` |
 //! | `/v1/requests`, `/v1/exec` | POST `{where, nodes, batch, timeout, app, name, task, body}`; `{…, command}`: a line for each answer |
+//! | `/v1/data?where=&timeout=`, `/v1/data/remove`, `…/restore` | GET; POST `{where, nodes, batch, timeout, instance, app, copy}`: a line for each answer |
 //! | `/v1/files` | PUT (a file), POST `{where, nodes, batch, timeout, to, name, size, mode, sha256, holder, rate, total_rate}` |
 //! | `/v1/upgrades` | POST `{nodes, sha256, size, holder}`, then `{nodes, sha256, start}`: a line for each answer |
 //! | `/v1/nodes/N/streams` | POST with `Upgrade: longshore/1`: a session for streams to one worker |
@@ -111,6 +112,7 @@ type Api = axum::extract::State<Arc<Context>>;
 type Answer = Result<Response, Problem>;
 
 /// All routes of a listener with this guard.
+#[allow(clippy::too_many_lines, reason = "one line for each route")]
 pub(crate) fn router(context: Arc<Context>, guard: access::Guard) -> Router {
     let keys = longshore_http::kv::routes(context.kv.clone());
     Routes::new(context, guard)
@@ -125,6 +127,9 @@ pub(crate) fn router(context: Arc<Context>, guard: access::Guard) -> Router {
         .route("/v1/nodes/{node}/request", ReadOrOperate, post(requests::request))
         .route("/v1/nodes/{node}/streams", Admin, post(streams::open))
         .route("/v1/requests", ReadOrOperate, post(requests::requests))
+        .route("/v1/data", ReadOrOperate, get(requests::data::list))
+        .route("/v1/data/remove", ReadOrOperate, post(requests::data::remove))
+        .route("/v1/data/restore", ReadOrOperate, post(requests::data::restore))
         .route("/v1/exec", Admin, post(requests::exec))
         .route("/v1/upgrades", Admin, post(requests::upgrade))
         .route("/v1/apps/{app}", ReadOrOperate, get(apps::show).delete(apps::remove))

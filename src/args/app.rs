@@ -38,8 +38,14 @@ pub(crate) enum App {
         #[command(flatten)]
         reading: Reading,
     },
-    /// Remove an app that no instance uses
-    Remove(AppName),
+    /// Remove an app that no instance uses; workers set its data aside for 7 days
+    Remove {
+        #[command(flatten)]
+        app: AppName,
+        /// Delete its data at once, also if the app was removed before
+        #[arg(long)]
+        purge: bool,
+    },
 }
 
 /// `longshore app new`

@@ -2,7 +2,7 @@
 
 mod new;
 
-use super::{Remote, flow, items};
+use super::{Remote, fleet, flow, items};
 use crate::args::app::{App, AppName, Deploy, Pack};
 use crate::args::{Globals, Reading};
 use crate::client::{Call, Client, file, path};
@@ -35,11 +35,12 @@ pub(crate) async fn app(globals: &Globals, args: App) -> anyhow::Result<()> {
         }
         App::List(reading) => list(&remote().await?, reading).await,
         App::Show { app: AppName { app }, reading } => show(&remote().await?, &app, reading).await,
-        App::Remove(AppName { app }) => {
-            let remote = remote().await?;
-            let removed = remote.client.json(Call::new(Method::DELETE, path("/v1/apps/{}", &[&app]))).await?;
-            remote.print(&removed, |_| {
-                output::say(&format!("removed app {}", output::plain(&app)));
+        App::Remove { app: AppName { app }, purge } => {
+            let (remote, query) = (remote().await?, if purge { "?purge=true" } else { "" });
+            let removed = remote.client.json(Call::new(Method::DELETE, path("/v1/apps/{}", &[&app]) + query)).await?;
+            fleet::data::say_warning(&removed);
+            remote.print(&removed, |removed| {
+                output::say(&format!("removed app {}; {}", output::plain(&app), fleet::data::after_removal(removed)));
                 Ok(())
             })
         }

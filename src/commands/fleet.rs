@@ -4,6 +4,7 @@
 //! The answers are lines of JSON. They are printed as they come; at the end a summary names the workers that have not done what was
 //! asked. Ctrl-C closes the connection, which ends the work at the workers.
 
+pub(super) mod data;
 mod exec;
 mod info;
 mod request;
@@ -11,6 +12,7 @@ mod send;
 mod summary;
 mod upgrade;
 
+pub(crate) use data::data;
 pub(crate) use exec::exec;
 pub(crate) use info::info;
 pub(crate) use request::request;
@@ -65,7 +67,12 @@ fn question(remote: &Remote, picked: &Picked, nodes: &[String]) -> Value {
 impl<'a> Answers<'a> {
     /// Asks.
     async fn ask(remote: &'a Remote, path: &str, question: Value) -> anyhow::Result<Self> {
-        let answer = remote.client.open(Call::post(path, &question)).await?;
+        Self::open(remote, Call::post(path, &question), question).await
+    }
+
+    /// `question` says which workers the call asks.
+    async fn open(remote: &'a Remote, call: Call, question: Value) -> anyhow::Result<Self> {
+        let answer = remote.client.open(call).await?;
         let total = answer.header(WORKERS).and_then(|total| total.parse().ok()).unwrap_or_default();
         let idle = remote.client.timeout() + MARGIN;
         Ok(Self { remote, question, answer, total, line: Vec::new(), rest: Vec::new(), searched: 0, idle })

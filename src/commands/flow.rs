@@ -61,6 +61,7 @@ async fn post(client: &Client, instance: &str, verb: &str, body: &Value) -> anyh
 
 async fn change(remote: &Remote, args: Change, [verb, doing, done]: [&str; 3]) -> anyhow::Result<()> {
     let mut instance = post(&remote.client, &args.instance.instance, verb, &json!({})).await?;
+    super::fleet::data::say_warning(&instance);
     if args.wait {
         instance = wait::settled(&remote.client, instance).await?;
     }
@@ -207,7 +208,7 @@ fn version(instance: &Value) -> String {
 }
 
 fn show(remote: &Remote, instance: &Value) -> anyhow::Result<()> {
-    let plain = ["instance", "app", "version", "flow", "on", "where", "when_lost", "args", "wanted"];
+    let plain = ["instance", "app", "version", "flow", "on", "where", "when_lost", "data", "args", "wanted"];
     let upgrade = instance["upgrade"].is_object().then(|| ("upgrade", wait::progress(&instance["upgrade"])));
     let more = [Some(("tasks", task::summary(instance))), upgrade, pending(instance).map(|why| ("pending", why))];
     let more = more.into_iter().flatten().chain(warnings(instance));

@@ -50,7 +50,7 @@ pub(super) fn partitions(task: &Value) -> String {
 
 /// The table of tasks. A reason is shown if there is one, because it explains why a task is not running.
 pub(super) fn table(remote: &Remote, tasks: &[Value]) -> anyhow::Result<()> {
-    let reason = if tasks.iter().any(|task| task["reason"].is_string()) { "REASON" } else { "(REASON)" };
+    let reason = if tasks.iter().any(|task| !reasons(task).is_empty()) { "REASON" } else { "(REASON)" };
     let held =
         if tasks.iter().all(|task| items(&task["partitions"]).is_empty()) { "(PARTITIONS)" } else { "PARTITIONS" };
     let names = ["TASK", "NODE", "STATE", "RESTARTS", "EXIT", "AGE", "VERSION", held, reason];
@@ -68,10 +68,14 @@ pub(super) fn table(remote: &Remote, tasks: &[Value]) -> anyhow::Result<()> {
             age,
             text("version"),
             partitions(task),
-            text("reason"),
+            cell(&Some(reasons(task).join("; ")).filter(|text| !text.is_empty()).into()),
         ]);
     }
     table.print()
+}
+
+fn reasons(task: &Value) -> Vec<&str> {
+    ["reason", "data_note"].iter().filter_map(|field| task[field].as_str()).collect()
 }
 
 /// The state. For a task that nobody can see now, also since when.

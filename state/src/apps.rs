@@ -83,8 +83,7 @@ impl State {
             .or(app.newest())
     }
 
-    /// Whether an operator has removed this app, so that workers may delete its data. One that is only missing may be newer than a
-    /// restored snapshot.
+    /// Whether an operator has removed this app. One that is only missing may be newer than a restored snapshot.
     pub fn was_removed(&self, app: &str) -> bool {
         self.app(app).is_none()
             && self.cluster().is_some_and(|cluster| cluster.removed_apps.iter().any(|name| name == app))

@@ -45,12 +45,16 @@ impl State {
             return Err(Failure::new(Code::Conflict, format!("the instance '{name}' has changed since; plan again")));
         }
         self.check_moves(&instance, moves)?;
+        let missed = self.passed_over(&instance, moves)?;
         let stamp = self.next_stamp(at);
         for (node, each) in moves {
             let Some(node) = self.node(*node) else { continue };
             let mut task = match self.task_at(name, node.id) {
                 Some(task) if task.is_wanted() => task.clone(),
-                None if *each == Move::Add => Task::new(&instance, node, stamp),
+                None if *each == Move::Add => Task {
+                    data_note: missed.as_ref().and_then(|missed| self.data_note(missed, node.id)),
+                    ..Task::new(&instance, node, stamp)
+                },
                 _ => continue,
             };
             match each {

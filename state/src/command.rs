@@ -183,6 +183,22 @@ pub enum Command {
         /// Which.
         app: String,
     },
+    /// The same, and workers delete its data at once. Also for an app that was removed before.
+    PurgeApp {
+        /// Which.
+        app: String,
+    },
+    /// An operator has restored or deleted an instance's data on a worker. Deleting releases a pin.
+    SetDataLocation {
+        /// The instance.
+        instance: String,
+        /// Its app.
+        app: String,
+        /// The worker.
+        node: NodeId,
+        /// Whether the data is there now.
+        present: bool,
+    },
     /// Drops the old versions of this app that nothing needs.
     DropVersions(String),
     /// Starts a flow. Answer: [`Reply::Started`].

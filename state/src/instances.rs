@@ -8,6 +8,7 @@ use crate::selector::Selector;
 use crate::spec::{InstanceSpec, On, WhenLost};
 use crate::tasks::Task;
 use longshore_wire::app::{Flow, check_name};
+use longshore_wire::data::DataSpec;
 use longshore_wire::level::DURABLE_WORKERS;
 use longshore_wire::task::TaskSpec;
 use longshore_wire::{Code, Failure, NodeId};
@@ -37,7 +38,7 @@ impl State {
             return Err(Failure::new(Code::Conflict, why));
         }
         check_args(spec, flow)?;
-        let when_lost = match (spec.on, spec.when_lost) {
+        let when_lost = match (spec.on, crate::data::when_lost(spec, flow)?) {
             (On::All, Some(WhenLost::Replace)) => {
                 return Err(invalid(
                     "tasks on all workers cannot move; `--when-lost replace` needs another `--on`".into(),
@@ -66,6 +67,7 @@ impl State {
             adopt_after: None,
         };
         self.instances.insert(name.clone(), Arc::new(instance));
+        self.update_pins(name);
         self.forget_old_instances();
         Ok(Reply::Started { revision, version })
     }
@@ -158,6 +160,7 @@ impl State {
             ready: flow.ready,
             image: flow.image.clone(),
             user: flow.user.clone(),
+            data: DataSpec { policy: flow.data, app_removed: self.last_removal(&instance.app) },
             paused: instance.wanted == Wanted::Paused,
             exclusive: task.leased,
             partitions: task.partitions.clone(),

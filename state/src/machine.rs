@@ -4,6 +4,7 @@ use crate::admission::{Admission, TicketKey};
 use crate::apps::Stored;
 use crate::command::{Command, Outcome, Proposal, Reply};
 use crate::credentials::Credential;
+use crate::data::Locations;
 use crate::kv::Store;
 use crate::memory::{Memory, read_bytes};
 use crate::record::{App, Cluster, Instance, Node, Via};
@@ -42,6 +43,7 @@ pub struct State {
     pub(crate) instances: OrdMap<String, Arc<Instance>>,
     pub(crate) tasks: OrdMap<(Arc<str>, NodeId), Arc<Task>>,
     pub(crate) tasks_by_node: OrdSet<(NodeId, Arc<str>)>,
+    pub(crate) locations: Locations,
     pub(crate) memory: Arc<Memory>,
 }
 
@@ -125,7 +127,7 @@ impl State {
             }
             Command::SetAlive { node, alive } => self.set_alive(at, *node, *alive),
             Command::SetRing { owners } => self.set_ring(owners),
-            Command::RemoveNode { node } => self.remove_node(at, *node),
+            Command::RemoveNode { node } => self.remove_node_and_pins(at, *node),
             Command::SetWanted { nodes, wanted, grace_ms } => self.set_wanted(nodes, *wanted, *grace_ms),
             Command::SetLabels { nodes, set, removed } => self.set_labels(nodes, set, removed),
             Command::ForgetWorkers { workers } => self.forget_workers(at, workers),
@@ -149,7 +151,11 @@ impl State {
             Command::InstallApp { manifest, digest, size } => {
                 self.install_app(at, manifest, Stored { digest: *digest, size: *size })
             }
-            Command::RemoveApp { app } => self.remove_app(app),
+            Command::RemoveApp { app } => self.remove_app_keeping_data(at, app),
+            Command::PurgeApp { app } => self.purge_app(at, app),
+            Command::SetDataLocation { instance, app, node, present } => {
+                self.set_data_location((instance.clone(), app.clone(), *node), *present)
+            }
             Command::StartInstance(spec) => self.start_instance(at, spec),
             Command::DropVersions(app) => self.drop_versions(at, app),
             Command::SetInstance { instance, wanted } => self.set_instance(at, instance, *wanted),

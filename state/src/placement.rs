@@ -4,6 +4,7 @@
 //! Its commands are checked again when they are applied, so a plan for an older state does no harm. A worker that is not
 //! connected keeps its tasks until its leases have ended. One that is drained loses them once it has told them so.
 
+mod affinity;
 mod partitions;
 mod unplaced;
 
@@ -17,6 +18,7 @@ use crate::record::{Instance, Node, Wanted};
 use crate::selector::Selector;
 use crate::spec::{InstanceSpec, On};
 use crate::wishes::MAX_NODES;
+use affinity::Affinity;
 use imbl::ordmap::DiffItem;
 use longshore_wire::{Failure, NodeId, ShortId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,6 +31,7 @@ pub struct Placer {
     /// Number of tasks of each worker, by short id.
     load: Vec<u32>,
     instances: BTreeMap<String, Tracked>,
+    now_ms: Option<u64>,
 }
 
 /// What the placer remembers of an instance.
@@ -67,6 +70,11 @@ impl Needs {
 }
 
 impl Placer {
+    /// Sets the Unix milliseconds of the next plans. Without them no plan waits for a worker that has an instance's data.
+    pub const fn set_time(&mut self, now_ms: u64) {
+        self.now_ms = Some(now_ms);
+    }
+
     /// The commands that make the assignments match what is wanted. Those that are not committed come again.
     pub fn plan(&mut self, state: &State) -> Vec<Command> {
         self.note_changes(state);
@@ -75,7 +83,7 @@ impl Placer {
         let (mut commands, mut close) = (Vec::new(), BTreeSet::new());
         for (name, tracked) in &mut self.instances {
             let Some(instance) = state.instance(name) else { continue };
-            let moves = tracked.plan(state, instance, &load, &mut close);
+            let moves = tracked.plan(state, instance, &load, self.now_ms, &mut close);
             for (node, _) in moves.iter().filter(|(_, each)| *each == Move::Add) {
                 count(&mut load, state.node(*node), 1);
             }
@@ -109,6 +117,12 @@ impl Placer {
                 tracked.changed.push(*node);
             }
         }
+        for item in seen.locations.all.diff(&state.locations.all) {
+            let (instance, _, node) = key(&item);
+            if let Some(tracked) = self.instances.get_mut(instance) {
+                tracked.changed.push(*node);
+            }
+        }
         for item in seen.instances.diff(&state.instances) {
             self.instances.remove(key(&item));
             if let Some(instance) = state.instance(key(&item).as_str()) {
@@ -126,6 +140,7 @@ impl Tracked {
         state: &State,
         instance: &Instance,
         load: &[u32],
+        now_ms: Option<u64>,
         close: &mut BTreeSet<NodeId>,
     ) -> Vec<(NodeId, Move)> {
         let mut changed = std::mem::take(&mut self.changed);
@@ -153,7 +168,12 @@ impl Tracked {
         if let Some(needs) =
             self.needs.as_ref().filter(|_| !changed.is_empty() && moves.is_empty() && instance.adopt_after.is_none())
         {
-            let idlest = |wanted| self.idlest(state, load, wanted);
+            let (affinity, mut delayed) = (Affinity { state, instance, needs, free: &self.free, now_ms }, Vec::new());
+            let mut idlest = |wanted| {
+                let (chosen, later) = affinity.choose(wanted, |count| self.idlest(state, load, count));
+                delayed = later;
+                chosen
+            };
             moves = match instance.on {
                 On::All => Vec::new(),
                 On::Partitions(_) => partitions::plan(state, instance, needs, idlest),
@@ -161,6 +181,7 @@ impl Tracked {
                     idlest(state.free_places(instance)).into_iter().map(|node| (node, Move::Add)).collect()
                 }
             };
+            self.changed.append(&mut delayed);
         }
         self.changed.extend(moves.iter().map(|(node, _)| *node));
         moves
@@ -203,6 +224,7 @@ impl State {
             nodes: self.nodes.clone(),
             tasks: self.tasks.clone(),
             instances: self.instances.clone(),
+            locations: self.locations.clone(),
             ..Self::default()
         }
     }

@@ -154,6 +154,7 @@ impl State {
             && self.apps.ptr_eq(&other.apps)
             && self.instances.ptr_eq(&other.instances)
             && self.tasks.ptr_eq(&other.tasks)
+            && self.locations.all.ptr_eq(&other.locations.all)
     }
 
     /// The workers whose record, tasks or owner may differ from `other`, an earlier clone; `None` = perhaps all of them. Shared

@@ -1,6 +1,7 @@
 //! The records of the state, as readers see them.
 
 use crate::credentials::StoredSecret;
+use crate::data::AppRemoval;
 use crate::rollout::{Rollout, VersionWarning};
 use crate::spec::{On, WhenLost};
 use longshore_wire::app::Manifest;
@@ -41,6 +42,9 @@ pub struct Cluster {
     pub lease_wait: bool,
     /// The apps that were removed last, the newest first.
     pub removed_apps: Vec<String>,
+    /// The last removals of apps, oldest first, with the fate of their data.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub removals: Vec<AppRemoval>,
 }
 
 /// A node: control node, worker, or both in one process. Fields in an `Arc` change only when it registers, and are shared by

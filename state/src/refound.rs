@@ -74,6 +74,7 @@ impl State {
                 Arc::make_mut(credential).holder = Some(Holder::Node(founder));
             }
         }
+        self.cancel_deletions();
         self.ring.refound(epoch);
         self.hold_exclusive_tasks();
         self.skip_counters(epoch);

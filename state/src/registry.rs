@@ -54,6 +54,7 @@ impl State {
             replaced: Default::default(),
             lease_wait: false,
             removed_apps: Vec::new(),
+            removals: Vec::new(),
         }));
         Ok(Reply::Done)
     }
@@ -234,6 +235,7 @@ impl State {
             && node.state == NodeState::NotConnected
             && !node.is_control()
             && self.tasks_on(node.id).all(|task| !task.exclusive || task.state().is_final())
+            && self.pinned_to(node.id).is_empty()
     }
 
     /// A worker's record, to be changed.

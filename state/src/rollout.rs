@@ -157,6 +157,7 @@ impl State {
             );
             return Err(Failure::new(Code::NotFound, why));
         };
+        self.check_policy_change(instance, flow)?;
         let missing = missing_args(&instance.args, flow).join(", ");
         if !missing.is_empty() {
             let why = format!(

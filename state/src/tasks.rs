@@ -50,6 +50,9 @@ pub struct Task {
     pub(crate) status: Option<TaskStatus>,
     /// Why it has not reached its worker.
     pub problem: Option<Note>,
+    /// Set if it was placed away from its instance's newest data.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub data_note: Option<String>,
 }
 
 /// How far an operator's stop has come.
@@ -88,6 +91,7 @@ impl Task {
             leaving: BTreeMap::new(),
             status: None,
             problem: None,
+            data_note: None,
         }
     }
 
@@ -206,6 +210,7 @@ impl State {
         if !self.task_at(instance, node).is_some_and(|task| task.assigned && task.stop.is_some()) {
             return self.remove_task(instance, node);
         }
+        self.remember_data(instance, node);
         self.change_task(instance, node, |task| {
             (task.stop, task.status) = (Some(Stop::Done), None);
             (task.partitions, task.leaving) = Default::default();
@@ -244,6 +249,7 @@ impl State {
     }
 
     pub(crate) fn remove_task(&mut self, instance: &str, node: NodeId) {
+        self.remember_data(instance, node);
         self.tasks.remove(&(instance.into(), node));
         self.tasks_by_node.remove(&(node, instance.into()));
     }

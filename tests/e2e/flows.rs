@@ -1,5 +1,6 @@
 //! Flows as an operator sees them: plans, ends, pauses, upgrades, partitions. `LONGSHORE_FULL=1` runs the full sizes.
 
+mod data;
 mod partitions;
 mod reports;
 mod rollout;

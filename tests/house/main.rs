@@ -81,7 +81,7 @@ const ROOMS: &[(&str, &str)] = &[
     ),
     (
         "worker/src",
-        "lib worker link services tasks download socket status users fence data_folder log_index background options error",
+        "lib worker link services tasks download socket status users fence data_folder reserve log_index background options error",
     ),
 ];
 /// Source folder, a room, and the only room that may import it.

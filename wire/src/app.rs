@@ -1,5 +1,6 @@
 //! `app.json`: what an archive says of itself.
 
+use crate::data::{DataPolicy, is_default};
 use crate::task::{Limits, Ready, RestartPolicy};
 use crate::{Digest, level};
 use serde::{Deserialize, Serialize};
@@ -74,13 +75,16 @@ pub struct Flow {
     /// A user of the worker's machine, in place of the app's own. The worker's configuration must allow it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user: Option<String>,
+    /// What happens to its data folder while no task uses it.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub data: DataPolicy,
 }
 
 impl Flow {
     fn level(&self) -> u32 {
-        let Self { entry: _, args: _, restart: _, limits, ready: _, image: _, user: _ } = self;
+        let Self { entry: _, args: _, restart: _, limits, ready: _, image: _, user: _, data } = self;
         let Limits { memory: _, cpu: _, open_files: _ } = limits;
-        level::FIRST
+        if is_default(data) { level::FIRST } else { level::DURABLE_WORKERS }
     }
 }
 

@@ -33,6 +33,8 @@ pub mod service {
     /// Replaces the worker's program: [`UpgradeStep`](crate::upgrade::UpgradeStep) → many
     /// [`UpgradeState`](crate::upgrade::UpgradeState).
     pub const UPGRADE: &str = "upgrade";
+    /// The data folders of apps: [`DataRequest`](crate::data::DataRequest) → `Vec` of [`DataCopy`](crate::data::DataCopy).
+    pub const DATA: &str = "data";
 }
 
 /// Asks a service. The id in the head of the request names the job.
@@ -103,6 +105,9 @@ pub struct AppRequest {
     /// Whether the app's manifest names this request. Then it waits also for a task that has never asked for one.
     #[serde(default)]
     pub declared: bool,
+    /// See [`DataSpec::app_removed`](crate::data::DataSpec::app_removed).
+    #[serde(default, skip_serializing_if = "crate::data::is_default")]
+    pub app_removed: u64,
     /// The task that shall answer; `None` for any of the app.
     pub task: Option<TaskId>,
     /// What is asked.

@@ -20,8 +20,10 @@ pub const ATTACH: &str = "attach";
 pub const REPORT: &str = "report";
 /// A worker asks which exclusive tasks it may run on. Nothing → [`Lease`](crate::worker::Lease).
 pub const LEASE: &str = "lease";
-/// A worker asks which of the apps that have left files there were removed. Their names → those of the removed ones.
+/// A worker asks whose files it may delete. Names of apps → the removed ones whose data is no longer kept.
 pub const REMOVED_APPS: &str = "removed_apps";
+/// A worker asks for the removals of apps. Their names → `Vec` of [`Removal`](crate::data::Removal).
+pub const REMOVALS: &str = "removals";
 /// A worker asks to be drained. [`Drain`](crate::worker::Drain) → nothing.
 pub const DRAIN: &str = "drain";
 /// A worker asks how far its drain is committed. Nothing → [`DrainStatus`](crate::drain::DrainStatus).

@@ -9,6 +9,7 @@ pub mod class;
 pub mod client;
 pub mod codec;
 pub mod credential;
+pub mod data;
 pub mod drain;
 pub mod failure;
 pub mod file;

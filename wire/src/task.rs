@@ -1,6 +1,7 @@
 //! Nodes' states, tasks' specifications and tasks' states.
 
 use crate::codec::if_known;
+use crate::data::{DataSpec, is_default};
 use crate::{Digest, Note, TaskId};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
@@ -233,6 +234,9 @@ pub struct TaskSpec {
     /// A user of the worker's machine, in place of the app's own. The worker's configuration must allow it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user: Option<String>,
+    /// Its data folder.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub data: DataSpec,
     /// Whether it is held. A task that has not started yet waits.
     #[serde(default)]
     pub paused: bool,

@@ -188,6 +188,7 @@ fn the_workers_fields() {
         ready: Default::default(),
         image: Some(String::new()),
         user: Some(String::new()),
+        data: longshore_wire::data::DataSpec { app_removed: 1, ..Default::default() },
         update: 0,
         paused: false,
         exclusive: false,

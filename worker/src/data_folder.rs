@@ -2,23 +2,27 @@
 //!
 //! ```text
 //! worker.lock  node-id  cluster.json  secrets  cache/<digest>/…  downloads/<digest>  arriving/<id>  trash/  s/<short>/app.sock  s/<short>.guard
-//! tasks/<task>/task.json  run.json  guard.json  stopped.json  log/<position>  data/<app>/
+//! tasks/<task>/task.json  run.json  guard.json  stopped.json  log/<position>  data/<app>/  data-<app>.json
+//! aside/<instance>-<id>/data/<app>/  reserve/
 //! ```
 //!
 //! Nothing is written outside of it. Names that come from the cluster are checked before they become paths. Apps may run as
 //! users of their own. So folders on the way to an app's files let others pass, and every other file is for the worker only.
 
 use crate::error::StartError;
+use crate::reserve;
 use longshore_wire::task::TaskSpec;
 use longshore_wire::{NodeId, TaskId};
 use rustix::fs::{FlockOperation, flock};
 use std::fs::{self, File, OpenOptions, Permissions};
-use std::io::{self, Write};
+use std::io;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use ulid::Ulid;
+
+pub(crate) use crate::reserve::replace;
 
 /// How long to wait for the lock of a worker that is ending.
 const LOCK_WAIT: Duration = Duration::from_secs(2);
@@ -104,6 +108,11 @@ impl DataFolder {
         self.tasks().join(task.as_str())
     }
 
+    /// Data that was set aside.
+    pub(crate) fn aside(&self) -> PathBuf {
+        self.root.join("aside")
+    }
+
     /// Folders that are being removed.
     pub(crate) fn trash(&self) -> PathBuf {
         self.root.join("trash")
@@ -111,7 +120,8 @@ impl DataFolder {
 
     /// Moves a folder there, which takes no time whatever its size.
     pub(crate) fn throw_away(&self, path: &Path) -> io::Result<()> {
-        fs::rename(path, self.trash().join(Ulid::generate().to_string()))
+        let trash = self.trash();
+        reserve::with_room(&trash, || fs::rename(path, trash.join(Ulid::generate().to_string())))
     }
 
     /// The folder that a task may write to. Both names must have been checked.
@@ -146,24 +156,13 @@ pub(crate) fn check_task_id(task: &TaskId) -> bool {
 
 /// Makes a folder and its parents, for this user only.
 pub(crate) fn make_private(path: &Path) -> io::Result<()> {
-    fs::DirBuilder::new().recursive(true).mode(0o700).create(path)
+    reserve::with_room(path, || fs::DirBuilder::new().recursive(true).mode(0o700).create(path))
 }
 
 /// Makes a folder through which other users can pass. They cannot list it.
 pub(crate) fn make_passable(path: &Path) -> io::Result<()> {
     make_private(path)?;
     fs::set_permissions(path, Permissions::from_mode(0o711))
-}
-
-/// Replaces a file so that after a crash or a power cut it holds either all of the old content or all of the new.
-pub(crate) fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
-    let folder = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
-    let new = path.with_extension("new");
-    let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
-    file.write_all(content)?;
-    file.sync_all()?;
-    fs::rename(&new, path)?;
-    File::open(folder)?.sync_all()
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@
 //! obeys an owner with a lower epoch than it has seen. Tasks run on when the worker is killed, and the next start finds them.
 //!
 //! The rooms, from top to bottom: `worker`, `link`, `services`, `tasks`, `socket`; then `status`, `users`, `fence`, `data_folder`,
-//! `background`, `options` and `error`, which all may use.
+//! `reserve`, `background`, `options` and `error`, which all may use.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod background;
@@ -22,6 +22,7 @@ mod fence;
 mod link;
 mod log_index;
 mod options;
+mod reserve;
 mod services;
 mod socket;
 mod status;

@@ -174,6 +174,11 @@ impl Services {
                 output.write(&info.expect("it has only texts and numbers")).await;
                 Ok(())
             }
+            service::DATA => {
+                let copies = self.0.apps.tasks.data(decode(&ask.body).map_err(unreadable)?).await?;
+                output.write(&encode(&copies)).await;
+                Ok(())
+            }
             service::APP => self.0.apps.run(&ask, &output).await,
             service::EXEC | service::EXEC_WITH_INPUT => self.0.exec.run(&ask, &output).await,
             service::FILE | service::FILE_AS => self.0.files.write(&ask, &output).await,

@@ -11,6 +11,8 @@
 mod actor;
 pub(crate) mod archives;
 mod clock;
+mod data;
+mod descriptors;
 mod docker;
 mod foreign;
 mod guard;
@@ -26,6 +28,7 @@ mod request;
 mod runtimes;
 mod spawn;
 
+pub(crate) use data::DataStore;
 pub use guard::run_guard;
 pub(crate) use guard::{ExecGuard, ExecPlan, TasksUnit};
 pub(crate) use process::Process;
@@ -59,6 +62,7 @@ static LOG_READERS: Semaphore = Semaphore::const_new(4);
 /// What the supervisor works with.
 pub(crate) struct Context {
     pub(crate) folder: DataFolder,
+    pub(crate) data: DataStore,
     pub(crate) archives: Arc<Archives>,
     pub(crate) fence: Arc<Fence>,
     pub(crate) sockets: Sockets,
@@ -123,6 +127,7 @@ impl Supervisor {
         let actor = actor::Actor::start(Arc::clone(&context)).await?;
         let (statuses, exclusive) = (actor.statuses.subscribe(), actor.exclusive.subscribe());
         background.spawn("leases", lease::renew(context.sockets.uplink().clone(), exclusive.clone(), sender.clone()));
+        background.spawn("disk reserve", janitor::keep_reserve(Arc::clone(&context)));
         background.spawn("janitor", janitor::run(Arc::clone(&context), sender.clone()));
         background.spawn("runtimes", context.runtimes.clone().keep_searching(actor.runtimes_in_use()));
         background.spawn("supervisor", actor.run(messages));

@@ -7,7 +7,7 @@ use crate::log_index::LogIndex;
 use crate::socket::{SocketFolder, Sockets, Uplink};
 use crate::status::StatusKeeper;
 use crate::tasks::archives::Archives;
-use crate::tasks::{Context, Runtimes};
+use crate::tasks::{Context, DataStore, Runtimes};
 use crate::users::Users;
 use longshore_archive::{PackOptions, pack};
 use longshore_wire::task::{Limits, RestartPolicy, TaskSpec};
@@ -40,6 +40,7 @@ pub(crate) fn spec(task: &str, entry: &[&str]) -> TaskSpec {
         ready: Default::default(),
         image: None,
         user: None,
+        data: Default::default(),
         update: 0,
         paused: false,
         exclusive: false,
@@ -89,11 +90,13 @@ pub(crate) async fn context(dir: &Path, script: &str, tracker: &TaskTracker) -> 
     let sockets = SocketFolder::choose(folder.root()).unwrap();
     let node = (NodeId::from_u128(5), "w1".to_owned());
     let status = StatusKeeper::new();
+    let users = Users::open(folder.clone()).unwrap();
     let context = Context {
         fence: Arc::new(Fence::open(&folder.cluster(), "prod").unwrap()),
         sockets: Sockets::new(sockets, no_uplink(), status.watch(), node, tracker.clone()),
         status,
-        users: Users::open(folder.clone()).unwrap(),
+        data: DataStore::new(folder.clone(), users.clone()),
+        users,
         archives,
         folder: folder.clone(),
         name: "w1".into(),

@@ -14,6 +14,7 @@ use std::io;
 use std::ops::Range;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, lchown};
 use std::os::unix::process::CommandExt;
+use std::path::Path;
 use std::process::Command;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use ulid::Ulid;
@@ -107,6 +108,9 @@ impl Users {
         make_passable(&self.folder.task(&spec.task))?;
         data.parent().map_or(Ok(()), make_passable)?;
         make_private(&data)?;
+        if spec.user.is_none() {
+            take_from_root(&data, user)?;
+        }
         lchown(&data, Some(user.0), Some(user.0))?;
         if spec.user.is_some() {
             fs::set_permissions(&data, Permissions::from_mode(0o770))?;
@@ -122,6 +126,11 @@ impl Users {
     pub(crate) fn begin_answer(&self, app: &str) -> Answering {
         *self.answering().entry(app.to_owned()).or_default() += 1;
         Answering { app: app.to_owned(), users: self.clone() }
+    }
+
+    /// Whether a program of the app answers a request now. Blocks.
+    pub(crate) fn is_answering(&self, app: &str) -> bool {
+        self.answering().contains_key(app)
     }
 
     /// Calls `end` with the app's user, unless one of its programs answers a request; none begins to meanwhile. Blocks.
@@ -151,12 +160,17 @@ impl Users {
     fn known(&self) -> io::Result<Vec<(OsString, User)>> {
         let mut known = Vec::new();
         let Some(ids) = &self.ids else { return Ok(known) };
-        for task in fs::read_dir(self.folder.tasks())? {
+        let aside = fs::read_dir(self.folder.aside()).into_iter().flatten();
+        for task in fs::read_dir(self.folder.tasks())?.chain(aside) {
             // A task that has never run has no data.
             let Ok(apps) = fs::read_dir(task?.path().join("data")) else { continue };
             for app in apps {
                 let app = app?;
-                let owner = app.metadata()?.uid();
+                let owner = match app.metadata() {
+                    // It was moved meanwhile.
+                    Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+                    found => found?.uid(),
+                };
                 if ids.contains(&owner) {
                     known.push((app.file_name(), User(owner)));
                 }
@@ -176,6 +190,19 @@ impl Drop for Answering {
             }
         }
     }
+}
+
+/// Gives an app what its tasks have written when they ran as root. Enters only folders of root, and changes each after its content,
+/// so the app cannot redirect the walk.
+fn take_from_root(path: &Path, user: User) -> io::Result<()> {
+    let found = path.symlink_metadata()?;
+    if found.uid() != 0 {
+        return Ok(());
+    }
+    if found.is_dir() {
+        fs::read_dir(path)?.try_for_each(|entry| take_from_root(&entry?.path(), user))?;
+    }
+    lchown(path, Some(user.0), Some(user.0))
 }
 
 /// The numbers that this process can change to.

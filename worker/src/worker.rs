@@ -12,7 +12,7 @@ use crate::services::{ServiceOptions, Services};
 use crate::socket::{CurrentSession, OpenSocket, SocketFolder, Sockets, Uplink};
 use crate::status::StatusKeeper;
 use crate::tasks::archives::Archives;
-use crate::tasks::{Context, Runtimes, STOP_GRACE, Supervisor, TasksUnit};
+use crate::tasks::{Context, DataStore, Runtimes, STOP_GRACE, Supervisor, TasksUnit};
 use crate::users::Users;
 use longshore_discovery::Discovery;
 use longshore_transport::{Identity, Keyring};
@@ -68,6 +68,7 @@ impl Worker {
         let sockets =
             Sockets::new(sockets, uplink, status.watch(), (node, options.name.clone()), background.tracker.clone());
         let context = Context {
+            data: DataStore::new(folder.clone(), users.clone()),
             folder: folder.clone(),
             archives: Arc::clone(&archives),
             fence: Arc::clone(&fence),

@@ -1,6 +1,8 @@
 //! `/v1/apps`: deploys archives, and describes the apps.
 
+use super::access::CallerName;
 use super::read::Freshness;
+use super::requests::data::{announce_removal, expiry_warning};
 use super::{Answer, Api};
 use crate::services::incoming::UPLOAD;
 use axum::body::Body;
@@ -10,8 +12,10 @@ use axum::response::IntoResponse;
 use futures_util::TryStreamExt;
 use longshore_http::Caller;
 use longshore_state::{App, AppVersion, Command, Reply};
+use longshore_wire::data::RETENTION_DAYS;
 use longshore_wire::kv::Consistency;
 use longshore_wire::{Code, Failure};
+use serde::Deserialize;
 use serde_json::{Value, json};
 use std::io;
 use tokio_util::io::StreamReader;
@@ -59,12 +63,34 @@ pub(super) async fn show(api: Api, Path(app): Path<String>, Query(query): Query<
     Ok(axum::Json(answer).into_response())
 }
 
-pub(super) async fn remove(api: Api, Path(app): Path<String>) -> Answer {
-    if api.read(Consistency::Linearizable).await?.app(&app).is_none() {
-        return Err(not_found(&app).into());
+/// Query of a removal.
+#[derive(Debug, Deserialize)]
+pub(super) struct RemoveQuery {
+    #[serde(default)]
+    purge: bool,
+}
+
+pub(super) async fn remove(
+    api: Api,
+    Extension(CallerName(caller)): Extension<CallerName>,
+    Path(app): Path<String>,
+    Query(RemoveQuery { purge }): Query<RemoveQuery>,
+) -> Answer {
+    let mut answer = json!({"app": app, "removed": true});
+    if purge {
+        api.group.propose_one(Command::PurgeApp { app: app.clone() }).await?;
+        let state = api.read_after_write().await;
+        answer["data"] = "purged".into();
+        answer["workers_pending"] = announce_removal(&api, &state, &app, caller).await.into();
+    } else {
+        let state = api.read(Consistency::Linearizable).await?;
+        state.app(&app).ok_or_else(|| not_found(&app))?;
+        api.group.propose_one(Command::RemoveApp { app }).await?;
+        answer["data"] = "set_aside".into();
+        answer["retention_days"] = state.tracks_data().then_some(RETENTION_DAYS).into();
+        answer["data_warning"] = expiry_warning(state.workers()).into();
     }
-    api.group.propose_one(Command::RemoveApp { app: app.clone() }).await?;
-    Ok(axum::Json(json!({"app": app, "removed": true})).into_response())
+    Ok(axum::Json(answer).into_response())
 }
 
 fn not_found(app: &str) -> Failure {

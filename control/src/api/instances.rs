@@ -1,6 +1,7 @@
 //! `/v1/instances`, and the start of flows.
 
 use super::read::{Freshness, json, parse};
+use super::requests::data::expiry_warning;
 use super::{Answer, Api, Context};
 use crate::clock::now_ms;
 use axum::extract::{Path, Query};
@@ -69,13 +70,17 @@ pub(super) async fn start(api: Api, Path((app, flow)): Path<(String, String)>, b
 
 /// Commits a command, and answers with the instance as it is after that: callers wait for what this answer shows.
 async fn change(api: &Context, instance: &str, command: Command) -> Answer {
+    Ok(axum::Json(commit(api, instance, command).await?).into_response())
+}
+
+async fn commit(api: &Context, instance: &str, command: Command) -> Result<Value, Problem> {
     api.group.propose_one(command).await?;
     api.group.read_index().await.map_err(|failure| {
         let message = format!("the change is made, but its result cannot be read now: {failure}");
         Failure { message, outcome: Outcome::Done, ..failure }
     })?;
     let state = api.group.state();
-    Ok(axum::Json(api.instance(&state, state.find_instance(instance)?)).into_response())
+    Ok(api.instance(&state, state.find_instance(instance)?))
 }
 
 /// Two apps may both have a flow `main`, so the app is in the name.
@@ -109,7 +114,16 @@ pub(super) async fn resume(api: Api, Path(instance): Path<String>, body: Bytes) 
 }
 
 pub(super) async fn stop(api: Api, Path(instance): Path<String>, body: Bytes) -> Answer {
-    set(&api, &instance, &body, Wanted::Stopped).await
+    let Empty {} = json(&body)?;
+    // Before the stop, which removes the tasks.
+    let warning = {
+        let state = api.group.state();
+        expiry_warning(state.tasks_of_instance(&instance).filter_map(|task| state.node(task.node)))
+    };
+    let command = Command::SetInstance { instance: instance.clone(), wanted: Wanted::Stopped };
+    let mut answer = commit(&api, &instance, command).await?;
+    answer["data_warning"] = warning.into();
+    Ok(axum::Json(answer).into_response())
 }
 
 async fn set(api: &Context, instance: &str, body: &Bytes, wanted: Wanted) -> Answer {
@@ -202,6 +216,7 @@ impl Context {
             "where": instance.selector,
             "args": state.args_of(instance),
             "when_lost": instance.when_lost,
+            "data": state.data_policy(instance),
             "previous_version": instance.previous,
             "upgrade": instance.rollout.as_ref().map(|rollout| progress(state, instance, rollout)),
             "completed": instance.completed,

@@ -85,6 +85,13 @@ pub(super) async fn remove(api: Api, Path(node): Path<String>, Query(query): Que
         answer = json!({"id": node.id, "name": node.name, "removed": true, "may_still_run": left});
     }
     for node in machine {
+        if let Some(instance) = state.pinned_to(node.id).first().filter(|_| !query.force) {
+            let message = format!(
+                "the instance '{instance}' is pinned to its data on '{}'; --force (force=true) releases the pin, and the instance starts without that data",
+                node.name
+            );
+            return Err(Failure::new(Code::Conflict, message).into());
+        }
         api.group.propose_one(Command::RemoveNode { node: node.id }).await?;
     }
     Ok(axum::Json(answer).into_response())

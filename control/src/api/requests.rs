@@ -3,6 +3,7 @@
 //!
 //! The answers of many workers are lines of JSON, which leave as they come. None of this needs a majority.
 
+pub(super) mod data;
 mod exec;
 mod files;
 mod targets;
@@ -161,6 +162,7 @@ impl Wish<'_> {
             // Without a program, a running task may answer.
             entry: known.map(|known| known.entry.clone()).unwrap_or_default(),
             declared: known.is_some(),
+            app_removed: state.last_removal(app),
             task,
             body,
         };

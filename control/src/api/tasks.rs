@@ -81,6 +81,7 @@ impl Context {
             "state": view.state,
             "since": view.since_ms,
             "reason": view.reason,
+            "data_note": task.data_note,
             "restarts": status.map_or(0, |status| status.restarts),
             "exit_code": status.and_then(|status| status.exit_code),
             "message": status.and_then(|status| status.message.clone()),

@@ -1,6 +1,7 @@
 //! Commits the assignments that the placer wants.
 
 use super::Leader;
+use crate::clock::now_ms;
 use longshore_state::placement::Placer;
 use std::time::Duration;
 use tokio::task::spawn_blocking;
@@ -23,6 +24,7 @@ pub(super) async fn run(mut leader: Leader) {
         };
         sleep(COALESCE).await;
         let state = leader.group.state();
+        placer.set_time(now_ms());
         // A new leader's first plan looks at every task.
         let Ok((commands, used)) = spawn_blocking(move || (placer.plan(&state), placer)).await else { return };
         placer = used;

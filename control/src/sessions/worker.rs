@@ -12,6 +12,7 @@
 mod drain;
 
 use super::credentials::{bind, unseal};
+use crate::clock::now_ms;
 use crate::consensus::Group;
 use crate::lifecycle::Lifecycle;
 use crate::services::blobs::Part;
@@ -24,12 +25,14 @@ use longshore_transport::{
     AuthenticatedLink, Head, Peer, RefuseAll, Request, Service, Session, SessionOptions, Stream, splice,
 };
 use longshore_wire::credential::{NewSecret, OwnSecret};
+use longshore_wire::data::Removal;
 use longshore_wire::file::FileGet;
 use longshore_wire::info::{MAX_INFO, NodeSummary};
 use longshore_wire::peer::Tunnel;
 use longshore_wire::worker::{Attach, AttachReply, Report, ReportReply, TaskKv};
 use longshore_wire::{Code, Digest, Failure, NodeId, class, decode, encode};
 use serde::de::DeserializeOwned;
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -144,6 +147,10 @@ impl Service for WorkerService {
                 request.spawn(async move { drain::start(&group, worker, drain?).await });
             }
             class::DRAIN_STATUS => request.spawn(drain::status(this.shared.attaching.group.clone(), this.worker.node)),
+            class::REMOVALS => {
+                let removals = read(&request.body).and_then(|apps| this.removals(&apps));
+                request.reply(removals.map(|removals| encode(&removals).into()));
+            }
             class::REMOVED_APPS => {
                 let removed = read(&request.body).and_then(|apps| this.removed_apps(apps));
                 request.reply(removed.map(|apps| encode(&apps).into()));
@@ -202,11 +209,17 @@ impl Service for WorkerService {
 }
 
 impl WorkerSession {
-    /// Those of these apps that were removed. Only an owner answers: it knows every app that the worker was given.
+    fn removals(&self, apps: &BTreeSet<String>) -> Result<Vec<Removal>, Failure> {
+        self.connection().as_ref().ok_or_else(not_attached)?;
+        let (state, now) = (self.shared.attaching.group.state(), now_ms());
+        Ok(apps.iter().flat_map(|app| state.removals(app, now)).collect())
+    }
+
+    /// Those of these apps whose data may be deleted. Only an owner answers: it knows every app that the worker was given.
     fn removed_apps(&self, mut apps: Vec<String>) -> Result<Vec<String>, Failure> {
         self.connection().as_ref().ok_or_else(not_attached)?;
         let state = self.shared.attaching.group.state();
-        apps.retain(|app| state.was_removed(app));
+        apps.retain(|app| state.may_delete_data(app, now_ms()));
         Ok(apps)
     }
 

@@ -19,6 +19,7 @@ const REST: Duration = Duration::from_secs(30);
 pub(super) async fn drain(remote: &Remote, args: &Drain) -> anyhow::Result<()> {
     let deadline_ms = millis(args.deadline);
     let told = change(remote, &args.targets, &json!({"state": "drained", "deadline_ms": deadline_ms})).await?;
+    fleet::data::warn_of_expiry(items(&told));
     let ids: BTreeSet<String> = items(&told).iter().map(|node| cell(&node["id"])).collect();
     let until = Instant::now() + args.deadline + REST;
     let mut said = String::new();

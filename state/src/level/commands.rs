@@ -14,6 +14,9 @@ impl Command {
     #[deny(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
     pub fn level(&self) -> u32 {
         match self {
+            Self::PurgeApp { app: _ } | Self::SetDataLocation { instance: _, app: _, node: _, present: _ } => {
+                DURABLE_WORKERS
+            }
             Self::Admission(_) | Self::EndLeaseWait | Self::ReleaseInstance(_) => DURABLE_WORKERS,
             Self::SetWorkerLevel { node: _, boot: _, level: _ } => WORKER_LEVELS,
             Self::ForgetWorkers { workers: _ }

@@ -51,6 +51,13 @@ impl State {
             let matters = || task.exclusive || self.node(task.node).is_some_and(Node::takes_tasks);
             (!task.assigned && matters()) || !task.leaving.is_empty()
         };
+        let is_available = |node| {
+            self.node(node)
+                .is_some_and(|node| node.takes_tasks() && needs.fit(node) && needs.level <= node.known_level())
+        };
+        if let Some(reason) = self.waits_for_pin(instance, is_available) {
+            return Some(Unplaced { count, reason });
+        }
         let reason = match tasks().find(is_in_the_way) {
             Some(task) => self.waits_for(task, now_ms)?,
             None if free().any(|node| needs.level <= node.known_level()) => BEING_PLACED.to_owned(),

@@ -2,6 +2,7 @@
 
 use crate::admission::{Admission, TicketKey};
 use crate::credentials::Credential;
+use crate::data::Location;
 use crate::kv::Lease;
 use crate::machine::State;
 use crate::memory::{Kept, Memory};
@@ -51,6 +52,7 @@ pub(super) enum Record<'a> {
     AppVersion(Cow<'a, AppVersion>),
     Instance(Cow<'a, Instance>),
     Task(Cow<'a, Task>),
+    DataLocation(Cow<'a, Location>),
     /// A group of remembered outcomes, oldest first.
     Outcomes {
         outcomes: Cow<'a, [(RequestId, Kept)]>,
@@ -79,6 +81,7 @@ impl Record<'_> {
             | Self::Task(_)
             | Self::Outcomes { .. }
             | Self::End { .. } => level::FIRST,
+            Self::DataLocation(_) => level::DURABLE_WORKERS,
             Self::TicketKey(_) | Self::Admission(_) => level::DURABLE_WORKERS,
         }
     }
@@ -102,6 +105,7 @@ pub(super) fn each<'a>(state: &'a State, mut push: impl FnMut(Record<'a>) -> io:
         apps: _,
         instances: _,
         tasks: _,
+        locations: _,
         memory: _,
         // Derived when the snapshot is read.
         short_ids: _,
@@ -144,6 +148,7 @@ pub(super) fn each<'a>(state: &'a State, mut push: impl FnMut(Record<'a>) -> io:
         .chain(apps)
         .chain(instances)
         .chain(tasks)
+        .chain(state.locations.all.values().map(|location| Record::DataLocation(Cow::Borrowed(location))))
         .chain(outcomes)
         .chain(kv);
     all.try_for_each(push)
@@ -189,6 +194,7 @@ pub(super) fn restore(state: &mut State, record: Record<'_>) {
         Record::Instance(instance) => {
             state.instances.insert(instance.name.clone(), Arc::new(instance.into_owned()));
         }
+        Record::DataLocation(location) => state.locations.insert(location.into_owned()),
         Record::Task(task) => state.insert_task(task.into_owned()),
         Record::Outcomes { outcomes, last } => {
             Arc::make_mut(&mut state.memory).restore_group(outcomes.into_owned(), last);

@@ -24,6 +24,7 @@ pub(crate) fn manifest() -> Manifest {
         ready: Default::default(),
         image: None,
         user: None,
+        data: Default::default(),
     };
     let (sha256, runtime) = (Digest([1; 32]), "exec".into());
     let flows = BTreeMap::from([("main".into(), flow)]);

@@ -346,7 +346,7 @@ fn expect(text: &str) -> Condition {
     if text == "absent" { Condition::Absent } else { Condition::Revision(text.parse().unwrap()) }
 }
 
-/// `install APP [digest=N] [runtime=exec] [args=a,b] [required=c,d] [format=1]`: flows `main` (with the arguments) and `side`
+/// `install APP [digest=N] [runtime=exec] [args=a,b] [required=c,d] [format=1] [data=keep]`: flows `main` (with the arguments) and `side`
 fn install(app: &str, line: &Line) -> Command {
     let flow = |args| Flow {
         entry: vec!["./run".into()],
@@ -356,6 +356,7 @@ fn install(app: &str, line: &Line) -> Command {
         ready: Default::default(),
         image: None,
         user: None,
+        data: serde_json::from_value(line.option("data").into()).unwrap_or_default(),
     };
     let optional = line.list("args").into_iter().map(|name| (name, Value::from("default")));
     let args = optional.chain(line.list("required").into_iter().map(|name| (name, Value::Null))).collect();

@@ -18,7 +18,7 @@ pub(crate) fn bind(path: &Path, user: Option<User>) -> io::Result<UnixListener> 
         _ => {}
     }
     let socket = UnixSocket::new_stream()?;
-    socket.bind(path)?;
+    crate::reserve::with_room(path, || socket.bind(path))?;
     // A task that runs as another user is in its app's group.
     fs::set_permissions(path, fs::Permissions::from_mode(if user.is_some() { 0o660 } else { 0o600 }))?;
     if let Some(User(id)) = user {

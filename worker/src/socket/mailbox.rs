@@ -338,6 +338,7 @@ mod tests {
         AppRequest {
             size: None,
             declared: false,
+            app_removed: 0,
             app: "a".into(),
             version: 1,
             digest: Digest([0; 32]),

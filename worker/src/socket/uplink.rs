@@ -8,6 +8,7 @@ use crate::log_index::LogIndex;
 use bytes::Bytes;
 use longshore_http::kv::Store;
 use longshore_transport::{Backoff, Session};
+use longshore_wire::data::{Removal, RemovalAction};
 use longshore_wire::kv::{KvAnswer, KvReply, KvRequest, WriteId};
 use longshore_wire::worker::{Lease, TaskKv};
 use longshore_wire::{Code, Failure, Outcome, RequestId, TaskId, class, decode, encode};
@@ -149,13 +150,21 @@ impl Uplink {
         Ok(tasks)
     }
 
-    /// Those of these apps that the cluster no longer has; none without an answer.
-    pub(crate) async fn removed_apps(&self, apps: &BTreeSet<String>) -> BTreeSet<String> {
+    /// The removals of these apps; none without an answer.
+    pub(crate) async fn removals(&self, apps: &BTreeSet<String>) -> Vec<Removal> {
         if apps.is_empty() {
-            return BTreeSet::new();
+            return Vec::new();
         }
-        let answer = self.ask(class::REMOVED_APPS, encode(apps)).await;
-        answer.ok().and_then(|answer| decode(&answer).ok()).unwrap_or_default()
+        match self.ask(class::REMOVALS, encode(apps)).await {
+            Ok(answer) => decode(&answer).unwrap_or_default(),
+            // An owner of release 0.1.0 knows only names.
+            Err(failure) if matches!(failure.code, Code::NotFound | Code::Unsupported | Code::Forbidden) => {
+                let answer = self.ask(class::REMOVED_APPS, encode(apps)).await.unwrap_or_default();
+                let removed = decode::<Vec<String>>(&answer).unwrap_or_default().into_iter();
+                removed.map(|app| Removal { app, revision: 0, action: RemovalAction::SetAside }).collect()
+            }
+            Err(_) => Vec::new(),
+        }
     }
 
     async fn attempt(&self, body: Bytes, deadline: Instant) -> Result<KvReply, Failure> {

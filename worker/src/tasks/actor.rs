@@ -3,6 +3,7 @@
 mod task;
 
 use super::clock::{boot_ms, millis};
+use super::data::owner;
 use super::janitor::Garbage;
 use super::machine::{Action, Machine};
 use super::process::kill_all_of;
@@ -91,11 +92,17 @@ impl Actor {
     /// Does what is due for each task. Returns when the next thing is.
     async fn settle(&mut self) -> Option<u64> {
         let (now, winds_down, mut forgotten) = (boot_ms(), self.winds_down(), Vec::new());
+        let mut writers: BTreeSet<_> = self.machines().filter_map(Machine::run).map(|run| owner(run.spec())).collect();
         for (id, task) in &mut self.tasks {
             match task.tick(now) {
                 Some(Action::Start) if winds_down => {}
+                // After a change of the short id, the task with the old name must leave the data first.
+                Some(Action::Start) if writers.contains(&owner(task.machine.spec())) => {}
                 Some(Action::Start) => match task.archive_is_intact() {
-                    Some(true) => task.start(&mut self.runs).await,
+                    Some(true) => {
+                        task.start(&mut self.runs).await;
+                        writers.extend(task.machine.run().map(|run| owner(run.spec())));
+                    }
                     // Without its archive the owner misses the task in the report, and sends both again.
                     Some(false) => forgotten.push(id.clone()),
                     None => {}
@@ -240,8 +247,10 @@ impl Actor {
         // This counts as a use, so that an archive ages only after the end of its last task.
         self.archives_in_use().into_iter().for_each(|digest| drop(self.context.archives.find(digest)));
         let folder = &self.context.folder;
-        let unused = folders.iter().filter(|path| self.tasks.keys().all(|task| folder.task(task) != **path));
-        let moved = unused.map(|path| folder.throw_away(path)).fold(Ok(()), Result::and);
+        let unused = folders.into_iter().filter(|path| self.tasks.keys().all(|task| folder.task(task) != *path));
+        let (unused, context) = (Vec::from_iter(unused), Arc::clone(&self.context));
+        let moved =
+            blocking(move || unused.iter().map(|path| context.data.clean(path)).fold(Ok(()), Result::and)).await;
         if let Err(error) = moved.and(self.drop_archives(archives).await) {
             tracing::warn!(%error, "files that are no longer needed cannot be removed");
         }
@@ -252,6 +261,7 @@ impl Actor {
         self.context
             .archives
             .set_running(self.machines().filter_map(Machine::run).map(|run| run.spec().digest).collect());
+        set(&self.context.data.in_use, self.machines().flat_map(Machine::specs).map(owner).collect());
         set(&self.statuses, self.machines().map(|machine| machine.status(now)).collect());
         let exclusive = self.machines().filter(|machine| machine.needs_lease()).map(Machine::spec);
         set(&self.exclusive, exclusive.map(|spec| (spec.task.clone(), spec.revision)).collect());

@@ -60,6 +60,9 @@ pub(super) struct Plan {
     /// What the launcher runs in place of a program.
     pub(super) container: Option<Container>,
     pub(super) limits: Limits,
+    /// The soft limit of open files from before the worker raised its own.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) soft_open_files: Option<u64>,
     pub(super) cgroup: Cgroup,
     pub(super) pause: Pause,
     /// For a container: the four words of the command that removes it. It may run more than once.

@@ -1,20 +1,23 @@
-//! Removes what no task needs: the folders of stopped tasks and unused archives by age and size, and all of a removed app.
+//! Removes what no task needs: logs, scratch data and unused archives by age and size. Asks for the removals of apps.
 //!
 //! It only searches and deletes. The actor takes each thing out of use in between, so that no task starts with half of it.
 
-use super::{Context, Message, blocking, record, request};
+use super::{Context, Message, blocking, record};
+use crate::data_folder::DataFolder;
+use crate::reserve;
 use longshore_wire::Digest;
+use longshore_wire::data::Removal;
 use std::collections::BTreeSet;
 use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout};
 
-/// What was not used for this long is removed. Until then an operator can read its log, and a flow that starts again finds its data.
+/// What was not used for this long is removed. Until then an operator can read its log, and a flow that starts again finds its scratch data.
 const MAX_AGE: Duration = Duration::from_secs(7 * 24 * 3600);
 /// What was used within this time stays whatever its size, and is not counted.
 const MIN_AGE: Duration = Duration::from_secs(3600);
@@ -26,6 +29,10 @@ const ASK_EVERY: Duration = Duration::from_secs(40);
 const MEASURE_EVERY: Duration = Duration::from_secs(600);
 /// A container engine that hangs must not keep files from being removed.
 const ENGINE_WAIT: Duration = Duration::from_secs(15);
+/// How long the owner may take to name the removals.
+const OWNER_WAIT: Duration = Duration::from_secs(10);
+/// How often the disk reserve is refilled, beside when tasks come or go.
+const REFILL_EVERY: Duration = Duration::from_secs(10);
 
 /// What can go.
 #[derive(Debug, Default)]
@@ -34,10 +41,18 @@ pub(super) struct Garbage {
     pub(super) archives: Vec<Digest>,
 }
 
-/// The folder of a stopped task, or that of an app's requests.
-struct Leftover {
-    path: PathBuf,
-    apps: Vec<String>,
+/// Keeps the disk reserve large enough for all tasks.
+pub(super) async fn keep_reserve(context: Arc<Context>) {
+    let (mut in_use, mut has_warned) = (context.data.in_use.subscribe(), false);
+    loop {
+        let (root, tasks) = (context.folder.root().to_owned(), in_use.borrow_and_update().len());
+        let filled = blocking(move || reserve::fill(&root, tasks)).await;
+        if let (Err(error), false) = (&filled, has_warned) {
+            tracing::warn!(%error, "the disk reserve cannot be refilled; `longshore data list` shows what apps use");
+        }
+        has_warned = filled.is_err();
+        let _ = timeout(REFILL_EVERY, in_use.changed()).await;
+    }
 }
 
 pub(super) async fn run(context: Arc<Context>, actor: mpsc::Sender<Message>) {
@@ -57,51 +72,64 @@ async fn sweep(context: &Arc<Context>, actor: &mpsc::Sender<Message>, next_measu
         *next_measure = Instant::now() + MEASURE_EVERY;
     }
     let own = Arc::clone(context);
-    let (leftovers, mut garbage) = blocking(move || {
-        let leftovers = leftovers(&own.folder.tasks());
-        let garbage = if measures { measure(&own, &leftovers) } else { Garbage::default() };
-        Ok((leftovers, garbage))
-    })
-    .await?;
-    let apps = leftovers.iter().flat_map(|leftover| leftover.apps.clone()).collect();
-    let removed = context.sockets.uplink().removed_apps(&apps).await;
-    let is_removed = |left: &Leftover| !left.apps.is_empty() && left.apps.iter().all(|app| removed.contains(app));
-    garbage.folders.extend(leftovers.into_iter().filter(is_removed).map(|leftover| leftover.path));
+    let garbage = blocking(move || Ok(if measures { measure(&own) } else { Garbage::default() })).await?;
+    discard(actor, garbage).await;
+    let (applied, folder) = (apply_removals(context, actor, None).await, context.folder.clone());
+    blocking(move || empty_trash(&folder)).await.and(applied)
+}
+
+/// Applies these removals of apps, or else those that the owner names. The logs of a removed app go at once.
+pub(super) async fn apply_removals(
+    context: &Arc<Context>,
+    actor: &mpsc::Sender<Message>,
+    given: Option<Vec<Removal>>,
+) -> io::Result<()> {
+    let removals = match given {
+        Some(removals) => removals,
+        None => {
+            let own = Arc::clone(context);
+            let apps = blocking(move || own.data.idle_apps()).await?;
+            timeout(OWNER_WAIT, context.sockets.uplink().removals(&apps)).await.unwrap_or_default()
+        }
+    };
+    if !removals.is_empty() {
+        let own = Arc::clone(context);
+        let folders = blocking(move || own.data.apply(&removals)).await?;
+        discard(actor, Garbage { folders, archives: Vec::new() }).await;
+    }
+    Ok(())
+}
+
+async fn discard(actor: &mpsc::Sender<Message>, garbage: Garbage) {
     let (done, discarded) = oneshot::channel();
     // Both fail only when the worker stops.
     let _ = actor.send(Message::Discard { garbage, done }).await;
     let _ = discarded.await;
-    let trash = context.folder.trash();
-    blocking(move || entries(&trash).map(|path| remove(&path)).fold(Ok(()), Result::and)).await
+}
+
+/// Blocks.
+pub(super) fn empty_trash(folder: &DataFolder) -> io::Result<()> {
+    static EMPTYING: Mutex<()> = Mutex::new(());
+    let _lock = EMPTYING.lock().unwrap_or_else(PoisonError::into_inner);
+    entries(&folder.trash()).map(|path| remove(&path)).fold(Ok(()), Result::and)
 }
 
 fn entries(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path())
 }
 
-fn leftovers(tasks: &Path) -> Vec<Leftover> {
-    let name = |path: &Path| path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-    let mut found = Vec::new();
-    for path in entries(tasks).filter(|path| path.is_dir() && !path.join(record::NAME).exists()) {
-        let data = entries(&path.join("data"));
-        match path.ends_with(request::FOLDER) {
-            true => found.extend(data.map(|path| Leftover { apps: vec![name(&path)], path })),
-            false => found.push(Leftover { apps: data.map(|path| name(&path)).collect(), path }),
-        }
-    }
-    found
-}
-
-fn measure(context: &Context, leftovers: &[Leftover]) -> Garbage {
+fn measure(context: &Context) -> Garbage {
     // A task's folder was last changed when its file was removed.
     let age = |path: &Path| path.symlink_metadata().ok()?.modified().ok()?.elapsed().ok();
-    let folders = leftovers.iter().filter_map(|left| Some((age(&left.path)?, left.path.clone()))).collect();
+    let stopped = entries(&context.folder.tasks()).filter(|path| path.is_dir() && !path.join(record::NAME).exists());
+    let folders = stopped.filter_map(|path| Some((age(&path)?, path))).collect();
+    let disposable = |path: &PathBuf| context.data.disposable(path).iter().flatten().map(|part| size(part)).sum();
     let archives = context.folder.archives();
-    // Data cannot be fetched again, and its task may only be drained. So it goes early only when the disk gets full.
+    // Logs and scratch data cannot be fetched again, so they go early only when the disk gets full.
     let free =
         rustix::fs::statvfs(context.folder.root()).map_or(u64::MAX, |disk| disk.f_bavail.saturating_mul(disk.f_frsize));
     Garbage {
-        folders: excess(folders, free, |path| size(path)).into_iter().collect(),
+        folders: excess(folders, free, disposable).into_iter().collect(),
         archives: excess(context.archives.ages(), ARCHIVE_BYTES, |digest| size(&archives.join(digest.to_string()))),
     }
 }
@@ -115,7 +143,7 @@ fn excess<T>(mut things: Vec<(Duration, T)>, mut room: u64, size: impl Fn(&T) ->
 }
 
 /// Bytes on the disk. Follows no link.
-fn size(folder: &Path) -> u64 {
+pub(super) fn size(folder: &Path) -> u64 {
     let (mut bytes, mut paths) = (0, vec![folder.to_owned()]);
     while let Some(path) = paths.pop() {
         let Ok(found) = path.symlink_metadata() else { continue };
@@ -128,6 +156,9 @@ fn size(folder: &Path) -> u64 {
 }
 
 fn remove(path: &Path) -> io::Result<()> {
+    if path.is_symlink() {
+        return fs::remove_file(path);
+    }
     if rustix::process::geteuid().is_root() {
         // Changes no modes on its way, so the app's user cannot lead it out of the folder with a link.
         // In a process of its own: a very deep tree would use up this one's open files.

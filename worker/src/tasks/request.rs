@@ -7,6 +7,7 @@ use super::{Message, Supervisor};
 use crate::users::Answering;
 use longshore_wire::app::check_name;
 use longshore_wire::ask::AppRequest;
+use longshore_wire::data::DataSpec;
 use longshore_wire::task::{Limits, RestartPolicy, TaskSpec};
 use longshore_wire::{Code, Failure, TaskId};
 use std::collections::BTreeMap;
@@ -56,6 +57,7 @@ impl Supervisor {
             ready: Default::default(),
             image: None,
             user: None,
+            data: DataSpec { app_removed: request.app_removed, ..DataSpec::default() },
             update: 0,
             paused: false,
             exclusive: false,
@@ -65,8 +67,8 @@ impl Supervisor {
         let starting = tokio::task::spawn_blocking(move || {
             let answering = Some(context.users.begin_answer(&spec.app));
             let running = Running { app: spec.app.clone(), answering, sender };
-            let made = context.users.make_data(&spec).and_then(|user| {
-                // The janitor removes folders that were not used for long.
+            let made = context.data.prepare(&spec).and_then(|user| {
+                // Its last use, for `data list`.
                 File::open(context.folder.task_data(&spec))?.set_modified(SystemTime::now())?;
                 Ok(user)
             });

@@ -82,6 +82,7 @@ pub(super) fn plan(spec: &TaskSpec, context: &Context, run: u32, wish: Wish) -> 
         launch,
         container: None,
         limits: spec.limits.clone(),
+        soft_open_files: *super::descriptors::ORIGINAL,
         pause: Pause::Stop,
         cleanup: Vec::new(),
         wish,

@@ -157,6 +157,7 @@ mod tests {
             ready: Default::default(),
             image: None,
             user: None,
+            data: Default::default(),
             update: 0,
             paused: false,
             exclusive: false,

@@ -5,7 +5,7 @@ use crate::tasks::clock::{boot_ms, millis};
 use crate::tasks::guard::{End, News, Wish};
 use crate::tasks::machine::{Action, Activity, Machine};
 use crate::tasks::spawn::{SpawnError, plan};
-use crate::tasks::{Context, blocking, record};
+use crate::tasks::{Context, blocking, descriptors, record};
 use longshore_wire::task::TaskState;
 use longshore_wire::{Digest, TaskId};
 use std::io;
@@ -52,6 +52,8 @@ impl Task {
     /// Takes over the run that an earlier worker has begun, if any.
     pub(super) async fn adopt(&mut self, runs: &mut Runs) {
         let task = self.id();
+        // It runs already, whatever the limit.
+        let _ = descriptors::provide(runs.len() + 1);
         let running = self.context.guard(&task).exists().await;
         tracing::info!(%task, running, "found a task of an earlier run");
         let Some(run) = self.machine.run_mut() else { return };
@@ -135,16 +137,19 @@ impl Task {
     }
 
     pub(super) async fn start(&mut self, runs: &mut Runs) {
-        match self.start_guard().await {
+        match self.start_guard(runs.len()).await {
             Ok(child) => self.follow(Some(child), runs),
             Err(error) => self.ended(End::NotStarted { why: error.to_string(), permanent: error.is_permanent() }),
         }
     }
 
-    async fn start_guard(&mut self) -> Result<Child, SpawnError> {
+    async fn start_guard(&mut self, running: usize) -> Result<Child, SpawnError> {
         let wish = self.machine.begin(boot_ms()).wish();
         let (link, spec) = (self.context.guard(&self.id()), self.machine.spec().clone());
         let run = link.prepare()?;
+        descriptors::provide(running + 1)?;
+        let (context, own) = (Arc::clone(&self.context), spec.clone());
+        blocking(move || context.data.prepare(&own)).await?;
         // The file has the run before there is a guard, so that a worker that is killed now looks for one.
         self.save().await?;
         self.open_socket()?;

@@ -81,11 +81,15 @@ fn become_task(folder: &Path) -> Result<Infallible, End> {
     Err(End::NotStarted { why: plan.launch.explain(&error), permanent })
 }
 
-fn confine(Plan { launch, limits, .. }: &Plan) -> io::Result<()> {
+fn confine(Plan { launch, limits, soft_open_files, .. }: &Plan) -> io::Result<()> {
     let mut line = String::new();
     io::stdin().read_line(&mut line)?;
     let (guard, enforced): (i32, Enforced) = serde_json::from_str(&line)?;
     launch.passage.as_ref().map_or(Ok(()), Passage::open)?;
+    if soft_open_files.is_some() {
+        // Fails only if the hard limit was lowered below it since.
+        let _ = setrlimit(Resource::Nofile, Rlimit { current: *soft_open_files, ..getrlimit(Resource::Nofile) });
+    }
     limit(Resource::Nofile, limits.open_files)?;
     // Not the address space: Go and Java reserve far more of it than they use.
     limit(Resource::Data, limits.memory.filter(|_| !enforced.memory))?;

@@ -39,7 +39,7 @@ pub(crate) struct GuardLink {
 impl GuardLink {
     /// Removes what the last guard has said. Returns the number of the next run. Blocks.
     pub(crate) fn prepare(&self) -> io::Result<u32> {
-        match std::fs::remove_file(self.folder.join(STATUS)) {
+        match crate::reserve::remove(&self.folder.join(STATUS)) {
             Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
             _ => Ok(read::<Plan>(&self.folder.join(PLAN)).map_or(1, |last| last.run.saturating_add(1))),
         }

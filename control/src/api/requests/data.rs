@@ -1,0 +1,168 @@
+//! `/v1/data`: the data folders on workers.
+//!
+//! Each line is one worker's answer: `{node, node_name, outcome, data}` or `{…, outcome, error}`.
+
+use super::targets::{self, Targets, Timeout};
+use super::{add_failure, answer_lines};
+use crate::api::access::CallerName;
+use crate::api::read::json;
+use crate::api::{Answer, Api, Context};
+use crate::clock::now_ms;
+use crate::workers::Question;
+use axum::extract::{Extension, Query};
+use bytes::Bytes;
+use futures_util::StreamExt as _;
+use longshore_http::Problem;
+use longshore_state::{Command, Node, State};
+use longshore_wire::app::check_name;
+use longshore_wire::ask::service;
+use longshore_wire::data::{DataCopy, DataFilter, DataRequest};
+use longshore_wire::kv::Consistency;
+use longshore_wire::{Code, Failure, NodeId, decode, encode};
+use serde::Deserialize;
+use serde_json::{Value, json};
+use std::collections::HashMap;
+use std::future::ready;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Answers whose locations are committed at a time.
+const COMMITS: usize = 16;
+/// How long `app remove --purge` waits for workers. The others delete when they next ask for removals.
+const PURGE_WAIT: Duration = Duration::from_secs(5);
+
+/// Query of the list.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(in crate::api) struct ListQuery {
+    #[serde(default, rename = "where")]
+    selector: String,
+    #[serde(default)]
+    timeout: Timeout,
+}
+
+/// Body of a removal or a restore.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Change {
+    #[serde(rename = "where")]
+    selector: Option<String>,
+    #[serde(default)]
+    nodes: Vec<String>,
+    batch: Option<Value>,
+    #[serde(default)]
+    timeout: Timeout,
+    instance: String,
+    app: Option<String>,
+    copy: Option<u64>,
+}
+
+pub(in crate::api) async fn list(
+    api: Api,
+    Extension(CallerName(caller)): Extension<CallerName>,
+    Query(ListQuery { selector, timeout }): Query<ListQuery>,
+) -> Answer {
+    let state = api.read_newest().await;
+    let targets = Targets { selector: Some(selector), nodes: Vec::new(), task: None }.find(&state)?;
+    ask(&api, targets, question(&DataRequest::List, caller, timeout.0), DataRequest::List)
+}
+
+pub(in crate::api) async fn remove(api: Api, Extension(caller): Extension<CallerName>, body: Bytes) -> Answer {
+    change(api, caller, json(&body)?, |filter, _| DataRequest::Remove(filter)).await
+}
+
+pub(in crate::api) async fn restore(api: Api, Extension(caller): Extension<CallerName>, body: Bytes) -> Answer {
+    change(api, caller, json(&body)?, |filter, revision| DataRequest::Restore { filter, revision }).await
+}
+
+async fn change(api: Api, caller: CallerName, body: Change, request: fn(DataFilter, u64) -> DataRequest) -> Answer {
+    let Change { selector, nodes, batch, timeout, instance, app, copy } = body;
+    check_name("instance", instance.strip_suffix("/requests").unwrap_or(&instance)).map_err(Problem::invalid)?;
+    app.iter().try_for_each(|app| check_name("app", app)).map_err(Problem::invalid)?;
+    let state = api.read(Consistency::Linearizable).await?;
+    let targets = Targets { selector, nodes, task: None }.find(&state)?;
+    let request = request(DataFilter { instance, app, copy }, state.newest_revision());
+    tracing::info!(target: "longshore::audit", who = caller.0, ?request, workers = targets.len(), "audit: data");
+    let batch = targets::batch(batch, targets.len())?;
+    ask(&api, targets, Question { batch, ..question(&request, caller.0, timeout.0) }, request)
+}
+
+fn question(request: &DataRequest, caller: String, timeout: Duration) -> Question {
+    let (service, body) = (service::DATA, encode(request));
+    Question { workers: Vec::new(), service, body, caller, timeout, batch: None, away: None }
+}
+
+fn ask(api: &Arc<Context>, targets: Vec<(NodeId, String)>, question: Question, request: DataRequest) -> Answer {
+    let answers =
+        api.fan_out.ask_whole(Question { workers: targets.iter().map(|(id, _)| *id).collect(), ..question })?;
+    let (count, names, context) = (targets.len(), targets.into_iter().collect::<HashMap<_, _>>(), Arc::clone(api));
+    let lines = answers.map(move |(node, reply)| {
+        let (api, request) = (Arc::clone(&context), request.clone());
+        let mut line = json!({"node": node, "node_name": names.get(&node), "outcome": "done"});
+        async move {
+            match record(&api, node, &request, reply).await {
+                Ok((copies, updated)) => (line["data"], line["placement_updated"]) = (json!(copies), updated.into()),
+                Err(failure) => add_failure(&mut line, &failure),
+            }
+            format!("{line}\n")
+        }
+    });
+    Ok(answer_lines(api, count, lines.buffer_unordered(COMMITS)))
+}
+
+/// Reads a worker's reply, and tells the placer what it has deleted or restored. Also returns whether there was anything to tell.
+async fn record(
+    api: &Context,
+    node: NodeId,
+    request: &DataRequest,
+    reply: Result<Bytes, Failure>,
+) -> Result<(Vec<DataCopy>, bool), Failure> {
+    let unreadable = |error| Failure::unknown(Code::Internal, format!("the worker's answer: {error}"));
+    let copies: Vec<DataCopy> = decode(&reply?).map_err(unreadable)?;
+    let commands = location_updates(&api.group.state(), node, request, &copies);
+    let updated = !commands.is_empty();
+    for command in commands {
+        api.group.propose_one(command).await.map_err(|failure| {
+            let why = format!("done on the worker, but not recorded in the cluster; repeat the command: {failure}");
+            Failure::unknown(failure.code, why)
+        })?;
+    }
+    Ok((copies, updated))
+}
+
+fn location_updates(state: &State, node: NodeId, request: &DataRequest, copies: &[DataCopy]) -> Vec<Command> {
+    let command = |filter: &DataFilter, app: &str, present| Command::SetDataLocation {
+        instance: filter.instance.clone(),
+        app: app.to_owned(),
+        node,
+        present,
+    };
+    match request {
+        // Also if the worker had nothing: a pin outlasts an empty folder.
+        DataRequest::Remove(filter) if filter.copy.is_none() => {
+            let apps = state.apps_with_data(&filter.instance, node);
+            let apps = apps.filter(|app| filter.app.as_ref().is_none_or(|wanted| wanted == app));
+            apps.map(|app| command(filter, app, false)).collect()
+        }
+        DataRequest::Restore { filter, .. } if state.tracks_data() => {
+            let restored = copies.first().filter(|copy| check_name("app", &copy.app).is_ok());
+            Vec::from_iter(restored.map(|copy| command(filter, &copy.app, true)))
+        }
+        _ => Vec::new(),
+    }
+}
+
+/// Tells the connected workers of an app's last removal. Returns how many workers have not confirmed it.
+pub(in crate::api) async fn announce_removal(api: &Context, state: &State, app: &str, caller: String) -> usize {
+    let all = state.workers().count();
+    let Some(removal) = state.removals(app, now_ms()).pop() else { return all };
+    let workers = state.workers().filter(|node| !node.is_away()).map(|node| node.id).collect();
+    let question = Question { workers, ..question(&DataRequest::Apply(removal), caller, PURGE_WAIT) };
+    let Ok(answers) = api.fan_out.ask_whole(question) else { return all };
+    all - answers.take_until(tokio::time::sleep(PURGE_WAIT)).filter(|(_, reply)| ready(reply.is_ok())).count().await
+}
+
+/// A warning if some of these workers delete unused data by their timers.
+pub(in crate::api) fn expiry_warning<'a>(nodes: impl Iterator<Item = &'a Node>) -> Option<String> {
+    longshore_wire::data::expiry_warning(nodes.map(|node| (node.name.as_str(), node.release.as_str())))
+}

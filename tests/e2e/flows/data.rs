@@ -1,0 +1,109 @@
+//! Data folders as an operator sees them, and a worker that is short of disk space or file descriptors.
+
+use super::{run, shown, tasks, write};
+use crate::cluster::{Cluster, Reach};
+use crate::process::{Cli, wait_for};
+use crate::small_disk::SmallDisk;
+use longshore_testkit::or_skip;
+use serde_json::Value;
+use std::fs;
+
+/// Adds an `x` to its file at each start.
+const COUNTER: &str = "#!/bin/sh\nprintf x >>\"$LONGSHORE_DATA/file\"\nexec sleep 600\n";
+/// Takes every block that becomes free.
+const HOG: &str =
+    "#!/bin/sh\ncd \"$LONGSHORE_DATA\"\nwhile [ -e \"$PWD\" ]; do cat /dev/zero >>big 2>&-; sleep 0.05; done\n";
+
+/// Waits until the files of all copies are these; set-aside ones in brackets.
+fn wait_files(cli: &Cli, expected: &[&str]) {
+    let describe = |copy: &Value| {
+        let text = fs::read_to_string(format!("{}/file", copy["path"].as_str().unwrap())).unwrap_or_default();
+        let text = format!("{}:{text}", copy["node_name"].as_str().unwrap());
+        if copy["copy"].is_null() { text } else { format!("({text})") }
+    };
+    wait_for(&format!("the data {expected:?}"), || {
+        let found: Vec<_> = cli.try_json(&["data", "list"])?.as_array().unwrap().iter().map(describe).collect();
+        if found == expected { Ok(()) } else { Err(format!("{found:?}")) }
+    });
+}
+
+#[test]
+fn data_is_deleted_only_by_a_command() {
+    let mut cluster = Cluster::start(2, Reach::All);
+    let (cli, app) = (cluster.cli(0), write(&cluster, "db", COUNTER, "data = \"pinned\"\n"));
+    wait_for("the feature level", || cli.try_json(&["app", "deploy", &app]));
+    run(&cli, "flow start db --on one --where name=worker-2 --wait", 0);
+    wait_files(&cli, &["worker-2:x"]);
+    assert!(cli.try_json(&["data", "remove", "db", "worker-2"]).unwrap_err().contains("in use"));
+    run(&cli, "data remove typo --all", 3);
+
+    // The worker registers anew while its task runs on.
+    cluster.workers[1].kill();
+    wait_for("the worker's removal", || cli.try_json(&["node", "remove", "worker-2", "--force"]));
+    cluster.workers[1].start(&[]);
+    wait_files(&cli, &["worker-2:xx"]);
+
+    run(&cli, "flow stop db --wait", 0);
+    assert!(run(&cli, "app remove db", 0).contains("7 days"));
+    cli.text(&["app", "deploy", &app]);
+    run(&cli, "flow start db --where name=worker-2 --wait", 0);
+    wait_files(&cli, &["worker-2:x", "(worker-2:xx)"]);
+    run(&cli, "flow stop db --wait", 0);
+    run(&cli, "data restore db --all", 0);
+    run(&cli, "flow start db --on one --wait", 0);
+    wait_files(&cli, &["worker-2:xxx", "(worker-2:x)"]);
+
+    run(&cli, "node drain worker-2", 0);
+    wait_for("the pin", || shown(&cli, "db", |flow| flow["reason"].to_string().contains("pinned to 'worker-2'")));
+    assert!(run(&cli, "data list", 0).contains("unused"));
+    run(&cli, "data remove db worker-2", 0);
+    wait_files(&cli, &["worker-1:x"]);
+
+    run(&cli, "node ready worker-2", 0);
+    run(&cli, "flow stop db --wait", 0);
+    cli.text(&["app", "deploy", &write(&cluster, "db", COUNTER, "")]);
+    run(&cli, "flow start db --on one --where name=worker-2 --wait", 0);
+    assert!(run(&cli, "flow show db", 0).contains("started empty; earlier data is on 'worker-1'"));
+    run(&cli, "flow stop db --wait", 0);
+    run(&cli, "app remove db --purge", 0);
+    wait_files(&cli, &[]);
+}
+
+#[test]
+fn a_worker_without_disk_space_or_spare_descriptors_stays_usable() {
+    let mut cluster = Cluster::prepare(0, Reach::All);
+    let folder = cluster.dir.path().join("full");
+    let Some(_disk) = or_skip(SmallDisk::at(&folder, "8m")) else { return };
+    cluster.start_controls();
+    let mut worker = cluster.worker("full", "worker.secret", "").with("LONGSHORE_WORKER__EXEC", "any");
+    // Enough for five tasks.
+    worker.limit_open_files(64);
+    worker.start(&[]);
+    let cli = cluster.cli(0);
+    let wait_task = |name: &str, test: &dyn Fn(&Value) -> bool| {
+        wait_for(name, || shown(&cli, name, |flow| tasks(flow).iter().any(test)))["tasks"][0].clone()
+    };
+    let runs = |task: &Value| task["state"] == "running";
+    cli.text(&["app", "deploy", &write(&cluster, "hog", HOG, "")]);
+    run(&cli, "flow start hog", 0);
+    let free = || rustix::fs::statvfs(&folder).unwrap().f_bavail;
+    wait_for("a full disk", || if free() == 0 { Ok(()) } else { Err(format!("{} blocks free", free())) });
+
+    // A new short id must be written down, and gives the task a new folder.
+    worker.kill();
+    wait_for("the worker's removal", || cli.try_json(&["node", "remove", "full", "--force"]));
+    worker.start(&[]);
+    let task = wait_task("hog", &runs);
+    cli.text(&["task", "restart", task["task"].as_str().unwrap()]);
+    wait_task("hog", &|now| runs(now) && now["since"] != task["since"]);
+
+    let more = ["a", "b", "c", "d"];
+    more.iter().for_each(|name| drop(cli.text(&["flow", "start", "hog", "--name", name])));
+    more.iter().for_each(|name| drop(wait_task(name, &runs)));
+    run(&cli, "flow start hog --name excess", 0);
+    wait_task("excess", &|task| task["reason"].to_string().contains("64 open files"));
+    assert!(run(&cli, "exec full -- echo reachable", 0).contains("full | reachable"));
+    run(&cli, "node drain full", 0);
+    run(&cli, "data remove hog full", 0);
+    assert!(free() > 0);
+}

@@ -1,0 +1,133 @@
+//! Disk space that the worker keeps for itself, so that it can connect and restart tasks on a full disk.
+//!
+//! The reserve is a folder of spare files. Space that is freed goes to whoever fills the disk, so a JSON file is written into a
+//! spare, padded with blanks, and becomes a spare again when it is replaced. Guards share the folder: a rename claims a spare.
+//! All functions block.
+
+use rustix::fs::{CWD, RenameFlags, renameat_with};
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, ErrorKind, Write as _};
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+use ulid::Ulid;
+
+const FOLDER: &str = "reserve";
+/// Bytes of a spare: several times the usual size of a task's largest file.
+const SPARE: usize = 16 * 1024;
+/// Spares of an idle worker (1 MiB), and for each task: one for each of its files.
+const BASE: usize = 64;
+const PER_TASK: usize = 5;
+/// The last spares are only for the files that the worker needs to connect.
+const FOR_WORKER: usize = 8;
+/// Deleted spares do not come back while the disk is full, so tasks delete none of the last ones.
+const FOR_RESTARTS: usize = 24;
+
+/// Adds spares to the data folder at `root` until there are enough for so many tasks.
+pub(crate) fn fill(root: &Path, tasks: usize) -> io::Result<()> {
+    let (pool, new) = (root.join(FOLDER), root.join("reserve.new"));
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(&pool)?;
+    for _ in fs::read_dir(&pool)?.count()..BASE + PER_TASK * tasks {
+        create(&new)?.write_all(&[b' '; SPARE])?;
+        fs::rename(&new, pool.join(Ulid::generate().to_string()))?;
+    }
+    Ok(())
+}
+
+/// Runs `work`, which creates something small at `path`. While the disk is full, deletes spares and retries.
+pub(crate) fn with_room<T>(path: &Path, mut work: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+    loop {
+        match work() {
+            Err(error) if is_full(&error) && take(path, FOR_RESTARTS, |spare| fs::remove_file(spare)) => {}
+            result => return result,
+        }
+    }
+}
+
+/// Replaces a file atomically and durably.
+pub(crate) fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
+    let (folder, new) = (path.parent().ok_or(ErrorKind::InvalidInput)?, path.with_extension("new"));
+    let write = |mut file: File, content: &[u8]| file.write_all(content).and_then(|()| file.sync_all());
+    let fits = content.len() <= SPARE && is_json(path);
+    with_room(path, || match create(&new).and_then(|file| write(file, content)) {
+        Err(error) if is_full(&error) && fits && take(path, FOR_WORKER, |spare| fs::rename(spare, &new)) => {
+            let mut padded = content.to_vec();
+            padded.resize(SPARE, b' ');
+            write(OpenOptions::new().write(true).open(&new)?, &padded)
+        }
+        written => written,
+    })?;
+    let exchanged = is_spare(path) && renameat_with(CWD, &new, CWD, path, RenameFlags::EXCHANGE).is_ok();
+    if !exchanged {
+        with_room(path, || fs::rename(&new, path))?;
+    }
+    File::open(folder)?.sync_all()?;
+    // Only now: before the sync, a power cut could bring the old file back.
+    if exchanged {
+        recycle(&new);
+    }
+    Ok(())
+}
+
+/// Removes a file that [`replace`] has written.
+pub(crate) fn remove(path: &Path) -> io::Result<()> {
+    if is_spare(path) && recycle(path) { Ok(()) } else { fs::remove_file(path) }
+}
+
+fn create(path: &Path) -> io::Result<File> {
+    OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)
+}
+
+fn is_full(error: &io::Error) -> bool {
+    matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
+}
+
+fn is_json(path: &Path) -> bool {
+    path.extension().is_some_and(|extension| extension == "json")
+}
+
+fn is_spare(path: &Path) -> bool {
+    is_json(path) && path.metadata().is_ok_and(|file| file.len() == SPARE as u64)
+}
+
+/// The reserve of the data folder that holds `path`.
+fn pool(path: &Path) -> Option<PathBuf> {
+    Some(path.ancestors().skip(1).find(|folder| folder.join("worker.lock").is_file())?.join(FOLDER))
+}
+
+/// Calls `claim` on spares until it succeeds. Leaves `keep` of them, unless `path` is one of the worker's own files.
+fn take(path: &Path, keep: usize, claim: impl Fn(&Path) -> io::Result<()>) -> bool {
+    let Some(pool) = pool(path) else { return false };
+    let keep = if pool.parent() == path.parent() { 0 } else { keep };
+    fs::read_dir(pool).into_iter().flatten().flatten().skip(keep).any(|spare| claim(&spare.path()).is_ok())
+}
+
+fn recycle(path: &Path) -> bool {
+    pool(path).is_some_and(|pool| fs::rename(path, pool.join(Ulid::generate().to_string())).is_ok())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::os::unix::fs::symlink;
+
+    #[test]
+    fn rewriting_a_file_on_a_full_disk_does_not_use_up_the_reserve() {
+        let dir = tempfile::tempdir().unwrap();
+        let spares = || fs::read_dir(dir.path().join(FOLDER)).unwrap().count();
+        fs::write(dir.path().join("worker.lock"), "").unwrap();
+        fill(dir.path(), 0).unwrap();
+        let path = dir.path().join("cluster.json");
+        for number in (0..BASE + 2).rev() {
+            symlink("/dev/full", path.with_extension("new")).unwrap();
+            replace(&path, number.to_string().as_bytes()).unwrap();
+            assert_eq!(serde_json::from_slice::<usize>(&fs::read(&path).unwrap()).unwrap(), number);
+            assert_eq!(spares(), BASE - 1);
+        }
+        remove(&path).unwrap();
+        assert_eq!(spares(), BASE);
+
+        let never_fits = || Err::<(), _>(ErrorKind::StorageFull.into());
+        assert!(with_room(&dir.path().join("tasks/a-1"), never_fits).is_err());
+        assert_eq!(spares(), FOR_RESTARTS);
+    }
+}

@@ -1,0 +1,221 @@
+//! The data folders of apps. One belongs to an app and an instance, and follows the instance when its task gets another name.
+//!
+//! ```text
+//! tasks/db-3/data/APP ── new short id ──▶ tasks/db-7/data/APP ◀── data restore ── aside/db-ID/data/APP
+//!                                                             ─── app remove ──▶
+//! ```
+//!
+//! It always lies where release 0.1.0 looks for it (docs/decisions/0016-data-folders.md). Unless it is empty or scratch, only an
+//! operator's command deletes it. All functions that touch the disk block.
+
+mod commands;
+mod entry;
+#[cfg(test)]
+mod tests;
+
+use super::clock::millis;
+use super::{log, request};
+use crate::data_folder::{DataFolder, make_private};
+use crate::users::{User, Users};
+use entry::{Entry, Record, children, instance_of, name};
+use longshore_wire::data::{Removal, RemovalAction};
+use longshore_wire::task::TaskSpec;
+use std::collections::BTreeSet;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::UNIX_EPOCH;
+use tokio::sync::watch;
+
+/// The app of migrated data whose app was not recorded. The next task of its instance takes it.
+const UNKNOWN_APP: &str = "unknown.app";
+
+/// An app and an instance.
+pub(super) type Owner = (String, String);
+
+pub(super) fn owner(spec: &TaskSpec) -> Owner {
+    (spec.app.clone(), instance_of(spec.task.as_str()).to_owned())
+}
+
+/// All data folders of a worker.
+pub(crate) struct DataStore {
+    folder: DataFolder,
+    users: Users,
+    /// The owners that have a task. The actor adds one before it calls [`DataStore::prepare`].
+    pub(super) in_use: watch::Sender<BTreeSet<Owner>>,
+    /// Held from looking at folders until they are renamed.
+    lock: Mutex<()>,
+}
+
+impl DataStore {
+    pub(crate) fn new(folder: DataFolder, users: Users) -> Self {
+        Self { folder, users, in_use: watch::Sender::default(), lock: Mutex::default() }
+    }
+
+    /// Puts the instance's data into the task's folder, or creates an empty one. No other task of the instance may be running.
+    /// Returns the app's user.
+    pub(super) fn prepare(&self, spec: &TaskSpec) -> io::Result<Option<User>> {
+        let _lock = self.lock();
+        let own = Entry { holder: self.folder.task(&spec.task), app: spec.app.clone() };
+        let record = Record {
+            policy: spec.data.policy,
+            revision: spec.revision.max(spec.data.app_removed),
+            ..Record::default()
+        };
+        own.unlink()?;
+        let found = self.scan(Some(own.instance()))?;
+        let (mut forwards, found): (Vec<_>, Vec<_>) = found.into_iter().partition(Entry::is_forward);
+        if let Some(data) = self.select(&own, found, spec.data.app_removed)?.filter(|data| *data != own) {
+            tracing::info!(task = %spec.task, from = %data.path().display(), "moving an instance's data to its task");
+            data.move_to(&own, record)?;
+            forwards.extend(Some(data).filter(|data| data.copy().is_none()));
+        }
+        let user = self.users.make_data(spec)?;
+        own.write(record)?;
+        for forward in forwards.iter().filter(|forward| forward.app == own.app) {
+            if let Err(error) = forward.forward(&own) {
+                tracing::warn!(path = %forward.path().display(), %error, "cannot link an old data path to the new one");
+            }
+        }
+        Ok(user)
+    }
+
+    /// Which of an instance's folders its task gets. Sets aside those of a removed app, and those that release 0.1.0 has left
+    /// under other short ids.
+    fn select(&self, own: &Entry, found: Vec<Entry>, app_removed: u64) -> io::Result<Option<Entry>> {
+        let (mut current, mut fallbacks) = (Vec::new(), Vec::new());
+        for entry in found.into_iter().filter(|entry| [&*own.app, UNKNOWN_APP].contains(&&*entry.app)) {
+            let record = entry.record()?;
+            match entry.copy() {
+                // The cluster was restored to a time before this removal.
+                Some(_) if record.removal > Some(app_removed) && record.revision >= app_removed => {
+                    fallbacks.push(entry)
+                }
+                Some(_) => {}
+                None if entry.app != own.app => fallbacks.push(entry),
+                None if record.revision < app_removed => self.set_aside(&entry, Some(app_removed))?,
+                None => current.push(entry),
+            }
+        }
+        current.sort_by_cached_key(|entry| (!entry.is_empty(), entry == own, entry.last_used()));
+        let selected = current.pop().or_else(|| fallbacks.into_iter().max_by_key(Entry::last_used));
+        current.iter().try_for_each(|other| self.set_aside(other, None))?;
+        Ok(selected)
+    }
+
+    /// The apps that have data here which nothing uses.
+    pub(super) fn idle_apps(&self) -> io::Result<BTreeSet<String>> {
+        Ok(self.scan(None)?.into_iter().filter(|entry| !self.is_used(entry)).map(|entry| entry.app).collect())
+    }
+
+    /// Sets aside or deletes the data of removed apps. Returns the task folders that it was in.
+    pub(super) fn apply(&self, removals: &[Removal]) -> io::Result<BTreeSet<PathBuf>> {
+        let _lock = self.lock();
+        let (mut emptied, mut result) = (BTreeSet::new(), Ok(()));
+        for entry in self.scan(None)?.into_iter().filter(|entry| !entry.is_forward() && !self.is_used(entry)) {
+            let of_app: Vec<&Removal> = removals.iter().filter(|removal| removal.app == entry.app).collect();
+            if !of_app.is_empty() {
+                result = result.and(self.apply_to(&entry, &of_app));
+                if entry.copy().is_none() && !entry.instance().is_empty() && !entry.path().exists() {
+                    emptied.insert(entry.holder);
+                }
+            }
+        }
+        result.map(|()| emptied)
+    }
+
+    fn apply_to(&self, entry: &Entry, removals: &[&Removal]) -> io::Result<()> {
+        let record = entry.record()?;
+        let applies = |each: &&&Removal| record.revision < each.revision || (each.revision == 0 && !record.restored);
+        let mut removals = removals.iter().filter(applies);
+        let first = removals.clone().map(|removal| removal.revision).min();
+        let cause = if entry.copy().is_some() { record.removal } else { first };
+        let is_due = removals.any(|removal| match removal.action {
+            RemovalAction::Purge => true,
+            RemovalAction::Expire => cause == Some(removal.revision),
+            RemovalAction::SetAside => false,
+        });
+        match first {
+            _ if is_due => self.delete(entry),
+            Some(_) if entry.copy().is_none() => self.set_aside(entry, first),
+            _ => Ok(()),
+        }
+    }
+
+    /// What a timer may delete of a stopped task's folder: all of it, or else its log and the data that is not kept.
+    pub(super) fn disposable(&self, holder: &Path) -> io::Result<Vec<PathBuf>> {
+        let (mut parts, mut is_needed) = (Vec::new(), name(holder) == request::FOLDER);
+        for entry in Entry::all_in(holder)? {
+            match !self.is_used(&entry) && entry.is_disposable()? {
+                true => parts.push(entry.path()),
+                false => is_needed = true,
+            }
+        }
+        parts.extend(Some(holder.join(log::FOLDER)).filter(|log| log.exists()));
+        Ok(if is_needed { parts } else { vec![holder.to_owned()] })
+    }
+
+    /// Moves that to the trash.
+    pub(super) fn clean(&self, holder: &Path) -> io::Result<()> {
+        let _lock = self.lock();
+        if !holder.exists() {
+            return Ok(());
+        }
+        self.disposable(holder)?.iter().try_for_each(|path| self.folder.throw_away(path))
+    }
+
+    fn set_aside(&self, entry: &Entry, removal: Option<u64>) -> io::Result<()> {
+        if entry.is_disposable()? {
+            return self.delete(entry);
+        }
+        let aside = self.folder.aside();
+        make_private(&aside)?;
+        // Ids rise even if the clock does not.
+        let last = self.scan(Some(entry.instance()))?.iter().filter_map(Entry::copy).max();
+        let id = (now_ms() / 1000).max(last.map_or(0, |last| last.saturating_add(1)));
+        let to = Entry { holder: aside.join(format!("{}-{id}", entry.instance())), app: entry.app.clone() };
+        let record = Record { removal, restored: false, short_id: entry.number().unwrap_or(0), ..entry.record()? };
+        entry.move_to(&to, record).inspect_err(|_| {
+            if !to.path().exists() {
+                to.remove_record();
+            }
+        })?;
+        tracing::info!(app = entry.app, instance = entry.instance(), path = %to.path().display(), "data set aside");
+        Ok(())
+    }
+
+    fn delete(&self, entry: &Entry) -> io::Result<()> {
+        self.folder.throw_away(&entry.path())?;
+        entry.remove_record();
+        tracing::info!(app = entry.app, instance = entry.instance(), copy = entry.copy(), "data deleted");
+        Ok(())
+    }
+
+    /// The folders of one instance, or of all.
+    fn scan(&self, instance: Option<&str>) -> io::Result<Vec<Entry>> {
+        let mut holders = [children(&self.folder.tasks())?, children(&self.folder.aside())?].concat();
+        holders.retain(|holder| instance.is_none_or(|instance| instance_of(name(holder)) == instance));
+        holders.sort();
+        Ok(holders.iter().map(|holder| Entry::all_in(holder)).collect::<io::Result<Vec<_>>>()?.concat())
+    }
+
+    fn is_used(&self, entry: &Entry) -> bool {
+        entry.copy().is_none() && self.is_active(entry)
+    }
+
+    /// Whether the entry's instance has a task here.
+    fn is_active(&self, entry: &Entry) -> bool {
+        match entry.instance() {
+            "" => self.users.is_answering(&entry.app),
+            instance => self.in_use.borrow().contains(&(entry.app.clone(), instance.to_owned())),
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, ()> {
+        self.lock.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn now_ms() -> u64 {
+    millis(UNIX_EPOCH.elapsed().unwrap_or_default())
+}

@@ -1,0 +1,181 @@
+//! One data folder on disk, `HOLDER/data/APP`, with its record `HOLDER/data-APP.json`.
+//!
+//! The holder is a task's folder or one in `aside/`; both are named `INSTANCE-NUMBER`. What cannot be read is an error, never
+//! "no data". All functions block.
+
+use crate::data_folder::{make_passable, replace};
+use crate::reserve;
+use crate::tasks::clock::millis;
+use longshore_wire::data::DataPolicy;
+use serde::{Deserialize, Serialize};
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
+
+/// What is stored beside a data folder. Release 0.1.0 neither writes nor reads it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Record {
+    pub(super) policy: DataPolicy,
+    /// The revision of its last use. Only later removals of its app apply to it.
+    pub(super) revision: u64,
+    /// The revision of the removal that has set it aside. Without one it never expires.
+    pub(super) removal: Option<u64>,
+    /// The number in its task's name when it was set aside. It is restored to the same path.
+    pub(super) short_id: u64,
+    /// An operator has restored it, and no task has used it since.
+    pub(super) restored: bool,
+    /// Its last use before it was moved, in Unix milliseconds.
+    pub(super) used_ms: Option<u64>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Entry {
+    pub(super) holder: PathBuf,
+    pub(super) app: String,
+}
+
+impl Entry {
+    /// All in one holder, links included.
+    pub(super) fn all_in(holder: &Path) -> io::Result<Vec<Self>> {
+        let entry = |path: PathBuf| Self { holder: holder.to_owned(), app: name(&path).to_owned() };
+        Ok(children(&holder.join("data"))?.into_iter().map(entry).collect())
+    }
+
+    pub(super) fn path(&self) -> PathBuf {
+        self.holder.join("data").join(&self.app)
+    }
+
+    pub(super) fn instance(&self) -> &str {
+        instance_of(name(&self.holder))
+    }
+
+    /// Its id, if it is set aside.
+    pub(super) fn copy(&self) -> Option<u64> {
+        self.number().filter(|_| self.holder.parent().is_some_and(|parent| parent.ends_with("aside")))
+    }
+
+    pub(super) fn number(&self) -> Option<u64> {
+        name(&self.holder).rsplit_once('-')?.1.parse().ok()
+    }
+
+    /// Whether it only points to where the data was moved. An operator's link to another disk counts as data.
+    pub(super) fn is_forward(&self) -> bool {
+        self.path().read_link().is_ok_and(|target| target.starts_with("../..") && target.iter().count() == 5)
+    }
+
+    /// Makes its path lead to `to`: apps store absolute paths in their data.
+    pub(super) fn forward(&self, to: &Self) -> io::Result<()> {
+        let target = Path::new("../..").join(name(&to.holder)).join("data").join(&to.app);
+        if self.path().read_link().is_ok_and(|present| present == target) {
+            return Ok(());
+        }
+        self.unlink()?;
+        std::os::unix::fs::symlink(target, self.path())
+    }
+
+    /// Removes it if it is a forward.
+    pub(super) fn unlink(&self) -> io::Result<()> {
+        if self.is_forward() { fs::remove_file(self.path()) } else { Ok(()) }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        !self.path().is_symlink() && fs::read_dir(self.path()).is_ok_and(|mut entries| entries.next().is_none())
+    }
+
+    /// Whether it may be deleted without a command.
+    pub(super) fn is_disposable(&self) -> io::Result<bool> {
+        if self.is_forward() {
+            return Ok(!self.path().try_exists()?);
+        }
+        Ok(self.is_empty() || self.record()?.policy == DataPolicy::Scratch)
+    }
+
+    pub(super) fn record(&self) -> io::Result<Record> {
+        // No removal applies to data whose record is damaged.
+        let damaged = Record { revision: u64::MAX, ..Record::default() };
+        let stored = read(&self.record_path())?.map(|bytes| serde_json::from_slice(&bytes).unwrap_or(damaged));
+        let mut record = stored.unwrap_or_default();
+        // Release 0.1.0 may have used the folder since. The plan of the last run tells.
+        if let Some(revision) = read(&self.holder.join("run.json"))?.and_then(|plan| self.revision_in(&plan))
+            && revision > record.revision
+        {
+            record = Record { revision, ..Record::default() };
+        }
+        Ok(record)
+    }
+
+    fn revision_in(&self, plan: &[u8]) -> Option<u64> {
+        let plan: crate::tasks::guard::Plan = serde_json::from_slice(plan).ok()?;
+        let variable = |wanted: &str| plan.launch.env.iter().find(|(name, _)| name == wanted)?.1.to_str();
+        variable("LONGSHORE_APP").filter(|app| *app == self.app)?;
+        variable("LONGSHORE_LEASE")?.parse().ok()
+    }
+
+    pub(super) fn write(&self, record: Record) -> io::Result<()> {
+        let (path, content) = (self.record_path(), serde_json::to_vec(&record)?);
+        if read(&path)?.is_some_and(|present| present.trim_ascii_end() == content) {
+            return Ok(());
+        }
+        replace(&path, &content)
+    }
+
+    /// Unix milliseconds. A guard writes its file when the run ends.
+    pub(super) fn last_used(&self) -> u64 {
+        let modified = |path: &PathBuf| path.symlink_metadata().ok()?.modified().ok()?.duration_since(UNIX_EPOCH).ok();
+        let newest = || [self.path(), self.holder.join("guard.json")].iter().filter_map(modified).max().map(millis);
+        self.record().ok().and_then(|record| record.used_ms).or_else(newest).unwrap_or(0)
+    }
+
+    /// Renames the folder. Its record is written first, so a crash leaves both together in one of the two places.
+    pub(super) fn move_to(&self, to: &Self, record: Record) -> io::Result<()> {
+        let parent = to.holder.join("data");
+        make_passable(&to.holder)?;
+        make_passable(&parent)?;
+        to.unlink()?;
+        to.write(Record { used_ms: Some(self.last_used()), ..record })?;
+        reserve::with_room(&parent, || fs::rename(self.path(), to.path())).map_err(|error| {
+            io::Error::new(error.kind(), format!("{} cannot be moved: {error}", self.path().display()))
+        })?;
+        parent.ancestors().take(3).try_for_each(|folder| File::open(folder)?.sync_all())?;
+        self.remove_record();
+        Ok(())
+    }
+
+    /// After the folder has gone. A record without a folder does no harm.
+    pub(super) fn remove_record(&self) {
+        let _ = reserve::remove(&self.record_path());
+        if self.copy().is_some() {
+            let _ = fs::remove_dir(self.holder.join("data")).and_then(|()| fs::remove_dir(&self.holder));
+        }
+    }
+
+    fn record_path(&self) -> PathBuf {
+        self.holder.join(format!("data-{}.json", self.app))
+    }
+}
+
+/// The instance in the name of a task or a holder; empty for requests.
+pub(super) fn instance_of(holder: &str) -> &str {
+    holder.rsplit_once('-').map_or("", |(instance, _)| instance)
+}
+
+pub(super) fn name(path: &Path) -> &str {
+    path.file_name().and_then(|name| name.to_str()).unwrap_or_default()
+}
+
+/// What a folder holds; nothing if there is no such folder.
+pub(super) fn children(folder: &Path) -> io::Result<Vec<PathBuf>> {
+    match fs::read_dir(folder) {
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Ok(Vec::new()),
+        entries => entries?.map(|entry| Ok(entry?.path())).collect(),
+    }
+}
+
+fn read(path: &Path) -> io::Result<Option<Vec<u8>>> {
+    match fs::read(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        bytes => bytes.map(Some),
+    }
+}

@@ -1,0 +1,138 @@
+//! The life of data folders, without processes.
+
+use super::*;
+use crate::testing;
+use RemovalAction::{Expire, Purge, SetAside};
+use longshore_wire::Code;
+use longshore_wire::data::{DataFilter, DataPolicy, DataSpec};
+use std::fs;
+use std::os::unix::fs::MetadataExt as _;
+
+fn store() -> (tempfile::TempDir, DataStore) {
+    let dir = tempfile::tempdir().unwrap();
+    let folder = DataFolder::open(dir.path()).unwrap();
+    (dir, DataStore::new(folder.clone(), Users::open(folder).unwrap()))
+}
+
+fn spec(task: &str, revision: u64, app_removed: u64) -> TaskSpec {
+    TaskSpec { revision, data: DataSpec { app_removed, ..DataSpec::default() }, ..testing::spec(task, &[]) }
+}
+
+/// Appends to the task's file, and returns all of it.
+fn append(store: &DataStore, spec: &TaskSpec, text: &str) -> String {
+    store.prepare(spec).unwrap();
+    let path = store.folder.task_data(spec).join("file");
+    let content = fs::read_to_string(&path).unwrap_or_default() + text;
+    fs::write(path, &content).unwrap();
+    content
+}
+
+/// The files of all copies; those that are set aside in brackets.
+fn contents(store: &DataStore) -> Vec<String> {
+    let copies = store.list().unwrap().into_iter();
+    let texts = copies.map(|each| (each.copy, fs::read_to_string(each.path + "/file").unwrap_or_default()));
+    texts.map(|(copy, text)| if copy.is_some() { format!("({text})") } else { text }).collect()
+}
+
+fn apply(store: &DataStore, revision: u64, action: RemovalAction) {
+    store.apply(&[Removal { app: "app".into(), revision, action }]).unwrap();
+}
+
+fn db() -> DataFilter {
+    DataFilter { instance: "db".into(), ..DataFilter::default() }
+}
+
+#[test]
+fn data_follows_its_instance_and_old_paths_stay_valid() {
+    let (dir, store) = store();
+    for (task, expected) in [("db-1", "x"), ("db-2", "xx"), ("db-1", "xxx"), ("db-3", "xxxx"), ("db-3-1", "x")] {
+        assert_eq!(append(&store, &spec(task, 1, 0), "x"), expected);
+    }
+    for old in ["tasks/db-1", "tasks/db-2"].map(|task| dir.path().join(task)) {
+        store.clean(&old).unwrap();
+        assert_eq!(fs::read_to_string(old.join("data/app/file")).unwrap(), "xxxx");
+    }
+    assert_eq!(append(&store, &TaskSpec { app: "other".into(), ..spec("db-3", 2, 0) }, "y"), "y");
+    assert_eq!(store.remove(&db()).unwrap_err().code, Code::Conflict);
+    assert_eq!(store.remove(&DataFilter { app: Some("app".into()), ..db() }).unwrap().len(), 1);
+    assert_eq!(contents(&store), ["y", "x"]);
+}
+
+#[test]
+fn folders_of_earlier_releases_are_adopted_and_none_is_lost() {
+    let (dir, store) = store();
+    for (path, text) in [("db-1/data/app", "a"), ("db-2/data/app", "b"), ("web-1/data/unknown.app", "c")] {
+        let path = dir.path().join("tasks").join(path);
+        fs::create_dir_all(&path).unwrap();
+        fs::write(path.join("file"), text).unwrap();
+    }
+    assert_eq!(append(&store, &spec("db-1", 1, 0), ""), "a");
+    assert_eq!(append(&store, &spec("web-5", 1, 0), ""), "c");
+    assert_eq!(contents(&store), ["(b)", "a", "c"]);
+    let owner = |path: &str| dir.path().join(path).metadata().unwrap().uid();
+    assert_eq!(owner("tasks/web-5/data/app/file"), owner("tasks/web-5/data/app"));
+}
+
+#[test]
+fn timers_delete_only_logs_scratch_and_empty_folders() {
+    let (dir, store) = store();
+    for (task, policy) in [("a-1", DataPolicy::Keep), ("b-1", DataPolicy::Pinned), ("c-1", DataPolicy::Scratch)] {
+        append(&store, &TaskSpec { data: DataSpec { policy, app_removed: 0 }, ..spec(task, 1, 0) }, task);
+    }
+    append(&store, &spec("requests", 0, 0), "requests");
+    store.prepare(&spec("empty-1", 1, 0)).unwrap();
+    fs::write(dir.path().join("tasks/b-1/data-app.json"), "{").unwrap();
+    for holder in children(&store.folder.tasks()).unwrap() {
+        fs::create_dir(holder.join("log")).unwrap();
+        store.clean(&holder).unwrap();
+        assert!(!holder.join("log").exists());
+    }
+    assert_eq!(contents(&store), ["a-1", "b-1", "requests"]);
+}
+
+#[test]
+fn a_removal_applies_only_to_the_data_from_before_it() {
+    let (_dir, store) = store();
+    append(&store, &spec("db-1", 5, 0), "a");
+    assert_eq!(append(&store, &spec("db-1", 12, 10), "b"), "b", "the worker had not heard of the removal");
+    apply(&store, 10, SetAside);
+    assert_eq!(contents(&store), ["(a)", "b"]);
+    apply(&store, 20, SetAside);
+    apply(&store, 20, Expire);
+    assert_eq!(contents(&store), ["(a)"], "the first deletion was cancelled");
+    append(&store, &spec("db-1", 31, 30), "c");
+    apply(&store, 30, Purge);
+    assert_eq!(contents(&store), ["c"]);
+}
+
+#[test]
+fn a_cluster_restored_to_before_a_removal_gets_the_data_back() {
+    let (_dir, store) = store();
+    append(&store, &spec("db-1", 5, 0), "a");
+    apply(&store, 10, SetAside);
+    assert_eq!(append(&store, &spec("db-1", 5, 0), "b"), "ab");
+}
+
+#[test]
+fn restore_keeps_what_it_replaces_and_can_be_repeated() {
+    for removed in [0, 10] {
+        let (_dir, store) = store();
+        append(&store, &spec("db-1", 5, 0), "old");
+        let user = store.users.find("app").unwrap();
+        apply(&store, removed, SetAside);
+        let task = spec("db-1", 12, removed);
+        append(&store, &task, "new");
+        store.in_use.send_replace([owner(&task)].into());
+        assert_eq!(store.restore(&db(), 15).unwrap_err().code, Code::Conflict);
+        assert_eq!(store.remove(&db()).unwrap_err().code, Code::Conflict);
+        store.in_use.send_replace(BTreeSet::new());
+        for _ in 0..2 {
+            assert_eq!(store.restore(&db(), 15).unwrap().len(), 1);
+            apply(&store, removed, if removed == 0 { SetAside } else { Expire });
+            assert_eq!(contents(&store), ["(new)", "old"]);
+        }
+        assert_eq!(store.prepare(&task).unwrap(), user);
+        store.remove(&DataFilter { copy: store.list().unwrap()[0].copy, ..db() }).unwrap();
+        assert_eq!(contents(&store), ["old"]);
+    }
+}
