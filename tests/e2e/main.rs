@@ -40,6 +40,7 @@ mod linear;
 mod logs;
 mod metrics;
 mod middlebox;
+mod migration;
 mod moves;
 mod netns;
 mod netns_dns;
