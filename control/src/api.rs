@@ -6,7 +6,8 @@
 //! | `/v1/cluster/leave` | POST: removes this node from the cluster permanently, and stops it |
 //! | `/v1/events?after=&follow=` | GET: server-sent events; `Last-Event-ID` |
 //! | `/v1/nodes?where=` | GET, PATCH `{state, deadline_ms, labels}` |
-//! | `/v1/nodes/N`, `/v1/nodes/N/request` | GET, PATCH, DELETE `?force=`; POST `{class, body, timeout_ms}` |
+//! | `/v1/nodes/N`, `/v1/nodes/N/request` | GET, PATCH, DELETE `?force=`; POST `{class, body, timeout_ms, id}` |
+//! | `/v1/nodes/N/requests/ID` | GET `?boot=` |
 //! | `/v1/requests`, `/v1/exec` | POST `{where, nodes, batch, timeout, app, name, task, body}`; `{…, command}`: a line for each answer |
 //! | `/v1/data?where=&timeout=`, `/v1/data/remove`, `…/restore` | GET; POST `{where, nodes, batch, timeout, instance, app, copy}`: a line for each answer |
 //! | `/v1/files` | PUT (a file), POST `{where, nodes, batch, timeout, to, name, size, mode, sha256, holder, rate, total_rate}` |
@@ -125,6 +126,7 @@ pub(crate) fn router(context: Arc<Context>, guard: access::Guard) -> Router {
         .route("/v1/nodes/{node}", ReadOrOperate, get(nodes::show).patch(nodes::change))
         .route("/v1/nodes/{node}", Admin, delete(nodes::remove))
         .route("/v1/nodes/{node}/request", ReadOrOperate, post(requests::request))
+        .route("/v1/nodes/{node}/requests/{id}", ReadOrOperate, get(requests::outcome))
         .route("/v1/nodes/{node}/streams", Admin, post(streams::open))
         .route("/v1/requests", ReadOrOperate, post(requests::requests))
         .route("/v1/data", ReadOrOperate, get(requests::data::list))

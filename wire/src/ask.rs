@@ -20,6 +20,8 @@ pub mod service {
     pub const ECHO: &str = "echo";
     /// What the machine is and has. Nothing → [`NodeInfo`](crate::info::NodeInfo) as JSON.
     pub const NODE: &str = "node";
+    /// The result of an earlier request: [`OutcomeQuery`](super::OutcomeQuery) → [`Part`](super::Part), `More` while it runs.
+    pub const OUTCOME: &str = "outcome";
     /// Asks an app: [`AppRequest`](super::AppRequest) → the app's answer.
     pub const APP: &str = "app";
     /// Runs a program: [`ExecRequest`](super::ExecRequest) → many [`ExecOutput`](super::ExecOutput).
@@ -40,6 +42,9 @@ pub mod service {
 /// Asks a service. The id in the head of the request names the job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ask {
+    /// The caller's id of the request, under which the worker keeps the result.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub id: Option<RequestId>,
     /// Which one.
     pub service: String,
     /// What; only the service understands it.
@@ -65,6 +70,15 @@ pub struct More {
     /// Most bytes of it.
     pub part: u32,
     /// The boot of the worker that was asked. Only that very one can say that it has never heard of the job.
+    pub boot: Option<RequestId>,
+}
+
+/// Asks for the result of an earlier request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OutcomeQuery {
+    /// Its [`Ask::id`].
+    pub id: RequestId,
+    /// As [`More::boot`].
     pub boot: Option<RequestId>,
 }
 
@@ -162,6 +176,7 @@ mod tests {
         assert_eq!(encode(&Part::More(vec![7])), b"\x81\xa4more\xc4\x01\x07");
         assert_eq!(encode(&Part::NeverAsked), b"\xabnever_asked");
         let ask = Ask {
+            id: None,
             service: "exec".into(),
             body: vec![0, 255],
             caller: "me".into(),

@@ -215,7 +215,15 @@ fn the_fields_of_what_a_worker_gets() {
     assert_eq!(names("### New secrets", "own"), fields(&OwnSecret { secret: 1, verifier: Vec::new() }));
     check("### Joining", &JoinWorker { name: String::new(), verifier: Vec::new() });
     let (service, caller) = (String::new(), String::new());
-    let ask = Ask { service, body: Vec::new(), caller, timeout_ms: 1, away_ms: 1, part: 1 };
+    let ask = Ask {
+        id: Some(RequestId::from_u128(1)),
+        service,
+        body: Vec::new(),
+        caller,
+        timeout_ms: 1,
+        away_ms: 1,
+        part: 1,
+    };
     check("### Ask", &ask);
     check("### More", &More { job: RequestId::from_u128(1), number: 1, part: 1, boot: None });
     check("### Forward", &Forward { caller: String::new(), port: 1, only_check: true });

@@ -35,6 +35,7 @@ use files::Files;
 use folders::Folders;
 use forward::Ports;
 use info::Machine;
+use jobs::outcomes::Outcomes;
 use jobs::{Job, Jobs, Output};
 use longshore_transport::{Request, Session, Stream};
 use longshore_wire::ask::{Ask, More, service};
@@ -64,6 +65,7 @@ pub(crate) struct Services(Arc<Inner>);
 
 struct Inner {
     jobs: Arc<Jobs>,
+    outcomes: Outcomes,
     exec: Exec,
     apps: Apps,
     files: Files,
@@ -83,6 +85,7 @@ impl Services {
         let folders = Folders { worker: name.clone(), allowed: options.files.clone() };
         Self(Arc::new(Inner {
             jobs: Arc::new(Jobs::new(boot, background.clone())),
+            outcomes: Outcomes::new(boot),
             files: Files::new(folders, folder.arriving(), downloader.clone()),
             program: Program { upgrades: options.upgrades.clone(), downloader: downloader.clone() },
             ports: Ports::new(name.clone(), options.forward.clone()),
@@ -157,7 +160,9 @@ impl Services {
     fn begin(&self, id: RequestId, ask: Ask) -> Result<(Arc<Job>, u32, u32), Failure> {
         let (services, part) = (self.clone(), ask.part);
         let [limit, away] = [ask.timeout_ms, ask.away_ms].map(Duration::from_millis);
-        let work = move |output| async move { services.serve(ask, output).await };
+        let work = move |output| async move {
+            services.0.outcomes.once(ask.id, output, |output| services.serve(ask, output)).await
+        };
         let job = self.0.jobs.begin(id, limit, work)?;
         job.allow_away(away);
         Ok((job, 0, part))
@@ -177,6 +182,10 @@ impl Services {
             service::DATA => {
                 let copies = self.0.apps.tasks.data(decode(&ask.body).map_err(unreadable)?).await?;
                 output.write(&encode(&copies)).await;
+                Ok(())
+            }
+            service::OUTCOME => {
+                output.write(&encode(&self.0.outcomes.find(decode(&ask.body).map_err(unreadable)?))).await;
                 Ok(())
             }
             service::APP => self.0.apps.run(&ask, &output).await,

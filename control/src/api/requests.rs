@@ -6,11 +6,13 @@
 pub(super) mod data;
 mod exec;
 mod files;
+mod outcome;
 mod targets;
 mod upgrade;
 
 pub(super) use exec::exec;
 pub(super) use files::{send, upload};
+pub(super) use outcome::outcome;
 pub(super) use targets::worker_of;
 pub(super) use upgrade::upgrade;
 
@@ -29,7 +31,7 @@ use longshore_http::Problem;
 use longshore_state::State;
 use longshore_wire::ask::{AppRequest, service};
 use longshore_wire::json::ExactJson;
-use longshore_wire::{Code, Failure, NodeId, TaskId, encode};
+use longshore_wire::{Code, Failure, NodeId, RequestId, TaskId, encode};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
@@ -37,6 +39,7 @@ use std::collections::HashMap;
 use std::io;
 use std::time::Duration;
 use targets::{Targets, Timeout};
+use ulid::Ulid;
 
 /// How many workers are asked.
 const WORKERS: HeaderName = HeaderName::from_static("x-longshore-workers");
@@ -52,6 +55,8 @@ struct AskOne {
     body: Option<Box<RawValue>>,
     #[serde(default)]
     timeout_ms: Timeout,
+    /// For retries, and for asking about the outcome later.
+    id: Option<RequestId>,
 }
 
 pub(super) async fn request(
@@ -60,15 +65,17 @@ pub(super) async fn request(
     Path(node): Path<String>,
     body: Bytes,
 ) -> Answer {
-    let AskOne { class, body, timeout_ms: Timeout(timeout) } = json(&body)?;
+    let AskOne { class, body, timeout_ms: Timeout(timeout), id } = json(&body)?;
+    let id = id.unwrap_or_else(|| Ulid::generate().into());
     let state = api.read_newest().await;
     let worker = worker_of(&state, &node)?;
     let (app, name) = class.split_once('/').unwrap_or((class.as_str(), MAIN));
     let wish = Wish { app, name, task: None, body: bytes_of(body, None)? };
     let question = wish.question(&state, vec![worker.id], timeout)?;
-    let answers = api.fan_out.ask_whole(Question { caller, ..question })?;
+    let answers = api.fan_out.with_id(id).ask_whole(Question { caller, ..question })?;
     let (_, reply) = std::pin::pin!(answers).next().await.ok_or_else(no_answer)?;
-    let answer = json!({"node": worker.id, "node_name": worker.name, "class": class, "outcome": "done"});
+    let reply = reply.map_err(|failure| outcome::advise(failure, Some(worker), id));
+    let answer = json!({"node": worker.id, "node_name": worker.name, "class": class, "id": id, "outcome": "done"});
     Ok(([(header::CONTENT_TYPE, "application/json")], with_reply(answer, &reply?)).into_response())
 }
 
@@ -107,11 +114,14 @@ pub(super) async fn requests(api: Api, Extension(CallerName(caller)): Extension<
         None => app.clone(),
     };
     let question = wish.question(&state, targets.iter().map(|(id, _)| *id).collect(), timeout)?;
-    let answers = api.fan_out.ask_whole(Question { caller, batch, ..question })?;
+    let id = RequestId::from(Ulid::generate());
+    // With many workers, advice would keep equal errors from being grouped.
+    let single = targets.first().filter(|_| targets.len() == 1).and_then(|(worker, _)| state.node(*worker).cloned());
+    let answers = api.fan_out.with_id(id).ask_whole(Question { caller, batch, ..question })?;
     let (count, names) = (targets.len(), targets.into_iter().collect::<HashMap<NodeId, String>>());
     let lines = answers.map(move |(worker, reply)| {
-        let mut answer = json!({"node": worker, "node_name": names.get(&worker), "class": class});
-        match reply {
+        let mut answer = json!({"node": worker, "node_name": names.get(&worker), "class": class, "id": id});
+        match reply.map_err(|failure| outcome::advise(failure, single.as_ref(), id)) {
             Ok(reply) => {
                 answer["outcome"] = "done".into();
                 with_reply(answer, &reply) + "\n"

@@ -19,7 +19,7 @@ use conversation::{Asking, Conversation};
 use futures_util::{Stream, StreamExt as _, stream};
 use longshore_transport::Budget;
 use longshore_wire::ask::{Ask, MIN_PART, service};
-use longshore_wire::{Code, Failure, NodeId, encode};
+use longshore_wire::{Code, Failure, NodeId, RequestId, encode};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
@@ -79,11 +79,17 @@ pub(crate) struct FanOut {
     requests: WorkerRequests,
     lifecycle: Lifecycle,
     memory: Budget,
+    id: Option<RequestId>,
 }
 
 impl FanOut {
     pub(crate) fn new(requests: WorkerRequests, lifecycle: Lifecycle) -> Self {
-        Self { requests, lifecycle, memory: Budget::new("questions to workers", MEMORY) }
+        Self { requests, lifecycle, memory: Budget::new("questions to workers", MEMORY), id: None }
+    }
+
+    /// For one request, whose result the workers keep under this id.
+    pub(crate) fn with_id(&self, id: RequestId) -> Self {
+        Self { id: Some(id), ..self.clone() }
     }
 
     /// Asks, and gives each part of each answer as it comes. Every worker's answer has an [`Event::End`].
@@ -129,7 +135,7 @@ impl FanOut {
         let away = away.unwrap_or_default();
         let [timeout_ms, away_ms] = [timeout, away].map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
         let part = u32::try_from(part).expect("a part has at most 64 KiB");
-        let ask = Ask { service: service.to_owned(), body, caller, timeout_ms, away_ms, part };
+        let ask = Ask { id: self.id, service: service.to_owned(), body, caller, timeout_ms, away_ms, part };
         let asking = Arc::new(Asking {
             requests: self.requests.clone(),
             lifecycle: self.lifecycle.clone(),

@@ -166,7 +166,7 @@ async fn an_answer_whose_reply_was_lost_is_fetched_over_a_later_session() {
     let ask = async |id, service: &str| {
         let body = b"\x00\xff".to_vec();
         let caller = "test".to_owned();
-        let ask = Ask { service: service.into(), body, caller, timeout_ms: 9000, away_ms: 0, part: 4096 };
+        let ask = Ask { id: None, service: service.into(), body, caller, timeout_ms: 9000, away_ms: 0, part: 4096 };
         send(class::ASK, id, encode(&ask)).await.map(|part| decode::<Part>(&part).unwrap())
     };
     let more = async |id, boot| {

@@ -132,7 +132,8 @@ mod tests {
         let command = command.iter().map(ToString::to_string).collect();
         let body = encode(&ExecRequest { command, input: None });
         let timeout_ms = limit.as_millis().try_into().unwrap();
-        let ask = Ask { service: String::new(), body, caller: "test".into(), timeout_ms, away_ms: 0, part: 0 };
+        let ask =
+            Ask { id: None, service: String::new(), body, caller: "test".into(), timeout_ms, away_ms: 0, part: 0 };
         let jobs = Arc::new(Jobs::new(RequestId::default(), Background::default()));
         let work = |output| async move { exec.run(&ask, &output).await };
         let job = jobs.begin(ulid::Ulid::generate().into(), limit, work).unwrap();

@@ -9,6 +9,8 @@
 //! The table remembers jobs that are over: none is ever begun twice, or after it was reported as never asked.
 //! The parts of an `exec` job come from its guard, which the next worker process adopts when it is asked for them.
 
+pub(super) mod outcomes;
+
 use crate::background::Background;
 use crate::tasks::ExecGuard;
 use longshore_wire::ask::{MIN_PART, Part};

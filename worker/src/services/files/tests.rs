@@ -85,6 +85,7 @@ impl Scene {
     /// Begins to write a file.
     fn write(&self, jobs: &Arc<Jobs>, wish: &FileWrite) -> Arc<crate::services::jobs::Job> {
         let ask = Ask {
+            id: None,
             service: String::new(),
             body: encode(wish),
             caller: "test".into(),
