@@ -16,7 +16,7 @@ mod token;
 
 pub(crate) use app::app;
 pub(crate) use cluster::cluster;
-pub(crate) use credential::{credential, generated_name};
+pub(crate) use credential::credential;
 pub(crate) use file::file;
 pub(crate) use fleet::{data, exec, request};
 pub(crate) use flow::flow;

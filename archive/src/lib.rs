@@ -10,6 +10,7 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod app_toml;
+mod backup;
 mod digest;
 mod error;
 mod folder;
@@ -22,6 +23,7 @@ mod read;
 mod sniff;
 mod troy;
 
+pub use backup::ArchiveDir;
 pub use digest::Hashing;
 pub use error::ArchiveError;
 pub use folder::{Fingerprint, remove, repair, unpack, verify};

@@ -35,6 +35,7 @@
 //! A handler parses, calls a service, and prints. It decides nothing.
 
 mod access;
+mod admissions;
 mod apps;
 mod browsers;
 mod cluster;
@@ -128,6 +129,8 @@ pub(crate) fn router(context: Arc<Context>, guard: access::Guard) -> Router {
         .route("/v1/nodes/{node}/request", ReadOrOperate, post(requests::request))
         .route("/v1/nodes/{node}/requests/{id}", ReadOrOperate, get(requests::outcome))
         .route("/v1/nodes/{node}/streams", Admin, post(streams::open))
+        .route("/v1/admissions", ReadOrAdmin, get(admissions::list).post(admissions::admit))
+        .route("/v1/admissions/key", Admin, post(admissions::rekey))
         .route("/v1/requests", ReadOrOperate, post(requests::requests))
         .route("/v1/data", ReadOrOperate, get(requests::data::list))
         .route("/v1/data/remove", ReadOrOperate, post(requests::data::remove))
@@ -140,6 +143,7 @@ pub(crate) fn router(context: Arc<Context>, guard: access::Guard) -> Router {
         .route("/v1/instances/{instance}", ReadOrOperate, get(instances::show))
         .route("/v1/instances/{instance}/pause", ReadOrOperate, post(instances::pause))
         .route("/v1/instances/{instance}/resume", ReadOrOperate, post(instances::resume))
+        .route("/v1/instances/{instance}/release", ReadOrOperate, post(instances::release))
         .route("/v1/instances/{instance}/stop", ReadOrOperate, post(instances::stop))
         .route("/v1/instances/{instance}/upgrade", ReadOrOperate, post(instances::upgrade))
         .route("/v1/instances/{instance}/rollback", ReadOrOperate, post(instances::rollback))
@@ -167,6 +171,7 @@ pub(crate) fn router(context: Arc<Context>, guard: access::Guard) -> Router {
         .route("/v1/files", Admin, post(requests::send))
         // A snapshot holds every value and verifier.
         .raw("/v1/snapshot", Admin, get(snapshot::save))
+        .raw("/v1/snapshot/archives/{digest}", Admin, get(snapshot::archive))
         .raw("/livez", Probe, get(health::live))
         .raw("/readyz", Probe, get(health::ready))
         .raw("/metrics", ReadOrAdmin, get(metrics::metrics))

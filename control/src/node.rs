@@ -11,8 +11,10 @@
 
 mod leave;
 mod parts;
+mod restored;
 
 use self::parts::{FirstParts, Sockets, peer_session};
+use self::restored::Restored;
 use crate::api::{ApiError, ApiListener};
 use crate::consensus::{Group, GroupError, GroupOptions, Limits};
 use crate::lifecycle::{Lifecycle, StopReason};
@@ -149,6 +151,8 @@ impl ControlNode {
                 return Err(damaged(&folder, error));
             }
         };
+        let restored = Restored::new(&folder, &options.credential, &own_secret).accept_secret(group.clone());
+        lifecycle.spawn_work(restored);
         let own_verifier = own_verifier(&group, options.bootstrap.as_ref(), own_secret, options.credential).await;
         let schedule = Schedule::new(options.snapshots, options.cluster.clone());
         let first = FirstParts {

@@ -6,4 +6,5 @@ pub(crate) mod incoming;
 pub(crate) mod kv;
 pub(crate) mod snapshot_download;
 pub(crate) mod snapshot_schedule;
+pub(crate) mod tickets;
 pub(crate) mod upgrade;

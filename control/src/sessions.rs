@@ -12,6 +12,7 @@
 //! This room decides nothing about workers and keys: it calls the rooms below.
 
 mod accept;
+mod admission;
 mod client;
 mod control;
 mod credentials;

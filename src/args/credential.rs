@@ -16,6 +16,8 @@ pub(crate) enum Credential {
     Rotate(Rotate),
     /// Revoke a credential forever; its sessions are closed at once
     Revoke(CredentialName),
+    /// Replace the key that seals the workers' tickets, after a snapshot or a control node's data has leaked
+    Rekey,
 }
 
 /// `longshore credential create`

@@ -24,6 +24,8 @@ pub(crate) enum Flow {
     Pause(Change),
     /// Let a paused instance go on
     Resume(Change),
+    /// After a restore, start the tasks that no worker has reported. Make sure first that they run nowhere
+    Release(Change),
     /// Give an instance another version of its app, in waves. The cluster goes on with it after Ctrl-C
     Upgrade {
         #[command(flatten)]

@@ -50,6 +50,10 @@ pub(crate) enum Node {
         /// Its address: longshore://HOST:PORT;transport=tls
         uri: ClusterUri,
     },
+    /// List workers that wait to be admitted after a restore or their removal
+    Waiting,
+    /// Let waiting workers in
+    Admit(Admit),
     /// Remove a node that will not come back
     Remove {
         #[command(flatten)]
@@ -76,6 +80,17 @@ pub(crate) struct Targets {
     /// All nodes that this picks, for example `dc=eu && !gpu`
     #[arg(long = "where", value_parser = super::selector, value_name = "SELECTOR")]
     pub(crate) selector: Option<String>,
+}
+
+/// `longshore node admit`
+#[derive(Debug, Args)]
+pub(crate) struct Admit {
+    /// Names or node ids
+    #[arg(value_name = "NODE", required_unless_present = "all", conflicts_with = "all")]
+    pub(crate) nodes: Vec<String>,
+    /// All that `longshore node waiting` shows, including those that were removed
+    #[arg(long)]
+    pub(crate) all: bool,
 }
 
 /// `longshore node info`

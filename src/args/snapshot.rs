@@ -6,17 +6,20 @@ use std::path::PathBuf;
 /// `longshore snapshot`
 #[derive(Debug, Subcommand)]
 pub(crate) enum Snapshot {
-    /// Save the whole state of the cluster to a file
+    /// Save the whole state of the cluster to FILE, and the archives of its apps to FILE.archives
     Save {
         /// The file; an existing one is replaced. Keep it safe: it contains all keys and values
         file: PathBuf,
+        /// Save only the state
+        #[arg(long)]
+        no_archives: bool,
     },
-    /// Check that a snapshot is complete, and show what is in it
+    /// Check that a snapshot and its archives are complete, and show what is in it
     Verify {
         /// The snapshot
         file: PathBuf,
     },
-    /// Create the data folder of a new cluster's first control node from a snapshot
+    /// Create the data folder of a new cluster's first control node from a snapshot and its archives
     Restore(Restore),
 }
 

@@ -72,6 +72,9 @@ pub(crate) struct Join {
     /// Folder in which `longshore file` may read and write; can be repeated
     #[arg(long, value_name = "DIR")]
     pub(crate) files: Vec<PathBuf>,
+    /// HTTP or SOCKS5 proxy; it is saved in the configuration [default: HTTPS_PROXY, which is the place for one with a password]
+    #[arg(long, value_name = "URL")]
+    pub(crate) proxy: Option<String>,
     /// Folder for the configuration and the secret
     #[arg(long, value_name = "DIR", default_value = crate::args::token::FOLDER)]
     pub(crate) dir: PathBuf,

@@ -33,6 +33,11 @@ pub(crate) async fn credential(remote: &Remote, args: Credential) -> anyhow::Res
         Credential::Rotate(Rotate { credential: CredentialName { credential }, .. }) => {
             rotate(remote, &credential).await
         }
+        Credential::Rekey => {
+            let replaced = remote.client.json(Call::post("/v1/admissions/key", &json!({}))).await?;
+            output::say("replaced the ticket key; save a new snapshot, since older ones cannot open the new tickets");
+            remote.print(&replaced, |_| Ok(()))
+        }
         Credential::Revoke(CredentialName { credential }) => revoke(remote, &credential).await,
     }
 }

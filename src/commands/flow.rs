@@ -41,6 +41,7 @@ pub(crate) async fn flow(remote: &Remote, args: Flow) -> anyhow::Result<()> {
         }
         Flow::Stop(args) => change(remote, args, ["stop", "stopping", "stopped"]).await,
         Flow::Pause(args) => change(remote, args, ["pause", "pausing", "paused"]).await,
+        Flow::Release(args) => change(remote, args, ["release", "starting", "started"]).await,
         Flow::Resume(args) => change(remote, args, ["resume", "resuming", "resumed"]).await,
         Flow::Upgrade { instance: Instance { instance }, to, waves } => {
             remote.print(&roll(&remote.client, &instance, "upgrade", &to.into(), &waves).await?, |_| Ok(()))

@@ -1,5 +1,6 @@
 //! `longshore node`: all nodes.
 
+mod admit;
 mod change;
 mod drain;
 mod inventory;
@@ -27,7 +28,11 @@ pub(crate) async fn node(remote: &Remote, args: Node) -> anyhow::Result<()> {
                 let all = if selector.is_some() { &remote.read("/v1/nodes", &[], reading).await? } else { &nodes };
                 return output::json(&inventory::inventory(&nodes, all));
             }
-            remote.print(&nodes, |nodes| list(remote, nodes))
+            remote.print(&nodes, |nodes| list(remote, nodes))?;
+            if remote.format != Format::Json {
+                admit::mention_waiting(remote).await;
+            }
+            Ok(())
         }
         Node::Show { node: NodeName { node }, reading } => {
             let node = remote.read(&path("/v1/nodes/{}", &[&node]), &[], reading).await?;
@@ -35,6 +40,8 @@ pub(crate) async fn node(remote: &Remote, args: Node) -> anyhow::Result<()> {
         }
         Node::Info(args) => fleet::info(remote, &args.picked, &args.nodes).await,
         Node::Upgrade(args) => fleet::upgrade(remote, &args).await,
+        Node::Waiting => admit::waiting(remote).await,
+        Node::Admit(args) => admit::admit(remote, &args).await,
         Node::Label(args) => change::label(remote, args).await,
         Node::Ready(targets) => change::set_state(remote, &targets, "ready").await,
         Node::Standby(targets) => change::set_state(remote, &targets, "standby").await,

@@ -17,7 +17,7 @@ use longshore_transport::{
 };
 use longshore_wire::handshake::VERSION;
 use longshore_wire::{ClusterUri, Endpoint, NodeId, Role};
-use longshore_worker::own_secret;
+use longshore_worker::{own_secrets, stored_node_id};
 use serde_json::{Value, json};
 use std::time::Instant;
 use tokio::task::JoinSet;
@@ -181,11 +181,10 @@ impl Probe {
         let role = role(config);
         let configured = Secret::from_file(&config.auth.secret_file)?;
         // After a rotation a worker proves a secret that it has made itself.
-        let own = (role == Role::Worker).then(|| own_secret(&config.node.data_dir, &config.auth.credential));
-        let secret = own.flatten().unwrap_or(configured);
+        let own = (role == Role::Worker).then(|| own_secrets(&config.node.data_dir, &config.auth.credential));
+        let secret = own.into_iter().flatten().next().unwrap_or(configured);
         // A worker's credential may belong to its node id. A control node's id would end the session of the one that runs.
-        let known = std::fs::read_to_string(config.node.data_dir.join("node-id")).ok().filter(|_| role == Role::Worker);
-        let known = known.and_then(|id| id.trim().parse().ok());
+        let known = stored_node_id(&config.node.data_dir).filter(|_| role == Role::Worker);
         let node = known.unwrap_or_else(|| NodeId::from(Ulid::generate()));
         Ok(Self {
             identity: Identity::new(node, role, config.cluster.name.clone(), crate::run::RELEASE),
@@ -223,6 +222,16 @@ impl Probe {
     }
 
     async fn check_endpoint(&self, endpoint: Endpoint) -> EndpointReport {
+        let report = self.try_endpoint(endpoint).await;
+        match report.result {
+            Err(Problem::Proof { error: HandshakeError::SlowDerivation(_), .. }) => {
+                self.try_endpoint(report.endpoint).await
+            }
+            _ => report,
+        }
+    }
+
+    async fn try_endpoint(&self, endpoint: Endpoint) -> EndpointReport {
         let (dialled, mut stages) = dial_traced(&endpoint, &self.dial).await;
         let link = match dialled {
             Ok(link) => link,

@@ -1,88 +1,69 @@
 //! `longshore join`: makes this machine a worker. Its secret is made here and never leaves the machine.
 //!
 //! ```text
-//! draft of the configuration → the cluster makes a credential for the new secret → secret → configuration → service
+//! pending secret → draft of the configuration → the cluster makes a credential → ticket, secret, configuration → service
 //! ```
 //!
-//! The configuration gets its name last, so a join that was interrupted can be repeated.
+//! It can be repeated at any point. An interrupted join asks for the same credential again, and a machine that the cluster accepts
+//! already keeps its credential, so neither costs a use of the token.
+
+mod cluster;
+mod draft;
 
 use crate::args::Globals;
 use crate::args::local::ConfigFile;
 use crate::args::token::{FOLDER, Join};
 use crate::client::{Call, Client};
-use crate::commands::generated_name;
 use crate::error::{Exit, Failed};
 use crate::output::{self, Format, plain};
 use crate::run;
 use crate::running;
 use anyhow::Context as _;
+use draft::Draft;
 use longshore_config::Config;
-use longshore_discovery::Discovery;
-use longshore_transport::{
-    AuthenticatedLink, Dialled, Identity, Keyring, Race, RefuseAll, Secret, Session, SessionOptions, client_handshake,
-    make_verifier,
-};
-use longshore_wire::credential::{DEFAULT_ITERATIONS, JoinToken, JoinWorker, Verifier};
-use longshore_wire::handshake::RejectCode;
-use longshore_wire::{Code, Failure, NodeId, Role, class, encode};
+use longshore_transport::{Keyring, Secret, verifier_with};
+use longshore_wire::Role;
+use longshore_wire::credential::{JoinToken, MIN_ITERATIONS, Verifier};
+use longshore_worker::{Tickets, stored_node_id};
 use serde_json::{Value, json};
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Read as _, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::Path;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::process::Command;
 use tokio::time::{sleep, timeout};
-use ulid::Ulid;
 
 /// The service of the package.
 const SERVICE: &str = "longshore-worker";
-/// Time for the cluster to make a credential.
-const ANSWER: Duration = Duration::from_secs(10);
+/// The secret of the worker, and the one that a join has not finished with.
+const SECRET: &str = "worker.secret";
+const PENDING: &str = "worker.secret.new";
 /// Time between two looks at the new worker.
 const POLL: Duration = Duration::from_millis(200);
 /// More than any token has, in bytes.
 const MAX_TOKEN: u64 = 4096;
 
+/// The worker that this machine is now.
+struct Joined {
+    name: String,
+    credential: String,
+    /// Whether a worker that runs already must read its configuration again.
+    is_changed: bool,
+}
+
 pub(crate) async fn join(globals: &Globals, args: Join) -> anyhow::Result<()> {
     let until = Instant::now() + globals.timeout;
     let token = token(&args.token)?;
-    let (file, draft) = (args.dir.join("worker.toml"), args.dir.join("worker.toml.new"));
-    // With the data of a former worker, the cluster would take this machine for that one, whose credential it does not have.
-    let data = args.dir.join(data_dir(&args.dir));
-    if let Some(left) = [&file, &data.join("node-id")].into_iter().find(|left| left.exists()) {
-        let why = format!(
-            "{} is there: this machine is or was a worker. To join as a new one, stop it, and remove {} and the folder {}",
-            left.display(),
-            file.display(),
-            data.display()
-        );
-        return Err(Failed::new(Exit::Conflict, why).into());
-    }
-    // Others can read nothing here, but apps can pass to the worker's data folder.
-    let made = DirBuilder::new().recursive(true).mode(0o711).create(&args.dir);
-    made.with_context(|| {
-        format!("cannot make the folder {}; be root, or name another one with --dir", args.dir.display())
-    })?;
-    let name = args.name.clone().unwrap_or_else(|| Config::default().node.name);
-    let credential = generated_name(Role::Worker, Some(&name))?;
-    write(&draft, &config_text(&args, &name, &token, &credential))?;
-    let joined = timeout(globals.timeout, enrol(&draft, &token, &credential)).await;
-    let late = |_| Err(Failed::new(Exit::TimedOut, "the cluster did not answer in time; try again").into());
-    let written = joined.unwrap_or_else(late).and_then(|secret| {
-        write(&args.dir.join("worker.secret"), &format!("{}\n", secret.text()))?;
-        fs::rename(&draft, &file).with_context(|| format!("cannot write {}", file.display()))
-    });
-    if let Err(error) = written {
-        drop(fs::remove_file(&draft));
-        return Err(error);
-    }
+    let file = args.dir.join("worker.toml");
+    let late = |_| Failed::new(Exit::TimedOut, "the cluster did not answer in time; try again");
+    let Joined { name, credential, is_changed } =
+        timeout(globals.timeout, configure(&args, &token, &file)).await.map_err(late)??;
 
     let (cluster, command) = (plain(&token.cluster), format!("{} run -c {}", output::program(), file.display()));
     let is_started = has_service(&args.dir);
     if is_started {
-        start(globals, &name, until).await?;
+        start(globals, &name, if is_changed { "restart" } else { "start" }, until).await?;
     }
     if globals.format() == Format::Json {
         return output::json(&json!({
@@ -96,6 +77,83 @@ pub(crate) async fn join(globals: &Globals, args: Join) -> anyhow::Result<()> {
         "{name} may join cluster {cluster}. No service of this machine runs it, so start the worker with:"
     ));
     output::line(&command)
+}
+
+/// Gets a credential unless the machine has a valid one, and writes the files.
+async fn configure(args: &Join, token: &JoinToken, file: &Path) -> anyhow::Result<Joined> {
+    let existing = existing_config(args, token, file)?;
+    make_folder(&args.dir)?;
+    let name = args.name.clone().unwrap_or_else(|| existing.clone().unwrap_or_default().node.name);
+    let pending = args.dir.join(PENDING);
+    let secret = Secret::from_file(&pending).unwrap_or_else(|_| Secret::generate());
+    let verifier = verifier(&secret, &name);
+    let text = match existing {
+        Some(_) => longshore_input::read_text(file).with_context(|| format!("cannot read {}", file.display()))?,
+        None => config_text(args, &name, token, &verifier.credential),
+    };
+    let mut draft = Draft::new(file, text)?;
+    let config = draft.apply(args)?;
+    if existing.is_some() && cluster::is_member(&config).await? {
+        output::say("this machine has joined already, and keeps its credential");
+        drop(fs::remove_file(&pending));
+        return Ok(Joined { name, credential: config.auth.credential, is_changed: draft.install(file)? });
+    }
+
+    let line = format!("{}\n", secret.text());
+    write(&pending, &line)?;
+    let ticket = cluster::enrol(&config, token, &verifier).await?;
+    let (credential, data) = (verifier.credential, &config.node.data_dir);
+    if !ticket.is_empty() {
+        make_folder(data)?;
+        let stored = Tickets::open(data).put(Keyring::new(secret, credential.clone()).fingerprint(), &ticket);
+        stored.with_context(|| format!("cannot write to {}", data.display()))?;
+    }
+    write(&args.dir.join(SECRET), &line)?;
+    draft.set("auth", "credential", &credential)?;
+    draft.set("auth", "secret_file", SECRET)?;
+    let is_changed = draft.install(file)?;
+    drop(fs::remove_file(&pending));
+    if let Some(node) = stored_node_id(data) {
+        output::say(&format!(
+            "this machine has a new credential. If `longshore node list` still shows it, it gets in after `longshore node remove {node}`"
+        ));
+    }
+    Ok(Joined { name, credential, is_changed })
+}
+
+/// The configuration of an earlier join of this cluster. Anything else that is in the way is an error.
+fn existing_config(args: &Join, token: &JoinToken, file: &Path) -> anyhow::Result<Option<Config>> {
+    let config = file.exists().then(|| run::load(&ConfigFile { file: file.to_owned() })).transpose()?;
+    let data =
+        config.as_ref().map_or_else(|| args.dir.join(data_dir(&args.dir)), |config| config.node.data_dir.clone());
+    let what = match &config {
+        Some(config) if config.cluster.name != token.cluster => "is a worker of another cluster",
+        Some(config) if config.node.roles != [Role::Worker] => "is a control node",
+        // The cluster would take this machine for that worker, whose credential it does not have.
+        None if stored_node_id(&data).is_some() => "has the data of a former worker",
+        _ => return Ok(config),
+    };
+    let (file, data) = (file.display(), data.display());
+    let why = format!("this machine {what}. To join as a new worker, stop it, and remove {file} and the folder {data}");
+    Err(Failed::new(Exit::Conflict, why).into())
+}
+
+/// Name and salt follow from the secret, so a repeated join asks for the same credential. The secret has 256 random bits: more
+/// rounds would not make it harder to guess, and take seconds on a slow CPU.
+fn verifier(secret: &Secret, name: &str) -> Verifier {
+    let hash = Keyring::new(secret.clone(), String::new()).fingerprint();
+    let credential = format!("worker-{name:.40}-{:.6}", hash.to_string());
+    verifier_with(secret, &credential, Role::Worker, hash.0[16..].to_vec(), MIN_ITERATIONS)
+}
+
+/// Others can read nothing there, but apps can pass to their data.
+fn make_folder(path: &Path) -> anyhow::Result<()> {
+    let made = DirBuilder::new().recursive(true).mode(0o711).create(path);
+    made.with_context(|| format!("cannot make the folder {}; be root, or name another one with --dir", path.display()))
+}
+
+fn exec(args: &Join) -> Value {
+    if args.exec == ["any"] { json!("any") } else { json!(args.exec) }
 }
 
 fn token(text: &str) -> anyhow::Result<JoinToken> {
@@ -144,7 +202,7 @@ files = {files}                          # folders for `longshore file`, for exa
         cluster = text(&token.cluster),
         uris = json!(args.uris),
         credential = text(credential),
-        exec = if args.exec == ["any"] { json!("any") } else { json!(args.exec) },
+        exec = exec(args),
         forward = json!(args.forward),
         files = json!(args.files),
     )
@@ -163,58 +221,6 @@ fn write(path: &Path, text: &str) -> anyhow::Result<()> {
     writing().with_context(|| format!("cannot write {}", path.display()))
 }
 
-/// Makes a secret, and has the cluster make a credential for it. Control nodes are tried one after the other: they are asked for the
-/// same credential, which costs one use of the token.
-async fn enrol(draft: &Path, token: &JoinToken, credential: &str) -> anyhow::Result<Secret> {
-    let config = run::load(&ConfigFile { file: draft.to_owned() })?;
-    let (secret, name) = (Secret::generate(), credential.to_owned());
-    let making = {
-        let secret = secret.clone();
-        tokio::task::spawn_blocking(move || make_verifier(&secret, &name, Role::Worker, DEFAULT_ITERATIONS))
-    };
-    let unreachable = |why: String| Failed::new(Exit::Unreachable, why);
-    let found = Discovery::new(run::resolver(&config)).resolve_all(&config.cluster.discovery).await;
-    let mut race =
-        Race::new(found.map_err(|error| unreachable(error.to_string()))?.endpoints, &run::dial_options(&config)?);
-    let keyring = Keyring::new(Secret::from_bytes(token.secret.as_bytes())?, token.credential());
-    let me = Identity::new(NodeId::from(Ulid::generate()), Role::Joiner, token.cluster.clone(), run::RELEASE);
-    let (verifier, mut reasons) = (making.await?, Vec::new());
-    while let Some(Dialled { endpoint, result, .. }) = race.next().await {
-        let link = match result {
-            Ok(link) => link,
-            Err(error) => {
-                reasons.push(error.to_string());
-                continue;
-            }
-        };
-        match client_handshake(link, &me, &keyring).await {
-            Ok(proven) => match ask(proven, &config.node.name, &verifier).await {
-                Ok(()) => return Ok(secret),
-                Err(failure) if is_refusal(&failure) => return Err(Failed::from(failure).into()),
-                Err(failure) => reasons.push(format!("{endpoint}: {failure}")),
-            },
-            Err(error) if error.code() == Some(RejectCode::Credential) => {
-                reasons.push(format!("{endpoint}: this cluster does not know the token; it may be revoked"));
-            }
-            Err(error) => reasons.push(format!("{endpoint}: {error}")),
-        }
-    }
-    let reasons: Vec<String> = reasons.iter().map(|reason| plain(reason)).collect();
-    Err(unreachable(format!("no control node lets this machine join: {}", reasons.join("; "))).into())
-}
-
-async fn ask(proven: AuthenticatedLink, name: &str, verifier: &Verifier) -> Result<(), Failure> {
-    let session = Session::start(proven, SessionOptions::default(), Arc::new(RefuseAll));
-    let verifier = session.peer().key.seal(&encode(verifier));
-    let body = encode(&JoinWorker { name: name.to_owned(), verifier });
-    session.request(class::JOIN, body, ANSWER).await.map(drop)
-}
-
-/// Whether all control nodes would say the same.
-fn is_refusal(failure: &Failure) -> bool {
-    matches!(failure.code, Code::Forbidden | Code::Invalid | Code::Conflict | Code::TooLarge | Code::Unsupported)
-}
-
 /// Whether systemd runs here and has the service, which reads its configuration from this folder.
 fn has_service(folder: &Path) -> bool {
     let has_unit = |folder: &&str| Path::new(folder).join(format!("{SERVICE}.service")).exists();
@@ -224,13 +230,16 @@ fn has_service(folder: &Path) -> bool {
 }
 
 /// Starts the service, now and at every boot, and waits until the cluster has accepted the worker.
-async fn start(globals: &Globals, name: &str, until: Instant) -> anyhow::Result<()> {
-    let started = Command::new("systemctl").args(["enable", "--now", SERVICE]).output().await;
-    let started = started.context("cannot run systemctl")?;
+async fn start(globals: &Globals, name: &str, verb: &str, until: Instant) -> anyhow::Result<()> {
     let advice = format!("`journalctl -u {SERVICE}` says why");
-    if !started.status.success() {
-        let why = plain(String::from_utf8_lossy(&started.stderr).trim());
-        return Err(Failed::new(Exit::Failed, format!("the service {SERVICE} did not start: {why}; {advice}")).into());
+    for verb in ["enable", verb] {
+        let done = Command::new("systemctl").args([verb, SERVICE]).output().await.context("cannot run systemctl")?;
+        if !done.status.success() {
+            let why = plain(String::from_utf8_lossy(&done.stderr).trim());
+            return Err(
+                Failed::new(Exit::Failed, format!("the service {SERVICE} did not start: {why}; {advice}")).into()
+            );
+        }
     }
     while !is_connected(globals, name).await {
         if Instant::now() > until {
@@ -273,6 +282,7 @@ mod tests {
             exec: vec!["any".to_owned()],
             forward: vec![22],
             files: vec!["/srv".into()],
+            proxy: None,
             dir: dir.path().to_owned(),
         };
         let token = token("lsj_prod:site:secret\n").unwrap();

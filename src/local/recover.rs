@@ -27,6 +27,7 @@ pub(crate) async fn recover(args: &Recover, format: Format) -> anyhow::Result<()
     if format == Format::Json {
         let mut described = describe(&remains);
         described["founded"] = json!({"node": founded.node, "index": founded.index, "kept": founded.kept});
+        described["review"] = json!(founded.review);
         return output::json(&described);
     }
     print(&remains)?;

@@ -1,69 +1,83 @@
-//! `longshore snapshot`: the whole state of the cluster as a file.
+//! `longshore snapshot`: the whole state of the cluster as a file, with the archives of its apps beside it.
+
+mod archives;
+mod review;
+
+pub(super) use review::next_steps;
 
 use crate::args::Globals;
 use crate::args::snapshot::{Restore, Snapshot};
-use crate::client::Call;
+use crate::client::{Call, Client};
 use crate::commands::Remote;
-use crate::output::{self, Format, size};
-use anyhow::Context as _;
+use crate::output::{self, Format, OutputFile, size};
+use anyhow::{Context as _, ensure};
+use longshore_archive::ArchiveDir;
+use longshore_storage::Counts;
 use longshore_storage::saved_snapshot::{self, Summary};
-use longshore_storage::{Counts, Founded};
+use longshore_wire::Digest;
 use serde_json::{Value, json};
-use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io::Write as _;
-use std::os::unix::fs::OpenOptionsExt as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
+use tokio::time::timeout;
+
+/// A snapshot, and which of its archives are not beside it.
+struct Backup {
+    summary: Summary,
+    missing: Vec<Digest>,
+}
 
 pub(crate) async fn snapshot(globals: &Globals, args: Snapshot) -> anyhow::Result<()> {
     match args {
-        Snapshot::Save { file } => save(&Remote::new(globals).await?, &file).await,
-        Snapshot::Verify { file } => {
-            let copy = longshore_migrate::snapshot_copy(&file)?;
-            let summary = saved_snapshot::verify(copy.as_ref().map_or(&file, |copy| copy.path()))?;
-            let summary = Summary { size: fs::metadata(&file)?.len(), ..summary };
-            print(&summary, &file, globals.format(), "is complete")
-        }
+        Snapshot::Save { file, no_archives } => save(&Remote::new(globals).await?, &file, no_archives).await,
+        Snapshot::Verify { file } => verify(&file, globals.format()),
         Snapshot::Restore(args) => restore(&args, globals.format()).await,
     }
 }
 
-/// The file gets its name after it is complete, synced and verified.
-async fn save(remote: &Remote, file: &Path) -> anyhow::Result<()> {
-    let unfinished = Unfinished::next_to(file);
-    let mut answer = remote.client.open(Call::get("/v1/snapshot")).await?;
-    let writing = || format!("cannot write {}", unfinished.0.display());
-    let opened = File::options().write(true).create(true).truncate(true).mode(0o600).open(&unfinished.0);
-    let mut out = opened.with_context(writing)?;
-    while let Some(piece) = tokio::time::timeout(remote.client.timeout(), answer.chunk())
-        .await
-        .context("the snapshot was cut off: no data within --timeout")??
-    {
-        out.write_all(&piece).with_context(writing)?;
+/// The previous backup under this name stays complete until the new snapshot has replaced it.
+async fn save(remote: &Remote, file: &Path, no_archives: bool) -> anyhow::Result<()> {
+    let mut out = OutputFile::create(file)?;
+    download(&remote.client, "/v1/snapshot", out.file()).await?;
+    let summary = saved_snapshot::verify(out.temporary()).context("the API sent an incomplete snapshot")?;
+    let (needed, is_stdout) = (digests(&summary), out.is_stdout());
+    let dir = out.regular_path().filter(|_| !no_archives).map(ArchiveDir::beside);
+    if dir.is_none() && !no_archives && !needed.is_empty() {
+        output::say("the archives of apps are saved only beside a regular file");
     }
-    out.sync_all().with_context(writing)?;
-    let summary = saved_snapshot::verify(&unfinished.0).context("the API sent an incomplete snapshot")?;
-    fs::rename(&unfinished.0, file).with_context(|| format!("cannot rename it to {}", file.display()))?;
-    let folder = file.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    File::open(folder).and_then(|folder| folder.sync_all()).with_context(writing)?;
-    print(&summary, file, remote.format, "saved")
+    let (missing, result) = match &dir {
+        Some(dir) => archives::save(&remote.client, dir, &needed).await,
+        None => (needed.clone(), Ok(())),
+    };
+    out.commit(0o600)?;
+    if let Some(dir) = dir {
+        dir.retain(&needed).with_context(|| format!("cannot remove old archives from {}", dir.0.display()))?;
+    }
+    if !is_stdout {
+        print(&Backup { summary, missing }, file, remote.format, "saved")?;
+    }
+    result
 }
 
-/// A file that is removed unless it was renamed.
-struct Unfinished(PathBuf);
-
-impl Unfinished {
-    fn next_to(file: &Path) -> Self {
-        let mut name = file.file_name().map_or_else(OsString::new, OsString::from);
-        name.push(".tmp");
-        Self(file.with_file_name(name))
+async fn download(client: &Client, path: &str, out: &mut File) -> anyhow::Result<()> {
+    let mut answer = client.open(Call::get(path)).await?;
+    let late = "the download was cut off: no data within --timeout";
+    while let Some(piece) = timeout(client.timeout(), answer.chunk()).await.context(late)?? {
+        out.write_all(&piece).context("cannot write the backup")?;
     }
+    Ok(())
 }
 
-impl Drop for Unfinished {
-    fn drop(&mut self) {
-        drop(fs::remove_file(&self.0));
-    }
+fn verify(file: &Path, format: Format) -> anyhow::Result<()> {
+    let copy = longshore_migrate::snapshot_copy(file)?;
+    let summary = saved_snapshot::verify(copy.as_ref().map_or(file, |copy| copy.path()))?;
+    let (summary, dir) = (Summary { size: fs::metadata(file)?.len(), ..summary }, archives_of(file));
+    let missing = archives::missing(&dir, &digests(&summary));
+    // Without the directory it is a backup of the state only.
+    let bad: Vec<String> = missing.iter().filter(|_| dir.0.exists()).map(Digest::to_string).collect();
+    print(&Backup { summary, missing }, file, format, if bad.is_empty() { "is complete" } else { "lacks archives" })?;
+    ensure!(bad.is_empty(), "{}: these archives are missing or damaged: {}", dir.0.display(), bad.join(", "));
+    Ok(())
 }
 
 async fn restore(args: &Restore, format: Format) -> anyhow::Result<()> {
@@ -71,52 +85,45 @@ async fn restore(args: &Restore, format: Format) -> anyhow::Result<()> {
     let (summary, founded) =
         saved_snapshot::restore(copy.as_ref().map_or(&args.file, |copy| copy.path()), &args.data).await?;
     let summary = Summary { size: fs::metadata(&args.file)?.len(), ..summary };
+    let missing = archives::restore(&archives_of(&args.file), &digests(&summary), &args.data)?;
+    let backup = Backup { summary, missing };
     if format == Format::Json {
-        return output::json(&json!({"snapshot": describe(&summary), "node": founded.node, "data": args.data}));
+        let snapshot = describe(&backup);
+        return output::json(
+            &json!({"snapshot": snapshot, "node": founded.node, "data": args.data, "review": founded.review}),
+        );
     }
-    print(&summary, &args.file, format, "restored")?;
-    next_steps(&founded, &args.data, &summary.cluster)?;
-    archives(&summary.archives)
+    print(&backup, &args.file, format, "restored")?;
+    next_steps(&founded, &args.data, &backup.summary.cluster)?;
+    if !backup.missing.is_empty() {
+        output::line(
+            "\nThese archives are missing or damaged. Workers keep those that they have. For other workers, copy the files\n\
+             to the subfolder `blobs` of the data folder, or deploy the apps again:",
+        )?;
+    }
+    let mut missing = backup.summary.archives.iter().filter(|(digest, _)| backup.missing.contains(digest));
+    missing.try_for_each(|(digest, bytes)| output::line(&format!("  {digest}  {}", size(*bytes))))
 }
 
-/// What the operator must do after the cluster starts over.
-pub(super) fn next_steps(founded: &Founded, data: &Path, cluster: &str) -> anyhow::Result<()> {
-    let data = data.display();
-    output::line("")?;
-    output::line(&format!(
-        "{data} now contains control node {}, the only member of cluster '{cluster}'.",
-        founded.node
-    ))?;
-    if let Some(kept) = &founded.kept {
-        output::line(&format!("The old data is in {}; delete it when everything works.", kept.display()))?;
-    }
-    output::line(
-        "Next: 1. Make sure that no other control node of the old cluster runs, or ever starts with its old data folder.",
-    )?;
-    output::line("      2. Start this node with `longshore run -c FILE`, without --bootstrap.")?;
-    output::line(
-        "      3. Empty the data folders of the other control nodes, then start them: they join as new members.",
-    )?;
-    output::line("      Workers reconnect without any change.")
+/// The name may be a link such as `latest.snap`.
+fn archives_of(file: &Path) -> ArchiveDir {
+    ArchiveDir::beside(file.canonicalize().as_deref().unwrap_or(file))
 }
 
-fn archives(archives: &[(longshore_wire::Digest, u64)]) -> anyhow::Result<()> {
-    if archives.is_empty() {
-        return Ok(());
-    }
-    output::line("")?;
-    output::line(
-        "A snapshot does not contain the archives of apps. Workers keep those that they have. For new workers, copy the files",
-    )?;
-    output::line("below to the subfolder `blobs` of the data folder, or deploy the apps again:")?;
-    archives.iter().try_for_each(|(digest, bytes)| output::line(&format!("  {digest}  {}", size(*bytes))))
+fn digests(summary: &Summary) -> Vec<Digest> {
+    summary.archives.iter().map(|(digest, _)| *digest).collect()
 }
 
-fn print(summary: &Summary, file: &Path, format: Format, what: &str) -> anyhow::Result<()> {
+fn print(backup: &Backup, file: &Path, format: Format, what: &str) -> anyhow::Result<()> {
     if format == Format::Json {
-        return output::json(&describe(summary));
+        return output::json(&describe(backup));
     }
     output::line(&format!("{} {what}", file.display()))?;
+    let (summary, needed) = (&backup.summary, backup.summary.archives.len());
+    let archives = match needed - backup.missing.len() {
+        0 => format!("0 of {needed}"),
+        saved => format!("{saved} of {needed}, in {}", archives_of(file).0.display()),
+    };
     let taken = summary.taken_ms.map_or_else(
         || "unknown (this file is from a data folder)".to_owned(),
         |taken| format!("{}, {} ago", output::time(taken), output::age(taken)),
@@ -127,6 +134,7 @@ fn print(summary: &Summary, file: &Path, format: Format, what: &str) -> anyhow::
         ("taken", taken),
         ("size", size(summary.size)),
         ("contains", counted(&summary.counts)),
+        ("archives", archives),
     ];
     rows.iter().try_for_each(|(name, text)| output::line(&format!("{name:<9} {}", output::plain(text))))
 }
@@ -138,7 +146,7 @@ pub(super) fn counted(counts: &Counts) -> String {
     )
 }
 
-fn describe(summary: &Summary) -> Value {
+fn describe(Backup { summary, missing }: &Backup) -> Value {
     let archives = summary.archives.iter().map(|(digest, size)| json!({"digest": digest, "size": size}));
     json!({
         "cluster": summary.cluster,
@@ -149,6 +157,7 @@ fn describe(summary: &Summary) -> Value {
         "taken_ms": summary.taken_ms,
         "size": summary.size,
         "counts": counts(&summary.counts),
+        "missing_archives": missing,
         "archives": archives.collect::<Vec<_>>(),
     })
 }

@@ -57,6 +57,14 @@ impl OutputFile {
         matches!(self.destination, Destination::Stdout)
     }
 
+    /// The destination with links resolved, if it is a regular file.
+    pub(crate) fn regular_path(&self) -> Option<&Path> {
+        match &self.destination {
+            Destination::File(path, _) => Some(path),
+            Destination::Stream | Destination::Stdout => None,
+        }
+    }
+
     /// The permissions of the regular file that will be replaced.
     pub(crate) fn existing_mode(&self) -> Option<u32> {
         match &self.destination {

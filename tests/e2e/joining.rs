@@ -12,14 +12,15 @@ use longshore_wire::credential::JoinToken;
 use longshore_wire::handshake::RejectCode;
 use longshore_wire::kv::KvRequest;
 use longshore_wire::{Code, Endpoint, NodeId, Role, Transport, class, encode};
-use std::net::SocketAddr;
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::{Command, Output};
 use std::time::Duration;
 
 /// Runs the printed line on another machine: its own folder, and a DNS server that knows the cluster.
-fn join(cluster: &Cluster, line: &str, name: &str) -> Output {
+pub(crate) fn join(cluster: &Cluster, line: &str, name: &str) -> Output {
     let path = format!("{}:{}", Path::new(BINARY).parent().unwrap().display(), std::env::var("PATH").unwrap());
     let line =
         format!("{line} --name {name} --exec any --forward 22 --dir {}", cluster.dir.path().join(name).display());
@@ -29,7 +30,7 @@ fn join(cluster: &Cluster, line: &str, name: &str) -> Output {
 }
 
 /// Starts what has joined, with the command that was printed.
-fn start(cluster: &Cluster, joined: &Output, name: &str) -> Process {
+pub(crate) fn start(cluster: &Cluster, joined: &Output, name: &str) -> Process {
     assert!(joined.status.success(), "{}", stderr(joined));
     let file = cluster.dir.path().join(name).join("worker.toml");
     let printed = String::from_utf8_lossy(&joined.stdout);
@@ -39,7 +40,7 @@ fn start(cluster: &Cluster, joined: &Output, name: &str) -> Process {
     process
 }
 
-fn wait_state(cluster: &Cluster, name: &str, state: &str) {
+pub(crate) fn wait_state(cluster: &Cluster, name: &str, state: &str) {
     wait_for(&format!("{name} to be {state}"), || {
         let node = cluster.cli(0).try_json(&["node", "show", name])?;
         if node["state"] == state { Ok(()) } else { Err(node.to_string()) }
@@ -81,7 +82,9 @@ fn one_line_makes_a_machine_a_worker_and_its_token_is_good_for_nothing_else() {
     let secret = std::fs::metadata(cluster.dir.path().join("edge-1/worker.secret")).unwrap();
     assert_eq!(secret.permissions().mode() & 0o777, 0o600);
     let again = join(&cluster, line, "edge-1");
-    assert_eq!(again.status.code(), Some(4), "{}", stderr(&again));
+    assert!(again.status.success() && stderr(&again).contains("has joined already"), "{}", stderr(&again));
+    let other = join(&cluster, &line.replace("lsj_test", "lsj_other"), "edge-1");
+    assert_eq!(other.status.code(), Some(4), "{}", stderr(&other));
     let third = join(&cluster, line, "edge-3");
     assert!(third.status.code() == Some(7) && stderr(&third).contains("no uses left"), "{}", stderr(&third));
     assert!(!cluster.dir.path().join("edge-3/worker.toml").exists());
@@ -118,4 +121,48 @@ fn one_line_makes_a_machine_a_worker_and_its_token_is_good_for_nothing_else() {
     wait_state(&cluster, "edge-1", "not_connected");
     wait_state(&cluster, "edge-2", "ready");
     assert!(!cluster.controls[0].log().contains(&token.secret) && !first.log().contains(&token.secret));
+}
+
+/// An HTTP proxy that connects every client to the first control node. Returns its address.
+fn proxy(cluster: &Cluster) -> SocketAddr {
+    let (listener, control) = (TcpListener::bind("127.0.0.1:0").unwrap(), (cluster.subnet.host(1), WSS_PORT));
+    let address = listener.local_addr().unwrap();
+    std::thread::spawn(move || {
+        for mut client in listener.incoming().flatten() {
+            BufReader::new(&client).lines().map_while(Result::ok).find(String::is_empty);
+            let Ok(server) = TcpStream::connect(control) else { return };
+            let _ = client.write_all(b"HTTP/1.1 200 OK\r\n\r\n");
+            for (mut from, mut to) in [(client.try_clone().unwrap(), server.try_clone().unwrap()), (server, client)] {
+                std::thread::spawn(move || std::io::copy(&mut from, &mut to));
+            }
+        }
+    });
+    address
+}
+
+#[test]
+fn join_saves_its_proxy_and_can_be_repeated_with_a_used_token() {
+    let mut cluster = Cluster::prepare(0, Reach::All);
+    cluster.controls[0].start(&["--bootstrap=force"]);
+    let line = wait_for("a token", || {
+        let output = cluster.cli(0).run(&["token", "create", "site", "--scope", "join"]);
+        if output.status.success() { Ok(String::from_utf8(output.stdout).unwrap()) } else { Err(stderr(&output)) }
+    });
+    // Nothing listens at this address, so only the proxy leads to the cluster.
+    let line = line.trim().replace("cluster.test", &format!("{}:{WSS_PORT};transport=wss", cluster.subnet.host(2)));
+    let (first, second, dir) = (proxy(&cluster), proxy(&cluster), cluster.dir.path().join("edge"));
+    let config = || std::fs::read_to_string(dir.join("worker.toml")).unwrap();
+    let from_environment = format!("https_proxy=http://me:word@{first} no_proxy=lan.test {line} --labels gpu");
+
+    // Interrupted after the cluster has made the credential.
+    std::fs::create_dir_all(dir.join("worker.secret")).unwrap();
+    assert!(stderr(&join(&cluster, &from_environment, "edge")).contains("cannot write"));
+    std::fs::remove_dir(dir.join("worker.secret")).unwrap();
+    let joined = join(&cluster, &from_environment, "edge");
+    assert!(joined.status.success(), "{}", stderr(&joined));
+    assert!(config().contains(&format!("me:word@{first}")) && config().contains("lan.test"), "{}", config());
+
+    let _worker = start(&cluster, &join(&cluster, &format!("{line} --proxy http://{second}"), "edge"), "edge");
+    assert!(config().contains(&second.to_string()) && config().contains("gpu"), "{}", config());
+    wait_state(&cluster, "edge", "ready");
 }

@@ -58,6 +58,7 @@ mod readme;
 mod recovery;
 mod refusals;
 mod restart;
+mod restore;
 mod rot;
 mod single;
 mod small_disk;

@@ -46,6 +46,7 @@ pub(crate) fn hello() -> Hello {
         binding: Binding::None,
         nonce: [5; 32],
         release: String::new(),
+        ticket: None,
     }
 }
 

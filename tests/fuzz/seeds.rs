@@ -19,6 +19,7 @@ fn hello() -> Message {
         binding: Binding::None,
         nonce: [7; 32],
         release: "1.2.3".to_owned(),
+        ticket: None,
     })
 }
 

@@ -24,5 +24,5 @@ pub use session_key::SessionKey;
 pub use verifier::{KnownCredential, KnownSecret, Verifiers, make_verifier, verifier_with};
 
 pub(crate) use guesses::{Guess, Guesser};
-pub(crate) use keyring::Server;
+pub(crate) use keyring::{Derived, Server};
 pub(crate) use scram::{Transcript, check_client, server_proof, session_key};

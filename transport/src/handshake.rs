@@ -36,7 +36,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
-/// Time for the whole handshake, on either side.
+/// Time for the whole handshake, on either side. A client that has dialled does not count its own key derivation.
 const DEADLINE: Duration = Duration::from_secs(5);
 /// A peer's text is cut after this many characters before it is shown.
 const MAX_SHOWN: usize = 300;
@@ -57,13 +57,15 @@ pub struct Identity {
     membership: Arc<Mutex<Membership>>,
     /// Release of its program, for people.
     pub release: String,
+    /// The ticket for the secret that it is about to prove (workers).
+    pub ticket: Option<Vec<u8>>,
 }
 
 impl Identity {
     /// An identity that does not know its cluster's id yet.
     pub fn new(node: NodeId, role: Role, cluster: impl Into<String>, release: impl Into<String>) -> Self {
         let (cluster_id, membership) = (Arc::default(), Arc::default());
-        Self { node, role, cluster: cluster.into(), cluster_id, membership, release: release.into() }
+        Self { node, role, cluster: cluster.into(), cluster_id, membership, release: release.into(), ticket: None }
     }
 
     /// Whether this control node belongs to a cluster.

@@ -3,7 +3,7 @@
 //! | from → to | requests | notices | streams |
 //! |---|---|---|---|
 //! | worker → control node | `attach`, `report`, `lease`, `drain`, `drain_status`, `kv`, `own_secret` | `node_info` | `tunnel`, `blob.get`, `file.get` |
-//! | control node → its own worker | `order`, `fetch` | `moved`, `cut_off`, `new_secret` | `archive` |
+//! | control node → its own worker | `order`, `fetch` | `moved`, `cut_off`, `new_secret`, `ticket` | `archive` |
 //! | joiner → control node | `join` | | |
 //! | client → control node | `kv` | | |
 //! | caller of the API, about one worker → control node | | | `forward`, `file.read` |
@@ -36,7 +36,7 @@ pub const KV: &str = "kv";
 
 /// A worker has made a secret of its own, as [`NEW_SECRET`] has asked. [`OwnSecret`](crate::credential::OwnSecret) → nothing.
 pub const OWN_SECRET: &str = "own_secret";
-/// A machine with a join token asks for a credential. [`JoinWorker`](crate::credential::JoinWorker) → nothing.
+/// A machine with a join token asks for a credential. [`JoinWorker`](crate::credential::JoinWorker) → a [`TICKET`], or nothing.
 pub const JOIN: &str = "join";
 
 /// The owner orders something. [`OwnerOrder`](crate::worker::OwnerOrder) → nothing.
@@ -48,6 +48,8 @@ pub const MOVED: &str = "moved";
 pub const CUT_OFF: &str = "cut_off";
 /// The worker's credential is being rotated, and the worker still uses its older secret. [`NewSecret`](crate::credential::NewSecret).
 pub const NEW_SECRET: &str = "new_secret";
+/// What a restored cluster needs to recognize the secret of this session. Opaque bytes, which the worker sends in later hellos.
+pub const TICKET: &str = "ticket";
 /// The owner orders the download of an archive. [`ArchiveHead`](crate::worker::ArchiveHead) → whether the worker has it by now.
 pub const FETCH: &str = "fetch";
 /// An archive for a worker that does not know [`FETCH`]. [`ArchiveHead`](crate::worker::ArchiveHead), then its bytes; the receiver finishes when it has stored them.

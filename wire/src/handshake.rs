@@ -19,6 +19,8 @@ use std::fmt;
 pub const VERSION: u16 = 1;
 /// Longest body of a handshake message, in bytes. A peer that is not authenticated cannot make us hold more.
 pub const MAX_MESSAGE: usize = 4096;
+/// Longest ticket, in bytes.
+pub const MAX_TICKET: usize = 2048;
 /// Length of a nonce, in bytes.
 pub const NONCE: usize = 32;
 
@@ -60,6 +62,9 @@ pub struct Hello {
     pub nonce: [u8; NONCE],
     /// Release of the client's program, for people.
     pub release: String,
+    /// The [ticket](crate::class::TICKET) for the client's secret.
+    #[serde(default, skip_serializing_if = "Option::is_none", with = "serde_bytes")]
+    pub ticket: Option<Vec<u8>>,
 }
 
 /// What the proofs cover besides the messages.
@@ -163,6 +168,8 @@ pub enum RejectCode {
     Binding,
     /// 9: the credential was revoked. Only sent after a correct proof.
     Revoked,
+    /// 10: the worker waits until an admin admits it. Only sent after a correct proof.
+    NotAdmitted,
     /// A code that this release does not know.
     Other(u16),
 }
@@ -179,6 +186,7 @@ impl From<RejectCode> for u16 {
             RejectCode::Busy => 7,
             RejectCode::Binding => 8,
             RejectCode::Revoked => 9,
+            RejectCode::NotAdmitted => 10,
             RejectCode::Other(number) => number,
         }
     }
@@ -196,6 +204,7 @@ impl From<u16> for RejectCode {
             7 => Self::Busy,
             8 => Self::Binding,
             9 => Self::Revoked,
+            10 => Self::NotAdmitted,
             other => Self::Other(other),
         }
     }

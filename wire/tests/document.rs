@@ -97,6 +97,7 @@ fn the_handshakes_fields() {
         binding: Binding::None,
         nonce: [0; NONCE],
         release: String::new(),
+        ticket: Some(Vec::new()),
     };
     let challenge = Challenge {
         node: id(),

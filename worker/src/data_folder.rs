@@ -1,7 +1,7 @@
 //! The worker's data folder: who uses it, what lies where, and how a file in it is replaced.
 //!
 //! ```text
-//! worker.lock  node-id  cluster.json  secrets  cache/<digest>/…  downloads/<digest>  arriving/<id>  trash/  s/<short>/app.sock  s/<short>.guard
+//! worker.lock  node-id  cluster.json  secrets  tickets  cache/<digest>/…  downloads/<digest>  arriving/<id>  trash/  s/<short>/app.sock  s/<short>.guard
 //! tasks/<task>/task.json  run.json  guard.json  stopped.json  log/<position>  data/<app>/  data-<app>.json
 //! aside/<instance>-<id>/data/<app>/  reserve/
 //! ```
@@ -9,10 +9,12 @@
 //! Nothing is written outside of it. Names that come from the cluster are checked before they become paths. Apps may run as
 //! users of their own. So folders on the way to an app's files let others pass, and every other file is for the worker only.
 
+pub(crate) mod identity;
+
 use crate::error::StartError;
 use crate::reserve;
+use longshore_wire::TaskId;
 use longshore_wire::task::TaskSpec;
-use longshore_wire::{NodeId, TaskId};
 use rustix::fs::{FlockOperation, flock};
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io;
@@ -49,23 +51,6 @@ impl DataFolder {
             make_passable(&part).map_err(|source| StartError::Folder { path: part, source })?;
         }
         Ok(folder)
-    }
-
-    /// The node's id, made at the first start.
-    pub(crate) fn node_id(&self) -> Result<NodeId, StartError> {
-        let path = self.root.join("node-id");
-        match fs::read_to_string(&path) {
-            Ok(text) => text.trim().parse().map_err(|_| StartError::Damaged {
-                path,
-                reason: "this is not a node id; restore the file, or remove it to enrol as a new worker".into(),
-            }),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                let id = NodeId::from(Ulid::generate());
-                replace(&path, format!("{id}\n").as_bytes()).map_err(|source| StartError::Folder { path, source })?;
-                Ok(id)
-            }
-            Err(source) => Err(StartError::Folder { path, source }),
-        }
     }
 
     /// The data folder itself.
@@ -178,8 +163,6 @@ mod tests {
         drop(folder);
         let folder = DataFolder::open(&dir.path().join("a/b")).unwrap();
         assert_eq!(folder.node_id().unwrap(), id);
-        fs::write(dir.path().join("a/b/node-id"), "no id").unwrap();
-        assert!(matches!(folder.node_id(), Err(StartError::Damaged { .. })));
     }
 
     #[test]

@@ -17,14 +17,6 @@ pub enum StartError {
     /// Another process uses the data folder.
     #[error("{0}: another worker is using this data folder; stop it, or set another node.data_dir")]
     InUse(PathBuf),
-    /// A file in the data folder is damaged.
-    #[error("{path}: {reason}")]
-    Damaged {
-        /// Which.
-        path: PathBuf,
-        /// What is wrong, and what to do.
-        reason: String,
-    },
     /// A listener cannot be opened.
     #[error(transparent)]
     Listen(#[from] longshore_transport::ListenError),

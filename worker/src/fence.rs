@@ -1,12 +1,14 @@
 //! What the worker remembers of its cluster: the highest epoch that it has obeyed, the cluster's id, its own short id.
 //!
 //! An epoch is on disk before an order of it is carried out, so that a restarted worker still refuses an owner that was
-//! replaced. An epoch is forgotten only when the worker joins a cluster with another name.
+//! replaced. An epoch is forgotten only when the worker joins a cluster with another name, or when the file is damaged. The next
+//! owner supplies all of it again, and accepts the worker only after a read index has proven that it is the current owner.
 
+use crate::data_folder::identity::set_aside;
 use crate::data_folder::replace;
-use crate::error::StartError;
-use longshore_wire::{ClusterId, Code, Epoch, Failure, ShortId};
+use longshore_wire::{ClusterId, Code, Digest, Epoch, Failure, ShortId, encode};
 use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -28,6 +30,21 @@ pub(crate) struct Remembered {
     pub(crate) short_id: Option<ShortId>,
 }
 
+/// The file. With a changed digit in the epoch or the cluster's id, the worker would refuse every owner.
+#[derive(Serialize, Deserialize)]
+struct Stored {
+    #[serde(flatten)]
+    known: Remembered,
+    /// Release 0.1.0 neither writes nor reads it.
+    checksum: Option<Digest>,
+}
+
+impl Remembered {
+    fn checksum(&self) -> Digest {
+        Digest(Sha256::digest(encode(&(self.cluster_id, self.epoch))).into())
+    }
+}
+
 /// Refuses orders of a replaced owner.
 pub(crate) struct Fence {
     path: PathBuf,
@@ -38,7 +55,7 @@ pub(crate) struct Fence {
 
 impl Fence {
     /// Reads the file, if there is one.
-    pub(crate) fn open(path: &Path, cluster: &str) -> Result<Self, StartError> {
+    pub(crate) fn open(path: &Path, cluster: &str) -> Self {
         let fresh = Remembered {
             format: FORMAT,
             cluster: cluster.to_owned(),
@@ -46,19 +63,20 @@ impl Fence {
             epoch: Epoch(0),
             short_id: None,
         };
-        let known = match std::fs::read(path) {
+        let known = match read(path) {
+            Ok(known) if known.cluster == cluster => known,
+            Ok(known) => {
+                tracing::warn!(before = known.cluster, now = cluster, "this worker now belongs to another cluster");
+                fresh
+            }
             Err(error) if error.kind() == io::ErrorKind::NotFound => fresh,
-            Err(source) => return Err(StartError::Folder { path: path.to_owned(), source }),
-            Ok(bytes) => match parse(&bytes) {
-                Ok(known) if known.cluster == cluster => known,
-                Ok(known) => {
-                    tracing::warn!(before = known.cluster, now = cluster, "this worker now belongs to another cluster");
-                    fresh
-                }
-                Err(reason) => return Err(StartError::Damaged { path: path.to_owned(), reason }),
-            },
+            Err(error) => {
+                tracing::warn!(file = %path.display(), %error, "this file is damaged; it is rebuilt when the worker connects");
+                set_aside(path);
+                fresh
+            }
         };
-        Ok(Self { path: path.to_owned(), writing: Arc::default(), known: Arc::new(watch::channel(known).0) })
+        Self { path: path.to_owned(), writing: Arc::default(), known: Arc::new(watch::channel(known).0) }
     }
 
     /// The present content.
@@ -103,7 +121,8 @@ impl Fence {
         if after == before {
             return Ok(());
         }
-        let bytes = serde_json::to_vec_pretty(&after).expect("plain values are JSON");
+        let stored = Stored { checksum: Some(after.checksum()), known: after.clone() };
+        let bytes = serde_json::to_vec_pretty(&stored).expect("plain values are JSON");
         let (path, known) = (self.path.clone(), Arc::clone(&self.known));
         let written = tokio::task::spawn_blocking(move || {
             let _order = order;
@@ -121,14 +140,15 @@ impl Fence {
     }
 }
 
-fn parse(bytes: &[u8]) -> Result<Remembered, String> {
-    let known: Remembered =
-        serde_json::from_slice(bytes).map_err(|error| format!("{error}; remove the file to start anew"))?;
-    if known.format == FORMAT {
-        Ok(known)
-    } else {
-        Err(format!("format {} belongs to another release of longshore", known.format))
+fn read(path: &Path) -> io::Result<Remembered> {
+    let Stored { known, checksum } = serde_json::from_slice(&std::fs::read(path)?)?;
+    if known.format != FORMAT {
+        return Err(io::Error::other(format!("format {} is unknown", known.format)));
     }
+    if checksum.is_some_and(|checksum| checksum != known.checksum()) {
+        return Err(io::Error::other("its checksum is wrong"));
+    }
+    Ok(known)
 }
 
 #[cfg(test)]
@@ -139,15 +159,26 @@ mod tests {
     async fn a_lower_epoch_is_refused_also_after_a_restart() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("cluster.json");
-        let fence = Fence::open(&path, "prod").unwrap();
+        let fence = Fence::open(&path, "prod");
         fence.accept(Epoch(7), ShortId(3), Some(ClusterId::from_u128(1))).await.unwrap();
         fence.admit(Epoch(7)).await.unwrap();
         assert_eq!(fence.admit(Epoch(6)).await.unwrap_err().code, Code::StaleEpoch);
-        let again = Fence::open(&path, "prod").unwrap();
+        let again = Fence::open(&path, "prod");
         assert_eq!(again.admit(Epoch(6)).await.unwrap_err().code, Code::StaleEpoch);
         assert_eq!(again.known().short_id, Some(ShortId(3)));
-        assert_eq!(Fence::open(&path, "other").unwrap().known().epoch, Epoch(0));
-        std::fs::write(&path, "{").unwrap();
-        assert!(matches!(Fence::open(&path, "prod"), Err(StartError::Damaged { .. })));
+        assert_eq!(Fence::open(&path, "other").known().epoch, Epoch(0));
+    }
+
+    #[tokio::test]
+    async fn a_damaged_file_is_rebuilt() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("cluster.json");
+        Fence::open(&path, "prod").admit(Epoch(7)).await.unwrap();
+        let changed = std::fs::read_to_string(&path).unwrap().replace(": 7", ": 9");
+        for damage in ["", "{", "\0\0\0", &changed] {
+            std::fs::write(&path, damage).unwrap();
+            Fence::open(&path, "prod").admit(Epoch(8)).await.unwrap();
+            assert_eq!(Fence::open(&path, "prod").known().epoch, Epoch(8));
+        }
     }
 }

@@ -32,8 +32,9 @@ mod testing;
 mod users;
 mod worker;
 
+pub use data_folder::identity::stored_node_id;
 pub use error::StartError;
-pub use link::own_secret;
+pub use link::{Tickets, own_secrets};
 pub use options::{Listen, OnStop, Options};
 pub use tasks::run_guard;
 pub use worker::Worker;

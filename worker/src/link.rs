@@ -16,13 +16,15 @@ mod error;
 mod listen;
 mod report;
 mod secrets;
+mod tickets;
 
 pub(crate) use connect::{Connector, Introduction};
 pub(crate) use dispatch::Dispatch;
 pub(crate) use listen::Listeners;
 pub(crate) use report::Reporter;
 pub(crate) use secrets::Secrets;
-pub use secrets::own_secret;
+pub use secrets::own_secrets;
+pub use tickets::Tickets;
 
 use crate::background::Background;
 use crate::socket::CurrentSession;

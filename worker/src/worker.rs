@@ -104,8 +104,8 @@ impl Worker {
             secrets: Arc::clone(&secrets),
             background: background.clone(),
         };
-        let introduction = introduction(&options, boot, &supervisor, listeners.addresses.clone());
         let connector = Arc::new(Connector {
+            introduction: introduction(&options, boot, &supervisor, listeners.addresses.clone()),
             identity: identity(node, &options, &fence),
             secrets,
             discovery: Discovery::new(options.resolver),
@@ -113,7 +113,6 @@ impl Worker {
             dial: options.dial,
             session: options.session,
             fence,
-            introduction,
             reporter: reporter.clone(),
             index,
             dispatch: Arc::new(dispatch),
@@ -221,7 +220,7 @@ fn read(data_dir: &Path, cluster: &str, keyring: Keyring) -> Result<Opened, Star
     let failed = |path: PathBuf| move |source| StartError::Folder { path, source };
     Ok(Opened {
         node: folder.node_id()?,
-        fence: Arc::new(Fence::open(&folder.cluster(), cluster)?),
+        fence: Arc::new(Fence::open(&folder.cluster(), cluster)),
         sockets: SocketFolder::choose(folder.root()).map_err(failed(folder.root().to_owned()))?,
         users: Users::open(folder.clone()).map_err(failed(folder.root().to_owned()))?,
         secrets: Arc::new(Secrets::open(&folder, keyring)),

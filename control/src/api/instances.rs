@@ -126,6 +126,11 @@ pub(super) async fn stop(api: Api, Path(instance): Path<String>, body: Bytes) ->
     Ok(axum::Json(answer).into_response())
 }
 
+pub(super) async fn release(api: Api, Path(instance): Path<String>, body: Bytes) -> Answer {
+    let Empty {} = json(&body)?;
+    change(&api, &instance, Command::ReleaseInstance(instance.clone())).await
+}
+
 async fn set(api: &Context, instance: &str, body: &Bytes, wanted: Wanted) -> Answer {
     let Empty {} = json(body)?;
     change(api, instance, Command::SetInstance { instance: instance.to_owned(), wanted }).await

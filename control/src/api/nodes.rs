@@ -12,7 +12,7 @@ use axum::extract::{Path, Query};
 use axum::response::IntoResponse;
 use bytes::Bytes;
 use longshore_http::Problem;
-use longshore_state::{Command, Node, Selector, State};
+use longshore_state::{AdmissionStatus, Command, Node, Selector, State};
 use longshore_wire::info::NodeSummary;
 use longshore_wire::kv::Consistency;
 use longshore_wire::task::NodeState;
@@ -77,6 +77,11 @@ pub(super) struct RemoveQuery {
 
 pub(super) async fn remove(api: Api, Path(node): Path<String>, Query(query): Query<RemoveQuery>) -> Answer {
     let state = api.read(Consistency::Linearizable).await?;
+    if state.find_node(&node).is_err_and(|failure| failure.code == Code::NotFound)
+        && let Some(worker) = state.find_admission(&node).ok().filter(|each| each.status != AdmissionStatus::Removed)
+    {
+        return super::admissions::remove(&api, worker).await;
+    }
     let machine = state.find_machine(&node)?;
     let mut answer = Value::Null;
     // Neither role is removed unless both can be. The answer describes the last one, the worker.

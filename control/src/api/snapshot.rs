@@ -1,12 +1,39 @@
-//! `/v1/snapshot`: the whole state as one file.
+//! `/v1/snapshot`: the whole state as one file, and the archives that it names.
 
 use super::{Answer, Api};
 use crate::services::snapshot_download::download;
 use axum::body::Body;
+use axum::extract::Path;
 use axum::http::header;
 use axum::response::IntoResponse as _;
+use longshore_http::Problem;
+use longshore_wire::{Code, Digest, Failure};
+use std::time::Duration;
+use tokio::time::timeout;
+use tokio_util::io::ReaderStream;
+
+/// Time to fetch an archive that has only reached the other control nodes so far.
+const FETCH: Duration = Duration::from_secs(5);
+/// Bytes read at a time.
+const PIECE: usize = 64 * 1024;
 
 pub(super) async fn save(api: Api) -> Answer {
     let body = Body::from_stream(download(&api.group).await?);
+    Ok(([(header::CONTENT_TYPE, "application/octet-stream")], body).into_response())
+}
+
+pub(super) async fn archive(api: Api, Path(digest): Path<String>) -> Answer {
+    let digest: Digest = digest.parse().map_err(|_| Problem::invalid("an archive is named by its SHA-256"))?;
+    if !api.blobs.has(&digest) {
+        api.replication.fetch_now();
+        let _ = timeout(FETCH, api.blobs.arrivals().wait_for(|_| api.blobs.has(&digest))).await;
+    }
+    let file = tokio::fs::File::open(api.blobs.path(&digest)).await.map_err(|error| {
+        Failure::new(
+            Code::Unavailable,
+            format!("this control node cannot read the archive: {error}; try again, or deploy it again"),
+        )
+    })?;
+    let body = Body::from_stream(ReaderStream::with_capacity(file, PIECE));
     Ok(([(header::CONTENT_TYPE, "application/octet-stream")], body).into_response())
 }

@@ -278,7 +278,7 @@ impl FirstParts {
         Leader::new(self.group.clone(), self.peers.clone(), self.timers.clone()).spawn(lifecycle);
         let noting = consensus::note_members(self.folder.clone(), self.group.clone());
         lifecycle.spawn("members file", noting);
-        lifecycle.spawn("snapshot schedule", self.schedule.clone().run(self.group.clone()));
+        lifecycle.spawn("snapshot schedule", self.schedule.clone().run(self.group.clone(), self.blobs.clone()));
     }
 }
 

@@ -35,6 +35,7 @@ pub(crate) async fn download(group: &Group) -> Result<ReceiverStream<io::Result<
         )
     })?;
     group.read_index().await?;
+    super::tickets::ensure_key(group).await;
     let (state, applied) = group.image();
     let (pieces, download) = mpsc::channel(QUEUE);
     let runtime = Handle::current();

@@ -1,12 +1,15 @@
-//! Saves a snapshot into a folder at fixed intervals, and keeps the newest ones.
+//! Saves a snapshot and its archives into a folder at fixed intervals, and keeps the newest ones.
 //!
 //! Older files are removed only after the new one is complete and synced, so a failure never costs the last good one. Each
 //! failure is logged as an error, and `/v1/cluster` shows it until the next success. Only files that this schedule has named are
 //! removed.
 
+use super::blobs::Blobs;
 use crate::clock::now_ms;
 use crate::consensus::Group;
 use crate::options::Scheduled;
+use longshore_archive::ArchiveDir;
+use longshore_state::State;
 use longshore_storage::saved_snapshot;
 use serde_json::{Value, json};
 use std::fs;
@@ -40,6 +43,8 @@ struct Last {
     file: Option<PathBuf>,
     /// Why the last attempt failed.
     failure: Option<String>,
+    /// Why the last snapshot lacks an archive. It is not repeated early, which would push out older snapshots.
+    incomplete: Option<String>,
 }
 
 impl Schedule {
@@ -54,12 +59,13 @@ impl Schedule {
         let age = last.taken_ms.map(|taken| now_ms().saturating_sub(taken));
         json!({
             "folder": wanted.folder, "every_ms": u64::try_from(wanted.every.as_millis()).unwrap_or(u64::MAX),
-            "keep": wanted.keep, "file": last.file, "taken_ms": last.taken_ms, "age_ms": age, "failure": last.failure,
+            "keep": wanted.keep, "file": last.file, "taken_ms": last.taken_ms, "age_ms": age,
+            "failure": last.failure.as_ref().or(last.incomplete.as_ref()),
         })
     }
 
     /// Saves snapshots. Counts from the newest file of an earlier run.
-    pub(crate) async fn run(self, group: Group) {
+    pub(crate) async fn run(self, group: Group, blobs: Blobs) {
         let Some(wanted) = self.0.wanted.clone() else { return pending().await };
         self.note(self.newest(&wanted.folder).map(Some).or_else(|error| match error.kind() {
             io::ErrorKind::NotFound => Ok(None),
@@ -67,7 +73,7 @@ impl Schedule {
         }));
         loop {
             sleep(self.pause(&wanted)).await;
-            let saved = self.save(&group, &wanted).await;
+            let saved = self.save(&group, &wanted, blobs.clone()).await;
             self.note(saved.map(Some));
         }
     }
@@ -97,8 +103,9 @@ impl Schedule {
         }
     }
 
-    async fn save(&self, group: &Group, wanted: &Scheduled) -> io::Result<PathBuf> {
+    async fn save(&self, group: &Group, wanted: &Scheduled, blobs: Blobs) -> io::Result<PathBuf> {
         group.read_index().await.map_err(|failure| io::Error::other(failure.to_string()))?;
+        super::tickets::ensure_key(group).await;
         let (state, applied) = group.image();
         let (this, wanted) = (self.clone(), wanted.clone());
         let saving = tokio::task::spawn_blocking(move || {
@@ -107,8 +114,12 @@ impl Schedule {
             let within =
                 |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", wanted.folder.display()));
             fs::create_dir_all(&wanted.folder).map_err(within)?;
+            let file = wanted.folder.join(&name);
+            let previous = this.newest(&wanted.folder).ok().map(|file| ArchiveDir::beside(&file));
+            // The state first: archives can be deployed again, and must not take its space.
             saved_snapshot::write_file(&state, applied, &wanted.folder, &name).map_err(within)?;
-            let file = wanted.folder.join(name);
+            let incomplete = save_archives(&state, &blobs, previous.as_ref(), &ArchiveDir::beside(&file));
+            this.0.last.lock().unwrap_or_else(PoisonError::into_inner).incomplete = incomplete;
             tracing::info!(file = %file.display(), index, "a snapshot is saved");
             this.prune(&wanted).map_err(within)?;
             Ok(file)
@@ -120,7 +131,7 @@ impl Schedule {
     fn prune(&self, wanted: &Scheduled) -> io::Result<()> {
         let mut found = self.found(&wanted.folder)?;
         found.truncate(found.len().saturating_sub(wanted.keep.max(1)));
-        found.iter().try_for_each(fs::remove_file)
+        found.iter().try_for_each(|file| ArchiveDir::beside(file).retain(&[]).and_then(|()| fs::remove_file(file)))
     }
 
     fn newest(&self, folder: &Path) -> io::Result<PathBuf> {
@@ -145,6 +156,20 @@ impl Schedule {
         index.parse::<u64>().ok()?;
         taken.parse().ok().filter(|_| taken.len() == 14)
     }
+}
+
+/// Saves as many archives as it can, sharing them with the previous snapshot. Returns why one is missing.
+fn save_archives(state: &State, blobs: &Blobs, previous: Option<&ArchiveDir>, dir: &ArchiveDir) -> Option<String> {
+    let mut failure = None;
+    for digest in state.blobs().into_keys() {
+        if previous.is_none_or(|previous| dir.link(previous, digest).is_err())
+            && let Err(error) = dir.copy(&blobs.path(&digest), digest)
+        {
+            tracing::error!(%digest, %error, "an archive could not be saved with the snapshot");
+            failure = Some(format!("the snapshot is saved, but not the archive {digest}: {error}"));
+        }
+    }
+    failure
 }
 
 #[cfg(test)]

@@ -4,10 +4,10 @@
 //! believed before its handshake. Each connection has a task of its own, so a slow peer delays no other.
 
 use super::client::ClientService;
-use super::credentials;
 use super::joiner::{self, JoinerService};
 use super::live_sessions::LiveSessions;
 use super::worker::{self, WorkerContext};
+use super::{admission, credentials};
 use crate::consensus::Group;
 use crate::lifecycle::Lifecycle;
 use crate::peers::Peers;
@@ -17,8 +17,10 @@ use longshore_transport::{
     SessionOptions, Stream, Verifiers, server_handshake,
 };
 use longshore_wire::credential::{JOIN_TOKEN, Verifier};
+use longshore_wire::handshake::Hello;
 use longshore_wire::peer::Tunnel;
 use longshore_wire::{NodeId, Role};
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 /// Accepts connections, and starts their sessions.
@@ -47,6 +49,17 @@ impl Verifiers for Acceptor {
         let own = || self.own_verifier.as_deref().filter(|own| own.credential == credential);
         let known = state.credential(credential).map(|known| credentials::known(&state, known, node));
         known.or_else(|| own().cloned().map(KnownCredential::from))
+    }
+
+    fn unadmitted(&self, hello: &Hello) -> Vec<Verifier> {
+        let state = self.group.state();
+        admission::ticket_of(&state, hello).map(|ticket| state.unadmitted(hello.node, &ticket)).unwrap_or_default()
+    }
+
+    fn note_waiting(&self, hello: &Hello, remote: Option<SocketAddr>) {
+        if let Some(ticket) = admission::ticket_of(&self.group.state(), hello) {
+            self.lifecycle.spawn_work(admission::note_waiting(self.group.clone(), hello.node, ticket, remote));
+        }
     }
 
     fn knows(&self, node: NodeId) -> bool {

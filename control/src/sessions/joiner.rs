@@ -2,6 +2,7 @@
 
 use super::credentials::unseal;
 use crate::consensus::Group;
+use crate::services::tickets;
 use bytes::Bytes;
 use longshore_state::Command;
 use longshore_transport::{Peer, RefuseAll, Request, Service, Session};
@@ -22,12 +23,12 @@ impl Service for JoinerService {
             return RefuseAll.request(session, request);
         }
         let (group, peer, body) = (self.0.clone(), session.peer().clone(), request.body.clone());
-        request.spawn(async move { join(&group, &peer, &body).await.map(|()| Bytes::new()) });
+        request.spawn(async move { join(&group, &peer, &body).await });
     }
 }
 
-/// Apply decides whether the token still allows it.
-async fn join(group: &Group, peer: &Peer, body: &[u8]) -> Result<(), Failure> {
+/// Apply decides whether the token still allows it. Returns the ticket of the new secret, if there is one.
+async fn join(group: &Group, peer: &Peer, body: &[u8]) -> Result<Bytes, Failure> {
     let unreadable = |error: longshore_wire::DecodeError| Failure::new(Code::Unsupported, error.to_string());
     let JoinWorker { name, verifier } = decode(body).map_err(unreadable)?;
     let verifier = unseal(peer, &verifier)?;
@@ -35,7 +36,10 @@ async fn join(group: &Group, peer: &Peer, body: &[u8]) -> Result<(), Failure> {
     let (who, credential) = (token.clone(), verifier.credential.clone());
     group.propose_one(Command::Join { token, name: name.clone(), verifier }).await?;
     tracing::info!(target: "longshore::audit", %who, name, credential, "audit: a machine has joined with a token");
-    Ok(())
+    tickets::ensure_key(group).await;
+    // If this node has not applied the join yet, the worker gets its ticket with its first session.
+    let _ = group.read_index().await;
+    Ok(tickets::issue(&group.state(), None, &credential, 1).unwrap_or_default().into())
 }
 
 /// Ends a session that lasts too long.

@@ -42,6 +42,7 @@ fn reason(error: &HandshakeError) -> &'static str {
             RejectCode::Busy => "busy",
             RejectCode::Binding => "binding",
             RejectCode::Revoked => "revoked",
+            RejectCode::NotAdmitted => "not_admitted",
             RejectCode::Protocol | RejectCode::Other(_) => "protocol",
         },
         _ => "protocol",

@@ -11,6 +11,7 @@
 
 mod drain;
 
+use super::admission::TicketSender;
 use super::credentials::{bind, unseal};
 use crate::clock::now_ms;
 use crate::consensus::Group;
@@ -28,6 +29,7 @@ use longshore_wire::credential::{NewSecret, OwnSecret};
 use longshore_wire::data::Removal;
 use longshore_wire::file::FileGet;
 use longshore_wire::info::{MAX_INFO, NodeSummary};
+use longshore_wire::level::DURABLE_WORKERS;
 use longshore_wire::peer::Tunnel;
 use longshore_wire::worker::{Attach, AttachReply, Report, ReportReply, TaskKv};
 use longshore_wire::{Code, Digest, Failure, NodeId, class, decode, encode};
@@ -90,6 +92,7 @@ struct WorkerSession {
     connection: Mutex<Option<Arc<WorkerConnection>>>,
     /// Whether the worker has asked to attach, and was not refused.
     has_asked: AtomicBool,
+    ticket: TicketSender,
     /// [`FETCHES`]
     fetches: Semaphore,
 }
@@ -109,6 +112,7 @@ pub(super) fn start(
         number: shared.next.fetch_add(1, Ordering::Relaxed),
         connection: Mutex::default(),
         has_asked: false.into(),
+        ticket: TicketSender::default(),
         fetches: Semaphore::new(FETCHES),
     });
     let session = Session::start(proven, options, Arc::new(WorkerService(Arc::clone(&worker))));
@@ -240,6 +244,11 @@ impl WorkerSession {
             tracing::warn!(%worker, %failure, "a worker was not accepted");
         }
         let is_accepted = matches!(answer, Ok(AttachReply::Accepted(_)));
+        if is_accepted && attach.level >= DURABLE_WORKERS {
+            // Before the answer, so that a worker that is shown as ready has its ticket.
+            self.ticket.enable();
+            self.ticket.update(&self.shared.attaching.group, &session).await;
+        }
         let is_attached = {
             // Locked until the proxy has the session: the worker may report as soon as it has the answer. The answer goes first,
             // since the worker refuses orders of an owner that it does not know yet.
@@ -296,6 +305,7 @@ impl WorkerSession {
             if std::mem::replace(&mut had_streams, session.streams() > 0) || self.is_used(&session) {
                 used_at = Instant::now();
             }
+            Box::pin(self.ticket.update(&self.shared.attaching.group, &session)).await;
             if let Some(asked) = self.new_secret().map(|asked| encode(&asked)) {
                 // Boxed: rarely needed, while every session would need memory for it. It fails only when the session has ended.
                 let _ = Box::pin(session.notify(class::NEW_SECRET, asked)).await;

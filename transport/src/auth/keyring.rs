@@ -5,7 +5,9 @@
 use super::scram::Keys;
 use super::secret::Secret;
 use crate::files::Reload;
+use longshore_wire::Digest;
 use longshore_wire::credential::Verifier;
+use sha2::{Digest as _, Sha256};
 use std::collections::VecDeque;
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
@@ -29,6 +31,8 @@ struct Shared {
     changes: watch::Sender<u64>,
     /// The keys that were derived last, newest first.
     derived: Mutex<VecDeque<Arc<Derived>>>,
+    /// The keys for the last server that has dialled this node. A slow CPU has them only after that server has given up.
+    unproven: Mutex<Option<Arc<Derived>>>,
     dialled: Lane,
     accepted: Lane,
 }
@@ -41,8 +45,8 @@ type Lane = Arc<tokio::sync::Mutex<Instant>>;
 pub(crate) enum Server {
     /// A server that this node has dialled.
     Dialled,
-    /// One that has dialled this node, and may be anybody. It gets a tenth of a core, delays no other derivation, and its keys are
-    /// kept only once it has proven itself.
+    /// One that has dialled this node, and may be anybody. It gets a tenth of a core, delays no other derivation, and its keys
+    /// displace others only once it has proven itself.
     Accepted,
 }
 
@@ -63,6 +67,7 @@ impl Keyring {
             secret: RwLock::new(secret),
             changes: watch::Sender::new(0),
             derived: Mutex::default(),
+            unproven: Mutex::default(),
             dialled: lane(),
             accepted: lane(),
         }))
@@ -71,6 +76,12 @@ impl Keyring {
     /// Name of the credential.
     pub fn credential(&self) -> &str {
         &self.0.credential
+    }
+
+    /// Identifies the present secret in local files. It is quick to compute, so it must not be sent for a secret that can be guessed.
+    pub fn fingerprint(&self) -> Digest {
+        let hash = Sha256::new_with_prefix(b"longshore fingerprint\0").chain_update(&self.0.credential);
+        Digest(hash.chain_update([0]).chain_update(self.0.secret().as_bytes()).finalize().into())
     }
 
     /// Reads the secret's file again if it has changed. If the new content is unusable, that is logged and the secret stays.
@@ -94,7 +105,7 @@ impl Keyring {
     }
 
     /// The keys for this salt and this number of rounds, derived on a blocking thread unless they are known. If the caller
-    /// stops waiting, they are still derived, and for a dialled server kept: so a slow machine succeeds at its next attempt. `None`
+    /// stops waiting, they are still derived, and kept: so a slow machine succeeds at its next attempt. `None`
     /// when the runtime shuts down.
     pub(crate) async fn derive(&self, salt: &[u8], iterations: u32, server: Server) -> Option<Arc<Derived>> {
         if let Some(known) = self.0.find(salt, iterations) {
@@ -113,7 +124,10 @@ impl Keyring {
             let derived = Arc::new(Derived { changes, salt, iterations, keys });
             match server {
                 Server::Dialled => shared.keep(&derived),
-                Server::Accepted => *free_at = Instant::now() + begun.elapsed() * REST,
+                Server::Accepted => {
+                    *shared.unproven.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::clone(&derived));
+                    *free_at = Instant::now() + begun.elapsed() * REST;
+                }
             }
             derived
         });
@@ -138,7 +152,8 @@ impl Shared {
     fn find(&self, salt: &[u8], iterations: u32) -> Option<Arc<Derived>> {
         let wanted = (*self.changes.borrow(), iterations);
         let fits = |known: &&Arc<Derived>| (known.changes, known.iterations) == wanted && known.salt == salt;
-        self.kept().iter().find(fits).cloned()
+        let unproven = self.unproven.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        self.kept().iter().chain(&unproven).find(fits).cloned()
     }
 
     fn keep(&self, derived: &Arc<Derived>) {
@@ -200,6 +215,7 @@ mod tests {
         let derive = |salt: &'static [u8], server| keyring.derive(salt, ITERATIONS, server);
         let known = derive(b"stranger 1", Server::Accepted).await.unwrap();
         assert!(keyring.0.kept().is_empty(), "its keys would push out those of honest servers");
+        assert!(keyring.0.find(b"stranger 1", ITERATIONS).is_some(), "a slow CPU needs them for the next attempt");
         tokio::select! {
             biased;
             _ = derive(b"stranger 2", Server::Accepted) => panic!("the next stranger must wait"),

@@ -27,6 +27,7 @@ fn hello() -> Vec<u8> {
         binding: Binding::None,
         nonce: count(0x20),
         release: "0.1.0".to_owned(),
+        ticket: None,
     }))
 }
 

@@ -4,7 +4,9 @@ use super::guesses::Guesses;
 use super::scram::Keys;
 use super::secret::Secret;
 use longshore_wire::credential::{MAX_ITERATIONS, MIN_ITERATIONS, Verifier};
+use longshore_wire::handshake::Hello;
 use longshore_wire::{NodeId, Role};
+use std::net::SocketAddr;
 
 /// What the server knows of a credential.
 #[derive(Debug, Clone)]
@@ -39,6 +41,14 @@ impl From<Verifier> for KnownCredential {
 pub trait Verifiers: Send + Sync {
     /// The credential with this name, if it exists, with the secrets that this node may use.
     fn find(&self, credential: &str, node: NodeId) -> Option<KnownCredential>;
+
+    /// Verifiers with which this client only gets on the waiting list. All have the same salt and rounds.
+    fn unadmitted(&self, _hello: &Hello) -> Vec<Verifier> {
+        Vec::new()
+    }
+
+    /// The client has proven one of [`Verifiers::unadmitted`], and is refused.
+    fn note_waiting(&self, _hello: &Hello, _remote: Option<SocketAddr>) {}
 
     /// Whether the cluster knows this node: strangers cannot take its places among [`Guesses`].
     fn knows(&self, _node: NodeId) -> bool {

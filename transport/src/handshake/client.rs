@@ -2,18 +2,23 @@
 
 use super::exchange::Exchange;
 use super::{AuthenticatedLink, DEADLINE, HandshakeError, Identity, Peer, exporter, shown};
-use crate::auth::{Keyring, Server, Transcript};
+use crate::auth::{Derived, Keyring, Server, Transcript};
 use crate::link::{Link, LinkInfo};
 use longshore_wire::credential::{MAX_ITERATIONS, MIN_ITERATIONS};
 use longshore_wire::handshake::{Binding, Challenge, Hello, Membership, Message, Proof, VERSION};
 use longshore_wire::{NodeId, Role};
 use std::ops::RangeInclusive;
-use tokio::time::timeout;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, timeout, timeout_at};
 
 /// Allowed lengths of a salt, in bytes.
 const SALT: RangeInclusive<usize> = 8..=64;
+/// A key derivation that takes this long may be why the server has closed the connection.
+const SLOW: Duration = Duration::from_secs(1);
 
-/// Authenticates this node to the control node at the other end, and that node to this one. Takes at most 5 s.
+/// Authenticates this node to the control node at the other end, and that node to this one. Takes at most 5 s, plus the first key
+/// derivation for a server that this node has dialled.
 ///
 /// # Errors
 /// When the other side refuses, is not a control node of this cluster, or is too slow. The link is closed then.
@@ -23,9 +28,31 @@ pub async fn client_handshake(
     keyring: &Keyring,
 ) -> Result<AuthenticatedLink, HandshakeError> {
     let mut exchange = Exchange::new(link);
-    match timeout(DEADLINE, authenticate(&mut exchange, me, keyring)).await {
-        Ok(peer) => Ok(AuthenticatedLink { peer: peer?, link: exchange.finish(), client: true }),
-        Err(_) => Err(exchange.timeout()),
+    let deadline = Instant::now() + DEADLINE;
+    let greeting = timeout_at(deadline, async {
+        keyring.refresh().await;
+        greet(&mut exchange, me, keyring.credential()).await
+    });
+    let greeting = greeting.await.map_err(|_| exchange.timeout())??;
+
+    exchange.waiting_for = "this node's own key derivation";
+    let (Challenge { salt, iterations, .. }, begun) = (&greeting.challenge, Instant::now());
+    // Only links of a listener have an admission. A stranger must not hold one of its places for longer.
+    let (derived, took) = if exchange.link.admission.is_some() {
+        let deriving = timeout_at(deadline, keyring.derive(salt, *iterations, Server::Accepted));
+        (deriving.await.map_err(|_| exchange.timeout())?, Duration::ZERO)
+    } else {
+        (keyring.derive(salt, *iterations, Server::Dialled).await, begun.elapsed())
+    };
+    let derived = derived.ok_or(HandshakeError::ShuttingDown)?;
+
+    let proven = timeout_at(deadline + took, prove(&mut exchange, &greeting, &derived, keyring)).await;
+    match proven.map_err(|_| exchange.timeout())? {
+        Ok(peer) => Ok(AuthenticatedLink { peer, link: exchange.finish(), client: true }),
+        Err(HandshakeError::Closed { .. } | HandshakeError::Io { .. }) if took >= SLOW => {
+            Err(HandshakeError::SlowDerivation(took))
+        }
+        Err(error) => Err(error),
     }
 }
 
@@ -67,29 +94,26 @@ async fn greet(exchange: &mut Exchange, me: &Identity, credential: &str) -> Resu
     Ok(Greeting { hello, sent, challenge, received })
 }
 
-async fn authenticate(exchange: &mut Exchange, me: &Identity, keyring: &Keyring) -> Result<Peer, HandshakeError> {
-    keyring.refresh().await;
-    let Greeting { hello, sent, challenge, received } = greet(exchange, me, keyring.credential()).await?;
-
-    exchange.waiting_for = "this node's own key derivation";
-    // Only links of a listener have an admission.
-    let server = if exchange.link.admission.is_some() { Server::Accepted } else { Server::Dialled };
-    let derived = keyring.derive(&challenge.salt, challenge.iterations, server).await;
-    let derived = derived.ok_or(HandshakeError::ShuttingDown)?;
+async fn prove(
+    exchange: &mut Exchange,
+    Greeting { hello, sent, challenge, received }: &Greeting,
+    derived: &Arc<Derived>,
+    keyring: &Keyring,
+) -> Result<Peer, HandshakeError> {
     let keys = &derived.keys;
-    let exporter = exporter(&hello, &exchange.link.info);
-    let transcript = Transcript { hello: &sent, challenge: &received, exporter };
+    let exporter = exporter(hello, &exchange.link.info);
+    let transcript = Transcript { hello: sent, challenge: received, exporter };
     exchange.send(&Message::Proof(Proof { proof: keys.client_proof(&transcript) })).await?;
 
     match exchange.receive("the server's proof").await?.0 {
-        Message::Welcome(welcome) if keys.check_server(&transcript, &welcome.proof) => keyring.keep(&derived),
-        Message::Welcome(_) => return Err(HandshakeError::ServerProof(hello.credential)),
+        Message::Welcome(welcome) if keys.check_server(&transcript, &welcome.proof) => keyring.keep(derived),
+        Message::Welcome(_) => return Err(HandshakeError::ServerProof(hello.credential.clone())),
         other => return Err(exchange.unexpected(&other)),
     }
     Ok(Peer {
         node: challenge.node,
         role: Role::Control,
-        credential: hello.credential,
+        credential: hello.credential.clone(),
         secret: 0,
         key: keys.session_key(&transcript),
         cluster_id: challenge.cluster_id,
@@ -112,6 +136,7 @@ fn hello(me: &Identity, credential: &str, info: &LinkInfo) -> Hello {
         binding: if bound { Binding::TlsExporter } else { Binding::None },
         nonce: rand::random(),
         release: me.release.clone(),
+        ticket: me.ticket.clone(),
     }
 }
 

@@ -15,6 +15,11 @@ pub enum HandshakeError {
         /// Deadline of the whole handshake.
         after: Duration,
     },
+    /// The server stopped waiting while this side derived its keys. They are cached now, so the caller should dial again at once.
+    #[error(
+        "deriving the keys took {0:.1?} on this CPU, longer than the other side waits; the next attempt reuses them"
+    )]
+    SlowDerivation(Duration),
     /// The connection broke.
     #[error("the connection broke during the handshake (waiting for: {waiting_for}): {source}")]
     Io {

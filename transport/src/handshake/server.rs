@@ -14,6 +14,8 @@ use tokio::time::{sleep, timeout};
 
 /// A client with a revoked credential is asked to stay away for this long, in milliseconds. Only an operator can help it.
 const REVOKED_RETRY_MS: u64 = 60_000;
+/// A worker that waits for an admin asks again after this many milliseconds.
+const WAITING_RETRY_MS: u64 = 3_000;
 /// Time for sending a refusal.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
 /// After a refusal up to this many bytes of the client are read and dropped. Closing with unread bytes could destroy the
@@ -55,7 +57,8 @@ async fn authenticate(
     let hello = received.insert(hello);
     check_hello(me, hello, &exchange.link.info)?;
     let known = verifiers.find(&hello.credential, hello.node);
-    let Some((known, newest)) = known.as_ref().and_then(|known| Some((known, known.secrets.last()?))) else {
+    let (secrets, unadmitted) = (known.as_ref().map_or(&[][..], |known| &known.secrets), verifiers.unadmitted(hello));
+    let Some(newest) = unadmitted.first().or(secrets.last().map(|secret| &secret.verifier)) else {
         return match me.membership() {
             Membership::Member => refused(RejectCode::Credential, no_credential(&hello.credential)),
             _ => refused(RejectCode::Busy, "this control node belongs to no cluster yet; try again soon".to_owned()),
@@ -67,8 +70,8 @@ async fn authenticate(
         cluster: me.cluster.clone(),
         cluster_id: me.cluster_id.get().copied(),
         nonce: rand::random(),
-        salt: newest.verifier.salt.clone(),
-        iterations: newest.verifier.iterations,
+        salt: newest.salt.clone(),
+        iterations: newest.iterations,
         release: me.release.clone(),
         membership: me.membership(),
     });
@@ -82,8 +85,12 @@ async fn authenticate(
     };
     let exporter = exporter(hello, &exchange.link.info);
     let transcript = Transcript { hello: &hello_body, challenge: &challenge_body, exporter };
-    let proven = known.secrets.iter().find(|secret| check_client(&secret.verifier, &transcript, &proof));
-    let Some(secret) = proven else {
+    let proven = secrets.iter().find(|secret| check_client(&secret.verifier, &transcript, &proof));
+    let Some((known, secret)) = known.as_ref().zip(proven) else {
+        if unadmitted.iter().any(|verifier| check_client(verifier, &transcript, &proof)) {
+            verifiers.note_waiting(hello, exchange.link.info.remote);
+            return refused(RejectCode::NotAdmitted, not_admitted(hello));
+        }
         exchange.wrong_guess = guess;
         return refused(RejectCode::Credential, wrong_secret(hello));
     };
@@ -183,6 +190,13 @@ fn no_credential(name: &str) -> String {
     format!("there is no credential '{}' in this cluster; check auth.credential", shown(name))
 }
 
+fn not_admitted(hello: &Hello) -> String {
+    let node = hello.node;
+    format!(
+        "this worker was removed, or its secret is newer than a restored snapshot; it waits for `longshore node admit {node}`"
+    )
+}
+
 fn too_many_guesses(name: &str) -> String {
     let name = shown(name);
     format!("too many wrong secrets for credential '{name}' came from this address; try again in a few seconds")
@@ -207,6 +221,8 @@ fn log(info: &LinkInfo, hello: Option<&Hello>, error: &HandshakeError) {
         HandshakeError::Timeout { .. } if hello.is_none() => tracing::debug!(remote, "{error}"),
         // One line for each wrong proof is enough.
         HandshakeError::Refused { code: RejectCode::Busy, .. } => tracing::debug!(remote, "{error}"),
+        // Logged once, when it is put on the waiting list.
+        HandshakeError::Refused { code: RejectCode::NotAdmitted, .. } => tracing::debug!(remote, "{error}"),
         // Discovery also leads a control node to its own address.
         HandshakeError::Refused { code: RejectCode::SelfDialled, .. } => tracing::debug!(remote, "{error}"),
         _ if !LIMIT.allows() => tracing::debug!(remote, "{error}"),
@@ -231,7 +247,11 @@ async fn refuse(mut exchange: Exchange, error: &HandshakeError) {
         }
         sleep(guess.pause).await;
     }
-    let retry_after_ms = (code == RejectCode::Revoked).then_some(REVOKED_RETRY_MS);
+    let retry_after_ms = match code {
+        RejectCode::Revoked => Some(REVOKED_RETRY_MS),
+        RejectCode::NotAdmitted => Some(WAITING_RETRY_MS),
+        _ => None,
+    };
     let reject = Message::Reject(Reject { code, message: error.to_string(), retry_after_ms });
     let refusing = async {
         exchange.send(&reject).await?;

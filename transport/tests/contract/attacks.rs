@@ -181,6 +181,7 @@ pub(crate) fn hello() -> Hello {
         binding: Binding::None,
         nonce: [1; 32],
         release: String::new(),
+        ticket: None,
     }
 }
 

@@ -6,8 +6,11 @@ use longshore_transport::{
     Carrier, Guesses, HandshakeError, Keyring, KnownCredential, KnownSecret, Secret, Verifiers, make_verifier,
     memory_pair, server_handshake, verifier_with,
 };
-use longshore_wire::handshake::{Membership, Message, Reject, RejectCode};
+use longshore_wire::credential::Verifier;
+use longshore_wire::handshake::{Hello, Membership, Message, Reject, RejectCode};
 use longshore_wire::{ClusterId, NodeId, Role};
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
@@ -120,6 +123,52 @@ async fn meet(knows: &dyn Verifiers, secret: &Secret) -> Result<u32, (RejectCode
         }
         (dialled, accepted) => panic!("{dialled:?} {accepted:?}"),
     }
+}
+
+/// Knows a verifier only from a ticket, and counts who waits.
+struct Restored(Verifier, AtomicUsize);
+
+impl Verifiers for Restored {
+    fn find(&self, _: &str, _: NodeId) -> Option<KnownCredential> {
+        None
+    }
+
+    fn unadmitted(&self, _: &Hello) -> Vec<Verifier> {
+        vec![self.0.clone()]
+    }
+
+    fn note_waiting(&self, _: &Hello, _: Option<SocketAddr>) {
+        self.1.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+#[tokio::test]
+async fn a_ticket_gives_no_session_and_is_worthless_without_its_secret() {
+    let secret = Secret::generate();
+    let restored = Restored(make_verifier(&secret, "worker", Role::Worker, 4096), AtomicUsize::new(0));
+    assert_eq!(meet(&restored, &Secret::generate()).await.unwrap_err().0, RejectCode::Credential);
+    assert_eq!(meet(&restored, &secret).await.unwrap_err().0, RejectCode::NotAdmitted);
+    assert_eq!(restored.1.into_inner(), 1);
+}
+
+/// The only blocking thread is busy until the server has given up.
+#[test]
+fn after_a_slow_key_derivation_the_next_attempt_needs_none() {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().max_blocking_threads(1).build().unwrap();
+    let occupy = || {
+        let (busy, released) = std::sync::mpsc::channel::<()>();
+        runtime.spawn_blocking(move || released.recv());
+        busy
+    };
+    runtime.block_on(async {
+        let cluster = Cluster::new();
+        let (client, busy, (near, far)) = (cluster.client(), occupy(), memory_pair());
+        let serving = async { drop((cluster.serve(far).await, busy)) };
+        let (first, ()) = tokio::join!(client.connect(near), serving);
+        assert!(matches!(first, Err(HandshakeError::SlowDerivation(_))), "{first:?}");
+        let _busy = occupy();
+        cluster.meet(&client, memory_pair()).await.0.unwrap();
+    });
 }
 
 #[tokio::test]

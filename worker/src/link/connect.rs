@@ -6,7 +6,7 @@ use super::connection::{Attached, Connection, Directions, Owner};
 use super::dispatch::{ControlService, Dispatch};
 use super::error::{ConnectError, Redirect};
 use super::report::Reporter;
-use super::secrets::Secrets;
+use super::secrets::{Secrets, UsedSecret};
 use crate::fence::Fence;
 use crate::log_index::LogIndex;
 use longshore_discovery::Discovery;
@@ -262,19 +262,27 @@ impl Connector {
 
     /// Authenticates both sides, and begins a session.
     pub(super) async fn handshake(&self, link: Link) -> Result<Connection, ConnectError> {
-        let (secret, keyring) = self.secrets.current();
-        let proven = client_handshake(link, &self.identity, &keyring).await;
-        let proven = proven.map_err(|error| self.not_proven(secret, &error))?;
+        let (number, keyring) = self.secrets.current();
+        keyring.refresh().await;
+        let (secret, mut identity) = (UsedSecret { number, fingerprint: keyring.fingerprint() }, self.identity.clone());
+        identity.ticket = self.secrets.tickets.get(secret.fingerprint);
+        let proven = client_handshake(link, &identity, &keyring).await;
+        let proven = proven.map_err(|error| self.not_proven(number, &error))?;
+        self.secrets.accepted();
         let (sender, directions) = watch::channel(Directions::Stay);
-        let service = ControlService { dispatch: Arc::clone(&self.dispatch), directions: sender };
+        let service = ControlService { dispatch: Arc::clone(&self.dispatch), directions: sender, secret };
         let session = Session::start(proven, self.session.clone(), Arc::new(service));
         Ok(Connection { session, tunnel: None, directions })
     }
 
     fn not_proven(&self, secret: u32, error: &HandshakeError) -> ConnectError {
-        let is_refused = matches!(error.code(), Some(RejectCode::Credential | RejectCode::Revoked | RejectCode::Role));
+        let has_another = match error.code() {
+            Some(RejectCode::Credential | RejectCode::Revoked | RejectCode::Role) => self.secrets.refused(secret),
+            Some(RejectCode::NotAdmitted) => self.secrets.not_admitted(secret),
+            _ => false,
+        };
         let found = ConnectError::handshake(error);
-        if is_refused && self.secrets.refused(secret) {
+        if has_another {
             return ConnectError { retry_after: None, is_final: false, ..found };
         }
         found

@@ -3,7 +3,7 @@
 //! Each order and archive names the epoch of its owner, so that a replaced owner is refused whatever session it uses.
 
 use super::connection::{Directions, Owner};
-use super::secrets::Secrets;
+use super::secrets::{Secrets, UsedSecret};
 use crate::background::Background;
 use crate::fence::Fence;
 use crate::services::Services;
@@ -39,6 +39,7 @@ pub(super) struct ControlService {
     pub(super) dispatch: Arc<Dispatch>,
     /// Where the control node sends the worker.
     pub(super) directions: watch::Sender<Directions>,
+    pub(super) secret: UsedSecret,
 }
 
 impl Service for ControlService {
@@ -72,10 +73,19 @@ impl Service for ControlService {
     }
 
     fn notify(&self, session: &Session, head: Head<'_>, body: Bytes) {
+        if head.class == class::TICKET {
+            let (secrets, fingerprint) = (Arc::clone(&self.dispatch.secrets), self.secret.fingerprint);
+            self.dispatch.background.tracker.spawn_blocking(move || {
+                if let Err(error) = secrets.tickets.put(fingerprint, &body) {
+                    tracing::warn!(%error, "cannot store the ticket that this worker needs after a restore");
+                }
+            });
+            return;
+        }
         if head.class == class::NEW_SECRET
             && let Ok(asked) = decode(&body)
         {
-            let renewing = Arc::clone(&self.dispatch.secrets).renew(session.clone(), asked);
+            let renewing = Arc::clone(&self.dispatch.secrets).renew(session.clone(), self.secret, asked);
             self.dispatch.background.tracker.spawn(renewing);
             return;
         }

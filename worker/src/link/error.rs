@@ -59,7 +59,7 @@ impl ConnectError {
 
     /// The handshake has failed.
     pub(super) fn handshake(error: &HandshakeError) -> Self {
-        let is_final = error.code() == Some(RejectCode::Revoked);
+        let is_final = matches!(error.code(), Some(RejectCode::Revoked | RejectCode::NotAdmitted));
         Self { is_final, ..Self::wait(error, error.retry_after()) }
     }
 

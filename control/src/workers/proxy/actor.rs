@@ -230,6 +230,9 @@ impl Actor {
     fn order(&mut self, state: &State, view: &View, epoch: Epoch) {
         let (Some(attached), Some(report)) = (&view.attached, &view.report) else { return };
         let Some(node) = state.node(self.worker()) else { return };
+        if state.would_adopt(node.id, &report.tasks) {
+            return;
+        }
         let wish = Wish::of(state, node, report);
         self.report_problem(state, &wish);
         let referenced: HashSet<Digest> = state.blobs().into_keys().collect();

@@ -24,7 +24,7 @@ impl Wish {
         let spec = |task: &Task| {
             let spec = state.task_spec(task)?;
             if !task.is_done() {
-                return Some(spec);
+                return state.may_start(task, &report.tasks).then_some(spec);
             }
             // Finished work is never ordered again. The worker keeps what it has of it, until it is drained.
             let status = report.tasks.iter().find(|status| status.task == task.id && !node.is_draining())?;

@@ -1,0 +1,127 @@
+//! Makes a restored cluster accept the control secret that its first node is configured with, which may be newer than the snapshot.
+//!
+//! This happens once. Whoever could restore the data folder controls the cluster anyway.
+
+use crate::consensus::Group;
+use longshore_state::{Command, Credential, Holder, MAX_VALID};
+use longshore_storage::DataFolder;
+use longshore_transport::{Secret, make_verifier, verifier_with};
+use longshore_wire::credential::{DEFAULT_ITERATIONS, Verifier};
+use longshore_wire::{Code, Failure, NodeId, Role};
+use std::path::PathBuf;
+use std::time::Duration;
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+
+/// Pause while the node has not elected and registered itself.
+const RETRY: Duration = Duration::from_millis(500);
+
+/// The first node of a restored cluster.
+#[derive(Clone)]
+pub(super) struct Restored {
+    folder: PathBuf,
+    node: NodeId,
+    credential: String,
+    secret: Secret,
+}
+
+impl Restored {
+    pub(super) fn new(folder: &DataFolder, credential: &str, secret: &Secret) -> Self {
+        let (credential, secret) = (credential.to_owned(), secret.clone());
+        Self { folder: folder.path().to_owned(), node: folder.node(), credential, secret }
+    }
+
+    /// Does nothing on any other node.
+    pub(super) async fn accept_secret(self, group: Group) {
+        if !longshore_storage::is_restored(&self.folder, self.node) {
+            return;
+        }
+        while let Err(failure) = self.commit(&group).await {
+            if matches!(failure.code, Code::Forbidden | Code::Invalid | Code::TooLarge) {
+                return tracing::error!(%failure, "other control nodes cannot join with the secret of this node");
+            }
+            sleep(RETRY).await;
+        }
+        if let Err(error) = longshore_storage::finish_restore(&self.folder) {
+            tracing::warn!(%error, "cannot remove the marker of the restore");
+        }
+    }
+
+    async fn commit(&self, group: &Group) -> Result<(), Failure> {
+        group.read_index().await?;
+        let (this, state, name) = (self.clone(), group.state(), &self.credential);
+        state.node(self.node).ok_or_else(|| Failure::new(Code::NotReady, "this node is not registered yet"))?;
+        let planning = spawn_blocking(move || this.commands(state.credential(&this.credential)));
+        let commands = planning.await.map_err(|error| Failure::new(Code::Internal, error.to_string()))??;
+        if commands.is_empty() {
+            return Ok(());
+        }
+        group.propose(commands).await?.into_iter().try_for_each(|outcome| outcome.map(drop))?;
+        tracing::warn!(
+            "the snapshot did not know this node's secret, which is valid now. If `longshore credential show {name}` also lists an older one, end it with `longshore credential rotate {name} --finish`"
+        );
+        Ok(())
+    }
+
+    /// Derives keys, so it blocks.
+    fn commands(&self, known: Option<&Credential>) -> Result<Vec<Command>, Failure> {
+        let name = &self.credential;
+        let Some((known, newest)) = known.and_then(|known| Some((known, known.secrets.last()?))) else {
+            let verifier = make_verifier(&self.secret, name, Role::Control, DEFAULT_ITERATIONS);
+            return Ok(vec![Command::CreateCredential { verifier, holder: None }]);
+        };
+        let Verifier { salt, iterations, .. } = &newest.verifier;
+        let verifier = verifier_with(&self.secret, name, Role::Control, salt.clone(), *iterations);
+        let same = known.secrets.iter().find(|secret| secret.verifier == verifier);
+        if known.role != Role::Control || same.is_some_and(|secret| !known.accepts(secret.number)) {
+            let why = format!(
+                "its secret of credential '{name}' was revoked or retired before the snapshot, or is for another role; correct auth.secret_file and restart the node"
+            );
+            return Err(Failure::new(Code::Forbidden, why));
+        }
+        // A credential of a single node names the id that this machine had before.
+        let holder = known.holder.as_ref().map(|_| Holder::Node(self.node));
+        if known.revoked_ms.is_some() || known.holder != holder {
+            let revoke = Command::RevokeCredential { credential: name.clone() };
+            return Ok(vec![revoke, Command::CreateCredential { verifier, holder }]);
+        }
+        if same.is_some() {
+            return Ok(Vec::new());
+        }
+        // A later rotation could begin only after the one in the snapshot had finished.
+        let oldest = known.valid().next().filter(|_| known.valid().count() >= MAX_VALID);
+        let retire = oldest.map(|oldest| Command::RetireSecret { credential: name.clone(), secret: oldest.number });
+        Ok(retire.into_iter().chain([Command::AddSecret { verifier }]).collect())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use longshore_state::StoredSecret;
+
+    #[test]
+    fn the_configured_secret_is_added_unless_the_snapshot_knows_it() {
+        let secrets = [(); 4].map(|()| Secret::generate());
+        let stored = |number: u32| StoredSecret {
+            number,
+            verifier: verifier_with(&secrets[number as usize - 1], "control", Role::Control, vec![1; 16], 4096),
+            created_ms: 0,
+            retired_ms: (number == 1).then_some(1),
+        };
+        let (name, role, stored) = ("control".to_owned(), Role::Control, [1, 2, 3].map(stored).into());
+        let mut known = Credential { name, role, holder: None, secrets: stored, created_ms: 0, revoked_ms: None };
+        let commands = |secret: &Secret, known: &Credential| {
+            let (credential, secret) = (known.name.clone(), secret.clone());
+            Restored { folder: PathBuf::new(), node: NodeId::from(2), credential, secret }.commands(Some(known))
+        };
+        assert_eq!(commands(&secrets[0], &known).unwrap_err().code, Code::Forbidden);
+        assert_eq!(commands(&secrets[1], &known).unwrap(), []);
+        let newer = commands(&secrets[3], &known).unwrap();
+        assert!(matches!(*newer, [Command::RetireSecret { secret: 2, .. }, Command::AddSecret { .. }]), "{newer:?}");
+        known.holder = Some(Holder::Node(NodeId::from(1)));
+        let rebound = commands(&secrets[1], &known).unwrap().pop();
+        let Some(Command::CreateCredential { holder, .. }) = rebound else { panic!("{rebound:?}") };
+        assert_eq!(holder, Some(Holder::Node(NodeId::from(2))));
+    }
+}

@@ -1,0 +1,90 @@
+//! The configuration that `join` is about to install: a new one, or the existing one with the options of this run.
+
+use super::write;
+use crate::args::local::ConfigFile;
+use crate::args::token::Join;
+use crate::error::Failed;
+use crate::run;
+use anyhow::Context as _;
+use longshore_config::{Config, ProxyUrl};
+use serde::Serialize;
+use std::fs;
+use std::path::{Path, PathBuf};
+use toml::{Table, Value};
+
+/// A configuration beside its final name. Dropped, it is removed.
+pub(super) struct Draft {
+    path: PathBuf,
+    original: String,
+    table: Table,
+}
+
+impl Draft {
+    pub(super) fn new(file: &Path, original: String) -> anyhow::Result<Self> {
+        // The parser's own message repeats the line, which may hold a password.
+        let table = original.parse().ok().with_context(|| format!("{} is not valid TOML", file.display()))?;
+        Ok(Self { path: file.with_extension("toml.new"), original, table })
+    }
+
+    /// Sets the options that were given, and returns the configuration as this process sees it.
+    pub(super) fn apply(&mut self, args: &Join) -> anyhow::Result<Config> {
+        self.set("cluster", "discovery", &args.uris)?;
+        self.set("node", "name", args.name.as_deref().unwrap_or_default())?;
+        self.set("node", "labels", args.labels.to_string())?;
+        self.set("worker", "exec", super::exec(args))?;
+        self.set("worker", "forward", &args.forward)?;
+        self.set("worker", "files", &args.files)?;
+        if let Some(url) = &args.proxy {
+            let whole = if url.contains("://") { url.clone() } else { format!("http://{url}") };
+            let url: ProxyUrl = whole.parse().map_err(|why| Failed::usage(format!("--proxy: {why}")))?;
+            self.set("proxy", "url", url.with_password())?;
+        }
+        write(&self.path, &self.text()?)?;
+        let config = run::load(&ConfigFile { file: self.path.clone() })?;
+        // The service does not have this shell's environment.
+        if let Some(url) = &config.proxy.url
+            && config.proxy != longshore_config::load(&self.path, std::iter::empty())?.proxy
+        {
+            self.set("proxy", "url", url.with_password())?;
+            self.set("proxy", "no_proxy", &config.proxy.no_proxy)?;
+        }
+        Ok(config)
+    }
+
+    /// Sets a key, unless the value is empty: that option was not given.
+    pub(super) fn set(&mut self, section: &str, key: &str, value: impl Serialize) -> anyhow::Result<()> {
+        let value = Value::try_from(value)?;
+        if value.as_str() != Some("") && value.as_array().is_none_or(|items| !items.is_empty()) {
+            let keys = self.table.entry(section).or_insert_with(|| Table::new().into()).as_table_mut();
+            keys.with_context(|| format!("`{section}` is not a section"))?.insert(key.to_owned(), value);
+        }
+        Ok(())
+    }
+
+    /// Writes the file, and keeps the previous one as `.old`. Returns whether it has changed.
+    pub(super) fn install(self, file: &Path) -> anyhow::Result<bool> {
+        let text = self.text()?;
+        if file.exists() {
+            if text == self.original {
+                return Ok(false);
+            }
+            write(&file.with_extension("toml.old"), &self.original)?;
+        }
+        write(file, &text).map(|()| true)
+    }
+
+    /// Keeps the original text with its comments where sections were only added.
+    fn text(&self) -> anyhow::Result<String> {
+        let (before, mut added): (Table, Table) = (self.original.parse()?, self.table.clone());
+        if before.iter().any(|(section, keys)| added.remove(section).as_ref() != Some(keys)) {
+            return Ok(format!("# Written by `longshore join`.\n{}", self.table));
+        }
+        Ok(if added.is_empty() { self.original.clone() } else { format!("{}\n{added}", self.original) })
+    }
+}
+
+impl Drop for Draft {
+    fn drop(&mut self) {
+        drop(fs::remove_file(&self.path));
+    }
+}

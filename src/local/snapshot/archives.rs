@@ -1,0 +1,49 @@
+//! The archives of a backup, in `FILE.archives` beside its snapshot.
+
+use super::download;
+use crate::client::Client;
+use crate::error::{Exit, Failed};
+use crate::output;
+use anyhow::Context as _;
+use longshore_archive::ArchiveDir;
+use longshore_wire::Digest;
+use std::path::Path;
+
+/// Downloads the archives that the directory lacks. Returns those that are still missing, and the first error.
+pub(super) async fn save(client: &Client, dir: &ArchiveDir, needed: &[Digest]) -> (Vec<Digest>, anyhow::Result<()>) {
+    let (lacking, mut failed, mut result) = (missing(dir, needed), Vec::new(), Ok(()));
+    for digest in lacking.iter().copied() {
+        let Err(error) = fetch(client, dir, digest).await else { continue };
+        if error.downcast_ref::<Failed>().is_some_and(|failed| failed.exit() == Exit::NotFound as u8) {
+            output::say(
+                "this control node is too old to send archives: back up the folder `blobs` of its data folder too",
+            );
+            return (lacking, Ok(()));
+        }
+        failed.push(digest);
+        result = result.and(Err(error.context(format!("the snapshot is saved, but not the archive {digest}"))));
+    }
+    (failed, result)
+}
+
+async fn fetch(client: &Client, dir: &ArchiveDir, digest: Digest) -> anyhow::Result<()> {
+    let mut file = dir.begin().with_context(|| format!("cannot write to {}", dir.0.display()))?;
+    download(client, &format!("/v1/snapshot/archives/{digest}"), &mut file).await?;
+    Ok(dir.commit(&file, digest)?)
+}
+
+/// The archives that are absent or damaged.
+pub(super) fn missing(dir: &ArchiveDir, needed: &[Digest]) -> Vec<Digest> {
+    needed.iter().copied().filter(|digest| !dir.has(*digest)).collect()
+}
+
+/// Copies the intact archives into a data folder. Returns the others.
+pub(super) fn restore(dir: &ArchiveDir, needed: &[Digest], data: &Path) -> anyhow::Result<Vec<Digest>> {
+    let (store, missing) = (ArchiveDir(data.join("blobs")), missing(dir, needed));
+    for digest in needed.iter().filter(|digest| !missing.contains(digest)) {
+        store
+            .copy(&dir.path(*digest), *digest)
+            .with_context(|| format!("cannot copy the archives; empty {} and restore again", data.display()))?;
+    }
+    Ok(missing)
+}
