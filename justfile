@@ -46,3 +46,7 @@ package:
 package-flow:
     cargo build --release --locked -p longshore-flow
     packaging/build-flow-deb
+
+# Mixed faults on workers for so many minutes. As root, or no disk is filled.
+chaos minutes="30" seed="1":
+    LONGSHORE_CHAOS_MINUTES={{minutes}} LONGSHORE_CHAOS_SEED={{seed}} cargo test --workspace --locked --test e2e chaos:: -- --nocapture

@@ -9,6 +9,7 @@ mod attacks;
 mod boxes;
 mod capture;
 mod certificates;
+mod chaos;
 mod cli;
 mod clones;
 mod cluster;

@@ -1,0 +1,95 @@
+//! Seeded, overlapping faults over apps that append to a file.
+//!
+//! Each round injects every fault once, in random order, and then heals. After each round every appended line is still on some
+//! worker, every worker answers, and no command that was reported as not done has run.
+//!
+//! One round by default. `LONGSHORE_CHAOS_MINUTES` asks for more, and `LONGSHORE_CHAOS_SEED` for another order.
+
+mod faults;
+mod site;
+
+use crate::linear::load::Dice;
+use crate::process::Cli;
+use faults::{FAULTS, Fleet};
+use serde_json::Value;
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Child;
+use std::time::{Duration, Instant};
+
+#[test]
+fn no_line_is_lost_no_worker_is_stranded_and_no_outcome_is_false() {
+    let setting = |name: &str| std::env::var(name).ok().map(|value| value.parse::<u64>().unwrap());
+    let seed = setting("LONGSHORE_CHAOS_SEED").unwrap_or(1);
+    let end = Instant::now() + Duration::from_mins(setting("LONGSHORE_CHAOS_MINUTES").unwrap_or(0));
+    let (mut dice, mut fleet, mut outcomes) = (Dice(seed), Fleet::start(), Vec::new());
+    for round in 1.. {
+        let (mut faults, mut probes) = (FAULTS.to_vec(), Vec::new());
+        while !faults.is_empty() {
+            let (fault, site) = (faults.remove(dice.below(faults.len())), dice.below(fleet.sites.len()));
+            let probe = |when| Probe::start(&fleet.cli, &fleet.sites[site].worker.name, fleet.dir().join(when));
+            probes.push(probe(format!("ran-{round}-{fault:?}")));
+            // Varies whether the fault comes before, during or after the command.
+            std::thread::sleep(Duration::from_millis(dice.next() % 1500));
+            println!("seed {seed}, round {round}: {fault:?} at w{site}");
+            fleet.inject(fault, site, &mut dice);
+        }
+        outcomes.extend(probes.into_iter().map(Probe::finish));
+        fleet.heal();
+        for (mark, outcome) in &outcomes {
+            assert!(outcome != "not_done" || !mark.exists(), "{mark:?} ran, and was reported as not done");
+            assert!(outcome != "done" || mark.exists(), "{mark:?} never ran, and was reported as done");
+        }
+        let lines = assert_no_line_is_lost(&fleet);
+        let [done, not_done] = ["done", "not_done"].map(|kind| outcomes.iter().filter(|(_, is)| is == kind).count());
+        println!("round {round}: {lines} lines kept; {} commands, {done} done, {not_done} not done", outcomes.len());
+        if Instant::now() >= end {
+            break;
+        }
+    }
+}
+
+/// A command that leaves a file when it runs.
+struct Probe {
+    command: Child,
+    mark: PathBuf,
+}
+
+impl Probe {
+    fn start(cli: &Cli, worker: &str, mark: PathBuf) -> Self {
+        let script = format!(": > {}; sleep 1", mark.display());
+        Self {
+            command: cli.spawn(&["exec", worker, "-o", "json", "--timeout", "10s", "--", "sh", "-c", &script]),
+            mark,
+        }
+    }
+
+    fn finish(self) -> (PathBuf, String) {
+        let output = String::from_utf8(self.command.wait_with_output().unwrap().stdout).unwrap();
+        let mut lines = output.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
+        let outcome = lines.find_map(|line| line["outcome"].as_str().map(str::to_owned));
+        (self.mark, outcome.unwrap_or_default())
+    }
+}
+
+/// Returns how many lines were appended so far.
+fn assert_no_line_is_lost(fleet: &Fleet) -> usize {
+    let (appended, mut kept) = (fleet.appended(), BTreeSet::new());
+    for site in &fleet.sites {
+        collect_lines(&fleet.dir().join(&site.worker.name), &mut kept);
+    }
+    let lost: Vec<_> = appended.iter().filter(|line| !kept.contains(*line)).collect();
+    assert!(lost.is_empty(), "{} of {} lines are lost, first {}", lost.len(), appended.len(), lost[0]);
+    appended.len()
+}
+
+fn collect_lines(dir: &Path, lines: &mut BTreeSet<String>) {
+    for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
+        if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
+            collect_lines(&entry.path(), lines);
+        } else if entry.file_name() == "lines" {
+            lines.extend(fs::read_to_string(entry.path()).unwrap().lines().map(str::to_owned));
+        }
+    }
+}

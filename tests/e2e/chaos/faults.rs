@@ -1,0 +1,199 @@
+//! The faults, and the healing at the end of a round, which uses only what an operator can do remotely.
+
+use super::site::Site;
+use crate::linear::load::Dice;
+use crate::process::{Cli, stderr, wait_for};
+use crate::single::Single;
+use crate::upgrades::{GOOD, program, script};
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Fault {
+    Drain,
+    StopFlow,
+    UpgradeApp,
+    UpgradeNode,
+    RemoveApp,
+    RemoveNode,
+    Cut,
+    KillWorker,
+    StopWorker,
+    KillControl,
+    FillDisk,
+    Rotate,
+    Restore,
+}
+
+pub(super) const FAULTS: [Fault; 13] = [
+    Fault::Drain,
+    Fault::StopFlow,
+    Fault::UpgradeApp,
+    Fault::UpgradeNode,
+    Fault::RemoveApp,
+    Fault::RemoveNode,
+    Fault::Cut,
+    Fault::KillWorker,
+    Fault::StopWorker,
+    Fault::KillControl,
+    Fault::FillDisk,
+    Fault::Rotate,
+    Fault::Restore,
+];
+
+/// Name, placement and data policy.
+const APPS: [(&str, &str, &str); 3] =
+    [("everywhere", "all", "keep"), ("moving", "one", "keep"), ("pinned", "one", "pinned")];
+
+/// Appends a line to its data, and then to the test's witness file. A full disk may tear a line, so each starts with a newline.
+const APPEND: &str = r#"while :; do
+  n=$((n + 1)); line="$LONGSHORE_APP@$LONGSHORE_NODE $LONGSHORE_RUN_ID $n"
+  printf '\n%s\n' "$line" >> "$LONGSHORE_DATA/lines" && echo "$line" >> WITNESS
+  sleep 0.2
+done"#;
+
+pub(super) struct Fleet {
+    pub(super) sites: Vec<Site>,
+    pub(super) cli: Cli,
+    control: Single,
+    /// Makes each version, binary and backup a new one.
+    serial: usize,
+    backups: Vec<String>,
+}
+
+impl Fleet {
+    pub(super) fn start() -> Self {
+        let control = Single::start();
+        let sites = (0..3).map(|number| Site::start(&control, number)).collect();
+        let mut fleet = Self { sites, cli: control.cli(), control, serial: 0, backups: Vec::new() };
+        // Apps run as users of their own.
+        fs::set_permissions(fleet.dir(), Permissions::from_mode(0o755)).unwrap();
+        fs::File::create(fleet.path("witness")).unwrap().set_permissions(Permissions::from_mode(0o666)).unwrap();
+        for (app, _, data) in APPS {
+            let manifest =
+                format!("name = '{app}'\nruntime = 'exec'\n[flows.main]\nentry = ['./run']\ndata = '{data}'\n");
+            fs::create_dir(fleet.path(app)).unwrap();
+            fs::write(fleet.dir().join(app).join("app.toml"), manifest).unwrap();
+            script(&fleet.dir().join(app), "run", &APPEND.replace("WITNESS", &fleet.path("witness")));
+        }
+        fleet.heal();
+        fleet
+    }
+
+    pub(super) fn dir(&self) -> &Path {
+        self.control.dir.path()
+    }
+
+    fn path(&self, name: &str) -> String {
+        self.dir().join(name).to_str().unwrap().to_owned()
+    }
+
+    /// The lines that tasks have appended successfully.
+    pub(super) fn appended(&self) -> Vec<String> {
+        let witness = fs::read_to_string(self.path("witness")).unwrap();
+        witness.split_inclusive('\n').filter_map(|line| line.strip_suffix('\n')).map(str::to_owned).collect()
+    }
+
+    /// Runs a command that earlier faults may make fail, or wait until the end of the round.
+    fn attempt(&self, arguments: &[&str]) {
+        let (mut command, end) = (self.cli.spawn(arguments), Instant::now() + Duration::from_secs(6));
+        while command.try_wait().unwrap().is_none() && Instant::now() < end {
+            std::thread::sleep(Duration::from_millis(50));
+        }
+        command.kill().unwrap();
+        let output = command.wait_with_output().unwrap();
+        assert!(!stderr(&output).contains("Usage:"), "{}", stderr(&output));
+        println!("  {} ({}) {}", arguments.join(" "), output.status, stderr(&output).replace('\n', " | "));
+    }
+
+    pub(super) fn inject(&mut self, fault: Fault, site: usize, dice: &mut Dice) {
+        self.serial += 1;
+        let (name, app) = (&self.sites[site].worker.name.clone(), APPS[dice.below(APPS.len())].0);
+        match fault {
+            Fault::Drain => self.attempt(&["node", "drain", name, "--deadline", "2s"]),
+            Fault::StopFlow => self.attempt(&["flow", "stop", app]),
+            Fault::UpgradeApp => {
+                fs::write(self.dir().join(app).join("version"), self.serial.to_string()).unwrap();
+                self.attempt(&["app", "deploy", &self.path(app), "--upgrade"]);
+            }
+            Fault::UpgradeNode => {
+                let run = format!("# {}\n{}", self.serial, [GOOD, "exit 3"][dice.below(2)]);
+                self.attempt(&["node", "upgrade", &program(self.dir(), "binary", 99, &run), name]);
+            }
+            Fault::RemoveApp => {
+                self.attempt(&["flow", "stop", app, "--wait"]);
+                self.attempt(&["app", "remove", app]);
+            }
+            Fault::RemoveNode => {
+                self.sites[site].worker.kill();
+                self.attempt(&["node", "remove", name, "--force"]);
+                self.sites[site].worker.start(&[]);
+            }
+            Fault::Cut => self.sites[site].cut(),
+            Fault::KillWorker => {
+                self.sites[site].worker.kill();
+                self.sites[site].worker.start(&[]);
+            }
+            Fault::StopWorker => {
+                self.sites[site].worker.terminate();
+                self.sites[site].worker.start(&[]);
+            }
+            Fault::KillControl => self.control.restart_on(&self.dir().join("data")),
+            Fault::FillDisk => self.sites[site].fill_disk(),
+            Fault::Rotate => self.attempt(&["credential", "rotate", "worker"]),
+            Fault::Restore => {
+                let backup = &self.backups[self.backups.len() - 1 - dice.below(self.backups.len().min(2))];
+                self.control.control.kill();
+                fs::remove_dir_all(self.path("data")).unwrap();
+                self.cli.text(&["snapshot", "restore", backup, "--data", &self.path("data")]);
+                self.control.restart_on(&self.dir().join("data"));
+            }
+        }
+    }
+
+    /// Waits until every worker answers and every app appends again. Then takes a backup.
+    pub(super) fn heal(&mut self) {
+        self.sites.iter().for_each(Site::reconnect);
+        // Before any disk is freed.
+        for name in self.sites.iter().map(|site| site.worker.name.as_str()) {
+            wait_for(&format!("an answer of {name}"), || {
+                self.cli.run(&["node", "admit", "--all"]);
+                let output = self.cli.run(&["exec", name, "--timeout", "5s", "--", "true"]);
+                output.status.success().then_some(()).ok_or_else(|| stderr(&output))
+            });
+            self.cli.text(&["node", "ready", name]);
+        }
+        self.sites.iter_mut().for_each(Site::free_disk);
+        let before = self.appended().len();
+        for (app, on, _) in APPS {
+            let copies = if on == "all" { self.sites.len() } else { 1 };
+            wait_for(&format!("{app} to append"), || {
+                let shown = self.keep_running(app, on)?;
+                let new = self.appended().split_off(before);
+                let appends =
+                    |site: &&Site| new.iter().any(|line| line.starts_with(&format!("{app}@{} ", site.worker.name)));
+                (self.sites.iter().filter(appends).count() >= copies).then_some(()).ok_or(shown)
+            });
+        }
+        self.attempt(&["credential", "rotate", "worker", "--finish"]);
+        let backup = self.path(&format!("backup-{}", self.serial));
+        self.cli.text(&["snapshot", "save", &backup]);
+        self.backups.push(backup);
+    }
+
+    /// Starts an app's flow if it is stopped or gone, and describes it.
+    fn keep_running(&self, app: &str, on: &str) -> Result<String, String> {
+        if !self.cli.try_json(&["flow", "show", app]).is_ok_and(|flow| flow["wanted"] == "running") {
+            self.cli.try_json(&["app", "deploy", &self.path(app)])?;
+            self.cli.try_json(&["flow", "start", app, "--name", app, "--on", on])?;
+        }
+        let shown = self.cli.text(&["flow", "show", app]);
+        // After a restore. All workers have reported by now.
+        if shown.contains("flow release") {
+            self.attempt(&["flow", "release", app]);
+        }
+        Ok(shown)
+    }
+}

@@ -1,0 +1,71 @@
+//! A worker whose line can be cut and whose disk can be filled.
+
+use crate::cluster::WSS_PORT;
+use crate::process::Process;
+use crate::single::{Claim, Single};
+use crate::small_disk::SmallDisk;
+use longshore_testkit::or_skip;
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::sync::{Arc, Mutex};
+use std::{io, thread};
+
+pub(super) struct Site {
+    pub(super) worker: Process,
+    /// The relayed connections; `None` while the line is down.
+    line: Arc<Mutex<Option<Vec<TcpStream>>>>,
+    disk: Option<SmallDisk>,
+    is_full: bool,
+}
+
+impl Site {
+    pub(super) fn start(control: &Single, number: u8) -> Self {
+        let (name, dir) = (format!("w{number}"), control.dir.path());
+        let disk = or_skip(SmallDisk::at(&dir.join(&name), "96m"));
+        let listener = TcpListener::bind((control.subnet.host(20 + number), WSS_PORT)).unwrap();
+        let uri = format!("longshore://{};transport=wss", listener.local_addr().unwrap());
+        let line = Arc::new(Mutex::new(Some(Vec::new())));
+        let (shared, to) = (Arc::clone(&line), SocketAddr::new(control.subnet.host(1), WSS_PORT));
+        thread::spawn(move || relay(&listener, to, &shared));
+        let secret = dir.join("made/worker.secret");
+        let claim = Claim { role: "worker", credential: "worker", secret: &secret, cluster: "test" };
+        let worker = control.peer(&name, claim, &uri);
+        let mut worker = worker.with("LONGSHORE_WORKER__EXEC", "any").with("LONGSHORE_WORKER__RUNTIMES", "exec");
+        worker.start(&[]);
+        Self { worker, line, disk, is_full: false }
+    }
+
+    pub(super) fn cut(&self) {
+        for connection in self.line.lock().unwrap().take().unwrap_or_default() {
+            let _ = connection.shutdown(Shutdown::Both);
+        }
+    }
+
+    pub(super) fn reconnect(&self) {
+        self.line.lock().unwrap().get_or_insert_default();
+    }
+
+    pub(super) fn fill_disk(&mut self) {
+        self.disk.iter().for_each(|disk| disk.fill_but(0));
+        self.is_full = true;
+    }
+
+    pub(super) fn free_disk(&mut self) {
+        if std::mem::take(&mut self.is_full) {
+            self.disk.iter().for_each(SmallDisk::empty);
+        }
+    }
+}
+
+fn relay(listener: &TcpListener, to: SocketAddr, line: &Mutex<Option<Vec<TcpStream>>>) {
+    for worker in listener.incoming().flatten() {
+        if let Some(connections) = line.lock().unwrap().as_mut()
+            && let Ok(control) = TcpStream::connect(to)
+        {
+            for (from, to) in [(&worker, &control), (&control, &worker)] {
+                let (mut from, mut to) = (from.try_clone().unwrap(), to.try_clone().unwrap());
+                thread::spawn(move || (io::copy(&mut from, &mut to), to.shutdown(Shutdown::Both)));
+            }
+            connections.push(worker);
+        }
+    }
+}
