@@ -12,7 +12,7 @@ HERE = Path(__file__).resolve().parent
 ROOT = HERE.parent.parent
 IMAGE = Path(os.environ.get("SYSTEMD_TEST_IMAGE", ROOT / "target/systemd-image")).resolve()
 # Seconds for any one step. Emulation on a busy host is very slow.
-DEADLINE = 900
+DEADLINE = 400
 TIMERS = '[timers]\nsession_lost_after = "60s"\nconnect_timeout = "60s"\nupgrade_grace = "10m"\n'
 CONTROL = """[node]
 name = "control"
@@ -88,6 +88,8 @@ class Rig(contextlib.ExitStack):
         )
         wait_for("the guest to boot", lambda: qemu.poll() is not None or self.boot_id())
         assert qemu.poll() is None, (self.dir / "console.log").read_text()
+        # Tasks write to /srv, and systemd-tmpfiles resets its mode at each boot.
+        self.ssh("ln -s /dev/null /etc/tmpfiles.d/home.conf; chmod 1777 /srv")
 
     def spawn(self, log, *words):
         with open(self.dir / log, "w") as output:
