@@ -7,6 +7,7 @@ mod functions;
 mod json;
 mod library;
 mod report;
+mod text;
 
 pub(crate) use flows::{Args, Flow, Program};
 pub(crate) use json::{MAX_NESTING, check_nesting, parse_json};

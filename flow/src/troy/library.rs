@@ -1,5 +1,6 @@
 //! Where `use` finds modules.
 
+use super::text::{self, MAX_DEPTH, Text};
 use anyhow::{Context as _, Result};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -13,8 +14,6 @@ use tremor_script::path::ModulePath;
 /// Path and text of each file of Tremor's standard library; see build.rs.
 const STANDARD: &[(&str, &str)] = include!(concat!(env!("OUT_DIR"), "/library.rs"));
 const CLUSTER: &str = "## The worker's short id; 0 outside a cluster.\nintrinsic fn node_id() as cluster::node_id;\n";
-/// Ends the search for a module's file in folders that link to themselves.
-const MAX_DEPTH: usize = 8;
 
 /// The main file, and the user's folders with modules.
 static LOADED: OnceLock<(PathBuf, Vec<PathBuf>)> = OnceLock::new();
@@ -31,41 +30,62 @@ pub(crate) enum Modules {
 pub(crate) struct Source {
     pub(super) text: String,
     path: ModulePath,
-    _standard: Option<TempDir>,
+    own: PathBuf,
+    /// The main file's name, if `text` differs from its bytes.
+    cleaned: Option<PathBuf>,
+    _temporary: [Option<TempDir>; 2],
 }
 
 impl Source {
     pub(crate) fn open(file: &Path, modules: Modules) -> Result<Self> {
-        let text = fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))?;
+        let Text { clean: text, differs } =
+            text::read(file).with_context(|| format!("cannot read {}", file.display()))?;
         let own = file.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
         let mut folders = vec![own.to_owned()];
-        let mut standard = None;
+        let (mut copies, mut standard) = (None, None);
         if modules == Modules::Machine {
             folders.extend(env::split_paths(&env::var_os("TREMOR_PATH").unwrap_or_default()).filter(|it| it.is_dir()));
             standard = Some(unpack().context("cannot unpack the standard library; set TMPDIR to a writable folder")?);
+            copies = Some(clean_copies(&text, &folders).context("cannot copy modules into TMPDIR")?);
         }
-        let all = folders.iter().map(PathBuf::as_path).chain(standard.as_ref().map(TempDir::path));
+        let all = copies
+            .iter()
+            .map(TempDir::path)
+            .chain(folders.iter().map(PathBuf::as_path))
+            .chain(standard.as_ref().map(TempDir::path));
         let mounts: Vec<String> = all.map(|folder| folder.display().to_string()).collect();
         Manager::clear_path()?;
         mounts.iter().try_for_each(Manager::add_path)?;
         LOADED.get_or_init(|| (file.to_owned(), folders));
-        Ok(Self { text, path: ModulePath { mounts }, _standard: standard })
+        let cleaned = file.file_name().filter(|_| differs).map(PathBuf::from);
+        Ok(Self { text, path: ModulePath { mounts }, own: own.to_owned(), cleaned, _temporary: [copies, standard] })
     }
 
-    /// The modules that parsing has taken from other folders than the file's own: path in an archive, and text.
-    pub(crate) fn libraries(&self) -> Result<BTreeMap<PathBuf, &'static str>> {
-        let mut libraries = BTreeMap::new();
+    /// The sources that an archive cannot take from the file's own folder as they are: path in an archive, and text.
+    pub(crate) fn libraries(&self) -> Result<BTreeMap<PathBuf, &str>> {
+        let mut libraries = BTreeMap::from_iter(self.cleaned.clone().map(|name| (name, self.text.as_str())));
         for module in MODULES.read().unwrap_or_else(PoisonError::into_inner).modules() {
             for id in module.paths() {
                 let file = self.path.resolve_id(id).with_context(|| format!("the file of module {id} is gone"))?;
                 let inside = id.module().iter().collect::<PathBuf>().join(file.file_name().unwrap_or_default());
-                if file != Path::new(&self.path.mounts[0]).join(&inside) {
+                if file != self.own.join(&inside) {
                     libraries.insert(inside, Arena::io_get(module.arena_idx)?);
                 }
             }
         }
         Ok(libraries)
     }
+}
+
+/// The parser reads modules itself, so those that need cleaning are copied into a folder that it searches first.
+fn clean_copies(main: &str, folders: &[PathBuf]) -> io::Result<TempDir> {
+    let folder = TempDir::with_prefix("longshore-modules-")?;
+    for (name, text) in text::modules(main, folders).into_iter().filter(|(_, text)| text.differs) {
+        let file = folder.path().join(name);
+        fs::create_dir_all(file.parent().unwrap_or(folder.path()))?;
+        fs::write(file, text.clean)?;
+    }
+    Ok(folder)
 }
 
 /// The parser of queries takes modules only from files.
@@ -98,6 +118,6 @@ fn find(folder: &Path, text: &str, loaded: &str, depth: usize) -> Option<PathBuf
         if path.is_dir() {
             return find(&path, text, loaded, depth.checked_sub(1)?);
         }
-        (path.metadata().ok()?.len() == text.len() as u64 && fs::read_to_string(&path).ok()? == text).then_some(path)
+        (text::is_source(&path) && text::read(&path).ok()?.clean == text).then_some(path)
     })
 }

@@ -70,3 +70,23 @@ fn an_archive_gets_all_libraries_and_a_task_looks_nowhere_else() {
     let without_standard = [APP, &[("site/levels.tremor", "const LOWEST = 0;")]].concat();
     assert!(Running::start(&["task"], &without_standard).end(1).contains("tremor::connectors"));
 }
+
+#[test]
+fn sources_from_windows_are_read_and_packed_clean() {
+    let main = "use own;\ndefine flow main args text = own::TEXT flow\nuse own;\nend;\n";
+    let clean = [
+        ("main.troy", main),
+        ("own.tremor", "use site::texts;\nconst TEXT = texts::LONG;\n"),
+        ("elsewhere/site/texts.tremor", "const LONG = \"\"\"\none\ntwo\"\"\";\n"),
+    ];
+    let saved =
+        clean.map(|(name, text)| (name, format!("\u{feff}{}", text.replace("\"\n", "\" \n").replace('\n', "\r\n"))));
+    let mut describe =
+        Running::start(&["describe", "main.troy"], &saved.each_ref().map(|(name, text)| (*name, &**text)));
+    describe.end(0);
+    let found = &describe.events()[0];
+    assert_eq!(found["flows"]["main"]["text"], "one\ntwo");
+    for (name, text) in clean {
+        assert_eq!(found["libraries"][name.trim_start_matches("elsewhere/")], text);
+    }
+}

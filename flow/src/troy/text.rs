@@ -1,0 +1,63 @@
+//! Source files as editors save them. The parser takes no byte order mark, and no CR or blank after the quotes that open a heredoc.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+const EXTENSIONS: [&str; 3] = ["tremor", "trickle", "troy"];
+/// Ends the search for modules in folders that link to themselves.
+pub(super) const MAX_DEPTH: usize = 8;
+
+/// The content of a source file, as the parser needs it.
+pub(super) struct Text {
+    pub(super) clean: String,
+    /// Whether the file has other bytes.
+    pub(super) differs: bool,
+}
+
+pub(super) fn is_source(path: &Path) -> bool {
+    path.extension().is_some_and(|extension| EXTENSIONS.iter().any(|known| extension == *known))
+}
+
+pub(super) fn read(file: &Path) -> io::Result<Text> {
+    let bytes = fs::read(file)?;
+    let text = longshore_input::decode(&bytes)?;
+    let line_end = if text.contains('\n') { "\r\n" } else { "\r" };
+    let text = text.replace(line_end, "\n");
+    let lines = text.split('\n').map(|line| Some(line.trim_end()).filter(|it| it.ends_with("\"\"\"")).unwrap_or(line));
+    let clean = lines.collect::<Vec<_>>().join("\n");
+    Ok(Text { differs: clean.as_bytes() != bytes, clean })
+}
+
+/// The modules in `folders` that `main` may use, directly or not, by their relative paths. The first folder wins.
+pub(super) fn modules(main: &str, folders: &[PathBuf]) -> BTreeMap<PathBuf, Text> {
+    let (mut found, mut users) = (BTreeMap::new(), vec![main.to_owned()]);
+    while let Some(user) = users.pop() {
+        for folder in folders {
+            for path in named_in(&user, folder, Path::new("")) {
+                if !found.contains_key(&path)
+                    && let Ok(text) = read(&folder.join(&path))
+                {
+                    users.push(text.clean.clone());
+                    found.insert(path, text);
+                }
+            }
+        }
+    }
+    found
+}
+
+/// The source files below `root`/`inside` of whose paths every name occurs in `text`.
+fn named_in(text: &str, root: &Path, inside: &Path) -> Vec<PathBuf> {
+    let is_named = |path: &PathBuf| path.file_stem().is_some_and(|stem| text.contains(&*stem.to_string_lossy()));
+    let entries = fs::read_dir(root.join(inside)).into_iter().flatten().flatten();
+    let mut files = Vec::new();
+    for path in entries.map(|entry| inside.join(entry.file_name())).filter(is_named) {
+        if is_source(&path) {
+            files.push(path);
+        } else if path.iter().count() <= MAX_DEPTH {
+            files.extend(named_in(text, root, &path));
+        }
+    }
+    files
+}
