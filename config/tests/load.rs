@@ -345,3 +345,23 @@ fn keys_of_a_later_release_do_not_strand_this_one() {
     let known = longshore_config::load_known(&path, std::iter::empty()).unwrap();
     assert_eq!((known.node.name.as_str(), &known.node.data_dir), ("control-1", &dir.path().join("data")));
 }
+
+#[test]
+fn a_file_saved_on_windows_gives_the_same_configuration() {
+    let dir = folder(WORKER);
+    let clean = load_in(dir.path(), &[]).unwrap();
+    let saved = format!("\u{feff}{}", WORKER.replace('\n', " \r\n"));
+    for bytes in [saved.as_bytes().to_vec(), saved.encode_utf16().flat_map(u16::to_le_bytes).collect()] {
+        fs::write(dir.path().join("node.toml"), bytes).unwrap();
+        assert_eq!(load_in(dir.path(), &[]).unwrap(), clean);
+    }
+}
+
+#[test]
+fn variables_that_look_like_numbers_stay_text() {
+    for text in ["007", "4.20", "1e3", "89310410106543789301"] {
+        let variables = [("LONGSHORE_NODE__NAME", text), ("LONGSHORE_NODE__LABELS", text)];
+        let node = load_in(folder(WORKER).path(), &variables).unwrap().node;
+        assert_eq!([node.name, node.labels.to_string()], [text, text]);
+    }
+}

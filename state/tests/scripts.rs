@@ -124,3 +124,13 @@ fn rollouts() {
 fn mishaps() {
     check("mishaps");
 }
+
+#[test]
+fn services() {
+    check("services");
+}
+
+#[test]
+fn coverage() {
+    check("coverage");
+}

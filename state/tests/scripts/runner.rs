@@ -16,6 +16,8 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
+#[path = "coverage.rs"]
+mod coverage;
 #[path = "flows.rs"]
 mod flows;
 #[path = "kv.rs"]
@@ -124,6 +126,7 @@ impl Runner {
             "pass" => self.pass(line.word(1).parse().unwrap()),
             "flow" => self.show_flow(line.word(1)),
             "covered" => self.show_covered(&line),
+            "coverage" => self.show_coverage(),
             "plan" => self.plan(),
             "credentials" => self.show_credentials(),
             "own-secrets" => self.show_own_secrets(line.word(1), line.word(2)),

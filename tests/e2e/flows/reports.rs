@@ -1,1 +1,128 @@
 //! What commands say about flows and drains, on a machine with both roles and one more worker.
+
+use crate::apps;
+use crate::process::{Cli, Process, stderr, wait_for};
+use crate::single::{Claim, Single};
+use serde_json::{Value, json};
+use std::fs;
+
+const BOTH: &str = "control-1";
+const SERVICE: &str = "#!/bin/sh\necho \"$LONGSHORE_ARGS\"\nexec sleep 600\n";
+
+#[test]
+fn commands_report_what_runs_and_what_does_not() {
+    let single = Single::start();
+    let cli = single.cli();
+    // A worker beside the control node, as the package's two services run. Its secret was saved with Notepad.
+    let secret = single.dir.path().join("pasted.secret");
+    fs::write(&secret, format!("\u{feff}{} \r\n", single.secret("worker.secret"))).unwrap();
+    let claim = Claim { role: "worker", credential: "worker", secret: &secret, cluster: "test" };
+    let mut beside = single.peer("beside", claim, &single.wss()).with("LONGSHORE_NODE__NAME", BOTH);
+    let mut edge = single.peer("edge", claim, &single.wss()).with("LONGSHORE_NODE__LABELS", "fw=4.20, ram=008");
+    beside.start(&[]);
+    edge.start(&[]);
+    wait_nodes(&cli, "role=worker && state=ready", 2);
+
+    a_machine_with_both_roles_has_one_name(&cli);
+    arguments_arrive_as_typed(&single);
+    a_version_that_exits_is_not_rolled_out(&single);
+    drains_name_the_stranded_flow(&single);
+    a_start_names_offline_workers_and_a_bad_version(&cli, &mut edge);
+
+    beside.kill();
+    wait_nodes(&cli, "state=not_connected", 2);
+    assert!(said(&cli, &["node", "remove", BOTH], 4).contains("short id"));
+    assert_eq!(nodes(&cli, "name=control-1").len(), 2, "neither role is removed while one is connected");
+}
+
+fn a_machine_with_both_roles_has_one_name(cli: &Cli) {
+    assert!(cli.text(&["request", BOTH, "echo", "ahoy"]).contains("ahoy"));
+    assert_eq!(cli.json(&["node", "show", BOTH])["other_role"]["role"], "control");
+    cli.text(&["node", "label", BOTH, "ram=32"]);
+    assert_eq!(nodes(cli, "!(ram<16)"), [BOTH, BOTH]);
+    assert_eq!(nodes(cli, "fw==4.20 && ram=008 && ram<16"), ["edge"]);
+    let table = cli.text(&["node", "list"]);
+    assert!(table.lines().count() == 3 && table.contains("control,worker") && !table.contains("also used"), "{table}");
+    for role in ["control", "worker"] {
+        let made = cli.json(&["credential", "create", "--role", role, "--node", BOTH, "--iterations", "4096"]);
+        assert_eq!(made["node_name"], BOTH);
+    }
+}
+
+fn arguments_arrive_as_typed(single: &Single) {
+    let (cli, folder) = (single.cli(), single.dir.path().join("till"));
+    apps::write(&folder, "till", SERVICE);
+    let manifest = fs::read_to_string(folder.join("app.toml")).unwrap();
+    fs::write(folder.join("app.toml"), manifest + "args = { release = \"\", shop = \"\", count = 1 }\n").unwrap();
+    cli.text(&["app", "deploy", folder.to_str().unwrap()]);
+    assert!(said(&cli, &["flow", "start", "till", "--arg=count=89310410106543789301"], 2).contains("rounded"));
+    cli.text(&[
+        "flow",
+        "start",
+        "till",
+        "--where=ram>=16",
+        "--arg=release=4.20",
+        "--arg=shop=12",
+        "--arg=count=3",
+        "--wait",
+    ]);
+    let expected = json!({"count": 3, "release": "4.20", "shop": "12"}).to_string();
+    wait_for("the task to print its arguments", || {
+        let log = cli.text(&["task", "logs", "till"]);
+        if log.contains(&expected) { Ok(()) } else { Err(log) }
+    });
+}
+
+fn a_version_that_exits_is_not_rolled_out(single: &Single) {
+    let (cli, folder) = (single.cli(), single.dir.path().join("till"));
+    fs::write(folder.join("run.sh"), "#!/bin/sh\n").unwrap();
+    // The second time, the only task is complete already.
+    for _ in 0..2 {
+        let failure = said(&cli, &["app", "deploy", folder.to_str().unwrap(), "--upgrade"], 1);
+        assert!(failure.contains("exited with code 0"), "{failure}");
+    }
+    cli.text(&["flow", "rollback", "till", "--detach"]);
+}
+
+fn drains_name_the_stranded_flow(single: &Single) {
+    let (cli, socket) = (single.cli(), single.dir.path().join("beside/s/worker.sock"));
+    for drain in [["drain", "--socket", socket.to_str().unwrap()], ["node", "drain", BOTH]] {
+        cli.text(&["flow", "resume", "till", "--wait"]);
+        let warning = said(&cli, &drain, 0);
+        assert!(warning.contains("till now runs nowhere"), "{warning}");
+        let node = cli.json(&["node", "show", BOTH]);
+        assert!(node["state"] == "stopped" && node["tasks"] == 0, "the drain is committed: {node}");
+        cli.text(&["node", "ready", BOTH]);
+    }
+    cli.text(&["flow", "stop", "till", "--wait"]);
+}
+
+fn a_start_names_offline_workers_and_a_bad_version(cli: &Cli, edge: &mut Process) {
+    edge.kill();
+    wait_nodes(cli, "state=not_connected", 1);
+    for command in [&["flow", "start", "till", "--dry-run"][..], &["flow", "start", "till"], &["flow", "show", "till"]]
+    {
+        let text = said(cli, command, 0);
+        assert!(text.contains("1 not connected: edge") && text.contains("version 2 of till was rolled back"), "{text}");
+    }
+    cli.text(&["flow", "stop", "till", "--wait"]);
+}
+
+/// Both outputs of a command that must exit with `code`.
+fn said(cli: &Cli, arguments: &[&str], code: i32) -> String {
+    let output = cli.run(arguments);
+    assert_eq!(output.status.code(), Some(code), "{arguments:?}: {output:?}");
+    String::from_utf8_lossy(&output.stdout).into_owned() + &stderr(&output)
+}
+
+fn nodes(cli: &Cli, selector: &str) -> Vec<Value> {
+    let nodes = cli.json(&["node", "list", "--where", selector]);
+    nodes.as_array().unwrap().iter().map(|node| node["name"].clone()).collect()
+}
+
+fn wait_nodes(cli: &Cli, selector: &str, count: usize) {
+    wait_for(selector, || {
+        let found = nodes(cli, selector);
+        if found.len() == count { Ok(()) } else { Err(format!("{found:?}")) }
+    });
+}
