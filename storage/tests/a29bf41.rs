@@ -26,12 +26,15 @@ struct Fixture {
     entries: Vec<(u64, Bytes)>,
     /// Snapshots that were saved while the log was written, oldest first.
     snapshots: Vec<Vec<u8>>,
+    /// A later snapshot out of the data folder. Unlike saved ones it has the outcomes of requests.
+    compacted: Vec<u8>,
 }
 
 fn fixture() -> Fixture {
     let dir = tempfile::tempdir().unwrap();
     let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/compat/a29bf41/folders.tar.gz");
-    let unpacked = Command::new("tar").args(["-xzf", archive, "c1/log", "states"]).current_dir(&dir).status();
+    let unpacked =
+        Command::new("tar").args(["-xzf", archive, "c1/log", "states", "compacted.snap"]).current_dir(&dir).status();
     assert!(unpacked.unwrap().success());
     let log = Log::open(&dir.path().join("c1/log")).unwrap();
     let entries = log.read(0, u64::MAX, usize::MAX).unwrap().into_iter().filter_map(|entry| match entry.payload {
@@ -42,20 +45,23 @@ fn fixture() -> Fixture {
     let files: BTreeSet<_> =
         fs::read_dir(dir.path().join("states")).unwrap().map(|file| file.unwrap().path()).collect();
     assert!(!files.is_empty());
-    Fixture { entries: entries.collect(), snapshots: files.iter().map(|file| fs::read(file).unwrap()).collect() }
+    Fixture {
+        entries: entries.collect(),
+        snapshots: files.iter().map(|file| fs::read(file).unwrap()).collect(),
+        compacted: fs::read(dir.path().join("compacted.snap")).unwrap(),
+    }
 }
 
 /// Shows where the two differ. MessagePack has its field names as text.
 fn assert_same(what: &str, old: &[u8], new: &[u8]) {
-    let words = |bytes: &[u8]| -> Vec<String> {
+    let words = |bytes: &[u8]| -> BTreeSet<String> {
         let words = bytes.split(|byte| !byte.is_ascii_graphic()).filter(|word| word.len() > 1);
         words.map(|word| word.escape_ascii().to_string()).collect()
     };
     if old != new {
         let (old, new) = (words(old), words(new));
-        let only =
-            |a: &[String], b: &[String]| a.iter().filter(|word| !b.contains(word)).cloned().collect::<BTreeSet<_>>();
-        panic!("{what} differs; only in a29bf41: {:?}; only now: {:?}", only(&old, &new), only(&new, &old));
+        let (gone, added): (Vec<_>, Vec<_>) = (old.difference(&new).collect(), new.difference(&old).collect());
+        panic!("{what} differs; only in a29bf41: {gone:?}; only now: {added:?}");
     }
 }
 
@@ -83,7 +89,8 @@ fn every_command_is_decoded_and_encoded_to_the_same_bytes() {
 
 #[test]
 fn every_snapshot_is_read_and_written_to_the_same_bytes() {
-    for (number, old) in fixture().snapshots.iter().enumerate() {
+    let Fixture { snapshots, compacted, .. } = fixture();
+    for (number, old) in snapshots.iter().chain([&compacted]).enumerate() {
         let (state, meta) = snapshot::read(&mut &old[..]).unwrap();
         assert_same(&format!("snapshot {number}"), old, &written(&state, &meta));
     }
@@ -91,7 +98,7 @@ fn every_snapshot_is_read_and_written_to_the_same_bytes() {
 
 #[test]
 fn replaying_the_log_gives_the_states_that_a29bf41_had() {
-    let Fixture { entries, snapshots } = fixture();
+    let Fixture { entries, snapshots, .. } = fixture();
     let (mut state, mut entries) = (State::default(), entries.into_iter().peekable());
     for old in snapshots {
         let (_, meta) = snapshot::read(&mut &old[..]).unwrap();
@@ -99,6 +106,6 @@ fn replaying_the_log_gives_the_states_that_a29bf41_had() {
         while let Some((index, bytes)) = entries.next_if(|(index, _)| *index <= applied) {
             state.apply_entry(index, &bytes, LEVEL).unwrap();
         }
-        assert_same(&format!("the state after log entry {applied}"), &old, &written(&state, &meta));
+        assert_same(&format!("the state after log entry {applied}"), &old, &written(&state.without_outcomes(), &meta));
     }
 }

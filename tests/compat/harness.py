@@ -201,6 +201,12 @@ class Cluster:
         assert response.status < 300, f"{request}: {response.status} {answer}"
         return json.loads(answer)
 
+    def compact(self):
+        """Writes the 64 MiB after which c1 takes a snapshot, and returns that file."""
+        for _ in range(65):
+            self.api("PUT /v1/kv/ballast", bytes(2**20))
+        return wait_for("a snapshot", lambda: next(self.dir.glob("c1/snapshots/*.snap"), None))
+
     def deploy(self, release, name="ledger"):
         (self.dir / "apps/ledger/release").write_text(f"{release}\n")
         self.text(f"app deploy apps/ledger --name {name}")

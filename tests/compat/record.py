@@ -151,6 +151,8 @@ def folders(cluster):
         "configs": {file: cluster.json(f"config show -c {file}") for file in configs},
         "snapshot": cluster.json("snapshot verify saved.snap"),
     }
+    for node in answers["reads"]["node list"]:
+        node.pop("machine", None)  # Describes the recording machine, and is not stored.
     save("answers.json", answers)
     # As a power cut would: the task records still say "running".
     cluster.kill_all()
@@ -165,6 +167,8 @@ def folders(cluster):
     with tarfile.open(FIXTURES / "folders.tar.gz", "w:gz", format=tarfile.GNU_FORMAT) as archive:
         for name in ("c1", "w1", "restored", "states", "init", "joined", "config"):
             archive.add(cluster.dir / name, name, filter=anonymous)
+        cluster.nodes["c1"].restart()
+        archive.add(cluster.compact(), "compacted.snap", filter=anonymous)
 
 
 if __name__ == "__main__":

@@ -225,9 +225,15 @@ class Upgrades(unittest.TestCase):
         assert_controllable(cluster, tasks)
 
     def test_way_back_with_node_upgrade(self):
+        def upgrade(program):
+            # The other release starts from a snapshot here, and from the log in the next test.
+            if program == OLD:
+                cluster.compact()
+            cluster.text(f"node upgrade '{program}'")
+
         with Cluster(NEW) as cluster:
             cluster.start([OLD], [OLD])
-            self.there_and_back(cluster, lambda program: cluster.text(f"node upgrade '{program}'"))
+            self.there_and_back(cluster, upgrade)
 
     def test_way_back_by_package_until_the_hold_is_released(self):
         def install(program):
