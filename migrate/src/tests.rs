@@ -47,14 +47,16 @@ fn tree(root: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 
 /// Interrupts the migration of a fresh copy after 0, 1, 2 … steps, resumes it, and lets `check` look at the result.
 fn interrupt_everywhere(member: &str, check: impl Fn(&Path)) {
-    for steps in 0.. {
-        let root = fixture(&[member]);
-        let folder = root.path().join(member);
+    let root = fixture(&[member]);
+    for steps in 0_usize.. {
+        let folder = root.path().join(steps.to_string());
+        assert!(Command::new("cp").arg("-R").arg(root.path().join(member)).arg(&folder).status().unwrap().success());
         STEPS.set(steps);
         let first = crate::data_folder(&folder);
         STEPS.set(usize::MAX);
         crate::data_folder(&folder).unwrap();
         check(&folder);
+        std::fs::remove_dir_all(&folder).unwrap();
         if first.is_ok() {
             return assert!(steps > 8, "only {steps} steps");
         }

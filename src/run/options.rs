@@ -22,12 +22,21 @@ pub(crate) const RELEASE: &str = concat!(env!("CARGO_PKG_VERSION"), "+", env!("L
 
 /// Reads the configuration: the file, then the environment.
 pub(crate) fn load(args: &ConfigFile) -> anyhow::Result<Config> {
-    Ok(longshore_config::load(&args.file, environment())?)
+    let config = longshore_config::load(&args.file, environment())?;
+    if config.api.loopback.is_some() {
+        tracing::warn!("api.loopback is ignored: TCP always needs a token (`longshore token create`)");
+    }
+    if config.timers.ping_deadline.is_some() {
+        tracing::warn!("timers.ping_deadline is ignored; timers.session_lost_after ends a silent session");
+    }
+    Ok(config)
 }
 
 /// A variable that is not UTF-8 cannot be a valid one of ours.
 pub(super) fn environment() -> impl Iterator<Item = (String, String)> {
-    std::env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
+    let variables =
+        std::env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
+    longshore_migrate::environment(variables)
 }
 
 /// How names are resolved.
