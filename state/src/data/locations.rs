@@ -149,6 +149,11 @@ impl State {
         changed.into_iter().for_each(|location| self.locations.insert(location));
     }
 
+    pub(crate) fn unpin(&mut self, instance: &str, node: NodeId) {
+        let pins: Vec<_> = self.locations.pins_on(node).filter(|pin| pin.instance == instance).cloned().collect();
+        pins.into_iter().for_each(|pin| self.locations.insert(Location { pinned: false, ..pin }));
+    }
+
     /// An operator removes a node, which releases its pins.
     pub(crate) fn remove_node_and_pins(&mut self, at: At, node: NodeId) -> Outcome {
         let reply = self.remove_node(at, node)?;

@@ -86,7 +86,11 @@ impl State {
 
     pub(super) fn end_adoption_if_complete(&mut self, name: &str) {
         if self.instance(name).is_some_and(|instance| self.unclaimed(instance) == 0) {
-            self.unconfirmed(name).into_iter().for_each(|node| self.remove_task(name, node));
+            for node in self.unconfirmed(name) {
+                self.remove_task(name, node);
+                // The task has moved, so an operator had released its pin.
+                self.unpin(name, node);
+            }
             self.change_instance(name, |instance| instance.adopt_after = None);
         }
     }

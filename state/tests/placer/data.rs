@@ -143,6 +143,22 @@ fn only_an_explicit_command_releases_a_pin() {
 }
 
 #[test]
+fn a_pin_follows_a_task_that_is_adopted_after_a_restore() {
+    let mut rig = Rig::new("pinned");
+    rig.run(start("db", "one", ""));
+    let (mut state, node, boot, level) = (rig.state, NodeId::from_u128(99), RequestId::default(), LEVEL);
+    assert!(state.pinned_to(id(0)).contains("db"));
+    state.refound(state.applied() + 1, None, node, 1);
+    let control = ControlNode { node, name: "c".into(), boot, addresses: vec![], release: "2".into(), level };
+    commit(&mut state, Command::RegisterControl(control)).unwrap();
+    commit(&mut state, Command::SetRing { owners: vec![node] }).unwrap();
+    let moved = json!([{"task": "db-3", "revision": 500, "state": "running", "restarts": 0, "since_ms": 0}]);
+    let (tasks, epoch) = (serde_json::from_value(moved).unwrap(), state.owner_of(id(1)).unwrap().1);
+    commit(&mut state, Command::ReportTasks { node: id(1), epoch, tasks, ended: vec![] }).unwrap();
+    assert!(state.pinned_to(id(0)).is_empty() && state.pinned_to(id(1)).contains("db"));
+}
+
+#[test]
 fn an_instance_that_becomes_pinned_waits_for_its_data() {
     let mut rig = Rig::new("keep");
     rig.run(start("db", "one", ""));
