@@ -134,3 +134,8 @@ fn services() {
 fn coverage() {
     check("coverage");
 }
+
+#[test]
+fn restore() {
+    check("restore");
+}
