@@ -35,7 +35,8 @@ pub(crate) fn add_flows(dir: &Path, app: &mut AppToml) -> Result<Libraries, Arch
             return Err(failed(format!("it has no flow '{name}', which {APP_TOML} names")));
         }
         if !flow.entry.is_empty() || !flow.args.is_empty() || flow.image.is_some() {
-            return Err(failed(format!("{APP_TOML} can set only `restart`, `limits` and `user` of its flow '{name}'")));
+            let keys = "`data`, `restart`, `limits` and `user`";
+            return Err(failed(format!("{APP_TOML} can set only {keys} of its flow '{name}'")));
         }
     }
     for (name, args) in flows {
