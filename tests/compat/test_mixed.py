@@ -14,7 +14,7 @@ from tour import Tour, load
 
 OLD, NEW = binary("OLD"), binary("NEW")
 OLD_LEVEL = 2
-PLACEMENTS = {"web": "all", "solo": "one", "parts": "partitions:4"}
+PLACEMENTS = {"agent": "all", "solo": "one", "parts": "partitions:4"}
 
 
 class Writer:
@@ -91,7 +91,7 @@ def elect(cluster, program):
             return
         leader.stop(signal.SIGKILL)
         other = "c2" if leader.name == "c1" else "c1"
-        wait_for("another leader", lambda other=other: cluster.text("kv put elected yes", at=other))
+        wait_for("another leader", lambda other=other: cluster.json("kv put elected yes", at=other))
         leader.restart()
     raise AssertionError(f"no node with {program} was elected")
 
@@ -135,7 +135,13 @@ class Interfaces(unittest.TestCase):
         self.tour(OLD, OLD, NEW)
 
     def test_old_cli_with_new_nodes(self):
-        self.tour(OLD, NEW, NEW)
+        with Cluster(OLD) as cluster:
+            cluster.start([NEW], [NEW])
+            wait_new_level(cluster)
+            # The one exception: the old CLI verifies the snapshot that it saves, and cannot read the new level.
+            Tour(cluster, load("shapes.json") | {"snapshot save tour.snap": {"exit=1"}}).run()
+            self.assertIn("install release", cluster.run("snapshot save tour.snap").stderr)
+            self.assertFalse((cluster.dir / "tour.snap").exists())
 
     def test_new_cli_with_old_nodes(self):
         self.tour(NEW, OLD, OLD)
@@ -216,8 +222,7 @@ class Upgrades(unittest.TestCase):
                 self.assertEqual(tasks[name]["FIRST_RUN"], before["FIRST_RUN"])
             tasks |= start_tasks(cluster, "new-")
             self.assertEqual(level(cluster), OLD_LEVEL)
-            cluster.text("snapshot save held.snap")
-            cluster.text("snapshot verify held.snap", cli=OLD)
+            cluster.text("snapshot save held.snap", cli=OLD)
             change(OLD)
             wait_all_run(cluster, OLD)
             writer.wait_progress()
