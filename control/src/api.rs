@@ -117,6 +117,8 @@ type Answer = Result<Response, Problem>;
 #[allow(clippy::too_many_lines, reason = "one line for each route")]
 pub(crate) fn router(context: Arc<Context>, guard: access::Guard) -> Router {
     let keys = longshore_http::kv::routes(context.kv.clone());
+    // Only GET means a watch: `watch` is a valid key for the other methods.
+    let key: Router = longshore_http::kv::routes(context.kv.clone());
     Routes::new(context, guard)
         .route("/v1/cluster", ReadOrAdmin, get(cluster::status))
         .route("/v1/cluster/voters", ReadOrAdmin, get(cluster::voters).put(cluster::set_voters))
@@ -161,6 +163,7 @@ pub(crate) fn router(context: Arc<Context>, guard: access::Guard) -> Router {
         .route("/v1/tokens", Admin, get(tokens::list).post(tokens::create))
         .route("/v1/tokens/{token}", Admin, delete(tokens::revoke))
         .route("/v1/kv/watch", ReadOrOperate, get(watch::watch))
+        .raw("/v1/kv/watch", ReadOrOperate, axum::routing::put_service(key.clone()).delete_service(key))
         .route("/v1/leases", ReadOrOperate, get(leases::list).post(leases::grant))
         .route("/v1/leases/{lease}", ReadOrOperate, get(leases::show).delete(leases::revoke))
         .route("/v1/leases/{lease}/keep", ReadOrOperate, post(leases::keep))

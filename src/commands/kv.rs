@@ -19,13 +19,13 @@ use std::io::{IsTerminal as _, Read as _};
 use std::path::PathBuf;
 
 pub(crate) async fn kv(remote: &Remote, args: Kv) -> anyhow::Result<()> {
-    if let Kv::Get { key, .. }
-    | Kv::Put(Put { key, .. })
-    | Kv::Delete(Delete { key, .. })
-    | Kv::Cas(Cas { key, expect: None, .. }) = &args
+    if let Kv::Get { key, .. } = &args
         && key == "watch"
     {
-        return Err(Failed::usage("the key 'watch' works with `kv txn` only: in the API this path is the watch").into());
+        return Err(Failed::usage(
+            "only `kv list` and `kv txn` can read the key 'watch': in the API this path is the watch",
+        )
+        .into());
     }
     match args {
         Kv::Get { key, reading } => get(remote, &key, reading).await,

@@ -143,7 +143,11 @@ fn answers_keep_their_fields(old: &Fixture) {
             true => new == old,
             false => new.is_null() || old.is_null() || std::mem::discriminant(new) == std::mem::discriminant(old),
         };
-        let now = old.json(line);
+        let mut now = old.json(line);
+        if line == "version" {
+            // A list in 650837d and a number in release 0.1.0, which wins.
+            now["protocol"] = json!([now["protocol"]]);
+        }
         assert!(covers(&now, answer, &same), "{line}:\n{now}\nlacks something of\n{answer}");
     }
     let metrics = ["control-1", "control-2", "control-3"].map(|name| {
@@ -160,6 +164,8 @@ fn old_requests_work(old: &Fixture) {
     assert_eq!(old.json("cluster brake")["brake"], 90_000);
     assert_eq!(old.http("PUT", "/v1/cluster/limits", &json!({"brake": 500}), &[])["write_limit"], 500);
     assert_eq!(old.json("node list --where core;master,!node=worker-1")[0]["name"], "worker-2");
+    old.json("kv put watch 1");
+    assert_eq!(old.json("kv delete watch")["existed"], true);
     let put = |id: &str, repeat: &str| {
         let headers = [format!("X-Longshore-Request-Id: {id}"), format!("X-Longshore-Repeat: {repeat}")];
         old.http("PUT", "/v1/kv/new", &json!(1), &[&headers[0], &headers[1]])
