@@ -17,7 +17,7 @@ use std::sync::mpsc;
 /// A control node, a worker that is not started yet, and the worker's data directory.
 fn scene() -> (Single, Process, PathBuf) {
     let single = Single::start();
-    let worker = worker(&single, "w1", &format!("longshore://{}:8139", single.subnet.host(1)), "");
+    let worker = worker(&single, "w1", &single.wss(), "");
     let data = single.dir.path().join("worker-data");
     (single, worker.with("LONGSHORE_NODE__DATA_DIR", data.to_str().unwrap()), data)
 }
