@@ -27,7 +27,7 @@ fn logs_are_merged_followed_and_kept() {
     let [out, err] = ["out", "err"].map(|name| File::create(dir.join(name)).unwrap());
     let follow = ["task", "logs", "talker", "-f", "--api", &cluster.cli(1).api];
     let mut follower = Command::new(BINARY).args(follow).stdout(out).stderr(err).spawn().unwrap();
-    let read = |name| fs::read_to_string(dir.join(name)).unwrap();
+    let read = |name| String::from_utf8_lossy(&fs::read(dir.join(name)).unwrap()).into_owned();
     let wait_followed =
         |name, part| wait_for(part, || read(name).contains(part).then_some(()).ok_or_else(|| read("err")));
     wait_followed("out", "Z worker-1 | tick 1\n");

@@ -42,6 +42,9 @@ impl Item {
 
     pub(super) fn to_json(&self) -> serde_json::Result<Value> {
         let mut fields: Map<String, Value> = serde_json::from_slice(&self.source)?;
+        if let Some(time) = fields.get_mut("time") {
+            *time = self.time.as_str().into();
+        }
         fields.insert("text".into(), String::from_utf8_lossy(&self.content).into());
         match str::from_utf8(&self.content) {
             Ok(_) => fields.shift_remove("text_base64"),
@@ -65,6 +68,10 @@ impl Joiner {
         if item.notice.is_some() || item.stream == "event" {
             // No line continues over the end of a run or a gap.
             let mut ready = self.flush(|held| held.task == item.task);
+            if item.notice.is_none() {
+                // A line has the time of its end, which keeps the merged output in order.
+                ready.iter_mut().for_each(|held| held.time.clone_from(&item.time));
+            }
             ready.push(item);
             return ready;
         }
