@@ -270,9 +270,16 @@ async fn own_verifier(
     if let Some(verifier) = given {
         return Some(Arc::new(verifier.clone()));
     }
+    let (mut changed, name) = (group.changed(), credential.clone());
+    let joined = async { while group.state().credential(&name).is_none() && changed.changed().await.is_ok() {} };
     let making =
         tokio::task::spawn_blocking(move || make_verifier(&secret, &credential, Role::Control, DEFAULT_ITERATIONS));
-    match making.await {
+    // On a slow CPU the node may be a voter before the keys are derived, and must listen by then.
+    let made = tokio::select! {
+        made = making => made,
+        () = joined => return None,
+    };
+    match made {
         Ok(verifier) => Some(Arc::new(verifier)),
         Err(error) => {
             tracing::error!(%error, "the own verifier could not be made; this node cannot be dialled until it has joined");
