@@ -6,7 +6,7 @@ mod query;
 use crate::engine::Engine;
 use crate::socket::AppSocket;
 use crate::troy::{Args, Modules, Program, Source};
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, anyhow, ensure};
 use clap::Parser;
 use std::env;
 use std::path::{Path, PathBuf};
@@ -29,9 +29,9 @@ pub(crate) enum Command {
         /// The flow to run [default: main; without --arg the flows that the file deploys, if there are any]
         #[arg(long)]
         flow: Option<String>,
-        /// An argument of the flow. The value is JSON, or else text
+        /// An argument of the flow. Text if its default is text; otherwise JSON, or else text
         #[arg(long = "arg", value_name = "NAME=VALUE", value_parser = argument)]
-        args: Vec<(String, serde_json::Value)>,
+        args: Vec<(String, String)>,
     },
     /// Run one pipeline: JSON lines on standard input, what leaves any port as JSON lines on standard output
     Query {
@@ -61,15 +61,20 @@ impl Command {
     }
 }
 
-fn local(file: &Path, flow: Option<&str>, given: &[(String, serde_json::Value)]) -> Result<Engine> {
-    let args: Args = given.iter().cloned().collect();
-    ensure!(args.len() == given.len(), "--arg: the same name is given twice");
+fn local(file: &Path, flow: Option<&str>, given: &[(String, String)]) -> Result<Engine> {
     let program = Program::parse(&Source::open(file, Modules::Machine)?)?;
     let deployed = program.deployed();
-    if flow.is_none() && args.is_empty() && !deployed.is_empty() {
+    if flow.is_none() && given.is_empty() && !deployed.is_empty() {
         return Engine::build(&deployed);
     }
-    Engine::build(&[program.flow(flow.unwrap_or("main"), &args)?])
+    let (flow, mut args) = (flow.unwrap_or("main"), Args::new());
+    let defaults = if given.is_empty() { Args::new() } else { program.defaults(flow)? };
+    for (name, text) in given {
+        let default = defaults.get(name).unwrap_or(&serde_json::Value::Null);
+        let value = longshore_input::argument(text, default).map_err(|why| anyhow!("--arg {name}: {why}"))?;
+        ensure!(args.insert(name.clone(), value).is_none(), "--arg: the same name is given twice");
+    }
+    Engine::build(&[program.flow(flow, &args)?])
 }
 
 async fn task() -> Result<()> {
@@ -80,7 +85,7 @@ async fn task() -> Result<()> {
     engine.run(Some(&AppSocket::open()?)).await
 }
 
-fn argument(text: &str) -> Result<(String, serde_json::Value), &'static str> {
+fn argument(text: &str) -> Result<(String, String), &'static str> {
     let (name, value) = text.split_once('=').ok_or("write NAME=VALUE")?;
-    Ok((name.to_owned(), serde_json::from_str(value).unwrap_or_else(|_| value.into())))
+    Ok((name.to_owned(), value.to_owned()))
 }

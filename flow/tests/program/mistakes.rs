@@ -46,7 +46,11 @@ const APP: &[(&str, &str)] = &[
 #[test]
 fn arguments_reach_the_pipeline_and_wrong_ones_are_refused_by_name() {
     let run = |args: &[&str]| Running::start(&[&["run", "main.troy"], args].concat(), APP);
-    for (args, line) in [(&["--arg", "room=hall", "--arg", "floor=2"][..], "in hall 3\n"), (&[], "in deployed 12\n")] {
+    for (args, line) in [
+        (&["--arg", "room=hall", "--arg", "floor=2"][..], "in hall 3\n"),
+        (&["--arg", "room=4.20"], "in 4.20 12\n"),
+        (&[], "in deployed 12\n"),
+    ] {
         let mut flow = run(args);
         flow.send("in");
         flow.close_input().end(0);

@@ -66,11 +66,15 @@ impl ClientTls {
     }
 }
 
+fn pem(file: &Path) -> Result<Vec<u8>> {
+    longshore_input::read_pem(file).with_context(|| format!("cannot read {}", file.display()))
+}
+
 fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>> {
-    let read = CertificateDer::pem_file_iter(file).and_then(Iterator::collect);
+    let read: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&pem(file)?).collect();
     read.with_context(|| format!("cannot read certificates from {}", file.display()))
 }
 
 fn private_key(file: &Path) -> Result<PrivateKeyDer<'static>> {
-    PrivateKeyDer::from_pem_file(file).with_context(|| format!("cannot read a key from {}", file.display()))
+    PrivateKeyDer::from_pem_slice(&pem(file)?).with_context(|| format!("cannot read a key from {}", file.display()))
 }
