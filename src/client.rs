@@ -112,7 +112,11 @@ impl Client {
         let token = match &globals.token_file {
             Some(path) => {
                 let text = longshore_input::read_text(path);
-                Some(text.with_context(|| format!("cannot read the token file {}", path.display()))?)
+                let text = text.with_context(|| format!("cannot read the token file {}", path.display()))?;
+                if longshore_input::trim(&text).is_empty() {
+                    tracing::warn!(path = %path.display(), "the token file is empty");
+                }
+                Some(text)
             }
             None => std::env::var("LONGSHORE_TOKEN").ok().filter(|token| !token.is_empty()),
         };

@@ -72,6 +72,9 @@ async fn cas(remote: &Remote, Cas { key, value, revision, expect }: Cas) -> anyh
 
 /// Runs a transaction. Its answer is printed even if a condition was false, because the `else` part ran then.
 async fn txn(remote: &Remote, wish: Vec<u8>) -> anyhow::Result<()> {
+    if wish.trim_ascii().is_empty() {
+        return Err(Failed::usage("the input is empty; a transaction is a JSON object").into());
+    }
     let wish = Bytes::from(wish);
     let call = || Call::new(Method::POST, "/v1/kv/txn").body(bytes(wish.clone()));
     let answer = remote.client.write(call).await?.json().await?;

@@ -86,7 +86,13 @@ async fn targets(remote: &Remote, args: &Upgrade) -> anyhow::Result<HashMap<Stri
         nodes.extend_from_slice(items(&remote.client.json(Call::get(format!("/v1/nodes{query}"))).await?));
     }
     for node in &args.nodes {
-        nodes.push(remote.client.json(Call::get(path("/v1/nodes/{}", &[node]))).await?);
+        let found = remote.client.json(Call::get(path("/v1/nodes/{}", &[node]))).await?;
+        // A name means both roles of a machine, so that its control node gets the quorum check.
+        let is_name = found["name"].as_str().is_some_and(|name| name.eq_ignore_ascii_case(node));
+        if let Some(other) = found["other_role"]["id"].as_str().filter(|_| is_name) {
+            nodes.push(remote.client.json(Call::get(path("/v1/nodes/{}", &[other]))).await?);
+        }
+        nodes.push(found);
     }
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let target = |node: &Value| Target {

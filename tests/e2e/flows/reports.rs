@@ -44,7 +44,7 @@ fn a_machine_with_both_roles_has_one_name(cli: &Cli) {
     let table = cli.text(&["node", "list"]);
     assert!(table.lines().count() == 3 && table.contains("control,worker") && !table.contains("also used"), "{table}");
     for role in ["control", "worker"] {
-        let made = cli.json(&["credential", "create", "--role", role, "--node", BOTH, "--iterations", "4096"]);
+        let made = cli.json(&["credential", "create", role, "--node", BOTH, "--iterations", "4096"]);
         assert_eq!(made["node_name"], BOTH);
     }
 }
