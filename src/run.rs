@@ -29,8 +29,10 @@ use std::time::Duration;
 /// Time for a graceful stop: ten seconds for tasks, and some for the rest.
 pub(crate) const STOP_DEADLINE: Duration = Duration::from_secs(15);
 
-/// An upgraded binary that has run for this long is not in a crash loop.
+/// An upgraded binary that still runs so long after connecting is not in a crash loop.
 const STABLE: Duration = Duration::from_secs(30);
+/// After this long it need not be connected: power cuts at an offline site are not its fault.
+const STABLE_OFFLINE: Duration = Duration::from_mins(15);
 
 pub(crate) async fn run(args: &Run) -> anyhow::Result<()> {
     upgrade::forget_children();
@@ -100,11 +102,17 @@ async fn replaced(part: Option<UpgradePart>, roles: &Roles, upgrades: &Upgrades,
         Some(UpgradePart::Prove) => upgrade::prove(roles.connected()).await,
         _ => tokio::select! {
             () = upgrades.wanted() => {}
-            () = tokio::time::sleep(STABLE) => {
+            () = stable(roles) => {
                 programs.forget_starts();
                 upgrades.wanted().await;
             }
         },
+    }
+}
+
+async fn stable(roles: &Roles) {
+    if tokio::time::timeout(STABLE_OFFLINE, roles.connected()).await.is_ok() {
+        tokio::time::sleep(STABLE).await;
     }
 }
 

@@ -56,6 +56,9 @@ struct Rollout<'a> {
 pub(crate) async fn upgrade(remote: &Remote, args: &Upgrade) -> anyhow::Result<()> {
     let targets = targets(remote, args).await?;
     let (program, size) = upload(remote, args).await?;
+    if targets.values().any(|node| node.is_control) {
+        output::say("the installed CLI is not replaced: install the new one wherever `snapshot save` runs");
+    }
     let mut rollout = Rollout {
         remote,
         program,
