@@ -37,6 +37,9 @@ pub struct Removal {
     pub revision: u64,
     /// What the worker does with that data now.
     pub action: RemovalAction,
+    /// Whether the app was deployed again. Then data of unknown age may belong to the new one.
+    #[serde(default)]
+    pub redeployed: bool,
 }
 
 /// See [`Removal::action`].

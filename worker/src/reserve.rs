@@ -37,7 +37,8 @@ pub(crate) fn fill(root: &Path, tasks: usize) -> io::Result<()> {
 pub(crate) fn with_room<T>(path: &Path, mut work: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     loop {
         match work() {
-            Err(error) if is_full(&error) && take(path, FOR_RESTARTS, |spare| fs::remove_file(spare)) => {}
+            Err(error) if is_full(&error) && take(path, [FOR_WORKER, FOR_RESTARTS], |spare| fs::remove_file(spare)) => {
+            }
             result => return result,
         }
     }
@@ -48,14 +49,20 @@ pub(crate) fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
     let (folder, new) = (path.parent().ok_or(ErrorKind::InvalidInput)?, path.with_extension("new"));
     let write = |mut file: File, content: &[u8]| file.write_all(content).and_then(|()| file.sync_all());
     let fits = content.len() <= SPARE && is_json(path);
-    with_room(path, || match create(&new).and_then(|file| write(file, content)) {
-        Err(error) if is_full(&error) && fits && take(path, FOR_WORKER, |spare| fs::rename(spare, &new)) => {
+    let attempt = || match create(&new).and_then(|file| write(file, content)) {
+        Err(error) if is_full(&error) && fits && take(path, [0, FOR_WORKER], |spare| fs::rename(spare, &new)) => {
             let mut padded = content.to_vec();
             padded.resize(SPARE, b' ');
             write(OpenOptions::new().write(true).open(&new)?, &padded)
         }
         written => written,
-    })?;
+    };
+    // Tickets and backup copies are written again later, so they are not worth a spare.
+    if is_json(path) || path.ends_with("secrets") {
+        with_room(path, attempt)?;
+    } else {
+        attempt()?;
+    }
     let exchanged = is_spare(path) && renameat_with(CWD, &new, CWD, path, RenameFlags::EXCHANGE).is_ok();
     if !exchanged {
         with_room(path, || fs::rename(&new, path))?;
@@ -94,10 +101,10 @@ fn pool(path: &Path) -> Option<PathBuf> {
     Some(path.ancestors().skip(1).find(|folder| folder.join("worker.lock").is_file())?.join(FOLDER))
 }
 
-/// Calls `claim` on spares until it succeeds. Leaves `keep` of them, unless `path` is one of the worker's own files.
-fn take(path: &Path, keep: usize, claim: impl Fn(&Path) -> io::Result<()>) -> bool {
+/// Calls `claim` on spares until it succeeds. Leaves `own` of them if `path` is one of the worker's own files, else `other`.
+fn take(path: &Path, [own, other]: [usize; 2], claim: impl Fn(&Path) -> io::Result<()>) -> bool {
     let Some(pool) = pool(path) else { return false };
-    let keep = if pool.parent() == path.parent() { 0 } else { keep };
+    let keep = if pool.parent() == path.parent() { own } else { other };
     fs::read_dir(pool).into_iter().flatten().flatten().skip(keep).any(|spare| claim(&spare.path()).is_ok())
 }
 
@@ -126,8 +133,14 @@ mod tests {
         remove(&path).unwrap();
         assert_eq!(spares(), BASE);
 
+        symlink("/dev/full", dir.path().join("tickets.new")).unwrap();
+        assert!(replace(&dir.path().join("tickets"), b"x").is_err());
+        assert_eq!(spares(), BASE);
+
         let never_fits = || Err::<(), _>(ErrorKind::StorageFull.into());
         assert!(with_room(&dir.path().join("tasks/a-1"), never_fits).is_err());
         assert_eq!(spares(), FOR_RESTARTS);
+        assert!(with_room(&dir.path().join("secrets"), never_fits).is_err());
+        assert_eq!(spares(), FOR_WORKER);
     }
 }

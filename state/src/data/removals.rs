@@ -33,7 +33,8 @@ enum Deletion {
 impl State {
     /// The removals of an app as workers must treat them at `now_ms`, oldest first.
     pub fn removals(&self, app: &str, now_ms: u64) -> Vec<Removal> {
-        let removal = |revision, action| Removal { app: app.to_owned(), revision, action };
+        let redeployed = self.app(app).is_some();
+        let removal = |revision, action| Removal { app: app.to_owned(), revision, action, redeployed };
         let recorded = self.removals_of(app).map(|each| match each.deletion {
             Deletion::Purge => removal(each.revision, RemovalAction::Purge),
             Deletion::At(time) if time <= now_ms => removal(each.revision, RemovalAction::Expire),

@@ -190,4 +190,5 @@ fn data_is_deleted_after_a_week_or_a_purge_and_never_after_a_restore() {
     }
     rig.deploy("keep");
     assert_eq!(due(&rig.state, 0), (Purge, false), "a worker of 0.1.0 would delete the new data too");
+    assert!(rig.state.removals("app", 0)[0].redeployed);
 }

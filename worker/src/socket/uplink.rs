@@ -161,7 +161,9 @@ impl Uplink {
             Err(failure) if matches!(failure.code, Code::NotFound | Code::Unsupported | Code::Forbidden) => {
                 let answer = self.ask(class::REMOVED_APPS, encode(apps)).await.unwrap_or_default();
                 let removed = decode::<Vec<String>>(&answer).unwrap_or_default().into_iter();
-                removed.map(|app| Removal { app, revision: 0, action: RemovalAction::SetAside }).collect()
+                removed
+                    .map(|app| Removal { app, revision: 0, action: RemovalAction::SetAside, redeployed: false })
+                    .collect()
             }
             Err(_) => Vec::new(),
         }

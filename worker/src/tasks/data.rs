@@ -17,7 +17,7 @@ use super::clock::millis;
 use super::{log, request};
 use crate::data_folder::{DataFolder, make_private};
 use crate::users::{User, Users};
-use entry::{Entry, Record, children, instance_of, name};
+use entry::{Entry, Record, children, instance_of, name, touch};
 use longshore_wire::data::{Removal, RemovalAction};
 use longshore_wire::task::TaskSpec;
 use std::collections::BTreeSet;
@@ -93,8 +93,13 @@ impl DataStore {
                 }
                 Some(_) => {}
                 None if entry.app != own.app => fallbacks.push(entry),
-                None if record.revision < app_removed => self.set_aside(&entry, Some(app_removed))?,
-                None => current.push(entry),
+                None if record.revision >= app_removed || entry.is_undated()? => current.push(entry),
+                // Release 0.1.0 may have used it since without a trace, so this removal must not delete it.
+                None if entry.is_for_requests() => {
+                    entry.write(Record { revision: app_removed, ..record })?;
+                    self.set_aside(&entry, None)?;
+                }
+                None => self.set_aside(&entry, Some(app_removed))?,
             }
         }
         current.sort_by_cached_key(|entry| (!entry.is_empty(), entry == own, entry.last_used()));
@@ -125,6 +130,10 @@ impl DataStore {
     }
 
     fn apply_to(&self, entry: &Entry, removals: &[&Removal]) -> io::Result<()> {
+        let may_be_newer = entry.copy().is_none() && (entry.is_for_requests() || entry.is_undated()?);
+        if may_be_newer && removals.iter().any(|removal| removal.redeployed) {
+            return Ok(());
+        }
         let record = entry.record()?;
         let applies = |each: &&&Removal| record.revision < each.revision || (each.revision == 0 && !record.restored);
         let mut removals = removals.iter().filter(applies);
@@ -140,6 +149,17 @@ impl DataStore {
             Some(_) if entry.copy().is_none() => self.set_aside(entry, first),
             _ => Ok(()),
         }
+    }
+
+    /// Makes kept data look recently used to release 0.1.0, which would delete it by age after a fallback.
+    pub(super) fn refresh(&self) -> io::Result<()> {
+        let _lock = self.lock();
+        for entry in self.scan(None)? {
+            if entry.copy().is_none() && !entry.is_disposable()? {
+                touch(&if entry.is_for_requests() { entry.path() } else { entry.holder })?;
+            }
+        }
+        Ok(())
     }
 
     /// What a timer may delete of a stopped task's folder: all of it, or else its log and the data that is not kept.

@@ -119,10 +119,14 @@ fn entries(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
 }
 
 fn measure(context: &Context) -> Garbage {
-    // A task's folder was last changed when its file was removed.
+    if let Err(error) = context.data.refresh() {
+        tracing::warn!(%error, "the times of kept data folders cannot be updated");
+    }
     let age = |path: &Path| path.symlink_metadata().ok()?.modified().ok()?.elapsed().ok();
     let stopped = entries(&context.folder.tasks()).filter(|path| path.is_dir() && !path.join(record::NAME).exists());
-    let folders = stopped.filter_map(|path| Some((age(&path)?, path))).collect();
+    // The folder's own time says nothing once it was refreshed.
+    let idle = |path: &Path| ["stopped.json", "guard.json"].iter().filter_map(|file| age(&path.join(file))).min();
+    let folders = stopped.filter_map(|path| Some((idle(&path).or_else(|| age(&path))?, path))).collect();
     let disposable = |path: &PathBuf| context.data.disposable(path).iter().flatten().map(|part| size(part)).sum();
     let archives = context.folder.archives();
     // Logs and scratch data cannot be fetched again, so they go early only when the disk gets full.

@@ -68,7 +68,7 @@ impl Supervisor {
             let answering = Some(context.users.begin_answer(&spec.app));
             let running = Running { app: spec.app.clone(), answering, sender };
             let made = context.data.prepare(&spec).and_then(|user| {
-                // Its last use, for `data list`.
+                // Release 0.1.0 deletes it by this time.
                 File::open(context.folder.task_data(&spec))?.set_modified(SystemTime::now())?;
                 Ok(user)
             });

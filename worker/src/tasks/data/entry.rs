@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
-use std::time::UNIX_EPOCH;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 /// What is stored beside a data folder. Release 0.1.0 neither writes nor reads it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -106,6 +106,15 @@ impl Entry {
         Ok(record)
     }
 
+    /// Whether nothing tells under which revision it was last used.
+    pub(super) fn is_undated(&self) -> io::Result<bool> {
+        Ok(!self.record_path().try_exists()? && self.record()?.revision == 0)
+    }
+
+    pub(super) fn is_for_requests(&self) -> bool {
+        self.instance().is_empty()
+    }
+
     fn revision_in(&self, plan: &[u8]) -> Option<u64> {
         let plan: crate::tasks::guard::Plan = serde_json::from_slice(plan).ok()?;
         let variable = |wanted: &str| plan.launch.env.iter().find(|(name, _)| name == wanted)?.1.to_str();
@@ -116,15 +125,16 @@ impl Entry {
     pub(super) fn write(&self, record: Record) -> io::Result<()> {
         let (path, content) = (self.record_path(), serde_json::to_vec(&record)?);
         if read(&path)?.is_some_and(|present| present.trim_ascii_end() == content) {
-            return Ok(());
+            return touch(&path);
         }
         replace(&path, &content)
     }
 
-    /// Unix milliseconds. A guard writes its file when the run ends.
+    /// Unix milliseconds. A guard writes its file when the run ends, and each request touches the record.
     pub(super) fn last_used(&self) -> u64 {
         let modified = |path: &PathBuf| path.symlink_metadata().ok()?.modified().ok()?.duration_since(UNIX_EPOCH).ok();
-        let newest = || [self.path(), self.holder.join("guard.json")].iter().filter_map(modified).max().map(millis);
+        let used = [self.record_path(), self.holder.join("guard.json")].iter().filter_map(modified).max();
+        let newest = || used.or_else(|| modified(&self.path())).map(millis);
         self.record().ok().and_then(|record| record.used_ms).or_else(newest).unwrap_or(0)
     }
 
@@ -171,6 +181,10 @@ pub(super) fn children(folder: &Path) -> io::Result<Vec<PathBuf>> {
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Ok(Vec::new()),
         entries => entries?.map(|entry| Ok(entry?.path())).collect(),
     }
+}
+
+pub(super) fn touch(path: &Path) -> io::Result<()> {
+    File::open(path)?.set_modified(SystemTime::now())
 }
 
 fn read(path: &Path) -> io::Result<Option<Vec<u8>>> {

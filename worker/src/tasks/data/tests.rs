@@ -35,7 +35,7 @@ fn contents(store: &DataStore) -> Vec<String> {
 }
 
 fn apply(store: &DataStore, revision: u64, action: RemovalAction) {
-    store.apply(&[Removal { app: "app".into(), revision, action }]).unwrap();
+    store.apply(&[Removal { app: "app".into(), revision, action, redeployed: false }]).unwrap();
 }
 
 fn db() -> DataFilter {
@@ -103,6 +103,38 @@ fn a_removal_applies_only_to_the_data_from_before_it() {
     append(&store, &spec("db-1", 31, 30), "c");
     apply(&store, 30, Purge);
     assert_eq!(contents(&store), ["c"]);
+}
+
+#[test]
+fn an_old_purge_spares_what_an_earlier_release_may_have_written_since() {
+    for (has_record, expected) in [(false, &["live"][..]), (true, &["(live)", ""])] {
+        let (dir, store) = store();
+        append(&store, &spec("requests", 0, 0), "live");
+        if !has_record {
+            fs::remove_file(dir.path().join("tasks/requests/data-app.json")).unwrap();
+        }
+        let purge = [Removal { app: "app".into(), revision: 10, action: Purge, redeployed: true }];
+        store.apply(&purge).unwrap();
+        store.prepare(&spec("requests", 0, 10)).unwrap();
+        store.apply(&purge).unwrap();
+        assert_eq!(contents(&store), expected);
+        apply(&store, 20, Purge);
+        assert!(contents(&store).is_empty());
+    }
+}
+
+#[test]
+fn kept_data_looks_recent_to_an_earlier_release() {
+    let (dir, store) = store();
+    for (task, aged) in [("db-1", "tasks/db-1"), ("requests", "tasks/requests/data/app")] {
+        append(&store, &spec(task, 1, 0), "x");
+        let folder = fs::File::open(dir.path().join(aged)).unwrap();
+        folder.set_modified(UNIX_EPOCH).unwrap();
+        let listed = store.list().unwrap();
+        store.refresh().unwrap();
+        assert!(folder.metadata().unwrap().mtime() > 0);
+        assert_eq!(store.list().unwrap(), listed);
+    }
 }
 
 #[test]
