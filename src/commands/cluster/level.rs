@@ -6,11 +6,16 @@ use crate::commands::Remote;
 use crate::error::{Exit, Failed};
 use crate::output::{self, cell};
 use hyper::Method;
-use longshore_wire::level::HOLD_KEY;
+use longshore_wire::level::{CURRENT, HOLD_KEY};
 use serde_json::{Value, json};
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
 
 /// The key's value, for an operator who finds it in a list.
 const NOTE: &str = "set by `longshore cluster level --hold`";
+/// Time for the control nodes to register their levels after a release, so that the next command can use new features.
+const RISE: Duration = Duration::from_secs(10);
+const POLL: Duration = Duration::from_millis(200);
 
 pub(super) async fn level(remote: &Remote, args: &Level) -> anyhow::Result<()> {
     let (client, key) = (&remote.client, format!("/v1/kv/{HOLD_KEY}"));
@@ -22,14 +27,14 @@ pub(super) async fn level(remote: &Remote, args: &Level) -> anyhow::Result<()> {
     // This read is linearizable, so the status after it is current too.
     let held = exists(client.open(Call::get(&key)).await)?;
     let mut status = client.json(Call::get("/v1/cluster")).await?;
+    let deadline = Instant::now() + RISE;
+    while args.release && status["feature_level"].as_u64() < Some(CURRENT.into()) && Instant::now() < deadline {
+        sleep(POLL).await;
+        status = client.json(Call::get("/v1/cluster")).await?;
+    }
     status["level_held"] = held.into();
     let shown = json!({"level": status["feature_level"], "held": held, "held_back_by": status["held_back_by"]});
-    remote.print(&shown, |_| {
-        if args.release {
-            output::say("released; the level rises within seconds if all control nodes know a higher one");
-        }
-        output::line(&format!("feature level {}", output::plain(&describe(&status))))
-    })
+    remote.print(&shown, |_| output::line(&format!("feature level {}", output::plain(&describe(&status)))))
 }
 
 /// The level in a cluster's status, and what keeps it from rising.

@@ -111,7 +111,7 @@ impl Conversation {
                 Event::Part(bytes.into())
             }
             Ok(Part::Last(bytes)) => Event::End(Ok(bytes.into())),
-            Ok(Part::Failed(failure)) => Event::End(Err(failure)),
+            Ok(Part::Failed(failure)) => Event::End(Err(or_too_old(failure))),
             Ok(Part::NeverAsked | Part::Forgotten) => {
                 let message = "the worker has restarted meanwhile, or the way to it was gone for too long";
                 Event::End(Err(Failure::unknown(Code::Unavailable, message)))
@@ -187,6 +187,17 @@ impl Conversation {
             _ => failure,
         }
     }
+}
+
+/// Workers refuse an unknown service as `not_found`, which callers would take for a missing file or instance.
+fn or_too_old(failure: Failure) -> Failure {
+    if failure.code == Code::NotFound && failure.message.starts_with("this worker has no service") {
+        return Failure::new(
+            Code::Unsupported,
+            "upgrade this worker: it runs an older release that lacks this feature",
+        );
+    }
+    failure
 }
 
 /// Whether there is no way to the worker now.
