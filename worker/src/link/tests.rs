@@ -187,7 +187,9 @@ async fn an_answer_whose_reply_was_lost_is_fetched_over_a_later_session() {
     assert_eq!(bytes(more(1, None).await), [0, 255]);
     assert_eq!(more(3, None).await, Part::Forgotten);
     assert_eq!(more(3, Some(boot)).await, Part::NeverAsked);
-    assert_eq!(ask(3, "echo").await.unwrap_err().outcome, Outcome::NotDone);
+    // The same refusal answers a job that has run, so it must not say "not done".
+    let refused = ask(3, "echo").await.unwrap_err();
+    assert_eq!((refused.code, refused.outcome), (Code::Conflict, Outcome::Unknown));
     stop(&worker).await;
 }
 

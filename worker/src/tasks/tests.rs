@@ -213,12 +213,13 @@ async fn a_task_with_a_damaged_file_runs_on_and_a_stopped_revision_never_starts_
 }
 
 #[tokio::test]
-async fn old_folders_of_stopped_tasks_are_removed() {
+async fn old_scratch_folders_of_stopped_tasks_are_removed() {
     let dir = tempfile::tempdir().unwrap();
     let [old, new] = ["tasks/old-1", "tasks/new-1"].map(|name| dir.path().join(name));
     fs::create_dir_all(&new).unwrap();
     fs::create_dir_all(old.join("data/sealed/inner")).unwrap();
     fs::set_permissions(old.join("data/sealed"), std::os::unix::fs::PermissionsExt::from_mode(0o555)).unwrap();
+    fs::write(old.join("data-sealed.json"), r#"{"policy": "scratch"}"#).unwrap();
     fs::File::open(&old).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
     std::os::unix::fs::symlink("/nowhere", dir.path().join("tasks/dangling")).unwrap();
     let rig = Rig::start(dir.path(), "true").await;
