@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 
 /// A task of a wave is good when it has been ready for this many milliseconds, without a restart.
 const STEADY_MS: u64 = 10_000;
-const EXITED: &str = "exited with code 0, but the previous version kept running; a service must stay in the foreground, and a job can declare restart = \"never\"";
+const EXITED: &str = "exited with code 0, but the previous version kept running; a service must stay in the foreground, and a job can declare restart.policy = \"never\"";
 
 /// Measures for how long things have been as they are.
 #[derive(Debug, Default)]

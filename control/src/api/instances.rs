@@ -60,7 +60,9 @@ pub(super) async fn start(api: Api, Path((app, flow)): Path<(String, String)>, b
         .to_string(),
     };
     if dry_run {
-        let state = api.read(Consistency::Linearizable).await?.dry_run(&spec, now_ms())?;
+        let state = api.read(Consistency::Linearizable).await?;
+        state.check_command(&Command::StartInstance(spec.clone()))?;
+        let state = state.dry_run(&spec, now_ms())?;
         let mut plan = api.instance(&state, state.find_instance(&instance)?);
         plan["dry_run"] = true.into();
         return Ok(axum::Json(plan).into_response());

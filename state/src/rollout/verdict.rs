@@ -20,7 +20,7 @@ pub enum VersionWarning {
 }
 
 impl State {
-    /// Whether a task of this rollout has failed if it exits at once with code 0. `restart = "never"` declares a job.
+    /// Whether a task of this rollout has failed if it exits at once with code 0. `restart.policy = "never"` declares a job.
     pub(crate) fn must_keep_running(&self, instance: &Instance, rollout: &Rollout) -> bool {
         let returns = rollout.goes_back || rollout.to == instance.version;
         let is_job = self.flow_of(instance, rollout.to).is_some_and(|(_, flow)| flow.restart == RestartPolicy::Never);
