@@ -35,7 +35,7 @@ const MAX_PART: usize = 64 * 1024;
 const MAX_WHOLE: usize = 1024 * 1024;
 /// Answers of more than one part that are put together at a time, for one question.
 const LONG_ANSWERS: usize = 16;
-/// A command outlives a restart of its worker, so its result is worth waiting for this long.
+/// A command may restart its worker or the network, so both sides wait this long for each other.
 const RESTART: Duration = Duration::from_secs(60);
 
 /// What workers are asked.
@@ -132,7 +132,8 @@ impl FanOut {
         })?;
         // Never closed for others: each question has a deadline.
         memory.works();
-        let away = away.unwrap_or_default();
+        let is_exec = [service::EXEC, service::EXEC_WITH_INPUT].contains(&service);
+        let away = if is_exec { RESTART } else { away.unwrap_or_default() };
         let [timeout_ms, away_ms] = [timeout, away].map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
         let part = u32::try_from(part).expect("a part has at most 64 KiB");
         let ask = Ask { id: self.id, service: service.to_owned(), body, caller, timeout_ms, away_ms, part };
@@ -142,7 +143,7 @@ impl FanOut {
             body: encode(&ask).into(),
             part,
             timeout,
-            away: if [service::EXEC, service::EXEC_WITH_INPUT].contains(&service) { RESTART } else { away },
+            away,
             _memory: memory,
         });
         let begin = move |worker| Conversation::new(Arc::clone(&asking), worker);
