@@ -12,7 +12,7 @@ HERE = Path(__file__).resolve().parent
 ROOT = HERE.parent.parent
 IMAGE = Path(os.environ.get("SYSTEMD_TEST_IMAGE", ROOT / "target/systemd-image")).resolve()
 # Seconds for any one step. Emulation on a busy host is very slow.
-DEADLINE = 400
+DEADLINE = 900
 TIMERS = '[timers]\nsession_lost_after = "60s"\nconnect_timeout = "60s"\nupgrade_grace = "10m"\n'
 CONTROL = """[node]
 name = "control"
