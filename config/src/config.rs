@@ -241,7 +241,7 @@ pub struct Worker {
     #[serde(deserialize_with = "list")]
     pub files: Vec<PathBuf>,
     /// Most bytes a second for each download of an archive, a file or a binary.
-    #[serde(deserialize_with = "crate::values::rate", skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "crate::values::rate")]
     pub download_rate: Option<u64>,
 }
 
