@@ -28,8 +28,11 @@ pub(super) async fn deploy(api: Api, Extension(caller): Extension<Caller>, body:
     let (digest, size) = (inspection.digest, inspection.size);
     let install = Command::InstallApp { manifest: inspection.manifest, digest, size };
     // Before it is copied: an older control node would call the archive invalid.
-    if api.group.state().check_command(&install).is_err() {
-        api.read_newest().await.check_command(&install)?;
+    if api.group.state().check_command(&install).is_err()
+        && let Err(failure) = api.read_newest().await.check_command(&install)
+        && failure.code == Code::Unsupported
+    {
+        return Err(failure.into());
     }
     api.replication.replicate(digest).await?;
     match api.group.propose_one(install).await? {
