@@ -48,6 +48,9 @@ impl State {
             (_, given) => given.unwrap_or(WhenLost::Replace),
         };
         let (version, revision) = (app.version, self.next_stamp(at));
+        // A stop has not reached the workers that a restored snapshot does not know.
+        let is_unleased = spec.on != On::All && when_lost == WhenLost::Wait;
+        let adopt_after = self.instance(name).and_then(|stopped| stopped.adopt_after).filter(|_| is_unleased);
         let instance = Instance {
             name: name.clone(),
             revision,
@@ -64,7 +67,7 @@ impl State {
             selector: spec.selector.clone(),
             wanted: if spec.paused { Wanted::Paused } else { Wanted::Running },
             started_ms: at.now_ms,
-            adopt_after: None,
+            adopt_after,
         };
         self.instances.insert(name.clone(), Arc::new(instance));
         self.update_pins(name);

@@ -23,6 +23,10 @@ pub(in crate::local) fn next_steps(founded: &Founded, data: &Path, cluster: &str
         "      4. Workers reconnect, except those that joined or got a new secret later: this state is too old to have the key\n         \
          of their tickets. Run `longshore join` on them again, or give them a valid secret."
     })?;
+    line(
+        "\nFlows that were started later are stopped when their workers reconnect, and their data stays. Before you start one again,\n\
+          wait for its workers, and see `longshore data list`: the cluster does not know where the newest data is.",
+    )?;
     if !review.protects_exclusive_tasks {
         return line(&format!(
             "\nWarning: at the feature level that is held, the cluster cannot keep exclusive tasks from running twice. Before step 2,\n\
@@ -40,7 +44,9 @@ pub(in crate::local) fn next_steps(founded: &Founded, data: &Path, cluster: &str
 }
 
 fn valid_again(review: &Review) -> anyhow::Result<()> {
-    line("\nThese tokens and credentials are valid again. If you revoked or rotated any of them since, do so again:")?;
+    line(
+        "\nThese tokens and credentials are valid again. Repeat later revocations now, and later rotations after `longshore node admit`:",
+    )?;
     for credential in &review.credentials {
         let secrets: Vec<String> = credential.secrets.iter().map(u32::to_string).collect();
         line(&format!(

@@ -68,6 +68,16 @@ impl CredentialUsage {
                 format!("credential '{name}' has {} valid secret; there is no rotation to finish", valid.len());
             return Err(Failure::new(Code::Conflict, message));
         };
+        let waiting = state
+            .admissions()
+            .filter(|each| each.is_waiting() && each.ticket.secret.verifier.credential == name)
+            .count();
+        if used == StillUsed::Keep && waiting > 0 {
+            let message = format!(
+                "nothing was changed: workers of credential '{name}' wait for `longshore node admit` ({waiting}), and could be locked out. Admit them first, or use --force (force=true)"
+            );
+            return Err(Failure::new(Code::Conflict, message));
+        }
         self.check_voters(credential, |secret| secret != newer.number).await?;
         let secret = older.number;
         let mut report = self.everywhere(Some(name)).await;
