@@ -70,6 +70,7 @@ impl State {
             adopt_after,
         };
         self.instances.insert(name.clone(), Arc::new(instance));
+        self.recall_lost_run(name);
         self.update_pins(name);
         self.forget_old_instances();
         Ok(Reply::Started { revision, version })

@@ -56,6 +56,7 @@ pub use proposals::{EntryError, decode_proposals, pack_proposals};
 pub use record::{App, AppVersion, CloneAlarm, Closing, Cluster, Instance, Node, Via, Wanted};
 pub use refound::Counts;
 pub use registry::{SHORT_ID_RESERVED, WORKERS_PER_CREDENTIAL};
+pub use restore::LostHistory;
 pub use ring::Ring;
 pub use rollout::{Rollout, RolloutState, VersionWarning, WaveResult};
 pub use roster::{Change, LeaveReason, NodeView, Roster};

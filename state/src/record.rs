@@ -2,6 +2,7 @@
 
 use crate::credentials::StoredSecret;
 use crate::data::AppRemoval;
+use crate::restore::LostHistory;
 use crate::rollout::{Rollout, VersionWarning};
 use crate::spec::{On, WhenLost};
 use longshore_wire::app::Manifest;
@@ -40,6 +41,9 @@ pub struct Cluster {
     /// Set from a restore until the leases of the old control group have expired.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lease_wait: bool,
+    /// Set by a restore.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lost_history: Option<LostHistory>,
     /// The apps that were removed last, the newest first.
     pub removed_apps: Vec<String>,
     /// The last removals of apps, oldest first, with the fate of their data.

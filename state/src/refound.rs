@@ -77,7 +77,9 @@ impl State {
         self.cancel_deletions();
         self.ring.refound(epoch);
         self.hold_exclusive_tasks();
+        let stamp = self.stamp;
         self.skip_counters(epoch);
+        self.begin_lost_history(stamp);
     }
 
     /// The old group may have given out higher revisions and fencing numbers than this state knows: but not a million a second.

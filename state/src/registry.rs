@@ -53,6 +53,7 @@ impl State {
             level_release: String::new(),
             replaced: Default::default(),
             lease_wait: false,
+            lost_history: None,
             removed_apps: Vec::new(),
             removals: Vec::new(),
         }));

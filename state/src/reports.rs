@@ -37,6 +37,7 @@ impl State {
             current => return Err(stale(worker, epoch, current.map(|(_, epoch)| epoch))),
         }
         self.adopt_tasks(worker, reported);
+        self.note_lost_runs(worker, reported);
         for (instance, change) in self.changes(worker, reported, ended) {
             match change {
                 Change::Status(status) => self.change_task(&instance, worker, |task| task.take_status(status)),

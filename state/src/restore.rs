@@ -4,8 +4,10 @@
 //! for their workers to report them.
 
 mod adoption;
+mod lost_history;
 
 pub(crate) use adoption::instance_of;
+pub use lost_history::LostHistory;
 
 use crate::command::{Outcome, Reply};
 use crate::machine::State;

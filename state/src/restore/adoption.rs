@@ -17,9 +17,9 @@ pub(crate) fn instance_of(task: &TaskId) -> &str {
 }
 
 impl State {
-    /// Whether committing this report would adopt a task. Until then the worker gets no orders, which would stop that task.
+    /// Whether committing this report would adopt a task or locate its data. Until then the worker gets no orders, which would stop that task.
     pub fn would_adopt(&self, worker: NodeId, reported: &[TaskStatus]) -> bool {
-        reported.iter().any(|status| self.adopting(worker, status).is_some())
+        reported.iter().any(|status| self.adopting(worker, status).is_some() || self.is_later_run(status))
     }
 
     /// The instance that would adopt this task.

@@ -142,20 +142,49 @@ fn only_an_explicit_command_releases_a_pin() {
     }
 }
 
+/// Restores the cluster from its present state.
+fn restore(state: &mut State) {
+    let (node, boot, level) = (NodeId::from_u128(99), RequestId::default(), LEVEL);
+    state.refound(state.applied() + 1, None, node, 1);
+    let control = ControlNode { node, name: "c".into(), boot, addresses: vec![], release: "2".into(), level };
+    commit(state, Command::RegisterControl(control)).unwrap();
+    commit(state, Command::SetRing { owners: vec![node] }).unwrap();
+}
+
+fn report(state: &mut State, worker: usize, task: &str, revision: u64) {
+    let running = json!([{"task": task, "revision": revision, "state": "running", "restarts": 0, "since_ms": 0}]);
+    let tasks: Vec<TaskStatus> = serde_json::from_value(running).unwrap();
+    let (node, epoch) = (id(worker), state.owner_of(id(worker)).unwrap().1);
+    commit(state, Command::ReportTasks { node, epoch, tasks: tasks.clone(), ended: vec![] }).unwrap();
+    assert!(!state.would_adopt(node, &tasks), "the worker would never get orders again");
+}
+
 #[test]
 fn a_pin_follows_a_task_that_is_adopted_after_a_restore() {
     let mut rig = Rig::new("pinned");
     rig.run(start("db", "one", ""));
-    let (mut state, node, boot, level) = (rig.state, NodeId::from_u128(99), RequestId::default(), LEVEL);
-    assert!(state.pinned_to(id(0)).contains("db"));
-    state.refound(state.applied() + 1, None, node, 1);
-    let control = ControlNode { node, name: "c".into(), boot, addresses: vec![], release: "2".into(), level };
-    commit(&mut state, Command::RegisterControl(control)).unwrap();
-    commit(&mut state, Command::SetRing { owners: vec![node] }).unwrap();
-    let moved = json!([{"task": "db-3", "revision": 500, "state": "running", "restarts": 0, "since_ms": 0}]);
-    let (tasks, epoch) = (serde_json::from_value(moved).unwrap(), state.owner_of(id(1)).unwrap().1);
-    commit(&mut state, Command::ReportTasks { node: id(1), epoch, tasks, ended: vec![] }).unwrap();
-    assert!(state.pinned_to(id(0)).is_empty() && state.pinned_to(id(1)).contains("db"));
+    assert!(rig.state.pinned_to(id(0)).contains("db"));
+    restore(&mut rig.state);
+    report(&mut rig.state, 1, "db-3", 500);
+    assert!(rig.state.pinned_to(id(0)).is_empty() && rig.state.pinned_to(id(1)).contains("db"));
+    report(&mut rig.state, 2, "db-4", 600);
+    assert_eq!(rig.tasks(), ["db@w1 data from after the restored snapshot is on 'w2'"]);
+}
+
+#[test]
+fn after_a_restore_tasks_go_where_they_ran_last() {
+    let mut rig = Rig::new("keep");
+    rig.run(start("db", "one", ""));
+    restore(&mut rig.state);
+    report(&mut rig.state, 2, "db-4", 600);
+    report(&mut rig.state, 2, "later-4", 700);
+    rig.reload();
+    report(&mut rig.state, 1, "db-3", 500);
+    commit(&mut rig.state, start("later", "one", "")).unwrap();
+    for command in Placer::default().plan(&rig.state) {
+        commit(&mut rig.state, command).unwrap();
+    }
+    assert_eq!(rig.tasks(), ["db@w2", "later@w2"]);
 }
 
 #[test]
