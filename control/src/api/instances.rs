@@ -120,7 +120,8 @@ pub(super) async fn stop(api: Api, Path(instance): Path<String>, body: Bytes) ->
     // Before the stop, which removes the tasks.
     let warning = {
         let state = api.group.state();
-        expiry_warning(state.tasks_of_instance(&instance).filter_map(|task| state.node(task.node)))
+        let arrived = state.tasks_of_instance(&instance).filter(|task| task.current().is_some() || task.is_done());
+        expiry_warning(arrived.filter_map(|task| state.node(task.node)))
     };
     let command = Command::SetInstance { instance: instance.clone(), wanted: Wanted::Stopped };
     let mut answer = commit(&api, &instance, command).await?;

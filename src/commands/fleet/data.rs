@@ -79,17 +79,28 @@ async fn change(remote: &Remote, args: &Change, [verb, done]: [&str; 2]) -> anyh
             match remote.format {
                 Format::Json => output::json_line(line),
                 _ if updated && copies.is_empty() => output::line(&format!("{node}: had no data; released {instance}")),
-                _ => copies
-                    .iter()
-                    .try_for_each(|copy| output::line(&format!("{node}: {done} {} of {instance}", size(copy)))),
+                _ => copies.iter().try_for_each(|copy| {
+                    output::line(&format!(
+                        "{node}: {done} {} of {instance}{}",
+                        size(copy),
+                        which(copy["copy"].as_u64())
+                    ))
+                }),
             }
         })
         .await?;
     if !found {
-        let why = format!("these workers have no data of '{instance}' to {verb}; see `longshore data list`");
+        let why = format!(
+            "these workers have no data of '{instance}'{} to {verb}; see `longshore data list`",
+            which(args.copy)
+        );
         return Err(Failed::new(Exit::NotFound, why).into());
     }
     Ok(())
+}
+
+fn which(copy: Option<u64>) -> String {
+    copy.map(|id| format!(" (copy {id})")).unwrap_or_default()
 }
 
 fn size(copy: &Value) -> String {

@@ -10,7 +10,7 @@ use crate::record::Instance;
 use crate::tasks::Task;
 use imbl::{OrdMap, OrdSet};
 use longshore_wire::data::DataPolicy;
-use longshore_wire::task::TaskState;
+use longshore_wire::task::{TaskState, WantedState};
 use longshore_wire::{Code, Failure, NodeId};
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
@@ -215,9 +215,14 @@ impl State {
     pub(crate) fn waits_for_pin(&self, instance: &Instance, available: impl Fn(NodeId) -> bool) -> Option<String> {
         instance.on.count()?;
         let mut expected = self.vacant_locations(instance).into_iter().take(self.free_places(instance));
-        let Location { instance, node_name, .. } = expected.find(|each| each.pinned && !available(each.node))?;
+        let Location { instance, node, node_name, .. } = expected.find(|each| each.pinned && !available(each.node))?;
+        let until = match self.node(*node) {
+            Some(node) if node.wanted != WantedState::Ready => format!("after `longshore node ready {node_name}`"),
+            Some(node) if !node.is_away() => "when that worker matches the flow and can run it".to_owned(),
+            _ => "when that worker connects".to_owned(),
+        };
         Some(format!(
-            "its data is pinned to '{node_name}', which cannot take the task now; to give up that data, run `longshore data remove {instance} {node_name}`, or `longshore node remove {node_name} --force` if the machine is gone"
+            "its data is pinned to '{node_name}', so it starts {until}; to give up that data, run `longshore data remove {instance} {node_name}`, or `longshore node remove {node_name} --force` if the machine is gone"
         ))
     }
 
