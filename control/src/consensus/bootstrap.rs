@@ -31,8 +31,9 @@ use ulid::Ulid;
 const AGAIN: Duration = Duration::from_millis(200);
 /// After a power cut all control nodes start together. For this long one that refuses connections may be starting.
 const STARTING: Duration = Duration::from_secs(5);
-/// An address that is silent for this long is not asked again. A handshake may take 5 s, and a busy machine needs a second one.
-const SILENT: Duration = Duration::from_secs(8);
+/// An address that is silent for this long is not asked again. A handshake may take 5 s, and a new node on a slow CPU answers only
+/// after it has derived its key.
+const SILENT: Duration = Duration::from_secs(13);
 /// Most silent addresses that an error names.
 const MAX_NAMED: usize = 5;
 
