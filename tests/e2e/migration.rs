@@ -1,7 +1,7 @@
 //! Today's binary on the folders, configuration and snapshots that the real 650837d wrote.
 
 use crate::cluster::Subnet;
-use crate::process::{BINARY, Cli, Process, stderr, wait_for};
+use crate::process::{BINARY, Cli, Process, TaskReaper, stderr, wait_for};
 use serde_json::{Value, json};
 use std::fs;
 use std::path::PathBuf;
@@ -12,6 +12,7 @@ use tempfile::TempDir;
 const UNCHANGED: [&str; 7] = ["app ", "token ", "kv get", "kv lease", "cluster voters", "snapshot ", "config "];
 
 struct Fixture {
+    _tasks: TaskReaper,
     dir: TempDir,
     subnet: Subnet,
     expected: Value,
@@ -23,7 +24,7 @@ impl Fixture {
         let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/migrate/fixtures/650837d.tar.gz");
         assert!(Command::new("tar").args(["-xmzf", archive, "-C"]).arg(dir.path()).status().unwrap().success());
         let expected = serde_json::from_slice(&fs::read(dir.path().join("expected.json")).unwrap()).unwrap();
-        Self { dir, subnet: Subnet::take(), expected }
+        Self { _tasks: TaskReaper(dir.path().to_owned()), dir, subnet: Subnet::take(), expected }
     }
 
     fn path(&self, name: &str) -> PathBuf {
