@@ -49,7 +49,7 @@ fn conditions(term: &str) -> Option<Vec<String>> {
     if let Some(node) = term.strip_prefix("node=") {
         let node = filled(node).filter(|node| !node.contains([';', '!', '=']))?;
         let id = node.to_ascii_uppercase().parse::<NodeId>();
-        let name = format!("name={}", word(node));
+        let name = format!("name={}", word(&crate::records::name(node)));
         return Some(vec![id.map_or(name.clone(), |id| format!("(id={id} || {name})"))]);
     }
     let mut parts = term.split(';');

@@ -10,7 +10,7 @@ use axum::response::IntoResponse;
 use bytes::Bytes;
 use longshore_http::Problem;
 use longshore_state::{
-    Command, Instance, InstanceSpec, Rollout, RolloutState, Selector, State, Target, UpgradeOptions, Wanted, WhenLost,
+    Command, Instance, InstanceSpec, Rollout, RolloutState, State, Target, UpgradeOptions, Wanted, WhenLost,
 };
 use longshore_wire::kv::Consistency;
 use longshore_wire::task::TaskState;
@@ -53,11 +53,7 @@ pub(super) async fn start(api: Api, Path((app, flow)): Path<(String, String)>, b
         on: parse("on", on)?.unwrap_or_default(),
         when_lost,
         paused,
-        selector: Selector::parse(&longshore_migrate::selector::accept(
-            &selector.unwrap_or_default(),
-            &api.group.state(),
-        ))?
-        .to_string(),
+        selector: super::read::selector(&selector.unwrap_or_default(), &api.group.state())?.to_string(),
     };
     if dry_run {
         let state = api.read(Consistency::Linearizable).await?;

@@ -10,7 +10,6 @@ use axum::response::{IntoResponse as _, Response};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use futures_util::stream;
 use longshore_http::Problem;
-use longshore_state::Selector;
 use longshore_wire::log::LogLine;
 use longshore_wire::{Code, Failure, NodeId, TaskId};
 use serde::Deserialize;
@@ -43,14 +42,15 @@ enum Format {
 }
 
 impl LogQuery {
-    fn selection(&self, instance: &str, worker: Option<NodeId>) -> Result<LogSelection, Problem> {
+    fn selection(&self, api: &Api, instance: &str, worker: Option<NodeId>) -> Result<LogSelection, Problem> {
         let follow = match self.follow.as_deref() {
             None | Some("false" | "0") => Follow::No,
             Some("" | "true" | "1") => Follow::ToEnd,
             Some("forever") => Follow::Forever,
             Some(other) => return Err(Problem::invalid(format!("follow: '{other}' is not true, false or forever"))),
         };
-        let selector = self.selector.as_deref().map(Selector::parse).transpose()?;
+        let selector =
+            self.selector.as_deref().map(|text| super::read::selector(text, &api.group.state())).transpose()?;
         Ok(LogSelection { instance: instance.to_owned(), worker, selector, tail: self.tail, run: self.run, follow })
     }
 }
@@ -61,7 +61,7 @@ pub(super) async fn of_instance(
     Path(instance): Path<String>,
     Query(query): Query<LogQuery>,
 ) -> Answer {
-    let (state, selection) = (api.read_newest().await, query.selection(&instance, None)?);
+    let (state, selection) = (api.read_newest().await, query.selection(&api, &instance, None)?);
     if state.instance(&instance).is_none() {
         return Err(Failure::new(
             Code::NotFound,
@@ -88,7 +88,7 @@ pub(super) async fn of_task(
     // The state forgets a task that has ended, but its name says where it was.
     let (instance, short_id) = task.as_str().rsplit_once('-').ok_or_else(missing)?;
     let worker = state.workers().find(|node| short_id.parse() == Ok(node.short_id.0)).ok_or_else(missing)?;
-    let (selection, exists) = (query.selection(instance, Some(worker.id))?, state.task(&task).is_some());
+    let (selection, exists) = (query.selection(&api, instance, Some(worker.id))?, state.task(&task).is_some());
     let waits = exists && selection.follow != Follow::No;
     let mut reader = api.logs.read(&caller, selection)?;
     let first = reader.step().await?.unwrap_or_default();

@@ -12,7 +12,7 @@ use axum::extract::{Path, Query};
 use axum::response::IntoResponse;
 use bytes::Bytes;
 use longshore_http::Problem;
-use longshore_state::{AdmissionStatus, Command, Node, Selector, State};
+use longshore_state::{AdmissionStatus, Command, Node, State};
 use longshore_wire::info::NodeSummary;
 use longshore_wire::kv::Consistency;
 use longshore_wire::task::NodeState;
@@ -40,8 +40,7 @@ pub(super) struct ListQuery {
 
 pub(super) async fn list(api: Api, Query(query): Query<ListQuery>) -> Answer {
     let ListQuery { selector, machines, consistency } = query;
-    let selector =
-        Selector::parse(&longshore_migrate::selector::accept(&selector.unwrap_or_default(), &api.group.state()))?;
+    let selector = super::read::selector(&selector.unwrap_or_default(), &api.group.state())?;
     let state = api.read(consistency).await?;
     let machines = if machines { workers::machines(&api.proxies, &api.peers).await } else { HashMap::new() };
     let shortages = LazyCell::new(|| state.shortages(now_ms()));

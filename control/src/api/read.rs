@@ -4,7 +4,7 @@ pub(super) use longshore_http::json;
 
 use super::Context;
 use longshore_http::Problem;
-use longshore_state::State;
+use longshore_state::{Selector, State};
 use longshore_wire::kv::Consistency;
 use serde::Deserialize;
 use serde_json::Value;
@@ -55,4 +55,9 @@ impl Context {
         }
         self.group.state()
     }
+}
+
+/// Parses a caller's selector. All routes use this, so that a list shows exactly the nodes that a command would act on.
+pub(super) fn selector(text: &str, state: &State) -> Result<Selector, Problem> {
+    Ok(Selector::parse(&longshore_migrate::selector::accept(text, state))?)
 }

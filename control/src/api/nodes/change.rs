@@ -6,7 +6,7 @@ use axum::extract::{Path, Query};
 use axum::response::IntoResponse;
 use bytes::Bytes;
 use longshore_http::Problem;
-use longshore_state::{Command, MAX_NODES, Node, Selector};
+use longshore_state::{Command, MAX_NODES, Node};
 use longshore_wire::kv::Consistency;
 use longshore_wire::task::WantedState;
 use longshore_wire::{Code, Failure, Labels, NodeId};
@@ -52,7 +52,7 @@ pub(in crate::api) struct Picked {
 }
 
 pub(in crate::api) async fn change_all(api: Api, Query(Picked { selector }): Query<Picked>, body: Bytes) -> Answer {
-    let (selector, change) = (Selector::parse(&selector)?, json::<Change>(&body)?);
+    let (selector, change) = (crate::api::read::selector(&selector, &api.group.state())?, json::<Change>(&body)?);
     let state = api.read(Consistency::Linearizable).await?;
     let fits = |node: &&Node| change.state.is_none() || node.is_worker();
     let nodes: Vec<NodeId> = state.select(&selector).into_iter().filter(fits).map(|node| node.id).collect();

@@ -2,7 +2,7 @@
 
 use crate::api::read::parse;
 use longshore_http::Problem;
-use longshore_state::{Batch, Node, Selector, State};
+use longshore_state::{Batch, Node, State};
 use longshore_wire::{NodeId, TaskId};
 use serde::de::{Deserializer, Error, Visitor};
 use serde_json::Value;
@@ -63,7 +63,7 @@ impl Targets<'_> {
     pub(super) fn find(self, state: &State) -> Result<Vec<(NodeId, String)>, Problem> {
         let found: Vec<&Node> = match (self.selector, self.nodes.as_slice(), self.task) {
             (Some(selector), [], _) => {
-                let selector = Selector::parse(&selector)?;
+                let selector = crate::api::read::selector(&selector, state)?;
                 let workers: Vec<&Node> = state.select(&selector).into_iter().filter(|node| node.is_worker()).collect();
                 if workers.is_empty() {
                     return Err(selector.matches_nothing().into());
