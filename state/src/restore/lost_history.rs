@@ -72,6 +72,11 @@ impl State {
     /// At an instance's start: prefers the worker on which it ran in the lost history.
     pub(crate) fn recall_lost_run(&mut self, name: &str) {
         if let Some(worker) = self.lost_history_mut().and_then(|lost| lost.newest.get_mut(name)?.unplaced.take()) {
+            // It has run there, so an operator had released any other pin.
+            let others = self.instance(name).filter(|each| each.on == On::One).map(|each| self.vacant_locations(each));
+            for node in others.into_iter().flatten().map(|location| location.node).collect::<Vec<_>>() {
+                self.unpin(name, node);
+            }
             self.note_data(name, worker);
         }
     }

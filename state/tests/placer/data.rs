@@ -188,6 +188,32 @@ fn after_a_restore_tasks_go_where_they_ran_last() {
 }
 
 #[test]
+fn a_stopped_instance_is_pinned_where_it_ran_after_the_snapshot() {
+    let mut rig = Rig::new("pinned");
+    rig.run(start("db", "one", ""));
+    rig.stop("db");
+    restore(&mut rig.state);
+    report(&mut rig.state, 1, "db-3", 500);
+    commit(&mut rig.state, start("db", "one", "")).unwrap();
+    assert!(rig.state.pinned_to(id(0)).is_empty() && rig.state.pinned_to(id(1)).contains("db"));
+}
+
+#[test]
+fn an_old_worker_is_passed_over_or_asked_to_upgrade() {
+    let mut rig = Rig::new("pinned");
+    rig.run(Command::SetWorkerLevel { node: id(0), boot: RequestId::default(), level: 2 });
+    rig.run(start("db", "one", ""));
+    assert_eq!(rig.tasks(), ["db@w1"]);
+    commit(&mut rig.state, start("everywhere", "all", "")).unwrap();
+    for command in rig.placer.plan(&rig.state) {
+        commit(&mut rig.state, command).unwrap();
+    }
+    let view = rig.state.task_view(rig.state.tasks_on(id(0)).next().unwrap(), Some(NodeState::Ready), 0);
+    assert_eq!(view.state.to_string(), "pending");
+    assert!(view.reason.unwrap().starts_with("upgrade this worker"));
+}
+
+#[test]
 fn an_instance_that_becomes_pinned_waits_for_its_data() {
     let mut rig = Rig::new("keep");
     rig.run(start("db", "one", ""));
