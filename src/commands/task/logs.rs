@@ -125,7 +125,12 @@ impl Printer {
                 (rest.iter().rposition(|byte| *byte == b'\n').map_or(0, |last| last + 1), Vec::new());
             for line in rest.drain(..whole).as_slice().split_inclusive(|byte| *byte == b'\n') {
                 let item = Item::parse(line).context("the API's answer is not JSON")?;
-                items.extend(joiner.push(item));
+                // A pipe gets one task's bytes as they come, also without a newline.
+                if matches!(self.layout, Layout::Bare) && !self.is_terminal {
+                    items.push(item);
+                } else {
+                    items.extend(joiner.push(item));
+                }
             }
             self.print(items)?;
             anyhow::ensure!(rest.len() <= MAX_LINE, "the API sent a line that is too long");
