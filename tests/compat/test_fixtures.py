@@ -20,7 +20,8 @@ VOLATILE = {
 
 def unpack(cluster):
     """Unpacks the folders, and returns what a29bf41 said about them."""
-    subprocess.run(["tar", "-xzf", FIXTURES / "folders.tar.gz", "-C", cluster.dir], check=True)
+    # With fresh times, since workers delete old logs.
+    subprocess.run(["tar", "-xmzf", FIXTURES / "folders.tar.gz", "-C", cluster.dir], check=True)
     answers = (FIXTURES / "answers.json").read_text(encoding="utf-8")
     return json.loads(answers.replace("/tmp/longshore-fixtures", str(cluster.dir)))
 

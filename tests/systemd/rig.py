@@ -14,18 +14,19 @@ IMAGE = Path(os.environ.get("SYSTEMD_TEST_IMAGE", ROOT / "target/systemd-image")
 # Seconds for any one step. Emulation on a busy host is very slow.
 DEADLINE = 900
 TIMERS = '[timers]\nsession_lost_after = "60s"\nconnect_timeout = "60s"\nupgrade_grace = "10m"\n'
+# Plain TCP: under emulation, decrypting a whole binary starves the session of a debug build.
 CONTROL = """[node]
 name = "control"
 roles = ["control"]
 data_dir = "data"
 [cluster]
 name = "test"
-discovery = ["longshore://127.0.0.1:{port};transport=tls"]
+discovery = ["longshore://127.0.0.1:{port};transport=tcp"]
 [auth]
 secret_file = "control.secret"
 verifiers_file = "verifiers.json"
 [[listen]]
-uri = "longshore://127.0.0.1:{port};transport=tls"
+uri = "longshore://127.0.0.1:{port};transport=tcp"
 [api]
 listen = "127.0.0.1:{api}"
 """
@@ -35,7 +36,7 @@ roles = ["worker"]
 data_dir = "/var/lib/longshore/worker"
 [cluster]
 name = "test"
-discovery = ["longshore://10.0.2.100:8139;transport=tls"]
+discovery = ["longshore://10.0.2.100:8139;transport=tcp"]
 [auth]
 secret_file = "worker.secret"
 [worker]
