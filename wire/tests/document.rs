@@ -130,6 +130,7 @@ fn the_sessions_fields() {
 }
 
 #[test]
+#[allow(clippy::too_many_lines, reason = "one literal for each message")]
 fn the_workers_fields() {
     let attach = Attach {
         name: String::new(),

@@ -156,7 +156,7 @@ async fn a_ticket_gives_no_session_and_is_worthless_without_its_secret() {
 fn after_a_slow_key_derivation_the_next_attempt_needs_none() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().max_blocking_threads(1).build().unwrap();
     let occupy = || {
-        let (busy, released) = std::sync::mpsc::channel::<()>();
+        let (busy, released) = std::sync::mpsc::sync_channel::<()>(1);
         runtime.spawn_blocking(move || released.recv());
         busy
     };
