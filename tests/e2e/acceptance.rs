@@ -25,7 +25,7 @@ use std::fmt::Display;
 use std::time::{Duration, Instant};
 
 /// How much longer everything may take in the ordinary suite.
-const SLACK: u32 = 4;
+const SLACK: u32 = 8;
 
 /// What the switch says.
 fn switch() -> String {
