@@ -10,6 +10,7 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     (
         "longshore",
         &[
+            "longshore-api",
             "longshore-archive",
             "longshore-config",
             "longshore-control",
@@ -26,6 +27,7 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     (
         "longshore-control",
         &[
+            "longshore-api",
             "longshore-archive",
             "longshore-discovery",
             "longshore-http",
@@ -43,6 +45,7 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     (
         "longshore-worker",
         &[
+            "longshore-api",
             "longshore-archive",
             "longshore-discovery",
             "longshore-http",
@@ -51,14 +54,16 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
             "longshore-wire",
         ],
     ),
+    // Public: users depend on it without the server.
+    ("longshore-api", &[]),
     ("longshore-archive", &["longshore-input", "longshore-wire"]),
     // Not shipped: it uses the built program from outside.
-    ("longshore-bench", &["longshore-input", "longshore-transport", "longshore-wire"]),
+    ("longshore-bench", &["longshore-api", "longshore-input", "longshore-transport", "longshore-wire"]),
     ("longshore-config", &["longshore-input", "longshore-wire"]),
     ("longshore-discovery", &["longshore-wire"]),
     // A program of its own, which talks to the worker like any task. No crate imports it.
     ("longshore-flow", &["longshore-input"]),
-    ("longshore-http", &["longshore-input", "longshore-transport", "longshore-wire"]),
+    ("longshore-http", &["longshore-api", "longshore-input", "longshore-transport", "longshore-wire"]),
     // A leaf, so that both programs parse input alike.
     ("longshore-input", &[]),
     ("longshore-state", &["longshore-wire"]),

@@ -10,6 +10,8 @@ pub const FLEET: u32 = 2;
 pub const WORKER_LEVELS: u32 = 3;
 /// Data policies, admission after a restore, resumable archives, numeric selectors.
 pub const DURABLE_WORKERS: u32 = 4;
+/// Topics, the event history and webhooks.
+pub const TOPICS: u32 = 5;
 /// The highest level that this build knows.
 pub const CURRENT: u32 = DURABLE_WORKERS;
 

@@ -1,0 +1,1 @@
+//! Types and an async client for the HTTP API of Longshore.
