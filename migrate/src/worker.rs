@@ -10,6 +10,7 @@ mod log;
 mod processes;
 
 use crate::{list, records, staging};
+use longshore_storage::FileLock;
 use longshore_storage::durable;
 use longshore_wire::app::check_name;
 use longshore_wire::task::TaskState;
@@ -63,7 +64,8 @@ pub(crate) fn migrate(folder: &Path) -> io::Result<()> {
         return Ok(());
     }
     let lock = File::options().create(true).append(true).open(folder.join("worker.lock"))?;
-    lock.try_lock().map_err(|_| io::Error::other("another process uses this data folder; stop it first"))?;
+    let _lock = FileLock::acquire(lock)
+        .map_err(|_| io::Error::other("another process uses this data folder; stop it first"))?;
     let tasks = old_tasks();
     tracing::info!(folder = %folder.display(), tasks = tasks.len(), "migrating a worker's data from build 650837d");
     // Tasks outlive their worker. They have no guard and know the old path of their data, so they must start again.

@@ -4,10 +4,11 @@
 //! one's name, so a folder is locked while a process uses it. Must never replace an id that is there but unreadable.
 
 use crate::durable;
+use crate::file_lock::FileLock;
 use crate::founding::{self, FoundingError};
 use crate::layout::{LOCK, NODE_ID};
 use longshore_wire::NodeId;
-use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
+use std::fs::{self, DirBuilder, OpenOptions, TryLockError};
 use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
@@ -50,8 +51,7 @@ pub enum FolderError {
 pub struct DataFolder {
     path: PathBuf,
     node: NodeId,
-    /// Closing the file gives the lock back.
-    _lock: File,
+    _lock: FileLock,
 }
 
 impl DataFolder {
@@ -91,12 +91,12 @@ impl DataFolder {
 ///
 /// # Errors
 /// See [`FolderError`].
-pub(crate) fn lock(path: &Path) -> Result<File, FolderError> {
+pub(crate) fn lock(path: &Path) -> Result<FileLock, FolderError> {
     DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(io(path, "creating the data folder"))?;
     let lock = OpenOptions::new().write(true).mode(0o600).create(true).truncate(false).open(path.join(LOCK));
     let lock = lock.map_err(io(path, "locking the data folder"))?;
-    match lock.try_lock() {
-        Ok(()) => Ok(lock),
+    match FileLock::acquire(lock) {
+        Ok(lock) => Ok(lock),
         Err(TryLockError::WouldBlock) => Err(FolderError::Taken { path: path.to_owned() }),
         Err(TryLockError::Error(cause)) => Err(io(path, "locking the data folder")(cause)),
     }
