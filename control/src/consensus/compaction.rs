@@ -1,7 +1,7 @@
 //! Takes snapshots and purges the log by size. openraft only counts entries, which may hold a thousand proposals each, and
 //! does not know which part of the log a node needs that is being sent a snapshot.
 
-use super::engine::Engine;
+use super::engine::{Engine, Limits};
 use std::sync::Arc;
 use tokio::time::sleep;
 
@@ -24,14 +24,18 @@ pub(super) async fn run(engine: Arc<Engine>) {
 }
 
 async fn check(engine: &Engine) -> Result<(), openraft::errors::Fatal<super::adapter::types::Types>> {
-    let (log, limits) = (&engine.log, engine.limits);
-    let snapshot = engine.snapshots.newest().and_then(|file| file.meta.applied).map(|position| position.index);
-    if log.bytes_after(snapshot) > limits.snapshot_bytes {
+    let newest = engine.snapshots.newest();
+    let snapshot = newest.as_ref().and_then(|file| file.meta.applied).map(|position| position.index);
+    if is_due(&engine.limits, engine.log.bytes_after(snapshot), newest.map_or(0, |file| file.size)) {
         engine.raft.trigger().snapshot().await?;
     }
     let Some(upto) = snapshot.and_then(|snapshot| purgeable(engine, snapshot)) else { return Ok(()) };
     engine.held_snapshot.purge(upto);
     engine.raft.trigger().purge_log(upto).await
+}
+
+fn is_due(limits: &Limits, log_bytes: usize, snapshot_bytes: u64) -> bool {
+    log_bytes > limits.snapshot_bytes && log_bytes as u64 > snapshot_bytes * limits.snapshot_growth
 }
 
 /// Up to which entry the log can be purged.
@@ -44,4 +48,16 @@ fn purgeable(engine: &Engine, snapshot: u64) -> Option<u64> {
     let (purged, _) = log.ends();
     let step = limits.entries / 10;
     purged.is_none_or(|purged| purged.index + step < upto).then_some(upto)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_snapshot_is_due_when_the_log_exceeds_both_the_minimum_and_the_last_snapshot() {
+        for (log, snapshot, due) in [(64, 0, false), (65, 0, true), (65, 200, false), (201, 200, true)] {
+            assert_eq!(is_due(&Limits::default(), log << 20, snapshot << 20), due, "{log} MiB after {snapshot} MiB");
+        }
+    }
 }

@@ -123,10 +123,12 @@ pub(super) fn stopped() -> Failure {
 pub(crate) struct Limits {
     /// How often the sizes are checked.
     pub(crate) pause: Duration,
-    /// Entries after which a snapshot is taken, and entries before it that are kept for followers that lag a little.
+    /// Entries before a snapshot that are kept for followers that lag a little.
     pub(crate) entries: u64,
-    /// A snapshot is taken when the log after the last one has this many bytes.
+    /// A snapshot is taken when the log after the last one has this many bytes …
     pub(crate) snapshot_bytes: usize,
+    /// … and this many times the size of that snapshot. So the cost of snapshots per write does not grow with the state.
+    pub(crate) snapshot_growth: u64,
     /// The log is purged up to the snapshot when it has more bytes than this …
     pub(crate) large: usize,
     /// … except for this many bytes, for followers that lag a little.
@@ -143,6 +145,7 @@ impl Default for Limits {
             entries: 10_000,
             // About what a restart replays in a second or two.
             snapshot_bytes: 64 * MIB,
+            snapshot_growth: 1,
             large: 256 * MIB,
             kept: 128 * MIB,
             held: 1024 * MIB,

@@ -273,8 +273,8 @@ fn config(options: &GroupOptions) -> Result<Config, GroupError> {
         // The whole transfer and install of a snapshot of up to 1 GiB.
         install_snapshot_timeout: 300_000,
         max_payload_entries: 1024,
-        snapshot_policy: SnapshotPolicy::LogsSinceLast(options.limits.entries),
-        // `compaction` purges the log.
+        // `compaction` takes snapshots and purges the log.
+        snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
         enable_pre_vote: Some(true),
         // After a restart a leader does not know what it had committed, and would give out old read indexes.

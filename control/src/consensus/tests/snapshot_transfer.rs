@@ -210,7 +210,13 @@ async fn carry(mut from: tokio::net::tcp::OwnedReadHalf, mut to: tokio::net::tcp
 async fn a_late_node_catches_up_while_others_write() {
     /// While the snapshot travels, more than these are written many times over.
     const ENTRIES: u64 = 50;
-    let limits = Limits { pause: Duration::from_millis(20), entries: ENTRIES, ..Limits::default() };
+    let limits = Limits {
+        pause: Duration::from_millis(20),
+        entries: ENTRIES,
+        snapshot_bytes: 4096,
+        snapshot_growth: 0,
+        ..Limits::default()
+    };
     let (folder, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let leader = Node::start_within(folder.path(), 1, anywhere(), vec![], bootstrap(), limits).await.unwrap();
     fill(&leader, 5).await;
