@@ -2,6 +2,7 @@
 
 use super::{line, plain, styled};
 use clap::builder::styling::AnsiColor;
+use serde::Serialize;
 use serde_json::Value;
 use std::io::IsTerminal as _;
 
@@ -99,13 +100,13 @@ fn colour(cell: &str) -> Option<AnsiColor> {
         .find_map(|(words, colour)| has(words).then_some(colour))
 }
 
-/// A JSON value as a cell: text without quotes, `-` for a missing value.
-pub(crate) fn cell(value: &Value) -> String {
-    match value {
+/// A value as a cell: text without quotes, `-` for a missing or empty value.
+pub(crate) fn cell(value: &(impl Serialize + ?Sized)) -> String {
+    match serde_json::to_value(value).unwrap_or_default() {
         Value::Null => "-".to_owned(),
         Value::Number(number) if number.is_f64() => format!("{:.1}", number.as_f64().unwrap_or(f64::NAN)),
         Value::String(text) if text.is_empty() => "-".to_owned(),
-        Value::String(text) => text.clone(),
+        Value::String(text) => text,
         Value::Array(items) if items.is_empty() => "-".to_owned(),
         Value::Array(items) => items.iter().map(cell).collect::<Vec<_>>().join(","),
         other => other.to_string(),
