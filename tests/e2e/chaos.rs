@@ -8,8 +8,8 @@
 mod faults;
 mod site;
 
-use crate::linear::load::Dice;
-use crate::process::Cli;
+use crate::harness::dice::Dice;
+use crate::harness::process::Cli;
 use faults::{FAULTS, Fleet};
 use serde_json::Value;
 use std::collections::BTreeSet;

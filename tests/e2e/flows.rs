@@ -5,9 +5,9 @@ mod partitions;
 mod reports;
 mod rollout;
 
-use crate::apps;
-use crate::cluster::{Cluster, Reach};
-use crate::process::{Cli, stderr, wait_for};
+use crate::harness::apps;
+use crate::harness::cluster::{Cluster, Reach};
+use crate::harness::process::{Cli, stderr, wait_for};
 use serde_json::Value;
 use std::fs;
 

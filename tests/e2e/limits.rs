@@ -1,10 +1,11 @@
 //! Others try to fill a node, each in another way, while an honest client writes. What a node may hold is in docs/limits.md.
 
+mod idle_connections;
 mod sessions;
 
-use crate::acceptance::http;
-use crate::process::{BINARY, wait_for};
-use crate::single::{Claim, Single};
+use crate::harness::http;
+use crate::harness::process::{BINARY, wait_for};
+use crate::harness::single::{Claim, Single};
 use std::net::SocketAddr;
 use std::path::Path;
 use std::process::Command;

@@ -1,9 +1,9 @@
 //! Nodes join, leave, crash and are halted; no short id is used twice.
 
-use super::fleet::Fleet;
-use super::http::Connection;
-use super::{full, scaled, seconds, within};
-use crate::process::{PATIENCE, wait_for};
+use crate::harness::control_group::Fleet;
+use crate::harness::http::Connection;
+use crate::harness::process::{PATIENCE, wait_for};
+use crate::harness::scale::{full, scaled, seconds, within};
 use rustix::process::Signal;
 use serde_json::Value;
 use std::collections::BTreeMap;

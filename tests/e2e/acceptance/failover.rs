@@ -1,9 +1,11 @@
 //! Leaders are killed and halted, and all nodes crash at once.
 
-use super::fleet::Fleet;
-use super::{http, limit, scaled, seconds, within};
-use crate::linear::{Dice, Door, Load, NONE, Plan, check, runtime};
-use crate::process::wait_for;
+use crate::harness::control_group::Fleet;
+use crate::harness::dice::Dice;
+use crate::harness::http;
+use crate::harness::process::wait_for;
+use crate::harness::scale::{limit, scaled, seconds, within};
+use crate::kv::linearizability::{Door, Load, NONE, Plan, check, runtime};
 use rustix::process::Signal;
 use serde_json::Value;
 use std::collections::BTreeMap;

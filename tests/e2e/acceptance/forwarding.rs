@@ -1,9 +1,9 @@
 //! Every control node, and a worker through its proxy, gives the same answer.
 
-use super::fleet::Fleet;
-use super::http::{Answer, Connection};
-use super::{limit, scaled, seconds};
-use crate::process::{Process, wait_for};
+use crate::harness::control_group::Fleet;
+use crate::harness::http::{Answer, Connection};
+use crate::harness::process::{Process, wait_for};
+use crate::harness::scale::{limit, scaled, seconds};
 use serde_json::Value;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -156,7 +156,7 @@ fn ask_on(api: &Path, method: &str, path: &str) -> (usize, Duration) {
     while well < 20 {
         assert!(begun.elapsed() < limit(seconds(20)), "{method} {path}: {well} of {answers} answers were good");
         let asked = Instant::now();
-        let answer = super::http::call(api, method, path, b"value").unwrap();
+        let answer = crate::harness::http::call(api, method, path, b"value").unwrap();
         slowest = slowest.max(asked.elapsed());
         answers += 1;
         match answer.status {

@@ -1,8 +1,8 @@
 //! Founding, joining, and coming back.
 
-use super::fleet::Fleet;
-use super::{limit, scaled, seconds, within};
-use crate::process::{stderr, wait_for};
+use crate::harness::control_group::Fleet;
+use crate::harness::process::{stderr, wait_for};
+use crate::harness::scale::{limit, scaled, seconds, within};
 use serde_json::Value;
 use std::net::{SocketAddr, TcpListener};
 use std::time::Instant;

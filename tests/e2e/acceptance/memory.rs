@@ -1,8 +1,8 @@
 //! A cluster that writes to no disk, for tests.
 
-use super::http;
-use super::{limit, seconds};
-use crate::process::{BINARY, wait_for};
+use crate::harness::http;
+use crate::harness::process::{BINARY, wait_for};
+use crate::harness::scale::{limit, seconds};
 use rustix::process::{Pid, Signal, kill_process};
 use std::io::{BufRead as _, BufReader};
 use std::path::PathBuf;

@@ -1,9 +1,9 @@
 //! Leaving, stopping and crashing: what other nodes see, and what happens to the short id and the vote.
 
-use super::fleet::Fleet;
-use super::{limit, seconds, within};
-use crate::events::Follower;
-use crate::process::{stderr, wait_for};
+use crate::harness::control_group::Fleet;
+use crate::harness::follower::Follower;
+use crate::harness::process::{stderr, wait_for};
+use crate::harness::scale::{limit, seconds, within};
 use rustix::process::Signal;
 use serde_json::Value;
 use std::time::Instant;

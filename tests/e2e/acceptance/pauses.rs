@@ -1,8 +1,8 @@
 //! A leader that was halted, or that handed leadership over, works as a follower.
 
-use super::fleet::Fleet;
-use super::{scaled, seconds, within};
-use crate::process::wait_for;
+use crate::harness::control_group::Fleet;
+use crate::harness::process::wait_for;
+use crate::harness::scale::{scaled, seconds, within};
 use rustix::process::Signal;
 use std::time::{Duration, Instant};
 

@@ -1,9 +1,9 @@
 //! A new node gets a snapshot when the log no longer has all entries.
 
-use super::fleet::Fleet;
-use super::http::Connection;
-use super::{full, scaled, seconds, within};
-use crate::process::{BINARY, wait_for};
+use crate::harness::control_group::Fleet;
+use crate::harness::http::Connection;
+use crate::harness::process::{BINARY, wait_for};
+use crate::harness::scale::{full, scaled, seconds, within};
 use serde_json::{Value, json};
 use std::process::Command;
 

@@ -1,9 +1,9 @@
 //! Callers without credentials change nothing, and are logged.
 
-use super::http::Connection;
-use crate::process::{Cli, Process, wait_for};
-use crate::single::{Claim, Single};
-use crate::stranger::{CARRIERS, framed, hello, reject, run, told};
+use crate::harness::http::Connection;
+use crate::harness::process::{Cli, Process, wait_for};
+use crate::harness::raw_client::{CARRIERS, framed, hello, reject, run, told};
+use crate::harness::single::{Claim, Single};
 use longshore_wire::frame::{Head, Header, Kind};
 use longshore_wire::handshake::{Message, Proof, RejectCode};
 use longshore_wire::peer::Join;

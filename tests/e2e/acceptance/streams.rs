@@ -1,12 +1,12 @@
 //! Event streams: a stalled reader delays nobody, and no event is missed.
 
-use super::fleet::Fleet;
-use super::http::Connection;
-use super::{full, scaled, seconds, within};
-use crate::events::Follower;
-use crate::process::{BINARY, Cli, PATIENCE, wait_for};
-use crate::single::TCP_PORT;
-use crate::stranger::{run, session};
+use crate::harness::control_group::Fleet;
+use crate::harness::follower::Follower;
+use crate::harness::http::Connection;
+use crate::harness::process::{BINARY, Cli, PATIENCE, wait_for};
+use crate::harness::raw_client::{run, session};
+use crate::harness::scale::{full, scaled, seconds, within};
+use crate::harness::single::TCP_PORT;
 use longshore_transport::{
     ClientTls, ClientTlsOptions, DialOptions, Identity, Keyring, Secret, client_handshake, dial,
 };
@@ -161,7 +161,8 @@ fn write(api: &mut Connection, numbers: std::ops::Range<usize>) -> Vec<Told> {
         let deletes = number % 5 == 4;
         let method = if deletes { "DELETE" } else { "PUT" };
         let answer = api.call(method, &format!("/v1/kv/{key}"), &[], value.as_bytes());
-        let answer = answer.and_then(super::http::Answer::good).unwrap_or_else(|why| panic!("change {number}: {why}"));
+        let answer =
+            answer.and_then(crate::harness::http::Answer::good).unwrap_or_else(|why| panic!("change {number}: {why}"));
         let revision = answer["revision"].as_u64().unwrap_or_else(|| panic!("no revision in {answer}"));
         (revision, json!(key), (!deletes).then(|| json!(value)))
     };

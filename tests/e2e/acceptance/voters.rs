@@ -1,8 +1,8 @@
 //! The number of voters is kept when voters die or the wanted number changes.
 
-use super::fleet::Fleet;
-use super::{scaled, seconds, within};
-use crate::process::wait_for;
+use crate::harness::control_group::Fleet;
+use crate::harness::process::wait_for;
+use crate::harness::scale::{scaled, seconds, within};
 use serde_json::Value;
 
 /// The members' ids and roles, where all of `live` tell the same, all are alive and `voters` of them vote.

@@ -1,10 +1,10 @@
 //! The faults, and the healing at the end of a round, which uses only what an operator can do remotely.
 
 use super::site::Site;
-use crate::linear::load::Dice;
-use crate::process::{Cli, stderr, wait_for};
-use crate::single::Single;
-use crate::upgrades::{GOOD, program, script};
+use crate::harness::binaries::{GOOD, program, script};
+use crate::harness::dice::Dice;
+use crate::harness::process::{Cli, stderr, wait_for};
+use crate::harness::single::Single;
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;

@@ -1,9 +1,9 @@
 //! A worker whose line can be cut and whose disk can be filled.
 
-use crate::cluster::WSS_PORT;
-use crate::process::Process;
-use crate::single::{Claim, Single};
-use crate::small_disk::SmallDisk;
+use crate::harness::cluster::WSS_PORT;
+use crate::harness::process::Process;
+use crate::harness::single::{Claim, Single};
+use crate::harness::small_disk::SmallDisk;
 use longshore_testkit::or_skip;
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::{Arc, Mutex};

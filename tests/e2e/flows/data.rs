@@ -1,9 +1,9 @@
 //! Data folders as an operator sees them, and a worker that is short of disk space or file descriptors.
 
 use super::{run, shown, tasks, write};
-use crate::cluster::{Cluster, Reach};
-use crate::process::{Cli, wait_for};
-use crate::small_disk::SmallDisk;
+use crate::harness::cluster::{Cluster, Reach};
+use crate::harness::process::{Cli, wait_for};
+use crate::harness::small_disk::SmallDisk;
 use longshore_testkit::or_skip;
 use serde_json::Value;
 use std::fs;

@@ -2,10 +2,10 @@
 //! hold.
 
 use super::{PYTHON, run, shown, tasks, write};
-use crate::acceptance::{full, seconds, within};
-use crate::cluster::{Cluster, Reach};
-use crate::guards::cable;
-use crate::process::{Cli, wait_for};
+use crate::harness::cable::cable;
+use crate::harness::cluster::{Cluster, Reach};
+use crate::harness::process::{Cli, wait_for};
+use crate::harness::scale::{full, seconds, within};
 use rustix::process::Signal;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,8 +1,8 @@
 //! What commands say about flows and drains, on a machine with both roles and one more worker.
 
-use crate::apps;
-use crate::process::{Cli, Process, stderr, wait_for};
-use crate::single::{Claim, Single};
+use crate::harness::apps;
+use crate::harness::process::{Cli, Process, stderr, wait_for};
+use crate::harness::single::{Claim, Single};
 use serde_json::{Value, json};
 use std::fs;
 

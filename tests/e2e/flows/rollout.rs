@@ -1,9 +1,9 @@
 //! Versions roll over a fleet that answers requests meanwhile.
 
 use super::{PYTHON, run, shown, tasks, write};
-use crate::acceptance::{full, scaled};
-use crate::cluster::{Cluster, Reach};
-use crate::process::{Cli, stderr, wait_for};
+use crate::harness::cluster::{Cluster, Reach};
+use crate::harness::process::{Cli, stderr, wait_for};
+use crate::harness::scale::{full, scaled};
 use serde_json::Value;
 use std::sync::mpsc::{RecvTimeoutError, sync_channel};
 use std::time::Duration;

@@ -1,9 +1,9 @@
 //! Workers and clients with valid secrets try to fill a node through sessions.
 
 use super::{ATTACK, MIB, MOST, peak};
-use crate::cluster::{Cluster, Reach, WSS_PORT};
-use crate::process::PATIENCE;
-use crate::stranger::{run, session};
+use crate::harness::cluster::{Cluster, Reach, WSS_PORT};
+use crate::harness::process::PATIENCE;
+use crate::harness::raw_client::{run, session};
 use bytes::Bytes;
 use longshore_transport::{
     ClientTls, ClientTlsOptions, DialOptions, Identity, Keyring, Secret, Session, client_handshake, dial,

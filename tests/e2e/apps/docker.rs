@@ -1,0 +1,196 @@
+//! The runtime `docker`, with a real engine that belongs to the test and leaves the machine's network alone.
+
+use crate::harness::apps::{example, wait_key, wait_logs, write};
+use crate::harness::process::{BINARY, Cli, Process, wait_for};
+use crate::harness::single::{Claim, Single};
+use longshore_testkit::{has_programs, has_root, or_skip};
+use rustix::process::{Pid, Signal, kill_process};
+use std::fs::{self, File};
+use std::path::Path;
+use std::process::{Child, Command};
+use tempfile::TempDir;
+
+struct Engine {
+    process: Child,
+    host: String,
+    dir: TempDir,
+}
+
+impl Engine {
+    /// Skips the test if no engine can run on this machine.
+    fn start() -> Option<Self> {
+        if !has_root() || !has_programs(&["docker", "dockerd", "unshare"]) {
+            return None;
+        }
+        let dir = tempfile::tempdir().unwrap();
+        let (at, log) = (dir.path().display(), File::create(dir.path().join("log")).unwrap());
+        fs::write(dir.path().join("config"), "{}").unwrap();
+        let host = format!("unix://{at}/docker.sock");
+        // In a network namespace of its own: without a bridge, an engine removes that of the machine's engine.
+        let line = format!(
+            "PATH=$PATH:/usr/sbin exec unshare --net dockerd -H {host} --config-file {at}/config --data-root {at}/data \
+            --exec-root {at}/exec --pidfile {at}/pid --iptables=false --bridge=none --shutdown-timeout 1"
+        );
+        let process =
+            Command::new("sh").args(["-c", &line]).stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap();
+        let mut engine = Self { process, host, dir };
+        let started = wait_for("the Docker engine", || {
+            let ended = engine.process.try_wait().unwrap();
+            let log = fs::read_to_string(engine.dir.path().join("log")).unwrap();
+            match ended {
+                Some(_) => Ok(Err(format!("dockerd does not start: {}", log.lines().last().unwrap_or_default()))),
+                None => engine.try_shell("docker ps").map(Ok).map_err(|_| log),
+            }
+        });
+        or_skip(started).map(|_| engine)
+    }
+
+    fn try_shell(&self, line: &str) -> Result<String, String> {
+        // The client of the engine's own package comes first: a much newer one may refuse to talk to it.
+        let line = format!("PATH=/usr/bin:$PATH; {line}");
+        let output = Command::new("sh")
+            .args(["-ec", &line])
+            .env("DOCKER_HOST", &self.host)
+            .current_dir(&self.dir)
+            .output()
+            .unwrap();
+        let text = String::from_utf8_lossy(&output.stdout).trim().to_owned();
+        if output.status.success() { Ok(text) } else { Err(format!("{line}: {output:?}")) }
+    }
+
+    fn shell(&self, line: &str) -> String {
+        self.try_shell(line).unwrap()
+    }
+
+    fn wait_output(&self, line: &str, expected: &str) {
+        wait_for(line, || self.try_shell(line).and_then(|text| if text == expected { Ok(()) } else { Err(text) }));
+    }
+
+    /// The states of all containers.
+    fn wait_containers(&self, expected: &str) {
+        self.wait_output("docker ps -a --format '{{.State}}'", expected);
+    }
+
+    fn signal(&self, signal: Signal) {
+        let _ = kill_process(Pid::from_child(&self.process), signal);
+    }
+}
+
+impl Drop for Engine {
+    fn drop(&mut self) {
+        if matches!(self.process.try_wait(), Ok(None)) {
+            self.signal(Signal::CONT);
+            self.signal(Signal::TERM);
+        }
+        let _ = self.process.wait();
+        let _ = self.try_shell("umount exec/netns/default");
+    }
+}
+
+/// An engine, a control node that has the example, and a worker.
+fn start() -> Option<(Engine, Single, Process)> {
+    let (engine, single) = (Engine::start()?, Single::start());
+    let secret = single.dir.path().join("made/worker.secret");
+    let claim = Claim { role: "worker", credential: "worker", secret: &secret, cluster: "test" };
+    let mut worker = single.peer("worker-1", claim, &single.wss()).with("DOCKER_HOST", &engine.host);
+    worker.start(&[]);
+    let (example, api) = (example("container"), single.cli().api);
+    engine.shell(&format!("cp -r '{example}' app; rm -f app/image.tar; '{BINARY}' --api {api} app deploy app"));
+    Some((engine, single, worker))
+}
+
+fn wait_start(cli: &Cli, number: &str) {
+    wait_key(cli, "apps/container/starts/worker-1", number);
+}
+
+#[test]
+fn a_container_is_a_task_like_others() {
+    let Some((engine, single, mut worker)) = start() else { return };
+    let cli = single.cli();
+    run_named_images(&single);
+    engine.shell("docker rmi longshore-example:1");
+    cli.text(&["flow", "start", "container", "--name", "container", "--wait"]);
+    wait_start(&cli, "1");
+    assert_eq!(engine.shell("docker images -q longshore-example"), "", "an app cannot give names to images");
+    let limits = "{{.HostConfig.Memory}} {{.HostConfig.CpuQuota}} {{range .HostConfig.Ulimits}}[{{.Name}}={{.Soft}}:{{.Hard}}]{{end}}";
+    assert_eq!(
+        engine.shell(&format!("docker inspect -f '{limits}' $(docker ps -q)")),
+        "67108864 50000 [nofile=256:256]"
+    );
+
+    // The container outlives its worker, and finds the next one's socket.
+    worker.kill();
+    cli.text(&["kv", "delete", "apps/container/starts/worker-1"]);
+    worker.start(&[]);
+    wait_start(&cli, "1");
+    let tasks = cli.json(&["task", "list", "--instance", "container"]);
+    let task = tasks[0]["task"].as_str().unwrap();
+    cli.text(&["task", "restart", task]);
+    wait_start(&cli, "2");
+
+    // It does not outlive its guard.
+    worker.kill();
+    let status = fs::read(single.dir.path().join("worker-1/tasks").join(task).join("guard.json")).unwrap();
+    let status: serde_json::Value = serde_json::from_slice(&status).unwrap();
+    engine.shell(&format!("kill -9 {}", status["guard"]["pid"]));
+    engine.wait_containers("");
+    worker.start(&[]);
+    wait_start(&cli, "3");
+
+    for (order, state) in [("pause", "paused"), ("resume", "running"), ("pause", "paused"), ("stop", "")] {
+        cli.text(&["flow", order, "container"]);
+        engine.wait_containers(state);
+    }
+    wait_logs(&cli, &[task, "--run", "3"], "start 3 in a container on worker-1\n");
+    wait_logs(&cli, &[task, "--run", "3"], "goodbye\n");
+    wait_for("the app's removal", || cli.try_json(&["app", "remove", "container"]));
+    engine.wait_output("docker images -q", "");
+}
+
+/// Rights, exit code, lack of memory, and an image that cannot be used.
+fn run_named_images(single: &Single) {
+    let (cli, folder) = (single.cli(), single.dir.path().join("probe"));
+    write(&folder, "probe", "#!/bin/sh\ncat /proc/self/status; echo >new; exit 7\n");
+    let toml = r#"name = "probe"
+runtime = "docker"
+flows.rights = { image = "longshore-example:1", entry = ["./run.sh"], restart.policy = "never" }
+flows.broken = { image = "./run.sh" }
+[flows.hungry]
+image = "longshore-example:1"
+entry = ["sh", "-c", "sleep 1; x=x; while :; do x=$x$x; done"]
+restart.policy = "never"
+limits.memory = "32MiB"
+"#;
+    fs::write(folder.join("app.toml"), toml).unwrap();
+    cli.text(&["app", "deploy", folder.to_str().unwrap()]);
+    let run = |flow: &str, end: &str| {
+        cli.text(&["flow", "start", &format!("probe/{flow}"), "--name", flow]);
+        let logs = wait_logs(&cli, &[flow], end);
+        cli.text(&["flow", "stop", flow, "--wait"]);
+        logs
+    };
+    let rights = run("rights", "ended with code 7");
+    for expected in ["CapBnd:\t0000000000000000", "NoNewPrivs:\t1", "cannot create new"] {
+        assert!(rights.contains(expected) && !rights.contains("Uid:\t0"), "{expected}: {rights}");
+    }
+    run("hungry", "out of memory (its limit is 32 MiB)");
+    run("broken", "write the file with `docker save`");
+}
+
+#[test]
+fn a_container_ends_with_its_lease_while_worker_and_engine_are_halted() {
+    let Some((engine, single, worker)) = start() else { return };
+    let cli = single.cli();
+    cli.text(&["flow", "start", "container", "--name", "container", "--on", "one", "--wait"]);
+    let pid = engine.shell("docker inspect -f '{{.State.Pid}}' $(docker ps -q)");
+    worker.halt();
+    engine.signal(Signal::STOP);
+    let halted = std::time::Instant::now();
+    wait_for("the container's end", || if Path::new("/proc").join(&pid).exists() { Err(pid.clone()) } else { Ok(()) });
+    assert!(halted.elapsed().as_millis() < longshore_wire::worker::LEASE_WAIT_MS.into(), "{:?}", halted.elapsed());
+    engine.signal(Signal::CONT);
+    engine.wait_containers("");
+    worker.signal(Signal::CONT);
+    wait_start(&cli, "2");
+    cli.text(&["flow", "stop", "container", "--wait"]);
+}

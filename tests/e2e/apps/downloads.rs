@@ -1,0 +1,123 @@
+//! Archives reach a worker despite full disks, restarts and damage; so does a runtime that starts late.
+
+use crate::harness::apps::write;
+use crate::harness::process::{Cli, Process, wait_for};
+use crate::harness::single::Single;
+use crate::harness::small_disk::SmallDisk;
+use crate::harness::workers::{worker, works};
+use longshore_testkit::or_skip;
+use serde_json::Value;
+use std::fs::{self, Permissions};
+use std::io::{Read as _, Write as _};
+use std::os::unix::fs::{PermissionsExt as _, symlink};
+use std::os::unix::net::UnixListener;
+use std::path::PathBuf;
+use std::sync::mpsc;
+
+/// A control node, a worker that is not started yet, and the worker's data directory.
+fn scene() -> (Single, Process, PathBuf) {
+    let single = Single::start();
+    let worker = worker(&single, "w1", &single.wss(), "");
+    let data = single.dir.path().join("worker-data");
+    (single, worker.with("LONGSHORE_NODE__DATA_DIR", data.to_str().unwrap()), data)
+}
+
+/// Deploys an app that runs only if its link and its empty directory have arrived. Returns its digest.
+fn deploy(single: &Single, bytes: usize) -> String {
+    let folder = single.dir.path().join("big");
+    if !folder.exists() {
+        write(&folder, "big", "#!/bin/sh\n[ -s current ] && [ -d empty ] && exec sleep 600\n");
+        fs::write(folder.join("model"), vec![7; bytes]).unwrap();
+        symlink("model", folder.join("current")).unwrap();
+        fs::create_dir(folder.join("empty")).unwrap();
+    }
+    let deployed = wait_for("the deployment", || single.cli().try_json(&["app", "deploy", folder.to_str().unwrap()]));
+    deployed["sha256"].as_str().unwrap().to_owned()
+}
+
+fn wait_task(cli: &Cli, field: &str, words: &str) -> Value {
+    wait_for(&format!("a task whose {field} has '{words}'"), || {
+        let task = cli.try_json(&["task", "list"])?[0].clone();
+        if task[field].as_str().is_some_and(|text| text.contains(words)) { Ok(task) } else { Err(task.to_string()) }
+    })
+}
+
+#[test]
+fn an_archive_survives_a_restart_of_the_worker_and_damage_on_both_sides() {
+    let (single, worker, data) = scene();
+    let (cli, digest) = (single.cli(), deploy(&single, 1 << 20));
+    let mut worker = worker.with("LONGSHORE_WORKER__DOWNLOAD_RATE", "4KiB");
+    worker.start(&[]);
+    cli.text(&["flow", "start", "big"]);
+    let partial = data.join("downloads").join(&digest);
+    wait_for("a part", || partial.metadata().ok().filter(|file| file.len() > 0).ok_or_else(String::new));
+    worker.kill();
+    assert!(partial.metadata().unwrap().len() < 1 << 20, "the rate was not limited");
+    let mut worker = worker.with("LONGSHORE_WORKER__DOWNLOAD_RATE", "1GiB");
+    worker.start(&[]);
+    wait_task(&cli, "state", "running");
+    assert!(!partial.exists());
+
+    cli.text(&["flow", "stop", "big", "--wait"]);
+    let script = data.join("cache").join(&digest).join("run.sh");
+    fs::set_permissions(&script, Permissions::from_mode(0o755)).unwrap();
+    fs::write(&script, "").unwrap();
+    fs::write(single.dir.path().join("data/blobs").join(&digest), "rotten").unwrap();
+    cli.text(&["flow", "start", "big"]);
+    single.control.wait_log(&["an archive on this node's disk is damaged"]);
+    deploy(&single, 0);
+    wait_task(&cli, "state", "running");
+}
+
+#[test]
+fn an_archive_waits_for_room_and_needs_it_only_once() {
+    let (single, mut worker, data) = scene();
+    let Some(disk) = or_skip(SmallDisk::at(&data, "96m")) else { return };
+    let cli = single.cli();
+    deploy(&single, 24 << 20);
+    worker.start(&[]);
+    works(&single, "w1");
+    disk.fill_but(16 << 20);
+    cli.text(&["flow", "start", "big"]);
+    wait_task(&cli, "reason", "no space: it needs 25 MiB");
+    worker.halt();
+    disk.empty();
+    disk.fill_but(36 << 20);
+    worker.signal(rustix::process::Signal::CONT);
+    wait_task(&cli, "state", "running");
+    cli.text(&["flow", "stop", "big", "--wait"]);
+    worker.kill();
+}
+
+#[test]
+fn a_late_engine_is_found_and_a_container_without_its_image_is_never_ready() {
+    let (single, worker, _) = scene();
+    let (cli, socket, app) = (single.cli(), single.dir.path().join("engine"), single.dir.path().join("box"));
+    let mut worker = worker.with("DOCKER_HOST", &format!("unix://{}", socket.display()));
+    worker.start(&[]);
+    works(&single, "w1");
+    fs::create_dir(&app).unwrap();
+    fs::write(app.join("app.toml"), "runtime = \"docker\"\n[flows.main]\nimage = \"none:1\"\nready = \"1ms\"\n")
+        .unwrap();
+    cli.text(&["app", "deploy", app.to_str().unwrap()]);
+    cli.text(&["flow", "start", "box"]);
+
+    // An engine that has nothing, and that leaves the removal of a container unanswered until the test lets go.
+    let (engine, (removals, removal)) = (UnixListener::bind(socket).unwrap(), mpsc::sync_channel(1));
+    std::thread::spawn(move || {
+        for mut client in engine.incoming().flatten() {
+            let mut request = [0; 4096];
+            let is_removal = client.read(&mut request).is_ok() && request.starts_with(b"DELETE");
+            if !is_removal || removals.try_send(client.try_clone().unwrap()).is_err() {
+                let _ = client.write_all(b"HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\nConnection: close\r\n\r\n");
+            }
+        }
+    });
+    let unanswered = wait_for("the cleanup after the failed start", || removal.try_recv().map_err(|it| it.to_string()));
+    // A later report of the same worker proves that nothing about the container is still on its way.
+    deploy(&single, 1);
+    cli.text(&["flow", "start", "big", "--name", "witness", "--wait"]);
+    assert_eq!(wait_task(&cli, "instance", "box")["state"], "starting");
+    drop((removal, unanswered));
+    wait_task(&cli, "reason", "cannot get the image 'none:1'");
+}

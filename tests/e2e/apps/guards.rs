@@ -1,0 +1,243 @@
+//! Tasks under faults of their workers and guards. What has run when is read from what the tasks have written themselves.
+
+use crate::harness::apps;
+use crate::harness::cable::cable;
+use crate::harness::cluster::{Cluster, Reach};
+use crate::harness::process::{Cli, stderr, wait_for};
+use rustix::process::{Pid, Signal, kill_process};
+use std::collections::BTreeMap;
+use std::fs;
+use std::io::Write as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+/// As hard to end as a task can be: it ignores SIGTERM, and works in a child with a session of its own. Ends with its folder.
+const TICKER: &str = r#"#!/bin/sh
+trap '' TERM
+export RUN="$LONGSHORE_INSTANCE $LONGSHORE_NODE $LONGSHORE_LEASE $PPID $$"
+exec 3>>"$LONGSHORE_DATA/ticks"
+setsid sh -c 'while [ -e "$HOME/ticks" ]; do read now _ </proc/uptime; echo "$RUN $now" >&3; sleep 0.25; done' &
+wait
+"#;
+
+/// One run of a task, with its first and last sign of life in seconds.
+#[derive(Debug, Clone)]
+struct Run {
+    node: String,
+    lease: u64,
+    guard: i32,
+    pid: i32,
+    from: f64,
+    to: f64,
+}
+
+fn now() -> f64 {
+    fs::read_to_string("/proc/uptime").unwrap().split(' ').next().unwrap().parse().unwrap()
+}
+
+fn entries(folder: &Path) -> Vec<PathBuf> {
+    fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path()).collect()
+}
+
+/// All runs of an instance, by their start.
+fn runs(cluster: &Cluster, instance: &str) -> Vec<Run> {
+    let mut runs = BTreeMap::new();
+    for task in entries(cluster.dir.path()).iter().flat_map(|node| entries(&node.join("tasks"))) {
+        let ticks = fs::read_to_string(task.join("data/ticker/ticks")).unwrap_or_default();
+        for line in ticks.split_inclusive('\n').filter_map(|line| line.strip_prefix(instance)?.strip_suffix('\n')) {
+            let ["", node, lease, guard, pid, at] = line.split(' ').collect::<Vec<_>>()[..] else { continue };
+            let (lease, guard, pid, at) =
+                (lease.parse().unwrap(), guard.parse().unwrap(), pid.parse().unwrap(), at.parse().unwrap());
+            runs.entry(pid).or_insert(Run { node: node.to_owned(), lease, guard, pid, from: at, to: at }).to = at;
+        }
+    }
+    let mut runs: Vec<Run> = runs.into_values().collect();
+    runs.sort_by(|one, two| one.from.total_cmp(&two.from));
+    runs
+}
+
+/// Waits until an instance has had `total` runs, of which `copies` are alive. Never more than these may have run at a time.
+fn wait_runs(cluster: &Cluster, instance: &str, copies: usize, total: usize) -> Vec<Run> {
+    let since = now();
+    wait_for(&format!("run {total} of {instance}"), || {
+        let runs = runs(cluster, instance);
+        let at_once = |at: f64| runs.iter().filter(|run| run.from <= at && at < run.to).count();
+        assert!(runs.len() <= total && runs.iter().all(|run| at_once(run.from) <= copies), "{instance}: {runs:#?}");
+        let alive = runs.iter().filter(|run| run.to > since).count();
+        if runs.len() == total && alive >= copies { Ok(runs) } else { Err(format!("{runs:#?}")) }
+    })
+}
+
+fn wait_states(cli: &Cli, instance: &str, states: &[&str]) {
+    wait_for(&format!("{instance} to be {states:?}"), || {
+        let tasks = cli.try_json(&["task", "list", "--instance", instance])?;
+        let found = tasks.as_array().into_iter().flatten().filter_map(|task| task["state"].as_str());
+        if found.eq(states.iter().copied()) { Ok(()) } else { Err(tasks.to_string()) }
+    });
+}
+
+fn kill(pid: i32) {
+    kill_process(Pid::from_raw(pid).unwrap(), Signal::KILL).unwrap();
+}
+
+fn deploy(cluster: &Cluster, app: &str, script: &str, more_toml: &str) {
+    let folder = cluster.dir.path().join(app);
+    apps::write(&folder, app, script);
+    fs::File::options().append(true).open(folder.join("app.toml")).unwrap().write_all(more_toml.as_bytes()).unwrap();
+    cluster.cli(0).text(&["app", "deploy", folder.to_str().unwrap()]);
+}
+
+/// Returns the command line of a control node that is left.
+fn change_leader_and_owner(cluster: &mut Cluster, worker: &str) -> Cli {
+    let owner = cluster.cli(0).json(&["node", "show", worker])["owner_name"].clone();
+    let owner = cluster.controls.iter().position(|control| owner == control.name.as_str()).unwrap();
+    let leader = wait_for("a leader", || cluster.leader_seen_by(0));
+    if leader != owner {
+        cluster.controls[leader].kill();
+        wait_for("another leader", || {
+            Some(cluster.leader_seen_by(owner)?).filter(|new| *new != leader).ok_or(String::new())
+        });
+        cluster.controls[leader].start(&[]);
+    }
+    cluster.controls[owner].kill();
+    cluster.cli((owner + 1) % 3)
+}
+
+/// Each worker has an instance of its name, which may move to `spare`. All faults happen at once, so the leases run out only once.
+#[test]
+fn an_exclusive_task_moves_and_never_runs_twice_whatever_happens_to_its_worker() {
+    const NAMES: [&str; 7] = ["cut", "removed", "halted", "halted-no-guard", "killed", "killed-no-guard", "well"];
+    let (mut cluster, cut) = (Cluster::start(0, Reach::All), Arc::new(AtomicBool::new(false)));
+    let (proxy, cli) = (cable(cluster.subnet, &cut), cluster.cli(0));
+    for name in NAMES {
+        let worker = cluster.worker(name, "worker.secret", "");
+        cluster.workers.push(if NAMES[..2].contains(&name) { worker.with("HTTPS_PROXY", &proxy) } else { worker });
+    }
+    cluster.workers.iter_mut().for_each(|worker| worker.start(&[]));
+    cluster.wait_driven();
+    deploy(&cluster, "ticker", TICKER, "");
+    let start = |name: &str, on: &str, nodes: &str| {
+        cli.text(&[
+            "flow",
+            "start",
+            "ticker",
+            "--name",
+            name,
+            "--on",
+            on,
+            "--where",
+            &format!("name=spare || {nodes}"),
+        ]);
+    };
+    NAMES.iter().for_each(|name| start(name, "one", &format!("name={name}")));
+    start("two", "2", "name=cut || name=well");
+    start("no-guard", "one", "name=well");
+    wait_runs(&cluster, "two", 2, 2);
+    NAMES.iter().for_each(|name| wait_states(&cli, name, &["running"]));
+    let guards =
+        ["halted-no-guard", "killed-no-guard", "no-guard"].map(|name| wait_runs(&cluster, name, 1, 1)[0].guard);
+    let mut spare = cluster.worker("spare", "worker.secret", "");
+    spare.start(&[]);
+
+    cut.store(true, Ordering::Relaxed);
+    cluster.workers[2..4].iter().for_each(|worker| worker.halt());
+    cluster.workers[4..6].iter_mut().for_each(|worker| worker.kill());
+    guards.into_iter().for_each(kill);
+    let faults = now();
+    let early = cli.run(&["node", "remove", "removed", "--force"]);
+    assert_eq!(early.status.code(), Some(4), "{}", stderr(&early));
+    wait_states(&cli, "killed", &["unknown"]);
+    let cli = change_leader_and_owner(&mut cluster, "well");
+    wait_for("the end of the leases", || if now() > faults + 35.0 { Ok(()) } else { Err(String::new()) });
+    wait_for("the removal", || {
+        let said = cli.run(&["node", "remove", "removed", "--force"]);
+        if said.status.success() { Ok(()) } else { Err(stderr(&said)) }
+    });
+    for name in &NAMES[..6] {
+        let [old, new] = &wait_runs(&cluster, name, 1, 2)[..] else { unreachable!() };
+        println!("{name}: ended after {:.1} s, ran again after {:.1} s", old.to - faults, new.from - faults);
+        let expected = if name.ends_with("no-guard") { -10.0..10.0 } else { 20.0..45.0 };
+        assert!(
+            expected.contains(&(old.to - faults)) && new.node == "spare" && new.lease > old.lease,
+            "{old:?} {new:?}"
+        );
+    }
+
+    cut.store(false, Ordering::Relaxed);
+    cluster.workers[2..4].iter().for_each(|worker| worker.signal(Signal::CONT));
+    cluster.workers[4..6].iter_mut().for_each(|worker| worker.start(&[]));
+    for name in NAMES[..6].iter().filter(|name| **name != "removed") {
+        wait_for(&format!("{name} to forget its tasks"), || {
+            let tasks = entries(&cluster.dir.path().join(name).join("tasks"));
+            if tasks.iter().any(|task| task.join("task.json").exists()) { Err(format!("{tasks:?}")) } else { Ok(()) }
+        });
+        wait_runs(&cluster, name, 1, 2);
+    }
+    for (name, copies, total) in [("removed", 1, 2), ("well", 1, 1), ("no-guard", 1, 2), ("two", 2, 3)] {
+        wait_runs(&cluster, name, copies, total);
+    }
+}
+
+#[test]
+fn after_everything_was_killed_all_is_as_wanted_and_a_removed_app_leaves_nothing() {
+    let mut cluster = Cluster::start(2, Reach::All);
+    let cli = cluster.cli(0);
+    deploy(&cluster, "ticker", &TICKER.replace("trap '' TERM", ""), "");
+    deploy(&cluster, "job", "#!/bin/sh\necho worked\n", "");
+    let limited = "restart.policy = \"never\"\nlimits.memory = \"32MiB\"\n";
+    deploy(&cluster, "greedy", "#!/bin/sh\nexec dd if=/dev/zero of=/dev/null bs=100M count=1\n", limited);
+    let tickers = [("every", "all"), ("single", "one"), ("held", "one")];
+    for (name, on) in tickers {
+        cli.text(&["flow", "start", "ticker", "--name", name, "--on", on, "--wait"]);
+    }
+    for (app, state) in [("job", "complete"), ("greedy", "failed")] {
+        cli.text(&["flow", "start", app, "--name", app, "--on", "one"]);
+        wait_states(&cli, app, &[state]);
+    }
+    assert!(cli.text(&["flow", "show", "greedy"]).contains("out of memory (its limit is 32 MiB)"));
+    let refused = cli.run(&["request", "worker-1", "ticker/nothing", "", "-o", "json"]);
+    let refused = String::from_utf8_lossy(&refused.stdout);
+    assert!(refused.contains("not_done") && refused.contains("takes no requests"), "{refused}");
+    cli.text(&["flow", "pause", "held"]);
+    let held = wait_for("the pause", || {
+        let run = runs(&cluster, "held").pop().ok_or("no run")?;
+        let stat = fs::read_to_string(format!("/proc/{}/stat", run.pid)).unwrap();
+        if stat.contains(") T ") { Ok(run) } else { Err(stat) }
+    });
+
+    // First the nodes, whose tasks run on. Then the guards too, as at a power cut.
+    for round in [1, 2] {
+        let before = [wait_runs(&cluster, "every", 2, 2), wait_runs(&cluster, "single", 1, 1)].concat();
+        cluster.controls.iter_mut().chain(&mut cluster.workers).for_each(|node| node.kill());
+        before.iter().chain([&held]).filter(|_| round == 2).for_each(|run| kill(run.guard));
+        cluster.controls.iter_mut().chain(&mut cluster.workers).for_each(|node| node.start(&[]));
+        wait_for("the workers to be back", || {
+            let workers = cluster.worker_records(0)?;
+            let is_back = workers.iter().all(|node| node["generation"] == round + 1);
+            if is_back { Ok(()) } else { Err(format!("{workers:?}")) }
+        });
+        wait_runs(&cluster, "every", 2, 2 * round);
+        wait_runs(&cluster, "single", 1, round);
+        for (name, state) in [("single", "running"), ("held", "paused"), ("job", "complete"), ("greedy", "failed")] {
+            wait_states(&cli, name, &[state]);
+        }
+    }
+    assert_eq!(cli.text(&["task", "logs", "job"]).matches("worked").count(), 1);
+    assert!(runs(&cluster, "held").iter().all(|run| run.to < held.to + 2.0), "a paused task has worked");
+    cli.text(&["flow", "resume", "held"]);
+    wait_runs(&cluster, "held", 1, 2);
+
+    for name in ["every", "single", "held", "job", "greedy"] {
+        cli.text(&["flow", "stop", name, "--wait"]);
+    }
+    for app in ["ticker", "greedy"] {
+        cli.text(&["app", "remove", app]);
+    }
+    wait_for("only the archive and the folder of the job to be left", || {
+        let folders =
+            |worker| ["tasks", "cache", "trash"].map(|part| entries(&cluster.dir.path().join(worker).join(part)));
+        let left = ["worker-1", "worker-2"].map(folders).concat().concat();
+        if left.len() == 2 { Ok(()) } else { Err(format!("{left:?}")) }
+    });
+}

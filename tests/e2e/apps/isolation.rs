@@ -1,0 +1,171 @@
+//! Apps on a worker that is root: each is a user of its own, and reaches nothing of the others or of the worker.
+
+use crate::harness::apps::write;
+use crate::harness::process::{BINARY, wait_for};
+use crate::harness::single::{Claim, Single};
+use longshore_testkit::{has_programs, has_root};
+use std::collections::BTreeSet;
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+/// Holds something worth stealing, and leaves a process outside of its group.
+const BANK: &str = r#"#!/bin/sh
+echo GOLD >"$LONGSHORE_DATA/gold"
+chmod 644 "$LONGSHORE_DATA/gold"
+setsid sleep 100 &
+echo "left=$!"
+echo "me=$$"
+echo "user=$(id -u)"
+echo "data=$LONGSHORE_DATA"
+echo "socket=$LONGSHORE_SOCKET"
+echo complete
+while [ -e "$LONGSHORE_DATA" ]; do sleep 0.1; done
+"#;
+
+/// Tries what it must not do, then what it may do.
+fn thief(bank: &str, worker: u32, secret: &Path, folder: &Path) -> String {
+    let (data, socket, me) = (value(bank, "data"), value(bank, "socket"), value(bank, "me"));
+    let task = Path::new(data).ancestors().nth(2).unwrap().display();
+    let (secret, folder) = (secret.display(), folder.display());
+    format!(
+        r#"#!/bin/sh
+may_not() {{ what=$1; shift; if "$@" >/dev/null 2>&1; then echo "WRONG: it reaches $what"; fi; }}
+may() {{ what=$1; shift; "$@" >/dev/null || echo "WRONG: it does not reach $what"; }}
+ln -s {secret} "$LONGSHORE_DATA/link"
+may_not "the other app's data" cat {data}/gold
+may_not "the other app's output" ls {task}/log
+may_not "the other app's plan" cat {task}/run.json
+may_not "the other app's arguments" cat /proc/{me}/environ
+may_not "the other app's file" cat {task}/task.json
+may_not "the other app's socket" curl -sf --max-time 5 --unix-socket {socket} http://app/v1/self
+may_not "the other app's process" kill -0 {me}
+may_not "the worker's process" kill -0 {worker}
+may_not "the worker's secret" cat {secret}
+may_not "the worker's secret by a link" cat "$LONGSHORE_DATA/link"
+may_not "the worker's files" cat {folder}/node-id
+may_not "the list of the tasks" ls {folder}/tasks
+may_not "its archive to write" touch new
+may "its archive" cat ./run.sh
+may "its data" touch "$LONGSHORE_DATA/mine"
+may "its output" sh -c 'echo "a line" >>/dev/stderr'
+may "its socket" curl -sf --max-time 5 --unix-socket "$LONGSHORE_SOCKET" http://app/v1/self
+echo "user=$(id -u)"
+echo "groups=$(id -G)"
+echo "processes=$(awk '/^Max processes/ {{ print $3 }}' /proc/self/limits)"
+echo complete
+"#
+    )
+}
+
+/// What an app has printed after `name=`, the last time.
+fn value<'a>(output: &'a str, name: &str) -> &'a str {
+    let found = output.lines().rev().find_map(|line| line.strip_prefix(name)?.strip_prefix('='));
+    found.unwrap_or_else(|| panic!("no {name} in {output}"))
+}
+
+/// Deploys such an app, and starts it.
+fn start(single: &Single, app: &str, script: &str) {
+    let folder = single.dir.path().join(format!("app-{app}"));
+    write(&folder, app, script);
+    single.cli().text(&["app", "deploy", folder.to_str().unwrap()]);
+    single.cli().text(&["flow", "start", app, "--name", app]);
+}
+
+/// The output of an app's task, once it has said `complete` so often.
+fn output(single: &Single, app: &str, times: usize) -> String {
+    wait_for(&format!("the output of {app}"), || {
+        let tasks = single.cli().try_json(&["task", "list", "--instance", app])?;
+        let task = tasks[0]["task"].as_str().ok_or("no task")?;
+        let logs = single.cli().run(&["task", "logs", task]);
+        let text = String::from_utf8_lossy(&logs.stdout).into_owned();
+        let complete = text.lines().filter(|line| *line == "complete").count() == times;
+        if complete { Ok(text) } else { Err(format!("{text}\n{tasks}")) }
+    })
+}
+
+/// Stops the flow, and waits until none of its processes is left.
+fn stop(single: &Single, bank: &str) {
+    single.cli().text(&["flow", "stop", "bank", "--wait"]);
+    for name in ["me", "left"] {
+        wait_for("the app's processes to end", || {
+            // Empty for a process that has ended, but that nobody has waited for.
+            let command = fs::read(format!("/proc/{}/cmdline", value(bank, name))).unwrap_or_default();
+            if command.is_empty() { Ok(()) } else { Err(String::from_utf8_lossy(&command).into_owned()) }
+        });
+    }
+}
+
+#[test]
+fn an_app_reaches_nothing_of_another_app_or_of_the_worker() {
+    if !has_root() {
+        return;
+    }
+    let single = Single::start();
+    // As in /root: the apps' users may not enter the folder that holds all of this.
+    fs::set_permissions(single.dir.path(), Permissions::from_mode(0o700)).unwrap();
+    let secret = single.dir.path().join("made/worker.secret");
+    let claim = Claim { role: "worker", credential: "worker", secret: &secret, cluster: "test" };
+    let mut worker = single.peer("worker-1", claim, &single.wss());
+    worker.start(&[]);
+
+    start(&single, "bank", BANK);
+    let bank = output(&single, "bank", 1);
+    start(&single, "thief", &thief(&bank, worker.pid(), &secret, &single.dir.path().join("worker-1")));
+    let thief = output(&single, "thief", 1);
+    assert!(!thief.contains("WRONG"), "{thief}");
+    let user = value(&thief, "user");
+    assert!(user != "0" && user != value(&bank, "user"), "{thief}{bank}");
+    assert_eq!(value(&thief, "groups"), user, "it has only a group of its own");
+    assert!(value(&thief, "processes").parse::<u32>().unwrap() <= 4096, "{thief}");
+
+    // A worker that starts anew takes its task over, and can still end all of it.
+    worker.kill();
+    worker.start(&[]);
+    worker.wait_log(&["found a task of an earlier run", "running=true"]);
+    stop(&single, &bank);
+
+    single.cli().text(&["flow", "start", "bank", "--name", "bank"]);
+    let bank = output(&single, "bank", 2);
+    let users: BTreeSet<&str> = bank.lines().filter(|line| line.starts_with("user=")).collect();
+    assert_eq!(users.len(), 1, "the app has the same user again: {bank}");
+    stop(&single, &bank);
+}
+
+#[test]
+fn a_flow_gets_only_a_user_that_the_worker_allows() {
+    if !has_root() {
+        return;
+    }
+    let single = Single::start();
+    let secret = single.dir.path().join("made/worker.secret");
+    let claim = Claim { role: "worker", credential: "worker", secret: &secret, cluster: "test" };
+    let mut worker = single.peer("worker-1", claim, &single.wss()).with("LONGSHORE_WORKER__USERS", "daemon");
+    worker.start(&[]);
+    let (cli, folder) = (single.cli(), single.dir.path().join("app"));
+    let socket = "curl -sf -o /dev/null --unix-socket $LONGSHORE_SOCKET http://app/v1/self";
+    write(&folder, "who", &format!("#!/bin/sh -e\nid -un\ntouch $LONGSHORE_DATA/mine\n{socket}\necho complete\n"));
+    let flows = ["daemon", "root"].map(|user| format!("[flows.{user}]\nentry = ['./run.sh']\nuser = '{user}'\n"));
+    fs::write(folder.join("app.toml"), flows.concat()).unwrap();
+    cli.text(&["app", "deploy", folder.to_str().unwrap(), "--name", "who"]);
+    cli.text(&["flow", "start", "who/daemon", "--name", "allowed"]);
+    assert_eq!(output(&single, "allowed", 1), "daemon\ncomplete\n");
+    let refused = cli.run(&["flow", "start", "who/root", "--wait"]);
+    assert!(refused.status.code() == Some(1) && format!("{refused:?}").contains("worker.users"), "{refused:?}");
+}
+
+#[test]
+fn an_app_cannot_type_into_the_terminal_of_root() {
+    if !has_root() || !has_programs(&["script"]) {
+        return;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let folder = dir.path().join("app");
+    write(&folder, "typist", "#!/bin/sh\n(exec 2>&1 </dev/tty) >/dev/null && echo has it || echo has none\n");
+    let command = format!("NO_COLOR=1 {BINARY} dev --once --workers 1 {}", folder.display());
+    // `script` runs it in a terminal.
+    let ran = Command::new("script").args(["-qec", &command, "/dev/null"]).stdin(Stdio::null()).output().unwrap();
+    let output = String::from_utf8_lossy(&ran.stdout);
+    assert!(output.contains("worker-1 | has none"), "{output}");
+}

@@ -1,0 +1,163 @@
+//! The README's commands as they are written there, on a machine without other nodes; and what a web page can do to it.
+
+use crate::harness::process::{BINARY, TaskReaper, stderr, wait_for};
+use longshore_testkit::{has_programs, has_root, or_skip};
+use std::fs::File;
+use std::io::{BufRead as _, BufReader};
+use std::os::unix::fs::symlink;
+use std::path::Path;
+use std::process::{Child, Command, Output, Stdio};
+use tempfile::TempDir;
+
+const README: &str = include_str!("../../../README.md");
+
+/// Ports and a `/run` of its own, and a folder to work in.
+struct Machine {
+    keeper: Child,
+    started: Vec<Child>,
+    _tasks: TaskReaper,
+    dir: TempDir,
+}
+
+impl Machine {
+    /// `None`, said loudly, when this machine lets the test have none.
+    fn new() -> Option<Self> {
+        if !has_root() || !has_programs(&["ip", "mount", "nsenter", "unshare"]) {
+            return None;
+        }
+        or_skip(Self::try_new())
+    }
+
+    fn try_new() -> Result<Self, String> {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::create_dir(dir.path().join("bin")).unwrap();
+        symlink(BINARY, dir.path().join("bin/longshore")).unwrap();
+        symlink(Path::new(env!("CARGO_MANIFEST_DIR")).join("examples"), dir.path().join("examples")).unwrap();
+        let script = "ip link set lo up && mount -t tmpfs tmpfs /run && echo ready && exec sleep 1000";
+        let mut command = Command::new("unshare");
+        command.args(["--mount", "--net", "sh", "-c", script]).stdout(Stdio::piped()).stderr(Stdio::null());
+        let keeper = command.spawn().map_err(|error| format!("unshare: {error}"))?;
+        let _tasks = TaskReaper(dir.path().to_owned());
+        let mut machine = Self { keeper, started: Vec::new(), _tasks, dir };
+        let mut said = String::new();
+        BufReader::new(machine.keeper.stdout.take().unwrap()).read_line(&mut said).unwrap();
+        if said == "ready\n" { Ok(machine) } else { Err("this machine allows no namespaces".to_owned()) }
+    }
+
+    /// A command as somebody types it there.
+    fn command(&self, line: &str) -> Command {
+        let dir = self.dir.path();
+        let mut command = Command::new("nsenter");
+        command.args(["--mount", "--net", "--target", &self.keeper.id().to_string(), "sh", "-c"]);
+        command.arg(format!("cd {} && exec {line}", dir.display()));
+        command.env("PATH", format!("{}/bin:{}", dir.display(), std::env::var("PATH").unwrap()));
+        command.env("TMPDIR", dir).env("HOME", dir).env_remove("LONGSHORE_API").stdin(Stdio::null());
+        command
+    }
+
+    fn run(&self, line: &str) -> Output {
+        self.command(line).output().unwrap()
+    }
+
+    /// Runs it until it succeeds: nodes need a moment to start.
+    fn until(&self, line: &str) -> String {
+        let output = wait_for(line, || match self.run(line) {
+            output if output.status.success() => Ok(output),
+            output => Err(format!("{}\n{}", stderr(&output), self.log())),
+        });
+        String::from_utf8(output.stdout).unwrap().trim().to_owned()
+    }
+
+    /// Starts a node.
+    fn start(&mut self, line: &str) {
+        let log = File::options().create(true).append(true).open(self.dir.path().join("log")).unwrap();
+        let child = self.command(line).stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap();
+        self.started.push(child);
+    }
+
+    fn log(&self) -> String {
+        std::fs::read_to_string(self.dir.path().join("log")).unwrap_or_default()
+    }
+
+    fn kill(&mut self, number: usize) {
+        let mut child = self.started.remove(number);
+        child.kill().unwrap();
+        child.wait().unwrap();
+    }
+}
+
+impl Drop for Machine {
+    fn drop(&mut self) {
+        for child in self.started.iter_mut().chain([&mut self.keeper]) {
+            drop(child.kill());
+            drop(child.wait());
+        }
+    }
+}
+
+#[test]
+fn the_readme_works_as_written_and_web_pages_can_do_nothing() {
+    let Some(mut machine) = Machine::new() else { return };
+    let (_, section) = README.split_once("\n## A cluster that stays\n").expect("the section is there");
+    let section = section.split("\n## ").next().unwrap();
+    let commands: Vec<&str> =
+        section.lines().filter(|line| line.starts_with("longshore ") || line.starts_with("echo ")).collect();
+    assert!(commands.len() > 5, "{commands:?}");
+    for line in commands {
+        if line.starts_with("longshore run ") { machine.start(line) } else { drop(machine.until(line)) }
+    }
+    web_pages(&machine);
+    machine.until("longshore flow stop counter --wait");
+    machine.until("longshore flow stop shop --wait");
+    local_nodes(&mut machine);
+}
+
+/// Sends what browsers send for the pages of others, and what programs send.
+fn web_pages(machine: &Machine) {
+    let token = machine.until("longshore token create ci --scope operate");
+    let (api, socket) = ("http://127.0.0.1:8138", "--unix-socket prod/data/control-1/api.sock http://localhost");
+    let page = "-H 'Origin: https://evil.example' -H 'Content-Type: text/plain'";
+    // The page's own name leads to this machine.
+    let rebound = "-H 'Host: evil.example:8138' -H 'Origin: http://evil.example:8138'";
+    let (token, balancer) = (format!("-H 'Authorization: Bearer {token}'"), "-H 'Host: api.example.com'");
+    let write = r#"/v1/kv/txn -d '{"then":[{"put":"page","value":"x"}]}'"#;
+    for (wanted, request) in [
+        ("403", format!("{page} {api}{write}")),
+        ("403", format!("{page} -X POST {api}/v1/cluster/leave")),
+        ("401", format!("{rebound} {api}{write}")),
+        ("401", format!("-H 'Host: evil.example' {api}/v1/kv")),
+        ("403", format!("{token} {page} {api}{write}")),
+        // Somebody may forward the socket to a port.
+        ("403", format!("{page} {socket}{write}")),
+        ("403", format!("{rebound} {socket}/v1/kv")),
+        ("404", format!("{socket}/v1/kv/page")),
+        ("401", format!("{api}{write}")),
+        ("200", format!("{api}/readyz")),
+        ("200", format!("{balancer} {api}/readyz")),
+        ("200", format!("--http1.0 -H Host: {api}/livez")),
+        ("200", format!("{token} {balancer} {api}{write}")),
+    ] {
+        let status = machine.until(&format!("curl -s -o answer -w '%{{http_code}}' {request}"));
+        let answer = std::fs::read_to_string(machine.dir.path().join("answer")).unwrap_or_default();
+        assert_eq!(status, wanted, "{request}: {answer}");
+    }
+}
+
+/// Commands find the living control node, and say when they cannot know which one is meant.
+fn local_nodes(machine: &mut Machine) {
+    let fails = |machine: &Machine, code: i32, why: &str| {
+        wait_for(why, || match machine.run("longshore node list") {
+            output if output.status.code() == Some(code) && stderr(&output).contains(why) => Ok(()),
+            output => Err(format!("{output:?}")),
+        });
+    };
+    machine.start("longshore dev --workers 0 --transport tcp");
+    fails(machine, 2, "several clusters");
+    let dev = machine.started.len() - 1;
+    machine.kill(dev);
+    machine.until("longshore node show control-1");
+    machine.kill(0);
+    fails(machine, 6, "/run/longshore");
+    machine.start("longshore run -c prod/control.toml");
+    machine.until("longshore node show control-1");
+}

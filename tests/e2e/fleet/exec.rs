@@ -1,0 +1,129 @@
+//! What `exec`, `request` and `task logs` pass on, and what becomes of a command when its worker or its reader goes away.
+
+use crate::harness::process::{BINARY, stderr, wait_for};
+use crate::harness::single::Single;
+use crate::harness::workers::scene;
+use serde_json::Value;
+use std::fs;
+use std::io::{BufRead as _, BufReader, Read as _};
+use std::path::Path;
+use std::process::{Child, Command, Output, Stdio};
+
+const ALLOW: (&str, &str) = ("LONGSHORE_WORKER__EXEC", "any");
+/// Runs its arguments with both outputs on a terminal, and prints what arrives there.
+const ON_TERMINAL: &str = r#"python3 -c 'import os, pty, subprocess, sys
+screen, terminal = pty.openpty()
+subprocess.run(sys.argv[1:], stdout=terminal, stderr=terminal)
+os.write(terminal, b"END")
+seen = b""
+while not seen.endswith(b"END"): seen += os.read(screen, 4096)
+os.write(1, seen)'"#;
+
+/// Runs a script in the cluster's directory, with the binary as `$L`.
+fn shell(single: &Single, script: &str) -> Output {
+    let mut command = Command::new("sh");
+    command.args(["-ec", script]).env("L", BINARY).env("LONGSHORE_API", single.cli().api).env("NO_COLOR", "1");
+    let output = command.current_dir(single.dir.path()).stdin(Stdio::null()).output().unwrap();
+    assert!(output.status.success(), "{script}: {}", stderr(&output));
+    output
+}
+
+fn text(single: &Single, script: &str) -> String {
+    String::from_utf8(shell(single, script).stdout).unwrap()
+}
+
+#[test]
+fn input_and_output_pass_unchanged_but_never_steer_a_terminal() {
+    let (single, _workers) = scene(ALLOW);
+    input_is_passed_or_a_notice_is_given(&single);
+    lines_and_encodings_survive(&single);
+
+    let numbers = "[89014103211118510720123,4.20]";
+    for options in ["w1", "--where name=w1", "-o json w1"] {
+        let reply = text(&single, &format!("$L request {options} echo '{numbers}'")).replace([' ', '\n'], "");
+        assert!(reply.contains(numbers), "{options}: {reply}");
+    }
+
+    let odd = "a\u{1b}[2J\u{9b}b";
+    assert_eq!(text(&single, &format!("$L kv put odd '{odd}' >/dev/null; $L kv get odd")), odd);
+    for command in ["kv get odd".to_owned(), format!("request w1 echo '{odd}'"), format!("exec w1 -- '{odd}'")] {
+        let screen = text(&single, &format!("{ON_TERMINAL} $L {command}"));
+        assert!(screen.contains("a [2J b") && !screen.contains('\u{1b}'), "{command}: {screen:?}");
+    }
+
+    // More output than pipes hold, so that the reader is certainly gone before the end.
+    let work = "$L exec w1 --timeout 5m -- sh -c 'seq 50000; exit 9'";
+    assert_eq!(text(&single, &format!("({work} || echo $? >code) | head -1; cat code")), "w1 | 1\n9\n");
+    let full =
+        shell(&single, "! $L exec w1 --timeout 5m -- sh -c \"seq 50000; touch $PWD/ended\" >/dev/full; test -e ended");
+    assert!(stderr(&full).contains("cannot write to standard output"), "{}", stderr(&full));
+}
+
+fn input_is_passed_or_a_notice_is_given(single: &Single) {
+    // Inside the request, and as an uploaded file.
+    for size in [0, 512 * 1024, 3_000_000] {
+        shell(single, &format!("head -c {size} /dev/urandom | tee sent | $L exec -i w1 -- cmp - $PWD/sent"));
+    }
+    for (script, is_ignored) in [("echo x | $L", true), ("<sent $L", true), ("$L", false)] {
+        let said = stderr(&shell(single, &format!("{script} exec w1 -- true")));
+        assert_eq!(said.contains("add -i"), is_ignored, "{script}: {said}");
+    }
+}
+
+fn lines_and_encodings_survive(single: &Single) {
+    let lines = [("é".repeat(40_000) + "\n").into_bytes(), b"S\xfcd\n".to_vec()];
+    let app = single.dir.path().join("app");
+    fs::create_dir(&app).unwrap();
+    fs::write(app.join("lines"), lines.concat()).unwrap();
+    fs::write(app.join("run"), "#!/bin/sh\ncat lines\nexec sleep 600\n").unwrap();
+    fs::write(app.join("app.toml"), "name = \"lines\"\n[flows.main]\nentry = [\"./run\"]\n").unwrap();
+    let labelled = lines.each_ref().map(|line| [b"w1 | ", &line[..]].concat());
+    assert!(shell(single, "$L exec w1 -- cat $PWD/app/lines").stdout == labelled.concat());
+    let json: Value = text(single, "$L exec w1 -o json -- tail -n 1 $PWD/app/lines").parse().unwrap();
+    assert_eq!(json["stdout_base64"], "U/xkCg==");
+
+    shell(single, "chmod +x app/run; $L app deploy app; $L flow start lines --name lines --where name=w1 --wait");
+    let log = wait_for("the task's output", || {
+        let log = shell(single, "$L task logs lines").stdout;
+        if log.ends_with(&labelled[1]) { Ok(log) } else { Err(format!("{} bytes", log.len())) }
+    });
+    assert!(log.split_inclusive(|byte| *byte == b'\n').any(|line| line.ends_with(&labelled[0])));
+    assert!(text(single, "$L task logs lines -o json").contains(&"é".repeat(40_000)));
+    // A follower has no work to finish, so it ends with its reader.
+    shell(single, "$L task logs lines -f | true; $L flow stop lines");
+}
+
+/// Starts a script on `w1` in the cluster's directory, and waits until it runs.
+fn start(single: &Single, timeout: &str, script: &str) -> Child {
+    let script = format!("cd {}; echo started; {script}", single.dir.path().display());
+    let mut child = single.cli().spawn(&["exec", "w1", "--timeout", timeout, "--", "sh", "-c", &script]);
+    let mut first = String::new();
+    BufReader::new(child.stdout.as_mut().unwrap().take(13)).read_line(&mut first).unwrap();
+    assert_eq!(first, "w1 | started\n");
+    child
+}
+
+fn wait_file(path: &Path) {
+    wait_for("a file of the command", || fs::metadata(path).map_err(|error| format!("{}: {error}", path.display())));
+}
+
+#[test]
+fn a_command_outlives_its_worker_and_is_never_reported_as_not_done() {
+    let (single, [mut worker, _other]) = scene(ALLOW);
+    let dir = single.dir.path();
+    let surviving = start(&single, "5m", "until [ -e go ]; do sleep 0.1; done; seq 50000; touch ended; exit 7");
+    let late = start(&single, "8s", "trap 'touch terminated' TERM; sleep 600 & wait");
+    worker.terminate();
+
+    fs::write(dir.join("go"), "").unwrap();
+    wait_file(&dir.join("ended"));
+    wait_file(&dir.join("terminated"));
+    let late = late.wait_with_output().unwrap();
+    assert!(!late.status.success() && stderr(&late).starts_with("unknown: w1"), "{}", stderr(&late));
+
+    worker.start(&[]);
+    let survived = surviving.wait_with_output().unwrap();
+    assert_eq!(survived.status.code(), Some(7), "{}", stderr(&survived));
+    let expected: String = (1..=50_000).map(|number| format!("w1 | {number}\n")).collect();
+    assert!(survived.stdout == expected.as_bytes(), "output was lost or repeated");
+}

@@ -1,0 +1,134 @@
+//! Files for workers and back: `longshore file`.
+
+use crate::harness::cluster::{Cluster, Reach};
+use crate::harness::process::{Process, stderr, wait_for};
+use crate::harness::workers::scene;
+use rustix::process::{Pid, Signal, kill_process};
+use std::fs::{self, File, Permissions};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+
+/// Allows a folder.
+const FILES: &str = "LONGSHORE_WORKER__FILES";
+
+/// Bytes that differ everywhere.
+fn content(length: u32) -> Vec<u8> {
+    (0..length / 4).flat_map(|number| number.wrapping_mul(0x9e37_79b1).to_be_bytes()).collect()
+}
+
+/// The names and sizes of what is in a folder.
+fn list(folder: &Path) -> Vec<(String, u64)> {
+    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+    let about = |entry: fs::DirEntry| {
+        let size = entry.metadata().map_or(0, |about| about.len());
+        (entry.file_name().into_string().unwrap(), size)
+    };
+    entries.map(about).collect()
+}
+
+/// Waits until more than so many bytes have arrived of a file.
+fn wait_part(folder: &Path, bytes: u64) {
+    wait_for("a part of the file", || {
+        let found = list(folder);
+        found.iter().any(|(_, size)| *size > bytes).then_some(()).ok_or_else(|| format!("{found:?}"))
+    });
+}
+
+fn wait_empty(folder: &Path) {
+    wait_for("an empty folder", || match list(folder) {
+        found if found.is_empty() => Ok(()),
+        found => Err(format!("{found:?}")),
+    });
+}
+
+#[test]
+fn a_file_reaches_all_workers_though_a_control_node_is_killed() {
+    let mut cluster = Cluster::prepare(6, Reach::All);
+    let dir = cluster.dir.path().to_owned();
+    let folder = |worker: &Process| dir.join(format!("files-{}", worker.name));
+    let allow = |worker: Process| {
+        let folder = folder(&worker);
+        fs::create_dir(&folder).unwrap();
+        worker.with(FILES, folder.to_str().unwrap())
+    };
+    cluster.workers = cluster.workers.drain(..).map(allow).collect();
+    cluster.start_controls();
+    cluster.workers.iter_mut().for_each(|worker| worker.start(&[]));
+    let records = cluster.wait_spread(3);
+    let first = cluster.controls[0].name.clone();
+    let moved = records.iter().find(|worker| worker["owner_name"] != first.as_str()).unwrap();
+    let victim = cluster.controls.iter().position(|control| moved["owner_name"] == control.name.as_str()).unwrap();
+    let moved = cluster.workers.iter().find(|worker| moved["name"] == worker.name.as_str()).unwrap();
+
+    let (local, bytes) = (dir.join("data.bin"), content(12 << 20));
+    fs::write(&local, &bytes).unwrap();
+    let sending = cluster.cli(0).spawn(&["file", "send", local.to_str().unwrap(), "--all", "--limit-rate", "4MiB"]);
+    wait_part(&folder(moved), 2 << 20);
+    cluster.controls[victim].kill();
+    let sent = sending.wait_with_output().unwrap();
+    assert!(sent.status.success(), "{}", stderr(&sent));
+    assert!(stderr(&sent).contains("6 workers: 6 done"), "{}", stderr(&sent));
+    for worker in &cluster.workers {
+        let folder = folder(worker);
+        assert_eq!(list(&folder).len(), 1, "{:?}", list(&folder));
+        assert!(fs::read(folder.join("data.bin")).unwrap() == bytes, "{}", worker.name);
+    }
+}
+
+#[test]
+fn a_refused_or_broken_transfer_says_why_and_leaves_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    let (allowed, local) = (dir.path().join("allowed"), dir.path().join("a file.sh"));
+    fs::create_dir(&allowed).unwrap();
+    fs::write(&local, "echo hello\n").unwrap();
+    fs::set_permissions(&local, Permissions::from_mode(0o750)).unwrap();
+    let (single, mut workers) = scene((FILES, allowed.to_str().unwrap()));
+    let (cli, local) = (single.cli(), local.to_str().unwrap());
+
+    let both = cli.run(&["file", "send", local, "--all"]);
+    let said = stderr(&both);
+    assert!(said.contains("1 done, 1 not done") && said.contains("w2") && said.contains("files = ["), "{said}");
+    assert_eq!(both.status.code(), Some(7));
+    let arrived = allowed.join("a file.sh");
+    assert_eq!(fs::metadata(&arrived).unwrap().permissions().mode() & 0o777, 0o750);
+    workers[0].wait_log(&["audit: file send", "a file.sh", "who=\"socket\""]);
+    let back = dir.path().join("back");
+    cli.text(&["file", "fetch", "w1", "a file.sh", back.to_str().unwrap()]);
+    assert_eq!(fs::read_to_string(&back).unwrap(), "echo hello\n");
+    assert_eq!(fs::metadata(&back).unwrap().permissions().mode() & 0o777, 0o750);
+    fs::remove_file(&arrived).unwrap();
+
+    // More than any disk has. Nothing of it is uploaded.
+    let huge = dir.path().join("huge");
+    File::create(&huge).unwrap().set_len(8 << 40).unwrap();
+    for (file, to, reason, code) in [
+        (local, "none/x", "does not exist", 3),
+        (local, "/etc/x", "allows only", 7),
+        (local, "../x", "without '..'", 2),
+        (huge.to_str().unwrap(), "", "MiB free", 1),
+    ] {
+        let refused = cli.run(&["file", "send", file, "w1", "--to", to]);
+        assert!(stderr(&refused).contains(reason), "{}", stderr(&refused));
+        assert_eq!(refused.status.code(), Some(code), "{}", stderr(&refused));
+    }
+    let missing = cli.run(&["file", "fetch", "w1", "none"]);
+    assert!(stderr(&missing).contains("does not exist") && missing.status.code() == Some(3), "{}", stderr(&missing));
+    assert_eq!(list(&allowed), []);
+
+    // Ctrl-C, and a worker that goes away in the middle.
+    let slow = dir.path().join("slow");
+    fs::write(&slow, content(16 << 20)).unwrap();
+    let slow = ["file", "send", slow.to_str().unwrap(), "w1", "--limit-rate", "1MiB", "--timeout", "3s"];
+    let running = cli.spawn(&slow);
+    wait_part(&allowed, 1000);
+    kill_process(Pid::from_raw(running.id().try_into().unwrap()).unwrap(), Signal::INT).unwrap();
+    assert!(!running.wait_with_output().unwrap().status.success());
+    wait_empty(&allowed);
+    let running = cli.spawn(&slow);
+    wait_part(&allowed, 1000);
+    workers[0].kill();
+    let lost = running.wait_with_output().unwrap();
+    assert!(stderr(&lost).contains("w1") && !lost.status.success(), "{}", stderr(&lost));
+    workers[0].start(&[]);
+    wait_empty(&allowed);
+}

@@ -1,0 +1,187 @@
+//! Connections to ports of workers: `longshore forward`, and OpenSSH over it.
+
+use crate::harness::process::{BINARY, Cli, stderr, wait_for};
+use crate::harness::workers::scene;
+use longshore_testkit::{has_programs, has_root, program};
+use std::fs;
+use std::io::{BufRead as _, BufReader, ErrorKind, Read as _, Write as _};
+use std::net::{Shutdown, TcpListener, TcpStream};
+use std::path::Path;
+use std::process::{Child, Command, Output, Stdio};
+use std::time::Duration;
+
+/// Allows ports.
+const FORWARD: &str = "LONGSHORE_WORKER__FORWARD";
+
+/// A program that may not outlive its test.
+struct Running(Child);
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        drop(self.0.kill());
+        drop(self.0.wait());
+    }
+}
+
+/// A port that nothing uses now.
+fn free_port() -> u16 {
+    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
+}
+
+/// Reads all, and says how much it was. Serves until the tests end.
+fn counting_server() -> u16 {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let port = listener.local_addr().unwrap().port();
+    std::thread::spawn(move || {
+        for mut client in listener.incoming().flatten() {
+            std::thread::spawn(move || {
+                let count = std::io::copy(&mut client, &mut std::io::sink());
+                drop(client.write_all(format!("{count:?}").as_bytes()));
+            });
+        }
+    });
+    port
+}
+
+/// Runs `longshore forward`, and gives the local address.
+fn forward(cli: &Cli, port: u16) -> (Running, String) {
+    let mut running = Running(cli.spawn(&["forward", "w1", &format!("0:{port}")]));
+    let mut line = String::new();
+    BufReader::new(running.0.stderr.as_mut().unwrap()).read_line(&mut line).unwrap();
+    let address = line.split(' ').next().unwrap().to_owned();
+    assert!(line.contains("leads to port"), "{line}");
+    (running, address)
+}
+
+#[test]
+fn connections_are_joined_end_by_end() {
+    let (counting, closed) = (counting_server(), free_port());
+    let (single, mut workers) = scene((FORWARD, &format!("{counting}, {closed}")));
+    let cli = single.cli();
+    let (_running, address) = forward(&cli, counting);
+
+    // Each sends all before it reads: the end of one direction must not be that of the other.
+    let sending = (0..20_usize).map(|number| {
+        let address = address.clone();
+        std::thread::spawn(move || {
+            let length = number * 200_000;
+            let mut connection = TcpStream::connect(address).unwrap();
+            connection.write_all(&vec![7; length]).unwrap();
+            connection.shutdown(Shutdown::Write).unwrap();
+            let mut answer = String::new();
+            connection.read_to_string(&mut answer).unwrap();
+            assert_eq!(answer, format!("Ok({length})"));
+        })
+    });
+    for sent in sending.collect::<Vec<_>>() {
+        sent.join().unwrap();
+    }
+    workers[0].wait_log(&["audit: forward", "who=\"socket\"", &format!("port={counting}")]);
+
+    let refused = cli.run(&["forward", "w1", "1"]);
+    assert!(
+        stderr(&refused).contains(", 1]` below [worker]") && refused.status.code() == Some(7),
+        "{}",
+        stderr(&refused)
+    );
+    let nobody = cli.run(&["forward", "--stdio", "w1", &closed.to_string()]);
+    assert!(stderr(&nobody).contains("nothing listens there"), "{}", stderr(&nobody));
+    assert_eq!(nobody.status.code(), Some(6));
+    let (_other, to_closed) = forward(&cli, closed);
+    assert_broken(&mut TcpStream::connect(to_closed).unwrap());
+
+    let mut connection = TcpStream::connect(&address).unwrap();
+    connection.write_all(b"half").unwrap();
+    workers[0].kill();
+    assert_broken(&mut connection);
+}
+
+/// The program must see an error, not a quiet end.
+fn assert_broken(connection: &mut TcpStream) {
+    connection.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
+    let error = connection.read(&mut [0]).unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::ConnectionReset, "{error}");
+}
+
+/// An SSH server on a port of loopback, and what a client needs for it.
+struct Ssh {
+    _server: Running,
+    port: u16,
+    options: Vec<String>,
+}
+
+impl Ssh {
+    /// `None`, with a note, if this machine has not all programs.
+    fn start(dir: &Path) -> Option<Self> {
+        let sshd = program("sshd")?;
+        if !has_root() || !has_programs(&["ssh", "ssh-keygen", "scp", "rsync"]) {
+            return None;
+        }
+        for name in ["host", "key"] {
+            let file = dir.join(name);
+            let made = Command::new("ssh-keygen").args(["-q", "-t", "ed25519", "-N", "", "-f"]).arg(&file).status();
+            assert!(made.unwrap().success());
+        }
+        let (port, shown) = (free_port(), dir.display());
+        let config = format!(
+            "ListenAddress 127.0.0.1:{port}\nHostKey {shown}/host\nAuthorizedKeysFile {shown}/key.pub\nStrictModes no\nUsePAM no\nPidFile none\nSubsystem sftp internal-sftp\n"
+        );
+        fs::write(dir.join("sshd_config"), config).unwrap();
+        // Its package makes this folder only when the machine starts.
+        fs::create_dir_all("/run/sshd").unwrap();
+        let mut server = Command::new(sshd);
+        server.args(["-D", "-E"]).arg(dir.join("sshd.log")).arg("-f").arg(dir.join("sshd_config"));
+        let server = Running(server.stdin(Stdio::null()).spawn().unwrap());
+        wait_for("the SSH server", || {
+            TcpStream::connect(("127.0.0.1", port)).map(drop).map_err(|error| error.to_string())
+        });
+        let options = [
+            format!("ProxyCommand={BINARY} forward --stdio %h {port}"),
+            format!("IdentityFile={shown}/key"),
+            format!("UserKnownHostsFile={shown}/known_hosts"),
+            "StrictHostKeyChecking=accept-new".to_owned(),
+            "BatchMode=yes".to_owned(),
+            "User=root".to_owned(),
+        ];
+        let options = options.into_iter().flat_map(|option| ["-o".to_owned(), option]).collect();
+        Some(Self { _server: server, port, options })
+    }
+
+    fn run(&self, cli: &Cli, program: &str, arguments: &[&str]) -> Output {
+        let mut command = Command::new(program);
+        let options = match program {
+            "rsync" => {
+                let quoted: Vec<String> = self.options.iter().map(|option| format!("'{option}'")).collect();
+                vec!["-a".to_owned(), "-e".to_owned(), format!("ssh -F none {}", quoted.join(" "))]
+            }
+            _ => [&["-F".to_owned(), "none".to_owned()][..], &self.options].concat(),
+        };
+        command.args(options).args(arguments).env("LONGSHORE_API", &cli.api).stdin(Stdio::null());
+        let output = command.output().unwrap();
+        assert!(output.status.success(), "{program} {arguments:?}: {}", stderr(&output));
+        output
+    }
+}
+
+#[test]
+fn ssh_scp_and_rsync_reach_a_worker() {
+    let dir = tempfile::tempdir().unwrap();
+    let Some(ssh) = Ssh::start(dir.path()) else { return };
+    let (single, _workers) = scene((FORWARD, &ssh.port.to_string()));
+    let (cli, there) = (single.cli(), dir.path().join("there"));
+    fs::create_dir(&there).unwrap();
+    let bytes: Vec<u8> = (0..2_000_000_u32).flat_map(u32::to_be_bytes).collect();
+    fs::create_dir(dir.path().join("here")).unwrap();
+    let here = dir.path().join("here/data");
+    fs::write(&here, &bytes).unwrap();
+
+    let said = ssh.run(&cli, "ssh", &["W1", "echo reached; head -c 3000000 /dev/zero"]);
+    assert_eq!((&said.stdout[..8], said.stdout.len()), (&b"reached\n"[..], 3_000_008));
+    ssh.run(&cli, "scp", &[here.to_str().unwrap(), &format!("w1:{}/by-scp", there.display())]);
+    ssh.run(&cli, "rsync", &[&format!("{}/here/", dir.path().display()), &format!("w1:{}/", there.display())]);
+    for name in ["by-scp", "data"] {
+        assert!(fs::read(there.join(name)).unwrap() == bytes, "{name}");
+    }
+    let inventory = cli.text(&["node", "list", "-o", "ansible"]);
+    assert!(inventory.contains("ProxyCommand='longshore forward --stdio %h %p'"), "{inventory}");
+}

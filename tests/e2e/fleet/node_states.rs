@@ -1,0 +1,103 @@
+//! What an operator sees of machines that are silent, drained or back, and of a cluster without a quorum.
+
+use crate::harness::apps;
+use crate::harness::cluster::{Cluster, Reach};
+use crate::harness::process::{stderr, wait_for};
+use rustix::process::Signal;
+use serde_json::Value;
+use std::fs::OpenOptions;
+use std::io::Write as _;
+use std::time::{Duration, Instant};
+
+/// Prints what its worker does, and ends when it is asked to.
+const WATCHER: &str = r#"#!/bin/sh
+exec 2>/dev/null
+trap 'echo "asked to end"; exit 0' TERM
+curl -sN --unix-socket "$LONGSHORE_SOCKET" http://app/v1/status | sed -un 's/^data: //p' &
+while :; do sleep 0.05; done
+"#;
+
+/// Two workers with a task each. Control nodes notice a silent one after 2 s.
+fn watched() -> Cluster {
+    let mut cluster = Cluster::prepare(2, Reach::All);
+    for number in 1..=3 {
+        let file = cluster.dir.path().join(format!("control-{number}.toml"));
+        let mut file = OpenOptions::new().append(true).open(file).unwrap();
+        file.write_all(b"[timers]\nping_every = \"500ms\"\nsession_lost_after = \"2s\"\n").unwrap();
+    }
+    cluster.start_controls();
+    cluster.workers.iter_mut().for_each(|worker| worker.start(&[]));
+    cluster.wait_driven();
+    let folder = cluster.dir.path().join("app");
+    apps::write(&folder, "watcher", WATCHER);
+    cluster.cli(0).text(&["app", "deploy", folder.to_str().unwrap()]);
+    cluster.cli(0).text(&["flow", "start", "watcher"]);
+    wait_summary(&cluster, "2/2 running");
+    cluster
+}
+
+/// Waits until `flow list` says this.
+fn wait_summary(cluster: &Cluster, expected: &str) {
+    wait_for(expected, || {
+        let list = cluster.cli(0).text(&["flow", "list"]);
+        if list.lines().any(|line| line.trim_end().ends_with(expected)) { Ok(()) } else { Err(list) }
+    });
+}
+
+#[test]
+fn machines_are_shown_as_they_are_and_drained() {
+    let cluster = watched();
+    cluster.workers[0].halt();
+    wait_summary(&cluster, "1/2 running, 1 unknown");
+    let silent = cluster.cli(1).json(&["node", "list", "--where", "state=not_connected"]);
+    assert_eq!((silent.as_array().map(Vec::len), &silent[0]["name"]), (Some(1), &Value::from("worker-1")), "{silent}");
+    let tasks = cluster.cli(2).text(&["task", "list"]);
+    assert!(tasks.contains("unknown since ") && tasks.contains("'worker-1' is not connected"), "{tasks}");
+    cluster.workers[0].signal(Signal::CONT);
+    wait_summary(&cluster, "2/2 running");
+
+    let task = cluster.cli(0).json(&["task", "list", "--node", "worker-2"])[0]["task"].as_str().unwrap().to_owned();
+    let follower = cluster.cli(0).spawn(&["task", "logs", &task, "--follow"]);
+    let drained = cluster.cli(1).run(&["node", "drain", "--where", "name~\"*-2\""]);
+    assert!(drained.status.success() && stderr(&drained).ends_with("1 of 1 workers drained"), "{drained:?}");
+    let output = String::from_utf8(follower.wait_with_output().unwrap().stdout).unwrap();
+    assert!(output.ends_with("{\"state\":\"ready\"}\n{\"state\":\"stopping\"}\nasked to end\n"), "{output}");
+    wait_summary(&cluster, "1/1 running");
+
+    // On the machine itself.
+    let socket = cluster.dir.path().join("worker-1/s/worker.sock");
+    let drained = cluster.cli(0).json(&["drain", "--socket", socket.to_str().unwrap()]);
+    assert!(drained["state"] == "stopped" && drained["tasks"][0].is_null(), "{drained}");
+    wait_for("its report to be committed", || {
+        let node = cluster.cli(2).try_json(&["node", "show", "worker-1"])?;
+        if node["state"] == "stopped" && node["tasks"] == 0 { Ok(()) } else { Err(node.to_string()) }
+    });
+    cluster.cli(0).text(&["node", "ready", "--where", "role=worker && state=stopped"]);
+    wait_summary(&cluster, "2/2 running");
+    let nobody = cluster.cli(0).run(&["node", "ready", "--where", "state=stopped"]);
+    assert_eq!(nobody.status.code(), Some(3), "{}", stderr(&nobody));
+    cluster.cli(0).text(&["flow", "stop", "watcher", "--wait"]);
+}
+
+#[test]
+fn without_a_quorum_only_what_is_heard_of_is_ready() {
+    let mut cluster = Cluster::start(4, Reach::All);
+    let before = cluster.wait_spread(3);
+    cluster.controls[1].kill();
+    cluster.controls[2].kill();
+    wait_for("the status to say that there is no quorum", || {
+        let asked = Instant::now();
+        let status = cluster.cli(0).run(&["cluster", "status"]);
+        assert!(asked.elapsed() < Duration::from_secs(5), "it answers at once");
+        let (text, why) = (String::from_utf8_lossy(&status.stdout).into_owned(), stderr(&status));
+        let says = status.status.code() == Some(6) && why.contains("no quorum") && text.contains("control-3");
+        if says { Ok(()) } else { Err(format!("{text}\n{why}")) }
+    });
+    let here = |worker: &Value| worker["owner_name"] == "control-1";
+    wait_for("the other workers to be unknown", || {
+        let nodes = cluster.cli(0).try_json(&["node", "list", "--local", "--where", "role=worker"])?;
+        let right = |worker: &Value| worker["state"] == if here(worker) { "ready" } else { "unknown" };
+        let nodes = nodes.as_array().ok_or("no list")?;
+        if nodes.len() == before.len() && nodes.iter().all(right) { Ok(()) } else { Err(format!("{nodes:#?}")) }
+    });
+}

@@ -1,0 +1,181 @@
+//! Commands for many workers: `exec`, `request`, `node info`.
+
+use crate::harness::cluster::{Cluster, Reach};
+use crate::harness::process::{Cli, stderr, wait_for};
+use crate::harness::single::Single;
+use crate::harness::workers::scene;
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::{Value, json};
+use std::fs::{self, Permissions};
+use std::io::{BufRead as _, BufReader};
+use std::os::unix::fs::PermissionsExt as _;
+use std::process::Output;
+use std::time::{Duration, Instant};
+
+/// Allows `exec` on a worker.
+const ALLOW: (&str, &str) = ("LONGSHORE_WORKER__EXEC", "any");
+
+fn stdout(output: &Output) -> String {
+    String::from_utf8_lossy(&output.stdout).into_owned()
+}
+
+/// The lines of a command with `-o json`, by the worker's name.
+fn lines(output: &Output) -> Vec<Value> {
+    let mut lines: Vec<Value> = stdout(output).lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+    lines.sort_by_key(|line| line["node_name"].as_str().map(str::to_owned));
+    lines
+}
+
+/// Waits until a process is gone.
+fn wait_gone(pid: &str) {
+    wait_for("the end of what the command has started", || {
+        // Empty once it has ended, also while nobody has waited for it.
+        let command = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+        if command.is_empty() { Ok(()) } else { Err(String::from_utf8_lossy(&command).into_owned()) }
+    });
+}
+
+#[test]
+fn exec_runs_where_it_is_allowed_and_leaves_nothing() {
+    let (single, workers) = scene(ALLOW);
+    let cli = single.cli();
+
+    let both = cli.run(&["exec", "--all", "--", "sh", "-c", "echo out; echo err >&2; exit 9"]);
+    assert_eq!(stdout(&both), "w1 | out\n");
+    let said = stderr(&both);
+    assert!(said.contains("w1 | err") && said.contains("2 workers: 1 done, 1 not done"), "{said}");
+    assert!(said.contains("exit code 9: w1") && said.contains("w2") && said.contains("[worker]"), "{said}");
+    assert_eq!(both.status.code(), Some(9));
+    single.control.wait_log(&["audit: exec", "echo out", "who=\"socket\"", "workers=2"]);
+    workers[0].wait_log(&["audit: exec", "echo out", "who=\"socket\"", "allowed=true"]);
+
+    let found = lines(&cli.run(&["exec", "w1", "-o", "json", "--", "printf", "a\\nb"]));
+    assert_eq!((&found[0]["stdout"], &found[0]["exit_code"]), (&json!("a\nb"), &json!(0)));
+    let missing = cli.run(&["exec", "w1", "--", "no-such-program"]);
+    assert!(stderr(&missing).contains("'no-such-program' cannot be run on worker 'w1'"), "{}", stderr(&missing));
+    assert_eq!(missing.status.code(), Some(3));
+
+    // One that never ends: stopped by its time, by Ctrl-C, and, while it floods its output, when the caller is killed.
+    let late = cli.run(&["exec", "w1", "--timeout", "1s", "--", "sh", "-c", "echo $$; sleep 1000"]);
+    assert!(stderr(&late).contains("had not ended after 1 s"), "{}", stderr(&late));
+    assert_eq!(late.status.code(), Some(5));
+    wait_gone(stdout(&late).trim().trim_start_matches("w1 | "));
+    for (interrupt, script) in [(true, "echo $$; sleep 1000"), (false, "echo $$; yes")] {
+        let mut running = cli.spawn(&["exec", "w1", "--timeout", "1h", "--", "sh", "-c", script]);
+        let mut output = BufReader::new(running.stdout.take().unwrap());
+        let mut first = String::new();
+        output.read_line(&mut first).unwrap();
+        if interrupt {
+            kill_process(Pid::from_raw(running.id().try_into().unwrap()).unwrap(), Signal::INT).unwrap();
+            std::io::copy(&mut output, &mut std::io::sink()).unwrap();
+        } else {
+            running.kill().unwrap();
+        }
+        drop(output);
+        let ended = running.wait_with_output().unwrap();
+        assert!(!ended.status.success(), "{}", stderr(&ended));
+        assert_eq!(stderr(&ended).contains("1 of 1 workers had not answered: w1"), interrupt, "{}", stderr(&ended));
+        wait_gone(first.trim().trim_start_matches("w1 | "));
+    }
+}
+
+/// Deploys an app that answers by a program, and by its running task.
+fn deploy(single: &Single) {
+    let folder = single.dir.path().join("app");
+    fs::create_dir(&folder).unwrap();
+    let toml = r#"name = "greeter"
+runtime = "exec"
+[flows.main]
+entry = ["./task"]
+[requests.main]
+entry = ["./answer", "hello"]
+[requests.fails]
+entry = ["./fail"]
+[requests.state]
+"#;
+    let answer = "#!/bin/sh\necho \"$1 $(cat), $LONGSHORE_REQUEST of $LONGSHORE_APP, $(id -u)\"\n";
+    let fail = "#!/bin/sh\necho half; echo the disk is empty >&2; exit 4\n";
+    let task = r#"#!/bin/sh
+ask() { curl -sS --unix-socket "$LONGSHORE_SOCKET" "$@"; }
+while request=$(ask http://app/v1/requests); do
+    id=$(echo "$request" | sed -n 's/.*"id":"\([^"]*\)".*/\1/p')
+    [ -z "$id" ] || ask --data-binary "$LONGSHORE_TASK got $request" "http://app/v1/requests/$id/reply"
+done
+"#;
+    for (name, text) in [("app.toml", toml), ("answer", answer), ("fail", fail), ("task", task)] {
+        fs::write(folder.join(name), text).unwrap();
+        fs::set_permissions(folder.join(name), Permissions::from_mode(0o755)).unwrap();
+    }
+    single.cli().text(&["app", "deploy", folder.to_str().unwrap()]);
+}
+
+#[test]
+fn an_app_answers_requests_by_a_program_or_a_running_task() {
+    let (single, _workers) = scene(ALLOW);
+    let cli = single.cli();
+    deploy(&single);
+
+    // The first request brings the archive.
+    let answer = cli.text(&["request", "w1", "greeter", "world"]);
+    let user = answer.strip_prefix("hello world, main of greeter, ").unwrap_or_else(|| panic!("{answer}")).trim();
+    assert_ne!(user, "0", "it never runs as root");
+    let all = lines(&cli.run(&["request", "--all", "greeter", "you", "-o", "json"]));
+    assert_eq!(all.len(), 2, "{all:?}");
+    for line in &all {
+        assert!(line["outcome"] == "done" && line["class"] == "greeter", "{line}");
+        assert!(line["reply"].as_str().unwrap().starts_with("hello you"), "{line}");
+    }
+    let failed = cli.run(&["request", "w1", "greeter/fails"]);
+    assert!(!failed.status.success() && stderr(&failed).contains("code 4: the disk is empty"), "{}", stderr(&failed));
+
+    let nobody = cli.run(&["request", "w1", "greeter/state"]);
+    assert_eq!(nobody.status.code(), Some(3), "{}", stderr(&nobody));
+    cli.text(&["flow", "start", "greeter", "--name", "g", "--wait"]);
+    let tasks = cli.json(&["task", "list"]);
+    let task = tasks[1]["task"].as_str().unwrap();
+    let answer = cli.text(&["request", "--task", task, "greeter/state", "a \"question\""]);
+    assert!(answer.starts_with(&format!("{task} got ")) && answer.contains(r#"a \"question\""#), "{answer}");
+
+    let machines = cli.text(&["node", "info", "--all"]);
+    assert!(machines.contains("w1") && machines.contains("w2") && machines.contains("GiB"), "{machines}");
+    wait_for("the machines in lists and metrics", || {
+        let nodes = cli.try_json(&["node", "list", "--where", "name=w1"])?;
+        let is_known = nodes[0]["machine"]["cpus"].as_u64() > Some(0);
+        if is_known { Ok(()) } else { Err(nodes.to_string()) }
+    });
+}
+
+/// Starts three control nodes and six workers that allow `exec`. Gives a control node that owns workers and is not the first.
+fn spread() -> (Cluster, usize) {
+    let mut cluster = Cluster::prepare(6, Reach::All);
+    cluster.workers = cluster.workers.drain(..).map(|worker| worker.with(ALLOW.0, ALLOW.1)).collect();
+    cluster.start_controls();
+    cluster.workers.iter_mut().for_each(|worker| worker.start(&[]));
+    let records = cluster.wait_spread(3);
+    let first = &cluster.controls[0].name;
+    let victim = records.iter().find(|worker| worker["owner_name"] != first.as_str()).unwrap();
+    let victim = cluster.controls.iter().position(|control| victim["owner_name"] == control.name.as_str()).unwrap();
+    (cluster, victim)
+}
+
+#[test]
+fn a_question_to_all_is_answered_though_a_control_node_is_killed() {
+    let (mut cluster, victim) = spread();
+    let cli: Cli = cluster.cli(0);
+    // It runs on while its worker finds another control node, and its answer comes over that one.
+    let script = "echo begun; sleep 3; echo ended";
+    let mut running = cli.spawn(&["exec", "--all", "--", "sh", "-c", script]);
+    let mut output = BufReader::new(running.stdout.take().unwrap()).lines();
+    let begun: Vec<String> = output.by_ref().take(6).map(Result::unwrap).collect();
+    assert!(begun.iter().all(|line| line.ends_with("| begun")), "{begun:?}");
+    cluster.controls[victim].kill();
+    let asked = Instant::now();
+    let answers = lines(&cli.run(&["request", "--all", "node", "-o", "json"]));
+    let took = asked.elapsed();
+    assert_eq!(answers.len(), 6);
+    assert!(answers.iter().all(|answer| answer["outcome"] == "done"), "{answers:#?}");
+    assert!(took < Duration::from_secs(10), "{took:?}");
+    let ended: Vec<String> = output.map(Result::unwrap).collect();
+    let result = running.wait_with_output().unwrap();
+    assert!(result.status.success() && ended.len() == 6, "{ended:?} {}", stderr(&result));
+}

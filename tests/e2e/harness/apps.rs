@@ -1,0 +1,36 @@
+//! Apps for tests: writing one, finding an example, and waiting for its results.
+
+use crate::harness::process::{Cli, wait_for};
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+
+/// Makes an app that is one script.
+pub(crate) fn write(folder: &Path, app: &str, script: &str) {
+    fs::create_dir(folder).unwrap();
+    let manifest = format!("name = \"{app}\"\nruntime = \"exec\"\n[flows.main]\nentry = [\"./run.sh\"]\n");
+    fs::write(folder.join("app.toml"), manifest).unwrap();
+    fs::write(folder.join("run.sh"), script).unwrap();
+    fs::set_permissions(folder.join("run.sh"), Permissions::from_mode(0o755)).unwrap();
+}
+
+/// The folder of an example.
+pub(crate) fn example(name: &str) -> String {
+    format!("{}/examples/{name}", env!("CARGO_MANIFEST_DIR"))
+}
+
+pub(crate) fn wait_key(cli: &Cli, key: &str, value: &str) {
+    wait_for(&format!("{key} to be {value}"), || {
+        let entry = cli.try_json(&["kv", "get", key])?;
+        if entry["value"] == value { Ok(()) } else { Err(entry.to_string()) }
+    });
+}
+
+/// What `task logs` prints, once it contains `part`.
+pub(crate) fn wait_logs(cli: &Cli, arguments: &[&str], part: &str) -> String {
+    wait_for(&format!("'{part}' in the logs"), || {
+        let output = cli.run(&[&["task", "logs"], arguments].concat());
+        let text = String::from_utf8_lossy(&output.stdout).into_owned();
+        if text.contains(part) { Ok(text) } else { Err(format!("{output:?}")) }
+    })
+}

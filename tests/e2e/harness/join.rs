@@ -1,0 +1,34 @@
+//! Workers that join a cluster with a token.
+
+use crate::harness::cluster::Cluster;
+use crate::harness::process::{BINARY, Process, stderr, wait_for};
+use std::path::Path;
+use std::process::{Command, Output};
+
+/// Runs the printed line on another machine: its own folder, and a DNS server that knows the cluster.
+pub(crate) fn join(cluster: &Cluster, line: &str, name: &str) -> Output {
+    let path = format!("{}:{}", Path::new(BINARY).parent().unwrap().display(), std::env::var("PATH").unwrap());
+    let line =
+        format!("{line} --name {name} --exec any --forward 22 --dir {}", cluster.dir.path().join(name).display());
+    let mut command = Command::new("sh");
+    command.args(["-c", &line]).env("PATH", path).env("LONGSHORE_DNS__NAMESERVERS", cluster.nameserver());
+    command.output().unwrap()
+}
+
+/// Starts what has joined, with the command that was printed.
+pub(crate) fn start(cluster: &Cluster, joined: &Output, name: &str) -> Process {
+    assert!(joined.status.success(), "{}", stderr(joined));
+    let file = cluster.dir.path().join(name).join("worker.toml");
+    let printed = String::from_utf8_lossy(&joined.stdout);
+    assert_eq!(printed.trim(), format!("longshore run -c {}", file.display()));
+    let mut process = Process::new(name, file).with("LONGSHORE_DNS__NAMESERVERS", &cluster.nameserver());
+    process.start(&[]);
+    process
+}
+
+pub(crate) fn wait_state(cluster: &Cluster, name: &str, state: &str) {
+    wait_for(&format!("{name} to be {state}"), || {
+        let node = cluster.cli(0).try_json(&["node", "show", name])?;
+        if node["state"] == state { Ok(()) } else { Err(node.to_string()) }
+    });
+}

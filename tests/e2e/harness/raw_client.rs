@@ -1,0 +1,135 @@
+//! A client that speaks the protocol by hand to a real control node, over TCP and WSS.
+
+use crate::harness::cluster::WSS_PORT;
+use crate::harness::process::PATIENCE;
+use crate::harness::single::{Single, TCP_PORT};
+use longshore_transport::{
+    AuthenticatedLink, ClientTls, ClientTlsOptions, DialOptions, HandshakeError, Identity, Keyring, Link, RefuseAll,
+    Secret, Session, SessionOptions, client_handshake, dial,
+};
+use longshore_wire::client::ClientKv;
+use longshore_wire::handshake::{Binding, Challenge, Hello, Message, Reject, VERSION};
+use longshore_wire::{Endpoint, Failure, NodeId, Role, Transport, class, encode};
+use std::future::Future;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+/// Both kinds of carrier: with and without TLS.
+pub(crate) const CARRIERS: [Transport; 2] = [Transport::Tcp, Transport::Wss];
+
+/// Runs a conversation; one that hangs has failed.
+pub(crate) fn run<T>(conversation: impl Future<Output = T>) -> T {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    runtime.block_on(async { tokio::time::timeout(PATIENCE, conversation).await.expect("it ends in time") })
+}
+
+/// A connection on which nothing has been said.
+pub(crate) async fn connect(single: &Single, transport: Transport) -> Link {
+    let port = if transport == Transport::Tcp { TCP_PORT } else { WSS_PORT };
+    let address = SocketAddr::new(single.subnet.host(1), port);
+    let (host, path) = (address.ip().to_string(), longshore_wire::uri::DEFAULT_WS_PATH.to_owned());
+    let endpoint = Endpoint { transport, address, host, path, tls_verify: None };
+    let options = DialOptions::new(ClientTls::new(ClientTlsOptions::default()).unwrap());
+    dial(&endpoint, &options).await.unwrap()
+}
+
+/// A valid hello; only the proof after it would be wrong.
+pub(crate) fn hello() -> Hello {
+    Hello {
+        version: VERSION,
+        node: NodeId::from_u128(0xbad),
+        role: Role::Worker,
+        cluster: "test".to_owned(),
+        cluster_id: None,
+        credential: "worker".to_owned(),
+        binding: Binding::None,
+        nonce: [5; 32],
+        release: String::new(),
+        ticket: None,
+    }
+}
+
+/// A message as it crosses the line.
+pub(crate) fn framed(message: &Message) -> Vec<u8> {
+    let body = longshore_wire::encode(message);
+    [&u32::try_from(body.len()).unwrap().to_be_bytes(), body.as_slice()].concat()
+}
+
+pub(crate) async fn send(link: &mut Link, bytes: &[u8]) {
+    // The other side may have closed already: what it said stays to be read.
+    let _ = link.io.write_all(bytes).await;
+    let _ = link.io.flush().await;
+}
+
+/// Everything until the other side closes.
+pub(crate) async fn rest(link: &mut Link) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    let _ = link.io.read_to_end(&mut bytes).await;
+    bytes
+}
+
+/// All whole messages among these bytes.
+pub(crate) fn messages(mut bytes: &[u8]) -> Vec<Message> {
+    let mut found = Vec::new();
+    while let Some((length, after)) = bytes.split_first_chunk::<4>() {
+        let Some((body, after)) = after.split_at_checked(u32::from_be_bytes(*length) as usize) else { break };
+        found.push(longshore_wire::decode(body).unwrap());
+        bytes = after;
+    }
+    found
+}
+
+/// What comes of saying this and waiting for the end: never a welcome.
+pub(crate) async fn told(single: &Single, transport: Transport, bytes: &[u8]) -> Vec<Message> {
+    let mut link = connect(single, transport).await;
+    send(&mut link, bytes).await;
+    let heard = messages(&rest(&mut link).await);
+    assert!(!heard.iter().any(|message| matches!(message, Message::Welcome(_))), "a stranger was let in");
+    heard
+}
+
+/// The refusal that ends the conversation.
+pub(crate) fn reject(heard: &[Message]) -> &Reject {
+    match heard.last() {
+        Some(Message::Reject(reject)) => reject,
+        other => panic!("no refusal but {other:?}"),
+    }
+}
+
+/// Says hello and gives the challenge, with the connection and the raw answer.
+pub(crate) async fn challenged(single: &Single, transport: Transport, hello: Hello) -> (Link, Challenge, Vec<u8>) {
+    let mut link = connect(single, transport).await;
+    send(&mut link, &framed(&Message::Hello(hello))).await;
+    let mut body = vec![0; link.io.read_u32().await.unwrap() as usize];
+    link.io.read_exact(&mut body).await.unwrap();
+    match longshore_wire::decode(&body).unwrap() {
+        Message::Challenge(challenge) => (link, challenge, body),
+        other => panic!("no challenge but {other:?}"),
+    }
+}
+
+/// Proves a role with the secret of a credential of this cluster.
+pub(crate) async fn proven(
+    single: &Single,
+    link: Link,
+    (role, credential, of): (Role, &str, &str),
+) -> Result<AuthenticatedLink, HandshakeError> {
+    let me = Identity::new(NodeId::from_u128(0x600d + role as u128), role, "test", "0");
+    let secret = Secret::from_bytes(single.secret(of).as_bytes()).unwrap();
+    client_handshake(link, &me, &Keyring::new(secret, credential.to_owned())).await
+}
+
+/// A session of a worker or a client that answers nothing.
+pub(crate) fn session(proven: AuthenticatedLink) -> Session {
+    Session::start(proven, SessionOptions::default(), Arc::new(RefuseAll))
+}
+
+/// Uses the store as an operator's program does.
+pub(crate) fn kv_as_client(single: &Single, operation: &ClientKv) -> Result<Vec<u8>, Failure> {
+    run(async {
+        let link = connect(single, Transport::Tcp).await;
+        let proven = proven(single, link, (Role::Client, "client", "client.secret")).await.unwrap();
+        session(proven).request(class::KV, encode(operation), PATIENCE).await.map(|reply| reply.to_vec())
+    })
+}

@@ -1,0 +1,9 @@
+//! Finding and reaching the cluster through DNS, proxies and bad lines.
+
+mod dialback;
+mod discovery;
+mod forward_proxies;
+mod packet_loss;
+mod quic_migration;
+mod reverse_proxies;
+mod tunnel;

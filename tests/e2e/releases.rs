@@ -1,0 +1,6 @@
+//! Packages, upgrades, feature levels and migration.
+
+mod debian_package;
+mod feature_levels;
+mod migration;
+mod node_upgrade;

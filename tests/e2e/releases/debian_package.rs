@@ -1,0 +1,69 @@
+//! The Debian package: installed, used and removed on a copy of this machine's files.
+
+use crate::harness::process::{BINARY, stderr};
+use longshore_testkit::{has_programs, has_root, skip};
+use std::path::Path;
+use std::process::{Command, Output};
+
+/// Makes an overlay of the whole file system in the folder `$1`, which disappears with the process, and runs the script `$2` in it.
+const INSIDE: &str = r#"
+mount --make-rprivate / && mount -t tmpfs tmpfs "$1" && mkdir "$1/upper" "$1/work" "$1/root" &&
+mount -t overlay overlay -o "lowerdir=/,upperdir=$1/upper,workdir=$1/work" "$1/root" || exit 99
+for folder in proc dev; do mount --rbind /$folder "$1/root/$folder"; done
+mount -t tmpfs tmpfs "$1/root/run"
+cp "$3" "$1/root/run/longshore.deb" && exec chroot "$1/root" /bin/sh -exc "$2"
+"#;
+
+/// What an administrator does with the package; any failure ends it.
+const USE: &str = r#"
+dpkg -i /run/longshore.deb
+test "$(command -v longshore)" = /usr/bin/longshore
+longshore init /etc/longshore
+longshore config check -c /etc/longshore/control.toml
+longshore config show -c /etc/longshore/control.toml | grep /var/lib/longshore/control-1
+if command -v systemd-analyze; then systemd-analyze verify longshore-control.service longshore-worker.service; fi
+mkdir -p /var/lib/longshore/worker
+dpkg -r longshore
+test ! -e /usr/bin/longshore
+test ! -e /usr/lib/systemd/system/longshore-worker.service
+test -s /etc/longshore/worker.secret
+dpkg -P longshore
+test ! -e /etc/longshore
+test ! -e /etc/default/longshore
+test ! -e /var/lib/longshore
+echo all done
+"#;
+
+fn build(folder: &Path) -> Result<String, String> {
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("packaging/build-deb");
+    let built = Command::new(script).arg(BINARY).arg(folder).output().map_err(|error| error.to_string())?;
+    if !built.status.success() {
+        return Err(stderr(&built));
+    }
+    Ok(String::from_utf8(built.stdout).unwrap().trim().to_owned())
+}
+
+fn on_a_copy(script: &str, package: &str) -> Output {
+    let folder = tempfile::tempdir().unwrap();
+    let mut command = Command::new("unshare");
+    command.args(["--mount", "sh", "-c", INSIDE, "sh"]).arg(folder.path()).arg(script).arg(package);
+    command.env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin").output().unwrap()
+}
+
+#[test]
+fn the_package_is_installed_used_and_removed() {
+    if !has_root() || !has_programs(&["dpkg", "dpkg-deb", "strip", "unshare"]) {
+        return;
+    }
+    if !Command::new("unshare").args(["--mount", "true"]).output().unwrap().status.success() {
+        return skip("this machine allows no mount namespace");
+    }
+    let folder = tempfile::tempdir().unwrap();
+    let package = build(folder.path()).unwrap();
+    let output = on_a_copy(USE, &package);
+    if output.status.code() == Some(99) {
+        return skip(format!("no overlay of the file system: {}", stderr(&output)));
+    }
+    assert!(output.status.success(), "{}", stderr(&output));
+    assert!(String::from_utf8_lossy(&output.stdout).ends_with("all done\n"));
+}

@@ -1,0 +1,113 @@
+//! The feature level while one control node still runs an older release.
+
+use crate::harness::cluster::{Cluster, Reach};
+use crate::harness::process::{Process, stderr, wait_for};
+use longshore_wire::level::CURRENT;
+use serde_json::json;
+
+/// A control node of the prepared cluster; `old`: its release knows feature level 1 only.
+fn control(cluster: &Cluster, number: usize, old: bool) -> Process {
+    let name = format!("control-{number}");
+    let config = cluster.dir.path().join(format!("{name}.toml"));
+    let process = Process::new(&name, config).with("LONGSHORE_TIMERS__EPHEMERAL_GRACE", "1s");
+    if old { process.with("LONGSHORE_CONTROL__FEATURE_LEVEL", "1") } else { process }
+}
+
+/// Waits until control node 1 shows this.
+fn wait_level(cluster: &Cluster, level: u64, held_back_by: &[&str]) {
+    wait_for(&format!("feature level {level}"), || {
+        let status = cluster.cli(1).try_json(&["cluster", "status"])?;
+        let is_so = status["feature_level"] == level && status["held_back_by"] == json!(held_back_by);
+        is_so.then_some(()).ok_or_else(|| status.to_string())
+    });
+}
+
+/// Waits until control node 1 lists the worker in this state; `None` = not at all.
+fn wait_worker(cluster: &Cluster, state: Option<&str>) {
+    wait_for(&format!("the worker to be {state:?}"), || {
+        let workers = cluster.worker_records(1)?;
+        let states: Vec<_> = workers.iter().map(|worker| worker["state"].as_str()).collect();
+        let wanted: Vec<_> = state.into_iter().map(Some).collect();
+        if states == wanted { Ok(()) } else { Err(format!("{workers:?}")) }
+    });
+}
+
+#[test]
+fn an_old_control_node_holds_back_new_commands_until_it_is_upgraded() {
+    let mut cluster = Cluster::prepare(1, Reach::All);
+    cluster.controls = (1..=3).map(|number| control(&cluster, number, number == 1)).collect();
+    cluster.start_controls();
+    wait_level(&cluster, 1, &["control-1"]);
+    let set_limit = |cluster: &Cluster| cluster.cli(2).run(&["cluster", "worker-limit", "5000"]);
+    let refused = stderr(&set_limit(&cluster));
+    assert!(refused.contains("feature level 2") && refused.contains("'control-1'"), "{refused}");
+    let status = cluster.cli(1).text(&["cluster", "status"]);
+    assert!(status.lines().any(|line| line.starts_with("level") && line.contains("control-1")), "{status}");
+
+    // An ephemeral worker is lost, but cannot be forgotten yet.
+    let mut worker = cluster.workers.remove(0).with("LONGSHORE_NODE__EPHEMERAL", "true");
+    worker.start(&[]);
+    wait_worker(&cluster, Some("ready"));
+    worker.kill();
+    wait_worker(&cluster, Some("not_connected"));
+
+    // The old release may come back, so it counts while it is away, too.
+    cluster.controls[0].kill();
+    wait_for("another leader", || cluster.cli(1).try_json(&["kv", "put", "a", "1"]));
+    let refused = stderr(&set_limit(&cluster));
+    assert!(refused.contains("'control-1'"), "{refused}");
+    wait_worker(&cluster, Some("not_connected"));
+
+    cluster.controls[0] = control(&cluster, 1, false);
+    cluster.controls[0].start(&[]);
+    wait_level(&cluster, CURRENT.into(), &[]);
+    let set = set_limit(&cluster);
+    assert!(set.status.success(), "{}", stderr(&set));
+    assert_eq!(cluster.cli(1).json(&["cluster", "worker-limit"])["worker_limit"], 5000);
+    wait_worker(&cluster, None);
+
+    // The old release cannot go on with this data, and says which one can.
+    cluster.controls[0].kill();
+    cluster.controls[0] = control(&cluster, 1, true);
+    cluster.controls[0].start(&[]);
+    assert!(!cluster.controls[0].end().success());
+    let log = cluster.controls[0].log();
+    let last = log.lines().last().unwrap_or_default();
+    assert!(last.contains("knows only level 1; install release") && !last.contains("LogId"), "{log}");
+}
+
+#[test]
+fn a_held_level_lets_an_upgraded_control_node_go_back() {
+    let mut cluster = Cluster::prepare(0, Reach::All);
+    let cli = cluster.cli(0);
+    let mut restart = |old: bool| {
+        cluster.controls[0] = control(&cluster, 1, old);
+        cluster.controls[0].start(&["--bootstrap=force"]);
+    };
+    let registered = |generation: u64| {
+        wait_for("the node to register", || {
+            let status = cli.try_json(&["cluster", "status"])?;
+            if status["members"][0]["generation"] == generation { Ok(status) } else { Err(status.to_string()) }
+        })
+    };
+    restart(true);
+    registered(1);
+    assert_eq!(cli.json(&["cluster", "level", "--hold"]), json!({"level": 1, "held": true, "held_back_by": []}));
+
+    restart(false);
+    assert_eq!(registered(2)["members"][0]["feature_level"], 1);
+    let refused = stderr(&cli.run(&["cluster", "worker-limit", "5000"]));
+    assert!(refused.contains("cluster level --release"), "{refused}");
+    restart(true);
+    assert_eq!(registered(3)["feature_level"], 1);
+
+    restart(false);
+    let member = registered(4)["members"][0].clone();
+    let binary = cli.json(&["version"]);
+    assert_eq!((&member["version"], &member["build"]), (&binary["release"], &binary["build"]));
+    assert_eq!(cli.json(&["cluster", "level", "--release"])["held"], false);
+    wait_for("the level to rise", || {
+        let level = cli.try_json(&["cluster", "level", "--release"])?;
+        if level["level"] == CURRENT { Ok(()) } else { Err(level.to_string()) }
+    });
+}

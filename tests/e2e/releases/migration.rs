@@ -1,0 +1,228 @@
+//! Today's binary on the folders, configuration and snapshots that the real 650837d wrote.
+
+use crate::harness::cluster::Subnet;
+use crate::harness::process::{BINARY, Cli, Process, TaskReaper, stderr, wait_for};
+use serde_json::{Value, json};
+use std::fs;
+use std::path::PathBuf;
+use std::process::Command;
+use tempfile::TempDir;
+
+/// Queries whose answers must have their old values. Of the others only the fields must be there.
+const UNCHANGED: [&str; 7] = ["app ", "token ", "kv get", "kv lease", "cluster voters", "snapshot ", "config "];
+
+struct Fixture {
+    _tasks: TaskReaper,
+    dir: TempDir,
+    subnet: Subnet,
+    expected: Value,
+}
+
+impl Fixture {
+    fn unpack() -> Self {
+        let dir = TempDir::new().unwrap();
+        let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/migrate/fixtures/650837d.tar.gz");
+        assert!(Command::new("tar").args(["-xmzf", archive, "-C"]).arg(dir.path()).status().unwrap().success());
+        let expected = serde_json::from_slice(&fs::read(dir.path().join("expected.json")).unwrap()).unwrap();
+        Self { _tasks: TaskReaper(dir.path().to_owned()), dir, subnet: Subnet::take(), expected }
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.dir.path().join(name)
+    }
+
+    /// Starts a node with its old configuration, on this test's addresses. The variables have their old names.
+    fn start(&self, name: &str, data: &str) -> Process {
+        let (config, zero) = (self.path(&format!("{name}.toml")), self.subnet.host(0).to_string());
+        let text = fs::read_to_string(&config).unwrap().replace("127.6.50.", zero.trim_end_matches('0'));
+        fs::write(&config, text).unwrap();
+        let node = Process::new(name, config).with("LONGSHORE_NODE_DATA_DIR", self.path(data).to_str().unwrap());
+        let mut node = node.with("LONGSHORE_WORKER_ON_STOP", "stop");
+        node.start(&[]);
+        node
+    }
+
+    fn cli(&self, data: &str) -> Cli {
+        Cli::on(&self.path(data).join("api.sock"))
+    }
+
+    /// What a command prints, whatever its exit code.
+    fn json(&self, line: &str) -> Value {
+        let mut command = Command::new(BINARY);
+        command.current_dir(self.dir.path()).env("LONGSHORE_API", self.cli("control-1").api);
+        let output = command.args(line.split(' ')).args(["-o", "json"]).output().unwrap();
+        serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{line}: {}", stderr(&output)))
+    }
+
+    /// Calls the API over TCP with the old token.
+    fn http(&self, method: &str, path: &str, body: &Value, headers: &[&str]) -> Value {
+        let mut curl = Command::new("curl");
+        curl.args(["-s", "--noproxy", "*", "-X", method, "-d", &body.to_string(), "--oauth2-bearer"]);
+        curl.arg(fs::read_to_string(self.path("admin.token")).unwrap());
+        curl.args(headers.iter().flat_map(|header| ["-H", header])).arg(format!("{}:8138{path}", self.subnet.host(1)));
+        let text = String::from_utf8(curl.output().unwrap().stdout).unwrap();
+        serde_json::from_str(&text).unwrap_or(text.into())
+    }
+
+    fn wait_for_old_keys(&self, data: &str) {
+        let keys = wait_for("a quorum", || self.cli(data).try_json(&["kv", "list", "fixed/"]));
+        assert_eq!(keys["entries"], self.expected["answers"]["kv list fixed/"]["entries"]);
+    }
+
+    fn wait_for_output(&self, instance: &str, text: &str) {
+        wait_for(&format!("'{text}' from {instance}"), || {
+            let output = self.cli("control-1").run(&["task", "logs", instance]);
+            let log = String::from_utf8_lossy(&output.stdout).into_owned();
+            if log.contains(text) { Ok(()) } else { Err(log + &stderr(&output)) }
+        });
+    }
+}
+
+/// Whether `new` has every field of `old`, and `same` holds for their values.
+fn covers(new: &Value, old: &Value, same: &dyn Fn(&Value, &Value) -> bool) -> bool {
+    match (new, old) {
+        (_, Value::Object(old)) => {
+            old.iter().all(|(name, old)| new.get(name).is_some_and(|new| covers(new, old, same)))
+        }
+        (Value::Array(new), Value::Array(old)) => old.iter().all(|old| new.iter().any(|new| covers(new, old, same))),
+        _ => same(new, old),
+    }
+}
+
+#[test]
+fn a_cluster_that_was_killed_under_writes_goes_on_with_its_keys_workers_and_data() {
+    let old = Fixture::unpack();
+    let mut names = ["control-1", "control-2", "control-3"];
+    names.sort_by_key(|name| old.expected["lagging"] != *name);
+    // The first quorum includes the former leader with its uncommitted write.
+    let mut controls = vec![old.start(names[0], names[0]), old.start(names[1], names[1])];
+    old.wait_for_old_keys(names[0]);
+    controls.push(old.start(names[2], names[2]));
+    let workers = ["worker-1", "worker-2"].map(|name| old.start(name, name));
+    let keys = names.map(|name| wait_for("a read", || old.cli(name).try_json(&["kv", "list"]))["entries"].take());
+    assert!(keys[0] == keys[1] && keys[1] == keys[2]);
+    let has = |entry: Value| covers(&keys[0], &json!([entry]), &Value::eq);
+    for (key, revision) in old.expected["acknowledged"].as_object().unwrap() {
+        assert!(has(json!({"key": key, "value": key, "revision": revision})), "{key}");
+    }
+    assert!(!has(json!({"key": "uncommitted"})));
+
+    controls[0].wait_log(&["api.loopback is ignored"]);
+    let anonymous = Cli::new(&format!("http://{}:8138", old.subnet.host(1)));
+    assert_eq!(anonymous.run(&["node", "list"]).status.code(), Some(7));
+    tasks_go_on(&old);
+    answers_keep_their_fields(&old);
+    old_requests_work(&old);
+    assert!(workers.map(|mut worker| worker.terminate()).iter().all(|status| status.success()));
+}
+
+fn tasks_go_on(old: &Fixture) {
+    let mut tasks = Vec::new();
+    for task in old.expected["answers"]["task list"].as_array().unwrap() {
+        let (state, restarts) = match task["instance"].as_str().unwrap() {
+            "job" => ("complete", 0),
+            "never" => ("stopped", 0),
+            _ => ("running", 1),
+        };
+        tasks.push(json!({"task": task["task"], "node": task["node"], "state": state, "restarts": restarts}));
+    }
+    wait_for("the old tasks", || {
+        let now = old.cli("control-1").try_json(&["task", "list"])?;
+        if covers(&now, &json!(tasks), &Value::eq) { Ok(()) } else { Err(now.to_string()) }
+    });
+    old.wait_for_output("notes", "start 1 of version 1");
+    old.wait_for_output("notes", r#"start 2 of version 1 with {"word":"kept"}"#);
+    // No worker has version 2 yet, and this instance has left only its data.
+    old.json("flow start notes --name stopped --where node=worker-1");
+    old.wait_for_output("stopped", "start 2 of version 2");
+    assert!(!old.cli("control-1").text(&["task", "logs", "job"]).contains("start 2"));
+}
+
+fn answers_keep_their_fields(old: &Fixture) {
+    for (line, answer) in old.expected["answers"].as_object().unwrap() {
+        let same = |new: &Value, old: &Value| match UNCHANGED.iter().any(|start| line.starts_with(start)) {
+            true => new == old,
+            false => new.is_null() || old.is_null() || std::mem::discriminant(new) == std::mem::discriminant(old),
+        };
+        let mut now = old.json(line);
+        if line == "version" {
+            // A list in 650837d and a number in release 0.1.0, which wins.
+            now["protocol"] = json!([now["protocol"]]);
+        }
+        assert!(covers(&now, answer, &same), "{line}:\n{now}\nlacks something of\n{answer}");
+    }
+    let metrics = ["control-1", "control-2", "control-3"].map(|name| {
+        let mut curl = Command::new("curl");
+        curl.args(["-s", "--noproxy", "*", "localhost/metrics", "--unix-socket"]).arg(old.path(name).join("api.sock"));
+        String::from_utf8(curl.output().unwrap().stdout).unwrap()
+    });
+    let names = old.expected["metrics"].as_array().unwrap().iter().map(|name| name.as_str().unwrap());
+    assert_eq!(names.filter(|name| !metrics.concat().contains(name)).collect::<Vec<_>>(), [""; 0]);
+}
+
+fn old_requests_work(old: &Fixture) {
+    const ID: &str = "01K00000000000000000000002";
+    assert_eq!(old.json("cluster brake")["brake"], 90_000);
+    assert_eq!(old.http("PUT", "/v1/cluster/limits", &json!({"brake": 500}), &[])["write_limit"], 500);
+    assert_eq!(old.json("node list --where core;master,!node=worker-1")[0]["name"], "worker-2");
+    old.json("kv put watch 1");
+    assert_eq!(old.json("kv delete watch")["existed"], true);
+    let put = |id: &str, repeat: &str| {
+        let headers = [format!("X-Longshore-Request-Id: {id}"), format!("X-Longshore-Repeat: {repeat}")];
+        old.http("PUT", "/v1/kv/new", &json!(1), &[&headers[0], &headers[1]])
+    };
+    assert_eq!(put("01K00000000000000000000001", "yes")["outcome"], "unknown", "it ran before the migration");
+    let first = put(ID, "no");
+    assert_eq!((&first["created"], &put(ID, "yes")), (&json!(true), &first));
+
+    let outcome = |id: &str| old.json(&format!("outcome worker-1 {id}"));
+    assert_eq!(outcome(ID)["outcome"], "unknown");
+    for body in [1, 2] {
+        let request = json!({"class": "echo", "body": body, "id": ID});
+        assert_eq!(old.http("POST", "/v1/nodes/worker-1/request", &request, &[])["reply"], 1);
+    }
+    assert!(covers(&outcome(ID), &json!({"outcome": "done", "reply": 1}), &Value::eq));
+    assert_eq!(outcome(old.json("request worker-1 echo 7")["id"].as_str().unwrap())["reply"], 7);
+}
+
+#[test]
+fn old_snapshots_restore_and_old_folders_recover() {
+    let old = Fixture::unpack();
+    let report = &old.expected["logs"]["control-2"];
+    assert!(covers(&old.json("recover --data control-2"), report, &Value::eq));
+    assert!(!old.path("control-2/before-migration").exists());
+    assert!(covers(&old.json("recover --data control-2 --accept-lost-writes"), report, &Value::eq));
+    old.json("snapshot restore 4.snap --data restored");
+    for data in ["control-2", "restored", "recovered-control-2"] {
+        let _node = old.start("control-2", data);
+        old.wait_for_old_keys(data);
+    }
+}
+
+#[test]
+fn old_commands_flags_and_configuration_keys_are_accepted() {
+    let old = Fixture::unpack();
+    assert_eq!(old.json("config check -c all-keys.toml")["valid"], true);
+    // `longshore-bench` tests its own flags.
+    for (command, flags) in
+        old.expected["flags"].as_object().unwrap().iter().filter(|(name, _)| !name.starts_with("bench "))
+    {
+        let help = old.cli("none").text(&command.split_whitespace().chain(["-h"]).collect::<Vec<_>>());
+        for flag in flags.as_array().unwrap().iter().filter_map(Value::as_str) {
+            // Hidden, and used by every test that calls `init`.
+            assert!(help.contains(flag) || flag == "--iterations", "{command} {flag}");
+        }
+    }
+}
+
+#[test]
+fn bench_passes_its_arguments_to_the_binary_beside_it() {
+    let dir = TempDir::new_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let binary = dir.path().join("longshore");
+    fs::hard_link(BINARY, &binary).unwrap();
+    let run =
+        || Command::new(&binary).env("PATH", dir.path()).args(["-o", "json", "bench", "kv", "--quick", "-h"]).output();
+    assert_eq!(run().unwrap().status.code(), Some(3));
+    std::os::unix::fs::symlink("/bin/echo", dir.path().join("longshore-bench")).unwrap();
+    assert_eq!(run().unwrap().stdout, b"--output=json kv --quick -h\n");
+}

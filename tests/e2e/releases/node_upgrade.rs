@@ -1,0 +1,168 @@
+//! `node upgrade`: a node goes on with a new program, or with the old one if that fails. Tasks run on.
+
+use crate::harness::binaries::{GOOD, program, script};
+use crate::harness::cluster::{Cluster, Reach};
+use crate::harness::process::{BINARY, Cli, Process, stderr, wait_for};
+use crate::harness::single::{Claim, Single};
+use rustix::process::{Pid, Signal, kill_process};
+use std::fs;
+use std::path::Path;
+
+/// Starts a task that runs for long, and prints its process id first.
+fn start_task(cli: &Cli, folder: &Path, on: &str) -> Pid {
+    let app = folder.join("app");
+    fs::create_dir(&app).unwrap();
+    fs::write(app.join("app.toml"), "name = \"sleeper\"\nruntime = \"exec\"\n[flows.main]\nentry = [\"./run\"]\n")
+        .unwrap();
+    script(&app, "run", "echo $$\nexec sleep 1000");
+    cli.text(&["app", "deploy", app.to_str().unwrap()]);
+    cli.text(&["flow", "start", "sleeper", "--name", "s", "--where", "name=w1", "--on", on, "--wait"]);
+    wait_for("the task's process id", || {
+        let text = task_log(cli)?;
+        text.trim().parse().ok().and_then(Pid::from_raw).ok_or(text)
+    })
+}
+
+fn task_log(cli: &Cli) -> Result<String, String> {
+    let tasks = cli.try_json(&["task", "list"])?;
+    let output = cli.run(&["task", "logs", tasks[0]["task"].as_str().ok_or("no task yet")?]);
+    if output.status.success() {
+        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+    } else {
+        Err(stderr(&output))
+    }
+}
+
+/// Waits until the worker's process runs the program of an upgrade.
+fn wait_upgraded(worker: &Process) {
+    wait_for("the program of the upgrade to run", || {
+        let line = fs::read_to_string(format!("/proc/{}/cmdline", worker.pid())).unwrap_or_default();
+        if line.contains("--upgrade=run") { Ok(()) } else { Err(line) }
+    });
+}
+
+#[test]
+fn a_program_that_fails_gives_way_to_the_old_one_and_tasks_run_on() {
+    let single = Single::start();
+    let (cli, folder) = (single.cli(), single.dir.path());
+    let secret = folder.join("made/worker.secret");
+    let claim = Claim { role: "worker", credential: "worker", secret: &secret, cluster: "test" };
+    let peer = |name| single.peer(name, claim, &single.wss()).with("LONGSHORE_TIMERS__UPGRADE_GRACE", "2s");
+    let (mut worker, mut closed) = (peer("w1"), peer("w2").with("LONGSHORE_NODE__UPGRADE", "false"));
+    worker.start(&[]);
+    closed.start(&[]);
+    wait_for("two workers", || match cli.try_json(&["node", "list", "--where", "state=ready && role=worker"])? {
+        list if list.as_array().map(Vec::len) == Some(2) => Ok(()),
+        list => Err(list.to_string()),
+    });
+    let task = start_task(&cli, folder, "all");
+    let task_runs_on = || {
+        let log = wait_for("the task's output", || task_log(&cli));
+        assert_eq!(log.trim(), task.as_raw_nonzero().to_string(), "it was started once");
+    };
+
+    let no_program = script(folder, "none", "echo 'it is no Longshore' >&2; exit 1");
+    let refused = cli.run(&["node", "upgrade", &no_program, "--where", "role=worker"]);
+    let said = stderr(&refused);
+    assert!(said.contains("w1: the file is not Longshore for this machine") && said.contains("no Longshore"), "{said}");
+    assert!(said.contains("w2: it cannot be upgraded from afar"), "{said}");
+    assert!(!refused.status.success() && !worker.log().contains("goes on with a new program"), "{}", worker.log());
+
+    let crashes = program(folder, "crashes", 9, "echo 'there is no such option' >&2; exit 3");
+    let is_silent = program(folder, "is-silent", 9, "exec sleep 1000");
+    for (new, why) in [(crashes, "exit status: 3: there is no such option"), (is_silent, "not connected after 2s")] {
+        let failed = cli.run(&["node", "upgrade", &new, "w1"]);
+        let said = stderr(&failed);
+        assert!(
+            said.contains("w1: the new program has failed, and the old one is back") && said.contains(why),
+            "{said}"
+        );
+        assert!(!failed.status.success());
+        worker.wait_log(&["the old one is back", why]);
+        task_runs_on();
+    }
+
+    let broken = folder.join("broken");
+    let good = program(folder, "good", 9, &format!("[ -e {} ] && exit 3\n{GOOD}", broken.display()));
+    for _ in 0..2 {
+        assert_eq!(cli.text(&["node", "upgrade", &good, "w1"]), "w1 | runs release 9.0.0\n");
+    }
+    wait_upgraded(&worker);
+    task_runs_on();
+    // The process id is the same, so the task is still a child, and its end is fully known.
+    kill_process(task, Signal::KILL).unwrap();
+    wait_for("the task's end", || match cli.try_json(&["task", "list"])? {
+        tasks if tasks[0]["exit_code"] == 137 => Ok(()),
+        tasks => Err(tasks.to_string()),
+    });
+
+    // It runs after the next start of the installed program, too.
+    worker.kill();
+    worker.start(&[]);
+    wait_upgraded(&worker);
+
+    // If it breaks later, the installed one keeps the machine within reach.
+    let answers = || wait_for("an answer", || cli.try_json(&["request", "w1", "echo", "1"]));
+    answers();
+    worker.terminate();
+    fs::write(broken, "").unwrap();
+    // Neither the hand-over nor the fallback may fail on a key of the newer release.
+    let config = folder.join("w1.toml");
+    fs::write(&config, fs::read_to_string(&config).unwrap() + "key_of_release_9 = true\n").unwrap();
+    for _ in 0..5 {
+        assert_eq!(worker.command(&["run"]).status.code(), Some(3));
+    }
+    worker.start(&[]);
+    answers();
+}
+
+#[test]
+fn control_nodes_are_upgraded_one_by_one_before_the_workers() {
+    let cluster = Cluster::start(1, Reach::All);
+    let (cli, folder) = (cluster.cli(0), cluster.dir.path());
+    wait_for("the newest feature level", || match cli.try_json(&["cluster", "status"])? {
+        status if status["feature_level"].as_u64() > Some(1) => Ok(()),
+        status => Err(status.to_string()),
+    });
+    let old = cli.run(&["node", "upgrade", &program(folder, "old", 1, GOOD), "control-2"]);
+    assert!(stderr(&old).contains("this program knows only level 1"), "{}", stderr(&old));
+    assert!(!old.status.success());
+
+    let leader = wait_for("a leader", || cluster.leader_seen_by(0));
+    let upgraded = cli.text(&["node", "upgrade", &program(folder, "good", 99, GOOD)]);
+    let order: Vec<&str> = upgraded.lines().filter_map(|line| line.strip_suffix(" | runs release 9.0.0")).collect();
+    assert_eq!((order.len(), order[3]), (4, "worker-1"), "{upgraded}");
+    assert_ne!(order[0], cluster.controls[leader].name, "the leader comes last");
+    cluster.controls.iter().chain(&cluster.workers).for_each(wait_upgraded);
+    cluster.wait_voters();
+    cli.text(&["kv", "put", "a", "1"]);
+}
+
+#[test]
+fn an_upgrade_keeps_the_troy_runtime_and_a_failed_one_keeps_leases() {
+    let single = Single::start();
+    let (cli, folder) = (single.cli(), single.dir.path());
+    let secret = folder.join("made/worker.secret");
+    let claim = Claim { role: "worker", credential: "worker", secret: &secret, cluster: "test" };
+    let mut worker = single.peer("w1", claim, &single.wss()).with("LONGSHORE_WORKER__RUNTIMES", "exec,troy");
+    worker.start(&[]);
+    let connected = |generation: u64| {
+        wait_for("the worker", || {
+            let node = cli.try_json(&["node", "show", "w1"])?;
+            if node["state"] == "ready" && node["generation"] == generation { Ok(node) } else { Err(node.to_string()) }
+        })
+    };
+    let before = connected(1);
+    if before["runtimes"].to_string().contains("troy") {
+        cli.text(&["node", "upgrade", BINARY, "w1"]);
+        assert_eq!(connected(3)["runtimes"], before["runtimes"]);
+    } else {
+        longshore_testkit::skip("longshore-flow, which `cargo test --workspace` builds");
+    }
+
+    let task = start_task(&cli, folder, "one");
+    let failed = cli.run(&["node", "upgrade", &program(folder, "is-silent", 9, "exec cat"), "w1"]);
+    assert!(stderr(&failed).contains("not connected after 12s"), "{}", stderr(&failed));
+    assert_eq!(wait_for("the task's output", || task_log(&cli)).trim(), task.as_raw_nonzero().to_string());
+    assert_eq!(rustix::process::test_kill_process(task), Ok(()));
+}

@@ -1,0 +1,8 @@
+//! Authentication, authorization and certificates.
+
+mod api_tokens;
+mod certificates;
+mod credentials;
+mod handshake_attacks;
+mod join_tokens;
+mod refused_nodes;

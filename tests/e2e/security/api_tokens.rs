@@ -1,0 +1,129 @@
+//! API tokens: what each scope allows, over HTTPS.
+
+use crate::harness::cluster::{Cluster, Reach};
+use crate::harness::http::Connection;
+use crate::harness::process::{BINARY, stderr, wait_for};
+use crate::harness::single::Single;
+use std::io::{BufRead as _, BufReader};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output, Stdio};
+
+/// A caller that knows the API's address and certificate, perhaps with a token.
+struct Caller<'a> {
+    api: String,
+    certificate: &'a Path,
+    token: Option<PathBuf>,
+}
+
+impl Caller<'_> {
+    fn run(&self, arguments: &[&str]) -> Output {
+        self.command(arguments).output().unwrap()
+    }
+
+    fn command(&self, arguments: &[&str]) -> Command {
+        let mut command = Command::new(BINARY);
+        command.args(arguments).env("LONGSHORE_API", &self.api).env("SSL_CERT_FILE", self.certificate);
+        if let Some(token) = &self.token {
+            command.env("LONGSHORE_TOKEN_FILE", token);
+        }
+        command
+    }
+
+    /// Does what it is allowed to.
+    fn may(&self, arguments: &[&str]) {
+        let output = self.run(arguments);
+        assert!(output.status.success(), "{arguments:?}: {}", stderr(&output));
+    }
+
+    /// Is refused with exit code 7, and told why.
+    fn may_not(&self, arguments: &[&str], why: &str) {
+        let output = self.run(arguments);
+        assert_eq!(output.status.code(), Some(7), "{arguments:?}: {}", stderr(&output));
+        assert!(stderr(&output).contains(why), "{arguments:?}: {}", stderr(&output));
+    }
+}
+
+#[test]
+fn a_token_allows_what_its_scope_says() {
+    let mut cluster = Cluster::prepare(0, Reach::All);
+    let home = cluster.dir.path().join("control-1");
+    let mut control = cluster.controls.remove(0).with("LONGSHORE_API__TLS", "on");
+    control.start(&["--bootstrap"]);
+    let local = cluster.cli(0);
+    wait_for("the socket, which needs no token", || {
+        let status = local.try_json(&["cluster", "status"])?;
+        if status["leader"].is_string() { Ok(()) } else { Err(status.to_string()) }
+    });
+
+    let (api, certificate) = (format!("https://{}:8138", cluster.subnet.host(1)), home.join("tls.crt"));
+    let mut secrets = Vec::new();
+    let mut caller = |name: &str, more: &[&str]| {
+        let secret = local.text(&[&["token", "create", name], more].concat()).trim().to_owned();
+        assert!(secret.starts_with("lst_") && secret.len() == 47, "{secret}");
+        let file = cluster.dir.path().join(name);
+        std::fs::write(&file, format!("{secret}\n")).unwrap();
+        secrets.push(secret);
+        Caller { api: api.clone(), certificate: &certificate, token: Some(file) }
+    };
+    let reader = caller("reader", &["--scope", "read"]);
+    let operator = caller("operator", &["--scope", "operate", "--expires", "1d"]);
+    let admin = caller("admin", &["--scope", "admin"]);
+    let late = caller("late", &["--scope", "admin", "--expires", "1ms"]);
+    let nobody = Caller { api: api.clone(), certificate: &certificate, token: None };
+
+    nobody.may_not(&["node", "list"], "asks for a token");
+    late.may_not(&["node", "list"], "'late' has expired");
+    reader.may(&["node", "list"]);
+    reader.may_not(&["kv", "put", "a", "1"], "has the scope read; this needs operate");
+    operator.may(&["kv", "put", "a", "1"]);
+    operator.may_not(&["token", "list"], "has the scope operate; this needs admin");
+    operator.may_not(&["node", "remove", "control-1"], "this needs admin");
+    admin.may(&["token", "list"]);
+    let mut watch = operator.command(&["kv", "watch"]).stderr(Stdio::piped()).spawn().unwrap();
+    let mut first = String::new();
+    BufReader::new(watch.stderr.as_mut().unwrap()).read_line(&mut first).unwrap();
+    assert!(first.starts_with("watching"), "{first}");
+    admin.may(&["token", "revoke", "operator"]);
+    let ended = wait_for("the end of what the token has begun", || {
+        watch.try_wait().unwrap().ok_or_else(|| "it still watches".to_owned())
+    });
+    assert_eq!(ended.code(), Some(7));
+    operator.may_not(&["kv", "put", "a", "2"], "is not known, or is revoked");
+
+    // A token is never sent where others could read it, and plain HTTP gets nothing.
+    let plain = Caller { api: api.replace("https", "http"), certificate: &certificate, token: None };
+    assert!(!plain.run(&["node", "list"]).status.success());
+    let listed = local.text(&["token", "list", "-o", "json"]);
+    control.wait_log(&["audit: a change", "operator", "PUT", "/v1/kv/a", "200"]);
+    control.wait_log(&["audit: refused", "reader", "403"]);
+    for secret in &secrets {
+        assert!(!control.log().contains(secret) && !listed.contains(secret), "a token is shown twice");
+    }
+}
+
+#[test]
+fn routes_need_exactly_their_scope() {
+    let single = Single::start();
+    let bearer = |scope| {
+        let token = wait_for("a token", || single.cli().try_json(&["token", "create", scope, "--scope", scope]));
+        format!("authorization: Bearer {}", token["token"].as_str().unwrap())
+    };
+    let callers = ["accept: */*".to_owned(), bearer("read"), bearer("operate"), bearer("admin")];
+    // The routes that each caller is the first to be allowed.
+    let routes = [
+        "GET /livez, GET /readyz",
+        "GET /v1/nodes, GET /v1/kv/a, GET /metrics, GET /v1/events, GET /v1/credentials, GET /v1/kvx",
+        "PUT /v1/kv/a, POST /v1/kv/txn, POST /v1/requests, PUT /v1/apps, POST /v1/apps/a/flows/main, \
+         POST /v1/instances/i/stop, POST /v1/nodes/w/request, PATCH /v1/nodes/w, PATCH /v1/nodes, POST /livez",
+        "GET /v1/snapshot, GET /v1/tokens, POST /v1/tokens, DELETE /v1/nodes/request, POST /v1/exec, POST /v1/files, \
+         PUT /v1/files, POST /v1/upgrades, POST /v1/nodes/w/streams, POST /v1/credentials/c/revoke, PUT /v1/cluster/voters",
+    ];
+    for (needed, routes) in routes.into_iter().enumerate() {
+        for (method, path) in routes.split(", ").map(|route| route.split_once(' ').unwrap()) {
+            for (scope, header) in callers.iter().enumerate() {
+                let answer = Connection::tcp((single.subnet.host(1), 8138)).call(method, path, &[header], b"").unwrap();
+                assert_eq!([401, 403].contains(&answer.status), scope < needed, "{method} {path}, caller {scope}");
+            }
+        }
+    }
+}

@@ -1,0 +1,120 @@
+//! A restored cluster is behind its workers, and keeps its promises all the same.
+
+use crate::harness::apps;
+use crate::harness::cluster::{Cluster, Reach};
+use crate::harness::join::{join, start, wait_state};
+use crate::harness::process::{Cli, stderr, wait_for};
+use serde_json::Value;
+use std::fs;
+use std::path::Path;
+
+const SOLO: &str = "#!/bin/sh\necho fence=$LONGSHORE_LEASE\nwhile [ -e \"$LONGSHORE_DATA\" ]; do sleep 0.2; done\n";
+
+/// One control node and one worker, which retries quickly.
+fn small_cluster() -> Cluster {
+    let mut cluster = Cluster::prepare(0, Reach::All);
+    cluster.controls[0].start(&["--bootstrap=force"]);
+    let worker = cluster.worker("worker-1", "worker.secret", "");
+    cluster.workers.push(worker.with("LONGSHORE_TIMERS__RECONNECT_MAX", "500ms"));
+    cluster.workers[0].start(&[]);
+    cluster.wait_driven();
+    cluster
+}
+
+fn wait_json(cli: &Cli, arguments: &[&str], holds: impl Fn(&Value) -> bool) -> Value {
+    wait_for(&arguments.join(" "), || {
+        let answer = cli.try_json(arguments)?;
+        if holds(&answer) { Ok(answer) } else { Err(answer.to_string()) }
+    })
+}
+
+/// Waits until the instance has one task, which runs on this worker with a fencing number above `least`. Returns that number.
+fn wait_holder(cli: &Cli, instance: &str, worker: &str, least: u64) -> u64 {
+    let shown = wait_json(cli, &["flow", "show", instance], |shown| {
+        let tasks = &shown["tasks"];
+        tasks[1].is_null() && tasks[0]["node_name"] == worker && tasks[0]["state"] == "running"
+    });
+    wait_for("a higher fencing number", || {
+        let log = cli.text(&["task", "logs", shown["tasks"][0]["task"].as_str().unwrap()]);
+        let fence = log.lines().rev().find_map(|line| line.split_once("fence=")?.1.parse().ok());
+        fence.filter(|fence| *fence > least).ok_or(log)
+    })
+}
+
+/// Destroys the control node's data, restores it, and starts the node. Returns what the command printed.
+fn restore(cluster: &mut Cluster, file: &str) -> String {
+    let data = cluster.dir.path().join("control-1");
+    cluster.controls[0].kill();
+    fs::remove_dir_all(&data).unwrap();
+    let said = cluster.cli(0).text(&["snapshot", "restore", file, "--data", data.to_str().unwrap()]);
+    cluster.controls[0].start(&[]);
+    said
+}
+
+#[test]
+fn a_restore_locks_nobody_out_runs_nothing_twice_and_reuses_no_revision() {
+    let mut cluster = small_cluster();
+    let (cli, app, file) = (cluster.cli(0), cluster.dir.path().join("solo"), cluster.dir.path().join("backup.snap"));
+    let file = file.to_str().unwrap();
+    apps::write(&app, "solo", SOLO);
+    cli.text(&["app", "deploy", app.to_str().unwrap()]);
+    for name in ["moved", "gone"] {
+        cli.text(&["flow", "start", "solo", "--name", name, "--on", "one", "--when-lost", "wait", "--wait"]);
+    }
+    let line = cli.text(&["token", "create", "site", "--scope", "join"]);
+    let digest = cli.json(&["snapshot", "save", file])["archives"][0]["digest"].as_str().unwrap().to_owned();
+
+    // The history that will be lost.
+    fs::write(cluster.secrets().join("control.secret"), cli.text(&["credential", "rotate", "control"])).unwrap();
+    let lost = cli.json(&["kv", "put", "lock", "lost"])["revision"].as_u64().unwrap();
+    let edge = start(&cluster, &join(&cluster, line.trim(), "edge"), "edge");
+    cluster.workers.push(edge);
+    cli.text(&["token", "revoke", "site"]);
+    cli.text(&["flow", "stop", "gone", "--wait"]);
+    wait_state(&cluster, "edge", "ready");
+    cli.text(&["node", "drain", "worker-1"]);
+    let fence = wait_holder(&cli, "moved", "edge", 0);
+
+    let said = restore(&mut cluster, file);
+    assert!(said.contains("site (scope join)") && said.contains("gone, moved"), "{said}");
+    assert!(cluster.dir.path().join("control-1/blobs").join(&digest).exists(), "{said}");
+    wait_state(&cluster, "worker-1", "ready");
+    wait_json(&cli, &["node", "waiting"], |waiting| waiting[0]["name"] == "edge");
+    assert!(stderr(&cli.run(&["node", "list"])).contains("`longshore node admit`: edge"));
+    let held = cli.json(&["flow", "show", "moved"]);
+    assert!(held["tasks"][0]["state"] == "pending" && held["reason"].to_string().contains("flow release"), "{held}");
+    cli.text(&["node", "admit", "edge"]);
+    wait_holder(&cli, "moved", "edge", fence);
+    cli.text(&["flow", "release", "gone"]);
+    wait_holder(&cli, "gone", "worker-1", fence);
+    assert!(cli.json(&["kv", "put", "lock", "new"])["revision"].as_u64().unwrap() > lost);
+
+    cluster.controls[1].start(&[]);
+    wait_json(&cluster.cli(1), &["kv", "get", "lock"], |_| true);
+
+    fs::write(Path::new(&format!("{file}.archives")).join(&digest), "rot").unwrap();
+    let verified = cli.run(&["snapshot", "verify", file]);
+    assert!(verified.status.code() == Some(1) && stderr(&verified).contains(&digest), "{verified:?}");
+    cli.text(&["snapshot", "save", file]);
+    cli.text(&["snapshot", "verify", file]);
+}
+
+#[test]
+fn a_worker_with_its_own_secret_survives_damaged_files_and_its_removal() {
+    let mut cluster = small_cluster();
+    let cli = cluster.cli(0);
+    cli.text(&["credential", "rotate", "worker"]);
+    wait_json(&cli, &["credential", "rotate", "worker", "--finish"], |_| true);
+    let id = cli.json(&["node", "show", "worker-1"])["id"].clone();
+    cluster.workers[0].kill();
+    wait_json(&cli, &["node", "remove", "worker-1"], |_| true);
+    for name in ["cluster.json", "node-id", "secrets", "tickets"] {
+        fs::File::options().write(true).truncate(true).open(cluster.dir.path().join("worker-1").join(name)).unwrap();
+    }
+    cluster.workers[0].start(&[]);
+    wait_json(&cli, &["node", "waiting"], |waiting| waiting[0]["id"] == id && waiting[0]["reason"] == "removed");
+    assert_eq!(cli.run(&["node", "show", "worker-1"]).status.code(), Some(3), "it is not let in unasked");
+    cli.text(&["node", "admit", "--all"]);
+    wait_state(&cluster, "worker-1", "ready");
+    assert!(cli.json(&["node", "waiting"])[0].is_null());
+}

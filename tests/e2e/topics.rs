@@ -1,0 +1,1 @@
+//! Topics, from the command line and from apps.

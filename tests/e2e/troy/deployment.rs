@@ -1,0 +1,229 @@
+//! Apps in Troy, from the folder to the cluster. `cargo test --workspace` builds `longshore-flow` beside `longshore`.
+
+use crate::harness::cluster::{Cluster, Reach};
+use crate::harness::process::{BINARY, Cli, PATIENCE, stderr, wait_for};
+use longshore_testkit::skip;
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::{Value, json};
+use std::fs;
+use std::io::{BufRead, BufReader, Write};
+use std::net::{TcpListener, TcpStream};
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+/// Each task connects to the test, takes `[command, value]` from there, and sends back the replies of `cluster_kv`.
+const APP: &str = r#"
+define flow main
+args url, label = "none"
+flow
+  define connector keys from cluster_kv;
+  define connector test from tcp_client args url
+  with codec = "json", preprocessors = ["separate"], postprocessors = ["separate"], config = {"url": args.url} end;
+  define pipeline command pipeline
+    define script split script let $kv = event[0]; let $correlation = event; event[1] end;
+    create script split;
+    select event from in into split;
+    select event from split into out;
+  end;
+  define pipeline reply args label pipeline
+    use company::release;
+    use tremor::{cluster, system};
+    select {"value": event, "meta": $, "node": cluster::node_id(), "by": [system::instance(), args.label, release::NAME]}
+    from in into out;
+  end;
+  create connector keys;
+  create connector test with url = args.url end;
+  create pipeline command;
+  create pipeline reply with label = args.label end;
+  connect /connector/test to /pipeline/command;
+  connect /pipeline/command to /connector/keys;
+  connect /connector/keys to /pipeline/reply;
+  connect /connector/keys/err to /pipeline/reply;
+  connect /pipeline/reply to /connector/test;
+end;
+deploy flow main with url = "nowhere:1" end;
+"#;
+
+fn is_built() -> bool {
+    let is_built = Path::new(BINARY).with_file_name("longshore-flow").exists();
+    if !is_built {
+        skip("longshore-flow is not built; run `cargo test --workspace`");
+    }
+    is_built
+}
+
+/// Packs with a library that is gone afterwards, and deploys the archive.
+fn deploy(cli: &Cli, release: &str) {
+    let machine = tempfile::tempdir().unwrap();
+    let library = format!("use std::string; const NAME = string::uppercase(\"{release}\");");
+    for (name, text) in [("ledger/main.troy", APP), ("libraries/company/release.tremor", &library)] {
+        let path = machine.path().join(name);
+        fs::create_dir_all(path.parent().unwrap()).and_then(|()| fs::write(&path, text)).unwrap();
+    }
+    let mut pack = Command::new(BINARY);
+    let packed =
+        pack.args(["app", "pack", "ledger"]).current_dir(&machine).env("TREMOR_PATH", "libraries").output().unwrap();
+    assert!(packed.status.success() && stderr(&packed).contains("`deploy` is ignored"), "{}", stderr(&packed));
+    cli.text(&["app", "deploy", machine.path().join("ledger.tar").to_str().unwrap()]);
+}
+
+/// The connection of one task.
+struct Task(BufReader<TcpStream>);
+
+impl Task {
+    fn accept(listener: &TcpListener) -> Self {
+        Self(BufReader::new(wait_for("a task to connect", || listener.accept().map_err(|error| error.to_string())).0))
+    }
+
+    fn send(&mut self, command: Value, value: Value) {
+        self.0.get_mut().write_all(format!("[{command},{value}]\n").as_bytes()).unwrap();
+    }
+
+    fn reply(&mut self, deadline: Duration) -> Option<Value> {
+        self.0.get_ref().set_read_timeout(Some(deadline)).unwrap();
+        serde_json::from_str(&(&mut self.0).lines().next()?.ok()?).ok()
+    }
+
+    fn ask(&mut self, command: Value, value: Value) -> Value {
+        self.send(command, value);
+        self.reply(PATIENCE).expect("a reply")
+    }
+
+    fn get(&mut self, key: &str) -> Value {
+        self.ask(json!({"get": key, "strict": true}), Value::Null)
+    }
+}
+
+fn wait_tasks(cli: &Cli, instance: &str, states: &[&str]) {
+    wait_for("the states of the tasks", || {
+        let shown = cli.try_json(&["flow", "show", instance])?;
+        let found = shown["tasks"].as_array().into_iter().flatten().map(|task| &task["state"]);
+        if found.eq(states) { Ok(()) } else { Err(shown.to_string()) }
+    });
+}
+
+/// Kills the nodes, and then the tasks and their guards.
+fn kill_all(cluster: &mut Cluster) {
+    cluster.workers.iter_mut().chain(&mut cluster.controls).for_each(|node| node.kill());
+    let own = cluster.dir.path().to_str().unwrap();
+    for process in fs::read_dir("/proc").unwrap().flatten() {
+        let is_guard = fs::read_to_string(process.path().join("cmdline")).is_ok_and(|line| line.contains(own));
+        let is_task = fs::read_link(process.path().join("cwd")).is_ok_and(|folder| folder.starts_with(own));
+        if let Some(pid) = process.file_name().to_str().and_then(|name| Pid::from_raw(name.parse().ok()?))
+            && (is_guard || is_task)
+        {
+            let _ = kill_process(pid, Signal::KILL);
+        }
+    }
+}
+
+#[test]
+fn an_app_shares_keys_and_lives_through_pause_upgrade_rollback_and_a_kill_of_everything() {
+    if !is_built() {
+        return;
+    }
+    let mut cluster = Cluster::start(2, Reach::All);
+    let (cli, listener) = (cluster.cli(0), TcpListener::bind("127.0.0.1:0").unwrap());
+    listener.set_nonblocking(true).unwrap();
+    deploy(&cli, "one");
+    let url = format!("--arg=url={}", listener.local_addr().unwrap());
+    assert!(stderr(&cli.run(&["flow", "start", "ledger"])).contains("url"));
+    assert!(stderr(&cli.run(&["flow", "start", "ledger", &url, "--arg=colour=red"])).contains("colour"));
+    cli.text(&["flow", "start", "ledger", "--name", "books", "--on", "all", &url, "--arg=label=blue"]);
+    let (mut first, mut second) = (Task::accept(&listener), Task::accept(&listener));
+    wait_tasks(&cli, "books", &["running"; 2]);
+
+    let written = first.ask(json!({"put": "sum"}), json!({"b": 2, "a": 1}));
+    let read = second.get("sum");
+    assert_eq!((&read["value"], &read["by"]), (&written["value"], &json!(["books", "blue", "ONE"])));
+    assert_eq!(
+        read["meta"],
+        json!({"kv": {"op": "get", "ok": "sum"}, "correlation": [{"get": "sum", "strict": true}, null]})
+    );
+    assert_ne!(read["node"], written["node"]);
+    assert_eq!(cli.text(&["kv", "get", "apps/ledger/books/keys/sum"]).trim_end(), r#"{"a":1,"b":2}"#);
+    let metrics: Value = serde_json::from_str(&cli.text(&["request", "worker-1", "ledger/metrics", ""])).unwrap();
+    assert_eq!(metrics["pipelines"]["main::command"]["inputs"]["in"], 1);
+    use_all_commands(&mut first);
+
+    cli.text(&["flow", "pause", "books"]);
+    wait_tasks(&cli, "books", &["paused"; 2]);
+    wait_for("the source to stop", || {
+        second.send(json!({"get": "sum"}), Value::Null);
+        second.reply(Duration::from_secs(1)).map_or(Ok(()), |reply| Err(reply.to_string()))
+    });
+    cli.text(&["flow", "resume", "books"]);
+    assert_eq!(second.reply(PATIENCE).unwrap()["value"], written["value"]);
+    wait_tasks(&cli, "books", &["running"; 2]);
+
+    // The connections are kept: a task would connect again if its one were closed.
+    let new_tasks = |release: &str| {
+        let mut tasks = [Task::accept(&listener), Task::accept(&listener)];
+        wait_tasks(&cli, "books", &["running"; 2]);
+        for read in tasks.iter_mut().map(|task| task.get("sum")) {
+            assert_eq!(
+                (&read["value"], &read["by"]),
+                (&written["value"], &json!(["books", "blue", release])),
+                "{read}"
+            );
+        }
+        tasks
+    };
+    deploy(&cli, "two");
+    cli.text(&["flow", "upgrade", "books", "--batch=2"]);
+    let _upgraded = new_tasks("TWO");
+    cli.text(&["flow", "rollback", "books"]);
+    let _rolled_back = new_tasks("ONE");
+    kill_all(&mut cluster);
+    cluster.controls.iter_mut().chain(&mut cluster.workers).for_each(|node| node.start(&[]));
+    cluster.wait_driven();
+    let _restarted = new_tasks("ONE");
+    cli.text(&["flow", "stop", "books", "--wait"]);
+    use_the_template(&cli, cluster.dir.path());
+}
+
+fn use_all_commands(task: &mut Task) {
+    let key = "a/../b ?ü";
+    assert_eq!(task.get(key)["meta"]["kv"], json!({"op": "get", "ok": key, "missing": true}));
+    assert_eq!(task.ask(json!({"cas": key}), Value::Null)["meta"]["kv"], json!({"op": "cas", "ok": key}));
+    assert_eq!(task.get(key)["meta"]["kv"], json!({"op": "get", "ok": key}));
+    let refused = task.ask(json!({"cas": key}), json!(1));
+    assert_eq!(refused["meta"]["error"], "CAS error: expected no value but found null.");
+    assert_eq!(refused["meta"]["kv"], json!({"op": "cas", "key": key}));
+    task.ask(json!({"cas": key, "old": null}), json!(2));
+    assert_eq!(task.ask(json!({"swap": key}), json!(3))["value"], 2);
+    task.ask(json!({"put": "c"}), json!(4));
+    assert_eq!(task.ask(json!({"scan": key, "end": "sum", "strict": true}), Value::Null)["value"], 3);
+    assert_eq!(task.reply(PATIENCE).unwrap()["meta"]["kv"], json!({"op": "scan", "ok": "c"}));
+    assert_eq!(task.ask(json!({"delete": key}), Value::Null)["value"], 3);
+    assert_eq!(task.ask(json!({"delete": key}), Value::Null)["meta"]["kv"]["missing"], true);
+    assert_eq!(task.ask(json!({"get": 7}), Value::Null)["meta"]["error"], r#"Invalid command: {"get":7}"#);
+}
+
+/// The template is `examples/thermostat`. Here it also gets an `app.toml`.
+fn use_the_template(cli: &Cli, dir: &Path) {
+    let app = dir.join("new");
+    cli.text(&["app", "new", app.to_str().unwrap(), "--template", "troy"]);
+    fs::write(app.join("app.toml"), "name = 'heat'\nruntime = 'troy'\n[flows.main.limits]\nopen_files = 100").unwrap();
+    cli.text(&["app", "deploy", app.to_str().unwrap()]);
+    cli.text(&["flow", "start", "heat", "--name", "sites", "--arg=every_ms=200"]);
+    cli.text(&["flow", "start", "heat/adjust", "--name", "warmer", "--on", "one", "--arg=degrees=23"]);
+    wait_tasks(cli, "warmer", &["complete"]);
+    wait_for("both sites to follow the setpoint", || {
+        let log = String::from_utf8(cli.run(&["task", "logs", "sites"]).stdout).unwrap();
+        let follows = |worker| log.lines().any(|line| line.contains(worker) && line.contains("setpoint 23"));
+        if follows("worker-1") && follows("worker-2") { Ok(()) } else { Err(log) }
+    });
+    cli.text(&["flow", "stop", "sites", "--wait"]);
+}
+
+#[test]
+fn packing_without_the_runtime_says_how_to_install_it() {
+    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let (alone, app) = (dir.path().join("longshore"), concat!(env!("CARGO_MANIFEST_DIR"), "/examples/thermostat"));
+    fs::hard_link(BINARY, &alone).unwrap();
+    let packed =
+        Command::new(alone).args(["app", "pack", app]).current_dir(&dir).env("PATH", dir.path()).output().unwrap();
+    assert!(!packed.status.success() && stderr(&packed).contains("cargo install --locked --path flow"), "{packed:?}");
+}
