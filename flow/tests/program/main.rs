@@ -1,4 +1,4 @@
-//! Tests of the built `longshore-flow`, without a cluster. Those with one are in the workspace's `tests/e2e/troy.rs`.
+//! Tests of the built `longshore-flow`, without a cluster. Those with one are in the workspace's `tests/e2e/troy`.
 #![allow(clippy::unwrap_used)]
 
 mod life;
