@@ -11,7 +11,7 @@ mod problem;
 mod streams;
 mod target;
 
-pub(crate) use body::{Body, bytes, empty, file};
+pub(crate) use body::{Body, bytes, empty, file, reader};
 pub(crate) use events::{Event, Events};
 
 use crate::args::Globals;
@@ -25,8 +25,10 @@ use hyper::client::conn::http1::{self, SendRequest};
 use hyper::header::{AUTHORIZATION, HOST, HeaderMap, HeaderValue, USER_AGENT};
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
+use longshore_api::ErrorKind;
 use serde_json::Value;
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use target::Target;
 use tokio::task::JoinSet;
@@ -109,6 +111,7 @@ impl Client {
             None => find::local_node().await?,
         };
         let (is_guess, target) = (target.is_none(), target.unwrap_or_else(Target::standard));
+        IS_GUESS.store(is_guess, Ordering::Relaxed);
         let token = match &globals.token_file {
             Some(path) => {
                 let text = longshore_input::read_text(path);
@@ -149,6 +152,19 @@ impl Client {
     /// The same for a body of this length: its answer comes later over a slow line.
     pub(crate) fn for_upload(&self, size: u64) -> Self {
         Self { timeout: self.timeout + Duration::from_secs(size / SLOWEST), ..self.clone() }
+    }
+
+    /// The typed client.
+    pub(crate) fn api(&self) -> longshore_api::Client {
+        let api = longshore_api::Client::new(&self.target.to_string())
+            .expect("the address was parsed")
+            .with_timeout(self.timeout);
+        match &self.token {
+            Some(token) => {
+                api.with_token(&String::from_utf8_lossy(&token.as_bytes()[7..])).expect("the token was checked")
+            }
+            None => api,
+        }
     }
 
     /// The deadline of an answer.
@@ -223,6 +239,25 @@ impl Client {
     /// Sends a request and takes the JSON of its answer.
     pub(crate) async fn json(&self, call: Call) -> anyhow::Result<Value> {
         self.open(call).await?.json().await
+    }
+}
+
+/// Whether the default address is used because none was given or found.
+static IS_GUESS: AtomicBool = AtomicBool::new(false);
+
+/// The text of an error, with the options that may help.
+pub(crate) fn explain(error: &longshore_api::Error) -> String {
+    let hint =
+        "start a control node (`longshore run` or `longshore dev`), or name a running one with --api or LONGSHORE_API";
+    match error.kind() {
+        ErrorKind::Connect if IS_GUESS.load(Ordering::Relaxed) => {
+            format!("no control node found on this machine: none in {}, and {error}; {hint}", find::places())
+        }
+        ErrorKind::Connect => format!("{error}; {hint}"),
+        ErrorKind::Timeout => {
+            error.to_string().replacen(error.message(), &format!("{} (see --timeout)", error.message()), 1)
+        }
+        _ => error.to_string(),
     }
 }
 

@@ -1,5 +1,6 @@
 //! How a command fails: one sentence on standard error, and an exit code that scripts can rely on.
 
+use longshore_api::{self as api, ErrorKind};
 use longshore_wire::{Code, Failure, Outcome};
 use std::fmt;
 
@@ -24,6 +25,13 @@ pub(crate) enum Exit {
 
 impl From<Code> for Exit {
     fn from(code: Code) -> Self {
+        longshore_http::convert::code(code).into()
+    }
+}
+
+impl From<api::Code> for Exit {
+    fn from(code: api::Code) -> Self {
+        use api::Code;
         match code {
             Code::Invalid => Self::Usage,
             Code::NotFound => Self::NotFound,
@@ -46,7 +54,7 @@ impl From<Code> for Exit {
 }
 
 /// A failure with its exit code.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct Failed {
     exit: u8,
     /// Without one, nothing more is printed.
@@ -59,6 +67,11 @@ impl Failed {
     /// A failure with a sentence for the operator.
     pub(crate) fn new(exit: Exit, message: impl Into<String>) -> Self {
         Self { exit: exit as u8, message: Some(message.into()), outcome: None }
+    }
+
+    /// The failure in an error, if it has one or comes from the API.
+    pub(crate) fn of(error: &anyhow::Error) -> Option<Self> {
+        error.downcast_ref().cloned().or_else(|| error.downcast_ref::<api::Error>().cloned().map(Self::from))
     }
 
     /// Ends with another program's exit code.
@@ -128,6 +141,17 @@ impl From<Failure> for Failed {
         };
         let failed = Self::new(failure.code.into(), format!("{}{doubt}", failure.message));
         Self { outcome: Some(failure.outcome), ..failed }
+    }
+}
+
+impl From<api::Error> for Failed {
+    fn from(error: api::Error) -> Self {
+        let outcome = (error.kind() == ErrorKind::Api).then(|| match error.outcome() {
+            api::Outcome::Done => Outcome::Done,
+            api::Outcome::NotDone => Outcome::NotDone,
+            api::Outcome::Unknown => Outcome::Unknown,
+        });
+        Self { outcome, ..Self::new(error.code().into(), crate::client::explain(&error)) }
     }
 }
 

@@ -84,10 +84,13 @@ async fn dispatch(args: Args) -> anyhow::Result<()> {
 
 /// Tells the operator what failed, and gives the exit code.
 fn report(error: &anyhow::Error) -> ExitCode {
-    let failed = error.downcast_ref::<Failed>();
+    let failed = Failed::of(error);
+    let failed = failed.as_ref();
     if failed.is_none_or(Failed::has_message) {
-        let mut text = error.to_string();
-        for cause in error.chain().skip(1).map(ToString::to_string) {
+        let mut chain =
+            error.chain().map(|cause| cause.downcast_ref().map_or_else(|| cause.to_string(), client::explain));
+        let mut text = chain.next().unwrap_or_default();
+        for cause in chain {
             // Many errors say their cause already.
             if !text.contains(&cause) {
                 text = format!("{text}: {cause}");

@@ -1,1 +1,80 @@
 //! Types and an async client for the HTTP API of Longshore.
+//!
+//! Each subject's module declares its routes as constants. [`Client::call`] takes one and its path parameters; the server's
+//! router and the [OpenAPI document](openapi) are built from the same constants. `examples/counter.rs` is a complete program.
+//!
+//! Later releases add fields and variants, so the types are `#[non_exhaustive]`: start a request from `default()` and set its fields.
+
+#[macro_use]
+pub mod route;
+
+pub mod admissions;
+pub mod apps;
+pub mod cluster;
+pub mod credentials;
+pub mod data;
+pub mod events;
+pub mod files;
+pub mod health;
+pub mod instances;
+pub mod kv;
+pub mod leases;
+pub mod logs;
+pub mod nodes;
+pub mod openapi;
+pub mod requests;
+pub mod snapshots;
+pub mod socket;
+pub mod tasks;
+pub mod tokens;
+pub mod topics;
+pub mod upgrades;
+pub mod watch;
+pub mod webhooks;
+
+mod client;
+mod common;
+mod error;
+
+pub use bytes::Bytes;
+pub use client::{Call, Client, Event, RequestId, Response};
+pub use common::{Consistency, Empty, ReadQuery, Summary, header};
+pub use error::{Code, Error, ErrorKind, Outcome, Problem};
+pub use route::{Access, Events, Json, Lines, Raw, Route, Upload};
+
+/// Every route, by subject.
+const SUBJECTS: &[&[route::Spec]] = &[
+    admissions::ROUTES,
+    apps::ROUTES,
+    cluster::ROUTES,
+    credentials::ROUTES,
+    data::ROUTES,
+    events::ROUTES,
+    files::ROUTES,
+    health::ROUTES,
+    instances::ROUTES,
+    kv::ROUTES,
+    leases::ROUTES,
+    logs::ROUTES,
+    nodes::ROUTES,
+    openapi::ROUTES,
+    requests::ROUTES,
+    snapshots::ROUTES,
+    socket::ROUTES,
+    tasks::ROUTES,
+    tokens::ROUTES,
+    topics::ROUTES,
+    upgrades::ROUTES,
+    watch::ROUTES,
+    webhooks::ROUTES,
+];
+
+/// Every route of the API, the app socket and the worker's socket.
+pub fn routes() -> impl Iterator<Item = &'static route::Spec> {
+    SUBJECTS.iter().copied().flatten()
+}
+
+/// Requests omit default values, because an older server refuses fields that it does not know.
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}

@@ -169,6 +169,17 @@ pub async fn whole_body(
     }
 }
 
+/// Reads a request's whole body, of at most `limit` bytes, and counts it against the caller's budget.
+pub(crate) async fn read_body(request: &mut Request, limit: usize) -> Result<Bytes, Failure> {
+    let mut body = std::mem::take(request.body_mut());
+    let caller = request.extensions().get::<Caller>().expect("the server adds the caller to every request");
+    let read = caller.read(&mut body, limit).await;
+    if read.is_err() {
+        drop_rest(body).await;
+    }
+    read
+}
+
 /// Reads what is left of a refused body. Many callers see the answer only when they have sent everything.
 async fn drop_rest(mut body: Body) {
     let mut dropped = 0;

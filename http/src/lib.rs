@@ -5,16 +5,23 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod caller;
+pub mod convert;
+mod input;
 mod json;
 pub mod kv;
 mod problem;
+mod reply;
+mod routes;
 mod serve;
 pub mod sse;
 mod upgrade;
 
 pub use caller::{Caller, whole_body};
+pub use input::{FromBody, Input};
 pub use json::json;
 pub use problem::{Problem, problem_from};
+pub use reply::{Reply, Responds, Streamed, page};
+pub use routes::{Endpoint, Received, Routes};
 pub use serve::{Server, Socket};
 pub use upgrade::upgrade;
 

@@ -1,9 +1,9 @@
 //! Errors as HTTP answers: `application/problem+json` (RFC 9457) with `code`, `detail` and `outcome`.
 
+use crate::convert;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use longshore_wire::{Code, Failure};
-use serde_json::json;
 
 /// The media type of every error.
 const PROBLEM: &str = "application/problem+json";
@@ -49,15 +49,15 @@ impl From<Failure> for Problem {
 
 impl IntoResponse for Problem {
     fn into_response(self) -> Response {
-        let body = json!({
-            "type": "about:blank",
-            "title": self.status.canonical_reason().unwrap_or("Error"),
-            "status": self.status.as_u16(),
-            "code": self.failure.code,
-            "detail": self.failure.message,
-            "outcome": self.failure.outcome,
-        });
-        let mut response = (self.status, body.to_string()).into_response();
+        let body = longshore_api::Problem {
+            kind: "about:blank".to_owned(),
+            title: self.status.canonical_reason().unwrap_or("Error").to_owned(),
+            status: self.status.as_u16(),
+            code: convert::code(self.failure.code),
+            detail: self.failure.message,
+            outcome: convert::outcome(self.failure.outcome),
+        };
+        let mut response = (self.status, axum::Json(body)).into_response();
         response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(PROBLEM));
         if self.failure.code == Code::Busy {
             response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from_static("1"));

@@ -65,3 +65,8 @@ impl hyper::body::Body for FileBody {
         SizeHint::with_exact(self.left)
     }
 }
+
+/// Reads a file and shows the progress.
+pub(crate) fn reader(file: std::fs::File, mut progress: Progress) -> impl tokio::io::AsyncRead + Send {
+    tokio_util::io::InspectReader::new(tokio::fs::File::from_std(file), move |bytes| progress.add(bytes.len() as u64))
+}

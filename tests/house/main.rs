@@ -15,6 +15,7 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
             "longshore-config",
             "longshore-control",
             "longshore-discovery",
+            "longshore-http",
             "longshore-input",
             "longshore-migrate",
             "longshore-storage",

@@ -10,18 +10,17 @@ use super::browsers::{check_host, check_page};
 use crate::clock::now_ms;
 use crate::consensus::Group;
 use axum::body::{Body, HttpBody as _};
-use axum::extract::{Request, State};
+use axum::extract::Request;
 use axum::http::{HeaderMap, HeaderValue, Method, header};
-use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use futures_util::{StreamExt as _, stream};
+use longshore_api::Access;
 use longshore_http::{Caller, Problem, problem_from};
 use longshore_state::{Scope, Token};
 use longshore_transport::LogLimit;
 use longshore_wire::{ClusterUri, Code, Digest, Failure};
 use sha2::{Digest as _, Sha256};
 use std::future::pending;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 use subtle::ConstantTimeEq as _;
 use tokio::time::sleep;
@@ -59,52 +58,36 @@ impl ShownToken {
     }
 }
 
-/// The scope that a route needs.
-#[derive(Debug, Clone, Copy)]
-pub(super) enum Access {
-    /// No token.
-    Probe,
-    /// `read` for GET and HEAD, `operate` for other methods.
-    ReadOrOperate,
-    /// `read` for GET and HEAD, `admin` for other methods.
-    ReadOrAdmin,
-    /// `admin` for every method.
-    Admin,
-}
-
-impl Access {
-    fn scope(self, method: &Method) -> Option<Scope> {
-        match self {
-            Self::Probe => None,
-            Self::ReadOrOperate | Self::ReadOrAdmin if [Method::GET, Method::HEAD].contains(method) => {
-                Some(Scope::Read)
-            }
-            Self::ReadOrOperate => Some(Scope::Operate),
-            Self::ReadOrAdmin | Self::Admin => Some(Scope::Admin),
-        }
+/// The scope that a token needs.
+const fn needed_scope(access: Access) -> Option<Scope> {
+    match access {
+        Access::Public => None,
+        Access::Read => Some(Scope::Read),
+        Access::Operate => Some(Scope::Operate),
+        Access::Admin | Access::Task | Access::Worker => Some(Scope::Admin),
     }
 }
 
 /// Authorizes a request, writes the audit line of a change, and counts the answer.
-pub(super) async fn enter(
-    State((context, guard, access)): State<(Arc<Context>, Guard, Access)>,
+pub(super) async fn enter<F: Future<Output = Response>>(
+    (context, guard, access): (&Context, Guard, Access),
     request: Request,
-    next: Next,
+    next: impl FnOnce(Request) -> F,
 ) -> Response {
     let (begun, method) = (Instant::now(), request.method().clone());
-    let allowed = allowed(&context, guard, access, &request);
-    let response = checked(&context, allowed, request, next).await;
+    let allowed = allowed(context, guard, access, &request);
+    let response = checked(context, allowed, request, next).await;
     let mut response = problem_from(response).await;
     response.headers_mut().insert(longshore_http::INDEX, context.group.index().into());
     context.request_counts.count(&method, response.status(), begun.elapsed());
     response
 }
 
-async fn checked(
+async fn checked<F: Future<Output = Response>>(
     context: &Context,
     allowed: Result<(String, ShownToken), Refused>,
     mut request: Request,
-    next: Next,
+    next: impl FnOnce(Request) -> F,
 ) -> Response {
     match allowed {
         Ok((who, shown)) => {
@@ -114,7 +97,7 @@ async fn checked(
             let changes = ![Method::GET, Method::HEAD].contains(request.method());
             let noted = changes && tracing::enabled!(target: "longshore::audit", tracing::Level::INFO);
             let change = noted.then(|| (request.method().clone(), request.uri().clone()));
-            let response = next.run(request).await;
+            let response = next(request).await;
             if let Some((method, uri)) = change {
                 let (status, path) = (response.status().as_u16(), uri.path());
                 tracing::info!(target: "longshore::audit", %who, %method, path, status, "audit: a change");
@@ -179,7 +162,7 @@ fn allowed(
         return Ok(("socket".to_owned(), ShownToken(None)));
     }
     // A balancer may probe under any name, and the answer is no secret.
-    let Some(needed) = access.scope(request.method()) else {
+    let Some(needed) = needed_scope(access) else {
         return Ok(("probe".to_owned(), ShownToken(None)));
     };
     let advice = "on the node's own machine the user that runs it needs none; others get one from an admin (`longshore token create`), and the command line takes it from --token-file or LONGSHORE_TOKEN_FILE";

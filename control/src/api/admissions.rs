@@ -11,6 +11,13 @@ use longshore_wire::kv::Consistency;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+pub(super) fn routes(routes: super::Routes) -> super::Routes {
+    routes
+        .untyped("GET /v1/admissions", longshore_api::Access::Read, list)
+        .untyped("POST /v1/admissions", longshore_api::Access::Admin, admit)
+        .untyped("POST /v1/admissions/key", longshore_api::Access::Admin, rekey)
+}
+
 /// Body of an admission.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]

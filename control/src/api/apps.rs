@@ -20,6 +20,14 @@ use serde_json::{Value, json};
 use std::io;
 use tokio_util::io::StreamReader;
 
+pub(super) fn routes(routes: super::Routes) -> super::Routes {
+    routes
+        .untyped("GET /v1/apps/{app}", longshore_api::Access::Read, show)
+        .untyped("DELETE /v1/apps/{app}", longshore_api::Access::Operate, remove)
+        .untyped("GET /v1/apps", longshore_api::Access::Read, list)
+        .untyped("PUT /v1/apps", longshore_api::Access::Operate, deploy)
+}
+
 /// Stores the archive, copies it to a majority of the control nodes, and then commits the app.
 pub(super) async fn deploy(api: Api, Extension(caller): Extension<Caller>, body: Body) -> Answer {
     caller.keep(UPLOAD)?;

@@ -11,6 +11,16 @@ use serde::{Deserialize, Deserializer};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 
+pub(super) fn routes(routes: super::Routes) -> super::Routes {
+    routes
+        .untyped("GET /v1/cluster", longshore_api::Access::Read, status)
+        .untyped("GET /v1/cluster/voters", longshore_api::Access::Read, voters)
+        .untyped("PUT /v1/cluster/voters", longshore_api::Access::Admin, set_voters)
+        .untyped("POST /v1/cluster/leave", longshore_api::Access::Admin, leave)
+        .untyped("GET /v1/cluster/limits", longshore_api::Access::Read, limits)
+        .untyped("PUT /v1/cluster/limits", longshore_api::Access::Admin, set_limits)
+}
+
 pub(super) async fn status(api: Api) -> Answer {
     let health = api.group.health_of_all().await;
     Ok(axum::Json(api.status(&health)).into_response())

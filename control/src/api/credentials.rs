@@ -15,6 +15,16 @@ use longshore_wire::{Code, Failure, NodeId, Role};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+pub(super) fn routes(routes: super::Routes) -> super::Routes {
+    routes
+        .untyped("GET /v1/credentials", longshore_api::Access::Read, list)
+        .untyped("POST /v1/credentials", longshore_api::Access::Admin, create)
+        .untyped("GET /v1/credentials/{credential}", longshore_api::Access::Read, show)
+        .untyped("POST /v1/credentials/{credential}/rotate", longshore_api::Access::Admin, rotate)
+        .untyped("POST /v1/credentials/{credential}/finish", longshore_api::Access::Admin, finish)
+        .untyped("POST /v1/credentials/{credential}/revoke", longshore_api::Access::Admin, revoke)
+}
+
 pub(super) async fn list(api: Api, Query(query): Query<Freshness>) -> Answer {
     let state = api.read(query.consistency).await?;
     let report = api.credentials.everywhere(None).await;

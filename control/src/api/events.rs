@@ -22,6 +22,10 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
+pub(super) fn routes(routes: super::Routes) -> super::Routes {
+    routes.untyped("GET /v1/events", longshore_api::Access::Read, events)
+}
+
 /// A comment is sent after this time without events, so that proxies keep the connection open.
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
 /// Events in one piece of the body. A reader that does not read makes this node hold one piece.

@@ -8,6 +8,14 @@ use longshore_http::Problem;
 use longshore_wire::{Code, Failure};
 use serde::Deserialize;
 
+pub(super) fn routes(routes: super::Routes) -> super::Routes {
+    routes.untyped("GET /livez", longshore_api::Access::Public, live).untyped(
+        "GET /readyz",
+        longshore_api::Access::Public,
+        ready,
+    )
+}
+
 /// This node runs. Nothing else is checked: a restart helps neither without a majority nor with a full disk.
 pub(super) async fn live() -> &'static str {
     "ok\n"

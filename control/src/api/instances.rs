@@ -19,6 +19,19 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
+pub(super) fn routes(routes: super::Routes) -> super::Routes {
+    routes
+        .untyped("POST /v1/apps/{app}/flows/{flow}", longshore_api::Access::Operate, start)
+        .untyped("GET /v1/instances", longshore_api::Access::Read, list)
+        .untyped("GET /v1/instances/{instance}", longshore_api::Access::Read, show)
+        .untyped("POST /v1/instances/{instance}/pause", longshore_api::Access::Operate, pause)
+        .untyped("POST /v1/instances/{instance}/resume", longshore_api::Access::Operate, resume)
+        .untyped("POST /v1/instances/{instance}/release", longshore_api::Access::Operate, release)
+        .untyped("POST /v1/instances/{instance}/stop", longshore_api::Access::Operate, stop)
+        .untyped("POST /v1/instances/{instance}/upgrade", longshore_api::Access::Operate, upgrade)
+        .untyped("POST /v1/instances/{instance}/rollback", longshore_api::Access::Operate, rollback)
+}
+
 /// Most skipped workers that are named for each reason; the rest are counted.
 const MAX_NAMED: usize = 10;
 

@@ -12,6 +12,15 @@ use longshore_wire::{Code, Failure};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+pub(super) fn routes(routes: super::Routes) -> super::Routes {
+    routes
+        .untyped("GET /v1/leases", longshore_api::Access::Read, list)
+        .untyped("POST /v1/leases", longshore_api::Access::Operate, grant)
+        .untyped("GET /v1/leases/{lease}", longshore_api::Access::Read, show)
+        .untyped("DELETE /v1/leases/{lease}", longshore_api::Access::Operate, revoke)
+        .untyped("POST /v1/leases/{lease}/keep", longshore_api::Access::Operate, keep)
+}
+
 /// Body of a grant.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]

@@ -15,6 +15,14 @@ use longshore_wire::{Code, Failure, NodeId, TaskId};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+pub(super) fn routes(routes: super::Routes) -> super::Routes {
+    routes.untyped("GET /v1/tasks/{task}/logs", longshore_api::Access::Read, of_task).untyped(
+        "GET /v1/instances/{instance}/logs",
+        longshore_api::Access::Read,
+        of_instance,
+    )
+}
+
 /// The longest name of a worker with a task, so that a client can print columns from the first line on.
 const NAME_WIDTH: HeaderName = HeaderName::from_static("x-longshore-name-width");
 /// Bytes of a piece of the body, about.

@@ -18,6 +18,10 @@ use prometheus_client::registry::Registry;
 use std::fmt;
 use std::time::Duration;
 
+pub(super) fn routes(routes: super::Routes) -> super::Routes {
+    routes.untyped("GET /metrics", longshore_api::Access::Read, metrics)
+}
+
 const FORMAT: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 pub(super) async fn metrics(api: Api) -> Answer {

@@ -22,6 +22,16 @@ use serde_json::{Value, json};
 use std::cell::LazyCell;
 use std::collections::HashMap;
 
+pub(super) fn routes(routes: super::Routes) -> super::Routes {
+    routes
+        .untyped("GET /v1/nodes", longshore_api::Access::Read, list)
+        .untyped("PATCH /v1/nodes", longshore_api::Access::Operate, change_all)
+        .untyped("POST /v1/nodes/connect", longshore_api::Access::Admin, connect)
+        .untyped("GET /v1/nodes/{node}", longshore_api::Access::Read, show)
+        .untyped("PATCH /v1/nodes/{node}", longshore_api::Access::Operate, change)
+        .untyped("DELETE /v1/nodes/{node}", longshore_api::Access::Admin, remove)
+}
+
 /// Most tasks that an error names, and most nodes with the same name.
 const MAX_NAMED: usize = 10;
 

@@ -32,8 +32,8 @@ pub(super) fn parse<T: FromStr<Err = String>>(field: &str, value: Option<Value>)
 
 impl Context {
     /// The state, linearizable or as this node has it.
-    pub(super) async fn read(&self, consistency: Consistency) -> Result<Arc<State>, Problem> {
-        if consistency == Consistency::Linearizable {
+    pub(super) async fn read(&self, consistency: impl IsLinearizable) -> Result<Arc<State>, Problem> {
+        if consistency.is_linearizable() {
             self.group.read_index().await?;
         }
         Ok(self.group.state())
@@ -60,4 +60,20 @@ impl Context {
 /// Parses a caller's selector. All routes use this, so that a list shows exactly the nodes that a command would act on.
 pub(super) fn selector(text: &str, state: &State) -> Result<Selector, Problem> {
     Ok(Selector::parse(&longshore_migrate::selector::accept(text, state))?)
+}
+
+pub(super) trait IsLinearizable {
+    fn is_linearizable(self) -> bool;
+}
+
+impl IsLinearizable for Consistency {
+    fn is_linearizable(self) -> bool {
+        self == Self::Linearizable
+    }
+}
+
+impl IsLinearizable for longshore_api::Consistency {
+    fn is_linearizable(self) -> bool {
+        self == Self::Linearizable
+    }
 }

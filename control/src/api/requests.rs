@@ -41,6 +41,20 @@ use std::time::Duration;
 use targets::{Targets, Timeout};
 use ulid::Ulid;
 
+pub(super) fn routes(routes: super::Routes) -> super::Routes {
+    routes
+        .untyped("POST /v1/nodes/{node}/request", longshore_api::Access::Operate, request)
+        .untyped("GET /v1/nodes/{node}/requests/{id}", longshore_api::Access::Read, outcome)
+        .untyped("POST /v1/requests", longshore_api::Access::Operate, requests)
+        .untyped("GET /v1/data", longshore_api::Access::Read, data::list)
+        .untyped("POST /v1/data/remove", longshore_api::Access::Operate, data::remove)
+        .untyped("POST /v1/data/restore", longshore_api::Access::Operate, data::restore)
+        .untyped("POST /v1/exec", longshore_api::Access::Admin, exec)
+        .untyped("POST /v1/upgrades", longshore_api::Access::Admin, upgrade)
+        .untyped("PUT /v1/files", longshore_api::Access::Admin, upload)
+        .untyped("POST /v1/files", longshore_api::Access::Admin, send)
+}
+
 /// How many workers are asked.
 const WORKERS: HeaderName = HeaderName::from_static("x-longshore-workers");
 /// The request that an app's name alone means.

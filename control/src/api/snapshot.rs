@@ -12,6 +12,14 @@ use std::time::Duration;
 use tokio::time::timeout;
 use tokio_util::io::ReaderStream;
 
+pub(super) fn routes(routes: super::Routes) -> super::Routes {
+    routes.untyped("GET /v1/snapshot", longshore_api::Access::Admin, save).untyped(
+        "GET /v1/snapshot/archives/{digest}",
+        longshore_api::Access::Admin,
+        archive,
+    )
+}
+
 /// Time to fetch an archive that has only reached the other control nodes so far.
 const FETCH: Duration = Duration::from_secs(5);
 /// Bytes read at a time.

@@ -9,6 +9,10 @@ use axum::extract::{Extension, Path, Request};
 use longshore_http::{Caller, upgrade};
 use longshore_wire::client::UPGRADE;
 
+pub(super) fn routes(routes: super::Routes) -> super::Routes {
+    routes.untyped("POST /v1/nodes/{node}/streams", longshore_api::Access::Admin, open)
+}
+
 pub(super) async fn open(
     api: Api,
     Extension(CallerName(caller)): Extension<CallerName>,

@@ -11,6 +11,14 @@ use longshore_wire::{Code, Failure, TaskId};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+pub(super) fn routes(routes: super::Routes) -> super::Routes {
+    routes
+        .untyped("POST /v1/tasks/{task}/restart", longshore_api::Access::Operate, restart)
+        .untyped("POST /v1/tasks/{task}/stop", longshore_api::Access::Operate, stop)
+        .untyped("GET /v1/tasks", longshore_api::Access::Read, list)
+        .untyped("GET /v1/tasks/{task}", longshore_api::Access::Read, show)
+}
+
 /// Query of the list.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]

@@ -17,6 +17,13 @@ use longshore_wire::{ClusterUri, Role};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+pub(super) fn routes(routes: super::Routes) -> super::Routes {
+    routes
+        .untyped("GET /v1/tokens", longshore_api::Access::Admin, list)
+        .untyped("POST /v1/tokens", longshore_api::Access::Admin, create)
+        .untyped("DELETE /v1/tokens/{token}", longshore_api::Access::Admin, revoke)
+}
+
 /// What every token begins with, so that scanners find one that got lost.
 const PREFIX: &str = "lst_";
 

@@ -11,6 +11,10 @@ use longshore_http::sse;
 use longshore_state::KvRecord;
 use tokio::sync::Mutex;
 
+pub(super) fn routes(routes: super::Routes) -> super::Routes {
+    routes.untyped("GET /v1/kv/watch", longshore_api::Access::Read, watch)
+}
+
 /// The event of the last large change, and its revision. Thousands of watches may send it, and only the first of them writes it.
 #[derive(Debug, Default)]
 pub(crate) struct LargeEvent(Mutex<(u64, Bytes)>);

@@ -1,0 +1,3 @@
+//! Workers that wait for admission.
+
+routes! {}

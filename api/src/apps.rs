@@ -1,0 +1,3 @@
+//! Deployed apps.
+
+routes! {}

@@ -1,0 +1,167 @@
+//! The client: settings, idle connections, timeouts and retries.
+//!
+//! It retries only writes whose request id is committed with them. Any other change with an unknown outcome is left to the caller.
+
+mod address;
+mod call;
+mod connection;
+mod decode;
+mod response;
+
+pub use call::Call;
+pub use decode::Event;
+pub use response::Response;
+
+use crate::{Error, Outcome, Route, header};
+use address::Address;
+use call::Request;
+use connection::Pool;
+use http::HeaderValue;
+use response::Incoming;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// Long enough for an election and a retry.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time between attempts.
+const PAUSE: Duration = Duration::from_millis(200);
+/// How long a log index is used for new request ids. At its highest write rate, a cluster remembers outcomes for about 5 s.
+const INDEX_AGE: Duration = Duration::from_secs(1);
+
+/// A client of the API or of an app socket. Clones share their connections. It needs a Tokio runtime.
+#[derive(Debug, Clone)]
+pub struct Client {
+    pool: Arc<Pool>,
+    token: Option<HeaderValue>,
+    timeout: Duration,
+    /// A recent log index, and when it was seen.
+    index: Arc<Mutex<Option<(u64, Instant)>>>,
+}
+
+/// Identifies one write across all its attempts, on any control node. It can be stored, to retry after a restart.
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct RequestId {
+    id: String,
+    since: u64,
+}
+
+impl Client {
+    /// A client for `unix:///PATH`, `http://HOST:PORT` or `https://HOST:PORT`. It connects on the first call.
+    ///
+    /// # Errors
+    /// When the address is malformed.
+    pub fn new(address: &str) -> Result<Self, Error> {
+        let pool = Arc::new(Pool::new(Address::parse(address)?, None));
+        Ok(Self { pool, token: None, timeout: DEFAULT_TIMEOUT, index: Arc::default() })
+    }
+
+    /// A client that sends this token.
+    ///
+    /// # Errors
+    /// When the token is malformed, or would cross the network unencrypted.
+    pub fn with_token(&self, token: &str) -> Result<Self, Error> {
+        let value = HeaderValue::from_str(&format!("Bearer {token}"));
+        let mut value = value.map_err(|_| Error::usage("the token contains invalid characters"))?;
+        value.set_sensitive(true);
+        if !self.pool.address.is_confidential() {
+            return Err(Error::usage(
+                "a token is not sent over plain HTTP to another machine; use https:// or unix://",
+            ));
+        }
+        Ok(Self { token: Some(value), ..self.clone() })
+    }
+
+    /// A client that trusts these PEM certificates instead of the system's.
+    ///
+    /// # Errors
+    /// When there is no valid certificate.
+    pub fn with_ca(&self, pem: &[u8]) -> Result<Self, Error> {
+        let tls = address::trust_pem(pem).map_err(Error::usage)?;
+        Ok(Self { pool: Arc::new(Pool::new(self.pool.address.clone(), Some(tls))), ..self.clone() })
+    }
+
+    /// A client with another timeout; the default is 30 s. It covers a response with all retries, but not the items of a stream.
+    #[must_use]
+    pub fn with_timeout(&self, timeout: Duration) -> Self {
+        Self { timeout, ..self.clone() }
+    }
+
+    /// The timeout of a call.
+    pub fn timeout(&self) -> Duration {
+        self.timeout
+    }
+
+    /// Prepares a call of a route with its path parameters.
+    pub fn call<const N: usize, Q, B, R>(&self, route: Route<N, Q, B, R>, path: [&str; N]) -> Call<Q, B, R> {
+        Call::new(self.clone(), route.spec(), &path)
+    }
+
+    /// A new id for [`Call::request_id`].
+    ///
+    /// # Errors
+    /// When the cluster's log index cannot be read.
+    pub async fn request_id(&self) -> Result<RequestId, Error> {
+        self.new_id(Instant::now()).await
+    }
+
+    async fn new_id(&self, start: Instant) -> Result<RequestId, Error> {
+        let recent = lock(&self.index).filter(|(_, seen)| seen.elapsed() < INDEX_AGE);
+        let since = match recent {
+            Some((index, _)) => index,
+            None => {
+                // A linearizable read, because a node that has just started may be far behind. No key has this prefix.
+                let mut read = Request::new(http::Method::GET, "/v1/kv".to_owned());
+                read.query = "limit=1&prefix=%F4%8F%BF%BF".to_owned();
+                let mut response = connection::exchange(self, &mut read, start).await?;
+                response.buffer().await?;
+                self.note_index(&response)
+                    .ok_or_else(|| Error::protocol("the API's answer has no X-Longshore-Index"))?
+            }
+        };
+        Ok(RequestId { id: ulid::Ulid::generate().to_string(), since })
+    }
+
+    fn note_index(&self, response: &Incoming) -> Option<u64> {
+        let index = response.header(header::INDEX)?.parse().ok()?;
+        *lock(&self.index) = Some((index, Instant::now()));
+        Some(index)
+    }
+
+    /// Sends a request. A deduplicated write is retried until the timeout, always with the same id.
+    async fn send(&self, mut request: Request) -> Result<Incoming, Error> {
+        let start = Instant::now();
+        if !request.dedup {
+            return connection::exchange(self, &mut request, start).await;
+        }
+        if !request.headers.contains_key(header::REQUEST_ID) {
+            request.set_id(&self.new_id(start).await?)?;
+        }
+        let mut outcome = Outcome::NotDone;
+        loop {
+            let attempt = async {
+                let mut response = connection::exchange(self, &mut request, start).await?;
+                response.buffer().await?;
+                self.note_index(&response);
+                Ok(response)
+            };
+            let error: Error = match attempt.await {
+                Ok(response) => return Ok(response),
+                Err(error) => error,
+            };
+            // A later refusal says nothing about an earlier attempt.
+            if error.outcome != Outcome::NotDone && outcome != Outcome::Done {
+                outcome = error.outcome;
+            }
+            let is_down = error.kind == crate::ErrorKind::Connect && outcome == Outcome::NotDone;
+            if is_down || !error.is_temporary() || start.elapsed() + PAUSE >= self.timeout {
+                return Err(error.with_outcome(outcome));
+            }
+            sleep(PAUSE).await;
+        }
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,0 +1,213 @@
+//! Builds a request. Only the thin outer layer is generic.
+
+use super::{Client, RequestId, Response};
+use crate::route::Spec;
+use crate::{Error, Json, Raw, Upload, header};
+use bytes::{Bytes, BytesMut};
+use http::{HeaderMap, HeaderName, Method};
+use http_body_util::combinators::UnsyncBoxBody;
+use http_body_util::{BodyExt as _, Full, StreamBody};
+use hyper::body::Frame;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::value::RawValue;
+use std::collections::BTreeMap;
+use std::io;
+use std::marker::PhantomData;
+use std::pin::Pin;
+use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncReadExt as _};
+
+/// Bytes per second that even a slow link uploads.
+const SLOWEST: u64 = 32 * 1024;
+/// Bytes of an upload that are read at once.
+const CHUNK: usize = 64 * 1024;
+/// What is escaped in a path segment (RFC 3986 §2.3).
+const SEGMENT: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
+const SEGMENTS: &AsciiSet = &SEGMENT.remove(b'/');
+
+pub(super) type Body = UnsyncBoxBody<Bytes, io::Error>;
+
+/// A request that is not sent yet. Await it for a JSON response, or use [`Call::send`].
+#[derive(Debug)]
+#[must_use = "a call does nothing until it is awaited or sent"]
+pub struct Call<Q, B, R> {
+    client: Client,
+    request: Result<Request, Error>,
+    types: PhantomData<fn(Q, B) -> R>,
+}
+
+impl<Q, B, R> Call<Q, B, R> {
+    pub(super) fn new(client: Client, spec: &Spec, parameters: &[&str]) -> Self {
+        let request = Request { dedup: spec.dedup, ..Request::new(spec.method.clone(), path(spec.path, parameters)) };
+        Self { client, request: Ok(request), types: PhantomData }
+    }
+
+    /// Sets the query.
+    pub fn query(self, query: &Q) -> Self
+    where
+        Q: Serialize,
+    {
+        self.edit(|request| serde_urlencoded::to_string(query).map(|text| request.query = text).map_err(Error::usage))
+    }
+
+    /// Sets a header.
+    pub fn header(self, name: &str, value: &str) -> Self {
+        self.edit(|request| request.set_header(name, value))
+    }
+
+    /// Sets the id of a write. A call that repeats the id gets the first answer, and has no further effect.
+    pub fn request_id(self, id: &RequestId) -> Self {
+        self.edit(|request| request.set_id(id))
+    }
+
+    /// Replaces the client's timeout.
+    pub fn timeout(mut self, timeout: Duration) -> Self {
+        self.client.timeout = timeout;
+        self
+    }
+
+    /// Sends the request and waits for the head of the response.
+    ///
+    /// # Errors
+    /// When there is no response, or its status is an error.
+    pub async fn send(self) -> Result<Response<R>, Error> {
+        self.client.send(self.request?).await.map(Response::new)
+    }
+
+    fn edit(mut self, edit: impl FnOnce(&mut Request) -> Result<(), Error>) -> Self {
+        if let Ok(Err(error)) = self.request.as_mut().map(edit) {
+            self.request = Err(error);
+        }
+        self
+    }
+}
+
+impl<Q, T: Serialize, R> Call<Q, Json<T>, R> {
+    /// Sets the body.
+    pub fn body(self, body: &T) -> Self {
+        self.edit(|request| {
+            let json = serde_json::to_string(body);
+            // In a PUT, `null` resets a setting.
+            let json = if request.method == Method::PUT { json } else { json.and_then(without_nulls) };
+            request.bytes = json.map_err(Error::usage)?.into();
+            request.set_header("content-type", "application/json")
+        })
+    }
+}
+
+impl<Q, R> Call<Q, Raw, R> {
+    /// Sets the body.
+    pub fn bytes(mut self, bytes: impl Into<Bytes>) -> Self {
+        self.request = self.request.map(|request| Request { bytes: bytes.into(), ..request });
+        self
+    }
+}
+
+impl<Q, R> Call<Q, Upload, R> {
+    /// Streams a body of exactly `size` bytes. The timeout grows by a second for each 32 KiB.
+    pub fn upload(mut self, reader: impl AsyncRead + Send + 'static, size: u64) -> Self {
+        self.client.timeout = self.client.timeout.saturating_add(Duration::from_secs(size / SLOWEST));
+        self.edit(|request| {
+            request.upload = Some(upload(Box::pin(reader), size));
+            request.set_header("content-length", &size.to_string())
+        })
+    }
+}
+
+impl<Q: 'static, B: 'static, T: DeserializeOwned + 'static> IntoFuture for Call<Q, B, Json<T>> {
+    type Output = Result<T, Error>;
+    type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send>>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(async { self.send().await?.json().await })
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Request {
+    method: Method,
+    path: String,
+    pub(super) query: String,
+    pub(super) headers: HeaderMap,
+    pub(super) dedup: bool,
+    bytes: Bytes,
+    upload: Option<Body>,
+}
+
+impl Request {
+    pub(super) fn new(method: Method, path: String) -> Self {
+        Self { method, path, ..Self::default() }
+    }
+
+    pub(super) fn set_id(&mut self, id: &RequestId) -> Result<(), Error> {
+        self.set_header(header::REQUEST_ID, &id.id)?;
+        self.set_header(header::SINCE, &id.since.to_string())
+    }
+
+    fn set_header(&mut self, name: &str, value: &str) -> Result<(), Error> {
+        let header = HeaderName::try_from(name).ok().zip(value.try_into().ok());
+        let (name, value) = header.ok_or_else(|| Error::usage(format!("the header {name} has invalid characters")))?;
+        self.headers.insert(name, value);
+        Ok(())
+    }
+
+    /// One attempt. An upload has only one.
+    pub(super) fn build(&mut self) -> Result<http::Request<Body>, Error> {
+        let bytes = || Full::new(self.bytes.clone()).map_err(|never| match never {}).boxed_unsync();
+        let mut request = http::Request::new(self.upload.take().unwrap_or_else(bytes));
+        let uri = if self.query.is_empty() { self.path.clone() } else { format!("{}?{}", self.path, self.query) };
+        *request.uri_mut() = uri.try_into().map_err(Error::usage)?;
+        *request.method_mut() = self.method.clone();
+        *request.headers_mut() = self.headers.clone();
+        Ok(request)
+    }
+}
+
+fn path(pattern: &str, parameters: &[&str]) -> String {
+    let (mut path, mut parameters) = (String::new(), parameters.iter());
+    for segment in pattern.split('/').skip(1) {
+        let value = if segment.starts_with('{') { parameters.next() } else { None };
+        let escaped = if segment.starts_with("{*") { SEGMENTS } else { SEGMENT };
+        path.push('/');
+        path.extend(utf8_percent_encode(value.unwrap_or(&segment), escaped));
+    }
+    path
+}
+
+/// Leaves out unset options, because an older server refuses fields that it does not know.
+fn without_nulls(json: String) -> serde_json::Result<String> {
+    let Ok(mut fields) = serde_json::from_str::<BTreeMap<String, &RawValue>>(&json) else { return Ok(json) };
+    fields.retain(|_, value| value.get() != "null");
+    serde_json::to_string(&fields)
+}
+
+fn upload(reader: Pin<Box<dyn AsyncRead + Send>>, size: u64) -> Body {
+    let frames = futures_util::stream::try_unfold((reader, size), |(mut reader, left)| async move {
+        let mut chunk = BytesMut::with_capacity(CHUNK);
+        match reader.read_buf(&mut chunk).await? as u64 {
+            0 if left == 0 => Ok(None),
+            read if read == 0 || read > left => Err(io::Error::other("the file changed while it was read")),
+            read => Ok(Some((Frame::data(chunk.freeze()), (reader, left - read)))),
+        }
+    });
+    StreamBody::new(frames).boxed_unsync()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn path_parameters_are_escaped() {
+        assert_eq!(path("/v1/kv/{*key}", &["a/ü?b c"]), "/v1/kv/a/%C3%BC%3Fb%20c");
+        assert_eq!(path("/v1/apps/{app}/flows/{flow}", &["x/y", "z"]), "/v1/apps/x%2Fy/flows/z");
+    }
+
+    #[test]
+    fn unset_options_are_dropped_and_user_json_is_unchanged() {
+        let body = r#"{"args":{"z":null,"a":1.10},"batch":null}"#.to_owned();
+        assert_eq!(without_nulls(body).unwrap(), r#"{"args":{"z":null,"a":1.10}}"#);
+    }
+}

@@ -1,0 +1,3 @@
+//! The control nodes and the cluster's settings.
+
+routes! {}

@@ -1,0 +1,3 @@
+//! Credentials of nodes.
+
+routes! {}

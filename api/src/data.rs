@@ -1,0 +1,3 @@
+//! Apps' data on workers.
+
+routes! {}

@@ -1,0 +1,3 @@
+//! Cluster events.
+
+routes! {}

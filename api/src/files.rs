@@ -1,0 +1,3 @@
+//! Files for workers.
+
+routes! {}

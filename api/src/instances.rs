@@ -1,0 +1,3 @@
+//! Instances of flows.
+
+routes! {}

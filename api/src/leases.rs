@@ -1,0 +1,3 @@
+//! Leases, which keep keys alive.
+
+routes! {}

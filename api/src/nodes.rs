@@ -1,0 +1,3 @@
+//! Control nodes and workers.
+
+routes! {}

@@ -1,0 +1,3 @@
+//! Requests and commands to workers.
+
+routes! {}

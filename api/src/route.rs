@@ -1,0 +1,275 @@
+//! How a route is declared. Client, server and OpenAPI document all read the same declaration.
+
+use http::Method;
+use std::marker::PhantomData;
+use utoipa::ToSchema;
+use utoipa::openapi::{Array, Ref, RefOr, Schema};
+
+/// Declares a module's routes: `NAME: METHOD "path", access, (query, body) -> response, options…;`. The options are methods of `Spec`.
+macro_rules! routes {
+    ($(
+        $(#[doc = $doc:literal])+
+        $name:ident: $method:ident $path:literal, $access:ident, ($query:ty, $body:ty) -> $response:ty
+        $(, $option:ident($($argument:expr),*))*;
+    )*) => {
+        #[allow(unused_imports, reason = "a module uses only some of the formats")]
+        use $crate::route::format::*;
+        $(
+            $(#[doc = $doc])+
+            #[doc = concat!("\n`", stringify!($method), " ", $path, "`")]
+            pub const $name: $crate::Route<{ $crate::route::count_parameters($path) }, $query, $body, $response> =
+                $crate::Route::new(&const {
+                    $crate::route::Spec::new::<$query, $body, $response>(
+                        (concat!(module_path!(), "::", stringify!($name)), concat!($($doc, "\n"),+)),
+                        &::http::Method::$method,
+                        $path,
+                        $crate::Access::$access,
+                    )$(.$option($($argument),*))*
+                });
+        )*
+        pub(crate) const ROUTES: &[$crate::route::Spec] = &[$(*$name.spec()),*];
+    };
+}
+
+/// Declares response types. They ignore unknown fields, which a newer server may send.
+macro_rules! responses {
+    ($($item:item)*) => {$(
+        #[derive(Debug, Clone, Default, serde::Serialize, serde::Deserialize, utoipa::ToSchema)]
+        #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+        $item
+    )*};
+}
+
+/// Declares queries and request bodies. They refuse unknown fields, so that a misspelled option is never ignored.
+macro_rules! requests {
+    ($($item:item)*) => { responses! { $(#[serde(deny_unknown_fields)] $item)* } };
+}
+
+pub use format::{Events, Json, Lines, Raw, Upload};
+
+pub(crate) mod format {
+    use std::marker::PhantomData;
+
+    /// A body that is one JSON value.
+    #[derive(Debug)]
+    pub struct Json<T>(PhantomData<fn() -> T>);
+    /// A stream with one JSON value per line.
+    #[derive(Debug)]
+    pub struct Lines<T>(PhantomData<fn() -> T>);
+    /// A stream of server-sent events with JSON data.
+    #[derive(Debug)]
+    pub struct Events<T>(PhantomData<fn() -> T>);
+    /// A body of bytes.
+    #[derive(Debug)]
+    pub struct Raw;
+    /// A request body that is streamed, because it may not fit in memory.
+    #[derive(Debug)]
+    pub struct Upload;
+}
+
+/// A route with `N` path parameters, the query `Q`, the request body `B` and the response `R`.
+#[derive(Debug)]
+pub struct Route<const N: usize, Q, B, R>(&'static Spec, PhantomData<fn(Q, B) -> R>);
+
+impl<const N: usize, Q, B, R> Route<N, Q, B, R> {
+    pub(crate) const fn new(spec: &'static Spec) -> Self {
+        Self(spec, PhantomData)
+    }
+
+    /// The declaration.
+    pub const fn spec(&self) -> &'static Spec {
+        self.0
+    }
+}
+
+impl<const N: usize, Q, B, R> Copy for Route<N, Q, B, R> {}
+
+impl<const N: usize, Q, B, R> Clone for Route<N, Q, B, R> {
+    fn clone(&self) -> Self {
+        *self
+    }
+}
+
+/// Who may call a route.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub enum Access {
+    /// Anyone, without a token.
+    Public,
+    /// A token with at least the scope `read`.
+    Read,
+    /// A token with at least the scope `operate`.
+    Operate,
+    /// A token with the scope `admin`.
+    Admin,
+    /// A task, on its app socket.
+    Task,
+    /// The worker's user, on the worker's own socket.
+    Worker,
+}
+
+/// Names of headers, with their descriptions.
+pub(crate) type Headers = &'static [(&'static str, &'static str)];
+/// The named schemas of a document.
+pub(crate) type Schemas = Vec<(String, RefOr<Schema>)>;
+/// Returns a type's schema, and adds those that it refers to.
+pub(crate) type Describe = fn(&mut Schemas) -> RefOr<Schema>;
+/// The media type of a body, and its schema if it holds JSON.
+pub(crate) type Content = Option<(&'static str, Option<Describe>)>;
+
+/// The declaration of a route, without its types.
+#[derive(Debug, Clone, Copy)]
+pub struct Spec {
+    /// The method.
+    pub method: &'static Method,
+    /// The path. `{name}` matches one segment, and `{*name}` all that remain.
+    pub path: &'static str,
+    /// Who may call it.
+    pub access: Access,
+    /// The usual status of a success.
+    pub status: u16,
+    /// Whether the app socket serves it.
+    pub app_socket: bool,
+    /// Whether the request id is committed atomically with the write. The client retries such writes by itself.
+    pub dedup: bool,
+    pub(crate) name: &'static str,
+    pub(crate) doc: &'static str,
+    pub(crate) query: Describe,
+    pub(crate) body: Content,
+    pub(crate) response: Content,
+    pub(crate) also_status: Option<u16>,
+    pub(crate) media: Option<&'static str>,
+    pub(crate) accepts: Option<&'static str>,
+    pub(crate) headers: Headers,
+    pub(crate) reply_headers: Headers,
+}
+
+impl Spec {
+    #[doc(hidden)]
+    pub fn untyped(method: &'static Method, path: &'static str, access: Access) -> &'static Self {
+        Box::leak(Box::new(Self::new::<(), (), Raw>(("", ""), method, path, access)))
+    }
+
+    pub(crate) const fn new<Q: ToSchema, B: Format, R: Format>(
+        (name, doc): (&'static str, &'static str),
+        method: &'static Method,
+        path: &'static str,
+        access: Access,
+    ) -> Self {
+        Self {
+            method,
+            path,
+            access,
+            status: 200,
+            app_socket: matches!(access, Access::Task),
+            dedup: false,
+            name,
+            doc,
+            query: inline::<Q>,
+            body: B::CONTENT,
+            response: R::CONTENT,
+            also_status: None,
+            media: None,
+            accepts: None,
+            headers: &[],
+            reply_headers: &[],
+        }
+    }
+
+    pub(crate) const fn status(self, status: u16) -> Self {
+        Self { status, ..self }
+    }
+
+    pub(crate) const fn also_status(self, status: u16) -> Self {
+        Self { also_status: Some(status), ..self }
+    }
+
+    /// Another media type of the response.
+    pub(crate) const fn media(self, media: &'static str) -> Self {
+        Self { media: Some(media), ..self }
+    }
+
+    /// Another media type of the request.
+    pub(crate) const fn accepts(self, media: &'static str) -> Self {
+        Self { accepts: Some(media), ..self }
+    }
+
+    pub(crate) const fn headers(self, headers: Headers) -> Self {
+        Self { headers, ..self }
+    }
+
+    pub(crate) const fn reply_headers(self, reply_headers: Headers) -> Self {
+        Self { reply_headers, ..self }
+    }
+
+    pub(crate) const fn app_socket(self) -> Self {
+        Self { app_socket: true, ..self }
+    }
+
+    /// The handler must pass the request id into its proposal.
+    pub(crate) const fn dedup(self) -> Self {
+        Self { dedup: true, ..self }
+    }
+
+    pub(crate) const fn paged(self) -> Self {
+        self.reply_headers(&[(crate::header::NEXT, "The `after` of the next page. Absent on the last page.")])
+    }
+}
+
+pub(crate) trait Format {
+    const CONTENT: Content;
+}
+
+impl Format for () {
+    const CONTENT: Content = None;
+}
+
+impl Format for Raw {
+    const CONTENT: Content = Some(("application/octet-stream", None));
+}
+
+impl Format for Upload {
+    const CONTENT: Content = Raw::CONTENT;
+}
+
+impl<T: ToSchema> Format for Json<T> {
+    const CONTENT: Content = Some(("application/json", Some(named::<T>)));
+}
+
+impl<T: ToSchema> Format for Lines<T> {
+    const CONTENT: Content = Some(("application/x-ndjson", Some(named::<T>)));
+}
+
+impl<T: ToSchema> Format for Events<T> {
+    const CONTENT: Content = Some(("text/event-stream", Some(named::<T>)));
+}
+
+fn inline<T: ToSchema>(schemas: &mut Schemas) -> RefOr<Schema> {
+    T::schemas(schemas);
+    T::schema()
+}
+
+pub(crate) fn named<T: ToSchema>(schemas: &mut Schemas) -> RefOr<Schema> {
+    let schema = inline::<T>(schemas);
+    register(std::any::type_name::<T>(), schema, schemas)
+}
+
+/// Stores a schema under its type's name and returns a reference. For a `Vec`, the item is stored.
+fn register(type_name: &str, schema: RefOr<Schema>, schemas: &mut Schemas) -> RefOr<Schema> {
+    use utoipa::openapi::schema::ArrayItems::RefOrSchema;
+    if let RefOr::T(Schema::Array(Array { items: RefOrSchema(item), .. })) = schema {
+        return Array::new(register(type_name, *item, schemas)).into();
+    }
+    let name = type_name.trim_end_matches('>').rsplit(':').next().unwrap_or_default();
+    schemas.push((name.to_owned(), schema));
+    Ref::from_schema_name(name).into()
+}
+
+pub(crate) const fn count_parameters(path: &str) -> usize {
+    let (mut rest, mut count) = (path.as_bytes(), 0);
+    while let [first, tail @ ..] = rest {
+        count += (*first == b'{') as usize;
+        rest = tail;
+    }
+    count
+}

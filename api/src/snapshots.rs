@@ -1,0 +1,3 @@
+//! Snapshots of the cluster's state.
+
+routes! {}

@@ -1,0 +1,3 @@
+//! Routes that only a worker serves.
+
+routes! {}

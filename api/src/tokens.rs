@@ -1,0 +1,3 @@
+//! API and join tokens.
+
+routes! {}

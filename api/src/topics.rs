@@ -1,0 +1,3 @@
+//! Topics.
+
+routes! {}

@@ -1,0 +1,3 @@
+//! Upgrades of nodes.
+
+routes! {}

@@ -1,0 +1,3 @@
+//! Watches of keys.
+
+routes! {}

@@ -1,0 +1,5 @@
+//! `/v1/topics`.
+
+pub(super) fn routes(routes: super::Routes) -> super::Routes {
+    routes
+}

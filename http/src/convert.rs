@@ -1,0 +1,47 @@
+//! Conversions between the API's types and those of the session protocol, which change independently.
+
+use longshore_api as api;
+use longshore_wire::{self as wire, kv};
+
+/// Converts for the API.
+pub const fn code(value: wire::Code) -> api::Code {
+    match value {
+        wire::Code::Invalid => api::Code::Invalid,
+        wire::Code::NotFound => api::Code::NotFound,
+        wire::Code::Conflict => api::Code::Conflict,
+        wire::Code::TooLarge => api::Code::TooLarge,
+        wire::Code::Unsupported => api::Code::Unsupported,
+        wire::Code::NotReady => api::Code::NotReady,
+        wire::Code::NotConnected => api::Code::NotConnected,
+        wire::Code::StaleEpoch => api::Code::StaleEpoch,
+        wire::Code::NotOwner => api::Code::NotOwner,
+        wire::Code::NoQuorum => api::Code::NoQuorum,
+        wire::Code::Unavailable => api::Code::Unavailable,
+        wire::Code::Busy => api::Code::Busy,
+        wire::Code::Timeout => api::Code::Timeout,
+        wire::Code::Unauthenticated => api::Code::Unauthenticated,
+        wire::Code::Forbidden => api::Code::Forbidden,
+        wire::Code::Corrupt => api::Code::Corrupt,
+        wire::Code::NoSpace => api::Code::NoSpace,
+        wire::Code::Forgotten => api::Code::Forgotten,
+        wire::Code::Internal => api::Code::Internal,
+        wire::Code::Other => api::Code::Other,
+    }
+}
+
+/// Converts for the API.
+pub const fn outcome(value: wire::Outcome) -> api::Outcome {
+    match value {
+        wire::Outcome::Done => api::Outcome::Done,
+        wire::Outcome::NotDone => api::Outcome::NotDone,
+        wire::Outcome::Unknown => api::Outcome::Unknown,
+    }
+}
+
+/// Converts for the cluster.
+pub const fn consistency(value: api::Consistency) -> kv::Consistency {
+    match value {
+        api::Consistency::Linearizable => kv::Consistency::Linearizable,
+        api::Consistency::Local => kv::Consistency::Local,
+    }
+}

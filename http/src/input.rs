@@ -1,0 +1,95 @@
+//! Decodes a request into the types that its route declares.
+
+use crate::{Problem, Received, json};
+use axum::body::Body;
+use axum::extract::Query;
+use axum::http::Uri;
+use axum::http::request::Parts;
+use bytes::Bytes;
+use longshore_api::route::Spec;
+use longshore_api::{Json, Raw, Upload};
+use serde::de::DeserializeOwned;
+use std::any::TypeId;
+
+/// A decoded request.
+#[derive(Debug)]
+pub struct Input<const N: usize, Q = (), B = ()> {
+    /// The path parameters, in order.
+    pub path: [String; N],
+    /// The query.
+    pub query: Q,
+    /// The body.
+    pub body: B,
+    /// Headers and extensions.
+    pub parts: Parts,
+}
+
+impl<const N: usize, Q: DeserializeOwned + 'static, B> Input<N, Q, B> {
+    /// An extension that the server adds to every request.
+    pub fn extension<T: Clone + Send + Sync + 'static>(&self) -> T {
+        self.parts.extensions.get().cloned().expect("the server adds this extension to every request")
+    }
+
+    pub(crate) fn parse<F: FromBody<Value = B>>(spec: &Spec, received: Received) -> Result<Self, Problem> {
+        let (parts, body) = received.request.into_parts();
+        let mut path = [const { String::new() }; N];
+        parameters(spec.path, parts.uri.path(), &mut path)?;
+        // A route that declares no query ignores it.
+        let uri = if TypeId::of::<Q>() == TypeId::of::<()>() { &Uri::default() } else { &parts.uri };
+        let Query(query) = Query::try_from_uri(uri).map_err(|error| Problem::invalid(error.body_text()))?;
+        Ok(Self { path, query, body: F::decode(received.bytes, body)?, parts })
+    }
+}
+
+fn parameters(pattern: &str, path: &str, values: &mut [String]) -> Result<(), Problem> {
+    let segments = pattern.split('/').zip(path.splitn(pattern.split('/').count(), '/'));
+    for ((name, text), value) in segments.filter(|(name, _)| name.starts_with('{')).zip(values) {
+        let invalid = |_| Problem::invalid(format!("the path's {} is not UTF-8", name.trim_matches(['{', '*', '}'])));
+        *value = percent_encoding::percent_decode_str(text).decode_utf8().map_err(invalid)?.into_owned();
+    }
+    Ok(())
+}
+
+/// The format of a request body.
+pub trait FromBody {
+    /// What the handler gets.
+    type Value;
+    /// Whether the handler reads and limits the body itself.
+    const IS_STREAMED: bool = false;
+
+    /// Decodes `bytes`, or passes on the stream.
+    fn decode(bytes: Bytes, stream: Body) -> Result<Self::Value, Problem>;
+}
+
+impl FromBody for () {
+    type Value = ();
+
+    fn decode(_: Bytes, _: Body) -> Result<(), Problem> {
+        Ok(())
+    }
+}
+
+impl<T: DeserializeOwned> FromBody for Json<T> {
+    type Value = T;
+
+    fn decode(bytes: Bytes, _: Body) -> Result<T, Problem> {
+        json(&bytes)
+    }
+}
+
+impl FromBody for Raw {
+    type Value = Bytes;
+
+    fn decode(bytes: Bytes, _: Body) -> Result<Bytes, Problem> {
+        Ok(bytes)
+    }
+}
+
+impl FromBody for Upload {
+    type Value = Body;
+    const IS_STREAMED: bool = true;
+
+    fn decode(_: Bytes, stream: Body) -> Result<Body, Problem> {
+        Ok(stream)
+    }
+}

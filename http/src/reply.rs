@@ -1,0 +1,121 @@
+//! Encodes a response of the type that its route declares, and cuts lists into pages.
+
+use crate::Problem;
+use axum::http::StatusCode;
+use axum::http::header::IntoHeaderName;
+use axum::response::{IntoResponse, Response};
+use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
+use longshore_api::route::Spec;
+use longshore_api::{Events, Json, Lines, Raw, header};
+use serde::Serialize;
+use std::marker::PhantomData;
+
+/// A response in the format `R`.
+#[derive(Debug)]
+pub struct Reply<R> {
+    response: Response,
+    /// Replaces the route's usual status.
+    status: Option<StatusCode>,
+    format: PhantomData<fn() -> R>,
+}
+
+/// What a handler may return for the format `R`.
+pub trait Responds<R> {
+    /// Encodes it.
+    fn into_reply(self) -> Reply<R>;
+}
+
+impl<T: Serialize> Responds<Json<T>> for T {
+    fn into_reply(self) -> Reply<Json<T>> {
+        Reply::json(&self)
+    }
+}
+
+impl<R> Responds<R> for Reply<R> {
+    fn into_reply(self) -> Self {
+        self
+    }
+}
+
+/// The formats whose body the handler encodes.
+pub trait Streamed {}
+
+impl Streamed for Raw {}
+impl<T> Streamed for Lines<T> {}
+impl<T> Streamed for Events<T> {}
+
+impl<T: Serialize> Reply<Json<T>> {
+    /// A JSON response.
+    pub fn json(value: &T) -> Self {
+        Self::new(axum::Json(value).into_response())
+    }
+}
+
+impl<R: Streamed> Reply<R> {
+    /// A response that is already encoded.
+    pub fn stream(response: impl IntoResponse) -> Self {
+        Self::new(response.into_response())
+    }
+}
+
+impl<R> Reply<R> {
+    fn new(response: Response) -> Self {
+        Self {
+            status: Some(response.status()).filter(|status| *status != StatusCode::OK),
+            response,
+            format: PhantomData,
+        }
+    }
+
+    /// Sets another status than the route's usual one.
+    pub fn status(self, status: StatusCode) -> Self {
+        Self { status: Some(status), ..self }
+    }
+
+    /// Sets a header, unless the value has control characters.
+    pub fn header(mut self, name: impl IntoHeaderName, value: impl ToString) -> Self {
+        if let Ok(value) = value.to_string().try_into() {
+            self.response.headers_mut().insert(name, value);
+        }
+        self
+    }
+
+    pub(crate) fn finish(mut self, spec: &Spec) -> Response {
+        *self.response.status_mut() = self.status.or(spec.status.try_into().ok()).unwrap_or_default();
+        self.response
+    }
+}
+
+/// One page of a list, ordered by a unique `key`. Without `limit` and `after` it is the whole list, in the given order.
+///
+/// # Errors
+/// When `limit` is 0, or `after` is not a cursor.
+pub fn page<I, T: Serialize>(
+    items: impl IntoIterator<Item = I>,
+    (limit, after): (Option<u32>, Option<String>),
+    key: impl Fn(&I) -> String,
+    describe: impl FnMut(I) -> T,
+) -> Result<Reply<Json<Vec<T>>>, Problem> {
+    let limit = match limit {
+        None if after.is_none() => return Ok(Reply::json(&items.into_iter().map(describe).collect())),
+        Some(0) => return Err(Problem::invalid("limit: must be at least 1")),
+        limit => limit.unwrap_or(u32::MAX) as usize,
+    };
+    let after = after.filter(|cursor| !cursor.is_empty()).map(|cursor| decode_cursor(&cursor)).transpose()?;
+    let keyed = items.into_iter().map(|item| (key(&item), item));
+    let mut rest: Vec<_> = keyed.filter(|(key, _)| Some(key) > after.as_ref()).collect();
+    rest.sort_unstable_by(|a, b| a.0.cmp(&b.0));
+    let next = (rest.len() > limit).then(|| format!("~{}", BASE64_URL_SAFE_NO_PAD.encode(&rest[limit - 1].0)));
+    let reply = Reply::json(&rest.into_iter().take(limit).map(|(_, item)| item).map(describe).collect());
+    Ok(match next {
+        Some(next) => reply.header(header::NEXT, next),
+        None => reply,
+    })
+}
+
+/// The `~` keeps a name that happens to be base64 from passing as a cursor.
+fn decode_cursor(cursor: &str) -> Result<String, Problem> {
+    let key =
+        cursor.strip_prefix('~').and_then(|text| String::from_utf8(BASE64_URL_SAFE_NO_PAD.decode(text).ok()?).ok());
+    key.ok_or_else(|| Problem::invalid("after: use the header X-Longshore-Next of the previous page"))
+}
