@@ -3,7 +3,7 @@
 //! ```text
 //! longshore://IP                    as it is
 //! longshore://host:port             A, AAAA
-//! longshore://host;transport=T      SRV _longshore._T.host, else A/AAAA and T's default port
+//! longshore://host;transport=T      SRV _longshore._T.host or NkCLUSTER's names, else A/AAAA and T's default port
 //! longshore://host                  NAPTR (flags s, a, or none) → SRV → A/AAAA; without NAPTR as if transport=tls
 //! ```
 //!

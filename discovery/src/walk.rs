@@ -67,9 +67,15 @@ impl Walk<'_> {
             if self.uri.transport.is_none() && self.by_naptr(&host).await || self.must_not_guess() {
                 return;
             }
-            let service = format!("_longshore._{transport}.{host}");
-            if self.by_srv(transport, &service, &[]).await || self.must_not_guess() {
-                return;
+            for service in services(transport) {
+                let is_found = self.by_srv(transport, &format!("{service}.{host}"), &[]).await;
+                if is_found || self.must_not_guess() {
+                    return;
+                }
+                // A resolver that drops SRV queries must leave time for the addresses.
+                if matches!(self.found.steps.last(), Some(Step { outcome: Outcome::Failed(_), .. })) {
+                    break;
+                }
             }
         }
         let port = self.uri.port.unwrap_or_else(|| transport.default_port());
@@ -251,6 +257,17 @@ impl Walk<'_> {
     fn skip(&mut self, question: String, why: &str) {
         let outcome = Outcome::Missing(why.to_owned());
         self.found.steps.push(Step { question, outcome, aliases: Vec::new(), ttl: None, note: None });
+    }
+}
+
+/// The SRV names of a transport in order: ours, the one in NkCLUSTER's manual, and the one that its code queries.
+const fn services(transport: Transport) -> &'static [&'static str] {
+    match transport {
+        Transport::Tcp => &["_longshore._tcp", "_nk._tcp", "_nkcluster._tcp"],
+        Transport::Tls => &["_longshore._tls", "_nks._tcp", "_nkcluster._tls"],
+        Transport::Ws => &["_longshore._ws", "_nk._ws", "_nkcluster._ws"],
+        Transport::Wss => &["_longshore._wss", "_nks._ws", "_nkcluster._wss"],
+        Transport::Quic => &["_longshore._quic"],
     }
 }
 

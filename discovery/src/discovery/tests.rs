@@ -128,6 +128,28 @@ _longshore._wss.c SRV 0 0 7003 c"#,
 }
 
 #[tokio::test]
+async fn nkclusters_srv_names_are_found_without_naptr_and_ours_win() {
+    for (transport, name) in [("tcp", "_nk._tcp"), ("tls", "_nks._tcp"), ("ws", "_nk._ws"), ("wss", "_nks._ws")] {
+        let zone = Zone::new("c A 10.0.0.1");
+        for (port, name) in (1..).zip([&format!("_nkcluster._{transport}"), name, &format!("_longshore._{transport}")])
+        {
+            zone.put(&format!("{name}.c SRV 0 0 {port} c"));
+            let found = shown(&resolve(&zone, &format!("longshore://c.test;transport={transport}")).await.unwrap());
+            assert!(found.len() == 1 && found[0].starts_with(&format!("{transport}://10.0.0.1:{port}")), "{found:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn nkclusters_srv_names_neither_select_plaintext_nor_delay_the_fallback() {
+    let zone = Zone::new("c A 10.0.0.1\n_nk._tcp.c SRV 0 0 1972 c\n_nkcluster._tcp.c SRV 0 0 1972 c");
+    assert_eq!(shown(&resolve(&zone, "longshore://c.test").await.unwrap()), ["tls://10.0.0.1:8139 (c.test)"]);
+    zone.fail(RecordType::SRV, TLS);
+    assert_eq!(shown(&resolve(&zone, "longshore://c.test").await.unwrap()), ["tls://10.0.0.1:8139 (c.test)"]);
+    assert_eq!(zone.asked(RecordType::SRV, "_nks._tcp.c.test"), 1, "not asked after a failed SRV query");
+}
+
+#[tokio::test]
 async fn a_service_that_the_zone_denies_is_not_guessed() {
     let zone = Zone::new("c A 10.0.0.1\n_longshore._tls.c SRV 0 0 0 .");
     let error = resolve(&zone, "longshore://c.test").await.unwrap_err();
