@@ -43,6 +43,7 @@ fn fill(config: &mut Config, folder: &Path) {
         &mut auth.verifiers_file,
         &mut tls.cert_file,
         &mut tls.key_file,
+        &mut tls.key_password_file,
         &mut tls.ca_file,
         &mut tls.pin_file,
         &mut snapshots.folder,
@@ -138,6 +139,9 @@ impl Check<'_> {
         match (&tls.cert_file, &tls.key_file) {
             (Some(_), None) => {
                 return Err(self.missing("tls.key_file", "cert_file has a key", "key_file = \"tls.key\""));
+            }
+            (None, None) if tls.key_password_file.is_some() => {
+                return Err(self.missing("tls.key_file", "key_password_file decrypts a key", "key_file = \"tls.key\""));
             }
             (None, Some(_)) => {
                 return Err(self.missing("tls.cert_file", "key_file has a certificate", "cert_file = \"tls.crt\""));

@@ -131,6 +131,8 @@ pub struct Tls {
     pub cert_file: Option<PathBuf>,
     /// Its key (PEM).
     pub key_file: Option<PathBuf>,
+    /// A file whose first line is the password, if that key is encrypted.
+    pub key_password_file: Option<PathBuf>,
     /// Roots (PEM) for `verify = "ca"`.
     pub ca_file: Option<PathBuf>,
     /// The accepted certificates (PEM) for `verify = "pin"`.

@@ -183,7 +183,7 @@ pub(crate) fn check_certificates(config: &Config) -> Result<(), TlsError> {
     let folder = if config.node.roles.len() > 1 { data.join(Role::Control.name()) } else { data.clone() };
     let own = (folder.join("tls.crt"), folder.join("tls.key"));
     match (&tls.cert_file, &tls.key_file) {
-        (Some(cert), Some(key)) => ServerTls::from_files(cert, key).map(drop),
+        (Some(cert), Some(key)) => ServerTls::with_password(cert, key, tls.key_password_file.as_deref()).map(drop),
         _ if own.0.exists() => ServerTls::from_files(own.0, own.1).map(drop),
         _ => Ok(()),
     }
@@ -197,7 +197,7 @@ fn trust(config: &Config) -> ClientTlsOptions {
 /// The certificate of the configuration, or one that the node makes for itself.
 fn server_tls(config: &Config, data_dir: &Path) -> anyhow::Result<ServerTls> {
     if let (Some(cert), Some(key)) = (&config.tls.cert_file, &config.tls.key_file) {
-        return Ok(ServerTls::from_files(cert, key)?);
+        return Ok(ServerTls::with_password(cert, key, config.tls.key_password_file.as_deref())?);
     }
     let mut names: Vec<String> = Vec::new();
     for listen in &config.listen {

@@ -6,6 +6,7 @@
 mod client;
 mod describe;
 mod explain;
+mod key;
 mod server;
 mod trust;
 

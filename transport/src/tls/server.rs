@@ -1,12 +1,11 @@
 //! TLS for incoming connections, and the certificate that a node makes for itself.
 
-use super::{TlsError, certificates, explain, exporter, not_after, provider};
+use super::{TlsError, certificates, explain, exporter, key, not_after, provider};
 use crate::files::{Files, Reload};
 use crate::link::Io;
 use rustls::ServerConfig;
 use rustls::crypto::ring::Ticketer;
-use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer};
+use rustls::pki_types::PrivatePkcs8KeyDer;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use std::fmt;
@@ -33,14 +32,14 @@ pub struct ServerTls {
 struct Source {
     cert: PathBuf,
     key: PathBuf,
+    password: Option<PathBuf>,
     files: Files,
 }
 
 impl Source {
     fn read(&self) -> Result<CertifiedKey, TlsError> {
         let chain = certificates(&self.cert)?;
-        let pem = longshore_input::read_pem(&self.key).map_err(|error| TlsError::file(&self.key, error))?;
-        let secret = PrivateKeyDer::from_pem_slice(&pem).map_err(|error| TlsError::file(&self.key, error))?;
+        let secret = key::read(&self.key, self.password.as_deref())?;
         CertifiedKey::from_der(chain, secret, &provider()).map_err(|error| TlsError::file(&self.cert, error))
     }
 }
@@ -71,9 +70,16 @@ impl ServerTls {
     /// # Errors
     /// When a file is unusable, or the key does not belong to the certificate.
     pub fn from_files(cert: impl AsRef<Path>, key: impl AsRef<Path>) -> Result<Self, TlsError> {
-        let (cert, key) = (cert.as_ref().to_owned(), key.as_ref().to_owned());
-        let files = Files::new([cert.clone(), key.clone()]);
-        let source = Source { cert, key, files };
+        Self::with_password(cert.as_ref(), key.as_ref(), None)
+    }
+
+    /// Like [`Self::from_files`], with a file that holds the password in case the key is encrypted.
+    ///
+    /// # Errors
+    /// Also when that password is missing or wrong.
+    pub fn with_password(cert: &Path, key: &Path, password_file: Option<&Path>) -> Result<Self, TlsError> {
+        let files = Files::new([cert, key].into_iter().chain(password_file).map(Path::to_owned));
+        let source = Source { cert: cert.into(), key: key.into(), password: password_file.map(Into::into), files };
         let certificate = source.read()?;
         Ok(Self { source: Some(Arc::new(source)), ..Self::new(certificate)? })
     }
