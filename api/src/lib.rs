@@ -7,6 +7,8 @@
 
 #[macro_use]
 pub mod route;
+#[macro_use]
+mod enums;
 
 pub mod admissions;
 pub mod apps;

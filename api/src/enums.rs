@@ -1,0 +1,24 @@
+//! Enums that are names in JSON.
+
+/// Declares enums with the further variant `Other`, so that a name of a later release does not spoil a whole response.
+macro_rules! enums {
+    ($($(#[doc = $doc:literal])+ pub enum $name:ident { $($variants:tt)* })*) => {$(
+        $(#[doc = $doc])+
+        #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize, utoipa::ToSchema)]
+        #[serde(rename_all = "snake_case")]
+        #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+        pub enum $name {
+            $($variants)*
+            /// A value that this release does not know. A server never sends or accepts it.
+            #[default]
+            #[serde(other)]
+            Other,
+        }
+
+        impl std::fmt::Display for $name {
+            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+                serde::Serialize::serialize(self, f)
+            }
+        }
+    )*};
+}
