@@ -3,21 +3,24 @@
 //! These types are stored in the Raft log and travel between control nodes: add fields with a serde default, add
 //! variants, never change or reuse one.
 
-use crate::admission::AdmissionCommand;
-use crate::assign::Assignment;
-use crate::record::{CloneAlarm, Wanted};
-use crate::rollout::WaveResult;
-use crate::spec::{InstanceSpec, Target, UpgradeOptions};
-use crate::tokens::Token;
+mod level;
+
+use crate::auth::admission::AdmissionCommand;
+use crate::auth::credentials::Holder;
+use crate::auth::tokens::Token;
+use crate::flows::assign::Assignment;
+use crate::flows::record::Wanted;
+use crate::flows::rollout::WaveResult;
+use crate::flows::spec::{InstanceSpec, Target, UpgradeOptions};
+use crate::nodes::record::{CloneAlarm, ControlNode, WorkerNode};
+use crate::topics::TopicCommand;
 use longshore_wire::app::Manifest;
 use longshore_wire::credential::Verifier;
-use longshore_wire::kv::{KvReply, KvRequest, Txn, TxnReply};
-use longshore_wire::peer::Join;
+use longshore_wire::kv::{KvRequest, Txn};
 use longshore_wire::task::{NodeState, TaskStatus, WantedState};
+use longshore_wire::topic::Append;
 use longshore_wire::worker::Fence;
-use longshore_wire::{
-    ClusterId, ClusterUri, Digest, Epoch, Failure, Generation, Labels, NodeId, Note, RequestId, ShortId, TaskId,
-};
+use longshore_wire::{ClusterId, Digest, Epoch, Labels, NodeId, Note, RequestId, TaskId};
 use serde::{Deserialize, Serialize};
 
 /// One command on its way into the log.
@@ -46,9 +49,9 @@ pub enum Command {
         /// The first credentials.
         verifiers: Vec<Verifier>,
     },
-    /// A control node is here. Answer: [`Reply::Registered`].
+    /// A control node is here. Answer: `Reply::Registered`.
     RegisterControl(ControlNode),
-    /// A worker is here. Answer: [`Reply::Registered`].
+    /// A worker is here. Answer: `Reply::Registered`.
     RegisterWorker(WorkerNode),
     /// The owner of a worker reports its connection. Refused with [`longshore_wire::Code::StaleEpoch`] from another node.
     SetConnected {
@@ -76,7 +79,7 @@ pub enum Command {
         /// Whether it is connected.
         alive: bool,
     },
-    /// Spreads the ring over these control nodes. Answer: [`Reply::Ring`].
+    /// Spreads the ring over these control nodes. Answer: `Reply::Ring`.
     SetRing {
         /// The control nodes; order and repeats do not matter.
         owners: Vec<NodeId>,
@@ -93,7 +96,7 @@ pub enum Command {
     },
     /// What workers shall do from now on.
     SetWanted {
-        /// Which; at most [`crate::MAX_NODES`] in one command.
+        /// Which; at most `MAX_NODES` in one command.
         nodes: Vec<NodeId>,
         /// What.
         wanted: WantedState,
@@ -102,7 +105,7 @@ pub enum Command {
     },
     /// Gives labels to nodes, and takes away such that were given in this way.
     SetLabels {
-        /// Which; at most [`crate::MAX_NODES`] in one command.
+        /// Which; at most `MAX_NODES` in one command.
         nodes: Vec<NodeId>,
         /// The labels to give.
         set: Labels,
@@ -116,7 +119,7 @@ pub enum Command {
     },
     /// How many workers may register with one credential.
     SetWorkerLimit {
-        /// `None` for [`crate::WORKERS_PER_CREDENTIAL`].
+        /// `None` for `WORKERS_PER_CREDENTIAL`.
         workers: Option<u32>,
     },
     /// Raises the feature level. Refused when a control node does not know it.
@@ -133,21 +136,25 @@ pub enum Command {
         /// The level.
         level: u32,
     },
-    /// A write to the key-value store; reads never enter the log. Answer: [`Reply::Kv`].
+    /// A write to the key-value store; reads never enter the log. Answer: `Reply::Kv`.
     Kv(KvRequest),
-    /// A transaction on the key-value store. Answer: [`Reply::Txn`].
+    /// A transaction on the key-value store. Answer: `Reply::Txn`.
     Txn(Txn),
-    /// A lease for keys. Answer: [`Reply::Lease`].
+    /// Appends records to a topic. Answer: `Reply::Appended`.
+    Append(Append),
+    /// Any other change of topics.
+    Topic(TopicCommand),
+    /// A lease for keys. Answer: `Reply::Lease`.
     GrantLease {
         /// How long it lives without being kept alive, in milliseconds.
         ttl_ms: u64,
     },
-    /// Renews a lease. Answer: [`Reply::Lease`].
+    /// Renews a lease. Answer: `Reply::Lease`.
     KeepLease {
         /// Which.
         lease: u64,
     },
-    /// Ends a lease and deletes its keys. Answer: [`Reply::LeaseEnded`].
+    /// Ends a lease and deletes its keys. Answer: `Reply::LeaseEnded`.
     RevokeLease {
         /// Which.
         lease: u64,
@@ -156,7 +163,7 @@ pub enum Command {
     },
     /// How many bytes of keys and values the key-value store may hold.
     SetQuota {
-        /// `None` for [`crate::KV_QUOTA`].
+        /// `None` for `KV_QUOTA`.
         bytes: Option<u64>,
     },
     /// How many writes to the key-value store the whole cluster accepts in a second.
@@ -166,10 +173,10 @@ pub enum Command {
     },
     /// How many outcomes of requests are remembered at least, so that a repeat gets the first outcome.
     SetRemembered {
-        /// [`crate::REMEMBERED`] in a new cluster.
+        /// `REMEMBERED` in a new cluster.
         outcomes: u32,
     },
-    /// An archive has been stored. Answer: [`Reply::Installed`].
+    /// An archive has been stored. Answer: `Reply::Installed`.
     InstallApp {
         /// Its manifest.
         manifest: Manifest,
@@ -201,7 +208,7 @@ pub enum Command {
     },
     /// Drops the old versions of this app that nothing needs.
     DropVersions(String),
-    /// Starts a flow. Answer: [`Reply::Started`].
+    /// Starts a flow. Answer: `Reply::Started`.
     StartInstance(InstanceSpec),
     /// Pauses, resumes or stops an instance. A stopped one stays listed until its name is used again.
     SetInstance {
@@ -257,18 +264,18 @@ pub enum Command {
         epoch: Epoch,
         /// All its tasks.
         tasks: Vec<TaskStatus>,
-        /// Tasks that were told to stop and have ended ([`crate::State::ended_tasks`]), with their revisions. They are named,
+        /// Tasks that were told to stop and have ended (`State::ended_tasks`), with their revisions. They are named,
         /// not just missing, because a late report must not end a task that was started since.
         ended: Vec<(TaskId, u64)>,
     },
-    /// Makes a credential. Answer: [`Reply::Secret`].
+    /// Makes a credential. Answer: `Reply::Secret`.
     CreateCredential {
         /// What checks its first secret; holds its name and role.
         verifier: Verifier,
         /// The only node that may use it.
         holder: Option<Holder>,
     },
-    /// Lets a second secret of a credential be valid beside the first. Answer: [`Reply::Secret`].
+    /// Lets a second secret of a credential be valid beside the first. Answer: `Reply::Secret`.
     AddSecret {
         /// What checks it; salt and rounds are the credential's.
         verifier: Verifier,
@@ -301,7 +308,7 @@ pub enum Command {
         /// What checks it; salt and rounds are the credential's.
         verifier: Verifier,
     },
-    /// Makes a worker's credential for a machine that has a join token. Answer: [`Reply::Secret`].
+    /// Makes a worker's credential for a machine that has a join token. Answer: `Reply::Secret`.
     Join {
         /// Name of the token.
         token: String,
@@ -324,124 +331,6 @@ pub enum Command {
         name: String,
     },
 }
-
-/// The only node that may use a credential.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Holder {
-    /// A known node.
-    Node(NodeId),
-    /// A new node with this name. The first node that uses the credential becomes its holder.
-    Awaited(String),
-}
-
-/// A control node as it registers.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ControlNode {
-    /// Who.
-    pub node: NodeId,
-    /// Its name.
-    pub name: String,
-    /// Random per process start: a change raises the generation.
-    pub boot: RequestId,
-    /// Where others can dial it.
-    pub addresses: Vec<ClusterUri>,
-    /// Release of its program.
-    pub release: String,
-    /// The highest feature level that its program knows.
-    pub level: u32,
-}
-
-impl From<Join> for ControlNode {
-    fn from(joiner: Join) -> Self {
-        let Join { node, name, boot, addresses, release, level } = joiner;
-        Self { node, name, boot, addresses, release, level }
-    }
-}
-
-/// A worker as it registers.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct WorkerNode {
-    /// Who.
-    pub node: NodeId,
-    /// Its name.
-    pub name: String,
-    /// Random per process start: a change raises the generation.
-    pub boot: RequestId,
-    /// Its labels.
-    pub labels: Labels,
-    /// Release of its program.
-    pub release: String,
-    /// Runtimes that it offers.
-    pub runtimes: Vec<String>,
-    /// Where it can be dialled; empty for a worker without listening port.
-    pub addresses: Vec<ClusterUri>,
-    /// The credential that it has used.
-    pub credential: String,
-    /// Number of the secret that it has used.
-    #[serde(default)]
-    pub secret: u32,
-    /// Whether it is forgotten some time after it was lost.
-    pub ephemeral: bool,
-}
-
-/// What a command that was carried out answers.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Reply {
-    /// Done; there is nothing to add.
-    Done,
-    /// To `RegisterControl` and `RegisterWorker`.
-    Registered {
-        /// The node's short id.
-        short_id: ShortId,
-        /// The node's generation.
-        generation: Generation,
-    },
-    /// To `SetRing`.
-    Ring {
-        /// How many slots have another owner now.
-        moved: u32,
-    },
-    /// To `Kv`.
-    Kv(KvReply),
-    /// To `Txn`.
-    Txn(TxnReply),
-    /// To `GrantLease` and `KeepLease`.
-    Lease {
-        /// The lease.
-        lease: u64,
-        /// How long it lives without being kept alive, in milliseconds.
-        ttl_ms: u64,
-    },
-    /// To `RevokeLease`.
-    LeaseEnded {
-        /// How many keys went with it.
-        keys: u32,
-    },
-    /// To `InstallApp`.
-    Installed {
-        /// The app's name.
-        app: String,
-        /// The version that this archive is.
-        version: u32,
-    },
-    /// To `StartInstance`.
-    Started {
-        /// The instance's revision.
-        revision: u64,
-        /// The app's version that it runs.
-        version: u32,
-    },
-    /// To `CreateCredential`, `AddSecret` and `Join`.
-    Secret {
-        /// Number of the new secret within its credential.
-        number: u32,
-    },
-}
-
-/// What a proposal led to. A refusal is an outcome, too.
-pub type Outcome = Result<Reply, Failure>;
 
 #[cfg(test)]
 mod tests {

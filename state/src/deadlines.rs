@@ -3,11 +3,11 @@
 //! Pure: the time is passed in. A new leader measures anew, so nothing happens early.
 
 use crate::command::Command;
+use crate::flows::record::Instance;
+use crate::flows::rollout::{Rollout, WaveResult};
+use crate::flows::tasks::Task;
 use crate::machine::State;
-use crate::record::Instance;
-use crate::rollout::{Rollout, WaveResult};
-use crate::tasks::Task;
-use crate::wishes::MAX_NODES;
+use crate::nodes::settings::MAX_NODES;
 use longshore_wire::NodeId;
 use longshore_wire::task::{NodeState, Ready, TaskState};
 use longshore_wire::worker::LEASE_WAIT_MS;

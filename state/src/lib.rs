@@ -3,66 +3,54 @@
 //! Every control node applies the same commands in the same order and must come to the same [`State`], so nothing here
 //! does input or output, reads a clock, draws a random number or depends on the order of a hash map. Apply never fails: a
 //! refusal is an outcome like any other. Loops outside of this crate read the new state and act.
+//!
+//! Each room owns its records and rules. `kv` and `topics` stand alone. The others are layers: [`State`] contains [`Flows`], which contains
+//! [`Auth`], which contains [`Nodes`]. Each dereferences to the layer below, so a rule cannot reach a layer above its own, and a
+//! reader finds every method on [`State`].
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
-mod admission;
-mod apps;
-mod assign;
+mod auth;
 mod command;
-mod coverage;
-mod credentials;
-mod data;
 mod deadlines;
-mod exclusive;
-mod instances;
+mod dedup;
+mod flows;
 mod kv;
-mod level;
-mod lookup;
 mod machine;
-mod memory;
-mod own_secrets;
+mod nodes;
+mod outcome;
 pub mod placement;
 mod proposals;
-mod read;
-mod record;
-mod refound;
-mod registry;
-mod reports;
-mod restore;
-pub mod ring;
-mod rollout;
-mod roster;
-pub mod selector;
-mod shown;
 pub mod snapshot;
-mod spec;
-mod tasks;
-mod tokens;
-mod wishes;
+mod topics;
 
-pub use admission::{Admission, AdmissionCommand, AdmissionStatus, Ticket, TicketKey};
-pub use assign::{Assignment, Move};
-pub use command::{Command, ControlNode, Holder, Outcome, Proposal, Reply, WorkerNode};
-pub use coverage::{Shortages, SkipReason};
-pub use credentials::{Credential, MAX_CREDENTIALS, MAX_VALID, StoredSecret, not_its_holder};
-pub use data::AppRemoval;
+pub use auth::Auth;
+pub use auth::admission::{Admission, AdmissionCommand, AdmissionStatus, Ticket, TicketKey};
+pub use auth::credentials::{Credential, Holder, MAX_CREDENTIALS, MAX_VALID, not_its_holder};
+pub use auth::tokens::{JoinGrant, MAX_TOKENS, Scope, Token};
+pub use command::{Command, Proposal};
 pub use deadlines::Deadlines;
+pub use dedup::REMEMBERED;
+pub use flows::Flows;
+pub use flows::assign::{Assignment, Move};
+pub use flows::record::{App, AppVersion, Instance, Wanted};
+pub use flows::rollout::{Rollout, RolloutState, VersionWarning, WaveResult};
+pub use flows::spec::{Batch, InstanceSpec, MAX_PARTITIONS, On, Target, UpgradeOptions, WhenLost};
+pub use flows::tasks::Task;
+pub use flows::view::TaskView;
 pub use kv::{KV_QUOTA, KvGap, KvRecord, Lease, MAX_TTL_MS, MIN_TTL_MS, check_txn};
-pub use level::{LEVEL, TooOld};
-pub use machine::State;
-pub use memory::REMEMBERED;
+pub use longshore_wire::level::CURRENT as LEVEL;
+pub use machine::{Counts, State};
+pub use nodes::cluster::{AppRemoval, Cluster, LostHistory};
+pub use nodes::level::TooOld;
+pub use nodes::record::{CloneAlarm, Closing, ControlNode, Node, StoredSecret, Via, WorkerNode};
+pub use nodes::registry::{SHORT_ID_RESERVED, WORKERS_PER_CREDENTIAL};
+pub use nodes::ring::Ring;
+pub use nodes::roster::{Change, LeaveReason, NodeView, Roster};
+pub use nodes::selector::Selector;
+pub use nodes::settings::MAX_NODES;
+pub use nodes::{Nodes, ring, selector};
+pub use outcome::{Outcome, Reply};
+pub use placement::coverage::{Shortages, SkipReason};
 pub use proposals::{EntryError, decode_proposals, pack_proposals};
-pub use record::{App, AppVersion, CloneAlarm, Closing, Cluster, Instance, Node, Via, Wanted};
-pub use refound::Counts;
-pub use registry::{SHORT_ID_RESERVED, WORKERS_PER_CREDENTIAL};
-pub use restore::LostHistory;
-pub use ring::Ring;
-pub use rollout::{Rollout, RolloutState, VersionWarning, WaveResult};
-pub use roster::{Change, LeaveReason, NodeView, Roster};
-pub use selector::Selector;
-pub use shown::TaskView;
-pub use spec::{Batch, InstanceSpec, MAX_PARTITIONS, On, Target, UpgradeOptions, WhenLost};
-pub use tasks::Task;
-pub use tokens::{JoinGrant, MAX_TOKENS, Scope, Token};
-pub use wishes::MAX_NODES;
+pub use topics::{RecordRef, TOPIC_QUOTA, Topic, TopicCommand, Topics, check_append, check_commit};

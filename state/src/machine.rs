@@ -1,20 +1,26 @@
-//! The state itself, and the one way to change it.
+//! The whole state, and the one way to change it. Commands are dispatched to the rooms; one that spans rooms calls them in order.
 
-use crate::admission::{Admission, TicketKey};
-use crate::apps::Stored;
-use crate::command::{Command, Outcome, Proposal, Reply};
-use crate::credentials::Credential;
-use crate::data::Locations;
+mod compare;
+mod kv;
+mod level;
+mod membership;
+mod restore;
+mod topics;
+
+pub use restore::Counts;
+
+use crate::command::{Command, Proposal};
+use crate::dedup::{Dedup, read_bytes};
+use crate::flows::Flows;
+use crate::flows::apps::Stored;
 use crate::kv::Store;
-use crate::memory::{Memory, read_bytes};
-use crate::record::{App, Cluster, Instance, Node, Via};
-use crate::ring::Ring;
-use crate::tasks::Task;
-use crate::tokens::Token;
-use imbl::{OrdMap, OrdSet};
+use crate::nodes::record::Via;
+use crate::outcome::{At, Outcome, RANGE_BYTES, Reply};
+use crate::topics::Topics;
 use longshore_wire::kv::MAX_TXN_BYTES;
-use longshore_wire::{Code, Failure, NodeId, ShortId};
+use longshore_wire::{Code, Failure};
 use std::fmt;
+use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
 /// Most bytes of keys and values that the outcomes of one log entry hold: they travel in one message.
@@ -23,39 +29,10 @@ const ROOM: usize = MAX_TXN_BYTES;
 /// Everything that the control nodes agree on. A clone is cheap and does not change any more.
 #[derive(Clone, Default)]
 pub struct State {
-    pub(crate) applied: u64,
-    pub(crate) stamp: u64,
-    pub(crate) cluster: Option<Arc<Cluster>>,
-    pub(crate) credentials: OrdMap<String, Arc<Credential>>,
-    pub(crate) tokens: OrdMap<String, Arc<Token>>,
-    pub(crate) ticket_key: Option<TicketKey>,
-    pub(crate) admissions: OrdMap<NodeId, Arc<Admission>>,
-    pub(crate) nodes: OrdMap<NodeId, Arc<Node>>,
-    pub(crate) short_ids: OrdMap<ShortId, NodeId>,
-    /// The few control nodes among them, which many loops read at every change.
-    pub(crate) controls: OrdSet<NodeId>,
-    /// Names may repeat.
-    pub(crate) names: OrdSet<(String, NodeId)>,
-    pub(crate) reserved: OrdMap<ShortId, u64>,
-    pub(crate) ring: Ring,
+    pub(crate) below: Flows,
     pub(crate) kv: Store,
-    pub(crate) apps: OrdMap<String, Arc<App>>,
-    pub(crate) instances: OrdMap<String, Arc<Instance>>,
-    pub(crate) tasks: OrdMap<(Arc<str>, NodeId), Arc<Task>>,
-    pub(crate) tasks_by_node: OrdSet<(NodeId, Arc<str>)>,
-    pub(crate) locations: Locations,
-    pub(crate) memory: Arc<Memory>,
-}
-
-/// Where and when a command is applied.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct At {
-    /// Log index.
-    pub(crate) index: u64,
-    /// The proposer's clock.
-    pub(crate) now_ms: u64,
-    /// Bytes that the outcome may hold.
-    pub(crate) room: usize,
+    pub(crate) topics: Topics,
+    pub(crate) dedup: Arc<Dedup>,
 }
 
 impl State {
@@ -72,6 +49,7 @@ impl State {
             if let Ok(Reply::Txn(reply)) = &outcome {
                 room = room.saturating_sub(read_bytes(reply));
             }
+            room = room.saturating_sub(outcome.as_ref().map_or(0, Reply::ranges) * RANGE_BYTES);
             outcomes.push(outcome);
         }
         outcomes
@@ -80,10 +58,10 @@ impl State {
     /// Decides whether a request is carried out. Nobody else does, so all nodes decide alike, and it happens at most once
     /// through whichever nodes and however often it comes.
     fn apply_once(&mut self, at: At, proposal: &Proposal) -> Outcome {
-        if let Some(first) = self.memory.find(proposal.request_id) {
+        if let Some(first) = self.dedup.find(proposal.request_id) {
             return first;
         }
-        if self.memory.has_forgotten_after(proposal.since) {
+        if self.dedup.has_forgotten_after(proposal.since) {
             let why = "too many writes came after this request, so it is unknown whether it was carried out; read the key, then send a new request";
             return Err(Failure::unknown(Code::Forgotten, why));
         }
@@ -98,14 +76,14 @@ impl State {
         let outcome = self.execute(at, &proposal.command);
         // A busy cluster has not decided: the same request may come again.
         if !matches!(&outcome, Err(failure) if failure.code == Code::Busy) {
-            Arc::make_mut(&mut self.memory).remember(at.index, proposal.request_id, &outcome);
+            Arc::make_mut(&mut self.dedup).remember(at.index, proposal.request_id, &outcome);
         }
         outcome
     }
 
     /// The state for readers, as if all outcomes were forgotten.
     pub fn without_outcomes(&self) -> Self {
-        Self { memory: Arc::new(self.memory.forgotten_up_to(self.applied)), ..self.clone() }
+        Self { dedup: Arc::new(self.dedup.forgotten_up_to(self.applied)), ..self.clone() }
     }
 
     #[allow(clippy::too_many_lines, reason = "one arm for each command")]
@@ -118,16 +96,22 @@ impl State {
             Command::InitCluster { cluster_id, name, verifiers } => self.init(at, *cluster_id, name, verifiers),
             Command::SetVoters { wanted } => self.set_voters(*wanted),
             Command::RegisterControl(control) => self.register_control(at, control),
-            Command::RegisterWorker(worker) => self.register_worker(at, worker),
+            Command::RegisterWorker(worker) => {
+                self.register_worker(at, worker).inspect(|_| self.finish_admission(worker.node))
+            }
             Command::SetConnected { node, epoch, owner, state, since_ms, transport, remote, clone } => {
                 self.check_owner(*node, *owner, *epoch)?;
                 let via = Via { transport: transport.clone(), remote: remote.clone() };
                 let via = (!transport.is_empty()).then_some(via);
-                self.set_connected(*node, *epoch, (*state, *since_ms), (via, clone.clone()))
+                self.set_connected(*node, *epoch, (*state, *since_ms), (via, clone.clone()))?;
+                if self.node(*node).is_some_and(|node| !node.is_away()) {
+                    self.finish_admission(*node);
+                }
+                Ok(Reply::Done)
             }
             Command::SetAlive { node, alive } => self.set_alive(at, *node, *alive),
             Command::SetRing { owners } => self.set_ring(owners),
-            Command::RemoveNode { node } => self.remove_node_and_pins(at, *node),
+            Command::RemoveNode { node } => self.remove_node(at, *node).inspect(|_| self.release_pins(*node)),
             Command::SetWanted { nodes, wanted, grace_ms } => self.set_wanted(nodes, *wanted, *grace_ms),
             Command::SetLabels { nodes, set, removed } => self.set_labels(nodes, set, removed),
             Command::ForgetWorkers { workers } => self.forget_workers(at, workers),
@@ -135,7 +119,9 @@ impl State {
             Command::SetLevel { level } => self.set_level(*level),
             Command::SetWorkerLevel { node, boot, level } => self.set_worker_level(*node, *boot, *level),
             Command::Kv(request) => self.kv.apply(request).map(Reply::Kv),
-            Command::Txn(txn) => self.kv.txn(txn, at.room).map(Reply::Txn),
+            Command::Txn(txn) => self.txn(at, txn),
+            Command::Append(append) => self.append(at, append),
+            Command::Topic(command) => self.change_topics(at, command),
             Command::GrantLease { ttl_ms } => {
                 let id = self.next_stamp(at);
                 self.kv.grant(id, *ttl_ms)
@@ -145,7 +131,7 @@ impl State {
             Command::SetQuota { bytes } => self.set_quota(*bytes),
             Command::SetWriteLimit { writes } => self.set_write_limit(*writes),
             Command::SetRemembered { outcomes } => {
-                Arc::make_mut(&mut self.memory).set_bound(*outcomes);
+                Arc::make_mut(&mut self.dedup).set_bound(*outcomes);
                 Ok(Reply::Done)
             }
             Command::InstallApp { manifest, digest, size } => {
@@ -185,11 +171,19 @@ impl State {
             Command::RevokeToken { name } => self.revoke_token(name),
         }
     }
+}
 
-    /// A number above all handed out before, and at least the log index: one log entry may hold several commands.
-    pub(crate) fn next_stamp(&mut self, at: At) -> u64 {
-        self.stamp = at.index.max(self.stamp + 1);
-        self.stamp
+impl Deref for State {
+    type Target = Flows;
+
+    fn deref(&self) -> &Flows {
+        &self.below
+    }
+}
+
+impl DerefMut for State {
+    fn deref_mut(&mut self) -> &mut Flows {
+        &mut self.below
     }
 }
 

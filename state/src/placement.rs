@@ -5,19 +5,22 @@
 //! connected keeps its tasks until its leases have ended. One that is drained loses them once it has told them so.
 
 mod affinity;
+pub(crate) mod coverage;
 mod partitions;
 mod unplaced;
 
 pub use unplaced::Unplaced;
 
-use crate::assign::{Assignment, Move};
 use crate::command::Command;
-use crate::machine::{At, State};
-use crate::read::key;
-use crate::record::{Instance, Node, Wanted};
-use crate::selector::Selector;
-use crate::spec::{InstanceSpec, On};
-use crate::wishes::MAX_NODES;
+use crate::flows::assign::{Assignment, Move};
+use crate::flows::record::{Instance, Wanted};
+use crate::flows::spec::{InstanceSpec, On};
+use crate::machine::State;
+use crate::nodes::key;
+use crate::nodes::record::Node;
+use crate::nodes::selector::Selector;
+use crate::nodes::settings::MAX_NODES;
+use crate::outcome::At;
 use affinity::Affinity;
 use imbl::ordmap::DiffItem;
 use longshore_wire::{Failure, NodeId, ShortId};
@@ -220,13 +223,12 @@ fn count(load: &mut Vec<u32>, node: Option<&Node>, tasks: i32) {
 impl State {
     /// What the placer compares. Without the keys, whose old values it must not keep in memory.
     fn for_placer(&self) -> Self {
-        Self {
-            nodes: self.nodes.clone(),
-            tasks: self.tasks.clone(),
-            instances: self.instances.clone(),
-            locations: self.locations.clone(),
-            ..Self::default()
-        }
+        let mut copy = Self::default();
+        copy.nodes.clone_from(&self.nodes);
+        copy.tasks.clone_from(&self.tasks);
+        copy.instances.clone_from(&self.instances);
+        copy.locations.clone_from(&self.locations);
+        copy
     }
 
     /// A copy of the state in which this flow was started and placed. It is the only instance there.
@@ -236,7 +238,7 @@ impl State {
     pub fn dry_run(&self, spec: &InstanceSpec, now_ms: u64) -> Result<Self, Failure> {
         let (mut state, at) = (self.clone(), At { index: self.applied + 1, now_ms, room: 0 });
         state.start_instance(at, spec)?;
-        state.instances = state.instances.into_iter().filter(|(name, _)| *name == spec.instance).collect();
+        state.instances = state.instances.clone().into_iter().filter(|(name, _)| *name == spec.instance).collect();
         for command in Placer::default().plan(&state) {
             state.execute(at, &command)?;
         }
@@ -247,7 +249,7 @@ impl State {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::registry::tests::worker;
+    use crate::nodes::registry::tests::worker;
     use crate::snapshot::tests::{full, instance};
     use longshore_wire::task::NodeState;
 
@@ -256,7 +258,8 @@ mod tests {
     }
 
     fn state(workers: u32, on: On) -> State {
-        let mut state = State { apps: full().apps, ..State::default() };
+        let mut state = State::default();
+        state.apps.clone_from(&full().apps);
         for number in 1..=workers {
             let mut node = worker(&format!("w{number}"), "");
             (node.id, node.short_id) = (NodeId::from_u128(number.into()), ShortId(number));

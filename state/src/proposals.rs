@@ -1,7 +1,8 @@
 //! The proposals of one log entry, as bytes: the format, then a MessagePack array.
 
-use crate::command::{Outcome, Proposal};
+use crate::command::Proposal;
 use crate::machine::State;
+use crate::outcome::Outcome;
 use crate::snapshot::EDITS;
 
 /// First byte of the encoding.

@@ -19,9 +19,10 @@ mod record;
 pub(crate) use edit::EDITS;
 pub use edit::{Edit, pack_edits};
 
-use crate::level::{LEVEL, TooOld};
 use crate::machine::State;
+use crate::nodes::level::TooOld;
 use block::{BlockReader, BlockWriter};
+use longshore_wire::level::CURRENT;
 use record::Record;
 use std::io::{self, Read, Write};
 
@@ -126,7 +127,7 @@ pub fn read(input: &mut impl Read) -> Result<(State, Vec<u8>), SnapshotError> {
             }
             if found == 0 {
                 // The first record says the feature level. Later ones may be unreadable for an older program.
-                state.check_program(LEVEL)?;
+                state.check_program(CURRENT)?;
             }
             found += 1;
         }

@@ -80,7 +80,7 @@ pub(crate) async fn found(
     // Time rises faster than any counter: epochs jump to it in seconds, the others in microseconds. Event ids are log indexes.
     let index = index.max(latest_ms * 1000);
     state.raise_level_for_restore();
-    state.refound(index, old, node, latest_ms / 1000);
+    state.restore(index, old, node, latest_ms / 1000);
     let position = Position { term, leader: node, index };
     let members = Members { voters: vec![[node].into()], nodes: [node].into() };
     let meta = Meta { applied: Some(position), members, members_at: Some(position) };

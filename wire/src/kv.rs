@@ -1,6 +1,7 @@
 //! The key-value store as its users see it.
 
 use crate::RequestId;
+use crate::topic::{Append, Commit, OffsetRange};
 use serde::{Deserialize, Serialize};
 
 /// Longest key, in bytes of UTF-8.
@@ -183,6 +184,28 @@ pub enum TxnOp {
         /// The key.
         key: String,
     },
+    /// Appends to a topic. Answer: [`KvReply::Appended`].
+    Append(Append),
+    /// Sets offsets of a consumer group. Answer: [`KvReply::Committed`].
+    Commit(Commit),
+}
+
+impl TxnOp {
+    /// The key that it uses, if any.
+    pub fn key(&self) -> Option<&str> {
+        match self {
+            Self::Put { key, .. } | Self::Delete { key } | Self::Get { key } => Some(key),
+            Self::Append(_) | Self::Commit(_) => None,
+        }
+    }
+
+    /// The topic that it uses, if any.
+    pub fn topic(&self) -> Option<&str> {
+        match self {
+            Self::Put { .. } | Self::Delete { .. } | Self::Get { .. } => None,
+            Self::Append(Append { topic, .. }) | Self::Commit(Commit { topic, .. }) => Some(topic),
+        }
+    }
 }
 
 /// A transaction: if all comparisons hold, the operations of `then` are carried out, else those of `otherwise`; all of a
@@ -195,6 +218,13 @@ pub struct Txn {
     pub then: Vec<TxnOp>,
     /// What to do if it does not.
     pub otherwise: Vec<TxnOp>,
+}
+
+impl Txn {
+    /// The operations of both branches.
+    pub fn operations(&self) -> impl Iterator<Item = &TxnOp> {
+        self.then.iter().chain(&self.otherwise)
+    }
 }
 
 /// The answer to a [`Txn`].
@@ -239,6 +269,10 @@ pub enum KvReply {
     },
     /// To `Txn`.
     Txn(TxnReply),
+    /// To an append in a transaction.
+    Appended(Vec<OffsetRange>),
+    /// To a commit in a transaction.
+    Committed,
     /// To `Grant`: the lease.
     Granted(u64),
     /// To `Watch`.

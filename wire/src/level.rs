@@ -13,7 +13,7 @@ pub const DURABLE_WORKERS: u32 = 4;
 /// Topics, the event history and webhooks.
 pub const TOPICS: u32 = 5;
 /// The highest level that this build knows.
-pub const CURRENT: u32 = DURABLE_WORKERS;
+pub const CURRENT: u32 = TOPICS;
 
 /// The cluster's level does not rise while this key exists. It is an ordinary key so that every release can store it.
 pub const HOLD_KEY: &str = "longshore/level-hold";

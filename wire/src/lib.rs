@@ -25,6 +25,7 @@ pub mod log;
 pub mod note;
 pub mod peer;
 pub mod task;
+pub mod topic;
 pub mod upgrade;
 pub mod uri;
 pub mod worker;

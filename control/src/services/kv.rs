@@ -219,6 +219,11 @@ fn other_request() -> Failure {
 /// What a task's keys start with, and the fence of its writes.
 fn rights(state: &State, worker: NodeId, asked: &TaskKv) -> Result<(String, Option<Fence>), Failure> {
     let id = &asked.task;
+    if let KvRequest::Txn(txn) = &asked.request
+        && let Some(topic) = txn.operations().find_map(TxnOp::topic)
+    {
+        return Err(Failure::new(Code::Forbidden, format!("the flow of task {id} does not declare topic '{topic}'")));
+    }
     match state.task(id) {
         Some(task) if task.node == worker => {
             // No assignment has revision 0, so a write without a fence is refused.
@@ -246,10 +251,10 @@ fn inside(prefix: &str, request: KvRequest) -> KvRequest {
         KvRequest::Grant { ttl_ms } => KvRequest::Grant { ttl_ms },
         KvRequest::Txn(mut txn) => {
             txn.compare.iter_mut().for_each(|compare| compare.key.insert_str(0, prefix));
-            for TxnOp::Put { key, .. } | TxnOp::Delete { key } | TxnOp::Get { key } in
-                txn.then.iter_mut().chain(&mut txn.otherwise)
-            {
-                key.insert_str(0, prefix);
+            for op in txn.then.iter_mut().chain(&mut txn.otherwise) {
+                if let TxnOp::Put { key, .. } | TxnOp::Delete { key } | TxnOp::Get { key } = op {
+                    key.insert_str(0, prefix);
+                }
             }
             KvRequest::Txn(txn)
         }
@@ -271,6 +276,7 @@ fn outside(prefix: &str, mut reply: KvReply) -> KvReply {
             KvChange::Delete { key, .. } => strip(key),
         }),
         KvReply::Entry(None) | KvReply::Granted(_) | KvReply::Written { .. } | KvReply::Deleted { .. } => (),
+        KvReply::Appended(_) | KvReply::Committed => (),
     }
     reply
 }

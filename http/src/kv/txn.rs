@@ -141,9 +141,7 @@ fn bytes_of(key: &str, text: String, encoding: Encoding) -> Result<Vec<u8>, Prob
 }
 
 fn key(op: &TxnOp) -> &str {
-    match op {
-        TxnOp::Put { key, .. } | TxnOp::Delete { key } | TxnOp::Get { key } => key,
-    }
+    op.key().or(op.topic()).unwrap_or_default()
 }
 
 fn result_json(key: &str, result: KvReply) -> Value {

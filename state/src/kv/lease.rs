@@ -5,7 +5,7 @@
 //! measure from zero, so a lease never ends early.
 
 use super::store::Store;
-use crate::command::{Outcome, Reply};
+use crate::outcome::{Outcome, Reply};
 use imbl::{OrdMap, OrdSet};
 use longshore_wire::{Code, Failure};
 use serde::{Deserialize, Serialize};

@@ -4,19 +4,30 @@
 
 use super::store::Store;
 use longshore_wire::kv::{Condition, KvReply, MAX_TXN, MAX_TXN_BYTES, Txn, TxnOp, TxnReply};
+use longshore_wire::topic::MAX_BATCH;
 use longshore_wire::{Code, Failure};
 
 impl Store {
-    /// Carries out a transaction. `room`: bytes of keys and values that its answer may hold.
-    pub(crate) fn txn(&mut self, txn: &Txn, room: usize) -> Result<TxnReply, Failure> {
-        check_txn(txn)?;
+    /// Carries out a checked transaction. `room`: bytes of keys and values that its answer may hold. `topics` carries out
+    /// the operations that are not on keys.
+    pub(crate) fn txn(
+        &mut self,
+        txn: &Txn,
+        room: usize,
+        mut topics: impl FnMut(&TxnOp) -> Result<KvReply, Failure>,
+    ) -> Result<TxnReply, Failure> {
         let unmet = txn.compare.iter().find_map(|compare| self.unmet(&compare.key, &compare.condition));
         let branch = if unmet.is_none() { &txn.then } else { &txn.otherwise };
         let mut tried = self.clone();
         let mut results = Vec::with_capacity(branch.len());
         let mut bytes = 0;
         for op in branch {
-            let result = tried.carry_out(op)?;
+            let result = match op {
+                TxnOp::Put { key, value, lease } => tried.put(key, value, *lease)?,
+                TxnOp::Delete { key } => tried.delete(key)?,
+                TxnOp::Get { key } => KvReply::Entry(tried.get(key)),
+                TxnOp::Append(_) | TxnOp::Commit(_) => topics(op)?,
+            };
             if let KvReply::Entry(Some(entry)) = &result {
                 bytes += entry.key.len() + entry.value.len();
                 check_answer(bytes, room)?;
@@ -25,14 +36,6 @@ impl Store {
         }
         *self = tried;
         Ok(TxnReply { revision: self.revision(), unmet, results })
-    }
-
-    fn carry_out(&mut self, op: &TxnOp) -> Result<KvReply, Failure> {
-        match op {
-            TxnOp::Put { key, value, lease } => self.put(key, value, *lease),
-            TxnOp::Delete { key } => self.delete(key),
-            TxnOp::Get { key } => Ok(KvReply::Entry(self.get(key))),
-        }
     }
 
     /// Why a condition does not hold for a key; `None` when it does.
@@ -77,20 +80,26 @@ pub fn check_txn(txn: &Txn) -> Result<(), Failure> {
     let written = txn.then.iter().chain(&txn.otherwise).map(|op| match op {
         TxnOp::Put { key, value, .. } => key.len() + value.len(),
         TxnOp::Delete { key } | TxnOp::Get { key } => key.len(),
+        TxnOp::Append(append) => {
+            append.records.iter().map(|record| record.key.as_ref().map_or(0, String::len) + record.value.len()).sum()
+        }
+        TxnOp::Commit(_) => 0,
     });
     let bytes: usize = compared.chain(written).sum();
     if bytes > MAX_TXN_BYTES {
         let message = format!("a transaction with {bytes} bytes of keys and values; the limit is {MAX_TXN_BYTES}");
         return Err(Failure::new(Code::TooLarge, message));
     }
-    let keys = txn.compare.iter().map(|compare| &compare.key).chain(txn.then.iter().chain(&txn.otherwise).map(key));
-    keys.into_iter().try_for_each(|key| super::store::check_key(key))
-}
-
-fn key(op: &TxnOp) -> &String {
-    match op {
-        TxnOp::Put { key, .. } | TxnOp::Delete { key } | TxnOp::Get { key } => key,
+    let records: usize =
+        txn.operations().map(|op| if let TxnOp::Append(append) = op { append.records.len() } else { 0 }).sum();
+    if records > MAX_BATCH {
+        return Err(Failure::new(
+            Code::TooLarge,
+            format!("a transaction with {records} records; the limit is {MAX_BATCH}"),
+        ));
     }
+    let compared = txn.compare.iter().map(|compare| compare.key.as_str());
+    compared.chain(txn.operations().filter_map(TxnOp::key)).try_for_each(super::store::check_key)
 }
 
 fn check_answer(bytes: usize, room: usize) -> Result<(), Failure> {

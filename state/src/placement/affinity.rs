@@ -1,8 +1,9 @@
 //! Chooses the workers for new exclusive tasks: first those with the instance's data, then the idlest.
 
 use super::Needs;
+use crate::flows::record::Instance;
 use crate::machine::State;
-use crate::record::{Instance, Node};
+use crate::nodes::record::Node;
 use longshore_wire::NodeId;
 use longshore_wire::data::DataPolicy;
 use longshore_wire::task::WantedState;

@@ -4,10 +4,10 @@
 //! cannot take part (their worker is away or on standby, or they have ended) keep what they have; the others share the rest.
 
 use super::Needs;
-use crate::assign::Move;
+use crate::flows::assign::Move;
+use crate::flows::record::{Instance, Wanted};
+use crate::flows::tasks::Task;
 use crate::machine::State;
-use crate::record::{Instance, Wanted};
-use crate::tasks::Task;
 use longshore_wire::NodeId;
 use std::cmp::Reverse;
 

@@ -1,11 +1,12 @@
 //! Says why work of an instance has no task.
 
 use super::Needs;
+use crate::flows::record::Instance;
+use crate::flows::restore::adoption_reason;
+use crate::flows::spec::On;
+use crate::flows::tasks::Task;
 use crate::machine::State;
-use crate::record::{Instance, Node};
-use crate::restore::adoption_reason;
-use crate::spec::On;
-use crate::tasks::Task;
+use crate::nodes::record::Node;
 
 const BEING_PLACED: &str = "workers are being chosen";
 

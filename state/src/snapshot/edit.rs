@@ -4,8 +4,9 @@
 //! starts from a converted snapshot reach the same state.
 
 use super::record;
-use crate::command::{Command, Outcome, Reply};
-use crate::machine::{At, State};
+use crate::command::Command;
+use crate::machine::State;
+use crate::outcome::{At, Outcome, Reply};
 use longshore_wire::task::TaskStatus;
 use longshore_wire::{DecodeError, NodeId};
 use serde::{Deserialize, Serialize};
@@ -90,7 +91,7 @@ impl State {
     pub(crate) fn apply_edits(&mut self, index: u64, body: &[u8]) -> Result<(), DecodeError> {
         self.applied = index;
         // Edits leave no outcomes, so a retry of one of their requests, which has `since` 0, must be refused.
-        self.memory = Arc::new(self.memory.forgotten_up_to(1));
+        self.dedup = Arc::new(self.dedup.forgotten_up_to(1));
         longshore_wire::decode::<Vec<Edit>>(body)?.iter().try_for_each(|edit| self.edit(index, edit).map(drop))
     }
 }

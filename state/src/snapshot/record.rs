@@ -1,15 +1,21 @@
 //! Records: the state taken apart and put together again. Indexes and sums are not written but worked out anew.
 
-use crate::admission::{Admission, TicketKey};
-use crate::credentials::Credential;
-use crate::data::Location;
+use crate::auth::Auth;
+use crate::auth::admission::{Admission, TicketKey};
+use crate::auth::credentials::Credential;
+use crate::auth::tokens::Token;
+use crate::dedup::{CachedReply, Dedup};
+use crate::flows::Flows;
+use crate::flows::data::Location;
+use crate::flows::record::{App, AppVersion, Instance};
+use crate::flows::tasks::Task;
 use crate::kv::Lease;
 use crate::machine::State;
-use crate::memory::{Kept, Memory};
-use crate::record::{App, AppVersion, Cluster, Instance, Node};
-use crate::ring::{Ring, SlotState};
-use crate::tasks::Task;
-use crate::tokens::Token;
+use crate::nodes::Nodes;
+use crate::nodes::cluster::Cluster;
+use crate::nodes::record::Node;
+use crate::nodes::ring::{Ring, SlotState};
+use crate::topics::TopicRecord;
 use longshore_wire::kv::KvEntry;
 use longshore_wire::{NodeId, RequestId, ShortId, level};
 use serde::{Deserialize, Serialize};
@@ -48,6 +54,7 @@ pub(super) enum Record<'a> {
     /// Leases come before the keys that go with them.
     Lease(Lease),
     Kv(KvEntry),
+    Topics(TopicRecord),
     /// One version of an app. Its manifest names every file, so all versions would not fit into one record.
     AppVersion(Cow<'a, AppVersion>),
     Instance(Cow<'a, Instance>),
@@ -55,7 +62,7 @@ pub(super) enum Record<'a> {
     DataLocation(Cow<'a, Location>),
     /// A group of remembered outcomes, oldest first.
     Outcomes {
-        outcomes: Cow<'a, [(RequestId, Kept)]>,
+        outcomes: Cow<'a, [(RequestId, CachedReply)]>,
         /// Log index of its newest outcome; `None` for the newest group, which is not full.
         last: Option<u64>,
     },
@@ -81,6 +88,7 @@ impl Record<'_> {
             | Self::Task(_)
             | Self::Outcomes { .. }
             | Self::End { .. } => level::FIRST,
+            Self::Topics(_) => level::TOPICS,
             Self::DataLocation(_) => level::DURABLE_WORKERS,
             Self::TicketKey(_) | Self::Admission(_) => level::DURABLE_WORKERS,
         }
@@ -90,29 +98,21 @@ impl Record<'_> {
 /// Hands every record of a state to `push`, in a fixed order, the trailer excepted.
 pub(super) fn each<'a>(state: &'a State, mut push: impl FnMut(Record<'a>) -> io::Result<()>) -> io::Result<()> {
     // Every field is named, so a new one does not compile until it is written below or listed as derived.
-    let State {
+    let State { below, kv: _, topics: _, dedup: _ } = state;
+    let Flows { below, apps: _, instances: _, tasks: _, locations: _, tasks_by_node: _derived } = below;
+    let Auth { below, credentials: _, tokens: _, ticket_key: _, admissions: _ } = below;
+    let Nodes {
         applied: _,
         stamp: _,
         cluster: _,
-        credentials: _,
-        tokens: _,
-        ticket_key: _,
-        admissions: _,
         nodes: _,
         reserved: _,
         ring: _,
-        kv: _,
-        apps: _,
-        instances: _,
-        tasks: _,
-        locations: _,
-        memory: _,
         // Derived when the snapshot is read.
         short_ids: _,
         controls: _,
         names: _,
-        tasks_by_node: _,
-    } = state;
+    } = below;
     let mut push = |record: Record<'a>| {
         debug_assert!(record.level() <= state.level(), "a record above the cluster's feature level");
         push(record)
@@ -122,8 +122,8 @@ pub(super) fn each<'a>(state: &'a State, mut push: impl FnMut(Record<'a>) -> io:
         stamp: state.stamp,
         kv_revision: state.kv.revision(),
         cluster: state.cluster().map(Cow::Borrowed),
-        remembered: state.memory.bound(),
-        forgotten: state.memory.forgotten(),
+        remembered: state.dedup.bound(),
+        forgotten: state.dedup.forgotten(),
     })?;
     push(Record::Ring { owners: Cow::Borrowed(state.ring.owners()), slots: Cow::Borrowed(state.ring.slots()) })?;
     let credentials = state.credentials().map(|each| Record::Credential(Cow::Borrowed(each)));
@@ -134,8 +134,8 @@ pub(super) fn each<'a>(state: &'a State, mut push: impl FnMut(Record<'a>) -> io:
     let apps = versions.map(|version| Record::AppVersion(Cow::Borrowed(version)));
     let instances = state.instances().map(|instance| Record::Instance(Cow::Borrowed(instance)));
     let tasks = state.tasks().map(|task| Record::Task(Cow::Borrowed(task)));
-    let full = state.memory.full().map(|(outcomes, last)| (Cow::Borrowed(outcomes), Some(last)));
-    let groups = full.chain([(Cow::Owned(state.memory.newest()), None)]);
+    let full = state.dedup.full().map(|(outcomes, last)| (Cow::Borrowed(outcomes), Some(last)));
+    let groups = full.chain([(Cow::Owned(state.dedup.newest()), None)]);
     let outcomes = groups.map(|(outcomes, last)| Record::Outcomes { outcomes, last });
     let leases = state.leases().map(|(lease, _)| Record::Lease(lease));
     let kv = leases.chain(state.kv.iter().map(Record::Kv));
@@ -150,7 +150,8 @@ pub(super) fn each<'a>(state: &'a State, mut push: impl FnMut(Record<'a>) -> io:
         .chain(tasks)
         .chain(state.locations.all.values().map(|location| Record::DataLocation(Cow::Borrowed(location))))
         .chain(outcomes)
-        .chain(kv);
+        .chain(kv)
+        .chain(state.topics.snapshot().map(Record::Topics));
     all.try_for_each(push)
 }
 
@@ -158,7 +159,7 @@ pub(super) fn each<'a>(state: &'a State, mut push: impl FnMut(Record<'a>) -> io:
 pub(super) fn restore(state: &mut State, record: Record<'_>) {
     match record {
         Record::Head { applied, stamp, kv_revision, cluster, remembered, forgotten } => {
-            state.memory = Arc::new(Memory::restore(remembered, forgotten));
+            state.dedup = Arc::new(Dedup::restore(remembered, forgotten));
             state.applied = applied;
             state.stamp = stamp;
             state.kv.restore_revision(kv_revision);
@@ -181,6 +182,7 @@ pub(super) fn restore(state: &mut State, record: Record<'_>) {
             state.reserved.insert(short_id, until);
         }
         Record::Lease(lease) => state.kv.restore_lease(lease),
+        Record::Topics(record) => state.topics.restore(record),
         Record::Kv(entry) => state.kv.restore(entry),
         Record::AppVersion(version) => {
             let name = version.manifest.name.clone();
@@ -197,7 +199,7 @@ pub(super) fn restore(state: &mut State, record: Record<'_>) {
         Record::DataLocation(location) => state.locations.insert(location.into_owned()),
         Record::Task(task) => state.insert_task(task.into_owned()),
         Record::Outcomes { outcomes, last } => {
-            Arc::make_mut(&mut state.memory).restore_group(outcomes.into_owned(), last);
+            Arc::make_mut(&mut state.dedup).restore_group(outcomes.into_owned(), last);
         }
         // The trailer carries nothing of the state; the reader has compared its count.
         Record::End { .. } => {}

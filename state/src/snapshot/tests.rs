@@ -1,8 +1,7 @@
 //! Round trips, and every kind of damage.
 
 use super::*;
-use crate::command::{Command, ControlNode, Proposal, WorkerNode};
-use crate::{Assignment, InstanceSpec, KvGap, Move, On};
+use crate::{Assignment, Command, ControlNode, InstanceSpec, KvGap, Move, On, Proposal, WorkerNode};
 use longshore_wire::app::{Flow, MANIFEST_FORMAT, Manifest};
 use longshore_wire::kv::{KvRequest, Txn, TxnOp};
 use longshore_wire::{ClusterId, Digest, Epoch, NodeId, RequestId};
@@ -222,7 +221,7 @@ fn other_files_and_formats_are_named() {
 #[test]
 fn a_snapshot_of_a_newer_program_says_which_release_is_needed() {
     let mut cluster = full().cluster().unwrap().clone();
-    (cluster.level, cluster.level_release) = (LEVEL + 1, "9.9.9".to_owned());
+    (cluster.level, cluster.level_release) = (CURRENT + 1, "9.9.9".to_owned());
     let head = Record::Head {
         applied: 1,
         stamp: 1,

@@ -145,7 +145,7 @@ fn only_an_explicit_command_releases_a_pin() {
 /// Restores the cluster from its present state.
 fn restore(state: &mut State) {
     let (node, boot, level) = (NodeId::from_u128(99), RequestId::default(), LEVEL);
-    state.refound(state.applied() + 1, None, node, 1);
+    state.restore(state.applied() + 1, None, node, 1);
     let control = ControlNode { node, name: "c".into(), boot, addresses: vec![], release: "2".into(), level };
     commit(state, Command::RegisterControl(control)).unwrap();
     commit(state, Command::SetRing { owners: vec![node] }).unwrap();
@@ -240,7 +240,7 @@ fn data_is_deleted_after_a_week_or_a_purge_and_never_after_a_restore() {
     rig.run(Command::PurgeApp { app: "app".into() });
     assert_eq!(due(&rig.state, 0), (Purge, true));
     for mut state in [removed, rig.state.clone()] {
-        state.refound(state.applied() + 1, None, NodeId::from_u128(99), 1);
+        state.restore(state.applied() + 1, None, NodeId::from_u128(99), 1);
         assert_eq!(due(&state, 2 * WEEK_MS), (SetAside, false));
     }
     rig.deploy("keep");

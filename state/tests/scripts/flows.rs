@@ -72,7 +72,7 @@ impl Runner {
     /// A new control group takes over this state.
     pub(super) fn recover(&mut self) {
         let founder = self.id("c2");
-        self.state.refound(self.index, None, founder, 1);
+        self.state.restore(self.index, None, founder, 1);
     }
 
     pub(super) fn plan(&mut self) {

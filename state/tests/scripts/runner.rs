@@ -440,6 +440,7 @@ fn show_outcome(outcome: &Outcome) -> String {
         Ok(Reply::Started { version, .. }) => format!("started, version {version}"),
         Ok(Reply::Kv(reply)) => kv::show_reply(reply),
         Ok(Reply::Txn(reply)) => kv::show_txn(reply),
+        Ok(Reply::Appended(ranges)) => format!("{ranges:?}"),
         Ok(Reply::Lease { lease, ttl_ms }) => format!("lease {lease}, {ttl_ms} ms"),
         Ok(Reply::LeaseEnded { keys }) => format!("ended, {keys} keys"),
     }

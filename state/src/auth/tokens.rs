@@ -1,0 +1,181 @@
+//! Tokens and what they allow: callers of the API what their scope says, new machines to become workers. Only what checks a token
+//! is stored; a token never enters the log.
+
+use crate::auth::Auth;
+use crate::auth::credentials::{Holder, is_name};
+use crate::outcome::{At, Outcome, Reply};
+use longshore_wire::credential::Verifier;
+use longshore_wire::{Code, Digest, Failure, Role};
+use serde::{Deserialize, Serialize};
+use std::fmt;
+use std::sync::Arc;
+
+/// Most tokens of a cluster: all of them are compared with what a caller shows.
+pub const MAX_TOKENS: usize = 1_024;
+
+/// What the holder of a token may do. Each scope of the API includes the one before.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Scope {
+    /// Make a new machine a worker. Nothing in the API.
+    Join,
+    /// Look at everything but secrets of the cluster.
+    Read,
+    /// Change keys, apps, flows; ask workers.
+    Operate,
+    /// All else: nodes, credentials, tokens, the control group, whole snapshots.
+    Admin,
+}
+
+impl fmt::Display for Scope {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(match self {
+            Self::Join => "join",
+            Self::Read => "read",
+            Self::Operate => "operate",
+            Self::Admin => "admin",
+        })
+    }
+}
+
+/// A token, as far as the control side knows it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Token {
+    /// Its name: what audit lines say.
+    pub name: String,
+    /// What its holder may do.
+    pub scope: Scope,
+    /// SHA-256 of the token, which has 256 random bits: nothing slower is needed.
+    pub digest: Digest,
+    /// When it was made, in Unix milliseconds.
+    pub created_ms: u64,
+    /// From when on it is refused, in Unix milliseconds, by the clock of the node that is asked; `None` = never.
+    pub expires_ms: Option<u64>,
+    /// What a token with the scope `join` has besides; `None` for all others.
+    #[serde(default)]
+    pub join: Option<JoinGrant>,
+}
+
+/// What a join token has besides.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JoinGrant {
+    /// What checks it in a handshake.
+    pub verifier: Verifier,
+    /// How many machines may join with it.
+    pub uses: u32,
+    /// How many have.
+    pub used: u32,
+}
+
+impl Auth {
+    /// All tokens, by name.
+    pub fn tokens(&self) -> impl Iterator<Item = &Token> {
+        self.tokens.values().map(Arc::as_ref)
+    }
+
+    pub(crate) fn create_token(&mut self, at: At, token: &Token) -> Outcome {
+        if !is_name(&token.name) {
+            return Err(Failure::new(Code::Invalid, "a token's name has 1 to 64 letters, digits and - _ ."));
+        }
+        if (token.scope == Scope::Join) != token.join.as_ref().is_some_and(|grant| grant.uses > 0) {
+            return Err(Failure::new(Code::Invalid, "a join token, and no other one, has a number of uses"));
+        }
+        if self.tokens.contains_key(&token.name) {
+            let message = format!("there is a token '{}'; revoke it first, or take another name", token.name);
+            return Err(Failure::new(Code::Conflict, message));
+        }
+        if self.tokens.len() >= MAX_TOKENS {
+            let message = format!("there are {MAX_TOKENS} tokens, the most that may be; revoke some");
+            return Err(Failure::new(Code::Conflict, message));
+        }
+        let token = Token { created_ms: at.now_ms, ..token.clone() };
+        self.tokens.insert(token.name.clone(), Arc::new(token));
+        Ok(Reply::Done)
+    }
+
+    pub(crate) fn revoke_token(&mut self, name: &str) -> Outcome {
+        match self.tokens.remove(name) {
+            Some(_) => Ok(Reply::Done),
+            None => {
+                Err(Failure::new(Code::NotFound, format!("there is no token '{name}'; see `longshore token list`")))
+            }
+        }
+    }
+}
+
+impl Auth {
+    /// A join token.
+    pub fn join_token(&self, name: &str) -> Option<&JoinGrant> {
+        self.tokens.get(name)?.join.as_ref()
+    }
+
+    /// Makes a credential for the holder of a join token. A repeat costs no second use.
+    pub(crate) fn join(&mut self, at: At, token: &str, name: &str, verifier: &Verifier) -> Outcome {
+        let refused = |why: &str| {
+            let advice = "ask for a new one (`longshore token create NAME --scope join`)";
+            Err(Failure::new(Code::Forbidden, format!("the join token '{token}' {why}; {advice}")))
+        };
+        let known = self.tokens.get(token).and_then(|known| Some((known.expires_ms, known.join.as_ref()?)));
+        let Some((expires_ms, grant)) = known else { return refused("was revoked") };
+        if let Some(credential) = self.credential(&verifier.credential) {
+            if credential.secrets.iter().any(|secret| secret.verifier == *verifier) {
+                return Ok(Reply::Done);
+            }
+            let message = format!("there is or was a credential '{}' already; choose another name", credential.name);
+            return Err(Failure::new(Code::Conflict, message));
+        }
+        if expires_ms.is_some_and(|expires| expires <= at.now_ms) {
+            return refused("has expired");
+        }
+        if grant.used >= grant.uses {
+            return refused("has no uses left");
+        }
+        if verifier.role != Role::Worker || !is_name(name) {
+            return Err(Failure::new(
+                Code::Invalid,
+                "only a worker joins with a token, and its name has 1 to 64 letters, digits and - _ .",
+            ));
+        }
+        let made = self.create_credential(at, verifier, Some(&Holder::Awaited(name.to_owned())))?;
+        if let Some(grant) = self.tokens.get_mut(token).and_then(|token| Arc::make_mut(token).join.as_mut()) {
+            grant.used += 1;
+        }
+        Ok(made)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::command::{Command, Proposal};
+    use crate::{State, snapshot};
+    use longshore_wire::{ClusterId, RequestId};
+
+    fn apply(state: &mut State, index: u64, command: Command) -> Outcome {
+        let proposal = Proposal { request_id: RequestId::from_u128(u128::from(index)), since: 0, now_ms: 7, command };
+        state.apply(index, &[proposal]).remove(0)
+    }
+
+    fn token(name: &str) -> Token {
+        let (scope, digest) = (Scope::Operate, Digest([7; 32]));
+        Token { name: name.to_owned(), scope, digest, created_ms: 0, expires_ms: Some(9), join: None }
+    }
+
+    #[test]
+    fn tokens_are_made_once_kept_in_snapshots_and_revoked() {
+        let mut state = State::default();
+        let init = Command::InitCluster { cluster_id: ClusterId::default(), name: "c".into(), verifiers: vec![] };
+        apply(&mut state, 1, init).unwrap();
+        apply(&mut state, 2, Command::CreateToken(token("ci"))).unwrap();
+        assert_eq!(apply(&mut state, 3, Command::CreateToken(token("ci"))).unwrap_err().code, Code::Conflict);
+        assert_eq!(apply(&mut state, 4, Command::CreateToken(token("c i"))).unwrap_err().code, Code::Invalid);
+        let mut bytes = Vec::new();
+        snapshot::write(&state, b"", &mut bytes).unwrap();
+        let (mut restored, _) = snapshot::read(&mut bytes.as_slice()).unwrap();
+        assert_eq!(restored.tokens().cloned().collect::<Vec<_>>(), [Token { created_ms: 7, ..token("ci") }]);
+        apply(&mut restored, 5, Command::RevokeToken { name: "ci".into() }).unwrap();
+        assert_eq!(restored.tokens().count(), 0);
+        let again = apply(&mut restored, 6, Command::RevokeToken { name: "ci".into() });
+        assert_eq!(again.unwrap_err().code, Code::NotFound);
+    }
+}

@@ -1,0 +1,114 @@
+//! The feature level of each command. There is no `_` arm and no `..`, so a new command or field does not compile until it has one.
+
+use crate::auth::tokens::Token;
+use crate::command::Command;
+use crate::flows::assign::Assignment;
+use crate::flows::rollout::WaveResult;
+use crate::flows::spec::{InstanceSpec, UpgradeOptions};
+use crate::nodes::record::{ControlNode, WorkerNode};
+use crate::nodes::selector::Selector;
+use longshore_wire::level::{DURABLE_WORKERS, FIRST, FLEET, TOPICS, WORKER_LEVELS};
+
+impl Command {
+    /// The feature level that the command needs.
+    #[allow(clippy::too_many_lines, reason = "one pattern for each command")]
+    #[deny(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
+    pub fn level(&self) -> u32 {
+        match self {
+            Self::Append(_) | Self::Topic(_) => TOPICS,
+            Self::Txn(txn) if txn.operations().any(|op| op.topic().is_some()) => TOPICS,
+            Self::PurgeApp { app: _ } | Self::SetDataLocation { instance: _, app: _, node: _, present: _ } => {
+                DURABLE_WORKERS
+            }
+            Self::Admission(_) | Self::EndLeaseWait | Self::ReleaseInstance(_) => DURABLE_WORKERS,
+            Self::SetWorkerLevel { node: _, boot: _, level: _ } => WORKER_LEVELS,
+            Self::ForgetWorkers { workers: _ }
+            | Self::SetWorkerLimit { workers: _ }
+            | Self::SetWanted { nodes: _, wanted: _, grace_ms: _ }
+            | Self::SetLabels { nodes: _, set: _, removed: _ }
+            | Self::AddOwnSecret { node: _, secret: _, verifier: _ }
+            | Self::Join { token: _, name: _, verifier: _ } => FLEET,
+            Self::CreateToken(Token { name: _, scope: _, digest: _, created_ms: _, expires_ms: _, join }) => {
+                if join.is_some() { FLEET } else { FIRST }
+            }
+            Self::InstallApp { manifest, digest: _, size: _ } => manifest.level(),
+            Self::Fenced { task: _, fence: _, write } => write.level(),
+            Self::StartInstance(InstanceSpec {
+                instance: _,
+                app: _,
+                version: _,
+                flow: _,
+                args: _,
+                on: _,
+                selector,
+                when_lost: _,
+                paused: _,
+            }) => {
+                if Selector::is_extended(selector) {
+                    DURABLE_WORKERS
+                } else {
+                    FIRST
+                }
+            }
+            Self::InitCluster { cluster_id: _, name: _, verifiers: _ }
+            | Self::RegisterControl(ControlNode { node: _, name: _, boot: _, addresses: _, release: _, level: _ })
+            | Self::RegisterWorker(WorkerNode {
+                node: _,
+                name: _,
+                boot: _,
+                labels: _,
+                release: _,
+                runtimes: _,
+                addresses: _,
+                credential: _,
+                secret: _,
+                ephemeral: _,
+            })
+            | Self::SetConnected {
+                node: _,
+                epoch: _,
+                owner: _,
+                state: _,
+                since_ms: _,
+                transport: _,
+                remote: _,
+                clone: _,
+            }
+            | Self::SetAlive { node: _, alive: _ }
+            | Self::SetRing { owners: _ }
+            | Self::SetVoters { wanted: _ }
+            | Self::RemoveNode { node: _ }
+            | Self::SetLevel { level: _ }
+            | Self::Kv(_)
+            | Self::Txn(_)
+            | Self::GrantLease { ttl_ms: _ }
+            | Self::KeepLease { lease: _ }
+            | Self::RevokeLease { lease: _, renewals: _ }
+            | Self::SetQuota { bytes: _ }
+            | Self::SetWriteLimit { writes: _ }
+            | Self::SetRemembered { outcomes: _ }
+            | Self::RemoveApp { app: _ }
+            | Self::DropVersions(_)
+            | Self::SetInstance { instance: _, wanted: _ }
+            | Self::Upgrade {
+                instance: _,
+                to: _,
+                options: UpgradeOptions { batch: _, max_failures: _, deadline_ms: _ },
+            }
+            | Self::EndWave(WaveResult { instance: _, wave_revision: _, good: _, failures: _, reason: _ })
+            | Self::RestartTask(_)
+            | Self::StopTask(_)
+            | Self::Assign(Assignment { instance: _, revision: _, moves: _ })
+            | Self::CloseWorkers(_)
+            | Self::ReleaseWorkers(_)
+            | Self::NoteProblem { task: _, revision: _, problem: _ }
+            | Self::ReportTasks { node: _, epoch: _, tasks: _, ended: _ }
+            | Self::CreateCredential { verifier: _, holder: _ }
+            | Self::AddSecret { verifier: _ }
+            | Self::RetireSecret { credential: _, secret: _ }
+            | Self::RevokeCredential { credential: _ }
+            | Self::BindCredential { credential: _, node: _ }
+            | Self::RevokeToken { name: _ } => FIRST,
+        }
+    }
+}

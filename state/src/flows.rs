@@ -1,0 +1,116 @@
+//! What runs where: apps, instances, tasks, rollouts and the locations of their data.
+
+pub(crate) mod apps;
+pub(crate) mod assign;
+pub(crate) mod data;
+pub(crate) mod exclusive;
+pub(crate) mod instances;
+pub(crate) mod record;
+pub(crate) mod reports;
+pub(crate) mod restore;
+pub(crate) mod rollout;
+pub(crate) mod spec;
+pub(crate) mod tasks;
+pub(crate) mod view;
+
+use crate::auth::Auth;
+use crate::flows::data::Locations;
+use crate::flows::record::{App, Instance};
+use crate::flows::tasks::Task;
+use imbl::{OrdMap, OrdSet};
+use longshore_wire::{Digest, NodeId, ShortId, TaskId};
+use std::collections::BTreeMap;
+use std::fmt;
+use std::ops::{Deref, DerefMut};
+use std::sync::Arc;
+
+/// Apps, instances and tasks, on top of [`Auth`].
+#[derive(Clone, Default)]
+pub struct Flows {
+    pub(crate) below: Auth,
+    pub(crate) apps: OrdMap<String, Arc<App>>,
+    pub(crate) instances: OrdMap<String, Arc<Instance>>,
+    pub(crate) tasks: OrdMap<(Arc<str>, NodeId), Arc<Task>>,
+    pub(crate) tasks_by_node: OrdSet<(NodeId, Arc<str>)>,
+    pub(crate) locations: Locations,
+}
+
+impl Deref for Flows {
+    type Target = Auth;
+
+    fn deref(&self) -> &Auth {
+        &self.below
+    }
+}
+
+impl DerefMut for Flows {
+    fn deref_mut(&mut self) -> &mut Auth {
+        &mut self.below
+    }
+}
+
+impl fmt::Debug for Flows {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Flows").finish_non_exhaustive()
+    }
+}
+
+impl Flows {
+    /// All apps, by name.
+    pub fn apps(&self) -> impl Iterator<Item = &App> {
+        self.apps.values().map(Arc::as_ref)
+    }
+
+    /// An app.
+    pub fn app(&self, name: &str) -> Option<&App> {
+        self.apps.get(name).map(Arc::as_ref)
+    }
+
+    /// Every archive that some version of some app needs, with its size in bytes.
+    pub fn blobs(&self) -> BTreeMap<Digest, u64> {
+        self.apps().flat_map(|app| app.versions.values()).map(|version| (version.digest, version.size)).collect()
+    }
+
+    /// All instances, by name.
+    pub fn instances(&self) -> impl Iterator<Item = &Instance> {
+        self.instances.values().map(Arc::as_ref)
+    }
+
+    /// An instance.
+    pub fn instance(&self, name: &str) -> Option<&Instance> {
+        self.instances.get(name).map(Arc::as_ref)
+    }
+
+    /// All tasks, by instance, including those that must end ([`Task::assigned`] is false).
+    pub fn tasks(&self) -> impl Iterator<Item = &Task> {
+        self.tasks.values().map(Arc::as_ref)
+    }
+
+    /// All tasks of an instance, including those that must end.
+    pub fn tasks_of_instance(&self, instance: &str) -> impl Iterator<Item = &Task> {
+        let instance: Arc<str> = instance.into();
+        let first = (Arc::clone(&instance), NodeId::default());
+        self.tasks.range(first..).take_while(move |(key, _)| key.0 == instance).map(|(_, task)| task.as_ref())
+    }
+
+    /// The tasks that a worker must run. All others there must end.
+    pub fn tasks_of(&self, worker: NodeId) -> impl Iterator<Item = &Task> {
+        self.tasks_on(worker).filter(|task| task.is_wanted())
+    }
+
+    /// All tasks of a worker, including those that must end.
+    pub fn tasks_on(&self, worker: NodeId) -> impl Iterator<Item = &Task> {
+        let first: (NodeId, Arc<str>) = (worker, "".into());
+        self.tasks_by_node
+            .range(first..)
+            .take_while(move |(node, _)| *node == worker)
+            .filter_map(|(node, instance)| self.tasks.get(&(Arc::clone(instance), *node)).map(Arc::as_ref))
+    }
+
+    /// A task.
+    pub fn task(&self, id: &TaskId) -> Option<&Task> {
+        let (instance, short_id) = id.as_str().rsplit_once('-')?;
+        let node = self.short_ids.get(&ShortId(short_id.parse().ok()?))?;
+        self.tasks.get(&(instance.into(), *node)).map(Arc::as_ref).filter(|task| task.id == *id)
+    }
+}

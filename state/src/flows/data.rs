@@ -1,0 +1,51 @@
+//! What the cluster knows of the data on its workers: where it is (`locations`), and which apps were removed (`removals`).
+
+mod locations;
+mod removals;
+
+pub(crate) use locations::{Location, Locations};
+
+use crate::flows::Flows;
+use crate::flows::record::Instance;
+use crate::flows::spec::{InstanceSpec, On, WhenLost};
+use longshore_wire::app::Flow;
+use longshore_wire::data::DataPolicy;
+use longshore_wire::level::DURABLE_WORKERS;
+use longshore_wire::{Code, Failure};
+
+impl Flows {
+    /// Whether the feature level allows recording locations and removals.
+    pub fn tracks_data(&self) -> bool {
+        self.level() >= DURABLE_WORKERS
+    }
+
+    /// The data policy of an instance's flow.
+    pub fn data_policy(&self, instance: &Instance) -> DataPolicy {
+        self.flow_of(instance, instance.version).map(|(_, flow)| flow.data).unwrap_or_default()
+    }
+
+    /// Refuses an upgrade that pins or unpins exclusive tasks: whether they need leases was decided at the start.
+    pub(crate) fn check_policy_change(&self, instance: &Instance, flow: &Flow) -> Result<(), Failure> {
+        let [before, after] = [self.data_policy(instance), flow.data].map(|policy| policy == DataPolicy::Pinned);
+        if before == after || instance.on == On::All {
+            return Ok(());
+        }
+        let name = &instance.name;
+        let why = format!(
+            "an upgrade cannot add or remove data = \"pinned\"; stop '{name}' and start it again, which keeps its data"
+        );
+        Err(Failure::new(Code::Conflict, why))
+    }
+}
+
+/// The `when_lost` of a new instance, as far as the operator or the data policy sets it.
+pub(crate) fn when_lost(spec: &InstanceSpec, flow: &Flow) -> Result<Option<WhenLost>, Failure> {
+    let option = match (spec.on, spec.when_lost) {
+        _ if flow.data != DataPolicy::Pinned => return Ok(spec.when_lost),
+        (On::Partitions(_), _) => "--on partitions",
+        (_, Some(WhenLost::Replace)) => "--when-lost replace",
+        _ => return Ok(Some(WhenLost::Wait)),
+    };
+    let why = format!("the flow '{}' has data = \"pinned\", but `{option}` moves work between workers", spec.flow);
+    Err(Failure::new(Code::Invalid, why))
+}

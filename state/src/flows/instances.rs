@@ -1,0 +1,208 @@
+//! Instances: start, pause, resume, stop, and what their tasks run.
+
+use crate::flows::Flows;
+use crate::flows::apps::app_not_found;
+use crate::flows::record::{AppVersion, Instance, Wanted};
+use crate::flows::spec::{InstanceSpec, On, WhenLost};
+use crate::flows::tasks::Task;
+use crate::nodes::selector::Selector;
+use crate::outcome::{At, Outcome, Reply};
+use longshore_wire::app::{Flow, check_name};
+use longshore_wire::data::DataSpec;
+use longshore_wire::level::DURABLE_WORKERS;
+use longshore_wire::task::TaskSpec;
+use longshore_wire::{Code, Failure, NodeId};
+use serde_json::Value;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// So many stopped instances stay, for their logs.
+const STOPPED_INSTANCES: usize = 100;
+
+impl Flows {
+    /// The name of a stopped instance is free at once. Its tasks keep their places until they have ended.
+    pub(crate) fn start_instance(&mut self, at: At, spec: &InstanceSpec) -> Outcome {
+        let (name, invalid) = (&spec.instance, |message: String| Failure::new(Code::Invalid, message));
+        check_name("instance", name).map_err(invalid)?;
+        if self.level() < DURABLE_WORKERS {
+            Selector::check_original(&spec.selector)?;
+        }
+        Selector::parse_for_flow(&spec.selector)?;
+        let app = self.app(&spec.app).ok_or_else(|| app_not_found(&spec.app))?;
+        let missing = || format!("the app '{0}' does not have this version; see `longshore app show {0}`", spec.app);
+        let app = spec.version.map_or(app.newest(), |version| app.versions.get(&version));
+        let app = app.ok_or_else(|| Failure::new(Code::NotFound, missing()))?;
+        let flow = app.manifest.flows.get(&spec.flow).ok_or_else(|| flow_not_found(spec, &app.manifest.flows))?;
+        if self.instance(name).is_some_and(|present| present.wanted != Wanted::Stopped) {
+            let why = format!("there is an instance '{name}' already; stop it, or choose another name with `--name`");
+            return Err(Failure::new(Code::Conflict, why));
+        }
+        check_args(spec, flow)?;
+        let when_lost = match (spec.on, super::data::when_lost(spec, flow)?) {
+            (On::All, Some(WhenLost::Replace)) => {
+                return Err(invalid(
+                    "tasks on all workers cannot move; `--when-lost replace` needs another `--on`".into(),
+                ));
+            }
+            (On::All, _) => WhenLost::Wait,
+            (_, given) => given.unwrap_or(WhenLost::Replace),
+        };
+        let (version, revision) = (app.version, self.next_stamp(at));
+        // A stop has not reached the workers that a restored snapshot does not know.
+        let is_unleased = spec.on != On::All && when_lost == WhenLost::Wait;
+        let adopt_after = self.instance(name).and_then(|stopped| stopped.adopt_after).filter(|_| is_unleased);
+        let instance = Instance {
+            name: name.clone(),
+            revision,
+            app: spec.app.clone(),
+            version,
+            previous: None,
+            rollout: None,
+            flow: spec.flow.clone(),
+            args: spec.args.clone(),
+            when_lost,
+            completed: 0,
+            completed_partitions: BTreeSet::new(),
+            on: spec.on,
+            selector: spec.selector.clone(),
+            wanted: if spec.paused { Wanted::Paused } else { Wanted::Running },
+            started_ms: at.now_ms,
+            adopt_after,
+        };
+        self.instances.insert(name.clone(), Arc::new(instance));
+        self.recall_lost_run(name);
+        self.update_pins(name);
+        self.forget_old_instances();
+        Ok(Reply::Started { revision, version })
+    }
+
+    fn forget_old_instances(&mut self) {
+        let has_ended =
+            |each: &&Instance| each.wanted == Wanted::Stopped && self.tasks_of_instance(&each.name).next().is_none();
+        let ended = self.instances().filter(has_ended).map(|each| (each.revision, each.name.clone()));
+        for (_, name) in ended.collect::<BTreeSet<_>>().into_iter().rev().skip(STOPPED_INSTANCES) {
+            self.instances.remove(&name);
+        }
+    }
+
+    pub(crate) fn set_instance(&mut self, at: At, name: &str, wanted: Wanted) -> Outcome {
+        if self.find_instance(name)?.wanted == wanted {
+            return Ok(Reply::Done);
+        }
+        self.live_instance(name)?;
+        self.change_instance(name, |instance| {
+            instance.wanted = wanted;
+            instance.rollout.take_if(|_| wanted == Wanted::Stopped);
+        });
+        let stamp = self.next_stamp(at);
+        let nodes: Vec<NodeId> = self.tasks_of_instance(name).map(|task| task.node).collect();
+        for node in nodes {
+            self.change_task(name, node, |task| match wanted {
+                Wanted::Stopped => task.assigned = false,
+                Wanted::Running | Wanted::Paused => task.update = stamp,
+            });
+        }
+        Ok(Reply::Done)
+    }
+
+    /// The instance that an operator names.
+    ///
+    /// # Errors
+    /// [`Code::NotFound`] when there is none.
+    pub fn find_instance(&self, name: &str) -> Result<&Instance, Failure> {
+        let missing =
+            || Failure::new(Code::NotFound, format!("there is no instance '{name}'; see `longshore flow list`"));
+        self.instance(name).ok_or_else(missing)
+    }
+
+    /// The same, unless it is stopped.
+    pub(crate) fn live_instance(&self, name: &str) -> Result<&Instance, Failure> {
+        let instance = self.find_instance(name)?;
+        if instance.wanted == Wanted::Stopped {
+            let why = format!("the instance '{name}' is stopped; start it again with `longshore flow start`");
+            return Err(Failure::new(Code::Conflict, why));
+        }
+        Ok(instance)
+    }
+
+    pub(crate) fn change_instance(&mut self, name: &str, change: impl FnOnce(&mut Instance)) {
+        if let Some(instance) = self.instances.get_mut(name) {
+            change(Arc::make_mut(instance));
+        }
+    }
+
+    /// An instance's flow in one version of its app.
+    pub(crate) fn flow_of(&self, instance: &Instance, version: u32) -> Option<(&AppVersion, &Flow)> {
+        let app = self.app(&instance.app)?.versions.get(&version)?;
+        Some((app, app.manifest.flows.get(&instance.flow)?))
+    }
+
+    /// All arguments of an instance, defaults filled in.
+    pub fn args_of(&self, instance: &Instance) -> BTreeMap<String, Value> {
+        let flow = self.flow_of(instance, instance.version);
+        flow.map_or_else(|| instance.args.clone(), |(_, flow)| fill_args(&instance.args, flow))
+    }
+
+    /// What a worker must know to run a task; `None` when the task must end.
+    pub fn task_spec(&self, task: &Task) -> Option<TaskSpec> {
+        let instance = self.instance(&task.instance).filter(|_| task.is_wanted())?;
+        let (app, flow) = self.flow_of(instance, task.version)?;
+        Some(TaskSpec {
+            task: task.id.clone(),
+            revision: task.revision,
+            update: task.update,
+            instance: instance.name.clone(),
+            app: instance.app.clone(),
+            version: task.version,
+            digest: app.digest,
+            flow: instance.flow.clone(),
+            runtime: app.manifest.runtime.clone(),
+            entry: flow.entry.clone(),
+            args: fill_args(&instance.args, flow),
+            restart: flow.restart,
+            limits: flow.limits.clone(),
+            ready: flow.ready,
+            image: flow.image.clone(),
+            user: flow.user.clone(),
+            data: DataSpec { policy: flow.data, app_removed: self.last_removal(&instance.app) },
+            paused: instance.wanted == Wanted::Paused,
+            exclusive: task.leased,
+            partitions: task.partitions.clone(),
+        })
+    }
+}
+
+fn flow_not_found(spec: &InstanceSpec, flows: &BTreeMap<String, Flow>) -> Failure {
+    let known: Vec<&str> = flows.keys().map(String::as_str).collect();
+    let message = format!("the app '{}' has no flow '{}'; its flows are {}", spec.app, spec.flow, known.join(", "));
+    Failure::new(Code::NotFound, message)
+}
+
+/// The arguments that the flow names: as given, or their defaults.
+fn fill_args(given: &BTreeMap<String, Value>, flow: &Flow) -> BTreeMap<String, Value> {
+    flow.args.iter().map(|(name, default)| (name.clone(), given.get(name).unwrap_or(default).clone())).collect()
+}
+
+/// The required arguments that are not given.
+pub(crate) fn missing_args(given: &BTreeMap<String, Value>, flow: &Flow) -> Vec<String> {
+    fill_args(given, flow).into_iter().filter(|(_, value)| value.is_null()).map(|(name, _)| name).collect()
+}
+
+/// All required arguments must be there, and no others than the flow names.
+fn check_args(spec: &InstanceSpec, flow: &Flow) -> Result<(), Failure> {
+    let unknown: Vec<&str> =
+        spec.args.keys().filter(|name| !flow.args.contains_key(*name)).map(String::as_str).collect();
+    if !unknown.is_empty() {
+        let known: Vec<&str> = flow.args.keys().map(String::as_str).collect();
+        let known =
+            if known.is_empty() { "it takes none".to_owned() } else { format!("it takes {}", known.join(", ")) };
+        let message = format!("the flow '{}' has no argument {}; {known}", spec.flow, unknown.join(", "));
+        return Err(Failure::new(Code::Invalid, message));
+    }
+    let missing = missing_args(&spec.args, flow);
+    if !missing.is_empty() {
+        let message = format!("the flow '{}' needs the argument {}; give it with --arg", spec.flow, missing.join(", "));
+        return Err(Failure::new(Code::Invalid, message));
+    }
+    Ok(())
+}

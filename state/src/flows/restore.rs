@@ -1,0 +1,82 @@
+//! What keeps exclusive tasks from running twice after a restore, when the workers are ahead of the state.
+//!
+//! No lease is granted until those of the old control group have expired. Tasks without a lease never expire, so `adoption` waits
+//! for their workers to report them.
+
+mod adoption;
+mod lost_history;
+
+pub(crate) use adoption::instance_of;
+
+use crate::flows::Flows;
+use crate::flows::record::Wanted;
+use crate::flows::spec::{On, WhenLost};
+use crate::flows::tasks::Task;
+use crate::outcome::{Outcome, Reply};
+use longshore_wire::level::DURABLE_WORKERS;
+use longshore_wire::task::TaskStatus;
+use longshore_wire::worker::LEASE_WAIT_MS;
+use std::sync::Arc;
+
+impl Flows {
+    /// Whether leases from before a restore may still be valid.
+    pub fn waits_for_old_leases(&self) -> bool {
+        self.cluster().is_some_and(|cluster| cluster.lease_wait)
+    }
+
+    /// Whether a task may be sent to a worker that reports these tasks. A worker that has got a new short id still runs an exclusive
+    /// task under its old name, and that one must end first.
+    pub fn may_start(&self, task: &Task, reported: &[TaskStatus]) -> bool {
+        let is_there = || reported.iter().any(|status| status.task == task.id);
+        let has_twin = || reported.iter().any(|status| instance_of(&status.task) == task.instance);
+        !task.unconfirmed && (!task.exclusive || is_there() || !has_twin())
+    }
+
+    /// Must run before the stamp jumps: revisions above the snapshot's stamp are those of the lost history.
+    pub(crate) fn hold_exclusive_tasks(&mut self) {
+        if self.level() < DURABLE_WORKERS {
+            return;
+        }
+        if let Some(cluster) = &mut self.cluster {
+            Arc::make_mut(cluster).lease_wait = true;
+        }
+        let live = self.instances().filter(|instance| instance.wanted != Wanted::Stopped);
+        let unleased = live.filter(|instance| instance.on != On::All && instance.when_lost == WhenLost::Wait);
+        let (names, stamp): (Vec<String>, _) = (unleased.map(|instance| instance.name.clone()).collect(), self.stamp);
+        for name in names {
+            self.change_instance(&name, |instance| instance.adopt_after = instance.adopt_after.or(Some(stamp)));
+            let active = self.tasks_of_instance(&name).filter(|task| task.is_wanted() && !task.is_done());
+            for task in active.cloned().collect::<Vec<_>>() {
+                self.insert_task(Task { unconfirmed: true, ..task });
+            }
+            self.end_adoption_if_complete(&name);
+        }
+    }
+
+    pub(crate) fn end_lease_wait(&mut self) -> Outcome {
+        if let Some(cluster) = &mut self.cluster {
+            Arc::make_mut(cluster).lease_wait = false;
+        }
+        Ok(Reply::Done)
+    }
+
+    /// Why a restore keeps this task from running, if it does.
+    pub(crate) fn restore_reason(&self, task: &Task) -> Option<String> {
+        if !task.is_wanted() {
+            return None;
+        }
+        if task.unconfirmed {
+            return Some(adoption_reason(&task.instance));
+        }
+        let seconds = LEASE_WAIT_MS / 1000;
+        (task.has_lease() && self.waits_for_old_leases()).then(|| {
+            format!("no lease is granted in the first {seconds} s after a restore, until the old ones have expired")
+        })
+    }
+}
+
+pub(crate) fn adoption_reason(instance: &str) -> String {
+    format!(
+        "after the restore it may still run on a worker that has not reconnected; if it does not, start it with `longshore flow release {instance}`"
+    )
+}

@@ -1,0 +1,101 @@
+//! Finds where an `--on one` instance ran last, from the revisions that workers report after a restore. Its newest data is there.
+
+use super::instance_of;
+use crate::flows::Flows;
+use crate::flows::record::Wanted;
+use crate::flows::spec::On;
+use crate::flows::tasks::Task;
+use crate::nodes::cluster::{LastRun, LostHistory};
+use longshore_wire::NodeId;
+use longshore_wire::task::TaskStatus;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// Instances that are tracked. Workers choose the names, so there must be a limit.
+const MAX_INSTANCES: usize = 4096;
+
+impl Flows {
+    /// Must run after the stamp has jumped from `snapshot_stamp`.
+    pub(crate) fn begin_lost_history(&mut self, snapshot_stamp: u64) {
+        let revisions = snapshot_stamp + 1..self.stamp;
+        if self.tracks_data()
+            && let Some(cluster) = self.cluster.as_mut().map(Arc::make_mut)
+        {
+            cluster.lost_history = Some(LostHistory { revisions, newest: BTreeMap::new() });
+        }
+    }
+
+    /// Whether this is a later run of the lost history than any reported so far.
+    pub(super) fn is_later_run(&self, status: &TaskStatus) -> bool {
+        let Some(lost) = self.cluster().and_then(|cluster| cluster.lost_history.as_ref()) else { return false };
+        let name = instance_of(&status.task);
+        lost.revisions.contains(&status.revision)
+            && self.instance(name).is_none_or(|instance| instance.on == On::One)
+            && lost.newest.get(name).map_or(lost.newest.len() < MAX_INSTANCES, |last| last.revision < status.revision)
+    }
+
+    pub(crate) fn note_lost_runs(&mut self, worker: NodeId, reported: &[TaskStatus]) {
+        for status in reported {
+            if !self.is_later_run(status) {
+                continue;
+            }
+            let name = instance_of(&status.task);
+            let is_live = self.instance(name).is_some_and(|instance| instance.wanted != Wanted::Stopped);
+            if let Some(lost) = self.lost_history_mut() {
+                lost.newest.insert(
+                    name.to_owned(),
+                    LastRun { revision: status.revision, unplaced: (!is_live).then_some(worker) },
+                );
+            }
+            if is_live {
+                self.follow_data(name, worker);
+            }
+        }
+    }
+
+    /// At an instance's start: prefers the worker on which it ran in the lost history.
+    pub(crate) fn recall_lost_run(&mut self, name: &str) {
+        if let Some(worker) = self.lost_history_mut().and_then(|lost| lost.newest.get_mut(name)?.unplaced.take()) {
+            // It has run there, so an operator had released any other pin.
+            let others = self.instance(name).filter(|each| each.on == On::One).map(|each| self.vacant_locations(each));
+            for node in others.into_iter().flatten().map(|location| location.node).collect::<Vec<_>>() {
+                self.unpin(name, node);
+            }
+            self.note_data(name, worker);
+        }
+    }
+
+    /// Moves the task to `worker` while no lease has been granted. Later it may have written, so the operator must choose.
+    fn follow_data(&mut self, name: &str, worker: NodeId) {
+        let (Some(instance), Some(node), None) = (self.instance(name), self.node(worker), self.task_at(name, worker))
+        else {
+            return;
+        };
+        let (moved, note) = (
+            Task::new(instance, node, self.stamp + 1),
+            format!("data from after the restored snapshot is on '{}'", node.name),
+        );
+        let holder = self.tasks_of_instance(name).find(|task| task.is_wanted() && !task.is_done());
+        match holder.map(|task| (task.node, task.leased && self.waits_for_old_leases())) {
+            Some((holder, true)) => {
+                self.remove_task(name, holder);
+                self.stamp = moved.revision;
+                self.insert_task(moved);
+            }
+            Some((holder, false)) => self.change_task(name, holder, |task| task.data_note = Some(note)),
+            None => {}
+        }
+        self.note_data(name, worker);
+    }
+
+    fn note_data(&mut self, name: &str, worker: NodeId) {
+        if let Some(app) = self.instance(name).filter(|instance| instance.on == On::One).map(|each| each.app.clone()) {
+            // Recording a location cannot fail.
+            let _ = self.set_data_location((name.to_owned(), app, worker), true);
+        }
+    }
+
+    fn lost_history_mut(&mut self) -> Option<&mut LostHistory> {
+        Arc::make_mut(self.cluster.as_mut().filter(|cluster| cluster.lost_history.is_some())?).lost_history.as_mut()
+    }
+}

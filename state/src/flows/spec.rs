@@ -1,0 +1,186 @@
+//! What operators say when they start or upgrade a flow.
+
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
+use serde_json::Value;
+use std::collections::BTreeMap;
+use std::fmt;
+use std::num::NonZeroU32;
+use std::str::FromStr;
+
+/// Most partitions of an instance. One task may hold all, and names them in each report.
+pub const MAX_PARTITIONS: u32 = 4096;
+
+/// A flow to start.
+#[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
+pub struct InstanceSpec {
+    /// Name of the instance.
+    pub instance: String,
+    /// The app.
+    pub app: String,
+    /// Its version; `None` for the newest.
+    pub version: Option<u32>,
+    /// The flow of the app.
+    pub flow: String,
+    /// Arguments that differ from the flow's defaults.
+    pub args: BTreeMap<String, Value>,
+    /// On how many workers.
+    pub on: On,
+    /// Which workers: see `selector`. Empty for all.
+    pub selector: String,
+    /// `None` for `wait` on all workers, else `replace`.
+    pub when_lost: Option<WhenLost>,
+    /// Whether its tasks wait until it is resumed.
+    pub paused: bool,
+}
+
+/// What happens to a task whose worker is lost.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum WhenLost {
+    /// Its lease ends, and then another worker gets it.
+    Replace,
+    /// It runs on there, and does not move.
+    Wait,
+}
+
+/// On how many workers an instance runs. Text: `all`, `one`, a number, or `partitions:N`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum On {
+    /// Every worker that matches, present or future.
+    #[default]
+    All,
+    /// Exactly one.
+    One,
+    /// This number of workers.
+    Count(NonZeroU32),
+    /// The workers that match share this number of partitions.
+    Partitions(u32),
+}
+
+impl On {
+    /// The number of tasks, where it is fixed.
+    pub(crate) fn count(self) -> Option<usize> {
+        match self {
+            Self::All | Self::Partitions(_) => None,
+            Self::One => Some(1),
+            Self::Count(count) => Some(count.get() as usize),
+        }
+    }
+}
+
+impl FromStr for On {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        match (text, text.strip_prefix("partitions:")) {
+            ("all", _) => Ok(Self::All),
+            ("one", _) => Ok(Self::One),
+            (_, Some(count)) => match count.parse() {
+                Ok(count @ 1..=MAX_PARTITIONS) => Ok(Self::Partitions(count)),
+                _ => Err(format!("'{text:.80}': the number of partitions is 1 to {MAX_PARTITIONS}")),
+            },
+            (_, None) => text.parse().map(Self::Count).map_err(|_| {
+                format!("'{text:.80}': an instance runs on `all`, `one`, a number of workers, or `partitions:N`")
+            }),
+        }
+    }
+}
+
+impl fmt::Display for On {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::All => f.pad("all"),
+            Self::One => f.pad("one"),
+            Self::Count(count) => f.pad(&count.to_string()),
+            Self::Partitions(count) => f.pad(&format!("partitions:{count}")),
+        }
+    }
+}
+
+impl Serialize for On {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(self)
+    }
+}
+
+impl<'de> Deserialize<'de> for On {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        String::deserialize(deserializer)?.parse().map_err(D::Error::custom)
+    }
+}
+
+/// The version that an instance shall get.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Target {
+    /// The app's newest.
+    Newest,
+    /// This one.
+    Version(u32),
+    /// The one that it had before its last upgrade began.
+    Back,
+}
+
+/// How an upgrade goes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UpgradeOptions {
+    /// Tasks in a wave.
+    pub batch: Batch,
+    /// It stops when more tasks than this have failed.
+    pub max_failures: usize,
+    /// A task has failed when it is not ready after this many milliseconds, plus the flow's own `ready` time.
+    pub deadline_ms: u64,
+}
+
+impl Default for UpgradeOptions {
+    fn default() -> Self {
+        Self { batch: Batch::Percent(10), max_failures: 0, deadline_ms: 120_000 }
+    }
+}
+
+/// How many at a time. Text: `10` or `10%`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Batch {
+    /// So many.
+    Count(usize),
+    /// So many of a hundred.
+    Percent(usize),
+}
+
+impl Batch {
+    /// How many that is of `all`; at least one.
+    pub fn of(self, all: usize) -> usize {
+        match self {
+            Self::Count(count) => count.max(1),
+            Self::Percent(part) => all.saturating_mul(part).div_ceil(100).max(1),
+        }
+    }
+}
+
+impl FromStr for Batch {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        match (text.trim().parse(), text.strip_suffix('%').map(|part| part.trim().parse())) {
+            (Ok(count @ 1..), _) => Ok(Self::Count(count)),
+            (_, Some(Ok(part @ 1..=100))) => Ok(Self::Percent(part)),
+            _ => Err(format!("'{text:.80}' is neither a number such as 10 nor a part such as 10%")),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn on_is_all_one_a_number_or_partitions() {
+        for text in ["all", "one", "12", "partitions:64"] {
+            assert_eq!(text.parse::<On>().unwrap().to_string(), text);
+        }
+        for wrong in ["", "0", "-1", "some", "vnodes:4", "99999999999", "partitions:0", "partitions:4097"] {
+            assert!(wrong.parse::<On>().is_err(), "{wrong}");
+        }
+    }
+}

@@ -1,0 +1,83 @@
+//! Reads and settings of the key-value store.
+
+use crate::kv::{KvGap, KvRecord, Lease};
+use crate::machine::State;
+use crate::outcome::{Outcome, Reply};
+use longshore_wire::kv::KvEntry;
+use longshore_wire::{Code, Failure};
+use std::sync::Arc;
+
+/// Smallest quota of the key-value store: room for a key and a value at their limits.
+const MIN_QUOTA: u64 = 2 * 1024 * 1024;
+
+impl State {
+    /// Revision of the last write to the key-value store; 0 before the first.
+    pub fn kv_revision(&self) -> u64 {
+        self.kv.revision()
+    }
+
+    /// A key, as this node knows it.
+    pub fn kv_get(&self, key: &str) -> Option<KvEntry> {
+        self.kv.get(key)
+    }
+
+    /// Keys that start with `prefix` and come after `after`, in byte order, and whether more follow.
+    ///
+    /// At most `limit` entries, [`longshore_wire::kv::MAX_LIST`] in any case, and no more than fit in one message.
+    pub fn kv_list(&self, prefix: &str, after: Option<&str>, limit: u32) -> (Vec<KvEntry>, bool) {
+        self.kv.list(prefix, after, limit)
+    }
+
+    /// The changes of the key-value store after a revision, oldest first, without gaps.
+    ///
+    /// # Errors
+    /// When some of them are not kept any more, or are older than the snapshot from which this node started.
+    pub fn kv_changes(&self, after: u64) -> Result<impl Iterator<Item = &KvRecord>, KvGap> {
+        self.kv.changes(after)
+    }
+
+    /// The last revision whose change is not kept any more.
+    pub fn kv_compacted(&self) -> u64 {
+        self.kv.compacted()
+    }
+
+    /// Bytes of keys and values in the key-value store, and its quota.
+    pub fn kv_usage(&self) -> (u64, u64) {
+        self.kv.usage()
+    }
+
+    /// All leases, each with the number of its keys.
+    pub fn leases(&self) -> impl Iterator<Item = (Lease, usize)> {
+        self.kv.leases()
+    }
+
+    /// A lease with its keys.
+    pub fn lease(&self, id: u64) -> Option<(Lease, impl Iterator<Item = &str>)> {
+        self.kv.lease(id)
+    }
+
+    pub(crate) fn set_quota(&mut self, bytes: Option<u64>) -> Outcome {
+        if bytes.is_some_and(|bytes| bytes < MIN_QUOTA) {
+            let message = format!("the quota of the key-value store must be at least {MIN_QUOTA} bytes");
+            return Err(Failure::new(Code::Invalid, message));
+        }
+        if let Some(cluster) = &mut self.cluster {
+            Arc::make_mut(cluster).kv_quota = bytes;
+        }
+        self.kv.set_quota(bytes);
+        Ok(Reply::Done)
+    }
+
+    pub(crate) fn set_write_limit(&mut self, writes: Option<u32>) -> Outcome {
+        if writes == Some(0) {
+            return Err(Failure::new(
+                Code::Invalid,
+                "a write limit of 0 would refuse every write; set at least 1 a second, or `off` for no limit",
+            ));
+        }
+        if let Some(cluster) = &mut self.cluster {
+            Arc::make_mut(cluster).kv_write_limit = writes;
+        }
+        Ok(Reply::Done)
+    }
+}

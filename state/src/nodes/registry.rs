@@ -1,0 +1,307 @@
+//! The cluster itself and its nodes: founding, registration, short ids, liveness, removal.
+
+mod limits;
+
+pub use limits::WORKERS_PER_CREDENTIAL;
+
+use crate::nodes::Nodes;
+use crate::nodes::cluster::Cluster;
+use crate::nodes::level::TooOld;
+use crate::nodes::record::{CloneAlarm, ControlNode, Node, Via, WorkerNode};
+use crate::outcome::{At, Outcome, Reply};
+use limits::check_control;
+use longshore_wire::level::FIRST;
+use longshore_wire::task::{NodeState, WantedState};
+use longshore_wire::{ClusterId, Code, Epoch, Failure, Generation, NodeId, RequestId, Role, ShortId};
+use std::sync::Arc;
+
+/// The short id of a removed node stays reserved for this many log indexes, so that a name in somebody's notes
+/// (`greeter-3`, node 3) does not soon mean another machine.
+pub const SHORT_ID_RESERVED: u64 = 1_000;
+/// Voters of a new cluster.
+const DEFAULT_VOTERS: u32 = 3;
+/// Most voters: each write waits for a majority of them.
+const MAX_VOTERS: u32 = 9;
+/// Longest name of a node or cluster, in bytes.
+const MAX_NAME: usize = 128;
+
+impl Nodes {
+    pub(crate) fn create_cluster(&mut self, at: At, id: ClusterId, name: &str) -> Outcome {
+        if let Some(cluster) = &self.cluster {
+            if cluster.id == id {
+                return Ok(Reply::Done);
+            }
+            let message = format!(
+                "the cluster '{}' ({}) is founded already; a second one needs its own data folders",
+                cluster.name, cluster.id
+            );
+            return Err(Failure::new(Code::Conflict, message));
+        }
+        check_name("cluster", name)?;
+        let (name, founded_ms) = (name.to_owned(), at.now_ms);
+        self.cluster = Some(Arc::new(Cluster {
+            id,
+            name,
+            voters_wanted: DEFAULT_VOTERS,
+            founded_ms,
+            kv_quota: None,
+            kv_write_limit: None,
+            worker_limit: None,
+            level: FIRST,
+            level_release: String::new(),
+            replaced: Default::default(),
+            lease_wait: false,
+            lost_history: None,
+            removed_apps: Vec::new(),
+            removals: Vec::new(),
+        }));
+        Ok(Reply::Done)
+    }
+
+    pub(crate) fn set_voters(&mut self, wanted: u32) -> Outcome {
+        if wanted.is_multiple_of(2) || wanted > MAX_VOTERS {
+            let message = format!("{wanted} voters: the number must be odd and at most {MAX_VOTERS}");
+            return Err(Failure::new(Code::Invalid, message));
+        }
+        if let Some(cluster) = &mut self.cluster {
+            Arc::make_mut(cluster).voters_wanted = wanted;
+        }
+        Ok(Reply::Done)
+    }
+
+    pub(crate) fn register_control(&mut self, at: At, control: &ControlNode) -> Outcome {
+        check_control(control)?;
+        let old = |error: TooOld| Failure::new(Code::Unsupported, format!("node '{}': {error}", control.name));
+        self.check_program(control.level).map_err(old)?;
+        let mut node = self.known_or_new(at, control.node);
+        boot(&mut node, Role::Control, control.boot);
+        node.name.clone_from(&control.name);
+        node.release.clone_from(&control.release);
+        node.level = control.level;
+        node.addresses = control.addresses.as_slice().into();
+        if !node.alive {
+            node.alive = true;
+            node.since_ms = at.now_ms;
+        }
+        Ok(self.put_node(node))
+    }
+
+    pub(crate) fn register_worker(&mut self, at: At, worker: &WorkerNode) -> Outcome {
+        self.check_worker(worker)?;
+        let mut node = self.known_or_new(at, worker.node);
+        let is_new = !node.is_worker();
+        boot(&mut node, Role::Worker, worker.boot);
+        node.name.clone_from(&worker.name);
+        node.release.clone_from(&worker.release);
+        node.labels = Arc::new(worker.labels.clone());
+        node.runtimes = worker.runtimes.as_slice().into();
+        node.credential = worker.credential.as_str().into();
+        node.secret = worker.secret;
+        node.ephemeral = worker.ephemeral;
+        if !node.is_control() {
+            node.addresses = worker.addresses.as_slice().into();
+        }
+        let reply = self.put_node(node);
+        if is_new {
+            self.ring.add_worker(worker.node.slot());
+        }
+        Ok(reply)
+    }
+
+    pub(crate) fn check_owner(&self, worker: NodeId, owner: NodeId, epoch: Epoch) -> Result<(), Failure> {
+        match self.owner_of(worker) {
+            Some(current) if current == (owner, epoch) => Ok(()),
+            current => Err(stale(worker, epoch, current.map(|(_, epoch)| epoch))),
+        }
+    }
+
+    pub(crate) fn set_connected(
+        &mut self,
+        worker: NodeId,
+        reported_epoch: Epoch,
+        (state, since_ms): (NodeState, u64),
+        (via, clone): (Option<Via>, Option<CloneAlarm>),
+    ) -> Outcome {
+        let node = self.worker_mut(worker)?;
+        node.reported_epoch = reported_epoch;
+        if node.state != state {
+            node.state = state;
+            node.since_ms = since_ms;
+        }
+        node.closing = node.closing.filter(|_| node.is_away());
+        node.via = via;
+        node.clone = clone;
+        Ok(Reply::Done)
+    }
+
+    pub(crate) fn set_alive(&mut self, at: At, control: NodeId, alive: bool) -> Outcome {
+        match self.nodes.get_mut(&control) {
+            Some(node) if node.is_control() => {
+                let node = Arc::make_mut(node);
+                if node.alive != alive {
+                    node.alive = alive;
+                    node.since_ms = at.now_ms;
+                }
+                Ok(Reply::Done)
+            }
+            _ => Err(Failure::new(Code::NotFound, format!("no control node {control}"))),
+        }
+    }
+
+    pub(crate) fn set_ring(&mut self, owners: &[NodeId]) -> Outcome {
+        let wrong = owners.iter().find(|owner| !self.node(**owner).is_some_and(Node::is_control));
+        if let Some(owner) = wrong {
+            let message = format!("{owner} is no control node, so it cannot own a part of the ring");
+            return Err(Failure::new(Code::Invalid, message));
+        }
+        if owners.is_empty() {
+            return Err(Failure::new(Code::Invalid, "the ring needs at least one owner"));
+        }
+        Ok(Reply::Ring { moved: self.ring.set_owners(owners) })
+    }
+
+    /// The first step of a removal, and the last that can fail.
+    pub(crate) fn leave_ring(&mut self, node: &Node) -> Result<(), Failure> {
+        let owners = self.ring.owners();
+        if owners.contains(&node.id) {
+            let rest: Vec<NodeId> = owners.iter().copied().filter(|owner| *owner != node.id).collect();
+            if rest.is_empty() {
+                let message =
+                    format!("{} is the only control node that drives workers; it cannot be removed", node.name);
+                return Err(Failure::new(Code::Conflict, message));
+            }
+            self.ring.set_owners(&rest);
+        }
+        if node.is_worker() {
+            self.ring.remove_worker(node.slot());
+        }
+        Ok(())
+    }
+
+    /// Takes a node out of all indexes, and reserves its short id.
+    pub(crate) fn unregister(&mut self, index: u64, node: &Node) {
+        self.nodes.remove(&node.id);
+        self.names.remove(&(node.name.clone(), node.id));
+        self.controls.remove(&node.id);
+        self.short_ids.remove(&node.short_id);
+        self.reserved.insert(node.short_id, index.saturating_add(SHORT_ID_RESERVED));
+    }
+
+    /// A worker's record, to be changed.
+    pub(crate) fn worker_mut(&mut self, id: NodeId) -> Result<&mut Node, Failure> {
+        match self.nodes.get_mut(&id) {
+            Some(node) if node.is_worker() => Ok(Arc::make_mut(node)),
+            _ => Err(Failure::new(Code::NotFound, format!("no worker {id}"))),
+        }
+    }
+
+    fn known_or_new(&mut self, at: At, id: NodeId) -> Node {
+        if let Some(node) = self.nodes.get(&id) {
+            return node.as_ref().clone();
+        }
+        Node {
+            id,
+            name: String::new(),
+            short_id: self.free_short_id(at.index),
+            generation: Generation(0),
+            boots: Default::default(),
+            roles: Default::default(),
+            wanted: WantedState::Ready,
+            grace_ms: None,
+            state: NodeState::Launching,
+            reported_epoch: Epoch::default(),
+            labels: Default::default(),
+            set_labels: Default::default(),
+            release: String::new(),
+            level: 0,
+            credential: Default::default(),
+            secret: 0,
+            own_secrets: Default::default(),
+            ephemeral: false,
+            runtimes: Default::default(),
+            addresses: Default::default(),
+            via: None,
+            clone: None,
+            closing: None,
+            alive: false,
+            since_ms: at.now_ms,
+        }
+    }
+
+    fn put_node(&mut self, node: Node) -> Reply {
+        let reply = Reply::Registered { short_id: node.short_id, generation: node.generation };
+        self.insert_node(node);
+        reply
+    }
+
+    /// Enters a node into all indexes.
+    pub(crate) fn insert_node(&mut self, node: Node) {
+        let (id, name) = (node.id, node.name.clone());
+        self.short_ids.insert(node.short_id, id);
+        if node.is_control() {
+            self.controls.insert(id);
+        }
+        if let Some(before) = self.nodes.insert(id, Arc::new(node)) {
+            self.names.remove(&(before.name.clone(), id));
+        }
+        self.names.insert((name, id));
+    }
+
+    /// The smallest number that is neither in use nor reserved.
+    fn free_short_id(&mut self, index: u64) -> ShortId {
+        if self.reserved.values().any(|until| *until <= index) {
+            self.reserved =
+                self.reserved.iter().filter(|(_, until)| **until > index).map(|(id, until)| (*id, *until)).collect();
+        }
+        let highest = [self.short_ids.get_max().map(|(id, _)| id.0), self.reserved.get_max().map(|(id, _)| id.0)];
+        let highest = highest.into_iter().flatten().max().unwrap_or(0);
+        // Without a gap, as nearly always, there is nothing to search: thousands of workers may register at once.
+        if usize::try_from(highest).ok() == Some(self.short_ids.len() + self.reserved.len()) {
+            return ShortId(highest.saturating_add(1));
+        }
+        let taken = |id: u32| self.short_ids.contains_key(&ShortId(id)) || self.reserved.contains_key(&ShortId(id));
+        ShortId((1..u32::MAX).find(|id| !taken(*id)).unwrap_or(u32::MAX))
+    }
+}
+
+/// Notes the role and the boot; the generation rises with each new boot, and is at least 1.
+fn boot(node: &mut Node, role: Role, boot: RequestId) {
+    Arc::make_mut(&mut node.roles).insert(role);
+    let former = Arc::make_mut(&mut node.boots).insert(role, boot);
+    if node.generation == Generation(0) || former.is_some_and(|former| former != boot) {
+        node.generation.0 += 1;
+    }
+}
+
+pub(crate) fn stale(worker: NodeId, epoch: Epoch, current: Option<Epoch>) -> Failure {
+    let current = current.map_or_else(|| "nobody drives it".to_owned(), |current| format!("the epoch is {current}"));
+    Failure::new(Code::StaleEpoch, format!("worker {worker} is not driven under epoch {epoch} by this node: {current}"))
+}
+
+/// Names are typed into shells, and OpenSSH and Ansible run commands in which they stand. So a machine cannot choose one that does
+/// anything there.
+fn check_name(what: &str, name: &str) -> Result<(), Failure> {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+    if (1..=MAX_NAME).contains(&name.len()) && name.bytes().all(is_plain) && !name.starts_with('-') {
+        return Ok(());
+    }
+    let shown: String = name.chars().take(80).filter(|c| !c.is_control()).collect();
+    let message = format!(
+        "the {what}'s name '{shown}' must have 1 to {MAX_NAME} letters, digits, - _ or ., and not begin with -"
+    );
+    Err(Failure::new(Code::Invalid, message))
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use super::*;
+
+    /// A worker's record with these labels.
+    pub(crate) fn worker(name: &str, labels: &str) -> Node {
+        let mut node = Nodes::default().known_or_new(At { index: 1, now_ms: 0, room: 0 }, NodeId::from_u128(1));
+        node.name = name.to_owned();
+        node.labels = Arc::new(labels.parse().unwrap());
+        Arc::make_mut(&mut node.roles).insert(Role::Worker);
+        node
+    }
+}

@@ -1,0 +1,232 @@
+//! The nodes and their owners at one moment, and the differences between two moments, for the stream of events.
+//!
+//! Changes come from comparing two states, not from commands, so every control node reports the same events. Shared parts are
+//! skipped by comparing pointers, so the cost depends on the number of differences.
+
+use crate::nodes::record::Node;
+use crate::nodes::ring::Ring;
+use crate::nodes::{Nodes, key};
+use imbl::OrdMap;
+use longshore_wire::task::NodeState;
+use longshore_wire::{Epoch, NodeId, Slot};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+/// Nodes and owners at one moment. A clone is cheap and holds nothing else of the state.
+#[derive(Debug, Clone, Default)]
+pub struct Roster {
+    nodes: OrdMap<NodeId, Arc<Node>>,
+    ring: Ring,
+}
+
+/// A node at one moment.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NodeView {
+    /// Its record.
+    pub node: Arc<Node>,
+    /// Its state.
+    pub state: NodeState,
+    /// The control node that owns it, and the epoch (workers).
+    pub owner: Option<(NodeId, Epoch)>,
+}
+
+/// Why a node left.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LeaveReason {
+    /// It was removed.
+    Removed,
+    /// Its process was restarted: the same node joins again with a higher generation.
+    Restarted,
+}
+
+/// A change of one node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Change {
+    /// A generation ended; the node as it was last.
+    Left(NodeView, LeaveReason),
+    /// A new node, or a new generation of one.
+    Joined(NodeView),
+    /// Its state changed.
+    State {
+        /// As it is now.
+        now: NodeView,
+        /// As it was.
+        before: NodeState,
+    },
+    /// Its owner or the owner's epoch changed.
+    Owner {
+        /// As it is now.
+        now: NodeView,
+        /// The owner before.
+        before: Option<(NodeId, Epoch)>,
+    },
+}
+
+impl Nodes {
+    /// Nodes and owners as they are now.
+    pub fn roster(&self) -> Roster {
+        Roster { nodes: self.nodes.clone(), ring: self.ring.clone() }
+    }
+
+    /// The state to show for a node.
+    pub fn node_state(&self, node: &Node) -> NodeState {
+        let owned = if node.is_worker() { self.owner_of(node.id) } else { None };
+        visible_state(node, owned.map(|(_, epoch)| epoch))
+    }
+}
+
+impl Roster {
+    /// A node.
+    pub fn node_view(&self, id: NodeId) -> Option<NodeView> {
+        let node = self.nodes.get(&id)?;
+        let owner = if node.is_worker() { self.ring.owner(id.slot()) } else { None };
+        Some(NodeView { node: Arc::clone(node), state: visible_state(node, owner.map(|(_, epoch)| epoch)), owner })
+    }
+
+    /// All nodes, by id.
+    pub fn node_views(&self) -> impl Iterator<Item = NodeView> {
+        self.nodes.keys().filter_map(|id| self.node_view(*id))
+    }
+
+    /// The changes since `before`: nodes that left, nodes that joined, states, owners, each by node id. Nodes leave first, so
+    /// that no two nodes have the same short id at a time.
+    pub fn changes_since(&self, before: &Self) -> Vec<Change> {
+        let (mut left, mut joined, mut states, mut owners) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+        for id in self.touched(before) {
+            match (before.node_view(id), self.node_view(id)) {
+                (None, None) => (),
+                (None, Some(now)) => joined.push(Change::Joined(now)),
+                (Some(was), None) => left.push(Change::Left(was, LeaveReason::Removed)),
+                (Some(was), Some(now)) if was.node.generation != now.node.generation => {
+                    left.push(Change::Left(was, LeaveReason::Restarted));
+                    joined.push(Change::Joined(now));
+                }
+                (Some(was), Some(now)) => {
+                    if was.state != now.state {
+                        states.push(Change::State { now: now.clone(), before: was.state });
+                    }
+                    if was.owner != now.owner {
+                        owners.push(Change::Owner { now, before: was.owner });
+                    }
+                }
+            }
+        }
+        left.into_iter().chain(joined).chain(states).chain(owners).collect()
+    }
+
+    /// The nodes that may differ.
+    fn touched(&self, before: &Self) -> BTreeSet<NodeId> {
+        if self.nodes.ptr_eq(&before.nodes) && self.ring.is_same(&before.ring) {
+            return BTreeSet::new();
+        }
+        let mut touched: BTreeSet<NodeId> = self.nodes.diff(&before.nodes).map(|item| *key(&item)).collect();
+        let moved: BTreeSet<Slot> = self.ring.moved(&before.ring).collect();
+        if !moved.is_empty() {
+            touched.extend(self.nodes.keys().filter(|id| moved.contains(&id.slot())));
+        }
+        touched
+    }
+}
+
+/// The state to show for a node whose worker is owned under `epoch`.
+///
+/// A control node is either connected or not. What an earlier owner reported of a worker is out of date, so the worker is
+/// `connecting` until its present owner has reported.
+pub(crate) fn visible_state(node: &Node, epoch: Option<Epoch>) -> NodeState {
+    match (node.is_worker(), node.alive) {
+        (true, _) if node.via.is_some() && epoch.is_some_and(|epoch| node.reported_epoch != epoch) => {
+            NodeState::Connecting
+        }
+        (true, _) => node.state,
+        (false, true) => NodeState::Ready,
+        (false, false) => NodeState::NotConnected,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Command, ControlNode, Proposal, State, WorkerNode};
+    use longshore_wire::{ClusterId, Generation, RequestId};
+
+    /// Applies one command as one entry, and tells what changed.
+    fn step(state: &mut State, index: u64, command: Command) -> Vec<Change> {
+        let before = state.roster();
+        let proposal = Proposal { request_id: RequestId::from_u128(u128::from(index)), since: 0, now_ms: 0, command };
+        assert!(state.apply(index, &[proposal]).iter().all(Result::is_ok));
+        state.roster().changes_since(&before)
+    }
+
+    fn founded() -> State {
+        let mut state = State::default();
+        let init = Command::InitCluster { cluster_id: ClusterId::default(), name: "c".into(), verifiers: vec![] };
+        assert!(step(&mut state, 1, init).is_empty());
+        state
+    }
+
+    fn control(node: u128, boot: u128) -> Command {
+        Command::RegisterControl(ControlNode {
+            node: NodeId::from_u128(node),
+            name: format!("control-{node}"),
+            boot: RequestId::from_u128(boot),
+            addresses: vec![],
+            release: String::new(),
+            level: 1,
+        })
+    }
+
+    fn worker(node: u128, boot: u128) -> Command {
+        Command::RegisterWorker(WorkerNode {
+            node: NodeId::from_u128(node),
+            name: format!("worker-{node}"),
+            boot: RequestId::from_u128(boot),
+            ..WorkerNode::default()
+        })
+    }
+
+    #[test]
+    fn a_generation_joins_once_and_leaves_once() {
+        let mut state = founded();
+        let joined = step(&mut state, 2, control(1, 10));
+        let [Change::Joined(first)] = joined.as_slice() else { panic!("{joined:?}") };
+        assert_eq!((first.node.generation, first.state), (Generation(1), NodeState::Ready));
+        assert!(step(&mut state, 3, control(1, 10)).is_empty(), "the same boot is no news");
+        let again = step(&mut state, 4, control(1, 11));
+        let [Change::Left(was, LeaveReason::Restarted), Change::Joined(now)] = again.as_slice() else {
+            panic!("{again:?}")
+        };
+        assert_eq!((was.node.generation, now.node.generation), (Generation(1), Generation(2)));
+        let down = step(&mut state, 5, Command::SetAlive { node: NodeId::from_u128(1), alive: false });
+        let [Change::State { now, before: NodeState::Ready }] = down.as_slice() else { panic!("{down:?}") };
+        assert_eq!(now.state, NodeState::NotConnected);
+        let gone = step(&mut state, 6, Command::RemoveNode { node: NodeId::from_u128(1) });
+        assert!(matches!(gone.as_slice(), [Change::Left(_, LeaveReason::Removed)]), "{gone:?}");
+    }
+
+    #[test]
+    fn a_new_owner_is_told_with_its_epoch() {
+        let mut state = founded();
+        step(&mut state, 2, control(1, 10));
+        step(&mut state, 3, control(2, 20));
+        step(&mut state, 4, Command::SetRing { owners: vec![NodeId::from_u128(1)] });
+        let [Change::Joined(joined)] = &step(&mut state, 5, worker(7, 70))[..] else { panic!("the worker joins") };
+        let (first, epoch) = joined.owner.unwrap();
+        assert_eq!(first, NodeId::from_u128(1));
+        let moved = step(&mut state, 6, Command::SetRing { owners: vec![NodeId::from_u128(2)] });
+        let [Change::Owner { now, before }] = moved.as_slice() else { panic!("{moved:?}") };
+        assert_eq!(*before, Some((first, epoch)));
+        assert_eq!(now.owner.map(|(owner, now)| (owner, now > epoch)), Some((NodeId::from_u128(2), true)));
+    }
+
+    #[test]
+    fn in_one_entry_a_short_id_is_given_back_before_it_is_given_away() {
+        let mut before = founded();
+        step(&mut before, 2, worker(9, 90));
+        let mut after = before.clone();
+        step(&mut after, 3, Command::RemoveNode { node: NodeId::from_u128(9) });
+        step(&mut after, 5_000, worker(1, 10));
+        let changes = after.roster().changes_since(&before.roster());
+        let [Change::Left(was, _), Change::Joined(now)] = changes.as_slice() else { panic!("{changes:?}") };
+        assert_eq!(was.node.short_id, now.node.short_id);
+    }
+}

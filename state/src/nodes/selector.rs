@@ -1,0 +1,362 @@
+//! Selectors: expressions that pick nodes by their labels and by what the cluster knows of them.
+//!
+//! ```text
+//! selector = [ any ]                      an empty selector picks every node
+//! any      = all *( "||" all )            one of them holds
+//! all      = test *( "&&" test )          all of them hold; binds closer than ||
+//! test     = "!" test / "(" any ")" / name [ match value / order number ]
+//! match    = "=" / "==" / "!=" / "~" / "!~"
+//! order    = "<" / "<=" / ">" / ">="
+//! name     = word                         a field, else a label; in quotes always a label
+//! value    = word
+//! word     = characters without blanks and ! = ~ < > & | ( ) , ' " / text in quotes
+//! ```
+//!
+//! `gpu` picks nodes with the label `gpu`, whatever its value; `dc=eu` those whose label `dc` has the value `eu`; `dc!=eu` all
+//! others, also those without the label; `name~"edge-*"` compares with a pattern: `*` stands for any text, `?` for one character.
+//! The keys of a label are named as in the configuration: `core;group=group1`.
+//!
+//! `ram<16` is unknown for a node whose `ram` is missing or not a number, and so is its negation, as with NULL in SQL.
+//!
+//! **Stored selectors keep their meaning.** The original grammar had only `=`, `!=` and `~`, and took `ram<16` for the name of a
+//! label. So a stored text is read with that grammar if possible, and a comparison is stored as `ram < 16`, which it rejects.
+
+mod number;
+mod parse;
+
+use crate::nodes::Nodes;
+use crate::nodes::record::Node;
+use longshore_wire::task::NodeState;
+use longshore_wire::{Code, Failure};
+use number::Number;
+use parse::Grammar;
+use std::cmp::Ordering;
+use std::fmt;
+
+/// Longest selector, in bytes.
+pub const MAX_SELECTOR: usize = 4096;
+
+/// A parsed selector.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Selector {
+    text: Box<str>,
+    /// `None` picks every node.
+    test: Option<Test>,
+}
+
+/// One condition.
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Test {
+    Any(Vec<Test>),
+    All(Vec<Test>),
+    Not(Box<Test>),
+    /// The label is there.
+    Has(String),
+    /// A text of the node compared with a value.
+    Compare(Subject, Pattern),
+}
+
+/// What is compared.
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Subject {
+    Label(String),
+    Field(Field),
+}
+
+/// What can be compared besides labels, named as in `longshore node list -o json`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Field {
+    Name,
+    Id,
+    ShortId,
+    Role,
+    State,
+    Wanted,
+    Version,
+}
+
+/// With what it is compared.
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Pattern {
+    Equal(String),
+    Like(String),
+    /// The text is a number with one of these orderings to this one.
+    Order(&'static [Ordering], Number),
+}
+
+const FIELDS: [(&str, Field); 7] = [
+    ("name", Field::Name),
+    ("id", Field::Id),
+    ("short_id", Field::ShortId),
+    ("role", Field::Role),
+    ("state", Field::State),
+    ("wanted", Field::Wanted),
+    ("version", Field::Version),
+];
+
+impl Selector {
+    /// Reads a selector that a user has typed. It displays as the text to store.
+    ///
+    /// # Errors
+    /// [`Code::Invalid`]: the character where it is wrong, what stands there, and what to write.
+    pub fn parse(text: &str) -> Result<Self, Failure> {
+        let test = parse::parse(text, Grammar::Typed)?;
+        let text = parse::space_comparisons(text.trim());
+        parse::check_length(&text)?;
+        Ok(Self { text: text.into(), test })
+    }
+
+    fn parse_stored(text: &str) -> Result<Self, Failure> {
+        let test = parse::parse(text, Grammar::Original).or_else(|_| parse::parse(text, Grammar::Extended))?;
+        Ok(Self { text: text.trim().into(), test })
+    }
+
+    /// Checks that a stored selector needs only the original grammar, which every feature level knows.
+    pub(crate) fn check_original(text: &str) -> Result<(), Failure> {
+        parse::parse(text, Grammar::Original).map(drop)
+    }
+
+    /// Whether a stored selector is valid, but not in the original grammar.
+    pub fn is_extended(text: &str) -> bool {
+        Self::check_original(text).is_err() && Self::parse_stored(text).is_ok()
+    }
+
+    /// Reads the stored selector of a flow.
+    ///
+    /// # Errors
+    /// Also when it depends on the nodes' states: these change by themselves, and the tasks would be stopped and moved each time.
+    pub fn parse_for_flow(text: &str) -> Result<Self, Failure> {
+        let selector = Self::parse_stored(text)?;
+        if selector.test.as_ref().is_some_and(Test::depends_on_state) {
+            let message = format!(
+                "the selector `{selector}` of a flow cannot use `state` or `wanted`, because its tasks would move with each change; tasks are only given to workers that are ready anyway"
+            );
+            return Err(Failure::new(Code::Invalid, message));
+        }
+        Ok(selector)
+    }
+
+    /// Whether the selector picks this node, whose state is shown as `state`.
+    pub fn matches(&self, node: &Node, state: NodeState) -> bool {
+        self.test.as_ref().is_none_or(|test| test.matches(node, state) == Some(true))
+    }
+
+    /// What every command says that finds no node to work on.
+    pub fn matches_nothing(&self) -> Failure {
+        Failure::new(
+            Code::NotFound,
+            format!("no node matches `{self}`; `longshore node list` shows all with their labels"),
+        )
+    }
+}
+
+impl fmt::Display for Selector {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.text)
+    }
+}
+
+impl Nodes {
+    /// The nodes that a selector picks, by name.
+    pub fn select(&self, selector: &Selector) -> Vec<&Node> {
+        let mut nodes: Vec<&Node> = self.nodes().filter(|node| selector.matches(node, self.node_state(node))).collect();
+        nodes.sort_by(|a, b| (&a.name, a.short_id).cmp(&(&b.name, b.short_id)));
+        nodes
+    }
+}
+
+impl Test {
+    /// `None` if the result depends on a number that the node does not have.
+    fn matches(&self, node: &Node, state: NodeState) -> Option<bool> {
+        match self {
+            Self::Any(tests) | Self::All(tests) => {
+                let decisive = matches!(self, Self::Any(_));
+                let mut result = Some(!decisive);
+                for test in tests {
+                    match test.matches(node, state) {
+                        Some(value) if value == decisive => return Some(decisive),
+                        Some(_) => (),
+                        None => result = None,
+                    }
+                }
+                result
+            }
+            Self::Not(test) => test.matches(node, state).map(|value| !value),
+            Self::Has(label) => Some(node.label(label).is_some()),
+            Self::Compare(Subject::Label(label), Pattern::Order(accepted, bound)) => {
+                Some(accepted.contains(&Number::parse(node.label(label)??)?.cmp(bound)))
+            }
+            Self::Compare(Subject::Label(label), pattern) => {
+                Some(node.label(label).is_some_and(|value| pattern.matches(value.unwrap_or_default())))
+            }
+            Self::Compare(Subject::Field(field), pattern) => Some(field.matches(node, state, pattern)),
+        }
+    }
+
+    fn depends_on_state(&self) -> bool {
+        match self {
+            Self::Any(tests) | Self::All(tests) => tests.iter().any(Self::depends_on_state),
+            Self::Not(test) => test.depends_on_state(),
+            Self::Compare(Subject::Field(field), _) => matches!(field, Field::State | Field::Wanted),
+            Self::Has(_) | Self::Compare(Subject::Label(_), _) => false,
+        }
+    }
+}
+
+impl Field {
+    fn matches(self, node: &Node, state: NodeState, pattern: &Pattern) -> bool {
+        match self {
+            Self::Name => pattern.matches(&node.name),
+            Self::Id => pattern.matches(&node.id.to_string()),
+            Self::ShortId => pattern.matches(&node.short_id.to_string()),
+            Self::Role => node.roles.iter().any(|role| pattern.matches(role.name())),
+            Self::State => pattern.matches(&state.to_string()),
+            Self::Wanted => node.is_worker() && pattern.matches(node.wanted.name()),
+            Self::Version => pattern.matches(node.version()) || pattern.matches(&node.release),
+        }
+    }
+}
+
+impl Pattern {
+    fn matches(&self, text: &str) -> bool {
+        match self {
+            Self::Equal(value) => value == text,
+            Self::Like(pattern) => is_like(text, pattern),
+            Self::Order(accepted, bound) => {
+                Number::parse(text).is_some_and(|number| accepted.contains(&number.cmp(bound)))
+            }
+        }
+    }
+}
+
+/// Whether a text is like a pattern with `*` and `?`.
+fn is_like(text: &str, pattern: &str) -> bool {
+    let (mut text, mut pattern) = (text.chars(), pattern.chars());
+    // The text and the pattern after the last `*`. When they do not fit, that `*` takes one character more.
+    let mut after_star = None;
+    loop {
+        let before = text.clone();
+        match (pattern.next(), text.next()) {
+            (None, None) => return true,
+            (Some('*'), _) => {
+                text = before;
+                after_star = Some((text.clone(), pattern.clone()));
+            }
+            (Some('?'), Some(_)) => (),
+            (Some(wanted), Some(found)) if wanted == found => (),
+            _ => {
+                let Some((mut rest, then)) = after_star else { return false };
+                if rest.next().is_none() {
+                    return false;
+                }
+                (text, pattern) = (rest.clone(), then.clone());
+                after_star = Some((rest, then));
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::nodes::registry::tests::worker;
+
+    fn picks(selector: &str, labels: &str) -> bool {
+        let node = worker("edge-7", labels);
+        Selector::parse(selector).unwrap().matches(&node, NodeState::Ready)
+    }
+
+    #[test]
+    fn a_selector_picks_by_labels_and_fields() {
+        let labels = "core;group=group1;master, dc=eu-1, gpu, state=odd";
+        for yes in [
+            "",
+            " ",
+            "core",
+            "core;group=group1",
+            "core;master && dc",
+            "dc=eu-1",
+            "dc~eu-*",
+            "dc!=us-1",
+            "nothing!=1",
+            "!lab",
+            "!(lab || tape)",
+            "lab || dc=eu-1 && gpu",
+            "name=edge-7",
+            "name~\"e*-?\" && role=worker",
+            "short_id=1",
+            "state=ready && wanted=ready",
+            "\"state\"=odd",
+            "gpu=''",
+        ] {
+            assert!(picks(yes, labels), "{yes}");
+        }
+        for no in [
+            "lab",
+            "core;group=group2",
+            "core;slave",
+            "dc=eu",
+            "dc~eu",
+            "dc!=eu-1",
+            "!gpu",
+            "(lab || dc=eu-1) && !gpu",
+            "name~edge-??",
+            "state=standby",
+            "\"state\"=ready",
+        ] {
+            assert!(!picks(no, labels), "{no}");
+        }
+    }
+
+    #[test]
+    fn comparisons_are_numeric() {
+        let labels = "ram=8, load=-0.5, disk=8GB, gpu, site=live-1";
+        for yes in ["ram<16", "ram <= 8.0", "ram>=008", "!(ram>8)", "load<0", "short_id<2", "ram==8", "site!~test-*"] {
+            assert!(picks(yes, labels), "{yes}");
+        }
+        for no in ["!(ram<16)", "ram<8", "ram>10", "load>-0.5", "ram==8.0", "site!~live-*", "site='live-*'"] {
+            assert!(!picks(no, labels), "{no}");
+        }
+    }
+
+    #[test]
+    fn a_missing_number_matches_neither_a_comparison_nor_its_negation() {
+        for labels in ["gpu", "gpu, ram", "gpu, ram=8GB"] {
+            for no in ["ram<16", "!(ram<16)", "!(ram<16 && gpu)", "!(ram<16 || tape)"] {
+                assert!(!picks(no, labels), "{no} on {labels}");
+            }
+            assert!(picks("ram<16 || gpu", labels) && picks("!(ram<16 && tape)", labels), "{labels}");
+        }
+    }
+
+    #[test]
+    fn stored_selectors_keep_their_meaning() {
+        let node = worker("edge-7", "ram=8, site=live-1, a<b, c>=1");
+        let stored = |text: &str| Selector::parse_for_flow(text).unwrap().matches(&node, NodeState::Ready);
+        for text in ["!(ram<16)", "site!=live-*", "a<b", "c>=1"] {
+            assert!(stored(text) && !Selector::is_extended(text), "{text}");
+        }
+        let typed = Selector::parse("!(ram<16)").unwrap().to_string();
+        assert_eq!(typed, "!(ram < 16)");
+        assert!(!stored(&typed) && Selector::is_extended(&typed));
+    }
+
+    #[test]
+    fn patterns() {
+        for (text, pattern) in
+            [("", "*"), ("abcabd", "*abd"), ("a*c", "a*c"), ("aXbXc", "a*b*c"), ("ä", "?"), ("ab", "**b")]
+        {
+            assert!(is_like(text, pattern), "{text} {pattern}");
+        }
+        for (text, pattern) in [("", "?"), ("ab", "a"), ("a", "ab"), ("abc", "*b"), ("abab", "a*bb")] {
+            assert!(!is_like(text, pattern), "{text} {pattern}");
+        }
+        assert!(!is_like(&"a".repeat(1000), &format!("{}b", "a*".repeat(1000))), "in good time");
+    }
+
+    #[test]
+    fn the_selector_of_a_flow_does_not_depend_on_states() {
+        assert!(Selector::parse_for_flow("dc=eu && !name=edge-7").is_ok());
+        assert!(Selector::parse_for_flow("dc=eu || !(gpu && state=ready)").is_err());
+    }
+}

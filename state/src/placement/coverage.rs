@@ -1,0 +1,105 @@
+//! Where flows do not run: the matching workers that an instance skips, and the instances that a drain leaves short.
+
+use crate::flows::record::{Instance, Wanted};
+use crate::flows::spec::On;
+use crate::flows::tasks::Task;
+use crate::machine::State;
+use crate::nodes::record::Node;
+use crate::nodes::selector::Selector;
+use longshore_wire::drain::Stranded;
+use longshore_wire::task::{NodeState, WantedState};
+use serde::Serialize;
+use std::collections::BTreeMap;
+
+/// Why a worker that matches an instance's selector cannot take a task. The first that applies counts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum SkipReason {
+    /// It does not offer the app's runtime.
+    NoRuntime,
+    /// An operator has drained it.
+    Drained,
+    /// An operator has put it on standby.
+    Standby,
+    /// It is offline.
+    NotConnected,
+}
+
+/// The instances that lack workers. Computed once for any number of drained workers.
+#[derive(Debug)]
+pub struct Shortages(Vec<(Selector, String, Stranded)>);
+
+impl Shortages {
+    /// Those that this worker could run.
+    pub fn of(&self, worker: &Node) -> Vec<Stranded> {
+        let fitting = self.0.iter().filter(|(selector, runtime, _)| {
+            worker.runtimes.contains(runtime) && selector.matches(worker, worker.state)
+        });
+        fitting.map(|(.., stranded)| stranded.clone()).collect()
+    }
+}
+
+impl State {
+    /// The runtime that an instance's new tasks need.
+    pub fn runtime_of(&self, instance: &Instance) -> Option<&String> {
+        self.flow_of(instance, instance.version).map(|(app, _)| &app.manifest.runtime)
+    }
+
+    /// The workers that match an instance, have no task of it and cannot take one, by name.
+    pub fn skipped(&self, instance: &Instance) -> BTreeMap<SkipReason, Vec<&Node>> {
+        let mut skipped: BTreeMap<_, Vec<&Node>> = BTreeMap::new();
+        let Some((selector, runtime)) = self.requirements(instance) else { return skipped };
+        for node in self.workers() {
+            let reason = match node.wanted {
+                _ if !node.runtimes.contains(runtime) => SkipReason::NoRuntime,
+                WantedState::Drained => SkipReason::Drained,
+                WantedState::Standby => SkipReason::Standby,
+                WantedState::Ready if node.is_away() => SkipReason::NotConnected,
+                WantedState::Ready => continue,
+            };
+            if selector.matches(node, node.state)
+                && self.task_at(&instance.name, node.id).is_none_or(|task| !task.assigned)
+            {
+                skipped.entry(reason).or_default().push(node);
+            }
+        }
+        skipped.values_mut().for_each(|nodes| nodes.sort_by_key(|node| &node.name));
+        skipped
+    }
+
+    /// Whether a worker is drained and the end of all its tasks is committed.
+    pub fn is_drained(&self, worker: &Node) -> bool {
+        worker.is_draining() && worker.state == NodeState::Stopped && self.tasks_on(worker.id).all(Task::is_done)
+    }
+
+    /// The instances that run nowhere or have work without a worker. Work that is about to be placed does not count.
+    pub fn shortages(&self, now_ms: u64) -> Shortages {
+        let shortage = |instance| {
+            let (selector, runtime) = self.requirements(instance)?;
+            Some((selector, runtime.clone(), self.stranded(instance, now_ms)?))
+        };
+        Shortages(self.instances().filter_map(shortage).collect())
+    }
+
+    fn stranded(&self, instance: &Instance, now_ms: u64) -> Option<Stranded> {
+        let active = || self.placed(instance).filter(|(task, node)| !task.state().is_final() && !node.is_away());
+        if matches!(instance.on, On::Partitions(_)) && active().any(|(_, node)| node.takes_tasks()) {
+            return None;
+        }
+        let remaining = active().count();
+        let reason = match self.unplaced(instance, now_ms) {
+            Some(unplaced) if unplaced.is_being_placed() => return None,
+            Some(unplaced) => unplaced.reason,
+            None if remaining == 0 && self.placed(instance).any(|(task, _)| !task.is_done()) => {
+                "its other tasks have failed, or their workers are not connected".to_owned()
+            }
+            None => return None,
+        };
+        Some(Stranded { instance: instance.name.clone(), remaining, reason })
+    }
+
+    fn requirements(&self, instance: &Instance) -> Option<(Selector, &String)> {
+        let runtime = self.runtime_of(instance).filter(|_| instance.wanted != Wanted::Stopped)?;
+        Some((Selector::parse_for_flow(&instance.selector).ok()?, runtime))
+    }
+}

@@ -1,0 +1,289 @@
+//! Topics: append-only lists of records in partitions, with retention, consumer groups and a quota.
+//!
+//! ```text
+//! stored     topics as snapshot records
+//! read       pages of records, merged across partitions
+//! groups     committed offsets and lag
+//! topic      one topic: picks partitions, applies retention
+//! partition  chunks by offset, and the gaps that restores have left
+//! chunk      consecutive records in one allocation
+//! ```
+
+mod chunk;
+mod groups;
+mod partition;
+mod read;
+mod stored;
+mod topic;
+
+pub use chunk::RecordRef;
+pub use groups::check_commit;
+pub(crate) use stored::TopicRecord;
+pub use topic::Topic;
+
+use imbl::OrdMap;
+use longshore_wire::kv::MAX_KEY;
+use longshore_wire::topic::{
+    Append, Commit, EVENTS, Keep, MAX_BATCH, MAX_BATCH_BYTES, MAX_PARTITIONS, NewRecord, OffsetRange, check_name,
+};
+use longshore_wire::{Code, Failure};
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+
+/// Default size of all topics together: every control node holds them in memory.
+pub const TOPIC_QUOTA: u64 = 1024 * 1024 * 1024;
+/// Most topics, and most partitions of all of them: empty ones take memory that the quota does not count.
+const MAX_TOPICS: usize = 1024;
+const MAX_TOTAL_PARTITIONS: u32 = 65_536;
+
+/// A change of topics other than an append. Stored in the Raft log.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum TopicCommand {
+    /// Creates a topic. No error if it exists with the given settings.
+    Create {
+        /// Its name.
+        topic: String,
+        /// One by default.
+        partitions: Option<u32>,
+        /// Everything by default.
+        keep: Option<Keep>,
+    },
+    /// Changes a topic's retention.
+    SetKeep {
+        /// Its name.
+        topic: String,
+        /// The new retention.
+        keep: Keep,
+    },
+    /// Deletes a topic with its records and groups.
+    Delete {
+        /// Its name.
+        topic: String,
+    },
+    /// Sets a group's offsets.
+    Commit(Commit),
+    /// Deletes a group.
+    DeleteGroup {
+        /// The topic.
+        topic: String,
+        /// The group.
+        group: String,
+    },
+    /// Drops the records that are too old by the proposer's clock.
+    Expire {
+        /// The topic.
+        topic: String,
+    },
+    /// Sets the size of all topics together.
+    SetQuota {
+        /// `None` for [`TOPIC_QUOTA`].
+        bytes: Option<u64>,
+    },
+}
+
+/// All topics. A clone is cheap.
+#[derive(Debug, Clone, Default)]
+pub struct Topics {
+    by_name: OrdMap<Arc<str>, Arc<Topic>>,
+    /// Size of all topics but [`EVENTS`].
+    bytes: u64,
+    quota: Option<u64>,
+}
+
+impl Topics {
+    /// All topics, by name.
+    pub fn iter(&self) -> impl Iterator<Item = &Topic> {
+        self.by_name.values().map(Arc::as_ref)
+    }
+
+    /// A topic.
+    pub fn get(&self, name: &str) -> Option<&Topic> {
+        self.by_name.get(name).map(Arc::as_ref)
+    }
+
+    /// A topic that a user has named.
+    ///
+    /// # Errors
+    /// [`Code::NotFound`], or [`Code::Invalid`] for an impossible name.
+    pub fn find(&self, name: &str) -> Result<&Topic, Failure> {
+        self.get(name).ok_or_else(|| missing(name))
+    }
+
+    /// The size of all topics, and the quota.
+    pub fn usage(&self) -> (u64, u64) {
+        (self.bytes, self.quota.unwrap_or(TOPIC_QUOTA))
+    }
+
+    /// `id` must differ from that of every earlier topic.
+    pub(crate) fn create(&mut self, id: u64, name: &str, partitions: u32, keep: Keep) -> Result<(), Failure> {
+        check_name(name).map_err(invalid)?;
+        check_not_builtin(name)?;
+        check_keep(keep)?;
+        if !(1..=MAX_PARTITIONS).contains(&partitions) {
+            return Err(invalid(format!("a topic has 1 to {MAX_PARTITIONS} partitions, not {partitions}")));
+        }
+        let total = partitions + self.iter().map(Topic::partitions).sum::<u32>();
+        if self.by_name.len() >= MAX_TOPICS || total > MAX_TOTAL_PARTITIONS {
+            let limit = format!("{MAX_TOPICS} topics with {MAX_TOTAL_PARTITIONS} partitions in total");
+            return Err(Failure::new(Code::TooLarge, format!("the limit is {limit}; delete a topic first")));
+        }
+        self.insert(Topic::new(id, name, partitions, keep));
+        Ok(())
+    }
+
+    /// Checks that an existing topic has these settings.
+    pub(crate) fn check_same(&self, name: &str, partitions: Option<u32>, keep: Option<Keep>) -> Result<(), Failure> {
+        check_not_builtin(name)?;
+        let topic = self.find(name)?;
+        let why = if partitions.is_some_and(|wanted| wanted != topic.partitions()) {
+            format!("with {} partitions, and that number cannot change", topic.partitions())
+        } else if keep.is_some_and(|wanted| wanted != topic.keep) {
+            format!("with another retention; change it with `longshore topic update {name} --keep …`")
+        } else {
+            return Ok(());
+        };
+        Err(Failure::new(Code::Conflict, format!("topic '{name}' already exists {why}")))
+    }
+
+    pub(crate) fn set_keep(&mut self, name: &str, keep: Keep) -> Result<(), Failure> {
+        check_not_builtin(name)?;
+        check_keep(keep)?;
+        self.change(name, |topic| {
+            topic.keep = keep;
+            topic.trim_to_size();
+            topic.trim_consumed(0..topic.partitions());
+        })
+    }
+
+    pub(crate) fn delete(&mut self, name: &str) -> Result<(), Failure> {
+        check_not_builtin(name)?;
+        self.bytes -= self.by_name.remove(name).ok_or_else(|| missing(name))?.bytes();
+        Ok(())
+    }
+
+    pub(crate) fn set_quota(&mut self, bytes: Option<u64>) -> Result<(), Failure> {
+        if bytes == Some(0) {
+            return Err(invalid("a quota of 0 would refuse every append".to_owned()));
+        }
+        self.quota = bytes;
+        Ok(())
+    }
+
+    pub(crate) fn append(&mut self, append: &Append, now_ms: u64) -> Result<Vec<OffsetRange>, Failure> {
+        let added = (check_append(append)? + append.records.len() * chunk::HEADER) as u64;
+        let topic = self.find(&append.topic)?;
+        append.records.iter().filter_map(|record| record.partition).try_for_each(|n| topic.partition(n).map(drop))?;
+        let (used, quota) = self.usage();
+        // Retention may free as much as the append takes, so only trying tells.
+        let before = (used + added > quota).then(|| self.clone());
+        let ranges = self.change(&append.topic, |topic| topic.append(&append.records, now_ms))?;
+        if let Some(before) = before.filter(|_| self.bytes > quota.max(used)) {
+            *self = before;
+            let message = format!(
+                "the topic quota is full: {used} of {quota} bytes are used, and this append to '{}' needs {added}; consume records, lower a retention, or raise it with `longshore topic quota`",
+                append.topic
+            );
+            return Err(Failure::new(Code::NoSpace, message));
+        }
+        Ok(ranges)
+    }
+
+    pub(crate) fn expire(&mut self, name: &str, now_ms: u64) -> Result<(), Failure> {
+        self.change(name, |topic| topic.expire(now_ms))
+    }
+
+    /// Creates the built-in topic, unless it exists.
+    pub fn create_events(&mut self, partitions: u32) {
+        if self.get(EVENTS).is_none() {
+            self.insert(Topic::new(0, EVENTS, partitions, Keep::All));
+        }
+    }
+
+    /// Appends to the built-in topic, and trims only that partition to `max_bytes`, so one kind of event cannot evict another.
+    pub fn append_event(&mut self, partition: u32, now_ms: u64, key: Option<&str>, value: &[u8], max_bytes: u64) {
+        let Some(topic) = self.by_name.get_mut(EVENTS).map(Arc::make_mut) else { return };
+        let key = key.filter(|key| key.len() <= MAX_KEY).map(str::to_owned);
+        topic.append(&[NewRecord { key, value: value.to_vec(), partition: Some(partition) }], now_ms);
+        topic.change(partition, |partition| {
+            while partition.bytes > max_bytes && partition.records > 1 {
+                partition.pop();
+            }
+        });
+    }
+
+    /// After a restore: every partition continues at `offset` or above, because readers may have seen the offsets in between.
+    pub(crate) fn skip_to(&mut self, offset: u64) {
+        for mut topic in self.iter().cloned().collect::<Vec<_>>() {
+            (0..topic.partitions()).for_each(|number| topic.change(number, |partition| partition.skip_to(offset)));
+            self.insert(topic);
+        }
+    }
+
+    fn insert(&mut self, topic: Topic) {
+        self.by_name.insert(Arc::clone(&topic.name), Arc::new(topic));
+    }
+
+    /// Changes a topic and keeps the total size right.
+    fn change<T>(&mut self, name: &str, change: impl FnOnce(&mut Topic) -> T) -> Result<T, Failure> {
+        let topic = Arc::make_mut(self.by_name.get_mut(name).ok_or_else(|| missing(name))?);
+        let before = topic.bytes();
+        let result = change(topic);
+        if name != EVENTS {
+            self.bytes = self.bytes - before + topic.bytes();
+        }
+        Ok(result)
+    }
+}
+
+/// Checks the limits that do not depend on the state. Returns the bytes of keys and values.
+///
+/// # Errors
+/// [`Code::TooLarge`], [`Code::Invalid`], and [`Code::Forbidden`] for the built-in topic.
+pub fn check_append(append: &Append) -> Result<usize, Failure> {
+    check_name(&append.topic).map_err(invalid)?;
+    check_not_builtin(&append.topic)?;
+    let too_large = |message| Err(Failure::new(Code::TooLarge, message));
+    let mut bytes = 0;
+    for (number, record) in (1_u64..).zip(&append.records) {
+        match record.key.as_ref().map(String::len) {
+            Some(0) => return Err(invalid(format!("the key of record {number} is empty; leave it out instead"))),
+            Some(length) if length > MAX_KEY => {
+                return too_large(format!("the key of record {number} has {length} bytes; the limit is {MAX_KEY}"));
+            }
+            length => bytes += length.unwrap_or(0) + record.value.len(),
+        }
+    }
+    match append.records.len() {
+        0 => Err(invalid("the batch has no records".to_owned())),
+        count if count > MAX_BATCH => too_large(format!("the batch has {count} records; the limit is {MAX_BATCH}")),
+        count if bytes > MAX_BATCH_BYTES => {
+            let what = if count == 1 { "record" } else { "batch" };
+            too_large(format!("the {what} has {bytes} bytes; the limit is {MAX_BATCH_BYTES}"))
+        }
+        _ => Ok(bytes),
+    }
+}
+
+fn check_keep(keep: Keep) -> Result<(), Failure> {
+    if matches!(keep, Keep::Records(0) | Keep::Bytes(0) | Keep::AgeMs(0)) {
+        return Err(invalid("a retention of 0 would drop every record; use `all` for no limit".to_owned()));
+    }
+    Ok(())
+}
+
+fn check_not_builtin(name: &str) -> Result<(), Failure> {
+    if name == EVENTS {
+        return Err(Failure::new(Code::Forbidden, format!("topic '{EVENTS}' is built in and read-only")));
+    }
+    Ok(())
+}
+
+fn missing(name: &str) -> Failure {
+    let message = |()| format!("there is no topic '{name}'; create it with `longshore topic create {name}`");
+    check_name(name).map(message).map_or_else(invalid, |message| Failure::new(Code::NotFound, message))
+}
+
+fn invalid(message: String) -> Failure {
+    Failure::new(Code::Invalid, message)
+}

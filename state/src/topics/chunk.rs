@@ -1,0 +1,122 @@
+//! Consecutive records in one immutable allocation, shared by all clones of the state. Snapshots store the same layout:
+//!
+//! ```text
+//! seq (8) │ time (8) │ key length (2, 0 = no key) │ value length (4) │ key │ value      (little-endian)
+//! ```
+
+use std::sync::Arc;
+
+/// Bytes of a record besides its key and value.
+pub(super) const HEADER: usize = 22;
+/// A chunk ends with the record that reaches one of these. A read scans its first chunk from the start.
+const MAX_BYTES: usize = 32 * 1024;
+const MAX_RECORDS: u32 = 256;
+
+/// A stored record.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RecordRef<'a> {
+    /// Its offset in the partition.
+    pub offset: u64,
+    /// How many records were appended to the topic before it. Orders records across partitions.
+    pub seq: u64,
+    /// When it was appended, in Unix milliseconds.
+    pub time_ms: u64,
+    /// Its key.
+    pub key: Option<&'a str>,
+    /// Its payload.
+    pub value: &'a [u8],
+}
+
+impl<'a> RecordRef<'a> {
+    pub(super) fn size(&self) -> usize {
+        HEADER + self.key.map_or(0, str::len) + self.value.len()
+    }
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        let key = self.key.unwrap_or_default();
+        out.reserve(self.size());
+        out.extend_from_slice(&self.seq.to_le_bytes());
+        out.extend_from_slice(&self.time_ms.to_le_bytes());
+        out.extend_from_slice(&u16::try_from(key.len()).expect("keys are checked").to_le_bytes());
+        out.extend_from_slice(&u32::try_from(self.value.len()).expect("values are checked").to_le_bytes());
+        out.extend_from_slice(key.as_bytes());
+        out.extend_from_slice(self.value);
+    }
+
+    fn decode(offset: u64, input: &mut &'a [u8]) -> Option<Self> {
+        let (seq, rest) = input.split_first_chunk()?;
+        let (time_ms, rest) = rest.split_first_chunk()?;
+        let (key_length, rest) = rest.split_first_chunk()?;
+        let (value_length, rest) = rest.split_first_chunk()?;
+        let (key, rest) = rest.split_at_checked(u16::from_le_bytes(*key_length).into())?;
+        let (value, rest) = rest.split_at_checked(u32::from_le_bytes(*value_length) as usize)?;
+        *input = rest;
+        let key = if key.is_empty() { None } else { std::str::from_utf8(key).ok() };
+        Some(Self { offset, seq: u64::from_le_bytes(*seq), time_ms: u64::from_le_bytes(*time_ms), key, value })
+    }
+}
+
+/// Records with consecutive offsets. A clone is cheap.
+#[derive(Clone)]
+pub(super) struct Chunk {
+    pub(super) first: u64,
+    pub(super) count: u32,
+    /// Bytes at the front that retention has dropped.
+    dropped: u32,
+    data: Arc<[u8]>,
+}
+
+impl Chunk {
+    /// Wraps encoded records.
+    pub(super) fn new(first: u64, data: Vec<u8>) -> Self {
+        let chunk = Self { first, count: 0, dropped: 0, data: data.into() };
+        Self { count: chunk.records().map(|_| 1).sum(), ..chunk }
+    }
+
+    /// Packs records into chunks. A gap in the offsets begins a new one.
+    pub(super) fn pack<'a>(records: impl Iterator<Item = RecordRef<'a>>) -> impl Iterator<Item = Self> {
+        let mut records = records.peekable();
+        std::iter::from_fn(move || {
+            let (first, mut count, mut data) = (records.peek()?.offset, 0, Vec::new());
+            while !is_full(count, data.len())
+                && let Some(record) = records.next_if(|record| record.offset == first + u64::from(count))
+            {
+                record.encode(&mut data);
+                count += 1;
+            }
+            Some(Self { first, count, dropped: 0, data: data.into() })
+        })
+    }
+
+    /// Joins chunks that follow each other.
+    pub(super) fn join(parts: &[Self]) -> Option<Self> {
+        let [head, _, ..] = parts else { return parts.first().cloned() };
+        let data = parts.iter().map(Self::bytes).collect::<Vec<_>>().concat().into();
+        Some(Self { first: head.first, count: parts.iter().map(|part| part.count).sum(), dropped: 0, data })
+    }
+
+    pub(super) fn end(&self) -> u64 {
+        self.first + u64::from(self.count)
+    }
+
+    pub(super) fn bytes(&self) -> &[u8] {
+        &self.data[self.dropped as usize..]
+    }
+
+    pub(super) fn records(&self) -> impl Iterator<Item = RecordRef<'_>> {
+        let mut rest = self.bytes();
+        (self.first..).map_while(move |offset| RecordRef::decode(offset, &mut rest))
+    }
+
+    /// Drops the first record without copying the others. Returns its size.
+    pub(super) fn pop(&mut self) -> u64 {
+        let size = self.records().next().map_or(0, |record| record.size());
+        let size = u32::try_from(size).expect("records are checked");
+        (self.first, self.count, self.dropped) = (self.first + 1, self.count - 1, self.dropped + size);
+        size.into()
+    }
+}
+
+pub(super) const fn is_full(records: u32, bytes: usize) -> bool {
+    records >= MAX_RECORDS || bytes >= MAX_BYTES
+}

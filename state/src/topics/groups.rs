@@ -1,0 +1,103 @@
+//! Consumer groups: committed offsets, lag, and retention until consumed.
+
+use super::{Topic, Topics, invalid};
+use longshore_wire::topic::{
+    Commit, CommitOffset, GroupInfo, Keep, MAX_PARTITIONS, TopicInfo, check_group_name, check_name,
+};
+use longshore_wire::{Code, Failure};
+
+/// Most groups of a topic, and most groups times partitions: its description travels in one message.
+const MAX_GROUPS: usize = 1024;
+const MAX_OFFSETS: usize = 65_536;
+
+impl Topics {
+    pub(crate) fn commit(&mut self, commit: &Commit) -> Result<(), Failure> {
+        check_commit(commit)?;
+        let Commit { topic: name, group, offsets } = commit;
+        let topic = self.find(name)?;
+        let max = MAX_GROUPS.min(MAX_OFFSETS / topic.partitions.len());
+        if topic.groups.len() >= max && !topic.groups.contains_key(group.as_str()) {
+            let message = format!("topic '{name}' has {max} groups, which is the limit; delete one first");
+            return Err(Failure::new(Code::TooLarge, message));
+        }
+        offsets.iter().try_for_each(|offset| topic.check_offset(group, offset))?;
+        self.change(name, |topic| {
+            let committed = topic.groups.entry(group.as_str().into()).or_default();
+            committed.extend(offsets.iter().map(|each| (each.partition, each.offset)));
+            topic.trim_consumed(offsets.iter().map(|each| each.partition));
+        })
+    }
+
+    pub(crate) fn delete_group(&mut self, name: &str, group: &str) -> Result<(), Failure> {
+        check_group_name(group).map_err(invalid)?;
+        self.change(name, |topic| {
+            let missing = || Failure::new(Code::NotFound, format!("topic '{name}' has no group '{group}'"));
+            topic.groups.remove(group).ok_or_else(missing)?;
+            topic.trim_consumed(0..topic.partitions());
+            Ok(())
+        })?
+    }
+}
+
+impl Topic {
+    /// The next offset that a group reads in a partition, if it has committed one.
+    pub fn committed(&self, group: &str, partition: u32) -> Option<u64> {
+        self.groups.get(group)?.get(&partition).copied()
+    }
+
+    /// Its offsets, and its groups with their lag.
+    pub fn info(&self) -> TopicInfo {
+        let group = |name: &str| {
+            let offsets = self.partitions.iter().map(|(number, partition)| {
+                let offset = self.committed(name, *number).unwrap_or_else(|| partition.start());
+                (offset, partition.lag(offset))
+            });
+            GroupInfo { name: name.to_owned(), offsets: offsets.collect() }
+        };
+        TopicInfo {
+            name: self.name().to_owned(),
+            keep: self.keep,
+            partitions: self.partitions.values().map(|partition| partition.info()).collect(),
+            groups: self.groups.keys().map(|name| group(name)).collect(),
+        }
+    }
+
+    /// Applies retention until consumed to these partitions.
+    pub(super) fn trim_consumed(&mut self, partitions: impl Iterator<Item = u32>) {
+        if self.keep != Keep::Consumed {
+            return;
+        }
+        for number in partitions {
+            if let Some(offset) = self.groups.values().map(|group| group.get(&number).copied().unwrap_or(0)).min() {
+                self.change(number, |partition| partition.trim(offset));
+            }
+        }
+    }
+
+    fn check_offset(&self, group: &str, commit: &CommitOffset) -> Result<(), Failure> {
+        let partition = self.partition_at(commit.partition, commit.offset)?;
+        let Some(expected) = commit.expect else { return Ok(()) };
+        // A consumer may have stepped over a gap. It may never be behind the group, even if those records are gone.
+        let actual = self.committed(group, commit.partition).unwrap_or(0);
+        if (actual..=partition.end).contains(&expected) && partition.lag(expected) == partition.lag(actual) {
+            return Ok(());
+        }
+        let message = format!(
+            "group '{group}' is at offset {actual} in partition {} of '{}', not at {expected}; nothing was written",
+            commit.partition, self.name
+        );
+        Err(Failure::new(Code::Conflict, message))
+    }
+}
+
+/// Checks the limits that do not depend on the state.
+///
+/// # Errors
+/// [`Code::Invalid`].
+pub fn check_commit(commit: &Commit) -> Result<(), Failure> {
+    check_name(&commit.topic).and_then(|()| check_group_name(&commit.group)).map_err(invalid)?;
+    if commit.offsets.len() > MAX_PARTITIONS as usize {
+        return Err(invalid(format!("a commit has at most {MAX_PARTITIONS} offsets")));
+    }
+    Ok(())
+}

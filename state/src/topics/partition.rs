@@ -1,0 +1,110 @@
+//! One partition: its chunks by offset, and the gaps that restores have left.
+//!
+//! Readers hold clones of the state, so a chunk cannot grow in place. Each append adds a small chunk to the tail instead, and a
+//! full tail is joined into one chunk. No append copies more than the tail, however much is stored.
+
+use super::chunk::{Chunk, RecordRef, is_full};
+use imbl::OrdMap;
+use longshore_wire::topic::PartitionInfo;
+use std::ops::{Bound, Range};
+
+/// Most chunks in the tail. With more, cloning it costs more; with fewer, each record's share of its chunk does.
+const MAX_TAIL: usize = 32;
+
+#[derive(Clone, Default)]
+pub(super) struct Partition {
+    /// By the offset after their last record. No chunk is empty.
+    sealed: OrdMap<u64, Chunk>,
+    tail: Vec<Chunk>,
+    /// Offsets that restores have skipped, oldest first.
+    pub(super) gaps: Vec<Range<u64>>,
+    pub(super) end: u64,
+    pub(super) records: u64,
+    pub(super) bytes: u64,
+}
+
+impl Partition {
+    pub(super) fn start(&self) -> u64 {
+        self.front().map_or(self.end, |chunk| chunk.first)
+    }
+
+    pub(super) fn oldest(&self) -> Option<RecordRef<'_>> {
+        self.front()?.records().next()
+    }
+
+    pub(super) fn info(&self) -> PartitionInfo {
+        PartitionInfo { start: self.start(), end: self.end, records: self.records, bytes: self.bytes }
+    }
+
+    /// The records from an offset on.
+    pub(super) fn scan(&self, from: u64) -> impl Iterator<Item = RecordRef<'_>> {
+        let sealed = self.sealed.range((Bound::Excluded(from), Bound::Unbounded)).map(|(_, chunk)| chunk);
+        let tail = self.tail.iter().skip_while(move |chunk| chunk.end() <= from);
+        sealed.chain(tail).flat_map(Chunk::records).skip_while(move |record| record.offset < from)
+    }
+
+    /// The number of stored records from an offset on.
+    pub(super) fn lag(&self, offset: u64) -> u64 {
+        let from = offset.max(self.start());
+        let skipped: u64 = self.gaps.iter().map(|gap| gap.end.saturating_sub(gap.start.max(from))).sum();
+        self.end.saturating_sub(from).saturating_sub(skipped)
+    }
+
+    pub(super) fn push(&mut self, chunk: Chunk) {
+        if chunk.count == 0 {
+            return;
+        }
+        if self.tail.last().is_some_and(|last| last.end() != chunk.first) {
+            self.seal();
+        }
+        self.end = self.end.max(chunk.end());
+        self.records += u64::from(chunk.count);
+        self.bytes += chunk.bytes().len() as u64;
+        self.tail.push(chunk);
+        let (records, bytes) = self.tail.iter().fold((0, 0), |sum, c| (sum.0 + c.count, sum.1 + c.bytes().len()));
+        if self.tail.len() >= MAX_TAIL || is_full(records, bytes) {
+            self.seal();
+        }
+    }
+
+    /// Drops the oldest record.
+    pub(super) fn pop(&mut self) {
+        let key = self.sealed.get_min().map(|(key, _)| *key);
+        let Some(chunk) = key.and_then(|key| self.sealed.get_mut(&key)).or(self.tail.first_mut()) else { return };
+        self.bytes -= chunk.pop();
+        self.records -= 1;
+        match (chunk.count, key) {
+            (0, Some(key)) => drop(self.sealed.remove(&key)),
+            (0, None) => drop(self.tail.remove(0)),
+            _ => {}
+        }
+    }
+
+    /// Drops the records below an offset.
+    pub(super) fn trim(&mut self, offset: u64) {
+        while let Some((key, chunk)) = self.sealed.get_min().filter(|(key, _)| *key <= offset).cloned() {
+            self.records -= u64::from(chunk.count);
+            self.bytes -= chunk.bytes().len() as u64;
+            self.sealed.remove(&key);
+        }
+        while self.front().is_some_and(|chunk| chunk.first < offset) {
+            self.pop();
+        }
+    }
+
+    pub(super) fn skip_to(&mut self, offset: u64) {
+        let end = offset.max(self.end + 1);
+        self.gaps.push(self.end..end);
+        self.end = end;
+    }
+
+    fn front(&self) -> Option<&Chunk> {
+        self.sealed.get_min().map(|(_, chunk)| chunk).or(self.tail.first())
+    }
+
+    fn seal(&mut self) {
+        if let Some(chunk) = Chunk::join(&std::mem::take(&mut self.tail)) {
+            self.sealed.insert(chunk.end(), chunk);
+        }
+    }
+}

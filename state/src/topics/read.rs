@@ -1,0 +1,99 @@
+//! Pages of records, merged across partitions in the order in which they were appended. Every skipped offset is reported as a gap.
+
+use super::partition::Partition;
+use super::{Topic, Topics, invalid};
+use longshore_wire::topic::{Gap, Item, MAX_BATCH, Page, Read, Record, Start, check_group_name};
+use longshore_wire::{Code, Failure};
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
+
+/// A page ends with the record that reaches this size. Each reader holds one, and it must fit into a message.
+const PAGE_BYTES: usize = 64 * 1024;
+
+impl Topics {
+    /// One page, as this node knows the topic. Does not wait.
+    ///
+    /// # Errors
+    /// [`Code::NotFound`] for an unknown topic, [`Code::Invalid`] for an unknown partition or an offset in the future.
+    pub fn read(&self, read: &Read) -> Result<Page, Failure> {
+        if read.id.is_some() && read.id != self.get(&read.topic).map(|topic| topic.id) {
+            return Err(Failure::new(Code::NotFound, format!("topic '{}' was deleted", read.topic)));
+        }
+        self.find(&read.topic)?.page(read)
+    }
+}
+
+impl Topic {
+    fn page(&self, read: &Read) -> Result<Page, Failure> {
+        let mut next = self.position(read)?;
+        let mut sources = Vec::new();
+        for (number, offset) in &mut next {
+            let partition = self.partition_at(*number, *offset)?;
+            if *offset < partition.end {
+                sources.push((*number, partition, partition.scan(*offset).peekable(), offset));
+            }
+        }
+        // Keyed by the next record's `seq`. A partition without one comes first, since it may end with a gap.
+        let heads = sources.iter_mut().map(|(_, _, records, _)| records.peek().map(|record| record.seq));
+        let mut heap: BinaryHeap<_> = heads.zip(0..).map(Reverse).collect();
+        let (mut items, mut left, mut bytes) = (Vec::new(), MAX_BATCH.min(read.limit as usize), 0);
+        let mut caught_up = true;
+        while let Some(Reverse((seq, source))) = heap.pop() {
+            let (number, partition, records, offset) = &mut sources[source];
+            let is_wanted = seq.is_some_and(|seq| read.until.is_none_or(|until| seq < until));
+            if is_wanted && (left == 0 || bytes >= PAGE_BYTES) {
+                caught_up = false;
+                break;
+            }
+            let resume = records.peek().map_or(partition.end, |record| record.offset);
+            items.extend(gaps(*number, partition, **offset, resume).map(Item::Gap));
+            **offset = resume;
+            let Some(record) = records.next().filter(|_| is_wanted) else { continue };
+            (**offset, left, bytes) = (record.offset + 1, left - 1, bytes + record.size());
+            items.push(Item::Record(Record {
+                partition: *number,
+                offset: record.offset,
+                time_ms: record.time_ms,
+                key: record.key.map(str::to_owned),
+                value: record.value.to_vec(),
+            }));
+            heap.push(Reverse((records.peek().map(|record| record.seq), source)));
+        }
+        drop(sources);
+        Ok(Page { id: self.id, appended: self.appended, items, next, caught_up })
+    }
+
+    /// The first offset in each partition that is read.
+    fn position(&self, read: &Read) -> Result<Vec<(u32, u64)>, Failure> {
+        let each = |offset: &dyn Fn(u32, &Partition) -> u64| -> Result<Vec<_>, Failure> {
+            let all = 0..if read.partitions.is_empty() { self.partitions() } else { 0 };
+            all.chain(read.partitions.iter().copied()).map(|n| Ok((n, offset(n, self.partition(n)?)))).collect()
+        };
+        let mut position = match &read.from {
+            Start::Oldest => each(&|_, partition| partition.start())?,
+            Start::End => each(&|_, partition| partition.end)?,
+            Start::Offset(offset) => each(&|_, _| *offset)?,
+            Start::Group(group) => {
+                check_group_name(group).map_err(invalid)?;
+                each(&|number, partition| self.committed(group, number).unwrap_or_else(|| partition.start()))?
+            }
+            Start::Position(position) => position.clone(),
+        };
+        position.sort_unstable();
+        match position.windows(2).find(|pair| pair[0].0 == pair[1].0) {
+            Some(pair) => Err(invalid(format!("partition {} is named twice", pair[0].0))),
+            None => Ok(position),
+        }
+    }
+}
+
+/// Splits offsets without records by their cause.
+fn gaps(number: u32, partition: &Partition, mut offset: u64, end: u64) -> impl Iterator<Item = Gap> {
+    std::iter::from_fn(move || {
+        let from = Some(offset).filter(|from| *from < end)?;
+        let skipped = partition.gaps.iter().find(|gap| gap.end > from);
+        let restored = skipped.is_some_and(|gap| gap.start <= from);
+        offset = skipped.map_or(end, |gap| end.min(if restored { gap.end } else { gap.start }));
+        Some(Gap { partition: number, from, to: offset, restored })
+    })
+}

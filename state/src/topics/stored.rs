@@ -1,0 +1,104 @@
+//! Topics as snapshot records. Records are packed anew, so the bytes do not depend on how they are chunked in memory.
+
+use super::chunk::Chunk;
+use super::{Topic, Topics};
+use longshore_wire::topic::Keep;
+use serde::{Deserialize, Serialize};
+use std::ops::Range;
+
+/// A part of the topics. Names of variants and fields are part of the format.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum TopicRecord {
+    Quota(u64),
+    /// Comes before the topic's records.
+    Topic(StoredTopic),
+    Records {
+        topic: String,
+        partition: u32,
+        offset: u64,
+        #[serde(with = "serde_bytes")]
+        data: Vec<u8>,
+    },
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct StoredTopic {
+    id: u64,
+    name: String,
+    keep: Keep,
+    appended: u64,
+    round_robin: u32,
+    last_ms: u64,
+    partitions: Vec<StoredPartition>,
+    groups: Vec<StoredGroup>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct StoredPartition {
+    end: u64,
+    gaps: Vec<Range<u64>>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct StoredGroup {
+    name: String,
+    offsets: Vec<(u32, u64)>,
+}
+
+impl Topics {
+    pub(crate) fn snapshot(&self) -> impl Iterator<Item = TopicRecord> {
+        let topics = self.iter().flat_map(|topic| {
+            let records = topic.partitions.iter().flat_map(|(number, partition)| {
+                Chunk::pack(partition.scan(0)).map(|chunk| TopicRecord::Records {
+                    topic: topic.name().to_owned(),
+                    partition: *number,
+                    offset: chunk.first,
+                    data: chunk.bytes().to_vec(),
+                })
+            });
+            std::iter::once(TopicRecord::Topic(topic.into())).chain(records)
+        });
+        self.quota.map(TopicRecord::Quota).into_iter().chain(topics)
+    }
+
+    pub(crate) fn restore(&mut self, record: TopicRecord) {
+        match record {
+            TopicRecord::Quota(bytes) => self.quota = Some(bytes),
+            TopicRecord::Topic(stored) => self.insert(stored.into()),
+            TopicRecord::Records { topic, partition, offset, data } => {
+                // The topic exists: the snapshot's checksums cover the order of its records.
+                let _ = self.change(&topic, |topic| topic.change(partition, |p| p.push(Chunk::new(offset, data))));
+            }
+        }
+    }
+}
+
+impl From<&Topic> for StoredTopic {
+    fn from(topic: &Topic) -> Self {
+        let Topic { id, keep, appended, round_robin, last_ms, .. } = *topic;
+        let partitions =
+            topic.partitions.values().map(|each| StoredPartition { end: each.end, gaps: each.gaps.clone() });
+        let groups = topic.groups.iter().map(|(name, offsets)| StoredGroup {
+            name: name.to_string(),
+            offsets: offsets.iter().map(|(number, offset)| (*number, *offset)).collect(),
+        });
+        let (name, partitions, groups) = (topic.name().to_owned(), partitions.collect(), groups.collect());
+        Self { id, name, keep, appended, round_robin, last_ms, partitions, groups }
+    }
+}
+
+impl From<StoredTopic> for Topic {
+    fn from(stored: StoredTopic) -> Self {
+        let StoredTopic { id, name, keep, appended, round_robin, last_ms, partitions, groups } = stored;
+        let mut topic = Self::new(id, &name, u32::try_from(partitions.len()).unwrap_or(1), keep);
+        (topic.appended, topic.round_robin, topic.last_ms) = (appended, round_robin, last_ms);
+        for (number, StoredPartition { end, gaps }) in (0..).zip(partitions) {
+            topic.change(number, |partition| (partition.end, partition.gaps) = (end, gaps));
+        }
+        for StoredGroup { name, offsets } in groups {
+            topic.groups.insert(name.into(), offsets.into_iter().collect());
+        }
+        topic
+    }
+}

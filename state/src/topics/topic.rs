@@ -1,0 +1,209 @@
+//! One topic: picks the partition of each record, and applies retention by count, size and age.
+
+use super::chunk::{Chunk, RecordRef};
+use super::partition::Partition;
+use imbl::{OrdMap, OrdSet};
+use longshore_wire::topic::{Keep, NewRecord, OffsetRange};
+use longshore_wire::{Code, Failure};
+use std::fmt;
+use std::sync::Arc;
+
+/// Record times do not go back by less than this: proposers' clocks differ. A larger step corrects a wrong clock.
+const CLOCK_SKEW_MS: u64 = 60_000;
+/// Most records that one command expires, so that apply never stalls. The leader repeats it.
+const MAX_EXPIRED: usize = 100_000;
+
+/// A topic. A clone is cheap.
+#[derive(Clone)]
+pub struct Topic {
+    pub(super) id: u64,
+    pub(super) name: Arc<str>,
+    pub(super) keep: Keep,
+    pub(super) appended: u64,
+    /// The partition of the next record without a key.
+    pub(super) round_robin: u32,
+    pub(super) last_ms: u64,
+    pub(super) partitions: OrdMap<u32, Arc<Partition>>,
+    /// Committed offsets by group and partition.
+    pub(super) groups: OrdMap<Arc<str>, OrdMap<u32, u64>>,
+    /// `seq` and partition of each partition's oldest record.
+    oldest: OrdSet<(u64, u32)>,
+    records: u64,
+    bytes: u64,
+}
+
+impl Topic {
+    /// Its name.
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Its retention.
+    pub const fn keep(&self) -> Keep {
+        self.keep
+    }
+
+    /// The number of partitions.
+    pub fn partitions(&self) -> u32 {
+        u32::try_from(self.partitions.len()).unwrap_or(u32::MAX)
+    }
+
+    /// The number of stored records.
+    pub const fn records(&self) -> u64 {
+        self.records
+    }
+
+    /// Their size, as the quota counts it.
+    pub const fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    /// How many records were ever appended.
+    pub const fn appended(&self) -> u64 {
+        self.appended
+    }
+
+    /// Changes whenever a reader of the topic with this name may have something new to see.
+    pub const fn version(&self) -> (u64, u64) {
+        (self.id, self.appended)
+    }
+
+    /// The stored records of a partition from an offset on. Does not report gaps.
+    pub fn scan(&self, partition: u32, from: u64) -> impl Iterator<Item = RecordRef<'_>> {
+        self.partitions.get(&partition).into_iter().flat_map(move |partition| partition.scan(from))
+    }
+
+    /// Whether retention by age would drop a record at `now_ms`.
+    pub fn has_expired(&self, now_ms: u64) -> bool {
+        let Keep::AgeMs(age) = self.keep else { return false };
+        let oldest = self.oldest.get_min().and_then(|(_, number)| self.partitions.get(number)?.oldest());
+        oldest.is_some_and(|record| record.time_ms.saturating_add(age) <= now_ms)
+    }
+
+    pub(super) fn new(id: u64, name: &str, partitions: u32, keep: Keep) -> Self {
+        let empty = Arc::new(Partition::default());
+        Self {
+            id,
+            name: name.into(),
+            keep,
+            appended: 0,
+            round_robin: 0,
+            last_ms: 0,
+            partitions: (0..partitions.max(1)).map(|number| (number, Arc::clone(&empty))).collect(),
+            groups: OrdMap::new(),
+            oldest: OrdSet::new(),
+            records: 0,
+            bytes: 0,
+        }
+    }
+
+    pub(super) fn partition(&self, number: u32) -> Result<&Partition, Failure> {
+        self.partitions.get(&number).map(Arc::as_ref).ok_or_else(|| {
+            let (name, last) = (&self.name, self.partitions() - 1);
+            Failure::new(Code::Invalid, format!("topic '{name}' has no partition {number}; it has 0 to {last}"))
+        })
+    }
+
+    /// The partition, if this offset is not beyond its end.
+    pub(super) fn partition_at(&self, number: u32, offset: u64) -> Result<&Partition, Failure> {
+        let partition = self.partition(number)?;
+        if offset > partition.end {
+            let (name, end) = (&self.name, partition.end);
+            let message = format!("offset {offset} is in the future: partition {number} of '{name}' ends at {end}");
+            return Err(Failure::new(Code::Invalid, message));
+        }
+        Ok(partition)
+    }
+
+    pub(super) fn append(&mut self, records: &[NewRecord], now_ms: u64) -> Vec<OffsetRange> {
+        if now_ms > self.last_ms || self.last_ms - now_ms > CLOCK_SKEW_MS {
+            self.last_ms = now_ms;
+        }
+        let time_ms = self.last_ms;
+        let mut placed: Vec<_> = records.iter().zip(self.appended..).map(|(r, seq)| (self.place(r), seq, r)).collect();
+        let first = placed.first().map(|(number, ..)| *number);
+        placed.sort_by_key(|(number, ..)| (Some(*number) != first, *number));
+        let mut ranges = Vec::with_capacity(1);
+        for run in placed.chunk_by(|a, b| a.0 == b.0) {
+            self.change(run[0].0, |partition| {
+                let count = u32::try_from(run.len()).unwrap_or(u32::MAX);
+                ranges.push(OffsetRange { partition: run[0].0, offset: partition.end, count });
+                let stored = run.iter().zip(partition.end..).map(|((_, seq, record), offset)| RecordRef {
+                    offset,
+                    seq: *seq,
+                    time_ms,
+                    key: record.key.as_deref(),
+                    value: &record.value,
+                });
+                Chunk::pack(stored).for_each(|chunk| partition.push(chunk));
+            });
+        }
+        self.appended += records.len() as u64;
+        self.trim_to_size();
+        ranges
+    }
+
+    /// Applies retention by count or size. The newest record always stays.
+    pub(super) fn trim_to_size(&mut self) {
+        while match self.keep {
+            Keep::Records(max) => self.records > max,
+            Keep::Bytes(max) => self.bytes > max && self.records > 1,
+            Keep::All | Keep::AgeMs(_) | Keep::Consumed => false,
+        } {
+            self.pop();
+        }
+    }
+
+    pub(super) fn expire(&mut self, now_ms: u64) {
+        for _ in 0..MAX_EXPIRED {
+            if !self.has_expired(now_ms) {
+                break;
+            }
+            self.pop();
+        }
+    }
+
+    /// Changes a partition and keeps the sums and the index right.
+    pub(super) fn change(&mut self, number: u32, change: impl FnOnce(&mut Partition)) {
+        let Some(partition) = self.partitions.get_mut(&number).map(Arc::make_mut) else { return };
+        let oldest = |partition: &Partition| partition.oldest().map(|record| (record.seq, number));
+        let (before, records, bytes) = (oldest(partition), partition.records, partition.bytes);
+        change(partition);
+        self.records = self.records - records + partition.records;
+        self.bytes = self.bytes - bytes + partition.bytes;
+        let after = oldest(partition);
+        if before != after {
+            self.oldest.extend(after);
+            if let Some(before) = before {
+                self.oldest.remove(&before);
+            }
+        }
+    }
+
+    fn pop(&mut self) {
+        if let Some(&(_, number)) = self.oldest.get_min() {
+            self.change(number, Partition::pop);
+        }
+    }
+
+    /// The hash is documented, and stored records depend on it: it never changes.
+    fn place(&mut self, record: &NewRecord) -> u32 {
+        let count = self.partitions();
+        match (record.partition, &record.key) {
+            (Some(number), _) => number,
+            (None, Some(key)) => crc32fast::hash(key.as_bytes()) % count,
+            (None, None) => {
+                let number = self.round_robin;
+                self.round_robin = (number + 1) % count;
+                number
+            }
+        }
+    }
+}
+
+impl fmt::Debug for Topic {
+    /// Counts only: records may hold secrets.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Topic").field("name", &self.name).field("records", &self.records).finish_non_exhaustive()
+    }
+}
