@@ -74,9 +74,7 @@ pub(crate) fn migrate(folder: &Path) -> io::Result<()> {
         _ => None,
     });
     processes::stop(recorded.collect(), &tasks)?;
-    tasks.iter().try_for_each(|task| migrate_task(task))?;
-    // Closing would not be enough while another thread starts a process.
-    lock.unlock()
+    tasks.iter().try_for_each(|task| migrate_task(task))
 }
 
 fn read(task: &Path) -> Option<Record> {
