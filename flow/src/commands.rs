@@ -10,8 +10,11 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use clap::Parser;
 use std::env;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 const MAIN_FILE: &str = "main.troy";
+/// A worker that does not name the timeout sends SIGKILL after this.
+const OLD_STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Runs flows and pipelines in Troy, the language of Tremor.
 ///
@@ -32,6 +35,9 @@ pub(crate) enum Command {
         /// An argument of the flow. Text if its default is text; otherwise JSON, or else text
         #[arg(long = "arg", value_name = "NAME=VALUE", value_parser = argument)]
         args: Vec<(String, String)>,
+        /// How long a stop may take to deliver the events that are under way
+        #[arg(long, value_name = "DURATION", default_value = "90s", value_parser = longshore_input::duration)]
+        stop_timeout: Duration,
     },
     /// Run one pipeline: JSON lines on standard input, what leaves any port as JSON lines on standard output
     Query {
@@ -53,7 +59,9 @@ pub(crate) enum Command {
 impl Command {
     pub(crate) async fn run(self) -> Result<()> {
         match self {
-            Self::Run { file, flow, args } => local(&file, flow.as_deref(), &args)?.run(None).await,
+            Self::Run { file, flow, args, stop_timeout } => {
+                local(&file, flow.as_deref(), &args)?.run(None, stop_timeout).await
+            }
             Self::Query { file, clock } => query::query(&file, clock).await,
             Self::Describe { file } => describe::describe(&file),
             Self::Task => task().await,
@@ -78,11 +86,13 @@ fn local(file: &Path, flow: Option<&str>, given: &[(String, String)]) -> Result<
 }
 
 async fn task() -> Result<()> {
+    crate::log::set_packed();
     let variable = |name| env::var(name).with_context(|| format!("{name} is not set; without a worker, use `run`"));
     let args = serde_json::from_str(&variable("LONGSHORE_ARGS")?).context("LONGSHORE_ARGS")?;
     let program = Program::parse(&Source::open(Path::new(MAIN_FILE), Modules::Archive)?)?;
     let engine = Engine::build(&[program.flow(&variable("LONGSHORE_FLOW")?, &args)?])?;
-    engine.run(Some(&AppSocket::open()?)).await
+    let stop_timeout = env::var("LONGSHORE_STOP_TIMEOUT_MS").ok().and_then(|ms| ms.parse().ok());
+    engine.run(Some(&AppSocket::open()?), stop_timeout.map_or(OLD_STOP_TIMEOUT, Duration::from_millis)).await
 }
 
 fn argument(text: &str) -> Result<(String, String), &'static str> {

@@ -13,15 +13,19 @@ mod tcp_client;
 mod tcp_server;
 
 use crate::format::{Format, Named};
-use crate::hub::Context;
+use crate::hub::{Context, Reconnect};
+use crate::log::no_effect;
 use anyhow::{Context as _, Result};
 use futures_util::future::LocalBoxFuture;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use std::cell::Cell;
 
 trait Connector: Sized + 'static {
     /// Whether its events are replies to the events that it gets.
     const REPLIES: bool = false;
+    /// Whether it follows `reconnect`, through [`Context::retry`] or [`Context::open`].
+    const RECONNECTS: bool = false;
 
     /// Checks the settings. It touches nothing, since packing calls it too.
     fn new(settings: &Settings) -> Result<Self>;
@@ -62,6 +66,18 @@ pub(crate) struct Prepared {
 
 fn prepare<C: Connector>(settings: &Settings) -> Result<Prepared> {
     let connector = C::new(settings)?;
+    let has_format = settings.has_read_format.get();
+    for (name, is_given, is_used) in [
+        ("config", !settings.config.is_empty(), settings.has_read_config.get()),
+        ("codec", settings.codec.is_some(), has_format),
+        ("preprocessors", !settings.preprocessors.is_empty(), has_format),
+        ("postprocessors", !settings.postprocessors.is_empty(), has_format),
+        ("reconnect", matches!(settings.reconnect, Some(Reconnect::Retry(_))), C::RECONNECTS),
+    ] {
+        if is_given && !is_used {
+            no_effect(format!("`{name}` on this kind of connector"))?;
+        }
+    }
     let inputs = connector.inputs();
     Ok(Prepared { replies: C::REPLIES, inputs, run: Box::new(|context| Box::pin(connector.run(context))) })
 }
@@ -81,12 +97,17 @@ pub(crate) struct Settings {
     codec: Option<Named>,
     preprocessors: Vec<Named>,
     postprocessors: Vec<Named>,
-    reconnect: Option<tcp_client::Reconnect>,
+    pub(crate) reconnect: Option<Reconnect>,
     pub(crate) metrics_interval_s: Option<u64>,
+    #[serde(skip)]
+    has_read_config: Cell<bool>,
+    #[serde(skip)]
+    has_read_format: Cell<bool>,
 }
 
 impl Settings {
     fn config<T: DeserializeOwned>(&self) -> Result<T> {
+        self.has_read_config.set(true);
         T::deserialize(&self.config).context("config")
     }
 
@@ -95,6 +116,7 @@ impl Settings {
     }
 
     fn format_with(&self, codec: &Named) -> Result<Format> {
+        self.has_read_format.set(true);
         Format::new(codec, &self.preprocessors, &self.postprocessors)
     }
 }

@@ -1,24 +1,30 @@
 //! The life of the flows in this process: start, pause (SIGUSR1), resume (SIGUSR2), drain and end (SIGTERM, SIGINT).
 
+mod stop;
 mod wiring;
+
+pub(crate) use stop::Dropped;
 
 use crate::connectors::Prepared;
 use crate::hub::{Context, Hub, Phase};
-use crate::socket::AppSocket;
-use anyhow::{Context as _, Result, anyhow, bail};
+use crate::socket::{AppSocket, Losses};
+use anyhow::Result;
 use futures_util::stream::FuturesUnordered;
-use futures_util::{FutureExt, TryStreamExt};
+use futures_util::{FutureExt, StreamExt};
 use std::convert::Infallible;
 use std::future::pending;
 use std::time::Duration;
+use stop::Stop;
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tremor_common::time::nanotime;
 
 /// How often windows and batches look at the clock; as in Tremor.
 pub(crate) const TICK: Duration = Duration::from_millis(100);
-/// Ends before the worker sends SIGKILL, 10 s after SIGTERM, so that the log says what is lost.
-const DRAIN: Duration = Duration::from_secs(9);
+/// Between two reports of losses. Each one is a write in the cluster.
+const REPORT_PAUSE: Duration = Duration::from_secs(10);
+/// For the last report. Without it, the exit code and the log still tell.
+const LAST_REPORT: Duration = Duration::from_secs(2);
 /// Before the worker is asked for requests again after an error.
 const REQUEST_PAUSE: Duration = Duration::from_secs(1);
 
@@ -32,48 +38,50 @@ pub(crate) struct Engine {
 
 impl Engine {
     /// Runs until a signal or `exit` stops the flows, all sources have ended, or a connector fails.
-    pub(crate) async fn run(self, worker: Option<&AppSocket>) -> Result<()> {
-        let hub = &self.hub;
-        let connectors = self.connectors.into_iter().enumerate().map(|(index, connector)| async move {
-            let context = Context::new(hub, index);
-            (connector.run)(context).await.with_context(|| format!("connector {}", context.own().name()))
+    pub(crate) async fn run(self, worker: Option<&AppSocket>, stop_timeout: Duration) -> Result<()> {
+        let (hub, stop) = (&self.hub, Stop::new(&self.hub));
+        let connectors = self.connectors.into_iter().enumerate().map(|(index, connector)| {
+            let (context, stop) = (Context::new(hub, index), &stop);
+            async move {
+                if let Err(error) = (connector.run)(context).await {
+                    context.own().abandon();
+                    stop.fail(error.context(format!("connector {}", context.own().name())));
+                }
+            }
         });
-        let connectors = FuturesUnordered::from_iter(connectors).try_collect::<()>();
+        let connectors = FuturesUnordered::from_iter(connectors).collect::<()>();
         let life = async {
             hub.until(|| hub.is_ready()).await;
             hub.enter(Phase::Running);
-            if let Some(worker) = worker {
-                worker.ready().await.context("cannot tell the worker that the flow is ready")?;
+            if let Some(worker) = worker
+                && let Err(error) = worker.ready().await
+            {
+                stop.fail(error.context("cannot tell the worker that the flow is ready"));
             }
-            drain_at_end(hub).await;
-            Ok(())
+            stop.drain().await;
         };
         // The signals come first: their handlers must be there before the worker hears that the flow is ready.
         tokio::select! {
             biased;
-            Err(error) = obey_signals(hub) => Err(error),
-            error = drain_deadline(hub) => Err(error),
+            Err(error) = obey_signals(hub, &stop) => stop.fail(error),
+            () = stop.deadline(stop_timeout) => {}
+            // No source has begun, so there is nothing to drain.
+            true = async { hub.until(|| hub.is_ready() || hub.phase() >= Phase::Draining).await; !hub.is_ready() } => {}
             never = tick(hub) => match never {},
+            never = hub.handle_failures() => match never {},
             never = answer_requests(hub, worker) => match never {},
-            result = async { tokio::try_join!(connectors, life) } => result.map(drop),
+            never = report_losses(hub, worker) => match never {},
+            _ = async { tokio::join!(connectors, life) } => {}
         }
+        let result = stop.result();
+        if let Some(worker) = worker.filter(|_| hub.losses() != Losses::default()) {
+            let _ = timeout(LAST_REPORT, worker.report(hub.losses())).await;
+        }
+        result
     }
 }
 
-async fn drain_at_end(hub: &Hub) {
-    let has_ended = || hub.phase() == Phase::Running && hub.is_idle() && !hub.awaits_tick();
-    hub.until(|| hub.phase() >= Phase::Draining || has_ended()).await;
-    hub.enter(Phase::Draining);
-    while hub.phase() == Phase::Draining {
-        hub.until(|| hub.is_idle()).await;
-        hub.drain();
-        if hub.is_idle() {
-            hub.enter(Phase::Closing);
-        }
-    }
-}
-
-async fn obey_signals(hub: &Hub) -> Result<Infallible> {
+async fn obey_signals(hub: &Hub, stop: &Stop<'_>) -> Result<Infallible> {
     let (mut pause, mut resume) = (signal(SignalKind::user_defined1())?, signal(SignalKind::user_defined2())?);
     let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
     loop {
@@ -84,7 +92,10 @@ async fn obey_signals(hub: &Hub) -> Result<Infallible> {
             _ = terminate.recv() => (Phase::Draining, None),
             _ = interrupt.recv() => match hub.phase() {
                 Phase::Paused | Phase::Running => (Phase::Draining, None),
-                _ => bail!("interrupted; events that were under way are lost"),
+                _ => {
+                    stop.give_up("the stop was interrupted".to_owned());
+                    continue;
+                }
             },
         };
         // Signals have no order. A pause and a resume that arrive together undo each other.
@@ -94,12 +105,19 @@ async fn obey_signals(hub: &Hub) -> Result<Infallible> {
     }
 }
 
-async fn drain_deadline(hub: &Hub) -> anyhow::Error {
-    hub.until(|| hub.phase() >= Phase::Draining).await;
-    sleep(DRAIN).await;
-    let late = hub.connectors.iter().filter(|connector| connector.waiting() > 0);
-    let late: String = late.map(|it| format!("; at least {} wait for connector {}", it.waiting(), it.name())).collect();
-    anyhow!("stopped after {} s although events were still under way{late}", DRAIN.as_secs())
+async fn report_losses(hub: &Hub, worker: Option<&AppSocket>) -> Infallible {
+    let Some(worker) = worker else { return pending().await };
+    let mut reported = Losses::default();
+    loop {
+        sleep(REQUEST_PAUSE).await;
+        let losses = hub.losses();
+        if losses != reported {
+            if worker.report(losses).await.is_ok() {
+                reported = losses;
+            }
+            sleep(REPORT_PAUSE).await;
+        }
+    }
 }
 
 async fn tick(hub: &Hub) -> Infallible {

@@ -1,14 +1,12 @@
-//! Events, their ids, and the way back of their acknowledgements.
-//!
-//! A source or an operator that wants to know what became of an event adds a [`Watcher`] to it. Copies, batches and
-//! results of windows carry the watchers of all events in them, and each sink reports to all of these.
+//! Events and their ids.
+
+mod watchers;
+
+pub(crate) use watchers::{Outcome, Position, Receipt, Watcher, Watchers};
 
 use crate::prelude::*;
-use std::cell::Cell;
 use std::fmt;
 use std::rc::Rc;
-use std::time::Duration;
-use tokio::sync::oneshot;
 
 pub(crate) type Port = tremor_common::ports::Port<'static>;
 
@@ -96,95 +94,9 @@ impl fmt::Display for EventId {
     }
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Outcome {
-    /// A sink has delivered the event, and needed this time for it.
-    Ack(Duration),
-    Fail,
-}
-
-pub(crate) trait Watcher {
-    fn report(&self, outcome: Outcome);
-
-    /// The stream that waits, if the watcher belongs to a source.
-    fn stream(&self) -> Option<StreamId> {
-        None
-    }
-
-    /// False when reports are of no use any more.
-    fn is_waiting(&self) -> bool {
-        true
-    }
-}
-
-#[derive(Clone, Default)]
-pub(crate) struct Watchers(Vec<Rc<dyn Watcher>>);
-
-impl Watchers {
-    pub(crate) fn add(&mut self, watcher: Rc<dyn Watcher>) {
-        // Keeps the list of a long window short.
-        self.0.retain(|known| known.is_waiting() && !Rc::ptr_eq(known, &watcher));
-        self.0.push(watcher);
-    }
-
-    pub(crate) fn merge(&mut self, other: &Self) {
-        other.0.iter().for_each(|watcher| self.add(watcher.clone()));
-    }
-
-    pub(crate) fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
-    pub(crate) fn report(&self, outcome: Outcome) {
-        self.0.iter().for_each(|watcher| watcher.report(outcome));
-    }
-
-    /// The streams that the event has come from and that wait for it.
-    pub(crate) fn streams(&self) -> impl Iterator<Item = StreamId> {
-        self.0.iter().filter_map(|watcher| watcher.stream())
-    }
-
-    /// Without the watchers of operators.
-    pub(crate) fn of_sources(&self) -> Self {
-        Self(self.0.iter().filter(|watcher| watcher.stream().is_some()).cloned().collect())
-    }
-}
-
-/// The watcher of a source. When the last event that carries it is gone, it says whether all went well.
-pub(crate) struct Receipt {
-    stream: StreamId,
-    is_good: Cell<bool>,
-    done: Option<oneshot::Sender<bool>>,
-}
-
-impl Receipt {
-    pub(crate) fn new(stream: StreamId) -> (Rc<Self>, oneshot::Receiver<bool>) {
-        let (done, result) = oneshot::channel();
-        (Rc::new(Self { stream, is_good: Cell::new(true), done: Some(done) }), result)
-    }
-}
-
-impl Watcher for Receipt {
-    fn report(&self, outcome: Outcome) {
-        self.is_good.set(self.is_good.get() && outcome != Outcome::Fail);
-    }
-
-    fn stream(&self) -> Option<StreamId> {
-        Some(self.stream)
-    }
-
-    fn is_waiting(&self) -> bool {
-        self.done.as_ref().is_some_and(|done| !done.is_closed())
-    }
-}
-
-impl Drop for Receipt {
-    fn drop(&mut self) {
-        if let Some(done) = self.done.take() {
-            let _ = done.send(self.is_good.get());
-        }
-    }
-}
+/// A partition for as long as this task holds it. One that returns has a new id.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct VnodeId(pub(crate) u64);
 
 /// Whether the sinks after some point take events. Tremor calls this the circuit breaker.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]

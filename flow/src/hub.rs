@@ -9,19 +9,33 @@
 //! A source runs its event through the pipelines itself. So events wait only in the queues of sinks.
 
 mod context;
+mod failures;
+mod ledger;
 mod metrics;
 mod outlet;
 mod queue;
+mod retry;
+mod ticket;
+mod vnode;
 
 pub(crate) use context::Context;
+pub(crate) use ledger::Ledger;
 pub(crate) use outlet::{Outlet, READ_SIZE};
-pub(crate) use queue::{Delivery, Queue};
+pub(crate) use queue::Queue;
+pub(crate) use retry::{Reconnect, Retry};
+pub(crate) use ticket::{Delivery, Ticket};
+pub(crate) use vnode::{Clock, Vnode};
 
-use crate::event::{Event, Port, Pressure};
-use crate::pipeline::{Pipeline, Results, fan_out, report_unhandled};
+use crate::event::{Event, Outcome, Port, Pressure, VnodeId};
+use crate::operators::Drain;
+use crate::pipeline::{Pipeline, Rejected, Results, fan_out};
+use failures::{Failures, REPEAT_BYTES};
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::time::Instant;
 use tokio::sync::{Notify, watch};
+use tremor_script::ast::Query;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Phase {
@@ -42,10 +56,15 @@ pub(crate) struct Hub {
     phase: watch::Sender<Phase>,
     activity: Rc<Activity>,
     ready: Cell<usize>,
+    vnodes: RefCell<BTreeMap<VnodeId, Clock>>,
+    /// The connector `exit` has stopped the flow.
+    pub(crate) has_exited: Cell<bool>,
 }
 
 pub(crate) struct WiredPipeline {
     pub(crate) pipeline: RefCell<Pipeline>,
+    pub(crate) query: Query<'static>,
+    pub(crate) copies: RefCell<BTreeMap<VnodeId, Pipeline>>,
     /// For each output, where its events go. These links make no cycle of pipelines.
     pub(crate) links: Vec<Vec<Link>>,
     pub(crate) metrics_interval_s: Option<u64>,
@@ -63,7 +82,14 @@ pub(crate) struct WiredConnector {
     pub(crate) out: Output,
     pub(crate) err: Output,
     pub(crate) metrics_interval_s: Option<u64>,
-    pub(crate) is_down: Cell<bool>,
+    pub(crate) reconnect: Option<Reconnect>,
+    /// How many of its [`Retry`] wait for a peer.
+    pub(crate) down: Cell<usize>,
+    /// The last such error that was logged.
+    pub(crate) last_outage: RefCell<Option<(Instant, String)>>,
+    pub(crate) repeat_bytes: Cell<usize>,
+    /// Events that it has lost.
+    pub(crate) dropped: Cell<u64>,
     pub(crate) received: Cell<u64>,
     pub(crate) streams: Cell<u64>,
 }
@@ -86,6 +112,20 @@ struct Activity {
     busy: Cell<usize>,
     /// Wakes all that wait in [`Hub::until`].
     changed: Notify,
+    /// Counts finished deliveries. A stop goes on while this rises.
+    progress: Cell<u64>,
+    failures: Failures,
+    ids: Cell<u64>,
+}
+
+impl Activity {
+    fn advance(&self) {
+        self.progress.update(|progress| progress + 1);
+    }
+
+    fn next_id(&self) -> u64 {
+        self.ids.replace(self.ids.get() + 1)
+    }
 }
 
 /// Keeps the flow from ending: a source that may still bring events, or an event that is not delivered yet.
@@ -117,6 +157,11 @@ impl WiredConnector {
     pub(crate) fn name(&self) -> String {
         format!("{}::{}", self.flow, self.alias)
     }
+
+    /// It takes no more events, not even those that wait.
+    pub(crate) fn abandon(&self) {
+        self.queues.iter().for_each(Queue::abandon);
+    }
 }
 
 impl Hub {
@@ -132,6 +177,7 @@ impl Hub {
         }
         if phase == Phase::Closing {
             self.connectors.iter().flat_map(|connector| &connector.queues).for_each(Queue::close);
+            self.repeat();
         }
     }
 
@@ -155,67 +201,107 @@ impl Hub {
         self.pipelines.iter().any(|wired| wired.pipeline.borrow().awaits_tick())
     }
 
+    pub(crate) fn busy(&self) -> Busy {
+        Busy::new(&self.activity)
+    }
+
     pub(crate) fn tick(&self, now: u64) {
-        (0..self.pipelines.len()).for_each(|index| self.run(index, |pipeline, results| pipeline.tick(now, results)));
+        let vnodes = self.vnodes.borrow();
+        let clocks =
+            vnodes.iter().map(|(id, clock)| (Some(*id), if let Clock::Replay(at) = clock { *at } else { now }));
+        for (vnode, now) in [(None, now)].into_iter().chain(clocks) {
+            for index in self.pipelines_of(vnode) {
+                self.run(index, vnode, |pipeline, results| pipeline.tick(now, results));
+            }
+        }
+        self.repeat();
         self.activity.changed.notify_waiters();
     }
 
-    /// Sends on the batches that are not full.
-    pub(crate) fn drain(&self) {
-        // A batch may go into one of another pipeline, and so on.
-        for _ in &self.pipelines {
-            (0..self.pipelines.len()).for_each(|index| self.run(index, Pipeline::drain));
+    /// Sends on the batches that are not full, and ends the open windows. Those of vnodes are always left for replay.
+    pub(crate) fn drain(&self, how: Drain) {
+        self.drain_copies(None, how);
+        self.vnodes.borrow().keys().for_each(|vnode| self.drain_copies(Some(*vnode), Drain::Replay));
+    }
+
+    fn drain_copies(&self, vnode: Option<VnodeId>, how: Drain) {
+        // Upstream first, so that a window has all its events before it is flushed.
+        let mut order: Vec<usize> = self.pipelines_of(vnode).collect();
+        order.sort_by_cached_key(|index| std::cmp::Reverse(self.pipelines_after(*index)));
+        for index in order {
+            self.run(index, vnode, |pipeline, results| pipeline.drain(how, results));
         }
     }
 
-    fn send(&self, links: &[Link], event: Event) {
+    /// The length of the longest chain of pipelines after this one.
+    fn pipelines_after(&self, index: usize) -> usize {
+        let each = self.pipelines[index].links.iter().flatten().map(|link| match *link {
+            Link::Pipeline { index, .. } => 1 + self.pipelines_after(index),
+            Link::Sink { .. } => 0,
+        });
+        each.max().unwrap_or(0)
+    }
+
+    fn send(&self, links: &[Link], vnode: Option<VnodeId>, event: Event) {
+        if vnode.is_some_and(|vnode| !self.vnodes.borrow().contains_key(&vnode)) {
+            // A late reply. The partition's next holder asks again.
+            return event.watchers.report(Outcome::Unfinished);
+        }
         fan_out(links, event, |link, event| match *link {
             Link::Pipeline { index, input } => {
-                self.run(index, |pipeline, results| pipeline.push(input, event, results))
+                self.run(index, vnode, |pipeline, results| pipeline.push(input, event, results))
             }
             Link::Sink { index, queue } => {
                 let connector = &self.connectors[index];
                 connector.received.update(|events| events + 1);
-                if let Err(error) = connector.queues[queue].push(Delivery::new(event, Busy::new(&self.activity))) {
+                // What a closed sink loses is summed up at the end.
+                if let Err(error) = connector.queues[queue].push(Delivery::new(event, index, queue, self.busy()))
+                    && !connector.queues[queue].is_closed()
+                {
                     Context::new(self, index).report(&error);
                 }
             }
         });
     }
 
-    fn run(&self, index: usize, work: impl FnOnce(&mut Pipeline, &mut Results)) {
+    fn run(&self, index: usize, vnode: Option<VnodeId>, work: impl FnOnce(&mut Pipeline, &mut Results)) {
         let wired = &self.pipelines[index];
-        let (mut pipeline, mut results) = (wired.pipeline.borrow_mut(), wired.results.take());
-        work(&mut pipeline, &mut results);
-        for (output, event) in results.drain(..) {
-            if wired.links[output].is_empty() && pipeline.outputs[output].port == Port::Err {
-                report_unhandled(&format!("pipeline {}", pipeline.name), &event);
+        self.with_pipeline(index, vnode, |pipeline| {
+            let mut results = wired.results.take();
+            work(pipeline, &mut results);
+            for (output, event) in results.drain(..) {
+                if wired.links[output].is_empty() && pipeline.outputs[output].port == Port::Err {
+                    pipeline.unhandled(&event);
+                }
+                self.send(&wired.links[output], vnode, event);
             }
-            self.send(&wired.links[output], event);
-        }
-        wired.results.set(results);
+            wired.results.set(results);
+            while let Some(Rejected { error, data, watchers }) = pipeline.rejected.pop() {
+                self.dead_letter(&watchers, &error, data.parts());
+            }
+        });
     }
 
     /// The pressure on the events of the last connector in `path`. The connectors before it have led there.
-    fn pressure(&self, path: &[usize]) -> Pressure {
-        let connector = &self.connectors[path[path.len() - 1]];
-        self.pressure_at(&connector.out.links, path).max(self.pressure_at(&connector.err.links, path))
+    fn pressure(&self, path: &[usize], vnode: Option<VnodeId>) -> Pressure {
+        let WiredConnector { out, err, .. } = &self.connectors[path[path.len() - 1]];
+        self.pressure_at(&out.links, path, vnode).max(self.pressure_at(&err.links, path, vnode))
     }
 
-    fn pressure_at(&self, links: &[Link], path: &[usize]) -> Pressure {
+    fn pressure_at(&self, links: &[Link], path: &[usize], vnode: Option<VnodeId>) -> Pressure {
         let each = links.iter().map(|link| match *link {
             Link::Pipeline { index, input } => {
-                let wired = &self.pipelines[index];
-                let outputs: Vec<_> = wired.links.iter().map(|links| self.pressure_at(links, path)).collect();
-                wired.pipeline.borrow_mut().pressure(input, &outputs)
+                let links = &self.pipelines[index].links;
+                let outputs: Vec<_> = links.iter().map(|links| self.pressure_at(links, path, vnode)).collect();
+                self.with_pipeline(index, vnode, |pipeline| pipeline.pressure(input, &outputs)).unwrap_or_default()
             }
             Link::Sink { index, queue } => match &self.connectors[index] {
                 // A reply often leads to the next request. If replies waited for room there, none would ever be
                 // made. The sources wait instead, also for the queues that only replies reach.
                 sink if sink.replies && self.connectors[path[0]].replies => Pressure::Open,
-                sink if sink.is_down.get() => Pressure::Down,
-                sink if sink.queues[queue].is_full() => Pressure::Full,
-                sink if sink.replies && !path.contains(&index) => self.pressure(&[path, &[index]].concat()),
+                sink if sink.down.get() > 0 => Pressure::Down,
+                sink if sink.queues[queue].is_full() || sink.repeat_bytes.get() >= REPEAT_BYTES => Pressure::Full,
+                sink if sink.replies && !path.contains(&index) => self.pressure(&[path, &[index]].concat(), vnode),
                 _ => Pressure::Open,
             },
         });

@@ -5,7 +5,7 @@
 //! | `commands` | `run`, `query`, `task`, `describe` |
 //! | `engine` | builds flows; starts, pauses and drains them |
 //! | `connectors` | sources and sinks, one in each file |
-//! | `hub` | carries events between connectors and pipelines; queues and back-pressure |
+//! | `hub` | carries events between connectors and pipelines; queues, back-pressure, repeats, vnodes |
 //! | `pipeline` | the graph of one pipeline |
 //! | `operators` | its nodes: select, windows, scripts, operators |
 //! | `format` | codecs, pre- and postprocessors |
@@ -30,13 +30,18 @@ mod troy;
 use clap::Parser;
 use std::process::ExitCode;
 
+/// Tells the worker that the flow has finished with a loss, so that a restart would not help.
+const DROPPED: u8 = 3;
+
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 fn main() -> ExitCode {
-    let Err(error) = run(commands::Command::parse()) else { return ExitCode::SUCCESS };
+    let command = commands::Command::parse();
+    let is_task = matches!(command, commands::Command::Task);
+    let Err(error) = run(command) else { return ExitCode::SUCCESS };
     log::say(format_args!("error: {error:#}"));
-    ExitCode::FAILURE
+    if is_task && error.is::<engine::Dropped>() { ExitCode::from(DROPPED) } else { ExitCode::FAILURE }
 }
 
 fn run(command: commands::Command) -> anyhow::Result<()> {

@@ -12,6 +12,7 @@ pub(crate) use script::Script;
 pub(crate) use select::select;
 
 use crate::event::{Event, Port, Pressure};
+use crate::log::no_effect;
 use crate::prelude::*;
 use crate::troy::{error_at, from_value};
 use serde::de::DeserializeOwned;
@@ -21,7 +22,23 @@ use tremor_script::ast::{Helper, OperatorDefinition};
 /// Events with the ports through which they leave a node.
 pub(crate) type Emitted = Vec<(Port, Event)>;
 
+/// Nanoseconds for which a window or batch that time does not close may hold back a tracked source. Without a limit,
+/// one idle key would do so for good.
+const MAX_AGE: u64 = 300_000_000_000;
+
+/// What happens to open windows when no more events will come.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Drain {
+    /// They emit what they have.
+    Flush,
+    /// They have no result, as in Tremor.
+    Discard,
+    /// The next holder of the vnode builds them again.
+    Replay,
+}
+
 pub(crate) trait Operator {
+    /// With an error it may hand the event back, as the last one in `out`, at the port `err`.
     fn on_event(&mut self, port: &Port, event: Event, out: &mut Emitted) -> Result<()>;
 
     /// Time has passed.
@@ -30,7 +47,9 @@ pub(crate) trait Operator {
     }
 
     /// The flow stops, and no more events will come.
-    fn on_drain(&mut self, _out: &mut Emitted) {}
+    fn on_drain(&mut self, _how: Drain, _out: &mut Emitted) -> Result<()> {
+        Ok(())
+    }
 
     /// Whether it holds events that a later tick can release.
     fn awaits_tick(&self) -> bool {
@@ -73,5 +92,9 @@ pub(crate) fn create(
         let known: Vec<&str> = KINDS.iter().map(|(name, _)| *name).collect();
         return Err(error_at(&definition.kind, format!("Unknown operator: {kind}. There are: {}", known.join(", "))));
     };
-    make(&definition.params.generate_config(helper)?).map_err(|error| error_at(definition, format!("{kind}: {error}")))
+    let settings = definition.params.generate_config(helper)?;
+    if kind == "generic::counter" && settings.as_object().is_some_and(|settings| !settings.is_empty()) {
+        no_effect("a setting of generic::counter").map_err(|error| error_at(definition, error))?;
+    }
+    make(&settings).map_err(|error| error_at(definition, format!("{kind}: {error}")))
 }

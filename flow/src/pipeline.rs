@@ -5,11 +5,12 @@
 
 mod build;
 
-use crate::event::{Event, Outcome, Port, Pressure};
+use crate::event::{Event, Outcome, Port, Pressure, Watchers};
 use crate::log::say;
-use crate::operators::{Emitted, Operator};
+use crate::operators::{Drain, Emitted, Operator};
 use crate::prelude::*;
 use crate::troy::explain;
+use std::mem::take;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use tremor_script::Result;
 
@@ -22,12 +23,20 @@ pub(crate) struct Pipeline {
     pub(crate) outputs: Vec<Counted>,
     /// Events on which it has failed.
     pub(crate) errors: u64,
+    /// Those of them whose source is tracked, until the hub takes them.
+    pub(crate) rejected: Vec<Rejected>,
     /// For each input, where its events go.
     entries: Vec<Vec<Target>>,
     /// Each node sends only to nodes before it in this list.
     nodes: Vec<Node>,
     waiting: Vec<(Target, Event)>,
     emitted: Emitted,
+}
+
+pub(crate) struct Rejected {
+    pub(crate) error: String,
+    pub(crate) data: EventPayload,
+    pub(crate) watchers: Watchers,
 }
 
 /// A port, and how many events have passed it.
@@ -67,13 +76,36 @@ impl Pipeline {
         self.run(results);
     }
 
-    /// Sends on the batches that are not full.
-    pub(crate) fn drain(&mut self, results: &mut Results) {
+    /// Sends on the batches that are not full, and ends the open windows.
+    pub(crate) fn drain(&mut self, how: Drain, results: &mut Results) {
         // A batch may go into another one.
         for node in (0..self.nodes.len()).rev() {
-            self.nodes[node].operator.on_drain(&mut self.emitted);
+            self.call(node, |operator, out| operator.on_drain(how, out));
             self.route(node);
             self.run(results);
+        }
+    }
+
+    /// Adds the counts of a vnode's copy, and resets them there.
+    pub(crate) fn take_counts(&mut self, copy: &mut Self) {
+        let ports = self.inputs.iter_mut().zip(&mut copy.inputs).chain(self.outputs.iter_mut().zip(&mut copy.outputs));
+        ports.for_each(|(own, other)| own.events += take(&mut other.events));
+        self.errors += take(&mut copy.errors);
+    }
+
+    /// For an event at a port `err` that leads nowhere.
+    pub(crate) fn unhandled(&mut self, event: &Event) {
+        self.errors += 1;
+        let error = report_unhandled(&format!("pipeline {}", self.name), event);
+        // A script has wrapped the event in its error.
+        let (value, meta) = event.data.parts();
+        self.reject(error, (value.get("event").unwrap_or(value), meta), &event.watchers);
+    }
+
+    fn reject(&mut self, error: String, (value, meta): (&Value, &Value), watchers: &Watchers) {
+        if watchers.is_tracked() {
+            let data = (value.clone_static(), meta.clone_static()).into();
+            self.rejected.push(Rejected { error, data, watchers: watchers.clone() });
         }
     }
 
@@ -108,7 +140,10 @@ impl Pipeline {
                 }
                 Target::Node(node, port) => {
                     let watchers = event.watchers.clone();
-                    if !self.call(node, |operator, out| operator.on_event(&port, event, out)) {
+                    if let Some(error) = self.call(node, |operator, out| operator.on_event(&port, event, out)) {
+                        let failed = self.emitted.pop_if(|(port, _)| *port == Port::Err);
+                        let data = failed.as_ref().map_or((&NULL, &NULL), |(_, event)| event.data.parts());
+                        self.reject(error, data, &watchers);
                         watchers.report(Outcome::Fail);
                         self.waiting.drain(..).for_each(|(_, event)| event.watchers.report(Outcome::Fail));
                     }
@@ -119,29 +154,35 @@ impl Pipeline {
         results[first..].reverse();
     }
 
-    /// Says whether it went well.
-    fn call(&mut self, node: usize, call: impl FnOnce(&mut dyn Operator, &mut Emitted) -> Result<()>) -> bool {
+    /// Logs and returns the error, if there is one.
+    fn call(
+        &mut self,
+        node: usize,
+        call: impl FnOnce(&mut dyn Operator, &mut Emitted) -> Result<()>,
+    ) -> Option<String> {
         // The interpreter panics on some values, such as the remainder of the lowest integer by -1.
         let error = match catch_unwind(AssertUnwindSafe(|| call(&mut *self.nodes[node].operator, &mut self.emitted))) {
-            Ok(Ok(())) => return true,
+            Ok(Ok(())) => return None,
             Ok(Err(error)) => explain(error).to_string(),
             Err(_) => "the interpreter has failed on an event".to_owned(),
         };
         self.errors += 1;
-        say(format_args!("error: pipeline {}: {error}", self.name));
-        false
+        let error = format!("pipeline {}: {error}", self.name);
+        say(format_args!("error: {error}"));
+        Some(error)
     }
 
     /// Passes on what a node has emitted.
     fn route(&mut self, node: usize) {
-        for (port, event) in self.emitted.drain(..) {
+        let mut emitted = take(&mut self.emitted);
+        for (port, event) in emitted.drain(..) {
             if let Some((_, targets)) = self.nodes[node].routes.iter().find(|(known, _)| *known == port) {
                 fan_out(targets, event, |target, event| self.waiting.push((target.clone(), event)));
             } else if port == Port::Err {
-                self.errors += 1;
-                report_unhandled(&format!("pipeline {}", self.name), &event);
+                self.unhandled(&event);
             }
         }
+        self.emitted = emitted;
     }
 }
 
@@ -153,12 +194,13 @@ pub(crate) fn fan_out<T>(targets: &[T], event: Event, mut send: impl FnMut(&T, E
     }
 }
 
-/// For an event at a port `err` that leads nowhere.
-pub(crate) fn report_unhandled(place: &str, event: &Event) {
+/// Logs and returns the error of an event at a port `err` that leads nowhere.
+pub(crate) fn report_unhandled(place: &str, event: &Event) -> String {
     let (value, meta) = event.data.parts();
     let error = value.get_str("error").or(meta.get_str("error"));
     let error =
         error.map_or("an event went to a port `err` that is not connected", |it| it.trim_start_matches("Error: "));
     say(format_args!("error: {place}: {error}"));
     event.watchers.report(Outcome::Fail);
+    format!("{place}: {error}")
 }

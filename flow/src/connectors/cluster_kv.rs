@@ -1,11 +1,11 @@
 //! `cluster_kv`: the cluster's keys. An event is a command in `$kv`; commands run one at a time, in order.
 
-use super::shared::local_origin;
+use super::shared::{local_origin, persist};
 use super::{Connector, Settings};
 use crate::event::Port;
 use crate::hub::{Context, Delivery, Outlet};
 use crate::prelude::*;
-use crate::socket::{AppSocket, Consistency};
+use crate::socket::{AppSocket, Consistency, is_transient};
 use crate::troy::parse_json;
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use serde::Deserialize;
@@ -21,6 +21,7 @@ const OPERATIONS: [(&str, Operation); 6] = [
 ];
 /// How often a change begins anew because another writer came between its read and its write.
 const ATTEMPTS: usize = 100;
+const MISMATCH: &str = "CAS error";
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -60,6 +61,7 @@ impl<'a> Command<'a> {
 
 impl Connector for ClusterKv {
     const REPLIES: bool = true;
+    const RECONNECTS: bool = true;
 
     fn new(settings: &Settings) -> Result<Self> {
         settings.config()
@@ -68,31 +70,14 @@ impl Connector for ClusterKv {
     async fn run(self, context: Context<'_>) -> Result<()> {
         let instance = std::env::var("LONGSHORE_INSTANCE").unwrap_or_else(|_| context.own().flow.clone());
         let prefix = self.prefix.unwrap_or_else(|| format!("{instance}/{}/", context.own().alias));
-        let store = Store { socket: AppSocket::open().context("cluster_kv")?, prefix };
+        let store = Store { context, socket: AppSocket::open().context("cluster_kv")?, prefix };
         let origin = local_origin("tremor-cluster-kv", None);
         context.ready();
-        while let Some(Delivery { event, ticket, .. }) = context.input().next().await {
+        while let Some(delivery) = context.input().next().await {
             let mut outlet = Outlet::new(context, origin.clone());
-            let mut is_good = true;
-            for ((value, meta), asker) in event.elements().zip(event.watchers_by_element()) {
-                outlet = outlet.replying_to(&asker);
-                let mut replies = Replies { outlet: &mut outlet, correlation: meta.get("correlation") };
-                let (result, about) = match Command::parse(meta) {
-                    Ok(command) => {
-                        let about = literal!({"op": command.name, "key": command.key.to_owned()});
-                        (store.execute(&command, value, &mut replies).await, about)
-                    }
-                    Err(error) => (Err(error), Value::null()),
-                };
-                if let Err(error) = result {
-                    is_good = false;
-                    replies
-                        .send(Port::Err, Value::null(), literal!({"error": format!("{error:#}"), "kv": about}))
-                        .await;
-                }
-            }
-            if is_good {
-                ticket.ack();
+            for one in delivery.unbatch() {
+                outlet = outlet.replying_to(&one.event.watchers);
+                store.deliver(one, &mut outlet).await?;
             }
         }
         Ok(())
@@ -123,18 +108,43 @@ impl Replies<'_, '_> {
     }
 }
 
-struct Store {
+struct Store<'a> {
+    context: Context<'a>,
     socket: AppSocket,
     prefix: String,
 }
 
-impl Store {
+impl Store<'_> {
+    async fn deliver(&self, Delivery { event, ticket, .. }: Delivery, outlet: &mut Outlet<'_>) -> Result<()> {
+        let (value, meta) = event.data.parts();
+        let mut replies = Replies { outlet, correlation: meta.get("correlation") };
+        let (result, about) = match Command::parse(meta) {
+            Ok(command) => {
+                let about = literal!({"op": command.name, "key": command.key.to_owned()});
+                (self.execute(&command, value, &mut replies).await, about)
+            }
+            Err(error) => (Err(error), Value::null()),
+        };
+        match result {
+            Ok(()) => ticket.ack(),
+            // A comparison that fails is an answer, not a loss.
+            Err(error) if self.context.has_error_output() || error.to_string().starts_with(MISMATCH) => {
+                replies.send(Port::Err, Value::null(), literal!({"error": format!("{error:#}"), "kv": about})).await;
+                ticket.divert();
+            }
+            Err(error) if is_transient(&error) => return Err(error),
+            Err(error) => ticket.refuse(&error),
+        }
+        Ok(())
+    }
+
     async fn execute(&self, command: &Command<'_>, value: &Value<'_>, replies: &mut Replies<'_, '_>) -> Result<()> {
         let key = format!("{}{}", self.prefix, command.key);
         let reply = match command.operation {
             Operation::Get => self.get(&key, command).await?,
             Operation::Put => {
-                self.socket.put(&key, sorted_serialize(value)?).await.map(|()| Some(value.clone_static()))?
+                persist(self.context, async || self.socket.put(&key, sorted_serialize(value)?).await).await?;
+                Some(value.clone_static())
             }
             Operation::Swap => self.change(&key, command, Some(value)).await?,
             Operation::Cas => self.change(&key, command, Some(value)).await.map(|_| Some(Value::null()))?,
@@ -146,7 +156,8 @@ impl Store {
     }
 
     async fn get(&self, key: &str, command: &Command<'_>) -> Result<Option<Value<'static>>> {
-        Ok(self.socket.get(key, command.consistency).await?.map(|entry| decode(&entry.value)))
+        let entry = persist(self.context, async || self.socket.get(key, command.consistency).await).await?;
+        Ok(entry.map(|entry| decode(&entry.value)))
     }
 
     /// Writes or deletes a key, and gives the very value that this has replaced.
@@ -161,13 +172,14 @@ impl Store {
             None => Ok("no value".to_owned()),
         };
         for _ in 0..ATTEMPTS {
-            let entry = self.socket.get(key, Consistency::Strict).await?;
+            let entry = persist(self.context, async || self.socket.get(key, Consistency::Strict).await).await?;
             let old = entry.as_ref().map(|entry| decode(&entry.value));
             if command.operation == Operation::Cas {
                 let (expected, found) = (shown(command.fields.get("old"))?, shown(old.as_ref())?);
-                ensure!(expected == found, "CAS error: expected {expected} but found {found}.");
+                ensure!(expected == found, "{MISMATCH}: expected {expected} but found {found}.");
             }
-            if self.socket.replace(key, entry.as_ref(), new.map(sorted_serialize).transpose()?).await? {
+            let (new, id) = (new.map(sorted_serialize).transpose()?, self.socket.write_id());
+            if persist(self.context, async || self.socket.replace(key, entry.as_ref(), new.clone(), id).await).await? {
                 return Ok(old);
             }
         }
@@ -186,7 +198,9 @@ impl Store {
         }
         let mut after = start;
         loop {
-            let page = self.socket.list(&self.prefix, &after, command.consistency).await?;
+            let page =
+                persist(self.context, async || self.socket.list(&self.prefix, &after, command.consistency).await)
+                    .await?;
             for entry in page.entries {
                 let Some(key) = entry.key.strip_prefix(&self.prefix).filter(|key| is_inside(key)) else {
                     return Ok(());

@@ -30,6 +30,7 @@ impl Connector for Exit {
                 context.before(Phase::Draining, tokio::time::sleep(Duration::from_nanos(delay))).await;
             }
             let is_graceful = order.get_bool("graceful").or(self.graceful).unwrap_or(true);
+            context.hub.has_exited.set(true);
             context.hub.enter(if is_graceful { Phase::Draining } else { Phase::Closing });
             ticket.ack();
         }

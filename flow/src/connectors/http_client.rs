@@ -1,5 +1,5 @@
 //! `http_client`: one request for each event or batch. A response of any status is an event, and acknowledges it.
-//! If no pipeline takes responses, a status other than 2xx fails the event.
+//! If no pipeline takes responses, a status other than 2xx fails the event. A server that is away is waited for.
 
 use super::shared::http::{Formats, Mapping, headers_from_value, headers_to_value, read_body};
 use super::shared::local_origin;
@@ -8,12 +8,13 @@ use super::shared::tls::TlsChoice;
 use super::{Connector, Settings};
 use crate::event::Event;
 use crate::hub::{Context, Delivery, Outlet};
+use crate::log::no_effect;
 use crate::prelude::*;
 use crate::troy::parse_json;
-use anyhow::{Context as _, Result};
-use futures_util::stream::{StreamExt, unfold};
+use anyhow::{Context as _, Result, anyhow, ensure};
+use futures_util::stream::{TryStreamExt, unfold};
 use reqwest::header::{AUTHORIZATION, HeaderMap};
-use reqwest::{Client, Method, Request, Url, redirect};
+use reqwest::{Client, Method, Request, Response, Url, redirect};
 use serde::Deserialize;
 use std::num::NonZeroUsize;
 use std::time::Duration;
@@ -21,6 +22,8 @@ use std::time::Duration;
 /// Tremor's defaults.
 const CONCURRENCY: usize = 4;
 const TIMEOUT: Duration = Duration::from_secs(60);
+/// These say nothing about the event: the server, or the one behind a proxy, takes no requests now.
+const UNAVAILABLE: [u16; 5] = [408, 429, 502, 503, 504];
 
 pub(super) struct HttpClient {
     config: Config,
@@ -64,11 +67,17 @@ impl Config {
 
 impl Connector for HttpClient {
     const REPLIES: bool = true;
+    const RECONNECTS: bool = true;
 
     fn new(settings: &Settings) -> Result<Self> {
         let config: Config = settings.config()?;
+        let url = config.url.as_deref().map(|url| config.parse_url(url)).transpose()?;
+        let domain = config.tls.as_ref().and_then(|tls| tls.settings()?.domain);
+        if domain.is_some() && domain.as_deref() != url.as_ref().and_then(Url::host_str) {
+            no_effect("for HTTP, a `tls.domain` other than the host of the url")?;
+        }
         Ok(Self {
-            url: config.url.as_deref().map(|url| config.parse_url(url)).transpose()?,
+            url,
             method: config.method.as_deref().map_or(Ok(Method::POST), method)?,
             headers: headers_from_value(Some(&parse_json(serde_json::to_vec(&config.headers)?)?))?,
             formats: Formats::new(settings, &config.mime_mapping)?,
@@ -82,30 +91,76 @@ impl Connector for HttpClient {
         let timeout = self.config.timeout.map_or(TIMEOUT, Duration::from_nanos);
         let client = client.connect_timeout(CONNECT).timeout(timeout).build()?;
         context.ready();
-        let deliveries = unfold((), async |()| Some((context.input().next().await?, ())));
-        let deliver = async |Delivery { event, ticket, .. }| match self.exchange(context, &client, &event).await {
-            Ok(()) => ticket.ack(),
-            Err(error) => {
-                context.admit().await;
-                reply_outlet(context, local_origin("http_client", None), &event).emit_error(&error);
-            }
-        };
-        deliveries.for_each_concurrent(self.config.concurrency.map_or(CONCURRENCY, NonZeroUsize::get), deliver).await;
-        Ok(())
+        let deliveries = unfold((), async |()| Some((Ok(context.input().next().await?), ())));
+        let concurrency = self.config.concurrency.map_or(CONCURRENCY, NonZeroUsize::get);
+        deliveries.try_for_each_concurrent(concurrency, |delivery| self.deliver(context, &client, delivery)).await
     }
 }
 
+/// Why an event was not delivered.
+enum Failure {
+    /// No request can be made of it.
+    Invalid(anyhow::Error),
+    /// `reconnect` allows no further attempt.
+    Unreachable(anyhow::Error),
+    Failed(anyhow::Error),
+}
+
 impl HttpClient {
-    async fn exchange(&self, context: Context<'_>, client: &Client, event: &Event) -> Result<()> {
-        let request = self.request(client, event).await?;
-        let (url, asked) = (request.url().clone(), request_meta(&request));
+    async fn deliver(&self, context: Context<'_>, client: &Client, delivery: Delivery) -> Result<()> {
+        let Delivery { event, ticket, .. } = delivery;
+        let exchange = async {
+            let request = self.request(client, &event).await.map_err(Failure::Invalid)?;
+            let response = self.send(context, client, &request).await.map_err(Failure::Unreachable)?;
+            self.reply(context, &event, &request, response).await.map_err(Failure::Failed)
+        };
+        match exchange.await {
+            Ok(()) => ticket.ack(),
+            Err(Failure::Failed(error)) if ticket.has_repeats_left() || !context.has_error_output() => {
+                ticket.fail(&error)
+            }
+            Err(Failure::Invalid(error)) if !context.has_error_output() => ticket.refuse(&error),
+            Err(Failure::Unreachable(error)) if !context.has_error_output() => return Err(error),
+            Err(Failure::Failed(error) | Failure::Invalid(error) | Failure::Unreachable(error)) => {
+                context.admit().await;
+                let value = event.data.parts().0.clone_static();
+                reply_outlet(context, local_origin("http_client", None), &event).emit_failed(&error, Some(value));
+                ticket.divert();
+            }
+        }
+        Ok(())
+    }
+
+    /// Sends a request until the server takes it.
+    async fn send(&self, context: Context<'_>, client: &Client, request: &Request) -> Result<Response> {
+        let (origin, mut retry) = (request.url().origin(), context.retry());
+        // A flow that calls many servers, and handles their errors, must not hang on one of them.
+        let is_foreign = self.url.as_ref().is_none_or(|url| url.origin() != origin);
+        loop {
+            let error = match client.execute(request.try_clone().context("the body is a stream")?).await {
+                Ok(answer) if context.has_output() || !UNAVAILABLE.contains(&answer.status().as_u16()) => {
+                    return Ok(answer);
+                }
+                Ok(answer) => anyhow!("it has answered {}", answer.status()),
+                // The rest of a URL may hold a secret.
+                Err(error) => error.without_url().into(),
+            };
+            let error = error.context(origin.ascii_serialization());
+            if is_foreign && context.has_error_output() && context.own().reconnect.is_none() {
+                return Err(error);
+            }
+            retry.failed(error).await?;
+        }
+    }
+
+    async fn reply(&self, context: Context<'_>, event: &Event, request: &Request, response: Response) -> Result<()> {
+        let url = request.url();
         let host = url.host_str().unwrap_or_default().to_owned();
-        // The rest of a URL may hold a secret.
-        let response = client.execute(request).await.map_err(reqwest::Error::without_url);
-        let (head, body) = hyper::Response::from(response.context(url.origin().ascii_serialization())?).into_parts();
-        let body = read_body(body).await?;
-        anyhow::ensure!(context.has_output() || head.status.is_success(), "{host} has answered {}", head.status);
+        let (head, body) = hyper::Response::from(response).into_parts();
+        let body = read_body(body).await;
+        ensure!(context.has_output() || head.status.is_success(), "{host} has answered {}", head.status);
         if context.has_output() {
+            let (body, asked) = (body?, request_meta(request));
             let path = url.path().split('/').map(str::to_owned).collect();
             let origin = EventOriginUri { scheme: "http_client".to_owned(), host, port: url.port(), path };
             let mut outlet = reply_outlet(context, origin, event);
@@ -128,6 +183,7 @@ impl HttpClient {
         let wanted = elements.first().and_then(|(_, meta)| meta.get("http_client")?.get("request")).unwrap_or(&NULL);
         let url = wanted.get_str("url").map(|url| self.config.parse_url(url)).transpose()?.or_else(|| self.url.clone());
         let url = url.context("there is no url; set it in `config` or in $http_client.request")?;
+        ensure!(matches!(url.scheme(), "http" | "https"), "the url must begin with http or https");
         let method = wanted.get_str("method").map_or(Ok(self.method.clone()), method)?;
         let mut headers = self.headers.clone();
         headers.extend(headers_from_value(wanted.get("headers"))?);

@@ -49,6 +49,8 @@ struct Config {
 }
 
 impl Connector for HttpServer {
+    const RECONNECTS: bool = true;
+
     fn new(settings: &Settings) -> Result<Self> {
         let config: Config = settings.config()?;
         ensure!((config.url.scheme == "https") == config.tls.is_some(), "`tls` and a url with https go together");
@@ -61,7 +63,10 @@ impl Connector for HttpServer {
         let serve = listen.serve(context, async |stream, _| self.serve(context, stream).await);
         let answer = async {
             while let Some(Delivery { event, ticket, .. }) = context.input().next().await {
-                self.answer(context, &event).await.map_or_else(|error| context.report(&error), |()| ticket.ack());
+                match self.answer(context, &event).await {
+                    Ok(()) => ticket.ack(),
+                    Err(error) => ticket.refuse(&error),
+                }
             }
             Ok(())
         };

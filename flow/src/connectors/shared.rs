@@ -1,11 +1,14 @@
 //! What several connectors need.
 
+pub(super) mod client;
 pub(super) mod http;
 pub(super) mod net;
 pub(super) mod tls;
 
 use crate::format::MAX_MESSAGE;
-use crate::hub::READ_SIZE;
+use crate::hub::{Context, READ_SIZE};
+use crate::socket::is_transient;
+use anyhow::Result;
 use std::num::NonZeroUsize;
 use tremor_script::EventOriginUri;
 
@@ -17,4 +20,15 @@ pub(super) fn local_origin(scheme: &str, path: Option<String>) -> EventOriginUri
 
 pub(super) fn read_size(wanted: Option<NonZeroUsize>) -> usize {
     wanted.map_or(READ_SIZE, |size| size.get().min(MAX_MESSAGE))
+}
+
+/// Calls the app socket until the cluster answers, or `reconnect` allows no further attempt.
+pub(super) async fn persist<T>(context: Context<'_>, call: impl AsyncFn() -> Result<T>) -> Result<T> {
+    let mut retry = context.retry();
+    loop {
+        match call().await {
+            Err(error) if is_transient(&error) => retry.failed(error).await?,
+            result => return result,
+        }
+    }
 }

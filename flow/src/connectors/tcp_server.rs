@@ -44,6 +44,8 @@ struct Config {
 }
 
 impl Connector for TcpServer {
+    const RECONNECTS: bool = true;
+
     fn new(settings: &Settings) -> Result<Self> {
         let (queues, peers) = Default::default();
         Ok(Self { config: settings.config()?, format: settings.format()?, queues, peers })

@@ -4,10 +4,11 @@ use super::Engine;
 use crate::connectors::{self, Settings};
 use crate::event::Port;
 use crate::hub::{Link, Queue, WiredConnector, WiredPipeline};
+use crate::log::no_effect;
 use crate::pipeline::{Counted, Pipeline};
 use crate::prelude::*;
 use crate::troy::{Flow, error_at, explain, from_value, helper};
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
 use tremor_script::Result;
 use tremor_script::ast::{
@@ -66,6 +67,7 @@ impl Engine {
             alias: create.instance_alias.clone(),
             replies: connector.replies,
             queues: connector.inputs.iter().map(|_| Queue::default()).collect(),
+            reconnect: settings.reconnect,
             metrics_interval_s: settings.metrics_interval_s,
             ..WiredConnector::default()
         });
@@ -81,11 +83,17 @@ impl Engine {
     ) -> Result<()> {
         let query = definition.to_query(&create.with, &mut helper())?;
         let pipeline = Pipeline::build(format!("{}::{}", flow.name, create.instance_alias), &query)?;
+        for (name, _) in query.config.iter().filter(|(name, it)| *name != "metrics_interval_s" || it.as_u64().is_none())
+        {
+            no_effect(format!("this `#!config {name}`")).map_err(|error| error_at(definition, error))?;
+        }
         self.hub.pipelines.push(WiredPipeline {
             links: vec![Vec::new(); pipeline.outputs.len()],
             pipeline: pipeline.into(),
             metrics_interval_s: query.config.get("metrics_interval_s").and_then(Value::as_u64),
             results: Cell::default(),
+            copies: RefCell::default(),
+            query,
         });
         Ok(())
     }

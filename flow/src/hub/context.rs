@@ -1,18 +1,19 @@
 //! What a connector sees of its flow.
 
 use super::{Busy, Hub, Link, Phase, Queue, WiredConnector};
-use crate::event::{Pressure, StreamId};
+use crate::event::{Pressure, StreamId, VnodeId};
 use crate::log::say;
 
 #[derive(Clone, Copy)]
 pub(crate) struct Context<'a> {
     pub(crate) hub: &'a Hub,
     index: usize,
+    pub(super) vnode: Option<VnodeId>,
 }
 
 impl<'a> Context<'a> {
     pub(crate) fn new(hub: &'a Hub, index: usize) -> Self {
-        Self { hub, index }
+        Self { hub, index, vnode: None }
     }
 
     pub(crate) fn own(self) -> &'a WiredConnector {
@@ -33,15 +34,14 @@ impl<'a> Context<'a> {
         !self.own().out.links.is_empty()
     }
 
+    /// Whether a pipeline takes the events of its port `err`.
+    pub(crate) fn has_error_output(self) -> bool {
+        !self.own().err.links.is_empty()
+    }
+
     /// Says, once, that files and ports are open. No source begins before all connectors have said so.
     pub(crate) fn ready(self) {
         self.hub.ready.update(|ready| ready + 1);
-        self.hub.activity.changed.notify_waiters();
-    }
-
-    /// Says whether a sink has lost its connection. Its sources wait until it is back.
-    pub(crate) fn set_down(self, is_down: bool) {
-        self.own().is_down.set(is_down);
         self.hub.activity.changed.notify_waiters();
     }
 
@@ -53,7 +53,9 @@ impl<'a> Context<'a> {
     /// Waits until the connector may emit events. Replies belong to work that is under way, and do not pause.
     pub(crate) async fn admit(self) {
         let may = || self.own().replies || self.hub.phase() != Phase::Paused;
-        self.hub.until(|| may() && self.hub.pressure(&[self.index]) == Pressure::Open).await;
+        let is_open = || self.hub.pressure(&[self.index], self.vnode) == Pressure::Open;
+        // What was read must reach the closed sinks, to be counted there.
+        self.hub.until(|| self.hub.phase() == Phase::Closing || may() && is_open()).await;
     }
 
     /// Waits until the flow is in this phase or a later one.
@@ -72,6 +74,12 @@ impl<'a> Context<'a> {
 
     pub(crate) fn stream(self, number: u64) -> StreamId {
         StreamId { source: self.index, number }
+    }
+
+    /// Counts and logs a loss of events that have no ticket.
+    pub(crate) fn count_dropped(self, events: u64, error: &anyhow::Error) {
+        self.own().dropped.update(|dropped| dropped + events);
+        self.report(&anyhow::anyhow!("{events} events dropped: {error:#}"));
     }
 
     /// Logs an error after which the connector goes on.

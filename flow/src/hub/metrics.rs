@@ -3,6 +3,7 @@
 use super::{Hub, Queue, WiredConnector};
 use crate::pipeline::Counted;
 use crate::prelude::*;
+use crate::socket::Losses;
 use serde_json::{Map, json};
 use tremor_common::time::nanotime;
 
@@ -17,22 +18,49 @@ impl WiredConnector {
 }
 
 impl Hub {
+    pub(crate) fn losses(&self) -> Losses {
+        self.collect_counts();
+        let unhandled = self.connectors.iter().filter(|connector| connector.err.links.is_empty());
+        let failed = self.pipelines.iter().map(|wired| wired.pipeline.borrow().errors);
+        Losses {
+            dropped: self.connectors.iter().map(|connector| connector.dropped.get()).sum(),
+            invalid: unhandled.map(|connector| connector.err.events.get()).chain(failed).sum(),
+        }
+    }
+
+    /// Events that were not delivered, and that their sources will read again.
+    pub(crate) fn unfinished(&self) -> u64 {
+        self.activity.failures.unfinished.get()
+    }
+
+    /// Rises with each finished delivery.
+    pub(crate) fn progress(&self) -> u64 {
+        self.activity.progress.get()
+    }
+
     /// All figures, for an operator.
     pub(crate) fn metrics(&self) -> serde_json::Value {
+        let Losses { dropped, invalid } = self.losses();
         let ports = |ports: &[Counted]| Map::from_iter(ports.iter().map(|it| (it.port.to_string(), it.events.into())));
         let pipelines = self.pipelines.iter().map(|wired| {
             let it = wired.pipeline.borrow();
             (it.name.clone(), json!({"inputs": ports(&it.inputs), "outputs": ports(&it.outputs), "errors": it.errors}))
         });
         let connectors = self.connectors.iter().map(|connector| {
-            let figures = connector.counts().into_iter().chain([("waiting", connector.waiting() as u64)]);
+            let figures = connector
+                .counts()
+                .into_iter()
+                .chain([("waiting", connector.waiting() as u64), ("dropped", connector.dropped.get())]);
             (connector.name(), figures.collect())
         });
-        json!({"pipelines": Map::from_iter(pipelines), "connectors": Map::from_iter(connectors)})
+        let (pipelines, connectors) = (Map::from_iter(pipelines), Map::from_iter(connectors));
+        let vnodes = self.vnodes.borrow().len();
+        json!({"pipelines": pipelines, "connectors": connectors, "dropped": dropped, "invalid": invalid, "vnodes": vnodes})
     }
 
     /// The figures whose `metrics_interval_s` ends at this second, as Tremor's events.
     pub(crate) fn measurements(&self, second: u64) -> Vec<Value<'static>> {
+        self.collect_counts();
         let is_due = |interval: Option<u64>| interval.is_some_and(|interval| second.is_multiple_of(interval.max(1)));
         let mut events = Vec::new();
         let mut add = |name: &'static str, tags: Value<'static>, count: u64| {

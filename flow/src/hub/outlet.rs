@@ -1,27 +1,39 @@
 //! How a connector emits the events of one stream.
 
-use super::{Context, Phase, Queue};
+use super::ledger::Tracker;
+use super::{Context, Ledger, Phase, Queue};
 use crate::event::{Event, EventId, Port, Receipt, StreamId, Watchers};
 use crate::format::{Decoder, Format};
 use crate::pipeline::report_unhandled;
 use crate::prelude::*;
-use anyhow::Result;
+use anyhow::{Result, anyhow};
 use std::rc::Rc;
+use std::time::{Duration, Instant};
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::sync::oneshot;
 use tokio::task::yield_now;
+use tokio::time::timeout;
 use tremor_common::time::nanotime;
 
 /// Bytes in one read: what a pipe holds.
 pub(crate) const READ_SIZE: usize = 64 << 10;
 /// After so many events the sinks get their turn, while these are still in the processor's cache.
 const TURN: usize = 64;
+/// At a stop, a connection is read until it has been silent for this long in sum.
+const LAST_WAIT: Duration = Duration::from_millis(200);
+/// And at most for so many bytes: more than the buffers of both sides hold.
+const LAST_BYTES: usize = 16 << 20;
 
 pub(crate) struct Outlet<'a> {
     context: Context<'a>,
     next: EventId,
     origin: Rc<EventOriginUri>,
     watchers: Watchers,
+    /// Messages and bytes since the sinks had their turn.
+    since_turn: (usize, usize),
+    tracker: Option<Rc<Tracker>>,
+    /// The stored time of the next events, in place of the present.
+    pub(crate) ingest_ns: Option<u64>,
     /// The metadata of decoded events.
     pub(crate) meta: Value<'static>,
     /// Answers to this stream. It is not read while they pile up.
@@ -33,7 +45,22 @@ impl<'a> Outlet<'a> {
         let streams = &context.own().streams;
         let next = EventId { stream: context.stream(streams.replace(streams.get() + 1)), event: 0, pull: 0 };
         let watchers = Watchers::default();
-        Self { context, next, origin: Rc::new(origin), watchers, meta: Value::object(), answers: None }
+        Self {
+            context,
+            next,
+            origin: Rc::new(origin),
+            watchers,
+            since_turn: (TURN, 0),
+            tracker: None,
+            ingest_ns: None,
+            meta: Value::object(),
+            answers: None,
+        }
+    }
+
+    /// Makes its events hold back the ledger's positions until they are delivered.
+    pub(crate) fn tracked<P>(self, ledger: &Ledger<P>) -> Self {
+        Self { tracker: Some(ledger.tracker.clone()), ..self }
     }
 
     pub(crate) fn stream(&self) -> StreamId {
@@ -42,13 +69,15 @@ impl<'a> Outlet<'a> {
 
     /// Tells, once this outlet and all its events are gone, whether none of them has failed.
     pub(crate) fn receipt(&mut self) -> oneshot::Receiver<bool> {
-        let (receipt, result) = Receipt::new(self.stream());
-        self.watchers.add(receipt);
+        let (mut receipt, result) = Receipt::new(self.stream());
+        receipt.is_answer = !self.context.has_input();
+        self.watchers.add(Rc::new(receipt));
         result
     }
 
     /// Makes its events replies to an event with these watchers: they can answer the connection from which that has come.
-    pub(crate) fn replying_to(self, request: &Watchers) -> Self {
+    pub(crate) fn replying_to(mut self, request: &Watchers) -> Self {
+        self.context.vnode = request.vnode();
         Self { watchers: request.of_sources(), ..self }
     }
 
@@ -60,10 +89,18 @@ impl<'a> Outlet<'a> {
     }
 
     pub(crate) fn emit_error(&mut self, error: &anyhow::Error) {
+        self.emit_failed(error, None);
+    }
+
+    /// An error with the event that it is about, so that the flow can keep that.
+    pub(crate) fn emit_failed(&mut self, error: &anyhow::Error, event: Option<Value<'static>>) {
         let (error, mut meta) = (format!("{error:#}"), self.meta.clone());
         meta.try_insert("error", error.clone());
         let (source, EventId { stream, pull, .. }) = (self.context.own().name(), self.next);
-        let value = literal!({"error": error, "source": source, "stream_id": stream.number, "pull_id": pull});
+        let mut value = literal!({"error": error, "source": source, "stream_id": stream.number, "pull_id": pull});
+        if let Some(event) = event {
+            value.try_insert("event", event);
+        }
         self.send(&Port::Err, Box::new((value, meta).into()), nanotime());
     }
 
@@ -73,8 +110,13 @@ impl<'a> Outlet<'a> {
             self.emit(Port::Out, Value::null(), self.meta.clone()).await;
             return Ok(true);
         }
+        self.emit_message(body, format).await
+    }
+
+    /// Emits the events in a whole message. Says whether all of it could be decoded.
+    pub(crate) async fn emit_message(&mut self, message: &[u8], format: &Format) -> Result<bool> {
         let mut decoder = format.decoder()?;
-        Ok(self.feed(&mut decoder, body).await & self.feed(&mut decoder, &[]).await)
+        Ok(message.is_empty() || self.feed(&mut decoder, message).await & self.feed(&mut decoder, &[]).await)
     }
 
     /// Emits the events of a stream, until it ends or the flow stops.
@@ -87,22 +129,43 @@ impl<'a> Outlet<'a> {
                 context.admit().await;
                 reader.read(&mut buffer).await
             };
-            let Some(length) = context.before(Phase::Draining, read).await.transpose()? else { return Ok(()) };
+            let Some(length) = context.before(Phase::Draining, read).await.transpose()? else { break };
             self.feed(&mut decoder, &buffer[..length]).await;
             if length == 0 {
                 return Ok(());
             }
         }
+        // A server's peer takes what it has written as delivered.
+        let (mut wait, mut bytes) = (LAST_WAIT, 0);
+        while self.answers.is_some() && bytes < LAST_BYTES {
+            let start = Instant::now();
+            let Ok(length) = timeout(wait, reader.read(&mut buffer)).await else { break };
+            let length = length?;
+            (wait, bytes) = (wait.saturating_sub(start.elapsed()), bytes + length);
+            self.feed(&mut decoder, &buffer[..length]).await;
+            if length == 0 {
+                break;
+            }
+        }
+        if bytes >= LAST_BYTES {
+            context.report(&anyhow!("a peer kept sending during the stop; its connection is reset"));
+        }
+        Ok(())
     }
 
-    async fn feed(&mut self, decoder: &mut Decoder, bytes: &[u8]) -> bool {
+    /// Emits the events that these bytes complete; no bytes end the stream. Says whether all could be decoded.
+    pub(crate) async fn feed(&mut self, decoder: &mut Decoder, bytes: &[u8]) -> bool {
         let (mut turn, mut is_good) = (Vec::new(), true);
         decoder.push(bytes);
         let mut next = decoder.next_message();
         while next.is_some() {
-            yield_now().await;
+            // Sources of small messages take their turn over many calls.
+            if self.since_turn.0 >= TURN || self.since_turn.1 >= READ_SIZE {
+                self.since_turn = (0, 0);
+                yield_now().await;
+            }
             self.context.admit().await;
-            let (now, mut size) = (nanotime(), 0);
+            let (now, mut size) = (self.ingest_ns.unwrap_or_else(nanotime), 0);
             // Decoding a whole turn first keeps the code of each step in the processor's cache.
             while let Some(message) = next.take_if(|_| turn.len() < TURN && size < READ_SIZE) {
                 size += message.as_ref().map_or(0, Vec::len);
@@ -112,6 +175,7 @@ impl<'a> Outlet<'a> {
                 });
                 next = decoder.next_message();
             }
+            self.since_turn = (self.since_turn.0 + turn.len(), self.since_turn.1 + size);
             for decoded in turn.drain(..) {
                 is_good &= decoded.is_ok();
                 match decoded {
@@ -126,7 +190,12 @@ impl<'a> Outlet<'a> {
     }
 
     fn send(&mut self, port: &Port, data: Box<EventPayload>, ingest_ns: u64) {
-        let (origin, watchers) = (Some(self.origin.clone()), self.watchers.clone());
+        let (origin, mut watchers) = (Some(self.origin.clone()), self.watchers.clone());
+        if let Some(tracker) = &self.tracker {
+            watchers.add(tracker.hold());
+            watchers.is_dead_letter = *port == Port::Err;
+        }
+        let ingest_ns = self.ingest_ns.unwrap_or(ingest_ns);
         let event = Event { id: self.next, data, ingest_ns, origin, batch: None, watchers };
         self.next.event += 1;
         let own = self.context.own();
@@ -135,6 +204,6 @@ impl<'a> Outlet<'a> {
         if output.links.is_empty() && *port == Port::Err {
             report_unhandled(&format!("connector {}", own.name()), &event);
         }
-        self.context.hub.send(&output.links, event);
+        self.context.hub.send(&output.links, self.context.vnode, event);
     }
 }

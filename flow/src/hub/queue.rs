@@ -1,13 +1,11 @@
 //! The events that wait for a sink, and their way into a stream of bytes.
 
-use super::{Busy, Context};
-use crate::event::{Event, Outcome, Watchers};
+use super::{Context, Delivery, Phase, Ticket};
 use crate::format::{Encoder, Format};
 use anyhow::{Context as _, Result, ensure};
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
-use std::mem::take;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::sync::Notify;
 use tokio::task::coop::consume_budget;
@@ -20,57 +18,6 @@ const FULL: usize = 32 << 10;
 const MAX_BYTES: usize = 256 << 20;
 /// Bytes that are gathered for one write, if more events are there.
 const WRITE_SIZE: usize = 128 << 10;
-
-/// An event for a sink.
-#[derive(Clone)]
-pub(crate) struct Delivery {
-    pub(crate) event: Event,
-    pub(crate) ticket: Ticket,
-    size: usize,
-}
-
-/// Acknowledges an event. If it is dropped without that, the event has failed.
-#[derive(Clone)]
-pub(crate) struct Ticket {
-    watchers: Watchers,
-    /// When the sink took the event; measured only if there is a watcher.
-    taken: Option<Instant>,
-    busy: Busy,
-}
-
-impl Delivery {
-    pub(super) fn new(event: Event, busy: Busy) -> Self {
-        Self { ticket: Ticket { watchers: event.watchers.clone(), taken: None, busy }, size: event.size(), event }
-    }
-
-    /// One delivery for each event in a batch, for a sink that sends them to different places.
-    pub(crate) fn unbatch(mut self) -> Vec<Self> {
-        if self.event.batch.is_none() {
-            return vec![self];
-        }
-        let watchers = take(&mut self.ticket.watchers);
-        let each = self.event.elements().zip(self.event.watchers_by_element()).map(|((value, meta), own)| {
-            let new =
-                Event::new(self.event.id, (value.clone_static(), meta.clone_static()).into(), self.event.ingest_ns);
-            let mut one = Self::new(Event { watchers: own, ..new }, self.ticket.busy.clone());
-            one.ticket.watchers = watchers.clone();
-            one
-        });
-        each.collect()
-    }
-}
-
-impl Ticket {
-    pub(crate) fn ack(mut self) {
-        take(&mut self.watchers).report(Outcome::Ack(self.taken.map(|at| at.elapsed()).unwrap_or_default()));
-    }
-}
-
-impl Drop for Ticket {
-    fn drop(&mut self) {
-        self.watchers.report(Outcome::Fail);
-    }
-}
 
 #[derive(Default)]
 pub(crate) struct Queue {
@@ -92,6 +39,19 @@ impl Queue {
         Ok(())
     }
 
+    /// Returns events that the sink has taken, oldest first, to the front.
+    pub(crate) fn put_back(&self, deliveries: Vec<Delivery>) {
+        for delivery in deliveries.into_iter().rev() {
+            self.bytes.update(|bytes| bytes + delivery.size);
+            self.waiting.borrow_mut().push_front(delivery);
+        }
+        self.arrived.notify_one();
+    }
+
+    pub(super) fn is_closed(&self) -> bool {
+        self.is_closed.get()
+    }
+
     pub(crate) fn close(&self) {
         self.is_closed.set(true);
         self.arrived.notify_one();
@@ -100,13 +60,18 @@ impl Queue {
     /// Closes it, and fails the events that wait.
     pub(crate) fn abandon(&self) {
         self.close();
+        self.resume();
         while self.pop().is_some() {}
     }
 
-    /// Ends [`Self::write`] after the events that it has taken. The others wait for the next call.
+    /// Makes it look closed and empty until [`Self::resume`].
     pub(crate) fn interrupt(&self) {
         self.is_interrupted.set(true);
         self.arrived.notify_one();
+    }
+
+    pub(crate) fn resume(&self) {
+        self.is_interrupted.set(false);
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -127,14 +92,15 @@ impl Queue {
         self.pop()
     }
 
-    fn pop(&self) -> Option<Delivery> {
+    /// The next event, if one is there.
+    pub(crate) fn pop(&self) -> Option<Delivery> {
         let mut delivery = self.waiting.borrow_mut().pop_front_if(|_| !self.is_interrupted.get())?;
         let was_full = self.is_full();
         self.bytes.update(|bytes| bytes - delivery.size);
         if was_full && !self.is_full() {
-            delivery.ticket.busy.0.changed.notify_waiters();
+            delivery.ticket.wake_sources();
         }
-        delivery.ticket.taken = (!delivery.ticket.watchers.is_empty()).then(Instant::now);
+        delivery.ticket.start_clock();
         Some(delivery)
     }
 
@@ -156,10 +122,15 @@ impl Queue {
         while let Some(first) = self.next().await {
             is_used = true;
             let mut next = Some(first);
-            while let Some(Delivery { event, ticket, .. }) = next {
-                match encode(&mut encoder, &event, &mut bytes).await {
-                    Ok(()) => tickets.push(ticket),
-                    Err(error) => context.report(&error),
+            // A stop must see the progress of a slow reader.
+            let size = if context.hub.phase() >= Phase::Draining { WRITE_SIZE / 32 } else { WRITE_SIZE };
+            while let Some(delivery) = next {
+                if delivery.event.batch.is_none() {
+                    tickets.extend(encode(&mut encoder, delivery, &mut bytes).await);
+                } else {
+                    for one in delivery.unbatch() {
+                        tickets.extend(encode(&mut encoder, one, &mut bytes).await);
+                    }
                 }
                 // A source in the middle of a read has had its next turn after two of ours.
                 for _ in 0..2 {
@@ -167,7 +138,7 @@ impl Queue {
                         yield_now().await;
                     }
                 }
-                next = if bytes.len() + tickets.len() < WRITE_SIZE { self.pop() } else { None };
+                next = if bytes.len() + tickets.len() < size { self.pop() } else { None };
             }
             write(&bytes).await.with_context(|| format!("cannot write {} events", tickets.len()))?;
             bytes.clear();
@@ -181,9 +152,12 @@ impl Queue {
     }
 }
 
-async fn encode(encoder: &mut Encoder, event: &Event, out: &mut Vec<u8>) -> Result<()> {
-    for (value, meta) in event.elements() {
-        encoder.encode(value, meta, out).await?;
+/// Gives the ticket back, unless the event cannot be encoded.
+async fn encode(encoder: &mut Encoder, delivery: Delivery, out: &mut Vec<u8>) -> Option<Ticket> {
+    let (value, meta) = delivery.event.data.parts();
+    if let Err(error) = encoder.encode(value, meta, out).await {
+        delivery.ticket.refuse(&error);
+        return None;
     }
-    Ok(())
+    Some(delivery.ticket)
 }

@@ -1,6 +1,6 @@
 //! `generic::batch`: many events as one, which sinks take apart again.
 
-use super::{Emitted, Operator};
+use super::{Drain, Emitted, MAX_AGE, Operator};
 use crate::event::{Event, Port};
 use crate::prelude::*;
 use serde::Deserialize;
@@ -16,34 +16,40 @@ pub(super) struct Batch {
     timeout: Option<u64>,
     #[serde(skip)]
     events: Vec<Event>,
+    /// Whether one of them holds back a source.
+    #[serde(skip)]
+    expires: bool,
 }
 
 impl Operator for Batch {
     fn on_event(&mut self, _: &Port, event: Event, out: &mut Emitted) -> Result<()> {
         let now = event.ingest_ns;
+        self.expires |= event.watchers.expires();
         self.events.push(event);
         if self.events.len() >= self.count.get() {
-            self.on_drain(out);
+            self.on_drain(Drain::Flush, out)?;
         }
         self.on_tick(now, out)
     }
 
     fn on_tick(&mut self, now: u64, out: &mut Emitted) -> Result<()> {
         let age = self.events.first().map(|first| now.saturating_sub(first.ingest_ns));
-        if age.zip(self.timeout).is_some_and(|(age, timeout)| age > timeout) {
-            self.on_drain(out);
+        if age.zip(self.timeout.or(self.expires.then_some(MAX_AGE))).is_some_and(|(age, timeout)| age > timeout) {
+            self.on_drain(Drain::Flush, out)?;
         }
         Ok(())
     }
 
-    fn on_drain(&mut self, out: &mut Emitted) {
-        let Some(first) = self.events.first() else { return };
+    fn on_drain(&mut self, _: Drain, out: &mut Emitted) -> Result<()> {
+        let Some(first) = self.events.first() else { return Ok(()) };
         let elements: Vec<Value> = self.events.iter().map(element).collect();
         let each = Rc::new(self.events.iter().map(|event| event.watchers.clone()).collect());
         let mut batch =
             Event { batch: Some(each), ..Event::new(first.id, Value::from(elements).into(), first.ingest_ns) };
         self.events.drain(..).for_each(|event| batch.watchers.merge(&event.watchers));
         out.push((Port::Out, batch));
+        self.expires = false;
+        Ok(())
     }
 
     fn awaits_tick(&self) -> bool {

@@ -98,11 +98,12 @@ impl Watcher for Backoff {
 
 impl Operator for Backpressure {
     fn on_event(&mut self, _: &Port, mut event: Event, out: &mut Emitted) -> Result<()> {
-        let backoff = &self.0;
-        if backoff.method == Method::Discard && (backoff.is_down.get() || event.ingest_ns < backoff.until.get()) {
+        // Not the ingest time, which may be a stored one.
+        let (backoff, now) = (&self.0, nanotime());
+        if backoff.method == Method::Discard && (backoff.is_down.get() || now < backoff.until.get()) {
             out.push((Port::Overflow, event));
         } else {
-            backoff.begin_pause(event.ingest_ns);
+            backoff.begin_pause(now);
             event.watchers.add(backoff.clone());
             out.push((Port::Out, event));
         }

@@ -4,12 +4,13 @@
 //! that closes gives a result, and goes into the next frame like an event.
 
 use super::window::{Close, Progress, Window};
-use super::{Emitted, Operator};
+use super::{Drain, Emitted, Operator};
 use crate::event::{Event, EventId, Outcome, Port, Watchers};
 use crate::prelude::*;
-use crate::troy::error_at;
+use crate::troy::{error_at, warn};
 use indexmap::IndexMap;
 use std::mem::take;
+use tremor_common::time::nanotime;
 use tremor_script::ast::optimizer::Optimizer;
 use tremor_script::ast::{Aggregates, Helper, ImutExpr, RunConsts, SelectStmt, WindowDefinition};
 use tremor_script::errors::query_guard_not_bool_err;
@@ -18,6 +19,8 @@ use tremor_script::{Result, SelectType};
 use tremor_value::utils::sorted_serialize;
 
 const OPTIONS: ExecOpts = ExecOpts { result_needed: true, aggr: AggrType::Emit };
+/// Nanoseconds between two looks at the ages of all groups.
+const AGE_CHECK: u64 = 1_000_000_000;
 
 /// The node for a select, or none if it passes all events on as they are.
 pub(crate) fn select(tree: &SelectStmt<'static>, helper: &Helper<'static, '_>) -> Result<Option<Box<dyn Operator>>> {
@@ -38,7 +41,7 @@ pub(crate) fn select(tree: &SelectStmt<'static>, helper: &Helper<'static, '_>) -
     Ok(Some(if statement.windows.is_empty() && tree.stmt.maybe_group_by.is_none() {
         Box::new(Plain { statement, group: literal!([null, "[null]"]) })
     } else {
-        Box::new(Grouped { statement, groups: IndexMap::new() })
+        Box::new(Grouped { statement, groups: IndexMap::new(), age_checked: 0 })
     }))
 }
 
@@ -63,17 +66,20 @@ impl Operator for Plain {
                 *value = statement.compute(&select.target, &env, (value, meta))?;
             }
             statement.holds(select.maybe_having.as_ref(), &env, (value, meta))
-        })?;
-        if passes {
-            out.push((Port::Out, event));
+        });
+        match passes {
+            Ok(true) => out.push((Port::Out, event)),
+            Ok(false) => {}
+            Err(_) => out.push((Port::Err, event)),
         }
-        Ok(())
+        passes.map(drop)
     }
 }
 
 struct Grouped {
     statement: Statement,
     groups: IndexMap<String, Group>,
+    age_checked: u64,
 }
 
 struct Group {
@@ -87,13 +93,16 @@ struct Frame {
     aggregates: Aggregates<'static>,
     /// The id of the last event in it; none while it is empty.
     last: Option<EventId>,
+    /// The ingest time of the first event in it, and how many there are.
+    opened: u64,
+    events: u64,
     watchers: Watchers,
 }
 
-impl Operator for Grouped {
-    fn on_event(&mut self, _: &Port, mut event: Event, out: &mut Emitted) -> Result<()> {
+impl Grouped {
+    fn add(&mut self, event: &mut Event, out: &mut Emitted) -> Result<()> {
         let statement = &self.statement;
-        for values in statement.groups_of(&event, self.groups.len())? {
+        for values in statement.groups_of(event, self.groups.len())? {
             let mut value = Value::from(values);
             let key = String::from_utf8(sorted_serialize(&value)?)?;
             let cardinality = self.groups.len();
@@ -103,7 +112,7 @@ impl Operator for Grouped {
                 value.try_push(key.clone());
                 Group { value, frames: statement.new_frames() }
             });
-            let mut step = Step { statement, group: &group.value, cardinality, event: &mut event, out };
+            let mut step = Step { statement, group: &group.value, cardinality, event, out };
             let is_empty = match group.frames.is_empty() {
                 true => step.emit(&NULL, None).map(|()| true),
                 false => step.feed(&statement.windows, &mut group.frames, None),
@@ -120,26 +129,59 @@ impl Operator for Grouped {
         Ok(())
     }
 
-    fn on_tick(&mut self, now: u64, out: &mut Emitted) -> Result<()> {
-        let statement = &self.statement;
-        if !statement.follows_ticks() {
-            return Ok(());
-        }
+    /// Takes a step without an event in each group, and removes those for which it gives `true`.
+    fn sweep(
+        &mut self,
+        now: u64,
+        out: &mut Emitted,
+        work: impl Fn(&mut Step, &mut [Frame]) -> Result<bool>,
+    ) -> Result<()> {
         let mut tick = Event::new(EventId::default(), Value::null().into(), now);
-        let cardinality = self.groups.len();
+        let (statement, cardinality) = (&self.statement, self.groups.len());
         let mut result = Ok(());
         self.groups.retain(|_, group| {
             let mut step = Step { statement, group: &group.value, cardinality, event: &mut tick, out };
             // An error in one group must not hold up the others.
-            step.tick(&mut group.frames).map_err(|error| result = Err(error)) != Ok(true)
+            work(&mut step, &mut group.frames).map_err(|error| result = Err(error)) != Ok(true)
         });
         result
     }
+}
 
-    fn on_drain(&mut self, _: &mut Emitted) {
-        // Half a window has no result. Its sources must not take the events as delivered.
-        let frames = self.groups.values().flat_map(|group| &group.frames);
-        frames.for_each(|frame| frame.watchers.of_sources().report(Outcome::Fail));
+impl Operator for Grouped {
+    fn on_event(&mut self, _: &Port, mut event: Event, out: &mut Emitted) -> Result<()> {
+        self.add(&mut event, out).inspect_err(|_| out.push((Port::Err, event)))
+    }
+
+    fn on_tick(&mut self, now: u64, out: &mut Emitted) -> Result<()> {
+        let mut result = Ok(());
+        if self.statement.follows_ticks() {
+            result = self.sweep(now, out, |step, frames| step.tick(frames));
+        }
+        if now.abs_diff(self.age_checked) >= AGE_CHECK {
+            self.age_checked = now;
+            let default = Window::default_max_age(&self.statement.windows);
+            self.sweep(now, out, |step, frames| Ok(step.is_too_old(frames, default) && step.flush(frames)?))?;
+        }
+        result
+    }
+
+    fn on_drain(&mut self, how: Drain, out: &mut Emitted) -> Result<()> {
+        if how == Drain::Flush {
+            return self.sweep(nanotime(), out, |step, frames| step.flush(frames));
+        }
+        let mut events = 0;
+        for frame in self.groups.drain(..).flat_map(|(_, group)| group.frames) {
+            frame.watchers.of_sources().report(Outcome::Unfinished);
+            events += frame.events;
+        }
+        if how == Drain::Discard && events > 0 {
+            warn(
+                &self.statement.tree,
+                &format!("the flow exits with {events} events in open windows; they have no result"),
+            );
+        }
+        Ok(())
     }
 
     fn awaits_tick(&self) -> bool {
@@ -163,6 +205,30 @@ impl Step<'_> {
         Ok(windows[0].on_tick(&mut frames[0].progress, self.event)? && self.close(windows, frames)?)
     }
 
+    fn is_too_old(&self, frames: &[Frame], default: Option<u64>) -> bool {
+        self.statement.windows.iter().zip(frames).any(|(window, frame)| {
+            let limit = window.max_age.or(default.filter(|_| frame.watchers.expires()));
+            frame.last.is_some()
+                && limit.is_some_and(|limit| self.event.ingest_ns.saturating_sub(frame.opened) >= limit)
+        })
+    }
+
+    /// Closes all frames, however far they are. They are empty afterwards, also after an error.
+    fn flush(&mut self, frames: &mut [Frame]) -> Result<bool> {
+        let mut result = Ok(());
+        for (index, window) in self.statement.windows.iter().enumerate() {
+            if let [frame, wider @ ..] = &mut frames[index..]
+                && frame.last.is_some()
+            {
+                let merged = wider.first_mut().map_or(Ok(()), |wider| wider.merge(frame));
+                let emitted = self.emit(&window.name, Some(frame)).and(merged);
+                let watchers = frame.clear();
+                result = result.and(emitted.inspect_err(|_| watchers.report(Outcome::Fail)));
+            }
+        }
+        result.map(|()| true)
+    }
+
     /// Gives the first of `frames` the frame that has `closed` before it, or else the event.
     fn feed(&mut self, windows: &[Window], frames: &mut [Frame], closed: Option<&Frame>) -> Result<bool> {
         let Some(window) = windows.first() else { return Ok(true) };
@@ -181,14 +247,15 @@ impl Step<'_> {
         let Some((frame, wider)) = frames.split_first_mut() else { return Ok(true) };
         let emitted = if frame.last.is_some() { self.emit(&windows[0].name, Some(frame)) } else { Ok(()) };
         let result = emitted.and(self.feed(&windows[1..], wider, Some(frame)));
-        frame.aggregates.iter_mut().for_each(|aggregate| aggregate.invocable.init());
-        frame.last = None;
-        let watchers = take(&mut frame.watchers);
+        let watchers = frame.clear();
         result.inspect_err(|_| watchers.report(Outcome::Fail))
     }
 
     fn accumulate(&self, window: &Window, frame: &mut Frame) -> Result<()> {
-        frame.last = Some(self.event.id);
+        if frame.last.replace(self.event.id).is_none() {
+            frame.opened = self.event.ingest_ns;
+        }
+        frame.events += 1;
         frame.watchers.merge(&self.event.watchers);
         let context = context(self.event, self.cardinality);
         let env = self.statement.env(&context, self.group, &window.name);
@@ -219,10 +286,20 @@ impl Step<'_> {
 }
 
 impl Frame {
+    fn clear(&mut self) -> Watchers {
+        self.aggregates.iter_mut().for_each(|aggregate| aggregate.invocable.init());
+        (self.last, self.events) = (None, 0);
+        take(&mut self.watchers)
+    }
+
     fn merge(&mut self, closed: &Self) -> Result<()> {
         if closed.last.is_none() {
             return Ok(());
         }
+        if self.last.is_none() {
+            self.opened = closed.opened;
+        }
+        self.events += closed.events;
         self.last = closed.last;
         self.watchers.merge(&closed.watchers);
         self.aggregates.iter_mut().zip(&closed.aggregates).try_for_each(|(own, other)| {
@@ -250,6 +327,8 @@ impl Statement {
             progress: window.start.clone(),
             aggregates: self.tree.aggregates.clone(),
             last: None,
+            opened: 0,
+            events: 0,
             watchers: Watchers::default(),
         };
         self.windows.iter().map(frame).collect()

@@ -1,6 +1,8 @@
 //! When a tumbling window closes: by count, by time, or when its script says so.
 
+use super::MAX_AGE;
 use crate::event::Event;
+use crate::log::no_effect;
 use crate::prelude::*;
 use crate::troy::{error_at, warn};
 use tremor_script::Result;
@@ -10,6 +12,8 @@ pub(super) struct Window {
     /// The value of `window` in a select.
     pub(super) name: Value<'static>,
     pub(super) max_groups: usize,
+    /// Nanoseconds after its first event at which it closes in any case.
+    pub(super) max_age: Option<u64>,
     definition: WindowDefinition<'static>,
     /// How far a new group is.
     pub(super) start: Progress,
@@ -39,8 +43,11 @@ impl Window {
             return Err(error_at(&definition, "there are only tumbling windows"));
         }
         for (name, _) in &definition.params.with.0 {
-            if !matches!(name.as_str(), "size" | "interval" | "max_groups") {
-                warn(name, &format!("`{name}` is ignored; a window has the settings size, interval and max_groups"));
+            if !matches!(name.as_str(), "size" | "interval" | "max_groups" | "max_age") {
+                warn(
+                    name,
+                    &format!("`{name}` is ignored; a window has the settings size, interval, max_groups and max_age"),
+                );
             }
         }
         let settings = definition.params.render()?;
@@ -53,8 +60,23 @@ impl Window {
                 return Err(error_at(&definition, rule));
             }
         };
+        for name in ["size", "interval", "max_groups", "max_age"] {
+            if settings.get(name).is_some_and(|value| value.as_u64().is_none()) {
+                no_effect(format!("a `{name}` that is no whole number"))
+                    .map_err(|error| error_at(&definition, error))?;
+            }
+        }
+        let max_age = settings.get_u64("max_age");
         let max_groups = settings.get_usize("max_groups").unwrap_or(usize::MAX);
-        Ok(Self { name: definition.id.clone().into(), max_groups, definition, start })
+        Ok(Self { name: definition.id.clone().into(), max_groups, max_age, definition, start })
+    }
+
+    /// The maximum age of these nested windows while they hold back a source. None if the clock closes them anyway.
+    pub(super) fn default_max_age(windows: &[Self]) -> Option<u64> {
+        let interval = |window: &Self| if let Progress::Time { interval, .. } = window.start { interval } else { 0 };
+        let is_timed =
+            interval(windows.first()?) > 0 && windows.iter().all(|window| window.definition.script.is_none());
+        (!is_timed).then(|| windows.iter().map(|window| interval(window).saturating_mul(2)).fold(MAX_AGE, u64::max))
     }
 
     /// Whether time alone can close it.

@@ -26,7 +26,17 @@ impl Pipeline {
         let entries = entries.collect::<Result<_>>()?;
         let counted = |ports: Vec<_>| ports.into_iter().map(|(port, _)| Counted { port, events: 0 }).collect();
         let (inputs, outputs, nodes) = (counted(inputs), counted(outputs), graph.nodes);
-        Ok(Self { name, inputs, outputs, errors: 0, entries, nodes, waiting: Vec::new(), emitted: Vec::new() })
+        Ok(Self {
+            name,
+            inputs,
+            outputs,
+            errors: 0,
+            rejected: Vec::new(),
+            entries,
+            nodes,
+            waiting: Vec::new(),
+            emitted: Vec::new(),
+        })
     }
 }
 

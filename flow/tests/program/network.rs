@@ -44,7 +44,7 @@ fn a_tcp_peer_that_does_not_read_holds_up_only_itself() {
     drop(deaf);
     let _idle = connect(&mut flow, address);
     flow.signal(Signal::TERM);
-    flow.end(0);
+    assert!(flow.end(1).contains("events dropped ("), "the answers to that peer are lost");
 }
 
 #[test]
@@ -93,6 +93,7 @@ fn clients_and_servers_talk_over_tls_and_replies_find_their_connection() {
     let (inner, outer) = (address(), address());
     let made = rcgen::generate_simple_self_signed([inner.ip().to_string(), "dock".to_owned()]).unwrap();
     let tls = r#""tls": {"cert": "cert.pem", "key": "key.pem"}"#;
+    let ca = r#""tls": {"cafile": "cert.pem"}"#;
     let trust = r#""tls": {"cafile": "cert.pem", "domain": "dock"}"#;
     let answer = r#"define script s script
         let $http_server.response = {"status": 418}; [event + 1, $http_server.request.headers.authorization[0]]
@@ -100,7 +101,7 @@ fn clients_and_servers_talk_over_tls_and_replies_find_their_connection() {
     let statements = [
         connector("a", "tcp_client", &format!(r#"{JSON_LINES}, config = {{"url": "{outer}", {trust}}}"#)),
         connector("b", "tcp_server", &format!(r#"{JSON_LINES}, config = {{"url": "{outer}", {tls}}}"#)),
-        connector("c", "http_client", &format!(r#"config = {{"url": "{inner}", "auth": {{"bearer": "t"}}, {trust}}}"#)),
+        connector("c", "http_client", &format!(r#"config = {{"url": "{inner}", "auth": {{"bearer": "t"}}, {ca}}}"#)),
         connector("d", "http_server", &format!(r#"config = {{"url": "https://{inner}", {tls}}}"#)),
         through("io", "p1", PASS, "a"),
         through("b", "p2", PASS, "c"),

@@ -71,6 +71,17 @@ impl Default for SocketOptions {
     }
 }
 
+impl SocketOptions {
+    pub(crate) fn socket(self, address: SocketAddr) -> std::io::Result<TcpSocket> {
+        let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+        socket.set_reuseaddr(self.so_reuseaddr)?;
+        socket.set_reuseport(self.so_reuseport)?;
+        socket.set_nodelay(self.tcp_nodelay)?;
+        socket.set_keepalive(true)?;
+        Ok(socket)
+    }
+}
+
 pub(crate) fn peer_meta(peer: SocketAddr) -> Value<'static> {
     literal!({"host": peer.ip().to_string(), "port": peer.port()})
 }
@@ -91,7 +102,8 @@ impl Listen<'_> {
     ) -> Result<()> {
         let Address { host, port, .. } = self.address;
         let tls = self.tls.map(ServerTls::acceptor).transpose()?;
-        let listener = self.bind().await.with_context(|| format!("cannot listen on {host}:{port}"))?;
+        let listener =
+            context.open(async || self.bind().await.with_context(|| format!("cannot listen on {host}:{port}"))).await?;
         let busy = context.busy();
         context.ready();
         let connection = async |stream, peer| {
@@ -122,12 +134,8 @@ impl Listen<'_> {
     async fn bind(&self) -> Result<TcpListener> {
         let found = lookup_host((self.address.host.as_str(), self.address.port)).await?;
         let address = found.min_by_key(SocketAddr::is_ipv6).context("the name has no address")?;
-        let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-        socket.set_reuseaddr(self.options.so_reuseaddr)?;
-        socket.set_reuseport(self.options.so_reuseport)?;
-        // Accepted connections inherit these two.
-        socket.set_nodelay(self.options.tcp_nodelay)?;
-        socket.set_keepalive(true)?;
+        // Accepted connections inherit the options.
+        let socket = self.options.socket(address)?;
         socket.bind(address)?;
         Ok(socket.listen(self.backlog.unwrap_or(BACKLOG))?)
     }

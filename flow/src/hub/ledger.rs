@@ -1,0 +1,169 @@
+//! How far a source that can repeat has been acknowledged.
+//!
+//! The events between two marks share a [`Hold`], as do their copies, batches, windows and replies. A mark is
+//! acknowledged when its hold and all earlier ones are gone, unless one of them was reported as unfinished.
+
+use super::{Context, Phase};
+use crate::event::{Outcome, Position, Watcher};
+use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
+use std::rc::{Rc, Weak};
+use tokio::sync::Notify;
+
+/// Beyond this, finished marks behind an open one are thinned out. More than a broker has in flight.
+const MAX_MARKS: usize = 1 << 16;
+
+pub(crate) struct Ledger<'a, P> {
+    context: Context<'a>,
+    pub(super) tracker: Rc<Tracker>,
+    marks: RefCell<VecDeque<Mark<P>>>,
+    thin_at: Cell<usize>,
+}
+
+struct Mark<P> {
+    sequence: u64,
+    hold: Weak<Hold>,
+    position: P,
+}
+
+/// The part of a ledger that its outlets use.
+pub(super) struct Tracker {
+    next: Cell<Position>,
+    current: RefCell<Weak<Hold>>,
+    /// The lowest sequence number with an unfinished event.
+    unfinished: Cell<u64>,
+    changed: Notify,
+}
+
+struct Hold {
+    position: Position,
+    tracker: Rc<Tracker>,
+}
+
+impl<'a, P> Ledger<'a, P> {
+    pub(crate) fn new(context: Context<'a>) -> Self {
+        let activity = &context.hub.activity;
+        let ledger = context.stream(activity.next_id());
+        let next = Cell::new(Position { ledger, sequence: 0, vnode: context.vnode, expires: true });
+        let tracker =
+            Tracker { next, current: RefCell::default(), unfinished: u64::MAX.into(), changed: Notify::new() };
+        Self { context, tracker: Rc::new(tracker), marks: RefCell::default(), thin_at: MAX_MARKS.into() }
+    }
+
+    /// For a finite input: its end closes all windows, so they need no maximum age.
+    pub(crate) fn without_max_age(self) -> Self {
+        self.tracker.next.update(|next| Position { expires: false, ..next });
+        self
+    }
+
+    /// Says that all events emitted so far lie before `position`.
+    pub(crate) fn mark(&self, position: P) {
+        let (tracker, mut marks) = (&self.tracker, self.marks.borrow_mut());
+        if marks.len() >= self.thin_at.get() {
+            let mut next_is_open = marks.iter().skip(1).map(|mark| self.is_open(mark)).collect::<Vec<_>>().into_iter();
+            marks.retain(|mark| next_is_open.next().unwrap_or(true) || self.is_open(mark));
+            self.thin_at.set(MAX_MARKS.max(2 * marks.len()));
+        }
+        let sequence = tracker.next.get().sequence;
+        marks.push_back(Mark { sequence, hold: tracker.current.take(), position });
+        tracker.next.update(|next| Position { sequence: sequence + 1, ..next });
+        tracker.changed.notify_one();
+    }
+
+    /// The next acknowledged positions, in order; none once the flow is closing. Cancel-safe.
+    pub(crate) async fn acknowledged(&self) -> Option<Vec<P>> {
+        loop {
+            let done = self.take();
+            if !done.is_empty() {
+                return Some(done);
+            }
+            if self.context.hub.phase() == Phase::Closing {
+                return None;
+            }
+            self.context.before(Phase::Closing, self.tracker.changed.notified()).await;
+        }
+    }
+
+    /// The positions that are acknowledged by now.
+    pub(crate) fn take(&self) -> Vec<P> {
+        let mut marks = self.marks.borrow_mut();
+        std::iter::from_fn(|| Some(marks.pop_front_if(|mark| !self.is_open(mark))?.position)).collect()
+    }
+
+    /// How many marks can still be acknowledged.
+    pub(crate) fn pending(&self) -> usize {
+        self.marks.borrow().partition_point(|mark| mark.sequence < self.tracker.unfinished.get())
+    }
+
+    fn is_open(&self, mark: &Mark<P>) -> bool {
+        mark.hold.strong_count() > 0 || mark.sequence >= self.tracker.unfinished.get()
+    }
+}
+
+impl Tracker {
+    /// The watcher for an event that is emitted now.
+    pub(super) fn hold(self: &Rc<Self>) -> Rc<dyn Watcher> {
+        let mut current = self.current.borrow_mut();
+        let hold: Rc<Hold> =
+            current.upgrade().unwrap_or_else(|| Rc::new(Hold { position: self.next.get(), tracker: self.clone() }));
+        *current = Rc::downgrade(&hold);
+        hold
+    }
+}
+
+impl Watcher for Hold {
+    fn report(&self, outcome: Outcome) {
+        if outcome == Outcome::Unfinished {
+            self.tracker.unfinished.update(|lowest| lowest.min(self.position.sequence));
+        }
+    }
+
+    fn position(&self) -> Option<&Position> {
+        Some(&self.position)
+    }
+}
+
+impl Drop for Hold {
+    fn drop(&mut self) {
+        self.tracker.changed.notify_one();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::event::Watchers;
+    use crate::hub::Hub;
+
+    fn emit(ledger: &Ledger<usize>, position: usize) -> Watchers {
+        let mut watchers = Watchers::default();
+        watchers.add(ledger.tracker.hold());
+        ledger.mark(position);
+        watchers
+    }
+
+    #[test]
+    fn positions_pass_in_order_and_never_an_unfinished_event() {
+        let hub = Hub::default();
+        let ledger = Ledger::new(Context::new(&hub, 0));
+        let [first, second, third, fourth] = [1, 2, 3, 4].map(|position| emit(&ledger, position));
+        drop(second);
+        assert!(ledger.take().is_empty());
+        third.report(Outcome::Unfinished);
+        drop((first, third, fourth));
+        assert_eq!(ledger.take(), [1, 2]);
+        assert_eq!(ledger.pending(), 0);
+    }
+
+    #[test]
+    fn a_long_window_holds_its_oldest_position_in_bounded_memory() {
+        let hub = Hub::default();
+        let (ledger, mut window) = (Ledger::new(Context::new(&hub, 0)), Watchers::default());
+        emit(&ledger, 0);
+        (1..=3 * MAX_MARKS).for_each(|position| window.merge(&emit(&ledger, position)));
+        assert_eq!((ledger.take(), window.positions().count()), (vec![0], 1));
+        assert!(ledger.pending() <= MAX_MARKS);
+        drop(window);
+        assert_eq!(ledger.take().last(), Some(&(3 * MAX_MARKS)));
+    }
+}

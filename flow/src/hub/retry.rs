@@ -1,0 +1,120 @@
+//! How a connector waits for a peer that it cannot reach: the setting `reconnect`.
+
+use super::Context;
+use anyhow::Result;
+use serde::Deserialize;
+use std::time::{Duration, Instant};
+use tremor_common::time::nanotime;
+
+/// Pauses grow up to this, so that a peer that is back is soon used.
+const LONGEST_PAUSE_MS: u64 = 5000;
+/// A line that is down for a day must not push everything else out of the log.
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
+
+#[derive(Clone, Copy, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Reconnect {
+    None,
+    Retry(Backoff),
+}
+
+#[derive(Clone, Copy, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(crate) struct Backoff {
+    interval_ms: u64,
+    growth_rate: f64,
+    max_retries: Option<u64>,
+    randomized: bool,
+}
+
+impl Default for Backoff {
+    fn default() -> Self {
+        Self { interval_ms: 100, growth_rate: 1.5, max_retries: None, randomized: true }
+    }
+}
+
+impl Backoff {
+    fn pause(&self, retries: u64) -> Duration {
+        let grown = (self.interval_ms as f64 * self.growth_rate.powf(retries as f64)) as u64;
+        let pause = grown.clamp(1, LONGEST_PAUSE_MS.max(self.interval_ms));
+        Duration::from_millis(pause - if self.randomized { nanotime() % pause / 4 } else { 0 })
+    }
+}
+
+/// One series of attempts. A sink is down, and its sources wait, while any of its series is.
+pub(crate) struct Retry<'a> {
+    context: Context<'a>,
+    retries: u64,
+    is_down: bool,
+}
+
+impl<'a> Context<'a> {
+    pub(crate) fn retry(self) -> Retry<'a> {
+        Retry { context: self, retries: 0, is_down: false }
+    }
+
+    /// Opens a port or file. It is tried again only if `reconnect` is given.
+    pub(crate) async fn open<T>(self, mut open: impl AsyncFnMut() -> Result<T>) -> Result<T> {
+        let mut retry = self.retry();
+        loop {
+            match open().await {
+                Err(error) if self.own().reconnect.is_some() => retry.failed(error).await?,
+                result => return result,
+            }
+        }
+    }
+}
+
+impl Retry<'_> {
+    /// Waits for the next attempt, or returns the error if `reconnect` allows none.
+    pub(crate) async fn failed(&mut self, error: anyhow::Error) -> Result<()> {
+        let backoff = match self.context.own().reconnect {
+            Some(Reconnect::None) => return Err(error),
+            Some(Reconnect::Retry(backoff)) => backoff,
+            None => Backoff::default(),
+        };
+        if backoff.max_retries.is_some_and(|most| self.retries >= most) {
+            return Err(error);
+        }
+        self.down();
+        self.log(&error);
+        self.retries += 1;
+        tokio::time::sleep(backoff.pause(self.retries - 1)).await;
+        Ok(())
+    }
+
+    pub(crate) fn succeeded(&mut self) {
+        self.retries = 0;
+        self.up();
+    }
+
+    /// Holds the sources back, for example until the first connection is made.
+    pub(crate) fn down(&mut self) {
+        if !std::mem::replace(&mut self.is_down, true) {
+            self.context.own().down.update(|down| down + 1);
+            self.context.hub.activity.changed.notify_waiters();
+        }
+    }
+
+    /// Lets the sources go on, but keeps the backoff.
+    pub(crate) fn up(&mut self) {
+        if std::mem::take(&mut self.is_down) {
+            self.context.own().down.update(|down| down - 1);
+            self.context.hub.activity.changed.notify_waiters();
+        }
+    }
+
+    fn log(&self, error: &anyhow::Error) {
+        let (text, mut last) = (format!("{error:#}"), self.context.own().last_outage.borrow_mut());
+        if last.as_ref().is_none_or(|(at, logged)| *logged != text || at.elapsed() >= LOG_INTERVAL) {
+            self.context.report(&anyhow::anyhow!("{text}; retrying"));
+            *last = Some((Instant::now(), text));
+        }
+    }
+}
+
+impl Drop for Retry<'_> {
+    fn drop(&mut self) {
+        self.up();
+    }
+}
