@@ -6,6 +6,7 @@
 
 mod caller;
 pub mod convert;
+pub mod follow;
 mod input;
 mod json;
 pub mod kv;

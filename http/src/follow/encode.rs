@@ -1,0 +1,30 @@
+//! The encoders of streams: JSON lines, and server-sent events (WHATWG HTML §9.2).
+
+use serde::Serialize;
+use std::fmt::Display;
+use std::io::Write as _;
+
+/// Appends a line of JSON.
+///
+/// # Panics
+/// If the item has no JSON form, which no type of the API lacks.
+pub fn line(out: &mut Vec<u8>, item: &impl Serialize) {
+    serde_json::to_writer(&mut *out, item).expect("the API's types serialize to JSON");
+    out.push(b'\n');
+}
+
+/// Appends a server-sent event.
+pub fn event(out: &mut Vec<u8>, name: &str, id: impl Display, data: &impl Serialize) {
+    frame(out, name, Some(&id), data);
+}
+
+pub(super) fn frame(out: &mut Vec<u8>, name: &str, id: Option<&dyn Display>, data: &impl Serialize) {
+    // Writing to a Vec cannot fail.
+    let _ = match id {
+        Some(id) => write!(out, "event: {name}\nid: {id}\ndata: "),
+        None => write!(out, "event: {name}\ndata: "),
+    };
+    // Compact JSON has no line breaks, so one `data` line is enough.
+    line(out, data);
+    out.push(b'\n');
+}

@@ -1,0 +1,61 @@
+//! The follower, over a feed of numbers.
+
+use super::*;
+use std::sync::Arc;
+use tokio::sync::Semaphore;
+
+/// Sends the odd numbers up to 3, each read after a permit, and then fails.
+struct Odd(Arc<Semaphore>);
+
+impl Feed for Odd {
+    type Position = u8;
+
+    async fn read(&mut self, after: &u8) -> Result<Step<u8>, Failure> {
+        self.0.acquire().await.unwrap().forget();
+        let (number, mut out) = (after + 1, Vec::new());
+        match number {
+            1 | 3 => event(&mut out, "odd", number, &"a\nb"),
+            2 => {}
+            _ => return Err(Failure::new(Code::Unavailable, "gone")),
+        }
+        Ok(Step::Next(out.into(), number))
+    }
+}
+
+async fn body(response: Response) -> Option<Bytes> {
+    axum::body::to_bytes(response.into_body(), usize::MAX).await.ok()
+}
+
+#[tokio::test]
+async fn a_reader_resumes_after_its_position_and_gets_keep_alives_meanwhile() {
+    let permits = Arc::new(Semaphore::new(0));
+    let follower = Follower { interval: Duration::from_millis(1), ..Follower::events(&CancellationToken::new()) };
+    let mut body = follower.first("head").follow(Odd(Arc::clone(&permits)), 1).into_body().into_data_stream();
+    assert_eq!(body.next().await.unwrap().unwrap(), "head");
+    assert_eq!(body.next().await.unwrap().unwrap(), ": keep-alive\n\n");
+    permits.add_permits(9);
+    let mut rest: Vec<Bytes> = body.map(Result::unwrap).collect().await;
+    rest.retain(|chunk| !chunk.starts_with(b":"));
+    assert_eq!(rest, ["event: odd\nid: 3\ndata: \"a\\nb\"\n\n"]);
+}
+
+#[tokio::test]
+async fn a_failure_or_stop_aborts_lines_and_ends_events() {
+    let stop = CancellationToken::new();
+    assert_eq!(body(Follower::lines(&stop).follow(Odd(Semaphore::new(9).into()), 0)).await, None);
+    assert_eq!(body(Follower::lines(&stop).stream(stream::iter(["1\n".into()]))).await.unwrap(), "1\n");
+    stop.cancel();
+    assert_eq!(body(Follower::lines(&stop).stream(stream::pending())).await, None);
+    assert_eq!(body(Follower::events(&stop).stream(stream::pending())).await.unwrap(), "");
+}
+
+#[tokio::test]
+async fn a_slow_reader_of_a_value_gets_the_newest() {
+    let (sender, value) = watch::channel(1);
+    let mut body =
+        Follower::events(&CancellationToken::new()).latest("n", value, |n| *n).into_body().into_data_stream();
+    assert_eq!(body.next().await.unwrap().unwrap(), "event: n\ndata: 1\n\n");
+    sender.send_replace(2);
+    sender.send_replace(3);
+    assert_eq!(body.next().await.unwrap().unwrap(), "event: n\ndata: 3\n\n");
+}
