@@ -71,6 +71,8 @@ struct RawFlow {
     #[serde(default)]
     limits: RawLimits,
     #[serde(default)]
+    stop: RawStop,
+    #[serde(default)]
     data: DataPolicy,
 }
 
@@ -86,6 +88,12 @@ struct RawRequired {
 struct RawRestart {
     #[serde(default)]
     policy: RestartPolicy,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(deny_unknown_fields, expecting = "a table")]
+struct RawStop {
+    timeout: Option<Spanned<String>>,
 }
 
 #[derive(Default, Deserialize)]
@@ -250,6 +258,7 @@ impl Source<'_> {
             restart: raw.restart.policy,
             limits: self.limits(raw.limits)?,
             ready: self.parsed(raw.ready, "\"socket\" or a time", ready)?.unwrap_or_default(),
+            stop_timeout_ms: self.parsed(raw.stop.timeout, "a time", millis)?,
             image: self.value(raw.image, "the name of an image or a file", word)?,
             user: self.value(raw.user, "the name of a user", word)?,
         })

@@ -35,7 +35,7 @@ pub(crate) fn add_flows(dir: &Path, app: &mut AppToml) -> Result<Libraries, Arch
             return Err(failed(format!("it has no flow '{name}', which {APP_TOML} names")));
         }
         if !flow.entry.is_empty() || !flow.args.is_empty() || flow.image.is_some() {
-            let keys = "`data`, `restart`, `limits` and `user`";
+            let keys = "`data`, `restart`, `stop`, `limits` and `user`";
             return Err(failed(format!("{APP_TOML} can set only {keys} of its flow '{name}'")));
         }
     }

@@ -75,6 +75,9 @@ pub struct Flow {
     /// A user of the worker's machine, in place of the app's own. The worker's configuration must allow it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user: Option<String>,
+    /// Milliseconds from SIGTERM to SIGKILL; `None` for the runtime's default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stop_timeout_ms: Option<u64>,
     /// What happens to its data folder while no task uses it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub data: DataPolicy,
@@ -82,8 +85,11 @@ pub struct Flow {
 
 impl Flow {
     fn level(&self) -> u32 {
-        let Self { entry: _, args: _, restart: _, limits, ready: _, image: _, user: _, data } = self;
+        let Self { entry: _, args: _, restart: _, limits, ready: _, image: _, user: _, stop_timeout_ms, data } = self;
         let Limits { memory: _, cpu: _, open_files: _ } = limits;
+        if stop_timeout_ms.is_some() {
+            return level::TOPICS;
+        }
         if is_default(data) { level::FIRST } else { level::DURABLE_WORKERS }
     }
 }

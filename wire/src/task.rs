@@ -234,6 +234,9 @@ pub struct TaskSpec {
     /// A user of the worker's machine, in place of the app's own. The worker's configuration must allow it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user: Option<String>,
+    /// Milliseconds from SIGTERM to SIGKILL; `None` for the runtime's default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stop_timeout_ms: Option<u64>,
     /// Its data folder.
     #[serde(default, skip_serializing_if = "is_default")]
     pub data: DataSpec,

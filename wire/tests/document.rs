@@ -189,6 +189,7 @@ fn the_workers_fields() {
         limits: Default::default(),
         ready: Default::default(),
         image: Some(String::new()),
+        stop_timeout_ms: Some(0),
         user: Some(String::new()),
         data: longshore_wire::data::DataSpec { app_removed: 1, ..Default::default() },
         update: 0,

@@ -163,6 +163,7 @@ impl Flows {
             limits: flow.limits.clone(),
             ready: flow.ready,
             image: flow.image.clone(),
+            stop_timeout_ms: flow.stop_timeout_ms,
             user: flow.user.clone(),
             data: DataSpec { policy: flow.data, app_removed: self.last_removal(&instance.app) },
             paused: instance.wanted == Wanted::Paused,

@@ -358,6 +358,7 @@ fn install(app: &str, line: &Line) -> Command {
         limits: Default::default(),
         ready: Default::default(),
         image: None,
+        stop_timeout_ms: None,
         user: None,
         data: serde_json::from_value(line.option("data").into()).unwrap_or_default(),
     };
