@@ -8,7 +8,6 @@ mod body;
 mod events;
 mod find;
 mod problem;
-mod streams;
 mod target;
 
 pub(crate) use body::{Body, bytes, empty, file, reader};

@@ -1,7 +1,7 @@
 //! Helpers for metrics. A room counts with the types of `prometheus_client`, and registers its own metrics
 //! once; the API prints them all.
 
-use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric as _};
+use prometheus_client::encoding::{DescriptorEncoder, EncodeGaugeValue, EncodeMetric as _};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::gauge::ConstGauge;
 use std::fmt;
@@ -18,6 +18,22 @@ pub(crate) fn write_gauges<const N: usize>(
         if let Some(value) = value {
             ConstGauge::new(value).encode(encoder.encode_descriptor(name, help, None, MetricType::Gauge)?)?;
         }
+    }
+    Ok(())
+}
+
+/// Writes a gauge with a series for each set of label values.
+pub(crate) fn write_family<const N: usize>(
+    encoder: &mut DescriptorEncoder<'_>,
+    (name, help): (&str, &str),
+    labels: [&str; N],
+    series: impl Iterator<Item = ([String; N], impl EncodeGaugeValue)>,
+) -> fmt::Result {
+    let mut family = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
+    for (values, value) in series {
+        // The library does not escape label values.
+        let values = values.map(|text| text.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n"));
+        family.encode_family(&labels.into_iter().zip(values).collect::<Vec<_>>())?.encode_gauge(&value)?;
     }
     Ok(())
 }

@@ -45,3 +45,24 @@ pub const fn consistency(value: api::Consistency) -> kv::Consistency {
         api::Consistency::Local => kv::Consistency::Local,
     }
 }
+
+/// A node's state as the API names it.
+pub const fn node_state(state: longshore_wire::task::NodeState) -> longshore_api::nodes::NodeState {
+    use longshore_api::nodes::NodeState as Api;
+    use longshore_wire::task::NodeState as Wire;
+    match state {
+        Wire::Launching => Api::Launching,
+        Wire::Connecting => Api::Connecting,
+        Wire::Ready => Api::Ready,
+        Wire::Standby => Api::Standby,
+        Wire::Stopping => Api::Stopping,
+        Wire::Stopped => Api::Stopped,
+        Wire::NotConnected => Api::NotConnected,
+    }
+}
+
+/// An instance that lacks a worker, as the API shows it.
+pub fn stranded(stranded: longshore_wire::drain::Stranded) -> longshore_api::nodes::Stranded {
+    let longshore_wire::drain::Stranded { instance, remaining, reason } = stranded;
+    longshore_api::nodes::Stranded { instance, remaining, reason }
+}

@@ -1,6 +1,6 @@
 //! `longshore file`.
 
-use super::forward::{explain, lost};
+use super::forward::{explain, lost, worker_streams};
 use super::{Remote, fleet};
 use crate::args::file::{FetchFile, File};
 use crate::error::Failed;
@@ -9,8 +9,8 @@ use anyhow::Context as _;
 use longshore_archive::Hashing;
 use longshore_wire::file::{DIGEST, FileHead, FileRead};
 use longshore_wire::{Digest, class, decode, encode};
-use serde_json::json;
-use std::io::Write;
+use serde::Serialize;
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use tokio::io::AsyncReadExt as _;
@@ -47,12 +47,23 @@ async fn fetch(remote: &Remote, args: &FetchFile) -> anyhow::Result<()> {
     }
     // Whatever the worker says: no program of its runs here with the rights of this user.
     let (mode, is_stdout) = (out.existing_mode().unwrap_or(head.mode & 0o777), out.is_stdout());
-    out.commit(mode)?;
+    match out.commit(mode) {
+        // The file is complete and verified; its reader wanted only the beginning.
+        Err(error) if is_stdout && error.downcast_ref().map(io::Error::kind) == Some(io::ErrorKind::BrokenPipe) => {}
+        result => result?,
+    }
     match remote.format {
         _ if is_stdout => Ok(()),
-        Format::Json => output::json(&json!({"path": target, "size": bytes, "sha256": found})),
+        Format::Json => output::json(&Fetched { path: target, size: bytes, sha256: found }),
         _ => output::line(&format!("{} ({})", target.display(), size(bytes))),
     }
+}
+
+#[derive(Serialize)]
+struct Fetched {
+    path: PathBuf,
+    size: u64,
+    sha256: Digest,
 }
 
 struct Fetching<'a> {
@@ -79,7 +90,7 @@ impl Fetching<'_> {
                 moved = Instant::now();
             }
             let may_pass = error.downcast_ref::<Failed>().is_some_and(Failed::is_temporary);
-            if self.file.count() == 0 || !may_pass || moved.elapsed() >= self.remote.client.timeout() {
+            if self.file.count() == 0 || !may_pass || moved.elapsed() >= self.remote.api.timeout() {
                 return Err(error);
             }
             sleep(AGAIN).await;
@@ -88,12 +99,12 @@ impl Fetching<'_> {
 
     /// Takes what comes over one connection.
     async fn follow(&mut self) -> anyhow::Result<(FileHead, Digest)> {
-        let session = self.remote.client.worker_streams(&self.args.node).await?;
+        let session = worker_streams(&self.remote.api, &self.args.node).await?;
         let offset = self.file.count();
         let wish = FileRead { caller: String::new(), path: self.args.path.clone(), offset };
         let stream = session.open(class::FILE_READ, encode(&wish)).await;
         let mut stream = stream.map_err(|failure| explain(&session, &failure))?;
-        let broken = |error: std::io::Error| lost(&session, &error);
+        let broken = |error: io::Error| lost(&session, &error);
 
         let length = stream.read_u32().await.map_err(broken)?.min(MAX_HEAD);
         let mut head = vec![0; usize::try_from(length)?];

@@ -20,14 +20,19 @@ pub(crate) use send::send;
 pub(crate) use summary::some;
 pub(crate) use upgrade::upgrade;
 
-use super::{Remote, items};
+use super::Remote;
 use crate::args::fleet::Picked;
-use crate::client::{Answer, Call, query};
+use crate::client::reader;
 use crate::error::{Exit, Failed};
-use crate::output::{self, cell};
-use anyhow::Context as _;
-use serde_json::{Value, json};
+use crate::output::{self, Progress};
+use longshore_api::files::{self, UploadedFile};
+use longshore_api::nodes::{self, Node, NodeQuery};
+use longshore_api::requests::{Batch, NodeResult, Timeout, WORKERS};
+use longshore_api::{Call, Consistency, ErrorKind, Lines, Response};
+use serde::de::DeserializeOwned;
 use std::collections::HashMap;
+use std::fmt::Display;
+use std::fs::File;
 use std::time::Duration;
 use summary::Summary;
 use tokio::signal::ctrl_c;
@@ -37,82 +42,60 @@ use tokio::time::timeout;
 const MARGIN: Duration = Duration::from_secs(10);
 /// Time to ask who has not answered.
 const LAST_QUESTION: Duration = Duration::from_secs(3);
-/// How many workers are asked.
-const WORKERS: &str = "x-longshore-workers";
-/// Longest line: a reply of 1 MiB in which every character is escaped.
-const MAX_LINE: usize = 8 * 1024 * 1024;
+
+/// The fields that all requests to many workers have.
+#[derive(Clone, Default)]
+struct Targets {
+    selector: Option<String>,
+    nodes: Vec<String>,
+    batch: Option<Batch>,
+    timeout: Option<Timeout>,
+}
+
+impl Targets {
+    fn new(remote: &Remote, picked: &Picked, nodes: &[String]) -> Self {
+        Self {
+            selector: picked.selector().map(str::to_owned),
+            nodes: nodes.to_vec(),
+            batch: picked.batch.clone().map(Batch::Text),
+            timeout: Some(remote.api.timeout().into()),
+        }
+    }
+}
 
 /// The answers of many workers.
-struct Answers<'a> {
+struct Answers<'a, T> {
     remote: &'a Remote,
-    question: Value,
-    answer: Answer,
+    response: Response<Lines<T>>,
     /// How many workers will answer.
     total: usize,
-    /// The text of the latest line.
-    line: Vec<u8>,
-    /// What has come of the next line.
-    rest: Vec<u8>,
-    /// Bytes of it without an end.
-    searched: usize,
     idle: Duration,
 }
 
-/// What every question says: which workers, how many at a time, for how long.
-fn question(remote: &Remote, picked: &Picked, nodes: &[String]) -> Value {
-    let timeout = u64::try_from(remote.client.timeout().as_millis()).unwrap_or(u64::MAX);
-    json!({"where": picked.selector(), "nodes": nodes, "batch": picked.batch, "timeout": timeout})
-}
-
-impl<'a> Answers<'a> {
-    /// Asks.
-    async fn ask(remote: &'a Remote, path: &str, question: Value) -> anyhow::Result<Self> {
-        Self::open(remote, Call::post(path, &question), question).await
-    }
-
-    /// `question` says which workers the call asks.
-    async fn open(remote: &'a Remote, call: Call, question: Value) -> anyhow::Result<Self> {
-        let answer = remote.client.open(call).await?;
-        let total = answer.header(WORKERS).and_then(|total| total.parse().ok()).unwrap_or_default();
-        let idle = remote.client.timeout() + MARGIN;
-        Ok(Self { remote, question, answer, total, line: Vec::new(), rest: Vec::new(), searched: 0, idle })
+impl<'a, T: DeserializeOwned> Answers<'a, T> {
+    async fn open<Q, B>(remote: &'a Remote, call: Call<Q, B, Lines<T>>) -> anyhow::Result<Self> {
+        let response = call.send().await?;
+        let total = response.header(WORKERS).and_then(|total| total.parse().ok()).unwrap_or_default();
+        Ok(Self { remote, response, total, idle: remote.api.timeout() + MARGIN })
     }
 
     /// The next line; `None` at the end.
-    async fn next(&mut self) -> anyhow::Result<Option<Value>> {
-        loop {
-            if let Some(end) = self.rest[self.searched..].iter().position(|byte| *byte == b'\n') {
-                self.line = self.rest.drain(..=self.searched + end).collect();
-                self.searched = 0;
-                return serde_json::from_slice(&self.line).context("the API's answer is not JSON").map(Some);
+    async fn next(&mut self) -> Result<Option<T>, Failed> {
+        match timeout(self.idle, self.response.next()).await {
+            Ok(Err(error)) if error.kind() == ErrorKind::Transport => {
+                Err(Failed::new(Exit::Unreachable, "the control node has stopped, or cannot be reached any more"))
             }
-            self.searched = self.rest.len();
-            anyhow::ensure!(self.searched <= MAX_LINE, "the API sent a line that is too long");
-            match timeout(self.idle, self.answer.chunk()).await {
-                Ok(Ok(Some(chunk))) => self.rest.extend_from_slice(&chunk),
-                Ok(Ok(None)) => return Ok(None),
-                Ok(Err(_)) => {
-                    return Err(Failed::new(
-                        Exit::Unreachable,
-                        "the control node has stopped, or cannot be reached any more",
-                    )
-                    .into());
-                }
-                Err(_) => return Err(Failed::new(Exit::TimedOut, "the control node sends nothing any more").into()),
-            }
+            Ok(line) => Ok(line?),
+            Err(_) => Err(Failed::new(Exit::TimedOut, "the control node sends nothing any more")),
         }
     }
 
     /// Gives every line to `each` until all workers have answered, or Ctrl-C was pressed, or the control node is lost. Then prints
     /// what became of all, and fails unless it is good.
-    async fn print(self, mut each: impl FnMut(&Value, &mut Summary) -> anyhow::Result<()>) -> anyhow::Result<()> {
-        self.print_with_text(move |line, _, summary| each(line, summary)).await
-    }
-
-    /// Like [`Self::print`], and `each` also gets the line's text, in which no number is rounded.
-    async fn print_with_text(
+    async fn print(
         mut self,
-        mut each: impl FnMut(&Value, &[u8], &mut Summary) -> anyhow::Result<()>,
+        targets: &Targets,
+        mut each: impl FnMut(T, &mut Summary) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
         // Output that cannot be written is no reason to stop the work halfway.
         let mut printed = Ok(());
@@ -123,7 +106,7 @@ impl<'a> Answers<'a> {
                 biased;
                 _ = &mut interrupted => break Some("stopped by Ctrl-C".to_owned()),
                 line = self.next() => match line {
-                    Ok(Some(line)) => printed = printed.and(each(&line, &self.line, &mut summary)),
+                    Ok(Some(line)) => printed = printed.and(each(line, &mut summary)),
                     Ok(None) => break None,
                     Err(error) => break Some(error.to_string()),
                 },
@@ -131,11 +114,10 @@ impl<'a> Answers<'a> {
         };
         // It may still draw a progress.
         drop(each);
-        let Self { remote, question, answer, .. } = self;
         // Closes the connection, so that no worker goes on.
-        drop(answer);
+        drop(self.response);
         let left = match &why {
-            Some(_) => stragglers(remote, &question, &summary).await,
+            Some(_) => stragglers(self.remote, targets, &summary).await,
             None => Vec::new(),
         };
         printed.and(summary.finish(why.as_deref(), &left))
@@ -157,37 +139,41 @@ impl Received {
 
     /// Counts what a line says, and returns the new sum. A node that begins again counts less than before; one that has ended
     /// counts in full.
-    fn add(&mut self, line: &Value) -> u64 {
-        let node = line["node"].as_str().unwrap_or_default().to_owned();
-        let has_ended = !line["outcome"].is_null();
-        let now = if has_ended { self.size } else { line["received"].as_u64().unwrap_or_default() };
+    fn add(&mut self, result: &NodeResult, received: Option<u64>) -> u64 {
+        let now = if result.outcome.is_some() { self.size } else { received.unwrap_or_default() };
         self.sum += now;
-        self.sum -= self.of.insert(node, now).unwrap_or_default();
+        self.sum -= self.of.insert(result.node.clone(), now).unwrap_or_default();
         self.sum
     }
 }
 
 /// The names of those who were asked and have not answered, if the control node still says who they are.
-async fn stragglers(remote: &Remote, question: &Value, summary: &Summary) -> Vec<String> {
-    if !question["task"].is_null() {
-        // One worker was asked, and its name is not known here.
+async fn stragglers(remote: &Remote, targets: &Targets, summary: &Summary) -> Vec<String> {
+    let (selector, named) = (targets.selector.clone(), &targets.nodes);
+    if selector.is_none() && named.is_empty() {
+        // The worker of a task was asked, and its name is not known here.
         return Vec::new();
     }
-    let query = query(&[("where", question["where"].as_str()), ("consistency", Some("local"))]);
-    let nodes = timeout(LAST_QUESTION, remote.client.json(Call::get(format!("/v1/nodes{query}")))).await;
+    let query = NodeQuery { selector, consistency: Consistency::Local, ..NodeQuery::default() };
+    let nodes = timeout(LAST_QUESTION, remote.api.call(nodes::LIST, []).query(&query)).await;
     let Ok(Ok(nodes)) = nodes else { return Vec::new() };
-    let named = items(&question["nodes"]);
-    let was_asked = |node: &&Value| {
-        let names = [cell(&node["name"]), cell(&node["id"]), cell(&node["short_id"])];
-        let is_named = named.is_empty() || named.iter().any(|named| names.contains(&cell(named)));
-        is_named && items(&node["roles"]).contains(&"worker".into()) && !summary.has(node["id"].as_str())
+    let was_asked = |node: &&Node| {
+        let names = [&node.name, &node.id, &node.short_id.to_string()];
+        let is_named = named.is_empty() || named.iter().any(|named| names.contains(&named));
+        is_named && node.is_worker() && !summary.has(&node.id)
     };
-    items(&nodes).iter().filter(was_asked).map(|node| output::plain(&cell(&node["name"]))).collect()
+    nodes.iter().filter(was_asked).map(|node| output::plain(&node.name)).collect()
+}
+
+/// Uploads a file to the control node, and shows the progress.
+async fn upload(remote: &Remote, file: File, size: u64, name: impl Display) -> anyhow::Result<UploadedFile> {
+    let content = reader(file, Progress::new(format!("uploading {name}"), size));
+    Ok(remote.api.call(files::UPLOAD, []).upload(content, size).await?)
 }
 
 /// A worker's name, safe to print.
-fn name(line: &Value) -> String {
-    output::plain(line["node_name"].as_str().or(line["node"].as_str()).unwrap_or("?"))
+fn name(result: &NodeResult) -> String {
+    output::plain(result.node_name.as_ref().unwrap_or(&result.node))
 }
 
 /// Lines of a worker, each behind its name.

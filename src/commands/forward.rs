@@ -2,13 +2,15 @@
 
 use super::Remote;
 use crate::args::file::{Forward, Ports};
-use crate::client::Client;
 use crate::error::{Exit, Failed};
 use crate::output::{self, Stdio};
-use longshore_transport::{Session, Stream, failure_of, join};
-use longshore_wire::{Failure, class, encode, worker};
+use longshore_api::{Client, nodes};
+use longshore_transport::{AuthenticatedLink, RefuseAll, Session, SessionOptions, Stream, failure_of, join};
+use longshore_wire::client::UPGRADE;
+use longshore_wire::{Failure, NodeId, Role, class, encode, worker};
 use std::io;
 use std::net::Ipv4Addr;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
@@ -19,7 +21,7 @@ const PAUSE: Duration = Duration::from_millis(500);
 
 pub(crate) async fn forward(remote: &Remote, args: &Forward) -> anyhow::Result<()> {
     let Ports { local, remote: port } = args.ports;
-    let session = remote.client.worker_streams(&args.node).await?;
+    let session = worker_streams(&remote.api, &args.node).await?;
     if args.stdio {
         let stream = open(&session, port, false).await?;
         return join(stream, &mut Stdio::new()).await.map_err(|failure| explain(&session, &failure).into());
@@ -36,7 +38,16 @@ pub(crate) async fn forward(remote: &Remote, args: &Forward) -> anyhow::Result<(
     })?;
     let address = listener.local_addr()?;
     output::say(&format!("{address} leads to port {port} of {}; Ctrl-C ends it", output::plain(&args.node)));
-    accept(&listener, session, &remote.client, args).await
+    accept(&listener, session, &remote.api, args).await
+}
+
+/// A session whose streams lead to this worker. It ends when the control node is lost.
+pub(super) async fn worker_streams(client: &Client, node: &str) -> Result<Session, Failed> {
+    let call = client.call(nodes::STREAMS, [node]).header("connection", "upgrade").header("upgrade", UPGRADE);
+    let io = call.send().await?.upgrade().await?;
+    // Any control node may answer; nothing here depends on which one.
+    let link = AuthenticatedLink::over_http(io, NodeId::default(), Role::Control);
+    Ok(Session::start(link, SessionOptions::default(), Arc::new(RefuseAll)))
 }
 
 /// Passes on connections until the command is stopped.
@@ -52,7 +63,7 @@ async fn accept(listener: &TcpListener, mut session: Session, client: &Client, a
             continue;
         };
         if session.is_closed() {
-            match client.worker_streams(&args.node).await {
+            match worker_streams(client, &args.node).await {
                 Ok(next) => session = next,
                 Err(error) => {
                     output::say(&error.to_string());

@@ -8,24 +8,25 @@ mod machines;
 
 pub(crate) use drain::drain_here;
 
-use super::{Remote, fleet, items};
-use crate::args::node::{Node, NodeName};
-use crate::client::{Call, path, query};
+use super::{Remote, fleet};
+use crate::args::node::{self as args, NodeName};
 use crate::output::{self, Format, Table, cell};
-use hyper::Method;
-use serde_json::{Value, json};
+use longshore_api::nodes::{self, Connect, Connected, Node, NodeQuery, NodeState, RemoveNodeQuery, WantedState};
+use serde::Serialize;
+use serde_json::Value;
 
-pub(crate) async fn node(remote: &Remote, args: Node) -> anyhow::Result<()> {
+pub(crate) async fn node(remote: &Remote, args: args::Node) -> anyhow::Result<()> {
     match args {
-        Node::List { selector, reading, format } => {
-            let machines = (remote.format != Format::Table).then_some("true");
-            let wanted = [("where", selector.as_deref()), ("machines", machines)];
-            let nodes = remote.read("/v1/nodes", &wanted, reading).await?;
-            if let Some(selector) = selector.as_ref().filter(|_| items(&nodes).is_empty()) {
+        args::Node::List { selector, reading, format } => {
+            let unfiltered = NodeQuery { consistency: reading.into(), ..NodeQuery::default() };
+            let fetch = |query: &NodeQuery| remote.fetch(remote.api.call(nodes::LIST, []).query(query), reading);
+            let machines = remote.format != Format::Table;
+            let nodes = fetch(&NodeQuery { selector: selector.clone(), machines, ..unfiltered.clone() }).await?;
+            if let Some(selector) = selector.as_ref().filter(|_| nodes.is_empty()) {
                 output::say(&format!("no node matches `{}`", output::plain(selector)));
             }
             if format.as_deref() == Some("ansible") {
-                let all = if selector.is_some() { &remote.read("/v1/nodes", &[], reading).await? } else { &nodes };
+                let all = if selector.is_some() { &fetch(&unfiltered).await? } else { &nodes };
                 return output::json(&inventory::inventory(&nodes, all));
             }
             remote.print(&nodes, |nodes| list(remote, nodes))?;
@@ -34,37 +35,32 @@ pub(crate) async fn node(remote: &Remote, args: Node) -> anyhow::Result<()> {
             }
             Ok(())
         }
-        Node::Show { node: NodeName { node }, reading } => {
-            let node = remote.read(&path("/v1/nodes/{}", &[&node]), &[], reading).await?;
+        args::Node::Show { node: NodeName { node }, reading } => {
+            let node = remote.fetch(remote.api.call(nodes::SHOW, [&node]).query(&reading.into()), reading).await?;
             remote.print(&node, |node| details(&machines::flattened(node)))
         }
-        Node::Info(args) => fleet::info(remote, &args.picked, &args.nodes).await,
-        Node::Upgrade(args) => fleet::upgrade(remote, &args).await,
-        Node::Waiting => admit::waiting(remote).await,
-        Node::Admit(args) => admit::admit(remote, &args).await,
-        Node::Label(args) => change::label(remote, args).await,
-        Node::Ready(targets) => change::set_state(remote, &targets, "ready").await,
-        Node::Standby(targets) => change::set_state(remote, &targets, "standby").await,
-        Node::Drain(args) => drain::drain(remote, &args).await,
-        Node::Connect { uri } => {
-            let called = Call::post("/v1/nodes/connect", &json!({"uri": uri}));
-            let worker = remote.client.json(called).await?;
-            remote.print(&worker, |worker| {
-                let (node, release) = (cell(&worker["node"]), cell(&worker["version"]));
+        args::Node::Info(args) => fleet::info(remote, &args.picked, &args.nodes).await,
+        args::Node::Upgrade(args) => fleet::upgrade(remote, &args).await,
+        args::Node::Waiting => admit::waiting(remote).await,
+        args::Node::Admit(args) => admit::admit(remote, &args).await,
+        args::Node::Label(args) => change::label(remote, args).await,
+        args::Node::Ready(targets) => change::set_state(remote, &targets, WantedState::Ready).await,
+        args::Node::Standby(targets) => change::set_state(remote, &targets, WantedState::Standby).await,
+        args::Node::Drain(args) => drain::drain(remote, &args).await,
+        args::Node::Connect { uri } => {
+            let worker = remote.api.call(nodes::CONNECT, []).body(&Connect { uri: uri.to_string() }).await?;
+            remote.print(&worker, |Connected { node, version: release, .. }| {
                 output::line(&format!(
                     "connected to worker {node} (version {release}) at {uri}; `longshore node list` shows when it is ready"
                 ))
             })
         }
-        Node::Remove { node: NodeName { node }, force } => {
-            let call = path("/v1/nodes/{}", &[&node]) + &query(&[("force", force.then_some("true"))]);
-            let call = Call::new(Method::DELETE, call);
-            let removed = remote.client.json(call).await?;
+        args::Node::Remove { node: NodeName { node }, force } => {
+            let removed = remote.api.call(nodes::REMOVE, [&node]).query(&RemoveNodeQuery { force }).await?;
             remote.print(&removed, |removed| {
                 output::say(&format!("removed node {}", output::plain(&node)));
-                let left: Vec<String> = items(&removed["may_still_run"]).iter().map(cell).collect();
+                let left = removed.may_still_run.join(", ");
                 if !left.is_empty() {
-                    let left = left.join(", ");
                     output::say(&format!(
                         "its tasks may still run there, until that machine is off or connects again: {left}"
                     ));
@@ -75,76 +71,74 @@ pub(crate) async fn node(remote: &Remote, args: Node) -> anyhow::Result<()> {
     }
 }
 
-fn list(remote: &Remote, nodes: &Value) -> anyhow::Result<()> {
+fn list(remote: &Remote, nodes: &[Node]) -> anyhow::Result<()> {
     let names = ["NAME", "SHORT ID", "ROLES", "STATE", "LAST SEEN", "OWNER", "TRANSPORT", "TASKS", "LABELS"];
     let wide = ["(SYSTEM)", "(CPUS)", "(LOAD)", "(MEMORY)", "(DISK)", "(ADDRESS)", "(RTT MS)", "(VERSION)"];
     let inner = ["(ID)", "(GENERATION)", "(EPOCH)", "(BUILD)"];
     let mut table = Table::new(&[&names[..], &wide[..], &inner[..]].concat(), remote.wide());
-    for node in &machines::rows(nodes) {
-        let text = |name: &str| cell(&node[name]);
-        let machine = &node["machine"];
+    for (control, node) in machines::rows(nodes) {
+        let both = || control.into_iter().chain([node]);
+        let machine = node.machine.as_ref();
         table.row(vec![
-            text("name"),
-            text("short_id"),
-            text("roles"),
+            cell(&node.name),
+            cell(&both().map(|node| node.short_id).collect::<Vec<_>>()),
+            cell(&both().flat_map(|node| &node.roles).collect::<Vec<_>>()),
             state(node),
             last_seen(node),
-            if node["owner_name"].is_null() { text("owner") } else { text("owner_name") },
-            text("transport"),
-            text("tasks"),
-            text("labels"),
-            cell(&machine["system"]),
-            cell(&machine["cpus"]),
-            cell(&machine["load"]),
-            percent(&machine["memory_used"]),
-            percent(&machine["disk_used"]),
-            text("address"),
-            text("rtt_ms"),
-            text("version"),
-            text("id"),
-            text("generation"),
-            text("epoch"),
-            text("build"),
+            cell(&node.owner_name.as_ref().or(node.owner.as_ref())),
+            cell(&node.transport),
+            cell(&node.tasks),
+            cell(&node.labels),
+            cell(&machine.map(|machine| &machine.system)),
+            cell(&machine.map(|machine| machine.cpus)),
+            cell(&machine.map(|machine| machine.load)),
+            cell(&machine.map(|machine| percent(machine.memory_used))),
+            cell(&machine.map(|machine| percent(machine.disk_used))),
+            cell(&node.address),
+            cell(&node.rtt_ms),
+            cell(&node.version),
+            cell(&node.id),
+            cell(&node.generation),
+            cell(&node.epoch),
+            cell(&node.build),
         ]);
     }
     table.print()
 }
 
 /// The state, what is wanted instead, and whether others have the node's id or name.
-fn state(node: &Value) -> String {
-    let (state, wanted) = (cell(&node["state"]), cell(&node["wanted"]));
-    let is_as_wanted = state == wanted || (state == "stopped" && wanted == "drained");
-    let wanted = match wanted.as_str() {
-        "-" | "ready" => String::new(),
-        _ if is_as_wanted => String::new(),
-        wanted => format!(", wanted {wanted}"),
+fn state(node: &Node) -> String {
+    let wanted = match (node.wanted, node.state) {
+        (None | Some(WantedState::Ready), _)
+        | (Some(WantedState::Standby), NodeState::Standby)
+        | (Some(WantedState::Drained), NodeState::Stopped) => String::new(),
+        (Some(wanted), _) => format!(", wanted {wanted}"),
     };
-    let clone = if node["clone"].is_null() { "" } else { " (CLONE)" };
-    let same_name = match cell(&node["same_name"]).as_str() {
-        "-" => String::new(),
-        others => format!(" (name also used by {others})"),
+    let clone = if node.clone.is_some() { " (CLONE)" } else { "" };
+    let same_name = match node.same_name.as_slice() {
+        [] => String::new(),
+        others => format!(" (name also used by {})", cell(&others)),
     };
-    let reason = node["reason"].as_str().map(|reason| format!(" ({reason})")).unwrap_or_default();
-    format!("{state}{wanted}{reason}{clone}{same_name}")
+    let reason = node.reason.as_ref().map(|reason| format!(" ({reason})")).unwrap_or_default();
+    format!("{}{wanted}{reason}{clone}{same_name}", node.state)
 }
 
-/// The used part of a memory or a disk.
-fn percent(part: &Value) -> String {
-    part.as_f64().map_or_else(|| "-".to_owned(), |part| format!("{:.0} %", part * 100.0))
+fn percent(fraction: f64) -> String {
+    format!("{:.0} %", fraction * 100.0)
 }
 
 /// For how long nothing has been heard of a node that is away.
-fn last_seen(node: &Value) -> String {
-    match node["last_seen"].as_u64() {
-        Some(seen) if node["state"] == "not_connected" => format!("{} ago", output::age(seen)),
+fn last_seen(node: &Node) -> String {
+    match node.last_seen {
+        Some(seen) if node.state == NodeState::NotConnected => format!("{} ago", output::age(seen)),
         Some(_) => "now".to_owned(),
         None => "-".to_owned(),
     }
 }
 
 /// The fields of a record, one per line. Empty ones are left out.
-pub(super) fn details(record: &Value) -> anyhow::Result<()> {
-    let Some(fields) = record.as_object() else { return output::json(record) };
+pub(super) fn details(record: &impl Serialize) -> anyhow::Result<()> {
+    let Value::Object(fields) = serde_json::to_value(record)? else { return output::json(record) };
     let fields = fields.iter().filter(|(_, value)| cell(value) != "-");
     let width = fields.clone().map(|(name, _)| name.len()).max().unwrap_or_default();
     for (name, value) in fields {

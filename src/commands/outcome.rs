@@ -2,30 +2,28 @@
 
 use super::Remote;
 use crate::args::outcome::Outcome;
-use crate::client::{Call, path, query};
-use crate::output::{self, Format, cell};
+use crate::output::{self, Format};
+use longshore_api::requests::{self, OutcomeQuery, RequestState};
 use longshore_wire::json::ExactJson;
-use serde_json::Value;
-use serde_json::value::RawValue;
-use std::collections::HashMap;
 
 pub(crate) async fn outcome(remote: &Remote, args: &Outcome) -> anyhow::Result<()> {
-    let route = path("/v1/nodes/{}/requests/{}", &[&args.node, &args.id]) + &query(&[("boot", args.boot.as_deref())]);
-    let body = remote.client.open(Call::get(route)).await?.bytes().await?;
-    if remote.format == Format::Json {
-        return output::json(&ExactJson::parse(&body)?);
+    let query = OutcomeQuery { boot: args.boot.clone() };
+    let answer = remote.api.call(requests::OUTCOME, [&args.node, &args.id]).query(&query).await?;
+    match (&answer.reply, &answer.reply_base64) {
+        // Parsed again so that the reply is indented too.
+        _ if remote.format == Format::Json => return output::json(&ExactJson::parse(&serde_json::to_vec(&answer)?)?),
+        (Some(reply), _) => return output::json(&ExactJson::parse(reply.get().as_bytes())?),
+        (_, Some(base64)) => return output::json(base64),
+        (None, None) => {}
     }
-    let fields: HashMap<String, &RawValue> = serde_json::from_slice(&body)?;
-    if let Some(reply) = fields.get("reply").or(fields.get("reply_base64")) {
-        return output::json(&ExactJson::parse(reply.get().as_bytes())?);
-    }
-    let answer: Value = serde_json::from_slice(&body)?;
-    let outcome = cell(&answer["outcome"]).replace('_', " ");
-    let detail = match (outcome.as_str(), answer["error"]["detail"].as_str()) {
-        (_, Some(detail)) => detail,
-        ("running", None) => "the worker is still working on it",
-        ("not done", None) => "it never reached the worker, and is refused if it still arrives",
-        _ => "the worker has no record of it; it may have restarted or evicted the result",
+    let (outcome, meaning) = match answer.outcome {
+        RequestState::Done => ("done", "it has no reply"),
+        RequestState::Running => ("running", "the worker is still working on it"),
+        RequestState::NotDone => ("not done", "it never reached the worker, and is refused if it still arrives"),
+        RequestState::Unknown => {
+            ("unknown", "the worker has no record of it; it may have restarted or evicted the result")
+        }
     };
+    let detail = answer.error.as_ref().map_or(meaning, |error| &error.detail);
     output::line(&output::plain(&format!("{outcome}: {detail}")))
 }

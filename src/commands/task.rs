@@ -68,7 +68,7 @@ pub(super) fn table(remote: &Remote, tasks: &[Value]) -> anyhow::Result<()> {
             age,
             text("version"),
             partitions(task),
-            cell(&Some(reasons(task).join("; ")).filter(|text| !text.is_empty()).into()),
+            cell(&reasons(task).join("; ")),
         ]);
     }
     table.print()

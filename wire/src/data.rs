@@ -103,6 +103,9 @@ pub struct DataCopy {
     pub copy: Option<u64>,
     /// Where it is on the worker.
     pub path: String,
+    /// The revision of the [`Removal`] that set it aside.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub removal: Option<u64>,
 }
 
 /// For `skip_serializing_if`: released readers reject unknown fields.

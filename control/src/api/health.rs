@@ -1,35 +1,23 @@
 //! `/livez` and `/readyz`: for probes. They ask no other node, so they always answer.
 
-use super::{Answer, Api};
-use axum::extract::Query;
+use super::{Api, Routes};
 use axum::http::StatusCode;
-use axum::response::IntoResponse;
-use longshore_http::Problem;
+use longshore_api::Raw;
+use longshore_api::health::{self, ReadyQuery};
+use longshore_http::{Input, Problem, Reply};
 use longshore_wire::{Code, Failure};
-use serde::Deserialize;
 
-pub(super) fn routes(routes: super::Routes) -> super::Routes {
-    routes.untyped("GET /livez", longshore_api::Access::Public, live).untyped(
-        "GET /readyz",
-        longshore_api::Access::Public,
-        ready,
-    )
+pub(super) fn routes(routes: Routes) -> Routes {
+    routes.add(health::LIVE, live).add(health::READY, ready)
 }
 
 /// This node runs. Nothing else is checked: a restart helps neither without a majority nor with a full disk.
-pub(super) async fn live() -> &'static str {
-    "ok\n"
-}
-
-/// Query of `/readyz`.
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct ReadyQuery {
-    verbose: Option<String>,
+async fn live(_: Api, _: Input<0>) -> Result<Reply<Raw>, Problem> {
+    Ok(Reply::stream("ok\n"))
 }
 
 /// This node can serve requests.
-pub(super) async fn ready(api: Api, Query(query): Query<ReadyQuery>) -> Answer {
+async fn ready(api: Api, Input { query, .. }: Input<0, ReadyQuery>) -> Result<Reply<Raw>, Problem> {
     let verbose = query.verbose.is_some_and(|value| !["false", "0"].contains(&value.as_str()));
     let stopping = || Failure::new(Code::Unavailable, "this control node is stopping");
     let running = if api.lifecycle.stop_token().is_cancelled() { Err(stopping()) } else { Ok(()) };
@@ -39,7 +27,7 @@ pub(super) async fn ready(api: Api, Query(query): Query<ReadyQuery>) -> Answer {
         failed.iter().map(|(name, failure)| format!("{name}: {}", failure.message)).collect::<Vec<_>>().join("; ");
     let problem = failed.first().map(|(_, failure)| Problem::from(Failure::new(failure.code, why)));
     if !verbose {
-        return problem.map_or_else(|| Ok("ok\n".into_response()), Err);
+        return problem.map_or_else(|| Ok(Reply::stream("ok\n")), Err);
     }
     let mut text = String::new();
     for (name, result) in &checks {
@@ -49,5 +37,5 @@ pub(super) async fn ready(api: Api, Query(query): Query<ReadyQuery>) -> Answer {
         }
     }
     text.push_str(if problem.is_some() { "not ready\n" } else { "ready\n" });
-    Ok((problem.map_or(StatusCode::OK, |problem| problem.status()), text).into_response())
+    Ok(Reply::stream((problem.map_or(StatusCode::OK, |problem| problem.status()), text)))
 }

@@ -1,12 +1,15 @@
 //! `/metrics`: what all rooms have registered, in the text format of OpenMetrics. And the API's own metrics.
 
+mod cluster;
+
 use super::events::Readers;
-use super::{Answer, Api};
+use super::{Api, Routes};
 use crate::clock::now_ms;
 use crate::consensus::Group;
 use crate::metrics::write_gauges;
 use axum::http::{Method, StatusCode, header};
-use axum::response::IntoResponse as _;
+use longshore_api::{Raw, health};
+use longshore_http::{Input, Problem, Reply};
 use longshore_transport::{Budget, ServerTls};
 use longshore_wire::{Code, Failure};
 use prometheus_client::collector::Collector;
@@ -18,16 +21,33 @@ use prometheus_client::registry::Registry;
 use std::fmt;
 use std::time::Duration;
 
-pub(super) fn routes(routes: super::Routes) -> super::Routes {
-    routes.untyped("GET /metrics", longshore_api::Access::Read, metrics)
-}
-
 const FORMAT: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-pub(super) async fn metrics(api: Api) -> Answer {
+pub(super) fn routes(routes: Routes) -> Routes {
+    routes.add(health::METRICS, metrics)
+}
+
+async fn metrics(api: Api, input: Input<0>) -> Result<Reply<Raw>, Problem> {
     let mut text = String::new();
     text::encode(&mut text, &api.metrics).map_err(|error| Failure::new(Code::Internal, error.to_string()))?;
-    Ok(([(header::CONTENT_TYPE, FORMAT)], text).into_response())
+    // Scrapers name the formats that they accept, and may parse strictly.
+    if input.parts.headers.get(header::ACCEPT).is_none_or(|accept| accept == "*/*") {
+        text = with_help_for_totals(&text);
+    }
+    Ok(Reply::stream(text).header(header::CONTENT_TYPE, FORMAT).header(header::VARY, "accept"))
+}
+
+/// Repeats each counter's help under the name of its samples, where `promtool` and other readers of the older text format look for it.
+fn with_help_for_totals(text: &str) -> String {
+    let (mut out, mut help) = (String::with_capacity(text.len()), None);
+    for line in text.split_inclusive('\n') {
+        out.push_str(line);
+        if let Some((name, help)) = help.filter(|_| line.ends_with(" counter\n")) {
+            out.extend(["# HELP ", name, "_total ", help]);
+        }
+        help = line.strip_prefix("# HELP ").and_then(|rest| rest.split_once(' '));
+    }
+    out
 }
 
 /// The API's requests since the start.
@@ -102,6 +122,8 @@ impl Collector for ApiMetrics {
                 next.map(|expires| expires / 1000),
             ),
         ];
-        write_gauges(&mut encoder, gauges)
+        write_gauges(&mut encoder, gauges)?;
+        // A node that is cut off would report dead workers as up.
+        if self.group.is_fresh() { cluster::write(&mut encoder, &state, now) } else { Ok(()) }
     }
 }

@@ -3,24 +3,23 @@
 
 use super::access::{CallerName, ShownToken};
 use super::requests::worker_of;
-use super::{Answer, Api};
+use super::{Api, Routes};
 use crate::sessions::WorkerStreams;
-use axum::extract::{Extension, Path, Request};
-use longshore_http::{Caller, upgrade};
+use axum::body::Body;
+use axum::extract::Request;
+use longshore_api::{Raw, nodes};
+use longshore_http::{Caller, Input, Problem, Reply, upgrade};
 use longshore_wire::client::UPGRADE;
 
-pub(super) fn routes(routes: super::Routes) -> super::Routes {
-    routes.untyped("POST /v1/nodes/{node}/streams", longshore_api::Access::Admin, open)
+pub(super) fn routes(routes: Routes) -> Routes {
+    routes.add(nodes::STREAMS, open)
 }
 
-pub(super) async fn open(
-    api: Api,
-    Extension(CallerName(caller)): Extension<CallerName>,
-    Extension(token): Extension<ShownToken>,
-    Extension(connection): Extension<Caller>,
-    Path(node): Path<String>,
-    mut request: Request,
-) -> Answer {
+async fn open(api: Api, input: Input<1>) -> Result<Reply<Raw>, Problem> {
+    let CallerName(caller) = input.extension();
+    let (token, connection) = (input.extension::<ShownToken>(), input.extension::<Caller>());
+    let Input { path: [node], parts, .. } = input;
+    let mut request = Request::from_parts(parts, Body::empty());
     let state = api.read_newest().await;
     let node = worker_of(&state, &node)?;
     let (worker, name) = (node.id, node.name.clone());
@@ -36,5 +35,5 @@ pub(super) async fn open(
             Err(error) => tracing::debug!(%error, "a caller has gone before its session began"),
         }
     });
-    Ok(response)
+    Ok(Reply::stream(response))
 }

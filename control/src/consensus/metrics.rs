@@ -2,11 +2,10 @@
 
 use super::Group;
 use super::status::Leadership;
-use crate::metrics::{Label, write_gauges};
+use crate::metrics::{Label, write_family, write_gauges};
 use longshore_wire::NodeId;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
-use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
@@ -150,15 +149,9 @@ impl Collector for Group {
         write_gauges(&mut encoder, gauges)?;
         // Only the leader knows.
         let help = "Log entries that a member lacks; told by the leader.";
-        let mut lags = encoder.encode_descriptor("longshore_raft_member_lag_entries", help, None, MetricType::Gauge)?;
         let state = self.state();
-        for (node, lag) in status.lag.iter().filter_map(|(node, lag)| Some((*node, (*lag)?))) {
-            let name = state.node_name(node);
-            // A name may have these, and the library does not escape them.
-            let name = name.replace('\\', "\\\\").replace('"', "\\\"");
-            lags.encode_family(&[("member", name)])?.encode_gauge(&lag)?;
-        }
-        Ok(())
+        let lags = status.lag.iter().filter_map(|(node, lag)| Some(([state.node_name(*node)], (*lag)?)));
+        write_family(&mut encoder, ("longshore_raft_member_lag_entries", help), ["member"], lags)
     }
 }
 

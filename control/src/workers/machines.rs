@@ -1,12 +1,11 @@
 //! The machines of all workers, in short, as their owners know them. They are in no log: each owner keeps those of its workers.
 
 use super::Proxies;
+use crate::metrics::write_family;
 use crate::peers::Peers;
 use longshore_wire::info::NodeSummary;
 use longshore_wire::{Code, Failure, NodeId, class, decode};
-use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric as _};
-use prometheus_client::metrics::MetricType;
-use prometheus_client::metrics::gauge::ConstGauge;
+use prometheus_client::encoding::DescriptorEncoder;
 use std::collections::HashMap;
 use std::fmt;
 use std::time::Duration;
@@ -53,13 +52,11 @@ pub(crate) async fn machines(proxies: &Proxies, peers: &Peers) -> HashMap<NodeId
 pub(super) fn write_metrics(proxies: &Proxies, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
     let (machines, state) = (proxies.machines(), proxies.state());
     for (name, help, value) in SERIES {
-        let mut series = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
-        for machine in &machines {
-            let Some(node) = state.node(machine.node) else { continue };
+        let series = machines.iter().filter_map(|machine| {
             // Several workers may have one name.
-            let labels = [("worker", node.name.clone()), ("short_id", node.short_id.to_string())];
-            ConstGauge::new(value(machine)).encode(series.encode_family(&labels)?)?;
-        }
+            state.node(machine.node).map(|node| ([node.name.clone(), node.short_id.to_string()], value(machine)))
+        });
+        write_family(encoder, (name, help), ["worker", "short_id"], series)?;
     }
     Ok(())
 }

@@ -1,90 +1,103 @@
 //! `longshore data`: the data folders of apps on workers.
 
-use super::{Answers, name, question};
+use super::{Answers, Targets, name};
 use crate::args::data::{Change, Data};
-use crate::client::{Call, query};
-use crate::commands::{Remote, items};
+use crate::commands::Remote;
 use crate::error::{Exit, Failed};
 use crate::output::{self, Format, Table, cell};
+use longshore_api::data::{self, DataFolder, DataLine, DataQuery, DataSelection};
+use longshore_api::nodes::Node;
+use longshore_api::requests::NodeResult;
+use longshore_api::{Json, Lines, Route};
 use longshore_wire::data::expiry_warning;
-use serde_json::{Value, json};
+use serde::Serialize;
+use serde_json::Value;
 
 pub(crate) async fn data(remote: &Remote, args: Data) -> anyhow::Result<()> {
     match args {
-        Data::List { selector } => list(remote, selector.as_deref()).await,
-        Data::Remove(args) => change(remote, &args, ["remove", "deleted"]).await,
-        Data::Restore(args) => change(remote, &args, ["restore", "restored"]).await,
+        Data::List { selector } => list(remote, selector).await,
+        Data::Remove(args) => change(remote, &args, data::REMOVE, ["remove", "deleted"]).await,
+        Data::Restore(args) => change(remote, &args, data::RESTORE, ["restore", "restored"]).await,
     }
 }
 
-async fn list(remote: &Remote, selector: Option<&str>) -> anyhow::Result<()> {
-    let timeout = format!("{}ms", remote.client.timeout().as_millis());
-    let call = Call::get(format!("/v1/data{}", query(&[("where", selector), ("timeout", Some(&timeout))])));
-    let mut copies = Vec::new();
-    let result = Answers::open(remote, call, json!({"where": selector}))
+#[derive(Serialize)]
+struct Row {
+    #[serde(flatten)]
+    folder: DataFolder,
+    #[serde(flatten)]
+    node: NodeResult,
+}
+
+async fn list(remote: &Remote, selector: Option<String>) -> anyhow::Result<()> {
+    let targets = Targets { selector: Some(selector.clone().unwrap_or_default()), ..Targets::default() };
+    let query = DataQuery { selector, timeout: Some(format!("{}ms", remote.api.timeout().as_millis())) };
+    let mut rows = Vec::new();
+    let result = Answers::open(remote, remote.api.call(data::LIST, []).query(&query))
         .await?
-        .print(|line, summary| {
-            summary.add(line);
-            for mut copy in items(&line["data"]).iter().cloned() {
-                (copy["node"], copy["node_name"]) = (line["node"].clone(), line["node_name"].clone());
-                copies.push(copy);
-            }
+        .print(&targets, |line, summary| {
+            summary.add(&line.result);
+            let node = NodeResult { outcome: None, ..line.result };
+            rows.extend(line.data.into_iter().flatten().map(|folder| Row { folder, node: node.clone() }));
             Ok(())
         })
         .await;
-    copies.sort_by_cached_key(|copy| (cell(&copy["instance"]), name(copy), copy["copy"].as_u64()));
-    remote.print(&copies.into(), |copies| table(remote, items(copies)))?;
+    rows.sort_by_cached_key(|Row { folder, node }| (folder.instance.clone(), name(node), folder.copy));
+    remote.print(&rows, |rows| table(remote, rows))?;
     result
 }
 
-fn table(remote: &Remote, copies: &[Value]) -> anyhow::Result<()> {
-    let id = if copies.iter().all(|copy| copy["copy"].is_null()) { "(COPY)" } else { "COPY" };
-    let names = ["INSTANCE", "APP", "NODE", "POLICY", "SIZE", "LAST USED", "STATE", id, "(PATH)"];
+fn table(remote: &Remote, rows: &[Row]) -> anyhow::Result<()> {
+    let has_copies = rows.iter().any(|row| row.folder.copy.is_some());
+    let [id, expires] = if has_copies { ["COPY", "EXPIRES"] } else { ["(COPY)", "(EXPIRES)"] };
+    let names = ["INSTANCE", "APP", "NODE", "POLICY", "SIZE", "LAST USED", "STATE", id, expires, "(PATH)"];
     let mut table = Table::new(&names, remote.wide());
-    for copy in copies {
-        let text = |field: &str| cell(&copy[field]);
-        let ago = || format!("{} ago", output::age(copy["last_used"].as_u64().unwrap_or_default()));
-        let (used, state) = match copy["copy"] {
-            _ if copy["in_use"] == true => ("now".to_owned(), "in use"),
-            Value::Null => (ago(), "unused"),
-            _ => (ago(), "set aside"),
+    for Row { folder, node } in rows {
+        let ago = || format!("{} ago", output::age(folder.last_used));
+        let (used, state) = match folder.copy {
+            _ if folder.in_use => ("now".to_owned(), "in use"),
+            None => (ago(), "unused"),
+            Some(_) => (ago(), "set aside"),
         };
-        let (node, state) = (name(copy), state.to_owned());
         table.row(vec![
-            text("instance"),
-            text("app"),
-            node,
-            text("policy"),
-            size(copy),
+            cell(&folder.instance),
+            cell(&folder.app),
+            name(node),
+            cell(&folder.policy),
+            output::size(folder.size),
             used,
-            state,
-            text("copy"),
-            text("path"),
+            state.to_owned(),
+            cell(&folder.copy),
+            cell(&folder.copy.map(|_| folder.expires.map_or_else(|| "never".to_owned(), output::time))),
+            cell(&folder.path),
         ]);
     }
     table.print()
 }
 
-async fn change(remote: &Remote, args: &Change, [verb, done]: [&str; 2]) -> anyhow::Result<()> {
-    let mut question = question(remote, &args.picked, &args.nodes);
-    (question["instance"], question["app"], question["copy"]) =
-        (json!(args.instance), json!(args.app), json!(args.copy));
+async fn change(
+    remote: &Remote,
+    args: &Change,
+    route: Route<0, (), Json<DataSelection>, Lines<DataLine>>,
+    [verb, done]: [&str; 2],
+) -> anyhow::Result<()> {
+    let targets = Targets::new(remote, &args.picked, &args.nodes);
+    let Targets { selector, nodes, batch, timeout } = targets.clone();
+    let (instance, app) = (args.instance.clone(), args.app.clone());
+    let request = DataSelection { selector, nodes, batch, timeout, instance, app, copy: args.copy };
     let (instance, mut found) = (output::plain(&args.instance), false);
-    Answers::ask(remote, &format!("/v1/data/{verb}"), question)
+    Answers::open(remote, remote.api.call(route, []).body(&request))
         .await?
-        .print(|line, summary| {
-            summary.add(line);
-            let (node, copies, updated) = (name(line), items(&line["data"]), line["placement_updated"] == true);
+        .print(&targets, |line, summary| {
+            summary.add(&line.result);
+            let (node, copies) = (name(&line.result), line.data.as_deref().unwrap_or_default());
+            let updated = line.placement_updated == Some(true);
             found |= updated || !copies.is_empty();
             match remote.format {
-                Format::Json => output::json_line(line),
+                Format::Json => output::json_line(&line),
                 _ if updated && copies.is_empty() => output::line(&format!("{node}: had no data; released {instance}")),
-                _ => copies.iter().try_for_each(|copy| {
-                    output::line(&format!(
-                        "{node}: {done} {} of {instance}{}",
-                        size(copy),
-                        which(copy["copy"].as_u64())
-                    ))
+                _ => copies.iter().try_for_each(|DataFolder { size, copy, .. }| {
+                    output::line(&format!("{node}: {done} {} of {instance}{}", output::size(*size), which(*copy)))
                 }),
             }
         })
@@ -101,10 +114,6 @@ async fn change(remote: &Remote, args: &Change, [verb, done]: [&str; 2]) -> anyh
 
 fn which(copy: Option<u64>) -> String {
     copy.map(|id| format!(" (copy {id})")).unwrap_or_default()
-}
-
-fn size(copy: &Value) -> String {
-    output::size(copy["size"].as_u64().unwrap_or_default())
 }
 
 /// What has become of a removed app's data.
@@ -129,10 +138,8 @@ pub(crate) fn say_warning(answer: &Value) {
 }
 
 /// Warns if some of these nodes delete unused data by their timers.
-pub(crate) fn warn_of_expiry(nodes: &[Value]) {
-    warn(
-        expiry_warning(nodes.iter().filter_map(|node| node["name"].as_str().zip(node["version"].as_str()))).as_deref(),
-    );
+pub(crate) fn warn_of_expiry(nodes: &[Node]) {
+    warn(expiry_warning(nodes.iter().map(|node| (&*node.name, &*node.version))).as_deref());
 }
 
 fn warn(warning: Option<&str>) {

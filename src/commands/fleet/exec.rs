@@ -2,45 +2,52 @@
 
 mod input;
 
-use super::{Answers, labelled, name, question};
+use super::{Answers, Targets, labelled, name};
 use crate::args::fleet::Exec;
 use crate::commands::Remote;
 use crate::output::{self, Format, PartialLines};
-use base64::prelude::{BASE64_STANDARD, Engine as _};
-use serde_json::{Value, json};
+use longshore_api::requests::{self, ExecLine};
+use serde::Serialize;
 use std::collections::HashMap;
 
 /// Most bytes of an output that `-o json` shows of one worker.
 const MAX_OUTPUT: usize = 1024 * 1024;
-const STREAMS: [&str; 2] = ["stdout", "stderr"];
 
 pub(crate) async fn exec(remote: &Remote, args: &Exec) -> anyhow::Result<()> {
-    let mut question = question(remote, &args.picked, &args.nodes);
-    question["command"] = json!(args.command);
+    let targets = Targets::new(remote, &args.picked, &args.nodes);
+    let Targets { selector, nodes, batch, timeout } = targets.clone();
+    let command = args.command.clone();
+    let mut request = requests::Exec { selector, nodes, batch, timeout, command, stdin_base64: None, stdin_file: None };
     if args.stdin {
-        input::attach(remote, &mut question).await?;
+        input::attach(remote, &mut request).await?;
     } else {
         input::warn_if_ignored();
     }
-    let answers = Answers::ask(remote, "/v1/exec", question).await?;
-    if remote.format == Format::Json { print_json(answers).await } else { print_lines(answers).await }
+    let answers = Answers::open(remote, remote.api.call(requests::EXEC, []).body(&request)).await?;
+    if remote.format == Format::Json {
+        print_json(answers, &targets).await
+    } else {
+        print_lines(answers, &targets).await
+    }
 }
 
 /// Prints each line when it is complete, behind the worker's name.
-async fn print_lines(answers: Answers<'_>) -> anyhow::Result<()> {
+async fn print_lines(answers: Answers<'_, ExecLine>, targets: &Targets) -> anyhow::Result<()> {
     let mut partial = PartialLines::default();
     let result = answers
-        .print(|line, summary| {
-            let is_end = !line["outcome"].is_null();
+        .print(targets, |line, summary| {
+            let is_end = line.result.outcome.is_some();
             if is_end {
-                summary.add(line);
+                summary.add_exit(&line.result, line.exit_code);
             }
-            STREAMS.into_iter().try_for_each(|stream| {
-                // Two workers may have the same name.
-                let source = (name(line), stream, line["node"].to_string());
-                let lines = if is_end { partial.take(&source) } else { partial.push(&source, &bytes(line, stream)) };
-                write(&source.0, stream, &lines)
-            })
+            [("stdout", line.stdout_bytes()), ("stderr", line.stderr_bytes())].into_iter().try_for_each(
+                |(stream, bytes)| {
+                    // Two workers may have the same name.
+                    let source = (name(&line.result), stream, line.result.node.clone());
+                    let lines = if is_end { partial.take(&source) } else { partial.push(&source, &bytes) };
+                    write(&source.0, stream, &lines)
+                },
+            )
         })
         .await;
     partial.into_rest().try_for_each(|((name, stream, _), rest)| write(&name, stream, &rest))?;
@@ -68,22 +75,31 @@ fn write(name: &str, stream: &str, lines: &[u8]) -> anyhow::Result<()> {
 }
 
 /// Prints one line for each worker: its result, with all that the program wrote.
-async fn print_json(answers: Answers<'_>) -> anyhow::Result<()> {
+async fn print_json(answers: Answers<'_, ExecLine>, targets: &Targets) -> anyhow::Result<()> {
     let mut written: HashMap<String, [Captured; 2]> = HashMap::new();
     answers
-        .print(|line, summary| {
-            let node = line["node"].to_string();
-            if line["outcome"].is_null() {
-                let captured = written.entry(node).or_default().iter_mut();
-                captured.zip(STREAMS).for_each(|(captured, stream)| captured.add(&bytes(line, stream)));
+        .print(targets, |mut line, summary| {
+            if line.result.outcome.is_none() {
+                let [stdout, stderr] = written.entry(line.result.node.clone()).or_default();
+                stdout.add(&line.stdout_bytes());
+                stderr.add(&line.stderr_bytes());
                 return Ok(());
             }
-            summary.add(line);
-            let (mut line, captured) = (line.clone(), written.remove(&node).unwrap_or_default());
-            captured.iter().zip(STREAMS).for_each(|(captured, stream)| captured.describe(stream, &mut line));
-            output::json_line(&line)
+            summary.add_exit(&line.result, line.exit_code);
+            let [stdout, stderr] = written.remove(&line.result.node).unwrap_or_default();
+            line.set_stdout(&stdout.bytes);
+            line.set_stderr(&stderr.bytes);
+            output::json_line(&Finished { line, truncated: stdout.is_truncated || stderr.is_truncated })
         })
         .await
+}
+
+#[derive(Serialize)]
+struct Finished {
+    #[serde(flatten)]
+    line: ExecLine,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    truncated: bool,
 }
 
 /// The beginning of one output.
@@ -100,20 +116,4 @@ impl Captured {
             self.bytes.extend_from_slice(more);
         }
     }
-
-    fn describe(&self, stream: &str, line: &mut Value) {
-        line[stream] = String::from_utf8_lossy(&self.bytes).into();
-        if str::from_utf8(&self.bytes).is_err() {
-            line[format!("{stream}_base64")] = BASE64_STANDARD.encode(&self.bytes).into();
-        }
-        if self.is_truncated {
-            line["truncated"] = true.into();
-        }
-    }
-}
-
-/// The exact output in a line of the API.
-fn bytes(line: &Value, stream: &str) -> Vec<u8> {
-    let exact = line[format!("{stream}_base64")].as_str().and_then(|text| BASE64_STANDARD.decode(text).ok());
-    exact.unwrap_or_else(|| line[stream].as_str().unwrap_or_default().into())
 }

@@ -1,15 +1,13 @@
 //! `longshore file send`: uploads a file once, and has workers write it.
 
 use super::summary::Summary;
-use super::{Answers, MARGIN, Received, labelled, name, question};
+use super::{Answers, MARGIN, Received, Targets, labelled, name, upload};
 use crate::args::file::SendFile;
-use crate::client::{Call, file};
 use crate::commands::Remote;
 use crate::error::Failed;
 use crate::output::{self, Format, Progress};
 use anyhow::Context as _;
-use hyper::Method;
-use serde_json::{Value, json};
+use longshore_api::files::{self, FileLine};
 use std::fs::File;
 use std::os::unix::fs::PermissionsExt as _;
 
@@ -21,50 +19,54 @@ pub(crate) async fn send(remote: &Remote, args: &SendFile) -> anyhow::Result<()>
     let name =
         name.ok_or_else(|| Failed::usage(format!("{shown} is not a file; pack a folder first, for example with tar")))?;
     let size = about.len();
-    let mut question = question(remote, &args.picked, &args.nodes);
-    (question["name"], question["to"]) = (json!(name), json!(args.to.as_deref().unwrap_or_default()));
-    (question["size"], question["mode"]) =
-        (json!(size), json!(args.mode.unwrap_or(about.permissions().mode() & 0o777)));
-    if args.mode.is_none() {
-        question["keep_mode"] = true.into();
-    }
-    if let Some(owner) = &args.owner {
-        question["owner"] = json!(owner);
-    }
-    if !would_take(remote, &mut question).await? {
+    let targets = Targets::new(remote, &args.picked, &args.nodes);
+    let Targets { selector, nodes, batch, timeout } = targets.clone();
+    let mut request = files::SendFile {
+        selector,
+        nodes,
+        batch,
+        timeout,
+        to: args.to.clone().unwrap_or_default(),
+        name: name.to_owned(),
+        size,
+        mode: args.mode.unwrap_or(about.permissions().mode() & 0o777),
+        keep_mode: args.mode.is_none(),
+        owner: args.owner.clone(),
+        ..files::SendFile::default()
+    };
+    if !would_take(remote, &mut request).await? {
         return Ok(());
     }
+    let uploaded = upload(remote, local, size, &shown).await?;
+    (request.sha256, request.holder) = (Some(uploaded.sha256), Some(uploaded.holder));
+    (request.rate, request.total_rate) = (args.limit_rate, args.limit_total);
+    deliver(remote, &request, &targets, format!("sending {shown}")).await
+}
 
-    let progress = Progress::new(format!("uploading {shown}"), size);
-    let call = Call::new(Method::PUT, "/v1/files")
-        .header("content-length", &size.to_string())
-        .body(file(local, size, progress));
-    let uploaded = remote.client.for_upload(size).json(call).await?;
-    (question["sha256"], question["holder"]) = (uploaded["sha256"].clone(), uploaded["holder"].clone());
-    (question["rate"], question["total_rate"]) = (json!(args.limit_rate), json!(args.limit_total));
-    deliver(remote, question, format!("sending {shown}"), size).await
+async fn open<'a>(remote: &'a Remote, request: &files::SendFile) -> anyhow::Result<Answers<'a, FileLine>> {
+    Answers::open(remote, remote.api.call(files::SEND, []).body(request)).await
 }
 
 /// Asks the workers before anything is uploaded in vain. When none would take the file, says why and fails.
-async fn would_take(remote: &Remote, question: &mut Value) -> anyhow::Result<bool> {
-    let mut answers = match Answers::ask(remote, "/v1/files", question.clone()).await {
+async fn would_take(remote: &Remote, request: &mut files::SendFile) -> anyhow::Result<bool> {
+    let mut answers = match open(remote, request).await {
         // Release 0.1.0 knows neither `keep_mode` nor `owner`.
         Err(error) if error.to_string().contains("unknown field") => {
-            anyhow::ensure!(question["owner"].is_null(), "this control node does not support --owner; upgrade it");
+            anyhow::ensure!(request.owner.is_none(), "this control node does not support --owner; upgrade it");
             output::say(
                 "warning: this control node cannot keep the mode of a replaced file; upgrade it, or use --mode",
             );
-            question.as_object_mut().and_then(|fields| fields.remove("keep_mode"));
-            Answers::ask(remote, "/v1/files", question.clone()).await?
+            request.keep_mode = false;
+            open(remote, request).await?
         }
         answers => answers?,
     };
     let (mut summary, mut refusals) = (Summary::new(answers.total), Vec::new());
     while let Some(line) = answers.next().await? {
-        if line["error"].is_null() {
+        if line.result.error.is_none() {
             return Ok(true);
         }
-        summary.add(&line);
+        summary.add(&line.result);
         refusals.push(line);
     }
     if remote.format == Format::Json {
@@ -73,27 +75,27 @@ async fn would_take(remote: &Remote, question: &mut Value) -> anyhow::Result<boo
     summary.finish(None, &[]).map(|()| false)
 }
 
-async fn deliver(remote: &Remote, question: Value, what: String, size: u64) -> anyhow::Result<()> {
-    let mut answers = Answers::ask(remote, "/v1/files", question).await?;
+async fn deliver(remote: &Remote, request: &files::SendFile, targets: &Targets, what: String) -> anyhow::Result<()> {
+    let (mut answers, size) = (open(remote, request).await?, request.size);
     // A worker that is cut off has the whole timeout to come back, and says nothing meanwhile.
     answers.idle = answers.idle * 2 + MARGIN;
     let total = size.saturating_mul(u64::try_from(answers.total).unwrap_or(u64::MAX));
     let (mut progress, mut received) = (Progress::new(what, total), Received::new(size));
     answers
-        .print(move |line, summary| {
-            let sum = received.add(line);
-            if line["outcome"].is_null() {
+        .print(targets, move |line, summary| {
+            let sum = received.add(&line.result, line.received);
+            if line.result.outcome.is_none() {
                 progress.set(sum);
                 return Ok(());
             }
             progress.clear();
-            summary.add(line);
-            if let Some(warning) = line["warning"].as_str() {
-                output::say(&format!("warning: {}: {}", name(line), output::plain(warning)));
+            summary.add(&line.result);
+            if let Some(warning) = &line.warning {
+                output::say(&format!("warning: {}: {}", name(&line.result), output::plain(warning)));
             }
-            match (remote.format, line["path"].as_str()) {
-                (Format::Json, _) => output::json_line(line),
-                (_, Some(path)) => output::raw(labelled(&name(line), path).as_bytes()),
+            match (remote.format, &line.path) {
+                (Format::Json, _) => output::json_line(&line),
+                (_, Some(path)) => output::raw(labelled(&name(&line.result), path).as_bytes()),
                 (_, None) => Ok(()),
             }
         })

@@ -3,8 +3,8 @@
 use super::name;
 use crate::error::{Exit, Failed};
 use crate::output;
-use longshore_wire::Code;
-use serde_json::Value;
+use longshore_api::Outcome;
+use longshore_api::requests::NodeResult;
 use std::collections::{BTreeMap, HashSet};
 
 /// Most workers that are named for one reason.
@@ -19,7 +19,7 @@ pub(super) struct Summary {
     /// The node ids of all that have answered.
     answered: HashSet<String>,
     /// Those who have not done it, by outcome and kind of failure; with the first one's reason.
-    others: BTreeMap<(String, String), (Vec<String>, String)>,
+    others: BTreeMap<(&'static str, String), (Vec<String>, String)>,
     /// Those whose program has failed, by exit code.
     codes: BTreeMap<u8, Vec<String>>,
     exit: u8,
@@ -37,30 +37,36 @@ impl Summary {
     }
 
     /// Notes the end of a worker's answer.
-    pub(super) fn add(&mut self, line: &Value) {
-        self.answered.extend(line["node"].as_str().map(str::to_owned));
-        let outcome = line["outcome"].as_str().unwrap_or("unknown").replace('_', " ");
-        let error = &line["error"];
-        if !error.is_null() {
-            let code = serde_json::from_value(error["code"].clone()).unwrap_or(Code::Other);
-            self.exit = self.exit.max(Exit::from(code) as u8);
-            let reason = error["detail"].as_str().unwrap_or_default().to_owned();
-            let (names, _) = self.others.entry((outcome, code.to_string())).or_insert((Vec::new(), reason));
-            names.push(name(line));
+    pub(super) fn add(&mut self, result: &NodeResult) {
+        self.answered.insert(result.node.clone());
+        let Some(error) = &result.error else {
+            self.done += 1;
             return;
-        }
-        self.done += 1;
+        };
+        let outcome = match result.outcome {
+            Some(Outcome::Done) => "done",
+            Some(Outcome::NotDone) => "not done",
+            Some(Outcome::Unknown) | None => "unknown",
+        };
+        self.exit = self.exit.max(Exit::from(error.code) as u8);
+        let group = self.others.entry((outcome, output::cell(&error.code)));
+        group.or_insert_with(|| (Vec::new(), error.detail.clone())).0.push(name(result));
+    }
+
+    /// Notes the end of a program on a worker.
+    pub(super) fn add_exit(&mut self, result: &NodeResult, code: Option<i32>) {
+        self.add(result);
         // 128 and a signal's number are at most 192.
-        let code = line["exit_code"].as_u64().map_or(0, |code| u8::try_from(code).unwrap_or(u8::MAX));
+        let code = code.map_or(0, |code| u8::try_from(code).unwrap_or(u8::MAX));
         if code != 0 {
             self.exit = self.exit.max(code);
-            self.codes.entry(code).or_default().push(name(line));
+            self.codes.entry(code).or_default().push(name(result));
         }
     }
 
     /// Whether this node has answered.
-    pub(super) fn has(&self, node: Option<&str>) -> bool {
-        node.is_some_and(|node| self.answered.contains(node))
+    pub(super) fn has(&self, node: &str) -> bool {
+        self.answered.contains(node)
     }
 
     /// Prints it, unless a single worker has done what it should. `why`: not all answers have come; `left` are the names of the
@@ -78,7 +84,7 @@ impl Summary {
 
     fn lines(&self, why: Option<&str>, left: &[String]) -> Vec<String> {
         let count = |outcome: &str| {
-            let fits = self.others.iter().filter(|((of, _), _)| of == outcome);
+            let fits = self.others.iter().filter(|((of, _), _)| *of == outcome);
             fits.map(|(_, (names, _))| names.len()).sum::<usize>()
         };
         let outcomes = ["done", "not done", "unknown"].map(|outcome| (outcome, count(outcome)));
@@ -95,7 +101,7 @@ impl Summary {
             lines.extend(self.codes.iter().map(|(code, names)| format!("exit code {code}: {}", some(names))));
         }
         for ((outcome, _), (names, reason)) in &self.others {
-            let outcome = if outcome == "done" { "failed" } else { outcome };
+            let outcome = if *outcome == "done" { "failed" } else { outcome };
             let example = if names.len() > 1 { "for example: " } else { "" };
             lines.push(format!("{outcome}: {}: {example}{}", some(names), output::plain(reason)));
         }
@@ -120,18 +126,24 @@ pub(crate) fn some(names: &[String]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
+    use longshore_api::Code;
+    use longshore_api::requests::NodeError;
+
+    fn result(name: &str, outcome: Outcome, error: Option<(Code, &str)>) -> NodeResult {
+        let error = error.map(|(code, detail)| NodeError { code, detail: detail.into(), outcome: None });
+        NodeResult { node: format!("id-{name}"), node_name: Some(name.into()), outcome: Some(outcome), error }
+    }
 
     #[test]
     fn stragglers_are_named_with_a_reason() {
         let mut summary = Summary::new(6);
-        summary.add(&json!({"node_name": "a", "outcome": "done", "exit_code": 0}));
-        summary.add(&json!({"node_name": "b", "outcome": "done", "exit_code": 3}));
+        summary.add_exit(&result("a", Outcome::Done, None), Some(0));
+        summary.add_exit(&result("b", Outcome::Done, None), Some(3));
         for name in ["c", "d"] {
-            let error = json!({"code": "not_connected", "detail": format!("worker '{name}' is not connected")});
-            summary.add(&json!({"node_name": name, "outcome": "not_done", "error": error}));
+            let detail = format!("worker '{name}' is not connected");
+            summary.add(&result(name, Outcome::NotDone, Some((Code::NotConnected, &detail))));
         }
-        summary.add(&json!({"node_name": "e", "outcome": "unknown", "error": {"code": "timeout", "detail": "late"}}));
+        summary.add(&result("e", Outcome::Unknown, Some((Code::Timeout, "late"))));
         let expected = [
             "6 workers: 2 done, 2 not done, 1 unknown",
             "exit code 3: b",
@@ -146,7 +158,7 @@ mod tests {
     #[test]
     fn one_worker_that_has_done_it_needs_no_summary() {
         let mut summary = Summary::new(1);
-        summary.add(&json!({"node_name": "a", "outcome": "done", "reply": 1}));
+        summary.add(&result("a", Outcome::Done, None));
         assert!(summary.lines(None, &[]).is_empty());
         assert_eq!(summary.exit, 0);
     }

@@ -10,14 +10,16 @@
 use super::summary::{Summary, some};
 use super::{Answers, Received, labelled, name};
 use crate::args::node::Upgrade;
-use crate::client::{Call, file, path, query};
-use crate::commands::{Remote, items};
+use crate::commands::Remote;
 use crate::error::{Exit, Failed};
 use crate::output::{self, Format, Progress};
 use anyhow::Context as _;
-use hyper::Method;
-use longshore_wire::Code;
-use serde_json::{Value, json};
+use longshore_api::cluster::{self, Member, MemberRole};
+use longshore_api::files::UploadedFile;
+use longshore_api::nodes::{self, Node, NodeQuery};
+use longshore_api::requests::{NodeError, NodeResult};
+use longshore_api::upgrades::{self, NodeUpgrade, UpgradeLine, UpgradePhase};
+use longshore_api::{Code, Outcome};
 use std::collections::HashMap;
 use std::fs::File;
 use std::time::Duration;
@@ -44,7 +46,7 @@ struct Target {
 struct Rollout<'a> {
     remote: &'a Remote,
     /// The program, as the API knows it.
-    program: Value,
+    program: UploadedFile,
     summary: Summary,
     /// Nodes that have failed. Those that are away do not count.
     failures: usize,
@@ -55,7 +57,7 @@ struct Rollout<'a> {
 
 pub(crate) async fn upgrade(remote: &Remote, args: &Upgrade) -> anyhow::Result<()> {
     let targets = targets(remote, args).await?;
-    let (program, size) = upload(remote, args).await?;
+    let program = upload(remote, args).await?;
     if targets.values().any(|node| node.is_control) {
         output::say("the installed CLI is not replaced: install the new one wherever `snapshot save` runs");
     }
@@ -70,7 +72,7 @@ pub(crate) async fn upgrade(remote: &Remote, args: &Upgrade) -> anyhow::Result<(
     let stopped = tokio::select! {
         biased;
         _ = ctrl_c() => Err("stopped by Ctrl-C; nodes that have begun finish by themselves".to_owned()),
-        result = rollout.run(targets, size, args) => result,
+        result = rollout.run(targets, args) => result,
     };
     let Rollout { summary, waiting, .. } = rollout;
     let result = summary.finish(None, &[]);
@@ -85,24 +87,19 @@ pub(crate) async fn upgrade(remote: &Remote, args: &Upgrade) -> anyhow::Result<(
 async fn targets(remote: &Remote, args: &Upgrade) -> anyhow::Result<HashMap<String, Target>> {
     let mut nodes = Vec::new();
     if args.nodes.is_empty() {
-        let query = query(&[("where", args.selector.as_deref())]);
-        nodes.extend_from_slice(items(&remote.client.json(Call::get(format!("/v1/nodes{query}"))).await?));
+        let query = NodeQuery { selector: args.selector.clone(), ..NodeQuery::default() };
+        nodes = remote.api.call(nodes::LIST, []).query(&query).await?;
     }
     for node in &args.nodes {
-        let found = remote.client.json(Call::get(path("/v1/nodes/{}", &[node]))).await?;
+        let found = remote.api.call(nodes::SHOW, [node]).await?;
         // A name means both roles of a machine, so that its control node gets the quorum check.
-        let is_name = found["name"].as_str().is_some_and(|name| name.eq_ignore_ascii_case(node));
-        if let Some(other) = found["other_role"]["id"].as_str().filter(|_| is_name) {
-            nodes.push(remote.client.json(Call::get(path("/v1/nodes/{}", &[other]))).await?);
+        if let Some(other) = found.other_role.as_ref().filter(|_| found.name.eq_ignore_ascii_case(node)) {
+            nodes.push(remote.api.call(nodes::SHOW, [&other.id]).await?);
         }
         nodes.push(found);
     }
-    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    let target = |node: &Value| Target {
-        id: text(&node["id"]),
-        name: output::plain(&text(&node["name"])),
-        is_control: items(&node["roles"]).contains(&"control".into()),
-    };
+    let target =
+        |node: &Node| Target { id: node.id.clone(), name: output::plain(&node.name), is_control: node.is_control() };
     match nodes.as_slice() {
         [] => {
             let selector = output::plain(args.selector.as_deref().unwrap_or_default());
@@ -112,18 +109,15 @@ async fn targets(remote: &Remote, args: &Upgrade) -> anyhow::Result<HashMap<Stri
     }
 }
 
-/// Gives the program to a control node. Returns what names it there, and its size.
-async fn upload(remote: &Remote, args: &Upgrade) -> anyhow::Result<(Value, u64)> {
+/// Gives the program to a control node.
+async fn upload(remote: &Remote, args: &Upgrade) -> anyhow::Result<UploadedFile> {
     let shown = args.file.display();
     let local = File::open(&args.file).with_context(|| format!("cannot read {shown}"))?;
     let about = local.metadata().with_context(|| format!("cannot read {shown}"))?;
     if !about.is_file() {
         return Err(Failed::usage(format!("{shown} is not a file")).into());
     }
-    let (size, progress) = (about.len(), Progress::new(format!("uploading {shown}"), about.len()));
-    let call = Call::new(Method::PUT, "/v1/files").header("content-length", &size.to_string());
-    let uploaded = remote.client.for_upload(size).json(call.body(file(local, size, progress))).await?;
-    Ok((json!({"sha256": uploaded["sha256"], "size": size, "holder": uploaded["holder"]}), size))
+    super::upload(remote, local, about.len(), shown).await
 }
 
 impl<'a> Rollout<'a> {
@@ -131,8 +125,8 @@ impl<'a> Rollout<'a> {
     ///
     /// # Errors
     /// Why it has stopped before.
-    async fn run(&mut self, targets: HashMap<String, Target>, size: u64, args: &Upgrade) -> Result<(), String> {
-        self.send(targets, size).await.map_err(|error| error.to_string())?;
+    async fn run(&mut self, targets: HashMap<String, Target>, args: &Upgrade) -> Result<(), String> {
+        self.send(targets).await.map_err(|error| error.to_string())?;
         self.check("nothing was stopped anywhere")?;
         while self.waiting.iter().any(|node| node.is_control) {
             let node = self.next_control().await?;
@@ -157,22 +151,23 @@ impl<'a> Rollout<'a> {
     }
 
     /// Has all nodes get the program and look whether it runs there.
-    async fn send(&mut self, mut targets: HashMap<String, Target>, size: u64) -> anyhow::Result<()> {
+    async fn send(&mut self, mut targets: HashMap<String, Target>) -> anyhow::Result<()> {
+        let size = self.program.size;
         output::say(&format!("sending the program ({}); each node checks that it runs there", output::size(size)));
         let total = size.saturating_mul(targets.len() as u64);
         let (mut progress, mut received) = (Progress::new("sending the program", total), Received::new(size));
         let mut answers = self.ask(targets.keys(), false).await?;
         answers.idle = SILENCE;
         while let Some(line) = answers.next().await? {
-            progress.set(received.add(&line));
-            if line["outcome"].is_null() {
+            progress.set(received.add(&line.result, line.received));
+            if line.result.outcome.is_none() {
                 continue;
             }
             progress.clear();
-            let Some(target) = line["node"].as_str().and_then(|node| targets.remove(node)) else { continue };
-            match line["state"].as_str() {
-                Some("ready" | "trying") => self.waiting.push(target),
-                _ => self.end(&line, is_away(&line))?,
+            let Some(target) = targets.remove(&line.result.node) else { continue };
+            match line.state {
+                Some(UpgradePhase::Ready | UpgradePhase::Trying) => self.waiting.push(target),
+                _ => self.end(&line, line.result.error.as_ref().is_some_and(is_away))?,
             }
         }
         self.waiting.sort_by(|a, b| a.name.cmp(&b.name));
@@ -183,13 +178,13 @@ impl<'a> Rollout<'a> {
     async fn next_control(&mut self) -> Result<Target, String> {
         let deadline = Instant::now() + HEALTHY;
         loop {
-            let why = match self.remote.client.json(Call::get("/v1/cluster")).await {
+            let why = match self.remote.api.call(cluster::STATUS, []).await {
                 Ok(status) => {
-                    let is_leader = |node: &Target| status["leader"] == node.id.as_str();
+                    let is_leader = |node: &Target| status.leader.as_ref() == Some(&node.id);
                     let controls = || self.waiting.iter().enumerate().filter(|(_, node)| node.is_control);
                     let next = controls().find(|(_, node)| !is_leader(node)).or_else(|| controls().next());
                     let (index, node) = next.ok_or("no control node is left")?;
-                    match away(&status, &node.id) {
+                    match away(&status.members, &node.id) {
                         None => return Ok(self.waiting.remove(index)),
                         Some(away) => format!("without '{}' there is no majority, because of {away}", node.name),
                     }
@@ -210,9 +205,9 @@ impl<'a> Rollout<'a> {
         let deadline = Instant::now() + BACK;
         loop {
             for line in self.states(&nodes).await {
-                let is_over = line["state"] == "running" || (!line["error"].is_null() && !is_away(&line));
-                if is_over {
-                    nodes.retain(|node| line["node"] != node.id.as_str());
+                let has_failed = line.result.error.as_ref().is_some_and(|error| !is_away(error));
+                if has_failed || line.state == Some(UpgradePhase::Running) {
+                    nodes.retain(|node| line.result.node != node.id);
                     // A closed output does not stop an upgrade.
                     let _ = self.end(&line, false);
                 }
@@ -227,14 +222,15 @@ impl<'a> Rollout<'a> {
         }
         for node in nodes {
             let detail = format!("it is not back after {} minutes; its log says more", BACK.as_secs() / 60);
-            let error = json!({"code": Code::Timeout, "detail": detail});
-            let line = json!({"node": node.id, "node_name": node.name, "outcome": "unknown", "error": error});
-            let _ = self.end(&line, false);
+            let error = Some(NodeError { code: Code::Timeout, detail, outcome: None });
+            let result =
+                NodeResult { node: node.id, node_name: Some(node.name), outcome: Some(Outcome::Unknown), error };
+            let _ = self.end(&UpgradeLine { result, ..UpgradeLine::default() }, false);
         }
     }
 
     /// How far nodes are. Those that say nothing now are left out: the control node that is asked may be away itself.
-    async fn states(&self, nodes: &[Target]) -> Vec<Value> {
+    async fn states(&self, nodes: &[Target]) -> Vec<UpgradeLine> {
         let mut lines = Vec::new();
         if let Ok(mut answers) = self.ask(nodes.iter().map(|node| &node.id), true).await {
             while let Ok(Some(line)) = answers.next().await {
@@ -244,37 +240,42 @@ impl<'a> Rollout<'a> {
         lines
     }
 
-    async fn ask<'b>(&self, nodes: impl Iterator<Item = &'b String>, start: bool) -> anyhow::Result<Answers<'a>> {
-        let mut question = self.program.clone();
-        (question["nodes"], question["start"]) = (nodes.cloned().collect(), start.into());
-        Answers::ask(self.remote, "/v1/upgrades", question).await
+    async fn ask<'b>(
+        &self,
+        nodes: impl Iterator<Item = &'b String>,
+        start: bool,
+    ) -> anyhow::Result<Answers<'a, UpgradeLine>> {
+        let UploadedFile { sha256, size, holder } = self.program.clone();
+        let request = NodeUpgrade { nodes: nodes.cloned().collect(), sha256, size, holder: Some(holder), start };
+        Answers::open(self.remote, self.remote.api.call(upgrades::UPGRADE, []).body(&request)).await
     }
 
     /// Notes and prints what became of a node.
-    fn end(&mut self, line: &Value, is_away: bool) -> anyhow::Result<()> {
-        self.summary.add(line);
-        if !line["error"].is_null() && !is_away {
+    fn end(&mut self, line: &UpgradeLine, is_away: bool) -> anyhow::Result<()> {
+        self.summary.add(&line.result);
+        if line.result.error.is_some() && !is_away {
             self.failures += 1;
         }
-        match (self.remote.format, line["release"].as_str()) {
+        match (self.remote.format, &line.release) {
             (Format::Json, _) => output::json_line(line),
-            (_, Some(release)) => output::raw(labelled(&name(line), &format!("runs release {release}")).as_bytes()),
+            (_, Some(release)) => {
+                output::raw(labelled(&name(&line.result), &format!("runs release {release}")).as_bytes())
+            }
             (_, None) => Ok(()),
         }
     }
 }
 
 /// Whether a node could not be asked now.
-fn is_away(line: &Value) -> bool {
-    let code = serde_json::from_value(line["error"]["code"].clone()).unwrap_or(Code::Other);
+fn is_away(&NodeError { code, .. }: &NodeError) -> bool {
     code == Code::Busy || [Exit::Unreachable, Exit::TimedOut].contains(&code.into())
 }
 
 /// The control nodes that are missing for a majority without `node`; `None` if there is one. A group of one or two has none.
-fn away(status: &Value, node: &str) -> Option<String> {
-    let voters = || items(&status["members"]).iter().filter(|member| member["role"] == "voter");
-    let others = || voters().filter(|voter| voter["id"] != node);
-    let is_healthy = |voter: &&Value| voter["alive"] == true && voter["answers"] == true;
+fn away(members: &[Member], node: &str) -> Option<String> {
+    let voters = || members.iter().filter(|member| member.role == Some(MemberRole::Voter));
+    let others = || voters().filter(|voter| voter.id != node);
+    let is_healthy = |voter: &&Member| voter.alive && voter.answers == Some(true);
     let (healthy, all) = (others().filter(is_healthy).count(), others().count());
     if healthy == all || healthy > voters().count() / 2 {
         return None;
@@ -283,8 +284,8 @@ fn away(status: &Value, node: &str) -> Option<String> {
     Some(some(&away))
 }
 
-fn name_of(member: &Value) -> String {
-    output::plain(member["name"].as_str().or(member["id"].as_str()).unwrap_or("?"))
+fn name_of(member: &Member) -> String {
+    output::plain(member.name.as_ref().unwrap_or(&member.id))
 }
 
 #[cfg(test)]
@@ -294,8 +295,15 @@ mod tests {
     #[test]
     fn a_control_node_waits_for_a_majority_without_it() {
         let status = |alive: &[bool]| {
-            let member = |(number, alive)| json!({"id": format!("{number}"), "name": format!("c{number}"), "role": "voter", "alive": alive, "answers": alive});
-            json!({"members": alive.iter().enumerate().map(member).collect::<Vec<_>>()})
+            let member = |(number, alive): (usize, bool)| Member {
+                id: number.to_string(),
+                name: Some(format!("c{number}")),
+                role: Some(MemberRole::Voter),
+                alive,
+                answers: Some(alive),
+                ..Member::default()
+            };
+            alive.iter().copied().enumerate().map(member).collect::<Vec<_>>()
         };
         for fine in [&[true][..], &[true; 2], &[true; 3], &[false, true, true], &[true, true, true, true, false]] {
             assert_eq!(away(&status(fine), "0"), None, "{fine:?}");
@@ -306,8 +314,8 @@ mod tests {
 
     #[test]
     fn only_a_node_that_cannot_be_asked_is_away() {
-        let is_away = |code: &str| is_away(&json!({"error": {"code": code}}));
-        assert!(["not_connected", "unavailable", "timeout", "busy"].into_iter().all(is_away));
-        assert!(!["forbidden", "unsupported", "internal", "not_found"].into_iter().any(is_away));
+        let is_away = |code| is_away(&NodeError { code, ..NodeError::default() });
+        assert!([Code::NotConnected, Code::Unavailable, Code::Timeout, Code::Busy].into_iter().all(is_away));
+        assert!(![Code::Forbidden, Code::Unsupported, Code::Internal, Code::NotFound].into_iter().any(is_away));
     }
 }

@@ -1,42 +1,40 @@
 //! `longshore node ready`, `standby` and `label`.
 
 use crate::args::node::{Label, Targets};
-use crate::client::{Call, path, query};
-use crate::commands::{Remote, items};
+use crate::commands::Remote;
 use crate::error::Failed;
 use crate::output::{self, cell, plain};
-use hyper::Method;
+use longshore_api::nodes::{self, Node, NodeSelector, NodeState, NodeUpdate, WantedState};
 use longshore_wire::Labels;
-use serde_json::{Map, Value, json};
+use std::collections::BTreeMap;
 
 /// Changes nodes, and gives them as they are then.
-pub(super) async fn change(remote: &Remote, targets: &Targets, wish: &Value) -> anyhow::Result<Value> {
-    let patch = |path: String| remote.client.json(Call::new(Method::PATCH, path).json(wish));
-    if let Some(selector) = &targets.selector {
-        return patch(format!("/v1/nodes{}", query(&[("where", Some(selector.as_str()))]))).await;
+pub(super) async fn change(remote: &Remote, targets: &Targets, update: &NodeUpdate) -> anyhow::Result<Vec<Node>> {
+    if let Some(selector) = targets.selector.clone() {
+        return Ok(remote.api.call(nodes::UPDATE_ALL, []).query(&NodeSelector { selector }).body(update).await?);
     }
     // Nothing changes unless all names are right.
     let mut nodes = Vec::new();
     for node in &targets.nodes {
-        nodes.push((node, remote.client.json(Call::get(path("/v1/nodes/{}", &[node]))).await?));
+        nodes.push((node, remote.api.call(nodes::SHOW, [node]).await?));
     }
     // Control nodes first: they may refuse it.
-    nodes.sort_by_key(|(_, node)| items(&node["roles"]).contains(&"worker".into()));
+    nodes.sort_by_key(|(_, node)| node.is_worker());
     let mut changed = Vec::new();
     for (name, _) in nodes {
-        changed.push(patch(path("/v1/nodes/{}", &[name])).await?);
+        changed.push(remote.api.call(nodes::UPDATE, [name]).body(update).await?);
     }
-    Ok(Value::Array(changed))
+    Ok(changed)
 }
 
 /// `ready` and `standby`
-pub(super) async fn set_state(remote: &Remote, targets: &Targets, state: &str) -> anyhow::Result<()> {
-    let changed = change(remote, targets, &json!({"state": state})).await?;
-    let does = if state == "ready" { "takes tasks" } else { "takes no new tasks" };
+pub(super) async fn set_state(remote: &Remote, targets: &Targets, state: WantedState) -> anyhow::Result<()> {
+    let changed = change(remote, targets, &NodeUpdate { state: Some(state), ..NodeUpdate::default() }).await?;
+    let does = if state == WantedState::Ready { "takes tasks" } else { "takes no new tasks" };
     remote.print(&changed, |nodes| {
-        for node in items(nodes) {
-            let away = if node["state"] == "not_connected" { ", but is not connected" } else { "" };
-            output::say(&format!("{} {does}{away}", plain(&cell(&node["name"]))));
+        for node in nodes {
+            let away = if node.state == NodeState::NotConnected { ", but is not connected" } else { "" };
+            output::say(&format!("{} {does}{away}", plain(&node.name)));
         }
         Ok(())
     })
@@ -48,41 +46,47 @@ pub(super) async fn label(remote: &Remote, args: Label) -> anyhow::Result<()> {
     if words.is_empty() {
         return Err(Failed::usage("name the labels too, for example: rack=7 gpu old-").into());
     }
-    let labels: Map<String, Value> = words.iter().map(|word| wish(word)).collect();
-    for (name, _) in labels.iter().filter(|(_, value)| **value == true) {
-        if remote.client.json(Call::get(path("/v1/nodes/{}", &[name]))).await.is_ok() {
+    let labels: BTreeMap<&str, Edit<'_>> = words.iter().map(|word| edit(word)).collect();
+    let mut update = NodeUpdate::default();
+    for (&name, &edit) in &labels {
+        match edit {
+            Edit::Set(value) => update.set_label(name, value),
+            Edit::Remove => update.remove_label(name),
+        }
+        if edit == Edit::Set(None) && remote.api.call(nodes::SHOW, [name]).await.is_ok() {
             let why = format!("{} is a node, not a label; to label several nodes, use --where", plain(name));
             return Err(Failed::usage(why).into());
         }
     }
-    let changed = change(remote, &Targets { nodes, selector }, &json!({"labels": labels})).await?;
+    let changed = change(remote, &Targets { nodes, selector }, &update).await?;
     remote.print(&changed, |nodes| {
-        for node in items(nodes) {
-            output::say(&format!("{}: {}", plain(&cell(&node["name"])), plain(&cell(&node["labels"]))));
+        for node in nodes {
+            output::say(&format!("{}: {}", plain(&node.name), plain(&cell(&node.labels))));
         }
-        still_there(items(nodes), &labels);
+        still_there(nodes, &labels);
         Ok(())
     })
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Edit<'a> {
+    Set(Option<&'a str>),
+    Remove,
+}
+
 /// `rack=7`, `gpu` or `gpu-`
-fn wish(word: &str) -> (String, Value) {
+fn edit(word: &str) -> (&str, Edit<'_>) {
     match (word.split_once('='), word.strip_suffix('-')) {
-        (Some((name, value)), _) => (name.to_owned(), value.into()),
-        (None, Some(name)) => (name.to_owned(), Value::Null),
-        (None, None) => (word.to_owned(), true.into()),
+        (Some((name, value)), _) => (name, Edit::Set(Some(value))),
+        (None, Some(name)) => (name, Edit::Remove),
+        (None, None) => (word, Edit::Set(None)),
     }
 }
 
 /// Names the labels that were to be removed and are still there.
-fn still_there(nodes: &[Value], labels: &Map<String, Value>) {
-    let left = |name: &str| {
-        let has =
-            |node: &&Value| cell(&node["labels"]).parse::<Labels>().is_ok_and(|labels| labels.get(name).is_some());
-        nodes.iter().filter(has).count()
-    };
-    for (name, _) in labels.iter().filter(|(_, value)| value.is_null()) {
-        if left(name) > 0 {
+fn still_there(nodes: &[Node], labels: &BTreeMap<&str, Edit<'_>>) {
+    for (name, _) in labels.iter().filter(|(_, edit)| **edit == Edit::Remove) {
+        if nodes.iter().any(|node| node.labels.parse::<Labels>().is_ok_and(|labels| labels.get(name).is_some())) {
             let name = plain(name);
             output::say(&format!("the label '{name}' stays where it is in the node's own configuration (node.labels)"));
         }
@@ -95,8 +99,8 @@ mod tests {
 
     #[test]
     fn labels_on_the_command_line() {
-        assert_eq!(wish("rack=7-"), ("rack".to_owned(), json!("7-")));
-        assert_eq!(wish("gpu"), ("gpu".to_owned(), json!(true)));
-        assert_eq!(wish("gpu-"), ("gpu".to_owned(), Value::Null));
+        assert_eq!(edit("rack=7-"), ("rack", Edit::Set(Some("7-"))));
+        assert_eq!(edit("gpu"), ("gpu", Edit::Set(None)));
+        assert_eq!(edit("gpu-"), ("gpu", Edit::Remove));
     }
 }

@@ -3,11 +3,11 @@
 use super::change::change;
 use crate::args::Globals;
 use crate::args::node::{Drain, DrainHere};
-use crate::client::{Call, Client, query};
-use crate::commands::{Remote, fleet, items};
+use crate::commands::{Remote, fleet};
 use crate::error::{Exit, Failed};
-use crate::output::{self, Format, cell, plain};
-use serde_json::{Value, json};
+use crate::output::{self, Format, plain};
+use longshore_api::Client;
+use longshore_api::nodes::{self, DrainQuery, Node, NodeQuery, NodeState, NodeUpdate, Stranded, WantedState};
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
@@ -17,14 +17,14 @@ const POLL: Duration = Duration::from_millis(300);
 const REST: Duration = Duration::from_secs(30);
 
 pub(super) async fn drain(remote: &Remote, args: &Drain) -> anyhow::Result<()> {
-    let deadline_ms = millis(args.deadline);
-    let told = change(remote, &args.targets, &json!({"state": "drained", "deadline_ms": deadline_ms})).await?;
-    fleet::data::warn_of_expiry(items(&told));
-    let ids: BTreeSet<String> = items(&told).iter().map(|node| cell(&node["id"])).collect();
+    let (state, deadline_ms) = (Some(WantedState::Drained), Some(millis(args.deadline)));
+    let told = change(remote, &args.targets, &NodeUpdate { state, deadline_ms, ..NodeUpdate::default() }).await?;
+    fleet::data::warn_of_expiry(&told);
+    let ids: BTreeSet<String> = told.into_iter().map(|node| node.id).collect();
     let until = Instant::now() + args.deadline + REST;
     let mut said = String::new();
     loop {
-        let nodes = drained(&remote.client, &ids, until).await?;
+        let nodes = drained(&remote.api, &ids, until).await?;
         let progress = Progress::of(&nodes);
         let line = progress.to_string();
         if line != said && progress.ending > 0 {
@@ -32,8 +32,8 @@ pub(super) async fn drain(remote: &Remote, args: &Drain) -> anyhow::Result<()> {
             said = line;
         }
         if progress.ending == 0 {
-            warn_of_stranded(&nodes);
-            remote.print(&Value::Array(nodes), |_| {
+            warn_of_stranded(nodes.iter().flat_map(|node| node.stranded.iter().flatten()));
+            remote.print(&nodes, |_| {
                 output::say(&progress.to_string());
                 Ok(())
             })?;
@@ -48,16 +48,15 @@ pub(super) async fn drain(remote: &Remote, args: &Drain) -> anyhow::Result<()> {
 }
 
 /// Names each instance that lacks a worker without these.
-fn warn_of_stranded(workers: &[Value]) {
-    let warning = |stranded: &Value| {
-        let [instance, reason] = ["instance", "reason"].map(|field| plain(&cell(&stranded[field])));
-        match stranded["remaining"].as_u64().unwrap_or_default() {
+fn warn_of_stranded<'a>(stranded: impl Iterator<Item = &'a Stranded>) {
+    let warning = |stranded: &Stranded| {
+        let (instance, reason) = (plain(&stranded.instance), plain(&stranded.reason));
+        match stranded.remaining {
             0 => format!("warning: {instance} now runs nowhere: {reason}"),
             count => format!("warning: {instance} has too few tasks ({count} left): {reason}"),
         }
     };
-    let warnings: BTreeSet<String> =
-        workers.iter().flat_map(|worker| items(&worker["stranded"])).map(warning).collect();
+    let warnings: BTreeSet<String> = stranded.map(warning).collect();
     warnings.iter().for_each(|warning| output::say(warning));
 }
 
@@ -66,21 +65,14 @@ fn millis(time: Duration) -> u64 {
 }
 
 /// Those of the nodes that are still to be drained. While the control nodes elect a leader, it asks again.
-async fn drained(client: &Client, ids: &BTreeSet<String>, until: Instant) -> anyhow::Result<Vec<Value>> {
-    let path = format!("/v1/nodes{}", query(&[("where", Some("wanted=drained"))]));
+async fn drained(client: &Client, ids: &BTreeSet<String>, until: Instant) -> anyhow::Result<Vec<Node>> {
+    let query = NodeQuery { selector: Some("wanted=drained".to_owned()), ..NodeQuery::default() };
     loop {
-        match client.json(Call::get(path.clone())).await {
-            Ok(nodes) => {
-                return Ok(items(&nodes).iter().filter(|node| ids.contains(&cell(&node["id"]))).cloned().collect());
-            }
-            Err(error) => {
-                let passes = error.downcast_ref::<Failed>().is_some_and(Failed::is_temporary);
-                if !passes || Instant::now() > until {
-                    return Err(error);
-                }
-            }
+        match client.call(nodes::LIST, []).query(&query).await.map_err(Failed::from) {
+            Ok(nodes) => return Ok(nodes.into_iter().filter(|node| ids.contains(&node.id)).collect()),
+            Err(error) if error.is_temporary() && Instant::now() <= until => tokio::time::sleep(POLL).await,
+            Err(error) => return Err(error.into()),
         }
-        tokio::time::sleep(POLL).await;
     }
 }
 
@@ -90,20 +82,20 @@ struct Progress {
     done: usize,
     ending: usize,
     /// Tasks that have not ended.
-    tasks: u64,
+    tasks: usize,
     away: Vec<String>,
 }
 
 impl Progress {
-    fn of(nodes: &[Value]) -> Self {
+    fn of(nodes: &[Node]) -> Self {
         let mut progress = Self::default();
         for node in nodes {
-            match node["state"].as_str() {
-                Some("stopped") if node["tasks"] == 0 => progress.done += 1,
-                Some("not_connected" | "launching") => progress.away.push(plain(&cell(&node["name"]))),
+            match node.state {
+                NodeState::Stopped if node.tasks == 0 => progress.done += 1,
+                NodeState::NotConnected | NodeState::Launching => progress.away.push(plain(&node.name)),
                 _ => {
                     progress.ending += 1;
-                    progress.tasks += node["tasks"].as_u64().unwrap_or_default();
+                    progress.tasks += node.tasks;
                 }
             }
         }
@@ -135,16 +127,13 @@ impl std::fmt::Display for Progress {
 
 /// `longshore drain`
 pub(crate) async fn drain_here(globals: &Globals, args: &DrainHere) -> anyhow::Result<()> {
-    let client = Client::worker(globals, args.socket.as_deref()).await?;
-    let deadline = millis(args.deadline).to_string();
-    let path = format!("/v1/worker/drain{}", query(&[("deadline_ms", Some(deadline.as_str()))]));
-    let mut worker = client.json(Call::post(path, &json!({}))).await?;
+    let client = crate::client::Client::worker(globals, args.socket.as_deref()).await?.api();
+    let query = DrainQuery { deadline_ms: Some(millis(args.deadline)) };
+    let mut progress = client.call(nodes::DRAIN, []).query(&query).await?;
     let until = Instant::now() + args.deadline + REST;
     let mut said = 0;
-    // A worker of release 0.1.0 knows only its own state.
-    let status = if worker.get("committed").is_some() { "/v1/worker/drain" } else { "/v1/worker" };
-    while worker["state"] != "stopped" || worker["committed"] == false {
-        let left = items(&worker["tasks"]).len();
+    while progress.worker.state != NodeState::Stopped || progress.committed == Some(false) {
+        let left = progress.worker.tasks.len();
         if left != said {
             output::say(&format!("{left} tasks left"));
             said = left;
@@ -158,18 +147,22 @@ pub(crate) async fn drain_here(globals: &Globals, args: &DrainHere) -> anyhow::R
             return Err(Failed::new(Exit::TimedOut, why).into());
         }
         tokio::time::sleep(POLL).await;
-        worker = client.json(Call::get(status)).await?;
+        match progress.stranded {
+            Some(_) => progress = client.call(nodes::DRAIN_PROGRESS, []).await?,
+            // A worker of release 0.1.0 knows only its own state.
+            None => progress.worker = client.call(nodes::WORKER, []).await?,
+        }
     }
-    if worker["committed"].is_null() {
+    if progress.committed.is_none() {
         output::say(
             "note: the worker or its control node is too old to confirm that the cluster has recorded the drain",
         );
     }
-    warn_of_stranded(std::slice::from_ref(&worker));
+    warn_of_stranded(progress.stranded.iter().flatten());
     if globals.format() == Format::Json {
-        return output::json(&worker);
+        return output::json(&progress);
     }
-    let name = plain(&cell(&worker["name"]));
+    let name = plain(&progress.worker.name);
     output::say(&format!("{name} is drained; `longshore node ready {name}` lets it take tasks again"));
     Ok(())
 }
@@ -177,16 +170,22 @@ pub(crate) async fn drain_here(globals: &Globals, args: &DrainHere) -> anyhow::R
 #[cfg(test)]
 mod tests {
     use super::*;
+    use NodeState::{Connecting, NotConnected, Stopped, Stopping};
 
     #[test]
     fn a_worker_that_is_away_is_not_drained() {
-        let node = |name: &str, state: &str| json!({"name": name, "state": state, "tasks": if state == "stopped" { 0 } else { 2 }});
-        assert_eq!(Progress::of(&[json!({"state": "stopped", "tasks": 1})]).ending, 1, "its end is not committed");
-        let busy = Progress::of(&[node("a", "stopped"), node("b", "stopping"), node("c", "connecting")]);
+        let node = |name: &str, state| Node {
+            name: name.into(),
+            state,
+            tasks: if state == Stopped { 0 } else { 2 },
+            ..Node::default()
+        };
+        assert_eq!(Progress::of(&[Node { tasks: 1, ..node("a", Stopped) }]).ending, 1, "its end is not committed");
+        let busy = Progress::of(&[node("a", Stopped), node("b", Stopping), node("c", Connecting)]);
         assert_eq!(busy.to_string(), "1 of 3 workers drained, 4 tasks left");
-        let away = Progress::of(&[node("a", "stopped"), node("b", "not_connected")]);
+        let away = Progress::of(&[node("a", Stopped), node("b", NotConnected)]);
         assert_eq!((away.ending, away.to_string().as_str()), (0, "1 of 2 workers drained"));
         assert!(away.result(2).unwrap_err().to_string().contains(": b."));
-        assert!(Progress::of(&[node("a", "stopped")]).result(2).is_err(), "the other one was made ready");
+        assert!(Progress::of(&[node("a", Stopped)]).result(2).is_err(), "the other one was made ready");
     }
 }

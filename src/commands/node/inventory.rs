@@ -1,8 +1,8 @@
 //! `longshore node list -o ansible`: an inventory for Ansible, which reaches the workers with OpenSSH through `longshore forward`.
 
-use crate::commands::items;
-use crate::output::cell;
-use serde_json::{Map, Value, json};
+use longshore_api::Empty;
+use longshore_api::nodes::Node;
+use serde::{Serialize, Serializer};
 use std::collections::{BTreeSet, HashMap, HashSet};
 
 /// How OpenSSH gets to a worker.
@@ -11,39 +11,79 @@ const PROXY: &str = "-o ProxyCommand='longshore forward --stdio %h %p'";
 /// Names with a meaning of their own in Ansible.
 const RESERVED: [&str; 4] = ["all", "ungrouped", "localhost", "_meta"];
 
+#[derive(Serialize)]
+pub(super) struct Inventory {
+    all: Root,
+}
+
+#[derive(Serialize)]
+struct Root {
+    hosts: Ordered<Host>,
+    children: Ordered<Group>,
+    vars: Variables,
+}
+
+#[derive(Serialize)]
+struct Host {
+    ansible_host: String,
+}
+
+#[derive(Serialize)]
+struct Group {
+    hosts: Ordered<Empty>,
+}
+
+#[derive(Serialize)]
+struct Variables {
+    ansible_ssh_common_args: &'static str,
+}
+
+/// A map that keeps its order, which is the order in which Ansible runs hosts.
+struct Ordered<T>(Vec<(String, T)>);
+
+impl<T: Serialize> Serialize for Ordered<T> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_map(self.0.iter().map(|(name, value)| (name, value)))
+    }
+}
+
 /// The `selected` workers, and a group for each of their labels. It is JSON, which every reader of YAML takes.
 ///
 /// Names are chosen among `all` nodes, so they do not depend on the selection.
-pub(super) fn inventory(selected: &Value, all: &Value) -> Value {
-    let selected: HashSet<&Value> = items(selected).iter().map(|node| &node["id"]).collect();
-    let workers: Vec<&Value> =
-        items(all).iter().filter(|node| items(&node["roles"]).contains(&"worker".into())).collect();
+pub(super) fn inventory(selected: &[Node], all: &[Node]) -> Inventory {
+    let selected: HashSet<&String> = selected.iter().map(|node| &node.id).collect();
+    let workers: Vec<&Node> = all.iter().filter(|node| node.is_worker()).collect();
     // Hosts and groups share one namespace in Ansible's patterns.
     let mut taken: HashSet<String> =
-        workers.iter().map(|node| cell(&node["name"])).chain(RESERVED.map(str::to_owned)).collect();
+        workers.iter().map(|node| node.name.clone()).chain(RESERVED.map(str::to_owned)).collect();
     let group_of = group_names(&workers.iter().flat_map(|node| labels(node)).collect(), &mut taken);
     // OpenSSH passes a host name on in lower case.
-    let spellings: HashSet<String> = items(all).iter().map(|node| cell(&node["name"])).collect();
+    let spellings: HashSet<String> = all.iter().map(|node| node.name.clone()).collect();
     let spellings = counts(spellings.iter().map(|name| name.to_ascii_lowercase()));
-    let (mut hosts, mut groups) = (Map::new(), Map::new());
+    let (mut hosts, mut groups, mut positions) = (Vec::new(), Vec::new(), HashMap::new());
     for node in workers {
-        let name = cell(&node["name"]);
-        let is_usable = items(&node["same_name"]).is_empty() && !RESERVED.contains(&name.as_str());
-        let host = if is_usable { name.clone() } else { unique(format!("{name}-{}", node["short_id"]), &mut taken) };
-        if !selected.contains(&node["id"]) {
+        let name = node.name.clone();
+        let is_usable = node.same_name.is_empty() && !RESERVED.contains(&name.as_str());
+        let host = if is_usable { name.clone() } else { unique(format!("{name}-{}", node.short_id), &mut taken) };
+        if !selected.contains(&node.id) {
             continue;
         }
         for label in labels(node) {
-            groups.entry(&group_of[label]).or_insert_with(|| json!({"hosts": {}}))["hosts"][&host] = json!({});
+            let position = *positions.entry(label).or_insert_with(|| {
+                groups.push((group_of[label].clone(), Group { hosts: Ordered(Vec::new()) }));
+                groups.len() - 1
+            });
+            groups[position].1.hosts.0.push((host.clone(), Empty {}));
         }
         let by_name = is_usable && spellings[&name.to_ascii_lowercase()] == 1 && !is_numeric(&name);
-        hosts.insert(host, json!({"ansible_host": node[if by_name { "name" } else { "id" }]}));
+        hosts.push((host, Host { ansible_host: if by_name { name } else { node.id.clone() } }));
     }
-    json!({"all": {"hosts": hosts, "children": groups, "vars": {"ansible_ssh_common_args": PROXY}}})
+    let vars = Variables { ansible_ssh_common_args: PROXY };
+    Inventory { all: Root { hosts: Ordered(hosts), children: Ordered(groups), vars } }
 }
 
-fn labels(node: &Value) -> impl Iterator<Item = &str> {
-    node["labels"].as_str().unwrap_or_default().split(", ").filter(|label| !label.is_empty())
+fn labels(node: &Node) -> impl Iterator<Item = &str> {
+    node.labels.split(", ").filter(|label| !label.is_empty())
 }
 
 /// Whether OpenSSH may take a name for an IPv4 address: it rewrites `3` to `0.0.0.3`.
@@ -94,15 +134,25 @@ fn counts(names: impl Iterator<Item = String>) -> HashMap<String, usize> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use longshore_api::nodes::{Node, Role};
+    use serde_json::{Value, json};
+
+    fn inventory(selected: &[Node], all: &[Node]) -> Value {
+        json!(super::inventory(selected, all))
+    }
+
+    fn node(short_id: u32, role: Role, name: &str, labels: &str) -> Node {
+        let id = format!("ID{short_id}");
+        Node { id, short_id, roles: vec![role], name: name.into(), labels: labels.into(), ..Node::default() }
+    }
 
     /// A control node, and workers with these names and labels. Their short ids count from 2.
-    fn nodes(workers: &[(&str, &str)]) -> Value {
-        let control = json!({"id": "ID1", "name": "c1", "short_id": 1, "roles": ["control"], "labels": "dc=eu"});
+    fn nodes(workers: &[(&str, &str)]) -> Vec<Node> {
+        let control = node(1, Role::Control, "c1", "dc=eu");
         let worker = |(id, (name, labels)): (u32, &(&str, &str))| {
             let twins: Vec<u32> =
                 (2..).zip(workers).filter(|(other, it)| *other != id && it.0 == *name).map(|it| it.0).collect();
-            json!({"id": format!("ID{id}"), "name": name, "short_id": id, "roles": ["worker"], "labels": labels, "same_name": twins})
+            Node { same_name: twins, ..node(id, Role::Worker, name, labels) }
         };
         std::iter::once(control).chain((2..).zip(workers).map(worker)).collect()
     }
@@ -130,7 +180,7 @@ mod tests {
         let expected: Value =
             expected.into_iter().map(|(host, address)| (host, json!({"ansible_host": address}))).collect();
         assert_eq!(inventory(&nodes, &nodes)["all"]["hosts"], expected);
-        assert_eq!(inventory(&json!([nodes[6]]), &nodes)["all"]["hosts"], json!({"Web": {"ansible_host": "ID7"}}));
+        assert_eq!(inventory(&nodes[6..7], &nodes)["all"]["hosts"], json!({"Web": {"ansible_host": "ID7"}}));
     }
 
     #[test]

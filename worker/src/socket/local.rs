@@ -3,16 +3,14 @@
 use super::uplink::Uplink;
 use crate::status::Status;
 use axum::Router;
-use axum::extract::{Query, State};
+use axum::extract::State;
 use axum::middleware::map_response;
-use axum::routing::get;
-use longshore_http::{Problem, problem_from};
+use longshore_api::nodes::{self, DrainProgress, DrainQuery, NodeState};
+use longshore_http::{Input, Problem, Routes, convert, problem_from};
 use longshore_wire::drain::DrainStatus;
-use longshore_wire::task::{NodeState, TaskStatus};
+use longshore_wire::task::TaskStatus;
 use longshore_wire::worker::Drain;
-use longshore_wire::{Code, Failure, NodeId, TaskId, class, decode, encode};
-use serde::Deserialize;
-use serde_json::{Value, json};
+use longshore_wire::{Code, Failure, NodeId, class, decode, encode};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -30,62 +28,47 @@ pub(super) struct LocalWorker {
     pub(super) tasks: watch::Receiver<Vec<TaskStatus>>,
 }
 
-/// Query of a drain.
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Deadline {
-    /// How long the tasks may take to end.
-    deadline_ms: Option<u64>,
-}
-
 pub(super) fn router(worker: LocalWorker) -> Router {
-    Router::new()
-        .route("/v1/worker", get(describe))
-        .route("/v1/worker/drain", get(drain_status).post(drain))
+    Routes::new(worker)
+        .add(nodes::WORKER, describe)
+        .add(nodes::DRAIN, drain)
+        .add(nodes::DRAIN_PROGRESS, |State(worker), _| progress(worker))
+        .finish(|endpoint, request| endpoint.call(request))
         .fallback(async || Problem::from(Failure::new(Code::NotFound, "the worker's socket has no such path")))
         .method_not_allowed_fallback(async || Problem::method_not_allowed())
         .layer(map_response(problem_from))
-        .with_state(worker)
 }
 
-async fn describe(State(worker): State<LocalWorker>) -> axum::Json<Value> {
-    axum::Json(worker.describe())
+async fn describe(State(worker): State<LocalWorker>, _: Input<0>) -> Result<nodes::LocalWorker, Problem> {
+    Ok(worker.describe())
 }
 
-async fn drain(
-    State(worker): State<LocalWorker>,
-    Query(Deadline { deadline_ms }): Query<Deadline>,
-) -> Result<axum::Json<Value>, Problem> {
-    worker.uplink.ask(class::DRAIN, encode(&Drain { grace_ms: deadline_ms })).await?;
-    Ok(drain_status(State(worker)).await)
+async fn drain(State(worker): State<LocalWorker>, input: Input<0, DrainQuery>) -> Result<DrainProgress, Problem> {
+    worker.uplink.ask(class::DRAIN, encode(&Drain { grace_ms: input.query.deadline_ms })).await?;
+    progress(worker).await
 }
 
 /// The worker, and whether the cluster has committed its drain: `null` if the owner's release cannot tell.
-async fn drain_status(State(worker): State<LocalWorker>) -> axum::Json<Value> {
-    let mut answer = worker.describe();
+async fn progress(worker: LocalWorker) -> Result<DrainProgress, Problem> {
+    let described = worker.describe();
     let mut status = Some(DrainStatus::default());
-    if answer["state"] == "stopped" {
+    if described.state == NodeState::Stopped {
         match timeout(CONFIRM_TIMEOUT, worker.uplink.ask(class::DRAIN_STATUS, Vec::new())).await {
             Ok(Ok(reply)) => status = decode(&reply).ok(),
             Ok(Err(failure)) if failure.code == Code::Unsupported => status = None,
             Ok(Err(_)) | Err(_) => (),
         }
     }
-    answer["committed"] = json!(status.as_ref().map(|status| status.committed));
-    answer["stranded"] = json!(status.unwrap_or_default().stranded);
-    axum::Json(answer)
+    let committed = status.as_ref().map(|status| status.committed);
+    let stranded = Some(status.unwrap_or_default().stranded.into_iter().map(convert::stranded).collect());
+    Ok(DrainProgress { worker: described, committed, stranded })
 }
 
 impl LocalWorker {
-    fn describe(&self) -> Value {
-        let tasks: Vec<TaskId> = self.tasks.borrow().iter().map(|task| task.task.clone()).collect();
-        let state: NodeState = self.status.borrow().reported(!tasks.is_empty());
-        json!({
-            "id": self.node,
-            "name": self.name,
-            "state": state,
-            "connected": self.uplink.is_connected(),
-            "tasks": tasks,
-        })
+    fn describe(&self) -> nodes::LocalWorker {
+        let tasks: Vec<String> = self.tasks.borrow().iter().map(|task| task.task.to_string()).collect();
+        let state = convert::node_state(self.status.borrow().reported(!tasks.is_empty()));
+        let connected = self.uplink.is_connected();
+        nodes::LocalWorker { id: self.node.to_string(), name: self.name.clone(), state, connected, tasks }
     }
 }

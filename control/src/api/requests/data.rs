@@ -1,26 +1,22 @@
 //! `/v1/data`: the data folders on workers.
-//!
-//! Each line is one worker's answer: `{node, node_name, outcome, data}` or `{…, outcome, error}`.
 
-use super::targets::{self, Targets, Timeout};
-use super::{add_failure, answer_lines};
+use super::lines::{Streamed, done, failed, pending, stream_lines};
+use super::targets::{self, Targets};
 use crate::api::access::CallerName;
-use crate::api::read::json;
-use crate::api::{Answer, Api, Context};
+use crate::api::{Api, Context};
 use crate::clock::now_ms;
 use crate::workers::Question;
-use axum::extract::{Extension, Query};
 use bytes::Bytes;
 use futures_util::StreamExt as _;
-use longshore_http::Problem;
+use longshore_api::Consistency;
+use longshore_api::data::{DataFolder, DataLine, DataQuery, DataSelection};
+use longshore_api::requests::Timeout;
+use longshore_http::{Input, Problem};
 use longshore_state::{Command, Node, State};
 use longshore_wire::app::check_name;
 use longshore_wire::ask::service;
-use longshore_wire::data::{DataCopy, DataFilter, DataRequest};
-use longshore_wire::kv::Consistency;
+use longshore_wire::data::{DataCopy, DataFilter, DataPolicy, DataRequest};
 use longshore_wire::{Code, Failure, NodeId, decode, encode};
-use serde::Deserialize;
-use serde_json::{Value, json};
 use std::collections::HashMap;
 use std::future::ready;
 use std::sync::Arc;
@@ -31,52 +27,31 @@ const COMMITS: usize = 16;
 /// How long `app remove --purge` waits for workers. The others delete when they next ask for removals.
 const PURGE_WAIT: Duration = Duration::from_secs(5);
 
-/// Query of the list.
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(in crate::api) struct ListQuery {
-    #[serde(default, rename = "where")]
-    selector: String,
-    #[serde(default)]
-    timeout: Timeout,
-}
-
-/// Body of a removal or a restore.
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Change {
-    #[serde(rename = "where")]
-    selector: Option<String>,
-    #[serde(default)]
-    nodes: Vec<String>,
-    batch: Option<Value>,
-    #[serde(default)]
-    timeout: Timeout,
-    instance: String,
-    app: Option<String>,
-    copy: Option<u64>,
-}
-
-pub(in crate::api) async fn list(
-    api: Api,
-    Extension(CallerName(caller)): Extension<CallerName>,
-    Query(ListQuery { selector, timeout }): Query<ListQuery>,
-) -> Answer {
+pub(super) async fn list(api: Api, input: Input<0, DataQuery>) -> Streamed<DataLine> {
+    let CallerName(caller) = input.extension();
+    let timeout = targets::timeout(input.query.timeout.map(Timeout::Text))?;
+    let selector = Some(input.query.selector.unwrap_or_default());
     let state = api.read_newest().await;
-    let targets = Targets { selector: Some(selector), nodes: Vec::new(), task: None }.find(&state)?;
-    ask(&api, targets, question(&DataRequest::List, caller, timeout.0), DataRequest::List)
+    let targets = Targets { selector, nodes: Vec::new(), task: None }.find(&state)?;
+    ask(&api, targets, question(&DataRequest::List, caller, timeout), DataRequest::List)
 }
 
-pub(in crate::api) async fn remove(api: Api, Extension(caller): Extension<CallerName>, body: Bytes) -> Answer {
-    change(api, caller, json(&body)?, |filter, _| DataRequest::Remove(filter)).await
+pub(super) async fn remove(api: Api, input: Input<0, (), DataSelection>) -> Streamed<DataLine> {
+    change(api, input, |filter, _| DataRequest::Remove(filter)).await
 }
 
-pub(in crate::api) async fn restore(api: Api, Extension(caller): Extension<CallerName>, body: Bytes) -> Answer {
-    change(api, caller, json(&body)?, |filter, revision| DataRequest::Restore { filter, revision }).await
+pub(super) async fn restore(api: Api, input: Input<0, (), DataSelection>) -> Streamed<DataLine> {
+    change(api, input, |filter, revision| DataRequest::Restore { filter, revision }).await
 }
 
-async fn change(api: Api, caller: CallerName, body: Change, request: fn(DataFilter, u64) -> DataRequest) -> Answer {
-    let Change { selector, nodes, batch, timeout, instance, app, copy } = body;
+async fn change(
+    api: Api,
+    input: Input<0, (), DataSelection>,
+    request: fn(DataFilter, u64) -> DataRequest,
+) -> Streamed<DataLine> {
+    let caller = input.extension::<CallerName>();
+    let DataSelection { selector, nodes, batch, timeout, instance, app, copy } = input.body;
+    let timeout = targets::timeout(timeout)?;
     check_name("instance", instance.strip_suffix("/requests").unwrap_or(&instance)).map_err(Problem::invalid)?;
     app.iter().try_for_each(|app| check_name("app", app)).map_err(Problem::invalid)?;
     let state = api.read(Consistency::Linearizable).await?;
@@ -84,7 +59,7 @@ async fn change(api: Api, caller: CallerName, body: Change, request: fn(DataFilt
     let request = request(DataFilter { instance, app, copy }, state.newest_revision());
     tracing::info!(target: "longshore::audit", who = caller.0, ?request, workers = targets.len(), "audit: data");
     let batch = targets::batch(batch, targets.len())?;
-    ask(&api, targets, Question { batch, ..question(&request, caller.0, timeout.0) }, request)
+    ask(&api, targets, Question { batch, ..question(&request, caller.0, timeout) }, request)
 }
 
 fn question(request: &DataRequest, caller: String, timeout: Duration) -> Question {
@@ -92,22 +67,41 @@ fn question(request: &DataRequest, caller: String, timeout: Duration) -> Questio
     Question { workers: Vec::new(), service, body, caller, timeout, batch: None, away: None }
 }
 
-fn ask(api: &Arc<Context>, targets: Vec<(NodeId, String)>, question: Question, request: DataRequest) -> Answer {
+fn ask(
+    api: &Arc<Context>,
+    targets: Vec<(NodeId, String)>,
+    question: Question,
+    request: DataRequest,
+) -> Streamed<DataLine> {
     let answers =
         api.fan_out.ask_whole(Question { workers: targets.iter().map(|(id, _)| *id).collect(), ..question })?;
     let (count, names, context) = (targets.len(), targets.into_iter().collect::<HashMap<_, _>>(), Arc::clone(api));
     let lines = answers.map(move |(node, reply)| {
         let (api, request) = (Arc::clone(&context), request.clone());
-        let mut line = json!({"node": node, "node_name": names.get(&node), "outcome": "done"});
+        let result = pending(node, names.get(&node).map(String::as_str));
         async move {
-            match record(&api, node, &request, reply).await {
-                Ok((copies, updated)) => (line["data"], line["placement_updated"]) = (json!(copies), updated.into()),
-                Err(failure) => add_failure(&mut line, &failure),
-            }
-            format!("{line}\n")
+            [match record(&api, node, &request, reply).await {
+                Ok((copies, updated)) => {
+                    let state = api.group.state();
+                    let data = Some(copies.into_iter().map(|copy| describe(&state, copy)).collect());
+                    DataLine { result: done(result), data, placement_updated: Some(updated) }
+                }
+                Err(failure) => DataLine { result: failed(result, &failure), ..DataLine::default() },
+            }]
         }
     });
-    Ok(answer_lines(api, count, lines.buffer_unordered(COMMITS)))
+    Ok(stream_lines(api, count, lines.buffer_unordered(COMMITS)))
+}
+
+fn describe(state: &State, copy: DataCopy) -> DataFolder {
+    let DataCopy { app, instance, policy, size, last_used, in_use, copy, path, removal } = copy;
+    let expires = removal.and_then(|revision| state.data_expiry(&app, revision, now_ms()));
+    let policy = match policy {
+        DataPolicy::Keep => "keep",
+        DataPolicy::Scratch => "scratch",
+        DataPolicy::Pinned => "pinned",
+    };
+    DataFolder { app, instance, policy: policy.to_owned(), size, last_used, in_use, copy, path, expires }
 }
 
 /// Reads a worker's reply, and tells the placer what it has deleted or restored. Also returns whether there was anything to tell.

@@ -1,24 +1,19 @@
 //! `/v1/exec`: runs a program on workers.
-//!
-//! Each line is JSON: `{node, node_name, stdout}` or `{…, stderr}` with what the program writes, and at the end of each worker
-//! `{…, outcome, exit_code}` or `{…, outcome, error}`. Output that is not UTF-8 is also in `stdout_base64` or `stderr_base64`.
 
-use super::targets::{self, Targets, Timeout};
-use super::{add_failure, answer_lines};
+use super::lines::{Streamed, done, failed, pending, stream_lines};
+use super::parse;
+use super::targets::{self, Targets};
+use crate::api::Api;
 use crate::api::access::CallerName;
-use crate::api::read::json;
-use crate::api::{Answer, Api};
 use crate::workers::{Answer as Part, Event, Question};
-use axum::extract::Extension;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use bytes::Bytes;
 use futures_util::StreamExt as _;
-use longshore_http::Problem;
+use longshore_api::files::UploadedFile;
+use longshore_api::requests::{Exec, ExecLine};
+use longshore_http::{Input, Problem};
 use longshore_wire::ask::{ExecInput, ExecOutput, ExecRequest, service};
 use longshore_wire::file::FileContent;
-use longshore_wire::{Code, Digest, Failure, NodeId, decode_all, encode, shorten};
-use serde::Deserialize;
-use serde_json::{Value, json};
+use longshore_wire::{Code, Failure, NodeId, decode_all, encode, shorten};
 use std::collections::{HashMap, HashSet};
 
 /// Bytes of a command, and of the selector, that the log shows.
@@ -26,40 +21,10 @@ const MAX_SHOWN: usize = 512;
 /// Workers that download a large input at a time, unless the caller sets `batch`.
 const DOWNLOADS: usize = 128;
 
-/// Body of the request.
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Exec {
-    #[serde(rename = "where")]
-    selector: Option<String>,
-    #[serde(default)]
-    nodes: Vec<String>,
-    /// Most workers at a time: a number, or a part of all as `10%`.
-    batch: Option<Value>,
-    #[serde(default, alias = "timeout_ms")]
-    timeout: Timeout,
-    /// The program and its arguments.
-    command: Vec<String>,
-    stdin_base64: Option<String>,
-    /// For input that does not fit into the body.
-    stdin_file: Option<Uploaded>,
-}
-
-/// What `PUT /v1/files` has answered.
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Uploaded {
-    sha256: Digest,
-    size: u64,
-    holder: NodeId,
-}
-
-pub(in crate::api) async fn exec(
-    api: Api,
-    Extension(CallerName(caller)): Extension<CallerName>,
-    body: Bytes,
-) -> Answer {
-    let Exec { selector, nodes, batch, timeout: Timeout(timeout), command, stdin_base64, stdin_file } = json(&body)?;
+pub(super) async fn exec(api: Api, input: Input<0, (), Exec>) -> Streamed<ExecLine> {
+    let CallerName(caller) = input.extension();
+    let Exec { selector, nodes, batch, timeout, command, stdin_base64, stdin_file } = input.body;
+    let timeout = targets::timeout(timeout)?;
     if command.is_empty() {
         return Err(Problem::invalid("command: write the program and its arguments, for example [\"uptime\"]"));
     }
@@ -74,8 +39,9 @@ pub(in crate::api) async fn exec(
                 BASE64_STANDARD.decode(text).map_err(|error| Problem::invalid(format!("stdin_base64: {error}")))?;
             (Some(ExecInput::Inline(bytes)), None)
         }
-        (None, Some(Uploaded { sha256, size, holder })) => {
-            let content = FileContent { digest: sha256, holder, rate: None };
+        (None, Some(UploadedFile { sha256, size, holder })) => {
+            let content =
+                FileContent { digest: parse("sha256", &sha256)?, holder: parse("holder", &holder)?, rate: None };
             let kept = api.files.get(content).await?;
             (Some(ExecInput::File { content: FileContent { holder: api.me, ..content }, size }), Some(kept))
         }
@@ -97,59 +63,51 @@ pub(in crate::api) async fn exec(
         let _kept = &kept;
         lines(&part, names.get(&part.worker).map(String::as_str), &mut ended)
     });
-    Ok(answer_lines(&api, count, lines))
+    Ok(stream_lines(&api, count, lines))
 }
 
 /// The lines for a part of a worker's answer. `ended` holds the workers whose last line was given.
-fn lines(part: &Part, name: Option<&str>, ended: &mut HashSet<NodeId>) -> String {
-    let line = || json!({"node": part.worker, "node_name": name});
+fn lines(part: &Part, name: Option<&str>, ended: &mut HashSet<NodeId>) -> Vec<ExecLine> {
+    let node = || pending(part.worker, name);
     let no_code = || Failure::unknown(Code::Internal, "the worker's answer has no exit code");
     let (bytes, failure) = match &part.event {
         Event::Part(bytes) => (Some(bytes), None),
         Event::End(Ok(bytes)) => (Some(bytes), Some(no_code())),
         Event::End(Err(failure)) => (None, Some(failure.clone())),
     };
-    let mut text = String::new();
+    let mut lines = Vec::new();
     for output in decode_all::<ExecOutput>(bytes.map_or(&[][..], |bytes| &bytes[..])).unwrap_or_default() {
-        let mut line = line();
+        let mut line = ExecLine { result: node(), ..ExecLine::default() };
         match output {
-            ExecOutput::Stdout(bytes) => add_output(&mut line, "stdout", &bytes),
-            ExecOutput::Stderr(bytes) => add_output(&mut line, "stderr", &bytes),
+            ExecOutput::Stdout(bytes) => line.set_stdout(&bytes),
+            ExecOutput::Stderr(bytes) => line.set_stderr(&bytes),
             ExecOutput::Exit(code) => {
-                (line["outcome"], line["exit_code"]) = ("done".into(), code.into());
+                (line.result, line.exit_code) = (done(node()), Some(code));
                 ended.insert(part.worker);
             }
         }
-        text.push_str(&format!("{line}\n"));
+        lines.push(line);
     }
     // What fails after the exit code has come changes nothing.
     if let Some(failure) = failure
         && ended.insert(part.worker)
     {
-        let mut end = line();
-        add_failure(&mut end, &failure);
-        text.push_str(&format!("{end}\n"));
+        lines.push(ExecLine { result: failed(node(), &failure), ..ExecLine::default() });
     }
-    text
-}
-
-fn add_output(line: &mut Value, stream: &str, bytes: &[u8]) {
-    line[stream] = String::from_utf8_lossy(bytes).into();
-    if str::from_utf8(bytes).is_err() {
-        line[format!("{stream}_base64")] = BASE64_STANDARD.encode(bytes).into();
-    }
+    lines
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use bytes::Bytes;
+    use serde_json::{Value, json};
 
     /// The lines for the parts of one worker.
     fn shown(events: Vec<Event>) -> Vec<Value> {
         let mut ended = HashSet::new();
         let parts = events.into_iter().map(|event| Part { worker: NodeId::from_u128(7), event });
-        let text: String = parts.map(|part| lines(&part, Some("w1"), &mut ended)).collect();
-        text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
+        parts.flat_map(|part| lines(&part, Some("w1"), &mut ended)).map(|line| json!(line)).collect()
     }
 
     fn bytes(outputs: &[ExecOutput]) -> Bytes {

@@ -1,36 +1,25 @@
 //! `GET /v1/nodes/{node}/requests/{id}`: what became of a request whose reply was lost.
 
-use super::{add_failure, no_answer, with_reply, worker_of};
+use super::lines::node_error;
+use super::{encode_reply, no_answer, parse, worker_of};
+use crate::api::Api;
 use crate::api::access::CallerName;
-use crate::api::{Answer, Api};
 use crate::workers::Question;
-use axum::Extension;
-use axum::extract::{Path, Query};
-use axum::http::header::CONTENT_TYPE;
-use axum::response::IntoResponse as _;
 use futures_util::StreamExt as _;
+use longshore_api::requests::{self, NodeError, RequestOutcome, RequestState};
+use longshore_http::{Input, Problem, convert};
 use longshore_state::Node;
 use longshore_wire::ask::{OutcomeQuery, Part, service};
 use longshore_wire::{Code, Failure, Outcome, RequestId, Role, decode, encode};
-use serde::Deserialize;
-use serde_json::json;
 use std::time::Duration;
 
 /// The worker answers from memory.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(in crate::api) struct Boot {
-    boot: Option<RequestId>,
-}
-
-pub(in crate::api) async fn outcome(
-    api: Api,
-    Extension(CallerName(caller)): Extension<CallerName>,
-    Path((node, id)): Path<(String, RequestId)>,
-    Query(Boot { boot }): Query<Boot>,
-) -> Answer {
+pub(super) async fn outcome(api: Api, input: Input<2, requests::OutcomeQuery>) -> Result<RequestOutcome, Problem> {
+    let CallerName(caller) = input.extension();
+    let Input { path: [node, id], query, .. } = input;
+    let (id, boot) = (parse::<RequestId>("id", &id)?, query.boot.map(|boot| parse("boot", &boot)).transpose()?);
     let state = api.read_newest().await;
     let worker = worker_of(&state, &node)?;
     let (workers, body) = (vec![worker.id], encode(&OutcomeQuery { id, boot }));
@@ -44,20 +33,22 @@ pub(in crate::api) async fn outcome(
         // "Not done" would be read as the outcome of the request.
         Err(failure) => return Err(Failure { outcome: Outcome::Unknown, ..failure }.into()),
     };
-    let mut answer = json!({"node": worker.id, "node_name": worker.name, "id": id, "outcome": "done"});
+    let outcome = match &result {
+        Part::Last(_) | Part::Failed(Failure { outcome: Outcome::Done, .. }) => RequestState::Done,
+        Part::NeverAsked | Part::Failed(Failure { outcome: Outcome::NotDone, .. }) => RequestState::NotDone,
+        Part::Forgotten | Part::Failed(_) => RequestState::Unknown,
+        Part::More(_) => RequestState::Running,
+    };
+    let (node, node_name) = (worker.id.to_string(), worker.name.clone());
+    let mut answer = RequestOutcome { node, node_name, id: id.to_string(), outcome, ..RequestOutcome::default() };
     match result {
-        Part::Last(reply) => {
-            return Ok(([(CONTENT_TYPE, "application/json")], with_reply(answer, &reply)).into_response());
-        }
+        Part::Last(reply) => (answer.reply, answer.reply_base64) = encode_reply(&reply),
         Part::Failed(failure) => {
-            add_failure(&mut answer, &failure);
-            answer["error"]["outcome"] = json!(failure.outcome);
+            answer.error = Some(NodeError { outcome: Some(convert::outcome(failure.outcome)), ..node_error(&failure) })
         }
-        Part::More(_) => answer["outcome"] = "running".into(),
-        Part::NeverAsked => answer["outcome"] = "not_done".into(),
-        Part::Forgotten => answer["outcome"] = "unknown".into(),
+        _ => {}
     }
-    Ok(axum::Json(answer).into_response())
+    Ok(answer)
 }
 
 /// Adds how to resolve an unknown outcome. `worker` is its record from before the request.

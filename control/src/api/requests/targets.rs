@@ -1,53 +1,26 @@
 //! Which workers are asked, how many at a time, and for how long.
 
-use crate::api::read::parse;
+use super::parse;
+use longshore_api::requests::{self, Timeout};
 use longshore_http::Problem;
 use longshore_state::{Batch, Node, State};
 use longshore_wire::{NodeId, TaskId};
-use serde::de::{Deserializer, Error, Visitor};
-use serde_json::Value;
 use std::collections::HashSet;
-use std::fmt;
 use std::time::Duration;
 
 /// Time for one worker without a wish, and at most.
 const TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
-/// How long each worker may take: a number of milliseconds, or a text with a unit such as `30s`.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Timeout(pub(super) Duration);
-
-impl Default for Timeout {
-    fn default() -> Self {
-        Self(TIMEOUT)
-    }
-}
-
-impl<'de> serde::Deserialize<'de> for Timeout {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_any(TimeoutVisitor)
-    }
-}
-
-struct TimeoutVisitor;
-
-impl Visitor<'_> for TimeoutVisitor {
-    type Value = Timeout;
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("a number of milliseconds, or a time such as \"30s\"")
-    }
-
-    fn visit_u64<E: Error>(self, millis: u64) -> Result<Timeout, E> {
-        Ok(Timeout(Duration::from_millis(millis).min(MAX_TIMEOUT)))
-    }
-
-    fn visit_str<E: Error>(self, text: &str) -> Result<Timeout, E> {
-        let time = longshore_input::duration(text);
-        let time = time.map_err(|why| E::custom(format!("'{text}' is not a time: {why}")))?;
-        Ok(Timeout(time.min(MAX_TIMEOUT)))
-    }
+/// How long each worker may take.
+pub(super) fn timeout(timeout: Option<Timeout>) -> Result<Duration, Problem> {
+    let time = match timeout {
+        None => TIMEOUT,
+        Some(Timeout::Millis(millis)) => Duration::from_millis(millis),
+        Some(Timeout::Text(text)) => longshore_input::duration(&text)
+            .map_err(|why| Problem::invalid(format!("timeout: '{text:.80}' is not a time: {why}")))?,
+    };
+    Ok(time.min(MAX_TIMEOUT))
 }
 
 /// The workers that are meant.
@@ -99,30 +72,30 @@ pub(in crate::api) fn worker_of<'a>(state: &'a State, node: &str) -> Result<&'a 
 }
 
 /// How many workers are asked at a time: a number, or a part of all.
-pub(super) fn batch(batch: Option<Value>, all: usize) -> Result<Option<usize>, Problem> {
-    Ok(parse::<Batch>("batch", batch)?.map(|batch| batch.of(all)))
+pub(super) fn batch(batch: Option<requests::Batch>, all: usize) -> Result<Option<usize>, Problem> {
+    batch.map(|batch| Ok(parse::<Batch>("batch", &batch.to_string())?.of(all))).transpose()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
+    use serde_json::{Value, from_value, json};
 
     #[test]
     fn a_batch_is_a_number_or_a_part() {
-        let size = |wish: Value| batch(Some(wish), 45).ok().flatten();
+        let size = |wish: Value| batch(from_value(wish).ok()?, 45).ok().flatten();
         assert_eq!(
             [size(json!(10)), size(json!("10")), size(json!("10%")), size(json!("1%"))],
             [10, 10, 5, 1].map(Some)
         );
         for wrong in [json!(0), json!("0%"), json!("101%"), json!("-1"), json!("many"), json!([1])] {
-            assert!(batch(Some(wrong.clone()), 45).is_err(), "{wrong}");
+            assert!(size(wrong.clone()).is_none(), "{wrong}");
         }
     }
 
     #[test]
     fn a_timeout_is_a_number_or_a_text() {
-        let read = |wish: Value| serde_json::from_value::<Timeout>(wish).ok().map(|Timeout(time)| time);
+        let read = |wish: Value| timeout(from_value(wish).ok()?).ok();
         assert_eq!([read(json!(500)), read(json!("500ms"))], [Some(Duration::from_millis(500)); 2]);
         assert_eq!(read(json!("1000days")), Some(MAX_TIMEOUT));
         assert!(read(json!("30")).is_none() && read(json!(-1)).is_none());

@@ -1,24 +1,18 @@
 //! `/v1/upgrades`: gives nodes another program, and has them go on with it.
-//!
-//! Without `start` the nodes get the program and look whether it would run there. With it they try it; asked again, they say how far
-//! that is. Each line is JSON: `{node, node_name, received}` while a worker gets the program, and at the end of each node
-//! `{…, outcome, state, release}` (`state`: ready, trying, running) or `{…, outcome, error}`.
 
-use super::{add_failure, answer_lines};
+use super::lines::{Streamed, done, failed, pending, stream_lines};
+use super::parse;
+use crate::api::Api;
 use crate::api::access::CallerName;
-use crate::api::read::json;
-use crate::api::{Answer, Api};
 use crate::workers::{Answer as Part, Event, Question};
-use axum::extract::Extension;
-use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
+use longshore_api::upgrades::{NodeUpgrade, UpgradeLine, UpgradePhase};
+use longshore_http::Input;
 use longshore_state::Node;
 use longshore_wire::ask::service;
 use longshore_wire::file::FileContent;
 use longshore_wire::upgrade::{UpgradeState, UpgradeStep};
 use longshore_wire::{Code, Digest, Failure, NodeId, decode_all, encode};
-use serde::Deserialize;
-use serde_json::json;
 use std::collections::HashMap;
 use std::time::Duration;
 
@@ -29,28 +23,12 @@ const SEND: (Duration, Duration) = (Duration::from_secs(24 * 3600), Duration::fr
 /// Time for any other answer.
 const START: Duration = Duration::from_secs(5);
 
-/// Body of the request.
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Upgrade {
-    /// Their ids. Control nodes and workers.
-    nodes: Vec<NodeId>,
-    /// What `PUT /v1/files` has answered.
-    sha256: Digest,
-    #[serde(default)]
-    size: u64,
-    holder: Option<NodeId>,
-    /// Whether they shall go on with the program, which they have.
-    #[serde(default)]
-    start: bool,
-}
-
-pub(in crate::api) async fn upgrade(
-    api: Api,
-    Extension(CallerName(caller)): Extension<CallerName>,
-    body: Bytes,
-) -> Answer {
-    let Upgrade { nodes, sha256, size, holder, start } = json(&body)?;
+pub(super) async fn upgrade(api: Api, input: Input<0, (), NodeUpgrade>) -> Streamed<UpgradeLine> {
+    let CallerName(caller) = input.extension();
+    let NodeUpgrade { nodes, sha256, size, holder, start } = input.body;
+    let nodes: Vec<NodeId> = nodes.iter().map(|node| parse("nodes", node)).collect::<Result<_, _>>()?;
+    let sha256: Digest = parse("sha256", &sha256)?;
+    let holder = holder.map_or(Ok(api.me), |holder| parse("holder", &holder))?;
     let state = api.read_newest().await;
     if let Some(node) = nodes.iter().find(|node| state.node(**node).is_none()) {
         return Err(Failure::new(Code::NotFound, format!("there is no node {node}")).into());
@@ -67,7 +45,7 @@ pub(in crate::api) async fn upgrade(
     let (step, kept) = if start {
         (UpgradeStep::Start(sha256), None)
     } else {
-        let content = FileContent { digest: sha256, holder: holder.unwrap_or(api.me), rate: None };
+        let content = FileContent { digest: sha256, holder, rate: None };
         let kept = api.files.get(content).await?;
         (UpgradeStep::Send { content: FileContent { holder: api.me, ..content }, size }, Some(kept))
     };
@@ -92,52 +70,41 @@ pub(in crate::api) async fn upgrade(
     let all = stream::select(answers, told.buffer_unordered(BATCH));
     let lines = all.map(move |part| {
         let _kept = &kept;
-        lines(&part, names.get(&part.worker).map(String::as_str))
+        line(&part, names.get(&part.worker).map(String::as_str))
     });
-    Ok(answer_lines(&api, count, lines))
+    Ok(stream_lines(&api, count, lines))
 }
 
 /// The line for a part of a node's answer, if it says anything new.
-fn lines(part: &Part, name: Option<&str>) -> String {
-    let mut line = json!({"node": part.worker, "node_name": name});
-    let steps = match &part.event {
-        Event::End(Err(failure)) => {
-            add_failure(&mut line, failure);
-            return format!("{line}\n");
-        }
-        Event::Part(bytes) | Event::End(Ok(bytes)) => decode_all::<UpgradeState>(bytes).unwrap_or_default(),
+fn line(part: &Part, name: Option<&str>) -> Option<UpgradeLine> {
+    let (node, empty) = (pending(part.worker, name), UpgradeLine::default());
+    let state = match &part.event {
+        Event::End(Err(failure)) => return Some(UpgradeLine { result: failed(node, failure), ..empty }),
+        // The last one may come with the end of the answer, or before it.
+        Event::Part(bytes) | Event::End(Ok(bytes)) => decode_all(bytes).ok()?.pop()?,
     };
-    // The last one may come with the end of the answer, or before it.
-    let (word, release) = match steps.into_iter().next_back() {
-        None => return String::new(),
-        Some(UpgradeState::Received(received)) => {
-            line["received"] = received.into();
-            return format!("{line}\n");
-        }
-        Some(UpgradeState::Returned(why)) => {
+    let (phase, release) = match state {
+        UpgradeState::Received(bytes) => return Some(UpgradeLine { result: node, received: Some(bytes), ..empty }),
+        UpgradeState::Returned(why) => {
             let message = format!("the new program has failed, and the old one is back: {why}");
-            add_failure(&mut line, &Failure::new(Code::Internal, message));
-            return format!("{line}\n");
+            return Some(UpgradeLine { result: failed(node, &Failure::new(Code::Internal, message)), ..empty });
         }
-        Some(UpgradeState::Ready(release)) => ("ready", release),
-        Some(UpgradeState::Trying(release)) => ("trying", release),
-        Some(UpgradeState::Running(release)) => ("running", release),
+        UpgradeState::Ready(release) => (UpgradePhase::Ready, release),
+        UpgradeState::Trying(release) => (UpgradePhase::Trying, release),
+        UpgradeState::Running(release) => (UpgradePhase::Running, release),
     };
-    (line["outcome"], line["state"], line["release"]) = ("done".into(), word.into(), release.into());
-    format!("{line}\n")
+    Some(UpgradeLine { result: done(node), state: Some(phase), release: Some(release), ..empty })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::Value;
+    use bytes::Bytes;
+    use serde_json::{Value, json};
 
     #[test]
     fn each_node_has_one_line_with_its_end() {
-        let shown = |event| {
-            let text = lines(&Part { worker: NodeId::from_u128(7), event }, None);
-            serde_json::from_str::<Value>(&text).unwrap_or_default()
-        };
+        let shown = |event| json!(line(&Part { worker: NodeId::from_u128(7), event }, None));
         let bytes = |states: &[UpgradeState]| Bytes::from(states.iter().flat_map(encode).collect::<Vec<u8>>());
         assert_eq!(shown(Event::Part(bytes(&[UpgradeState::Received(5)])))["received"], 5);
         let ready = [UpgradeState::Received(9), UpgradeState::Ready("2".into())];

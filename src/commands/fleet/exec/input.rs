@@ -1,14 +1,13 @@
 //! The standard input of `longshore exec`.
 
-use crate::client::{Call, file};
 use crate::commands::Remote;
-use crate::output::{self, Progress};
+use crate::commands::fleet::upload;
+use crate::output;
 use anyhow::Context as _;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use hyper::Method;
+use longshore_api::requests::Exec;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{FileType, fstat};
-use serde_json::{Value, json};
 use std::fs::File;
 use std::io::{self, IsTerminal as _, Seek as _};
 use tokio::io::AsyncReadExt as _;
@@ -17,21 +16,18 @@ use tokio::io::AsyncReadExt as _;
 const MAX_INLINE: usize = 512 * 1024;
 
 /// Reads standard input to its end, and adds it to the request. No command starts with half of its input.
-pub(super) async fn attach(remote: &Remote, request: &mut Value) -> anyhow::Result<()> {
+pub(super) async fn attach(remote: &Remote, request: &mut Exec) -> anyhow::Result<()> {
     if io::stdin().is_terminal() {
         output::say("reading standard input; the command starts after Ctrl-D");
     }
     let (mut stdin, mut head) = (tokio::io::stdin(), Vec::new());
     (&mut stdin).take(MAX_INLINE as u64 + 1).read_to_end(&mut head).await.context("cannot read standard input")?;
     if head.len() <= MAX_INLINE {
-        request["stdin_base64"] = BASE64_STANDARD.encode(head).into();
+        request.stdin_base64 = Some(BASE64_STANDARD.encode(head));
         return Ok(());
     }
     let (spooled, size) = spool(&head, stdin).await.context("cannot copy standard input to a temporary file")?;
-    let body = file(spooled, size, Progress::new("uploading standard input", size));
-    let call = Call::new(Method::PUT, "/v1/files").header("content-length", &size.to_string()).body(body);
-    let uploaded = remote.client.for_upload(size).json(call).await?;
-    request["stdin_file"] = json!({"sha256": uploaded["sha256"], "size": size, "holder": uploaded["holder"]});
+    request.stdin_file = Some(upload(remote, spooled, size, "standard input").await?);
     Ok(())
 }
 

@@ -30,6 +30,16 @@ impl Flows {
         removals
     }
 
+    /// When the data that the removal at `revision` has set aside is due for deletion; `None` if only a command deletes it.
+    pub fn data_expiry(&self, app: &str, revision: u64, now_ms: u64) -> Option<u64> {
+        let due = self.removals_of(app).filter_map(|removal| match removal.deletion {
+            Deletion::At(time) if removal.revision == revision => Some(time),
+            Deletion::Purge if removal.revision >= revision => Some(now_ms),
+            _ => None,
+        });
+        due.min()
+    }
+
     /// Whether a worker of release 0.1.0 may hear that an app was removed. It then deletes all of the app's data.
     pub fn may_delete_data(&self, app: &str, now_ms: u64) -> bool {
         let is_due = |last: &Removal| last.action != RemovalAction::SetAside;

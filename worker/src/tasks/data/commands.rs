@@ -101,16 +101,17 @@ impl DataStore {
     }
 
     fn describe(&self, entry: &Entry) -> io::Result<DataCopy> {
-        let in_use = self.is_used(entry);
+        let (in_use, record) = (self.is_used(entry), entry.record()?);
         Ok(DataCopy {
             app: entry.app.clone(),
             instance: shown_instance(entry),
-            policy: entry.record()?.policy,
+            policy: record.policy,
             size: janitor::size(&entry.path()),
             last_used: if in_use { now_ms() } else { entry.last_used() },
             in_use,
             copy: entry.copy(),
             path: entry.path().display().to_string(),
+            removal: entry.copy().and(record.removal),
         })
     }
 }

@@ -1,0 +1,83 @@
+//! Running a program on workers.
+
+use super::{Batch, NodeResult, Timeout};
+use crate::files::UploadedFile;
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+
+requests! {
+    /// A program to run.
+    pub struct Exec {
+        /// A selector; empty for all workers. Excludes `nodes`.
+        #[serde(rename = "where")]
+        pub selector: Option<String>,
+        /// Names, ids or short ids of workers.
+        #[serde(default)]
+        pub nodes: Vec<String>,
+        /// How many workers at a time.
+        pub batch: Option<Batch>,
+        /// How long the program may run on each worker.
+        #[serde(alias = "timeout_ms")]
+        pub timeout: Option<Timeout>,
+        /// The program and its arguments. No shell interprets them.
+        pub command: Vec<String>,
+        /// Its standard input.
+        pub stdin_base64: Option<String>,
+        /// Standard input that does not fit into the request.
+        pub stdin_file: Option<UploadedFile>,
+    }
+}
+
+responses! {
+    /// Output of the program, or its end on one worker.
+    pub struct ExecLine {
+        /// The node and its outcome.
+        #[serde(flatten)]
+        pub result: NodeResult,
+        /// 0 to 255, or 128 plus the number of a signal.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub exit_code: Option<i32>,
+        /// Standard output, with invalid UTF-8 replaced.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub stdout: Option<String>,
+        /// The exact bytes of `stdout`, if they are not UTF-8.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub stdout_base64: Option<String>,
+        /// Standard error, with invalid UTF-8 replaced.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub stderr: Option<String>,
+        /// The exact bytes of `stderr`, if they are not UTF-8.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub stderr_base64: Option<String>,
+    }
+}
+
+impl ExecLine {
+    /// The exact standard output in this line.
+    pub fn stdout_bytes(&self) -> Vec<u8> {
+        decode(self.stdout.as_deref(), self.stdout_base64.as_deref())
+    }
+
+    /// The exact standard error in this line.
+    pub fn stderr_bytes(&self) -> Vec<u8> {
+        decode(self.stderr.as_deref(), self.stderr_base64.as_deref())
+    }
+
+    /// Sets `stdout` and `stdout_base64`.
+    pub fn set_stdout(&mut self, bytes: &[u8]) {
+        (self.stdout, self.stdout_base64) = encode(bytes);
+    }
+
+    /// Sets `stderr` and `stderr_base64`.
+    pub fn set_stderr(&mut self, bytes: &[u8]) {
+        (self.stderr, self.stderr_base64) = encode(bytes);
+    }
+}
+
+fn encode(bytes: &[u8]) -> (Option<String>, Option<String>) {
+    let exact = str::from_utf8(bytes).is_err().then(|| BASE64_STANDARD.encode(bytes));
+    (Some(String::from_utf8_lossy(bytes).into_owned()), exact)
+}
+
+fn decode(text: Option<&str>, exact: Option<&str>) -> Vec<u8> {
+    exact.and_then(|exact| BASE64_STANDARD.decode(exact).ok()).unwrap_or_else(|| text.unwrap_or_default().into())
+}

@@ -1,0 +1,86 @@
+//! Metrics of the replicated state, which are the same on every control node.
+
+use crate::metrics::{write_family, write_gauges};
+use longshore_state::{Instance, State};
+use longshore_wire::task::{NodeState, TaskState};
+use prometheus_client::encoding::DescriptorEncoder;
+use std::fmt;
+
+/// Prometheus uses the label `instance` for the scraped node.
+const INSTANCE: &str = "flow_instance";
+
+/// Each has a series, also at 0.
+const STATES: [TaskState; 11] = [
+    TaskState::Pending,
+    TaskState::Fetching,
+    TaskState::Starting,
+    TaskState::Running,
+    TaskState::Paused,
+    TaskState::Stopping,
+    TaskState::Complete,
+    TaskState::Stopped,
+    TaskState::Failed,
+    TaskState::Unknown,
+    TaskState::Lost,
+];
+
+pub(super) fn write(encoder: &mut DescriptorEncoder<'_>, state: &State, now_ms: u64) -> fmt::Result {
+    workers(encoder, state)?;
+    tasks(encoder, state, now_ms)?;
+    topics(encoder, state)
+}
+
+fn workers(encoder: &mut DescriptorEncoder<'_>, state: &State) -> fmt::Result {
+    let up = state.workers().map(|worker| {
+        let is_up = !worker.is_away() && state.node_state(worker) != NodeState::Connecting;
+        ([worker.name.clone(), worker.short_id.to_string()], u64::from(is_up))
+    });
+    write_family(encoder, ("longshore_worker_up", "Whether the worker is connected."), ["worker", "short_id"], up)
+}
+
+fn tasks(encoder: &mut DescriptorEncoder<'_>, state: &State, now_ms: u64) -> fmt::Result {
+    let counts = state.instances().flat_map(|instance| {
+        let states = task_states(state, instance, now_ms);
+        let count = |wanted| states.iter().filter(|state| **state == wanted).count() as u64;
+        STATES.map(|state| ([instance.name.clone(), state.to_string()], count(state)))
+    });
+    write_family(encoder, ("longshore_tasks", "Tasks by instance and state."), [INSTANCE, "state"], counts)?;
+
+    let unplaced = state.instances().map(|instance| {
+        ([instance.name.clone()], state.unplaced(instance, now_ms).map_or(0, |unplaced| unplaced.count as u64))
+    });
+    write_family(encoder, ("longshore_tasks_unplaced", "Tasks or partitions without a worker."), [INSTANCE], unplaced)?;
+
+    // A gauge, because the sum falls when a task is replaced.
+    let restarts = state.instances().map(|instance| {
+        let reports = state.tasks_of_instance(&instance.name).filter_map(|task| task.current());
+        ([instance.name.clone()], reports.map(|report| u64::from(report.restarts)).sum::<u64>())
+    });
+    write_family(encoder, ("longshore_task_restarts", "Restarts of the current tasks."), [INSTANCE], restarts)
+}
+
+fn task_states(state: &State, instance: &Instance, now_ms: u64) -> Vec<TaskState> {
+    let worker = |id| state.node(id).map(|node| state.node_state(node));
+    state.tasks_of_instance(&instance.name).map(|task| state.task_view(task, worker(task.node), now_ms).state).collect()
+}
+
+fn topics(encoder: &mut DescriptorEncoder<'_>, state: &State) -> fmt::Result {
+    let topics = state.topics();
+    let (bytes, quota) = topics.usage();
+    let usage = [
+        ("longshore_topics_bytes", "Bytes of all topics that count towards their quota.", Some(bytes)),
+        ("longshore_topics_quota_bytes", "The quota of all topics.", Some(quota)),
+    ];
+    write_gauges(encoder, usage)?;
+    let records = topics.iter().map(|topic| ([topic.name().to_owned()], topic.records()));
+    write_family(encoder, ("longshore_topic_records", "Records stored in the topic."), ["topic"], records)?;
+    let bytes = topics.iter().map(|topic| ([topic.name().to_owned()], topic.bytes()));
+    write_family(encoder, ("longshore_topic_bytes", "Bytes stored in the topic."), ["topic"], bytes)?;
+    let lags = topics.iter().flat_map(|topic| {
+        topic.info().groups.into_iter().map(move |group| {
+            ([topic.name().to_owned(), group.name], group.offsets.iter().map(|(_, lag)| lag).sum::<u64>())
+        })
+    });
+    let help = "Stored records that the consumer group has not committed.";
+    write_family(encoder, ("longshore_topic_group_lag", help), ["topic", "group"], lags)
+}

@@ -1,0 +1,115 @@
+//! A node's record as the API shows it.
+
+use super::MAX_NAMED;
+use crate::api::Context;
+use crate::clock::now_ms;
+use longshore_api::nodes::{self, CloneAlarm, MachineSummary, OtherRole, Role};
+use longshore_http::convert;
+use longshore_state::{Node, State};
+use longshore_wire::info::NodeSummary;
+use longshore_wire::task::{NodeState, WantedState};
+
+impl Context {
+    /// The state to show for a node; `None` when this control node is cut off from the others and has no session with the node:
+    /// then its own state says only what was.
+    pub(in crate::api) fn node_state(&self, state: &State, node: &Node) -> Option<NodeState> {
+        let has_session = match node.is_worker() {
+            true => self.proxies.attached(node.id).is_some(),
+            false => node.id == self.me || self.peers.session(node.id).is_some(),
+        };
+        match (self.group.is_fresh(), has_session, node.is_worker()) {
+            (true, ..) | (false, true, true) => Some(state.node_state(node)),
+            (false, true, false) => Some(NodeState::Ready),
+            (false, false, _) => None,
+        }
+    }
+
+    pub(super) fn shown_state(&self, state: &State, node: &Node) -> nodes::NodeState {
+        self.node_state(state, node).map_or(nodes::NodeState::Unknown, convert::node_state)
+    }
+
+    /// The other entry of a machine with both roles.
+    fn other_role(&self, state: &State, node: &Node) -> Option<OtherRole> {
+        let other = state.other_role(node)?;
+        let state = self.shown_state(state, other);
+        Some(OtherRole { role: role(other), id: other.id.to_string(), short_id: other.short_id.0, state })
+    }
+
+    pub(super) fn describe(&self, state: &State, node: &Node) -> nodes::Node {
+        let owned = if node.is_worker() { state.owner_of(node.id) } else { None };
+        let owner_name = owned.and_then(|(owner, _)| state.node(owner)).map(|owner| owner.name.clone());
+        // Only the node with the session measures the round trip.
+        let session = match node.is_worker() {
+            true => self.proxies.attached(node.id).map(|attached| attached.session),
+            false => self.peers.session(node.id),
+        };
+        let rtt = session.and_then(|session| session.rtt()).map(|rtt| rtt.as_secs_f64() * 1000.0);
+        let via = node.via.as_ref();
+        let published = node.addresses.first().map(ToString::to_string);
+        let shown = self.shown_state(state, node);
+        let last_seen = match shown {
+            nodes::NodeState::Unknown | nodes::NodeState::Launching => None,
+            nodes::NodeState::NotConnected => Some(node.since_ms),
+            _ => Some(now_ms()),
+        };
+        let is_refused = shown == nodes::NodeState::NotConnected
+            && state.credential(&node.credential).is_some_and(|known| !known.accepts(node.secret));
+        let roles = [node.is_control().then_some(Role::Control), node.is_worker().then_some(Role::Worker)];
+        let clone = node.clone.as_ref();
+        nodes::Node {
+            id: node.id.to_string(),
+            name: node.name.clone(),
+            short_id: node.short_id.0,
+            generation: node.generation.0,
+            roles: roles.into_iter().flatten().collect(),
+            state: shown,
+            wanted: node.is_worker().then_some(wanted(node.wanted)),
+            reason: is_refused.then(|| "its secret is no longer valid".to_owned()),
+            last_seen,
+            alive: node.is_control().then_some(node.alive),
+            labels: node.labels.merged(&node.set_labels, &[]).to_string(),
+            labels_set: node.set_labels.to_string(),
+            labels_configured: node.labels.to_string(),
+            same_name: state.same_name(node).map(|other| other.short_id.0).take(MAX_NAMED).collect(),
+            other_role: self.other_role(state, node),
+            owner: owned.map(|(owner, _)| owner.to_string()),
+            owner_name,
+            epoch: owned.map(|(_, epoch)| epoch.0),
+            transport: via.map(|via| via.transport.clone()),
+            address: via.and_then(|via| via.remote.clone()).or(published),
+            addresses: node.addresses.iter().map(ToString::to_string).collect(),
+            clone: clone.map(|clone| CloneAlarm { boot: clone.boot.to_string(), address: clone.remote.clone() }),
+            rtt_ms: rtt,
+            tasks: state.tasks_on(node.id).filter(|task| !task.is_done()).count(),
+            runtimes: node.runtimes.to_vec(),
+            version: node.version().to_owned(),
+            build: node.build().map(str::to_owned),
+            feature_level: Some(if node.is_control() { node.level } else { node.known_level() }),
+            since: node.since_ms,
+            stranded: None,
+            machine: None,
+        }
+    }
+}
+
+pub(super) fn role(node: &Node) -> Role {
+    if node.is_control() { Role::Control } else { Role::Worker }
+}
+
+pub(super) fn machine(summary: &NodeSummary) -> MachineSummary {
+    MachineSummary {
+        system: summary.system.clone(),
+        cpus: summary.cpus,
+        load: Some(summary.load),
+        memory_used: summary.memory,
+        disk_used: summary.disk,
+    }
+}
+
+const fn wanted(state: WantedState) -> nodes::WantedState {
+    match state {
+        WantedState::Ready => nodes::WantedState::Ready,
+        WantedState::Standby => nodes::WantedState::Standby,
+        WantedState::Drained => nodes::WantedState::Drained,
+    }
+}

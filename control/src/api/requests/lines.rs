@@ -1,0 +1,43 @@
+//! The results of many nodes, streamed as lines of JSON.
+
+use crate::api::Context;
+use futures_util::{Stream, StreamExt as _};
+use longshore_api::requests::{NodeError, NodeResult, WORKERS};
+use longshore_api::{Bytes, Lines, Outcome};
+use longshore_http::follow::{self, Follower};
+use longshore_http::{Problem, Reply, convert};
+use longshore_wire::{Failure, NodeId};
+use serde::Serialize;
+
+pub(super) type Streamed<T> = Result<Reply<Lines<T>>, Problem>;
+
+/// Sends groups of lines as they come.
+pub(super) fn stream_lines<T: Serialize>(
+    api: &Context,
+    workers: usize,
+    lines: impl Stream<Item: IntoIterator<Item = T>> + Send + 'static,
+) -> Reply<Lines<T>> {
+    let chunks = lines.map(|lines| {
+        let mut chunk = Vec::new();
+        lines.into_iter().for_each(|line| follow::line(&mut chunk, &line));
+        Bytes::from(chunk)
+    });
+    Reply::stream(Follower::lines(api.lifecycle.stop_token()).stream(chunks)).header(WORKERS, workers)
+}
+
+/// A node that has not finished.
+pub(super) fn pending(node: NodeId, name: Option<&str>) -> NodeResult {
+    NodeResult { node: node.to_string(), node_name: name.map(str::to_owned), outcome: None, error: None }
+}
+
+pub(super) fn done(node: NodeResult) -> NodeResult {
+    NodeResult { outcome: Some(Outcome::Done), ..node }
+}
+
+pub(super) fn failed(node: NodeResult, failure: &Failure) -> NodeResult {
+    NodeResult { outcome: Some(convert::outcome(failure.outcome)), error: Some(node_error(failure)), ..node }
+}
+
+pub(super) fn node_error(failure: &Failure) -> NodeError {
+    NodeError { code: convert::code(failure.code), detail: failure.message.clone(), outcome: None }
+}
