@@ -8,6 +8,7 @@ mod level;
 use crate::auth::admission::AdmissionCommand;
 use crate::auth::credentials::Holder;
 use crate::auth::tokens::Token;
+use crate::event::NewEvent;
 use crate::flows::assign::Assignment;
 use crate::flows::record::Wanted;
 use crate::flows::rollout::WaveResult;
@@ -319,6 +320,22 @@ pub enum Command {
     },
     /// Changes which workers may return with a secret that the cluster has lost.
     Admission(AdmissionCommand),
+    /// A caller's command. If it succeeds, the history records it under the caller's name.
+    By {
+        /// The caller.
+        who: String,
+        /// The command.
+        command: Box<Command>,
+    },
+    /// Adds something that happened outside the log to the history.
+    Record {
+        /// Who caused it.
+        who: String,
+        /// When, in Unix milliseconds.
+        time_ms: u64,
+        /// What.
+        event: NewEvent,
+    },
     /// The leases from before a restore have expired.
     EndLeaseWait,
     /// Starts the tasks of this instance that no worker has reported since a restore.

@@ -1,6 +1,7 @@
 //! The whole state, and the one way to change it. Commands are dispatched to the rooms; one that spans rooms calls them in order.
 
 mod compare;
+mod events;
 mod kv;
 mod level;
 mod membership;
@@ -73,7 +74,7 @@ impl State {
             );
             return Err(Failure::unknown(Code::Forgotten, why));
         }
-        let outcome = self.execute(at, &proposal.command);
+        let outcome = self.execute_and_record(at, &proposal.command);
         // A busy cluster has not decided: the same request may come again.
         if !matches!(&outcome, Err(failure) if failure.code == Code::Busy) {
             Arc::make_mut(&mut self.dedup).remember(at.index, proposal.request_id, &outcome);
@@ -165,6 +166,11 @@ impl State {
             Command::AddOwnSecret { node, secret, verifier } => self.add_own_secret(at, *node, *secret, verifier),
             Command::Join { token, name, verifier } => self.join(at, token, name, verifier),
             Command::Admission(command) => self.change_admission(at, command),
+            Command::By { command, .. } => self.execute(at, command),
+            Command::Record { who, time_ms, event } => {
+                self.topics.record(who, *time_ms, event);
+                Ok(Reply::Done)
+            }
             Command::EndLeaseWait => self.end_lease_wait(),
             Command::ReleaseInstance(instance) => self.release_instance(at, instance),
             Command::CreateToken(token) => self.create_token(at, token),

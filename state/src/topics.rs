@@ -216,6 +216,10 @@ impl Topics {
     pub(crate) fn skip_to(&mut self, offset: u64) {
         for mut topic in self.iter().cloned().collect::<Vec<_>>() {
             (0..topic.partitions()).for_each(|number| topic.change(number, |partition| partition.skip_to(offset)));
+            if topic.name() == EVENTS {
+                // Event ids count all appended records.
+                topic.appended = offset.max(topic.appended + 1);
+            }
             self.insert(topic);
         }
     }

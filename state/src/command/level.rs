@@ -32,6 +32,8 @@ impl Command {
                 if join.is_some() { FLEET } else { FIRST }
             }
             Self::InstallApp { manifest, digest: _, size: _ } => manifest.level(),
+            Self::By { who: _, command } => command.level().max(TOPICS),
+            Self::Record { who: _, time_ms: _, event: _ } => TOPICS,
             Self::Fenced { task: _, fence: _, write } => write.level(),
             Self::StartInstance(InstanceSpec {
                 instance: _,

@@ -1,8 +1,9 @@
 //! The keys in byte order, their revisions, and the quota. Every change of a key goes through here, once.
 
-use super::history::{History, KvGap};
+use super::history::KvGap;
 use super::lease::{Lease, Leases};
 use super::record::KvRecord;
+use crate::history::History;
 use imbl::OrdSet;
 use longshore_wire::kv::{Condition, KvEntry, KvReply, KvRequest, MAX_KEY, MAX_LIST, MAX_VALUE};
 use longshore_wire::{Code, Failure};
@@ -23,13 +24,13 @@ pub(crate) struct Store {
     revision: u64,
     bytes: u64,
     quota: u64,
-    history: History,
+    history: History<KvRecord>,
     pub(super) leases: Leases,
 }
 
 impl Default for Store {
     fn default() -> Self {
-        let (history, leases) = (History::default(), Leases::default());
+        let (history, leases) = (History::new(0), Leases::default());
         Self { entries: OrdSet::new(), revision: 0, bytes: 0, quota: KV_QUOTA, history, leases }
     }
 }
@@ -160,12 +161,12 @@ impl Store {
 
     /// The changes after a revision, as far as they are kept.
     pub(crate) fn changes(&self, after: u64) -> Result<impl Iterator<Item = &KvRecord>, KvGap> {
-        self.history.after(after)
+        self.history.after(after).ok_or(KvGap { compacted: self.history.start() })
     }
 
     /// The last revision whose change is not kept any more.
     pub(crate) fn compacted(&self) -> u64 {
-        self.history.compacted()
+        self.history.start()
     }
 
     /// Bytes of keys and values, and how many may be.
@@ -220,7 +221,7 @@ impl Store {
     /// Restores the revision of a snapshot; the history begins after it.
     pub(crate) fn restore_revision(&mut self, revision: u64) {
         self.revision = revision;
-        self.history.begin(revision);
+        self.history = History::new(revision);
     }
 
     /// Restores a lease of a snapshot, before its keys.

@@ -1,9 +1,11 @@
 //! The same cluster under a new control group, after a restored snapshot or a lost quorum.
 
 use crate::auth::credentials::Holder;
+use crate::event::{CLUSTER, NewEvent};
 use crate::flows::tasks::Task;
 use crate::machine::State;
 use longshore_wire::level::DURABLE_WORKERS;
+use longshore_wire::level::TOPICS;
 use longshore_wire::{NodeId, Role};
 use std::sync::Arc;
 
@@ -86,6 +88,10 @@ impl State {
         // The history begins here, so every older watch gets a gap.
         self.kv.restore_revision(least.max(self.kv.revision() + 1));
         self.topics.skip_to(least);
+        if self.level() >= TOPICS {
+            let text = "the cluster was restored or recovered; events before this one may be missing".to_owned();
+            self.topics.record(CLUSTER, seconds.saturating_mul(1000), &NewEvent::action("cluster.restored", text));
+        }
         for mut node in self.nodes().cloned().collect::<Vec<_>>() {
             node.generation.0 = node.generation.0.max(seconds);
             self.insert_node(node);

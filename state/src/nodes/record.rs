@@ -66,6 +66,37 @@ pub struct Node {
 }
 
 impl Node {
+    /// A node of which nothing else is known.
+    pub(crate) fn new(id: NodeId, name: String) -> Self {
+        Self {
+            id,
+            name,
+            short_id: ShortId(0),
+            generation: Generation(0),
+            boots: Default::default(),
+            roles: Default::default(),
+            wanted: WantedState::Ready,
+            grace_ms: None,
+            state: NodeState::Launching,
+            reported_epoch: Epoch::default(),
+            labels: Default::default(),
+            set_labels: Default::default(),
+            release: String::new(),
+            level: 0,
+            credential: Default::default(),
+            secret: 0,
+            own_secrets: Default::default(),
+            ephemeral: false,
+            runtimes: Default::default(),
+            addresses: Default::default(),
+            via: None,
+            clone: None,
+            closing: None,
+            alive: false,
+            since_ms: 0,
+        }
+    }
+
     /// Whether it is a control node.
     pub fn is_control(&self) -> bool {
         self.roles.contains(&Role::Control)

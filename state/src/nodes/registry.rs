@@ -11,7 +11,7 @@ use crate::nodes::record::{CloneAlarm, ControlNode, Node, Via, WorkerNode};
 use crate::outcome::{At, Outcome, Reply};
 use limits::check_control;
 use longshore_wire::level::FIRST;
-use longshore_wire::task::{NodeState, WantedState};
+use longshore_wire::task::NodeState;
 use longshore_wire::{ClusterId, Code, Epoch, Failure, Generation, NodeId, RequestId, Role, ShortId};
 use std::sync::Arc;
 
@@ -199,33 +199,7 @@ impl Nodes {
         if let Some(node) = self.nodes.get(&id) {
             return node.as_ref().clone();
         }
-        Node {
-            id,
-            name: String::new(),
-            short_id: self.free_short_id(at.index),
-            generation: Generation(0),
-            boots: Default::default(),
-            roles: Default::default(),
-            wanted: WantedState::Ready,
-            grace_ms: None,
-            state: NodeState::Launching,
-            reported_epoch: Epoch::default(),
-            labels: Default::default(),
-            set_labels: Default::default(),
-            release: String::new(),
-            level: 0,
-            credential: Default::default(),
-            secret: 0,
-            own_secrets: Default::default(),
-            ephemeral: false,
-            runtimes: Default::default(),
-            addresses: Default::default(),
-            via: None,
-            clone: None,
-            closing: None,
-            alive: false,
-            since_ms: at.now_ms,
-        }
+        Node { short_id: self.free_short_id(at.index), since_ms: at.now_ms, ..Node::new(id, String::new()) }
     }
 
     fn put_node(&mut self, node: Node) -> Reply {

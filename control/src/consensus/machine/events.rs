@@ -4,18 +4,15 @@
 //! index and their place in the entry, so every control node has the same events under the same numbers. Only the newest are
 //! kept, in memory. A reader that is too slow gets a [`Gap`]; nothing waits for it.
 
-use longshore_state::{Change, NodeView, Roster, State};
+use longshore_state::{Change, History, HistoryItem, NodeView, Roster, State};
 use longshore_storage::{Meta, Position};
 use longshore_wire::NodeId;
 use prometheus_client::metrics::counter::Counter;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::watch;
-
-/// Events that are kept. Moving 10,000 workers makes 20,000 events at once; all together take about 10 MB.
-const MAX_EVENTS: usize = 65_536;
 
 /// A place in the sequence of events, after the event with this number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -89,12 +86,28 @@ pub(crate) struct Events {
 
 #[derive(Debug)]
 struct Kept {
-    events: VecDeque<Arc<Event>>,
-    /// All events after this one are in `events`.
-    from: Cursor,
-    /// Why earlier ones are not.
-    gap: Gap,
+    events: History<Event>,
+    /// Where this node's events began.
+    first: Cursor,
     membership: MembershipView,
+}
+
+impl Kept {
+    fn new(membership: MembershipView) -> Self {
+        Self { events: History::new(membership.cursor()), first: membership.cursor(), membership }
+    }
+}
+
+impl HistoryItem for Event {
+    type Position = Cursor;
+
+    fn position(&self) -> Cursor {
+        self.at
+    }
+
+    fn bytes(&self) -> usize {
+        size_of::<Self>()
+    }
 }
 
 impl Event {
@@ -160,7 +173,7 @@ impl MembershipView {
 
 impl Events {
     pub(super) fn new(membership: MembershipView) -> Self {
-        let kept = Kept { events: VecDeque::new(), from: membership.cursor(), gap: Gap::NeverSeen, membership };
+        let kept = Kept::new(membership);
         Self { kept: Arc::new(Mutex::new(kept)), changed: Arc::default(), moves: Counter::default() }
     }
 
@@ -170,12 +183,7 @@ impl Events {
         let moved = events.iter().filter(|event| event.is_move()).count();
         self.moves.inc_by(moved as u64);
         let mut kept = self.kept();
-        kept.events.extend(events.into_iter().map(Arc::new));
-        while kept.events.len() > MAX_EVENTS
-            && let Some(oldest) = kept.events.pop_front()
-        {
-            (kept.from, kept.gap) = (oldest.at, Gap::Forgotten);
-        }
+        events.into_iter().for_each(|event| kept.events.push(event));
         let before = std::mem::replace(&mut kept.membership, membership);
         drop(kept);
         // Not under the lock: this may free much memory.
@@ -188,7 +196,7 @@ impl Events {
     /// Drops all events: this membership came with a snapshot.
     pub(super) fn reset(&self, membership: MembershipView) {
         let mut kept = self.kept();
-        *kept = Kept { events: VecDeque::new(), from: membership.cursor(), gap: Gap::NeverSeen, membership };
+        *kept = Kept::new(membership);
         drop(kept);
         self.changed.send_replace(());
     }
@@ -202,16 +210,13 @@ impl Events {
     ///
     /// # Errors
     /// When some of them are not available.
-    pub(crate) fn after(&self, cursor: Cursor, limit: usize) -> Result<Vec<Arc<Event>>, Gap> {
+    pub(crate) fn after(&self, cursor: Cursor, limit: usize) -> Result<Vec<Event>, Gap> {
         let kept = self.kept();
-        if cursor < kept.from {
-            return Err(kept.gap);
-        }
         if cursor > kept.membership.cursor() {
             return Err(Gap::Ahead);
         }
-        let first = kept.events.partition_point(|event| event.at <= cursor);
-        Ok(kept.events.range(first..).take(limit).cloned().collect())
+        let gap = if kept.events.start() == kept.first { Gap::NeverSeen } else { Gap::Forgotten };
+        Ok(kept.events.after(cursor).ok_or(gap)?.take(limit).cloned().collect())
     }
 
     /// Wakes when there are new events.

@@ -1,0 +1,161 @@
+//! The audit record of each command. There is no `_` arm, so a new command does not compile until it has one, or is listed as internal.
+//!
+//! A record names objects. It never holds a value, a verifier, an argument's value or a webhook's URL.
+
+use super::writes::DataWrite;
+use crate::auth::admission::AdmissionCommand;
+use crate::command::Command;
+use crate::event::NewEvent;
+use crate::flows::Flows;
+use crate::flows::record::Wanted;
+use crate::flows::spec::Target;
+use crate::outcome::Reply;
+use crate::topics::TopicCommand;
+use longshore_wire::task::WantedState;
+use longshore_wire::{NodeId, TaskId};
+
+/// What a command that succeeded has done. `flows` is the state before it.
+#[allow(clippy::too_many_lines, reason = "one arm for each command")]
+#[deny(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
+pub(crate) fn describe(flows: &Flows, command: &Command, reply: &Reply) -> Option<NewEvent> {
+    let names = |nodes: &[NodeId]| nodes.iter().map(|node| flows.node_name(*node)).collect::<Vec<_>>();
+    let node = |kind, verb, id: NodeId| {
+        let name = flows.node_name(id);
+        NewEvent::action(kind, format!("{verb} node {name}")).with_node(id, &name)
+    };
+    let instance =
+        |kind, verb, name| on(kind, verb, "instance", name).with("app", flows.instance(name).map(|it| &it.app));
+    let task = |kind, verb, id: &TaskId| {
+        let task = flows.task(id)?;
+        let event = on(kind, verb, "task", id.as_str()).with("instance", &task.instance).with("app", &task.app);
+        Some(event.with_node(task.node, &flows.node_name(task.node)))
+    };
+    let version =
+        if let Reply::Installed { version, .. } | Reply::Started { version, .. } = reply { *version } else { 0 };
+    Some(match command {
+        Command::Kv(_)
+        | Command::Txn(_)
+        | Command::Append(_)
+        | Command::GrantLease { .. }
+        | Command::RevokeLease { .. }
+        | Command::Topic(TopicCommand::Commit(_)) => DataWrite::of(command)?.event(reply)?,
+
+        Command::SetVoters { wanted } => setting("voters", Some(*wanted)),
+        Command::SetWorkerLimit { workers } => setting("worker_limit", *workers),
+        Command::SetQuota { bytes } => setting("quota", *bytes),
+        Command::SetWriteLimit { writes } => setting("write_limit", *writes),
+        Command::SetRemembered { outcomes } => setting("remembered", Some(*outcomes)),
+        Command::Topic(TopicCommand::SetQuota { bytes }) => setting("topic_quota", *bytes),
+
+        Command::RemoveNode { node: id } => node("node.removed", "removed", *id),
+        Command::SetWanted { nodes, wanted, .. } => {
+            let kind = match wanted {
+                WantedState::Ready => "node.ready",
+                WantedState::Standby => "node.standby",
+                WantedState::Drained => "node.drain",
+            };
+            NewEvent::action(kind, format!("requested state {wanted}")).on_nodes(&names(nodes))
+        }
+        Command::SetLabels { nodes, set, removed } => {
+            let set_text = set.items().next().map(|_| format!("set labels {set}"));
+            let removed_text = removed.first().map(|_| format!("removed labels {}", removed.join(", ")));
+            let text = set_text.into_iter().chain(removed_text).collect::<Vec<_>>().join(" and ");
+            NewEvent::action("node.labelled", text).with("labels", set).with("removed", removed).on_nodes(&names(nodes))
+        }
+        Command::Admission(AdmissionCommand::Admit(id)) => node("admission.granted", "admitted", *id),
+        Command::Admission(AdmissionCommand::Remove(id)) => node("admission.removed", "dropped the admission of", *id),
+        Command::Admission(AdmissionCommand::ReplaceKey(_)) => {
+            NewEvent::action("admission.rekeyed", "replaced the ticket key".to_owned())
+        }
+
+        Command::InstallApp { manifest, digest, .. } => {
+            let event = on("app.deployed", &format!("deployed version {version} of"), "app", &manifest.name);
+            event.with("version", version).with("sha256", digest)
+        }
+        Command::RemoveApp { app } => on("app.removed", "removed", "app", app),
+        Command::PurgeApp { app } => on("app.purged", "purged", "app", app),
+        Command::StartInstance(spec) => on("flow.started", "started", "instance", &spec.instance)
+            .with("app", &spec.app)
+            .with("flow", &spec.flow)
+            .with("version", version)
+            .with("on", spec.on.to_string())
+            .with("where", &spec.selector)
+            .with("arg_names", Vec::from_iter(spec.args.keys())),
+        Command::SetInstance { instance: name, wanted } => match wanted {
+            Wanted::Running => instance("flow.resumed", "resumed", name),
+            Wanted::Paused => instance("flow.paused", "paused", name),
+            Wanted::Stopped => instance("flow.stopped", "stopped", name),
+        },
+        Command::Upgrade { instance: name, to, .. } => match to {
+            Target::Back => instance("flow.rollback", "requested a rollback of", name),
+            Target::Newest | Target::Version(_) => instance("flow.upgrade", "requested an upgrade of", name),
+        }
+        .with("version", flows.instance(name).and_then(|instance| flows.version_for(instance, *to))),
+        Command::ReleaseInstance(name) => instance("flow.released", "released", name),
+        Command::RestartTask(id) => task("task.restart", "requested a restart of", id)?,
+        Command::StopTask(id) => task("task.stop", "requested a stop of", id)?,
+
+        Command::CreateCredential { verifier, .. } => on("credential.created", "created", "credential", &verifier.credential),
+        Command::AddSecret { verifier } => on("credential.rotated", "added a secret to", "credential", &verifier.credential),
+        Command::RetireSecret { credential, .. } => on("credential.retired", "retired a secret of", "credential", credential),
+        Command::RevokeCredential { credential } => on("credential.revoked", "revoked", "credential", credential),
+        Command::CreateToken(token) => {
+            let scope = if token.join.is_some() { "join".to_owned() } else { token.scope.to_string() };
+            on("token.created", "created", "token", &token.name).with("scope", scope)
+        }
+        Command::RevokeToken { name } => on("token.revoked", "revoked", "token", name),
+        Command::Join { token, name, verifier } => on("token.used", "joined with", "token", token)
+            .with("credential", &verifier.credential)
+            .on_nodes(std::slice::from_ref(name)),
+
+        Command::Topic(TopicCommand::Create { topic, partitions, keep }) => on("topic.created", "created", "topic", topic)
+            .with("partitions", partitions)
+            .with("keep", keep),
+        Command::Topic(TopicCommand::SetKeep { topic, keep }) => {
+            on("topic.updated", "changed the retention of", "topic", topic).with("keep", keep)
+        }
+        Command::Topic(TopicCommand::Delete { topic }) => on("topic.deleted", "deleted", "topic", topic),
+        Command::Topic(TopicCommand::DeleteGroup { topic, group }) => {
+            on("topic.group_deleted", &format!("deleted group {group} of"), "topic", topic).with("group", group)
+        }
+
+        // A heartbeat, and the bookkeeping of `data.remove` and `data.restore`.
+        Command::KeepLease { .. }
+        | Command::SetDataLocation { .. }
+        // Internal.
+        | Command::InitCluster { .. }
+        | Command::RegisterControl(_)
+        | Command::RegisterWorker(_)
+        | Command::SetConnected { .. }
+        | Command::SetAlive { .. }
+        | Command::SetRing { .. }
+        | Command::ForgetWorkers { .. }
+        | Command::SetLevel { .. }
+        | Command::SetWorkerLevel { .. }
+        | Command::DropVersions(_)
+        | Command::EndWave(_)
+        | Command::Assign(_)
+        | Command::CloseWorkers(_)
+        | Command::ReleaseWorkers(_)
+        | Command::NoteProblem { .. }
+        | Command::Fenced { .. }
+        | Command::ReportTasks { .. }
+        | Command::BindCredential { .. }
+        | Command::AddOwnSecret { .. }
+        | Command::Admission(AdmissionCommand::CreateKey(_) | AdmissionCommand::Wait { .. })
+        | Command::EndLeaseWait
+        | Command::Topic(TopicCommand::Expire { .. })
+        | Command::By { .. }
+        | Command::Record { .. } => return None,
+    })
+}
+
+fn on(kind: &str, verb: &str, field: &'static str, name: &str) -> NewEvent {
+    NewEvent::action(kind, format!("{verb} {field} {name}")).with(field, name)
+}
+
+fn setting(name: &str, value: Option<impl Into<u64>>) -> NewEvent {
+    let value: Option<u64> = value.map(Into::into);
+    let text = value.map_or_else(|| format!("reset {name} to its default"), |value| format!("set {name} to {value}"));
+    NewEvent::action("cluster.configured", text).with("setting", name).with("value", value)
+}

@@ -1,0 +1,134 @@
+//! Reads the history in the order of ids. An event's id is one more than its record's `seq`.
+
+use crate::nodes::Nodes;
+use crate::nodes::record::Node;
+use crate::nodes::selector::Selector;
+use crate::topics::{RecordRef, Topic, Topics};
+use longshore_wire::task::NodeState;
+use longshore_wire::topic::EVENTS;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+use std::time::UNIX_EPOCH;
+
+/// Every kind but those of tasks' own events, which are `custom.APP.NAME`.
+pub const EVENT_KINDS: &str = "\
+    action.finished admission.granted admission.rekeyed admission.removed api.request app.deployed app.purged app.removed \
+    audit.dropped cluster.configured cluster.leave cluster.level cluster.level_held cluster.level_released cluster.restored \
+    credential.created credential.retired credential.revoked credential.rotated \
+    data.remove data.restore exec file.fetch file.send file.uploaded \
+    flow.paused flow.released flow.resumed flow.rollback flow.started flow.stopped flow.upgrade forward \
+    kv.delete kv.put kv.txn leader.changed lease.granted lease.revoked \
+    node.connected node.dialled node.drain node.joined node.labelled node.lost node.ready node.removed node.restarted \
+    node.standby node.state node.upgrade request rollout.failed rollout.finished rollout.started snapshot.download \
+    task.ended task.paused task.ready task.restart task.resumed task.started task.stop \
+    token.created token.revoked token.used \
+    topic.append topic.commit topic.created topic.deleted topic.group_deleted topic.updated \
+    webhook.added webhook.removed webhook.tested";
+
+/// A decoded event.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Event {
+    /// Rises by one with each event, and jumps at a restore.
+    pub id: u64,
+    /// When it happened, as in RFC 3339.
+    pub time: String,
+    /// Its kind, such as `node.lost`.
+    pub kind: String,
+    /// Who caused it.
+    pub who: String,
+    /// A sentence for people.
+    pub text: String,
+    /// The fields of its kind.
+    #[serde(flatten)]
+    pub details: Map<String, Value>,
+}
+
+impl Event {
+    /// Decodes a record of the history.
+    pub fn decode(record: RecordRef<'_>) -> Option<Self> {
+        serde_json::from_slice(record.value).ok()
+    }
+
+    /// Its time in Unix milliseconds.
+    pub fn time_ms(&self) -> u64 {
+        let since = humantime::parse_rfc3339(&self.time).ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+        since.and_then(|since| since.as_millis().try_into().ok()).unwrap_or_default()
+    }
+
+    /// A field that holds text.
+    pub fn detail(&self, name: &str) -> Option<&str> {
+        self.details.get(name)?.as_str()
+    }
+
+    /// Whether it concerns a node that matches the selector today. A removed node has only its id and name.
+    pub fn concerns(&self, selector: &Selector, nodes: &Nodes) -> bool {
+        let matches = |node: &Node| selector.matches(node, nodes.node_state(node));
+        let matches_removed =
+            |id, name: &str| selector.matches(&Node::new(id, name.to_owned()), NodeState::NotConnected);
+        if let Some(id) = self.detail("node").and_then(|id| id.parse().ok()) {
+            let name = self.detail("node_name").unwrap_or_default();
+            return nodes.node(id).map_or_else(|| matches_removed(id, name), matches);
+        }
+        let names = self.details.get("nodes").and_then(Value::as_array).into_iter().flatten();
+        names.filter_map(Value::as_str).any(|name| match nodes.named(name).next() {
+            Some(_) => nodes.named(name).any(matches),
+            None => matches_removed(Default::default(), name),
+        })
+    }
+}
+
+/// Whether a kind is `pattern`, or begins with it and a dot. `node` and `node.*` both match `node.lost`.
+pub fn kind_matches(pattern: &str, kind: &str) -> bool {
+    let rest = kind.strip_prefix(pattern.strip_suffix(".*").unwrap_or(pattern));
+    pattern == "*" || rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
+}
+
+/// Refuses a pattern that no event can match, since a typo would look like a quiet cluster.
+///
+/// # Errors
+/// A message with the kinds that may be meant.
+pub fn check_kind(pattern: &str) -> Result<(), String> {
+    let subject = |kind: &str| kind.split('.').next().unwrap_or_default().to_owned();
+    let kinds = EVENT_KINDS.split(' ').chain(["custom"]);
+    if subject(pattern) == "custom" || kinds.clone().any(|kind| kind_matches(pattern, kind)) {
+        return Ok(());
+    }
+    let mut known: Vec<_> = kinds.clone().filter(|kind| subject(kind) == subject(pattern)).map(str::to_owned).collect();
+    if known.is_empty() {
+        known.extend(kinds.map(subject));
+        known.dedup();
+    }
+    Err(format!("there is no event kind '{pattern}'; use one of {}", known.join(", ")))
+}
+
+impl Topics {
+    /// The id of the newest event; 0 before the first.
+    pub fn last_event_id(&self) -> u64 {
+        self.get(EVENTS).map_or(0, Topic::appended)
+    }
+
+    /// The stored events after an id, with their ids. A record's key is its kind.
+    pub fn event_records(&self, after: u64) -> impl Iterator<Item = (u64, RecordRef<'_>)> {
+        let mut partitions = Vec::new();
+        if let Some(topic) = self.get(EVENTS).filter(|topic| topic.appended() > after) {
+            partitions.extend((0..topic.partitions()).map(|n| topic.scan(n, first_offset(topic, n, after)).peekable()));
+        }
+        std::iter::from_fn(move || {
+            let heads = partitions.iter_mut().filter_map(|records| Some((records.peek()?.seq, records)));
+            heads.min_by_key(|(seq, _)| *seq)?.1.next().map(|record| (record.seq + 1, record))
+        })
+    }
+}
+
+/// Binary search for the offset from which a partition's records have at least this `seq`. No offset exceeds `appended`.
+fn first_offset(topic: &Topic, partition: u32, seq: u64) -> u64 {
+    let (mut low, mut high) = (0, topic.appended());
+    while low < high {
+        let middle = low.midpoint(high);
+        match topic.scan(partition, middle).next() {
+            Some(record) if record.seq < seq => low = record.offset + 1,
+            _ => high = middle,
+        }
+    }
+    low
+}

@@ -1,0 +1,170 @@
+//! Events of a task, from two successive reports. A report can skip states, and whole runs while the worker is cut off.
+
+use crate::event::{Category, NewEvent};
+use crate::flows::Flows;
+use crate::flows::tasks::Task;
+use longshore_wire::task::TaskState::{self, Failed, Paused, Pending, Running, Starting, Stopping};
+use longshore_wire::task::TaskStatus;
+
+#[derive(Debug, PartialEq, Eq)]
+enum Transition {
+    Started,
+    Ready,
+    Paused,
+    Resumed,
+    Ended { reason: String, exit_code: Option<i32>, failed: bool },
+}
+
+/// `flows` is the state before the change.
+pub(super) fn events(flows: &Flows, before: Option<&Task>, now: Option<&Task>) -> Vec<NewEvent> {
+    let Some(task) = now.or(before) else { return Vec::new() };
+    let [was, is] = [before, now].map(|task| task.and_then(|task| task.status.as_ref()));
+    let transitions = match (was, is) {
+        (_, Some(is)) => transitions(was, is),
+        (Some(was), None) if is_live(was.state) || was.state == Paused => {
+            let (reason, failed) = match before {
+                _ if flows.node(task.node).is_none_or(|node| node.is_away()) => ("its worker was lost", true),
+                Some(before) if before.must_end() => ("it was stopped", false),
+                _ if now.is_none() => ("it was removed from its worker", false),
+                _ => ("its worker no longer has it", true),
+            };
+            vec![Transition::Ended { reason: reason.to_owned(), exit_code: None, failed }]
+        }
+        _ => Vec::new(),
+    };
+    let worker = flows.node_name(task.node);
+    let event = |kind, what: &str| {
+        let event = NewEvent::new(Category::Tasks, kind, format!("task {} on {worker} {what}", task.id));
+        event
+            .with("task", &task.id)
+            .with("instance", &task.instance)
+            .with("app", &task.app)
+            .with_node(task.node, &worker)
+    };
+    let describe = |transition| match transition {
+        Transition::Started => event("task.started", "started")
+            .with("version", task.current().map(|_| task.version))
+            .with("restarts", is.map(|is| is.restarts)),
+        Transition::Ready => event("task.ready", "is ready"),
+        Transition::Paused => event("task.paused", "is paused"),
+        Transition::Resumed => event("task.resumed", "runs again"),
+        Transition::Ended { reason, exit_code, failed } => event("task.ended", &format!("ended: {reason}"))
+            .with("reason", reason)
+            .with("exit_code", exit_code)
+            .with("failed", failed),
+    };
+    transitions.into_iter().map(describe).collect()
+}
+
+fn transitions(was: Option<&TaskStatus>, is: &TaskStatus) -> Vec<Transition> {
+    let mut seen = Vec::new();
+    if was.is_some_and(|was| was.revision != is.revision && is_live(was.state)) {
+        seen.push(Transition::Ended { reason: "it was replaced".to_owned(), exit_code: None, failed: false });
+    }
+    let was = was.filter(|was| was.revision == is.revision);
+    let was_stopping = was.is_some_and(|was| was.state == Stopping);
+    // An earlier run has ended between the reports. `exit_code` is that of the last run that ended.
+    if is.restarts > was.map_or(0, |was| was.restarts.saturating_add(has_ended(was).into())) {
+        let exit_code = is.exit_code.filter(|_| !has_ended(is));
+        let failed = !was_stopping && is.exit_code != Some(0);
+        seen.push(Transition::Ended { reason: exit_reason(exit_code), exit_code, failed });
+    }
+    let was = was.filter(|was| was.restarts == is.restarts);
+    let before = was.map_or(Pending, |was| was.state);
+    match is.state {
+        Paused if before != Paused => seen.push(Transition::Paused),
+        Running if before == Paused => seen.push(Transition::Resumed),
+        Running if before == Starting => seen.push(Transition::Ready),
+        Running if before != Running => seen.extend([Transition::Started, Transition::Ready]),
+        Starting if before != Starting => seen.push(Transition::Started),
+        Stopping if !is_live(before) && before != Paused => seen.push(Transition::Started),
+        state if (has_ended(is) && !was.is_some_and(has_ended)) || (state == Pending && is_live(before)) => {
+            if before != Paused && !is_live(before) && is.exit_code.is_some() {
+                seen.push(Transition::Started);
+            }
+            let reason = is.message.as_ref().map_or_else(|| exit_reason(is.exit_code), ToString::to_string);
+            let failed = state == Failed || (state == Pending && !was_stopping && is.exit_code != Some(0));
+            seen.push(Transition::Ended { reason, exit_code: is.exit_code, failed });
+        }
+        _ => {}
+    }
+    seen
+}
+
+const fn is_live(state: TaskState) -> bool {
+    matches!(state, Starting | Running | Stopping)
+}
+
+/// `restarts` rises only when the next run begins, so a task that waits for it still counts as the run that ended.
+fn has_ended(status: &TaskStatus) -> bool {
+    status.state.is_final() || (status.state == Pending && (status.exit_code.is_some() || status.restarts > 0))
+}
+
+fn exit_reason(code: Option<i32>) -> String {
+    code.map_or_else(|| "its exit code was not reported".to_owned(), |code| format!("exit code {code}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use longshore_wire::TaskId;
+    use longshore_wire::task::TaskState::Complete;
+
+    /// The transitions of successive reports: revision, restarts, state, exit code.
+    fn story(reports: &[(u64, u32, TaskState, Option<i32>)]) -> String {
+        let (mut was, mut words) = (None, Vec::new());
+        for &(revision, restarts, state, exit_code) in reports {
+            let (task, partitions) = (TaskId("t-1".into()), vec![]);
+            let is = TaskStatus {
+                task,
+                revision,
+                update: 0,
+                state,
+                restarts,
+                exit_code,
+                since_ms: 0,
+                message: None,
+                partitions,
+            };
+            words.extend(transitions(was.as_ref(), &is).into_iter().map(|transition| match transition {
+                Transition::Ended { reason, failed, .. } => {
+                    format!("{}({reason})", if failed { "Failed" } else { "Ended" })
+                }
+                other => format!("{other:?}"),
+            }));
+            assert_eq!(transitions(Some(&is), &is), [], "a repeated report");
+            was = Some(is);
+        }
+        words.join(" ")
+    }
+
+    #[test]
+    fn a_crash_is_recorded_once_whichever_reports_arrive() {
+        let (first, second) = ((1, 0, Running, None), (1, 1, Running, Some(3)));
+        let all = [
+            (1, 0, Pending, None),
+            (1, 0, Starting, None),
+            first,
+            (1, 0, Pending, Some(3)),
+            (1, 1, Starting, Some(3)),
+            second,
+        ];
+        assert_eq!(story(&all), "Started Ready Failed(exit code 3) Started Ready");
+        assert_eq!(story(&[first, second]), story(&all));
+        assert_eq!(
+            story(&[(1, 0, Pending, Some(3)), (1, 1, Pending, Some(4))]),
+            "Started Failed(exit code 3) Started Failed(exit code 4)"
+        );
+    }
+
+    #[test]
+    fn jobs_pauses_and_upgrades_are_no_failures() {
+        let running = (1, 0, Running, None);
+        assert_eq!(story(&[(1, 0, Complete, Some(0))]), "Started Ended(exit code 0)");
+        assert_eq!(story(&[running, (1, 0, Paused, None), running]), "Started Ready Paused Resumed");
+        assert_eq!(
+            story(&[running, (1, 0, Stopping, None), (2, 0, Starting, None)]),
+            "Started Ready Ended(it was replaced) Started"
+        );
+    }
+}

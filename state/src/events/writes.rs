@@ -1,0 +1,79 @@
+//! Describes writes of keys, leases and records by their objects. It never looks at a value.
+
+use crate::command::Command;
+use crate::event::{Category, NewEvent, list_names};
+use crate::outcome::Reply;
+use crate::topics::TopicCommand;
+use longshore_wire::kv::{KvReply, KvRequest, TxnOp};
+use longshore_wire::level::HOLD_KEY;
+
+/// What a data command writes, without the values.
+#[derive(Debug)]
+pub struct DataWrite {
+    /// The kind of its event.
+    pub kind: &'static str,
+    /// The event's field for the object.
+    field: &'static str,
+    verb: &'static str,
+    objects: Vec<String>,
+    /// The objects of a transaction whose conditions do not hold.
+    otherwise: Vec<String>,
+}
+
+impl DataWrite {
+    /// `None` for any other command.
+    pub fn of(command: &Command) -> Option<Self> {
+        let write =
+            |kind, verb, field, object| Self { kind, field, verb, objects: vec![object], otherwise: Vec::new() };
+        Some(match command {
+            Command::Kv(KvRequest::Put { key, .. }) => write("kv.put", "wrote key", "key", key.clone()),
+            Command::Kv(KvRequest::Delete { key, .. }) => write("kv.delete", "deleted key", "key", key.clone()),
+            Command::GrantLease { .. } => write("lease.granted", "granted lease", "lease", String::new()),
+            Command::RevokeLease { lease, .. } => write("lease.revoked", "revoked lease", "lease", lease.to_string()),
+            Command::Append(append) => write("topic.append", "appended to topic", "topic", append.topic.clone()),
+            Command::Topic(TopicCommand::Commit(commit)) => {
+                write("topic.commit", "committed offsets of", "group", format!("{}/{}", commit.topic, commit.group))
+            }
+            Command::Txn(txn) => {
+                let [objects, otherwise] =
+                    [&txn.then, &txn.otherwise].map(|ops| ops.iter().filter_map(operation).collect());
+                Self { kind: "kv.txn", field: "operations", verb: "ran a transaction:", objects, otherwise }
+            }
+            _ => return None,
+        })
+    }
+
+    /// What it has changed, given its reply.
+    pub fn changed(self, reply: &Reply) -> Vec<String> {
+        match reply {
+            Reply::Kv(KvReply::Deleted { existed: false, .. }) => Vec::new(),
+            Reply::Txn(reply) if reply.unmet.is_some() => self.otherwise,
+            Reply::Lease { lease, .. } => vec![lease.to_string()],
+            _ => self.objects,
+        }
+    }
+
+    pub(super) fn event(self, reply: &Reply) -> Option<NewEvent> {
+        let Self { kind, field, verb, .. } = self;
+        let objects = self.changed(reply);
+        let event = NewEvent::new(Category::Data, kind, format!("{verb} {}", list_names(&objects)));
+        Some(match (kind, objects.first()?.as_str()) {
+            ("kv.put", HOLD_KEY) => NewEvent::action("cluster.level_held", "held the feature level".to_owned()),
+            ("kv.delete", HOLD_KEY) => {
+                NewEvent::action("cluster.level_released", "released the feature level".to_owned())
+            }
+            ("kv.txn", _) => event.with(field, &objects),
+            (_, object) => event.with(field, object),
+        })
+    }
+}
+
+fn operation(operation: &TxnOp) -> Option<String> {
+    match operation {
+        TxnOp::Get { .. } => None,
+        TxnOp::Put { key, .. } => Some(format!("put {key}")),
+        TxnOp::Delete { key } => Some(format!("delete {key}")),
+        TxnOp::Append(append) => Some(format!("append {}", append.topic)),
+        TxnOp::Commit(commit) => Some(format!("commit {}/{}", commit.topic, commit.group)),
+    }
+}

@@ -1,0 +1,47 @@
+//! Executes a command and records its events in the same step, so neither exists without the other.
+
+use super::State;
+use crate::command::Command;
+use crate::event::CLUSTER;
+use crate::events::read::Event;
+use crate::events::{actions, changes};
+use crate::outcome::{At, Outcome};
+use longshore_wire::level::TOPICS;
+
+impl State {
+    pub(super) fn execute_and_record(&mut self, at: At, command: &Command) -> Outcome {
+        let (who, command) = match command {
+            Command::By { who, command } => (Some(who), &**command),
+            // The hot paths change no node, task or rollout.
+            Command::Kv(_) | Command::Txn(_) | Command::Append(_) | Command::Topic(_) | Command::Fenced { .. } => {
+                return self.execute(at, command);
+            }
+            _ => (None, command),
+        };
+        let before = self.below.clone();
+        let outcome = self.execute(at, command);
+        if self.level() < TOPICS {
+            return outcome;
+        }
+        let mut changes = changes::between(&before, self);
+        if let (Some(who), Ok(reply)) = (who, &outcome)
+            && let Some(action) = actions::describe(&before, command, reply)
+        {
+            // An operator's removal of a node is one event.
+            changes.retain(|change| change.kind != action.kind);
+            self.topics.record(who, at.now_ms, &action);
+        }
+        changes.iter().for_each(|change| self.topics.record(CLUSTER, at.now_ms, change));
+        outcome
+    }
+
+    /// The id of the newest event; 0 before the first.
+    pub fn last_event_id(&self) -> u64 {
+        self.topics.last_event_id()
+    }
+
+    /// The stored events after an id, oldest first.
+    pub fn events_after(&self, id: u64) -> impl Iterator<Item = Event> {
+        self.topics.event_records(id).filter_map(|(_, record)| Event::decode(record))
+    }
+}
