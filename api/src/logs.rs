@@ -1,3 +1,121 @@
-//! Logs of tasks.
+//! The output of tasks. Reading it needs no quorum.
 
-routes! {}
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+/// The header with the length of the longest worker name, so that a client can align its columns from the first line.
+pub const NAME_WIDTH: &str = "x-longshore-name-width";
+
+routes! {
+    /// Streams the output of a task, also of one that has ended.
+    ///
+    /// The default format is `text`.
+    TASK: GET "/v1/tasks/{task}/logs", Read, (LogQuery, ()) -> Lines<LogEntry>, media("application/octet-stream");
+    /// Streams the merged output of an instance's tasks.
+    ///
+    /// The default format is `json`.
+    INSTANCE: GET "/v1/instances/{instance}/logs", Read, (LogQuery, ()) -> Lines<LogEntry>,
+        media("application/octet-stream"), reply_headers(&[(NAME_WIDTH, "The length of the longest worker name.")]);
+}
+
+requests! {
+    /// Which output to read.
+    pub struct LogQuery {
+        /// Whether to wait for more.
+        pub follow: Option<LogFollow>,
+        /// Start this many lines before the end.
+        pub tail: Option<u64>,
+        /// Only this run, from 1.
+        pub run: Option<u32>,
+        /// Only workers that match this selector.
+        #[serde(rename = "where")]
+        pub selector: Option<String>,
+        /// The format of the response.
+        pub format: Option<LogFormat>,
+    }
+}
+
+/// When the stream ends.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub enum LogFollow {
+    /// After the output so far.
+    #[serde(rename = "false", alias = "0")]
+    No,
+    /// When the tasks have ended.
+    #[serde(rename = "true", alias = "1", alias = "")]
+    ToEnd,
+    /// Never.
+    #[serde(rename = "forever")]
+    Forever,
+}
+
+/// The format of output.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub enum LogFormat {
+    /// Only the bytes that the tasks wrote.
+    Text,
+    /// A line of JSON for each entry.
+    Json,
+}
+
+responses! {
+    /// A line of output, or a notice about missing output.
+    pub struct LogEntry {
+        /// RFC 3339, by the worker's clock.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub time: Option<String>,
+        /// The run of the task, from 1.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub run: Option<u32>,
+        /// `stdout`, `stderr`, or `event` for the start or end of a run.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub stream: Option<String>,
+        /// The line, with invalid UTF-8 replaced.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub text: Option<String>,
+        /// The exact bytes, if they are not UTF-8.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub text_base64: Option<String>,
+        /// Whether the line has no newline yet.
+        #[serde(default, skip_serializing_if = "crate::is_default")]
+        pub partial: bool,
+        /// `unreachable`, `reachable` or `missed`. A notice has none of the fields above.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub notice: Option<String>,
+        /// Why the worker is unreachable.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub detail: Option<String>,
+        /// How many bytes were rotated away before they were read.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub bytes: Option<u64>,
+        /// The task.
+        pub task: String,
+        /// Its worker's id.
+        pub node: String,
+        /// Its worker's name.
+        pub node_name: String,
+    }
+}
+
+impl LogEntry {
+    /// The bytes that the task wrote.
+    pub fn content(&self) -> Vec<u8> {
+        let exact = self.text_base64.as_ref().and_then(|text| BASE64_STANDARD.decode(text).ok());
+        exact.unwrap_or_else(|| self.text.clone().unwrap_or_default().into_bytes())
+    }
+
+    /// Sets `text` and `text_base64`.
+    pub fn with_content(self, bytes: &[u8]) -> Self {
+        let text_base64 = str::from_utf8(bytes).is_err().then(|| BASE64_STANDARD.encode(bytes));
+        Self { text: Some(String::from_utf8_lossy(bytes).into_owned()), text_base64, ..self }
+    }
+
+    /// Whether it marks the start or end of a run.
+    pub fn is_event(&self) -> bool {
+        self.stream.as_deref() == Some("event")
+    }
+}

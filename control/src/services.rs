@@ -4,6 +4,7 @@ pub(crate) mod blobs;
 pub(crate) mod files;
 pub(crate) mod incoming;
 pub(crate) mod kv;
+pub(crate) mod membership;
 pub(crate) mod snapshot_download;
 pub(crate) mod snapshot_schedule;
 pub(crate) mod tickets;

@@ -11,6 +11,7 @@ pub mod codec;
 pub mod credential;
 pub mod data;
 pub mod drain;
+pub mod events;
 pub mod failure;
 pub mod file;
 pub mod frame;

@@ -1,103 +1,97 @@
 //! `longshore cluster events`: nodes that join, leave or change.
 
 use crate::args::cluster::Events as Args;
-use crate::client::{Call, Event, Events, query};
-use crate::commands::{Remote, items};
+use crate::commands::Remote;
 use crate::error::{Exit, Failed};
-use crate::output::{self, Format, cell, plain};
-use serde_json::Value;
+use crate::output::{self, Format, plain};
+use longshore_api::events::{self, Member, MemberRef, MembershipEvent, MembershipQuery};
+use longshore_api::{ErrorKind, Event};
+use serde::Serialize;
 use std::collections::BTreeMap;
 
 pub(super) async fn events(remote: &Remote, args: &Args) -> anyhow::Result<()> {
-    let follow = args.no_follow.then_some("false");
-    let call = Call::get(format!("/v1/events{}", query(&[("after", args.after.as_deref()), ("follow", follow)])));
-    let mut answer = remote.client.open(call).await?;
-    let (mut events, mut printer) = (Events::default(), Printer { format: remote.format, ..Printer::default() });
-    let broken = |last: &str| {
-        let again = if last.is_empty() { String::new() } else { format!("; continue with --after {last}") };
-        Failed::new(Exit::Unreachable, format!("the connection to the API is lost{again}"))
-    };
-    while let Some(chunk) = answer.chunk().await.map_err(|_| broken(&printer.last))? {
-        for event in events.feed(&chunk)? {
-            if event.name == "cut_off" {
-                return Err(Failed::new(Exit::Failed, cell(&event.data["detail"])).into());
+    let query = MembershipQuery { after: args.after.clone(), follow: args.no_follow.then_some(false) };
+    let mut response = remote.api.call(events::MEMBERSHIP, []).query(&query).send().await?;
+    let (mut names, mut advice) = (Names::default(), String::new());
+    while !output::is_closed() {
+        let Event { name, id, data } = match response.next().await {
+            Ok(Some(event)) => event,
+            Ok(None) if args.no_follow => break,
+            Err(error) if error.kind() == ErrorKind::Protocol => return Err(error.into()),
+            _ => {
+                return Err(Failed::new(Exit::Unreachable, format!("the connection to the API is lost{advice}")).into());
             }
-            printer.print(&event)?;
-        }
-        if output::is_closed() {
-            return Ok(());
+        };
+        advice = format!("; continue with --after {id}");
+        match data {
+            MembershipEvent::CutOff { detail, .. } => return Err(Failed::new(Exit::Failed, detail).into()),
+            data if remote.format == Format::Json => output::json_line(&JsonLine { event: name, id, data })?,
+            data => {
+                for text in names.describe(&data) {
+                    output::line(&plain(&format!("{id:<10} {name:<8} {text}")))?;
+                }
+            }
         }
     }
-    if args.no_follow { Ok(()) } else { Err(broken(&printer.last).into()) }
+    Ok(())
 }
 
-/// Prints one line per event.
-struct Printer {
-    format: Format,
-    /// Names of nodes by id, for owners.
-    names: BTreeMap<String, String>,
-    last: String,
+#[derive(Serialize)]
+struct JsonLine {
+    event: String,
+    id: String,
+    #[serde(flatten)]
+    data: MembershipEvent,
 }
 
-impl Default for Printer {
-    fn default() -> Self {
-        Self { format: Format::Table, names: BTreeMap::new(), last: String::new() }
-    }
-}
+/// The names of the nodes seen so far, by id. Events refer to owners and earlier leaders by id only.
+#[derive(Default)]
+struct Names(BTreeMap<String, String>);
 
-impl Printer {
-    fn print(&mut self, event: &Event) -> anyhow::Result<()> {
-        event.id.clone_into(&mut self.last);
-        if self.format == Format::Json {
-            let mut line = serde_json::json!({"event": event.name, "id": event.id});
-            if let (Some(line), Some(data)) = (line.as_object_mut(), event.data.as_object()) {
-                line.extend(data.clone());
+impl Names {
+    fn describe(&mut self, event: &MembershipEvent) -> Vec<String> {
+        let or_dash = |text: &Option<String>| text.clone().unwrap_or_else(|| "-".to_owned());
+        vec![match event {
+            MembershipEvent::Snapshot { reason, applied, nodes, .. } => {
+                self.0.extend(nodes.iter().map(|each| (each.node.id.clone(), each.node.name.clone())));
+                let applied = or_dash(&applied.map(|index| index.to_string()));
+                let head = format!("{} nodes, at log index {applied} ({reason})", nodes.len());
+                let lines = nodes.iter().map(|each| format!("  {}", self.node(&each.node, each.role.as_deref())));
+                return std::iter::once(head).chain(lines).collect();
             }
-            return output::line(&line.to_string());
-        }
-        let nodes = items(&event.data["nodes"]);
-        for node in nodes.iter().chain([&event.data["node"]]).filter(|node| node["name"].is_string()) {
-            self.names.insert(cell(&node["id"]), cell(&node["name"]));
-        }
-        match event.name.as_str() {
-            "snapshot" => {
-                let (count, applied) = (nodes.len(), cell(&event.data["applied"]));
-                let why = cell(&event.data["reason"]);
-                self.line(event, &format!("{count} nodes, at log index {applied} ({why})"))?;
-                nodes.iter().try_for_each(|node| self.line(event, &format!("  {}", self.node(node))))
+            MembershipEvent::Resumed { .. } => "events since then:".to_owned(),
+            MembershipEvent::Joined { node } => self.node(node, None),
+            MembershipEvent::Left { node, reason } => format!("{} ({reason})", self.node(node, None)),
+            MembershipEvent::State { node, before } => format!("{} (was {before})", self.node(node, None)),
+            MembershipEvent::Role { node, role, before } => {
+                format!("{}: {} (was {})", self.reference(node), or_dash(role), or_dash(before))
             }
-            "resumed" => self.line(event, "events since then:"),
-            _ => self.line(event, &self.change(event)),
+            MembershipEvent::Owner { node, before } => {
+                format!("{} (was {})", self.node(node, None), self.name(before.as_ref().map(|before| &before.owner)))
+            }
+            MembershipEvent::Leader { node, term, before } => {
+                format!("{} leads in term {term} (was {})", self.reference(node), self.name(before.as_ref()))
+            }
+            MembershipEvent::CutOff { .. } | MembershipEvent::Unknown {} => "-".to_owned(),
+        }]
+    }
+
+    fn reference(&mut self, node: &MemberRef) -> String {
+        match node {
+            MemberRef::Known(node) => self.node(node, None),
+            MemberRef::Id { id } => id.clone(),
         }
     }
 
-    fn line(&self, event: &Event, text: &str) -> anyhow::Result<()> {
-        output::line(&plain(&format!("{:<10} {:<8} {text}", event.id, event.name)))
+    fn node(&mut self, node: &Member, role: Option<&str>) -> String {
+        let Member { id, name, short_id, generation, state, owner, .. } = node;
+        self.0.insert(id.clone(), name.clone());
+        let owner = owner.as_ref().map(|owner| format!(" at {}", self.name(Some(owner)))).unwrap_or_default();
+        let role = role.map(|role| format!(" {role}")).unwrap_or_default();
+        format!("{name} #{short_id}.{generation} {state}{role}{owner}")
     }
 
-    fn change(&self, event: &Event) -> String {
-        let (data, node) = (&event.data, self.node(&event.data["node"]));
-        match event.name.as_str() {
-            "left" => format!("{node} ({})", cell(&data["reason"])),
-            "state" => format!("{node} (was {})", cell(&data["before"])),
-            "role" => format!("{node}: {} (was {})", cell(&data["role"]), cell(&data["before"])),
-            "owner" => format!("{node} (was {})", self.name(&data["before"]["owner"])),
-            "leader" => format!("{node} leads in term {} (was {})", cell(&data["term"]), self.name(&data["before"])),
-            _ => node,
-        }
-    }
-
-    fn node(&self, node: &Value) -> String {
-        let text = |name: &str| cell(&node[name]);
-        if node["name"].is_null() {
-            return text("id");
-        }
-        let owner = if node["owner"].is_null() { String::new() } else { format!(" at {}", self.name(&node["owner"])) };
-        let role = if node["role"].is_null() { String::new() } else { format!(" {}", text("role")) };
-        format!("{} #{}.{} {}{role}{owner}", text("name"), text("short_id"), text("generation"), text("state"))
-    }
-
-    fn name(&self, id: &Value) -> String {
-        self.names.get(&cell(id)).cloned().unwrap_or_else(|| cell(id))
+    fn name<'a>(&'a self, id: Option<&'a String>) -> &'a str {
+        id.map_or("-", |id| self.0.get(id).unwrap_or(id))
     }
 }

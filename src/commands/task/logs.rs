@@ -3,13 +3,14 @@
 mod join;
 
 use crate::args::task::Logs;
-use crate::client::{Answer, Call, path, query};
 use crate::commands::Remote;
 use crate::commands::fleet::some;
 use crate::error::{Exit, Failed};
 use crate::output::{self, Format};
-use anyhow::Context as _;
-use join::{Item, Joiner};
+use futures_util::FutureExt as _;
+use join::Joiner;
+use longshore_api::logs::{self, LogEntry, LogFollow, LogFormat, LogQuery};
+use longshore_api::{Code, Error, ErrorKind, Lines, Response};
 use std::collections::HashMap;
 use std::io::{IsTerminal as _, stdout};
 use std::time::Duration;
@@ -19,8 +20,8 @@ use tokio::time::timeout;
 const COLOURS: [u8; 10] = [36, 33, 32, 35, 34, 96, 93, 92, 95, 94];
 /// ANSI: faint text.
 const FAINT: u8 = 2;
-/// Bytes of a line of the API; far more than a worker's longest line with every character escaped.
-const MAX_LINE: usize = 8 * 1024 * 1024;
+/// Most entries that are printed with one write.
+const BATCH: usize = 1024;
 /// An unfinished line, such as a prompt, is printed after this much silence.
 const SILENCE: Duration = Duration::from_secs(2);
 
@@ -38,21 +39,17 @@ pub(crate) enum Layout {
 }
 
 pub(super) async fn logs(remote: &Remote, args: &Logs) -> anyhow::Result<()> {
-    let (tail, run) = (args.tail.map(|tail| tail.to_string()), args.run.map(|run| run.to_string()));
-    let query = query(&[
-        ("format", Some("json")),
-        ("follow", args.follow.then_some("true")),
-        ("tail", tail.as_deref()),
-        ("run", run.as_deref()),
-        ("where", args.selector.as_deref()),
-    ]);
-    let open = |pattern| remote.client.open(Call::get(path(pattern, &[&args.name]) + &query));
-    let is_missing = |error: &anyhow::Error| {
-        args.selector.is_none()
-            && error.downcast_ref::<Failed>().is_some_and(|failed| failed.exit() == Exit::NotFound as u8)
+    let query = LogQuery {
+        follow: args.follow.then_some(LogFollow::ToEnd),
+        tail: args.tail,
+        run: args.run,
+        selector: args.selector.clone(),
+        format: Some(LogFormat::Json),
     };
-    let (answer, is_task) = match open("/v1/instances/{}/logs").await {
-        Err(error) if is_missing(&error) => (open("/v1/tasks/{}/logs").await, true),
+    let open = |route| remote.api.call(route, [&args.name]).query(&query).send();
+    let is_missing = |error: &Error| args.selector.is_none() && error.code() == Code::NotFound;
+    let (answer, is_task) = match open(logs::INSTANCE).await {
+        Err(error) if is_missing(&error) => (open(logs::TASK).await, true),
         answer => (answer, false),
     };
     if answer.as_ref().is_err_and(is_missing) {
@@ -74,16 +71,13 @@ pub(super) async fn logs(remote: &Remote, args: &Logs) -> anyhow::Result<()> {
 }
 
 /// Prints an answer of the API to its end. Returns the number of lines.
-pub(crate) async fn print(mut answer: Answer, layout: Layout) -> anyhow::Result<u64> {
+pub(crate) async fn print(mut answer: Response<Lines<LogEntry>>, layout: Layout) -> anyhow::Result<u64> {
     let is_terminal = stdout().is_terminal();
     let mut printer = Printer {
         layout,
         is_terminal,
         has_colours: is_terminal && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty()),
-        width: answer
-            .header("x-longshore-name-width")
-            .and_then(|width| width.parse::<u8>().ok())
-            .map_or(0, usize::from),
+        width: answer.header(logs::NAME_WIDTH).and_then(|width| width.parse::<u8>().ok()).map_or(0, usize::from),
         colours: HashMap::new(),
         lines: 0,
         unreachable: 0,
@@ -111,34 +105,32 @@ struct Printer {
 
 impl Printer {
     /// Prints until the answer ends or nobody reads the output.
-    async fn follow(&mut self, answer: &mut Answer, joiner: &mut Joiner) -> anyhow::Result<()> {
+    async fn follow(&mut self, answer: &mut Response<Lines<LogEntry>>, joiner: &mut Joiner) -> anyhow::Result<()> {
         let why = "the output was cut off: the control node has stopped or is too busy; run the command again";
-        let mut rest = Vec::new();
         while !output::is_closed() {
-            let Ok(chunk) = timeout(SILENCE, answer.chunk()).await else {
-                self.print(joiner.prompts())?;
-                continue;
-            };
-            let Some(chunk) = chunk.map_err(|_| Failed::new(Exit::Unreachable, why))? else { break };
-            rest.extend_from_slice(&chunk);
-            let (whole, mut items) =
-                (rest.iter().rposition(|byte| *byte == b'\n').map_or(0, |last| last + 1), Vec::new());
-            for line in rest.drain(..whole).as_slice().split_inclusive(|byte| *byte == b'\n') {
-                let item = Item::parse(line).context("the API's answer is not JSON")?;
+            let mut ready = timeout(SILENCE, answer.next()).await.ok();
+            let mut items = if ready.is_none() { joiner.prompts() } else { Vec::new() };
+            while let Some(Ok(Some(item))) = ready {
                 // A pipe gets one task's bytes as they come, also without a newline.
                 if matches!(self.layout, Layout::Bare) && !self.is_terminal {
                     items.push(item);
                 } else {
                     items.extend(joiner.push(item));
                 }
+                ready = if items.len() < BATCH { answer.next().now_or_never() } else { None };
             }
             self.print(items)?;
-            anyhow::ensure!(rest.len() <= MAX_LINE, "the API sent a line that is too long");
+            match ready {
+                None => {}
+                Some(Ok(_)) => break,
+                Some(Err(error)) if error.kind() == ErrorKind::Protocol => return Err(error.into()),
+                Some(Err(_)) => return Err(Failed::new(Exit::Unreachable, why).into()),
+            }
         }
         Ok(())
     }
 
-    fn print(&mut self, items: Vec<Item>) -> anyhow::Result<()> {
+    fn print(&mut self, items: Vec<LogEntry>) -> anyhow::Result<()> {
         let (mut out, mut unreachable, mut why) = (Vec::new(), Vec::new(), String::new());
         for item in items {
             let name = output::plain(&item.node_name);
@@ -146,23 +138,23 @@ impl Printer {
             match (item.notice.as_deref(), self.layout) {
                 (Some("unreachable"), _) => {
                     unreachable.push(name);
-                    why = output::plain(&item.detail);
+                    why = output::plain(item.detail.as_deref().unwrap_or_default());
                 }
                 (Some("reachable"), _) => output::say(&format!("{name} answers again")),
                 (Some("missed"), _) => {
                     output::say(&format!(
                         "{name}: {} of output were removed before they were read",
-                        output::size(item.bytes)
+                        output::size(item.bytes.unwrap_or_default())
                     ));
                 }
                 (Some(_), _) => {}
-                (None, Layout::Json) => output::json_line(&item.to_json()?)?,
-                (None, Layout::Bare) if item.stream == "event" => {
+                (None, Layout::Json) => output::json_line(&item)?,
+                (None, Layout::Bare) if item.is_event() => {
                     output::raw(&std::mem::take(&mut out))?;
                     output::say(&event(&item));
                 }
                 (None, Layout::Bare) => {
-                    out.extend(item.content);
+                    out.extend(item.content());
                     out.extend((!item.partial).then_some(b'\n'));
                 }
                 (None, Layout::Named | Layout::Timed) => out.extend(self.labelled(name, item)),
@@ -175,21 +167,21 @@ impl Printer {
         output::styled(&out)
     }
 
-    fn labelled(&mut self, name: String, item: Item) -> Vec<u8> {
+    fn labelled(&mut self, name: String, item: LogEntry) -> Vec<u8> {
         self.width = self.width.max(name.len());
         let label = format!("{name:<0$} |", self.width);
         let next = COLOURS[self.colours.len() % COLOURS.len()];
         let colour = *self.colours.entry(name).or_insert(next);
         let time = if self.layout == Layout::Timed {
-            self.paint(FAINT, output::plain(&item.time)) + " "
+            self.paint(FAINT, output::plain(item.time.as_deref().unwrap_or_default())) + " "
         } else {
             String::new()
         };
-        let text = match item.stream.as_str() {
+        let text = match item.stream.as_deref().unwrap_or_default() {
             "event" => self.paint(FAINT, event(&item)).into_bytes(),
             // A task must not steer the operator's terminal. Tabs do no harm.
-            _ if self.is_terminal => output::plain_lines(&String::from_utf8_lossy(&item.content)).into_bytes(),
-            _ => item.content,
+            _ if self.is_terminal => output::plain_lines(&String::from_utf8_lossy(&item.content())).into_bytes(),
+            _ => item.content(),
         };
         [format!("{time}{} ", self.paint(colour, label)).as_bytes(), &text, b"\n"].concat()
     }
@@ -199,6 +191,6 @@ impl Printer {
     }
 }
 
-fn event(item: &Item) -> String {
-    format!("--- run {}: {}", item.run, output::plain(&String::from_utf8_lossy(&item.content)))
+fn event(item: &LogEntry) -> String {
+    format!("--- run {}: {}", item.run.unwrap_or_default(), output::plain(&String::from_utf8_lossy(&item.content())))
 }

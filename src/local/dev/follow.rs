@@ -1,11 +1,12 @@
 //! The output of all tasks of an instance, each line after its node's name, until they have ended.
 
 use crate::args::local::Dev;
-use crate::client::{Call, Client, path, query};
+use crate::client::{Call, Client, query};
 use crate::commands::task::logs::{Layout, print};
 use crate::commands::{flow, items};
 use crate::error::Failed;
 use crate::output;
+use longshore_api::logs::{self, LogFollow, LogQuery};
 use longshore_wire::task::TaskState;
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -16,8 +17,9 @@ const POLL: Duration = Duration::from_millis(200);
 
 /// Prints output forever, or with `--once` until all tasks have ended.
 pub(super) async fn follow(client: &Client, instance: &str, args: &Dev) -> anyhow::Result<()> {
-    let follow = if args.once { "true" } else { "forever" };
-    let logs = client.open(Call::get(path("/v1/instances/{}/logs?follow={}", &[instance, follow]))).await?;
+    let follow = Some(if args.once { LogFollow::ToEnd } else { LogFollow::Forever });
+    let logs =
+        client.api().call(logs::INSTANCE, [instance]).query(&LogQuery { follow, ..LogQuery::default() }).send().await?;
     let (_, code) = tokio::try_join!(print(logs, Layout::Named), watch(client, instance, args))?;
     if code == 0 { Ok(()) } else { Err(Failed::with_code(code).into()) }
 }
