@@ -1,6 +1,7 @@
 //! The sources and sinks of a flow. A new one is a file that implements [`Connector`], and a line in [`KINDS`].
 
 mod cluster_kv;
+mod cluster_topic;
 mod exit;
 mod file;
 mod http_client;
@@ -11,6 +12,8 @@ mod shared;
 mod stdio;
 mod tcp_client;
 mod tcp_server;
+
+pub(crate) use cluster_topic::topic_of;
 
 use crate::format::{Format, Named};
 use crate::hub::{Context, Reconnect};
@@ -41,6 +44,7 @@ trait Connector: Sized + 'static {
 
 const KINDS: &[(&str, Prepare)] = &[
     ("cluster_kv", prepare::<cluster_kv::ClusterKv>),
+    ("cluster_topic", prepare::<cluster_topic::ClusterTopic>),
     ("exit", prepare::<exit::Exit>),
     ("file", prepare::<file::File>),
     ("http_client", prepare::<http_client::HttpClient>),

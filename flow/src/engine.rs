@@ -4,6 +4,7 @@ mod stop;
 mod wiring;
 
 pub(crate) use stop::Dropped;
+pub(crate) use wiring::topics_in;
 
 use crate::connectors::Prepared;
 use crate::hub::{Context, Hub, Phase};

@@ -56,7 +56,7 @@ pub(crate) struct Hub {
     phase: watch::Sender<Phase>,
     activity: Rc<Activity>,
     ready: Cell<usize>,
-    vnodes: RefCell<BTreeMap<VnodeId, Clock>>,
+    vnodes: RefCell<BTreeMap<VnodeId, Rc<Cell<Clock>>>>,
     /// The connector `exit` has stopped the flow.
     pub(crate) has_exited: Cell<bool>,
 }
@@ -208,7 +208,7 @@ impl Hub {
     pub(crate) fn tick(&self, now: u64) {
         let vnodes = self.vnodes.borrow();
         let clocks =
-            vnodes.iter().map(|(id, clock)| (Some(*id), if let Clock::Replay(at) = clock { *at } else { now }));
+            vnodes.iter().map(|(id, clock)| (Some(*id), if let Clock::Replay(at) = clock.get() { at } else { now }));
         for (vnode, now) in [(None, now)].into_iter().chain(clocks) {
             for index in self.pipelines_of(vnode) {
                 self.run(index, vnode, |pipeline, results| pipeline.tick(now, results));

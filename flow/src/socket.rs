@@ -1,5 +1,9 @@
 //! The client of the task's app socket (docs/apps.md): keys, readiness, requests.
 
+mod topics;
+
+pub(crate) use topics::{Assignment, Lines, Offset, is_invalid};
+
 use anyhow::{Context as _, Result, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
@@ -97,7 +101,9 @@ impl std::error::Error for Problem {}
 
 /// Whether the worker or the cluster is to blame, so that the same request can succeed later.
 pub(crate) fn is_transient(error: &anyhow::Error) -> bool {
-    error.is::<reqwest::Error>() || error.downcast_ref().is_some_and(|it: &Problem| it.status.is_server_error())
+    error.is::<tokio::time::error::Elapsed>()
+        || error.is::<reqwest::Error>()
+        || error.downcast_ref().is_some_and(|it: &Problem| it.status.is_server_error())
 }
 
 #[derive(Deserialize)]

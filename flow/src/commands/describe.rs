@@ -1,7 +1,8 @@
 //! `describe`: what packing must know of an app, as `{"flows": {NAME: ARGUMENTS}, "libraries": {PATH: TEXT}}`.
+//! If flows use topics, `"topics": {NAME: [TOPIC]}` is added.
 
 use crate::connectors;
-use crate::engine::Engine;
+use crate::engine::{Engine, topics_in};
 use crate::log::say;
 use crate::troy::{Args, Modules, Program, Source, error_at, explain};
 use anyhow::{Result, ensure};
@@ -17,18 +18,27 @@ pub(super) fn describe(file: &Path) -> Result<()> {
     for (kind, place) in program.connector_kinds()? {
         connectors::find(&kind).map_err(|error| explain(error_at(&place, error)))?;
     }
-    let mut flows = BTreeMap::new();
-    for name in program.definitions().keys() {
+    let (mut flows, mut topics) = (BTreeMap::new(), BTreeMap::new());
+    for (name, definition) in program.definitions() {
         let args = program.defaults(name)?;
         // The other flows can be built only at their start, with all their arguments.
         if !args.values().any(Value::is_null) {
             Engine::build(&[program.flow(name, &Args::new())?])?;
         }
+        // No topic has this placeholder in its name, so one that depends on a missing argument is left out.
+        let missing = args.iter().filter(|(_, default)| default.is_null()).map(|(name, _)| (name.clone(), json!("?")));
+        let flow = program.flow(name, &missing.collect());
+        topics.insert(name.as_str(), topics_in(flow.as_ref().map_or(&definition.creates, |flow| &flow.creates)));
         flows.insert(name.as_str(), args);
     }
     ensure!(!flows.is_empty(), "{} has no flow; write `define flow main flow … end;`", file.display());
     if !flows.contains_key("main") {
         say(format_args!("warning: {} has no flow 'main'; start its flows as APP/FLOW", file.display()));
     }
-    Ok(writeln!(stdout(), "{}", json!({"flows": flows, "libraries": source.libraries()?}))?)
+    let mut description = json!({"flows": flows, "libraries": source.libraries()?});
+    topics.retain(|_, topics| !topics.is_empty());
+    if !topics.is_empty() {
+        description["topics"] = json!(topics);
+    }
+    Ok(writeln!(stdout(), "{description}")?)
 }

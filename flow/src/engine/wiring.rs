@@ -9,7 +9,7 @@ use crate::pipeline::{Counted, Pipeline};
 use crate::prelude::*;
 use crate::troy::{Flow, error_at, explain, from_value, helper};
 use std::cell::{Cell, RefCell};
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use tremor_script::Result;
 use tremor_script::ast::{
     ConnectStmt, ConnectorDefinition, CreateStmt, CreateTargetDefinition, DeployEndpoint, PipelineDefinition,
@@ -57,9 +57,7 @@ impl Engine {
         let wrong =
             |error: anyhow::Error| error_at(definition, format!("connector `{}`: {error:#}", create.instance_alias));
         let prepare = connectors::find(&definition.builtin_kind).map_err(wrong)?;
-        let mut params = definition.params.clone();
-        params.ingest_creational_with(&create.with)?;
-        let settings = params.generate_config(&mut helper())?;
+        let settings = settings_of(create, definition)?;
         let settings: Settings = from_value(&settings).map_err(|error| wrong(error.into()))?;
         let connector = prepare(&settings).map_err(wrong)?;
         self.hub.connectors.push(WiredConnector {
@@ -139,6 +137,23 @@ impl Engine {
         let Link::Pipeline { index, .. } = link else { return false };
         index == pipeline || self.hub.pipelines[index].links.iter().flatten().any(|next| self.leads_to(*next, pipeline))
     }
+}
+
+/// The topics that these statements name, as far as their settings can be computed.
+pub(crate) fn topics_in(creates: &[CreateStmt<'static>]) -> BTreeSet<String> {
+    let each = creates.iter().filter_map(|create| match &create.defn {
+        CreateTargetDefinition::Connector(definition) if definition.builtin_kind == "cluster_topic" => {
+            connectors::topic_of(&from_value(&settings_of(create, definition).ok()?).ok()?).ok()
+        }
+        _ => None,
+    });
+    each.collect()
+}
+
+fn settings_of(create: &CreateStmt<'static>, definition: &ConnectorDefinition<'static>) -> Result<Value<'static>> {
+    let mut params = definition.params.clone();
+    params.ingest_creational_with(&create.with)?;
+    Ok(params.generate_config(&mut helper())?.into_static())
 }
 
 fn find(names: &HashMap<&str, usize>, what: &str, end: &DeployEndpoint) -> Result<usize> {

@@ -1,9 +1,11 @@
-//! A vnode: one partition's own copy of every pipeline that its events reach, with its own clock.
+//! A vnode: one partition's own copy of every pipeline that its events reach, on its source's clock.
 
 use super::{Context, Hub};
 use crate::event::VnodeId;
 use crate::operators::Drain;
 use crate::pipeline::Pipeline;
+use std::cell::Cell;
+use std::rc::Rc;
 
 /// Dropping it discards its pipelines. What their windows hold stays unacknowledged.
 pub(crate) struct Vnode<'a> {
@@ -21,15 +23,11 @@ pub(crate) enum Clock {
 }
 
 impl<'a> Vnode<'a> {
-    pub(crate) fn open(mut context: Context<'a>) -> Self {
+    pub(crate) fn open(mut context: Context<'a>, clock: Rc<Cell<Clock>>) -> Self {
         let id = VnodeId(context.hub.activity.next_id());
-        context.hub.vnodes.borrow_mut().insert(id, Clock::Replay(0));
+        context.hub.vnodes.borrow_mut().insert(id, clock);
         context.vnode = Some(id);
         Self { context, id }
-    }
-
-    pub(crate) fn set_clock(&self, clock: Clock) {
-        self.context.hub.vnodes.borrow_mut().insert(self.id, clock);
     }
 
     /// Sends on its batches, and leaves its open windows to the next holder.

@@ -1,0 +1,57 @@
+//! `cluster_topic`: appends events to a topic, and reads them as the instance's consumer group.
+
+mod partitions;
+mod sink;
+mod source;
+
+use super::{Connector, Settings};
+use crate::format::Format;
+use crate::hub::Context;
+use crate::socket::AppSocket;
+use anyhow::{Context as _, Result, ensure};
+use serde::Deserialize;
+
+pub(super) struct ClusterTopic {
+    topic: String,
+    format: Format,
+    /// Processors have state, so each record then needs a decoder or encoder of its own.
+    has_processors: bool,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Config {
+    topic: String,
+}
+
+impl Connector for ClusterTopic {
+    const RECONNECTS: bool = true;
+
+    fn new(settings: &Settings) -> Result<Self> {
+        let has_processors = !settings.preprocessors.is_empty() || !settings.postprocessors.is_empty();
+        Ok(Self { topic: topic_of(settings)?, format: settings.format()?, has_processors })
+    }
+
+    async fn run(self, context: Context<'_>) -> Result<()> {
+        let socket = AppSocket::open().context("cluster_topic")?;
+        let read = async {
+            if context.has_output() {
+                return source::run(&self, context, &socket).await;
+            }
+            context.ready();
+            Ok(())
+        };
+        tokio::try_join!(read, sink::run(&self, context, &socket)).map(drop)
+    }
+}
+
+/// The topic that a connector of this kind names.
+pub(crate) fn topic_of(settings: &Settings) -> Result<String> {
+    let Config { topic } = settings.config()?;
+    let is_plain = |letter: char| letter.is_ascii_lowercase() || letter.is_ascii_digit();
+    ensure!(
+        topic.len() <= 64 && topic.starts_with(is_plain) && topic.chars().all(|it| is_plain(it) || "-_.".contains(it)),
+        "topic {topic:?}: a name has 1 to 64 characters a-z 0-9 - _ . and starts with a letter or digit"
+    );
+    Ok(topic)
+}

@@ -1,0 +1,146 @@
+//! The partitions that a source holds: their offsets, and their handover to the next task.
+
+use crate::hub::{Clock, Context, Ledger, Phase, Vnode};
+use crate::socket::{AppSocket, Assignment, Offset};
+use anyhow::{Context as _, Result};
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+/// Between two commits: after a crash, the records of about this time are read again.
+pub(super) const COMMIT_PAUSE: Duration = Duration::from_millis(250);
+/// For the events of a leaving partition to be acknowledged. The worker waits 30 s.
+const HANDOVER: Duration = Duration::from_secs(10);
+const LAST_COMMIT: Duration = Duration::from_secs(5);
+
+pub(super) struct Partitions<'a> {
+    pub(super) context: Context<'a>,
+    pub(super) socket: &'a AppSocket,
+    pub(super) topic: &'a str,
+    pub(super) group: String,
+    /// None if the instance is not placed by this topic: then the task reads all of it, without vnodes.
+    pub(super) assignment: watch::Sender<Option<Assignment>>,
+    /// Records arrive in the order of their appends, so one clock serves all vnodes.
+    pub(super) clock: Rc<Cell<Clock>>,
+    pub(super) held: RefCell<BTreeMap<u32, Rc<Partition<'a>>>>,
+}
+
+pub(super) struct Partition<'a> {
+    pub(super) context: Context<'a>,
+    pub(super) ledger: Ledger<'a, u64>,
+    /// The next offset to read.
+    pub(super) next: Cell<u64>,
+    /// Acknowledged, but not committed yet.
+    due: Cell<Option<u64>>,
+    vnode: Option<Vnode<'a>>,
+    fence: Option<u64>,
+    leaves_since: Cell<Option<Instant>>,
+}
+
+impl<'a> Partitions<'a> {
+    /// Brings the held partitions in line with the assignment, and returns those to read. Nothing may be read meanwhile.
+    pub(super) async fn adjust(&self) -> Result<Vec<(u32, Rc<Partition<'a>>)>> {
+        let wanted = self.assignment.borrow().as_ref().map(|assignment| assignment.partitions.clone());
+        let fence = |number: &u32| wanted.as_ref()?.get(number).copied();
+        for (_, partition) in self.held.borrow().iter().filter(|(number, held)| held.fence != fence(number)) {
+            partition.leaves_since.update(|since| since.or_else(|| Some(Instant::now())));
+        }
+        // One that has come back has lost its windows, and starts anew from its commit.
+        while self.held.borrow().iter().any(|(number, held)| held.leaves_since.get().and(fence(number)).is_some()) {
+            sleep(COMMIT_PAUSE).await;
+        }
+        let offsets = self.socket.join_group(self.topic, &self.group).await?;
+        let offsets = offsets.into_iter().filter(|(number, _)| wanted.is_none() || fence(number).is_some());
+        let mut held = self.held.borrow_mut();
+        let open =
+            |(number, next)| (number, held.entry(number).or_insert_with(|| self.open(next, fence(&number))).clone());
+        Ok(offsets.map(open).collect())
+    }
+
+    fn open(&self, next: u64, fence: Option<u64>) -> Rc<Partition<'a>> {
+        let vnode = fence.map(|_| Vnode::open(self.context, self.clock.clone()));
+        let context = vnode.as_ref().map_or(self.context, |vnode| vnode.context);
+        let (ledger, (due, leaves_since)) = (Ledger::new(context), Default::default());
+        Rc::new(Partition { context, ledger, next: next.into(), due, vnode, fence, leaves_since })
+    }
+
+    /// Keeps [`Self::assignment`] up to date, also across restarts of the worker.
+    pub(super) async fn follow_assignment(&self) -> Infallible {
+        loop {
+            if let Ok(mut lines) = self.socket.follow_partitions().await {
+                while let Ok(line) = lines.next().await {
+                    if let Some(Ok(new)) = line.strip_prefix(b"data:").map(serde_json::from_slice::<Assignment>) {
+                        self.assignment.send_if_modified(|known| known.replace(new) != *known);
+                    }
+                }
+            }
+            sleep(COMMIT_PAUSE).await;
+        }
+    }
+
+    /// Commits and hands over until the flow closes. A commit that fails costs only duplicates.
+    pub(super) async fn keep_committing(&self) {
+        let rounds = async {
+            let mut has_failed = false;
+            loop {
+                sleep(COMMIT_PAUSE).await;
+                let result = self.round().await;
+                if let (Err(error), false) = (&result, has_failed) {
+                    self.context.report(error);
+                }
+                has_failed = result.is_err();
+            }
+        };
+        self.context.before(Phase::Closing, rounds).await;
+        if let Err(error) = timeout(LAST_COMMIT, self.commit()).await.context("no answer to the last commit").flatten()
+        {
+            self.context.report(&error.context("some records will be read again"));
+        }
+    }
+
+    async fn round(&self) -> Result<()> {
+        for partition in self.held.borrow().values().filter(|held| held.leaves_since.get().is_some()) {
+            partition.vnode.iter().for_each(Vnode::drain);
+        }
+        let committed = self.commit().await;
+        self.held.borrow_mut().retain(|_, held| {
+            let is_settled = held.ledger.pending() == 0 && held.due.get().is_none();
+            held.leaves_since.get().is_none_or(|since| !is_settled && since.elapsed() < HANDOVER)
+        });
+        let release = self.assignment.borrow().as_ref().map(|assignment| assignment.release.clone());
+        for number in release.into_iter().flatten().filter(|number| !self.held.borrow().contains_key(number)) {
+            // It stays in the list, and is tried again, until the worker has heard this.
+            let _ = self.socket.release(number).await;
+        }
+        committed
+    }
+
+    async fn commit(&self) -> Result<()> {
+        let mut offsets = Vec::new();
+        for (&partition, held) in self.held.borrow().iter() {
+            held.due.update(|due| held.ledger.take().pop().or(due));
+            offsets.extend(held.due.get().map(|offset| Offset { partition, offset }));
+        }
+        if !offsets.is_empty() {
+            self.socket.commit(self.topic, &self.group, &offsets).await.context("cannot commit offsets")?;
+            self.held.borrow().values().for_each(|held| held.due.set(None));
+        }
+        Ok(())
+    }
+}
+
+impl Partition<'_> {
+    pub(super) fn is_vnode(&self) -> bool {
+        self.vnode.is_some()
+    }
+
+    /// All records before `next` are emitted.
+    pub(super) fn advance(&self, next: u64) {
+        self.next.set(next);
+        self.ledger.mark(next);
+    }
+}

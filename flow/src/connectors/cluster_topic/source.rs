@@ -1,0 +1,188 @@
+//! Reads all held partitions over one stream, which is opened anew when they change.
+
+use super::ClusterTopic;
+use super::partitions::{Partition, Partitions};
+use crate::connectors::shared::{local_origin, persist};
+use crate::event::Port;
+use crate::format::Decoder;
+use crate::hub::{Clock, Context, Outlet, Phase, Retry};
+use crate::prelude::*;
+use crate::socket::{AppSocket, Assignment, Lines, Offset, is_transient};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use serde::Deserialize;
+use std::borrow::Cow;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::future::pending;
+use std::rc::Rc;
+use tokio::sync::watch;
+
+thread_local! {
+    /// The topics that this process reads.
+    static TOPICS: RefCell<BTreeSet<String>> = RefCell::default();
+}
+
+/// A record, or one of the other lines of the stream.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Line<'a> {
+    partition: Option<u32>,
+    offset: u64,
+    time_ms: u64,
+    key: Option<String>,
+    #[serde(borrow)]
+    value: Cow<'a, str>,
+    encoding: Option<&'a str>,
+    gap: Option<Gap>,
+    progress: Option<Progress>,
+    error: Option<serde_json::Value>,
+}
+
+#[derive(Deserialize)]
+struct Gap {
+    partition: u32,
+    from: u64,
+    to: u64,
+    reason: String,
+}
+
+#[derive(Deserialize)]
+struct Progress {
+    caught_up: bool,
+}
+
+pub(super) async fn run(own: &ClusterTopic, context: Context<'_>, socket: &AppSocket) -> Result<()> {
+    let (topic, busy) = (own.topic.as_str(), context.busy());
+    // They would commit each other's records.
+    let is_first = TOPICS.with_borrow_mut(|topics| topics.insert(topic.to_owned()));
+    ensure!(is_first, "another connector reads topic '{topic}' already; connect that one to both pipelines");
+    let has_vnodes = persist(context, async || socket.partitioned_topic().await).await?.as_deref() == Some(topic);
+    let partitions = Partitions {
+        context,
+        socket,
+        topic,
+        group: std::env::var("LONGSHORE_INSTANCE").unwrap_or_else(|_| context.own().flow.clone()),
+        assignment: watch::Sender::new(has_vnodes.then(Assignment::default)),
+        clock: Rc::new(Clock::Replay(0).into()),
+        held: RefCell::default(),
+    };
+    let mut assignment = partitions.assignment.subscribe();
+    context.ready();
+    let read = async {
+        let _busy = busy;
+        loop {
+            tokio::select! {
+                biased;
+                () = context.reached(Phase::Draining) => return Ok(()),
+                _ = assignment.changed() => {}
+                Err(error) = read(own, &partitions) => return Err(error),
+            }
+        }
+    };
+    let commit = async {
+        partitions.keep_committing().await;
+        Ok(())
+    };
+    tokio::select! {
+        never = partitions.follow_assignment(), if has_vnodes => match never {},
+        result = async { tokio::try_join!(read, commit) } => result.map(drop),
+    }
+}
+
+/// May be cancelled: a record that is not marked yet is read again.
+async fn read(own: &ClusterTopic, partitions: &Partitions<'_>) -> Result<Infallible> {
+    let (mut retry, failed) = (partitions.context.retry(), || format!("cannot read topic '{}'", own.topic));
+    loop {
+        let error = match Reader::open(own, partitions).await {
+            Ok((mut reader, lines)) => {
+                let Err(error) = reader.follow(lines, &mut retry).await;
+                error
+            }
+            Err(error) if is_transient(&error) => error,
+            Err(error) => return Err(error.context(failed())),
+        };
+        retry.failed(error.context(failed())).await?;
+        // The sink of this connector has its own attempts.
+        retry.up();
+    }
+}
+
+struct Reader<'a, 'hub> {
+    own: &'a ClusterTopic,
+    partitions: &'a Partitions<'hub>,
+    outlets: BTreeMap<u32, (Outlet<'hub>, Rc<Partition<'hub>>)>,
+    decoder: Decoder,
+}
+
+impl<'a, 'hub> Reader<'a, 'hub> {
+    async fn open(own: &'a ClusterTopic, partitions: &'a Partitions<'hub>) -> Result<(Self, Lines)> {
+        let (mut outlets, mut from) = (BTreeMap::new(), Vec::new());
+        let origin = local_origin("tremor-cluster-topic", Some(own.topic.clone()));
+        for (partition, held) in partitions.adjust().await? {
+            from.push(Offset { partition, offset: held.next.get() });
+            outlets.insert(partition, (Outlet::new(held.context, origin.clone()).tracked(&held.ledger), held));
+        }
+        if from.is_empty() {
+            return pending().await;
+        }
+        let lines = partitions.socket.follow_records(&own.topic, &from).await?;
+        Ok((Self { own, partitions, outlets, decoder: own.format.decoder()? }, lines))
+    }
+
+    async fn follow(&mut self, mut lines: Lines, retry: &mut Retry<'_>) -> Result<Infallible> {
+        loop {
+            let text = lines.next().await?;
+            if text.trim_ascii().is_empty() {
+                continue;
+            }
+            let line: Line = serde_json::from_slice(&text).context("the worker has sent a broken line")?;
+            if let Some(error) = &line.error {
+                bail!("{}", error["message"].as_str().unwrap_or("the stream has failed"));
+            }
+            retry.succeeded();
+            match line {
+                Line { partition: Some(partition), .. } => self.emit(partition, line).await?,
+                Line { gap: Some(gap), .. } => self.skip(&gap),
+                Line { progress: Some(Progress { caught_up: true }), .. } => self.partitions.clock.set(Clock::Live),
+                _ => {}
+            }
+        }
+    }
+
+    async fn emit(
+        &mut self,
+        partition: u32,
+        Line { offset, time_ms, key, value, encoding, .. }: Line<'_>,
+    ) -> Result<()> {
+        let (outlet, held) = self.outlets.get_mut(&partition).context("a record is of another partition")?;
+        let bytes: Cow<[u8]> =
+            if encoding == Some("base64") { BASE64_STANDARD.decode(&*value)?.into() } else { value.as_bytes().into() };
+        let time = time_ms.saturating_mul(1_000_000);
+        self.partitions.clock.set(Clock::Replay(time));
+        // A pipeline that is no vnode's has the wall clock, which would close the windows of a backlog at once.
+        outlet.ingest_ns = held.is_vnode().then_some(time);
+        let key = key.map_or_else(Value::null, Value::from);
+        outlet.meta = literal!({"cluster_topic": {"partition": partition, "offset": offset, "key": key}});
+        if bytes.is_empty() {
+            outlet.emit(Port::Out, Value::null(), outlet.meta.clone()).await;
+        } else if self.own.has_processors {
+            outlet.emit_message(&bytes, &self.own.format).await?;
+        } else {
+            outlet.feed(&mut self.decoder, &bytes).await;
+        }
+        held.advance(offset + 1);
+        Ok(())
+    }
+
+    fn skip(&self, Gap { partition, from, to, reason }: &Gap) {
+        let (context, place) = (self.partitions.context, format!("partition {partition} of '{}'", self.own.topic));
+        if reason == "restore" {
+            context.report(&anyhow!("{place} goes on at offset {to}: the cluster was restored from a snapshot"));
+        } else {
+            context.count_dropped(to.saturating_sub(*from), &anyhow!("retention removed them unread from {place}"));
+        }
+        self.outlets.get(partition).inspect(|(_, held)| held.advance(*to));
+    }
+}
