@@ -5,6 +5,8 @@ mod exec;
 mod files;
 mod forward;
 mod metrics;
+mod node_lists;
 mod node_states;
 mod oversized_reports;
+mod prometheus;
 mod requests;

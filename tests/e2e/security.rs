@@ -3,6 +3,7 @@
 mod api_tokens;
 mod certificates;
 mod credentials;
+mod encrypted_keys;
 mod handshake_attacks;
 mod join_tokens;
 mod refused_nodes;

@@ -5,6 +5,7 @@ use crate::harness::process::{Process, stderr, wait_for};
 use crate::harness::workers::scene;
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs::{self, File, Permissions};
+use std::io::Read as _;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
@@ -73,6 +74,13 @@ fn a_file_reaches_all_workers_though_a_control_node_is_killed() {
         assert_eq!(list(&folder).len(), 1, "{:?}", list(&folder));
         assert!(fs::read(folder.join("data.bin")).unwrap() == bytes, "{}", worker.name);
     }
+
+    // As in `file fetch … /dev/stdout | head`.
+    let mut fetching = cluster.cli(0).spawn(&["file", "fetch", &moved.name, "data.bin", "/dev/stdout"]);
+    let mut head = [0; 16];
+    fetching.stdout.take().unwrap().read_exact(&mut head).unwrap();
+    let fetched = fetching.wait_with_output().unwrap();
+    assert!(fetched.status.success() && bytes.starts_with(&head), "{}", stderr(&fetched));
 }
 
 #[test]

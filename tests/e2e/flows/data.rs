@@ -8,6 +8,7 @@ use longshore_testkit::or_skip;
 use serde_json::Value;
 use std::fs;
 
+const HOUR_MS: u64 = 3_600_000;
 /// Adds an `x` to its file at each start.
 const COUNTER: &str = "#!/bin/sh\nprintf x >>\"$LONGSHORE_DATA/file\"\nexec sleep 600\n";
 /// Takes every block that becomes free.
@@ -48,10 +49,16 @@ fn data_is_deleted_only_by_a_command() {
     cli.text(&["app", "deploy", &app]);
     run(&cli, "flow start db --where name=worker-2 --wait", 0);
     wait_files(&cli, &["worker-2:x", "(worker-2:xx)"]);
+    let copies = cli.json(&["data", "list"]);
+    let kept_ms = copies[1]["expires"].as_u64().unwrap() - copies[1]["last_used"].as_u64().unwrap();
+    assert!(copies[0]["expires"].is_null() && kept_ms.abs_diff(7 * 24 * HOUR_MS) < HOUR_MS, "{copies}");
+    let table = run(&cli, "data list", 0);
+    assert!(table.contains("EXPIRES") && table.contains("Z\n"), "{table}");
     run(&cli, "flow stop db --wait", 0);
     run(&cli, "data restore db --all", 0);
     run(&cli, "flow start db --on one --wait", 0);
     wait_files(&cli, &["worker-2:xxx", "(worker-2:x)"]);
+    assert!(run(&cli, "data list", 0).contains("never"), "a copy that a restore displaced does not expire");
 
     run(&cli, "node drain worker-2", 0);
     wait_for("the pin", || shown(&cli, "db", |flow| flow["reason"].to_string().contains("pinned to 'worker-2'")));

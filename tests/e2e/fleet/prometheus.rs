@@ -1,0 +1,79 @@
+//! Metrics of the cluster and the packaged alert rules, checked by Prometheus's `promtool`.
+
+use crate::harness::apps::write;
+use crate::harness::http::Connection;
+use crate::harness::process::{stderr, wait_for};
+use crate::harness::single::Single;
+use crate::harness::workers::{worker, works};
+use longshore_testkit::program;
+use std::fs::{self, File};
+use std::process::Command;
+
+const RULES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/packaging/prometheus");
+/// Fails at its first start only.
+const CRASH_ONCE: &str = "#!/bin/sh\nmkdir \"$LONGSHORE_DATA/ran\" && exit 1\nexec sleep 600\n";
+
+fn scrape(single: &Single, headers: &[&str]) -> String {
+    let answer = Connection::open(single.socket()).unwrap().call("GET", "/metrics", headers, b"").unwrap();
+    String::from_utf8(answer.body).unwrap()
+}
+
+fn wait_samples(single: &Single, samples: &[&str]) -> String {
+    wait_for("the samples", || {
+        let text = scrape(single, &["accept: */*"]);
+        match samples.iter().find(|sample| !text.contains(&format!("\nlongshore_{sample}"))) {
+            Some(missing) => Err(format!("no {missing} in {text}")),
+            None => Ok(text),
+        }
+    })
+}
+
+#[test]
+fn metrics_outlast_a_worker_and_pass_promtool() {
+    let single = Single::start();
+    let (cli, app) = (single.cli(), single.dir.path().join("web"));
+    let mut shop = worker(&single, "shop", &single.wss(), "");
+    shop.start(&[]);
+    works(&single, "shop");
+    write(&app, "web", CRASH_ONCE);
+    cli.text(&["app", "deploy", app.to_str().unwrap()]);
+    cli.text(&["flow", "start", "web"]);
+    cli.text(&["flow", "start", "web", "--name", "nowhere", "--where", "gpu"]);
+    let healthy = wait_samples(
+        &single,
+        &[
+            r#"worker_up{worker="shop",short_id="2"} 1"#,
+            r#"worker_disk_used{worker="shop",short_id="2"}"#,
+            r#"tasks{flow_instance="web",state="running"} 1"#,
+            r#"task_restarts{flow_instance="web"} 1"#,
+            r#"tasks_unplaced{flow_instance="nowhere"} 1"#,
+        ],
+    );
+    shop.kill();
+    let down = wait_samples(
+        &single,
+        &[
+            r#"worker_up{worker="shop",short_id="2"} 0"#,
+            r#"tasks{flow_instance="web",state="running"} 0"#,
+            r#"task_restarts{flow_instance="web"} 1"#,
+        ],
+    );
+    let strict = scrape(&single, &["accept: application/openmetrics-text;version=1.0.0,*/*;q=0.1"]);
+    assert!(strict.ends_with("# EOF\n") && !strict.contains("# HELP longshore_api_requests_total"), "{strict}");
+
+    let Some(promtool) = program("promtool") else { return };
+    for text in [healthy, down, scrape(&single, &[])] {
+        let file = single.dir.path().join("metrics.txt");
+        fs::write(&file, text).unwrap();
+        let checked =
+            Command::new(&promtool).args(["check", "metrics"]).stdin(File::open(file).unwrap()).output().unwrap();
+        assert!(checked.status.success(), "{}", stderr(&checked));
+    }
+}
+
+#[test]
+fn each_alert_fires_when_it_is_due() {
+    let Some(promtool) = program("promtool") else { return };
+    let tested = Command::new(promtool).current_dir(RULES).args(["test", "rules", "alerts.test.yml"]).output().unwrap();
+    assert!(tested.status.success(), "{}{}", String::from_utf8_lossy(&tested.stdout), stderr(&tested));
+}
