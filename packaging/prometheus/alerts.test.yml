@@ -1,0 +1,143 @@
+# promtool test rules alerts.test.yml
+# Each fault begins at minute 10. Its alert is silent one minute before it is due, and then fires once.
+rule_files: [alerts.yml]
+evaluation_interval: 1m
+tests:
+  - interval: 1m
+    input_series:
+      - { series: 'up{job="longshore",instance="c1"}', values: 1x9 0x60 }
+      - { series: 'up{job="longshore",instance="c2"}', values: 1x70 }
+    alert_rule_test:
+      - { alertname: LongshoreControlNodeDown, eval_time: 11m }
+      - alertname: LongshoreControlNodeDown
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: { severity: critical, job: longshore, instance: c1 }
+            exp_annotations: { summary: "Control node c1 cannot be scraped." }
+  - interval: 1m
+    input_series:
+      - { series: 'longshore_raft_has_leader{job="longshore",instance="c1"}', values: 1x9 0x60 }
+    alert_rule_test:
+      - { alertname: LongshoreNoLeader, eval_time: 10m }
+      - alertname: LongshoreNoLeader
+        eval_time: 11m
+        exp_alerts:
+          - exp_labels: { severity: critical, job: longshore, instance: c1 }
+            exp_annotations: { summary: "Control node c1 has no leader and cannot write." }
+  - interval: 1m
+    input_series:
+      - { series: 'longshore_disk_short{job="longshore",instance="c1"}', values: 0x9 1x60 }
+    alert_rule_test:
+      - { alertname: LongshoreControlDiskFull, eval_time: 10m }
+      - alertname: LongshoreControlDiskFull
+        eval_time: 11m
+        exp_alerts:
+          - exp_labels: { severity: critical, job: longshore, instance: c1 }
+            exp_annotations: { summary: "Control node c1 refuses writes because its disk is nearly full." }
+  - interval: 1m
+    input_series:
+      - { series: 'longshore_tls_certificate_not_after_seconds{job="longshore",instance="c1"}', values: 1210170x70 }
+    alert_rule_test:
+      - { alertname: LongshoreCertificateExpiring, eval_time: 9m }
+      - alertname: LongshoreCertificateExpiring
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: longshore, instance: c1 }
+            exp_annotations: { summary: "The certificate of c1 expires in less than 14 days." }
+  - interval: 1m
+    input_series:
+      - { series: 'longshore_worker_up{job="longshore",instance="c1",worker="shop-1",short_id="4"}', values: 1x9 0x60 }
+      - { series: 'longshore_worker_up{job="longshore",instance="c2",worker="shop-1",short_id="4"}', values: 1x9 0 0 stale }
+      - { series: 'longshore_worker_up{job="longshore",instance="c1",worker="shop-2",short_id="5"}', values: 1x9 0 0 1x60 }
+    alert_rule_test:
+      - { alertname: LongshoreWorkerDown, eval_time: 14m }
+      - alertname: LongshoreWorkerDown
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: longshore, worker: shop-1, short_id: 4 }
+            exp_annotations: { summary: "Worker shop-1 is not connected." }
+  - interval: 1m
+    input_series:
+      - { series: 'longshore_worker_disk_used{job="longshore",instance="c1",worker="shop-1",short_id="4"}', values: 0.5x9 0.95x4 stale }
+      - { series: 'longshore_worker_disk_used{job="longshore",instance="c2",worker="shop-1",short_id="4"}', values: _x15 0.95x60 }
+    alert_rule_test:
+      - { alertname: LongshoreWorkerDiskFull, eval_time: 24m }
+      - alertname: LongshoreWorkerDiskFull
+        eval_time: 25m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: longshore, worker: shop-1, short_id: 4 }
+            exp_annotations: { summary: "The data disk of worker shop-1 is over 90% full." }
+  - interval: 1m
+    input_series:
+      - { series: 'longshore_clone_alarms{job="longshore",instance="c1"}', values: 0x9 1x60 }
+    alert_rule_test:
+      - { alertname: LongshoreClonedWorker, eval_time: 14m }
+      - alertname: LongshoreClonedWorker
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: longshore }
+            exp_annotations: { summary: "Two machines share a node id; see `longshore node list`." }
+  - interval: 1m
+    input_series:
+      - { series: 'longshore_tasks{job="longshore",instance="c1",flow_instance="web",state="failed"}', values: 0x9 1x60 }
+      - { series: 'longshore_tasks{job="longshore",instance="c1",flow_instance="web",state="running"}', values: 3x70 }
+    alert_rule_test:
+      - { alertname: LongshoreTasksFailed, eval_time: 14m }
+      - alertname: LongshoreTasksFailed
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: longshore, flow_instance: web, state: failed }
+            exp_annotations: { summary: "Tasks of web have failed." }
+  - interval: 1m
+    input_series:
+      - { series: 'longshore_tasks_unplaced{job="longshore",instance="c1",flow_instance="web"}', values: 0x9 1x60 }
+    alert_rule_test:
+      - { alertname: LongshoreTasksUnplaced, eval_time: 24m }
+      - alertname: LongshoreTasksUnplaced
+        eval_time: 25m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: longshore, flow_instance: web }
+            exp_annotations: { summary: "Tasks of web have no worker." }
+  - interval: 1m
+    input_series:
+      - { series: 'longshore_task_restarts{job="longshore",instance="c1",flow_instance="web"}', values: 0x9 1+1x60 }
+      - { series: 'longshore_task_restarts{job="longshore",instance="c1",flow_instance="once"}', values: 0x9 100x60 }
+    alert_rule_test:
+      - { alertname: LongshoreTasksRestarting, eval_time: 24m }
+      - alertname: LongshoreTasksRestarting
+        eval_time: 25m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: longshore, flow_instance: web }
+            exp_annotations: { summary: "Tasks of web keep restarting." }
+  - interval: 1m
+    input_series:
+      - { series: 'longshore_kv_bytes{job="longshore",instance="c1"}', values: 50x9 95x60 }
+      - { series: 'longshore_kv_quota_bytes{job="longshore",instance="c1"}', values: 100x70 }
+    alert_rule_test:
+      - { alertname: LongshoreKeyQuota, eval_time: 14m }
+      - alertname: LongshoreKeyQuota
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: longshore }
+            exp_annotations: { summary: "Keys use over 90% of their quota." }
+  - interval: 1m
+    input_series:
+      - { series: 'longshore_topics_bytes{job="longshore",instance="c1"}', values: 50x9 95x60 }
+      - { series: 'longshore_topics_quota_bytes{job="longshore",instance="c1"}', values: 100x70 }
+    alert_rule_test:
+      - { alertname: LongshoreTopicQuota, eval_time: 14m }
+      - alertname: LongshoreTopicQuota
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: longshore }
+            exp_annotations: { summary: "Topics use over 90% of their quota." }
+  - interval: 1m
+    input_series:
+      - { series: 'longshore_topic_group_lag{job="longshore",instance="c1",topic="orders",group="billing"}', values: 10x9 20000x60 }
+    alert_rule_test:
+      - { alertname: LongshoreConsumerLag, eval_time: 24m }
+      - alertname: LongshoreConsumerLag
+        eval_time: 25m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: longshore, topic: orders, group: billing }
+            exp_annotations: { summary: "Group billing is over 10,000 records behind in topic orders." }

@@ -1,0 +1,82 @@
+# Alert rules for Prometheus. They expect all control nodes in the scrape job `longshore`.
+# Every control node reports the whole cluster, so `max without (instance)` makes one alert of their series.
+groups:
+  - name: longshore
+    rules:
+      - alert: LongshoreControlNodeDown
+        expr: up{job="longshore"} == 0
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "Control node {{ $labels.instance }} cannot be scraped."
+      - alert: LongshoreNoLeader
+        expr: longshore_raft_has_leader == 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "Control node {{ $labels.instance }} has no leader and cannot write."
+      - alert: LongshoreControlDiskFull
+        expr: longshore_disk_short == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "Control node {{ $labels.instance }} refuses writes because its disk is nearly full."
+      - alert: LongshoreCertificateExpiring
+        expr: longshore_tls_certificate_not_after_seconds - time() < 14 * 86400
+        labels: { severity: warning }
+        annotations:
+          summary: "The certificate of {{ $labels.instance }} expires in less than 14 days."
+      - alert: LongshoreWorkerDown
+        expr: max without (instance) (longshore_worker_up) == 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Worker {{ $labels.worker }} is not connected."
+      - alert: LongshoreWorkerDiskFull
+        expr: max without (instance) (longshore_worker_disk_used) > 0.9
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "The data disk of worker {{ $labels.worker }} is over 90% full."
+      - alert: LongshoreClonedWorker
+        expr: max without (instance) (longshore_clone_alarms) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Two machines share a node id; see `longshore node list`."
+      - alert: LongshoreTasksFailed
+        expr: max without (instance) (longshore_tasks{state="failed"}) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Tasks of {{ $labels.flow_instance }} have failed."
+      - alert: LongshoreTasksUnplaced
+        expr: max without (instance) (longshore_tasks_unplaced) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "Tasks of {{ $labels.flow_instance }} have no worker."
+      - alert: LongshoreTasksRestarting
+        expr: max without (instance) (delta(longshore_task_restarts[10m])) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "Tasks of {{ $labels.flow_instance }} keep restarting."
+      - alert: LongshoreKeyQuota
+        expr: max without (instance) (longshore_kv_bytes / longshore_kv_quota_bytes) > 0.9
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Keys use over 90% of their quota."
+      - alert: LongshoreTopicQuota
+        expr: max without (instance) (longshore_topics_bytes / longshore_topics_quota_bytes) > 0.9
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Topics use over 90% of their quota."
+      - alert: LongshoreConsumerLag
+        expr: max without (instance) (longshore_topic_group_lag) > 10000
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "Group {{ $labels.group }} is over 10,000 records behind in topic {{ $labels.topic }}."
