@@ -1,3 +1,139 @@
-//! Keys and transactions.
+//! Keys and transactions. On the app socket, keys are relative to the app's prefix.
 
-routes! {}
+mod txn;
+
+pub use txn::*;
+
+use crate::route::Headers;
+use crate::{Consistency, Empty, ReadQuery};
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use serde::{Deserialize, Serialize};
+
+/// Header: the revision of the key, or of the store after a write or list.
+pub const REVISION: &str = "x-longshore-revision";
+/// Header: the revision that created the key.
+pub const CREATED_REVISION: &str = "x-longshore-created-revision";
+/// Header: the key's lease.
+pub const LEASE: &str = "x-longshore-lease";
+
+const FENCE: (&str, &str) =
+    (crate::socket::PARTITION, "App socket: write only while the task holds this partition, `P` or `P:FENCE`.");
+const CONDITIONS: Headers =
+    &[("if-match", "Only if the key has this revision."), ("if-none-match", "`*`: only if the key is absent."), FENCE];
+const METADATA: Headers = &[
+    (REVISION, "The revision of the key's last write."),
+    (CREATED_REVISION, "The revision that created the key."),
+    (LEASE, "The key's lease, if it has one."),
+];
+
+routes! {
+    /// Lists keys with their values.
+    LIST: GET "/v1/kv", Read, (KeysQuery, ()) -> Json<KeyList>, app_socket();
+    /// Returns a key's value.
+    GET: GET "/v1/kv/{*key}", Read, (ReadQuery, ()) -> Raw, reply_headers(METADATA), app_socket();
+    /// Sets a key.
+    PUT: PUT "/v1/kv/{*key}", Operate, (PutQuery, Raw) -> Json<KeyWritten>, headers(CONDITIONS), dedup(), app_socket();
+    /// Deletes a key.
+    DELETE: DELETE "/v1/kv/{*key}", Operate, (Empty, ()) -> Json<KeyDeleted>, headers(CONDITIONS), dedup(), app_socket();
+    /// Runs a transaction.
+    TXN: POST "/v1/kv/txn", Operate, ((), Json<Txn>) -> Json<TxnResponse>, headers(&[FENCE]), dedup(), app_socket();
+}
+
+requests! {
+    /// Which keys to list.
+    pub struct KeysQuery {
+        /// Only keys that start with this.
+        #[serde(default)]
+        pub prefix: String,
+        /// Only keys after this one.
+        pub after: Option<String>,
+        /// The maximum number of keys.
+        pub limit: Option<u32>,
+        /// How fresh the answer must be.
+        #[serde(default, skip_serializing_if = "crate::is_default")]
+        pub consistency: Consistency,
+    }
+
+    /// Options of a write.
+    pub struct PutQuery {
+        /// The id of a lease, or a duration such as `30s` for a new one.
+        pub lease: Option<String>,
+    }
+}
+
+responses! {
+    /// A key with its value.
+    pub struct Entry {
+        /// The key.
+        pub key: String,
+        /// The encoded value.
+        pub value: String,
+        /// The encoding of `value`.
+        pub encoding: Encoding,
+        /// The revision of the last write.
+        pub revision: u64,
+        /// The revision that created the key.
+        pub created_revision: u64,
+        /// The lease whose end deletes the key.
+        pub lease: Option<u64>,
+    }
+
+    /// A page of keys.
+    pub struct KeyList {
+        /// The keys, sorted.
+        pub entries: Vec<Entry>,
+        /// Whether more follow; pass the last key as `after`.
+        pub more: bool,
+        /// The store's revision.
+        pub revision: u64,
+    }
+
+    /// The result of a write.
+    pub struct KeyWritten {
+        /// The key.
+        pub key: String,
+        /// The revision of the write.
+        pub revision: u64,
+        /// Whether the key is new.
+        pub created: bool,
+    }
+
+    /// The result of a deletion.
+    pub struct KeyDeleted {
+        /// The key.
+        pub key: String,
+        /// The store's revision.
+        pub revision: u64,
+        /// Whether the key existed.
+        pub existed: bool,
+    }
+}
+
+/// How bytes are written in JSON.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum Encoding {
+    /// As text.
+    #[default]
+    Utf8,
+    /// As padded base64 (RFC 4648 §4).
+    Base64,
+}
+
+impl Encoding {
+    /// Encodes bytes: as text if they are UTF-8, else as base64.
+    pub fn encode(bytes: Vec<u8>) -> (String, Self) {
+        match String::from_utf8(bytes) {
+            Ok(text) => (text, Self::Utf8),
+            Err(error) => (BASE64_STANDARD.encode(error.as_bytes()), Self::Base64),
+        }
+    }
+
+    /// The bytes; `None` for malformed base64.
+    pub fn decode(self, text: String) -> Option<Vec<u8>> {
+        match self {
+            Self::Utf8 => Some(text.into_bytes()),
+            Self::Base64 => BASE64_STANDARD.decode(text).ok(),
+        }
+    }
+}

@@ -1,3 +1,66 @@
-//! Leases, which keep keys alive.
+//! Leases: their keys are deleted unless the lease is renewed in time.
 
-routes! {}
+use crate::ReadQuery;
+
+routes! {
+    /// Lists the leases.
+    LIST: GET "/v1/leases", Read, (ReadQuery, ()) -> Json<Vec<Lease>>;
+    /// Grants a lease.
+    GRANT: POST "/v1/leases", Operate, ((), Json<NewLease>) -> Json<LeaseTtl>, status(201), dedup();
+    /// Returns a lease with its keys.
+    SHOW: GET "/v1/leases/{lease}", Read, (ReadQuery, ()) -> Json<LeaseDetail>;
+    /// Ends a lease and deletes its keys.
+    REVOKE: DELETE "/v1/leases/{lease}", Operate, ((), ()) -> Json<LeaseRevoked>, dedup();
+    /// Renews a lease.
+    KEEP: POST "/v1/leases/{lease}/keep", Operate, ((), ()) -> Json<LeaseTtl>;
+}
+
+requests! {
+    /// A lease to grant.
+    pub struct NewLease {
+        /// Its time to live, in milliseconds.
+        pub ttl_ms: u64,
+    }
+}
+
+responses! {
+    /// A lease that was granted or renewed.
+    pub struct LeaseTtl {
+        /// Its id.
+        pub lease: u64,
+        /// Its time to live, in milliseconds.
+        pub ttl_ms: u64,
+    }
+
+    /// A lease in a list.
+    pub struct Lease {
+        /// Its id.
+        pub lease: u64,
+        /// Its time to live, in milliseconds.
+        pub ttl_ms: u64,
+        /// How often it was renewed.
+        pub renewals: u64,
+        /// The number of its keys.
+        pub keys: usize,
+    }
+
+    /// A lease with its keys.
+    pub struct LeaseDetail {
+        /// Its id.
+        pub lease: u64,
+        /// Its time to live, in milliseconds.
+        pub ttl_ms: u64,
+        /// How often it was renewed.
+        pub renewals: u64,
+        /// Its keys.
+        pub keys: Vec<String>,
+    }
+
+    /// A lease that was revoked.
+    pub struct LeaseRevoked {
+        /// Its id.
+        pub lease: u64,
+        /// The number of deleted keys.
+        pub keys: u32,
+    }
+}

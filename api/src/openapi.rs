@@ -1,6 +1,184 @@
-//! The OpenAPI document.
+//! The OpenAPI document, derived from the routes and their types.
+
+use crate::route::{self, Schemas, Spec};
+use crate::{Access, Problem, header};
+use std::sync::LazyLock;
+use utoipa::openapi::header::HeaderBuilder;
+use utoipa::openapi::path::{HttpMethod, Operation, OperationBuilder, Parameter, ParameterBuilder, ParameterIn};
+use utoipa::openapi::request_body::RequestBodyBuilder;
+use utoipa::openapi::security::{Http, HttpAuthScheme, SecurityRequirement, SecurityScheme};
+use utoipa::openapi::{
+    ComponentsBuilder, Content, InfoBuilder, KnownFormat, Object, ObjectBuilder, OpenApiBuilder, Paths, Ref, RefOr,
+    Required, Response, ResponseBuilder, Schema, SchemaFormat, Type,
+};
 
 routes! {
     /// Returns the OpenAPI document.
     DOCUMENT: GET "/v1/openapi.json", Read, ((), ()) -> Raw, media("application/json"), app_socket();
+}
+
+const DESCRIPTION: &str = "Tags say who serves an operation: a control node (`control`), a task's socket (`app-socket`) or the \
+    worker's own socket (`worker-socket`). Unix sockets need no token. The schema of a stream describes one line, or the data of \
+    one event. Later releases add fields and enum values.";
+
+/// The document as JSON.
+pub fn document() -> &'static str {
+    static JSON: LazyLock<String> = LazyLock::new(|| build(&mut Schemas::new()));
+    &JSON
+}
+
+fn build(schemas: &mut Schemas) -> String {
+    let mut paths = Paths::new();
+    for spec in crate::routes() {
+        let method = match spec.method.as_str() {
+            "GET" => HttpMethod::Get,
+            "PUT" => HttpMethod::Put,
+            "PATCH" => HttpMethod::Patch,
+            "DELETE" => HttpMethod::Delete,
+            _ => HttpMethod::Post,
+        };
+        paths.add_path_operation(spec.path.replace('*', ""), vec![method], operation(spec, schemas));
+    }
+    let problem = Content::new(Some(route::named::<Problem>(schemas)));
+    let components = ComponentsBuilder::new()
+        .schemas_from_iter(schemas.iter().cloned())
+        .response(
+            "Problem",
+            ResponseBuilder::new().description("An error.").content("application/problem+json", problem),
+        )
+        .security_scheme("token", SecurityScheme::Http(Http::new(HttpAuthScheme::Bearer)));
+    let info = InfoBuilder::new().title("Longshore").version(env!("CARGO_PKG_VERSION")).description(Some(DESCRIPTION));
+    let document = OpenApiBuilder::new().info(info).paths(paths).components(Some(components.build())).build();
+    document.to_pretty_json().expect("all keys are strings") + "\n"
+}
+
+fn operation(spec: &Spec, schemas: &mut Schemas) -> Operation {
+    let doc = spec.doc.trim().replace("\n ", "\n");
+    let (summary, description) = doc.split_once('\n').map_or((&*doc, None), |(first, rest)| (first, Some(rest.trim())));
+    let name: Vec<_> = spec.name.split("::").skip(1).collect();
+    let (server, scope) = match spec.access {
+        Access::Public => (Some("control"), None),
+        Access::Read => (Some("control"), Some("read")),
+        Access::Operate => (Some("control"), Some("operate")),
+        Access::Admin => (Some("control"), Some("admin")),
+        Access::Worker => (Some("worker-socket"), None),
+        Access::Task => (None, None),
+    };
+    let body = spec.body.map(|_| {
+        let contents = contents(spec.body, spec.accepts, schemas);
+        contents.fold(RequestBodyBuilder::new(), |body, (media, content)| body.content(media, content)).build()
+    });
+    let mut operation = OperationBuilder::new()
+        .operation_id(Some(name.join("_").to_lowercase()))
+        .tags(Some([Some(name[0]), server, spec.app_socket.then_some("app-socket")].into_iter().flatten()))
+        .summary(Some(summary))
+        .description(description)
+        .securities(scope.map(|scope| [SecurityRequirement::new("token", [scope])]))
+        .parameters(Some(parameters(spec, schemas)))
+        .request_body(body)
+        .response("default", Ref::from_response_name("Problem"));
+    for status in [spec.status].into_iter().chain(spec.also_status) {
+        operation = operation.response(status.to_string(), response(spec, status, schemas));
+    }
+    operation.build()
+}
+
+fn parameters(spec: &Spec, schemas: &mut Schemas) -> Vec<Parameter> {
+    let new = |name: &str, place, is_required, schema: RefOr<Schema>| {
+        let required = if is_required { Required::True } else { Required::False };
+        ParameterBuilder::new().name(name).parameter_in(place).required(required).schema(Some(schema))
+    };
+    let text = |pattern| ObjectBuilder::new().schema_type(Type::String).pattern::<&str>(pattern).into();
+    let header = |name, pattern, doc| new(name, ParameterIn::Header, false, text(pattern)).description(Some(doc));
+
+    let names = spec.path.split('/').filter(|segment| segment.starts_with('{'));
+    let mut all: Vec<_> =
+        names.map(|name| new(name.trim_matches(['{', '*', '}']), ParameterIn::Path, true, text(None))).collect();
+    if let RefOr::T(Schema::Object(Object { properties, required, .. })) = (spec.query)(schemas) {
+        all.extend(
+            properties
+                .into_iter()
+                .map(|(name, schema)| new(&name, ParameterIn::Query, required.contains(&name), not_null(schema))),
+        );
+    }
+    all.extend(spec.headers.iter().map(|(name, doc)| header(name, None, *doc)));
+    if spec.takes_request_id() {
+        all.push(header(
+            header::REQUEST_ID,
+            Some("^[0-7][0-9A-HJKMNP-TV-Z]{25}$"),
+            "A random ULID. A repeat gets the first answer.",
+        ));
+        all.push(header(
+            header::SINCE,
+            Some("^[0-9]+$"),
+            "With the id: an X-Longshore-Index from before the first attempt.",
+        ));
+    }
+    all.into_iter().map(ParameterBuilder::build).collect()
+}
+
+/// A query has no `null`: an unset option is left out.
+fn not_null(mut schema: RefOr<Schema>) -> RefOr<Schema> {
+    use utoipa::openapi::schema::SchemaType;
+    match &mut schema {
+        RefOr::T(Schema::Object(object)) => {
+            if let SchemaType::Array(types) = &object.schema_type {
+                object.schema_type = SchemaType::Type(types[0].clone());
+            }
+        }
+        RefOr::T(Schema::OneOf(choice)) => choice.items.retain(|item| !route::is_null(item)),
+        _ => (),
+    }
+    schema
+}
+
+fn response(spec: &Spec, status: u16, schemas: &mut Schemas) -> Response {
+    let reason = http::StatusCode::from_u16(status).ok().and_then(|status| status.canonical_reason());
+    let mut response = ResponseBuilder::new().description(reason.unwrap_or_default());
+    for (name, doc) in spec.reply_headers {
+        response = response.header(*name, HeaderBuilder::new().description(Some(*doc)).build());
+    }
+    let contents = contents(spec.response, spec.media, schemas).filter(|_| !matches!(status, 101 | 204));
+    contents.fold(response, |response, (media, content)| response.content(media, content)).build()
+}
+
+fn contents(
+    content: route::Content,
+    other: Option<&'static str>,
+    schemas: &mut Schemas,
+) -> impl Iterator<Item = (&'static str, Content)> {
+    let binary = || {
+        ObjectBuilder::new()
+            .schema_type(Type::String)
+            .format(Some(SchemaFormat::KnownFormat(KnownFormat::Binary)))
+            .into()
+    };
+    let usual = content.map(|(media, describe)| {
+        (media, Content::new(Some(describe.map_or_else(binary, |describe| describe(schemas)))))
+    });
+    usual.into_iter().chain(other.map(|media| (media, Content::default())))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::collections::{BTreeMap, BTreeSet};
+
+    #[test]
+    fn no_two_types_share_a_schema_name() {
+        let mut schemas = Schemas::new();
+        build(&mut schemas);
+        let by_name: BTreeMap<_, _> = schemas.iter().cloned().collect();
+        let shared: BTreeSet<_> =
+            schemas.iter().filter(|(name, schema)| by_name[name] != *schema).map(|(name, _)| name).collect();
+        assert!(shared.is_empty(), "{shared:?}");
+    }
+
+    #[test]
+    fn no_route_is_declared_twice() {
+        let mut seen = BTreeSet::new();
+        for spec in crate::routes() {
+            assert!(seen.insert((spec.method.as_str(), spec.path)), "{}", spec.name);
+        }
+    }
 }

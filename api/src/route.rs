@@ -150,6 +150,13 @@ impl Spec {
         Box::leak(Box::new(Self::new::<(), (), Raw>(("", ""), method, path, access)))
     }
 
+    /// Whether a repeat with the same request id gets the first answer.
+    pub fn takes_request_id(&self) -> bool {
+        // An upgraded connection has no answer to store, and a node that has left cannot store one.
+        let is_storable = self.status != 101 && self.path != "/v1/cluster/leave";
+        self.dedup || (!self.method.is_safe() && is_storable && !matches!(self.access, Access::Task | Access::Worker))
+    }
+
     pub(crate) const fn new<Q: ToSchema, B: Format, R: Format>(
         (name, doc): (&'static str, &'static str),
         method: &'static Method,
@@ -254,15 +261,25 @@ pub(crate) fn named<T: ToSchema>(schemas: &mut Schemas) -> RefOr<Schema> {
     register(std::any::type_name::<T>(), schema, schemas)
 }
 
-/// Stores a schema under its type's name and returns a reference. For a `Vec`, the item is stored.
+/// Stores a schema under its type's name and returns a reference. For a `Vec` or an `Option`, the item is stored.
 fn register(type_name: &str, schema: RefOr<Schema>, schemas: &mut Schemas) -> RefOr<Schema> {
     use utoipa::openapi::schema::ArrayItems::RefOrSchema;
     if let RefOr::T(Schema::Array(Array { items: RefOrSchema(item), .. })) = schema {
         return Array::new(register(type_name, *item, schemas)).into();
     }
+    if let RefOr::T(Schema::OneOf(choice)) = &schema
+        && let [null, item] = &choice.items[..]
+        && is_null(null)
+    {
+        return register(type_name, item.clone(), schemas);
+    }
     let name = type_name.trim_end_matches('>').rsplit(':').next().unwrap_or_default();
     schemas.push((name.to_owned(), schema));
     Ref::from_schema_name(name).into()
+}
+
+pub(crate) fn is_null(schema: &RefOr<Schema>) -> bool {
+    matches!(schema, RefOr::T(Schema::Object(object)) if object.schema_type == utoipa::openapi::Type::Null.into())
 }
 
 pub(crate) const fn count_parameters(path: &str) -> usize {

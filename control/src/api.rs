@@ -90,6 +90,8 @@ type Answer = Result<Response, Problem>;
 /// All routes of a listener with this guard.
 pub(crate) fn router(context: Arc<Context>, guard: access::Guard) -> Router {
     let routes = Routes::new(Arc::clone(&context))
+        .with_openapi()
+        .merge(longshore_http::kv::routes(context.kv.clone()))
         .with(admissions::routes)
         .with(apps::routes)
         .with(cluster::routes)
@@ -118,22 +120,11 @@ pub(crate) fn router(context: Arc<Context>, guard: access::Guard) -> Router {
     };
     let no_path = refuse(|| Failure::new(Code::NotFound, "there is no such path in the API").into());
     let no_method = refuse(Problem::method_not_allowed);
-    let key: Router = longshore_http::kv::routes(context.kv.clone());
-    let keys = key
-        .clone()
-        .route("/v1/kv/watch", axum::routing::put_service(key.clone()).delete_service(key))
-        .route_layer(axum::middleware::from_fn_with_state(
-            Arc::clone(&context),
-            move |api: Api, request: Request, next: axum::middleware::Next| async move {
-                let access = if request.method().is_safe() { Access::Read } else { Access::Operate };
-                access::enter((&api, guard, access), request, |request| next.run(request)).await
-            },
-        ));
     let router = routes.finish(move |endpoint, request| {
         let context = Arc::clone(&context);
         async move {
             access::enter((&context, guard, endpoint.spec.access), request, |request| endpoint.call(request)).await
         }
     });
-    router.merge(keys).fallback(no_path).method_not_allowed_fallback(no_method)
+    router.fallback(no_path).method_not_allowed_fallback(no_method)
 }

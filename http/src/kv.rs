@@ -8,27 +8,19 @@ pub mod watch;
 
 pub use headers::{default_since, write_id};
 
-use crate::{Problem, whole_body};
-use axum::Router;
+use crate::{Input, Problem, Reply, Routes, convert};
 use axum::body::Bytes;
-use axum::extract::{Path, Query, State};
-use axum::http::{HeaderMap, HeaderName, header};
-use axum::middleware::from_fn_with_state;
-use axum::response::{IntoResponse, Response};
-use axum::routing::{get, post};
-use base64::prelude::{BASE64_STANDARD, Engine as _};
+use axum::extract::State;
+use axum::http::{HeaderName, header};
 use headers::condition;
+use longshore_api::kv::{self, Encoding, Entry, KeyDeleted, KeyList, KeyWritten, KeysQuery, PutQuery};
+use longshore_api::{Empty, Json, Raw, ReadQuery};
 use longshore_wire::kv::{Consistency, KvEntry, KvReply, KvRequest, MAX_LIST, MAX_VALUE, WriteId};
-use longshore_wire::{Code, Failure};
-use serde::Deserialize;
-use serde_json::{Value, json};
+use longshore_wire::{Code, Failure, RequestId};
 
-/// Revision of the key, or of the store after a write.
-const REVISION: HeaderName = HeaderName::from_static("x-longshore-revision");
-/// Revision of the write that created the key.
-const CREATED: HeaderName = HeaderName::from_static("x-longshore-created-revision");
-/// The lease that keeps the key.
-const LEASE: HeaderName = HeaderName::from_static("x-longshore-lease");
+const REVISION: HeaderName = HeaderName::from_static(kv::REVISION);
+const CREATED: HeaderName = HeaderName::from_static(kv::CREATED_REVISION);
+const LEASE: HeaderName = HeaderName::from_static(kv::LEASE);
 /// `local` marks an answer that may be stale. Other answers do not have this header.
 const CONSISTENCY: HeaderName = HeaderName::from_static("x-longshore-consistency");
 
@@ -39,63 +31,42 @@ pub trait Store: Clone + Send + Sync + 'static {
     -> impl Future<Output = Result<KvReply, Failure>> + Send;
 }
 
-/// The routes, for a router with any state.
-pub fn routes<T: Store, S: Clone + Send + Sync + 'static>(store: T) -> Router<S> {
-    Router::new()
-        .route("/v1/kv", get(list::<T>))
-        .route("/v1/kv/{*key}", get(read::<T>).put(write::<T>).delete(delete::<T>))
-        .layer(from_fn_with_state(MAX_VALUE, whole_body))
-        .route("/v1/kv/{*key}", post(txn::txn::<T>).layer(from_fn_with_state(txn::MAX_BODY, whole_body)))
-        .with_state(store)
+/// The routes of keys and transactions.
+pub fn routes<S: Store>(store: S) -> Routes<S> {
+    Routes::new(store)
+        .add(kv::LIST, list)
+        .add(kv::GET, read)
+        .add_limited(kv::PUT, MAX_VALUE, write)
+        .add(kv::DELETE, delete)
+        .add_limited(kv::TXN, txn::MAX_BODY, txn::txn)
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct ReadQuery {
-    #[serde(default)]
-    consistency: Consistency,
-}
-
-async fn read<S: Store>(
-    State(store): State<S>,
-    Path(key): Path<String>,
-    Query(ReadQuery { consistency }): Query<ReadQuery>,
-) -> Result<Response, Problem> {
-    let response = match store.request(None, KvRequest::Get { key: key.clone(), consistency }).await? {
-        KvReply::Entry(Some(entry)) => value_response(entry),
+async fn read<S: Store>(State(store): State<S>, input: Input<1, ReadQuery>) -> Result<Reply<Raw>, Problem> {
+    let ([key], consistency) = (input.path, convert::consistency(input.query.consistency));
+    let reply = match store.request(None, KvRequest::Get { key: key.clone(), consistency }).await? {
+        KvReply::Entry(Some(entry)) => Reply::stream((entry.lease.map(|lease| [(LEASE, lease)]), entry.value))
+            .header(header::ETAG, format_args!("\"{}\"", entry.revision))
+            .header(REVISION, entry.revision)
+            .header(CREATED, entry.created_revision),
         KvReply::Entry(None) => {
-            Problem::from(Failure::new(Code::NotFound, format!("there is no key '{key}'"))).into_response()
+            Reply::stream(Problem::from(Failure::new(Code::NotFound, format!("there is no key '{key}'"))))
         }
         other => return Err(unexpected(&other)),
     };
-    Ok((stale_mark(consistency), response).into_response())
-}
-
-fn value_response(entry: KvEntry) -> Response {
-    let headers = [
-        (header::ETAG, format!("\"{}\"", entry.revision)),
-        (REVISION, entry.revision.to_string()),
-        (CREATED, entry.created_revision.to_string()),
-    ];
-    let lease = entry.lease.map(|lease| [(LEASE, lease.to_string())]);
-    (headers, lease, entry.value).into_response()
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct WriteQuery {
-    lease: Option<String>,
+    Ok(mark_stale(reply, consistency))
 }
 
 /// The lease with this id, or a new one for a time such as `30s`.
-async fn lease_of(store: &impl Store, text: Option<String>) -> Result<Option<u64>, Problem> {
+async fn lease_of(store: &impl Store, write: Option<WriteId>, text: Option<String>) -> Result<Option<u64>, Problem> {
     let Some(text) = text else { return Ok(None) };
     if let Ok(id) = text.parse() {
         return Ok(Some(id));
     }
     let wrong = |why| Problem::invalid(format!("lease: '{text}' is not the id of a lease, or a time: {why}"));
     let ttl_ms = longshore_input::duration(&text).map_err(wrong)?.as_millis().try_into().unwrap_or(u64::MAX);
-    match store.request(None, KvRequest::Grant { ttl_ms }).await? {
+    // A repeated write must not grant a second lease.
+    let id = write.map(|write| WriteId { id: RequestId::from_u128(!write.id.as_u128()), ..write });
+    match store.request(id, KvRequest::Grant { ttl_ms }).await? {
         KvReply::Granted(lease) => Ok(Some(lease)),
         other => Err(unexpected(&other)),
     }
@@ -103,92 +74,52 @@ async fn lease_of(store: &impl Store, text: Option<String>) -> Result<Option<u64
 
 async fn write<S: Store>(
     State(store): State<S>,
-    Path(key): Path<String>,
-    Query(WriteQuery { lease }): Query<WriteQuery>,
-    headers: HeaderMap,
-    body: Bytes,
-) -> Result<Response, Problem> {
-    let value = body.into();
-    let lease = lease_of(&store, lease).await?;
-    let request = KvRequest::Put { key: key.clone(), value, lease, expect: condition(&headers)? };
-    match store.request(write_id(&headers)?, request).await? {
+    Input { path: [key], query, body, parts }: Input<1, PutQuery, Bytes>,
+) -> Result<Reply<Json<KeyWritten>>, Problem> {
+    let (id, expect) = (write_id(&parts.headers)?, condition(&parts.headers)?);
+    let lease = lease_of(&store, id, query.lease).await?;
+    match store.request(id, KvRequest::Put { key: key.clone(), value: body.into(), lease, expect }).await? {
         KvReply::Written { revision, created } => {
-            Ok(write_response(revision, json!({"key": key, "revision": revision, "created": created})))
+            Ok(Reply::json(&KeyWritten { key, revision, created }).header(REVISION, revision))
         }
         other => Err(unexpected(&other)),
     }
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct DeleteQuery {}
-
-async fn delete<S: Store>(
-    State(store): State<S>,
-    Path(key): Path<String>,
-    Query(DeleteQuery {}): Query<DeleteQuery>,
-    headers: HeaderMap,
-) -> Result<Response, Problem> {
+async fn delete<S: Store>(State(store): State<S>, input: Input<1, Empty>) -> Result<Reply<Json<KeyDeleted>>, Problem> {
+    let ([key], headers) = (input.path, input.parts.headers);
     let request = KvRequest::Delete { key: key.clone(), expect: condition(&headers)? };
     match store.request(write_id(&headers)?, request).await? {
         KvReply::Deleted { revision, existed } => {
-            Ok(write_response(revision, json!({"key": key, "revision": revision, "existed": existed})))
+            Ok(Reply::json(&KeyDeleted { key, revision, existed }).header(REVISION, revision))
         }
         other => Err(unexpected(&other)),
     }
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct ListQuery {
-    #[serde(default)]
-    prefix: String,
-    after: Option<String>,
-    limit: Option<u32>,
-    #[serde(default)]
-    consistency: Consistency,
-}
-
-async fn list<S: Store>(State(store): State<S>, Query(query): Query<ListQuery>) -> Result<Response, Problem> {
-    let ListQuery { prefix, after, limit, consistency } = query;
-    let limit = limit.unwrap_or(MAX_LIST);
+async fn list<S: Store>(State(store): State<S>, input: Input<0, KeysQuery>) -> Result<Reply<Json<KeyList>>, Problem> {
+    let KeysQuery { prefix, after, limit, consistency } = input.query;
+    let (limit, consistency) = (limit.unwrap_or(MAX_LIST), convert::consistency(consistency));
     match store.request(None, KvRequest::List { prefix, after, limit, consistency }).await? {
         KvReply::Entries { entries, more, revision } => {
-            let entries: Vec<Value> = entries.into_iter().map(entry_json).collect();
-            let body = json!({"entries": entries, "more": more, "revision": revision});
-            Ok((stale_mark(consistency), write_response(revision, body)).into_response())
+            let list = KeyList { entries: entries.into_iter().map(entry_json).collect(), more, revision };
+            Ok(mark_stale(Reply::json(&list).header(REVISION, revision), consistency))
         }
         other => Err(unexpected(&other)),
     }
 }
 
-fn stale_mark(consistency: Consistency) -> Option<[(HeaderName, &'static str); 1]> {
-    (consistency == Consistency::Local).then_some([(CONSISTENCY, "local")])
+fn mark_stale<R>(reply: Reply<R>, consistency: Consistency) -> Reply<R> {
+    if consistency == Consistency::Local { reply.header(CONSISTENCY, "local") } else { reply }
 }
 
 fn unexpected(reply: &KvReply) -> Problem {
     Failure::unknown(Code::Internal, format!("the reply does not fit the request: {reply:?}")).into()
 }
 
-/// A JSON answer with the revision of the store.
-fn write_response(revision: u64, body: Value) -> Response {
-    ([(REVISION, revision.to_string())], axum::Json(body)).into_response()
-}
-
-/// A key with its value as JSON. A value that is not text is in base64.
-fn entry_json(entry: KvEntry) -> Value {
-    let (encoding, value) = match String::from_utf8(entry.value) {
-        Ok(text) => ("utf8", text),
-        Err(error) => ("base64", BASE64_STANDARD.encode(error.as_bytes())),
-    };
-    json!({
-        "key": entry.key,
-        "value": value,
-        "encoding": encoding,
-        "revision": entry.revision,
-        "created_revision": entry.created_revision,
-        "lease": entry.lease,
-    })
+fn entry_json(KvEntry { key, value, revision, created_revision, lease }: KvEntry) -> Entry {
+    let (value, encoding) = Encoding::encode(value);
+    Entry { key, value, encoding, revision, created_revision, lease }
 }
 
 #[cfg(test)]

@@ -51,6 +51,13 @@ impl<T: Serialize> Reply<Json<T>> {
     }
 }
 
+impl<T> Reply<Json<Option<T>>> {
+    /// Status 204, which the client reads as `None`.
+    pub fn none() -> Self {
+        Self::new(StatusCode::NO_CONTENT.into_response())
+    }
+}
+
 impl<R: Streamed> Reply<R> {
     /// A response that is already encoded.
     pub fn stream(response: impl IntoResponse) -> Self {

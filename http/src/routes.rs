@@ -1,15 +1,15 @@
 //! Builds a router from the routes that `longshore_api` declares. A handler compiles only if it has the declared types.
 
 use crate::input::{FromBody, Input};
-use crate::reply::Responds;
+use crate::reply::{Reply, Responds};
 use crate::{Problem, caller};
 use axum::Router;
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{MethodFilter, on};
 use futures_util::future::BoxFuture;
-use longshore_api::Route;
 use longshore_api::route::Spec;
+use longshore_api::{Route, openapi};
 use serde::de::DeserializeOwned;
 use std::sync::Arc;
 
@@ -114,6 +114,13 @@ impl<S: Clone + Send + Sync + 'static> Routes<S> {
     pub fn merge<T>(mut self, other: Routes<T>) -> Self {
         self.endpoints.extend(other.endpoints);
         self
+    }
+
+    /// Adds `/v1/openapi.json`.
+    pub fn with_openapi(self) -> Self {
+        self.add(openapi::DOCUMENT, async |_, _| {
+            Ok(Reply::stream(openapi::document()).header("content-type", "application/json"))
+        })
     }
 
     /// The router. Every request goes to `serve`, which authorizes it and calls the endpoint.

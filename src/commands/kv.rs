@@ -3,18 +3,16 @@
 mod lease;
 mod watch;
 
-use super::{Remote, advise_local, items};
+use super::{Remote, advise_local};
 use crate::args::Reading;
 use crate::args::kv::{Cas, Delete, Kv, List, Put};
-use crate::client::{Call, bytes, path, query};
 use crate::error::{Exit, Failed};
 use crate::output::{self, Format, Table, cell};
 use anyhow::Context as _;
-use base64::prelude::{BASE64_STANDARD, Engine as _};
-use hyper::Method;
-use hyper::body::Bytes;
+use longshore_api::kv::{
+    self, Compare, Encoding, Entry, KeyWritten, KeysQuery, PutQuery, Txn, TxnOp, TxnResponse, TxnResult,
+};
 use longshore_wire::kv::MAX_VALUE;
-use serde_json::{Value, json};
 use std::io::{IsTerminal as _, Read as _};
 use std::path::PathBuf;
 
@@ -30,140 +28,104 @@ pub(crate) async fn kv(remote: &Remote, args: Kv) -> anyhow::Result<()> {
     match args {
         Kv::Get { key, reading } => get(remote, &key, reading).await,
         Kv::Put(Put { key, value, lease }) => {
-            let value = Bytes::from(read_value(value).await?);
-            let path = key_path(&key) + &query(&[("lease", lease.as_deref())]);
-            write(remote, &key, || Call::new(Method::PUT, path.clone()).body(bytes(value.clone()))).await
+            let put = remote.api.call(kv::PUT, [&key]).query(&PutQuery { lease });
+            print_written(remote, &put.bytes(read_value(value).await?).await?)
         }
-        Kv::Delete(Delete { key, revision }) => {
-            let call = || Call::new(Method::DELETE, key_path(&key));
-            write(remote, &key, || match revision {
-                None => call(),
-                Some(revision) => call().header("if-match", &revision.to_string()),
-            })
-            .await
-        }
+        Kv::Delete(args) => delete(remote, args).await,
         Kv::Cas(args) => cas(remote, args).await,
-        Kv::List(args) => list(remote, &args).await,
+        Kv::List(args) => list(remote, args).await,
         Kv::Watch(args) => watch::watch(remote, &args).await,
         Kv::Txn { file } => txn(remote, read_file(file).await?).await,
         Kv::Lease(args) => lease::lease(remote, args).await,
     }
 }
 
-async fn cas(remote: &Remote, Cas { key, value, revision, expect }: Cas) -> anyhow::Result<()> {
-    let value = Bytes::from(read_value(value).await?);
-    let call = || Call::new(Method::PUT, key_path(&key)).body(bytes(value.clone()));
-    match (revision, expect) {
-        (_, Some(expect)) => {
-            let (value, encoding) = text_of(&value);
-            let put = json!({"put": key, "value": value, "encoding": encoding});
-            let wish = Bytes::from(json!({"if": [{"key": key, "value": expect}], "then": [put]}).to_string());
-            let call = || Call::new(Method::POST, "/v1/kv/txn").body(bytes(wish.clone()));
-            let answer = remote.client.write(call).await?.json().await?;
-            if let Some(unmet) = answer["unmet"].as_str() {
-                return Err(Failed::new(Exit::Conflict, output::plain(unmet)).into());
-            }
-            remote.print(&answer["results"][0], |written| said(&key, written))
-        }
-        (None | Some(0), None) => write(remote, &key, || call().header("if-none-match", "*")).await,
-        (Some(revision), None) => write(remote, &key, || call().header("if-match", &revision.to_string())).await,
+async fn delete(remote: &Remote, Delete { key, revision }: Delete) -> anyhow::Result<()> {
+    let mut call = remote.api.call(kv::DELETE, [&key]);
+    if let Some(revision) = revision {
+        call = call.header("if-match", &revision.to_string());
     }
+    remote.print(&call.await?, |deleted| {
+        let key = output::plain(&key);
+        output::say(&match deleted.existed {
+            true => format!("deleted '{key}' (revision {})", deleted.revision),
+            false => format!("there was no key '{key}'; nothing was changed"),
+        });
+        Ok(())
+    })
+}
+
+async fn cas(remote: &Remote, Cas { key, value, revision, expect }: Cas) -> anyhow::Result<()> {
+    let (value, put) = (read_value(value).await?, remote.api.call(kv::PUT, [&key]));
+    let written = match (revision, expect) {
+        (None | Some(0), None) => put.header("if-none-match", "*").bytes(value).await?,
+        (Some(revision), None) => put.header("if-match", &revision.to_string()).bytes(value).await?,
+        (_, expect) => {
+            let (value, encoding) = Encoding::encode(value);
+            let compare = vec![Compare { key: key.clone(), value: expect, ..Compare::default() }];
+            let then = vec![TxnOp { put: Some(key), value: Some(value), encoding, ..TxnOp::default() }];
+            let mut response = remote.api.call(kv::TXN, []).body(&Txn { compare, then, ..Txn::default() }).await?;
+            check_conditions(&response)?;
+            let Some(TxnResult::Written(written)) = response.results.pop() else {
+                anyhow::bail!("the transaction succeeded, but its answer lacks the write")
+            };
+            written
+        }
+    };
+    print_written(remote, &written)
 }
 
 /// Runs a transaction. Its answer is printed even if a condition was false, because the `else` part ran then.
-async fn txn(remote: &Remote, wish: Vec<u8>) -> anyhow::Result<()> {
-    if wish.trim_ascii().is_empty() {
+async fn txn(remote: &Remote, json: Vec<u8>) -> anyhow::Result<()> {
+    if json.trim_ascii().is_empty() {
         return Err(Failed::usage("the input is empty; a transaction is a JSON object").into());
     }
-    let wish = Bytes::from(wish);
-    let call = || Call::new(Method::POST, "/v1/kv/txn").body(bytes(wish.clone()));
-    let answer = remote.client.write(call).await?.json().await?;
-    remote.print(&answer, |answer| {
-        output::say(&format!("revision {}", cell(&answer["revision"])));
-        for result in items(&answer["results"]) {
-            output::line(&result.to_string())?;
-        }
-        Ok(())
+    let response = remote.api.call(kv::TXN, []).encoded(json).await?;
+    remote.print(&response, |response| {
+        output::say(&format!("revision {}", response.revision));
+        response.results.iter().try_for_each(output::json_line)
     })?;
-    match answer["unmet"].as_str() {
-        Some(unmet) => Err(Failed::new(Exit::Conflict, output::plain(unmet)).into()),
-        None => Ok(()),
-    }
+    check_conditions(&response)
 }
 
-fn key_path(key: &str) -> String {
-    path("/v1/kv/{}", &[key])
+fn check_conditions(response: &TxnResponse) -> anyhow::Result<()> {
+    response.unmet.as_ref().map_or(Ok(()), |unmet| Err(Failed::new(Exit::Conflict, output::plain(unmet)).into()))
 }
 
 async fn get(remote: &Remote, key: &str, reading: Reading) -> anyhow::Result<()> {
-    let call = Call::get(key_path(key) + &query(&[("consistency", reading.consistency())]));
-    let answer = remote.client.open(call).await.map_err(advise_local)?;
-    let revision = |name| answer.header(name).and_then(|text| text.parse::<u64>().ok());
-    let lease = revision("x-longshore-lease");
-    let (revision, created) = (revision("x-longshore-revision"), revision("x-longshore-created-revision"));
-    let value = answer.bytes().await?;
+    let call = remote.api.call(kv::GET, [key]).query(&reading.into());
+    let response = call.send().await.map_err(|error| advise_local(error.into()))?;
+    let number = |name| response.header(name).and_then(|text| text.parse::<u64>().ok());
+    let (revisions, lease) = (number(kv::REVISION).zip(number(kv::CREATED_REVISION)), number(kv::LEASE));
+    let value = response.bytes().await?;
     if remote.format != Format::Json {
         output::raw(&value)?;
         // Scripts get the exact bytes; on a terminal, the next prompt needs a new line.
         return if std::io::stdout().is_terminal() && !value.ends_with(b"\n") { output::raw(b"\n") } else { Ok(()) };
     }
-    let (text, encoding) = text_of(&value);
-    output::json(&json!({
-        "key": key,
-        "value": text,
-        "encoding": encoding,
-        "revision": revision,
-        "created_revision": created,
-        "lease": lease,
-    }))
+    let (revision, created_revision) = revisions.context("the API's answer lacks the key's revisions")?;
+    let (value, encoding) = Encoding::encode(value.into());
+    output::json(&Entry { key: key.to_owned(), value, encoding, revision, created_revision, lease })
 }
 
-/// A value as JSON text, and its encoding.
-fn text_of(value: &[u8]) -> (String, &'static str) {
-    match std::str::from_utf8(value) {
-        Ok(text) => (text.to_owned(), "utf8"),
-        Err(_) => (BASE64_STANDARD.encode(value), "base64"),
-    }
+fn print_written(remote: &Remote, written: &KeyWritten) -> anyhow::Result<()> {
+    remote.print(written, |written| {
+        output::say(&format!("set '{}' (revision {})", output::plain(&written.key), written.revision));
+        Ok(())
+    })
 }
 
-async fn write(remote: &Remote, key: &str, call: impl Fn() -> Call) -> anyhow::Result<()> {
-    let answer = remote.client.write(call).await?;
-    let revision = answer.header("x-longshore-revision").and_then(|text| text.parse::<u64>().ok());
-    let mut written = match answer.json().await? {
-        Value::Object(fields) => fields,
-        _ => serde_json::Map::new(),
-    };
-    written.entry("key").or_insert_with(|| key.into());
-    if let Some(revision) = revision {
-        written.entry("revision").or_insert_with(|| revision.into());
-    }
-    remote.print(&Value::Object(written), |written| said(key, written))
-}
-
-/// Says what a write has done.
-fn said(key: &str, written: &Value) -> anyhow::Result<()> {
-    let (key, revision) = (output::plain(key), cell(&written["revision"]));
-    output::say(&match written["existed"].as_bool() {
-        Some(false) => format!("there was no key '{key}'; nothing was changed"),
-        Some(true) => format!("deleted '{key}' (revision {revision})"),
-        None => format!("set '{key}' (revision {revision})"),
-    });
-    Ok(())
-}
-
-async fn list(remote: &Remote, args: &List) -> anyhow::Result<()> {
-    let limit = args.limit.map(|limit| limit.to_string());
-    let parameters = [("prefix", Some(&*args.prefix)), ("limit", limit.as_deref()), ("after", args.after.as_deref())];
-    let found = remote.read("/v1/kv", &parameters, args.reading).await?;
+async fn list(remote: &Remote, List { prefix, limit, after, reading }: List) -> anyhow::Result<()> {
+    let query = KeysQuery { prefix, after, limit, consistency: reading.into() };
+    let found = remote.fetch(remote.api.call(kv::LIST, []).query(&query), reading).await?;
     remote.print(&found, |found| {
         let mut table = Table::new(&["KEY", "REVISION", "VALUE"], remote.wide());
-        let entries = if found.is_array() { found } else { &found["entries"] };
-        for entry in items(entries) {
-            let value: String = cell(&entry["value"]).chars().take(MAX_CELL).collect();
-            table.row(vec![cell(&entry["key"]), cell(&entry["revision"]), value]);
+        for entry in &found.entries {
+            let value: String = cell(&entry.value).chars().take(MAX_CELL).collect();
+            table.row(vec![cell(&entry.key), cell(&entry.revision), value]);
         }
         table.print()?;
-        if found["more"] == true {
+        if found.more {
             output::say("there are more keys; continue with --after LAST_KEY");
         }
         Ok(())
@@ -205,14 +167,4 @@ async fn read_file(file: PathBuf) -> anyhow::Result<Vec<u8>> {
     });
     let text = reading.await?.and_then(|bytes| longshore_input::decode(&bytes).map(String::into_bytes));
     text.with_context(|| format!("cannot read {shown}"))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn keys_keep_their_slashes() {
-        assert_eq!(key_path("a/b c"), "/v1/kv/a/b%20c");
-    }
 }

@@ -31,19 +31,16 @@ use axum::Router;
 use axum::extract::State;
 use axum::middleware::{from_fn_with_state, map_response, map_response_with_state};
 use axum::response::Response;
-use axum::response::sse::{Event, KeepAlive, Sse};
-use axum::routing::get;
-use futures_util::stream::{self, Stream, StreamExt as _};
-use longshore_http::{Problem, Server, Socket, problem_from};
+use longshore_api::Events;
+use longshore_api::socket::{self, StatusEvent, TaskIdentity};
+use longshore_http::follow::Follower;
+use longshore_http::{Endpoint, Input, Problem, Reply, Routes, Server, Socket, problem_from};
 use longshore_transport::{Budget, descriptors_for_api};
 use longshore_wire::task::{TaskSpec, TaskStatus};
 use longshore_wire::{Code, Failure, NodeId, ShortId};
-use serde_json::{Value, json};
-use std::convert::Infallible;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
@@ -51,8 +48,6 @@ use tokio_util::task::TaskTracker;
 /// Bytes that this worker keeps for all of its tasks' requests. One task can have half of it.
 const MEMORY: usize = 32 * 1024 * 1024;
 
-/// A comment is sent after this time without news, so that a task notices when its worker has gone.
-const KEEP_ALIVE: Duration = Duration::from_secs(10);
 /// Bytes that are kept for the requests to the worker's own socket, and its connections.
 const LOCAL: (usize, usize) = (1024 * 1024, 16);
 
@@ -218,19 +213,20 @@ impl Drop for OpenSocket {
 
 fn router(app: App) -> Router {
     let store = TaskStore::new(app.uplink.clone(), app.spec.task.clone());
-    Router::new()
-        .route("/v1/self", get(describe))
-        .route("/v1/status", get(status))
+    Routes::new(app.clone())
+        .with_openapi()
+        .add(socket::SELF, describe)
+        .add(socket::STATUS, status)
+        .with(mailbox::routes)
+        .with(run_state::routes)
         .merge(longshore_http::kv::watch::remote_route(store.clone(), app.stop.clone()))
         .merge(longshore_http::kv::routes(store))
-        .merge(mailbox::routes())
-        .merge(run_state::routes())
+        .finish(Endpoint::call)
         .layer(from_fn_with_state(app.clone(), run_state::fenced))
         .fallback(async || Problem::from(Failure::new(Code::NotFound, "the app socket has no such path")))
         .method_not_allowed_fallback(async || Problem::method_not_allowed())
         .layer(map_response(problem_from))
-        .layer(map_response_with_state(app.clone(), with_index))
-        .with_state(app)
+        .layer(map_response_with_state(app, with_index))
 }
 
 /// Every answer has a log index. A program needs it for a write that it may repeat.
@@ -239,37 +235,27 @@ async fn with_index(State(app): State<App>, mut response: Response) -> Response 
     response
 }
 
-async fn describe(State(app): State<App>) -> axum::Json<Value> {
+async fn describe(State(app): State<App>, _: Input<0>) -> Result<TaskIdentity, Problem> {
     let spec = &app.spec;
-    axum::Json(json!({
-        "node": app.name,
-        "node_id": app.node,
-        "short_id": app.short_id,
-        "app": spec.app,
-        "version": spec.version,
-        "flow": spec.flow,
-        "instance": spec.instance,
-        "task": spec.task,
-        "args": spec.args,
-        "lease": spec.revision,
-        "partitions": app.run.partitions.borrow().keep,
-        "connected": app.uplink.is_connected(),
-    }))
+    Ok(TaskIdentity {
+        node: app.name,
+        node_id: app.node.to_string(),
+        short_id: app.short_id.map(|id| id.0),
+        app: spec.app.clone(),
+        version: spec.version,
+        flow: spec.flow.clone(),
+        instance: spec.instance.clone(),
+        task: spec.task.to_string(),
+        args: spec.args.clone(),
+        lease: spec.revision,
+        partitions: app.run.partitions.borrow().keep.clone(),
+        connected: app.uplink.is_connected(),
+    })
 }
 
-/// The worker's state, and each change: `stopping` tells the task that it will be ended.
-async fn status(State(app): State<App>) -> Sse<impl Stream<Item = Result<Event, Infallible>>> {
-    let mut status = app.status;
-    // The present state comes first.
-    status.mark_changed();
-    let events = stream::unfold(status, |mut status| async move {
-        status.changed().await.ok()?;
-        let state = status.borrow_and_update().state;
-        let event = Event::default().event("status").data(json!({"state": state}).to_string());
-        Some((Ok(event), status))
-    });
-    // The socket would wait for its readers.
-    Sse::new(events.take_until(app.stop.cancelled_owned())).keep_alive(KeepAlive::new().interval(KEEP_ALIVE))
+async fn status(State(app): State<App>, _: Input<0>) -> Result<Reply<Events<StatusEvent>>, Problem> {
+    let describe = |status: &Status| StatusEvent { state: status.state.to_string() };
+    Ok(Reply::stream(Follower::events(&app.stop).latest("status", app.status, describe)))
 }
 
 #[cfg(test)]

@@ -95,6 +95,12 @@ impl<Q, T: Serialize, R> Call<Q, Json<T>, R> {
             request.set_header("content-type", "application/json")
         })
     }
+
+    /// Sets a body that is already JSON, such as a user's file. The server validates it.
+    pub fn encoded(mut self, json: impl Into<Bytes>) -> Self {
+        self.request = self.request.map(|request| Request { bytes: json.into(), ..request });
+        self.header("content-type", "application/json")
+    }
 }
 
 impl<Q, R> Call<Q, Raw, R> {

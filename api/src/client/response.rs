@@ -77,7 +77,7 @@ impl<T: DeserializeOwned> Response<Json<T>> {
     /// The decoded body.
     pub async fn json(mut self) -> Result<T, Error> {
         self.0.buffer().await?;
-        self.0.parse(&self.0.buffer.bytes)
+        self.0.parse(if self.status() == 204 { b"null" } else { &self.0.buffer.bytes })
     }
 }
 

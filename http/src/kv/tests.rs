@@ -4,6 +4,7 @@ use super::*;
 use crate::{Server as HttpServer, Socket, problem_from};
 use longshore_transport::Budget;
 use longshore_wire::kv::Condition;
+use serde_json::{Value, json};
 use std::sync::{Arc, Mutex};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
@@ -34,7 +35,8 @@ impl Server {
     fn start() -> Self {
         let (store, dir) = (Fake::default(), tempfile::tempdir().unwrap());
         let listener = UnixListener::bind(dir.path().join("socket")).unwrap();
-        let router = routes::<_, ()>(store.clone()).layer(axum::middleware::map_response(problem_from));
+        let router =
+            routes(store.clone()).finish(crate::Endpoint::call).layer(axum::middleware::map_response(problem_from));
         let mut serving = JoinSet::new();
         let server = HttpServer {
             socket: Socket::Unix(listener),

@@ -8,79 +8,21 @@
 //!
 //! A value that is not text has `"encoding": "base64"`.
 
-use super::{Store, entry_json, unexpected, write_id, write_response};
-use crate::{Problem, json};
-use axum::body::Body;
-use axum::extract::{Path, State};
-use axum::http::HeaderMap;
-use axum::response::Response;
-use base64::prelude::{BASE64_STANDARD, Engine as _};
+use super::{REVISION, Store, entry_json, unexpected, write_id};
+use crate::{Input, Problem, Reply};
+use axum::extract::State;
+use longshore_api::Json;
+use longshore_api::kv::{self as api, Encoding, KeyAbsent, KeyDeleted, KeyWritten, TxnResponse, TxnResult};
 use longshore_wire::kv::{Compare, Condition, KvReply, KvRequest, MAX_TXN_BYTES, Txn, TxnOp, TxnReply};
-use serde::Deserialize;
-use serde_json::{Value, json};
 
 /// Largest body: the values in base64 or with every character escaped, and room for the rest.
 pub(super) const MAX_BODY: usize = 4 * MAX_TXN_BYTES;
 
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct TxnBody {
-    #[serde(default, rename = "if")]
-    compare: Vec<CompareBody>,
-    #[serde(default)]
-    then: Vec<OpBody>,
-    #[serde(default, rename = "else")]
-    otherwise: Vec<OpBody>,
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct CompareBody {
-    key: String,
-    absent: Option<bool>,
-    exists: Option<bool>,
-    revision: Option<u64>,
-    value: Option<String>,
-    #[serde(default)]
-    encoding: Encoding,
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct OpBody {
-    put: Option<String>,
-    delete: Option<String>,
-    get: Option<String>,
-    value: Option<String>,
-    #[serde(default)]
-    encoding: Encoding,
-    lease: Option<u64>,
-}
-
-#[derive(Debug, Clone, Copy, Default, Deserialize)]
-#[serde(rename_all = "snake_case")]
-enum Encoding {
-    #[default]
-    Utf8,
-    Base64,
-}
-
-/// `POST /v1/kv/txn`. There is nothing else below `/v1/kv` to post to.
 pub(super) async fn txn<S: Store>(
     State(store): State<S>,
-    Path(path): Path<String>,
-    headers: HeaderMap,
-    body: Body,
-) -> Result<Response, Problem> {
-    if path != "txn" {
-        return Err(Problem::method_not_allowed());
-    }
-    let id = write_id(&headers)?;
-    // The layer has read it already, and checked its size.
-    let body = axum::body::to_bytes(body, MAX_BODY).await.map_err(|error| Problem::invalid(error.to_string()))?;
-    let txn = txn_of(json::<TxnBody>(&body)?)?;
-    // The values are in `txn` now, and it may wait for a while.
-    drop(body);
+    input: Input<0, (), api::Txn>,
+) -> Result<Reply<Json<TxnResponse>>, Problem> {
+    let (id, txn) = (write_id(&input.parts.headers)?, txn_of(input.body)?);
     let keys = |ops: &[TxnOp]| ops.iter().map(|op| key(op).to_owned()).collect::<Vec<_>>();
     let (then, otherwise) = (keys(&txn.then), keys(&txn.otherwise));
     let TxnReply { revision, unmet, results } = match store.request(id, KvRequest::Txn(txn)).await? {
@@ -88,12 +30,11 @@ pub(super) async fn txn<S: Store>(
         other => return Err(unexpected(&other)),
     };
     let keys = if unmet.is_none() { then } else { otherwise };
-    let results: Vec<Value> = keys.into_iter().zip(results).map(|(key, result)| result_json(&key, result)).collect();
-    let body = json!({"succeeded": unmet.is_none(), "unmet": unmet, "revision": revision, "results": results});
-    Ok(write_response(revision, body))
+    let results = keys.into_iter().zip(results).map(|(key, reply)| result(key, reply)).collect();
+    Ok(Reply::json(&TxnResponse { succeeded: unmet.is_none(), unmet, revision, results }).header(REVISION, revision))
 }
 
-fn txn_of(body: TxnBody) -> Result<Txn, Problem> {
+fn txn_of(body: api::Txn) -> Result<Txn, Problem> {
     Ok(Txn {
         compare: body.compare.into_iter().map(compare).collect::<Result<_, _>>()?,
         then: body.then.into_iter().map(op).collect::<Result<_, _>>()?,
@@ -101,8 +42,8 @@ fn txn_of(body: TxnBody) -> Result<Txn, Problem> {
     })
 }
 
-fn compare(body: CompareBody) -> Result<Compare, Problem> {
-    let CompareBody { key, absent, exists, revision, value, encoding } = body;
+fn compare(body: api::Compare) -> Result<Compare, Problem> {
+    let api::Compare { key, absent, exists, revision, value, encoding } = body;
     let condition = match (absent, exists, revision, value) {
         (Some(true), None, None, None) => Condition::Absent,
         (None, Some(true), None, None) => Condition::Exists,
@@ -116,8 +57,8 @@ fn compare(body: CompareBody) -> Result<Compare, Problem> {
     Ok(Compare { key, condition })
 }
 
-fn op(body: OpBody) -> Result<TxnOp, Problem> {
-    let OpBody { put, delete, get, value, encoding, lease } = body;
+fn op(body: api::TxnOp) -> Result<TxnOp, Problem> {
+    let api::TxnOp { put, delete, get, value, encoding, lease } = body;
     match (put, delete, get, value, lease) {
         (Some(key), None, None, Some(text), lease) => {
             let value = bytes_of(&key, text, encoding)?;
@@ -132,24 +73,21 @@ fn op(body: OpBody) -> Result<TxnOp, Problem> {
 }
 
 fn bytes_of(key: &str, text: String, encoding: Encoding) -> Result<Vec<u8>, Problem> {
-    match encoding {
-        Encoding::Utf8 => Ok(text.into_bytes()),
-        Encoding::Base64 => BASE64_STANDARD
-            .decode(&text)
-            .map_err(|_| Problem::invalid(format!("the value of '{key}' is not base64 (RFC 4648 §4, with padding)"))),
-    }
+    encoding
+        .decode(text)
+        .ok_or_else(|| Problem::invalid(format!("the value of '{key}' is not base64 (RFC 4648 §4, with padding)")))
 }
 
 fn key(op: &TxnOp) -> &str {
     op.key().or(op.topic()).unwrap_or_default()
 }
 
-fn result_json(key: &str, result: KvReply) -> Value {
-    match result {
-        KvReply::Written { revision, created } => json!({"key": key, "revision": revision, "created": created}),
-        KvReply::Deleted { revision, existed } => json!({"key": key, "revision": revision, "existed": existed}),
-        KvReply::Entry(Some(entry)) => entry_json(entry),
-        _ => json!({"key": key, "absent": true}),
+fn result(key: String, reply: KvReply) -> TxnResult {
+    match reply {
+        KvReply::Written { revision, created } => TxnResult::Written(KeyWritten { key, revision, created }),
+        KvReply::Deleted { revision, existed } => TxnResult::Deleted(KeyDeleted { key, revision, existed }),
+        KvReply::Entry(Some(entry)) => TxnResult::Found(entry_json(entry)),
+        _ => TxnResult::Absent(KeyAbsent { key, absent: true }),
     }
 }
 
@@ -158,7 +96,7 @@ mod tests {
     use super::*;
 
     fn read(text: &str) -> Result<Txn, Problem> {
-        txn_of(json(&text.to_owned().into())?)
+        txn_of(crate::json(&text.to_owned().into())?)
     }
 
     #[test]

@@ -14,11 +14,9 @@
 use super::{Store, entry_json, unexpected};
 use crate::Problem;
 use crate::sse::{self, LAST, event};
-use axum::Router;
 use axum::extract::{Query, State};
 use axum::http::HeaderMap;
 use axum::response::Response;
-use axum::routing::get;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use longshore_wire::kv::{Consistency, KvChange, KvReply, KvRequest};
@@ -68,7 +66,7 @@ pub fn idle_event(sent: u64, position: u64) -> Bytes {
 /// `put` or `delete`.
 pub fn change_event(change: KvChange) -> String {
     match change {
-        KvChange::Put(entry) => event("put", entry.revision, &entry_json(entry)),
+        KvChange::Put(entry) => event("put", entry.revision, &json!(entry_json(entry))),
         KvChange::Delete { key, revision, lease } => {
             event("delete", revision, &json!({"key": key, "revision": revision, "lease": lease}))
         }
@@ -77,8 +75,8 @@ pub fn change_event(change: KvChange) -> String {
 
 /// The route for a store on another node. Each step is a request of its own, so a watch outlasts a change of that node. It ends
 /// when the store cannot be reached, or `stop` is cancelled.
-pub fn remote_route<T: Store, S: Clone + Send + Sync + 'static>(store: T, stop: CancellationToken) -> Router<S> {
-    Router::new().route("/v1/kv/watch", get(watch::<T>)).with_state((store, stop))
+pub fn remote_route<T: Store>(store: T, stop: CancellationToken) -> crate::Routes<(T, CancellationToken)> {
+    crate::Routes::new((store, stop)).untyped("GET /v1/kv/watch", longshore_api::Access::Read, watch::<T>)
 }
 
 async fn watch<S: Store>(

@@ -7,19 +7,14 @@
 //! A task that is being replaced gets no more requests; they wait for its successor.
 
 use super::App;
-use axum::Router;
-use axum::extract::{Path, Query, State};
-use axum::http::StatusCode;
-use axum::middleware::from_fn_with_state;
-use axum::response::{IntoResponse, Response};
-use axum::routing::{get, post};
-use base64::prelude::{BASE64_STANDARD, Engine as _};
+use axum::extract::State;
 use bytes::Bytes;
-use longshore_http::{Problem, whole_body};
+use longshore_api::kv::Encoding;
+use longshore_api::socket::{self, IncomingRequest, ReplyQuery};
+use longshore_api::{Json, Raw};
+use longshore_http::{Input, Problem, Reply, Routes};
 use longshore_wire::ask::AppRequest;
 use longshore_wire::{Code, Failure, Outcome, RequestId, TaskId};
-use serde::Deserialize;
-use serde_json::json;
 use std::collections::{BTreeMap, VecDeque};
 use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -277,46 +272,27 @@ impl Waiting {
 }
 
 /// The routes of a task's socket.
-pub(super) fn routes() -> Router<App> {
-    Router::new()
-        .route("/v1/requests", get(next))
-        .route("/v1/requests/{id}/reply", post(reply))
-        .layer(from_fn_with_state(MAX_REPLY, whole_body))
+pub(super) fn routes(routes: Routes<App>) -> Routes<App> {
+    routes.add(socket::NEXT_REQUEST, next).add_limited(socket::REPLY, MAX_REPLY, reply)
 }
 
-async fn next(State(app): State<App>) -> Response {
+async fn next(State(app): State<App>, _: Input<0>) -> Result<Reply<Json<Option<IncomingRequest>>>, Problem> {
     // A connection of a run that has ended must not take what is meant for its successor.
     let next = tokio::select! {
         biased;
         () = app.stop.cancelled() => None,
         next = app.mailbox.next(&app.spec.task) => next,
     };
-    let Some((id, request)) = next else {
-        return StatusCode::NO_CONTENT.into_response();
+    let Some((id, request)) = next else { return Ok(Reply::none()) };
+    let (body, body_base64) = match Encoding::encode(request.body) {
+        (text, Encoding::Utf8) => (Some(text), None),
+        (text, Encoding::Base64) => (None, Some(text)),
     };
-    let mut answer = json!({"id": id, "name": request.name});
-    match String::from_utf8(request.body) {
-        Ok(text) => answer["body"] = text.into(),
-        Err(bytes) => answer["body_base64"] = BASE64_STANDARD.encode(bytes.as_bytes()).into(),
-    }
-    axum::Json(answer).into_response()
+    Ok(Reply::json(&Some(IncomingRequest { id: id.to_string(), name: request.name, body, body_base64 })))
 }
 
-/// Query of a reply.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct ReplyQuery {
-    /// Whether the request has failed; the body says why.
-    #[serde(default)]
-    failed: bool,
-}
-
-async fn reply(
-    State(app): State<App>,
-    Path(id): Path<String>,
-    Query(ReplyQuery { failed }): Query<ReplyQuery>,
-    body: Bytes,
-) -> Result<StatusCode, Problem> {
+async fn reply(State(app): State<App>, input: Input<1, ReplyQuery, Bytes>) -> Result<Reply<Raw>, Problem> {
+    let Input { path: [id], query: ReplyQuery { failed }, body, .. } = input;
     let id = id.parse().map_err(|error| Problem::invalid(format!("the request's id: {error}")))?;
     let answer = match failed {
         true => {
@@ -326,7 +302,7 @@ async fn reply(
         false => Ok(body),
     };
     app.mailbox.answer(id, &app.spec.task, answer)?;
-    Ok(StatusCode::NO_CONTENT)
+    Ok(Reply::stream(()))
 }
 
 #[cfg(test)]

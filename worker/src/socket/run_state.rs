@@ -1,27 +1,20 @@
 //! What one run of a task and the supervisor tell each other over the app socket: readiness and partitions. Also the fence of the
 //! run's writes.
 
-use super::{App, KEEP_ALIVE};
-use axum::Router;
-use axum::extract::{Path, Request, State};
-use axum::http::StatusCode;
+use super::App;
+use axum::extract::{Request, State};
 use axum::middleware::Next;
-use axum::response::sse::{Event, KeepAlive, Sse};
-use axum::response::{IntoResponse, Response};
-use axum::routing::{delete, get, post};
-use futures_util::stream::{self, StreamExt as _};
-use longshore_http::Problem;
+use axum::response::Response;
+use longshore_api::socket::{self, PARTITION, PartitionsEvent};
+use longshore_api::{Events, Raw};
+use longshore_http::follow::Follower;
+use longshore_http::{Input, Problem, Reply, Routes};
 use longshore_wire::worker::Fence;
 use longshore_wire::{Code, Failure};
-use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::{Notify, watch};
-
-/// `P` or `P:FENCE`: a write that counts only while the task holds this partition.
-const PARTITION: &str = "x-longshore-partition";
 
 tokio::task_local! {
     /// The fence of the request that is being answered. The routes of the keys are shared with the API, and know nothing of it.
@@ -89,11 +82,8 @@ impl RunState {
     }
 }
 
-pub(super) fn routes() -> Router<App> {
-    Router::new()
-        .route("/v1/ready", post(ready))
-        .route("/v1/partitions", get(follow))
-        .route("/v1/partitions/{number}", delete(release))
+pub(super) fn routes(routes: Routes<App>) -> Routes<App> {
+    routes.add(socket::READY, ready).add(socket::PARTITIONS, follow).add(socket::RELEASE, release)
 }
 
 /// Sets [`FENCE`] for a request.
@@ -103,29 +93,27 @@ pub(super) async fn fenced(State(app): State<App>, request: Request, next: Next)
     Ok(FENCE.scope(Fence { revision: app.spec.revision, partition }, next.run(request)).await)
 }
 
-async fn ready(State(app): State<App>) -> StatusCode {
+async fn ready(State(app): State<App>, _: Input<0>) -> Result<Reply<Raw>, Problem> {
     if !app.run.ready.swap(true, Ordering::Relaxed) {
         app.run.news.notify_one();
     }
-    StatusCode::NO_CONTENT
+    Ok(Reply::stream(()))
 }
 
 /// All partitions of the task, now and after each change.
-async fn follow(State(app): State<App>) -> impl IntoResponse {
-    let mut partitions = app.run.partitions.subscribe();
-    partitions.mark_changed();
+async fn follow(State(app): State<App>, _: Input<0>) -> Result<Reply<Events<PartitionsEvent>>, Problem> {
+    let partitions = app.run.partitions.subscribe();
     app.run.news.notify_one();
-    let events = stream::unfold(partitions, |mut partitions| async move {
-        partitions.changed().await.ok()?;
-        let Partitions { keep, release } = partitions.borrow_and_update().clone();
-        let data = json!({"partitions": keep, "release": Vec::from_iter(release.keys())});
-        Some((Ok::<_, Infallible>(Event::default().event("partitions").data(data.to_string())), partitions))
-    });
-    Sse::new(events.take_until(app.stop.cancelled_owned())).keep_alive(KeepAlive::new().interval(KEEP_ALIVE))
+    let describe = |held: &Partitions| PartitionsEvent {
+        partitions: held.keep.clone(),
+        release: held.release.keys().copied().collect(),
+    };
+    Ok(Reply::stream(Follower::events(&app.stop).latest("partitions", partitions, describe)))
 }
 
 /// The task has let go of a partition. A repeat is no error.
-async fn release(State(app): State<App>, Path(number): Path<u32>) -> Result<StatusCode, Problem> {
+async fn release(State(app): State<App>, Input { path: [number], .. }: Input<1>) -> Result<Reply<Raw>, Problem> {
+    let number: u32 = number.parse().map_err(|_| Problem::invalid(format!("'{number}' is not a partition number")))?;
     let (mut released, held) = (app.run.released(), app.run.partitions.borrow());
     if held.keep.contains_key(&number) {
         let message = format!("partition {number} stays with this task; let go only of those in `release`");
@@ -134,5 +122,5 @@ async fn release(State(app): State<App>, Path(number): Path<u32>) -> Result<Stat
     if held.release.contains_key(&number) && released.insert(number) {
         app.run.news.notify_one();
     }
-    Ok(StatusCode::NO_CONTENT)
+    Ok(Reply::stream(()))
 }
