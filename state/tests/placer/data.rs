@@ -172,6 +172,16 @@ fn a_pin_follows_a_task_that_is_adopted_after_a_restore() {
 }
 
 #[test]
+fn after_a_restore_replicas_name_a_worker_with_newer_data() {
+    let mut rig = Rig::new("keep");
+    rig.run(start("db", "2", ""));
+    restore(&mut rig.state);
+    report(&mut rig.state, 2, "db-4", 600);
+    let noted = |task| format!("{task} data from after the restored snapshot is on 'w2'");
+    assert_eq!(rig.tasks(), ["db@w0", "db@w1"].map(noted));
+}
+
+#[test]
 fn after_a_restore_tasks_go_where_they_ran_last() {
     let mut rig = Rig::new("keep");
     rig.run(start("db", "one", ""));

@@ -1,4 +1,4 @@
-//! Finds where an `--on one` instance ran last, from the revisions that workers report after a restore. Its newest data is there.
+//! Finds where an exclusive instance ran last, from the revisions that workers report after a restore. Its newest data is there.
 
 use super::instance_of;
 use crate::flows::Flows;
@@ -30,8 +30,17 @@ impl Flows {
         let Some(lost) = self.cluster().and_then(|cluster| cluster.lost_history.as_ref()) else { return false };
         let name = instance_of(&status.task);
         lost.revisions.contains(&status.revision)
-            && self.instance(name).is_none_or(|instance| instance.on == On::One)
-            && lost.newest.get(name).map_or(lost.newest.len() < MAX_INSTANCES, |last| last.revision < status.revision)
+            && self.instance(name).is_none_or(|instance| instance.on != On::All)
+            && lost
+                .newest
+                .get(self.run_key(status))
+                .map_or(lost.newest.len() < MAX_INSTANCES, |last| last.revision < status.revision)
+    }
+
+    /// The tasks of `--on one` succeed each other. Those of other instances run side by side.
+    fn run_key<'a>(&self, status: &'a TaskStatus) -> &'a str {
+        let name = instance_of(&status.task);
+        if self.instance(name).is_none_or(|instance| instance.on == On::One) { name } else { status.task.as_str() }
     }
 
     pub(crate) fn note_lost_runs(&mut self, worker: NodeId, reported: &[TaskStatus]) {
@@ -39,11 +48,11 @@ impl Flows {
             if !self.is_later_run(status) {
                 continue;
             }
-            let name = instance_of(&status.task);
+            let (name, key) = (instance_of(&status.task), self.run_key(status));
             let is_live = self.instance(name).is_some_and(|instance| instance.wanted != Wanted::Stopped);
             if let Some(lost) = self.lost_history_mut() {
                 lost.newest.insert(
-                    name.to_owned(),
+                    key.to_owned(),
                     LastRun { revision: status.revision, unplaced: (!is_live).then_some(worker) },
                 );
             }
@@ -75,6 +84,13 @@ impl Flows {
             Task::new(instance, node, self.stamp + 1),
             format!("data from after the restored snapshot is on '{}'", node.name),
         );
+        if instance.on != On::One {
+            // A report does not say which task this one had replaced.
+            for holder in self.tasks_of_instance(name).map(|task| task.node).collect::<Vec<_>>() {
+                self.change_task(name, holder, |task| task.data_note = Some(note.clone()));
+            }
+            return;
+        }
         let holder = self.tasks_of_instance(name).find(|task| task.is_wanted() && !task.is_done());
         match holder.map(|task| (task.node, task.leased && self.waits_for_old_leases())) {
             Some((holder, true)) => {
