@@ -134,6 +134,24 @@ pub fn read(input: &mut impl Read) -> Result<(State, Vec<u8>), SnapshotError> {
     }
 }
 
+/// Checks the checksums and the record count without understanding the records, so it works at any feature level. Returns the meta.
+///
+/// # Errors
+/// As [`read`].
+pub fn check(input: &mut impl Read) -> Result<Vec<u8>, SnapshotError> {
+    read_header(input)?;
+    let mut blocks = BlockReader::new(input);
+    let (meta, mut records) = (blocks.next_block()?, 0);
+    loop {
+        for bytes in block::records(&blocks.next_block()?) {
+            if bytes.map_err(|()| blocks.damaged())? == longshore_wire::encode(&Record::End { records }) {
+                return Ok(meta);
+            }
+            records += 1;
+        }
+    }
+}
+
 fn read_header(input: &mut impl Read) -> Result<(), SnapshotError> {
     let mut header = [0; MAGIC.len() + 4];
     block::fill(input, &mut header, 0)?;

@@ -76,6 +76,46 @@ struct Description {
     members_at: Option<Position>,
     #[serde(default)]
     taken_ms: Option<u64>,
+    /// Lets a release that cannot read the state save it, with its archives.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    contents: Option<Contents>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Contents {
+    cluster: String,
+    cluster_id: ClusterId,
+    counts: Counts,
+    kv_revision: u64,
+    archives: Vec<(Digest, u64)>,
+}
+
+impl Contents {
+    fn of(state: &State) -> Option<Self> {
+        state.cluster().map(|cluster| Self {
+            cluster: cluster.name.clone(),
+            cluster_id: cluster.id,
+            counts: state.counts(),
+            kv_revision: state.kv_revision(),
+            archives: state.blobs().into_iter().collect(),
+        })
+    }
+
+    fn summary(self, description: &Description, size: u64) -> Summary {
+        let Self { cluster, cluster_id, counts, kv_revision, archives } = self;
+        let (index, term) = description.applied.map_or((0, 0), |position| (position.index, position.term));
+        Summary {
+            cluster,
+            cluster_id,
+            index,
+            term,
+            taken_ms: description.taken_ms,
+            counts,
+            kv_revision,
+            archives,
+            size,
+        }
+    }
 }
 
 /// What a saved snapshot holds.
@@ -112,7 +152,8 @@ fn now_ms() -> u64 {
 /// When `out` fails.
 pub fn write(state: &State, applied: Option<Position>, out: &mut impl Write) -> io::Result<()> {
     let members = Members::default();
-    let description = Description { applied, members, members_at: None, taken_ms: Some(now_ms()) };
+    let description =
+        Description { applied, members, members_at: None, taken_ms: Some(now_ms()), contents: Contents::of(state) };
     snapshot::write(state, &longshore_wire::encode(&description), out)
 }
 
@@ -124,12 +165,18 @@ pub fn write_file(state: &State, applied: Option<Position>, folder: &Path, name:
     durable::replace(folder, name, |out| write(state, applied, out))
 }
 
-/// Reads and checks a whole saved snapshot.
+/// Reads and checks a whole saved snapshot. For one of a newer feature level, only the checksums are checked.
 ///
 /// # Errors
 /// Says what is damaged, and where.
 pub fn verify(path: &Path) -> Result<Summary, SavedError> {
-    load(path).map(|(_, _, summary)| summary)
+    match load(path) {
+        Err(error @ SavedError::Snapshot { cause: SnapshotError::TooNew(_), .. }) => {
+            let ((), mut description, size) = read(path, |input| Ok(((), snapshot::check(input)?)))?;
+            Ok(description.contents.take().ok_or(error)?.summary(&description, size))
+        }
+        loaded => loaded.map(|(_, _, summary)| summary),
+    }
 }
 
 /// Founds a new group of one node from a saved snapshot, in a folder that is empty or not there yet.
@@ -151,32 +198,31 @@ pub async fn restore(path: &Path, data: &Path) -> Result<(Summary, Founded), Sav
 }
 
 fn load(path: &Path) -> Result<(State, Meta, Summary), SavedError> {
+    let (state, description, size) = read(path, snapshot::read)?;
+    let contents = Contents::of(&state).ok_or_else(|| SavedError::Empty { path: path.to_owned() })?;
+    let summary = contents.summary(&description, size);
+    let Description { applied, members, members_at, .. } = description;
+    Ok((state, Meta { applied, members, members_at }, summary))
+}
+
+/// Returns what `parse` has read, the description and the file's size.
+fn read<T>(
+    path: &Path,
+    parse: impl FnOnce(&mut BufReader<File>) -> Result<(T, Vec<u8>), SnapshotError>,
+) -> Result<(T, Description, u64), SavedError> {
     let io = |cause| SavedError::Io { path: path.to_owned(), cause };
     let damaged = |why: String| SavedError::Damaged { path: path.to_owned(), why };
     let file = File::open(path).map_err(io)?;
     let size = file.metadata().map_err(io)?.len();
     let mut input = BufReader::with_capacity(BUFFER, file);
-    let (state, meta) =
-        snapshot::read(&mut input).map_err(|cause| SavedError::Snapshot { path: path.to_owned(), cause })?;
+    let (parsed, meta) = parse(&mut input).map_err(|cause| SavedError::Snapshot { path: path.to_owned(), cause })?;
     let extra = input.bytes().count();
     if extra > 0 {
         return Err(damaged(format!("{extra} bytes follow the end of the snapshot")));
     }
-    let Description { applied, members, members_at, taken_ms } =
+    let description =
         longshore_wire::decode(&meta).map_err(|error| damaged(format!("its description is damaged: {error}")))?;
-    let cluster = state.cluster().ok_or_else(|| SavedError::Empty { path: path.to_owned() })?;
-    let summary = Summary {
-        cluster: cluster.name.clone(),
-        cluster_id: cluster.id,
-        index: applied.map_or(0, |position| position.index),
-        term: applied.map_or(0, |position| position.term),
-        taken_ms,
-        counts: state.counts(),
-        kv_revision: state.kv_revision(),
-        archives: state.blobs().into_iter().collect(),
-        size,
-    };
-    Ok((state, Meta { applied, members, members_at }, summary))
+    Ok((parsed, description, size))
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use longshore_wire::{NodeId, Role};
 use std::sync::Arc;
 
 /// How much there is of everything.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Counts {
     /// Control nodes.
     pub control_nodes: usize,

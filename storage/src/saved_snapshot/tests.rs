@@ -42,6 +42,30 @@ fn saved(folder: &Path) -> PathBuf {
 }
 
 #[test]
+fn a_snapshot_of_a_newer_level_verifies_but_does_not_load() {
+    #[derive(Default, Serialize)]
+    struct Head {
+        cluster: Option<longshore_state::Cluster>,
+        applied: u64,
+        stamp: u64,
+        kv_revision: u64,
+        remembered: u32,
+        forgotten: u64,
+    }
+    let (mut state, mut bytes, file) = (state(), Vec::new(), tempfile::NamedTempFile::new().unwrap());
+    let mut cluster = state.cluster().unwrap().clone();
+    cluster.level = longshore_wire::level::CURRENT + 1;
+    let head = std::collections::BTreeMap::from([("head", Head { cluster: Some(cluster), ..Head::default() })]);
+    state.edit(9, &snapshot::Edit::Put(longshore_wire::encode(&head))).unwrap();
+    write(&state, Some(at(9)), &mut bytes).unwrap();
+    fs::write(&file, &bytes).unwrap();
+    assert_eq!(verify(file.path()).unwrap().counts, state.counts());
+    assert!(load(file.path()).unwrap_err().to_string().contains("too new"));
+    fs::write(&file, &bytes[..bytes.len() - 1]).unwrap();
+    assert!(verify(file.path()).unwrap_err().to_string().contains("cut short"));
+}
+
+#[test]
 fn verify_reports_the_contents() {
     let folder = tempfile::tempdir().unwrap();
     let summary = verify(&saved(folder.path())).unwrap();
