@@ -75,6 +75,15 @@ pub fn snapshot_copy(path: &Path) -> Result<Option<NamedTempFile>, MigrateError>
     snapshot::is_old(path).then(convert).transpose().map_err(at(path))
 }
 
+/// Converts the payload of one snapshot block. This is the entry for the fuzzer, which would not get past the checksums.
+///
+/// # Errors
+/// When a record is malformed.
+pub fn snapshot_block(payload: &[u8]) -> io::Result<longshore_state::State> {
+    let mut replay = replay::Replay::default();
+    snapshot::restore_block(&mut replay, payload, &mut 0).map(|_| replay.state)
+}
+
 /// The paths in a folder, sorted. A missing folder is empty.
 fn list(folder: &Path) -> io::Result<Vec<PathBuf>> {
     if !folder.is_dir() {

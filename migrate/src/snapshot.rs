@@ -68,21 +68,30 @@ pub(crate) fn read(mut input: impl Read) -> io::Result<(Replay, Vec<u8>)> {
     loop {
         number += 1;
         let payload = block(&mut input, format, number)?;
-        let mut rest = payload.as_slice();
-        while let Some((length, tail)) = rest.split_first_chunk() {
-            let bytes;
-            (bytes, rest) =
-                tail.split_at_checked(u32::from_be_bytes(*length) as usize).ok_or_else(|| damaged(number))?;
-            match decode(bytes).map_err(io::Error::other)? {
-                Record::End { records } if records == count && take(&mut input, 1)?.is_empty() => {
-                    replay.state.finish_records();
-                    return Ok((replay, meta));
-                }
-                record => restore(&mut replay, record)?,
+        match restore_block(&mut replay, &payload, &mut count)? {
+            Some(records) if records == count && take(&mut input, 1)?.is_empty() => {
+                replay.state.finish_records();
+                return Ok((replay, meta));
             }
-            count += 1;
+            Some(_) => return Err(damaged(number)),
+            None => {}
         }
     }
+}
+
+/// Adds the records of a block to `replay` and `count`. Returns the trailer's count if this is the last block.
+pub(crate) fn restore_block(replay: &mut Replay, mut rest: &[u8], count: &mut u64) -> io::Result<Option<u64>> {
+    while let Some((length, tail)) = rest.split_first_chunk() {
+        let bytes;
+        (bytes, rest) =
+            tail.split_at_checked(u32::from_be_bytes(*length) as usize).ok_or(io::ErrorKind::InvalidData)?;
+        match decode(bytes).map_err(io::Error::other)? {
+            Record::End { records } => return Ok(Some(records)),
+            record => restore(replay, record)?,
+        }
+        *count += 1;
+    }
+    Ok(None)
 }
 
 /// Up to `length` bytes. Allocates only as much as there is.

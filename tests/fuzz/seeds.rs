@@ -164,6 +164,7 @@ pub(crate) fn seeds() -> Vec<(&'static str, Vec<Vec<u8>>)> {
         ("dns", zones()),
         ("messages", messages()),
         ("middle", vec![vec![], vec![0, 0, 1], vec![0x80, 9, 0x40], vec![1, 2, 0, 0x81, 3, 0xff], vec![5; 6]]),
+        ("migration", vec![vec![0, 0, 0, 1, 0xc0]]),
         ("proxy", proxies()),
         ("selector", selectors.map(|text| text.as_bytes().to_vec()).to_vec()),
         ("session", vec![[&[0][..], &conversation(2)].concat(), [&[1][..], &conversation(1)].concat()]),

@@ -5,6 +5,7 @@ pub(crate) mod common;
 pub(crate) mod dns;
 pub(crate) mod messages;
 pub(crate) mod middle;
+pub(crate) mod migration;
 pub(crate) mod proxy;
 pub(crate) mod selector;
 pub(crate) mod server;
@@ -21,6 +22,7 @@ pub(crate) const ALL: &[Target] = &[
     ("dns", dns::run),
     ("messages", messages::run),
     ("middle", middle::run),
+    ("migration", migration::run),
     ("proxy", proxy::run),
     ("selector", selector::run),
     ("server", server::run),
