@@ -46,12 +46,12 @@ fn a19_a_new_node_catches_up_from_a_snapshot() {
         assert_eq!(answer.good().unwrap()["succeeded"], true);
     }
     if full() {
-        // So many entries that the node writes a snapshot and purges the log.
+        // Enough bytes for a snapshot, and enough entries for the log to be purged.
         let mut entries = 0;
         // Without a snapshot there is no such figure yet.
         while metric(&fleet, 0, "longshore_raft_snapshot_index").unwrap_or(0) < 20_000 {
             for _ in 0..1_000 {
-                api.call("PUT", "/v1/kv/fill", &[], b"x").unwrap().good().unwrap();
+                api.call("PUT", "/v1/kv/fill", &[], &[b'x'; 2048]).unwrap().good().unwrap();
             }
             entries += 1_000;
             assert!(entries < 60_000, "no snapshot after {entries} entries");
