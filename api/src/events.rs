@@ -1,7 +1,9 @@
-//! The members of the cluster as they change.
+//! The members of the cluster as they change, and the history of what happened.
 
+mod history;
 mod membership;
 
+pub use history::{CustomEvent, GAP, HistoryEvent, HistoryQuery, RecordedEvent, parse_since};
 pub use membership::{Member, MemberRef, MembershipEvent, MembershipQuery, Ownership, SnapshotMember};
 
 routes! {
@@ -10,4 +12,8 @@ routes! {
     /// Event ids are the same on every control node.
     MEMBERSHIP: GET "/v1/events", Read, (MembershipQuery, ()) -> Events<MembershipEvent>,
         headers(&[("Last-Event-ID", "Resume after this event.")]), app_socket();
+    /// Streams the event history, oldest first.
+    HISTORY: GET "/v1/events/history", Read, (HistoryQuery, ()) -> Lines<HistoryEvent>;
+    /// Adds a task's own event to the history.
+    SEND: POST "/v1/events", Task, ((), Json<CustomEvent>) -> Json<RecordedEvent>, dedup();
 }

@@ -20,6 +20,7 @@
 //! | `status`, `health`, `metrics` | what operators see |
 
 mod adapter;
+pub(crate) mod audit;
 mod bootstrap;
 mod compaction;
 mod confirm;

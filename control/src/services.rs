@@ -1,5 +1,6 @@
 //! What the cluster keeps for its users: keys, archives, saved snapshots; and files, for a while. Also the control nodes' programs.
 
+pub(crate) mod audit;
 pub(crate) mod blobs;
 pub(crate) mod files;
 pub(crate) mod incoming;

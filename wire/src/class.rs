@@ -2,8 +2,8 @@
 //!
 //! | from → to | requests | notices | streams |
 //! |---|---|---|---|
-//! | worker → control node | `attach`, `report`, `lease`, `drain`, `drain_status`, `kv`, `own_secret` | `node_info` | `tunnel`, `blob.get`, `file.get` |
-//! | control node → its own worker | `order`, `fetch` | `moved`, `cut_off`, `new_secret`, `ticket` | `archive` |
+//! | worker → control node | `attach`, `report`, `lease`, `drain`, `drain_status`, `kv`, `event`, `own_secret` | `node_info` | `tunnel`, `blob.get`, `file.get`, `members` |
+//! | control node → its own worker | `order`, `fetch` | `moved`, `cut_off`, `new_secret`, `ticket`, `labels` | `archive` |
 //! | joiner → control node | `join` | | |
 //! | client → control node | `kv` | | |
 //! | caller of the API, about one worker → control node | | | `forward`, `file.read` |
@@ -33,6 +33,13 @@ pub const NODE_INFO: &str = "node_info";
 /// An operation of the key-value store. A worker sends a [`TaskKv`](crate::worker::TaskKv), a client a
 /// [`ClientKv`](crate::client::ClientKv); the reply is a [`KvAnswer`](crate::kv::KvAnswer).
 pub const KV: &str = "kv";
+/// A task adds an event to the history. [`TaskEvent`](crate::events::TaskEvent) → the kind under which it is stored.
+pub const EVENT: &str = "event";
+/// A part of the membership stream. [`MembersRequest`](crate::events::MembersRequest); the control node sends one
+/// [`MembersPage`](crate::events::MembersPage) and finishes.
+pub const MEMBERS: &str = "members";
+/// The labels that operators have given the worker, in each new session and after each change. [`Labels`](crate::Labels).
+pub const LABELS: &str = "labels";
 
 /// A worker has made a secret of its own, as [`NEW_SECRET`] has asked. [`OwnSecret`](crate::credential::OwnSecret) → nothing.
 pub const OWN_SECRET: &str = "own_secret";

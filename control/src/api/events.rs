@@ -1,4 +1,6 @@
-//! `/v1/events`: the membership stream.
+//! `/v1/events`: the membership stream, and the history.
+
+mod history;
 
 use super::{Api, Routes};
 use crate::consensus::Group;
@@ -15,7 +17,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 const MAX_READERS: usize = 4096;
 
 pub(super) fn routes(routes: Routes) -> Routes {
-    routes.add(events::MEMBERSHIP, membership)
+    routes.add(events::MEMBERSHIP, membership).add(events::HISTORY, history::history)
 }
 
 async fn membership(api: Api, input: Input<0, MembershipQuery>) -> Result<Reply<Events<MembershipEvent>>, Problem> {
@@ -41,7 +43,7 @@ impl Readers {
         MAX_READERS - self.0.available_permits()
     }
 
-    pub(super) fn enter(&self) -> Result<OwnedSemaphorePermit, Failure> {
+    fn enter(&self) -> Result<OwnedSemaphorePermit, Failure> {
         Arc::clone(&self.0).try_acquire_owned().map_err(|_| {
             let message =
                 format!("this node has {MAX_READERS} readers of events; use another node, or try again later");

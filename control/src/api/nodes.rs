@@ -10,6 +10,7 @@ use crate::workers;
 use longshore_api::nodes::{self, Connect, Connected, NodeQuery, NodeSummaryQuery, RemoveNodeQuery, RemovedNode};
 use longshore_api::{Consistency, Json, ReadQuery, Summary};
 use longshore_http::{Input, Problem, Reply, convert, page};
+use longshore_state::NewEvent;
 use longshore_state::{AdmissionCommand, AdmissionStatus, Command, Node, State};
 use longshore_wire::task::NodeState;
 use longshore_wire::{ClusterUri, Code, Failure, NodeId, TaskId};
@@ -135,7 +136,9 @@ fn some(tasks: &[&TaskId]) -> String {
 
 async fn connect(api: Api, Input { body, .. }: Input<0, (), Connect>) -> Result<Connected, Problem> {
     let uri: ClusterUri = body.uri.parse().map_err(|error| Problem::invalid(format!("uri: {error}")))?;
+    let event = NewEvent::action("node.dialled", format!("dialled the worker at {}", uri.host));
     let peer = api.dialler.connect(&[uri], None).await?;
+    api.group.record_action(event.with_node(peer.node, &api.group.state().node_name(peer.node)));
     Ok(Connected {
         node: peer.node.to_string(),
         address: peer.remote.map(|remote| remote.to_string()),

@@ -24,7 +24,8 @@ async fn open(api: Api, input: Input<1>) -> Result<Reply<Raw>, Problem> {
     let node = worker_of(&state, &node)?;
     let (worker, name) = (node.id, node.name.clone());
     let (router, lifecycle) = (api.router.clone(), api.lifecycle.clone());
-    let streams = WorkerStreams { worker, name, caller, router, lifecycle };
+    let streams =
+        WorkerStreams { worker, name, caller, router, lifecycle, group: api.group.clone(), ports: Default::default() };
     let (response, upgrading) = upgrade(&mut request, &connection, UPGRADE)?;
     let (options, ended) = (api.dialler.acceptor.session.clone(), token.ended(api.group.clone()));
     api.lifecycle.spawn_work(async move {

@@ -1,5 +1,6 @@
 //! The handle of the Raft group.
 
+use super::audit::Audit;
 use super::engine::{Engine, stopped};
 use super::forward;
 use super::machine::{Events, View};
@@ -39,6 +40,7 @@ struct Inner {
     /// See [`proposals::LONG_BYTES`].
     long: Semaphore,
     tracker: TaskTracker,
+    audit: Audit,
 }
 
 impl Group {
@@ -48,11 +50,15 @@ impl Group {
         reads: mpsc::Sender<WaitingRead>,
     ) -> Self {
         let long = Semaphore::new(proposals::LONG_BYTES);
-        Self(Arc::new(Inner { engine, proposals, reads, long, tracker: TaskTracker::new() }))
+        Self(Arc::new(Inner { engine, proposals, reads, long, tracker: TaskTracker::new(), audit: Audit::default() }))
     }
 
     pub(super) fn engine(&self) -> &Engine {
         &self.0.engine
+    }
+
+    pub(crate) fn audit(&self) -> &Audit {
+        &self.0.audit
     }
 
     /// Runs work that ends with the group.
@@ -149,7 +155,7 @@ impl Group {
         commands.try_for_each(|command| state.check_command(command))
     }
 
-    async fn propose_all(&self, commands: Vec<(WriteId, Command)>) -> Result<Vec<Outcome>, Failure> {
+    async fn propose_all(&self, mut commands: Vec<(WriteId, Command)>) -> Result<Vec<Outcome>, Failure> {
         let check = || self.check(commands.iter().map(|(_, command)| command));
         if check().is_err() {
             // This node may not have applied the newest feature level yet.
@@ -163,10 +169,12 @@ impl Group {
             }
             check()?;
         }
+        let unrecorded = self.attribute(&mut commands).await;
         let wanted = commands.len();
         let proposals = encoded(commands);
         let _turn = self.turn(proposals.len()).await?;
         let outcomes = self.submit(u32::try_from(wanted).unwrap_or(u32::MAX), proposals).await?;
+        self.count(unrecorded, &outcomes);
         match outcomes.len() == wanted {
             true => Ok(outcomes),
             false => Err(Failure::unknown(Code::Internal, "the leader has answered another number of proposals")),

@@ -7,6 +7,7 @@ use crate::leader::Leader;
 use crate::lifecycle::{LeaveRequest, Lifecycle};
 use crate::options::{ApiListen, Bootstrap, Listen, Timers, advertised};
 use crate::peers::Peers;
+use crate::services::audit;
 use crate::services::blobs::{Blobs, Replication};
 use crate::services::files::Files;
 use crate::services::kv::Kv;
@@ -172,7 +173,7 @@ impl FirstParts {
             proxies,
             router,
             logs,
-            fan_out: FanOut::new(requests, lifecycle.clone()),
+            fan_out: FanOut::new(drain.group.clone(), requests, lifecycle.clone()),
             kv,
             blobs,
             replication,
@@ -277,6 +278,9 @@ impl FirstParts {
         lifecycle.spawn("registration loop", registering);
         Leader::new(self.group.clone(), self.peers.clone(), self.timers.clone()).spawn(lifecycle);
         let noting = consensus::note_members(self.folder.clone(), self.group.clone());
+        let auditing =
+            audit::run(self.group.clone(), self.me.node, self.folder.clone(), lifecycle.stop_token().clone());
+        lifecycle.spawn_graceful("audit loop", auditing);
         lifecycle.spawn("members file", noting);
         lifecycle.spawn("snapshot schedule", self.schedule.clone().run(self.group.clone(), self.blobs.clone()));
     }

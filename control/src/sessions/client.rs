@@ -2,12 +2,14 @@
 //!
 //! A client sends requests to workers, and operations of the key-value store: on every key, within the same limits as a task.
 
+use crate::consensus::audit::acting;
 use crate::services::kv::Kv;
 use crate::workers::{Hop, WorkerRequests};
 use longshore_transport::{RefuseAll, Request, Service, Session};
 use longshore_wire::client::ClientKv;
 use longshore_wire::kv::{KvAnswer, KvRequest};
 use longshore_wire::{Code, Failure, NodeId, class, decode, encode};
+use std::pin::pin;
 
 /// Answers all clients. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -29,7 +31,10 @@ impl Service for ClientService {
             class::KV => match decode::<ClientKv>(&request.body) {
                 Ok(operation) => {
                     let (kv, client) = (self.kv.clone(), session.peer().node);
-                    request.spawn(async move { Ok(encode(&execute(&kv, client, operation).await?).into()) });
+                    let who = format!("client:{}", session.peer().credential);
+                    request.spawn(async move {
+                        Ok(encode(&acting(who, pin!(execute(&kv, client, operation))).await.0?).into())
+                    });
                 }
                 Err(error) => request.reply(Err(Failure::new(Code::Unsupported, error.to_string()))),
             },

@@ -2,6 +2,7 @@
 
 use super::credentials::unseal;
 use crate::consensus::Group;
+use crate::consensus::audit::acting;
 use crate::services::tickets;
 use bytes::Bytes;
 use longshore_state::Command;
@@ -34,7 +35,7 @@ async fn join(group: &Group, peer: &Peer, body: &[u8]) -> Result<Bytes, Failure>
     let verifier = unseal(peer, &verifier)?;
     let token = peer.credential.strip_prefix(JOIN_TOKEN).unwrap_or_default().to_owned();
     let (who, credential) = (token.clone(), verifier.credential.clone());
-    group.propose_one(Command::Join { token, name: name.clone(), verifier }).await?;
+    acting(token.clone(), group.propose_one(Command::Join { token, name: name.clone(), verifier })).await.0?;
     tracing::info!(target: "longshore::audit", %who, name, credential, "audit: a machine has joined with a token");
     tickets::ensure_key(group).await;
     // If this node has not applied the join yet, the worker gets its ticket with its first session.

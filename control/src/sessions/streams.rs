@@ -2,18 +2,23 @@
 //!
 //! The session needs no handshake, since the request has shown a token.
 
+use crate::consensus::Group;
 use crate::lifecycle::Lifecycle;
 use crate::workers::{Hop, WorkerRouter};
 use bytes::Bytes;
+use longshore_state::NewEvent;
 use longshore_transport::{AuthenticatedLink, Head, Io, RefuseAll, Service, Session, SessionOptions, Stream, splice};
 use longshore_wire::file::FileRead;
 use longshore_wire::worker::Forward;
 use longshore_wire::{Code, DecodeError, Failure, NodeId, Role, class, decode, encode, shorten};
-use std::sync::Arc;
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, PoisonError};
 use ulid::Ulid;
 
 /// Bytes of a path that the log shows.
 const MAX_SHOWN: usize = 512;
+/// Linux's limit for a path.
+const PATH_MAX: usize = 4096;
 
 /// Serves one caller.
 #[derive(Debug)]
@@ -25,6 +30,9 @@ pub(crate) struct WorkerStreams {
     pub(crate) caller: String,
     pub(crate) router: WorkerRouter,
     pub(crate) lifecycle: Lifecycle,
+    pub(crate) group: Group,
+    /// The ports that have an audit record: one `forward` may carry thousands of connections.
+    pub(crate) ports: Mutex<BTreeSet<u16>>,
 }
 
 /// What the caller wants of the worker: the class, the body with the caller's name, and a text for the log.
@@ -46,10 +54,17 @@ impl WorkerStreams {
         Some(match class {
             class::FORWARD => decode::<Forward>(body).map(|wish| {
                 let shown = format!("port {}", wish.port);
+                if self.ports.lock().unwrap_or_else(PoisonError::into_inner).insert(wish.port) {
+                    let event = NewEvent::action("forward", format!("asked to connect to {shown}"));
+                    self.group.record_request(&caller, &event.with("port", wish.port), &[self.worker]);
+                }
                 (class::FORWARD, encode(&Forward { caller, ..wish }), shown)
             }),
             class::FILE_READ => decode::<FileRead>(body).map(|wish| {
                 let shown = shorten(format!("file {}", wish.path), MAX_SHOWN);
+                let event = NewEvent::action("file.fetch", format!("asked to read {shown}"));
+                let event = event.with("path", shorten(wish.path.clone(), PATH_MAX));
+                self.group.record_request(&caller, &event, &[self.worker]);
                 (class::FILE_READ, encode(&FileRead { caller, ..wish }), shown)
             }),
             _ => return None,
@@ -66,8 +81,9 @@ impl Service for WorkerStreams {
         };
         let (who, worker) = (&self.caller, &self.name);
         tracing::info!(target: "longshore::audit", who, worker, to, "audit: a stream to a worker");
-        let (router, worker) = (self.router.clone(), self.worker);
+        let (router, worker, group) = (self.router.clone(), self.worker, self.group.clone());
         self.lifecycle.spawn_work(async move {
+            group.audit().queue.saved().await;
             match router.open(worker, class, body, Hop::Allowed).await {
                 Ok(to_worker) => splice(stream, to_worker).await,
                 Err(failure) => stream.reset(failure),

@@ -10,6 +10,7 @@
 //! A session that its proxy does not use and that carries no stream is closed after a while, with the way to the owner.
 
 mod drain;
+mod events;
 
 use super::admission::TicketSender;
 use super::credentials::{bind, unseal};
@@ -61,13 +62,14 @@ pub(crate) struct WorkerContext {
     kv: Kv,
     files: Files,
     lifecycle: Lifecycle,
+    members: events::MemberReaders,
     /// Number of the next session.
     next: AtomicU64,
 }
 
 impl WorkerContext {
     pub(crate) fn new(attaching: Attaching, kv: Kv, files: Files, lifecycle: Lifecycle) -> Self {
-        Self { attaching, kv, files, lifecycle, next: AtomicU64::new(0) }
+        Self { attaching, kv, files, lifecycle, members: events::MemberReaders::new(), next: AtomicU64::new(0) }
     }
 
     async fn serve_download(&self, get: FileGet, stream: Stream) {
@@ -144,13 +146,21 @@ impl Service for WorkerService {
                 }
                 None => request.reply(Err(not_attached())),
             },
-            class::DRAIN | class::DRAIN_STATUS if this.connection().is_none() => request.reply(Err(not_attached())),
+            class::DRAIN | class::DRAIN_STATUS | class::EVENT if this.connection().is_none() => {
+                request.reply(Err(not_attached()))
+            }
             class::DRAIN => {
                 let drain = read(&request.body);
                 let (group, worker) = (this.shared.attaching.group.clone(), this.worker.node);
                 request.spawn(async move { drain::start(&group, worker, drain?).await });
             }
             class::DRAIN_STATUS => request.spawn(drain::status(this.shared.attaching.group.clone(), this.worker.node)),
+            class::EVENT => match read(&request.body) {
+                Ok(event) => {
+                    request.spawn(events::record(this.shared.attaching.group.clone(), this.worker.node, event))
+                }
+                Err(failure) => request.reply(Err(failure)),
+            },
             class::REMOVALS => {
                 let removals = read(&request.body).and_then(|apps| this.removals(&apps));
                 request.reply(removals.map(|removals| encode(&removals).into()));
@@ -200,6 +210,13 @@ impl Service for WorkerService {
                 Ok(wish) => lifecycle.spawn_work(async move {
                     let _turn = worker.fetches.acquire().await;
                     worker.shared.serve_download(wish, stream).await;
+                }),
+                Err(failure) => stream.reset(failure),
+            },
+            class::MEMBERS if worker.connection().is_none() => stream.reset(not_attached()),
+            class::MEMBERS => match read(&body) {
+                Ok(request) => lifecycle.spawn_work(async move {
+                    worker.shared.members.serve(&worker.shared.attaching.group, request, stream).await;
                 }),
                 Err(failure) => stream.reset(failure),
             },

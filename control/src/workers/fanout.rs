@@ -6,13 +6,15 @@
 //!                              └─▶ Answer, Answer …
 //! ```
 //!
-//! It carries a service's name and bytes, and knows nothing of what they mean. Nothing moves unless the caller takes the answers:
+//! It carries a service's name and bytes, which only `audit` interprets. Nothing moves unless the caller takes the answers:
 //! each worker keeps its next part until then, so a slow caller costs one part for each worker. Who drops the answers ends the work
 //! at the workers.
 
+mod audit;
 mod conversation;
 
 use super::requests::WorkerRequests;
+use crate::consensus::Group;
 use crate::lifecycle::Lifecycle;
 use bytes::Bytes;
 use conversation::{Asking, Conversation};
@@ -76,6 +78,7 @@ pub(crate) enum Event {
 /// Asks workers. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct FanOut {
+    group: Group,
     requests: WorkerRequests,
     lifecycle: Lifecycle,
     memory: Budget,
@@ -83,8 +86,8 @@ pub(crate) struct FanOut {
 }
 
 impl FanOut {
-    pub(crate) fn new(requests: WorkerRequests, lifecycle: Lifecycle) -> Self {
-        Self { requests, lifecycle, memory: Budget::new("questions to workers", MEMORY), id: None }
+    pub(crate) fn new(group: Group, requests: WorkerRequests, lifecycle: Lifecycle) -> Self {
+        Self { group, requests, lifecycle, memory: Budget::new("questions to workers", MEMORY), id: None }
     }
 
     /// For one request, whose result the workers keep under this id.
@@ -97,8 +100,13 @@ impl FanOut {
     /// # Errors
     /// [`Code::Busy`] when too many questions are under way.
     pub(crate) fn ask(&self, question: Question) -> Result<impl Stream<Item = Answer> + Send + use<>, Failure> {
-        let (conversations, parallel) = self.conversations(question)?;
-        Ok(conversations.map(|conversation| Box::pin(conversation.answers())).flatten_unordered(parallel))
+        let (conversations, parallel, mut outcomes) = self.conversations(question)?;
+        let answers = conversations.map(|conversation| Box::pin(conversation.answers())).flatten_unordered(parallel);
+        Ok(answers.inspect(move |answer| {
+            if let (Some(outcomes), Event::End(result)) = (&mut outcomes, &answer.event) {
+                outcomes.note(answer.worker, result);
+            }
+        }))
     }
 
     /// Asks, and gives each worker's answer as a whole.
@@ -109,29 +117,32 @@ impl FanOut {
         &self,
         question: Question,
     ) -> Result<impl Stream<Item = (NodeId, Result<Bytes, Failure>)> + Send + use<>, Failure> {
-        let (conversations, parallel) = self.conversations(question)?;
+        let (conversations, parallel, mut outcomes) = self.conversations(question)?;
         let long = Arc::new(Semaphore::new(LONG_ANSWERS));
         let whole = move |conversation: Conversation| conversation.whole(Arc::clone(&long));
-        Ok(conversations.map(whole).buffer_unordered(parallel))
+        let answers = conversations.map(whole).buffer_unordered(parallel);
+        Ok(answers.inspect(move |(worker, result)| outcomes.iter_mut().for_each(|all| all.note(*worker, result))))
     }
 
     /// A conversation with each worker, and how many of them may run at a time.
     fn conversations(
         &self,
         question: Question,
-    ) -> Result<(impl Stream<Item = Conversation> + Send + use<>, usize), Failure> {
-        let Question { workers, service, body, caller, timeout, batch, away } = question;
+    ) -> Result<(impl Stream<Item = Conversation> + Send + use<>, usize, Option<audit::Outcomes>), Failure> {
+        let Question { workers, body, caller, batch, away, .. } = &question;
         let length = body.len();
         let most = (SHARE / (MIN_PART + length)).max(1);
         let parallel = batch.unwrap_or(most).min(most).min(workers.len()).max(1);
         let most = if away.is_some() { MIN_PART } else { MAX_PART };
         let part = (SHARE / parallel).saturating_sub(length).clamp(MIN_PART, most);
-        let memory = self.memory.open(&caller, parallel * (part + length)).ok_or_else(|| {
+        let memory = self.memory.open(caller, parallel * (part + length)).ok_or_else(|| {
             let message = "this control node is asking too many workers already; try again later, or use another one";
             Failure::new(Code::Busy, message)
         })?;
         // Never closed for others: each question has a deadline.
         memory.works();
+        let outcomes = audit::begin(&self.group, &question);
+        let Question { workers, service, body, caller, timeout, away, .. } = question;
         let is_exec = [service::EXEC, service::EXEC_WITH_INPUT].contains(&service);
         let away = if is_exec { RESTART } else { away.unwrap_or_default() };
         let [timeout_ms, away_ms] = [timeout, away].map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
@@ -147,6 +158,14 @@ impl FanOut {
             _memory: memory,
         });
         let begin = move |worker| Conversation::new(Arc::clone(&asking), worker);
-        Ok((stream::iter(workers).map(begin), parallel))
+        let audited = outcomes.is_some().then(|| self.group.clone());
+        let workers = stream::once(async move {
+            // The job may take this node down, so its record goes to disk first.
+            if let Some(group) = audited {
+                group.audit().queue.saved().await;
+            }
+            stream::iter(workers)
+        });
+        Ok((Box::pin(workers).flatten().map(begin), parallel, outcomes))
     }
 }

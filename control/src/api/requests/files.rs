@@ -11,6 +11,7 @@ use axum::body::Body;
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use longshore_api::files::{FileLine, SendFile, UploadedFile};
 use longshore_http::{Caller, Input, Problem};
+use longshore_state::NewEvent;
 use longshore_wire::ask::service;
 use longshore_wire::file::{FileContent, FileProgress, FileWrite};
 use longshore_wire::level::DURABLE_WORKERS;
@@ -35,6 +36,8 @@ pub(super) async fn upload(api: Api, input: Input<0, (), Body>) -> Result<Upload
     connection.keep(UPLOAD)?;
     let reader = StreamReader::new(input.body.into_data_stream().map_err(io::Error::other));
     let (sha256, size) = api.files.put(std::pin::pin!(reader)).await?;
+    let event = NewEvent::action("file.uploaded", format!("uploaded {size} bytes to a control node"));
+    api.group.record_action(event.with("sha256", sha256).with("size", size));
     Ok(UploadedFile { sha256: sha256.to_string(), size, holder: api.me.to_string() })
 }
 

@@ -41,7 +41,7 @@ pub(super) async fn upgrade(api: Api, input: Input<0, (), NodeUpgrade>) -> Strea
         tracing::info!(target: "longshore::audit", who = caller, %sha256, nodes = count, "audit: upgrade");
     }
     let (workers, controls): (Vec<NodeId>, Vec<NodeId>) =
-        nodes.into_iter().partition(|node| state.node(*node).is_some_and(Node::is_worker));
+        nodes.iter().copied().partition(|node| state.node(*node).is_some_and(Node::is_worker));
     let (step, kept) = if start {
         (UpgradeStep::Start(sha256), None)
     } else {
@@ -49,6 +49,8 @@ pub(super) async fn upgrade(api: Api, input: Input<0, (), NodeUpgrade>) -> Strea
         let kept = api.files.get(content).await?;
         (UpgradeStep::Send { content: FileContent { holder: api.me, ..content }, size }, Some(kept))
     };
+    api.group.record_upgrade(&caller, step, nodes);
+    api.group.audit().queue.saved().await;
     let (timeout, away) = if start { (START, None) } else { (SEND.0, Some(SEND.1)) };
     let answers = api.fan_out.ask(Question {
         workers,

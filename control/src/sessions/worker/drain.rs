@@ -2,6 +2,7 @@
 
 use crate::clock::now_ms;
 use crate::consensus::Group;
+use crate::consensus::audit::acting;
 use bytes::Bytes;
 use longshore_state::Command;
 use longshore_wire::drain::DrainStatus;
@@ -11,7 +12,8 @@ use longshore_wire::{Failure, NodeId, encode};
 
 pub(super) async fn start(group: &Group, worker: NodeId, Drain { grace_ms }: Drain) -> Result<Bytes, Failure> {
     let command = Command::SetWanted { nodes: vec![worker], wanted: WantedState::Drained, grace_ms };
-    group.propose_one(command).await.map(|_| Bytes::new())
+    let who = format!("worker:{}", group.state().node_name(worker));
+    acting(who, group.propose_one(command)).await.0.map(|_| Bytes::new())
 }
 
 pub(super) async fn status(group: Group, worker: NodeId) -> Result<Bytes, Failure> {

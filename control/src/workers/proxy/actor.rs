@@ -18,10 +18,10 @@ use crate::clock::now_ms;
 use crate::consensus::Group;
 use longshore_state::{Command, State};
 use longshore_transport::Session;
-use longshore_wire::level::DURABLE_WORKERS;
+use longshore_wire::level::{DURABLE_WORKERS, TOPICS};
 use longshore_wire::task::NodeState;
 use longshore_wire::worker::{Order, OwnerOrder};
-use longshore_wire::{Code, Digest, Epoch, Failure, NodeId, Note, TaskId, class, encode};
+use longshore_wire::{Code, Digest, Epoch, Failure, Labels, NodeId, Note, TaskId, class, encode};
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -49,6 +49,7 @@ enum Job {
     ReportProblem,
     /// Tells the worker whether this node is cut off.
     TellCutOff,
+    SendLabels,
 }
 
 /// The last attempt at a job.
@@ -76,6 +77,8 @@ pub(crate) struct Actor {
     knows_cut_off: bool,
     /// The notice that is being sent: its session, and what it says.
     telling: Option<(u64, bool)>,
+    /// The labels that were last sent over this session.
+    labels: Option<Arc<Labels>>,
 }
 
 impl Actor {
@@ -88,6 +91,7 @@ impl Actor {
             session: None,
             knows_cut_off: false,
             telling: None,
+            labels: None,
         }
     }
 
@@ -125,7 +129,7 @@ impl Actor {
         let view = self.connection.view();
         let session = view.attached.as_ref().map(|attached| attached.number);
         if self.session != session {
-            (self.session, self.knows_cut_off) = (session, false);
+            (self.session, self.knows_cut_off, self.labels) = (session, false, None);
             self.forget(|_| true);
         }
         self.forget_old_attempts(&view, now);
@@ -135,6 +139,7 @@ impl Actor {
             return Some(now + EVERY);
         }
         self.report_level(&state, &view);
+        self.send_labels(&state, &view);
         let grace_ends = self.report_status(&state, &view, epoch);
         self.report_tasks(&state, &view, epoch);
         self.order(&state, &view, epoch);
@@ -170,6 +175,17 @@ impl Actor {
         if self.attempts.is_empty() {
             // There is an actor for every worker, and most workers are idle.
             self.attempts.shrink_to_fit();
+        }
+    }
+
+    /// A notice fails only with its session, and the next session gets the labels again.
+    fn send_labels(&mut self, state: &State, view: &View) {
+        let (Some(attached), Some(node)) = (&view.attached, state.node(self.worker())) else { return };
+        if attached.level >= TOPICS && self.labels.as_ref() != Some(&node.set_labels) {
+            let (session, body) = (attached.session.clone(), encode(&node.set_labels));
+            if self.start(Job::SendLabels, async move { session.notify(class::LABELS, body).await }) {
+                self.labels = Some(Arc::clone(&node.set_labels));
+            }
         }
     }
 

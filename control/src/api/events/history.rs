@@ -1,0 +1,112 @@
+//! `GET /v1/events/history`: the stored events, filtered, and then new ones.
+
+use crate::api::{Api, read};
+use crate::clock::now_ms;
+use crate::consensus::Group;
+use longshore_api::events::{GAP, HistoryEvent, HistoryQuery, parse_since};
+use longshore_api::{Consistency, Lines};
+use longshore_http::follow::{Feed, Follower, Step, line};
+use longshore_http::{Input, Problem, Reply};
+use longshore_state::{CLUSTER, Event, RecordRef, Selector, State, check_kind, format_time, kind_matches};
+use longshore_wire::level::TOPICS;
+use longshore_wire::{Code, Failure};
+use tokio::sync::{OwnedSemaphorePermit, watch};
+
+/// Bytes of records that one read looks at.
+const CHUNK: usize = 64 * 1024;
+
+pub(super) async fn history(api: Api, input: Input<0, HistoryQuery>) -> Result<Reply<Lines<HistoryEvent>>, Problem> {
+    let HistoryQuery { since, after, kind, selector, follow, consistency } = input.query;
+    let kinds: Vec<String> =
+        kind.iter().flat_map(|kinds| kinds.split(',')).map(|kind| kind.trim().to_owned()).collect();
+    kinds.iter().try_for_each(|kind| check_kind(kind)).map_err(Problem::invalid)?;
+    let since =
+        since.map(|since| parse_since(&since)).transpose().map_err(|why| Problem::invalid(format!("since: {why}")))?;
+    let selector = selector.map(|text| read::selector(&text, &api.group.state())).transpose()?;
+    let permit = api.readers.enter()?;
+    if consistency == Consistency::Linearizable {
+        api.group.audit().queue.committed().await;
+    }
+    api.read(consistency).await?;
+    if !api.group.reaches_level().await {
+        let why = format!("the event history needs feature level {TOPICS}; see `longshore cluster level`");
+        return Err(Failure::new(Code::Unsupported, why).into());
+    }
+    let (changed, last) = (api.group.advanced(), api.group.state().last_event_id());
+    if after > Some(last) && consistency == Consistency::Linearizable {
+        return Err(Problem::invalid(format!("after: the newest event has the id {last}")));
+    }
+    let feed = History {
+        group: api.group.clone(),
+        changed,
+        filter: Filter { since, kinds, selector },
+        complete_after: after.unwrap_or(last),
+        until: if follow { u64::MAX } else { last },
+        _permit: permit,
+    };
+    Ok(Reply::stream(Follower::lines(api.lifecycle.stop_token()).keep_alive(" ").follow(feed, after.unwrap_or(0))))
+}
+
+struct History {
+    group: Group,
+    changed: watch::Receiver<u64>,
+    filter: Filter,
+    /// The reader expects every event after this id, and is told of missing ones.
+    complete_after: u64,
+    until: u64,
+    _permit: OwnedSemaphorePermit,
+}
+
+struct Filter {
+    /// In the format of events' times, which sorts as text.
+    since: Option<String>,
+    kinds: Vec<String>,
+    selector: Option<Selector>,
+}
+
+impl Feed for History {
+    /// The id of the last event that was looked at.
+    type Position = u64;
+
+    async fn read(&mut self, after: &u64) -> Result<Step<u64>, Failure> {
+        let state = self.group.state();
+        let (mut out, mut position, mut bytes) = (Vec::new(), *after, 0);
+        for (id, record) in state.topics().event_records(*after).take_while(|(id, _)| *id <= self.until) {
+            let expected = position.max(self.complete_after) + 1;
+            if id > expected {
+                line(&mut out, &gap(expected, id - 1));
+            }
+            if self.filter.matches(record, &state) {
+                out.extend_from_slice(record.value);
+                out.push(b'\n');
+            }
+            (position, bytes) = (id, bytes + record.value.len());
+            if bytes >= CHUNK {
+                break;
+            }
+        }
+        Ok(if position == *after { Step::CaughtUp } else { Step::Next(out.into(), position) })
+    }
+
+    async fn changed(&mut self) -> bool {
+        self.until == u64::MAX && self.changed.changed().await.is_ok()
+    }
+}
+
+impl Filter {
+    fn matches(&self, record: RecordRef<'_>, state: &State) -> bool {
+        let Self { since, kinds, selector } = self;
+        let is_wanted = |event: Event| {
+            since.as_ref().is_none_or(|since| event.time >= *since)
+                && selector.as_ref().is_none_or(|selector| event.concerns(selector, state))
+        };
+        (kinds.is_empty() || kinds.iter().any(|kind| kind_matches(kind, record.key.unwrap_or_default())))
+            && ((since.is_none() && selector.is_none()) || Event::decode(record).is_some_and(is_wanted))
+    }
+}
+
+fn gap(first: u64, last: u64) -> HistoryEvent {
+    let text = format!("events {first} to {last} are missing: they were trimmed, or the cluster was restored");
+    let (kind, who) = (GAP.to_owned(), CLUSTER.to_owned());
+    HistoryEvent { id: last, time: format_time(now_ms()), kind, who, text, ..HistoryEvent::default() }
+}

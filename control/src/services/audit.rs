@@ -1,0 +1,142 @@
+//! Keeps the queue of audit records in a file, and commits them whenever there is a quorum.
+
+use crate::consensus::Group;
+use crate::consensus::audit::Queued;
+use futures_util::future::join_all;
+use longshore_state::{CLUSTER, Category, Command, NewEvent};
+use longshore_storage::durable;
+use longshore_wire::kv::WriteId;
+use longshore_wire::level::TOPICS;
+use longshore_wire::{Code, NodeId, decode, encode};
+use std::io::{ErrorKind, Write as _};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+
+/// In the data folder: the records and the number of dropped ones, as MessagePack.
+const FILE: &str = "audit-queue";
+/// Records that are proposed at once.
+const BATCH: usize = 64;
+const RETRY: Duration = Duration::from_secs(1);
+/// Time between summaries of busy callers.
+const SUMMARY: Duration = Duration::from_secs(5);
+/// Budgets are refilled once a minute.
+const SUMMARIES_PER_REFILL: usize = 12;
+
+/// Runs until `stop`, and then saves what is left.
+pub(crate) async fn run(group: Group, me: NodeId, folder: PathBuf, stop: CancellationToken) {
+    load(&group, &folder).await;
+    let working = async { tokio::join!(commit(&group), summarize(&group), record_terms(&group, me)) };
+    let saving = async {
+        let mut content = group.audit().queue.watch();
+        content.mark_changed();
+        let mut is_saved = true;
+        loop {
+            tokio::select! {
+                biased;
+                () = stop.cancelled() => break,
+                _ = content.changed() => {}
+                () = sleep(SUMMARY), if !is_saved => {}
+            }
+            is_saved = save(&group, &folder).await;
+        }
+    };
+    tokio::join!(stop.run_until_cancelled(working), saving);
+    queue_summaries(&group);
+    save(&group, &folder).await;
+}
+
+async fn load(group: &Group, folder: &Path) {
+    let stored = match tokio::fs::read(folder.join(FILE)).await {
+        Ok(bytes) => decode(&bytes).map_err(|error| error.to_string()),
+        Err(error) if error.kind() == ErrorKind::NotFound => return,
+        Err(error) => Err(error.to_string()),
+    };
+    match stored {
+        Ok((records, dropped)) => group.audit().queue.restore(records, dropped),
+        Err(error) => {
+            let text = format!("a control node could not read its queued audit records: {error}");
+            tracing::warn!("{text}");
+            group.record(CLUSTER, NewEvent::action("audit.dropped", text));
+        }
+    }
+}
+
+/// Returns whether the file is up to date.
+async fn save(group: &Group, folder: &Path) -> bool {
+    let (group, folder) = (group.clone(), folder.to_owned());
+    let saving = spawn_blocking(move || {
+        let content = group.audit().queue.watch().borrow().clone();
+        let result = if content.records.is_empty() {
+            std::fs::remove_file(folder.join(FILE))
+        } else {
+            durable::replace(&folder, FILE, |out| out.write_all(&encode(&(&content.records, content.dropped))))
+        };
+        group.audit().queue.mark_saved(&content);
+        let error = result.err().filter(|error| error.kind() != ErrorKind::NotFound);
+        error.inspect(|error| tracing::warn!(%error, "cannot save audit records; they are only in memory")).is_none()
+    });
+    saving.await.unwrap_or(false)
+}
+
+async fn commit(group: &Group) {
+    let queue = &group.audit().queue;
+    let mut content = queue.watch();
+    while content.wait_for(|content| !content.records.is_empty()).await.is_ok() {
+        let batch: Vec<Arc<Queued>> = content.borrow().records.iter().take(BATCH).cloned().collect();
+        join_all(batch.iter().map(|record| commit_one(group, record))).await;
+        let dropped = queue.pop(batch.len());
+        if dropped > 0 {
+            let text = format!("a control node dropped {dropped} audit records, because its queue was full");
+            group.record(CLUSTER, NewEvent::action("audit.dropped", text).with("count", dropped));
+        }
+    }
+}
+
+/// Retries until the record is committed.
+async fn commit_one(group: &Group, Queued { write, who, time_ms, event }: &Queued) {
+    let mut write = *write;
+    loop {
+        if group.reaches_level().await {
+            let command = Command::Record { who: who.clone(), time_ms: *time_ms, event: event.clone() };
+            match group.propose_as(Some(write), command).await {
+                Ok(_) => return,
+                // An earlier attempt may have succeeded. A duplicate is better than a missing record.
+                Err(failure) if failure.code == Code::Forgotten => write = WriteId { since: group.index(), ..write },
+                Err(failure) => tracing::debug!(%failure, "an audit record is not committed yet"),
+            }
+        }
+        sleep(RETRY).await;
+    }
+}
+
+async fn summarize(group: &Group) {
+    loop {
+        for _ in 0..SUMMARIES_PER_REFILL {
+            sleep(SUMMARY).await;
+            queue_summaries(group);
+        }
+        group.audit().budgets.refill();
+    }
+}
+
+fn queue_summaries(group: &Group) {
+    group.audit().budgets.summaries().into_iter().for_each(|(who, event)| group.record(&who, event));
+}
+
+/// Records each term that this node leads.
+async fn record_terms(group: &Group, me: NodeId) {
+    let _ = group.changed().wait_for(|()| group.state().level() >= TOPICS).await;
+    let (mut leadership, mut recorded) = (group.leadership(), None);
+    while let Ok(term) =
+        leadership.wait_for(|now| now.is_leader && Some(now.term) != recorded).await.map(|now| now.term)
+    {
+        let name = group.state().node_name(me);
+        let event = NewEvent::new(Category::Cluster, "leader.changed", format!("{name} leads in term {term}"));
+        group.record(CLUSTER, event.with_node(me, &name).with("term", term));
+        recorded = Some(term);
+    }
+}

@@ -1,0 +1,125 @@
+//! Audit records of what workers are asked to do: one before they are asked, and one with their outcomes.
+//!
+//! Every job passes here, and a service is recorded unless it is listed as read-only.
+
+use super::Question;
+use crate::consensus::Group;
+use crate::consensus::audit::mark_audited;
+use longshore_state::{Category, MAX_NODES, NewEvent};
+use longshore_wire::ask::{AppRequest, ExecRequest, service};
+use longshore_wire::data::{DataFilter, DataRequest};
+use longshore_wire::file::FileWrite;
+use longshore_wire::{Failure, NodeId, Outcome, decode, shorten};
+use std::collections::BTreeMap;
+use ulid::Ulid;
+
+/// Most bytes of a recorded command or path.
+const MAX_TEXT: usize = 16 * 1024;
+
+/// Collects the workers' outcomes, and records them when the last has come or the caller has gone.
+pub(super) struct Outcomes {
+    group: Group,
+    who: String,
+    kind: String,
+    action: String,
+    workers: usize,
+    waiting: usize,
+    not_done: BTreeMap<NodeId, Outcome>,
+}
+
+/// Records a question. Requests to apps are frequent, so they get no second record.
+pub(super) fn begin(group: &Group, question: &Question) -> Option<Outcomes> {
+    mark_audited();
+    let Question { workers, service, body, caller, .. } = question;
+    let event = match *service {
+        // The API records upgrades, which include control nodes.
+        service::ECHO | service::NODE | service::OUTCOME | service::UPGRADE => return None,
+        service::APP => {
+            record_app_request(group, question, &decode(body).ok()?);
+            return None;
+        }
+        service::EXEC | service::EXEC_WITH_INPUT => exec(decode(body).ok()?),
+        service::FILE | service::FILE_AS => file(decode(body).ok()?)?,
+        service::DATA => match decode(body).ok()? {
+            // `Apply` carries out an `app.removed`.
+            DataRequest::List | DataRequest::Apply(_) => return None,
+            DataRequest::Remove(filter) => data("remove", filter),
+            DataRequest::Restore { filter, .. } => data("restore", filter),
+        },
+        other => NewEvent::action("request", format!("called the service {other}")),
+    };
+    let (kind, action) = (event.kind().to_owned(), Ulid::generate().to_string());
+    group.record_request(caller, &event.with("action", &action), workers);
+    let not_done: BTreeMap<_, _> = workers.iter().map(|worker| (*worker, Outcome::Unknown)).collect();
+    let (group, who, workers) = (group.clone(), caller.clone(), not_done.len());
+    Some(Outcomes { group, who, kind, action, workers, waiting: workers, not_done })
+}
+
+fn record_app_request(group: &Group, question: &Question, AppRequest { app, name, .. }: &AppRequest) {
+    let (budgets, class) = (&group.audit().budgets, shorten(format!("{app}/{name}"), 256));
+    if !budgets.take(&question.caller, "request") {
+        return budgets.count(&question.caller, "request", vec![class]);
+    }
+    let event = NewEvent::new(Category::Data, "request", format!("requested {class}"));
+    group.record_request(&question.caller, &event.with("app", app).with("class", class), &question.workers);
+}
+
+fn exec(ExecRequest { mut command, input }: ExecRequest) -> NewEvent {
+    let line = command.join(" ");
+    let event = NewEvent::action("exec", format!("asked to run `{line}`"));
+    let truncated = line.len() > MAX_TEXT;
+    if truncated {
+        command = vec![shorten(line, MAX_TEXT)];
+    }
+    event.with("command", command).with("truncated", truncated.then_some(true)).with("input", input.map(|_| true))
+}
+
+/// Without content it is only a check of the path.
+fn file(FileWrite { path, name, size, mode, owner, content, .. }: FileWrite) -> Option<NewEvent> {
+    let [path, name] = [path, name].map(|text| shorten(text, MAX_TEXT));
+    let event = NewEvent::action("file.send", format!("asked to write {name} to {path}"));
+    let event = event.with("path", path).with("name", name).with("size", size).with("sha256", content?.digest);
+    Some(event.with("mode", format!("{mode:o}")).with("owner", owner.map(|owner| shorten(owner, MAX_TEXT))))
+}
+
+fn data(verb: &str, DataFilter { instance, app, copy }: DataFilter) -> NewEvent {
+    let (instance, app) = (shorten(instance, MAX_TEXT), app.map(|app| shorten(app, MAX_TEXT)));
+    let event = NewEvent::action(&format!("data.{verb}"), format!("asked to {verb} the data of {instance}"));
+    event.with("instance", instance).with("app", app).with("copy", copy)
+}
+
+impl Outcomes {
+    pub(super) fn note<T>(&mut self, worker: NodeId, result: &Result<T, Failure>) {
+        match result.as_ref().map_or_else(|failure| failure.outcome, |_| Outcome::Done) {
+            Outcome::Done => self.not_done.remove(&worker),
+            other => self.not_done.insert(worker, other),
+        };
+        if self.waiting == 1 {
+            self.record();
+        }
+        self.waiting = self.waiting.saturating_sub(1);
+    }
+
+    fn record(&self) {
+        let state = self.group.state();
+        let [not_done, unknown] = [Outcome::NotDone, Outcome::Unknown].map(|wanted| {
+            let workers = self.not_done.iter().filter(|(_, outcome)| **outcome == wanted);
+            workers.map(|(worker, _)| state.node_name(*worker)).collect::<Vec<_>>()
+        });
+        let done = self.workers.saturating_sub(self.not_done.len());
+        let text = format!("{}: {done} done, {} not done, {} unknown", self.kind, not_done.len(), unknown.len());
+        let event = NewEvent::action("action.finished", text).with("action", &self.action).with("done", done);
+        let event = event.with("not_done", not_done.len()).with("unknown", unknown.len());
+        // The workers on which it may not have happened.
+        let nodes: Vec<_> = not_done.iter().chain(&unknown).take(MAX_NODES).collect();
+        self.group.record(&self.who, event.with("nodes", nodes));
+    }
+}
+
+impl Drop for Outcomes {
+    fn drop(&mut self) {
+        if self.waiting > 0 {
+            self.record();
+        }
+    }
+}
