@@ -1,19 +1,24 @@
 //! Between bytes and values: bytes → preprocessors → codec → value → codec → postprocessors → bytes.
 
 mod compression;
+mod decompression;
 mod framing;
 mod json;
 mod limits;
+mod unpacker;
 
 use crate::prelude::*;
 use crate::troy::parse_json;
 use anyhow::{Context as _, Result, anyhow, bail};
-use compression::{Algorithm, Compress, Decompress};
-use framing::{Base64, LengthPrefixed, RemoveEmpty, Separate};
+use compression::{Algorithm, Compress};
+use decompression::Decompress;
+use framing::{Base64, LengthPrefixed, RemoveEmpty, Separate, TextualLength};
 use futures_util::FutureExt;
+use limits::Limits;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::rc::Rc;
 use tremor_codec::Codec;
 
 /// The longest message, so that a peer cannot take all memory.
@@ -37,6 +42,27 @@ impl Named {
         if let Self::Configured { config, .. } = self { config.as_ref() } else { None }
     }
 
+    /// Whether this preprocessor finds the same messages however its input is cut.
+    fn splits(&self) -> bool {
+        match self.name() {
+            "separate" => self.config::<Separate>().is_ok_and(|separate| separate.buffered),
+            name => name.ends_with("length-prefixed"),
+        }
+    }
+
+    /// The first key of its `config` that it does not read.
+    fn unused_key(&self) -> Option<&String> {
+        let known: &[&str] = match self.name() {
+            // These refuse unknown keys themselves.
+            "separate" | "compress" | "streaming-compress" | "decompress" | "gzip" => return None,
+            "json" => &["mode"],
+            "avro" => &["schema", "compression"],
+            "confluent-schema-registry" => &["url"],
+            _ => &[],
+        };
+        self.given()?.as_object()?.keys().find(|key| !known.contains(&key.as_str()))
+    }
+
     fn config<T: DeserializeOwned>(&self) -> Result<T> {
         T::deserialize(self.given().unwrap_or(&serde_json::json!({}))).with_context(|| self.name().to_owned())
     }
@@ -45,28 +71,56 @@ impl Named {
 /// How a connector reads and writes. Each stream gets its own decoder and encoder.
 pub(crate) struct Format {
     codec: Box<dyn Codec>,
-    check: limits::Check,
+    limits: Rc<Limits>,
     preprocessors: Vec<Named>,
     postprocessors: Vec<Named>,
 }
 
 impl Format {
     pub(crate) fn new(codec: &Named, preprocessors: &[Named], postprocessors: &[Named]) -> Result<Self> {
-        let check = limits::check_for(codec.name());
+        for named in preprocessors.iter().chain(postprocessors).chain([codec]) {
+            if let Some(key) = named.unused_key() {
+                crate::log::no_effect(format!("`{key}` of {}", named.name()))?;
+            }
+        }
+        let limits = Rc::new(Limits::new(codec.name(), codec.given())?);
         let config = codec.given().map(|config| parse_json(config.to_string())).transpose()?;
         let codec = tremor_codec::resolve(&tremor_codec::Config { name: codec.name().to_owned(), config });
         let codec = codec.map_err(|error| anyhow!("{error}"))?;
         let format =
-            Self { codec, check, preprocessors: preprocessors.to_vec(), postprocessors: postprocessors.to_vec() };
+            Self { codec, limits, preprocessors: preprocessors.to_vec(), postprocessors: postprocessors.to_vec() };
         format.decoder()?;
         format.encoder()?;
         Ok(format)
     }
 
     pub(crate) fn decoder(&self) -> Result<Decoder> {
-        let steps = self.preprocessors.iter().map(preprocessor).collect::<Result<_>>()?;
+        let step = |(index, named)| {
+            let (before, after) = self.preprocessors.split_at(index);
+            let [split_before, split_after] = [before, after].map(|steps| steps.iter().any(Named::splits));
+            preprocessor(named, Neighbours { split_before, split_after })
+        };
+        let steps = self.preprocessors.iter().enumerate().map(step).collect::<Result<_>>()?;
         let json = (self.codec.name() == "json").then(json::Reader::default);
-        Ok(Decoder { json, unread: None, has_ended: false, steps, check: self.check, codec: self.codec.boxed_clone() })
+        Ok(Decoder {
+            json,
+            unread: None,
+            has_ended: false,
+            steps,
+            limits: self.limits.clone(),
+            codec: self.codec.boxed_clone(),
+        })
+    }
+
+    /// Whether a stream gives the same events however it is cut into reads.
+    pub(crate) fn is_framed(&self) -> bool {
+        self.preprocessors.iter().find(|step| !matches!(step.name(), "decompress" | "gzip")).is_some_and(Named::splits)
+    }
+
+    /// The byte with which each written message ends.
+    pub(crate) fn terminator(&self) -> Option<u8> {
+        let last = self.postprocessors.last().filter(|last| last.name() == "separate")?;
+        Some(last.config::<Separate>().ok()?.separator.0)
     }
 
     pub(crate) fn encoder(&self) -> Result<Encoder> {
@@ -98,22 +152,35 @@ trait Preprocessor {
 trait Postprocessor {
     fn write(&mut self, message: &[u8], out: &mut Vec<u8>) -> Result<()>;
 
+    /// The bytes that a reader needs to decode all messages so far.
+    fn flush(&mut self) -> Result<Vec<u8>> {
+        Ok(Vec::new())
+    }
+
     /// The bytes that end the stream.
     fn finish(&mut self) -> Result<Vec<u8>> {
         Ok(Vec::new())
     }
 }
 
-fn preprocessor(named: &Named) -> Result<Box<dyn Preprocessor>> {
+/// Whether the steps around a preprocessor split the stream into messages.
+#[derive(Clone, Copy)]
+struct Neighbours {
+    split_before: bool,
+    split_after: bool,
+}
+
+fn preprocessor(named: &Named, neighbours: Neighbours) -> Result<Box<dyn Preprocessor>> {
     Ok(match named.name() {
         "separate" => Box::new(named.config::<Separate>()?),
         "length-prefixed" => Box::new(LengthPrefixed::default()),
+        "textual-length-prefixed" => Box::new(TextualLength::default()),
         "base64" => Box::new(Base64),
-        "gzip" => Box::new(Decompress::new(Algorithm::Gzip)),
-        "decompress" => Box::new(named.config::<Decompress>()?),
+        "gzip" => Box::new(Decompress::new(Some(Algorithm::Gzip), neighbours)),
+        "decompress" => Box::new(Decompress::new(named.config::<decompression::Config>()?.algorithm()?, neighbours)),
         "remove-empty" => Box::new(RemoveEmpty),
         name => bail!(
-            "unknown preprocessor '{name}'; there are: separate, length-prefixed, base64, gzip, decompress, remove-empty"
+            "unknown preprocessor '{name}'; there are: separate, length-prefixed, textual-length-prefixed, base64, gzip, decompress, remove-empty"
         ),
     })
 }
@@ -122,11 +189,12 @@ fn postprocessor(named: &Named) -> Result<Box<dyn Postprocessor>> {
     Ok(match named.name() {
         "separate" => Box::new(named.config::<Separate>()?),
         "length-prefixed" => Box::new(LengthPrefixed::default()),
+        "textual-length-prefixed" => Box::new(TextualLength::default()),
         "base64" => Box::new(Base64),
-        "gzip" | "compress" => Box::new(named.config::<Compress>()?),
-        "streaming-compress" => Box::new(named.config::<Compress>()?.stream()),
+        "gzip" | "compress" => Box::new(named.config::<Compress>()?.validated()?),
+        "streaming-compress" => Box::new(named.config::<Compress>()?.validated()?.stream()?),
         name => bail!(
-            "unknown postprocessor '{name}'; there are: separate, length-prefixed, base64, gzip, compress, streaming-compress"
+            "unknown postprocessor '{name}'; there are: separate, length-prefixed, textual-length-prefixed, base64, gzip, compress, streaming-compress"
         ),
     })
 }
@@ -136,7 +204,7 @@ pub(crate) struct Decoder {
     unread: Option<Vec<u8>>,
     has_ended: bool,
     steps: Vec<Box<dyn Preprocessor>>,
-    check: limits::Check,
+    limits: Rc<Limits>,
     codec: Box<dyn Codec>,
 }
 
@@ -172,7 +240,7 @@ impl Decoder {
         meta: Value<'static>,
         mut now: u64,
     ) -> Result<Option<Box<EventPayload>>> {
-        (self.check)(&message)?;
+        self.limits.check(&message).await?;
         let failed = |_| anyhow!("the codec has failed on a message");
         if let Some(json) = &mut self.json {
             return catch_unwind(AssertUnwindSafe(|| json.read(message, meta))).map_err(failed)?.map(Some);
@@ -198,6 +266,17 @@ impl Encoder {
         let encoded = AssertUnwindSafe(self.codec.encode(value, meta)).catch_unwind().await;
         let encoded = encoded.map_err(|_| anyhow!("the codec has failed on an event"))?;
         postprocess(&mut self.steps, &encoded.map_err(|error| anyhow!("cannot encode an event: {error}"))?, out)
+    }
+
+    /// Appends what compressors hold back. Only after this may the encoded events be acknowledged.
+    pub(crate) fn flush(&mut self, out: &mut Vec<u8>) -> Result<()> {
+        for index in 0..self.steps.len() {
+            let held = self.steps[index].flush()?;
+            if !held.is_empty() {
+                postprocess(&mut self.steps[index + 1..], &held, out)?;
+            }
+        }
+        Ok(())
     }
 
     pub(crate) fn finish(mut self, out: &mut Vec<u8>) -> Result<()> {

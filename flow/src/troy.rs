@@ -2,14 +2,18 @@
 //!
 //! `tremor-script` keeps sources, modules and functions in globals. So a process loads one file.
 
+mod extractors;
 mod flows;
 mod functions;
+mod guards;
 mod json;
 mod library;
 mod report;
 mod text;
 
+pub(crate) use extractors::LimitExtractors;
 pub(crate) use flows::{Args, Flow, Program};
+pub(crate) use guards::make_random_repeatable;
 pub(crate) use json::{MAX_NESTING, check_nesting, parse_json};
 pub(crate) use library::{Modules, Source};
 pub(crate) use report::{error_at, explain, warn};

@@ -48,6 +48,9 @@ pub(super) async fn query(file: &Path, clock: Option<u64>) -> Result<()> {
 
 impl Query {
     fn load(file: &Path, clock: Option<u64>) -> Result<Self> {
+        if clock.is_some() {
+            troy::make_random_repeatable();
+        }
         let tree = troy::query(&Source::open(file, Modules::Machine)?)?;
         let name = file.file_stem().unwrap_or_default().to_string_lossy().into_owned();
         let pipeline = Pipeline::build(name, &tree).map_err(explain)?;

@@ -11,11 +11,11 @@ use std::mem::take;
 #[derive(Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(super) struct Separate {
-    separator: Byte,
+    pub(super) separator: Byte,
     /// 0 for the general limit.
     max_length: usize,
     /// If false, the end of each read also ends a message.
-    buffered: bool,
+    pub(super) buffered: bool,
     #[serde(skip)]
     unread: Bytes,
     #[serde(skip)]
@@ -27,7 +27,7 @@ pub(super) struct Separate {
 
 #[derive(Deserialize)]
 #[serde(try_from = "String")]
-struct Byte(u8);
+pub(super) struct Byte(pub(super) u8);
 
 impl TryFrom<String> for Byte {
     type Error = &'static str;
@@ -127,6 +127,60 @@ impl Preprocessor for LengthPrefixed {
 impl Postprocessor for LengthPrefixed {
     fn write(&mut self, message: &[u8], out: &mut Vec<u8>) -> Result<()> {
         out.extend((message.len() as u64).to_be_bytes());
+        out.extend_from_slice(message);
+        Ok(())
+    }
+}
+
+/// The length in decimal digits and a space before each message: octet counting of RFC 6587.
+#[derive(Default)]
+pub(super) struct TextualLength {
+    unread: BytesMut,
+    /// Bytes of the last message that are still to be removed.
+    skip: usize,
+    /// After an invalid prefix, the next line is the best guess for the next message.
+    is_skipping_line: bool,
+}
+
+impl Preprocessor for TextualLength {
+    fn read(&mut self, bytes: Vec<u8>) -> Option<Message> {
+        self.unread.extend_from_slice(&bytes);
+        self.more()
+    }
+
+    fn more(&mut self) -> Option<Message> {
+        const MAX_DIGITS: usize = 10;
+        if self.is_skipping_line {
+            let end = memchr::memchr(b'\n', &self.unread);
+            (self.skip, self.is_skipping_line) = (end.unwrap_or(self.unread.len()), end.is_none());
+        }
+        let skipped = self.skip.min(self.unread.len());
+        self.skip -= skipped;
+        // Some senders add a line end that they do not count.
+        self.unread.advance(self.unread.len() - self.unread[skipped..].trim_ascii_start().len());
+        let digits = self.unread.iter().take(MAX_DIGITS).take_while(|byte| byte.is_ascii_digit()).count();
+        let (delimiter, rest) = self.unread[digits..].split_first()?;
+        let length = String::from_utf8_lossy(&self.unread[..digits]).parse::<usize>().ok();
+        let Some(length) = length.filter(|_| delimiter.is_ascii_whitespace()) else {
+            self.is_skipping_line = true;
+            return Some(Err(anyhow!("a message does not begin with its length; the line is left out")));
+        };
+        let message = match length {
+            ..=MAX_MESSAGE => Ok(rest.get(..length)?.to_vec()),
+            _ => Err(anyhow!("a message of {length} bytes is left out; the limit is {MAX_MESSAGE}")),
+        };
+        self.skip = length.saturating_add(digits + 1);
+        Some(message)
+    }
+
+    fn finish(&mut self) -> Option<Message> {
+        (!take(&mut self.unread).is_empty()).then(|| Err(anyhow!("the stream has ended in the middle of a message")))
+    }
+}
+
+impl Postprocessor for TextualLength {
+    fn write(&mut self, message: &[u8], out: &mut Vec<u8>) -> Result<()> {
+        out.extend(format!("{} ", message.len()).bytes());
         out.extend_from_slice(message);
         Ok(())
     }

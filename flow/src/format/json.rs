@@ -5,6 +5,8 @@ use crate::prelude::*;
 use anyhow::{Result, anyhow};
 use std::io::{BufWriter, Write};
 
+const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
+
 #[derive(Default)]
 pub(super) struct Reader(simd_json::Buffers);
 
@@ -12,7 +14,8 @@ impl Reader {
     pub(super) fn read(&mut self, message: Vec<u8>, meta: Value<'static>) -> Result<Box<EventPayload>> {
         let mut result = Ok(());
         let data = Box::new(EventPayload::new(message, |text| {
-            let parsed = tremor_value::parse_to_value_with_buffers(text, &mut self.0);
+            let start = if text.starts_with(BYTE_ORDER_MARK) { BYTE_ORDER_MARK.len() } else { 0 };
+            let parsed = tremor_value::parse_to_value_with_buffers(&mut text[start..], &mut self.0);
             (parsed.map_err(|error| result = Err(anyhow!("{error}"))).unwrap_or_default(), meta).into()
         }));
         result.map(|()| data)

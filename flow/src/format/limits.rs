@@ -1,17 +1,45 @@
-//! Refuses messages on which a codec would run out of stack or memory. That would end the process, not only the event.
+//! Refuses messages on which a codec would run out of stack, memory or time. That would end the process, not only the event.
+
+mod avro;
+mod binary;
+mod registry;
+mod yaml;
 
 use crate::troy::{MAX_NESTING, check_nesting};
-use anyhow::{Result, anyhow};
+use anyhow::{Context as _, Result, anyhow};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-pub(super) type Check = fn(&[u8]) -> Result<()>;
+pub(super) enum Limits {
+    Plain(fn(&[u8]) -> Result<()>),
+    Avro(Box<apache_avro::Schema>),
+    Registry(registry::Registry),
+}
 
-pub(super) fn check_for(codec: &str) -> Check {
-    match codec {
-        "json" => check_nesting,
-        "msgpack" => check_msgpack,
-        _ => |_| Ok(()),
+impl Limits {
+    pub(super) fn new(codec: &str, config: Option<&serde_json::Value>) -> Result<Self> {
+        let setting = |key| config.and_then(|config| config.get(key)).with_context(|| format!("{codec} needs `{key}`"));
+        Ok(match codec {
+            "avro" => Self::Avro(Box::new(apache_avro::Schema::parse(setting("schema")?)?)),
+            "binflux" => Self::Plain(binary::check_binflux),
+            "confluent-schema-registry" => {
+                Self::Registry(registry::Registry::new(String::deserialize(setting("url")?)?))
+            }
+            "json" => Self::Plain(check_nesting),
+            "msgpack" => Self::Plain(check_msgpack),
+            "tremor" => Self::Plain(binary::check_tremor),
+            "yaml" => Self::Plain(yaml::check),
+            // The other formats are flat.
+            _ => Self::Plain(|_| Ok(())),
+        })
+    }
+
+    pub(super) async fn check(&self, message: &[u8]) -> Result<()> {
+        match self {
+            Self::Plain(check) => check(message),
+            Self::Avro(schema) => avro::check_container(message, schema),
+            Self::Registry(registry) => Box::pin(registry.check(message)).await,
+        }
     }
 }
 
@@ -20,4 +48,9 @@ fn check_msgpack(message: &[u8]) -> Result<()> {
     let mut reader = rmp_serde::Deserializer::from_read_ref(message);
     reader.set_max_depth(MAX_NESTING + 1);
     IgnoredAny::deserialize(&mut reader).map(drop).map_err(|error| anyhow!("a message is not valid msgpack: {error}"))
+}
+
+/// Removes the first `length` bytes.
+fn take<'a>(input: &mut &'a [u8], length: u64) -> Result<&'a [u8]> {
+    input.split_off(..usize::try_from(length)?).context("the message is truncated")
 }

@@ -78,7 +78,7 @@ impl Queue {
         self.waiting.borrow().len()
     }
 
-    pub(super) fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         self.bytes.get() >= FULL
     }
 
@@ -140,6 +140,7 @@ impl Queue {
                 }
                 next = if bytes.len() + tickets.len() < size { self.pop() } else { None };
             }
+            encoder.flush(&mut bytes)?;
             write(&bytes).await.with_context(|| format!("cannot write {} events", tickets.len()))?;
             bytes.clear();
             tickets.drain(..).for_each(Ticket::ack);

@@ -3,7 +3,7 @@
 use super::{Emitted, Operator};
 use crate::event::{Event, Port};
 use crate::prelude::*;
-use crate::troy::error_at;
+use crate::troy::{LimitExtractors, error_at};
 use std::mem::take;
 use tremor_script::Result;
 use tremor_script::ast::optimizer::Optimizer;
@@ -24,6 +24,7 @@ impl Script {
         let mut rewriter = ArgsRewriter::new(definition.params.render()?, helper, definition.params.meta());
         rewriter.walk_script_defn(&mut definition)?;
         Optimizer::new(helper).walk_script_defn(&mut definition)?;
+        LimitExtractors::new().walk_script_defn(&mut definition)?;
         let state = match &definition.script.state {
             Some(first) => first.as_lit().ok_or_else(|| error_at(first, "the first state must be a constant"))?.clone(),
             None => Value::null(),

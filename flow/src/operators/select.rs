@@ -7,11 +7,12 @@ use super::window::{Close, Progress, Window};
 use super::{Drain, Emitted, Operator};
 use crate::event::{Event, EventId, Outcome, Port, Watchers};
 use crate::prelude::*;
-use crate::troy::{error_at, warn};
+use crate::troy::{LimitExtractors, error_at, warn};
 use indexmap::IndexMap;
 use std::mem::take;
 use tremor_common::time::nanotime;
 use tremor_script::ast::optimizer::Optimizer;
+use tremor_script::ast::walkers::QueryWalker;
 use tremor_script::ast::{Aggregates, Helper, ImutExpr, RunConsts, SelectStmt, WindowDefinition};
 use tremor_script::errors::query_guard_not_bool_err;
 use tremor_script::interpreter::{Env, LocalStack};
@@ -35,9 +36,11 @@ pub(crate) fn select(tree: &SelectStmt<'static>, helper: &Helper<'static, '_>) -
         let unknown = || error_at(&name.id, format!("there is no window `{}`", name.id));
         let mut definition: WindowDefinition = helper.get(&name.id)?.ok_or_else(unknown)?;
         Optimizer::new(helper).walk_window_defn(&mut definition)?;
+        LimitExtractors::new().walk_window_defn(&mut definition)?;
         windows.push(Window::new(definition)?);
     }
-    let statement = Statement { tree: tree.clone(), windows };
+    let mut statement = Statement { tree: tree.clone(), windows };
+    LimitExtractors::new().walk_select_stmt(&mut statement.tree)?;
     Ok(Some(if statement.windows.is_empty() && tree.stmt.maybe_group_by.is_none() {
         Box::new(Plain { statement, group: literal!([null, "[null]"]) })
     } else {

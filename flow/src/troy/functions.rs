@@ -15,6 +15,7 @@ static REGISTRIES: LazyLock<(Registry, AggrRegistry)> = LazyLock::new(|| {
     for (module, name, value) in [("system", "instance", Value::from(instance)), ("cluster", "node_id", node.into())] {
         registry.insert(TremorFnWrapper::new(module.to_owned(), name.to_owned(), Box::new(Fixed(value))));
     }
+    super::guards::install(&mut registry);
     (registry.clone(), tremor_script::aggr_registry())
 });
 

@@ -1,0 +1,153 @@
+//! Avro. A message brings its own schema, which can be recursive, and can claim billions of values that take no bytes.
+
+use super::take;
+use crate::format::MAX_MESSAGE;
+use crate::format::unpacker::MAX_WINDOW;
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use apache_avro::Schema;
+use apache_avro::schema::{Name, ResolvedSchema};
+use std::collections::HashMap;
+use std::io::Read;
+
+/// Unions and references to named types count as levels, since the codec recurses for them too.
+const MAX_DEPTH: usize = 128;
+const MAX_SCHEMA: usize = 256 << 10;
+/// The memory of the decoded value, at [`VALUE_SIZE`] for each value plus the names that are copied from the schema.
+const MAX_DECODED: usize = 4 * MAX_MESSAGE;
+const VALUE_SIZE: usize = 32;
+const SYNC_MARKER: u64 = 16;
+
+/// Checks the first value of an object container file, which is the one that the codec reads.
+pub(super) fn check_container(message: &[u8], configured: &Schema) -> Result<()> {
+    let input = &mut message.strip_prefix(b"Obj\x01").context("a message is not an Avro container")?;
+    let mut header = HashMap::new();
+    items(input, |input| {
+        header.insert(bytes(input)?, bytes(input)?);
+        Ok(())
+    })?;
+    let schema = *header.get(&b"avro.schema"[..]).context("an Avro container has no schema")?;
+    ensure!(schema.len() <= MAX_SCHEMA, "an Avro schema has more than {MAX_SCHEMA} bytes");
+    let schema = str::from_utf8(schema)?;
+    let schema =
+        std::panic::catch_unwind(|| Schema::parse_str(schema)).map_err(|_| anyhow!("invalid Avro schema"))??;
+    take(input, SYNC_MARKER)?;
+    if input.is_empty() {
+        return Ok(());
+    }
+    let count = long(input)?;
+    let block = decompress(header.get(&b"avro.codec"[..]).copied().unwrap_or(b"null"), bytes(input)?)?;
+    // To convert between two schemas, the codec goes through the content of each union twice.
+    let union_factor = if schema == *configured { 1 } else { 2 };
+    if count == 0 { Ok(()) } else { check_value(&block, &[schema], union_factor) }
+}
+
+/// Checks a value of the last of `schemas`. The others define the names that it uses.
+pub(super) fn check_value(mut input: &[u8], schemas: &[Schema], union_factor: usize) -> Result<()> {
+    let resolved = ResolvedSchema::try_from(Vec::from_iter(schemas))?;
+    let mut walk = Walk { names: resolved.get_names(), union_factor, size: 0 };
+    walk.value(&mut input, schemas.last().context("no Avro schema")?, 0, VALUE_SIZE)
+}
+
+fn decompress(codec: &[u8], block: &[u8]) -> Result<Vec<u8>> {
+    let too_large = || anyhow!("an Avro block has more than {MAX_MESSAGE} bytes");
+    let reader: Box<dyn Read> = match codec {
+        b"null" => Box::new(block),
+        b"deflate" => Box::new(flate2::bufread::DeflateDecoder::new(block)),
+        b"zstandard" => Box::new(zstd::Decoder::with_buffer(block)?),
+        b"bzip2" => Box::new(bzip2::bufread::BzDecoder::new(block)),
+        b"xz" => Box::new(xz2::bufread::XzDecoder::new_stream(
+            block,
+            xz2::stream::Stream::new_stream_decoder(MAX_WINDOW, 0)?,
+        )),
+        b"snappy" => {
+            let (block, _checksum) = block.split_last_chunk::<4>().context("the message is truncated")?;
+            ensure!(snap::raw::decompress_len(block)? <= MAX_MESSAGE, too_large());
+            return Ok(snap::raw::Decoder::new().decompress_vec(block)?);
+        }
+        _ => bail!("unknown Avro compression"),
+    };
+    let mut out = Vec::new();
+    ensure!(reader.take(MAX_MESSAGE as u64 + 1).read_to_end(&mut out)? <= MAX_MESSAGE, too_large());
+    Ok(out)
+}
+
+struct Walk<'a> {
+    names: &'a HashMap<Name, &'a Schema>,
+    union_factor: usize,
+    size: usize,
+}
+
+impl Walk<'_> {
+    fn value(&mut self, input: &mut &[u8], schema: &Schema, depth: usize, cost: usize) -> Result<()> {
+        self.size += cost;
+        ensure!(depth <= MAX_DEPTH, "an Avro value is nested more than {MAX_DEPTH} levels deep");
+        ensure!(self.size <= MAX_DECODED, "an Avro value expands to more than {MAX_DECODED} bytes");
+        let depth = depth + 1;
+        match schema {
+            Schema::Null => {}
+            Schema::Boolean => _ = take(input, 1)?,
+            Schema::Float => _ = take(input, 4)?,
+            Schema::Double => _ = take(input, 8)?,
+            Schema::Duration => _ = take(input, 12)?,
+            Schema::Fixed(fixed) => _ = take(input, fixed.size as u64)?,
+            Schema::Bytes | Schema::String | Schema::BigDecimal | Schema::Uuid => _ = bytes(input)?,
+            Schema::Decimal(decimal) => self.value(input, &decimal.inner, depth, cost)?,
+            Schema::Enum(choice) => self.size += chosen(input, &choice.symbols)?.len(),
+            Schema::Array(array) => items(input, |input| self.value(input, &array.items, depth, cost))?,
+            Schema::Map(map) => {
+                items(input, |input| bytes(input).and_then(|_| self.value(input, &map.types, depth, cost)))?
+            }
+            Schema::Union(union) => {
+                let variant = chosen(input, union.variants())?;
+                self.value(input, variant, depth, cost * self.union_factor)?;
+            }
+            Schema::Record(record) => {
+                for field in &record.fields {
+                    self.size += field.name.len();
+                    self.value(input, &field.schema, depth, cost)?;
+                }
+            }
+            Schema::Ref { name } => {
+                self.value(input, self.names.get(name).context("unknown Avro type")?, depth, cost)?
+            }
+            // Integers, dates and times.
+            _ => _ = long(input)?,
+        }
+        Ok(())
+    }
+}
+
+fn items<'a>(input: &mut &'a [u8], mut each: impl FnMut(&mut &'a [u8]) -> Result<()>) -> Result<()> {
+    loop {
+        let count = long(input)?;
+        match count {
+            0 => return Ok(()),
+            // The block's size in bytes follows.
+            ..0 => _ = long(input)?,
+            _ => {}
+        }
+        (0..count.unsigned_abs()).try_for_each(|_| each(input))?;
+    }
+}
+
+fn chosen<'a, T>(input: &mut &[u8], choices: &'a [T]) -> Result<&'a T> {
+    choices.get(usize::try_from(long(input)?)?).context("an Avro index is out of range")
+}
+
+fn bytes<'a>(input: &mut &'a [u8]) -> Result<&'a [u8]> {
+    let length = long(input)?;
+    take(input, length.try_into()?)
+}
+
+/// A zigzag varint.
+fn long(input: &mut &[u8]) -> Result<i64> {
+    let mut number = 0_u64;
+    for shift in (0..64).step_by(7) {
+        let byte = take(input, 1)?[0];
+        number |= u64::from(byte & 0x7f) << shift;
+        if byte < 0x80 {
+            return Ok((number >> 1).cast_signed() ^ -(number & 1).cast_signed());
+        }
+    }
+    bail!("an Avro number is too long")
+}

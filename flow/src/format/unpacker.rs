@@ -1,0 +1,152 @@
+//! The decompression libraries behind one incremental interface, with bounded output for each step.
+
+use super::compression::Algorithm;
+use anyhow::{Result, ensure};
+use bytes::{Buf, BytesMut};
+use flate2::{Crc, FlushDecompress};
+use std::collections::VecDeque;
+use std::io::{ErrorKind, Read};
+use zstd::stream::raw::{InBuffer, Operation, OutBuffer};
+
+pub(super) const SNAPPY_MAGIC: &[u8] = b"\xff\x06\0\0sNaPpY";
+/// Enough for `xz -9`, and what zstd allows by default.
+pub(super) const MAX_WINDOW: u64 = 128 << 20;
+/// Output of one step.
+const PIECE: usize = 64 << 10;
+/// The largest block of the lz4 frame format.
+const LZ4_BLOCK: usize = 4 << 20;
+
+/// Decompresses one frame.
+pub(super) enum Unpacker {
+    GzipHeader,
+    GzipBody(flate2::Decompress, Crc),
+    GzipTrailer([u32; 2]),
+    Zlib(flate2::Decompress),
+    Xz(xz2::stream::Stream),
+    Zstd(zstd::stream::raw::Decoder<'static>),
+    Lz4(Box<Lz4>),
+    Snappy,
+}
+
+impl Unpacker {
+    pub(super) fn new(algorithm: Algorithm) -> Result<Self> {
+        Ok(match algorithm {
+            Algorithm::Gzip => Self::GzipHeader,
+            Algorithm::Zlib => Self::Zlib(flate2::Decompress::new(true)),
+            Algorithm::Xz2 => Self::Xz(xz2::stream::Stream::new_stream_decoder(MAX_WINDOW, 0)?),
+            Algorithm::Zstd => Self::Zstd(zstd::stream::raw::Decoder::new()?),
+            Algorithm::Lz4 => {
+                Self::Lz4(Box::new(Lz4 { decoder: lz4_flex::frame::FrameDecoder::new(VecDeque::new()), flags: None }))
+            }
+            Algorithm::Snappy => Self::Snappy,
+        })
+    }
+
+    /// Consumes input or appends output, unless it needs more input. Returns whether the frame is complete.
+    pub(super) fn step(&mut self, input: &mut BytesMut, out: &mut Vec<u8>) -> Result<bool> {
+        out.reserve(PIECE);
+        let start = out.len();
+        match self {
+            Self::GzipHeader => {
+                if let Some(length) = gzip_header(input)? {
+                    input.advance(length);
+                    *self = Self::GzipBody(flate2::Decompress::new(false), Crc::new());
+                }
+                Ok(false)
+            }
+            Self::GzipBody(stream, crc) => {
+                let has_ended = inflate(stream, input, out)?;
+                crc.update(&out[start..]);
+                if has_ended {
+                    *self = Self::GzipTrailer([crc.sum(), crc.amount()]);
+                }
+                Ok(has_ended && self.step(input, out)?)
+            }
+            Self::GzipTrailer(expected) if input.len() < size_of_val(expected) => Ok(false),
+            Self::GzipTrailer(expected) => {
+                ensure!([input.get_u32_le(), input.get_u32_le()] == *expected, "wrong gzip checksum");
+                Ok(true)
+            }
+            Self::Zlib(stream) => inflate(stream, input, out),
+            Self::Xz(stream) => {
+                let before = stream.total_in();
+                let status = stream.process_vec(input, out, xz2::stream::Action::Run)?;
+                input.advance((stream.total_in() - before) as usize);
+                Ok(status == xz2::stream::Status::StreamEnd)
+            }
+            Self::Zstd(stream) => {
+                let mut source = InBuffer::around(input);
+                let wanted = stream.run(&mut source, &mut OutBuffer::around_pos(out, start))?;
+                let consumed = source.pos();
+                input.advance(consumed);
+                Ok(wanted == 0)
+            }
+            Self::Lz4(frame) => frame.step(input, out),
+            Self::Snappy => {
+                let length = first_word(input).map(|header| 4 + (header >> 8));
+                if let Some(length) = length.filter(|length| *length <= input.len()) {
+                    let chunk = input.split_to(length);
+                    snap::read::FrameDecoder::new(Read::chain(SNAPPY_MAGIC, &chunk[..])).read_to_end(out)?;
+                }
+                Ok(false)
+            }
+        }
+    }
+}
+
+/// The length of the header, once it is complete.
+fn gzip_header(input: &[u8]) -> Result<Option<usize>> {
+    let mut decoder = flate2::bufread::GzDecoder::new(input);
+    if decoder.header().is_some() {
+        return Ok(Some(input.len() - decoder.get_ref().len()));
+    }
+    match decoder.read_exact(&mut [0]) {
+        Err(error) if error.kind() != ErrorKind::UnexpectedEof => Err(error.into()),
+        _ => Ok(None),
+    }
+}
+
+fn inflate(stream: &mut flate2::Decompress, input: &mut BytesMut, out: &mut Vec<u8>) -> Result<bool> {
+    let (before, mut piece) = (stream.total_in(), Vec::with_capacity(PIECE));
+    // flate2 zeroes all spare capacity at each call, and `out` can have megabytes of it.
+    let status = stream.decompress_vec(input, &mut piece, FlushDecompress::None)?;
+    out.append(&mut piece);
+    input.advance((stream.total_in() - before) as usize);
+    Ok(status == flate2::Status::StreamEnd)
+}
+
+fn first_word(input: &[u8]) -> Option<usize> {
+    input.first_chunk().map(|word| u32::from_le_bytes(*word) as usize)
+}
+
+/// The library cannot wait in the middle of a block, so it gets only whole ones.
+pub(super) struct Lz4 {
+    decoder: lz4_flex::frame::FrameDecoder<VecDeque<u8>>,
+    /// The header's FLG byte.
+    flags: Option<u8>,
+}
+
+impl Lz4 {
+    const CONTENT_CHECKSUM: u8 = 1 << 2;
+    const CONTENT_SIZE: u8 = 1 << 3;
+    const BLOCK_CHECKSUM: u8 = 1 << 4;
+    const UNCOMPRESSED: usize = 1 << 31;
+
+    fn step(&mut self, input: &mut BytesMut, out: &mut Vec<u8>) -> Result<bool> {
+        let Some((flags, word)) = self.flags.or(input.get(4).copied()).zip(first_word(input)) else { return Ok(false) };
+        let optional = |flag: u8, length: usize| if flags & flag == 0 { 0 } else { length };
+        let length = match (self.flags, word) {
+            (None, _) => 7 + optional(Self::CONTENT_SIZE, 8),
+            (_, 0) => 4 + optional(Self::CONTENT_CHECKSUM, 4),
+            _ => 4 + (word & !Self::UNCOMPRESSED) + optional(Self::BLOCK_CHECKSUM, 4),
+        };
+        ensure!(length <= LZ4_BLOCK + 8, "an lz4 block is too large");
+        if input.len() < length {
+            return Ok(false);
+        }
+        self.flags = Some(flags);
+        self.decoder.get_mut().extend(&input.split_to(length)[..]);
+        self.decoder.read_to_end(out)?;
+        Ok(word == 0)
+    }
+}

@@ -1,0 +1,79 @@
+//! Wraps functions of the standard library: limits on their arguments, and a fresh seed for each random value.
+
+use super::check_nesting;
+use crate::prelude::*;
+use anyhow::{Result, ensure};
+use std::ops::RangeInclusive;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::{AtomicBool, Ordering};
+use tremor_script::TremorFn;
+use tremor_script::ast::warning::Class;
+use tremor_script::registry::{FResult, mfa, to_runtime_error};
+
+/// The modules that parse or generate data. Some of their functions panic on unusual arguments.
+const MODULES: &[&str] = &["base64", "binary", "chash", "datetime", "json", "random", "range", "re", "url"];
+/// Elements of a range, or characters of a random string. Events can supply these numbers.
+const MAX_GENERATED: u32 = 4 << 20;
+
+static IS_REPEATABLE: AtomicBool = AtomicBool::new(false);
+
+/// Seeds `std::random` with each event's ingest time, as Tremor does.
+pub(crate) fn make_random_repeatable() {
+    IS_REPEATABLE.store(true, Ordering::Relaxed);
+}
+
+pub(super) fn install(registry: &mut Registry) {
+    for &module in MODULES {
+        for (name, inner) in registry.find_module(module).cloned().into_iter().flatten() {
+            registry.insert(TremorFnWrapper::new(module.to_owned(), name, Box::new(Guarded { module, inner })));
+        }
+    }
+}
+
+#[derive(Clone)]
+struct Guarded {
+    module: &'static str,
+    inner: TremorFnWrapper,
+}
+
+impl Guarded {
+    fn check(&self, args: &[&Value]) -> Result<()> {
+        let integer = |value: &Value| value.as_u64().map(i128::from).or(value.as_i64().map(i128::from)).unwrap_or(0);
+        let length = match (self.module, self.inner.name(), args) {
+            ("json", "decode", [Value::String(text)]) => return check_nesting(text.as_bytes()),
+            ("random", "string", [length]) => integer(length),
+            ("range", "range", [first, end]) => integer(end) - integer(first),
+            _ => 0,
+        };
+        ensure!(length <= MAX_GENERATED.into(), "the result would be longer than {MAX_GENERATED}");
+        Ok(())
+    }
+}
+
+impl TremorFn for Guarded {
+    fn invoke<'event>(&self, context: &EventContext, args: &[&Value<'event>]) -> FResult<Value<'event>> {
+        let name = || mfa(self.module, self.inner.name(), args.len());
+        self.check(args).map_err(|error| to_runtime_error(name(), error))?;
+        // The ingest time is the seed, and many events share one.
+        let needs_seed = self.module == "random" && !IS_REPEATABLE.load(Ordering::Relaxed);
+        let seeded = needs_seed.then(|| EventContext::new(rand::random(), None));
+        catch_unwind(AssertUnwindSafe(|| self.inner.invoke(seeded.as_ref().unwrap_or(context), args)))
+            .unwrap_or_else(|_| Err(to_runtime_error(name(), "invalid arguments")))
+    }
+
+    fn boxed_clone(&self) -> Box<dyn TremorFn> {
+        Box::new(self.clone())
+    }
+
+    fn arity(&self) -> RangeInclusive<usize> {
+        self.inner.arity()
+    }
+
+    fn is_const(&self) -> bool {
+        self.inner.is_const()
+    }
+
+    fn warning(&self) -> Option<(Class, String)> {
+        self.inner.warning()
+    }
+}
