@@ -2,16 +2,24 @@
 
 mod cluster_kv;
 mod cluster_topic;
+mod crononome;
 mod exit;
 mod file;
 mod http_client;
 mod http_server;
 mod metrics;
 mod metronome;
+mod mqtt;
+mod nats;
 mod shared;
 mod stdio;
 mod tcp_client;
 mod tcp_server;
+mod udp;
+mod unix_socket;
+mod wal;
+mod ws_client;
+mod ws_server;
 
 pub(crate) use cluster_topic::topic_of;
 
@@ -45,15 +53,25 @@ trait Connector: Sized + 'static {
 const KINDS: &[(&str, Prepare)] = &[
     ("cluster_kv", prepare::<cluster_kv::ClusterKv>),
     ("cluster_topic", prepare::<cluster_topic::ClusterTopic>),
+    ("crononome", prepare::<crononome::Crononome>),
     ("exit", prepare::<exit::Exit>),
     ("file", prepare::<file::File>),
     ("http_client", prepare::<http_client::HttpClient>),
     ("http_server", prepare::<http_server::HttpServer>),
     ("metrics", prepare::<metrics::Metrics>),
     ("metronome", prepare::<metronome::Metronome>),
+    ("mqtt", prepare::<mqtt::Mqtt>),
+    ("nats", prepare::<nats::Nats>),
     ("stdio", prepare::<stdio::Stdio>),
     ("tcp_client", prepare::<tcp_client::TcpClient>),
     ("tcp_server", prepare::<tcp_server::TcpServer>),
+    ("udp_client", prepare::<udp::Client>),
+    ("udp_server", prepare::<udp::Server>),
+    ("unix_socket_client", prepare::<unix_socket::Client>),
+    ("unix_socket_server", prepare::<unix_socket::Server>),
+    ("wal", prepare::<wal::Wal>),
+    ("ws_client", prepare::<ws_client::WsClient>),
+    ("ws_server", prepare::<ws_server::WsServer>),
 ];
 
 /// For each queue of a connector, the names of the ports that lead to it.

@@ -57,6 +57,8 @@ pub(crate) struct Hub {
     activity: Rc<Activity>,
     ready: Cell<usize>,
     vnodes: RefCell<BTreeMap<VnodeId, Rc<Cell<Clock>>>>,
+    /// A source continues where an earlier run has stopped. Set before it is ready.
+    pub(crate) is_resuming: Cell<bool>,
     /// The connector `exit` has stopped the flow.
     pub(crate) has_exited: Cell<bool>,
 }

@@ -1,16 +1,16 @@
-//! `file`: reads one file to its end, or writes one.
+//! `file`: reads a file to its end, follows a log, or writes a file.
 
-use super::shared::{local_origin, read_size};
+mod reader;
+mod rotation;
+mod sink;
+mod source;
+
 use super::{Connector, Inputs, Settings};
 use crate::format::Format;
-use crate::hub::{Context, Outlet};
-use crate::prelude::*;
-use anyhow::{Context as _, Result};
+use crate::hub::Context;
+use anyhow::{Context as _, Result, ensure};
 use serde::Deserialize;
 use std::num::NonZeroUsize;
-use std::path::PathBuf;
-use std::time::Duration;
-use tokio::fs;
 
 pub(super) struct File {
     config: Config,
@@ -23,12 +23,15 @@ struct Config {
     path: String,
     mode: Mode,
     chunk_size: Option<NonZeroUsize>,
+    /// Whether a task continues at the acknowledged position. The default is true.
+    resume: Option<bool>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum Mode {
     Read,
+    Follow,
     Append,
     #[serde(alias = "write")]
     Truncate,
@@ -36,41 +39,26 @@ enum Mode {
 }
 
 impl Connector for File {
+    const RECONNECTS: bool = true;
+
     fn new(settings: &Settings) -> Result<Self> {
-        Ok(Self { config: settings.config()?, format: settings.format()? })
+        let file = Self { config: settings.config()?, format: settings.format()? };
+        ensure!(file.is_source() || file.config.resume.is_none(), "`resume` needs the mode `read` or `follow`");
+        Ok(file)
     }
 
     fn inputs(&self) -> Inputs {
-        if self.config.mode == Mode::Read { &[] } else { &[&["in"]] }
+        if self.is_source() { &[] } else { &[&["in"]] }
     }
 
     async fn run(self, context: Context<'_>) -> Result<()> {
-        let result = if self.config.mode == Mode::Read { self.read(context).await } else { self.write(context).await };
+        let result = if self.is_source() { self.read(context).await } else { self.write(context).await };
         result.context(self.config.path)
     }
 }
 
 impl File {
-    async fn read(&self, context: Context<'_>) -> Result<()> {
-        let Config { path, chunk_size, .. } = &self.config;
-        let file = fs::File::open(path).await?;
-        context.ready();
-        let mut outlet = Outlet::new(context, local_origin("tremor-file", Some(path.clone())));
-        outlet.meta = literal!({"file": {"path": path.clone()}});
-        outlet.read(file, &self.format, read_size(*chunk_size)).await
-    }
-
-    async fn write(&self, context: Context<'_>) -> Result<()> {
-        // A task's working directory is the archive, which is read-only.
-        let path = PathBuf::from(std::env::var_os("LONGSHORE_DATA").unwrap_or_default()).join(&self.config.path);
-        let (mode, mut options) = (self.config.mode, fs::OpenOptions::new());
-        options.write(true).create(true).append(mode == Mode::Append).truncate(mode == Mode::Truncate);
-        let mut file = options.open(path).await?;
-        context.ready();
-        context.input().write(context, &mut file, &self.format, Duration::MAX).await?;
-        if file.metadata().await?.is_file() {
-            file.sync_all().await?;
-        }
-        Ok(())
+    fn is_source(&self) -> bool {
+        matches!(self.config.mode, Mode::Read | Mode::Follow)
     }
 }

@@ -1,9 +1,15 @@
 //! What several connectors need.
 
+pub(super) mod broker;
 pub(super) mod client;
+pub(super) mod dial;
+pub(super) mod disk;
 pub(super) mod http;
+pub(super) mod messages;
 pub(super) mod net;
+pub(super) mod peers;
 pub(super) mod tls;
+pub(super) mod ws;
 
 use crate::format::MAX_MESSAGE;
 use crate::hub::{Context, READ_SIZE};

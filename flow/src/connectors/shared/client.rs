@@ -153,6 +153,7 @@ impl StreamClient {
             for end in &chunk.ends {
                 frame(&mut framing, &chunk.bytes[std::mem::replace(&mut start, *end)..*end], &mut out).await?;
             }
+            framing.flush(&mut out)?;
             chunk.write(writer, &mut out).await?;
         }
         kept.busy = None;
@@ -167,6 +168,7 @@ impl StreamClient {
                 }
                 next = if chunk.bytes.len() + chunk.ends.len() < CHUNK { context.input().pop() } else { None };
             }
+            framing.flush(&mut out)?;
             kept.push(chunk).write(writer, &mut out).await?;
         }
         let Some(last) = kept.chunks.back().map(|chunk| chunk.written) else {

@@ -1,7 +1,8 @@
 //! Addresses, and the loop that accepts the connections of a server.
 
 use super::tls::ServerTls;
-use crate::hub::{Context, Phase};
+use crate::event::Event;
+use crate::hub::{Context, Outlet, Phase};
 use crate::prelude::*;
 use anyhow::{Context as _, Result};
 use futures_util::StreamExt;
@@ -86,6 +87,16 @@ pub(crate) fn peer_meta(peer: SocketAddr) -> Value<'static> {
     literal!({"host": peer.ip().to_string(), "port": peer.port()})
 }
 
+/// The peer in `$KIND.peer`.
+pub(crate) fn named_peer(event: &Event, kind: &str) -> Option<SocketAddr> {
+    let peer = super::messages::meta(event, kind, "peer")?;
+    Some(SocketAddr::new(peer.get_str("host")?.parse().ok()?, peer.get_u16("port")?))
+}
+
+pub(super) fn origin_scheme(kind: &str) -> String {
+    format!("tremor-{}", kind.replace('_', "-"))
+}
+
 pub(crate) struct Listen<'a> {
     pub(crate) address: &'a Address,
     pub(crate) tls: Option<&'a ServerTls>,
@@ -104,31 +115,22 @@ impl Listen<'_> {
         let tls = self.tls.map(ServerTls::acceptor).transpose()?;
         let listener =
             context.open(async || self.bind().await.with_context(|| format!("cannot listen on {host}:{port}"))).await?;
-        let busy = context.busy();
-        context.ready();
-        let connection = async |stream, peer| {
-            let Some(stream) = context.before(Phase::Draining, secure(stream, tls.as_ref())).await else { return };
-            if let Err(error) = async { serve(stream?, peer).await }.await {
-                context.report(&error.context(format!("connection from {peer}")));
-            }
+        let connection = async |(stream, peer): (TcpStream, SocketAddr)| {
+            let Some(stream) = context.before(Phase::Draining, secure(stream, tls.as_ref())).await else {
+                return Ok(());
+            };
+            async { serve(stream?, peer).await }.await.with_context(|| format!("connection from {peer}"))
         };
-        let mut connections = FuturesUnordered::new();
-        loop {
-            tokio::select! {
-                () = context.reached(Phase::Draining) => break,
-                Some(()) = connections.next() => {}
-                accepted = listener.accept(), if connections.len() < MAX_CONNECTIONS => match accepted {
-                    Ok((stream, peer)) => connections.push(connection(stream, peer)),
-                    Err(error) => {
-                        context.report(&anyhow::Error::new(error).context("cannot accept a connection"));
-                        sleep(ACCEPT_PAUSE).await;
-                    }
-                },
-            }
-        }
-        drop((listener, busy));
-        while connections.next().await.is_some() {}
-        Ok(())
+        accept_all(context, async move || listener.accept().await, connection).await
+    }
+
+    /// `kind` names the connector in the origin and metadata of events.
+    pub(crate) fn outlet<'a>(&self, context: Context<'a>, kind: &'static str, peer: SocketAddr) -> Outlet<'a> {
+        let (scheme, path) = (origin_scheme(kind), vec![self.address.port.to_string()]);
+        let origin = EventOriginUri { scheme, host: peer.ip().to_string(), port: Some(peer.port()), path };
+        let mut outlet = Outlet::new(context, origin);
+        outlet.meta.try_insert(kind, literal!({"tls": self.tls.is_some(), "peer": peer_meta(peer)}));
+        outlet
     }
 
     async fn bind(&self) -> Result<TcpListener> {
@@ -139,6 +141,34 @@ impl Listen<'_> {
         socket.bind(address)?;
         Ok(socket.listen(self.backlog.unwrap_or(BACKLOG))?)
     }
+}
+
+/// Says that the connector is ready, and serves connections. `accept` owns the listener, and is dropped at the stop.
+pub(crate) async fn accept_all<T>(
+    context: Context<'_>,
+    accept: impl AsyncFn() -> std::io::Result<T>,
+    serve: impl AsyncFn(T) -> Result<()>,
+) -> Result<()> {
+    let busy = context.busy();
+    context.ready();
+    let connection = async |accepted| serve(accepted).await.unwrap_or_else(|error| context.report(&error));
+    let mut connections = FuturesUnordered::new();
+    loop {
+        tokio::select! {
+            () = context.reached(Phase::Draining) => break,
+            Some(()) = connections.next() => {}
+            accepted = accept(), if connections.len() < MAX_CONNECTIONS => match accepted {
+                Ok(accepted) => connections.push(connection(accepted)),
+                Err(error) => {
+                    context.report(&anyhow::Error::new(error).context("cannot accept a connection"));
+                    sleep(ACCEPT_PAUSE).await;
+                }
+            },
+        }
+    }
+    drop((accept, busy));
+    while connections.next().await.is_some() {}
+    Ok(())
 }
 
 async fn secure(stream: TcpStream, tls: Option<&TlsAcceptor>) -> Result<Stream> {

@@ -31,6 +31,15 @@ pub(crate) enum TlsChoice {
 }
 
 impl TlsChoice {
+    /// TLS is used if the setting asks for it, or the URL's scheme is `secure`.
+    pub(crate) fn for_scheme(choice: Option<&Self>, scheme: &str, secure: &str) -> Result<Option<ClientTls>> {
+        let settings = choice.unwrap_or(&Self::Switch(scheme == secure)).settings();
+        if settings.is_none() && scheme == secure {
+            bail!("{secure}:// contradicts `\"tls\": false`");
+        }
+        Ok(settings)
+    }
+
     pub(crate) fn settings(&self) -> Option<ClientTls> {
         match self {
             Self::Switch(on) => on.then(ClientTls::default),

@@ -1,0 +1,120 @@
+//! `crononome`: events on cron schedules, in UTC. After a pause each entry that was due fires once.
+
+use super::shared::local_origin;
+use super::{Connector, Inputs, Settings};
+use crate::event::Port;
+use crate::hub::{Context, Outlet, Phase};
+use crate::prelude::*;
+use crate::troy::parse_json;
+use anyhow::{Context as _, Result, ensure};
+use chrono::{DateTime, Utc};
+use croner::Cron;
+use croner::parser::CronParser;
+use serde::Deserialize;
+use std::time::Duration;
+use tokio::time::sleep;
+use tremor_common::time::nanotime;
+
+/// The clock may be set during a sleep.
+const LONGEST_SLEEP: Duration = Duration::from_secs(1);
+
+pub(super) struct Crononome(Vec<Schedule>);
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Config {
+    entries: Vec<Entry>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Entry {
+    name: String,
+    expr: String,
+    payload: Option<serde_json::Value>,
+}
+
+struct Schedule {
+    name: String,
+    cron: Cron,
+    trigger: Value<'static>,
+}
+
+impl Connector for Crononome {
+    fn new(settings: &Settings) -> Result<Self> {
+        let Config { entries } = settings.config()?;
+        ensure!(!entries.is_empty(), "`entries` is empty");
+        let schedules = entries.into_iter().map(|Entry { name, expr, payload }| {
+            let cron = parse(&expr).with_context(|| format!("entry '{name}': invalid cron expression '{expr}'"))?;
+            let mut trigger = literal!({"name": name.clone()});
+            if let Some(payload) = payload {
+                trigger.try_insert("payload", parse_json(payload.to_string())?);
+            }
+            Ok(Schedule { name, cron, trigger })
+        });
+        schedules.collect::<Result<_>>().map(Self)
+    }
+
+    fn inputs(&self) -> Inputs {
+        &[]
+    }
+
+    async fn run(self, context: Context<'_>) -> Result<()> {
+        let _busy = context.busy();
+        context.ready();
+        context.before(Phase::Draining, self.fire(context)).await;
+        Ok(())
+    }
+}
+
+impl Crononome {
+    /// Ends when no entry has a future time.
+    async fn fire(&self, context: Context<'_>) {
+        let mut due = Vec::from_iter(self.0.iter().map(|schedule| next(&schedule.cron, now())));
+        for id in 0_u64.. {
+            let Some((time, index)) = due.iter().enumerate().filter_map(|(index, time)| time.zip(Some(index))).min()
+            else {
+                return;
+            };
+            while let Ok(left) = (time - now()).to_std() {
+                sleep(left.min(LONGEST_SLEEP)).await;
+            }
+            context.admit().await;
+            let Schedule { name, cron, trigger } = &self.0[index];
+            let value =
+                literal!({"connector": "crononome", "ingest_ns": nanotime(), "id": id, "trigger": trigger.clone()});
+            let mut outlet = Outlet::new(context, local_origin("tremor-crononome", Some(name.clone())));
+            outlet.emit(Port::Out, value, literal!({"crononome": {"trigger": name.clone()}})).await;
+            due[index] = next(cron, now().max(time));
+        }
+    }
+}
+
+/// Five fields mean what they do in a crontab, and more what they do in Tremor.
+fn parse(expr: &str) -> Result<Cron> {
+    let is_tremor = expr.split_whitespace().count() > 5;
+    let parser = CronParser::builder().sloppy_ranges(true).alternative_weekdays(is_tremor).dom_and_dow(is_tremor);
+    Ok(parser.build().parse(expr)?)
+}
+
+fn next(cron: &Cron, after: DateTime<Utc>) -> Option<DateTime<Utc>> {
+    cron.find_next_occurrence(&DateTime::from_timestamp(after.timestamp(), 0)?, false).ok()
+}
+
+fn now() -> DateTime<Utc> {
+    DateTime::from_timestamp_nanos(nanotime().cast_signed())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn weekdays_count_as_in_tremor_with_seconds_and_as_in_a_crontab_without() {
+        let first = |expr| next(&parse(expr).unwrap(), DateTime::UNIX_EPOCH).unwrap().to_string();
+        assert_eq!(first("0 0 3 * * 1"), "1970-01-04 03:00:00 UTC");
+        assert_eq!(first("0 3 * * 1"), "1970-01-05 03:00:00 UTC");
+        assert_eq!(first("0 0 0 13 * Fri"), "1970-02-13 00:00:00 UTC");
+        assert_eq!(first("5/10 * * * * * 1980"), "1980-01-01 00:00:05 UTC");
+    }
+}

@@ -1,0 +1,43 @@
+//! Finds the earlier generations of a log: `app.log.1`, `app.log.2.gz`, `app.log-20260131`.
+
+use crate::connectors::shared::disk::parent;
+use std::cmp::Reverse;
+use std::fs::{self, Metadata};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::time::{SystemTime, UNIX_EPOCH};
+
+pub(super) struct Generation {
+    pub(super) path: PathBuf,
+    pub(super) inode: u64,
+    pub(super) modified: SystemTime,
+    pub(super) is_gzip: bool,
+}
+
+pub(super) fn modified(file: &Metadata) -> SystemTime {
+    file.modified().unwrap_or(UNIX_EPOCH)
+}
+
+/// The rotated files, oldest first. The one with the inode `known` counts whatever its name is.
+pub(super) fn generations(log: &Path, known: u64) -> Vec<Generation> {
+    let name = log.file_name().unwrap_or_default().to_string_lossy();
+    let entries = fs::read_dir(parent(log)).into_iter().flatten().flatten();
+    let mut found = Vec::from_iter(entries.filter_map(|entry| {
+        let (path, own) = (entry.path(), entry.file_name().into_string().ok().filter(|own| *own != name)?);
+        let file = entry.metadata().ok().filter(Metadata::is_file)?;
+        let suffix =
+            own.trim_end_matches(".gz").strip_prefix(&*name).and_then(|rest| rest.strip_prefix(['.', '-', '_']));
+        let suffix =
+            suffix.filter(|suffix| suffix.bytes().all(|byte| byte.is_ascii_digit() || b".-_T:".contains(&byte)));
+        let is_gzip = own.ends_with(".gz");
+        let is_being_compressed = is_gzip && path.with_extension("").exists();
+        if is_being_compressed || (suffix.is_none() && file.ino() != known) {
+            return None;
+        }
+        // File times are coarse. Among equal ones, a higher counter or a lower date is older.
+        let order = (modified(&file), Reverse(suffix.and_then(|suffix| suffix.parse::<u16>().ok())), own);
+        Some((order, Generation { path, inode: file.ino(), modified: modified(&file), is_gzip }))
+    }));
+    found.sort_by(|(left, _), (right, _)| left.cmp(right));
+    found.into_iter().map(|(_, generation)| generation).collect()
+}

@@ -1,0 +1,117 @@
+//! `mqtt`: an MQTT 3.1.1 client. Source and sink have a connection each, so that neither holds up the other's acknowledgements.
+
+mod sink;
+mod source;
+
+use super::shared::broker::{Broker, durable_name};
+use super::shared::local_origin;
+use super::shared::net::WRITE;
+use super::shared::tls::TlsChoice;
+use super::{Connector, Settings};
+use crate::format::Format;
+use crate::hub::Context;
+use anyhow::{Result, anyhow, ensure};
+use rumqttc::{AsyncClient, Event, EventLoop, MqttOptions, QoS, TlsConfiguration, Transport};
+use serde::Deserialize;
+use std::time::Duration;
+
+/// The protocol's limit. With a lower one, a large message would end every connection on which the broker repeats it.
+const MAX_PACKET: usize = 256 << 20;
+const KEEP_ALIVE: Duration = Duration::from_secs(30);
+
+pub(super) struct Mqtt {
+    config: Config,
+    broker: Broker,
+    format: Format,
+    qos: QoS,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Config {
+    url: String,
+    topic: Option<String>,
+    #[serde(default)]
+    topics: Vec<String>,
+    qos: Option<u8>,
+    #[serde(default)]
+    retain: bool,
+    client_id: Option<String>,
+    #[serde(default)]
+    clean_session: bool,
+    username: Option<String>,
+    password: Option<String>,
+    tls: Option<TlsChoice>,
+}
+
+impl Connector for Mqtt {
+    const RECONNECTS: bool = true;
+
+    fn new(settings: &Settings) -> Result<Self> {
+        let mut config: Config = settings.config()?;
+        let broker = Broker::new(&config.url, config.tls.as_ref(), [("mqtt", 1883), ("mqtts", 8883)])?;
+        ensure!(broker.tls.as_ref().is_none_or(|tls| tls.domain.is_none()), "mqtt does not support `tls.domain`");
+        ensure!(config.qos.is_none_or(|qos| qos <= 1), "`qos` is 0 or 1");
+        ensure!(config.password.is_none() || config.username.is_some(), "`password` needs a `username`");
+        ensure!(config.client_id.as_ref().is_none_or(|id| is_valid_text(id.trim())), "invalid `client_id`");
+        if config.topics.is_empty() {
+            config.topics.extend(config.topic.clone());
+        }
+        for filter in config.topics.iter().chain(&config.topic) {
+            ensure!(is_valid_text(filter) && rumqttc::valid_filter(filter), "invalid topic {filter:?}");
+        }
+        let qos = if config.qos == Some(0) { QoS::AtMostOnce } else { QoS::AtLeastOnce };
+        Ok(Self { config, broker, format: settings.format()?, qos })
+    }
+
+    async fn run(self, context: Context<'_>) -> Result<()> {
+        let id = self.config.client_id.clone().unwrap_or_else(|| {
+            let node = std::env::var("LONGSHORE_NODE").unwrap_or_else(|_| local_origin("", None).host);
+            format!("{}-{node}", durable_name(context))
+        });
+        let sink_id = if context.has_output() { format!("{id}-out") } else { id.clone() };
+        let (source, sink) = (self.options(id)?, self.options(sink_id)?);
+        if context.has_output() {
+            ensure!(!self.config.topics.is_empty(), "a source needs `topic` or `topics`");
+            context.hub.is_resuming.set(true);
+        }
+        context.ready();
+        let source = async { if context.has_output() { self.subscribe(context, source).await } else { Ok(()) } };
+        let sink = async { if context.has_input() { self.publish(context, sink).await } else { Ok(()) } };
+        tokio::try_join!(source, sink).map(drop)
+    }
+}
+
+impl Mqtt {
+    fn options(&self, id: String) -> Result<MqttOptions> {
+        let mut options = MqttOptions::new(id, &self.broker.host, self.broker.port);
+        options.set_keep_alive(KEEP_ALIVE).set_max_packet_size(MAX_PACKET, MAX_PACKET);
+        if let Some(username) = &self.config.username {
+            options.set_credentials(username, self.config.password.as_deref().unwrap_or_default());
+        }
+        if let Some(tls) = &self.broker.tls {
+            options.set_transport(Transport::Tls(TlsConfiguration::Rustls(tls.config()?.into())));
+        }
+        Ok(options)
+    }
+}
+
+/// A client that connects at the first poll.
+fn client(options: &MqttOptions) -> (AsyncClient, EventLoop) {
+    // Room for an acknowledgement of every packet id.
+    let (client, mut events) = AsyncClient::new(options.clone(), u16::MAX.into());
+    // The library uses this timeout for writes too.
+    events.network_options.set_connection_timeout(WRITE.as_secs());
+    events.network_options.set_tcp_nodelay(true);
+    (client, events)
+}
+
+/// The library's errors repeat the text of their causes.
+async fn poll(events: &mut EventLoop) -> Result<Event> {
+    events.poll().await.map_err(|error| anyhow!("{error}"))
+}
+
+/// Brokers disconnect a client that sends other text.
+fn is_valid_text(text: &str) -> bool {
+    (1..=u16::MAX.into()).contains(&text.len()) && !text.contains(char::is_control)
+}

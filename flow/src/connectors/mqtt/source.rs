@@ -1,0 +1,133 @@
+//! Subscribes in a persistent session, and sends each PUBACK only when the message's events are delivered.
+
+use super::{Mqtt, client, poll};
+use crate::connectors::shared::messages::reconnecting;
+use crate::format::MAX_MESSAGE;
+use crate::hub::{Context, Ledger, Outlet, Phase, Retry};
+use crate::prelude::*;
+use anyhow::{Result, anyhow, ensure};
+use rumqttc::{AsyncClient, Event, MqttOptions, Outgoing, Packet, Publish, QoS, SubscribeFilter, SubscribeReasonCode};
+use std::cell::{Cell, RefCell};
+use std::mem::take;
+use std::time::Duration;
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+
+/// More than brokers have in flight by default, so that keep-alives go on while the flow is held back.
+const READ_AHEAD: usize = 128;
+/// Time for the broker to read the last acknowledgements and close.
+const LINGER: Duration = Duration::from_secs(1);
+
+/// A message, and the client of the connection on which its packet id is valid.
+type Received = (Publish, AsyncClient);
+
+struct Source<'a> {
+    mqtt: &'a Mqtt,
+    context: Context<'a>,
+    ledger: Ledger<'a, Received>,
+    client: RefCell<Option<AsyncClient>>,
+    has_subscribed: Cell<bool>,
+}
+
+impl Mqtt {
+    pub(super) async fn subscribe(&self, context: Context<'_>, mut options: MqttOptions) -> Result<()> {
+        options.set_manual_acks(true).set_clean_session(self.config.clean_session);
+        let (client, has_subscribed) = Default::default();
+        let source = Source { mqtt: self, context, ledger: Ledger::new(context), client, has_subscribed };
+        let ((sender, receiver), address) = (mpsc::channel(READ_AHEAD), self.broker.address());
+        let receive = reconnecting(context, &address, async |retry| source.receive(&options, &sender, retry).await);
+        tokio::try_join!(source.emit(receiver), receive, source.acknowledge()).map(drop)
+    }
+}
+
+impl Source<'_> {
+    async fn receive(
+        &self,
+        options: &MqttOptions,
+        sender: &mpsc::Sender<Received>,
+        retry: &mut Retry<'_>,
+    ) -> Result<()> {
+        let (client, mut events) = client(options);
+        let Some(first) = self.context.before(Phase::Closing, poll(&mut events)).await else { return Ok(()) };
+        let has_session = matches!(first?, Event::Incoming(Packet::ConnAck(answer)) if answer.session_present);
+        self.client.replace(Some(client.clone()));
+        // Subscribing again would repeat the retained messages.
+        if has_session && self.has_subscribed.get() {
+            retry.succeeded();
+        } else {
+            if self.has_subscribed.take() && !options.clean_session() {
+                self.context.report(&anyhow!("the broker has lost the session, and any messages that it had queued"));
+            }
+            let filters =
+                self.mqtt.config.topics.iter().map(|topic| SubscribeFilter::new(topic.clone(), self.mqtt.qos));
+            client.subscribe_many(filters).await?;
+        }
+        loop {
+            match poll(&mut events).await? {
+                Event::Incoming(Packet::SubAck(answer)) => {
+                    ensure!(!answer.return_codes.contains(&SubscribeReasonCode::Failure), "a subscription was refused");
+                    self.has_subscribed.set(true);
+                    retry.succeeded();
+                }
+                // Fails during a stop. The broker then keeps the message.
+                Event::Incoming(Packet::Publish(message)) => _ = sender.send((message, client.clone())).await,
+                Event::Outgoing(Outgoing::Disconnect) => break,
+                _ => {}
+            }
+        }
+        let _ = timeout(LINGER, async { while events.poll().await.is_ok() {} }).await;
+        Ok(())
+    }
+
+    async fn emit(&self, mut receiver: mpsc::Receiver<Received>) -> Result<()> {
+        let (context, _busy) = (self.context, self.context.busy());
+        let outlet = || Outlet::new(context, self.mqtt.broker.origin("tremor-mqtt"));
+        let (mut tracked, mut untracked) = (outlet().tracked(&self.ledger), outlet());
+        loop {
+            let received = context.before(Phase::Draining, receiver.recv()).await.unwrap_or_else(|| {
+                receiver.close();
+                receiver.try_recv().ok()
+            });
+            let Some((mut message, client)) = received else { return Ok(()) };
+            let can_repeat = message.qos != QoS::AtMostOnce && !self.mqtt.config.clean_session;
+            if can_repeat && receiver.is_closed() {
+                continue;
+            }
+            let (outlet, payload) =
+                (if can_repeat { &mut tracked } else { &mut untracked }, take(&mut message.payload));
+            outlet.meta = literal!({"mqtt": {"source_topic": message.topic.clone(), "qos": message.qos as u8, "retained": message.retain}});
+            if payload.len() > MAX_MESSAGE {
+                outlet.emit_error(&anyhow!(
+                    "a message of {} bytes is left out; the limit is {MAX_MESSAGE}",
+                    payload.len()
+                ));
+            } else if self.is_wanted(&message.topic) {
+                outlet.emit_message(&payload, &self.mqtt.format).await?;
+            }
+            if message.qos != QoS::AtMostOnce {
+                self.ledger.mark((message, client));
+            }
+        }
+    }
+
+    /// The session still has the subscriptions of earlier versions of the flow. What `$` means is up to the broker.
+    fn is_wanted(&self, topic: &str) -> bool {
+        self.mqtt.config.topics.iter().any(|filter| {
+            // The library's matcher panics if a topic does not begin with ASCII.
+            filter.starts_with('$') || rumqttc::matches(&format!("/{topic}"), &format!("/{filter}"))
+        })
+    }
+
+    async fn acknowledge(&self) -> Result<()> {
+        while let Some(done) = self.ledger.acknowledged().await {
+            for (message, client) in done {
+                // Fails if that connection is gone. The broker then repeats the message.
+                let _ = client.ack(&message).await;
+            }
+        }
+        if let Some(client) = self.client.take() {
+            let _ = client.disconnect().await;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,173 @@
+//! `nats`: core NATS, or JetStream if `stream` is set. Source and sink have a connection each.
+
+mod consumer;
+mod sink;
+mod subscriber;
+
+use super::shared::broker::Broker;
+use super::shared::net::CONNECT;
+use super::shared::tls::TlsChoice;
+use super::{Connector, Settings};
+use crate::format::Format;
+use crate::hub::{Context, Outlet, Phase};
+use crate::prelude::*;
+use anyhow::{Result, anyhow, ensure};
+use async_nats::{Client, ConnectOptions, Event, Message};
+use serde::Deserialize;
+use std::time::Duration;
+use tokio::sync::watch;
+
+/// The library gives a connection up after a few unanswered pings.
+const PING: Duration = Duration::from_secs(15);
+
+pub(super) struct Nats {
+    config: Config,
+    broker: Broker,
+    format: Format,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Config {
+    url: String,
+    subject: Option<String>,
+    queue: Option<String>,
+    stream: Option<String>,
+    consumer: Option<String>,
+    username: Option<String>,
+    password: Option<String>,
+    token: Option<String>,
+    tls: Option<TlsChoice>,
+}
+
+impl Connector for Nats {
+    const RECONNECTS: bool = true;
+
+    fn new(settings: &Settings) -> Result<Self> {
+        let config: Config = settings.config()?;
+        ensure!(config.consumer.is_none() || config.stream.is_some(), "`consumer` needs a `stream`");
+        ensure!(
+            config.queue.is_none() || config.stream.is_none(),
+            "with a `stream`, use `consumer` instead of `queue`"
+        );
+        ensure!(config.username.is_some() == config.password.is_some(), "give both `username` and `password`");
+        ensure!(config.username.is_none() || config.token.is_none(), "give either `token` or `username`");
+        for subject in config.subject.iter().chain(&config.queue) {
+            ensure!(is_valid_subject(subject), "invalid subject or queue {subject:?}");
+        }
+        for name in config.stream.iter().chain(&config.consumer) {
+            ensure!(is_valid_subject(name) && !name.contains(['.', '*', '>', '/', '\\']), "invalid name {name:?}");
+        }
+        let broker = Broker::new(&config.url, config.tls.as_ref(), [("nats", 4222), ("tls", 4222)])?;
+        Ok(Self { config, broker, format: settings.format()? })
+    }
+
+    async fn run(self, context: Context<'_>) -> Result<()> {
+        let Config { subject, stream, .. } = &self.config;
+        if context.has_output() {
+            ensure!(subject.is_some() || stream.is_some(), "a source needs `subject` or `stream`");
+            context.hub.is_resuming.update(|is| is || stream.is_some());
+        }
+        // A missing certificate fails the start.
+        self.options()?;
+        context.ready();
+        let source = async {
+            match (stream, subject) {
+                (Some(stream), _) if context.has_output() => self.consume(context, stream).await,
+                (None, Some(subject)) if context.has_output() => self.subscribe(context, subject).await,
+                _ => Ok(()),
+            }
+        };
+        let sink = async { if context.has_input() { self.publish(context).await } else { Ok(()) } };
+        tokio::try_join!(source, sink).map(drop)
+    }
+}
+
+/// One connection. The library would reconnect by itself, but without following `reconnect` or resending.
+struct Connection {
+    client: Client,
+    trouble: watch::Receiver<Trouble>,
+}
+
+#[derive(Default)]
+struct Trouble {
+    fatal: Option<String>,
+    forbidden_publishes: u64,
+}
+
+impl Connection {
+    async fn lost(&self) -> anyhow::Error {
+        let _ = self.trouble.clone().wait_for(|trouble| trouble.fatal.is_some()).await;
+        anyhow!("{}", self.trouble.borrow().fatal.as_deref().unwrap_or("closed"))
+    }
+
+    async fn unless_lost<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
+        tokio::select! {
+            biased;
+            error = self.lost() => Err(error),
+            result = work => result,
+        }
+    }
+}
+
+impl Nats {
+    fn options(&self) -> Result<ConnectOptions> {
+        let mut options = ConnectOptions::new()
+            .connection_timeout(CONNECT)
+            .ping_interval(PING)
+            .max_reconnects(1)
+            .ignore_discovered_servers();
+        if let Some((username, password)) = self.config.username.clone().zip(self.config.password.clone()) {
+            options = options.user_and_password(username, password);
+        }
+        if let Some(token) = self.config.token.clone() {
+            options = options.token(token);
+        }
+        if let Some(tls) = &self.broker.tls {
+            options = options.require_tls(true).tls_client_config(tls.config()?);
+            if let Some(domain) = &tls.domain {
+                options = options.tls_server_name(domain);
+            }
+        }
+        Ok(options)
+    }
+
+    /// None if the flow closes first.
+    async fn connect(&self, context: Context<'_>) -> Result<Option<Connection>> {
+        let (sender, trouble) = watch::channel(Trouble::default());
+        let options = self.options()?.event_callback(move |event| {
+            let text = event.to_string();
+            sender.send_modify(|trouble| match event {
+                Event::ServerError(_) if text.to_lowercase().contains("violation for publish") => {
+                    trouble.forbidden_publishes += 1
+                }
+                Event::Disconnected | Event::Closed | Event::ServerError(_) => _ = trouble.fatal.get_or_insert(text),
+                _ => {}
+            });
+            async {}
+        });
+        let connected = context.before(Phase::Closing, options.connect(self.broker.address())).await.transpose();
+        Ok(connected.map_err(|error| anyhow!("cannot connect: {error}"))?.map(|client| Connection { client, trouble }))
+    }
+
+    async fn emit(&self, outlet: &mut Outlet<'_>, message: &Message) -> Result<()> {
+        let mut headers = Value::object();
+        for (name, values) in message.headers.iter().flat_map(|headers| headers.iter()) {
+            headers.try_insert(name.to_string(), Vec::from_iter(values.iter().map(ToString::to_string)));
+        }
+        let mut own = literal!({"source_subject": message.subject.to_string(), "source_headers": headers});
+        if let Some(reply) = message.reply.as_ref().filter(|_| self.config.stream.is_none()) {
+            own.try_insert("reply", reply.to_string());
+        }
+        outlet.meta = literal!({"nats": own});
+        outlet.emit_message(&message.payload, &self.format).await.map(drop)
+    }
+}
+
+fn is_valid_subject(subject: &str) -> bool {
+    // A server closes the connection at a protocol line of 4,096 bytes.
+    const MAX_LENGTH: usize = 3072;
+    subject.len() <= MAX_LENGTH
+        && !subject.split('.').any(str::is_empty)
+        && !subject.contains(|it: char| it == ' ' || it.is_control())
+}

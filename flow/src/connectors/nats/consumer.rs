@@ -1,0 +1,120 @@
+//! The source of JetStream: a durable pull consumer that acknowledges a message when its events are delivered.
+
+use super::{Connection, Nats};
+use crate::connectors::shared::broker::durable_name;
+use crate::connectors::shared::messages::reconnecting;
+use crate::hub::{Context, Ledger, Outlet, Phase, Retry};
+use anyhow::{Context as _, Result, anyhow, ensure};
+use async_nats::jetstream::consumer::{AckPolicy, PullConsumer, pull};
+use async_nats::jetstream::{self, AckKind};
+use async_nats::{Client, Subject};
+use futures_util::StreamExt;
+use std::cell::RefCell;
+use std::collections::VecDeque;
+use std::time::Duration;
+use tokio::time::{Instant, interval_at};
+
+/// After this time the server repeats the messages of a task that has crashed.
+const ACK_WAIT: Duration = Duration::from_secs(15);
+const MAX_ACK_PENDING: i64 = 10_000;
+/// Messages of one pull.
+const BATCH: usize = 256;
+/// A stop waits for the last pull to end, so that no message is left to time out.
+const PULL_TIME: Duration = Duration::from_secs(1);
+
+struct Source<'a> {
+    nats: &'a Nats,
+    context: Context<'a>,
+    /// Positions are the subjects that take the acknowledgements. They stay valid across connections.
+    ledger: Ledger<'a, Subject>,
+    /// The subjects of all unacknowledged messages.
+    held: RefCell<VecDeque<Subject>>,
+}
+
+impl Nats {
+    pub(super) async fn consume(&self, context: Context<'_>, stream: &str) -> Result<()> {
+        let source = Source { nats: self, context, ledger: Ledger::new(context), held: RefCell::default() };
+        let connection = async |retry: &mut Retry<'_>| {
+            let Some(connection) = self.connect(context).await? else { return Ok(()) };
+            let open = connection.unless_lost(source.open(&connection, stream));
+            let Some(consumer) = context.before(Phase::Closing, open).await.transpose()? else { return Ok(()) };
+            retry.succeeded();
+            // What the last connection has received but not emitted must time out.
+            source.held.borrow_mut().truncate(source.ledger.pending());
+            let acknowledge = source.acknowledge(&connection.client, consumer.cached_info().config.ack_wait);
+            connection.unless_lost(async { tokio::try_join!(source.pull(&consumer), acknowledge).map(drop) }).await
+        };
+        reconnecting(context, &self.broker.address(), connection).await
+    }
+}
+
+impl Source<'_> {
+    async fn open(&self, connection: &Connection, stream: &str) -> Result<PullConsumer> {
+        let name = self.nats.config.consumer.clone().unwrap_or_else(|| durable_name(self.context));
+        let subject = self.nats.config.subject.clone().unwrap_or_default();
+        let config = pull::Config {
+            durable_name: Some(name.clone()),
+            filter_subject: subject.clone(),
+            ack_wait: ACK_WAIT,
+            max_ack_pending: MAX_ACK_PENDING,
+            ..pull::Config::default()
+        };
+        let found = jetstream::new(connection.client.clone()).get_stream(stream).await;
+        let consumer =
+            found.with_context(|| format!("stream '{stream}'"))?.get_or_create_consumer(&name, config).await?;
+        let actual = &consumer.cached_info().config;
+        let may_differ = subject.is_empty() && self.nats.config.consumer.is_some();
+        ensure!(
+            may_differ || actual.filter_subject == subject,
+            "consumer '{name}' exists with another subject; set a new `consumer`"
+        );
+        ensure!(actual.ack_policy == AckPolicy::Explicit, "consumer '{name}' needs the ack policy `explicit`");
+        Ok(consumer)
+    }
+
+    async fn pull(&self, consumer: &PullConsumer) -> Result<()> {
+        let (context, _busy) = (self.context, self.context.busy());
+        let mut outlet = Outlet::new(context, self.nats.broker.origin("tremor-nats")).tracked(&self.ledger);
+        while context.before(Phase::Draining, context.admit()).await.is_some() {
+            let mut batch =
+                consumer.batch().max_messages(BATCH).expires(PULL_TIME).messages().await?.ready_chunks(BATCH);
+            while let Some(messages) = batch.next().await {
+                self.held.borrow_mut().extend(messages.iter().flatten().filter_map(|message| message.reply.clone()));
+                for message in messages {
+                    let message = message.map_err(|error| anyhow!("{error}"))?;
+                    if context.hub.phase() < Phase::Draining {
+                        self.nats.emit(&mut outlet, &message).await?;
+                        self.ledger.mark(message.reply.clone().context("a message cannot be acknowledged")?);
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn acknowledge(&self, client: &Client, ack_wait: Duration) -> Result<()> {
+        let send = async |subjects: Vec<Subject>, kind: AckKind| {
+            for subject in subjects {
+                client.publish(subject, kind.into()).await?;
+            }
+            anyhow::Ok(())
+        };
+        let period = (ack_wait / 3).max(Duration::from_millis(100));
+        let mut timer = interval_at(Instant::now() + period, period);
+        loop {
+            let (subjects, kind) = tokio::select! {
+                done = self.ledger.acknowledged() => {
+                    let Some(done) = done else { break };
+                    let mut held = self.held.borrow_mut();
+                    done.iter().for_each(|done| while held.pop_front().is_some_and(|first| first != *done) {});
+                    (done, AckKind::Ack)
+                }
+                _ = timer.tick() => (self.held.borrow().clone().into(), AckKind::Progress),
+            };
+            send(subjects, kind).await?;
+        }
+        // The next run gets the rest at once.
+        send(self.held.take().into(), AckKind::Nak(None)).await?;
+        Ok(client.flush().await?)
+    }
+}

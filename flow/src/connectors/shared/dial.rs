@@ -1,0 +1,57 @@
+//! Outgoing TCP connections, with or without TLS.
+
+use super::net::{Address, SocketOptions, Stream, WRITE, origin_scheme, peer_meta};
+use super::tls::ClientTls;
+use crate::hub::{Context, Outlet};
+use crate::prelude::*;
+use anyhow::{Result, anyhow};
+use rustix::net::sockopt::set_tcp_user_timeout;
+use rustls::pki_types::ServerName;
+use std::sync::Arc;
+use tokio::net::{TcpStream, lookup_host};
+use tokio_rustls::TlsConnector;
+
+pub(crate) struct Dialer<'c> {
+    address: &'c Address,
+    options: SocketOptions,
+    tls: Option<(TlsConnector, ServerName<'static>)>,
+}
+
+impl<'c> Dialer<'c> {
+    pub(crate) fn new(address: &'c Address, tls: Option<ClientTls>, options: SocketOptions) -> Result<Self> {
+        let tls = match tls {
+            Some(tls) => {
+                Some((Arc::new(tls.config()?).into(), tls.domain.unwrap_or_else(|| address.host.clone()).try_into()?))
+            }
+            None => None,
+        };
+        Ok(Self { address, options, tls })
+    }
+
+    async fn dial(&self) -> Result<TcpStream> {
+        let Address { host, port, .. } = self.address;
+        let mut last = anyhow!("the name has no address");
+        for address in lookup_host((host.as_str(), *port)).await? {
+            match async { self.options.socket(address)?.connect(address).await }.await {
+                Ok(stream) => return Ok(stream),
+                Err(error) => last = error.into(),
+            }
+        }
+        Err(last)
+    }
+
+    /// `kind` names the connector in the origin and metadata of events.
+    pub(crate) async fn connect<'a>(&self, context: Context<'a>, kind: &'static str) -> Result<(Stream, Outlet<'a>)> {
+        let Address { host, port, .. } = self.address;
+        let stream = self.dial().await?;
+        // Otherwise a dead line takes writes for a quarter of an hour.
+        set_tcp_user_timeout(&stream, WRITE.as_millis().try_into()?)?;
+        let (scheme, path) = (origin_scheme(kind), vec![stream.local_addr()?.port().to_string()]);
+        let mut outlet = Outlet::new(context, EventOriginUri { scheme, host: host.clone(), port: Some(*port), path });
+        outlet.meta.try_insert(kind, literal!({"tls": self.tls.is_some(), "peer": peer_meta(stream.peer_addr()?)}));
+        Ok(match &self.tls {
+            Some((connector, name)) => (Box::new(connector.connect(name.clone(), stream).await?), outlet),
+            None => (Box::new(stream), outlet),
+        })
+    }
+}

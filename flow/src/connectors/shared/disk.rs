@@ -1,0 +1,61 @@
+//! Files of connectors: where they are, and blocking calls off the flow's thread.
+
+use crate::hub::Context;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::{env, io, panic};
+
+const DATA: &str = "LONGSHORE_DATA";
+
+/// Resolves a path to write to. A task's working directory is the archive, which is read-only.
+pub(crate) fn writable(path: impl AsRef<Path>) -> PathBuf {
+    PathBuf::from(env::var_os(DATA).unwrap_or_default()).join(path)
+}
+
+/// Where a connector keeps state between the runs of a task. None outside a task.
+pub(crate) fn state_file(context: Context<'_>, extension: &str) -> Option<PathBuf> {
+    let name = context.own().name();
+    let name = format!(".{}.{extension}", utf8_percent_encode(&name, NON_ALPHANUMERIC));
+    env::var_os(DATA).map(|data| Path::new(&data).join(name))
+}
+
+pub(crate) fn parent(path: &Path) -> &Path {
+    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
+}
+
+/// Makes the name of a new file or directory durable.
+pub(crate) fn sync_name(path: &Path) -> io::Result<()> {
+    File::open(parent(path))?.sync_all()
+}
+
+/// Replaces a small file atomically and durably.
+pub(crate) async fn replace(path: PathBuf, content: Vec<u8>) -> io::Result<()> {
+    blocking(move || {
+        let new = path.with_added_extension("new");
+        fs::write(&new, content)?;
+        File::open(&new)?.sync_all()?;
+        fs::rename(new, &path)?;
+        sync_name(&path)
+    })
+    .await
+}
+
+pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    tokio::task::spawn_blocking(work).await.unwrap_or_else(|error| panic::resume_unwind(error.into_panic()))
+}
+
+/// A value whose methods block.
+pub(crate) struct Blocking<T>(Arc<Mutex<T>>);
+
+impl<T: Send + 'static> Blocking<T> {
+    pub(crate) fn new(value: T) -> Self {
+        Self(Arc::new(Mutex::new(value)))
+    }
+
+    pub(crate) async fn call<R: Send + 'static>(&self, work: impl FnOnce(&mut T) -> R + Send + 'static) -> R {
+        let value = self.0.clone();
+        blocking(move || work(&mut value.lock().unwrap_or_else(PoisonError::into_inner))).await
+    }
+}

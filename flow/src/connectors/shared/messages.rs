@@ -1,0 +1,131 @@
+//! For connectors that exchange whole messages instead of a byte stream.
+
+use crate::event::Event;
+use crate::format::Format;
+use crate::hub::{Context, Delivery, Phase, Queue, Retry};
+use crate::prelude::*;
+use anyhow::Result;
+use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
+use tokio::sync::Notify;
+use tokio::task::yield_now;
+
+/// The next event, if a source has one without waiting for input.
+pub(crate) async fn next_at_once(queue: &Queue) -> Option<Delivery> {
+    // A source in the middle of a read has had its next turn after two of ours.
+    for _ in 0..2 {
+        if queue.len() == 0 {
+            yield_now().await;
+        }
+    }
+    queue.pop()
+}
+
+/// Encodes an event as a complete stream, so that the message can be decoded alone.
+async fn encode(format: &Format, event: &Event) -> Result<Vec<u8>> {
+    let (mut encoder, mut bytes) = (format.encoder()?, Vec::new());
+    for (value, meta) in event.elements() {
+        encoder.encode(value, meta, &mut bytes).await?;
+    }
+    encoder.finish(&mut bytes)?;
+    Ok(bytes)
+}
+
+/// `$connector.key` of an event.
+pub(crate) fn meta<'a>(event: &'a Event, connector: &str, key: &str) -> Option<&'a Value<'a>> {
+    event.data.parts().1.get(connector)?.get(key)
+}
+
+/// The next event and its message. Batches are split, and what cannot be encoded is refused.
+pub(crate) async fn next_message(queue: &Queue, format: &Format) -> Option<(Delivery, Vec<u8>)> {
+    loop {
+        let delivery = queue.next().await?;
+        if delivery.event.batch.is_some() {
+            queue.put_back(delivery.unbatch());
+            continue;
+        }
+        match encode(format, &delivery.event).await {
+            Ok(message) => return Some((delivery, message)),
+            Err(error) => delivery.ticket.refuse(&error),
+        }
+    }
+}
+
+/// Runs one connection after another, until one ends without an error or the flow closes.
+pub(crate) async fn reconnecting<'a>(
+    context: Context<'a>,
+    peer: &str,
+    mut connection: impl AsyncFnMut(&mut Retry<'a>) -> Result<()>,
+) -> Result<()> {
+    let is_source = async {
+        let _busy = context.busy();
+        context.reached(Phase::Draining).await;
+        Ok(())
+    };
+    let connections = async {
+        // The server may be a connector of this process.
+        context.hub.until(|| context.hub.is_ready()).await;
+        let mut retry = context.retry();
+        while let Err(error) = connection(&mut retry).await {
+            let Some(waited) = context.before(Phase::Closing, retry.failed(error.context(peer.to_owned()))).await
+            else {
+                break;
+            };
+            waited?;
+        }
+        Ok(())
+    };
+    tokio::try_join!(is_source, connections).map(drop)
+}
+
+/// The events that the peer of one connection has yet to confirm, in order. When dropped, it returns them to the queue.
+pub(crate) struct InFlight<'a> {
+    queue: &'a Queue,
+    sent: RefCell<VecDeque<(Delivery, usize)>>,
+    bytes: Cell<usize>,
+    changed: Notify,
+}
+
+impl<'a> InFlight<'a> {
+    /// Fills a line of 100 Mbit/s with a round trip of 300 ms.
+    const MAX_BYTES: usize = 4 << 20;
+
+    pub(crate) fn new(queue: &'a Queue) -> Self {
+        Self { queue, sent: RefCell::default(), bytes: Cell::new(0), changed: Notify::new() }
+    }
+
+    pub(crate) fn has_room(&self, limit: usize) -> bool {
+        self.sent.borrow().len() < limit && self.bytes.get() < Self::MAX_BYTES
+    }
+
+    pub(crate) async fn room(&self, limit: usize) {
+        while !self.has_room(limit) {
+            self.changed.notified().await;
+        }
+    }
+
+    pub(crate) fn push(&self, delivery: Delivery, size: usize) {
+        self.bytes.update(|bytes| bytes + size);
+        self.sent.borrow_mut().push_back((delivery, size));
+    }
+
+    /// Takes out the oldest.
+    pub(crate) fn pop(&self) -> Option<Delivery> {
+        let (delivery, size) = self.sent.borrow_mut().pop_front()?;
+        self.bytes.update(|bytes| bytes - size);
+        self.changed.notify_one();
+        Some(delivery)
+    }
+
+    pub(crate) fn ack(&self) {
+        if let Some(delivery) = self.pop() {
+            delivery.ticket.ack();
+        }
+    }
+}
+
+impl Drop for InFlight<'_> {
+    fn drop(&mut self) {
+        self.queue.put_back(std::iter::from_fn(|| self.pop()).collect());
+    }
+}

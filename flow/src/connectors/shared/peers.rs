@@ -1,0 +1,109 @@
+//! The connections of a server. An event at its input goes to the peer that its metadata names, or else to the
+//! connections from which it has come. Each connection has its own queue, so a slow peer holds up only itself.
+
+use super::net::{Stream, WRITE};
+use crate::event::{Event, StreamId};
+use crate::format::Format;
+use crate::hub::{Context, Delivery, Outlet, Phase, Queue};
+use anyhow::{Context as _, Result};
+use futures_util::future::{FusedFuture as _, FutureExt as _};
+use std::cell::RefCell;
+use std::collections::HashMap;
+use std::hash::Hash;
+use std::pin::pin;
+use std::rc::Rc;
+use std::time::Duration;
+use tokio::io::AsyncWriteExt;
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+
+/// How long a peer that has closed its side can wait for answers that are under way.
+const LAST_ANSWERS: Duration = Duration::from_secs(30);
+
+/// `K` is how metadata names a peer.
+pub(crate) struct Peers<K> {
+    queues: RefCell<HashMap<StreamId, Rc<Queue>>>,
+    streams: RefCell<HashMap<K, StreamId>>,
+}
+
+pub(crate) struct Connection<'a, K> {
+    pub(crate) queue: Rc<Queue>,
+    peers: &'a Peers<K>,
+    context: Context<'a>,
+    peer: K,
+    id: StreamId,
+    receipt: Option<oneshot::Receiver<bool>>,
+}
+
+impl<K: Copy + Eq + Hash> Peers<K> {
+    pub(crate) fn new() -> Self {
+        Self { queues: RefCell::default(), streams: RefCell::default() }
+    }
+
+    pub(crate) fn add<'a>(&'a self, context: Context<'a>, peer: K, outlet: &mut Outlet) -> Connection<'a, K> {
+        let (id, queue) = (outlet.stream(), Rc::new(Queue::default()));
+        self.queues.borrow_mut().insert(id, queue.clone());
+        self.streams.borrow_mut().insert(peer, id);
+        Connection { queue, peers: self, context, peer, id, receipt: context.has_input().then(|| outlet.receipt()) }
+    }
+
+    /// Passes the connector's input on to the connections.
+    pub(crate) async fn route(&self, context: Context<'_>, named: fn(&Event) -> Option<K>) -> Result<()> {
+        while let Some(delivery) = context.input().next().await {
+            for one in delivery.unbatch() {
+                self.pass_on(named(&one.event), one).unwrap_or_else(|error| context.report(&error));
+            }
+        }
+        Ok(())
+    }
+
+    fn pass_on(&self, peer: Option<K>, delivery: Delivery) -> Result<()> {
+        let streams: Vec<StreamId> = match peer {
+            Some(peer) => self.streams.borrow().get(&peer).copied().into_iter().collect(),
+            None => delivery.event.watchers.streams().collect(),
+        };
+        let queues = self.queues.borrow();
+        let mut found = streams.iter().filter_map(|stream| queues.get(stream));
+        let first = found.next().context("an event is dropped: it belongs to no open connection")?;
+        let others = found.map(|queue| queue.push(delivery.clone())).fold(Ok(()), Result::and);
+        first.push(delivery).and(others)
+    }
+}
+
+impl<K: Eq + Hash> Connection<'_, K> {
+    /// Serves a byte stream.
+    pub(crate) async fn stream(self, stream: Stream, outlet: Outlet<'_>, format: &Format, size: usize) -> Result<()> {
+        let (context, queue, (reader, mut writer)) = (self.context, self.queue.clone(), tokio::io::split(stream));
+        let mut outlet = outlet;
+        outlet.answers = Some(&queue);
+        self.run(outlet.read(reader, format, size), queue.write(context, &mut writer, format, WRITE)).await?;
+        let _ = timeout(WRITE, writer.shutdown()).await;
+        Ok(())
+    }
+
+    /// `read` owns the outlet, and `write` ends when the queue is closed.
+    pub(crate) async fn run(
+        self,
+        read: impl Future<Output = Result<()>>,
+        write: impl Future<Output = Result<()>>,
+    ) -> Result<()> {
+        let read = async {
+            read.await?;
+            if let Some(receipt) = self.receipt {
+                self.context.before(Phase::Closing, timeout(LAST_ANSWERS, receipt)).await;
+            }
+            self.queue.close();
+            Ok(())
+        };
+        let mut read = pin!(read.fuse());
+        let result = tokio::try_join!(&mut read, write);
+        if !read.is_terminated() {
+            // The peer takes no answers. What it has sent still counts.
+            self.queue.abandon();
+            let _ = timeout(WRITE, read).await;
+        }
+        self.peers.queues.borrow_mut().remove(&self.id);
+        self.peers.streams.borrow_mut().remove(&self.peer);
+        result.map(drop)
+    }
+}

@@ -1,0 +1,44 @@
+//! Between events and WebSocket messages. `$binary` tells binary messages from text.
+
+use super::messages::next_message;
+use super::net::Stream;
+use crate::format::{Format, MAX_MESSAGE};
+use crate::hub::{Delivery, Outlet, Queue, READ_SIZE};
+use crate::prelude::*;
+use anyhow::{Result, anyhow};
+use futures_util::stream::{SplitSink, SplitStream};
+use tokio_tungstenite::WebSocketStream;
+use tokio_tungstenite::tungstenite::Message;
+use tokio_tungstenite::tungstenite::protocol::WebSocketConfig;
+
+pub(crate) type Reader = SplitStream<WebSocketStream<Stream>>;
+pub(crate) type Writer = SplitSink<WebSocketStream<Stream>, Message>;
+
+pub(crate) fn config() -> WebSocketConfig {
+    let config = WebSocketConfig::default().read_buffer_size(READ_SIZE).max_write_buffer_size(2 * MAX_MESSAGE);
+    config.max_message_size(Some(MAX_MESSAGE)).max_frame_size(Some(MAX_MESSAGE))
+}
+
+pub(crate) async fn emit(outlet: &mut Outlet<'_>, message: Message, format: &Format) -> Result<()> {
+    match message {
+        Message::Binary(_) => _ = outlet.meta.try_insert("binary", true),
+        Message::Text(_) => _ = outlet.meta.try_remove("binary"),
+        _ => return Ok(()),
+    }
+    outlet.emit_message(&message.into_data(), format).await.map(drop)
+}
+
+pub(crate) async fn next_frame(queue: &Queue, format: &Format) -> Option<(Delivery, Message)> {
+    loop {
+        let (delivery, bytes) = next_message(queue, format).await?;
+        if bytes.len() > MAX_MESSAGE {
+            delivery.ticket.refuse(&anyhow!("a message has more than {MAX_MESSAGE} bytes"));
+            continue;
+        }
+        let message = match delivery.event.data.parts().1.get_bool("binary") {
+            Some(true) => Message::binary(bytes),
+            _ => String::from_utf8(bytes).map_or_else(|error| Message::binary(error.into_bytes()), Message::text),
+        };
+        return Some((delivery, message));
+    }
+}

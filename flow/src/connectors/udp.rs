@@ -1,0 +1,226 @@
+//! `udp_server` and `udp_client`. UDP has no back-pressure, so the server counts the datagrams that the kernel drops.
+
+use super::shared::messages::next_message;
+use super::shared::net::{Address, peer_meta};
+use super::{Connector, Inputs, Settings};
+use crate::format::Format;
+use crate::hub::{Context, Outlet, Phase};
+use crate::prelude::*;
+use anyhow::{Context as _, Result, anyhow};
+use rustix::io::Errno;
+use serde::Deserialize;
+use socket2::{Domain, SockRef, Socket, Type};
+use std::convert::Infallible;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::num::NonZeroUsize;
+use std::time::{Duration, Instant};
+use tokio::net::{UdpSocket, lookup_host};
+use tokio::time::sleep;
+
+const MAX_DATAGRAM: usize = 65_535;
+/// Absorbs bursts. The kernel caps it at `net.core.rmem_max`.
+const RECEIVE_BUFFER: usize = 8 << 20;
+/// The least that a datagram takes of that buffer.
+const DATAGRAM_OVERHEAD: usize = 256;
+const COUNT_DROPS: Duration = Duration::from_secs(1);
+/// A client hears nothing of a server that has moved, so it resolves the name this often.
+const RESOLVE: Duration = Duration::from_secs(60);
+
+#[derive(Clone, Copy, Default, Deserialize)]
+#[serde(default, deny_unknown_fields, rename_all = "SCREAMING_SNAKE_CASE")]
+struct SocketOptions {
+    so_reuseport: bool,
+    /// Off by default: with it, a second server on the port would silently take all datagrams.
+    so_reuseaddr: bool,
+}
+
+async fn resolve(address: &Address) -> Result<SocketAddr> {
+    lookup_host((address.host.as_str(), address.port))
+        .await?
+        .min_by_key(SocketAddr::is_ipv6)
+        .context("the name has no address")
+}
+
+fn bind(address: SocketAddr, options: SocketOptions) -> Result<UdpSocket> {
+    let socket = Socket::new(Domain::for_address(address), Type::DGRAM.nonblocking(), None)?;
+    socket.set_reuse_address(options.so_reuseaddr)?;
+    socket.set_reuse_port(options.so_reuseport)?;
+    socket.bind(&address.into()).with_context(|| format!("cannot listen on {address}"))?;
+    Ok(UdpSocket::from_std(socket.into())?)
+}
+
+pub(super) struct Server {
+    config: ServerConfig,
+    format: Format,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct ServerConfig {
+    url: Address,
+    buf_size: Option<NonZeroUsize>,
+    #[serde(default)]
+    socket_options: SocketOptions,
+}
+
+impl Connector for Server {
+    const RECONNECTS: bool = true;
+
+    fn new(settings: &Settings) -> Result<Self> {
+        Ok(Self { config: settings.config()?, format: settings.format()? })
+    }
+
+    fn inputs(&self) -> Inputs {
+        &[]
+    }
+
+    async fn run(self, context: Context<'_>) -> Result<()> {
+        let ServerConfig { url, socket_options, .. } = &self.config;
+        let socket = context.open(async || bind(resolve(url).await?, *socket_options)).await?;
+        SockRef::from(&socket).set_recv_buffer_size(RECEIVE_BUFFER)?;
+        let mut drops = Drops { context, inode: rustix::fs::fstat(&socket)?.st_ino.to_string(), counted: 0 };
+        let _busy = context.busy();
+        context.ready();
+        let origin = EventOriginUri {
+            scheme: "udp-server".to_owned(),
+            host: url.host.clone(),
+            port: Some(url.port),
+            path: Vec::new(),
+        };
+        let (mut outlet, mut buffer) = (Outlet::new(context, origin), vec![0; MAX_DATAGRAM]);
+        let receive = async {
+            while let Some(received) = context.before(Phase::Draining, socket.recv_from(&mut buffer)).await {
+                let (length, peer) = received?;
+                self.emit(&mut outlet, &buffer[..length], peer).await?;
+            }
+            anyhow::Ok(())
+        };
+        tokio::select! {
+            result = receive => result?,
+            never = drops.watch() => match never {},
+        }
+        // What the kernel has accepted is still delivered.
+        let (socket, mut rest, mut size) = (socket.into_std()?, Vec::new(), 0);
+        while size < 2 * RECEIVE_BUFFER
+            && let Ok((length, peer)) = socket.recv_from(&mut buffer)
+        {
+            size += length + DATAGRAM_OVERHEAD;
+            rest.push((buffer[..length].to_vec(), peer));
+        }
+        drops.count();
+        drop(socket);
+        for (datagram, peer) in rest {
+            self.emit(&mut outlet, &datagram, peer).await?;
+        }
+        Ok(())
+    }
+}
+
+impl Server {
+    async fn emit(&self, outlet: &mut Outlet<'_>, datagram: &[u8], peer: SocketAddr) -> Result<()> {
+        outlet.meta = literal!({"udp_server": {"peer": peer_meta(peer)}});
+        if self.config.buf_size.is_some_and(|limit| datagram.len() > limit.get()) {
+            outlet.emit_error(&anyhow!("a datagram of {} bytes is larger than `buf_size`", datagram.len()));
+            return Ok(());
+        }
+        outlet.emit_message(datagram, &self.format).await.map(drop)
+    }
+}
+
+/// The kernel's drop counter of one socket.
+struct Drops<'a> {
+    context: Context<'a>,
+    inode: String,
+    counted: u64,
+}
+
+impl Drops<'_> {
+    async fn watch(&mut self) -> Infallible {
+        loop {
+            sleep(COUNT_DROPS).await;
+            self.count();
+        }
+    }
+
+    fn count(&mut self) {
+        const INODE_COLUMN: usize = 9;
+        let total = ["/proc/net/udp", "/proc/net/udp6"].into_iter().find_map(|table| {
+            let table = std::fs::read_to_string(table).ok()?;
+            let own = table.lines().find(|line| line.split_whitespace().nth(INODE_COLUMN) == Some(&self.inode))?;
+            own.split_whitespace().last()?.parse::<u64>().ok()
+        });
+        if let Some(total) = total.filter(|total| *total > self.counted) {
+            let error = anyhow!("the receive buffer has overflowed; add a `wal`, or raise net.core.rmem_max");
+            self.context.count_dropped(total - self.counted, &error);
+            self.counted = total;
+        }
+    }
+}
+
+pub(super) struct Client {
+    config: ClientConfig,
+    format: Format,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct ClientConfig {
+    url: Address,
+    bind: Option<Address>,
+    #[serde(default)]
+    socket_options: SocketOptions,
+}
+
+impl Connector for Client {
+    const RECONNECTS: bool = true;
+
+    fn new(settings: &Settings) -> Result<Self> {
+        Ok(Self { config: settings.config()?, format: settings.format()? })
+    }
+
+    async fn run(self, context: Context<'_>) -> Result<()> {
+        let (Address { host, port, .. }, mut link) = (&self.config.url, None);
+        context.ready();
+        while let Some((delivery, datagram)) = next_message(context.input(), &self.format).await {
+            let mut retry = context.retry();
+            loop {
+                match self.send(&mut link, &datagram).await {
+                    Ok(()) => break delivery.ticket.ack(),
+                    Err(error) if error.downcast_ref().and_then(Errno::from_io_error) == Some(Errno::MSGSIZE) => {
+                        break delivery.ticket.refuse(&error);
+                    }
+                    Err(error) => retry.failed(error.context(format!("cannot send to {host}:{port}"))).await?,
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Client {
+    async fn send(&self, link: &mut Option<(UdpSocket, Instant)>, datagram: &[u8]) -> Result<()> {
+        let (socket, since) = match link.take().filter(|(_, since)| since.elapsed() < RESOLVE) {
+            Some(link) => link,
+            None => (self.connect().await?, Instant::now()),
+        };
+        socket.send(datagram).await?;
+        // A closed port on this machine shows at once.
+        if let Some(error) = socket.take_error()? {
+            return Err(error.into());
+        }
+        *link = Some((socket, since));
+        Ok(())
+    }
+
+    async fn connect(&self) -> Result<UdpSocket> {
+        let peer = resolve(&self.config.url).await?;
+        let local = match &self.config.bind {
+            Some(address) => resolve(address).await?,
+            None if peer.is_ipv4() => (Ipv4Addr::UNSPECIFIED, 0).into(),
+            None => (Ipv6Addr::UNSPECIFIED, 0).into(),
+        };
+        let socket = bind(local, self.config.socket_options)?;
+        socket.connect(peer).await?;
+        Ok(socket)
+    }
+}

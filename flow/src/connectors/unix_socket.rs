@@ -1,0 +1,142 @@
+//! `unix_socket_server` and `unix_socket_client`: stream sockets, which behave like their TCP counterparts.
+
+use super::shared::client::StreamClient;
+use super::shared::disk::writable;
+use super::shared::messages::meta;
+use super::shared::net::{Stream, accept_all};
+use super::shared::peers::Peers;
+use super::shared::{local_origin, read_size};
+use super::{Connector, Settings};
+use crate::format::Format;
+use crate::hub::{Context, Outlet};
+use crate::prelude::*;
+use anyhow::{Context as _, Result};
+use serde::Deserialize;
+use std::fs::{self, Permissions};
+use std::io::{self, ErrorKind};
+use std::num::NonZeroUsize;
+use std::os::unix::fs::{FileTypeExt, PermissionsExt};
+use std::path::Path;
+use tokio::net::{UnixListener, UnixSocket, UnixStream};
+
+const BACKLOG: u32 = 128;
+
+pub(super) struct Server {
+    config: ServerConfig,
+    mode: Option<u32>,
+    format: Format,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct ServerConfig {
+    path: String,
+    permissions: Option<String>,
+    buf_size: Option<NonZeroUsize>,
+}
+
+impl Connector for Server {
+    const RECONNECTS: bool = true;
+
+    fn new(settings: &Settings) -> Result<Self> {
+        let config: ServerConfig = settings.config()?;
+        let mode = config
+            .permissions
+            .as_deref()
+            .map(|text| parse_mode(text).context("`permissions` are like \"=660\" or \"ug=rw,o=\""));
+        Ok(Self { mode: mode.transpose()?, config, format: settings.format()? })
+    }
+
+    async fn run(self, context: Context<'_>) -> Result<()> {
+        let (name, path, peers) = (&self.config.path, writable(&self.config.path), Peers::new());
+        let listener = context
+            .open(async || self.bind(&path).await.with_context(|| format!("cannot listen on {}", path.display())))
+            .await?;
+        let connection = async |(stream, _): (UnixStream, _)| {
+            let mut outlet = Outlet::new(context, local_origin("tremor-unix-socket-server", Some(name.clone())));
+            let peer = outlet.stream().number;
+            outlet.meta = literal!({"unix_socket_server": {"path": name.clone(), "peer": peer}});
+            let served = peers.add(context, peer, &mut outlet).stream(
+                Box::new(stream),
+                outlet,
+                &self.format,
+                read_size(self.config.buf_size),
+            );
+            served.await.with_context(|| format!("connection {peer}"))
+        };
+        let serve = accept_all(context, async move || listener.accept().await, connection);
+        tokio::try_join!(serve, peers.route(context, |event| meta(event, "unix_socket_server", "peer")?.as_u64()))?;
+        Ok(remove_stale(&path).await?)
+    }
+}
+
+impl Server {
+    async fn bind(&self, path: &Path) -> io::Result<UnixListener> {
+        remove_stale(path).await?;
+        let socket = UnixSocket::new_stream()?;
+        socket.bind(path)?;
+        // Before `listen`, so that nobody connects under the default mode.
+        self.mode.map(|mode| fs::set_permissions(path, Permissions::from_mode(mode))).transpose()?;
+        socket.listen(BACKLOG)
+    }
+}
+
+/// Removes only a socket on which nobody listens.
+async fn remove_stale(path: &Path) -> io::Result<()> {
+    let is_socket = fs::symlink_metadata(path).is_ok_and(|file| file.file_type().is_socket());
+    if is_socket && UnixStream::connect(path).await.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused) {
+        fs::remove_file(path)?;
+    }
+    Ok(())
+}
+
+/// A mode as `chmod` takes it, applied to no permissions.
+fn parse_mode(text: &str) -> Option<u32> {
+    if let Ok(mode) = u32::from_str_radix(text.trim_start_matches('='), 8) {
+        return (mode <= 0o777).then_some(mode);
+    }
+    let bits = |letters: &str, names: &str, values: &[u32]| {
+        letters.chars().try_fold(0, |all, letter| Some(all | values[names.find(letter)?]))
+    };
+    text.split(',').try_fold(0, |mode, clause| {
+        let (who, what) = clause.split_once(['=', '+', '-'])?;
+        let mask = if who.is_empty() { 0o777 } else { bits(who, "ugoa", &[0o700, 0o070, 0o007, 0o777])? };
+        let chosen = mask & bits(what, "rwx", &[0o444, 0o222, 0o111])?;
+        Some(match clause.as_bytes()[who.len()] {
+            b'=' => mode & !mask | chosen,
+            b'+' => mode | chosen,
+            _ => mode & !chosen,
+        })
+    })
+}
+
+pub(super) struct Client {
+    path: String,
+    client: StreamClient,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct ClientConfig {
+    path: String,
+    buf_size: Option<NonZeroUsize>,
+}
+
+impl Connector for Client {
+    const RECONNECTS: bool = true;
+
+    fn new(settings: &Settings) -> Result<Self> {
+        let ClientConfig { path, buf_size } = settings.config()?;
+        Ok(Self { path, client: StreamClient::new(settings, buf_size)? })
+    }
+
+    async fn run(self, context: Context<'_>) -> Result<()> {
+        let connect = async || {
+            let stream: Stream = Box::new(UnixStream::connect(writable(&self.path)).await?);
+            let mut outlet = Outlet::new(context, local_origin("tremor-unix-socket-client", Some(self.path.clone())));
+            outlet.meta = literal!({"unix_socket_client": {"peer": self.path.clone()}});
+            Ok((stream, outlet))
+        };
+        self.client.run(context, &self.path, connect).await
+    }
+}

@@ -1,0 +1,193 @@
+//! `wal`: a disk buffer. It acknowledges an event once that is synced, and keeps it until the sinks behind it have too.
+
+mod record;
+mod store;
+
+use super::shared::disk::{Blocking, blocking, writable};
+use super::shared::local_origin;
+use super::shared::messages::next_at_once;
+use super::{Connector, Settings};
+use crate::event::{Event, Port};
+use crate::hub::{Busy, Context, Delivery, Ledger, Outlet, Phase};
+use crate::prelude::*;
+use anyhow::{Context as _, Result, anyhow, ensure};
+use record::{MAX_PAYLOAD, Record};
+use serde::Deserialize;
+use std::cell::Cell;
+use std::num::NonZeroU64;
+use std::sync::Arc;
+use store::Store;
+use tokio::sync::watch;
+
+/// Bytes that share one fsync, if so many wait.
+const BATCH: u64 = 256 << 10;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Wal {
+    path: String,
+    chunk_size: NonZeroU64,
+    max_chunks: NonZeroU64,
+}
+
+impl Connector for Wal {
+    const RECONNECTS: bool = true;
+
+    fn new(settings: &Settings) -> Result<Self> {
+        settings.config()
+    }
+
+    async fn run(self, context: Context<'_>) -> Result<()> {
+        let open = async || {
+            let (path, chunk_size) = (writable(&self.path), self.chunk_size.get());
+            blocking(move || Store::open(&path, chunk_size)).await.with_context(|| format!("cannot open {}", self.path))
+        };
+        let store = context.open(open).await?;
+        if store.torn > 0 {
+            context.report(&anyhow!("removed {} bytes of an incomplete last write", store.torn));
+        }
+        let first = store.acknowledged;
+        if first > 0 {
+            context.hub.is_resuming.set(true);
+        }
+        let buffer = Buffer {
+            config: &self,
+            context,
+            ledger: Ledger::new(context),
+            end: watch::Sender::new(store.end),
+            freed: watch::Sender::new(()),
+            has_unread: Cell::new(context.busy()),
+            store: Blocking::new(store),
+        };
+        context.ready();
+        let read = async {
+            let result = context.before(Phase::Draining, buffer.read(first)).await;
+            buffer.has_unread.take();
+            result.unwrap_or(Ok(()))
+        };
+        tokio::try_join!(buffer.write(), read, buffer.release()).context(self.path.clone())?;
+        Ok(buffer.store.call(Store::close).await?)
+    }
+}
+
+struct Buffer<'a> {
+    config: &'a Wal,
+    context: Context<'a>,
+    store: Blocking<Store>,
+    ledger: Ledger<'a, u64>,
+    /// The number after the last synced record.
+    end: watch::Sender<u64>,
+    freed: watch::Sender<()>,
+    /// Keeps a flow whose other sources have ended from ending too.
+    has_unread: Cell<Option<Busy>>,
+}
+
+impl Buffer<'_> {
+    async fn write(&self) -> Result<()> {
+        let (context, limit) = (self.context, BATCH.min(self.config.chunk_size.get()));
+        loop {
+            // At a stop, exceeding the limit is better than losing what is under way.
+            context.before(Phase::Draining, self.room()).await;
+            let Some(first) = context.input().next().await else { return Ok(()) };
+            let (mut next, mut payloads, mut tickets, mut size) = (Some(first), Vec::new(), Vec::new(), 0);
+            while let Some(Delivery { event, ticket, .. }) = next {
+                match encode(&event) {
+                    Ok(encoded) => {
+                        size += encoded.iter().map(|payload| (record::HEADER + payload.len()) as u64).sum::<u64>();
+                        payloads.extend(encoded);
+                        tickets.push(ticket);
+                    }
+                    Err(error) => ticket.refuse(&error),
+                }
+                next = if size < limit { next_at_once(context.input()).await } else { None };
+            }
+            self.append(payloads.into()).await?;
+            tickets.into_iter().for_each(|ticket| ticket.ack());
+        }
+    }
+
+    async fn room(&self) {
+        let capacity = self.config.chunk_size.saturating_mul(self.config.max_chunks).get();
+        let mut freed = self.freed.subscribe();
+        while self.store.call(|store| store.bytes()).await >= capacity {
+            let _ = freed.changed().await;
+        }
+    }
+
+    async fn append(&self, payloads: Arc<[Vec<u8>]>) -> Result<()> {
+        let mut retry = self.context.retry();
+        let end = loop {
+            let payloads = payloads.clone();
+            match self.store.call(move |store| store.append(&payloads).map(|()| store.end)).await {
+                Ok(end) => break end,
+                Err(error) => retry.failed(anyhow!("cannot write to {}: {error}", self.config.path)).await?,
+            }
+        };
+        if self.context.hub.phase() < Phase::Draining {
+            self.has_unread.set(self.context.busy());
+        }
+        self.end.send_replace(end);
+        Ok(())
+    }
+
+    /// Emits the records from number `next` on.
+    async fn read(&self, mut next: u64) -> Result<()> {
+        let origin = local_origin("tremor-wal", Some(self.config.path.clone()));
+        let (mut outlet, mut end) = (Outlet::new(self.context, origin).tracked(&self.ledger), self.end.subscribe());
+        while self.context.has_output() {
+            let known_end = *end.borrow_and_update();
+            if next >= known_end {
+                self.has_unread.take();
+                end.changed().await?;
+                continue;
+            }
+            let records = self.store.call(Store::read).await?;
+            if records.is_empty() {
+                self.skip_damaged(next, known_end);
+                next = known_end;
+            }
+            for Record { number, payload, .. } in records {
+                if number < next {
+                    continue;
+                }
+                self.skip_damaged(next, number);
+                next = number + 1;
+                match rmp_serde::from_slice::<(Value, Value)>(&payload) {
+                    Ok((value, meta)) => {
+                        outlet.emit(Port::Out, value.into_static(), meta.into_static()).await;
+                        self.ledger.mark(next);
+                    }
+                    Err(_) => self.skip_damaged(number, next),
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn skip_damaged(&self, first: u64, end: u64) {
+        if first < end {
+            self.context.count_dropped(end - first, &anyhow!("records in {} are damaged", self.config.path));
+            self.ledger.mark(end);
+        }
+    }
+
+    async fn release(&self) -> Result<()> {
+        while let Some(number) = self.ledger.acknowledged().await.and_then(|mut done| done.pop()) {
+            if let Err(error) = self.store.call(move |store| store.acknowledge(number)).await {
+                self.context.report(&anyhow!("cannot store the position, so events may repeat: {error}"));
+            }
+            self.freed.send_replace(());
+        }
+        Ok(())
+    }
+}
+
+/// The stored payload of each event in a batch: `[value, metadata]` in MessagePack.
+fn encode(event: &Event) -> Result<Vec<Vec<u8>>> {
+    let each = event.elements().map(|(value, meta)| {
+        let payload = rmp_serde::to_vec(&(value, meta))?;
+        ensure!(payload.len() <= MAX_PAYLOAD, "an event has more than {MAX_PAYLOAD} bytes");
+        Ok(payload)
+    });
+    each.collect()
+}

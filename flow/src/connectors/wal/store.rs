@@ -1,0 +1,216 @@
+//! A queue of numbered records in a directory. All calls block.
+//!
+//! ```text
+//! NUMBER.wal      a chunk, named after its first record; deleted when all of it is acknowledged
+//! acknowledged    the first unacknowledged number and its complement; also the lock
+//! ```
+//!
+//! Freeing space never needs space: `acknowledged` is overwritten in place. If it is stale or torn, records repeat.
+
+use super::record::{self, Record};
+use crate::connectors::shared::disk::sync_name;
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+
+pub(super) struct Store {
+    directory: PathBuf,
+    chunk_size: u64,
+    checkpoint: File,
+    /// The synced length of each chunk, by its first number.
+    chunks: BTreeMap<u64, u64>,
+    /// The chunk and offset of the next read.
+    cursor: (u64, u64),
+    pub(super) acknowledged: u64,
+    /// The number of the next appended record.
+    pub(super) end: u64,
+    /// Bytes after the last intact record that `open` has removed.
+    pub(super) torn: u64,
+}
+
+impl Store {
+    pub(super) fn open(directory: &Path, chunk_size: u64) -> io::Result<Self> {
+        let missing = Vec::from_iter(directory.ancestors().take_while(|path| !path.exists()));
+        fs::create_dir_all(directory)?;
+        missing.into_iter().try_for_each(sync_name)?;
+        let checkpoint = open(&directory.join("acknowledged"))?;
+        checkpoint.try_lock().map_err(|error| io::Error::other(format!("another `wal` uses it: {error}")))?;
+        let mut chunks = BTreeMap::new();
+        for entry in fs::read_dir(directory)? {
+            let entry = entry?;
+            if let Some(first) = entry.file_name().to_str().and_then(|name| name.strip_suffix(".wal")?.parse().ok()) {
+                chunks.insert(first, entry.metadata()?.len());
+            }
+        }
+        let acknowledged = read_checkpoint(&checkpoint).max(chunks.keys().next().copied()).unwrap_or(0);
+        let directory = directory.to_owned();
+        let mut store = Self {
+            directory,
+            chunk_size,
+            checkpoint,
+            chunks,
+            cursor: (0, 0),
+            acknowledged,
+            end: acknowledged,
+            torn: 0,
+        };
+        store.recover()?;
+        store.acknowledge(acknowledged)?;
+        Ok(store)
+    }
+
+    /// Removes an interrupted write, and syncs what a killed process has left in the page cache.
+    fn recover(&mut self) -> io::Result<()> {
+        let Some((&first, &length)) = self.chunks.last_key_value() else { return Ok(()) };
+        let (file, mut intact) = (open(&self.path(first))?, 0);
+        self.end = self.end.max(first);
+        while let Some(last) = record::read(&file, intact, length)?.pop() {
+            (intact, self.end) = (last.end, self.end.max(last.number + 1));
+        }
+        self.torn = length - intact;
+        self.chunks.insert(first, intact);
+        file.set_len(intact)?;
+        file.sync_all()?;
+        sync_name(&self.path(first))
+    }
+
+    pub(super) fn bytes(&self) -> u64 {
+        self.chunks.values().sum()
+    }
+
+    /// Stores all payloads durably, or none.
+    pub(super) fn append(&mut self, payloads: &[Vec<u8>]) -> io::Result<()> {
+        let mut bytes = Vec::new();
+        (self.end..).zip(payloads).for_each(|(number, payload)| record::write(number, payload, &mut bytes));
+        let last = self.chunks.last_key_value().filter(|(_, length)| **length < self.chunk_size);
+        let (first, length) = last.map_or((self.end, 0), |(first, length)| (*first, *length));
+        let file = open(&self.path(first))?;
+        let write = || {
+            file.write_all_at(&bytes, length)?;
+            file.sync_data()?;
+            if length == 0 { sync_name(&self.path(first)) } else { Ok(()) }
+        };
+        if let Err(error) = write() {
+            file.set_len(length)?;
+            // On a full disk, delivered records may be all that is in the way.
+            self.remove_delivered(0)?;
+            return Err(error);
+        }
+        self.chunks.insert(first, length + bytes.len() as u64);
+        self.end += payloads.len() as u64;
+        Ok(())
+    }
+
+    /// The records after those of the last call; empty at the end. Damaged ones are missing.
+    pub(super) fn read(&mut self) -> io::Result<Vec<Record>> {
+        for (&first, &length) in self.chunks.range(self.cursor.0..) {
+            let offset = if first == self.cursor.0 { self.cursor.1 } else { 0 };
+            let records = record::read(&File::open(self.path(first))?, offset, length)?;
+            self.cursor = (first, records.last().map_or(length, |last| last.end));
+            if !records.is_empty() {
+                return Ok(records);
+            }
+        }
+        Ok(Vec::new())
+    }
+
+    /// Releases the records below `number`.
+    pub(super) fn acknowledge(&mut self, number: u64) -> io::Result<()> {
+        self.acknowledged = number;
+        // First, since a copy-on-write file system needs room even to overwrite.
+        self.remove_delivered(self.chunk_size)?;
+        self.checkpoint.write_all_at([number, !number].map(u64::to_le_bytes).as_flattened(), 0)
+    }
+
+    pub(super) fn close(&mut self) -> io::Result<()> {
+        self.remove_delivered(0)?;
+        self.checkpoint.sync_all()
+    }
+
+    /// Keeps the last chunk while it has less than `min_length` bytes.
+    fn remove_delivered(&mut self, min_length: u64) -> io::Result<()> {
+        while let Some((&first, &length)) = self.chunks.first_key_value() {
+            let end = self.chunks.keys().nth(1).copied().or((length >= min_length).then_some(self.end));
+            if end.is_none_or(|end| end > self.acknowledged) {
+                break;
+            }
+            fs::remove_file(self.path(first))?;
+            self.chunks.remove(&first);
+        }
+        Ok(())
+    }
+
+    fn path(&self, first: u64) -> PathBuf {
+        self.directory.join(format!("{first:020}.wal"))
+    }
+}
+
+fn open(path: &Path) -> io::Result<File> {
+    File::options().read(true).write(true).create(true).truncate(false).open(path)
+}
+
+fn read_checkpoint(file: &File) -> Option<u64> {
+    let mut words = [[0; 8]; 2];
+    file.read_exact_at(words.as_flattened_mut(), 0).ok()?;
+    let [number, complement] = words.map(u64::from_le_bytes);
+    (number == !complement).then_some(number)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn numbers(store: &mut Store) -> Vec<u64> {
+        let batches = std::iter::from_fn(|| Some(store.read().unwrap()).filter(|records| !records.is_empty()));
+        batches.flatten().map(|record| record.number).collect()
+    }
+
+    #[test]
+    fn the_stored_format_stays_readable() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(
+            dir.path().join("00000000000000000007.wal"),
+            b"\xc1LW1\x40\x9e\x43\x4b\x02\0\0\0\x07\0\0\0\0\0\0\0hi",
+        )
+        .unwrap();
+        let records = Store::open(dir.path(), 100).unwrap().read().unwrap();
+        assert_eq!((records[0].number, &records[0].payload[..]), (7, &b"hi"[..]));
+    }
+
+    #[test]
+    fn a_damaged_byte_costs_one_record_and_a_cut_only_those_after_it() {
+        let (file, mut bytes) = (tempfile::tempfile().unwrap(), Vec::new());
+        (0..3).for_each(|number| record::write(number, b"event", &mut bytes));
+        let read = |bytes: &[u8]| {
+            file.write_all_at(bytes, 0).unwrap();
+            Vec::from_iter(record::read(&file, 0, bytes.len() as u64).unwrap().iter().map(|record| record.number))
+        };
+        for at in 0..bytes.len() {
+            let (mut damaged, hit) = (bytes.clone(), (at * 3 / bytes.len()) as u64);
+            damaged[at] ^= 0x10;
+            assert_eq!(read(&damaged), Vec::from_iter((0..3).filter(|number| *number != hit)));
+            assert_eq!(read(&bytes[..at]), Vec::from_iter(0..hit));
+        }
+    }
+
+    #[test]
+    fn appends_continue_after_a_torn_write_and_delivered_chunks_are_deleted() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut store = Store::open(dir.path(), 100).unwrap();
+        [200_000, 100, 1, 1].into_iter().for_each(|size| store.append(&[vec![1; size]]).unwrap());
+        assert!(Store::open(dir.path(), 100).is_err());
+        assert_eq!(numbers(&mut store), [0, 1, 2, 3]);
+        store.acknowledge(1).unwrap();
+        open(&store.path(2)).unwrap().set_len(30).unwrap();
+        drop(store);
+        fs::write(dir.path().join("acknowledged"), [9; 16]).unwrap();
+        let mut store = Store::open(dir.path(), 100).unwrap();
+        assert_eq!((store.acknowledged, store.end, store.torn), (1, 3, 9));
+        store.append(&[vec![2; 100]]).unwrap();
+        assert_eq!(numbers(&mut store), [1, 2, 3]);
+        store.acknowledge(4).unwrap();
+        assert_eq!((store.bytes(), fs::read_dir(dir.path()).unwrap().count()), (0, 1));
+    }
+}
