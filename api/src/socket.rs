@@ -13,6 +13,8 @@ routes! {
     STATUS: GET "/v1/status", Task, ((), ()) -> Events<StatusEvent>;
     /// Reports that the task is ready.
     READY: POST "/v1/ready", Task, ((), ()) -> Raw, status(204);
+    /// Reports the events that this run of the task has lost. They show in its state.
+    LOSSES: PUT "/v1/losses", Task, ((), Json<Losses>) -> Raw, status(204);
     /// Follows the task's partitions.
     PARTITIONS: GET "/v1/partitions", Task, ((), ()) -> Events<PartitionsEvent>;
     /// Releases a partition.
@@ -26,6 +28,16 @@ routes! {
 }
 
 requests! {
+    /// Totals since the process started.
+    pub struct Losses {
+        /// Events that were not delivered. A task that has dropped any ends as `failed`, never as `complete`.
+        #[serde(default)]
+        pub dropped: u64,
+        /// Events that could not be decoded or processed.
+        #[serde(default)]
+        pub invalid: u64,
+    }
+
     /// Options of a reply.
     pub struct ReplyQuery {
         /// The request failed, and the body says why.

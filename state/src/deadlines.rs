@@ -125,6 +125,10 @@ fn failure(task: &Task, missed_ms: Option<u64>) -> Option<String> {
     let what = match task.state() {
         TaskState::Failed | TaskState::Stopped => "has failed".to_owned(),
         _ if status.is_some_and(|status| status.restarts > 0) => "had to be restarted".to_owned(),
+        // Without a restart, the code is that of the process that it has replaced.
+        TaskState::Running if status.is_some_and(|status| status.exit_code.is_some_and(|code| code != 0)) => {
+            "was replaced with events under way".to_owned()
+        }
         TaskState::Running | TaskState::Complete => return None,
         _ => format!("was not ready within {} s", missed_ms? / 1000),
     };

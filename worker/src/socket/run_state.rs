@@ -5,7 +5,7 @@ use super::App;
 use axum::extract::{Request, State};
 use axum::middleware::Next;
 use axum::response::Response;
-use longshore_api::socket::{self, PARTITION, PartitionsEvent};
+use longshore_api::socket::{self, Losses, PARTITION, PartitionsEvent};
 use longshore_api::{Events, Raw};
 use longshore_http::follow::Follower;
 use longshore_http::{Input, Problem, Reply, Routes};
@@ -14,7 +14,11 @@ use longshore_wire::{Code, Failure};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 use tokio::sync::{Notify, watch};
+
+/// Reports of losses wake the supervisor at most this often: each change is a write on disk and in the cluster.
+const LOSSES_PAUSE: Duration = Duration::from_secs(5);
 
 tokio::task_local! {
     /// The fence of the request that is being answered. The routes of the keys are shared with the API, and know nothing of it.
@@ -35,16 +39,28 @@ pub(crate) struct RunState {
     /// Each receiver is a connection that follows them.
     pub(super) partitions: watch::Sender<Partitions>,
     released: Mutex<BTreeSet<u32>>,
+    /// The last report, and when the supervisor was last woken for one.
+    losses: Mutex<Option<(Losses, Instant)>>,
     news: Arc<Notify>,
 }
 
 impl RunState {
     pub(super) fn new(partitions: Partitions, news: Arc<Notify>) -> Self {
-        Self { ready: false.into(), partitions: watch::Sender::new(partitions), released: Mutex::default(), news }
+        Self {
+            ready: false.into(),
+            partitions: watch::Sender::new(partitions),
+            released: Mutex::default(),
+            losses: Mutex::default(),
+            news,
+        }
     }
 
     pub(crate) fn is_ready(&self) -> bool {
         self.ready.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn losses(&self) -> Option<Losses> {
+        self.losses.lock().unwrap_or_else(PoisonError::into_inner).as_ref().map(|(losses, _)| losses.clone())
     }
 
     /// Whether the task follows its partitions now.
@@ -83,7 +99,11 @@ impl RunState {
 }
 
 pub(super) fn routes(routes: Routes<App>) -> Routes<App> {
-    routes.add(socket::READY, ready).add(socket::PARTITIONS, follow).add(socket::RELEASE, release)
+    routes
+        .add(socket::READY, ready)
+        .add(socket::LOSSES, report_losses)
+        .add(socket::PARTITIONS, follow)
+        .add(socket::RELEASE, release)
 }
 
 /// Sets [`FENCE`] for a request.
@@ -95,6 +115,16 @@ pub(super) async fn fenced(State(app): State<App>, request: Request, next: Next)
 
 async fn ready(State(app): State<App>, _: Input<0>) -> Result<Reply<Raw>, Problem> {
     if !app.run.ready.swap(true, Ordering::Relaxed) {
+        app.run.news.notify_one();
+    }
+    Ok(Reply::stream(()))
+}
+
+async fn report_losses(State(app): State<App>, input: Input<0, (), Losses>) -> Result<Reply<Raw>, Problem> {
+    let mut losses = app.run.losses.lock().unwrap_or_else(PoisonError::into_inner);
+    let woken = losses.as_ref().map(|(_, at)| *at).filter(|at| at.elapsed() < LOSSES_PAUSE);
+    *losses = Some((input.body, woken.unwrap_or_else(Instant::now)));
+    if woken.is_none() {
         app.run.news.notify_one();
     }
     Ok(Reply::stream(()))

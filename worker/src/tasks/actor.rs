@@ -5,9 +5,9 @@ mod task;
 use super::clock::{boot_ms, millis};
 use super::data::owner;
 use super::janitor::Garbage;
-use super::machine::{Action, Machine};
+use super::machine::{Action, LONGEST_GRACE, Machine, stop_timeout};
 use super::process::kill_all_of;
-use super::{Context, Message, STOP_GRACE, blocking, record};
+use super::{Context, Message, blocking, record};
 use crate::data_folder::check_task_id;
 use longshore_wire::app::check_name;
 use longshore_wire::task::{NodeState, TaskSpec, TaskStatus};
@@ -20,9 +20,6 @@ use std::time::Duration;
 use task::{Runs, Task};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::sleep;
-
-/// Longest time for a task to end after SIGTERM: 30 days, in milliseconds.
-const LONGEST_GRACE: u64 = 30 * 24 * 3600 * 1000;
 
 pub(super) struct Actor {
     context: Arc<Context>,
@@ -165,9 +162,7 @@ impl Actor {
         self.context.fence.admit(epoch).await?;
         match order {
             Order::Start(spec) => return self.order_start(*spec, epoch).await,
-            Order::Stop { task, grace_ms } => {
-                self.order_stop(&task, grace_ms.unwrap_or(millis(STOP_GRACE)).min(LONGEST_GRACE), epoch).await;
-            }
+            Order::Stop { task, grace_ms } => self.order_stop(&task, grace_ms, epoch).await,
             Order::SetState { wanted } => self.context.status.obey(wanted),
             Order::DropArchives { digests } => {
                 let failed = |error| Failure::unknown(Code::Internal, format!("an archive cannot be removed: {error}"));
@@ -206,9 +201,10 @@ impl Actor {
         })
     }
 
-    async fn order_stop(&mut self, id: &TaskId, grace: u64, epoch: Epoch) {
+    async fn order_stop(&mut self, id: &TaskId, grace: Option<u64>, epoch: Epoch) {
         let Some(task) = self.tasks.get_mut(id) else { return };
-        task.machine.stop(grace, boot_ms());
+        let grace = grace.or(task.machine.run().map(|run| stop_timeout(run.spec()))).unwrap_or(0);
+        task.machine.stop(grace.min(LONGEST_GRACE), boot_ms());
         let _ = task.save().await;
         let (folder, revision) = (self.context.folder.task(id), task.machine.spec().revision);
         if let Err(error) = blocking(move || record::note_stop(&folder, epoch, revision)).await {

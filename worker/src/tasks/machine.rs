@@ -9,6 +9,7 @@
 //!
 //! Times are milliseconds of [`super::clock`].
 
+mod losses;
 mod orphan;
 mod run;
 mod stored;
@@ -16,8 +17,9 @@ mod stored;
 use super::guard::{Cause, End};
 use longshore_wire::task::{RestartPolicy, TaskSpec, TaskState, TaskStatus};
 use longshore_wire::worker::LEASE_TERM_MS;
+pub(super) use losses::Losses;
 use run::Reason;
-pub(super) use run::{Activity, Run};
+pub(super) use run::{Activity, LONGEST_GRACE, Run, stop_timeout};
 use std::collections::BTreeSet;
 pub(super) use stored::StoredTask;
 
@@ -70,6 +72,8 @@ struct History {
     failures: u32,
     exit_code: Option<i32>,
     message: Option<String>,
+    /// Of the runs that have ended.
+    losses: Losses,
     /// The pause before the next start, and its end.
     pause: u64,
     next_start: u64,
@@ -183,8 +187,18 @@ impl Machine {
 
     /// No process of the run is left.
     pub(super) fn ended(&mut self, end: End, now: u64) {
-        let Some(run) = self.run.take().filter(|run| run.spec().revision == self.spec.revision) else { return };
+        let Some(run) = self.run.take() else { return };
         let (history, policy) = (&mut self.history, self.spec.restart);
+        if run.spec().revision != self.spec.revision {
+            // An exit code without a restart tells a rollout that the replacement has cost events.
+            if let End::Ran { code, .. } = end
+                && run.has_failed_to_drain(code)
+            {
+                (history.exit_code, history.losses) = (code, run.losses);
+            }
+            return;
+        }
+        history.losses = history.losses.plus(run.losses);
         let (code, cause, how) = match end {
             End::NotStarted { why, permanent: true } => return history.finish(TaskState::Failed, Some(why)),
             // Under every restart policy: a task that never ran does not run twice.
@@ -209,10 +223,11 @@ impl Machine {
                 history.finish(TaskState::Stopped, Some("stopped with its worker; its restart policy is never".into()));
             }
             _ if is_stopped => history.message = Some(how),
-            RestartPolicy::OnFailure | RestartPolicy::Never if code == Some(0) => {
+            RestartPolicy::OnFailure | RestartPolicy::Never if code == Some(0) && history.losses.dropped == 0 => {
                 history.last_update = Some(run.held().values().copied().max().unwrap_or(0));
                 history.finish(TaskState::Complete, None);
             }
+            RestartPolicy::OnFailure if run.has_finished(code) => history.finish(TaskState::Failed, Some(how)),
             RestartPolicy::Never => history.finish(TaskState::Failed, Some(how)),
             RestartPolicy::OnFailure | RestartPolicy::Always => history.retry(&how, now),
         }
@@ -241,9 +256,18 @@ impl Machine {
             restarts: self.history.restarts,
             exit_code: self.history.exit_code,
             since_ms: self.since.map_or(0, |(_, since)| since),
-            message: message.map(Into::into),
+            message: self.with_losses(message).map(Into::into),
             partitions: partitions.into_iter().collect(),
         }
+    }
+
+    fn with_losses(&self, message: Option<String>) -> Option<String> {
+        let History { exit_code, restarts, is_restart, losses, .. } = self.history;
+        let inherited = exit_code.filter(|_| restarts == 0 && !is_restart);
+        let inherited = inherited.map(|code| format!("the process before it did not drain (code {code})"));
+        let losses = self.run.as_ref().map_or(losses, |run| losses.plus(run.losses));
+        let parts: Vec<_> = losses.notes().chain(inherited).chain(message).collect();
+        (!parts.is_empty()).then(|| parts.join("; "))
     }
 
     fn state(&self, now: u64) -> (TaskState, Option<String>) {

@@ -63,13 +63,14 @@ pub(super) fn plan(spec: &TaskSpec, context: &Context, run: u32, wish: Wish) -> 
         launch.user = Some(Identity::named(name, app)?);
     }
     let partitions: Vec<_> = spec.partitions.keys().map(ToString::to_string).collect();
-    let ours: [(&str, OsString); 7] = [
+    let ours: [(&str, OsString); 8] = [
         ("SOCKET", context.sockets.folder().path_of(&spec.task).into()),
         ("ARGS", serde_json::to_string(&spec.args).expect("arguments came as JSON").into()),
         ("FLOW", (&spec.flow).into()),
         ("INSTANCE", (&spec.instance).into()),
         ("TASK", spec.task.as_str().into()),
         ("PARTITIONS", partitions.join(",").into()),
+        ("STOP_TIMEOUT_MS", super::machine::stop_timeout(spec).to_string().into()),
         ("LEASE", spec.revision.to_string().into()),
     ];
     launch.env.extend(ours.map(|(name, value)| (format!("LONGSHORE_{name}"), value)));

@@ -3,7 +3,7 @@
 use crate::socket::{AppSocket, Intake, Reachable};
 use crate::tasks::clock::{boot_ms, millis};
 use crate::tasks::guard::{End, News, Wish};
-use crate::tasks::machine::{Action, Activity, Machine};
+use crate::tasks::machine::{Action, Activity, Losses, Machine};
 use crate::tasks::spawn::{SpawnError, plan};
 use crate::tasks::{Context, blocking, descriptors, record};
 use longshore_wire::task::TaskState;
@@ -85,6 +85,7 @@ impl Task {
                 }
             }
         }
+        self.take_losses();
         let mut activity = Activity { drained: self.requests.is_drained(), ..Activity::default() };
         if let Some(state) = self.socket.as_ref().map(AppSocket::state) {
             (activity.ready, activity.follows) = (state.is_ready(), state.is_followed());
@@ -93,6 +94,13 @@ impl Task {
         let action = self.machine.tick(activity, now);
         self.check.take_if(|(digest, _)| action != Some(Action::Start) || *digest != self.machine.spec().digest);
         action
+    }
+
+    fn take_losses(&mut self) {
+        let reported = self.socket.as_ref().and_then(|socket| socket.state().losses());
+        if let Some((run, reported)) = self.machine.run_mut().zip(reported) {
+            run.losses = Losses { dropped: reported.dropped, invalid: reported.invalid };
+        }
     }
 
     /// Checks the unpacked app before a start. `None` while that runs, which must not hold up other tasks.
@@ -181,6 +189,7 @@ impl Task {
             End::NotStarted { why, .. } => tracing::warn!(task = %self.id(), why, "a task cannot be started"),
             End::Ran { how, .. } => tracing::info!(task = %self.id(), how, "a task's process has ended"),
         }
+        self.take_losses();
         (self.socket, self.guard) = (None, None);
         self.requests.run_ended();
         self.machine.ended(end, boot_ms());

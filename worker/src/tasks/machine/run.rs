@@ -1,5 +1,6 @@
 //! One run of a task, from the start of its guard to its end: readiness, lease, partitions, and why it is ended. Pure.
 
+use super::losses::{Losses, TROY};
 use crate::socket::Partitions;
 use crate::tasks::STOP_GRACE;
 use crate::tasks::clock::millis;
@@ -13,6 +14,17 @@ const FINISH_REQUESTS: u64 = 30_000;
 const LET_GO: u64 = 30_000;
 /// A task that is ready, has run for this long and has never asked for its partitions is not waited for.
 const FIRST_FOLLOW: u64 = 3000;
+/// Longest time for a task to end after SIGTERM: 30 days.
+pub(crate) const LONGEST_GRACE: u64 = 30 * 24 * 3600 * 1000;
+/// A flow in Troy gives up by itself when its drain stalls. Less than the default deadline of an upgrade.
+const TROY_GRACE: u64 = 90_000;
+
+/// From SIGTERM to SIGKILL, unless a drain, a shutdown or the lease allows less.
+pub(crate) fn stop_timeout(spec: &TaskSpec) -> u64 {
+    spec.stop_timeout_ms
+        .unwrap_or(if spec.runtime == TROY { TROY_GRACE } else { millis(STOP_GRACE) })
+        .min(LONGEST_GRACE)
+}
 
 /// What a task does at its socket.
 #[derive(Debug, Clone, Default)]
@@ -58,6 +70,7 @@ pub(crate) struct Run {
     pub(super) ending: Option<Ending>,
     pub(super) cause: Option<Cause>,
     pub(super) lease: Option<u64>,
+    pub(crate) losses: Losses,
 }
 
 impl Run {
@@ -73,6 +86,7 @@ impl Run {
             ending: None,
             cause: None,
             lease,
+            losses: Losses::default(),
         }
     }
 
@@ -141,7 +155,7 @@ impl Run {
 
     /// Ends it for the sake of a successor.
     pub(super) fn replace(&mut self, reason: Reason, now: u64) {
-        let (term, grace) = (now + FINISH_REQUESTS, millis(STOP_GRACE));
+        let (term, grace) = (now + FINISH_REQUESTS, stop_timeout(&self.spec));
         self.end(Ending { reason, deadlines: Deadlines { term, kill: term + grace }, grace });
     }
 

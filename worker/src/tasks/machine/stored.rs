@@ -2,8 +2,9 @@
 //! needs a default.
 
 use super::run::{Ending, Reason};
-use super::{History, Machine, Run};
+use super::{History, Losses, Machine, Run};
 use crate::tasks::guard::{Cause, Deadlines};
+use longshore_wire::data::is_default;
 use longshore_wire::task::{TaskSpec, TaskState};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -27,6 +28,8 @@ struct StoredHistory {
     failures: u32,
     exit_code: Option<i32>,
     message: Option<String>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    losses: Losses,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -40,6 +43,8 @@ struct StoredRun {
     has_followed: bool,
     ending: Option<StoredEnding>,
     cause: Option<Cause>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    losses: Losses,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -68,33 +73,47 @@ impl From<Machine> for StoredTask {
             failures,
             exit_code,
             message,
+            losses,
             pause: _,
             next_start: _,
         } = history;
-        let history = StoredHistory { result, last_update, restarts, is_restart, failures, exit_code, message };
+        let history = StoredHistory { result, last_update, restarts, is_restart, failures, exit_code, message, losses };
         Self { spec, leaves, run: run.map(Into::into), history, since }
     }
 }
 
 impl From<StoredTask> for Machine {
     fn from(StoredTask { spec, leaves, run, history, since }: StoredTask) -> Self {
-        let StoredHistory { result, last_update, restarts, is_restart, failures, exit_code, message } = history;
-        let history =
-            History { result, last_update, restarts, is_restart, failures, exit_code, message, ..History::default() };
+        let StoredHistory { result, last_update, restarts, is_restart, failures, exit_code, message, losses } = history;
+        let history = History {
+            result,
+            last_update,
+            restarts,
+            is_restart,
+            failures,
+            exit_code,
+            message,
+            losses,
+            ..History::default()
+        };
         Self { leaves, run: run.map(Into::into), history, since, ..Self::new(spec) }
     }
 }
 
 impl From<Run> for StoredRun {
-    fn from(Run { spec, begun, started, ready, held, changing, has_followed, ending, cause, lease: _ }: Run) -> Self {
+    fn from(
+        Run { spec, begun, started, ready, held, changing, has_followed, ending, cause, losses, lease: _ }: Run,
+    ) -> Self {
         let ending = ending.map(|Ending { reason, deadlines, grace }| StoredEnding { reason, deadlines, grace });
-        Self { spec, begun, started, ready, held, changing, has_followed, ending, cause }
+        Self { spec, begun, started, ready, held, changing, has_followed, ending, cause, losses }
     }
 }
 
 impl From<StoredRun> for Run {
-    fn from(StoredRun { spec, begun, started, ready, held, changing, has_followed, ending, cause }: StoredRun) -> Self {
+    fn from(
+        StoredRun { spec, begun, started, ready, held, changing, has_followed, ending, cause, losses }: StoredRun,
+    ) -> Self {
         let ending = ending.map(|StoredEnding { reason, deadlines, grace }| Ending { reason, deadlines, grace });
-        Self { spec, begun, started, ready, held, changing, has_followed, ending, cause, lease: None }
+        Self { spec, begun, started, ready, held, changing, has_followed, ending, cause, losses, lease: None }
     }
 }

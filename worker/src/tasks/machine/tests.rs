@@ -179,3 +179,30 @@ fn a_partition_that_the_process_has_not_heard_of_is_not_complete() {
     machine.ended(exit(0), 2);
     assert_eq!((machine.status(2).state, machine.status(2).update), (TaskState::Complete, 5));
 }
+
+#[test]
+fn a_replaced_task_gets_its_stop_timeout() {
+    for (runtime, stop_timeout_ms, grace) in [("exec", None, 10_000), ("troy", None, 90_000), ("troy", Some(500), 500)]
+    {
+        let mut machine = started(TaskSpec { runtime: runtime.into(), stop_timeout_ms, ..spec() });
+        machine.order(TaskSpec { revision: 9, ..spec() }, 0);
+        machine.tick(Activity { drained: true, ..Activity::default() }, 0);
+        assert_eq!(stop_of(&machine), Some((0, grace)));
+    }
+}
+
+#[test]
+fn a_task_that_has_dropped_events_in_an_earlier_run_does_not_complete() {
+    let mut machine = started(TaskSpec { restart: RestartPolicy::OnFailure, ..spec() });
+    machine.run_mut().unwrap().losses = Losses { dropped: 2, invalid: 1 };
+    machine = reread(&machine);
+    machine.ended(exit(1), 0);
+    machine = reread(&machine);
+    start(&mut machine, 1000);
+    machine.ended(exit(0), 1000);
+    let TaskStatus { state, message, .. } = machine.status(1000);
+    assert_eq!(
+        (state, &*message.unwrap().to_string()),
+        (TaskState::Failed, "2 events dropped; 1 event invalid; ended")
+    );
+}
