@@ -1,0 +1,188 @@
+//! Nothing is lost in silence: retries, repeats, dead letters, exact counts, and the drain at a stop.
+
+use crate::running::{JSON_LINES, PASS, PATIENCE, Running, connector, main_flow, through};
+use rustix::process::Signal;
+use serde_json::json;
+use std::collections::BTreeSet;
+use std::io::{BufRead, BufReader, Read, Write, read_to_string};
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+type Attempts = Arc<Mutex<Vec<(u64, u16)>>>;
+
+/// A connector `sink` with its HTTP server, which takes numbers. `status` gets each with the count of earlier requests,
+/// and 0 closes the connection without an answer.
+fn http_sink(settings: &str, status: impl Fn(u64, usize) -> u16 + Send + 'static) -> (String, Attempts) {
+    let (listener, attempts) = (TcpListener::bind("127.0.0.1:0").unwrap(), Attempts::default());
+    let (address, seen) = (listener.local_addr().unwrap(), attempts.clone());
+    let serve = move |count, mut stream: TcpStream| {
+        let mut reader = BufReader::new(&stream);
+        let head: Vec<_> = (&mut reader).lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect();
+        let length = head.iter().find_map(|line| line.strip_prefix("content-length: "))?.parse().ok()?;
+        let number = read_to_string(reader.take(length)).ok()?.parse().ok()?;
+        let status = status(number, count);
+        seen.lock().unwrap().push((number, status));
+        (status > 0).then(|| write!(stream, "HTTP/1.1 {status} X\r\nConnection: close\r\nContent-Length: 0\r\n\r\n"))
+    };
+    std::thread::spawn(move || listener.incoming().flatten().enumerate().for_each(|(at, it)| drop(serve(at, it))));
+    (connector("sink", "http_client", &format!(r#"{settings} config = {{"url": "{address}"}}"#)), attempts)
+}
+
+fn delivered(attempts: &Attempts) -> Vec<u64> {
+    let mut numbers: Vec<_> = attempts.lock().unwrap().iter().filter(|it| it.1 == 200).map(|it| it.0).collect();
+    numbers.sort_unstable();
+    numbers
+}
+
+fn lines(count: u64) -> String {
+    (0..count).map(|number| format!("{number}\n")).collect()
+}
+
+/// A flow with a connector `numbers`, which reads so many from a file.
+fn from_file(count: u64, statements: &[String], options: &[&str]) -> Running {
+    let file =
+        connector("numbers", "file", &format!(r#"{JSON_LINES}, config = {{"path": "numbers", "mode": "read"}}"#));
+    let files = [("main.troy", &*main_flow(&(file + &statements.concat()))), ("numbers", &lines(count))];
+    Running::start(&[&["run", "main.troy"], options].concat(), &files)
+}
+
+/// A flow that has got so many numbers over TCP, and leads them to `sink`.
+fn from_tcp(count: u64, sink: String, host: u8, stop_timeout: &str) -> Running {
+    let [.., high, low] = std::process::id().to_be_bytes();
+    let address = SocketAddr::from(([127, high | 0x80, low, host], 14243));
+    let server = connector(
+        "server",
+        "tcp_server",
+        &format!(r#"{JSON_LINES}, config = {{"url": "{address}", "buf_size": 100}}"#),
+    );
+    let text = main_flow(&[server, sink, through("server", "p", PASS, "sink")].concat());
+    let mut flow = Running::start(&["run", "main.troy", "--stop-timeout", stop_timeout], &[("main.troy", &text)]);
+    flow.wait(|_| TcpStream::connect(address).ok()).write_all(lines(count).as_bytes()).unwrap();
+    flow
+}
+
+#[test]
+fn an_http_server_that_is_away_uses_up_no_repeats() {
+    let reconnect = r#"reconnect = {"retry": {"interval_ms": 1, "growth_rate": 1.0}},"#;
+    let (sink, attempts) = http_sink(reconnect, |_, count| if count < 60 { [0, 503][count % 2] } else { 200 });
+    from_file(300, &[sink, through("numbers", "p", PASS, "sink")], &[]).end(0);
+    assert_eq!(delivered(&attempts), Vec::from_iter(0..300));
+}
+
+#[test]
+fn a_flow_fails_when_reconnect_allows_no_further_attempt() {
+    let (sink, attempts) = http_sink(r#"reconnect = {"retry": {"interval_ms": 1, "max_retries": 2}},"#, |_, _| 503);
+    let log = from_file(1, &[sink, through("numbers", "p", PASS, "sink")], &[]).end(1);
+    assert!(log.contains("1 undelivered events stay in their sources") && !log.contains("dropped"), "{log}");
+    assert_eq!(attempts.lock().unwrap().len(), 3);
+}
+
+#[test]
+fn a_failed_event_is_repeated_and_then_leaves_through_err_or_is_counted() {
+    let dead_letters = through("numbers/err", "dead", "select event.event from in into out;", "io");
+    let runs = [dead_letters, String::new()].map(|errors| {
+        let (sink, attempts) = http_sink("", |number, count| if number == 7 || count == 0 { 500 } else { 200 });
+        let fails_on_9 = "select match event of case 9 => event.absent case _ => event end from in into out;";
+        (from_file(10, &[sink, through("numbers", "p", fails_on_9, "sink"), errors], &[]), attempts)
+    });
+    let [(mut handled, attempts), (mut unhandled, _)] = runs;
+    handled.end(0);
+    assert_eq!((delivered(&attempts), handled.events()), (vec![0, 1, 2, 3, 4, 5, 6, 8], vec![json!(9), json!(7)]));
+    assert_eq!(attempts.lock().unwrap().iter().filter(|it| it.0 == 7).count(), 6);
+    assert!(unhandled.end(1).contains("error: 1 events dropped (1 at connector main::sink)"));
+}
+
+#[test]
+fn a_stop_delivers_what_a_peer_has_sent_to_a_slow_sink() {
+    let (sink, attempts) = http_sink("", |_, _| {
+        std::thread::sleep(Duration::from_millis(2));
+        200
+    });
+    let mut flow = from_tcp(1000, sink, 1, "10m");
+    flow.wait(|_| delivered(&attempts).pop());
+    flow.signal(Signal::TERM);
+    flow.end(0);
+    assert_eq!(delivered(&attempts), Vec::from_iter(0..1000));
+}
+
+#[test]
+fn a_stop_without_progress_counts_exactly_what_it_drops() {
+    let (sink, attempts) = http_sink("", |number, _| if number < 10 { 200 } else { 503 });
+    let mut flow = from_tcp(1000, sink, 2, "20s");
+    flow.wait(|_| (delivered(&attempts).len() == 10).then_some(()));
+    flow.signal(Signal::TERM);
+    let log = flow.end(1);
+    assert!(log.contains("no progress") && log.contains("; 990 events dropped"), "{log}");
+}
+
+#[test]
+fn a_stop_timeout_loses_nothing_that_its_source_can_repeat() {
+    let (sink, attempts) = http_sink("", |_, _| 503);
+    let mut flow = from_file(20, &[sink, through("numbers", "p", PASS, "sink")], &["--stop-timeout=1s"]);
+    flow.wait(|_| attempts.lock().unwrap().pop());
+    flow.signal(Signal::TERM);
+    let log = flow.end(0);
+    assert!(log.contains("stop timeout") && log.contains("20 undelivered events stay in their sources"), "{log}");
+}
+
+#[test]
+fn what_a_tcp_reset_has_discarded_is_sent_again() {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    listener.set_nonblocking(true).unwrap();
+    let settings = format!(r#"{JSON_LINES}, config = {{"url": "{}"}}"#, listener.local_addr().unwrap());
+    let statements = [connector("sink", "tcp_client", &settings), through("numbers", "p", PASS, "sink")];
+    let (mut flow, mut arrived) = (from_file(20_000, &statements, &[]), BTreeSet::new());
+    // Closing with unread bytes resets the connection.
+    for wanted in [100, 5000, usize::MAX] {
+        let (stream, _) = flow.wait(|_| listener.accept().ok());
+        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        let lines = BufReader::with_capacity(1, stream).lines();
+        arrived.extend(lines.take(wanted).map(|line| line.unwrap().parse::<u64>().unwrap()));
+    }
+    flow.end(0);
+    assert!(arrived.into_iter().eq(0..20_000));
+}
+
+#[test]
+fn an_open_window_emits_at_its_maximum_age_and_at_a_stop() {
+    let count = |name: &str, more: &str| {
+        let window = format!("define window {name} from tumbling with size = 100 {more} end;");
+        through("io", name, &format!("{window} select [window, aggr::stats::count()] from in[{name}] into out;"), "io")
+    };
+    let mut flow = Running::flow(&[count("aged", ", max_age = 1000000"), count("open", "")]);
+    flow.send("1\n2\n3");
+    flow.wait_events(1);
+    flow.signal(Signal::TERM);
+    flow.end(0);
+    assert_eq!(flow.events(), [json!(["aged", 3]), json!(["open", 3])]);
+}
+
+#[test]
+fn a_setting_without_effect_is_refused_but_only_warned_of_in_an_archive() {
+    for (kind, settings) in [
+        ("exit", r#"codec = "json""#),
+        ("exit", r#"reconnect = {"retry": {}}"#),
+        ("stdio", r#"codec = "json", config = {"prefix": ">"}"#),
+        ("http_client", r#"config = {"url": "127.0.0.1:1", "tls": {"domain": "other"}}"#),
+    ] {
+        let files = [("main.troy", &*format!("define flow main flow {} end;", connector("c", kind, settings)))];
+        assert!(Running::start(&["describe", "main.troy"], &files).end(1).contains("has no effect; remove it"));
+        // The task gets as far as looking for its worker.
+        let log = Running::start(&["task"], &files).end(1);
+        assert!(log.starts_with("warning: ") && log.contains("LONGSHORE_SOCKET is not set"), "{log}");
+    }
+}
+
+#[test]
+fn describe_names_the_topics_that_do_not_depend_on_a_missing_argument() {
+    let text = r#"define flow main args missing, given = "b" flow
+        define connector t from cluster_topic args name = "a" with codec = "json", config = {"topic": args.name} end;
+        create connector a from t;
+        create connector b from t with name = args.given end;
+        create connector c from t with name = args.missing end;
+      end;"#;
+    let mut describe = Running::start(&["describe", "main.troy"], &[("main.troy", text)]);
+    describe.end(0);
+    assert_eq!(describe.events()[0]["topics"], json!({"main": ["a", "b"]}));
+}
