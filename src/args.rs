@@ -14,6 +14,7 @@ pub(crate) mod outcome;
 pub(crate) mod snapshot;
 pub(crate) mod task;
 pub(crate) mod token;
+pub(crate) mod topic;
 
 pub(crate) use longshore_input::size as bytes;
 
@@ -140,6 +141,9 @@ pub(crate) enum Command {
     /// Read, write and watch keys
     #[command(subcommand)]
     Kv(kv::Kv),
+    /// Append, read and follow records in topics
+    #[command(subcommand)]
+    Topic(topic::Topic),
     /// Save, verify and restore the whole state of the cluster
     #[command(subcommand)]
     Snapshot(snapshot::Snapshot),

@@ -13,6 +13,7 @@ mod outcome;
 mod remote;
 pub(crate) mod task;
 mod token;
+mod topic;
 
 pub(crate) use app::app;
 pub(crate) use cluster::cluster;
@@ -28,3 +29,4 @@ use remote::advise_local;
 pub(crate) use remote::{Remote, items};
 pub(crate) use task::task;
 pub(crate) use token::token;
+pub(crate) use topic::topic;

@@ -73,6 +73,7 @@ async fn dispatch(args: Args) -> anyhow::Result<()> {
         Command::Outcome(args) => commands::outcome(&remote().await?, &args).await,
         Command::File(args) => commands::file(&remote().await?, args).await,
         Command::Forward(args) => commands::forward(&remote().await?, &args).await,
+        Command::Topic(args) => commands::topic(&remote().await?, args).await,
         Command::Kv(args) => commands::kv(&remote().await?, args).await,
         Command::Snapshot(args) => local::snapshot(&globals, args).await,
         Command::Recover(args) => local::recover(&args, globals.format()).await,

@@ -44,6 +44,7 @@ use crate::services::blobs::{Blobs, Replication};
 use crate::services::files::Files;
 use crate::services::kv::Kv;
 use crate::services::snapshot_schedule::Schedule;
+use crate::services::topics::Topics;
 use crate::services::upgrade::ControlPrograms;
 use crate::sessions::{CredentialUsage, WorkerDialler};
 use crate::workers::{FanOut, Logs, Proxies, WorkerRouter};
@@ -68,6 +69,7 @@ pub(crate) struct Context {
     pub(crate) fan_out: FanOut,
     pub(crate) logs: Logs,
     pub(crate) kv: Kv,
+    pub(crate) topics: Topics,
     pub(crate) blobs: Blobs,
     pub(crate) replication: Arc<Replication>,
     pub(crate) files: Files,
@@ -109,6 +111,7 @@ pub(crate) fn router(context: Arc<Context>, guard: access::Guard) -> Router {
         .with(tasks::routes)
         .with(tokens::routes)
         .with(topics::routes)
+        .merge(longshore_http::topics::routes(context.topics.clone(), context.lifecycle.stop_token().clone()))
         .with(watch::routes)
         .with(webhooks::routes);
     let refuse = |problem: fn() -> Problem| {

@@ -8,6 +8,7 @@
 //! deadlines  state + clock ─────────────────────▶ ReleaseWorkers, EndWave, DropVersions
 //! leases     state + clock ─────────────────────▶ RevokeLease
 //! ephemeral  state + clock ─────────────────────▶ ForgetWorkers
+//! retention  state + clock ─────────────────────▶ Expire
 //! level      state + group ─────────────────────▶ SetLevel
 //! ```
 //!
@@ -22,6 +23,7 @@ mod level;
 mod members;
 mod owners;
 mod placement;
+mod retention;
 
 use crate::consensus::Group;
 use crate::lifecycle::Lifecycle;
@@ -71,6 +73,7 @@ impl Leader {
         lifecycle.spawn("deadlines loop", deadlines::run(self.clone()));
         lifecycle.spawn("lease loop", leases::run(self.clone()));
         lifecycle.spawn("ephemeral workers loop", ephemeral::run(self.clone()));
+        lifecycle.spawn("topic retention loop", retention::run(self.clone()));
         lifecycle.spawn("feature level loop", level::run(self.clone()));
     }
 

@@ -9,4 +9,5 @@ pub(crate) mod membership;
 pub(crate) mod snapshot_download;
 pub(crate) mod snapshot_schedule;
 pub(crate) mod tickets;
+pub(crate) mod topics;
 pub(crate) mod upgrade;

@@ -15,6 +15,7 @@ mod reply;
 mod routes;
 mod serve;
 pub mod sse;
+pub mod topics;
 mod upgrade;
 
 pub use caller::{Caller, whole_body};

@@ -5,8 +5,8 @@ use serde::{Deserialize, Serialize};
 
 /// The built-in topic. Only the cluster appends to it.
 pub const EVENTS: &str = "events";
-/// Most partitions of a topic. A reader's position names all of them, and must fit into a URL.
-pub const MAX_PARTITIONS: u32 = 1024;
+/// Most partitions of a topic. A reader's position names all of them, and must fit into the 16 KiB of a request head.
+pub const MAX_PARTITIONS: u32 = 512;
 /// Most records in one append, transaction or page.
 pub const MAX_BATCH: usize = 10_000;
 /// Most bytes of keys and values in one append.

@@ -1,6 +1,7 @@
 //! Transactions: conditions, and the operations for either result.
 
 use super::{Encoding, Entry, KeyDeleted, KeyWritten};
+use crate::topics::{Appended, NewRecord, TopicCommitted};
 use serde::{Deserialize, Serialize};
 
 requests! {
@@ -49,6 +50,30 @@ requests! {
         pub encoding: Encoding,
         /// The lease of the written key.
         pub lease: Option<u64>,
+        /// The topic to append `value` or `records` to.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub append: Option<String>,
+        /// The key of the appended value.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub key: Option<String>,
+        /// The batch to append.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub records: Option<Vec<NewRecord>>,
+        /// The topic in which to commit `offset`.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub commit: Option<String>,
+        /// The consumer group that commits.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub group: Option<String>,
+        /// The partition of the commit (0 by default), or of the appended value.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub partition: Option<u32>,
+        /// The next offset that the group reads.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub offset: Option<u64>,
+        /// Refuses the whole transaction unless the group is at this offset.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub expect: Option<u64>,
     }
 }
 
@@ -87,4 +112,8 @@ pub enum TxnResult {
     Found(Entry),
     /// Of `get`.
     Absent(KeyAbsent),
+    /// Of `append`.
+    Appended(Appended),
+    /// Of `commit`.
+    Committed(TopicCommitted),
 }

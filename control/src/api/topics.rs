@@ -1,5 +1,72 @@
-//! `/v1/topics`.
+//! `/v1/topics`: what only operators can do. `longshore_http` has the routes for records and offsets.
 
-pub(super) fn routes(routes: super::Routes) -> super::Routes {
+use super::{Api, Routes};
+use longshore_api::topics::{
+    self, GroupName, NewTopic, Retention, TopicName, TopicQuota, TopicSummary, TopicUsage, TopicsQuery,
+};
+use longshore_api::{Empty, Json, ReadQuery};
+use longshore_http::topics::{format_keep, parse_keep};
+use longshore_http::{Input, Problem, Reply, page};
+use longshore_state::{Command, Topic, TopicCommand};
+
+pub(super) fn routes(routes: Routes) -> Routes {
     routes
+        .add(topics::LIST, list)
+        .add(topics::CREATE, create)
+        .add(topics::DELETE, delete)
+        .add(topics::SET_RETENTION, set_retention)
+        .add(topics::DELETE_GROUP, delete_group)
+        .add(topics::QUOTA, quota)
+        .add(topics::SET_QUOTA, set_quota)
+}
+
+async fn list(api: Api, Input { query, .. }: Input<0, TopicsQuery>) -> Result<Reply<Json<Vec<TopicSummary>>>, Problem> {
+    let state = api.read(query.consistency).await?;
+    let describe = |topic: &Topic| TopicSummary {
+        name: topic.name().to_owned(),
+        partitions: topic.partitions(),
+        keep: format_keep(topic.keep()),
+        records: topic.records(),
+        bytes: topic.bytes(),
+    };
+    page(state.topics().iter(), (query.limit, query.after), |topic| topic.name().to_owned(), describe)
+}
+
+async fn create(api: Api, Input { path: [name], body, .. }: Input<1, Empty, NewTopic>) -> Result<TopicName, Problem> {
+    let keep = body.keep.as_deref().map(parse_keep).transpose()?;
+    change(&api, TopicCommand::Create { topic: name.clone(), partitions: body.partitions, keep }).await?;
+    Ok(TopicName { name })
+}
+
+async fn delete(api: Api, Input { path: [name], .. }: Input<1, Empty>) -> Result<TopicName, Problem> {
+    change(&api, TopicCommand::Delete { topic: name.clone() }).await?;
+    Ok(TopicName { name })
+}
+
+async fn set_retention(
+    api: Api,
+    Input { path: [name], body, .. }: Input<1, (), Retention>,
+) -> Result<TopicName, Problem> {
+    change(&api, TopicCommand::SetKeep { topic: name.clone(), keep: parse_keep(&body.keep)? }).await?;
+    Ok(TopicName { name })
+}
+
+async fn delete_group(api: Api, Input { path: [topic, group], .. }: Input<2>) -> Result<GroupName, Problem> {
+    change(&api, TopicCommand::DeleteGroup { topic: topic.clone(), group: group.clone() }).await?;
+    Ok(GroupName { topic, group })
+}
+
+async fn quota(api: Api, input: Input<0, ReadQuery>) -> Result<TopicUsage, Problem> {
+    let (bytes, quota) = api.read(input.query.consistency).await?.topics().usage();
+    Ok(TopicUsage { bytes, quota })
+}
+
+async fn set_quota(api: Api, Input { body, .. }: Input<0, (), TopicQuota>) -> Result<TopicUsage, Problem> {
+    change(&api, TopicCommand::SetQuota { bytes: Some(body.bytes) }).await?;
+    Ok(TopicUsage { bytes: api.group.state().topics().usage().0, quota: body.bytes })
+}
+
+async fn change(api: &Api, command: TopicCommand) -> Result<(), Problem> {
+    api.group.propose_one(Command::Topic(command)).await?;
+    Ok(())
 }

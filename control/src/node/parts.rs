@@ -12,6 +12,7 @@ use crate::services::blobs::{Blobs, Replication};
 use crate::services::files::Files;
 use crate::services::kv::Kv;
 use crate::services::snapshot_schedule::Schedule;
+use crate::services::topics::Topics;
 use crate::services::upgrade::ControlPrograms;
 use crate::sessions::{
     self, Acceptor, ClientService, ControlService, CredentialUsage, LiveSessions, WorkerContext, WorkerDialler,
@@ -110,6 +111,7 @@ struct LaterParts {
     router: WorkerRouter,
     requests: WorkerRequests,
     kv: Kv,
+    topics: Topics,
     live_sessions: LiveSessions,
     credentials: CredentialUsage,
 }
@@ -151,7 +153,7 @@ impl FirstParts {
         self.spawn_loops(&later);
         let mut metrics = self.metrics(&later);
         let Self { me, cluster, schedule, blobs, peers, group, lifecycle, discovery, dial, timers, .. } = self;
-        let LaterParts { replication, files, programs, proxies, router, requests, kv, credentials, .. } = later;
+        let LaterParts { replication, files, programs, proxies, router, requests, kv, topics, credentials, .. } = later;
         let drain = Drain { me: me.node, group: group.clone(), peers: peers.clone(), proxies: proxies.clone() };
         lifecycle.spawn("leave loop", leave::run(drain.clone(), lifecycle.clone(), leave_requests));
         let logs = Logs::new(group.clone(), requests.clone());
@@ -175,6 +177,7 @@ impl FirstParts {
             logs,
             fan_out: FanOut::new(drain.group.clone(), requests, lifecycle.clone()),
             kv,
+            topics,
             blobs,
             replication,
             files,
@@ -231,6 +234,7 @@ impl FirstParts {
             requests: WorkerRequests::new(router.clone()),
             router,
             kv: Kv::new(group.clone()),
+            topics: Topics::new(group.clone()),
             credentials: CredentialUsage {
                 me: node,
                 group: group.clone(),

@@ -9,11 +9,14 @@
 //! A value that is not text has `"encoding": "base64"`.
 
 use super::{REVISION, Store, entry_json, unexpected, write_id};
+use crate::topics::{appended, new_record};
 use crate::{Input, Problem, Reply};
 use axum::extract::State;
 use longshore_api::Json;
 use longshore_api::kv::{self as api, Encoding, KeyAbsent, KeyDeleted, KeyWritten, TxnResponse, TxnResult};
+use longshore_api::topics::TopicCommitted;
 use longshore_wire::kv::{Compare, Condition, KvReply, KvRequest, MAX_TXN_BYTES, Txn, TxnOp, TxnReply};
+use longshore_wire::topic::{Append, Commit, CommitOffset, NewRecord};
 
 /// Largest body: the values in base64 or with every character escaped, and room for the rest.
 pub(super) const MAX_BODY: usize = 4 * MAX_TXN_BYTES;
@@ -57,19 +60,57 @@ fn compare(body: api::Compare) -> Result<Compare, Problem> {
     Ok(Compare { key, condition })
 }
 
-fn op(body: api::TxnOp) -> Result<TxnOp, Problem> {
-    let api::TxnOp { put, delete, get, value, encoding, lease } = body;
-    match (put, delete, get, value, lease) {
-        (Some(key), None, None, Some(text), lease) => {
-            let value = bytes_of(&key, text, encoding)?;
-            Ok(TxnOp::Put { key, value, lease })
-        }
-        (None, Some(key), None, None, None) => Ok(TxnOp::Delete { key }),
-        (None, None, Some(key), None, None) => Ok(TxnOp::Get { key }),
-        _ => Err(Problem::invalid(
-            "an operation is {\"put\": KEY, \"value\": TEXT}, with or without a lease, {\"delete\": KEY} or {\"get\": KEY}",
-        )),
+/// Each kind of operation takes its fields, and any that remain are refused.
+fn op(mut body: api::TxnOp) -> Result<TxnOp, Problem> {
+    let op = if let Some(key) = body.put.take() {
+        let value = bytes_of(&key, body.value.take().ok_or_else(invalid_op)?, body.encoding)?;
+        TxnOp::Put { key, value, lease: body.lease.take() }
+    } else if let Some(key) = body.delete.take() {
+        TxnOp::Delete { key }
+    } else if let Some(key) = body.get.take() {
+        TxnOp::Get { key }
+    } else if let Some(topic) = body.append.take() {
+        TxnOp::Append(Append { records: take_records(&topic, &mut body)?, topic })
+    } else {
+        let (topic, offset) = body.commit.take().zip(body.offset.take()).ok_or_else(invalid_op)?;
+        let offset = CommitOffset { partition: body.partition.take().unwrap_or(0), offset, expect: body.expect.take() };
+        TxnOp::Commit(Commit { topic, group: body.group.take().unwrap_or_default(), offsets: vec![offset] })
+    };
+    match body {
+        api::TxnOp {
+            put: None,
+            delete: None,
+            get: None,
+            value: None,
+            encoding: _,
+            lease: None,
+            append: None,
+            key: None,
+            records: None,
+            commit: None,
+            group: None,
+            partition: None,
+            offset: None,
+            expect: None,
+        } => Ok(op),
+        _ => Err(invalid_op()),
     }
+}
+
+fn take_records(topic: &str, body: &mut api::TxnOp) -> Result<Vec<NewRecord>, Problem> {
+    if let Some(records) = body.records.take_if(|_| body.encoding == Encoding::Utf8) {
+        return records.into_iter().map(|record| new_record(record).map_err(Problem::invalid)).collect();
+    }
+    let value = bytes_of(topic, body.value.take().ok_or_else(invalid_op)?, body.encoding)?;
+    Ok(vec![NewRecord { key: body.key.take(), value, partition: body.partition.take() }])
+}
+
+fn invalid_op() -> Problem {
+    Problem::invalid(concat!(
+        r#"an operation is {"put": KEY, "value": TEXT}, with or without a lease, {"delete": KEY}, {"get": KEY}, "#,
+        r#"{"append": TOPIC, "key": KEY, "value": TEXT}, {"append": TOPIC, "records": […]} or "#,
+        r#"{"commit": TOPIC, "group": GROUP, "partition": N, "offset": N}"#,
+    ))
 }
 
 fn bytes_of(key: &str, text: String, encoding: Encoding) -> Result<Vec<u8>, Problem> {
@@ -87,6 +128,8 @@ fn result(key: String, reply: KvReply) -> TxnResult {
         KvReply::Written { revision, created } => TxnResult::Written(KeyWritten { key, revision, created }),
         KvReply::Deleted { revision, existed } => TxnResult::Deleted(KeyDeleted { key, revision, existed }),
         KvReply::Entry(Some(entry)) => TxnResult::Found(entry_json(entry)),
+        KvReply::Appended(ranges) => TxnResult::Appended(appended(key, &ranges)),
+        KvReply::Committed => TxnResult::Committed(TopicCommitted { topic: key, committed: true }),
         _ => TxnResult::Absent(KeyAbsent { key, absent: true }),
     }
 }
@@ -125,6 +168,10 @@ mod tests {
             r#"{"then": [{"put": "a", "value": "b", "encoding": "base64"}]}"#,
             r#"{"then": [{"get": "a", "value": "b"}]}"#,
             r#"{"then": [{"put": "a", "value": "b", "delete": "c"}]}"#,
+            r#"{"then": [{"append": "t"}]}"#,
+            r#"{"then": [{"append": "t", "value": "b", "records": []}]}"#,
+            r#"{"then": [{"commit": "t", "group": "g"}]}"#,
+            r#"{"then": [{"put": "a", "value": "b", "offset": 1}]}"#,
             r#"{"do": []}"#,
         ] {
             assert!(read(wrong).is_err(), "{wrong}");

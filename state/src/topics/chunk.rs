@@ -4,6 +4,7 @@
 //! seq (8) │ time (8) │ key length (2, 0 = no key) │ value length (4) │ key │ value      (little-endian)
 //! ```
 
+use std::ops::Range;
 use std::sync::Arc;
 
 /// Bytes of a record besides its key and value.
@@ -61,15 +62,15 @@ impl<'a> RecordRef<'a> {
 pub(super) struct Chunk {
     pub(super) first: u64,
     pub(super) count: u32,
-    /// Bytes at the front that retention has dropped.
-    dropped: u32,
+    /// Its part of `data`.
+    span: Range<usize>,
     data: Arc<[u8]>,
 }
 
 impl Chunk {
     /// Wraps encoded records.
     pub(super) fn new(first: u64, data: Vec<u8>) -> Self {
-        let chunk = Self { first, count: 0, dropped: 0, data: data.into() };
+        let chunk = Self { first, count: 0, span: 0..data.len(), data: data.into() };
         Self { count: chunk.records().map(|_| 1).sum(), ..chunk }
     }
 
@@ -84,15 +85,39 @@ impl Chunk {
                 record.encode(&mut data);
                 count += 1;
             }
-            Some(Self { first, count, dropped: 0, data: data.into() })
+            Some(Self { first, count, span: 0..data.len(), data: data.into() })
         })
     }
 
     /// Joins chunks that follow each other.
     pub(super) fn join(parts: &[Self]) -> Option<Self> {
         let [head, _, ..] = parts else { return parts.first().cloned() };
-        let data = parts.iter().map(Self::bytes).collect::<Vec<_>>().concat().into();
-        Some(Self { first: head.first, count: parts.iter().map(|part| part.count).sum(), dropped: 0, data })
+        let data = parts.iter().map(Self::bytes).collect::<Vec<_>>().concat();
+        Some(Self {
+            first: head.first,
+            count: parts.iter().map(|part| part.count).sum(),
+            span: 0..data.len(),
+            data: data.into(),
+        })
+    }
+
+    /// Moves chunks into one shared allocation.
+    pub(super) fn share(chunks: &mut [Self]) {
+        let data: Arc<[u8]> = chunks.iter().map(Self::bytes).collect::<Vec<_>>().concat().into();
+        let mut start = 0;
+        for chunk in chunks {
+            (chunk.span, chunk.data) = (start..start + chunk.span.len(), Arc::clone(&data));
+            start = chunk.span.end;
+        }
+    }
+
+    /// Takes the first records that fit into `bytes`, which may be none.
+    pub(super) fn split_front(&mut self, bytes: usize) -> Self {
+        let whole = self.clone();
+        while self.records().next().is_some_and(|record| self.span.start + record.size() <= whole.span.start + bytes) {
+            self.pop();
+        }
+        Self { count: whole.count - self.count, span: whole.span.start..self.span.start, ..whole }
     }
 
     pub(super) fn end(&self) -> u64 {
@@ -100,7 +125,7 @@ impl Chunk {
     }
 
     pub(super) fn bytes(&self) -> &[u8] {
-        &self.data[self.dropped as usize..]
+        &self.data[self.span.clone()]
     }
 
     pub(super) fn records(&self) -> impl Iterator<Item = RecordRef<'_>> {
@@ -111,9 +136,8 @@ impl Chunk {
     /// Drops the first record without copying the others. Returns its size.
     pub(super) fn pop(&mut self) -> u64 {
         let size = self.records().next().map_or(0, |record| record.size());
-        let size = u32::try_from(size).expect("records are checked");
-        (self.first, self.count, self.dropped) = (self.first + 1, self.count - 1, self.dropped + size);
-        size.into()
+        (self.first, self.count, self.span.start) = (self.first + 1, self.count - 1, self.span.start + size);
+        size as u64
     }
 }
 

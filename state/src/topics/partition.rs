@@ -1,7 +1,8 @@
 //! One partition: its chunks by offset, and the gaps that restores have left.
 //!
 //! Readers hold clones of the state, so a chunk cannot grow in place. Each append adds a small chunk to the tail instead, and a
-//! full tail is joined into one chunk. No append copies more than the tail, however much is stored.
+//! full tail is joined into one chunk. The allocator rounds sizes up by as much as a quarter, so chunks finally move into
+//! blocks of a size that it serves exactly. The copies of a record are the same few, however much is stored.
 
 use super::chunk::{Chunk, RecordRef, is_full};
 use imbl::OrdMap;
@@ -10,12 +11,18 @@ use std::ops::{Bound, Range};
 
 /// Most chunks in the tail. With more, cloning it costs more; with fewer, each record's share of its chunk does.
 const MAX_TAIL: usize = 32;
+/// A power of two, less the reference counts.
+const BLOCK_BYTES: usize = 512 * 1024 - 16;
 
 #[derive(Clone, Default)]
 pub(super) struct Partition {
     /// By the offset after their last record. No chunk is empty.
     sealed: OrdMap<u64, Chunk>,
     tail: Vec<Chunk>,
+    /// Records from this offset on are not in a block yet.
+    loose_from: u64,
+    /// Their size, unless retention has dropped some.
+    loose_bytes: u64,
     /// Offsets that restores have skipped, oldest first.
     pub(super) gaps: Vec<Range<u64>>,
     pub(super) end: u64,
@@ -104,7 +111,29 @@ impl Partition {
 
     fn seal(&mut self) {
         if let Some(chunk) = Chunk::join(&std::mem::take(&mut self.tail)) {
+            self.loose_bytes = self.bytes.min(self.loose_bytes + chunk.bytes().len() as u64);
             self.sealed.insert(chunk.end(), chunk);
         }
+        while self.loose_bytes > BLOCK_BYTES as u64 && self.fill_block().is_some() {}
+    }
+
+    /// Moves the oldest loose records into a block. One that is larger than a block gets its own.
+    fn fill_block(&mut self) -> Option<()> {
+        let mut room = BLOCK_BYTES.max(self.scan(self.loose_from).next()?.size());
+        let (mut block, mut rest) = (Vec::new(), None);
+        for (_, chunk) in self.sealed.range((Bound::Excluded(self.loose_from), Bound::Unbounded)) {
+            let Some(left) = room.checked_sub(chunk.bytes().len()) else {
+                let front = rest.insert(chunk.clone()).split_front(room);
+                block.extend(Some(front).filter(|front| front.count > 0));
+                break;
+            };
+            block.push(chunk.clone());
+            room = left;
+        }
+        Chunk::share(&mut block);
+        self.loose_from = block.last()?.end();
+        self.loose_bytes = self.loose_bytes.saturating_sub(block.iter().map(|chunk| chunk.bytes().len() as u64).sum());
+        self.sealed.extend(block.into_iter().chain(rest).map(|chunk| (chunk.end(), chunk)));
+        Some(())
     }
 }

@@ -1,0 +1,87 @@
+//! The topic routes that the API and the app socket share: append, read, show and commit.
+
+mod append;
+mod keep;
+mod read;
+
+pub(crate) use append::{appended, new_record};
+pub use keep::{format_keep, parse_keep};
+
+use crate::kv::write_id;
+use crate::{Input, Problem, Routes, convert};
+use axum::extract::State;
+use longshore_api::topics::{self as api, ConsumerGroup, GroupName, GroupOffset, PartitionOffsets, TopicSummary};
+use longshore_api::{Empty, ReadQuery};
+use longshore_wire::kv::WriteId;
+use longshore_wire::topic::{Commit, CommitOffset, GroupInfo, PartitionInfo, TopicInfo, TopicReply, TopicRequest};
+use longshore_wire::{Code, Failure};
+use tokio_util::sync::CancellationToken;
+
+/// Topics as the routes use them: a control node's own, or a worker's way to its owner.
+pub trait Store: Clone + Send + Sync + 'static {
+    /// Carries out a request. A write with an id that was used before returns the first outcome.
+    fn request(
+        &self,
+        id: Option<WriteId>,
+        request: TopicRequest,
+    ) -> impl Future<Output = Result<TopicReply, Failure>> + Send;
+}
+
+/// The routes. `stop` ends their streams.
+pub fn routes<S: Store>(store: S, stop: CancellationToken) -> Routes<S> {
+    Routes::new(store)
+        .add_limited(api::APPEND, append::MAX_BODY, append::append)
+        .add(api::READ, move |State(store), input| read::read(store, stop.clone(), input))
+        .add(api::SHOW, show)
+        .add(api::SHOW_GROUP, show_group)
+        .add(api::COMMIT, commit)
+}
+
+async fn show<S: Store>(State(store): State<S>, input: Input<1, ReadQuery>) -> Result<api::Topic, Problem> {
+    let TopicInfo { name, keep, partitions, groups } = info(&store, &input.path[0], &input.query).await?;
+    let summary = TopicSummary {
+        name,
+        partitions: u32::try_from(partitions.len()).unwrap_or(u32::MAX),
+        keep: format_keep(keep),
+        records: partitions.iter().map(|partition| partition.records).sum(),
+        bytes: partitions.iter().map(|partition| partition.bytes).sum(),
+    };
+    let offsets = (0..).zip(partitions).map(|(partition, PartitionInfo { start, end, records, bytes })| {
+        PartitionOffsets { partition, start, end, records, bytes }
+    });
+    Ok(api::Topic { summary, offsets: offsets.collect(), groups: groups.into_iter().map(describe_group).collect() })
+}
+
+async fn show_group<S: Store>(State(store): State<S>, input: Input<2, ReadQuery>) -> Result<ConsumerGroup, Problem> {
+    let [topic, name] = &input.path;
+    let group = info(&store, topic, &input.query).await?.groups.into_iter().find(|group| group.name == *name);
+    let missing = || Failure::new(Code::NotFound, format!("topic '{topic}' has no group '{name}'")).into();
+    group.map(describe_group).ok_or_else(missing)
+}
+
+async fn commit<S: Store>(State(store): State<S>, input: Input<2, Empty, api::Commit>) -> Result<GroupName, Problem> {
+    let Input { path: [topic, group], body, parts, .. } = input;
+    let convert = |api::CommitOffset { partition, offset, expect }| CommitOffset { partition, offset, expect };
+    let offsets = body.offsets.into_iter().map(convert).collect();
+    let request = TopicRequest::Commit(Commit { topic: topic.clone(), group: group.clone(), offsets });
+    store.request(write_id(&parts.headers)?, request).await?;
+    Ok(GroupName { topic, group })
+}
+
+async fn info(store: &impl Store, topic: &str, query: &ReadQuery) -> Result<TopicInfo, Failure> {
+    let request = TopicRequest::Show { topic: topic.to_owned(), consistency: convert::consistency(query.consistency) };
+    match store.request(None, request).await? {
+        TopicReply::Info(info) => Ok(info),
+        _ => Err(unexpected()),
+    }
+}
+
+fn describe_group(GroupInfo { name, offsets }: GroupInfo) -> ConsumerGroup {
+    let lag = offsets.iter().map(|(_, lag)| lag).sum();
+    let offsets = (0..).zip(offsets).map(|(partition, (offset, lag))| GroupOffset { partition, offset, lag });
+    ConsumerGroup { name, lag, offsets: offsets.collect() }
+}
+
+fn unexpected() -> Failure {
+    Failure::unknown(Code::Internal, "the reply does not fit the request")
+}

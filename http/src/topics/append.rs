@@ -1,0 +1,129 @@
+//! `POST /v1/topics/T/records`: a raw body is one record, NDJSON a batch.
+
+use super::{Store, unexpected};
+use crate::kv::write_id;
+use crate::{Input, Problem};
+use axum::extract::State;
+use axum::http::{HeaderMap, header};
+use bytes::Bytes;
+use longshore_api::kv::Encoding;
+use longshore_api::topics::{self as api, AppendQuery, Appended, NDJSON};
+use longshore_wire::topic::{Append, MAX_BATCH, MAX_BATCH_BYTES, NewRecord, OffsetRange, TopicReply, TopicRequest};
+use longshore_wire::{Code, Failure};
+
+/// Largest body: a full batch in base64 or with escapes.
+pub(super) const MAX_BODY: usize = 4 * MAX_BATCH_BYTES;
+
+pub(super) async fn append<S: Store>(
+    State(store): State<S>,
+    input: Input<1, AppendQuery, Bytes>,
+) -> Result<Appended, Problem> {
+    let Input { path: [topic], query, body, parts } = input;
+    let records = if is_batch(&parts.headers) {
+        batch(body, &query)?
+    } else {
+        check_size("record", body.len())?;
+        vec![NewRecord { key: query.key, value: body.into(), partition: query.partition }]
+    };
+    let request = TopicRequest::Append(Append { topic: topic.clone(), records });
+    match store.request(write_id(&parts.headers)?, request).await? {
+        TopicReply::Appended(ranges) => Ok(appended(topic, &ranges)),
+        _ => Err(unexpected().into()),
+    }
+}
+
+pub(crate) fn appended(topic: String, ranges: &[OffsetRange]) -> Appended {
+    let (partition, offset) = ranges.first().map(|first| (first.partition, first.offset)).unwrap_or_default();
+    let convert =
+        |&OffsetRange { partition, offset, count }| api::OffsetRange { partition, offset, count: count.into() };
+    let ranges: Vec<_> = ranges.iter().map(convert).collect();
+    Appended { topic, partition, offset, count: ranges.iter().map(|range| range.count).sum(), ranges }
+}
+
+pub(crate) fn new_record(record: api::NewRecord) -> Result<NewRecord, String> {
+    let json = record.value.get();
+    let text = || serde_json::from_str::<String>(json).map_err(|_| "the value is not a valid string".to_owned());
+    let value = if record.encoding == Encoding::Base64 {
+        Encoding::Base64.decode(text()?).ok_or("the value is not base64 (RFC 4648 §4, with padding)")?
+    } else if json.starts_with('"') {
+        text()?.into_bytes()
+    } else {
+        json.into()
+    };
+    Ok(NewRecord { key: record.key, value, partition: record.partition })
+}
+
+fn is_batch(headers: &HeaderMap) -> bool {
+    let media = headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok()?.split(';').next());
+    let names = [NDJSON, "application/ndjson", "application/jsonl", "application/jsonlines", "application/x-jsonlines"];
+    media.is_some_and(|media| names.iter().any(|name| name.eq_ignore_ascii_case(media.trim())))
+}
+
+fn batch(body: Bytes, defaults: &AppendQuery) -> Result<Vec<NewRecord>, Problem> {
+    let text = longshore_input::decode(&body).map_err(|error| Problem::invalid(format!("the batch: {error}")))?;
+    let (mut records, mut bytes) = (Vec::new(), 0);
+    for (number, line) in (1_u64..).zip(text.lines().map(str::trim)).filter(|(_, line)| !line.is_empty()) {
+        let invalid = |why| {
+            let example = r#"{"key": "k", "value": "v"}"#;
+            Problem::invalid(format!("line {number} of the batch is not a record such as {example}: {why}"))
+        };
+        let mut record = parse_line(line).map_err(invalid)?;
+        record.key = record.key.or_else(|| defaults.key.clone());
+        record.partition = record.partition.or(defaults.partition);
+        bytes += record.key.as_ref().map_or(0, String::len) + record.value.len();
+        check_size("batch", bytes)?;
+        if records.len() == MAX_BATCH {
+            let message = format!("the batch is too large: the limit is {MAX_BATCH} records");
+            return Err(Failure::new(Code::TooLarge, message).into());
+        }
+        records.push(record);
+    }
+    Ok(records)
+}
+
+fn parse_line(line: &str) -> Result<NewRecord, String> {
+    // serde would accept an array of the fields.
+    if !line.starts_with('{') {
+        return Err("expected a JSON object".to_owned());
+    }
+    new_record(
+        serde_json::from_str(line).map_err(|error| format!("{:.200}", error.to_string().replace("line 1 ", "")))?,
+    )
+}
+
+/// Checked here as well as in the cluster, because a larger request might not fit into a worker's message.
+fn check_size(what: &str, bytes: usize) -> Result<(), Failure> {
+    if bytes > MAX_BATCH_BYTES {
+        let message = format!("the {what} is too large: the limit is {MAX_BATCH_BYTES} bytes of keys and values");
+        return Err(Failure::new(Code::TooLarge, message));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_batch_takes_text_json_and_base64_however_it_was_saved() {
+        let lines =
+            [r#"{"key":"a","value":"x\n"}"#, "", r#"{"value":{"z":1.10}}"#, r#"{"value":"/w==","encoding":"base64"}"#];
+        let record =
+            |key: &str, value: &[u8]| NewRecord { key: Some(key.into()), value: value.into(), partition: None };
+        let windows = format!("\u{feff}{}\r\n", lines.join("\r\n"));
+        let utf16: Vec<u8> = windows.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        for body in [lines.join("\n").into(), windows.into(), utf16.into()] {
+            let records = batch(body, &AppendQuery { key: Some("k".into()), partition: None }).unwrap();
+            assert_eq!(records, [record("a", b"x\n"), record("k", br#"{"z":1.10}"#), record("k", b"\xff")]);
+        }
+    }
+
+    #[test]
+    fn a_line_that_is_no_record_is_refused() {
+        for line in
+            ["text", "{", "{}", r#"["k","v"]"#, r#"{"value":1,"kee":"k"}"#, r#"{"value":1,"encoding":"base64"}"#]
+        {
+            assert!(parse_line(line).is_err(), "{line}");
+        }
+    }
+}

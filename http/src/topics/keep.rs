@@ -1,0 +1,56 @@
+//! A topic's retention as text.
+
+use crate::Problem;
+use longshore_wire::topic::Keep;
+use std::time::Duration;
+
+/// Parses `7d`, `1GiB`, `100000`, `consumed` or `all`.
+///
+/// # Errors
+/// For anything else. `100k` could be a count or a size, so a size must end with `B` or `i`.
+pub fn parse_keep(text: &str) -> Result<Keep, Problem> {
+    let text = text.trim();
+    let age = || longshore_input::duration(text).ok()?.as_millis().try_into().ok().map(Keep::AgeMs);
+    let keep = match text {
+        "all" => Some(Keep::All),
+        "consumed" => Some(Keep::Consumed),
+        _ if text.ends_with(['B', 'b', 'i']) => longshore_input::size(text).ok().map(Keep::Bytes),
+        _ => text.parse().ok().map(Keep::Records).or_else(age),
+    };
+    let choices = "an age (7d), a size (1GiB), a number of records (100000), `consumed` or `all`";
+    keep.ok_or_else(|| Problem::invalid(format!("keep: '{text:.80}' is not {choices}")))
+}
+
+/// The text that [`parse_keep`] reads as exactly this retention.
+pub fn format_keep(keep: Keep) -> String {
+    const DAY_MS: u64 = 24 * 3600 * 1000;
+    const UNITS: [(&str, u64); 6] =
+        [("GiB", 1 << 30), ("GB", 1_000_000_000), ("MiB", 1 << 20), ("MB", 1_000_000), ("KiB", 1 << 10), ("kB", 1000)];
+    match keep {
+        Keep::All => "all".to_owned(),
+        Keep::Consumed => "consumed".to_owned(),
+        Keep::Records(count) => count.to_string(),
+        Keep::AgeMs(age) if age.is_multiple_of(DAY_MS) => format!("{}d", age / DAY_MS),
+        Keep::AgeMs(age) => humantime::format_duration(Duration::from_millis(age)).to_string(),
+        Keep::Bytes(bytes) => {
+            let (unit, size) = UNITS.into_iter().find(|(_, size)| bytes.is_multiple_of(*size)).unwrap_or(("B", 1));
+            format!("{}{unit}", bytes / size)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn retentions_round_trip_and_ambiguous_ones_are_refused() {
+        for text in ["all", "consumed", "100000", "90d", "1h 30m", "1GiB", "5MB", "1001B"] {
+            assert_eq!(format_keep(parse_keep(text).unwrap()), text);
+        }
+        assert_eq!(parse_keep("10m").unwrap(), Keep::AgeMs(600_000));
+        for text in ["", "100k", "10M", "1G", "-1", "1.5", "100,000", "10Mb", "forever"] {
+            assert!(parse_keep(text).is_err(), "{text}");
+        }
+    }
+}

@@ -1,0 +1,132 @@
+//! `GET /v1/topics/T/records`: pages as JSON lines. Each page is a request of its own, so a task's read outlasts a change of owner.
+
+use super::{Store, unexpected};
+use crate::follow::{Feed, Follower, Step, line};
+use crate::{Input, Problem, Reply, convert};
+use longshore_api::Lines;
+use longshore_api::kv::Encoding;
+use longshore_api::topics::{self as api, GapReason, ReadError, ReadProgress, RecordGap, RecordLine, RecordsQuery};
+use longshore_wire::Failure;
+use longshore_wire::topic::{Gap, Item, Page, Read, Record, Start, TopicReply, TopicRequest};
+use std::time::{Duration, UNIX_EPOCH};
+use tokio_util::sync::CancellationToken;
+
+/// The end of the year 9999, beyond which RFC 3339 has no dates.
+const MAX_TIME_MS: u64 = 253_402_300_799_999;
+
+pub(super) async fn read<S: Store>(
+    store: S,
+    stop: CancellationToken,
+    input: Input<1, RecordsQuery>,
+) -> Result<Reply<Lines<RecordLine>>, Problem> {
+    let Input { path: [topic], query, .. } = input;
+    let request = first_request(topic, &query)?;
+    let mut feed = Records { store, first: None, left: query.limit.unwrap_or(u64::MAX), query };
+    // A refusal must come before the head of the response.
+    feed.first = Some(feed.fetch(&request).await?);
+    Ok(Reply::stream(Follower::lines(&stop).keep_alive(" ").follow(feed, request)))
+}
+
+struct Records<S> {
+    store: S,
+    query: RecordsQuery,
+    first: Option<Page>,
+    /// Records that the caller still wants.
+    left: u64,
+}
+
+impl<S: Store> Records<S> {
+    async fn fetch(&mut self, request: &Read) -> Result<Page, Failure> {
+        if let Some(page) = self.first.take() {
+            return Ok(page);
+        }
+        let request = Read { limit: self.left.try_into().unwrap_or(u32::MAX), ..request.clone() };
+        match self.store.request(None, TopicRequest::Read(request)).await? {
+            TopicReply::Page(page) => Ok(page),
+            _ => Err(unexpected()),
+        }
+    }
+}
+
+impl<S: Store> Feed for Records<S> {
+    type Position = Read;
+
+    async fn read(&mut self, request: &Read) -> Result<Step<Read>, Failure> {
+        let mut out = Vec::new();
+        let Page { id, appended, items, next, caught_up } = match self.fetch(request).await {
+            Ok(page) => page,
+            Err(Failure { code, message, outcome }) => {
+                let error = ReadError { code: convert::code(code), message, outcome: convert::outcome(outcome) };
+                line(&mut out, &RecordLine::Error { error });
+                return Ok(Step::Last(out.into()));
+            }
+        };
+        out.reserve(items.len() * 512);
+        for item in items {
+            self.left = self.left.saturating_sub(matches!(item, Item::Record(_)).into());
+            line(&mut out, &describe(item));
+        }
+        if self.query.progress {
+            let position =
+                next.iter().map(|(number, offset)| format!("{number}:{offset}")).collect::<Vec<_>>().join(",");
+            line(&mut out, &RecordLine::Progress { progress: ReadProgress { position, caught_up, topic_id: id } });
+        }
+        let wait = self.query.follow;
+        if self.left == 0 || (caught_up && !wait) {
+            return Ok(Step::Last(out.into()));
+        }
+        // Without `until`, a fast writer would keep a plain read from ever ending.
+        let until = (!wait).then(|| request.until.unwrap_or(appended));
+        let (topic, from, partitions) = (request.topic.clone(), Start::Position(next), Vec::new());
+        Ok(Step::Next(out.into(), Read { topic, id: Some(id), partitions, from, until, wait, ..*request }))
+    }
+}
+
+fn describe(item: Item) -> RecordLine {
+    match item {
+        Item::Gap(Gap { partition, from, to, restored }) => {
+            let reason = if restored { GapReason::Restore } else { GapReason::Retention };
+            RecordLine::Gap { gap: RecordGap { partition, from, to, reason } }
+        }
+        Item::Record(Record { partition, offset, time_ms, key, value }) => {
+            let (value, encoding) = Encoding::encode(value);
+            let time = UNIX_EPOCH + Duration::from_millis(time_ms.min(MAX_TIME_MS));
+            let time = humantime::format_rfc3339_millis(time).to_string();
+            RecordLine::Record(api::Record { partition, offset, time, time_ms, key, value, encoding })
+        }
+    }
+}
+
+fn first_request(topic: String, query: &RecordsQuery) -> Result<Read, Problem> {
+    let number = |text: &str| {
+        text.trim().parse::<u32>().map_err(|_| Problem::invalid(format!("partition: '{text:.80}' is not a number")))
+    };
+    let named = query.partition.iter().flat_map(|list| list.split(','));
+    let partitions = named.map(number).collect::<Result<Vec<_>, _>>()?;
+    let from = match (&query.group, query.from.as_deref().map(str::trim)) {
+        (Some(_), Some(_)) => return Err(Problem::invalid("`from` and `group` exclude each other")),
+        (Some(group), None) => Start::Group(group.clone()),
+        (None, None | Some("start")) => Start::Oldest,
+        (None, Some("end")) => Start::End,
+        (None, Some(text)) => text.parse().ok().map(Start::Offset).or_else(|| position(text)).ok_or_else(|| {
+            Problem::invalid(format!("from: '{text:.80}' is not start, end, an offset, or a position such as 0:17,1:9"))
+        })?,
+    };
+    if let Start::Position(position) = &from
+        && !partitions.is_empty()
+        && (position.len() != partitions.len() || position.iter().any(|(number, _)| !partitions.contains(number)))
+    {
+        return Err(Problem::invalid("`from` and `partition` name different partitions"));
+    }
+    if query.limit == Some(0) {
+        return Err(Problem::invalid("limit: must be at least 1"));
+    }
+    let consistency = convert::consistency(query.consistency);
+    Ok(Read { topic, id: query.topic_id, partitions, from, consistency, ..Read::default() })
+}
+
+fn position(text: &str) -> Option<Start> {
+    let pair =
+        |pair: &str| pair.split_once(':').and_then(|(number, offset)| number.parse().ok().zip(offset.parse().ok()));
+    text.split(',').map(pair).collect::<Option<_>>().map(Start::Position)
+}

@@ -1,0 +1,110 @@
+//! `longshore topic append`. Lines of standard input go in batches as they arrive, so `tail -f` can feed a topic.
+
+use crate::args::topic::Append;
+use crate::commands::Remote;
+use crate::error::Failed;
+use crate::output;
+use longshore_api::topics::{self, AppendQuery, Appended, NewRecord};
+use longshore_wire::topic::{MAX_BATCH, MAX_BATCH_BYTES};
+use longshore_wire::{Code, Failure};
+use std::io::{self, BufRead, Read as _};
+use std::os::unix::ffi::OsStringExt as _;
+use std::time::Duration;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, timeout_at};
+
+/// How long a batch waits for more lines.
+const LINGER: Duration = Duration::from_millis(200);
+/// Lines that are read ahead; each may have 1 MiB.
+const READ_AHEAD: usize = 128;
+/// Most ranges in the summary. Endless input that alternates with other writers would add them for ever.
+const MAX_RANGES: usize = 4096;
+
+type Line = anyhow::Result<Vec<u8>>;
+
+pub(super) async fn append(remote: &Remote, Append { topic, text, key }: Append) -> anyhow::Result<()> {
+    let query = AppendQuery { key, partition: None };
+    let mut total = Appended { topic, ..Appended::default() };
+    if text != "-" {
+        total = remote.api.call(topics::APPEND, [&total.topic]).query(&query).bytes(text.into_vec()).await?;
+    } else if let Err(error) = append_lines(remote, &query, &mut total).await {
+        output::say(&format!("{} lines were acknowledged before this error:", total.count));
+        return Err(error);
+    }
+    remote.print(&total, |Appended { partition, offset, count, .. }| match count {
+        1 => output::line(&format!("appended to partition {partition} at offset {offset}")),
+        _ => output::line(&format!("appended {count} records")),
+    })
+}
+
+async fn append_lines(remote: &Remote, query: &AppendQuery, total: &mut Appended) -> anyhow::Result<()> {
+    // A wrong name must fail before any input is awaited.
+    remote.api.call(topics::SHOW, [&total.topic]).await?;
+    let (sender, mut lines) = mpsc::channel(READ_AHEAD);
+    // A thread, because the runtime would wait at exit for a blocked read of its own.
+    std::thread::spawn(move || read_lines(&sender).or_else(|error| sender.blocking_send(Err(error))));
+    let size = |line: &[u8]| line.len() + query.key.as_ref().map_or(0, String::len);
+    let mut next = lines.recv().await.transpose()?;
+    while next.is_some() {
+        let (mut batch, mut bytes, deadline) = (Vec::new(), 0, Instant::now() + LINGER);
+        while batch.len() < MAX_BATCH
+            && let Some(line) = next.take_if(|line| batch.is_empty() || bytes + size(line) <= MAX_BATCH_BYTES)
+        {
+            bytes += size(&line);
+            batch.push(NewRecord::new(line));
+            next = timeout_at(deadline, lines.recv()).await.ok().flatten().transpose()?;
+        }
+        let appended = remote.api.append(&total.topic, &batch).query(query).await?;
+        add(total, appended);
+        if next.is_none() {
+            next = lines.recv().await.transpose()?;
+        }
+    }
+    Ok(())
+}
+
+fn add(total: &mut Appended, batch: Appended) {
+    if total.count == 0 {
+        (total.partition, total.offset) = (batch.partition, batch.offset);
+    }
+    total.count += batch.count;
+    for range in batch.ranges {
+        match total.ranges.iter_mut().rfind(|known| known.partition == range.partition) {
+            Some(known) if known.offset + known.count == range.offset => known.count += range.count,
+            _ => total.ranges.push(range),
+        }
+    }
+    total.ranges.truncate(MAX_RANGES);
+}
+
+/// Sends each line without its LF or CRLF. A byte order mark is dropped, and UTF-16 with one is converted.
+fn read_lines(sender: &mpsc::Sender<Line>) -> anyhow::Result<()> {
+    let mut input: Box<dyn BufRead> = Box::new(io::stdin().lock());
+    match input.fill_buf()? {
+        [] => return Ok(()),
+        [0xef, 0xbb, 0xbf, ..] => input.consume(3),
+        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => {
+            let mut bytes = Vec::new();
+            input.read_to_end(&mut bytes)?;
+            // Text in UTF-16 has a zero byte in each line end, so without one this is binary data.
+            let text = longshore_input::decode(&bytes).ok().filter(|_| bytes.contains(&0));
+            input = Box::new(io::Cursor::new(text.map_or(bytes, String::into_bytes)));
+        }
+        _ => {}
+    }
+    for number in 1_u64.. {
+        let mut line = Vec::new();
+        if input.by_ref().take(MAX_BATCH_BYTES as u64 + 2).read_until(b'\n', &mut line)? == 0 {
+            break;
+        }
+        if line.pop_if(|last| *last == b'\n').is_some() {
+            line.pop_if(|last| *last == b'\r');
+        }
+        if line.len() > MAX_BATCH_BYTES {
+            let message = format!("line {number} is too large: the limit of a record is {MAX_BATCH_BYTES} bytes");
+            return Err(Failed::from(Failure::new(Code::TooLarge, message)).into());
+        }
+        sender.blocking_send(Ok(line))?;
+    }
+    Ok(())
+}

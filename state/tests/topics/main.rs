@@ -1,0 +1,99 @@
+//! Topics in the state machine.
+#![allow(clippy::unwrap_used)]
+
+mod model;
+mod rules;
+
+use longshore_state::{Command, ControlNode, LEVEL, Outcome, Proposal, State, TopicCommand, snapshot};
+use longshore_wire::topic::{Append, Commit, CommitOffset, Item, Keep, NewRecord, Read, Start, TopicInfo};
+use longshore_wire::{ClusterId, NodeId, RequestId};
+
+/// A state with the topic `t`.
+struct Rig {
+    state: State,
+    now_ms: u64,
+}
+
+impl Rig {
+    fn new(partitions: u32, keep: Keep) -> Self {
+        let mut rig = Self { state: State::default(), now_ms: 0 };
+        let (node, boot, name) = (NodeId::from_u128(1), RequestId::default(), "c".to_owned());
+        for command in [
+            Command::InitCluster { cluster_id: ClusterId::default(), name: name.clone(), verifiers: vec![] },
+            Command::RegisterControl(ControlNode {
+                node,
+                name,
+                boot,
+                addresses: vec![],
+                release: String::new(),
+                level: LEVEL,
+            }),
+            Command::SetLevel { level: LEVEL },
+            Command::Topic(TopicCommand::Create { topic: "t".into(), partitions: Some(partitions), keep: Some(keep) }),
+        ] {
+            rig.run(command).unwrap();
+        }
+        rig
+    }
+
+    fn proposal(&self, command: Command) -> Proposal {
+        let since = self.state.applied();
+        Proposal { request_id: RequestId::from_u128(since.into()), since, now_ms: self.now_ms, command }
+    }
+
+    fn apply(&mut self, proposal: &Proposal) -> Outcome {
+        self.state.apply(self.state.applied() + 1, std::slice::from_ref(proposal)).remove(0)
+    }
+
+    fn run(&mut self, command: Command) -> Outcome {
+        self.apply(&self.proposal(command))
+    }
+
+    fn change(&mut self, command: TopicCommand) -> Outcome {
+        self.run(Command::Topic(command))
+    }
+
+    fn append(&mut self, count: usize) -> Outcome {
+        self.run(Command::Append(batch(count)))
+    }
+
+    fn info(&self) -> TopicInfo {
+        self.state.topics().find("t").unwrap().info()
+    }
+
+    fn records(&self) -> u64 {
+        self.state.topics().find("t").unwrap().records()
+    }
+
+    /// Everything from a position on, in small pages.
+    fn read(&self, from: Start) -> Vec<Item> {
+        let (mut read, mut items) = (Read { topic: "t".into(), from, limit: 37, ..Read::default() }, Vec::new());
+        loop {
+            let page = self.state.topics().read(&read).unwrap();
+            items.extend(page.items);
+            if page.caught_up {
+                return items;
+            }
+            read.from = Start::Position(page.next);
+        }
+    }
+
+    fn snapshot(&self) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        snapshot::write(&self.state, b"", &mut bytes).unwrap();
+        bytes
+    }
+
+    fn restart(&mut self) {
+        self.state = snapshot::read(&mut self.snapshot().as_slice()).unwrap().0;
+    }
+}
+
+/// Records that count 100 bytes each.
+fn batch(count: usize) -> Append {
+    Append { topic: "t".into(), records: vec![NewRecord { value: vec![7; 78], ..NewRecord::default() }; count] }
+}
+
+fn commit(group: &str, offset: u64, expect: Option<u64>) -> Commit {
+    Commit { topic: "t".into(), group: group.into(), offsets: vec![CommitOffset { partition: 0, offset, expect }] }
+}

@@ -1,0 +1,99 @@
+//! Random appends, restarts and restores, compared with a plain list.
+
+use super::*;
+use longshore_wire::topic::Record;
+use proptest::prelude::*;
+use proptest::test_runner::RngSeed;
+use std::collections::VecDeque;
+
+#[derive(Debug, Clone)]
+enum Step {
+    /// Commands, records in each, and bytes of a value.
+    Append(usize, usize, usize),
+    Restart,
+    Restore,
+}
+
+fn step() -> impl Strategy<Value = Step> {
+    prop_oneof![
+        2 => (1..100_usize, 0..50_usize).prop_map(|(commands, size)| Step::Append(commands, 1, size)),
+        3 => (1..600_usize, 0..1500_usize).prop_map(|(records, size)| Step::Append(1, records, size)),
+        1 => (30_000..700_000_usize).prop_map(|size| Step::Append(1, 1, size)),
+        1 => Just(Step::Restart),
+        1 => Just(Step::Restore),
+    ]
+}
+
+fn keep() -> impl Strategy<Value = Keep> {
+    prop_oneof![Just(Keep::All), (1..2000_u64).prop_map(Keep::Records), (1..3_000_000_u64).prop_map(Keep::Bytes)]
+}
+
+#[derive(Default)]
+struct Model {
+    records: VecDeque<Record>,
+    ends: Vec<u64>,
+    appended: u32,
+    bytes: u64,
+}
+
+impl Model {
+    fn append(&mut self, size: usize, keep: Keep) -> NewRecord {
+        let partition = self.appended % u32::try_from(self.ends.len()).unwrap();
+        let (value, end) = (vec![self.appended.to_le_bytes()[0]; size], &mut self.ends[partition as usize]);
+        self.records.push_back(Record { partition, offset: *end, time_ms: 0, key: None, value: value.clone() });
+        (*end, self.appended, self.bytes) = (*end + 1, self.appended + 1, self.bytes + size as u64 + 22);
+        while matches!(keep, Keep::Records(max) if self.records.len() as u64 > max)
+            || matches!(keep, Keep::Bytes(max) if self.bytes > max && self.records.len() > 1)
+        {
+            self.bytes -= self.records.pop_front().unwrap().value.len() as u64 + 22;
+        }
+        NewRecord { value, ..NewRecord::default() }
+    }
+
+    /// Every offset comes once, as a record or in a gap.
+    fn check(&self, rig: &Rig) {
+        let (mut next, mut expected) = (vec![0; self.ends.len()], self.records.iter());
+        for item in rig.read(Start::Offset(0)) {
+            let (partition, from, to) = match item {
+                Item::Gap(gap) => (gap.partition, gap.from, gap.to),
+                Item::Record(record) => {
+                    assert!(expected.next() == Some(&record), "at {}:{}", record.partition, record.offset);
+                    (record.partition, record.offset, record.offset + 1)
+                }
+            };
+            assert_eq!(std::mem::replace(&mut next[partition as usize], to), from);
+        }
+        assert_eq!((&next, expected.len(), rig.state.topics().usage().0), (&self.ends, 0, self.bytes));
+        assert_eq!(rig.info().groups[0].offsets.iter().map(|(_, lag)| lag).sum::<u64>(), self.records.len() as u64);
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 24, rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..ProptestConfig::default() })]
+
+    #[test]
+    fn a_topic_behaves_like_a_list(partitions in 1..4_u32, keep in keep(), steps in prop::collection::vec(step(), 1..24)) {
+        let mut model = Model { ends: vec![0; partitions as usize], ..Model::default() };
+        // Only the first one restarts.
+        let mut rigs = [Rig::new(partitions, keep), Rig::new(partitions, keep)];
+        let run = |rigs: &mut [Rig], command: Command| rigs.iter_mut().for_each(|rig| drop(rig.run(command.clone()).unwrap()));
+        run(&mut rigs, Command::Topic(TopicCommand::Commit(commit("g", 0, None))));
+        for (second, step) in (1..).zip(steps) {
+            match step {
+                Step::Append(commands, count, size) => for _ in 0..commands {
+                    let records = (0..count).map(|_| model.append(size, keep)).collect();
+                    run(&mut rigs, Command::Append(Append { topic: "t".into(), records }));
+                },
+                Step::Restart => rigs[0].restart(),
+                Step::Restore => {
+                    model.ends.fill(second * 1_000_000);
+                    for Rig { state, .. } in &mut rigs {
+                        state.restore(state.applied() + 1, None, NodeId::from_u128(9), second);
+                    }
+                }
+            }
+            model.check(&rigs[0]);
+        }
+        assert!(rigs[0].snapshot() == rigs[1].snapshot(), "a restart has changed the snapshot");
+    }
+}
