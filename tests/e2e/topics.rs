@@ -1,1 +1,3 @@
 //! Topics, from the command line and from apps.
+
+mod operator;

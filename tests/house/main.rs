@@ -82,6 +82,10 @@ const ROOMS: &[(&str, &str)] = &[
     ("flow/src", "main commands engine connectors hub pipeline operators format troy socket event log prelude"),
     ("src", "main local commands run client running args output logging error"),
     (
+        "state/src",
+        "lib proposals snapshot placement deadlines machine events command webhooks dedup topics kv flows auth nodes outcome event history",
+    ),
+    (
         "transport/src",
         "lib fuzzing race dial listen session handshake memory quic ws proxy tls auth link admission budget descriptors log_limit trace tcp files backoff",
     ),
