@@ -14,6 +14,7 @@ use crate::flows::record::Wanted;
 use crate::flows::rollout::WaveResult;
 use crate::flows::spec::{InstanceSpec, Target, UpgradeOptions};
 use crate::nodes::record::{CloneAlarm, ControlNode, WorkerNode};
+use crate::responses::ResponseCommand;
 use crate::topics::TopicCommand;
 use longshore_wire::app::Manifest;
 use longshore_wire::credential::Verifier;
@@ -145,6 +146,8 @@ pub enum Command {
     Append(Append),
     /// Any other change of topics.
     Topic(TopicCommand),
+    /// Claims a request id of the API, or stores its response.
+    Response(ResponseCommand),
     /// A lease for keys. Answer: `Reply::Lease`.
     GrantLease {
         /// How long it lives without being kept alive, in milliseconds.

@@ -24,6 +24,7 @@ mod nodes;
 mod outcome;
 pub mod placement;
 mod proposals;
+mod responses;
 pub mod snapshot;
 mod topics;
 
@@ -60,4 +61,5 @@ pub use nodes::{Nodes, ring, selector};
 pub use outcome::{Outcome, Reply};
 pub use placement::coverage::{Shortages, SkipReason};
 pub use proposals::{EntryError, decode_proposals, pack_proposals};
+pub use responses::{ResponseCommand, StoredResponse};
 pub use topics::{RecordRef, TOPIC_QUOTA, Topic, TopicCommand, Topics, check_append, check_commit};

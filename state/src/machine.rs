@@ -17,6 +17,7 @@ use crate::flows::apps::Stored;
 use crate::kv::Store;
 use crate::nodes::record::Via;
 use crate::outcome::{At, Outcome, RANGE_BYTES, Reply};
+use crate::responses::{Responses, StoredResponse};
 use crate::topics::Topics;
 use longshore_wire::kv::MAX_TXN_BYTES;
 use longshore_wire::{Code, Failure};
@@ -33,6 +34,7 @@ pub struct State {
     pub(crate) below: Flows,
     pub(crate) kv: Store,
     pub(crate) topics: Topics,
+    pub(crate) responses: Responses,
     pub(crate) dedup: Arc<Dedup>,
 }
 
@@ -82,6 +84,11 @@ impl State {
         outcome
     }
 
+    /// The claim and response of an API write, by the hash of its request id.
+    pub fn response(&self, key: &longshore_wire::Digest) -> Option<&StoredResponse> {
+        self.responses.get(key)
+    }
+
     /// The state for readers, as if all outcomes were forgotten.
     pub fn without_outcomes(&self) -> Self {
         Self { dedup: Arc::new(self.dedup.forgotten_up_to(self.applied)), ..self.clone() }
@@ -122,6 +129,7 @@ impl State {
             Command::Kv(request) => self.kv.apply(request).map(Reply::Kv),
             Command::Txn(txn) => self.txn(at, txn),
             Command::Append(append) => self.append(at, append),
+            Command::Response(command) => self.responses.apply(at, command),
             Command::Topic(command) => self.change_topics(at, command),
             Command::GrantLease { ttl_ms } => {
                 let id = self.next_stamp(at);

@@ -145,6 +145,7 @@ pub(crate) fn describe(flows: &Flows, command: &Command, reply: &Reply) -> Optio
         | Command::Admission(AdmissionCommand::CreateKey(_) | AdmissionCommand::Wait { .. })
         | Command::EndLeaseWait
         | Command::Topic(TopicCommand::Expire { .. })
+        | Command::Response(_)
         | Command::By { .. }
         | Command::Record { .. } => return None,
     })

@@ -4,6 +4,7 @@ use crate::auth::credentials::Holder;
 use crate::event::{CLUSTER, NewEvent};
 use crate::flows::tasks::Task;
 use crate::machine::State;
+use crate::responses::Responses;
 use longshore_wire::level::DURABLE_WORKERS;
 use longshore_wire::level::TOPICS;
 use longshore_wire::{NodeId, Role};
@@ -50,6 +51,9 @@ impl State {
     pub fn restore(&mut self, index: u64, former: Option<NodeId>, founder: NodeId, epoch: u64) {
         self.applied = index;
         self.dedup = Arc::new(self.dedup.forgotten_up_to(index));
+        if self.level() >= longshore_wire::level::TOPICS {
+            self.responses = Responses::evicted_up_to(index);
+        }
         let controls: Vec<_> = self.controls().cloned().collect();
         let replaced = std::mem::take(&mut self.controls);
         if let Some(cluster) = &mut self.cluster {

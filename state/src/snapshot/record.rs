@@ -15,6 +15,7 @@ use crate::nodes::Nodes;
 use crate::nodes::cluster::Cluster;
 use crate::nodes::record::Node;
 use crate::nodes::ring::{Ring, SlotState};
+use crate::responses::ResponseRecord;
 use crate::topics::TopicRecord;
 use longshore_wire::kv::KvEntry;
 use longshore_wire::{NodeId, RequestId, ShortId, level};
@@ -55,6 +56,7 @@ pub(super) enum Record<'a> {
     Lease(Lease),
     Kv(KvEntry),
     Topics(TopicRecord),
+    Responses(ResponseRecord),
     /// One version of an app. Its manifest names every file, so all versions would not fit into one record.
     AppVersion(Cow<'a, AppVersion>),
     Instance(Cow<'a, Instance>),
@@ -88,7 +90,7 @@ impl Record<'_> {
             | Self::Task(_)
             | Self::Outcomes { .. }
             | Self::End { .. } => level::FIRST,
-            Self::Topics(_) => level::TOPICS,
+            Self::Topics(_) | Self::Responses(_) => level::TOPICS,
             Self::DataLocation(_) => level::DURABLE_WORKERS,
             Self::TicketKey(_) | Self::Admission(_) => level::DURABLE_WORKERS,
         }
@@ -98,7 +100,7 @@ impl Record<'_> {
 /// Hands every record of a state to `push`, in a fixed order, the trailer excepted.
 pub(super) fn each<'a>(state: &'a State, mut push: impl FnMut(Record<'a>) -> io::Result<()>) -> io::Result<()> {
     // Every field is named, so a new one does not compile until it is written below or listed as derived.
-    let State { below, kv: _, topics: _, dedup: _ } = state;
+    let State { below, kv: _, topics: _, responses: _, dedup: _ } = state;
     let Flows { below, apps: _, instances: _, tasks: _, locations: _, tasks_by_node: _derived } = below;
     let Auth { below, credentials: _, tokens: _, ticket_key: _, admissions: _ } = below;
     let Nodes {
@@ -150,6 +152,7 @@ pub(super) fn each<'a>(state: &'a State, mut push: impl FnMut(Record<'a>) -> io:
         .chain(tasks)
         .chain(state.locations.all.values().map(|location| Record::DataLocation(Cow::Borrowed(location))))
         .chain(outcomes)
+        .chain(state.responses.snapshot().map(Record::Responses))
         .chain(kv)
         .chain(state.topics.snapshot().map(Record::Topics));
     all.try_for_each(push)
@@ -183,6 +186,7 @@ pub(super) fn restore(state: &mut State, record: Record<'_>) {
         }
         Record::Lease(lease) => state.kv.restore_lease(lease),
         Record::Topics(record) => state.topics.restore(record),
+        Record::Responses(record) => state.responses.restore(record),
         Record::Kv(entry) => state.kv.restore(entry),
         Record::AppVersion(version) => {
             let name = version.manifest.name.clone();

@@ -4,6 +4,7 @@ use super::*;
 use crate::status::StatusKeeper;
 use crate::testing::{no_uplink, spec};
 use longshore_wire::TaskId;
+use serde_json::{Value, json};
 use std::os::unix::fs::PermissionsExt;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;

@@ -1,0 +1,173 @@
+//! The first responses to API writes that have a request id, so that any control node can answer a repeat.
+//!
+//! ```text
+//! Claim ──▶ pending ── Finish ──▶ stored ──▶ evicted, oldest first
+//!              └────── Release ──▶ free again
+//! ```
+//!
+//! Responses are opaque here. As in `dedup`, an id is refused if its first claim may have been evicted.
+
+use crate::outcome::{At, Outcome, Reply};
+use imbl::{OrdMap, OrdSet};
+use longshore_wire::{Code, Digest, Failure};
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+
+/// Most bytes of all entries: about 20,000 typical responses.
+const MAX_BYTES: usize = 16 * 1024 * 1024;
+/// What an entry costs beside its response.
+const OVERHEAD: usize = 256;
+
+/// A step of a write with a request id. `key` is a hash of the id.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[allow(missing_docs, reason = "the variants describe their fields")]
+pub enum ResponseCommand {
+    /// Takes the sole right to run the request; `Conflict` if it is taken. `since` is a log index from before the first attempt.
+    Claim { key: Digest, since: u64 },
+    /// Stores the response.
+    Finish {
+        key: Digest,
+        #[serde(with = "serde_bytes")]
+        response: Vec<u8>,
+    },
+    /// Gives up a claim whose request certainly had no effect.
+    Release { key: Digest },
+}
+
+/// A claimed request id. Stored in snapshots.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct StoredResponse {
+    key: Digest,
+    /// The log index of the claim.
+    index: u64,
+    /// `None` while the request runs, and for good if its control node crashed meanwhile.
+    #[serde(with = "serde_bytes")]
+    pub response: Option<Vec<u8>>,
+}
+
+impl StoredResponse {
+    fn size(&self) -> usize {
+        OVERHEAD + self.response.as_ref().map_or(0, Vec::len)
+    }
+}
+
+/// A record of a snapshot.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum ResponseRecord {
+    Evicted(u64),
+    Entry(Arc<StoredResponse>),
+}
+
+#[derive(Clone, Default)]
+pub(crate) struct Responses {
+    entries: OrdMap<Digest, Arc<StoredResponse>>,
+    by_age: OrdSet<(u64, Digest)>,
+    bytes: usize,
+    /// The log index of the newest claim that was evicted.
+    evicted: u64,
+}
+
+impl Responses {
+    /// Knows no request, but that there may have been some up to this log index.
+    pub(crate) fn evicted_up_to(index: u64) -> Self {
+        Self { evicted: index, ..Self::default() }
+    }
+
+    pub(crate) fn get(&self, key: &Digest) -> Option<&StoredResponse> {
+        self.entries.get(key).map(Arc::as_ref)
+    }
+
+    pub(crate) fn apply(&mut self, at: At, command: &ResponseCommand) -> Outcome {
+        match command {
+            ResponseCommand::Claim { key, .. } if self.entries.contains_key(key) => {
+                return Err(Failure::unknown(Code::Conflict, "this request id is in use"));
+            }
+            ResponseCommand::Claim { since, .. } if !(self.evicted..at.index).contains(since) => {
+                let why = format!(
+                    "the cluster has no record of the requests since log index {since}; check the state, then send a new request with a recent X-Longshore-Since"
+                );
+                return Err(Failure::unknown(Code::Forgotten, why));
+            }
+            ResponseCommand::Claim { key, .. } => {
+                self.insert(StoredResponse { key: *key, index: at.index, response: None }.into())
+            }
+            ResponseCommand::Finish { key, response } => {
+                if let Some(claim) = self.remove(key) {
+                    self.insert(StoredResponse { response: Some(response.clone()), ..*claim }.into());
+                }
+            }
+            ResponseCommand::Release { key } => drop(self.remove(key)),
+        }
+        while self.bytes > MAX_BYTES
+            && let Some(&(index, key)) = self.by_age.get_min()
+        {
+            self.remove(&key);
+            self.evicted = index;
+        }
+        Ok(Reply::Done)
+    }
+
+    pub(crate) fn snapshot(&self) -> impl Iterator<Item = ResponseRecord> {
+        let evicted = (self.evicted > 0).then_some(ResponseRecord::Evicted(self.evicted));
+        evicted.into_iter().chain(self.entries.values().cloned().map(ResponseRecord::Entry))
+    }
+
+    pub(crate) fn restore(&mut self, record: ResponseRecord) {
+        match record {
+            ResponseRecord::Evicted(index) => self.evicted = index,
+            ResponseRecord::Entry(entry) => self.insert(entry),
+        }
+    }
+
+    fn insert(&mut self, entry: Arc<StoredResponse>) {
+        self.bytes += entry.size();
+        self.by_age.insert((entry.index, entry.key));
+        self.entries.insert(entry.key, entry);
+    }
+
+    fn remove(&mut self, key: &Digest) -> Option<Arc<StoredResponse>> {
+        let entry = self.entries.remove(key)?;
+        self.bytes -= entry.size();
+        self.by_age.remove(&(entry.index, entry.key));
+        Some(entry)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::ResponseCommand::{Claim, Finish, Release};
+    use super::*;
+
+    fn apply(responses: &mut Responses, index: u64, command: ResponseCommand) -> Option<Code> {
+        responses.apply(At { index, now_ms: 0, room: 0 }, &command).err().map(|failure| failure.code)
+    }
+
+    #[test]
+    fn an_id_is_claimed_once_unless_it_is_released() {
+        let (responses, key) = (&mut Responses::default(), Digest([1; 32]));
+        assert_eq!(apply(responses, 2, Claim { key, since: 9 }), Some(Code::Forgotten));
+        assert_eq!(apply(responses, 3, Claim { key, since: 1 }), None);
+        assert_eq!(apply(responses, 4, Claim { key, since: 1 }), Some(Code::Conflict));
+        apply(responses, 5, Release { key });
+        assert_eq!(apply(responses, 6, Claim { key, since: 1 }), None);
+    }
+
+    #[test]
+    fn an_evicted_id_is_refused_also_after_a_snapshot() {
+        let (mut original, copy) = (Responses::default(), &mut Responses::default());
+        for number in 1..=5 {
+            let (key, index) = (Digest([number; 32]), u64::from(number));
+            assert_eq!(apply(&mut original, index, Claim { key, since: index - 1 }), None);
+            apply(&mut original, index, Finish { key, response: vec![number; MAX_BYTES / 4] });
+        }
+        for record in original.snapshot() {
+            copy.restore(longshore_wire::decode(&longshore_wire::encode(&record)).unwrap());
+        }
+        assert!(copy.bytes == original.bytes && copy.bytes <= MAX_BYTES);
+        assert_eq!(apply(copy, 6, Claim { key: Digest([2; 32]), since: 1 }), Some(Code::Forgotten));
+        assert_eq!(copy.get(&Digest([3; 32])).unwrap().response.as_ref().unwrap()[0], 3);
+        assert_eq!(apply(copy, 7, Claim { key: Digest([7; 32]), since: 2 }), None);
+    }
+}
