@@ -36,6 +36,7 @@ impl Connector for ClusterTopic {
         let socket = AppSocket::open().context("cluster_topic")?;
         let read = async {
             if context.has_output() {
+                context.hub.is_resuming.set(true);
                 return source::run(&self, context, &socket).await;
             }
             context.ready();

@@ -78,3 +78,128 @@ async fn a_message_that_would_exhaust_stack_or_memory_is_an_error() {
         assert_eq!(decoder.decode(message, Value::object(), 0).await.is_ok(), is_good, "{length} bytes of {codec}");
     }
 }
+
+const ALGORITHMS: [&str; 6] = ["gzip", "zlib", "xz2", "zstd", "lz4", "snappy"];
+
+fn compress(name: &str, algorithm: &str) -> serde_json::Value {
+    json!({"name": name, "config": {"algorithm": algorithm}})
+}
+
+#[tokio::test]
+async fn every_algorithm_is_detected_in_messages_and_in_streams() {
+    let long = "long ".repeat(30_000);
+    let messages = ["one", &long, "three"];
+    let (framed, mut mixed) = ("textual-length-prefixed", Vec::new());
+    for algorithm in ALGORITHMS {
+        for name in ["compress", "streaming-compress"] {
+            let format = format(json!(["decompress", "separate"]), json!(["separate", compress(name, algorithm)]));
+            let bytes = encode(&format, &messages).await;
+            for piece in [1, 7, usize::MAX] {
+                assert!(split(&format, &bytes, piece) == messages, "{name} with {algorithm} in pieces of {piece}");
+            }
+            assert!(split(&format, &bytes[..bytes.len() - 1], 99).contains(&"!".into()), "truncated {algorithm}");
+            let (mut encoder, mut flushed) = (format.encoder().unwrap(), Vec::new());
+            encoder.encode(&"one".into(), &NULL, &mut flushed).await.and(encoder.flush(&mut flushed)).unwrap();
+            assert_eq!(split(&format, &flushed, 99)[0], "one", "flushed {algorithm}");
+        }
+        mixed.extend(encode(&format(json!([]), json!([compress("compress", algorithm), framed])), &[&long]).await);
+        mixed.extend(b"1 x");
+    }
+    assert!(split(&format(json!([framed, "decompress"]), json!([])), &mixed, 7) == [&long, "x"].repeat(6));
+    assert_eq!(split(&format(json!(["decompress", "separate"]), json!([])), b"x\nx^2\n", 1), ["x", "x^2"]);
+}
+
+#[test]
+fn a_stream_may_expand_without_limit_but_a_message_may_not() {
+    let packed = zstd::encode_all(&[vec![b'x'; 1 << 20], vec![b'\n']].concat().repeat(90)[..], 1).unwrap();
+    assert_eq!(split(&format(json!(["decompress", "separate"]), json!([])), &packed, usize::MAX).len(), 90);
+    assert_eq!(split(&format(json!(["decompress"]), json!([])), &packed, usize::MAX), ["!"]);
+}
+
+#[test]
+fn octet_counting_recovers_at_the_next_line() {
+    let format = format(json!(["textual-length-prefixed"]), json!([]));
+    for piece in 1..30 {
+        assert_eq!(split(&format, b"3 a\nb0 1 c\nno length\n2  d9 cut", piece), ["a\nb", "", "c", "!", " d", "!"]);
+    }
+}
+
+fn codec(name: &str, config: serde_json::Value) -> Format {
+    Format::new(&Named::Configured { name: name.into(), config: Some(config).filter(|it| !it.is_null()) }, &[], &[])
+        .unwrap()
+}
+
+fn avro_container(schema: &serde_json::Value, value: &[u8]) -> Vec<u8> {
+    let sized = |bytes: &[u8]| apache_avro::to_avro_datum(&apache_avro::Schema::Bytes, bytes).unwrap();
+    [
+        b"Obj\x01\x02".into(),
+        sized(b"avro.schema"),
+        sized(schema.to_string().as_bytes()),
+        vec![0; 17],
+        vec![2],
+        sized(value),
+        vec![0; 16],
+    ]
+    .concat()
+}
+
+#[tokio::test]
+async fn yaml_avro_and_tremor_have_limits() {
+    let list = json!({"type": "record", "name": "L", "fields": [{"name": "next", "type": ["null", "L"]}]});
+    let linked = |levels| avro_container(&list, &[vec![2; levels], vec![0]].concat());
+    let lists = |levels| [vec![0, 0], b"\x08\0\0\0\0\0\0\0\x01".repeat(levels), vec![0]].concat();
+    let aliases = format!("a: &a {}\nb: [{}]", "x".repeat(100_000), "*a,".repeat(1000));
+    for (name, message, error) in [
+        ("yaml", "a: &a [1]\nb: *a".into(), ""),
+        ("yaml", "[".repeat(1_000_000).into(), "nested"),
+        ("yaml", "- ".repeat(100_000).into(), "nested"),
+        ("yaml", aliases.into(), "expand"),
+        ("tremor", lists(256), ""),
+        ("tremor", lists(100_000), "nested"),
+        ("tremor", b"\0\0\x08\0\0\xff\xff\xff\xff\xff\xff".into(), "truncated"),
+        ("avro", linked(10), ""),
+        ("avro", linked(100_000), "nested"),
+        ("avro", avro_container(&json!({"type": "array", "items": "null"}), b"\xfe\xff\xff\x7f\0"), "expands"),
+    ] {
+        let format = codec(name, if name == "avro" { json!({"schema": list}) } else { json!(null) });
+        let said = format.decoder().unwrap().decode(message, Value::object(), 0).await.err().map(|it| it.to_string());
+        assert!(
+            said.as_ref().map_or(error.is_empty(), |said| !error.is_empty() && said.contains(error)),
+            "{name}, {error}: {said:?}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn valid_messages_pass_the_checks_and_no_changed_byte_makes_them_panic() {
+    let changed = |bytes: Vec<u8>| {
+        (0..bytes.len() * 3).map(move |index| {
+            let mut copy = bytes.clone();
+            copy[index / 3] ^= [1, 0x80, 0xff][index % 3];
+            copy
+        })
+    };
+    let point =
+        literal!({"measurement": "m", "tags": {"a": "b"}, "fields": {"i": 1, "s": "&*", "t": true}, "timestamp": 1});
+    let schema =
+        json!({"type": "map", "values": ["long", "string", {"type": "map", "values": ["long", "string", "boolean"]}]});
+    let avro = ["none", "deflate", "snappy", "zstd", "bzip2", "xz"]
+        .map(|it| codec("avro", json!({"schema": schema, "compression": it})));
+    for format in ["tremor", "binflux", "yaml"].map(|name| codec(name, json!(null))).into_iter().chain(avro) {
+        let mut bytes = Vec::new();
+        format.encoder().unwrap().encode(&point, &NULL, &mut bytes).await.unwrap();
+        let decoded = format.decoder().unwrap().decode(bytes.clone(), Value::object(), 0).await.unwrap().unwrap();
+        assert_eq!(*decoded.parts().0, point);
+        for message in changed(bytes) {
+            let _ = format.limits.check(&message).await;
+        }
+    }
+    for algorithm in ALGORITHMS {
+        let format = format(json!([compress("decompress", algorithm)]), json!([compress("compress", algorithm)]));
+        for bytes in changed(encode(&format, &["one two one two"]).await) {
+            let mut decoder = format.decoder().unwrap();
+            decoder.push(&bytes);
+            assert!(std::iter::from_fn(|| decoder.next_message()).take(9).count() <= 1);
+        }
+    }
+}

@@ -1,9 +1,13 @@
 //! Tests of the built `longshore-flow`, without a cluster. Those with one are in the workspace's `tests/e2e/troy`.
 #![allow(clippy::unwrap_used)]
 
+mod brokers;
 mod delivery;
+mod files;
 mod life;
+mod limits;
 mod mistakes;
 mod network;
 mod queries;
 mod running;
+mod sockets;

@@ -4,6 +4,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use std::fs::{self, File};
 use std::io::Write;
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
@@ -39,6 +40,15 @@ pub(crate) fn connector(name: &str, kind: &str, settings: &str) -> String {
 
 impl Running {
     pub(crate) fn start(args: &[&str], files: &[(&str, &str)]) -> Self {
+        Self::spawn(args, files, None)
+    }
+
+    /// A flow with the data directory of a task.
+    pub(crate) fn with_data(data: &Path, statements: &[String]) -> Self {
+        Self::spawn(&["run", "main.troy"], &[("main.troy", &main_flow(&statements.join("\n")))], Some(data))
+    }
+
+    fn spawn(args: &[&str], files: &[(&str, &str)], data: Option<&Path>) -> Self {
         let dir = tempfile::tempdir().unwrap();
         for (name, text) in files {
             let path = dir.path().join(name);
@@ -48,7 +58,10 @@ impl Running {
         let file = |name| File::create(dir.path().join(name)).unwrap();
         let mut command = Command::new(env!("CARGO_BIN_EXE_longshore-flow"));
         command.args(args).current_dir(&dir).env_clear().env("TREMOR_PATH", "elsewhere");
-        command.env("LONGSHORE_FLOW", "main").env("LONGSHORE_ARGS", "{}");
+        command
+            .env("LONGSHORE_FLOW", "main")
+            .env("LONGSHORE_ARGS", "{}")
+            .envs(data.map(|data| ("LONGSHORE_DATA", data)));
         Self { child: command.stdin(Stdio::piped()).stdout(file("out")).stderr(file("log")).spawn().unwrap(), dir }
     }
 

@@ -1,0 +1,168 @@
+//! `mqtt` and `nats` with real servers.
+
+use crate::files::{lines, to_dead_sink};
+use crate::network::address;
+use crate::running::{PASS, Running, through};
+use crate::sockets::json_connector;
+use async_nats::jetstream::{self, consumer::pull, stream};
+use longshore_testkit::has_programs;
+use rustix::process::Signal;
+use serde_json::{Value, json};
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::process::{Child, Command};
+use std::time::Duration;
+use tempfile::TempDir;
+
+struct Server {
+    child: Child,
+    command: Command,
+    dir: TempDir,
+}
+
+impl Server {
+    fn start(program: &str, config: &str) -> Self {
+        let (dir, mut command) = (tempfile::tempdir().unwrap(), Command::new(program));
+        fs::write(dir.path().join("config"), config).unwrap();
+        command.args(["-c", "config"]).current_dir(&dir).stderr(File::create(dir.path().join("log")).unwrap());
+        Self { child: command.spawn().unwrap(), command, dir }
+    }
+
+    fn kill(&mut self) {
+        let _ = (self.child.kill(), self.child.wait());
+    }
+
+    fn restart(&mut self) {
+        self.child = self.command.spawn().unwrap();
+    }
+
+    fn wait_log(&self, flow: &mut Running, text: &str, count: usize) {
+        flow.wait(|_| {
+            (fs::read_to_string(self.dir.path().join("log")).unwrap().matches(text).count() >= count).then_some(())
+        });
+    }
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        self.kill();
+    }
+}
+
+fn source(kind: &str, config: &Value) -> Running {
+    Running::flow(&[json_connector("a", kind, config), through("a", "p", PASS, "io")])
+}
+
+fn sink(kind: &str, config: &Value) -> Running {
+    Running::flow(&[json_connector("a", kind, config), through("io", "p", PASS, "a")])
+}
+
+fn wait_log(flow: &mut Running, text: &str) {
+    flow.wait(|flow| flow.file("log").contains(text).then_some(()));
+}
+
+fn receive_all(flow: &mut Running, count: u64) {
+    flow.wait(|flow| {
+        BTreeSet::from_iter(flow.events().iter().filter_map(Value::as_u64)).into_iter().eq(0..count).then_some(())
+    });
+}
+
+#[test]
+fn mqtt_keeps_unacknowledged_messages_and_outlasts_its_broker() {
+    if !has_programs(&["mosquitto", "mosquitto_pub"]) {
+        return;
+    }
+    let address = address();
+    let settings = format!(
+        "listener {} {}\nallow_anonymous true\nlog_type all\nmax_packet_size 500\n",
+        address.port(),
+        address.ip()
+    );
+    let mut server = Server::start("mosquitto", &settings);
+    let reading = json!({"url": address, "topics": ["+/till"], "client_id": "reader"});
+    let mut stuck = Running::flow(&[json_connector("a", "mqtt", &reading), to_dead_sink("a")]);
+    server.wait_log(&mut stuck, "SUBACK", 1);
+    let mut writer = sink("mqtt", &json!({"url": address, "topic": "Århus/till", "retain": true}));
+    writer.send(lines(0..300).trim_end());
+    stuck.wait_events(1);
+    drop(stuck);
+    let mut reader = source("mqtt", &reading);
+    receive_all(&mut reader, 300);
+
+    server.kill();
+    writer.send(&format!("\"{}\"\n300", "too large ".repeat(99)));
+    wait_log(&mut writer, "retrying");
+    server.restart();
+    receive_all(&mut reader, 301);
+    wait_log(writer.close_input(), "1 events dropped");
+    reader.signal(Signal::TERM);
+    reader.end(0);
+
+    let url = format!("mqtt://{address}/shop/till");
+    assert!(Command::new("mosquitto_pub").args(["-L", &url, "-q", "1", "-m", "301"]).status().unwrap().success());
+    assert_eq!(source("mqtt", &reading).wait_events(1)[0], 301);
+}
+
+#[tokio::test]
+async fn jetstream_keeps_unacknowledged_messages_and_a_full_stream_holds_the_source_back() {
+    if !has_programs(&["nats-server"]) {
+        return;
+    }
+    let address = address();
+    let mut server =
+        Server::start("nats-server", &format!("listen: \"{address}\"\njetstream {{ store_dir: \"store\" }}"));
+    let config = json!({"url": address, "subject": "sales", "stream": "SALES", "consumer": "reader"});
+    let mut writer = sink("nats", &config);
+    writer.send(lines(0..300).trim_end());
+    server.wait_log(&mut writer, "Server is ready", 1);
+    let settings = stream::Config {
+        name: "SALES".into(),
+        subjects: vec!["sales".into()],
+        max_messages: 200,
+        discard: stream::DiscardPolicy::New,
+        retention: stream::RetentionPolicy::WorkQueue,
+        ..Default::default()
+    };
+    let stream =
+        jetstream::new(async_nats::connect(address.to_string()).await.unwrap()).create_stream(settings).await.unwrap();
+    let quick = pull::Config {
+        durable_name: Some("reader".into()),
+        filter_subject: "sales".into(),
+        ack_wait: Duration::from_secs(1),
+        ..Default::default()
+    };
+    stream.create_consumer(quick).await.unwrap();
+    wait_log(&mut writer, "maximum messages");
+    Running::flow(&[json_connector("a", "nats", &config), to_dead_sink("a")]).wait_events(1);
+    let mut reader = source("nats", &config);
+    receive_all(&mut reader, 300);
+
+    rustix::process::kill_process(rustix::process::Pid::from_child(&server.child), Signal::INT).unwrap();
+    reader.wait(|_| server.child.try_wait().unwrap());
+    writer.send(lines(300..400).trim_end());
+    server.restart();
+    receive_all(&mut reader, 400);
+    writer.close_input().end(0);
+}
+
+#[test]
+fn core_nats_carries_subjects_and_headers_and_refuses_a_bad_subject() {
+    if !has_programs(&["nats-server"]) {
+        return;
+    }
+    let address = address();
+    let server =
+        Server::start("nats-server", &format!("listen: \"{address}\"\ntrace: true\nauthorization {{ token: \"t\" }}"));
+    let route = r#"define script s script let $nats = {"subject": event, "headers": {"site": "7"}}; 1 end;
+        create script s; select event from in into s; select event from s into out;"#;
+    let mut flow = Running::flow(&[
+        json_connector("a", "nats", &json!({"url": address, "subject": "shop.>", "queue": "q", "token": "t"})),
+        through("io", "p", route, "a"),
+        through("a", "q", "select $nats from in into out;", "io"),
+    ]);
+    server.wait_log(&mut flow, "SUB shop.> q", 1);
+    flow.send("\"shop.a b\"\n\"shop.till\"");
+    assert_eq!(flow.wait_events(1), [json!({"source_subject": "shop.till", "source_headers": {"site": ["7"]}})]);
+    flow.signal(Signal::TERM);
+    wait_log(&mut flow, "1 events dropped");
+}

@@ -1,0 +1,139 @@
+//! `file` and `wal` across restarts.
+
+use crate::network::address;
+use crate::running::{PASS, Running, connector, through};
+use rustix::process::Signal;
+use serde_json::json;
+use std::fs::{self, File};
+use std::io::Write;
+use std::ops::Range;
+use std::path::Path;
+use std::time::{Duration, SystemTime};
+
+pub(crate) fn lines(numbers: Range<u64>) -> String {
+    numbers.map(|number| format!("{number}\n")).collect()
+}
+
+/// Leads from a connector to a sink whose server never comes, and to standard output.
+pub(crate) fn to_dead_sink(from: &str) -> String {
+    let dead = connector("dead", "http_client", &format!(r#"config = {{"url": "http://{}/"}}"#, address()));
+    dead + &through(from, "stuck", PASS, "dead") + &through(from, "shown", PASS, "io")
+}
+
+fn file(name: &str, path: &Path, mode: &str) -> String {
+    let format = r#"codec = "json", preprocessors = ["decompress", "separate"], postprocessors = ["separate"]"#;
+    connector(name, "file", &format!("{format}, config = {}", json!({"path": path, "mode": mode})))
+}
+
+fn append(path: &Path, bytes: impl AsRef<[u8]>) {
+    File::options().create(true).append(true).open(path).unwrap().write_all(bytes.as_ref()).unwrap();
+}
+
+fn gzip(bytes: impl AsRef<[u8]>) -> Vec<u8> {
+    let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+    encoder.write_all(bytes.as_ref()).and_then(|()| encoder.finish()).unwrap()
+}
+
+#[test]
+fn a_file_resumes_after_what_was_acknowledged_and_its_copy_is_not_truncated() {
+    let dir = tempfile::tempdir().unwrap();
+    let (input, output) = (dir.path().join("in.gz"), dir.path().join("copy"));
+    append(&input, gzip(lines(0..3000)));
+    Running::with_data(dir.path(), &[file("a", &input, "read"), to_dead_sink("a")]).wait_events(1);
+    let copy = || {
+        let flow = [file("a", &input, "read"), file("b", &output, "truncate"), through("a", "p", PASS, "b")];
+        Running::with_data(dir.path(), &flow).end(0);
+        fs::read_to_string(&output).unwrap()
+    };
+    assert_eq!(copy(), lines(0..3000));
+    append(&input, gzip("3000"));
+    append(&output, "torn");
+    assert_eq!(copy(), lines(0..3000) + "torn\n3000\n");
+    assert_eq!(copy(), lines(0..3000) + "torn\n3000\n");
+    fs::write(&input, "\u{feff}7\r\n8\r\n").unwrap();
+    assert_eq!(copy(), "7\n8\n");
+}
+
+#[test]
+fn a_log_is_followed_through_rotations_also_while_the_flow_is_stopped() {
+    let dir = tempfile::tempdir().unwrap();
+    let log = |suffix: &str| dir.path().join(format!("app.log{suffix}"));
+    let start = || Running::with_data(dir.path(), &[file("a", &log(""), "follow"), through("a", "p", PASS, "io")]);
+    let mut flow = start();
+    append(&log(""), "10\n1");
+    flow.wait_events(1);
+    fs::rename(log(""), log(".2")).unwrap();
+    append(&log(""), "");
+    append(&log(".2"), "1\n");
+    flow.wait_events(2);
+    append(&log(""), "12\n");
+    flow.wait_events(3);
+
+    // copytruncate, and the log is longer again before the flow looks.
+    flow.signal(Signal::STOP);
+    append(&log(""), "13\n");
+    fs::copy(log(""), log(".1")).unwrap();
+    fs::write(log(""), "14\n15\n1").unwrap();
+    flow.signal(Signal::CONT);
+    flow.wait_events(6);
+    flow.signal(Signal::TERM);
+    flow.end(0);
+    assert_eq!(flow.file("out"), lines(10..16));
+
+    fs::remove_file(log(".2")).and(fs::rename(log(".1"), log(".3"))).unwrap();
+    File::open(log(".3")).unwrap().set_modified(SystemTime::now() - Duration::from_secs(60)).unwrap();
+    append(&log(".2.gz"), gzip("14\n15\n16\n"));
+    append(&log(".1"), "17\n");
+    fs::write(log(""), "18\n").unwrap();
+    assert_eq!(start().wait_events(3), [16, 17, 18]);
+}
+
+fn wal() -> String {
+    connector("wal", "wal", r#"config = {"path": "buffer", "chunk_size": 4096, "max_chunks": 4}"#)
+}
+
+#[test]
+fn a_full_wal_holds_its_source_back_and_a_kill_loses_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    let input = dir.path().join("in");
+    append(&input, lines(0..5000));
+    let start = |rest| {
+        Running::with_data(dir.path(), &[file("a", &input, "read"), wal(), through("a", "p", PASS, "wal"), rest])
+    };
+    let size = || -> u64 {
+        fs::read_dir(dir.path().join("buffer"))
+            .into_iter()
+            .flatten()
+            .map(|it| it.unwrap().metadata().unwrap().len())
+            .sum()
+    };
+    let mut flow = start(to_dead_sink("wal"));
+    flow.wait(|flow| (size() >= 4 * 4096 && flow.file("log").contains("retrying")).then_some(()));
+    assert!(start(String::new()).end(1).contains("another `wal` uses it"));
+    drop(flow);
+    assert!(size() < 6 * 4096, "{}", size());
+
+    let mut flow = start(through("wal", "q", PASS, "io"));
+    flow.end(0);
+    let first_arrivals: indexmap::IndexSet<u64> = flow.events().iter().map(|event| event.as_u64().unwrap()).collect();
+    assert!(first_arrivals.into_iter().eq(0..5000));
+    assert!(size() < 100);
+}
+
+#[test]
+fn a_wal_keeps_bytes_and_metadata_and_counts_damaged_records() {
+    let dir = tempfile::tempdir().unwrap();
+    let mark = "define script s script let $n = event; [<<255:8>>, 1.0] end; create script s; select event from in into s; select event from s into out;";
+    let mut flow = Running::with_data(dir.path(), &[wal(), through("io", "p", mark, "wal")]);
+    flow.send("1\n2\n3");
+    flow.close_input().end(0);
+    let chunk = dir.path().join("buffer/00000000000000000000.wal");
+    let mut bytes = fs::read(&chunk).unwrap();
+    let middle = bytes.len() / 2;
+    bytes[middle] ^= 1;
+    fs::write(chunk, bytes).unwrap();
+    let show = "use std::type; select [$n, type::as_string(event[0]), event[1]] from in into out;";
+    let mut flow = Running::with_data(dir.path(), &[wal(), through("wal", "p", show, "io")]);
+    flow.wait(|flow| flow.file("log").contains("1 events dropped").then_some(()));
+    assert_eq!(flow.wait_events(2), [json!([1, "bytes", 1.0]), json!([3, "bytes", 1.0])]);
+}

@@ -1,0 +1,53 @@
+//! Extractors and functions fail only the event that is over a limit.
+
+use crate::running::Running;
+use serde_json::{Value, json};
+use std::collections::HashSet;
+
+fn query(text: &str, events: &[Value], options: &[&str]) -> (Vec<Value>, String) {
+    let mut query = Running::start(&[&["query", "q.trickle"], options].concat(), &[("q.trickle", text)]);
+    query.send(&Vec::from_iter(events.iter().map(Value::to_string)).join("\n"));
+    let log = query.close_input().end(0);
+    (query.events(), log)
+}
+
+#[test]
+fn nested_json_fails_its_event_wherever_it_is_extracted() {
+    let select = |expression: &str| format!("select {expression} from in into out;");
+    let script = |body: &str| {
+        format!(
+            "define script s script {body} end; create script s; select event from in into s; select event from s into out;"
+        )
+    };
+    let plain = "match event of case r = %{m ~= json||} => r.m case _ => 0 end";
+    let deep = "[".repeat(100_000) + &"]".repeat(100_000);
+    for text in [
+        select(plain),
+        select(
+            "match event of case %{m == \"a\"} => 2 case %{m == \"b\"} => 3 case %{m ~= json||} => 1 case _ => 0 end",
+        ),
+        select("match [event.m] of case %[~ json||] => 1 case _ => 0 end"),
+        select("match [0, event] of case %(_, %{m ~= json||}) => 1 case _ => 0 end"),
+        select("match event of case %{m ~= grok|%{INT:n}|} => 1 case _ => 0 end"),
+        format!("use std::json; {}", select("json::decode(event.m)")),
+        script(plain),
+        script("fn f(x) with match x of case r = ~ json|| => r case _ => 0 end end; f(event.m)"),
+        format!(
+            "define window w from tumbling with size = 1 end; select aggr::win::last({plain}) from in[w] into out;"
+        ),
+    ] {
+        let (events, log) = query(&text, &[json!({"m": deep}), json!({"m": "1", "unused": deep})], &[]);
+        assert!(events.last() == Some(&json!(1)), "{text}");
+        assert!((log + &events[0].to_string()).contains("more than"), "{text}");
+    }
+    assert_eq!(query(&select(plain), &[json!({"m": "[x".repeat(999)})], &[]).0, [0]);
+}
+
+#[test]
+fn random_values_differ_unless_the_clock_is_fixed_and_their_length_is_limited() {
+    let text = "use std::random; select [random::string(event), random::string(event)] from in into out;";
+    let events = [vec![json!(1_u64 << 40)], vec![json!(16); 200]].concat();
+    let drawn = query(text, &events, &[]).0;
+    assert_eq!(drawn.iter().filter_map(Value::as_array).flatten().collect::<HashSet<_>>().len(), 400);
+    assert_eq!(query(text, &events, &["--clock", "1"]), query(text, &events, &["--clock", "1"]));
+}

@@ -1,0 +1,132 @@
+//! UDP, WebSocket, Unix sockets and `crononome`.
+
+use crate::files::lines;
+use crate::network::address;
+use crate::running::{JSON_LINES, PASS, PATIENCE, Running, connector, main_flow, through};
+use rustix::process::Signal;
+use serde_json::{Value, json};
+use std::net::{TcpListener, UdpSocket};
+use std::os::unix::fs::PermissionsExt;
+use std::os::unix::net::UnixListener;
+use std::process::Command;
+use tokio_tungstenite::tungstenite::{self, Message};
+
+pub(crate) fn json_connector(name: &str, kind: &str, config: &Value) -> String {
+    connector(name, kind, &format!(r#"codec = "json", config = {config}"#))
+}
+
+/// Starts a flow and waits until its ports are open. Its first event says so.
+fn started(statements: &[String]) -> Running {
+    let mut flow = Running::flow(&[statements.join("\n"), through("io", "probe", PASS, "io")]);
+    flow.send("\"ready\"");
+    flow.wait_events(1);
+    flow
+}
+
+#[test]
+fn syslog_of_logger_arrives_over_udp_tcp_and_a_unix_socket() {
+    let Some(logger) = longshore_testkit::program("logger") else { return };
+    let (address, dir) = (address(), tempfile::tempdir().unwrap());
+    let (path, counted) = (dir.path().join("log"), r#"preprocessors = ["textual-length-prefixed"],"#);
+    let source = |kind, framing, config| {
+        connector(kind, kind, &format!(r#"codec = "syslog", {framing} config = {config}"#))
+            + &through(kind, &format!("of_{kind}"), "select [event.appname, event.msg] from in into out;", "io")
+    };
+    let mut flow = started(&[
+        source("udp_server", "", json!({"url": address})),
+        source("tcp_server", counted, json!({"url": address})),
+        source("unix_socket_server", counted, json!({"path": path})),
+    ]);
+    let remote = format!("-n {} -P {}", address.ip(), address.port());
+    let ways = [
+        format!("-d {remote}"),
+        format!("-T --octet-count {remote}"),
+        format!("-T --octet-count -u {}", path.display()),
+    ];
+    for (index, way) in ways.iter().enumerate() {
+        assert!(
+            Command::new(&logger)
+                .args(way.split(' '))
+                .args(["--rfc5424", "-t", "till", "drawer open"])
+                .status()
+                .unwrap()
+                .success()
+        );
+        assert_eq!(flow.wait_events(index + 2)[index + 1], json!(["till", "drawer open"]), "{way}");
+    }
+}
+
+#[test]
+fn every_datagram_is_delivered_or_counted() {
+    let address = address();
+    let server = connector("a", "udp_server", &format!(r#"codec = "binary", config = {{"url": "{address}"}}"#));
+    let mut flow = started(&[server, through("a", "p", "select 1 from in into out;", "io")]);
+    flow.signal(Signal::STOP);
+    let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+    (0..900).for_each(|_| _ = socket.send_to(&vec![0; 60_000], address).unwrap());
+    flow.signal(Signal::CONT);
+    flow.wait(|flow| flow.file("log").contains("overflowed").then_some(()));
+    flow.signal(Signal::TERM);
+    flow.wait(|flow| flow.file("log").contains(&format!("({} at connector", 901 - flow.events().len())).then_some(()));
+}
+
+#[test]
+fn clients_and_servers_of_each_kind_talk_to_each_other() {
+    let (address, dir) = (address(), tempfile::tempdir().unwrap());
+    let path = dir.path().join("socket");
+    drop(UnixListener::bind(&path).unwrap());
+    let made = rcgen::generate_simple_self_signed([address.ip().to_string()]).unwrap();
+    let unix = |name, kind, config| connector(name, kind, &format!("{JSON_LINES}, config = {config}"));
+    let next = "select event + 1 from in into out;";
+    let statements = [
+        json_connector("a", "ws_client", &json!({"url": format!("wss://{address}/x"), "tls": {"cafile": "cert"}})),
+        json_connector("b", "ws_server", &json!({"url": address, "tls": {"cert": "cert", "key": "key"}})),
+        unix("c", "unix_socket_client", json!({"path": path})),
+        unix("d", "unix_socket_server", json!({"path": path, "permissions": "a=rw,o-rw"})),
+        json_connector("e", "udp_client", &json!({"url": address})),
+        json_connector("f", "udp_server", &json!({"url": address})),
+        [("io", "a"), ("b", "b"), ("a", "c"), ("d", "d"), ("c", "e"), ("f", "io")]
+            .map(|(from, to)| through(from, &format!("of_{from}"), next, to))
+            .concat(),
+    ];
+    let files = [
+        ("main.troy", &*main_flow(&statements.concat())),
+        ("cert", &made.cert.pem()),
+        ("key", &made.signing_key.serialize_pem()),
+    ];
+    let mut flow = Running::start(&["run", "main.troy"], &files);
+    flow.send(lines(0..100).trim_end());
+    flow.wait_events(100);
+    assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o660);
+    flow.signal(Signal::TERM);
+    flow.end(0);
+    assert_eq!((flow.file("out"), path.exists()), (lines(6..106), false));
+}
+
+#[test]
+fn a_websocket_client_sends_unconfirmed_messages_again() {
+    let listener = TcpListener::bind(address()).unwrap();
+    listener.set_nonblocking(true).unwrap();
+    let client = json_connector("a", "ws_client", &json!({"url": listener.local_addr().unwrap()}));
+    let mut flow = Running::flow(&[client, through("io", "p", PASS, "a")]);
+    flow.send("1\n2");
+    flow.close_input();
+    let mut receive = |count| {
+        let (stream, _) = flow.wait(|_| listener.accept().ok());
+        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        let mut socket = tungstenite::accept(stream).unwrap();
+        Vec::from_iter(std::iter::from_fn(|| socket.read().ok()).filter(Message::is_text).take(count))
+    };
+    assert_eq!(receive(1), [Message::text("1")]);
+    assert_eq!(receive(usize::MAX), ["1", "2"].map(Message::text));
+    flow.end(0);
+}
+
+#[test]
+fn a_crononome_emits_its_trigger() {
+    let config = json!({"entries": [{"name": "past", "expr": "* * * * * * 1999"}, {"name": "often", "expr": "* * * * * *", "payload": [1]}]});
+    let show = "select [event.id, event.trigger, $crononome.trigger] from in into out;";
+    let mut flow =
+        Running::flow(&[connector("a", "crononome", &format!("config = {config}")), through("a", "p", show, "io")]);
+    assert_eq!(flow.wait_events(2)[1], json!([1, {"name": "often", "payload": [1]}, "often"]));
+}
