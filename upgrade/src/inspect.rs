@@ -32,7 +32,7 @@ pub struct About {
 /// # Errors
 /// Why it is not Longshore for this machine.
 pub(crate) async fn inspect(program: &Path) -> Result<About, String> {
-    let asked = timeout(PATIENCE, ask(program)).await;
+    let asked = timeout(PATIENCE, ask(program, &["version", "-o", "json"])).await;
     let (status, out, err) = match asked {
         Ok(Ok(answer)) => answer,
         Ok(Err(error)) => return Err(format!("it cannot be started ({error}){}", explain(&error))),
@@ -47,9 +47,16 @@ pub(crate) async fn inspect(program: &Path) -> Result<About, String> {
     }
 }
 
-async fn ask(program: &Path) -> io::Result<(ExitStatus, Vec<u8>, Vec<u8>)> {
+/// Its release, if the program is the Troy runtime and runs here.
+pub(crate) async fn troy_release(program: &Path) -> Option<String> {
+    let (status, out, _) = timeout(PATIENCE, ask(program, &["--version"])).await.ok()?.ok()?;
+    let (name, release) = str::from_utf8(&out).ok()?.trim().split_once(' ')?;
+    (status.success() && name == crate::troy::BINARY).then(|| release.to_owned())
+}
+
+async fn ask(program: &Path, args: &[&str]) -> io::Result<(ExitStatus, Vec<u8>, Vec<u8>)> {
     let mut command = Command::new(program);
-    command.args(["version", "-o", "json"]).kill_on_drop(true);
+    command.args(args).kill_on_drop(true);
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut attempts = 0;
     let mut child = loop {

@@ -16,6 +16,7 @@
 
 mod inspect;
 mod programs;
+mod troy;
 mod upgrades;
 
 pub use inspect::About;

@@ -39,6 +39,10 @@ impl Programs {
         Self { folder: data_dir.join("program") }
     }
 
+    pub(crate) fn data_dir(&self) -> &Path {
+        self.folder.parent().unwrap_or(&self.folder)
+    }
+
     /// Tidies up after an upgrade in whose middle everything has stopped. Must not be called while a new program is tried.
     pub fn settle(&self) {
         if let Some(Last { sha256, state: UpgradeState::Trying(release) }) = self.last() {

@@ -1,7 +1,8 @@
 //! Takes new programs while the node runs, and says when the node shall go on with one.
 
-use crate::inspect::{About, inspect};
+use crate::inspect::{About, inspect, troy_release};
 use crate::programs::Programs;
+use crate::troy::{self, Troy};
 use longshore_wire::upgrade::UpgradeState;
 use longshore_wire::{Code, Digest, Failure};
 use rustix::fs::statvfs;
@@ -22,6 +23,7 @@ pub struct Upgrades(Result<Arc<Inner>, &'static str>);
 #[derive(Debug)]
 struct Inner {
     programs: Programs,
+    troy: Troy,
     wanted: Notify,
 }
 
@@ -46,7 +48,7 @@ pub struct Arriving {
 impl Upgrades {
     /// For a node that can be upgraded.
     pub fn new(programs: Programs) -> Self {
-        Self(Ok(Arc::new(Inner { programs, wanted: Notify::new() })))
+        Self(Ok(Arc::new(Inner { troy: Troy::new(programs.data_dir()), programs, wanted: Notify::new() })))
     }
 
     /// For one that cannot; `why` completes "this node cannot be upgraded from afar: …".
@@ -62,6 +64,11 @@ impl Upgrades {
         }
     }
 
+    /// The `longshore-flow` for a task that starts now.
+    pub fn troy_runtime(&self) -> Option<PathBuf> {
+        self.inner().ok().and_then(|inner| inner.troy.upgraded()).or_else(troy::installed)
+    }
+
     fn inner(&self) -> Result<&Inner, Failure> {
         let refused = |why: &&str| Failure::new(Code::Forbidden, format!("it cannot be upgraded from afar: {why}"));
         self.0.as_deref().map_err(refused)
@@ -72,8 +79,8 @@ impl Upgrades {
     /// # Errors
     /// [`Code::Forbidden`], [`Code::Busy`] while another program is tried, [`Code::NoSpace`], or what the disk says.
     pub async fn expect(&self, sha256: Digest, size: u64) -> Result<Delivery, Failure> {
-        let programs = &self.inner()?.programs;
-        match programs.state(sha256) {
+        let Inner { programs, troy, .. } = self.inner()?;
+        match troy.state(sha256).or_else(|| programs.state(sha256)) {
             None | Some(UpgradeState::Returned(_) | UpgradeState::Received(_)) => {}
             Some(state) => return Ok(Delivery::Here(state)),
         }
@@ -103,9 +110,16 @@ impl Upgrades {
         mut arriving: Arriving,
         check: impl FnOnce(&About) -> Result<(), Failure>,
     ) -> Result<UpgradeState, Failure> {
-        let programs = &self.inner()?.programs;
+        let Inner { programs, troy, .. } = self.inner()?;
         arriving.close().await.map_err(|error| failed(&error))?;
-        let about = inspect(&arriving.path).await.map_err(|why| {
+        let about = inspect(&arriving.path).await;
+        if about.is_err()
+            && let Some(release) = troy_release(&arriving.path).await
+        {
+            troy.keep(&arriving.path, arriving.sha256, &release).map_err(|error| failed(&error))?;
+            return troy.state(arriving.sha256).ok_or_else(|| failed(&io::ErrorKind::NotFound.into()));
+        }
+        let about = about.map_err(|why| {
             let message = format!("the file is not Longshore for this machine ({}): {why}", std::env::consts::ARCH);
             Failure::new(Code::Unsupported, message)
         })?;
@@ -121,8 +135,13 @@ impl Upgrades {
     /// # Errors
     /// [`Code::NotFound`] when the program is not here.
     pub fn start(&self, sha256: Digest) -> Result<UpgradeState, Failure> {
-        let Inner { programs, wanted } = self.inner()?;
-        match programs.state(sha256) {
+        let Inner { programs, troy, wanted } = self.inner()?;
+        if let Some(UpgradeState::Ready(release)) = troy.state(sha256) {
+            troy.activate(sha256).map_err(|error| failed(&error))?;
+            tracing::info!(release, "the Troy runtime is replaced");
+            return Ok(UpgradeState::Running(release));
+        }
+        match troy.state(sha256).or_else(|| programs.state(sha256)) {
             Some(UpgradeState::Ready(release)) => {
                 tracing::info!(release, "the node stops for a moment, and goes on with a new program");
                 let state = UpgradeState::Trying(release);

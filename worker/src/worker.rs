@@ -55,7 +55,7 @@ impl Worker {
         let keyring = Keyring::new(options.secret.clone(), options.credential.clone());
         let opened = open(options.data_dir.clone(), options.cluster.clone(), keyring).await?;
         let Opened { folder, node, fence, sockets, users, secrets } = opened;
-        let runtimes = Runtimes::find(&options.runtimes);
+        let runtimes = Runtimes::find(&options.runtimes, options.upgrades.clone());
         tracing::info!(%node, name = options.name, runtimes = runtimes.names().join(","), "the worker starts");
 
         let background = Background::default();

@@ -166,3 +166,33 @@ fn an_upgrade_keeps_the_troy_runtime_and_a_failed_one_keeps_leases() {
     assert_eq!(wait_for("the task's output", || task_log(&cli)).trim(), task.as_raw_nonzero().to_string());
     assert_eq!(rustix::process::test_kill_process(task), Ok(()));
 }
+
+#[test]
+fn the_troy_runtime_is_replaced_for_new_tasks_and_can_be_put_back() {
+    if !Path::new(BINARY).with_file_name("longshore-flow").exists() {
+        return longshore_testkit::skip("longshore-flow, which `cargo test --workspace` builds");
+    }
+    let single = Single::start();
+    let (cli, folder) = (single.cli(), single.dir.path());
+    let secret = folder.join("made/worker.secret");
+    let claim = Claim { role: "worker", credential: "worker", secret: &secret, cluster: "test" };
+    let mut worker = single.peer("w1", claim, &single.wss()).with("LONGSHORE_WORKER__RUNTIMES", "exec,troy");
+    worker.start(&[]);
+    wait_for("the worker", || {
+        cli.try_json(&["node", "show", "w1"])
+            .and_then(|node| if node["state"] == "ready" { Ok(()) } else { Err(node.to_string()) })
+    });
+    cli.text(&["app", "deploy", concat!(env!("CARGO_MANIFEST_DIR"), "/examples/thermostat")]);
+    for (release, instance) in [("8", "first"), ("9", "second"), ("8", "third")] {
+        let runtime =
+            script(folder, "runtime", &format!("echo longshore-flow {release}\n[ $1 != task ] || exec sleep 1000"));
+        let said = cli.text(&["node", "upgrade", &runtime]);
+        assert!(said.contains(&format!("release {release} of longshore-flow")), "{said}");
+        cli.text(&["flow", "start", "thermostat", "--name", instance]);
+        wait_for("a task of the new runtime", || {
+            let log = String::from_utf8(cli.run(&["task", "logs", instance]).stdout).unwrap();
+            if log.contains(&format!("longshore-flow {release}")) { Ok(()) } else { Err(log) }
+        });
+    }
+    assert_eq!(cli.try_json(&["node", "show", "w1"]).unwrap()["generation"], 1);
+}

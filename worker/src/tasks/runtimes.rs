@@ -3,9 +3,9 @@
 use super::docker::{Container, Engine};
 use super::guard::{Pause, Plan};
 use super::spawn::{SpawnError, use_entry};
+use longshore_upgrade::Upgrades;
 use longshore_wire::task::TaskSpec;
 use std::collections::BTreeSet;
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -23,8 +23,8 @@ const GRACE: Duration = Duration::from_secs(120);
 enum Runtime {
     /// A program of the archive.
     Exec,
-    /// This `longshore-flow` runs the archive's Troy.
-    Troy(PathBuf),
+    /// `longshore-flow` runs the archive's Troy. It is looked up for each task, since an upgrade can replace it.
+    Troy,
     /// This engine runs a container. The path is this program's, for the cleaner.
     Docker(Engine, PathBuf),
 }
@@ -35,17 +35,19 @@ pub(crate) struct Runtimes {
     allowed: Arc<[(String, OnceLock<Runtime>)]>,
     /// This binary's path at the start: once the file is replaced, the kernel calls it deleted.
     binary: Option<PathBuf>,
+    upgrades: Upgrades,
     offered: watch::Sender<Vec<String>>,
 }
 
 impl Runtimes {
     /// Those of the allowed ones that this machine has.
-    pub(crate) fn find(allowed: &[String]) -> Self {
+    pub(crate) fn find(allowed: &[String], upgrades: Upgrades) -> Self {
         for name in allowed.iter().filter(|name| !["exec", "troy", "docker"].contains(&name.as_str())) {
             tracing::warn!(name, "worker.runtimes names a runtime that does not exist");
         }
         let allowed = allowed.iter().map(|name| (name.clone(), OnceLock::new())).collect();
-        let runtimes = Self { allowed, binary: std::env::current_exe().ok(), offered: watch::Sender::default() };
+        let runtimes =
+            Self { allowed, upgrades, binary: std::env::current_exe().ok(), offered: watch::Sender::default() };
         runtimes.search();
         runtimes.offer(&BTreeSet::new());
         runtimes
@@ -80,7 +82,7 @@ impl Runtimes {
     fn search(&self) {
         let find = |name: &str| match name {
             "exec" => Some(Runtime::Exec),
-            "troy" => installed("longshore-flow").map(Runtime::Troy),
+            "troy" => self.upgrades.troy_runtime().map(|_| Runtime::Troy),
             "docker" => Some(Runtime::Docker(Engine::find()?, self.binary.clone()?)),
             _ => None,
         };
@@ -103,8 +105,10 @@ impl Runtimes {
         match self.get(&spec.runtime)? {
             Runtime::Exec => use_entry(&mut plan.launch, &spec.entry)?,
             Runtime::Docker(engine, program) => Container::plan(engine, program, spec, plan),
-            Runtime::Troy(program) => {
-                (plan.launch.program, plan.launch.args) = (program.clone(), vec!["task".to_owned()]);
+            Runtime::Troy => {
+                let program =
+                    self.upgrades.troy_runtime().ok_or_else(|| SpawnError::RuntimeMissing(spec.runtime.clone()))?;
+                (plan.launch.program, plan.launch.args) = (program, vec!["task".to_owned()]);
                 plan.pause = Pause::Signals;
             }
         }
@@ -130,14 +134,4 @@ impl Runtimes {
         let slot = found.ok_or_else(|| SpawnError::Runtime(name.to_owned(), self.names().join(", ")))?;
         slot.get().ok_or_else(|| SpawnError::RuntimeMissing(name.to_owned()))
     }
-}
-
-/// A program beside this one, or on the `PATH`.
-fn installed(name: &str) -> Option<PathBuf> {
-    let beside = std::env::current_exe().ok().map(|own| own.with_file_name(name));
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let mut places = beside.into_iter().chain(std::env::split_paths(&path).map(|folder| folder.join(name)));
-    let runs =
-        |file: &PathBuf| file.metadata().is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o111 != 0);
-    places.find(runs)?.canonicalize().ok()
 }
