@@ -26,16 +26,22 @@ use crate::output::{self, Format};
 use clap::CommandFactory as _;
 use longshore_control::FEATURE_LEVEL;
 use longshore_wire::handshake::VERSION;
-use serde_json::json;
+use serde::Serialize;
+
+#[derive(Serialize)]
+struct Version {
+    release: &'static str,
+    build: &'static str,
+    protocol: u16,
+    feature_level: u32,
+}
 
 /// `longshore version`
 pub(crate) fn version(format: Format) -> anyhow::Result<()> {
     let (release, build) = (env!("CARGO_PKG_VERSION"), env!("LONGSHORE_BUILD"));
     match format {
         // Nodes that are to be upgraded read this.
-        Format::Json => output::json(
-            &json!({"release": release, "build": build, "protocol": VERSION, "feature_level": FEATURE_LEVEL}),
-        ),
+        Format::Json => output::json(&Version { release, build, protocol: VERSION, feature_level: FEATURE_LEVEL }),
         _ => output::line(&format!(
             "longshore {release} (protocol {VERSION}), build {build}, feature level {FEATURE_LEVEL}"
         )),

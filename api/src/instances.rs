@@ -1,3 +1,249 @@
-//! Instances of flows.
+//! Instances: started flows, and their rollouts.
 
-routes! {}
+use crate::apps::{DataPolicy, VersionWarning};
+use crate::requests::Batch;
+use crate::tasks::Task;
+use crate::{Consistency, Empty, ReadQuery, Summary};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use serde_json::value::RawValue;
+use std::collections::BTreeMap;
+
+routes! {
+    /// Starts a flow.
+    START: POST "/v1/apps/{app}/flows/{flow}", Operate, ((), Json<StartFlow>) -> Json<Instance>, status(201), also_status(200);
+    /// Lists the instances, by name.
+    LIST: GET "/v1/instances", Read, (InstanceQuery, ()) -> Json<Vec<Instance>>, paged();
+    /// Counts instances by wanted state, app or rollout state.
+    SUMMARY: GET "/v1/summary/instances", Read, (InstanceSummaryQuery, ()) -> Json<Summary>;
+    /// Shows an instance and its tasks.
+    SHOW: GET "/v1/instances/{instance}", Read, (ReadQuery, ()) -> Json<Instance>;
+    /// Pauses an instance.
+    PAUSE: POST "/v1/instances/{instance}/pause", Operate, ((), Json<Empty>) -> Json<Instance>;
+    /// Resumes an instance.
+    RESUME: POST "/v1/instances/{instance}/resume", Operate, ((), Json<Empty>) -> Json<Instance>;
+    /// Starts the tasks that are held back after a restore.
+    RELEASE: POST "/v1/instances/{instance}/release", Operate, ((), Json<Empty>) -> Json<Instance>;
+    /// Stops an instance.
+    STOP: POST "/v1/instances/{instance}/stop", Operate, ((), Json<Empty>) -> Json<InstanceStopped>;
+    /// Rolls out another version in waves.
+    UPGRADE: POST "/v1/instances/{instance}/upgrade", Operate, ((), Json<StartRollout>) -> Json<Instance>;
+    /// Returns to the version before the last upgrade.
+    ROLLBACK: POST "/v1/instances/{instance}/rollback", Operate, ((), Json<StartRollout>) -> Json<Instance>;
+}
+
+requests! {
+    /// How to start a flow.
+    pub struct StartFlow {
+        /// The instance's name; by default `APP-FLOW`, or `APP` for the flow `main`.
+        pub instance: Option<String>,
+        /// The app's version; by default the newest.
+        pub version: Option<u32>,
+        /// The arguments. An integer beyond 64 bits is refused rather than rounded.
+        #[serde(default)]
+        #[schema(value_type = BTreeMap<String, Value>)]
+        pub args: BTreeMap<String, Box<RawValue>>,
+        /// On how many workers; by default `all`.
+        pub on: Option<Placement>,
+        /// On which workers.
+        #[serde(rename = "where")]
+        pub selector: Option<String>,
+        /// By default `wait` for an instance on all workers, else `replace`.
+        pub when_lost: Option<WhenLost>,
+        /// Starts it paused.
+        #[serde(default)]
+        pub paused: bool,
+        /// Only shows the placement.
+        #[serde(default)]
+        pub dry_run: bool,
+    }
+
+    /// How to roll out a version. Unset options keep their values if that rollout is already running.
+    pub struct StartRollout {
+        /// The version; for an upgrade, by default the newest.
+        pub to: Option<u32>,
+        /// Tasks per wave; by default 10%.
+        pub batch: Option<Batch>,
+        /// The rollout stops when more tasks have failed; by default 0.
+        pub max_failures: Option<usize>,
+        /// The time for a task to become ready; by default 2 minutes.
+        pub deadline_ms: Option<u64>,
+    }
+
+    /// Which instances to list.
+    pub struct InstanceQuery {
+        /// The most items in the response; by default all.
+        pub limit: Option<u32>,
+        /// The header `X-Longshore-Next` of the previous page.
+        pub after: Option<String>,
+        /// How fresh the answer must be.
+        #[serde(default, skip_serializing_if = "crate::is_default")]
+        pub consistency: Consistency,
+    }
+
+    /// How to count instances.
+    pub struct InstanceSummaryQuery {
+        /// `state` (the wanted one; the default), `app` or `upgrade`.
+        pub by: Option<String>,
+        /// How fresh the answer must be.
+        #[serde(default, skip_serializing_if = "crate::is_default")]
+        pub consistency: Consistency,
+    }
+}
+
+responses! {
+    /// A started flow.
+    pub struct Instance {
+        /// Its name.
+        pub instance: String,
+        /// Its app.
+        pub app: String,
+        /// The version that new tasks get.
+        pub version: u32,
+        /// Its flow.
+        pub flow: String,
+        /// `all`, `one`, a number of workers, or `partitions:…`.
+        pub on: String,
+        /// Selects its workers; empty for all.
+        #[serde(rename = "where")]
+        pub selector: String,
+        /// Its arguments, including defaults.
+        pub args: BTreeMap<String, Value>,
+        /// What happens to a task whose worker is lost.
+        pub when_lost: WhenLost,
+        /// What happens to unused data. Release 0.1.0 omits this.
+        pub data: Option<DataPolicy>,
+        /// The version before the last upgrade.
+        pub previous_version: Option<u32>,
+        /// The last upgrade or rollback.
+        pub upgrade: Option<Rollout>,
+        /// How many tasks completed on workers that were removed since.
+        pub completed: usize,
+        /// How many tasks or partitions have no worker.
+        pub pending: usize,
+        /// Why they have none.
+        pub reason: Option<String>,
+        /// The runtime that its tasks need.
+        pub runtime: Option<String>,
+        /// Matching workers that cannot take a task.
+        #[serde(default)]
+        pub skipped: Vec<SkippedWorkers>,
+        /// What went wrong with this version before.
+        pub version_warning: Option<VersionWarning>,
+        /// The wanted state.
+        pub wanted: InstanceState,
+        /// When it was started, in Unix milliseconds.
+        pub started: u64,
+        /// Its tasks, by worker.
+        pub tasks: Vec<Task>,
+        /// Set if nothing was started.
+        #[serde(default, skip_serializing_if = "crate::is_default")]
+        pub dry_run: bool,
+    }
+
+    /// An instance that was told to stop.
+    pub struct InstanceStopped {
+        /// The instance.
+        #[serde(flatten)]
+        pub instance: Instance,
+        /// Names the workers whose release deletes unused data by a timer.
+        pub data_warning: Option<String>,
+    }
+
+    /// The progress of an upgrade or rollback.
+    pub struct Rollout {
+        /// Tells it from the instance's other rollouts.
+        pub id: u64,
+        /// The target version.
+        pub to: u32,
+        /// Its state.
+        pub state: RolloutState,
+        /// The current wave, from 1.
+        pub wave: u32,
+        /// The number of tasks.
+        pub tasks: usize,
+        /// How many have the target version and are ready or complete.
+        pub ready: usize,
+        /// How many of those are complete.
+        #[serde(default)]
+        pub complete: usize,
+        /// How many follow when their workers connect.
+        pub away: usize,
+        /// How many have failed.
+        pub failures: usize,
+        /// The last failure.
+        pub reason: Option<String>,
+        /// Why it makes no progress.
+        pub waits: Option<String>,
+    }
+
+    /// The workers that an instance skips for one reason.
+    pub struct SkippedWorkers {
+        /// The reason.
+        pub reason: SkipReason,
+        /// How many they are.
+        pub count: usize,
+        /// The names of the first ten.
+        pub nodes: Vec<String>,
+    }
+}
+
+/// On how many workers an instance runs.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(untagged, expecting = "on: an instance runs on `all`, `one`, a number of workers, or `partitions:N`")]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub enum Placement {
+    /// On this many.
+    Count(u32),
+    /// `all`, `one`, a number, or `partitions:…`.
+    Text(String),
+}
+
+enums! {
+    /// What an operator wants of an instance.
+    pub enum InstanceState {
+        /// Its tasks run.
+        Running,
+        /// Its tasks are suspended.
+        Paused,
+        /// It has no tasks.
+        Stopped,
+    }
+
+    /// What happens to a task whose worker is lost.
+    pub enum WhenLost {
+        /// It moves when its lease has expired.
+        Replace,
+        /// It keeps running there.
+        Wait,
+    }
+
+    /// The state of a rollout.
+    pub enum RolloutState {
+        /// Waves are under way.
+        Running,
+        /// It has stopped, and an operator must decide.
+        Failed,
+        /// The instance has the new version.
+        Complete,
+    }
+
+    /// Why a matching worker cannot take a task.
+    pub enum SkipReason {
+        /// It lacks the app's runtime.
+        NoRuntime,
+        /// It is drained.
+        Drained,
+        /// It is on standby.
+        Standby,
+        /// It is offline.
+        NotConnected,
+    }
+}
+
+impl Instance {
+    /// Whether its workers share partitions.
+    pub fn is_partitioned(&self) -> bool {
+        self.on.starts_with("partitions")
+    }
+}

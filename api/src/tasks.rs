@@ -1,3 +1,138 @@
-//! Tasks.
+//! Tasks: the copies of an instance on workers.
 
-routes! {}
+use crate::nodes::NodeState;
+use crate::{Consistency, ReadQuery, Summary};
+use serde::{Deserialize, Serialize};
+
+routes! {
+    /// Lists tasks, by instance and worker.
+    LIST: GET "/v1/tasks", Read, (TaskQuery, ()) -> Json<Vec<Task>>, paged();
+    /// Counts tasks by state, instance, worker or version.
+    SUMMARY: GET "/v1/summary/tasks", Read, (TaskSummaryQuery, ()) -> Json<Summary>;
+    /// Shows a task.
+    SHOW: GET "/v1/tasks/{task}", Read, (ReadQuery, ()) -> Json<Task>;
+    /// Restarts a task.
+    RESTART: POST "/v1/tasks/{task}/restart", Operate, ((), ()) -> Json<TaskChanged>;
+    /// Stops a task until it is restarted.
+    STOP: POST "/v1/tasks/{task}/stop", Operate, ((), ()) -> Json<TaskChanged>;
+}
+
+requests! {
+    /// Which tasks to list.
+    pub struct TaskQuery {
+        /// Only those of this instance.
+        pub instance: Option<String>,
+        /// Only those on this worker, by name or id.
+        pub node: Option<String>,
+        /// The most items in the response; by default all.
+        pub limit: Option<u32>,
+        /// The header `X-Longshore-Next` of the previous page.
+        pub after: Option<String>,
+        /// How fresh the answer must be.
+        #[serde(default, skip_serializing_if = "crate::is_default")]
+        pub consistency: Consistency,
+    }
+
+    /// Which tasks to count.
+    pub struct TaskSummaryQuery {
+        /// Only those of this instance.
+        pub instance: Option<String>,
+        /// Only those on this worker, by name or id.
+        pub node: Option<String>,
+        /// `state` (the default), `instance`, `node` or `version`.
+        pub by: Option<String>,
+        /// How fresh the answer must be.
+        #[serde(default, skip_serializing_if = "crate::is_default")]
+        pub consistency: Consistency,
+    }
+
+    /// A task that was removed before the response was made.
+    pub struct TaskGone {
+        /// Its id.
+        pub task: String,
+    }
+}
+
+responses! {
+    /// A task.
+    pub struct Task {
+        /// Its id.
+        pub task: String,
+        /// Its instance.
+        pub instance: String,
+        /// Its worker's id.
+        pub node: String,
+        /// Its worker's name.
+        pub node_name: Option<String>,
+        /// Its worker's state, if that is known.
+        pub node_state: Option<NodeState>,
+        /// Its state.
+        pub state: TaskState,
+        /// When it got this state, in Unix milliseconds.
+        pub since: Option<u64>,
+        /// Why it is not in the wanted state.
+        pub reason: Option<String>,
+        /// Set if it started without its earlier data.
+        pub data_note: Option<String>,
+        /// How often its worker has restarted it.
+        pub restarts: u32,
+        /// The exit code of its last run.
+        pub exit_code: Option<i32>,
+        /// What its worker reports.
+        pub message: Option<String>,
+        /// The app's version.
+        pub version: u32,
+        /// The partitions that it holds.
+        pub partitions: Vec<u32>,
+        /// The fencing number of an exclusive task.
+        pub lease: Option<u64>,
+        /// False while it is being removed.
+        pub assigned: bool,
+    }
+}
+
+/// A task after a change.
+#[derive(Debug, Clone, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(untagged)]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub enum TaskChanged {
+    /// It exists.
+    Task(Box<Task>),
+    /// It no longer exists.
+    Gone(TaskGone),
+}
+
+enums! {
+    /// The state of a task.
+    pub enum TaskState {
+        /// Waits for its start or a restart.
+        Pending,
+        /// Its worker downloads the archive.
+        Fetching,
+        /// Started, but not ready.
+        Starting,
+        /// Runs and is ready.
+        Running,
+        /// Suspended.
+        Paused,
+        /// Was told to end.
+        Stopping,
+        /// Ended with exit code 0, and is not restarted.
+        Complete,
+        /// Was stopped.
+        Stopped,
+        /// Cannot start, or failed and is not restarted.
+        Failed,
+        /// Its worker is not connected.
+        Unknown,
+        /// Its worker has been away for over a minute.
+        Lost,
+    }
+}
+
+impl TaskState {
+    /// Whether only a command changes this state.
+    pub const fn is_final(self) -> bool {
+        matches!(self, Self::Complete | Self::Stopped | Self::Failed)
+    }
+}

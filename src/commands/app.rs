@@ -2,18 +2,20 @@
 
 mod new;
 
-use super::{Remote, fleet, flow, items};
+use super::{Remote, flow};
 use crate::args::app::{App, AppName, Deploy, Pack};
 use crate::args::{Globals, Reading};
-use crate::client::{Call, Client, file, path};
+use crate::client::reader;
 use crate::error::Failed;
 use crate::output::{self, Format, OutputFile, Progress, Table, cell, size};
 use anyhow::Context as _;
-use hyper::Method;
+use longshore_api::Client;
+use longshore_api::apps::{self, AppRemoved, Deployed, RemoveAppQuery};
 use longshore_archive::{Limits, PackOptions, PackReport};
 use longshore_wire::Digest;
 use longshore_wire::app::{LINKS_FORMAT, Manifest};
-use serde_json::{Value, json};
+use serde::Serialize;
+use serde_json::Value;
 use std::fs::File;
 use std::io::{BufWriter, Seek as _, Write as _};
 use std::path::Path;
@@ -26,24 +28,39 @@ pub(crate) async fn app(globals: &Globals, args: App) -> anyhow::Result<()> {
         App::Inspect { file } => inspect(&file, globals.format()),
         App::Deploy { source, upgrade, waves } => {
             let remote = remote().await?;
-            let deployed = deploy(&remote.client, &source).await?;
-            remote.print(&deployed, |deployed| {
-                let text = |name: &str| output::plain(&cell(&deployed[name]));
-                output::line(&format!("{} version {} ({})", text("app"), text("version"), text("sha256")))
+            let deployed = deploy(&remote.api, &source).await?;
+            remote.print(&deployed, |Deployed { app, version, sha256, .. }| {
+                output::line(&output::plain(&format!("{app} version {version} ({sha256})")))
             })?;
-            if upgrade { flow::upgrade_all(&remote.client, &deployed, &waves).await } else { Ok(()) }
+            if upgrade { flow::upgrade_all(&remote.api, &deployed, &waves).await } else { Ok(()) }
         }
         App::List(reading) => list(&remote().await?, reading).await,
         App::Show { app: AppName { app }, reading } => show(&remote().await?, &app, reading).await,
         App::Remove { app: AppName { app }, purge } => {
-            let (remote, query) = (remote().await?, if purge { "?purge=true" } else { "" });
-            let removed = remote.client.json(Call::new(Method::DELETE, path("/v1/apps/{}", &[&app]) + query)).await?;
-            fleet::data::say_warning(&removed);
+            let remote = remote().await?;
+            let removed = remote.api.call(apps::REMOVE, [&app]).query(&RemoveAppQuery { purge }).await?;
+            flow::warn(removed.data_warning.as_deref());
             remote.print(&removed, |removed| {
-                output::say(&format!("removed app {}; {}", output::plain(&app), fleet::data::after_removal(removed)));
+                output::say(&format!("removed app {}; {}", output::plain(&app), after_removal(removed)));
                 Ok(())
             })
         }
+    }
+}
+
+/// What happens to the data of a removed app.
+fn after_removal(removed: &AppRemoved) -> String {
+    let undo = "`longshore data restore` brings it back";
+    match (removed.workers_pending, removed.retention_days) {
+        (Some(0), _) => "its data is deleted".to_owned(),
+        (Some(left), _) => format!(
+            "its data is being deleted; workers that have not confirmed it ({left}) do so within a minute, or when they connect"
+        ),
+        (None, Some(days)) => format!("its data is set aside for {days} days: {undo}, and --purge deletes it now"),
+        _ if removed.data.is_none() => {
+            "workers of release 0.1.0 delete its data within a minute, and newer ones set it aside".to_owned()
+        }
+        _ => format!("its data is set aside until `longshore data remove` deletes it; {undo}"),
     }
 }
 
@@ -86,12 +103,19 @@ fn pack_into(dir: &Path, name: Option<String>, out: &mut File) -> anyhow::Result
     Ok(report)
 }
 
+#[derive(Serialize)]
+struct Inspected {
+    sha256: Digest,
+    size: u64,
+    manifest: Manifest,
+}
+
 fn inspect(path: &Path, format: Format) -> anyhow::Result<()> {
     let file = File::open(path).with_context(|| format!("cannot read {}", path.display()))?;
     let found = longshore_archive::inspect(std::io::BufReader::new(file), &Limits::default())
         .with_context(|| format!("{} is not a valid archive", path.display()))?;
     match format {
-        Format::Json => output::json(&json!({"sha256": found.digest, "size": found.size, "manifest": found.manifest})),
+        Format::Json => output::json(&Inspected { sha256: found.digest, size: found.size, manifest: found.manifest }),
         _ => print_manifest(&found.manifest, found.digest, found.size),
     }
 }
@@ -129,7 +153,7 @@ fn print_manifest(manifest: &Manifest, digest: Digest, bytes: u64) -> anyhow::Re
 }
 
 /// Uploads an archive, or a folder after packing it.
-pub(crate) async fn deploy(client: &Client, args: &Deploy) -> anyhow::Result<Value> {
+pub(crate) async fn deploy(client: &Client, args: &Deploy) -> anyhow::Result<Deployed> {
     let shown = args.path.display();
     let is_folder = std::fs::metadata(&args.path).with_context(|| format!("cannot read {shown}"))?.is_dir();
     let mut archive = if is_folder {
@@ -152,11 +176,8 @@ pub(crate) async fn deploy(client: &Client, args: &Deploy) -> anyhow::Result<Val
     archive.rewind()?;
     let bytes = archive.metadata()?.len();
     let progress = Progress::new(format!("deploying {shown}"), bytes);
-    let call = Call::new(Method::PUT, "/v1/apps")
-        .header("content-type", "application/x-tar")
-        .header("content-length", &bytes.to_string())
-        .body(file(archive, bytes, progress));
-    client.for_upload(bytes).json(call).await.inspect_err(|error| {
+    let call = client.call(apps::DEPLOY, []).upload(reader(archive, progress), bytes);
+    call.await.map_err(anyhow::Error::from).inspect_err(|error| {
         if has_links && ["app.json", "feature level"].iter().any(|words| error.to_string().contains(words)) {
             output::say("the app has symbolic links or long paths, which release 0.1.0 cannot unpack");
         }
@@ -164,54 +185,40 @@ pub(crate) async fn deploy(client: &Client, args: &Deploy) -> anyhow::Result<Val
 }
 
 async fn list(remote: &Remote, reading: Reading) -> anyhow::Result<()> {
-    let apps = remote.read("/v1/apps", &[], reading).await?;
+    let apps = remote.fetch(remote.api.call(apps::LIST, []).query(&reading.into()), reading).await?;
     remote.print(&apps, |apps| {
         let mut table = Table::new(&["APP", "VERSION", "FLOWS", "SIZE", "(SHA256)"], remote.wide());
-        for app in items(apps) {
-            let bytes = app["size"].as_u64().map_or_else(|| "-".to_owned(), size);
-            table.row(vec![
-                cell(&app["app"]),
-                cell(&app["version"]),
-                names(&app["flows"]),
-                bytes,
-                cell(&app["sha256"]),
-            ]);
+        for app in apps {
+            table.row(vec![cell(&app.app), cell(&app.version), cell(&app.flows), size(app.size), cell(&app.sha256)]);
         }
         table.print()
     })
 }
 
-/// The names of flows or requests; the API gives a list of names or a map.
-fn names(value: &Value) -> String {
-    match value {
-        Value::Object(flows) => flows.keys().cloned().collect::<Vec<_>>().join(","),
-        other => cell(other),
-    }
-}
-
 async fn show(remote: &Remote, app: &str, reading: Reading) -> anyhow::Result<()> {
-    let app = remote.read(&path("/v1/apps/{}", &[app]), &[], reading).await?;
+    let app = remote.fetch(remote.api.call(apps::SHOW, [app]).query(&reading.into()), reading).await?;
     remote.print(&app, |app| {
-        for name in ["app", "version", "runtime", "sha256"] {
-            output::line(&format!("{name:<8} {}", output::plain(&cell(&app[name]))))?;
+        let version = &app.version.to_string();
+        for (name, text) in
+            [("app", &app.app), ("version", version), ("runtime", &app.runtime), ("sha256", &app.sha256)]
+        {
+            output::line(&format!("{name:<8} {}", output::plain(text)))?;
         }
         output::line("")?;
         let mut flows = Table::new(&["FLOW", "ENTRY", "ARGUMENTS", "RESTART"], remote.wide());
-        for (name, flow) in app["flows"].as_object().into_iter().flatten() {
-            let args = flow["args"].as_object().into_iter().flatten().map(|(name, default)| argument(name, default));
-            let entry = items(&flow["entry"]).iter().map(cell).collect::<Vec<_>>().join(" ");
-            flows.row(vec![name.clone(), entry, args.collect::<Vec<_>>().join(", "), cell(&flow["restart"])]);
+        for (name, flow) in &app.flows {
+            let args = flow.args.iter().map(|(name, default)| argument(name, default));
+            let entry = flow.entry.iter().map(cell).collect::<Vec<_>>().join(" ");
+            flows.row(vec![name.clone(), entry, args.collect::<Vec<_>>().join(", "), cell(&flow.restart)]);
         }
         flows.print()?;
         output::line("")?;
-        if app["requests"].as_object().is_some_and(|requests| !requests.is_empty()) {
-            output::line(&format!("requests {}\n", output::plain(&names(&app["requests"]))))?;
+        if !app.requests.is_empty() {
+            output::line(&format!("requests {}\n", output::plain(&cell(&app.requests.keys().collect::<Vec<_>>()))))?;
         }
         let mut versions = Table::new(&["VERSION", "INSTALLED", "SIZE", "SHA256"], remote.wide());
-        for version in items(&app["versions"]) {
-            let installed = version["installed"].as_u64().map_or_else(|| "-".to_owned(), output::time);
-            let bytes = version["size"].as_u64().map_or_else(|| "-".to_owned(), size);
-            versions.row(vec![cell(&version["version"]), installed, bytes, cell(&version["sha256"])]);
+        for each in &app.versions {
+            versions.row(vec![cell(&each.version), output::time(each.installed), size(each.size), cell(&each.sha256)]);
         }
         versions.print()
     })

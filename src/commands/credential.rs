@@ -1,17 +1,16 @@
 //! `longshore credential`: secrets are generated here; the cluster gets only what verifies them.
 
+use super::Remote;
 use super::node::details;
-use super::{Remote, items};
 use crate::args::credential::{Create, Credential, CredentialName, RoleName, Rotate};
-use crate::client::{Call, path, query};
 use crate::output::{self, Format, Table, cell, plain};
 use anyhow::Context as _;
-use hyper::Method;
+use longshore_api::admissions;
+use longshore_api::credentials::{self, CredentialDetails, CredentialRole, FinishQuery, NewCredential};
 use longshore_transport::{Secret, make_verifier, verifier_with};
 use longshore_wire::Role;
 use longshore_wire::credential::Verifier;
-use serde::Deserialize;
-use serde_json::{Value, json};
+use serde::Serialize;
 
 /// Random characters in a generated name.
 const SUFFIX: usize = 6;
@@ -20,11 +19,11 @@ pub(crate) async fn credential(remote: &Remote, args: Credential) -> anyhow::Res
     match args {
         Credential::Create(args) => create(remote, args).await,
         Credential::List => {
-            let all = remote.client.json(Call::get("/v1/credentials")).await?;
+            let all = remote.api.call(credentials::LIST, []).await?;
             remote.print(&all, |all| list(remote, all))
         }
         Credential::Show(CredentialName { credential }) => {
-            let shown = remote.client.json(Call::get(path("/v1/credentials/{}", &[&credential]))).await?;
+            let shown = remote.api.call(credentials::SHOW, [&credential]).await?;
             remote.print(&shown, show)
         }
         Credential::Rotate(Rotate { credential: CredentialName { credential }, finish: true, force }) => {
@@ -34,7 +33,7 @@ pub(crate) async fn credential(remote: &Remote, args: Credential) -> anyhow::Res
             rotate(remote, &credential).await
         }
         Credential::Rekey => {
-            let replaced = remote.client.json(Call::post("/v1/admissions/key", &json!({}))).await?;
+            let replaced = remote.api.call(admissions::REKEY, []).await?;
             output::say("replaced the ticket key; save a new snapshot, since older ones cannot open the new tickets");
             remote.print(&replaced, |_| Ok(()))
         }
@@ -52,38 +51,34 @@ async fn create(remote: &Remote, args: Create) -> anyhow::Result<()> {
     let secret = Secret::generate();
     let iterations = args.iterations;
     let verifier = derive(&secret, move |secret| make_verifier(secret, &name, role, iterations)).await?;
-    let body = json!({"verifier": verifier, "node": args.node});
-    let made = remote.client.json(Call::post("/v1/credentials", &body)).await?;
-    let of = match (made["node_name"].as_str(), made["awaits"].as_str()) {
+    let made = remote.api.call(credentials::CREATE, []).body(&NewCredential { verifier, node: args.node }).await?;
+    let of = match (made.node_name.as_deref(), made.awaits.as_deref()) {
         (Some(node), _) => format!(" for node {}", plain(node)),
         (None, Some(node)) => format!(" for the first node named {}", plain(node)),
         (None, None) => String::new(),
     };
     reveal(
         remote,
-        made,
+        &made,
         &secret,
-        &format!("created credential '{}' with role {role}{of}. Its secret", verifier.credential),
+        &format!("created credential '{}' with role {role}{of}. Its secret", made.credential),
     )
 }
 
-/// How the secrets of a credential are derived.
-#[derive(Deserialize)]
-struct Derivation {
-    role: Role,
-    salt: Vec<u8>,
-    iterations: u32,
-}
-
 async fn rotate(remote: &Remote, name: &str) -> anyhow::Result<()> {
-    let known = remote.client.json(Call::get(path("/v1/credentials/{}", &[name]))).await?;
-    let Derivation { role, salt, iterations } =
-        serde_json::from_value(known).context("the API's answer has no salt; does it have another version?")?;
+    let known = remote.api.call(credentials::SHOW, [name]).await?;
+    let (salt, iterations) =
+        known.salt.zip(known.iterations).context("the API's answer has no salt; does it have another version?")?;
+    let role = match known.info.role {
+        CredentialRole::Control => Role::Control,
+        CredentialRole::Worker => Role::Worker,
+        CredentialRole::Client => Role::Client,
+        CredentialRole::Other => anyhow::bail!("this release does not know the credential's role"),
+    };
     let secret = Secret::generate();
     let owned = name.to_owned();
     let verifier = derive(&secret, move |secret| verifier_with(secret, &owned, role, salt, iterations)).await?;
-    let call = Call::post(path("/v1/credentials/{}/rotate", &[name]), &json!({"verifier": verifier}));
-    let added = remote.client.json(call).await?;
+    let added = remote.api.call(credentials::ROTATE, [name]).body(&credentials::Rotate { verifier }).await?;
     let others = match role {
         Role::Worker => {
             "Connected workers get secrets of their own within seconds. For workers that are not connected, and for new ones, write the new secret to their secret file"
@@ -100,24 +95,29 @@ async fn rotate(remote: &Remote, name: &str) -> anyhow::Result<()> {
     reveal(remote, added, &secret, &next)
 }
 
+#[derive(Serialize)]
+struct Revealed<'a, T> {
+    #[serde(flatten)]
+    answer: T,
+    secret: &'a str,
+}
+
 /// Prints the secret as the only line on standard output, so that it can be redirected to a file.
-fn reveal(remote: &Remote, mut answer: Value, secret: &Secret, what: &str) -> anyhow::Result<()> {
+fn reveal(remote: &Remote, answer: impl Serialize, secret: &Secret, what: &str) -> anyhow::Result<()> {
     if remote.format == Format::Json {
-        answer["secret"] = Value::from(secret.text());
-        return output::json(&answer);
+        return output::json(&Revealed { answer, secret: secret.text() });
     }
     output::say(&format!("{what} is shown only once; save it to a file:"));
     output::line(secret.text())
 }
 
 async fn finish(remote: &Remote, name: &str, force: bool) -> anyhow::Result<()> {
-    let path = path("/v1/credentials/{}/finish", &[name]) + &query(&[("force", force.then_some("true"))]);
-    let done = remote.client.json(Call::new(Method::POST, path)).await?;
+    let done = remote.api.call(credentials::FINISH, [name]).query(&FinishQuery { force }).await?;
     remote.print(&done, |done| {
-        let retired = cell(&done["retired"]);
-        let still = match items(&done["nodes_cut"]).is_empty() {
+        let retired = cell(&done.retired);
+        let still = match done.nodes_cut.is_empty() {
             true => "no node was using it".to_owned(),
-            false => format!("these nodes still used it and were disconnected: {}", plain(&cell(&done["nodes_cut"]))),
+            false => format!("these nodes still used it and were disconnected: {}", plain(&cell(&done.nodes_cut))),
         };
         output::say(&format!("ended secret {retired} of credential '{name}'; {still}"));
         Ok(())
@@ -125,70 +125,74 @@ async fn finish(remote: &Remote, name: &str, force: bool) -> anyhow::Result<()> 
 }
 
 async fn revoke(remote: &Remote, name: &str) -> anyhow::Result<()> {
-    let done = remote.client.json(Call::new(Method::POST, path("/v1/credentials/{}/revoke", &[name]))).await?;
+    let done = remote.api.call(credentials::REVOKE, [name]).await?;
     remote.print(&done, |done| {
-        output::say(&format!("revoked credential '{}'; closed sessions: {}", plain(name), cell(&done["sessions_cut"])));
+        output::say(&format!("revoked credential '{}'; closed sessions: {}", plain(name), cell(&done.sessions_cut)));
         Ok(())
     })
 }
 
-fn list(remote: &Remote, all: &Value) -> anyhow::Result<()> {
+fn list(remote: &Remote, all: &[credentials::Credential]) -> anyhow::Result<()> {
     let names = ["CREDENTIAL", "ROLE", "NODE", "SECRETS", "SESSIONS", "LAST USED", "CREATED", "REVOKED"];
     let mut table = Table::new(&names, remote.wide());
-    for each in items(all) {
-        let when = |name: &str| each[name].as_u64().map_or_else(|| "-".to_owned(), output::time);
-        let node = match (each["node_name"].as_str(), each["awaits"].as_str()) {
+    for each in all {
+        let node = match (each.node_name.as_deref(), each.awaits.as_deref()) {
             (Some(node), _) => node.to_owned(),
             (None, Some(node)) => format!("{node} (not seen yet)"),
-            (None, None) => cell(&each["node"]),
+            (None, None) => cell(&each.node),
         };
         table.row(vec![
-            cell(&each["credential"]),
-            cell(&each["role"]),
+            cell(&each.credential),
+            cell(&each.role),
             node,
             secrets(each),
-            cell(&each["sessions"]),
-            when("last_used"),
-            when("created"),
-            when("revoked"),
+            cell(&each.sessions),
+            cell(&each.last_used.map(output::time)),
+            output::time(each.created),
+            cell(&each.revoked.map(output::time)),
         ]);
     }
     table.print()
 }
 
 /// How many secrets are valid; during a rotation also how many nodes have proven the new one.
-fn secrets(credential: &Value) -> String {
-    let valid = items(&credential["secrets"]).iter().filter(|secret| secret["retired"].is_null());
-    let nodes: Vec<u64> = valid.map(|secret| secret["nodes"].as_u64().unwrap_or_default()).collect();
+fn secrets(credential: &credentials::Credential) -> String {
+    let valid = credential.secrets.iter().filter(|secret| secret.retired.is_none());
+    let nodes: Vec<usize> = valid.map(|secret| secret.nodes).collect();
     match *nodes {
-        [old, new] if credential["revoked"].is_null() => format!("2, {new} of {} nodes use the new one", old + new),
-        _ => cell(&credential["valid"]),
+        [old, new] if credential.revoked.is_none() => format!("2, {new} of {} nodes use the new one", old + new),
+        _ => cell(&credential.valid),
     }
 }
 
-fn show(shown: &Value) -> anyhow::Result<()> {
-    let mut record = shown.clone();
-    let mut lines = Vec::new();
-    for secret in items(&shown["secrets"]) {
-        let number = &secret["secret"];
-        let users = items(&shown["in_use"]).iter().find(|each| each["secret"] == *number);
-        let nodes = users.map_or_else(|| "-".to_owned(), |users| cell(&users["nodes"]));
-        let ended = if secret["retired"].is_null() { "" } else { ", ended" };
-        lines.push(format!("secret {number}{ended}: {} sessions, nodes {nodes}", secret["sessions"]));
+fn show(CredentialDetails { info, in_use, .. }: &CredentialDetails) -> anyhow::Result<()> {
+    details(&credentials::Credential { secrets: Vec::new(), ..info.clone() })?;
+    for secret in &info.secrets {
+        let (number, sessions) = (secret.secret, secret.sessions);
+        let nodes = cell(&in_use.iter().find(|users| users.secret == number).map(|users| &users.nodes));
+        let ended = if secret.retired.is_none() { "" } else { ", ended" };
+        output::line(&plain(&format!("secret {number}{ended}: {sessions} sessions, nodes {nodes}")))?;
     }
-    if let Some(fields) = record.as_object_mut() {
-        for name in ["secrets", "in_use", "salt", "iterations"] {
-            fields.remove(name);
-        }
-    }
-    details(&record)?;
-    lines.iter().try_for_each(|text| output::line(&plain(text)))
+    Ok(())
 }
 
 /// Derives on a thread of its own, because it takes a moment.
-async fn derive(secret: &Secret, make: impl FnOnce(&Secret) -> Verifier + Send + 'static) -> anyhow::Result<Verifier> {
+async fn derive(
+    secret: &Secret,
+    make: impl FnOnce(&Secret) -> Verifier + Send + 'static,
+) -> anyhow::Result<credentials::Verifier> {
     let secret = secret.clone();
-    tokio::task::spawn_blocking(move || make(&secret)).await.context("the derivation of the secret was cancelled")
+    let Verifier { credential, role, salt, iterations, stored_key, server_key } =
+        tokio::task::spawn_blocking(move || make(&secret))
+            .await
+            .context("the derivation of the secret was cancelled")?;
+    let role = match role {
+        Role::Control => CredentialRole::Control,
+        Role::Worker => CredentialRole::Worker,
+        Role::Client => CredentialRole::Client,
+        Role::Joiner => CredentialRole::Other,
+    };
+    Ok(credentials::Verifier { credential, role, salt, iterations, stored_key, server_key })
 }
 
 /// A generated name: role, node, and a few random characters.

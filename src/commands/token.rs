@@ -1,12 +1,11 @@
 //! `longshore token`: access tokens for the API.
 
-use super::{Remote, items};
+use super::Remote;
 use crate::args::token::{Create, Scope, Token};
-use crate::client::{Call, path};
 use crate::output::{self, Format, Table, cell};
-use hyper::Method;
+use longshore_api::tokens::{self, NewToken, TokenCreated};
 use longshore_wire::ClusterUri;
-use serde_json::{Value, json};
+use serde::Serialize;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -17,70 +16,76 @@ pub(crate) async fn token(remote: &Remote, args: Token) -> anyhow::Result<()> {
     match args {
         Token::Create(args) => create(remote, &args).await,
         Token::List => {
-            let all = remote.client.json(Call::get("/v1/tokens")).await?;
+            let all = remote.api.call(tokens::LIST, []).await?;
             remote.print(&all, |all| {
                 let mut table = Table::new(&["NAME", "SCOPE", "CREATED", "EXPIRES", "EXPIRED", "USED"], remote.wide());
-                for token in items(all) {
-                    let expired = if token["expired"] == true { "yes" } else { "no" };
-                    let when = |name: &str| token[name].as_u64().map_or_else(|| "-".to_owned(), output::time);
-                    let (made, ends) = (when("created"), when("expires"));
-                    let used = match (token["used"].as_u64(), token["uses"].as_u64()) {
-                        (Some(used), Some(uses)) => format!("{used} of {uses}"),
-                        _ => "-".to_owned(),
-                    };
-                    table.row(vec![cell(&token["name"]), cell(&token["scope"]), made, ends, expired.to_owned(), used]);
+                for token in all {
+                    table.row(vec![
+                        cell(&token.name),
+                        cell(&token.scope),
+                        output::time(token.created),
+                        cell(&token.expires.map(output::time)),
+                        if token.expired { "yes" } else { "no" }.to_owned(),
+                        cell(&token.used.zip(token.uses).map(|(used, uses)| format!("{used} of {uses}"))),
+                    ]);
                 }
                 table.print()
             })
         }
         Token::Revoke { name } => {
-            let call = Call::new(Method::DELETE, path("/v1/tokens/{}", &[&name]));
-            let answer = remote.client.json(call).await?;
+            let answer = remote.api.call(tokens::REVOKE, [&name]).await?;
             remote.print(&answer, |_| output::line(&format!("revoked token '{name}'")))
         }
     }
 }
 
+#[derive(Serialize)]
+struct Created {
+    #[serde(flatten)]
+    token: TokenCreated,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    command: Option<String>,
+}
+
 async fn create(remote: &Remote, args: &Create) -> anyhow::Result<()> {
     let scope = match args.scope {
-        Scope::Read => "read",
-        Scope::Operate => "operate",
-        Scope::Admin => "admin",
-        Scope::Join => "join",
+        Scope::Read => tokens::Scope::Read,
+        Scope::Operate => tokens::Scope::Operate,
+        Scope::Admin => tokens::Scope::Admin,
+        Scope::Join => tokens::Scope::Join,
     };
     let expires = args.expires.or((args.scope == Scope::Join).then_some(JOIN_EXPIRES));
     let expires = expires.map(|expires| u64::try_from(expires.as_millis()).unwrap_or(u64::MAX));
-    let body = json!({"name": args.name, "scope": scope, "expires_in_ms": expires, "uses": args.uses});
-    let mut made = remote.client.json(Call::post("/v1/tokens", &body)).await?;
-    if args.scope == Scope::Join {
-        made["command"] = join_command(&made).into();
-    }
+    let new = NewToken { name: args.name.clone(), scope, expires_in_ms: expires, uses: args.uses };
+    let made = remote.api.call(tokens::CREATE, []).body(&new).await?;
+    let command = (args.scope == Scope::Join).then(|| join_command(&made));
     if remote.format == Format::Json {
-        return output::json(&made);
+        return output::json(&Created { token: made, command });
     }
-    if args.scope == Scope::Join {
+    if let Some(command) = command {
         output::say(&format!(
             "created join token '{}'; uses: {}. Run this command as root on each new machine. It is shown only once:",
-            args.name, made["uses"]
+            args.name,
+            cell(&made.info.uses)
         ));
-        if items(&made["uris"]).iter().any(|uri| is_loopback(&cell(uri))) {
+        if made.uris.iter().flatten().any(|uri| is_loopback(uri)) {
             output::say(
                 "This cluster is only known by an address of this machine. Other machines need another one there.",
             );
         }
-        return output::line(&cell(&made["command"]));
+        return output::line(&command);
     }
     output::say(&format!(
         "created token '{}' with scope {scope}. It is shown only once; save it to a file:",
         args.name
     ));
-    output::line(&cell(&made["token"]))
+    output::line(&made.token)
 }
 
 /// What makes a new machine a worker.
-fn join_command(made: &Value) -> String {
-    let uris: String = items(&made["uris"]).iter().map(|uri| format!(" '{}'", cell(uri))).collect();
-    format!("longshore join{uris} --token {}", cell(&made["token"]))
+fn join_command(made: &TokenCreated) -> String {
+    let uris: String = made.uris.iter().flatten().map(|uri| format!(" '{uri}'")).collect();
+    format!("longshore join{uris} --token {}", made.token)
 }
 
 fn is_loopback(uri: &str) -> bool {

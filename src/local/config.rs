@@ -3,7 +3,14 @@
 use crate::args::local::{Config, ConfigFile};
 use crate::output::{self, Format};
 use crate::run;
-use serde_json::json;
+use serde::Serialize;
+use std::path::Path;
+
+#[derive(Serialize)]
+struct Checked<'a> {
+    file: &'a Path,
+    valid: bool,
+}
 
 pub(crate) fn config(args: &Config, format: Format) -> anyhow::Result<()> {
     match args {
@@ -22,7 +29,7 @@ fn check(file: &ConfigFile, format: Format) -> anyhow::Result<()> {
         longshore_transport::Secret::from_file(secret)?;
     }
     if format == Format::Json {
-        return output::json(&json!({"file": file.file, "valid": true}));
+        return output::json(&Checked { file: &file.file, valid: true });
     }
     let roles: Vec<&str> = config.node.roles.iter().map(|role| role.name()).collect();
     let (path, roles, node) = (file.file.display(), roles.join(" and "), &config.node.name);

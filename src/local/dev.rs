@@ -6,14 +6,15 @@ mod nodes;
 use crate::args::app::Deploy;
 use crate::args::flow::Start;
 use crate::args::local::Dev;
-use crate::client::{Call, Client, path};
-use crate::commands::{app, flow, items};
+use crate::commands::{app, flow};
 use crate::error::{Exit, Failed};
 use crate::output;
 use crate::run::{STOP_DEADLINE, Signals, end_now};
+use longshore_api::Client;
+use longshore_api::instances::{self, InstanceState};
+use longshore_api::nodes::{LIST, NodeState};
 use longshore_archive::{PackOptions, pack};
 use nodes::Nodes;
-use serde_json::Value;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -50,7 +51,7 @@ pub(crate) async fn dev(args: Dev, timeout: Duration) -> anyhow::Result<()> {
 
 /// Waits for the cluster, runs the app, and follows it.
 async fn live(args: &Dev, nodes: &Nodes, timeout: Duration) -> anyhow::Result<()> {
-    let client = Client::at(nodes.api(), timeout)?;
+    let client = Client::new(nodes.api())?.with_timeout(timeout);
     wait_up(&client, args, timeout).await?;
     greet(args, nodes);
     let Some(dir) = &args.app_dir else { return std::future::pending().await };
@@ -62,13 +63,10 @@ async fn live(args: &Dev, nodes: &Nodes, timeout: Duration) -> anyhow::Result<()
 async fn wait_up(client: &Client, args: &Dev, timeout: Duration) -> anyhow::Result<()> {
     let start = Instant::now();
     loop {
-        let nodes = client.json(Call::get("/v1/nodes")).await;
-        let seen = |role: &str| {
-            let nodes = nodes.as_ref().ok().and_then(Value::as_array);
-            let fits = |node: &&Value| node["state"] == "ready" && items(&node["roles"]).iter().any(|has| has == role);
-            nodes.map_or(0, |nodes| nodes.iter().filter(fits).count())
-        };
-        let (workers, controls) = (seen("worker"), seen("control"));
+        let nodes = client.call(LIST, []).await;
+        let ready = || nodes.iter().flatten().filter(|node| node.state == NodeState::Ready);
+        let workers = ready().filter(|node| node.is_worker()).count();
+        let controls = ready().filter(|node| node.is_control()).count();
         if workers >= usize::from(args.workers) && controls >= usize::from(args.control) {
             return Ok(());
         }
@@ -113,14 +111,10 @@ fn greet(args: &Dev, nodes: &Nodes) {
 /// Packs, deploys and starts the app, after stopping an instance of an earlier run. Returns the instance's name.
 async fn launch(client: &Client, args: &Dev, dir: &Path) -> anyhow::Result<String> {
     let deployed = app::deploy(client, &Deploy { path: dir.to_owned(), name: None }).await?;
-    let app = deployed["app"].as_str().unwrap_or_default().to_owned();
-    output::say(&format!(
-        "Deployed app {app} version {} and started it on all workers. Its output:",
-        deployed["version"]
-    ));
-    let place = path("/v1/instances/{}", &[&app]);
-    let earlier = client.json(Call::get(&place)).await;
-    if earlier.is_ok_and(|earlier| earlier["wanted"] != "stopped") {
+    let app = deployed.app;
+    output::say(&format!("Deployed app {app} version {} and started it on all workers. Its output:", deployed.version));
+    let earlier = client.call(instances::SHOW, [&app]).await;
+    if earlier.is_ok_and(|earlier| earlier.wanted != InstanceState::Stopped) {
         flow::stop_and_wait(client, &app).await?;
     }
     let start = Start {

@@ -5,7 +5,33 @@ use crate::args::local::Discover;
 use crate::error::{Exit, Failed};
 use crate::output::{self, Format, Table};
 use longshore_discovery::{Discovery, DiscoveryError, Resolution, ResolverOptions, Step};
-use serde_json::{Value, json};
+use longshore_wire::{Endpoint, Transport};
+use serde::Serialize;
+use std::net::SocketAddr;
+
+#[derive(Serialize)]
+struct Report<'a> {
+    endpoints: Vec<EndpointJson<'a>>,
+    steps: Vec<explain::StepJson<'a>>,
+    #[serde(flatten)]
+    freshness: Option<Freshness>,
+    advice: String,
+}
+
+#[derive(Serialize)]
+struct Freshness {
+    ttl_s: Option<u64>,
+    stale: bool,
+}
+
+#[derive(Serialize)]
+struct EndpointJson<'a> {
+    transport: Transport,
+    address: SocketAddr,
+    host: &'a str,
+    path: &'a str,
+    records: &'a [String],
+}
 
 pub(crate) async fn discover(args: Discover, format: Format) -> anyhow::Result<()> {
     let options = ResolverOptions { nameservers: args.dns.into_iter().collect(), ..ResolverOptions::default() };
@@ -18,14 +44,17 @@ pub(crate) async fn discover(args: Discover, format: Format) -> anyhow::Result<(
 fn print(found: &Resolution, format: Format) -> anyhow::Result<()> {
     let advice = advice(found);
     if format == Format::Json {
-        let endpoints: Vec<Value> = endpoints(found);
-        return output::json(&json!({
-            "endpoints": endpoints,
-            "steps": explain::json(&found.steps),
-            "ttl_s": found.steps.iter().filter_map(|step| step.ttl).min().map(|ttl| ttl.as_secs()),
-            "stale": found.stale,
-            "advice": advice,
-        }));
+        let endpoints = found.endpoints.iter().zip(&found.trails).map(|(endpoint, records)| {
+            let Endpoint { transport, address, ref host, ref path, .. } = *endpoint;
+            EndpointJson { transport, address, host, path, records }
+        });
+        let ttl_s = found.steps.iter().filter_map(|step| step.ttl).min().map(|ttl| ttl.as_secs());
+        return output::json(&Report {
+            endpoints: endpoints.collect(),
+            steps: found.steps.iter().map(explain::json).collect(),
+            freshness: Some(Freshness { ttl_s, stale: found.stale }),
+            advice,
+        });
     }
     if !found.steps.is_empty() {
         explain::table(&found.steps, format).print()?;
@@ -38,19 +67,6 @@ fn print(found: &Resolution, format: Format) -> anyhow::Result<()> {
     table.print()?;
     output::line("")?;
     output::line(&advice)
-}
-
-fn endpoints(found: &Resolution) -> Vec<Value> {
-    let one = |(endpoint, trail): (&longshore_wire::Endpoint, &Vec<String>)| {
-        json!({
-            "transport": endpoint.transport,
-            "address": endpoint.address,
-            "host": endpoint.host,
-            "path": endpoint.path,
-            "records": trail,
-        })
-    };
-    found.endpoints.iter().zip(&found.trails).map(one).collect()
 }
 
 /// The records that led to an endpoint. Names are left out: the table of questions shows them.
@@ -96,7 +112,8 @@ fn fail(error: &DiscoveryError, format: Format) -> anyhow::Result<()> {
         _ => (&[], Exit::Failed),
     };
     if format == Format::Json {
-        output::json(&json!({"endpoints": [], "steps": explain::json(steps), "advice": error.to_string()}))?;
+        let steps = steps.iter().map(explain::json).collect();
+        output::json(&Report { endpoints: Vec::new(), steps, freshness: None, advice: error.to_string() })?;
     } else if !steps.is_empty() {
         explain::table(steps, format).print()?;
         output::line("")?;

@@ -4,6 +4,7 @@
 //! is not disturbed.
 
 mod advice;
+mod json;
 
 use super::explain;
 use crate::args::local::ConfigFile;
@@ -18,7 +19,6 @@ use longshore_transport::{
 use longshore_wire::handshake::VERSION;
 use longshore_wire::{ClusterUri, Endpoint, NodeId, Role};
 use longshore_worker::{own_secrets, stored_node_id};
-use serde_json::{Value, json};
 use std::time::Instant;
 use tokio::task::JoinSet;
 use ulid::Ulid;
@@ -75,10 +75,7 @@ pub(crate) async fn doctor(args: &ConfigFile, format: Format) -> anyhow::Result<
         advice.push_str(" If it is the very first control node, start it with `longshore run --bootstrap`.");
     }
     match format {
-        Format::Json => output::json(&json!({
-            "uris": reports.iter().map(UriReport::json).collect::<Vec<_>>(),
-            "advice": advice,
-        }))?,
+        Format::Json => output::json(&json::report(&reports, &advice))?,
         _ => print(&reports, format, &advice)?,
     }
     // The advice says why.
@@ -119,15 +116,6 @@ impl UriReport {
     fn endpoints(&self) -> &[EndpointReport] {
         self.result.as_deref().unwrap_or_default()
     }
-
-    fn json(&self) -> Value {
-        json!({
-            "uri": self.uri,
-            "steps": explain::json(&self.steps),
-            "error": self.result.as_ref().err().map(ToString::to_string),
-            "candidates": self.endpoints().iter().map(EndpointReport::json).collect::<Vec<_>>(),
-        })
-    }
 }
 
 impl EndpointReport {
@@ -145,21 +133,6 @@ impl EndpointReport {
             table.row(vec![stage.name.to_owned(), verdict.to_owned(), explain::took(stage.took), detail]);
         }
         table
-    }
-
-    fn json(&self) -> Value {
-        let stage = |stage: &Stage| {
-            let failed = self.failed(stage);
-            let (ok, detail) = (failed.is_none(), failed.unwrap_or_else(|| stage.detail.clone()));
-            json!({"stage": stage.name, "ok": ok, "ms": stage.took.as_secs_f64() * 1e3, "detail": detail})
-        };
-        json!({
-            "endpoint": self.endpoint.to_string(),
-            "transport": self.endpoint.transport,
-            "address": self.endpoint.address,
-            "lets_in": self.result.is_ok(),
-            "stages": self.stages.iter().map(stage).collect::<Vec<_>>(),
-        })
     }
 }
 

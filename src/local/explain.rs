@@ -2,7 +2,7 @@
 
 use crate::output::{Format, Table};
 use longshore_discovery::{Outcome, Step, UsedRecord};
-use serde_json::{Value, json};
+use serde::Serialize;
 use std::time::Duration;
 
 /// The questions as a table.
@@ -37,28 +37,46 @@ pub(super) fn table(steps: &[Step], format: Format) -> Table {
     table
 }
 
-/// The questions as JSON.
-pub(super) fn json(steps: &[Step]) -> Value {
-    let step = |step: &Step| {
-        let (answers, error) = match &step.outcome {
-            Outcome::Records(lines) => {
-                let line =
-                    |line: &UsedRecord| json!({"record": line.record, "remark": line.remark, "skipped": line.skipped});
-                (lines.iter().map(line).collect(), None)
-            }
-            Outcome::Missing(why) => (Vec::new(), Some(json!({"answered": true, "reason": why}))),
-            Outcome::Failed(why) => (Vec::new(), Some(json!({"answered": false, "reason": why}))),
-        };
-        json!({
-            "question": step.question,
-            "aliases": step.aliases,
-            "records": answers,
-            "nothing": error,
-            "ttl_s": step.ttl.map(|ttl| ttl.as_secs()),
-            "rule": step.note,
-        })
+#[derive(Serialize)]
+pub(super) struct StepJson<'a> {
+    question: &'a str,
+    aliases: &'a [String],
+    records: Vec<RecordJson<'a>>,
+    nothing: Option<NoRecords<'a>>,
+    ttl_s: Option<u64>,
+    rule: Option<&'a str>,
+}
+
+#[derive(Serialize)]
+struct RecordJson<'a> {
+    record: &'a str,
+    remark: &'a str,
+    skipped: bool,
+}
+
+#[derive(Serialize)]
+struct NoRecords<'a> {
+    answered: bool,
+    reason: &'a str,
+}
+
+/// A question, for `-o json`.
+pub(super) fn json(step: &Step) -> StepJson<'_> {
+    let (records, nothing) = match &step.outcome {
+        Outcome::Records(records) => (records.as_slice(), None),
+        Outcome::Missing(reason) => (&[][..], Some(NoRecords { answered: true, reason })),
+        Outcome::Failed(reason) => (&[][..], Some(NoRecords { answered: false, reason })),
     };
-    steps.iter().map(step).collect()
+    let records =
+        records.iter().map(|UsedRecord { record, remark, skipped }| RecordJson { record, remark, skipped: *skipped });
+    StepJson {
+        question: &step.question,
+        aliases: &step.aliases,
+        records: records.collect(),
+        nothing,
+        ttl_s: step.ttl.map(|ttl| ttl.as_secs()),
+        rule: step.note,
+    }
 }
 
 /// A time to live.

@@ -13,7 +13,7 @@ mod draft;
 use crate::args::Globals;
 use crate::args::local::ConfigFile;
 use crate::args::token::{FOLDER, Join};
-use crate::client::{Call, Client};
+use crate::client::Client;
 use crate::error::{Exit, Failed};
 use crate::output::{self, Format, plain};
 use crate::run;
@@ -25,7 +25,7 @@ use longshore_transport::{Keyring, Secret, verifier_with};
 use longshore_wire::Role;
 use longshore_wire::credential::{JoinToken, MIN_ITERATIONS, Verifier};
 use longshore_worker::{Tickets, stored_node_id};
-use serde_json::{Value, json};
+use serde::Serialize;
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Read as _, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
@@ -52,6 +52,16 @@ struct Joined {
     is_changed: bool,
 }
 
+#[derive(Serialize)]
+struct Report<'a> {
+    name: String,
+    cluster: String,
+    credential: String,
+    config: &'a Path,
+    ready: bool,
+    command: String,
+}
+
 pub(crate) async fn join(globals: &Globals, args: Join) -> anyhow::Result<()> {
     let until = Instant::now() + globals.timeout;
     let token = token(&args.token)?;
@@ -66,9 +76,7 @@ pub(crate) async fn join(globals: &Globals, args: Join) -> anyhow::Result<()> {
         start(globals, &name, if is_changed { "restart" } else { "start" }, until).await?;
     }
     if globals.format() == Format::Json {
-        return output::json(&json!({
-            "name": name, "cluster": cluster, "credential": credential, "config": file, "ready": is_started, "command": command,
-        }));
+        return output::json(&Report { name, cluster, credential, config: &file, ready: is_started, command });
     }
     if is_started {
         return output::line(&format!("{name} is a worker of cluster {cluster}, and ready"));
@@ -152,8 +160,13 @@ fn make_folder(path: &Path) -> anyhow::Result<()> {
     made.with_context(|| format!("cannot make the folder {}; be root, or name another one with --dir", path.display()))
 }
 
-fn exec(args: &Join) -> Value {
-    if args.exec == ["any"] { json!("any") } else { json!(args.exec) }
+/// Strings and lists in JSON are valid TOML, too. A path that is not UTF-8 gives nothing, which the check of the file reports.
+fn literal(value: impl Serialize) -> String {
+    serde_json::to_string(&value).unwrap_or_default()
+}
+
+fn exec(args: &Join) -> toml::Value {
+    if args.exec == ["any"] { "any".into() } else { args.exec.clone().into() }
 }
 
 fn token(text: &str) -> anyhow::Result<JoinToken> {
@@ -173,8 +186,6 @@ fn data_dir(folder: &Path) -> &'static str {
 }
 
 fn config_text(args: &Join, name: &str, token: &JoinToken, credential: &str) -> String {
-    // A JSON string is a TOML string, too.
-    let text = |value: &str| Value::from(value).to_string();
     format!(
         r#"# Written by `longshore join`.
 [node]
@@ -196,15 +207,15 @@ exec = {exec}                           # programs that `longshore exec` may run
 forward = {forward}                        # ports to which `longshore forward` may connect, for example [22]
 files = {files}                          # folders for `longshore file`, for example ["/srv/data"]
 "#,
-        name = text(name),
-        data_dir = text(data_dir(&args.dir)),
-        labels = text(&args.labels.to_string()),
-        cluster = text(&token.cluster),
-        uris = json!(args.uris),
-        credential = text(credential),
-        exec = exec(args),
-        forward = json!(args.forward),
-        files = json!(args.files),
+        name = literal(name),
+        data_dir = literal(data_dir(&args.dir)),
+        labels = literal(args.labels.to_string()),
+        cluster = literal(&token.cluster),
+        uris = literal(&args.uris),
+        credential = literal(credential),
+        exec = literal(exec(args)),
+        forward = literal(&args.forward),
+        files = literal(&args.files),
     )
 }
 
@@ -255,8 +266,8 @@ async fn start(globals: &Globals, name: &str, verb: &str, until: Instant) -> any
 async fn is_connected(globals: &Globals, name: &str) -> bool {
     for socket in running::workers() {
         let Ok(client) = Client::worker(globals, Some(&socket)).await else { continue };
-        let worker = client.json(Call::get("/v1/worker")).await.unwrap_or_default();
-        if worker["name"] == name && worker["connected"] == true {
+        let worker = client.api().call(longshore_api::nodes::WORKER, []).await.unwrap_or_default();
+        if worker.name == name && worker.connected {
             return true;
         }
     }

@@ -1,11 +1,47 @@
 //! `longshore recover`: makes one stopped control node the only member of the cluster.
 
-use super::snapshot::{counted, counts, next_steps};
+use super::snapshot::{counted, next_steps};
 use crate::args::snapshot::Recover;
 use crate::error::{Exit, Failed};
 use crate::output::{self, Format};
-use longshore_storage::Remains;
-use serde_json::{Value, json};
+use longshore_storage::{Counts, Founded, Remains, Review};
+use longshore_wire::{ClusterId, NodeId};
+use serde::Serialize;
+use std::path::PathBuf;
+
+#[derive(Serialize)]
+struct RemainsJson {
+    cluster: String,
+    cluster_id: ClusterId,
+    node: NodeId,
+    last_term: u64,
+    last_index: u64,
+    committed: Option<u64>,
+    voters: Vec<Voter>,
+    kv_revision: u64,
+    counts: Counts,
+}
+
+#[derive(Serialize)]
+struct Voter {
+    id: NodeId,
+    name: Option<String>,
+}
+
+#[derive(Serialize)]
+struct Recovered {
+    #[serde(flatten)]
+    remains: RemainsJson,
+    founded: FoundedJson,
+    review: Review,
+}
+
+#[derive(Serialize)]
+struct FoundedJson {
+    node: NodeId,
+    index: u64,
+    kept: Option<PathBuf>,
+}
 
 pub(crate) async fn recover(args: &Recover, format: Format) -> anyhow::Result<()> {
     if !args.accept_lost_writes {
@@ -25,10 +61,12 @@ pub(crate) async fn recover(args: &Recover, format: Format) -> anyhow::Result<()
     longshore_migrate::control_folder(&args.data)?;
     let (remains, founded) = longshore_storage::recover(&args.data).await?;
     if format == Format::Json {
-        let mut described = describe(&remains);
-        described["founded"] = json!({"node": founded.node, "index": founded.index, "kept": founded.kept});
-        described["review"] = json!(founded.review);
-        return output::json(&described);
+        let Founded { node, index, kept, review } = founded;
+        return output::json(&Recovered {
+            remains: describe(&remains),
+            founded: FoundedJson { node, index, kept },
+            review,
+        });
     }
     print(&remains)?;
     next_steps(&founded, &args.data, &remains.cluster)
@@ -42,7 +80,7 @@ fn print(remains: &Remains) -> anyhow::Result<()> {
         Some(_) => "everything".to_owned(),
         None => "unknown; everything is kept".to_owned(),
     };
-    let voter = |(id, name): &(longshore_wire::NodeId, Option<String>)| match name {
+    let voter = |(id, name): &(NodeId, Option<String>)| match name {
         Some(name) => format!("{name} ({id})"),
         None => id.to_string(),
     };
@@ -57,17 +95,9 @@ fn print(remains: &Remains) -> anyhow::Result<()> {
     rows.iter().try_for_each(|(name, text)| output::line(&format!("{name:<10} {}", output::plain(text))))
 }
 
-fn describe(remains: &Remains) -> Value {
-    let voters = remains.voters.iter().map(|(id, name)| json!({"id": id, "name": name}));
-    json!({
-        "cluster": remains.cluster,
-        "cluster_id": remains.cluster_id,
-        "node": remains.node,
-        "last_term": remains.last_term,
-        "last_index": remains.last_index,
-        "committed": remains.committed,
-        "voters": voters.collect::<Vec<_>>(),
-        "kv_revision": remains.kv_revision,
-        "counts": counts(&remains.counts),
-    })
+fn describe(remains: &Remains) -> RemainsJson {
+    let Remains { cluster, cluster_id, node, last_term, last_index, committed, voters, kv_revision, counts } =
+        remains.clone();
+    let voters = voters.into_iter().map(|(id, name)| Voter { id, name }).collect();
+    RemainsJson { cluster, cluster_id, node, last_term, last_index, committed, voters, kv_revision, counts }
 }

@@ -7,15 +7,15 @@ pub(super) use review::next_steps;
 
 use crate::args::Globals;
 use crate::args::snapshot::{Restore, Snapshot};
-use crate::client::{Call, Client};
 use crate::commands::Remote;
 use crate::output::{self, Format, OutputFile, size};
 use anyhow::{Context as _, ensure};
+use longshore_api::{Call, Client, Raw, snapshots};
 use longshore_archive::ArchiveDir;
-use longshore_storage::Counts;
 use longshore_storage::saved_snapshot::{self, Summary};
-use longshore_wire::Digest;
-use serde_json::{Value, json};
+use longshore_storage::{Counts, Review};
+use longshore_wire::{ClusterId, Digest, NodeId};
+use serde::Serialize;
 use std::fs::{self, File};
 use std::io::Write as _;
 use std::path::Path;
@@ -25,6 +25,34 @@ use tokio::time::timeout;
 struct Backup {
     summary: Summary,
     missing: Vec<Digest>,
+}
+
+#[derive(Serialize)]
+struct BackupJson {
+    cluster: String,
+    cluster_id: ClusterId,
+    index: u64,
+    term: u64,
+    kv_revision: u64,
+    taken_ms: Option<u64>,
+    size: u64,
+    counts: Counts,
+    missing_archives: Vec<Digest>,
+    archives: Vec<Archive>,
+}
+
+#[derive(Serialize)]
+struct Archive {
+    digest: Digest,
+    size: u64,
+}
+
+#[derive(Serialize)]
+struct Restored<'a> {
+    snapshot: BackupJson,
+    node: NodeId,
+    data: &'a Path,
+    review: Review,
 }
 
 pub(crate) async fn snapshot(globals: &Globals, args: Snapshot) -> anyhow::Result<()> {
@@ -38,7 +66,7 @@ pub(crate) async fn snapshot(globals: &Globals, args: Snapshot) -> anyhow::Resul
 /// The previous backup under this name stays complete until the new snapshot has replaced it.
 async fn save(remote: &Remote, file: &Path, no_archives: bool) -> anyhow::Result<()> {
     let mut out = OutputFile::create(file)?;
-    download(&remote.client, "/v1/snapshot", out.file()).await?;
+    download(&remote.api, remote.api.call(snapshots::SAVE, []), out.file()).await?;
     let summary = saved_snapshot::verify(out.temporary()).context("the API sent an incomplete snapshot")?;
     let (needed, is_stdout) = (digests(&summary), out.is_stdout());
     let dir = out.regular_path().filter(|_| !no_archives).map(ArchiveDir::beside);
@@ -46,7 +74,7 @@ async fn save(remote: &Remote, file: &Path, no_archives: bool) -> anyhow::Result
         output::say("the archives of apps are saved only beside a regular file");
     }
     let (missing, result) = match &dir {
-        Some(dir) => archives::save(&remote.client, dir, &needed).await,
+        Some(dir) => archives::save(&remote.api, dir, &needed).await,
         None => (needed.clone(), Ok(())),
     };
     out.commit(0o600)?;
@@ -59,8 +87,8 @@ async fn save(remote: &Remote, file: &Path, no_archives: bool) -> anyhow::Result
     result
 }
 
-async fn download(client: &Client, path: &str, out: &mut File) -> anyhow::Result<()> {
-    let mut answer = client.open(Call::get(path)).await?;
+async fn download(client: &Client, call: Call<(), (), Raw>, out: &mut File) -> anyhow::Result<()> {
+    let mut answer = call.send().await?;
     let late = "the download was cut off: no data within --timeout";
     while let Some(piece) = timeout(client.timeout(), answer.chunk()).await.context(late)?? {
         out.write_all(&piece).context("cannot write the backup")?;
@@ -89,9 +117,7 @@ async fn restore(args: &Restore, format: Format) -> anyhow::Result<()> {
     let backup = Backup { summary, missing };
     if format == Format::Json {
         let snapshot = describe(&backup);
-        return output::json(
-            &json!({"snapshot": snapshot, "node": founded.node, "data": args.data, "review": founded.review}),
-        );
+        return output::json(&Restored { snapshot, node: founded.node, data: &args.data, review: founded.review });
     }
     print(&backup, &args.file, format, "restored")?;
     next_steps(&founded, &args.data, &backup.summary.cluster)?;
@@ -146,26 +172,9 @@ pub(super) fn counted(counts: &Counts) -> String {
     )
 }
 
-fn describe(Backup { summary, missing }: &Backup) -> Value {
-    let archives = summary.archives.iter().map(|(digest, size)| json!({"digest": digest, "size": size}));
-    json!({
-        "cluster": summary.cluster,
-        "cluster_id": summary.cluster_id,
-        "index": summary.index,
-        "term": summary.term,
-        "kv_revision": summary.kv_revision,
-        "taken_ms": summary.taken_ms,
-        "size": summary.size,
-        "counts": counts(&summary.counts),
-        "missing_archives": missing,
-        "archives": archives.collect::<Vec<_>>(),
-    })
-}
-
-pub(super) fn counts(counts: &Counts) -> Value {
-    let Counts { control_nodes, workers, credentials, apps, instances, tasks, keys } = counts;
-    json!({
-        "control_nodes": control_nodes, "workers": workers, "credentials": credentials, "apps": apps,
-        "instances": instances, "tasks": tasks, "keys": keys,
-    })
+fn describe(Backup { summary, missing }: &Backup) -> BackupJson {
+    let Summary { cluster, cluster_id, index, term, kv_revision, taken_ms, size, counts, archives } = summary.clone();
+    let archives = archives.into_iter().map(|(digest, size)| Archive { digest, size }).collect();
+    let missing_archives = missing.clone();
+    BackupJson { cluster, cluster_id, index, term, kv_revision, taken_ms, size, counts, missing_archives, archives }
 }

@@ -1,41 +1,23 @@
 //! `/v1/admissions`: workers that wait to be let in again.
 
-use super::read::{Freshness, json};
-use super::{Answer, Api, Context};
-use axum::extract::Query;
-use axum::response::IntoResponse as _;
-use bytes::Bytes;
-use longshore_http::Problem;
-use longshore_state::{Admission, AdmissionCommand, AdmissionStatus, Command, MAX_NODES, TicketKey};
-use longshore_wire::kv::Consistency;
-use serde::Deserialize;
-use serde_json::{Value, json};
+use super::{Api, Routes};
+use longshore_api::admissions::{
+    self, Admission, AdmissionReason, AdmissionState, Admit, AdmitOutcome, AdmitResult, KeyReplaced,
+};
+use longshore_api::{Consistency, ReadQuery};
+use longshore_http::{Input, Problem};
+use longshore_state::{self as stored, AdmissionCommand, AdmissionStatus, Command, MAX_NODES, TicketKey};
 
-pub(super) fn routes(routes: super::Routes) -> super::Routes {
-    routes
-        .untyped("GET /v1/admissions", longshore_api::Access::Read, list)
-        .untyped("POST /v1/admissions", longshore_api::Access::Admin, admit)
-        .untyped("POST /v1/admissions/key", longshore_api::Access::Admin, rekey)
+pub(super) fn routes(routes: Routes) -> Routes {
+    routes.add(admissions::LIST, list).add(admissions::ADMIT, admit).add(admissions::REKEY, rekey)
 }
 
-/// Body of an admission.
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Admit {
-    #[serde(default)]
-    nodes: Vec<String>,
-    #[serde(default)]
-    all: bool,
+async fn list(api: Api, input: Input<0, ReadQuery>) -> Result<Vec<Admission>, Problem> {
+    Ok(api.read(input.query.consistency).await?.admissions().filter_map(describe).collect())
 }
 
-pub(super) async fn list(api: Api, Query(query): Query<Freshness>) -> Answer {
-    let state = api.read(query.consistency).await?;
-    let listed = state.admissions().filter(|each| each.status != AdmissionStatus::Removed);
-    Ok(axum::Json(listed.map(describe).collect::<Vec<_>>()).into_response())
-}
-
-pub(super) async fn admit(api: Api, body: Bytes) -> Answer {
-    let Admit { nodes, all } = json(&body)?;
+async fn admit(api: Api, input: Input<0, (), Admit>) -> Result<AdmitResult, Problem> {
+    let Admit { nodes, all } = input.body;
     if all != nodes.is_empty() {
         return Err(Problem::invalid("give either `nodes` or `all`"));
     }
@@ -49,42 +31,35 @@ pub(super) async fn admit(api: Api, body: Bytes) -> Answer {
     for chunk in chosen.chunks(MAX_NODES) {
         let commands = chunk.iter().map(|each| Command::Admission(AdmissionCommand::Admit(each.node)));
         for (each, outcome) in chunk.iter().zip(api.group.propose(commands.collect()).await?) {
-            let (id, name) = (each.node, &each.ticket.name);
-            match outcome {
-                Ok(_) => admitted.push(json!({"id": id, "name": name})),
-                Err(failure) => refused.push(json!({"id": id, "name": name, "reason": failure.message})),
-            }
+            let list = if outcome.is_ok() { &mut admitted } else { &mut refused };
+            let reason = outcome.err().map(|failure| failure.message);
+            list.push(AdmitOutcome { id: each.node.to_string(), name: each.ticket.name.clone(), reason });
         }
     }
-    Ok(axum::Json(json!({"admitted": admitted, "refused": refused})).into_response())
+    Ok(AdmitResult { admitted, refused })
 }
 
-/// `DELETE /v1/nodes/N` for a worker that has no record.
-pub(super) async fn remove(api: &Context, worker: &Admission) -> Answer {
-    api.group.propose_one(Command::Admission(AdmissionCommand::Remove(worker.node))).await?;
-    let answer = json!({"id": worker.node, "name": worker.ticket.name, "removed": true, "may_still_run": []});
-    Ok(axum::Json(answer).into_response())
-}
-
-pub(super) async fn rekey(api: Api) -> Answer {
+async fn rekey(api: Api, _: Input<0>) -> Result<KeyReplaced, Problem> {
     api.group.propose_one(Command::Admission(AdmissionCommand::ReplaceKey(TicketKey(rand::random())))).await?;
-    Ok(axum::Json(json!({"replaced": true})).into_response())
+    Ok(KeyReplaced { replaced: true })
 }
 
-fn describe(admission: &Admission) -> Value {
+fn describe(admission: &stored::Admission) -> Option<Admission> {
     let (state, reason, address) = match &admission.status {
-        AdmissionStatus::Waiting { removed: true, address } => ("waiting", Some("removed"), address.as_ref()),
-        AdmissionStatus::Waiting { removed: false, address } => ("waiting", Some("unknown_secret"), address.as_ref()),
-        AdmissionStatus::Admitted(_) => ("admitted", None, None),
-        AdmissionStatus::Removed => ("removed", None, None),
+        AdmissionStatus::Waiting { removed, address } => {
+            let reason = if *removed { AdmissionReason::Removed } else { AdmissionReason::UnknownSecret };
+            (AdmissionState::Waiting, Some(reason), address.clone())
+        }
+        AdmissionStatus::Admitted(_) => (AdmissionState::Admitted, None, None),
+        AdmissionStatus::Removed => return None,
     };
-    json!({
-        "id": admission.node,
-        "name": admission.ticket.name,
-        "credential": admission.ticket.secret.verifier.credential,
-        "state": state,
-        "reason": reason,
-        "address": address,
-        "since": admission.since_ms,
+    Some(Admission {
+        id: admission.node.to_string(),
+        name: admission.ticket.name.clone(),
+        credential: admission.ticket.secret.verifier.credential.clone(),
+        state,
+        reason,
+        address,
+        since: admission.since_ms,
     })
 }

@@ -1,35 +1,29 @@
 //! `/v1/apps`: deploys archives, and describes the apps.
 
+pub(super) mod describe;
+
 use super::access::CallerName;
-use super::read::Freshness;
 use super::requests::data::{announce_removal, expiry_warning};
-use super::{Answer, Api};
+use super::{Api, Routes};
 use crate::services::incoming::UPLOAD;
 use axum::body::Body;
-use axum::extract::{Extension, Path, Query};
-use axum::http::StatusCode;
-use axum::response::IntoResponse;
 use futures_util::TryStreamExt;
-use longshore_http::Caller;
-use longshore_state::{App, AppVersion, Command, Reply};
+use longshore_api::apps::{self, App, AppDetails, AppRemoved, Deployed, RemoveAppQuery, RemovedData};
+use longshore_api::{Consistency, ReadQuery};
+use longshore_http::{Caller, Input, Problem};
+use longshore_state::{Command, Reply};
 use longshore_wire::data::RETENTION_DAYS;
-use longshore_wire::kv::Consistency;
 use longshore_wire::{Code, Failure};
-use serde::Deserialize;
-use serde_json::{Value, json};
 use std::io;
 use tokio_util::io::StreamReader;
 
-pub(super) fn routes(routes: super::Routes) -> super::Routes {
-    routes
-        .untyped("GET /v1/apps/{app}", longshore_api::Access::Read, show)
-        .untyped("DELETE /v1/apps/{app}", longshore_api::Access::Operate, remove)
-        .untyped("GET /v1/apps", longshore_api::Access::Read, list)
-        .untyped("PUT /v1/apps", longshore_api::Access::Operate, deploy)
+pub(super) fn routes(routes: Routes) -> Routes {
+    routes.add(apps::LIST, list).add(apps::DEPLOY, deploy).add(apps::SHOW, show).add(apps::REMOVE, remove)
 }
 
 /// Stores the archive, copies it to a majority of the control nodes, and then commits the app.
-pub(super) async fn deploy(api: Api, Extension(caller): Extension<Caller>, body: Body) -> Answer {
+async fn deploy(api: Api, input: Input<0, (), Body>) -> Result<Deployed, Problem> {
+    let (caller, body) = (input.extension::<Caller>(), input.body);
     caller.keep(UPLOAD)?;
     let reader = StreamReader::new(body.into_data_stream().map_err(io::Error::other));
     let inspection = api.blobs.store(std::pin::pin!(reader), None).await?;
@@ -46,8 +40,7 @@ pub(super) async fn deploy(api: Api, Extension(caller): Extension<Caller>, body:
     match api.group.propose_one(install).await? {
         Reply::Installed { app, version } => {
             tracing::info!(app, version, sha256 = %digest, size, "app installed");
-            let answer = json!({"app": app, "version": version, "sha256": digest, "size": size});
-            Ok((StatusCode::OK, axum::Json(answer)).into_response())
+            Ok(Deployed { app, version, sha256: digest.to_string(), size })
         }
         other => {
             Err(Failure::unknown(Code::Internal, format!("the reply does not fit an installation: {other:?}")).into())
@@ -55,77 +48,34 @@ pub(super) async fn deploy(api: Api, Extension(caller): Extension<Caller>, body:
     }
 }
 
-pub(super) async fn list(api: Api, Query(query): Query<Freshness>) -> Answer {
+async fn list(api: Api, input: Input<0, ReadQuery>) -> Result<Vec<App>, Problem> {
+    Ok(api.read(input.query.consistency).await?.apps().filter_map(describe::app).collect())
+}
+
+async fn show(api: Api, Input { path: [app], query, .. }: Input<1, ReadQuery>) -> Result<AppDetails, Problem> {
     let state = api.read(query.consistency).await?;
-    let apps: Vec<Value> = state.apps().filter_map(|app| Some(summary(app, app.newest()?))).collect();
-    Ok(axum::Json(apps).into_response())
+    Ok(state.app(&app).and_then(describe::details).ok_or_else(|| not_found(&app))?)
 }
 
-pub(super) async fn show(api: Api, Path(app): Path<String>, Query(query): Query<Freshness>) -> Answer {
-    let state = api.read(query.consistency).await?;
-    let found = state.app(&app).and_then(|app| Some((app, app.newest()?)));
-    let (app, newest) = found.ok_or_else(|| not_found(&app))?;
-    let mut answer = summary(app, newest);
-    answer["runtime"] = newest.manifest.runtime.clone().into();
-    answer["flows"] = json!(newest.manifest.flows);
-    answer["requests"] = json!(newest.manifest.requests);
-    answer["files"] = json!(newest.manifest.files);
-    answer["versions"] = app.versions.values().map(version).collect();
-    Ok(axum::Json(answer).into_response())
-}
-
-/// Query of a removal.
-#[derive(Debug, Deserialize)]
-pub(super) struct RemoveQuery {
-    #[serde(default)]
-    purge: bool,
-}
-
-pub(super) async fn remove(
-    api: Api,
-    Extension(CallerName(caller)): Extension<CallerName>,
-    Path(app): Path<String>,
-    Query(RemoveQuery { purge }): Query<RemoveQuery>,
-) -> Answer {
-    let mut answer = json!({"app": app, "removed": true});
-    if purge {
+async fn remove(api: Api, input: Input<1, RemoveAppQuery>) -> Result<AppRemoved, Problem> {
+    let (CallerName(caller), [app]) = (input.extension(), input.path);
+    let mut answer = AppRemoved { app: app.clone(), removed: true, ..AppRemoved::default() };
+    if input.query.purge {
         api.group.propose_one(Command::PurgeApp { app: app.clone() }).await?;
         let state = api.read_after_write().await;
-        answer["data"] = "purged".into();
-        answer["workers_pending"] = announce_removal(&api, &state, &app, caller).await.into();
+        answer.data = Some(RemovedData::Purged);
+        answer.workers_pending = Some(announce_removal(&api, &state, &app, caller).await);
     } else {
         let state = api.read(Consistency::Linearizable).await?;
         state.app(&app).ok_or_else(|| not_found(&app))?;
         api.group.propose_one(Command::RemoveApp { app }).await?;
-        answer["data"] = "set_aside".into();
-        answer["retention_days"] = state.tracks_data().then_some(RETENTION_DAYS).into();
-        answer["data_warning"] = expiry_warning(state.workers()).into();
+        answer.data = Some(RemovedData::SetAside);
+        answer.retention_days = state.tracks_data().then_some(RETENTION_DAYS);
+        answer.data_warning = expiry_warning(state.workers());
     }
-    Ok(axum::Json(answer).into_response())
+    Ok(answer)
 }
 
 fn not_found(app: &str) -> Failure {
     Failure::new(Code::NotFound, format!("there is no app '{app}'; see `longshore app list`"))
-}
-
-fn summary(app: &App, newest: &AppVersion) -> Value {
-    json!({
-        "app": app.name,
-        "version": newest.version,
-        "sha256": newest.digest,
-        "size": newest.size,
-        "flows": newest.manifest.flows.keys().collect::<Vec<_>>(),
-    })
-}
-
-fn version(version: &AppVersion) -> Value {
-    let args: Value = version.manifest.flows.iter().map(|(name, flow)| (name, json!(flow.args))).collect();
-    json!({
-        "version": version.version,
-        "sha256": version.digest,
-        "size": version.size,
-        "installed": version.installed_ms,
-        "args": args,
-        "warning": version.warning,
-    })
 }

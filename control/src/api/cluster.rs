@@ -1,85 +1,81 @@
 //! `/v1/cluster`: the control group as this node knows it. Works without a majority, too.
 
-use super::read::json;
-use super::{Answer, Api, Context};
-use axum::response::IntoResponse;
-use bytes::Bytes;
-use longshore_state::{Command, Node};
+use super::{Api, Context, Routes};
+use crate::consensus::GroupStatus;
+use longshore_api::cluster::{
+    self, ClusterLimits, ClusterStatus, Member, MemberHealth, MemberRole, NodeLeft, SetLimits, SetVoters, Voters,
+};
+use longshore_http::{Input, Problem};
+use longshore_state::{Command, Node, State};
 use longshore_wire::NodeId;
 use longshore_wire::peer::NodeHealth;
-use serde::{Deserialize, Deserializer};
-use serde_json::{Value, json};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-pub(super) fn routes(routes: super::Routes) -> super::Routes {
+pub(super) fn routes(routes: Routes) -> Routes {
     routes
-        .untyped("GET /v1/cluster", longshore_api::Access::Read, status)
-        .untyped("GET /v1/cluster/voters", longshore_api::Access::Read, voters)
-        .untyped("PUT /v1/cluster/voters", longshore_api::Access::Admin, set_voters)
-        .untyped("POST /v1/cluster/leave", longshore_api::Access::Admin, leave)
-        .untyped("GET /v1/cluster/limits", longshore_api::Access::Read, limits)
-        .untyped("PUT /v1/cluster/limits", longshore_api::Access::Admin, set_limits)
+        .add(cluster::STATUS, status)
+        .add(cluster::VOTERS, voters)
+        .add(cluster::SET_VOTERS, set_voters)
+        .add(cluster::LEAVE, leave)
+        .add(cluster::LIMITS, limits)
+        .add(cluster::SET_LIMITS, set_limits)
 }
 
-pub(super) async fn status(api: Api) -> Answer {
+async fn status(api: Api, _: Input<0>) -> Result<ClusterStatus, Problem> {
     let health = api.group.health_of_all().await;
-    Ok(axum::Json(api.status(&health)).into_response())
+    let (state, status) = (api.group.state(), api.group.status());
+    let leader = api.group.leadership().borrow().leader;
+    let mut members = members(&api, &state, &status, &health);
+    if leader.is_none() {
+        // Only a leader notices that another node has gone, so the state may be wrong.
+        members.iter_mut().for_each(|member| member.alive = member.answers.unwrap_or(member.alive));
+    }
+    Ok(ClusterStatus {
+        cluster: state.cluster().map_or(&api.cluster, |cluster| &cluster.name).clone(),
+        cluster_id: state.cluster().map(|cluster| cluster.id.to_string()),
+        node: api.me.to_string(),
+        leader: leader.map(|id| id.to_string()),
+        leader_name: leader.and_then(|id| state.node(id)).map(|node| node.name.clone()),
+        term: status.term,
+        committed: status.committed,
+        applied: status.applied,
+        quorum: leader.is_some(),
+        saved_snapshots: api.schedule.describe(),
+        feature_level: state.level(),
+        level_held: state.is_level_held(),
+        held_back_by: state.holding_back().map(|node| node.name.clone()).collect(),
+        voters_wanted: state.cluster().map(|cluster| cluster.voters_wanted),
+        voters_changing: status.unfinished.is_some(),
+        members,
+    })
 }
 
-pub(super) async fn voters(api: Api) -> Answer {
-    let status = api.group.status();
-    let wanted = api.group.state().cluster().map(|cluster| cluster.voters_wanted);
-    Ok(axum::Json(json!({"voters": wanted, "now": status.voters})).into_response())
+async fn voters(api: Api, _: Input<0>) -> Result<Voters, Problem> {
+    Ok(describe_voters(&api))
 }
 
-/// Body of a change of the number of voters.
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Voters {
-    voters: u32,
-}
-
-pub(super) async fn set_voters(api: Api, body: Bytes) -> Answer {
-    let Voters { voters: wanted } = json(&body)?;
-    api.group.propose_one(Command::SetVoters { wanted }).await?;
+async fn set_voters(api: Api, input: Input<0, (), SetVoters>) -> Result<Voters, Problem> {
+    api.group.propose_one(Command::SetVoters { wanted: input.body.voters }).await?;
     api.read_after_write().await;
-    voters(api).await
+    Ok(describe_voters(&api))
 }
 
-pub(super) async fn leave(api: Api) -> Answer {
+fn describe_voters(api: &Context) -> Voters {
+    let now = api.group.status().voters.iter().map(ToString::to_string).collect();
+    Voters { voters: api.group.state().cluster().map(|cluster| cluster.voters_wanted), now }
+}
+
+async fn leave(api: Api, _: Input<0>) -> Result<NodeLeft, Problem> {
     api.lifecycle.leave().await?;
-    Ok(axum::Json(json!({"id": api.me, "left": true})).into_response())
+    Ok(NodeLeft { id: api.me.to_string(), left: true })
 }
 
-pub(super) async fn limits(api: Api) -> Answer {
-    let state = api.group.state();
-    let (used, quota) = state.kv_usage();
-    let write_limit = state.cluster().and_then(|cluster| cluster.kv_write_limit);
-    let limits = json!({"quota": quota, "used": used, "write_limit": write_limit, "brake": write_limit, "worker_limit": state.worker_limit()});
-    Ok(axum::Json(limits).into_response())
+async fn limits(api: Api, _: Input<0>) -> Result<ClusterLimits, Problem> {
+    Ok(describe_limits(&api.group.state()))
 }
 
-/// Body of a change of limits. An absent field changes nothing; `null` sets the default.
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Limits {
-    #[serde(default, deserialize_with = "given")]
-    quota: Option<Option<u64>>,
-    #[serde(default, alias = "brake", deserialize_with = "given")]
-    write_limit: Option<Option<u32>>,
-    #[serde(default, deserialize_with = "given")]
-    worker_limit: Option<Option<u32>>,
-    /// How many outcomes of writes are remembered. For tests, which want to see them forgotten.
-    outcomes: Option<u32>,
-}
-
-/// Tells `null` from an absent field.
-fn given<'de, T: Deserialize<'de>, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Option<T>>, D::Error> {
-    Option::deserialize(deserializer).map(Some)
-}
-
-pub(super) async fn set_limits(api: Api, body: Bytes) -> Answer {
-    let Limits { quota, write_limit, worker_limit, outcomes } = json(&body)?;
+async fn set_limits(api: Api, input: Input<0, (), SetLimits>) -> Result<ClusterLimits, Problem> {
+    let SetLimits { quota, write_limit, worker_limit, outcomes } = input.body;
     if let Some(bytes) = quota {
         api.group.propose_one(Command::SetQuota { bytes }).await?;
     }
@@ -92,92 +88,50 @@ pub(super) async fn set_limits(api: Api, body: Bytes) -> Answer {
     if let Some(outcomes) = outcomes {
         api.group.propose_one(Command::SetRemembered { outcomes }).await?;
     }
-    api.read_after_write().await;
-    limits(api).await
+    Ok(describe_limits(&*api.read_after_write().await))
 }
 
-impl Context {
-    fn status(&self, health: &BTreeMap<NodeId, NodeHealth>) -> Value {
-        let (state, status) = (self.group.state(), self.group.status());
-        let leadership = *self.group.leadership().borrow();
-        let name = |id: NodeId| state.node(id).map(|node| node.name.clone());
-        // The longest log of all members that answered: normally the leader's.
-        let end = health.values().filter_map(|health| health.last).max();
-        let mut controls: Vec<&Node> = state.controls().collect();
-        controls.sort_by(|a, b| (&a.name, a.short_id).cmp(&(&b.name, b.short_id)));
-        let known = controls.into_iter().map(|node| {
-            let mut shown = member(node, &status.voters, &status.learners);
-            let answers = node.id == self.me || health.contains_key(&node.id);
-            shown["answers"] = json!(answers);
-            if leadership.leader.is_none() {
-                // Only a leader notices that another node has gone, so the state may be wrong.
-                shown["alive"] = json!(answers);
-            }
-            let lag = status.lag.get(&node.id).copied().flatten();
-            add_health(&mut shown, health.get(&node.id), (end, lag));
-            shown
-        });
-        let unregistered = status.voters.union(&status.learners).filter(|id| state.node(**id).is_none()).map(|id| {
-            json!({
-                "id": id, "name": null, "short_id": null, "generation": null,
-                "role": if status.voters.contains(id) { "voter" } else { "learner" },
-                "alive": *id == self.me || self.peers.session(*id).is_some(), "address": null, "addresses": [],
-            })
-        });
-        json!({
-            "cluster": state.cluster().map_or(&self.cluster, |cluster| &cluster.name),
-            "cluster_id": state.cluster().map(|cluster| cluster.id),
-            "node": self.me,
-            "leader": leadership.leader,
-            "leader_name": leadership.leader.and_then(name),
-            "term": status.term,
-            "committed": status.committed,
-            "applied": status.applied,
-            "quorum": leadership.leader.is_some(),
-            "saved_snapshots": self.schedule.describe(),
-            "feature_level": state.level(),
-            "level_held": state.is_level_held(),
-            "held_back_by": state.holding_back().map(|node| &node.name).collect::<Vec<_>>(),
-            "voters_wanted": state.cluster().map(|cluster| cluster.voters_wanted),
-            "voters_changing": status.unfinished.is_some(),
-            "members": known.chain(unregistered).collect::<Vec<_>>(),
-        })
-    }
+fn describe_limits(state: &State) -> ClusterLimits {
+    let (used, quota) = state.kv_usage();
+    let write_limit = state.cluster().and_then(|cluster| cluster.kv_write_limit);
+    ClusterLimits { quota, used, write_limit, brake: write_limit, worker_limit: state.worker_limit() }
 }
 
-/// Adds the health that a member reports, and how many log entries it lacks. `lag` is the leader's figure for a member that does
-/// not answer.
-fn add_health(member: &mut Value, health: Option<&NodeHealth>, (end, lag): (Option<u64>, Option<u64>)) {
-    let lacks = |health: &NodeHealth| Some(end?.saturating_sub(health.last.unwrap_or(0)));
-    member["lag"] = json!(health.and_then(lacks).or(lag));
-    if let Some(health) = health {
-        member["applied"] = json!(health.applied);
-        member["log_bytes"] = json!(health.log_bytes);
-        member["snapshot"] = json!(health.snapshot);
-        member["snapshot_age_ms"] = json!(health.snapshot_age_ms);
-        member["disk_free"] = json!(health.disk_free);
-        member["disk_total"] = json!(health.disk_total);
-        member["disk_short"] = json!(health.disk_short);
-    }
-}
-
-fn member(node: &Node, voters: &BTreeSet<NodeId>, learners: &BTreeSet<NodeId>) -> Value {
-    let role = match (voters.contains(&node.id), learners.contains(&node.id)) {
-        (true, _) => Some("voter"),
-        (false, true) => Some("learner"),
-        (false, false) => None,
+fn members(api: &Context, state: &State, status: &GroupStatus, health: &BTreeMap<NodeId, NodeHealth>) -> Vec<Member> {
+    let role = |id: &NodeId| match status.voters.contains(id) {
+        true => Some(MemberRole::Voter),
+        false => status.learners.contains(id).then_some(MemberRole::Learner),
     };
-    json!({
-        "id": node.id,
-        "name": node.name,
-        "short_id": node.short_id,
-        "generation": node.generation,
-        "role": role,
-        "alive": node.alive,
-        "address": node.addresses.first(),
-        "addresses": node.addresses,
-        "version": node.version(),
-        "build": node.build(),
-        "feature_level": node.level,
-    })
+    // The longest log of all members that answered: normally the leader's.
+    let end = health.values().filter_map(|health| health.last).max();
+    let lag = |id: &NodeId| Some(end?.saturating_sub(health.get(id)?.last.unwrap_or(0)));
+    let mut controls: Vec<&Node> = state.controls().collect();
+    controls.sort_by_key(|node| (&node.name, node.short_id));
+    let known = controls.into_iter().map(|node| Member {
+        id: node.id.to_string(),
+        name: Some(node.name.clone()),
+        short_id: Some(node.short_id.0),
+        generation: Some(node.generation.0),
+        role: role(&node.id),
+        alive: node.alive,
+        address: node.addresses.first().map(ToString::to_string),
+        addresses: node.addresses.iter().map(ToString::to_string).collect(),
+        version: Some(node.version().to_owned()),
+        build: node.build().map(str::to_owned),
+        feature_level: Some(node.level),
+        answers: Some(node.id == api.me || health.contains_key(&node.id)),
+        // The leader has a figure for a member that does not answer.
+        lag: lag(&node.id).or(status.lag.get(&node.id).copied().flatten()),
+        health: health.get(&node.id).map(member_health),
+    });
+    let unregistered = status.voters.union(&status.learners).filter(|id| state.node(**id).is_none()).map(|id| {
+        let alive = *id == api.me || api.peers.session(*id).is_some();
+        Member { id: id.to_string(), role: role(id), alive, ..Member::default() }
+    });
+    known.chain(unregistered).collect()
+}
+
+fn member_health(health: &NodeHealth) -> MemberHealth {
+    let NodeHealth { applied, log_bytes, snapshot, snapshot_age_ms, disk_free, disk_total, disk_short, .. } = *health;
+    MemberHealth { applied, log_bytes, snapshot, snapshot_age_ms, disk_free, disk_total, disk_short }
 }

@@ -1,65 +1,49 @@
 //! `/v1/credentials`. Verifiers come in and never go out. Secrets never come this way.
 
-use super::read::{Freshness, json};
-use super::{Answer, Api};
+use super::{Api, Routes};
 use crate::sessions::{StillUsed, UsageReport, find_credential};
-use axum::extract::{Path, Query};
-use axum::http::StatusCode;
-use axum::response::IntoResponse;
-use bytes::Bytes;
-use longshore_http::Problem;
-use longshore_state::{Command, Credential, Holder, State};
+use longshore_api::credentials::{
+    self, Credential, CredentialDetails, CredentialRevoked, CredentialRole, CredentialSecret, FinishQuery,
+    NewCredential, Rotate, RotationFinished, RotationStarted, SecretUsers,
+};
+use longshore_api::{Consistency, ReadQuery};
+use longshore_http::{Input, Problem};
+use longshore_state::{self as stored, Command, Holder, State};
 use longshore_wire::credential::Verifier;
-use longshore_wire::kv::Consistency;
 use longshore_wire::{Code, Failure, NodeId, Role};
-use serde::Deserialize;
-use serde_json::{Value, json};
 
-pub(super) fn routes(routes: super::Routes) -> super::Routes {
+pub(super) fn routes(routes: Routes) -> Routes {
     routes
-        .untyped("GET /v1/credentials", longshore_api::Access::Read, list)
-        .untyped("POST /v1/credentials", longshore_api::Access::Admin, create)
-        .untyped("GET /v1/credentials/{credential}", longshore_api::Access::Read, show)
-        .untyped("POST /v1/credentials/{credential}/rotate", longshore_api::Access::Admin, rotate)
-        .untyped("POST /v1/credentials/{credential}/finish", longshore_api::Access::Admin, finish)
-        .untyped("POST /v1/credentials/{credential}/revoke", longshore_api::Access::Admin, revoke)
+        .add(credentials::LIST, list)
+        .add(credentials::CREATE, create)
+        .add(credentials::SHOW, show)
+        .add(credentials::ROTATE, rotate)
+        .add(credentials::FINISH, finish)
+        .add(credentials::REVOKE, revoke)
 }
 
-pub(super) async fn list(api: Api, Query(query): Query<Freshness>) -> Answer {
-    let state = api.read(query.consistency).await?;
+async fn list(api: Api, input: Input<0, ReadQuery>) -> Result<Vec<Credential>, Problem> {
+    let state = api.read(input.query.consistency).await?;
     let report = api.credentials.everywhere(None).await;
-    let all: Vec<Value> = state.credentials().map(|each| describe(&state, each, &report)).collect();
-    Ok(axum::Json(all).into_response())
+    Ok(state.credentials().map(|each| describe(&state, each, &report)).collect())
 }
 
-pub(super) async fn show(api: Api, Path(credential): Path<String>, Query(query): Query<Freshness>) -> Answer {
+async fn show(api: Api, Input { path: [name], query, .. }: Input<1, ReadQuery>) -> Result<CredentialDetails, Problem> {
     let state = api.read(query.consistency).await?;
-    let credential = find_credential(&state, &credential)?;
+    let credential = find_credential(&state, &name)?;
     let report = api.credentials.everywhere(Some(&credential.name)).await;
-    let mut shown = describe(&state, credential, &report);
-    // Every handshake shows both. A new secret is derived with them.
-    let derivation = credential.secrets.last().map(|secret| &secret.verifier);
-    shown["salt"] = json!(derivation.map(|verifier| &verifier.salt));
-    shown["iterations"] = json!(derivation.map(|verifier| verifier.iterations));
-    let in_use = credential.secrets.iter().map(|secret| {
-        let nodes = report.nodes(&credential.name, secret.number);
-        json!({"secret": secret.number, "nodes": names(&state, nodes)})
-    });
-    shown["in_use"] = in_use.collect();
-    Ok(axum::Json(shown).into_response())
+    let newest = credential.secrets.last().map(|secret| &secret.verifier);
+    let users = |secret| SecretUsers { secret, nodes: names(&state, report.nodes(&credential.name, secret)) };
+    Ok(CredentialDetails {
+        info: describe(&state, credential, &report),
+        salt: newest.map(|verifier| verifier.salt.clone()),
+        iterations: newest.map(|verifier| verifier.iterations),
+        in_use: credential.secrets.iter().map(|secret| users(secret.number)).collect(),
+    })
 }
 
-/// Body of a new credential.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Create {
-    verifier: Verifier,
-    /// A registered node, by name or id, or the name of a node that will register later.
-    node: Option<String>,
-}
-
-pub(super) async fn create(api: Api, body: Bytes) -> Answer {
-    let Create { verifier, node } = json(&body)?;
+async fn create(api: Api, input: Input<0, (), NewCredential>) -> Result<Credential, Problem> {
+    let (verifier, node) = (verifier(input.body.verifier)?, input.body.node);
     let name = verifier.credential.clone();
     let holder = match node {
         None => None,
@@ -67,8 +51,18 @@ pub(super) async fn create(api: Api, body: Bytes) -> Answer {
     };
     api.group.propose_one(Command::CreateCredential { verifier, holder }).await?;
     let state = api.read_after_write().await;
-    let made = describe(&state, find_credential(&state, &name)?, &UsageReport::default());
-    Ok((StatusCode::CREATED, axum::Json(made)).into_response())
+    Ok(describe(&state, find_credential(&state, &name)?, &UsageReport::default()))
+}
+
+fn verifier(verifier: credentials::Verifier) -> Result<Verifier, Problem> {
+    let credentials::Verifier { credential, role, salt, iterations, stored_key, server_key } = verifier;
+    let role = match role {
+        CredentialRole::Control => Role::Control,
+        CredentialRole::Worker => Role::Worker,
+        CredentialRole::Client => Role::Client,
+        CredentialRole::Other => return Err(Problem::invalid("role: expected `control`, `worker` or `client`")),
+    };
+    Ok(Verifier { credential, role, salt, iterations, stored_key, server_key })
 }
 
 /// The node that an operator means: a registered one, else the one that will have this name.
@@ -93,80 +87,61 @@ fn node_name(text: &str) -> Result<String, Problem> {
     Err(Problem::invalid("node: a name of a node is 1 to 64 of letters, digits, - _ ."))
 }
 
-/// Body of a rotation.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Rotate {
-    verifier: Verifier,
-}
-
-pub(super) async fn rotate(api: Api, Path(name): Path<String>, body: Bytes) -> Answer {
-    let Rotate { verifier } = json(&body)?;
-    if verifier.credential != name {
+async fn rotate(api: Api, input: Input<1, (), Rotate>) -> Result<RotationStarted, Problem> {
+    let ([credential], verifier) = (input.path, verifier(input.body.verifier)?);
+    if verifier.credential != credential {
         return Err(Problem::invalid(format!("the verifier is for credential '{}'", verifier.credential)));
     }
-    let number = api.credentials.rotate(verifier).await?;
-    Ok(axum::Json(json!({"credential": name, "secret_number": number, "valid": 2})).into_response())
+    Ok(RotationStarted { credential, secret_number: api.credentials.rotate(verifier).await?, valid: 2 })
 }
 
-/// Query of the end of a rotation.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct Finish {
-    /// Whether to end a secret that nodes still use.
-    #[serde(default)]
-    force: bool,
+async fn finish(api: Api, input: Input<1, FinishQuery>) -> Result<RotationFinished, Problem> {
+    let [credential] = input.path;
+    let used = if input.query.force { StillUsed::Cut } else { StillUsed::Keep };
+    let ended = api.credentials.finish_rotation(&credential, used).await?;
+    let nodes_cut = names(&api.group.state(), ended.nodes);
+    Ok(RotationFinished { credential, retired: ended.secret, valid: 1, nodes_cut, sessions_cut: ended.sessions })
 }
 
-pub(super) async fn finish(api: Api, Path(name): Path<String>, Query(query): Query<Finish>) -> Answer {
-    let used = if query.force { StillUsed::Cut } else { StillUsed::Keep };
-    let ended = api.credentials.finish_rotation(&name, used).await?;
-    let nodes = names(&api.group.state(), ended.nodes);
-    let body = json!({
-        "credential": name, "retired": ended.secret, "valid": 1, "nodes_cut": nodes, "sessions_cut": ended.sessions,
-    });
-    Ok(axum::Json(body).into_response())
+async fn revoke(api: Api, Input { path: [credential], .. }: Input<1>) -> Result<CredentialRevoked, Problem> {
+    let sessions_cut = api.credentials.revoke(&credential).await?;
+    Ok(CredentialRevoked { credential, revoked: true, sessions_cut })
 }
 
-pub(super) async fn revoke(api: Api, Path(name): Path<String>) -> Answer {
-    let sessions = api.credentials.revoke(&name).await?;
-    Ok(axum::Json(json!({"credential": name, "revoked": true, "sessions_cut": sessions})).into_response())
-}
-
-fn describe(state: &State, credential: &Credential, report: &UsageReport) -> Value {
+fn describe(state: &State, credential: &stored::Credential, report: &UsageReport) -> Credential {
     let name = &credential.name;
     let (node, awaits) = match &credential.holder {
         None => (None, None),
         Some(Holder::Node(node)) => (Some(*node), None),
         Some(Holder::Awaited(awaited)) => (None, Some(awaited)),
     };
-    let secrets: Vec<Value> = credential
-        .secrets
-        .iter()
-        .map(|secret| {
-            json!({
-                "secret": secret.number,
-                "created": secret.created_ms,
-                "retired": secret.retired_ms,
-                "sessions": report.sessions(name, secret.number),
-                "nodes": report.nodes(name, secret.number).len(),
-                "last_used": report.last_used(name, secret.number),
-            })
-        })
-        .collect();
-    json!({
-        "credential": name,
-        "role": credential.role,
-        "node": node,
-        "node_name": node.and_then(|node| state.node(node)).map(|node| &node.name),
-        "awaits": awaits,
-        "created": credential.created_ms,
-        "revoked": credential.revoked_ms,
-        "valid": credential.valid().count(),
-        "sessions": credential.secrets.iter().map(|secret| report.sessions(name, secret.number)).sum::<u64>(),
-        "last_used": credential.secrets.iter().filter_map(|secret| report.last_used(name, secret.number)).max(),
-        "secrets": secrets,
-    })
+    let secrets = credential.secrets.iter().map(|secret| CredentialSecret {
+        secret: secret.number,
+        created: secret.created_ms,
+        retired: secret.retired_ms,
+        sessions: report.sessions(name, secret.number),
+        nodes: report.nodes(name, secret.number).len(),
+        last_used: report.last_used(name, secret.number),
+    });
+    let secrets: Vec<_> = secrets.collect();
+    Credential {
+        credential: name.clone(),
+        role: match credential.role {
+            Role::Control => CredentialRole::Control,
+            Role::Worker => CredentialRole::Worker,
+            Role::Client => CredentialRole::Client,
+            Role::Joiner => CredentialRole::Other,
+        },
+        node: node.map(|node| node.to_string()),
+        node_name: node.and_then(|node| state.node(node)).map(|node| node.name.clone()),
+        awaits: awaits.cloned(),
+        created: credential.created_ms,
+        revoked: credential.revoked_ms,
+        valid: credential.valid().count(),
+        sessions: secrets.iter().map(|secret| secret.sessions).sum(),
+        last_used: secrets.iter().filter_map(|secret| secret.last_used).max(),
+        secrets,
+    }
 }
 
 fn names(state: &State, nodes: Vec<NodeId>) -> Vec<String> {

@@ -1,34 +1,15 @@
-//! What handlers have in common: fresh state and JSON bodies.
-
-pub(super) use longshore_http::json;
+//! What handlers have in common: fresh state and selectors.
 
 use super::Context;
 use longshore_http::Problem;
 use longshore_state::{Selector, State};
 use longshore_wire::kv::Consistency;
-use serde::Deserialize;
-use serde_json::Value;
-use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
 
 /// Longest wait for the newest state where an older one will do.
 const NEWEST: Duration = Duration::from_secs(1);
-
-/// How fresh an answer must be.
-#[derive(Debug, Default, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct Freshness {
-    #[serde(default)]
-    pub(super) consistency: Consistency,
-}
-
-/// A field that may be a text or a number.
-pub(super) fn parse<T: FromStr<Err = String>>(field: &str, value: Option<Value>) -> Result<Option<T>, Problem> {
-    let text = value.map(|value| value.as_str().map_or_else(|| value.to_string(), str::to_owned));
-    text.map(|text| text.parse().map_err(|error| Problem::invalid(format!("{field}: {error}")))).transpose()
-}
 
 impl Context {
     /// The state, linearizable or as this node has it.

@@ -1,23 +1,18 @@
 //! `/v1/snapshot`: the whole state as one file, and the archives that it names.
 
-use super::{Answer, Api};
+use super::{Api, Routes};
 use crate::services::snapshot_download::download;
 use axum::body::Body;
-use axum::extract::Path;
 use axum::http::header;
-use axum::response::IntoResponse as _;
-use longshore_http::Problem;
+use longshore_api::{Raw, snapshots};
+use longshore_http::{Input, Problem, Reply};
 use longshore_wire::{Code, Digest, Failure};
 use std::time::Duration;
 use tokio::time::timeout;
 use tokio_util::io::ReaderStream;
 
-pub(super) fn routes(routes: super::Routes) -> super::Routes {
-    routes.untyped("GET /v1/snapshot", longshore_api::Access::Admin, save).untyped(
-        "GET /v1/snapshot/archives/{digest}",
-        longshore_api::Access::Admin,
-        archive,
-    )
+pub(super) fn routes(routes: Routes) -> Routes {
+    routes.add(snapshots::SAVE, save).add(snapshots::ARCHIVE, archive)
 }
 
 /// Time to fetch an archive that has only reached the other control nodes so far.
@@ -25,12 +20,12 @@ const FETCH: Duration = Duration::from_secs(5);
 /// Bytes read at a time.
 const PIECE: usize = 64 * 1024;
 
-pub(super) async fn save(api: Api) -> Answer {
+async fn save(api: Api, _: Input<0>) -> Result<Reply<Raw>, Problem> {
     let body = Body::from_stream(download(&api.group).await?);
-    Ok(([(header::CONTENT_TYPE, "application/octet-stream")], body).into_response())
+    Ok(Reply::stream(([(header::CONTENT_TYPE, "application/octet-stream")], body)))
 }
 
-pub(super) async fn archive(api: Api, Path(digest): Path<String>) -> Answer {
+async fn archive(api: Api, Input { path: [digest], .. }: Input<1>) -> Result<Reply<Raw>, Problem> {
     let digest: Digest = digest.parse().map_err(|_| Problem::invalid("an archive is named by its SHA-256"))?;
     if !api.blobs.has(&digest) {
         api.replication.fetch_now();
@@ -43,5 +38,5 @@ pub(super) async fn archive(api: Api, Path(digest): Path<String>) -> Answer {
         )
     })?;
     let body = Body::from_stream(ReaderStream::with_capacity(file, PIECE));
-    Ok(([(header::CONTENT_TYPE, "application/octet-stream")], body).into_response())
+    Ok(Reply::stream(([(header::CONTENT_TYPE, "application/octet-stream")], body)))
 }

@@ -1,102 +1,125 @@
 //! `/v1/tasks`: the tasks, and where they run.
 
-use super::read::Freshness;
-use super::{Answer, Api, Context};
+use super::{Api, Context, Routes};
 use crate::clock::now_ms;
-use axum::extract::{Path, Query};
-use axum::response::IntoResponse;
+use longshore_api::tasks::{self, TaskChanged, TaskGone, TaskQuery, TaskSummaryQuery};
+use longshore_api::{Json, ReadQuery, Summary};
+use longshore_http::{Input, Problem, Reply, page};
 use longshore_state::{Command, State, Task};
-use longshore_wire::kv::Consistency;
+use longshore_wire::task::TaskState;
 use longshore_wire::{Code, Failure, TaskId};
-use serde::Deserialize;
-use serde_json::{Value, json};
 
-pub(super) fn routes(routes: super::Routes) -> super::Routes {
+pub(super) fn routes(routes: Routes) -> Routes {
     routes
-        .untyped("POST /v1/tasks/{task}/restart", longshore_api::Access::Operate, restart)
-        .untyped("POST /v1/tasks/{task}/stop", longshore_api::Access::Operate, stop)
-        .untyped("GET /v1/tasks", longshore_api::Access::Read, list)
-        .untyped("GET /v1/tasks/{task}", longshore_api::Access::Read, show)
+        .add(tasks::LIST, list)
+        .add(tasks::SUMMARY, summary)
+        .add(tasks::SHOW, show)
+        .add(tasks::RESTART, restart)
+        .add(tasks::STOP, stop)
 }
 
-/// Query of the list.
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct ListQuery {
+async fn list(api: Api, input: Input<0, TaskQuery>) -> Result<Reply<Json<Vec<tasks::Task>>>, Problem> {
+    let TaskQuery { instance, node, limit, after, consistency } = input.query;
+    let state = api.read(consistency).await?;
+    page(
+        sorted(&state, select(&state, instance, node)?),
+        (limit, after),
+        |task| format!("{}\0{}\0{}", task.instance, state.node_name(task.node), task.id),
+        |task| describe(&api, &state, task),
+    )
+}
+
+async fn summary(api: Api, input: Input<0, TaskSummaryQuery>) -> Result<Summary, Problem> {
+    let TaskSummaryQuery { instance, node, by, consistency } = input.query;
+    let state = api.read(consistency).await?;
+    let tasks = select(&state, instance, node)?;
+    Ok(match by.as_deref() {
+        None | Some("state") => tasks.map(|task| describe(&api, &state, task).state.to_string()).collect(),
+        Some("instance") => tasks.map(|task| task.instance.clone()).collect(),
+        Some("node") => tasks.map(|task| state.node_name(task.node)).collect(),
+        Some("version") => tasks.map(|task| task.version.to_string()).collect(),
+        Some(_) => return Err(Problem::invalid("by: expected `state`, `instance`, `node` or `version`")),
+    })
+}
+
+fn select(
+    state: &State,
     instance: Option<String>,
     node: Option<String>,
-    #[serde(default)]
-    consistency: Consistency,
-}
-
-pub(super) async fn list(api: Api, Query(query): Query<ListQuery>) -> Answer {
-    let ListQuery { instance, node, consistency } = query;
-    let state = api.read(consistency).await?;
+) -> Result<impl Iterator<Item = &Task>, Failure> {
     let node = node.map(|node| state.find_node(&node).map(|node| node.id)).transpose()?;
-    let fits = |task: &&Task| {
+    Ok(state.tasks().filter(move |task| {
         node.is_none_or(|node| task.node == node) && instance.as_ref().is_none_or(|instance| task.instance == *instance)
-    };
-    Ok(axum::Json(api.tasks(&state, state.tasks().filter(fits))).into_response())
+    }))
 }
 
-pub(super) async fn show(api: Api, Path(task): Path<String>, Query(query): Query<Freshness>) -> Answer {
-    let state = api.read(query.consistency).await?;
-    let task = find(&state, &task)?;
-    Ok(axum::Json(api.task(&state, task)).into_response())
-}
-
-fn find<'a>(state: &'a State, task: &str) -> Result<&'a Task, Failure> {
-    let task = TaskId(task.to_owned());
+async fn show(api: Api, Input { path: [task], query, .. }: Input<1, ReadQuery>) -> Result<tasks::Task, Problem> {
+    let (state, task) = (api.read(query.consistency).await?, TaskId(task));
     let missing = || Failure::new(Code::NotFound, format!("there is no task '{task}'; see `longshore task list`"));
-    state.task(&task).ok_or_else(missing)
+    Ok(describe(&api, &state, state.task(&task).ok_or_else(missing)?))
 }
 
-pub(super) async fn restart(api: Api, Path(task): Path<TaskId>) -> Answer {
-    change(&api, &task, Command::RestartTask(task.clone())).await
+async fn restart(api: Api, Input { path: [task], .. }: Input<1>) -> Result<TaskChanged, Problem> {
+    change(&api, TaskId(task), Command::RestartTask).await
 }
 
-pub(super) async fn stop(api: Api, Path(task): Path<TaskId>) -> Answer {
-    change(&api, &task, Command::StopTask(task.clone())).await
+async fn stop(api: Api, Input { path: [task], .. }: Input<1>) -> Result<TaskChanged, Problem> {
+    change(&api, TaskId(task), Command::StopTask).await
 }
 
-async fn change(api: &Context, task: &TaskId, command: Command) -> Answer {
-    api.group.propose_one(command).await?;
+async fn change(api: &Context, task: TaskId, command: fn(TaskId) -> Command) -> Result<TaskChanged, Problem> {
+    api.group.propose_one(command(task.clone())).await?;
     let state = api.read_after_write().await;
-    let answer = state.task(task).map_or_else(|| json!({"task": task}), |task| api.task(&state, task));
-    Ok(axum::Json(answer).into_response())
+    Ok(match state.task(&task) {
+        Some(task) => TaskChanged::Task(Box::new(describe(api, &state, task))),
+        None => TaskChanged::Gone(TaskGone { task: task.0 }),
+    })
 }
 
-impl Context {
-    /// Tasks as scripts see them, by instance and worker.
-    pub(super) fn tasks<'a>(&self, state: &State, tasks: impl Iterator<Item = &'a Task>) -> Vec<Value> {
-        let mut tasks: Vec<&Task> = tasks.collect();
-        let name = |task: &Task| state.node(task.node).map(|node| &node.name);
-        tasks.sort_by(|a, b| (&a.instance, name(a)).cmp(&(&b.instance, name(b))));
-        tasks.into_iter().map(|task| self.task(state, task)).collect()
-    }
+/// By instance and worker.
+pub(super) fn sorted<'a>(state: &State, tasks: impl Iterator<Item = &'a Task>) -> impl Iterator<Item = &'a Task> {
+    let mut tasks: Vec<&Task> = tasks.collect();
+    tasks.sort_by_cached_key(|task| (&task.instance, state.node(task.node).map(|node| &node.name)));
+    tasks.into_iter()
+}
 
-    fn task(&self, state: &State, task: &Task) -> Value {
-        let node = state.node(task.node);
-        let node_state = node.and_then(|node| self.node_state(state, node));
-        let status = task.current();
-        let view = state.task_view(task, node_state, now_ms());
-        json!({
-            "task": task.id,
-            "instance": task.instance,
-            "node": task.node,
-            "node_name": node.map(|node| &node.name),
-            "node_state": node_state,
-            "state": view.state,
-            "since": view.since_ms,
-            "reason": view.reason,
-            "data_note": task.data_note,
-            "restarts": status.map_or(0, |status| status.restarts),
-            "exit_code": status.and_then(|status| status.exit_code),
-            "message": status.and_then(|status| status.message.clone()),
-            "version": task.version,
-            "partitions": task.partitions.keys().collect::<Vec<_>>(),
-            "lease": task.exclusive.then_some(task.revision),
-            "assigned": task.assigned,
-        })
+pub(super) fn describe(api: &Context, state: &State, task: &Task) -> tasks::Task {
+    let node = state.node(task.node);
+    let node_state = node.and_then(|node| api.node_state(state, node));
+    let status = task.current();
+    let view = state.task_view(task, node_state, now_ms());
+    tasks::Task {
+        task: task.id.to_string(),
+        instance: task.instance.clone(),
+        node: task.node.to_string(),
+        node_name: node.map(|node| node.name.clone()),
+        node_state: node_state.map(longshore_http::convert::node_state),
+        state: task_state(view.state),
+        since: view.since_ms,
+        reason: view.reason,
+        data_note: task.data_note.clone(),
+        restarts: status.map_or(0, |status| status.restarts),
+        exit_code: status.and_then(|status| status.exit_code),
+        message: status.and_then(|status| status.message.as_ref()).map(ToString::to_string),
+        version: task.version,
+        partitions: task.partitions.keys().copied().collect(),
+        lease: task.exclusive.then_some(task.revision),
+        assigned: task.assigned,
+    }
+}
+
+fn task_state(state: TaskState) -> tasks::TaskState {
+    match state {
+        TaskState::Pending => tasks::TaskState::Pending,
+        TaskState::Fetching => tasks::TaskState::Fetching,
+        TaskState::Starting => tasks::TaskState::Starting,
+        TaskState::Running => tasks::TaskState::Running,
+        TaskState::Paused => tasks::TaskState::Paused,
+        TaskState::Stopping => tasks::TaskState::Stopping,
+        TaskState::Complete => tasks::TaskState::Complete,
+        TaskState::Stopped => tasks::TaskState::Stopped,
+        TaskState::Failed => tasks::TaskState::Failed,
+        TaskState::Unknown => tasks::TaskState::Unknown,
+        TaskState::Lost => tasks::TaskState::Lost,
     }
 }

@@ -1,51 +1,37 @@
 //! `/v1/tokens`: a token is made here and shown once; only what checks it is stored.
 
 use super::access::hash;
-use super::read::{Freshness, json};
-use super::{Answer, Api, Context};
+use super::{Api, Context, Routes};
 use crate::clock::now_ms;
-use axum::extract::{Path, Query};
-use axum::http::StatusCode;
-use axum::response::IntoResponse;
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
-use bytes::Bytes;
-use longshore_http::Problem;
+use longshore_api::ReadQuery;
+use longshore_api::tokens::{self, NewToken, TokenCreated, TokenRevoked};
+use longshore_http::{Input, Problem};
 use longshore_state::{Command, JoinGrant, Scope, Token};
 use longshore_transport::{Secret, make_verifier};
 use longshore_wire::credential::{JoinToken, MIN_ITERATIONS, Verifier};
 use longshore_wire::{ClusterUri, Role};
-use serde::Deserialize;
-use serde_json::{Value, json};
-
-pub(super) fn routes(routes: super::Routes) -> super::Routes {
-    routes
-        .untyped("GET /v1/tokens", longshore_api::Access::Admin, list)
-        .untyped("POST /v1/tokens", longshore_api::Access::Admin, create)
-        .untyped("DELETE /v1/tokens/{token}", longshore_api::Access::Admin, revoke)
-}
 
 /// What every token begins with, so that scanners find one that got lost.
 const PREFIX: &str = "lst_";
 
-pub(super) async fn list(api: Api, Query(query): Query<Freshness>) -> Answer {
-    let state = api.read(query.consistency).await?;
-    Ok(axum::Json(state.tokens().map(describe).collect::<Vec<_>>()).into_response())
+pub(super) fn routes(routes: Routes) -> Routes {
+    routes.add(tokens::LIST, list).add(tokens::CREATE, create).add(tokens::REVOKE, revoke)
 }
 
-/// Body of a new token.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct New {
-    name: String,
-    scope: Scope,
-    /// Milliseconds from now on.
-    expires_in_ms: Option<u64>,
-    /// How many machines may join with a join token; 1 if it is not given.
-    uses: Option<u32>,
+async fn list(api: Api, input: Input<0, ReadQuery>) -> Result<Vec<tokens::Token>, Problem> {
+    Ok(api.read(input.query.consistency).await?.tokens().map(describe).collect())
 }
 
-pub(super) async fn create(api: Api, body: Bytes) -> Answer {
-    let New { name, scope, expires_in_ms, uses } = json(&body)?;
+async fn create(api: Api, input: Input<0, (), NewToken>) -> Result<TokenCreated, Problem> {
+    let NewToken { name, scope, expires_in_ms, uses } = input.body;
+    let scope = match scope {
+        tokens::Scope::Join => Scope::Join,
+        tokens::Scope::Read => Scope::Read,
+        tokens::Scope::Operate => Scope::Operate,
+        tokens::Scope::Admin => Scope::Admin,
+        tokens::Scope::Other => return Err(Problem::invalid("scope: expected `join`, `read`, `operate` or `admin`")),
+    };
     let random = BASE64_URL_SAFE_NO_PAD.encode(rand::random::<[u8; 32]>());
     let (secret, join) = match (scope, uses) {
         (Scope::Join, uses) => {
@@ -59,12 +45,8 @@ pub(super) async fn create(api: Api, body: Bytes) -> Answer {
     let expires_ms = expires_in_ms.map(|millis| created_ms.saturating_add(millis));
     let token = Token { name, scope, digest, created_ms, expires_ms, join };
     api.group.propose_one(Command::CreateToken(token.clone())).await?;
-    let mut answer = describe(&token);
-    answer["token"] = secret.into();
-    if scope == Scope::Join {
-        answer["uris"] = json!(addresses(&api));
-    }
-    Ok((StatusCode::CREATED, axum::Json(answer)).into_response())
+    let uris = (scope == Scope::Join).then(|| addresses(&api).iter().map(ToString::to_string).collect());
+    Ok(TokenCreated { info: describe(&token), token: secret, uris })
 }
 
 /// What checks a join token. Its secret is random, so few rounds will do: they take about a millisecond.
@@ -81,19 +63,24 @@ fn addresses(api: &Context) -> Vec<ClusterUri> {
     }
 }
 
-pub(super) async fn revoke(api: Api, Path(name): Path<String>) -> Answer {
+async fn revoke(api: Api, Input { path: [name], .. }: Input<1>) -> Result<TokenRevoked, Problem> {
     api.group.propose_one(Command::RevokeToken { name: name.clone() }).await?;
-    Ok(axum::Json(json!({"name": name, "revoked": true})).into_response())
+    Ok(TokenRevoked { name, revoked: true })
 }
 
-fn describe(token: &Token) -> Value {
-    json!({
-        "name": token.name,
-        "scope": token.scope,
-        "created": token.created_ms,
-        "expires": token.expires_ms,
-        "expired": token.expires_ms.is_some_and(|expires| expires <= now_ms()),
-        "uses": token.join.as_ref().map(|grant| grant.uses),
-        "used": token.join.as_ref().map(|grant| grant.used),
-    })
+fn describe(token: &Token) -> tokens::Token {
+    tokens::Token {
+        name: token.name.clone(),
+        scope: match token.scope {
+            Scope::Join => tokens::Scope::Join,
+            Scope::Read => tokens::Scope::Read,
+            Scope::Operate => tokens::Scope::Operate,
+            Scope::Admin => tokens::Scope::Admin,
+        },
+        created: token.created_ms,
+        expires: token.expires_ms,
+        expired: token.expires_ms.is_some_and(|expires| expires <= now_ms()),
+        uses: token.join.as_ref().map(|grant| grant.uses),
+        used: token.join.as_ref().map(|grant| grant.used),
+    }
 }

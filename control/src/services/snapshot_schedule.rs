@@ -8,10 +8,10 @@ use super::blobs::Blobs;
 use crate::clock::now_ms;
 use crate::consensus::Group;
 use crate::options::Scheduled;
+use longshore_api::snapshots::SnapshotSchedule;
 use longshore_archive::ArchiveDir;
 use longshore_state::State;
 use longshore_storage::saved_snapshot;
-use serde_json::{Value, json};
 use std::fs;
 use std::future::pending;
 use std::io;
@@ -52,15 +52,18 @@ impl Schedule {
         Self(Arc::new(Inner { wanted, cluster, last: Mutex::default() }))
     }
 
-    /// The last result, as `/v1/cluster` shows it; null without a schedule.
-    pub(crate) fn describe(&self) -> Value {
-        let Some(wanted) = &self.0.wanted else { return Value::Null };
+    /// The last result, as `/v1/cluster` shows it; `None` without a schedule.
+    pub(crate) fn describe(&self) -> Option<SnapshotSchedule> {
+        let wanted = self.0.wanted.as_ref()?;
         let last = self.0.last.lock().unwrap_or_else(PoisonError::into_inner);
-        let age = last.taken_ms.map(|taken| now_ms().saturating_sub(taken));
-        json!({
-            "folder": wanted.folder, "every_ms": u64::try_from(wanted.every.as_millis()).unwrap_or(u64::MAX),
-            "keep": wanted.keep, "file": last.file, "taken_ms": last.taken_ms, "age_ms": age,
-            "failure": last.failure.as_ref().or(last.incomplete.as_ref()),
+        Some(SnapshotSchedule {
+            folder: wanted.folder.display().to_string(),
+            every_ms: u64::try_from(wanted.every.as_millis()).unwrap_or(u64::MAX),
+            keep: wanted.keep,
+            file: last.file.as_ref().map(|file| file.display().to_string()),
+            taken_ms: last.taken_ms,
+            age_ms: last.taken_ms.map(|taken| now_ms().saturating_sub(taken)),
+            failure: last.failure.as_ref().or(last.incomplete.as_ref()).cloned(),
         })
     }
 
@@ -207,7 +210,7 @@ mod tests {
         assert!(schedule.pause(&wanted) > 9 * RETRY && schedule.pause(&wanted) < 10 * RETRY);
         schedule.note(Err(io::Error::other("full")));
         assert_eq!(schedule.pause(&wanted), RETRY);
-        let told = schedule.describe();
-        assert_eq!((&told["failure"], &told["taken_ms"]), (&"full".into(), &taken.into()));
+        let told = schedule.describe().unwrap();
+        assert_eq!((told.failure.as_deref(), told.taken_ms), (Some("full"), Some(taken)));
     }
 }

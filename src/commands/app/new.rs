@@ -6,7 +6,7 @@ use crate::output::{self, Format};
 use anyhow::Context as _;
 use longshore_wire::app::check_name;
 use longshore_wire::ask::service;
-use serde_json::json;
+use serde::Serialize;
 use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -17,6 +17,13 @@ struct Example {
     name: &'static str,
     /// Paths and contents.
     files: &'static [(&'static str, &'static str)],
+}
+
+#[derive(Serialize)]
+struct Written {
+    app: String,
+    dir: String,
+    files: Vec<&'static str>,
 }
 
 macro_rules! example {
@@ -45,7 +52,7 @@ pub(super) fn new(args: &New, format: Format) -> anyhow::Result<()> {
     }
     let files: Vec<&str> = example.files.iter().map(|(file, _)| *file).collect();
     if format == Format::Json {
-        return output::json(&json!({"app": app, "dir": dir.to_string(), "files": files}));
+        return output::json(&Written { app, dir: dir.to_string(), files });
     }
     let program = output::program();
     output::say(&format!("Wrote the app {app} to {dir}: {}\n", files.join(", ")));

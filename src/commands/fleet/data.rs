@@ -11,7 +11,6 @@ use longshore_api::requests::NodeResult;
 use longshore_api::{Json, Lines, Route};
 use longshore_wire::data::expiry_warning;
 use serde::Serialize;
-use serde_json::Value;
 
 pub(crate) async fn data(remote: &Remote, args: Data) -> anyhow::Result<()> {
     match args {
@@ -114,27 +113,6 @@ async fn change(
 
 fn which(copy: Option<u64>) -> String {
     copy.map(|id| format!(" (copy {id})")).unwrap_or_default()
-}
-
-/// What has become of a removed app's data.
-pub(crate) fn after_removal(answer: &Value) -> String {
-    let undo = "`longshore data restore` brings it back";
-    match (answer["workers_pending"].as_u64(), answer["retention_days"].as_u64()) {
-        (Some(0), _) => "its data is deleted".to_owned(),
-        (Some(left), _) => format!(
-            "its data is being deleted; workers that have not confirmed it ({left}) do so within a minute, or when they connect"
-        ),
-        (None, Some(days)) => format!("its data is set aside for {days} days: {undo}, and --purge deletes it now"),
-        _ if answer["data"].is_null() => {
-            "workers of release 0.1.0 delete its data within a minute, and newer ones set it aside".to_owned()
-        }
-        _ => format!("its data is set aside until `longshore data remove` deletes it; {undo}"),
-    }
-}
-
-/// Prints the warning about data in an answer, if it has one.
-pub(crate) fn say_warning(answer: &Value) {
-    warn(answer["data_warning"].as_str());
 }
 
 /// Warns if some of these nodes delete unused data by their timers.

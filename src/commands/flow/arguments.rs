@@ -1,11 +1,13 @@
 //! Turns `--arg` values into JSON, by the types of the flow's defaults.
 
 use crate::args::flow::Start;
-use crate::client::{Call, Client, path};
-use crate::commands::items;
 use crate::error::Failed;
 use crate::output;
-use serde_json::{Map, Value};
+use longshore_api::Client;
+use longshore_api::apps::{self, AppDetails};
+use serde_json::Value;
+use serde_json::value::{RawValue, to_raw_value};
+use std::collections::BTreeMap;
 
 /// The arguments of a start.
 pub(super) async fn resolve(
@@ -13,25 +15,23 @@ pub(super) async fn resolve(
     app: &str,
     flow: &str,
     start: &Start,
-) -> anyhow::Result<Map<String, Value>> {
-    let mut given = Map::new();
+) -> anyhow::Result<BTreeMap<String, Box<RawValue>>> {
+    let mut given = BTreeMap::new();
     if start.args.is_empty() {
         return Ok(given);
     }
-    let app = client.json(Call::get(path("/v1/apps/{}", &[app]))).await?;
+    let app = client.call(apps::SHOW, [app]).await?;
     let defaults = defaults(&app, flow, start.app_version);
     for (name, text) in &start.args {
-        let shown = output::plain(name);
-        let value = longshore_input::argument(text, &defaults[name])
+        let (shown, default) = (output::plain(name), defaults.and_then(|defaults| defaults.get(name)));
+        let value = longshore_input::argument(text, default.unwrap_or(&Value::Null))
             .map_err(|why| Failed::usage(format!("--arg {shown}: {why}")))?;
-        if let (Some(Value::Null), Value::String(_), Ok(Value::Number(number))) =
-            (defaults.get(name), &value, text.parse())
-        {
+        if let (Some(Value::Null), Value::String(_), Ok(Value::Number(number))) = (default, &value, text.parse()) {
             output::say(&format!(
                 "note: --arg {shown} is passed as text, because as a number it would become {number}"
             ));
         }
-        if given.insert(name.clone(), value).is_some() {
+        if given.insert(name.clone(), to_raw_value(&value)?).is_some() {
             return Err(Failed::usage("--arg: the same key is given twice").into());
         }
     }
@@ -39,22 +39,27 @@ pub(super) async fn resolve(
 }
 
 /// A control node of release 0.1.0 tells only the defaults of the newest version.
-fn defaults<'a>(app: &'a Value, flow: &str, version: Option<u32>) -> &'a Value {
-    let chosen = version.and_then(|version| items(&app["versions"]).iter().find(|each| each["version"] == version));
-    chosen.and_then(|version| version["args"].get(flow)).unwrap_or(&app["flows"][flow]["args"])
+fn defaults<'a>(app: &'a AppDetails, flow: &str, version: Option<u32>) -> Option<&'a BTreeMap<String, Value>> {
+    let chosen = app.versions.iter().find(|each| Some(each.version) == version);
+    chosen.and_then(|version| version.args.get(flow)).or_else(|| Some(&app.flows.get(flow)?.args))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
+    use longshore_api::apps::{AppVersion, Flow};
 
     #[test]
     fn defaults_are_those_of_the_chosen_version() {
-        let versions = json!([{"version": 1, "args": {"main": {"x": "text"}}}, {"version": 2}]);
-        let app = json!({"flows": {"main": {"args": {"x": 0}}}, "versions": versions});
-        assert_eq!(defaults(&app, "main", Some(1))["x"], "text");
-        assert_eq!(defaults(&app, "main", Some(2))["x"], 0);
-        assert_eq!(defaults(&app, "main", None)["x"], 0);
+        let args = |default: Value| BTreeMap::from([("x".to_owned(), default)]);
+        let version = |version, args| AppVersion { version, args, ..AppVersion::default() };
+        let app = AppDetails {
+            flows: [("main".to_owned(), Flow { args: args(0.into()), ..Flow::default() })].into(),
+            versions: vec![version(1, [("main".to_owned(), args("text".into()))].into()), version(2, BTreeMap::new())],
+            ..AppDetails::default()
+        };
+        assert_eq!(defaults(&app, "main", Some(1)).unwrap()["x"], "text");
+        assert_eq!(defaults(&app, "main", Some(2)).unwrap()["x"], 0);
+        assert_eq!(defaults(&app, "main", None).unwrap()["x"], 0);
     }
 }

@@ -1,38 +1,38 @@
 //! What an operator would not expect of an instance: matching workers without a task, and a version that went wrong before.
 
 use super::text;
-use crate::commands::items;
-use serde_json::Value;
+use longshore_api::apps::VersionWarning;
+use longshore_api::instances::{Instance, SkipReason, SkippedWorkers};
 
 /// Each warning with its heading.
-pub(super) fn warnings(instance: &Value) -> Vec<(&'static str, String)> {
-    let runtime = text(&instance["runtime"]);
-    let skipped = items(&instance["skipped"]).iter().map(|group| ("skipped", skipped(group, &runtime)));
+pub(super) fn warnings(instance: &Instance) -> Vec<(&'static str, String)> {
+    let runtime = text(&instance.runtime);
+    let skipped = instance.skipped.iter().map(|group| ("skipped", skipped(group, &runtime)));
     skipped.chain(version(instance).map(|warning| ("warning", warning))).collect()
 }
 
-fn skipped(group: &Value, runtime: &str) -> String {
-    let reason = match text(&group["reason"]).as_str() {
-        "no_runtime" if runtime == "troy" => "without the runtime 'troy' (longshore-flow)".to_owned(),
-        "no_runtime" => format!("without the runtime '{runtime}'"),
-        "standby" => "on standby".to_owned(),
-        other => other.replace('_', " "),
+fn skipped(group: &SkippedWorkers, runtime: &str) -> String {
+    let reason = match group.reason {
+        SkipReason::NoRuntime if runtime == "troy" => "without the runtime 'troy' (longshore-flow)".to_owned(),
+        SkipReason::NoRuntime => format!("without the runtime '{runtime}'"),
+        SkipReason::Standby => "on standby".to_owned(),
+        other => other.to_string().replace('_', " "),
     };
-    let names: Vec<String> = items(&group["nodes"]).iter().map(text).collect();
-    let count = group["count"].as_u64().unwrap_or_default();
-    let more = match count.saturating_sub(names.len() as u64) {
+    let names: Vec<String> = group.nodes.iter().map(text).collect();
+    let count = group.count;
+    let more = match count.saturating_sub(names.len()) {
         0 => String::new(),
         more => format!(" and {more} more"),
     };
     format!("{count} {reason}: {}{more}", names.join(", "))
 }
 
-fn version(instance: &Value) -> Option<String> {
-    let what = match instance["version_warning"].as_str()? {
-        "rolled_back" => "was rolled back",
+fn version(instance: &Instance) -> Option<String> {
+    let what = match instance.version_warning? {
+        VersionWarning::RolledBack => "was rolled back",
         _ => "has failed in an upgrade",
     };
-    let (app, version) = (text(&instance["app"]), &instance["version"]);
+    let (app, version) = (text(&instance.app), &instance.version);
     Some(format!(
         "version {version} of {app} {what}; `flow start --app-version N` or `flow upgrade --to N` takes another"
     ))
@@ -41,11 +41,10 @@ fn version(instance: &Value) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
 
     #[test]
     fn a_long_list_of_workers_is_counted() {
-        let group = json!({"reason": "not_connected", "count": 40, "nodes": ["a", "b"]});
+        let group = SkippedWorkers { reason: SkipReason::NotConnected, count: 40, nodes: vec!["a".into(), "b".into()] };
         assert_eq!(skipped(&group, "exec"), "40 not connected: a, b and 38 more");
     }
 }

@@ -1,14 +1,12 @@
 //! The output of all tasks of an instance, each line after its node's name, until they have ended.
 
 use crate::args::local::Dev;
-use crate::client::{Call, Client, query};
 use crate::commands::task::logs::{Layout, print};
-use crate::commands::{flow, items};
 use crate::error::Failed;
 use crate::output;
+use longshore_api::Client;
 use longshore_api::logs::{self, LogFollow, LogQuery};
-use longshore_wire::task::TaskState;
-use serde_json::Value;
+use longshore_api::tasks::{self, Task, TaskQuery, TaskState};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -19,7 +17,7 @@ const POLL: Duration = Duration::from_millis(200);
 pub(super) async fn follow(client: &Client, instance: &str, args: &Dev) -> anyhow::Result<()> {
     let follow = Some(if args.once { LogFollow::ToEnd } else { LogFollow::Forever });
     let logs =
-        client.api().call(logs::INSTANCE, [instance]).query(&LogQuery { follow, ..LogQuery::default() }).send().await?;
+        client.call(logs::INSTANCE, [instance]).query(&LogQuery { follow, ..LogQuery::default() }).send().await?;
     let (_, code) = tokio::try_join!(print(logs, Layout::Named), watch(client, instance, args))?;
     if code == 0 { Ok(()) } else { Err(Failed::with_code(code).into()) }
 }
@@ -27,11 +25,12 @@ pub(super) async fn follow(client: &Client, instance: &str, args: &Dev) -> anyho
 /// Says why tasks wait or have failed. With `--once` it returns their exit code.
 async fn watch(client: &Client, instance: &str, args: &Dev) -> anyhow::Result<u8> {
     let mut messages = BTreeMap::new();
+    let query = TaskQuery { instance: Some(instance.to_owned()), ..TaskQuery::default() };
     loop {
-        let tasks = client.json(Call::get(format!("/v1/tasks{}", query(&[("instance", Some(instance))])))).await?;
-        for task in items(&tasks) {
-            let has_trouble = matches!(flow::state(task), Some(TaskState::Pending | TaskState::Failed));
-            let message = task["message"].as_str().filter(|_| has_trouble).unwrap_or_default();
+        let tasks = client.call(tasks::LIST, []).query(&query).await?;
+        for task in &tasks {
+            let has_trouble = matches!(task.state, TaskState::Pending | TaskState::Failed);
+            let message = task.message.as_deref().filter(|_| has_trouble).unwrap_or_default();
             if messages.insert(node_name(task), message.to_owned()).unwrap_or_default() != message
                 && !message.is_empty()
             {
@@ -42,7 +41,7 @@ async fn watch(client: &Client, instance: &str, args: &Dev) -> anyhow::Result<u8
             return Ok(0);
         }
         if args.once
-            && let Some(code) = ended(items(&tasks), usize::from(args.workers))
+            && let Some(code) = ended(&tasks, usize::from(args.workers))
         {
             return Ok(code);
         }
@@ -51,40 +50,38 @@ async fn watch(client: &Client, instance: &str, args: &Dev) -> anyhow::Result<u8
 }
 
 /// The name of a task's node.
-fn node_name(task: &Value) -> String {
-    let name = if task["node_name"].is_null() { &task["node"] } else { &task["node_name"] };
-    output::plain(&output::cell(name))
+fn node_name(task: &Task) -> String {
+    output::plain(task.node_name.as_ref().unwrap_or(&task.node))
 }
 
 /// Once all tasks have ended, the first exit code that is not 0.
-fn ended(tasks: &[Value], wanted: usize) -> Option<u8> {
-    let over = |task: &Value| flow::state(task).is_some_and(TaskState::is_final);
-    if tasks.len() < wanted || !tasks.iter().all(over) {
+fn ended(tasks: &[Task], wanted: usize) -> Option<u8> {
+    if tasks.len() < wanted || !tasks.iter().all(|task| task.state.is_final()) {
         return None;
     }
     Some(tasks.iter().map(exit_code).find(|code| *code != 0).unwrap_or_default())
 }
 
 /// A task that could not start has no exit code, and counts as failed.
-fn exit_code(task: &Value) -> u8 {
-    match task["exit_code"].as_u64() {
+fn exit_code(task: &Task) -> u8 {
+    match task.exit_code {
         Some(code) => u8::try_from(code).unwrap_or(u8::MAX),
-        None => u8::from(flow::state(task) != Some(TaskState::Stopped)),
+        None => u8::from(task.state != TaskState::Stopped),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
+    use TaskState::{Failed, Running, Stopped};
 
     #[test]
     fn the_common_exit_code() {
-        let task = |state: &str, code: Value| json!({"state": state, "exit_code": code});
-        assert_eq!(ended(&[task("stopped", json!(0))], 2), None);
-        assert_eq!(ended(&[task("stopped", json!(0)), task("running", Value::Null)], 2), None);
-        assert_eq!(ended(&[task("stopped", json!(0)), task("failed", json!(3))], 2), Some(3));
-        assert_eq!(ended(&[task("failed", Value::Null)], 1), Some(1));
-        assert_eq!(ended(&[task("stopped", Value::Null)], 1), Some(0));
+        let task = |state, exit_code| Task { state, exit_code, ..Task::default() };
+        assert_eq!(ended(&[task(Stopped, Some(0))], 2), None);
+        assert_eq!(ended(&[task(Stopped, Some(0)), task(Running, None)], 2), None);
+        assert_eq!(ended(&[task(Stopped, Some(0)), task(Failed, Some(3))], 2), Some(3));
+        assert_eq!(ended(&[task(Failed, None)], 1), Some(1));
+        assert_eq!(ended(&[task(Stopped, None)], 1), Some(0));
     }
 }

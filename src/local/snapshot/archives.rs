@@ -1,10 +1,10 @@
 //! The archives of a backup, in `FILE.archives` beside its snapshot.
 
 use super::download;
-use crate::client::Client;
 use crate::error::{Exit, Failed};
 use crate::output;
 use anyhow::Context as _;
+use longshore_api::{Client, snapshots};
 use longshore_archive::ArchiveDir;
 use longshore_wire::Digest;
 use std::path::Path;
@@ -14,7 +14,7 @@ pub(super) async fn save(client: &Client, dir: &ArchiveDir, needed: &[Digest]) -
     let (lacking, mut failed, mut result) = (missing(dir, needed), Vec::new(), Ok(()));
     for digest in lacking.iter().copied() {
         let Err(error) = fetch(client, dir, digest).await else { continue };
-        if error.downcast_ref::<Failed>().is_some_and(|failed| failed.exit() == Exit::NotFound as u8) {
+        if Failed::of(&error).is_some_and(|failed| failed.exit() == Exit::NotFound as u8) {
             output::say(
                 "this control node is too old to send archives: back up the folder `blobs` of its data folder too",
             );
@@ -28,7 +28,7 @@ pub(super) async fn save(client: &Client, dir: &ArchiveDir, needed: &[Digest]) -
 
 async fn fetch(client: &Client, dir: &ArchiveDir, digest: Digest) -> anyhow::Result<()> {
     let mut file = dir.begin().with_context(|| format!("cannot write to {}", dir.0.display()))?;
-    download(client, &format!("/v1/snapshot/archives/{digest}"), &mut file).await?;
+    download(client, client.call(snapshots::ARCHIVE, [&digest.to_string()]), &mut file).await?;
     Ok(dir.commit(&file, digest)?)
 }
 

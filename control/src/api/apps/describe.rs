@@ -1,0 +1,84 @@
+//! Converts stored apps to the API's types.
+
+use longshore_api::apps as api;
+use longshore_state::{App, AppVersion, VersionWarning};
+use longshore_wire::app::{FileEntry, Flow, RequestEntry};
+use longshore_wire::data::DataPolicy;
+use longshore_wire::task::{Limits, Ready, RestartPolicy};
+
+pub(super) fn app(app: &App) -> Option<api::App> {
+    let AppVersion { version, digest, size, ref manifest, .. } = *app.newest()?;
+    let flows = manifest.flows.keys().cloned().collect();
+    Some(api::App { app: app.name.clone(), version, sha256: digest.to_string(), size, flows })
+}
+
+pub(super) fn details(app: &App) -> Option<api::AppDetails> {
+    let AppVersion { version, digest, size, ref manifest, .. } = *app.newest()?;
+    let request = |(name, RequestEntry { entry, timeout_ms })| (name, api::RequestHandler { entry, timeout_ms });
+    Some(api::AppDetails {
+        app: app.name.clone(),
+        version,
+        sha256: digest.to_string(),
+        size,
+        flows: manifest.flows.iter().map(|(name, each)| (name.clone(), flow(each.clone()))).collect(),
+        runtime: manifest.runtime.clone(),
+        requests: manifest.requests.clone().into_iter().map(request).collect(),
+        files: manifest.files.iter().cloned().map(file).collect(),
+        versions: app.versions.values().map(app_version).collect(),
+    })
+}
+
+pub(in crate::api) fn data_policy(policy: DataPolicy) -> api::DataPolicy {
+    match policy {
+        DataPolicy::Keep => api::DataPolicy::Keep,
+        DataPolicy::Scratch => api::DataPolicy::Scratch,
+        DataPolicy::Pinned => api::DataPolicy::Pinned,
+    }
+}
+
+pub(in crate::api) fn version_warning(warning: VersionWarning) -> api::VersionWarning {
+    match warning {
+        VersionWarning::UpgradeFailed => api::VersionWarning::UpgradeFailed,
+        VersionWarning::RolledBack => api::VersionWarning::RolledBack,
+    }
+}
+
+fn app_version(version: &AppVersion) -> api::AppVersion {
+    api::AppVersion {
+        version: version.version,
+        sha256: version.digest.to_string(),
+        size: version.size,
+        installed: version.installed_ms,
+        args: version.manifest.flows.iter().map(|(name, flow)| (name.clone(), flow.args.clone())).collect(),
+        warning: version.warning.map(version_warning),
+    }
+}
+
+fn flow(Flow { entry, args, restart, limits, ready, image, user, data, stop_timeout_ms }: Flow) -> api::Flow {
+    let Limits { memory, cpu, open_files } = limits;
+    let restart = match restart {
+        RestartPolicy::Always => api::RestartPolicy::Always,
+        RestartPolicy::OnFailure => api::RestartPolicy::OnFailure,
+        RestartPolicy::Never => api::RestartPolicy::Never,
+    };
+    let ready = match ready {
+        Ready::After(millis) => api::ReadyWhen::After(millis),
+        Ready::Socket => api::ReadyWhen::Socket,
+    };
+    let data = (data != DataPolicy::Keep).then(|| data_policy(data));
+    api::Flow {
+        entry,
+        args,
+        restart,
+        limits: api::TaskLimits { memory, cpu, open_files },
+        ready,
+        image,
+        user,
+        data,
+        stop_timeout_ms,
+    }
+}
+
+fn file(FileEntry { path, size, sha256, executable, link }: FileEntry) -> api::AppFile {
+    api::AppFile { path, size, sha256: sha256.to_string(), executable, link }
+}

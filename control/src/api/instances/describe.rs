@@ -1,0 +1,89 @@
+//! Converts stored instances to the API's types.
+
+use crate::api::apps::describe::{data_policy, version_warning};
+use crate::api::{Context, tasks};
+use crate::clock::now_ms;
+use longshore_api::instances as api;
+use longshore_state::{Instance, Node, Rollout, RolloutState, SkipReason, State, Wanted, WhenLost};
+use longshore_wire::task::TaskState;
+
+/// Most skipped workers that are named for each reason; the rest are counted.
+const MAX_NAMED: usize = 10;
+
+pub(super) fn instance(context: &Context, state: &State, instance: &Instance) -> api::Instance {
+    let unplaced = state.unplaced(instance, now_ms());
+    let tasks = tasks::sorted(state, state.tasks_of_instance(&instance.name));
+    api::Instance {
+        instance: instance.name.clone(),
+        app: instance.app.clone(),
+        version: instance.version,
+        flow: instance.flow.clone(),
+        on: instance.on.to_string(),
+        selector: instance.selector.clone(),
+        args: state.args_of(instance),
+        when_lost: match instance.when_lost {
+            WhenLost::Replace => api::WhenLost::Replace,
+            WhenLost::Wait => api::WhenLost::Wait,
+        },
+        data: Some(data_policy(state.data_policy(instance))),
+        previous_version: instance.previous,
+        upgrade: instance.rollout.as_ref().map(|rollout| progress(state, instance, rollout)),
+        completed: instance.completed,
+        pending: unplaced.as_ref().map_or(0, |unplaced| unplaced.count),
+        reason: unplaced.map(|unplaced| unplaced.reason),
+        runtime: state.runtime_of(instance).cloned(),
+        skipped: state.skipped(instance).into_iter().map(|(reason, nodes)| skipped(reason, &nodes)).collect(),
+        version_warning: state.version_warning(instance).map(version_warning),
+        wanted: match instance.wanted {
+            Wanted::Running => api::InstanceState::Running,
+            Wanted::Paused => api::InstanceState::Paused,
+            Wanted::Stopped => api::InstanceState::Stopped,
+        },
+        started: instance.started_ms,
+        tasks: tasks.map(|task| tasks::describe(context, state, task)).collect(),
+        dry_run: false,
+    }
+}
+
+pub(super) fn rollout_state(rollout: &Rollout) -> api::RolloutState {
+    match rollout.state {
+        RolloutState::Running => api::RolloutState::Running,
+        RolloutState::Failed => api::RolloutState::Failed,
+        RolloutState::Complete => api::RolloutState::Complete,
+    }
+}
+
+fn progress(state: &State, instance: &Instance, rollout: &Rollout) -> api::Rollout {
+    let (mut tasks, mut ready, mut complete, mut away) = (0, 0, 0, 0);
+    for (task, node) in state.placed(instance) {
+        let works = task.is_done() || (task.state() == TaskState::Running && !node.is_away());
+        tasks += 1;
+        ready += usize::from(task.version == rollout.to && works);
+        complete += usize::from(task.version == rollout.to && task.state() == TaskState::Complete);
+        away += usize::from(task.version != rollout.to && node.is_away());
+    }
+    api::Rollout {
+        id: rollout.revision,
+        to: rollout.to,
+        state: rollout_state(rollout),
+        wave: rollout.wave,
+        tasks,
+        ready,
+        complete,
+        away,
+        failures: rollout.failures,
+        reason: rollout.reason.clone(),
+        waits: state.upgrade_waits(instance, rollout).map(str::to_owned),
+    }
+}
+
+fn skipped(reason: SkipReason, nodes: &[&Node]) -> api::SkippedWorkers {
+    let reason = match reason {
+        SkipReason::NoRuntime => api::SkipReason::NoRuntime,
+        SkipReason::Drained => api::SkipReason::Drained,
+        SkipReason::Standby => api::SkipReason::Standby,
+        SkipReason::NotConnected => api::SkipReason::NotConnected,
+    };
+    let names = nodes.iter().take(MAX_NAMED).map(|node| node.name.clone()).collect();
+    api::SkippedWorkers { reason, count: nodes.len(), nodes: names }
+}

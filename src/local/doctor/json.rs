@@ -1,0 +1,63 @@
+//! The output of `longshore doctor -o json`.
+
+use super::{EndpointReport, UriReport};
+use crate::local::explain::{self, StepJson};
+use longshore_wire::{ClusterUri, Transport};
+use serde::Serialize;
+use std::net::SocketAddr;
+
+#[derive(Serialize)]
+pub(super) struct Report<'a> {
+    uris: Vec<Uri<'a>>,
+    advice: &'a str,
+}
+
+#[derive(Serialize)]
+struct Uri<'a> {
+    uri: &'a ClusterUri,
+    steps: Vec<StepJson<'a>>,
+    error: Option<String>,
+    candidates: Vec<Candidate>,
+}
+
+#[derive(Serialize)]
+struct Candidate {
+    endpoint: String,
+    transport: Transport,
+    address: SocketAddr,
+    lets_in: bool,
+    stages: Vec<Stage>,
+}
+
+#[derive(Serialize)]
+struct Stage {
+    stage: &'static str,
+    ok: bool,
+    ms: f64,
+    detail: String,
+}
+
+pub(super) fn report<'a>(reports: &'a [UriReport], advice: &'a str) -> Report<'a> {
+    let uris = reports.iter().map(|report| Uri {
+        uri: &report.uri,
+        steps: report.steps.iter().map(explain::json).collect(),
+        error: report.result.as_ref().err().map(ToString::to_string),
+        candidates: report.endpoints().iter().map(candidate).collect(),
+    });
+    Report { uris: uris.collect(), advice }
+}
+
+fn candidate(report: &EndpointReport) -> Candidate {
+    let stages = report.stages.iter().map(|stage| {
+        let failed = report.failed(stage);
+        let (ok, detail) = (failed.is_none(), failed.unwrap_or_else(|| stage.detail.clone()));
+        Stage { stage: stage.name, ok, ms: stage.took.as_secs_f64() * 1e3, detail }
+    });
+    Candidate {
+        endpoint: report.endpoint.to_string(),
+        transport: report.endpoint.transport,
+        address: report.endpoint.address,
+        lets_in: report.result.is_ok(),
+        stages: stages.collect(),
+    }
+}
