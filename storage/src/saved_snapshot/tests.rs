@@ -56,7 +56,7 @@ fn a_snapshot_of_a_newer_level_verifies_but_does_not_load() {
     let mut cluster = state.cluster().unwrap().clone();
     cluster.level = longshore_wire::level::CURRENT + 1;
     let head = std::collections::BTreeMap::from([("head", Head { cluster: Some(cluster), ..Head::default() })]);
-    state.edit(9, &snapshot::Edit::Put(longshore_wire::encode(&head))).unwrap();
+    state.edit(9, &snapshot::Edit::Put(longshore_wire::encode(&head))).unwrap().unwrap();
     write(&state, Some(at(9)), &mut bytes).unwrap();
     fs::write(&file, &bytes).unwrap();
     assert_eq!(verify(file.path()).unwrap().counts, state.counts());
