@@ -95,9 +95,31 @@ pub(crate) enum Command {
     Fanout(Fanout),
     /// Writes and reads of three control nodes, beside etcd, ZooKeeper or the disk
     Kv(Kv),
+    /// Appends to a topic and delivery to its followers, beside NATS JetStream
+    Topic(Topic),
     /// The other end of a bare connection; started by the benchmarks
     #[command(hide = true)]
     OtherEnd(OtherEnd),
+}
+
+/// `longshore-bench topic`
+#[derive(Debug, clap::Args)]
+pub(crate) struct Topic {
+    /// The store to compare with; needs `nats-server` 2.10 or later
+    #[arg(long, value_parser = ["nats"])]
+    pub(crate) peer: Option<String>,
+    /// How many clients append at once
+    #[arg(long, value_delimiter = ',', default_value = "1,16,256", value_parser = clap::value_parser!(u32).range(1..=512))]
+    pub(crate) clients: Vec<u32>,
+    /// How many clients follow the topic
+    #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=512))]
+    pub(crate) followers: u32,
+    /// Compare speed and memory with this many records stored and with ten times as many
+    #[arg(long, conflicts_with = "peer", value_parser = clap::value_parser!(u32).range(100..=1_000_000))]
+    pub(crate) stored: Option<u32>,
+    /// Where the data directories are created
+    #[arg(long, value_name = "DIR")]
+    pub(crate) data: Option<PathBuf>,
 }
 
 /// `longshore-bench rpc`

@@ -16,6 +16,7 @@ mod push;
 mod rpc;
 mod session;
 mod simulated;
+mod topic;
 mod workers;
 
 use anyhow::Context as _;
@@ -54,6 +55,7 @@ async fn run(args: Args) -> anyhow::Result<()> {
         Command::Workers(args) => workers::workers(args, pace, &builds).await?,
         Command::Fanout(args) => fanout::fanout(args, pace, &builds).await?,
         Command::Kv(args) => kv::kv(args, pace, &builds).await?,
+        Command::Topic(args) => topic::topic(args, pace, &builds).await?,
         Command::OtherEnd(_) => Vec::new(),
     };
     figures::print(&cases, args.output == "json")

@@ -52,6 +52,12 @@ fn the_store_is_measured_beside_its_floor_or_another_build() {
 }
 
 #[test]
+fn topics_are_measured_with_followers_and_at_two_sizes() {
+    assert_eq!(cases(&["topic", "--clients", "2", "--followers", "3"]).len(), 4);
+    assert_eq!(cases(&["topic", "--stored", "100"])[1]["peer"]["name"], "100 stored");
+}
+
+#[test]
 fn a_program_that_is_missing_is_named() {
     let output = bench(&["rpc", "--longshore", "/nonexistent"]);
     let said = String::from_utf8_lossy(&output.stderr);

@@ -1,0 +1,132 @@
+//! Three `nats-server` processes on loopback, with one replicated stream in file storage.
+
+use super::{Client, NODES, RETAINED, TOPIC, VALUE};
+use crate::cluster::temporary_folder;
+use crate::node::{Node, free_address};
+use anyhow::Context as _;
+use async_nats::jetstream::consumer::{DeliverPolicy, push};
+use async_nats::jetstream::{self, Context, stream};
+use futures_util::future::BoxFuture;
+use futures_util::{StreamExt as _, TryStreamExt as _};
+use std::path::Path;
+use std::time::{Duration, Instant};
+use tempfile::TempDir;
+
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// When the servers sync their files.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Durability {
+    /// Before each acknowledgement, as Longshore does.
+    Always,
+    /// Every two minutes.
+    Default,
+}
+
+impl Durability {
+    pub(super) const fn name(self) -> &'static str {
+        match self {
+            Self::Always => "nats, sync_interval: always",
+            Self::Default => "nats, default",
+        }
+    }
+}
+
+pub(super) struct Nats {
+    /// The stream's leader is first. They must end before the directory is removed.
+    nodes: Vec<Node>,
+    _directory: TempDir,
+}
+
+impl Nats {
+    pub(super) async fn start(data: Option<&Path>, sync: Durability) -> anyhow::Result<Self> {
+        let directory = temporary_folder(data)?;
+        let peers = (0..NODES).map(|_| free_address()).collect::<anyhow::Result<Vec<_>>>()?;
+        let routes: Vec<String> = peers.iter().map(|peer| format!("nats://{peer}")).collect();
+        let sync = if sync == Durability::Always { "sync_interval: always" } else { "" };
+        let mut nodes = Vec::new();
+        for (number, peer) in peers.iter().enumerate() {
+            let (store, address) = (directory.path().join(number.to_string()), free_address()?);
+            let (file, log) = (store.with_extension("conf"), store.with_extension("log"));
+            let config = format!(
+                "server_name: \"{number}\"\nlisten: \"{address}\"\njetstream {{\nstore_dir: {store:?}\n{sync}\n}}\n\
+                 cluster {{\nname: bench\nlisten: \"{peer}\"\nroutes: {routes:?}\n}}\n"
+            );
+            std::fs::write(&file, config)?;
+            let arguments = vec!["-c".into(), file.into()];
+            let mut node = Node { program: "nats-server".into(), arguments, log, address, child: None };
+            node.start().context("is nats-server installed?")?;
+            nodes.push(node);
+        }
+        let start = Instant::now();
+        let leader = loop {
+            nodes.iter_mut().try_for_each(Node::check).context("nats-server 2.10 or later is needed")?;
+            match create_stream(&nodes[0]).await {
+                Err(_) if start.elapsed() < START_TIMEOUT => tokio::time::sleep(Duration::from_millis(200)).await,
+                leader => break leader?,
+            }
+        };
+        nodes.rotate_left(leader);
+        Ok(Self { nodes, _directory: directory })
+    }
+
+    pub(super) async fn clients(&self, count: usize) -> anyhow::Result<Vec<Client>> {
+        let mut clients = Vec::new();
+        for node in self.nodes.iter().cycle().take(count) {
+            let context = connect(node).await?;
+            append(&context, 1).await?;
+            clients.push(Client::Nats(Box::new(context)));
+        }
+        Ok(clients)
+    }
+}
+
+async fn connect(node: &Node) -> anyhow::Result<Context> {
+    Ok(jetstream::new(async_nats::connect(node.address.to_string()).await?))
+}
+
+/// Returns the number of the stream's leader.
+async fn create_stream(node: &Node) -> anyhow::Result<usize> {
+    let config =
+        stream::Config { name: TOPIC.to_owned(), num_replicas: NODES, max_messages: RETAINED, ..Default::default() };
+    let stream = connect(node).await?.get_or_create_stream(config).await?;
+    let leader = stream.cached_info().cluster.as_ref().and_then(|cluster| cluster.leader.as_ref());
+    Ok(leader.context("the stream has no leader")?.parse()?)
+}
+
+/// A batch is pipelined.
+pub(super) async fn append(context: &Context, batch: usize) -> anyhow::Result<()> {
+    let mut acknowledgements = Vec::new();
+    for _ in 0..batch {
+        acknowledgements.push(context.publish(TOPIC, VALUE.into()).await?);
+    }
+    for acknowledgement in acknowledgements {
+        acknowledgement.await?;
+    }
+    Ok(())
+}
+
+/// An ordered push consumer is the cheapest kind: in memory, not replicated, without acknowledgements.
+pub(super) async fn follow(
+    context: &Context,
+    records: usize,
+) -> anyhow::Result<BoxFuture<'static, anyhow::Result<()>>> {
+    let deliver_subject = context.client().new_inbox();
+    let config = push::OrderedConfig { deliver_subject, deliver_policy: DeliverPolicy::New, ..Default::default() };
+    let mut messages = context.create_consumer_on_stream(config, TOPIC).await?.messages().await?;
+    Ok(Box::pin(async move {
+        for _ in 0..records {
+            messages.next().await.context("the consumer ended early")??;
+        }
+        Ok(())
+    }))
+}
+
+/// Abandoned consumers would slow down the next round.
+pub(super) async fn delete_consumers(context: &Context) -> anyhow::Result<()> {
+    let stream = context.get_stream(TOPIC).await?;
+    for name in stream.consumer_names().try_collect::<Vec<_>>().await? {
+        stream.delete_consumer(&name).await?;
+    }
+    Ok(())
+}
