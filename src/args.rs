@@ -4,6 +4,7 @@ pub(crate) mod app;
 pub(crate) mod cluster;
 pub(crate) mod credential;
 pub(crate) mod data;
+pub(crate) mod events;
 pub(crate) mod file;
 pub(crate) mod fleet;
 pub(crate) mod flow;
@@ -104,6 +105,8 @@ pub(crate) enum Command {
     /// Show and change the control nodes and limits of the cluster
     #[command(subcommand)]
     Cluster(cluster::Cluster),
+    /// Show what happened in the cluster, and who did it
+    Events(events::Events),
     /// List nodes, label them, drain them, remove them
     #[command(subcommand)]
     Node(node::Node),

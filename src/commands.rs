@@ -3,6 +3,7 @@
 pub(crate) mod app;
 mod cluster;
 mod credential;
+pub(crate) mod events;
 mod file;
 mod fleet;
 pub(crate) mod flow;
@@ -10,6 +11,7 @@ mod forward;
 mod kv;
 mod node;
 mod outcome;
+mod reconnect;
 mod remote;
 pub(crate) mod task;
 mod token;

@@ -56,6 +56,7 @@ async fn dispatch(args: Args) -> anyhow::Result<()> {
         Command::Config(args) => local::config(&args, globals.format()),
         Command::Discover(args) => local::discover(args, globals.format()).await,
         Command::Doctor(args) => local::doctor(&args, globals.format()).await,
+        Command::Events(args) => commands::events::run(&remote().await?, &args).await,
         Command::Cluster(args) => commands::cluster(&remote().await?, &args).await,
         Command::Node(args) => commands::node(&remote().await?, args).await,
         Command::Drain(args) => commands::drain_here(&globals, &args).await,

@@ -74,6 +74,9 @@ responses! {
         pub partitions: BTreeMap<u32, u64>,
         /// Whether the worker is connected to the cluster.
         pub connected: bool,
+        /// The worker's labels as last known, such as `gpu, site=berlin`.
+        #[serde(default)]
+        pub labels: String,
     }
 
     /// The event `status`.

@@ -10,6 +10,7 @@
 mod access;
 mod admissions;
 mod apps;
+mod audit;
 mod browsers;
 mod cluster;
 mod credentials;
@@ -126,7 +127,13 @@ pub(crate) fn router(context: Arc<Context>, guard: access::Guard) -> Router {
     let router = routes.finish(move |endpoint, request| {
         let context = Arc::clone(&context);
         async move {
-            access::enter((&context, guard, endpoint.spec.access), request, |request| endpoint.call(request)).await
+            access::enter((&context, guard, endpoint.spec.access), request, |request| async {
+                match endpoint.receive(request).await {
+                    Ok(received) => audit::run(&context.group, &endpoint, received).await,
+                    Err(problem) => problem.into_response(),
+                }
+            })
+            .await
         }
     });
     router.fallback(no_path).method_not_allowed_fallback(no_method)

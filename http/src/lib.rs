@@ -14,7 +14,6 @@ mod problem;
 mod reply;
 mod routes;
 mod serve;
-pub mod sse;
 pub mod topics;
 mod upgrade;
 

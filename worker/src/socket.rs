@@ -8,7 +8,9 @@
 //! the keys of its app: the owner puts the app's prefix before every key. The worker has a socket of its own, for the user that
 //! runs it.
 
+mod events;
 mod folder;
+mod labels;
 mod listener;
 mod local;
 mod mailbox;
@@ -16,6 +18,7 @@ mod run_state;
 mod uplink;
 
 pub(crate) use folder::SocketFolder;
+pub(crate) use labels::NodeLabels;
 pub(crate) use listener::bind;
 use local::LocalWorker;
 pub(crate) use mailbox::{Intake, Mailbox, Reachable};
@@ -41,7 +44,7 @@ use longshore_wire::{Code, Failure, NodeId, ShortId};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, Semaphore, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
@@ -62,6 +65,8 @@ pub(crate) struct Sockets {
     tracker: TaskTracker,
     budget: Budget,
     mailbox: Mailbox,
+    labels: Arc<NodeLabels>,
+    member_readers: Arc<Semaphore>,
     news: Arc<Notify>,
 }
 
@@ -89,6 +94,8 @@ struct App {
     name: String,
     short_id: Option<ShortId>,
     mailbox: Mailbox,
+    labels: Arc<NodeLabels>,
+    member_readers: Arc<Semaphore>,
     run: Arc<RunState>,
 }
 
@@ -103,7 +110,12 @@ impl Sockets {
     ) -> Self {
         let news = Arc::default();
         let (budget, mailbox) = (Budget::new("the app sockets", MEMORY), Mailbox::new(Arc::clone(&news)));
-        Self { folder, uplink, status, node, name, tracker, budget, mailbox, news }
+        let (labels, member_readers) = (Arc::default(), Arc::new(Semaphore::new(events::MAX_READERS)));
+        Self { folder, uplink, status, node, name, tracker, budget, mailbox, labels, member_readers, news }
+    }
+
+    pub(crate) fn with_labels(self, labels: &Arc<NodeLabels>) -> Self {
+        Self { labels: Arc::clone(labels), ..self }
     }
 
     pub(crate) const fn folder(&self) -> &SocketFolder {
@@ -147,6 +159,8 @@ impl Sockets {
             name: self.name.clone(),
             short_id,
             mailbox: self.mailbox.clone(),
+            labels: Arc::clone(&self.labels),
+            member_readers: Arc::clone(&self.member_readers),
             run: Arc::clone(&state),
         };
         let server = Server {
@@ -219,6 +233,7 @@ fn router(app: App) -> Router {
         .add(socket::STATUS, status)
         .with(mailbox::routes)
         .with(run_state::routes)
+        .merge(events::routes(app.clone()))
         .merge(longshore_http::kv::watch::remote_route(store.clone(), app.stop.clone()))
         .merge(longshore_http::kv::routes(store))
         .finish(Endpoint::call)
@@ -250,6 +265,7 @@ async fn describe(State(app): State<App>, _: Input<0>) -> Result<TaskIdentity, P
         lease: spec.revision,
         partitions: app.run.partitions.borrow().keep.clone(),
         connected: app.uplink.is_connected(),
+        labels: app.labels.merged().to_string(),
     })
 }
 

@@ -33,9 +33,10 @@ requests! {
         /// Up to 64 letters, digits, `.`, `_` and `-`. It is stored as `custom.APP.KIND`.
         pub kind: String,
         /// A sentence for people.
-        #[serde(alias = "message")]
+        #[serde(alias = "message", skip_serializing_if = "Option::is_none")]
         pub text: Option<String>,
         /// Any JSON.
+        #[serde(skip_serializing_if = "Option::is_none")]
         #[schema(value_type = Value, required = false)]
         pub data: Option<Box<RawValue>>,
     }

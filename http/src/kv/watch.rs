@@ -1,112 +1,103 @@
-//! `GET /v1/kv/watch`: changes as server-sent events (WHATWG HTML §9.2).
-//!
-//! | event | data | meaning |
-//! |---|---|---|
-//! | `start` | `{revision}` | all changes after this revision follow |
-//! | `put` | the entry | a key was written |
-//! | `delete` | `{key, revision, lease}` | a key was deleted |
-//! | `progress` | `{revision}` | all changes up to this revision were sent |
-//! | `gap` | `{revision}` | changes up to here may be missing: list the keys, then go on |
-//!
-//! The id of an event is its revision. A reader that connects again sends it as `Last-Event-ID`, and gets the changes after it.
-//! Nothing is queued for a slow reader: it gets a `gap` when the history no longer has the changes that it lacks.
+//! `GET /v1/kv/watch`: the events that the API and the app socket share, and the watch of a store on another node.
 
 use super::{Store, entry_json, unexpected};
-use crate::Problem;
-use crate::sse::{self, LAST, event};
-use axum::extract::{Query, State};
-use axum::http::HeaderMap;
-use axum::response::Response;
+use crate::follow::{Feed, Follower, Step, event, last_event_id};
+use crate::{Input, Problem, Reply, Routes, convert};
+use axum::extract::State;
 use bytes::Bytes;
-use futures_util::{StreamExt as _, stream};
-use longshore_wire::kv::{Consistency, KvChange, KvReply, KvRequest};
-use serde::Deserialize;
-use serde_json::json;
+use longshore_api::Events;
+use longshore_api::watch::{self, WatchEvent, WatchQuery};
+use longshore_wire::Failure;
+use longshore_wire::kv::{KvChange, KvReply, KvRequest};
 use tokio_util::sync::CancellationToken;
 
-/// Query of a watch.
-#[derive(Debug, Clone, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct WatchQuery {
-    /// What the keys start with.
-    #[serde(default)]
-    pub prefix: String,
-    /// The first revision that the reader lacks.
-    from: Option<u64>,
-    /// The last revision that the reader has.
-    since: Option<u64>,
-    /// How fresh the start must be.
-    #[serde(default)]
-    pub consistency: Consistency,
+/// Where a watch starts; `None` for now.
+///
+/// # Errors
+/// When `Last-Event-ID` is not a revision.
+pub fn first_revision(input: &Input<0, WatchQuery>) -> Result<Option<u64>, Problem> {
+    let last = last_event_id(&input.parts.headers)?.map(str::parse::<u64>).transpose();
+    let last = last.map_err(|_| Problem::invalid("last-event-id is not a revision (a whole number)"))?;
+    Ok(last.or(input.query.since).map(|last| last.saturating_add(1)).or(input.query.from))
 }
 
-impl WatchQuery {
-    /// Where the watch starts; `None` for now.
-    ///
-    /// # Errors
-    /// When `Last-Event-ID` is not a revision.
-    pub fn first_revision(&self, headers: &HeaderMap) -> Result<Option<u64>, Problem> {
-        let wrong = || Problem::invalid(format!("{LAST} is not a revision (a whole number)"));
-        let last = headers.get(LAST).map(|value| value.to_str().ok().and_then(|text| text.trim().parse::<u64>().ok()));
-        let last = last.map(|last| last.ok_or_else(wrong)).transpose()?;
-        Ok(last.or(self.since).map(|last| last.saturating_add(1)).or(self.from))
-    }
+/// Streams a watch. Its position is the last revision that was sent.
+pub fn respond(feed: impl Feed<Position = u64>, start: u64, stop: &CancellationToken) -> Reply<Events<WatchEvent>> {
+    Reply::stream(Follower::events(stop).first(position("start", start)).follow(feed, start))
 }
 
-/// `start`, `progress` or `gap`.
-pub fn revision_event(name: &str, revision: u64) -> Bytes {
-    event(name, revision, &json!({"revision": revision})).into()
+/// Changes up to this revision may be missing.
+pub fn gap(revision: u64) -> Step<u64> {
+    Step::Next(position("gap", revision), revision)
 }
 
-/// What is sent after a time without changes: `progress` if the watch is past the revision that was `sent` last.
-pub fn idle_event(sent: u64, position: u64) -> Bytes {
-    if position > sent { revision_event("progress", position) } else { Bytes::from_static(b": keep-alive\n\n") }
+/// No watched key has changed between the revision that was `sent` and this one.
+pub fn idle(sent: u64, revision: u64) -> Step<u64> {
+    Step::Next(if revision > sent { position("progress", revision) } else { Bytes::new() }, revision)
 }
 
-/// `put` or `delete`.
-pub fn change_event(change: KvChange) -> String {
-    match change {
-        KvChange::Put(entry) => event("put", entry.revision, &json!(entry_json(entry))),
-        KvChange::Delete { key, revision, lease } => {
-            event("delete", revision, &json!({"key": key, "revision": revision, "lease": lease}))
+/// A `put` or `delete` for each change.
+pub fn encode(changes: impl IntoIterator<Item = KvChange>) -> Bytes {
+    let mut out = Vec::new();
+    for change in changes {
+        match change {
+            KvChange::Put(put) => event(&mut out, "put", put.revision, &WatchEvent::Put(entry_json(put))),
+            KvChange::Delete { key, revision, lease } => {
+                event(&mut out, "delete", revision, &WatchEvent::Delete { key, revision, lease });
+            }
         }
     }
+    out.into()
+}
+
+fn position(name: &str, revision: u64) -> Bytes {
+    let mut out = Vec::new();
+    event(&mut out, name, revision, &WatchEvent::Position { revision });
+    out.into()
 }
 
 /// The route for a store on another node. Each step is a request of its own, so a watch outlasts a change of that node. It ends
 /// when the store cannot be reached, or `stop` is cancelled.
-pub fn remote_route<T: Store>(store: T, stop: CancellationToken) -> crate::Routes<(T, CancellationToken)> {
-    crate::Routes::new((store, stop)).untyped("GET /v1/kv/watch", longshore_api::Access::Read, watch::<T>)
+pub fn remote_route<S: Store>(store: S, stop: CancellationToken) -> Routes<(S, CancellationToken)> {
+    Routes::new((store, stop)).add(watch::KEYS, remote::<S>)
 }
 
-async fn watch<S: Store>(
+async fn remote<S: Store>(
     State((store, stop)): State<(S, CancellationToken)>,
-    Query(query): Query<WatchQuery>,
-    headers: HeaderMap,
-) -> Result<Response, Problem> {
-    let from = query.first_revision(&headers)?;
-    // Also with a revision: a refusal must come before the head of the answer.
-    let (_, now) = step(&store, &query, None).await?;
-    let start = from.map_or(now, |from| from.saturating_sub(1));
-    let rest = stream::unfold((store, query, start), |(store, query, sent)| async move {
-        let (text, sent) = step(&store, &query, Some(sent)).await.ok()?;
-        Some((text, (store, query, sent)))
-    });
-    Ok(sse::response(stream::iter([revision_event("start", start)]).chain(rest).take_until(stop.cancelled_owned())))
-}
-
-/// The events after a revision, and the revision after them.
-async fn step(store: &impl Store, query: &WatchQuery, after: Option<u64>) -> Result<(Bytes, u64), Problem> {
-    let from = after.map(|after| after.saturating_add(1));
-    let request = KvRequest::Watch { prefix: query.prefix.clone(), from, consistency: query.consistency };
-    match store.request(None, request).await? {
-        KvReply::Changes { gap: true, revision, .. } => Ok((revision_event("gap", revision), revision)),
-        KvReply::Changes { changes, revision, .. } if changes.is_empty() => {
-            Ok((idle_event(after.unwrap_or(revision), revision), revision))
-        }
-        KvReply::Changes { changes, revision, .. } => {
-            Ok((changes.into_iter().map(change_event).collect::<String>().into(), revision))
+    input: Input<0, WatchQuery>,
+) -> Result<Reply<Events<WatchEvent>>, Problem> {
+    let from = first_revision(&input)?;
+    let watch = RemoteWatch { store, query: input.query };
+    // Also with a revision: a refusal must come before the head of the response.
+    match watch.request(None).await? {
+        KvReply::Changes { revision, .. } => {
+            Ok(respond(watch, from.map_or(revision, |from| from.saturating_sub(1)), &stop))
         }
         other => Err(unexpected(&other)),
+    }
+}
+
+struct RemoteWatch<S> {
+    store: S,
+    query: WatchQuery,
+}
+
+impl<S: Store> RemoteWatch<S> {
+    async fn request(&self, from: Option<u64>) -> Result<KvReply, Failure> {
+        let (prefix, consistency) = (self.query.prefix.clone(), convert::consistency(self.query.consistency));
+        self.store.request(None, KvRequest::Watch { prefix, from, consistency }).await
+    }
+}
+
+impl<S: Store> Feed for RemoteWatch<S> {
+    type Position = u64;
+
+    async fn read(&mut self, sent: &u64) -> Result<Step<u64>, Failure> {
+        Ok(match self.request(Some(sent.saturating_add(1))).await? {
+            KvReply::Changes { gap: true, revision, .. } => gap(revision),
+            KvReply::Changes { changes, revision, .. } if changes.is_empty() => idle(*sent, revision),
+            KvReply::Changes { changes, revision, .. } => Step::Next(encode(changes), revision),
+            _ => Step::CaughtUp,
+        })
     }
 }

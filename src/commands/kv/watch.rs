@@ -1,107 +1,69 @@
 //! `longshore kv watch`: one line per change. After a lost connection it continues with the next change.
 
 use crate::args::kv::Watch;
-use crate::client::{Call, Event, Events, query};
 use crate::commands::Remote;
+use crate::commands::reconnect::{Reconnect, SILENCE};
 use crate::error::{Exit, Failed};
-use crate::output::{self, Format, cell};
-use serde_json::Value;
-use std::time::{Duration, Instant};
-
-/// The API sends something at least every 10 s.
-const SILENCE: Duration = Duration::from_secs(30);
-/// Time between attempts to reconnect.
-const PAUSE: Duration = Duration::from_millis(200);
+use crate::output::{self, Format, plain};
+use longshore_api::watch::{KEYS, WatchEvent, WatchQuery};
+use longshore_api::{ErrorKind, Event};
+use serde::Serialize;
 
 /// How far a watch is.
+#[derive(Default)]
 struct Progress {
     /// Revision of the last event.
     last: Option<u64>,
-    /// Changes still to print.
-    wanted: Option<u64>,
-    /// When something last came from the API.
-    last_data: Instant,
+    /// Changes printed so far.
+    printed: u64,
+    reconnect: Reconnect,
+}
+
+#[derive(Serialize)]
+struct JsonLine<'a> {
+    #[serde(flatten)]
+    data: &'a WatchEvent,
+    event: &'a str,
 }
 
 pub(super) async fn watch(remote: &Remote, args: &Watch) -> anyhow::Result<()> {
-    let mut progress = Progress { last: None, wanted: args.count, last_data: Instant::now() };
-    loop {
-        let failure = match follow(remote, args, &mut progress).await {
-            Ok(()) => return Ok(()),
-            Err(failure) => failure,
-        };
-        let passing = failure.downcast_ref::<Failed>().is_some_and(Failed::is_temporary);
-        if progress.last.is_none() || !passing || progress.last_data.elapsed() > remote.client.timeout() {
-            return Err(failure);
-        }
-        tokio::time::sleep(PAUSE).await;
+    let mut progress = Progress::default();
+    while let Err(error) = follow(remote, args, &mut progress).await {
+        progress.reconnect.after(remote, error).await?;
     }
+    Ok(())
 }
 
 /// Prints events until enough have come or the connection breaks.
 async fn follow(remote: &Remote, args: &Watch, progress: &mut Progress) -> anyhow::Result<()> {
-    let from = args.from.map(|from| from.to_string());
-    let query = query(&[("prefix", Some(&args.prefix)), ("from", from.as_deref())]);
-    let call = Call::get(format!("/v1/kv/watch{query}"));
-    let call = match progress.last {
-        Some(last) => call.header("last-event-id", &last.to_string()),
-        None => call,
-    };
-    let mut answer = remote.client.open(call).await?;
-    let mut events = Events::default();
-    let broken = || Failed::new(Exit::Unreachable, "the watch has ended: the connection to the API is lost");
-    loop {
-        let piece = match tokio::time::timeout(SILENCE, answer.chunk()).await {
-            Ok(Ok(Some(piece))) => piece,
-            Ok(Ok(None) | Err(_)) | Err(_) => return Err(broken().into()),
+    let query =
+        WatchQuery { prefix: args.prefix.clone(), from: args.from, since: progress.last, ..WatchQuery::default() };
+    let mut response = remote.api.call(KEYS, []).query(&query).send().await?.idle_timeout(SILENCE);
+    while !output::is_closed() && args.count.is_none_or(|count| progress.printed < count.max(1)) {
+        let Event { name, id, data } = match response.next().await {
+            Ok(Some(event)) => event,
+            Err(error) if error.kind() == ErrorKind::Protocol => return Err(error.into()),
+            _ => {
+                return Err(
+                    Failed::new(Exit::Unreachable, "the watch has ended: the connection to the API is lost").into()
+                );
+            }
         };
-        progress.last_data = Instant::now();
-        for event in events.feed(&piece)? {
-            let first = progress.last.is_none();
-            progress.last = event.id.parse().ok().or(progress.last);
-            if (show(remote, &event, first)? && progress.is_enough()) || output::is_closed() {
-                return Ok(());
-            }
+        if progress.last.is_none() {
+            output::say(&format!("watching for changes after revision {}", plain(&id)));
         }
-    }
-}
-
-impl Progress {
-    /// Counts a change. True if it was the last one to print.
-    fn is_enough(&mut self) -> bool {
-        self.wanted = self.wanted.map(|wanted| wanted.saturating_sub(1));
-        self.wanted == Some(0)
-    }
-}
-
-/// Prints an event. True if it is a change.
-fn show(remote: &Remote, event: &Event, first: bool) -> anyhow::Result<bool> {
-    let revision = cell(&event.data["revision"]);
-    match event.name.as_str() {
-        "put" | "delete" | "gap" => {
-            output::line(&line(remote.format, event, &revision))?;
-            Ok(event.name != "gap")
+        (progress.last, progress.reconnect) = (id.parse().ok().or(progress.last), Reconnect::Connected);
+        let text = match (name.as_str(), &data) {
+            ("put", WatchEvent::Put(entry)) => format!("{id} put {} {}", entry.key, entry.value),
+            ("delete", WatchEvent::Delete { key, .. }) => format!("{id} delete {key}"),
+            ("gap", _) => format!("{id} gap: earlier changes may be missing; list the keys again"),
+            _ => continue,
+        };
+        match remote.format {
+            Format::Json => output::json_line(&JsonLine { data: &data, event: &name })?,
+            _ => output::line(&plain(&text))?,
         }
-        "start" if first => {
-            output::say(&format!("watching for changes after revision {revision}"));
-            Ok(false)
-        }
-        _ => Ok(false),
+        progress.printed += u64::from(name != "gap");
     }
-}
-
-fn line(format: Format, Event { name, data, .. }: &Event, revision: &str) -> String {
-    let text = |field: &str| output::plain(data[field].as_str().unwrap_or_default());
-    match (format, name.as_str()) {
-        (Format::Json, _) => {
-            let mut data = data.clone();
-            if let Value::Object(fields) = &mut data {
-                fields.insert("event".to_owned(), name.as_str().into());
-            }
-            data.to_string()
-        }
-        (_, "put") => format!("{revision} put {} {}", text("key"), text("value")),
-        (_, "delete") => format!("{revision} delete {}", text("key")),
-        (_, _) => format!("{revision} gap: earlier changes may be missing; list the keys again"),
-    }
+    Ok(())
 }

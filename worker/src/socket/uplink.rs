@@ -100,27 +100,7 @@ impl Uplink {
     /// The last failure. Its outcome is *unknown* when any attempt may have been carried out.
     pub(crate) async fn call(&self, request: TaskKv) -> Result<KvReply, Failure> {
         let body = Bytes::from(encode(&request));
-        let deadline = Instant::now() + DEADLINE;
-        let mut backoff = Backoff::new(FIRST_PAUSE, LONGEST_PAUSE);
-        let mut is_unknown = false;
-        loop {
-            let failure = match self.attempt(body.clone(), deadline).await {
-                Ok(reply) => return Ok(reply),
-                Err(failure) => failure,
-            };
-            is_unknown |= failure.outcome == Outcome::Unknown;
-            let next = Instant::now() + backoff.next();
-            if !may_pass(failure.code) || next >= deadline {
-                let outcome = match failure.outcome {
-                    // This attempt was refused on its way, which says nothing about an earlier one.
-                    Outcome::NotDone if is_unknown && !is_decided(failure.code) => Outcome::Unknown,
-                    outcome => outcome,
-                };
-                return Err(Failure { outcome, ..failure });
-            }
-            tracing::debug!(%failure, "repeating a KV request");
-            sleep_until(next).await;
-        }
+        retry(|deadline| self.attempt(body.clone(), deadline)).await
     }
 
     /// Asks the owner for something else, once.
@@ -179,7 +159,7 @@ impl Uplink {
         Ok(reply)
     }
 
-    async fn session(&self, deadline: Instant) -> Result<Session, Failure> {
+    pub(super) async fn session(&self, deadline: Instant) -> Result<Session, Failure> {
         let until = deadline.min(Instant::now() + self.session_wait);
         let mut session = self.session.clone();
         let not_connected = |text: String| Failure::new(Code::NotConnected, text);
@@ -191,6 +171,33 @@ impl Uplink {
                 Err(not_connected(format!("no connection to the cluster for {seconds} s; try again later")))
             }
         }
+    }
+}
+
+/// Repeats a call, within 30 s, when the session is lost or the cluster is busy.
+pub(super) async fn retry<T, F: Future<Output = Result<T, Failure>>>(
+    attempt: impl Fn(Instant) -> F,
+) -> Result<T, Failure> {
+    let deadline = Instant::now() + DEADLINE;
+    let mut backoff = Backoff::new(FIRST_PAUSE, LONGEST_PAUSE);
+    let mut is_unknown = false;
+    loop {
+        let failure = match attempt(deadline).await {
+            Ok(reply) => return Ok(reply),
+            Err(failure) => failure,
+        };
+        is_unknown |= failure.outcome == Outcome::Unknown;
+        let next = Instant::now() + backoff.next();
+        if !may_pass(failure.code) || next >= deadline {
+            let outcome = match failure.outcome {
+                // This attempt was refused on its way, which says nothing about an earlier one.
+                Outcome::NotDone if is_unknown && !is_decided(failure.code) => Outcome::Unknown,
+                outcome => outcome,
+            };
+            return Err(Failure { outcome, ..failure });
+        }
+        tracing::debug!(%failure, "repeating a request");
+        sleep_until(next).await;
     }
 }
 
