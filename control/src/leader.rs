@@ -10,6 +10,7 @@
 //! ephemeral  state + clock ─────────────────────▶ ForgetWorkers
 //! retention  state + clock ─────────────────────▶ Expire
 //! level      state + group ─────────────────────▶ SetLevel
+//! webhooks   events ────────────────────────────▶ HTTP POST, Webhook
 //! ```
 //!
 //! Every loop compares what is with what should be, again and again, and never depends on a single event. Pure functions decide
@@ -24,12 +25,14 @@ mod members;
 mod owners;
 mod placement;
 mod retention;
+mod webhooks;
 
 use crate::consensus::Group;
 use crate::lifecycle::Lifecycle;
 use crate::options::Timers;
 use crate::peers::Peers;
 use longshore_state::{Command, Outcome};
+use longshore_transport::DialOptions;
 use longshore_wire::Failure;
 use std::sync::Arc;
 use std::time::Duration;
@@ -66,7 +69,7 @@ impl Leader {
     }
 
     /// Starts all loops.
-    pub(crate) fn spawn(&self, lifecycle: &Lifecycle) {
+    pub(crate) fn spawn(&self, lifecycle: &Lifecycle, dial: DialOptions) {
         lifecycle.spawn("membership loop", members::run(self.clone()));
         lifecycle.spawn("owners loop", owners::run(self.clone()));
         lifecycle.spawn("placement loop", placement::run(self.clone()));
@@ -75,6 +78,7 @@ impl Leader {
         lifecycle.spawn("ephemeral workers loop", ephemeral::run(self.clone()));
         lifecycle.spawn("topic retention loop", retention::run(self.clone()));
         lifecycle.spawn("feature level loop", level::run(self.clone()));
+        lifecycle.spawn("webhook loop", webhooks::run(self.clone(), dial));
     }
 
     /// Waits for the next comparison, and until this node leads.

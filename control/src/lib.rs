@@ -27,6 +27,7 @@ mod options;
 mod peers;
 mod services;
 mod sessions;
+mod webhooks;
 mod workers;
 
 pub use api::ApiError;

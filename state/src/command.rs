@@ -16,6 +16,7 @@ use crate::flows::spec::{InstanceSpec, Target, UpgradeOptions};
 use crate::nodes::record::{CloneAlarm, ControlNode, WorkerNode};
 use crate::responses::ResponseCommand;
 use crate::topics::TopicCommand;
+use crate::webhooks::WebhookCommand;
 use longshore_wire::app::Manifest;
 use longshore_wire::credential::Verifier;
 use longshore_wire::kv::{KvRequest, Txn};
@@ -343,6 +344,8 @@ pub enum Command {
     EndLeaseWait,
     /// Starts the tasks of this instance that no worker has reported since a restore.
     ReleaseInstance(String),
+    /// Changes the webhooks.
+    Webhook(WebhookCommand),
     /// Makes a token. Refused when its name is taken.
     CreateToken(Token),
     /// Ends a token at once.

@@ -27,6 +27,7 @@ mod proposals;
 mod responses;
 pub mod snapshot;
 mod topics;
+mod webhooks;
 
 pub use auth::Auth;
 pub use auth::admission::{Admission, AdmissionCommand, AdmissionStatus, Ticket, TicketKey};
@@ -63,3 +64,4 @@ pub use placement::coverage::{Shortages, SkipReason};
 pub use proposals::{EntryError, decode_proposals, pack_proposals};
 pub use responses::{ResponseCommand, StoredResponse};
 pub use topics::{RecordRef, TOPIC_QUOTA, Topic, TopicCommand, Topics, check_append, check_commit};
+pub use webhooks::{Delivery, Webhook, WebhookCommand, WebhookTarget, Webhooks};

@@ -19,6 +19,7 @@ use crate::nodes::record::Via;
 use crate::outcome::{At, Outcome, RANGE_BYTES, Reply};
 use crate::responses::{Responses, StoredResponse};
 use crate::topics::Topics;
+use crate::webhooks::Webhooks;
 use longshore_wire::kv::MAX_TXN_BYTES;
 use longshore_wire::{Code, Failure};
 use std::fmt;
@@ -34,6 +35,7 @@ pub struct State {
     pub(crate) below: Flows,
     pub(crate) kv: Store,
     pub(crate) topics: Topics,
+    pub(crate) webhooks: Webhooks,
     pub(crate) responses: Responses,
     pub(crate) dedup: Arc<Dedup>,
 }
@@ -87,6 +89,11 @@ impl State {
     /// The claim and response of an API write, by the hash of its request id.
     pub fn response(&self, key: &longshore_wire::Digest) -> Option<&StoredResponse> {
         self.responses.get(key)
+    }
+
+    /// The webhooks.
+    pub const fn webhooks(&self) -> &Webhooks {
+        &self.webhooks
     }
 
     /// The state for readers, as if all outcomes were forgotten.
@@ -181,6 +188,7 @@ impl State {
             }
             Command::EndLeaseWait => self.end_lease_wait(),
             Command::ReleaseInstance(instance) => self.release_instance(at, instance),
+            Command::Webhook(command) => self.webhooks.apply(at, command, self.topics.last_event_id()),
             Command::CreateToken(token) => self.create_token(at, token),
             Command::RevokeToken { name } => self.revoke_token(name),
         }

@@ -1,6 +1,7 @@
 //! Flows as an operator sees them: plans, ends, pauses, upgrades, partitions. `LONGSHORE_FULL=1` runs the full sizes.
 
 mod data;
+mod lists;
 mod partitions;
 mod reports;
 mod rollout;

@@ -78,12 +78,15 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
 /// Source folder of a crate → its rooms, from top to bottom. A room is a folder with its `.rs` file, or one file. A file may
 /// import its own room and the rooms below it. So no circle of imports crosses rooms. Tests may import everything.
 const ROOMS: &[(&str, &str)] = &[
-    ("control/src", "lib node api sessions workers services leader consensus peers lifecycle options clock metrics"),
+    (
+        "control/src",
+        "lib node api sessions workers services leader webhooks consensus peers lifecycle options clock metrics",
+    ),
     ("flow/src", "main commands engine connectors hub pipeline operators format troy socket event log prelude"),
     ("src", "main local commands run client running args output logging error"),
     (
         "state/src",
-        "lib proposals snapshot placement deadlines machine events command webhooks dedup topics kv flows auth nodes outcome event history",
+        "lib proposals snapshot placement deadlines machine events command webhooks responses dedup topics kv flows auth nodes outcome event history",
     ),
     (
         "transport/src",

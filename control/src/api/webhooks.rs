@@ -1,5 +1,80 @@
-//! `/v1/webhooks`.
+//! `/v1/webhooks`. A URL comes in and never goes out; a signing key goes out once.
 
-pub(super) fn routes(routes: super::Routes) -> super::Routes {
+use super::{Api, Routes};
+use crate::webhooks::{Message, Url, post, wants};
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use longshore_api::ReadQuery;
+use longshore_api::webhooks::{self, NewWebhook, WebhookAdded, WebhookRemoved, WebhookTested};
+use longshore_http::{Input, Problem};
+use longshore_state::{Command, Delivery, State, Webhook, WebhookCommand, WebhookTarget};
+use longshore_wire::{Code, Failure};
+
+/// Most patterns of one webhook: each event is compared with all.
+const MAX_KINDS: usize = 64;
+/// Most bytes of a new webhook, which every snapshot then holds.
+const MAX_BODY: usize = 16 * 1024;
+
+pub(super) fn routes(routes: Routes) -> Routes {
     routes
+        .add(webhooks::LIST, list)
+        .add_limited(webhooks::ADD, MAX_BODY, add)
+        .add(webhooks::TEST, test)
+        .add(webhooks::REMOVE, remove)
+}
+
+async fn list(api: Api, input: Input<0, ReadQuery>) -> Result<Vec<webhooks::Webhook>, Problem> {
+    let state = api.read(input.query.consistency).await?;
+    // A dead receiver's backlog may be the whole history.
+    let described = tokio::task::spawn_blocking(move || describe_all(&state)).await;
+    Ok(described.map_err(|error| Failure::new(Code::Internal, error.to_string()))?)
+}
+
+async fn add(api: Api, input: Input<0, (), NewWebhook>) -> Result<WebhookAdded, Problem> {
+    let NewWebhook { name, url, kinds } = input.body;
+    Url::parse(&url).map_err(Problem::invalid)?;
+    if kinds.len() > MAX_KINDS {
+        return Err(Problem::invalid(format!("kinds: at most {MAX_KINDS}; a prefix such as `node` covers several")));
+    }
+    kinds.iter().try_for_each(|kind| longshore_state::check_kind(kind)).map_err(Problem::invalid)?;
+    let target = WebhookTarget { url, key: rand::random() };
+    let secret = format!("whsec_{}", BASE64_STANDARD.encode(target.key));
+    let added = WebhookAdded { name: name.clone(), kinds: kinds.clone(), secret };
+    let webhook = Webhook { name, id: rand::random(), target, kinds, created_ms: 0, delivery: Delivery::default() };
+    api.group.propose_one(Command::Webhook(WebhookCommand::Add(Box::new(webhook)))).await?;
+    Ok(added)
+}
+
+async fn test(api: Api, Input { path: [name], .. }: Input<1>) -> Result<WebhookTested, Problem> {
+    let target = api.read_newest().await.webhooks().find(&name)?.target.clone();
+    let (status, error) = match post(&api.dialler.dial, &target, &Message::test(&api.cluster, &name)).await {
+        Ok(status) => (Some(status), None),
+        Err(undelivered) => (undelivered.status, Some(undelivered.reason)),
+    };
+    Ok(WebhookTested { name, delivered: error.is_none(), status: status.map(u16::from), error })
+}
+
+async fn remove(api: Api, Input { path: [name], .. }: Input<1>) -> Result<WebhookRemoved, Problem> {
+    api.group.propose_one(Command::Webhook(WebhookCommand::Remove(name.clone()))).await?;
+    Ok(WebhookRemoved { name, removed: true })
+}
+
+fn describe_all(state: &State) -> Vec<webhooks::Webhook> {
+    let mut all: Vec<(&Webhook, u64)> = state.webhooks().iter().map(|webhook| (webhook, 0)).collect();
+    let oldest = all.iter().map(|(webhook, _)| webhook.delivery.cursor).min();
+    for event in state.events_after(oldest.unwrap_or(state.last_event_id())) {
+        for (webhook, pending) in &mut all {
+            *pending += u64::from(event.id > webhook.delivery.cursor && wants(&webhook.kinds, &event));
+        }
+    }
+    let described = all.into_iter().map(|(webhook, pending)| webhooks::Webhook {
+        name: webhook.name.clone(),
+        kinds: webhook.kinds.clone(),
+        created: webhook.created_ms,
+        pending,
+        last_delivered: webhook.delivery.delivered_ms,
+        last_gap: webhook.delivery.gap_ms,
+        failing_since: webhook.delivery.failing_ms,
+        error: webhook.delivery.error.clone(),
+    });
+    described.collect()
 }

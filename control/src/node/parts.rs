@@ -280,7 +280,7 @@ impl FirstParts {
         lifecycle.spawn("ownership loop", workers::follow(self.group.clone(), later.proxies.clone()));
         let registering = consensus::keep_registered(self.group.clone(), self.me.clone());
         lifecycle.spawn("registration loop", registering);
-        Leader::new(self.group.clone(), self.peers.clone(), self.timers.clone()).spawn(lifecycle);
+        Leader::new(self.group.clone(), self.peers.clone(), self.timers.clone()).spawn(lifecycle, self.dial.clone());
         let noting = consensus::note_members(self.folder.clone(), self.group.clone());
         let auditing =
             audit::run(self.group.clone(), self.me.node, self.folder.clone(), lifecycle.stop_token().clone());

@@ -15,7 +15,7 @@ impl Command {
     #[deny(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
     pub fn level(&self) -> u32 {
         match self {
-            Self::Append(_) | Self::Topic(_) | Self::Response(_) => TOPICS,
+            Self::Append(_) | Self::Topic(_) | Self::Webhook(_) | Self::Response(_) => TOPICS,
             Self::Txn(txn) if txn.operations().any(|op| op.topic().is_some()) => TOPICS,
             Self::PurgeApp { app: _ } | Self::SetDataLocation { instance: _, app: _, node: _, present: _ } => {
                 DURABLE_WORKERS

@@ -11,6 +11,7 @@ use crate::flows::record::Wanted;
 use crate::flows::spec::Target;
 use crate::outcome::Reply;
 use crate::topics::TopicCommand;
+use crate::webhooks::WebhookCommand;
 use longshore_wire::task::WantedState;
 use longshore_wire::{NodeId, TaskId};
 
@@ -99,6 +100,8 @@ pub(crate) fn describe(flows: &Flows, command: &Command, reply: &Reply) -> Optio
         Command::AddSecret { verifier } => on("credential.rotated", "added a secret to", "credential", &verifier.credential),
         Command::RetireSecret { credential, .. } => on("credential.retired", "retired a secret of", "credential", credential),
         Command::RevokeCredential { credential } => on("credential.revoked", "revoked", "credential", credential),
+Command::Webhook(WebhookCommand::Add(webhook)) => on("webhook.added", "added", "webhook", &webhook.name).with("kinds", &webhook.kinds),
+Command::Webhook(WebhookCommand::Remove(name)) => on("webhook.removed", "removed", "webhook", name),
         Command::CreateToken(token) => {
             let scope = if token.join.is_some() { "join".to_owned() } else { token.scope.to_string() };
             on("token.created", "created", "token", &token.name).with("scope", scope)
@@ -143,7 +146,7 @@ pub(crate) fn describe(flows: &Flows, command: &Command, reply: &Reply) -> Optio
         | Command::BindCredential { .. }
         | Command::AddOwnSecret { .. }
         | Command::Admission(AdmissionCommand::CreateKey(_) | AdmissionCommand::Wait { .. })
-        | Command::EndLeaseWait
+        | Command::EndLeaseWait | Command::Webhook(WebhookCommand::Progress { .. })
         | Command::Topic(TopicCommand::Expire { .. })
         | Command::Response(_)
         | Command::By { .. }

@@ -17,6 +17,7 @@ use crate::nodes::record::Node;
 use crate::nodes::ring::{Ring, SlotState};
 use crate::responses::ResponseRecord;
 use crate::topics::TopicRecord;
+use crate::webhooks::Webhook;
 use longshore_wire::kv::KvEntry;
 use longshore_wire::{NodeId, RequestId, ShortId, level};
 use serde::{Deserialize, Serialize};
@@ -45,6 +46,7 @@ pub(super) enum Record<'a> {
     },
     Credential(Cow<'a, Credential>),
     Token(Cow<'a, Token>),
+    Webhook(Cow<'a, Webhook>),
     TicketKey(TicketKey),
     Admission(Cow<'a, Admission>),
     Node(Cow<'a, Node>),
@@ -90,7 +92,7 @@ impl Record<'_> {
             | Self::Task(_)
             | Self::Outcomes { .. }
             | Self::End { .. } => level::FIRST,
-            Self::Topics(_) | Self::Responses(_) => level::TOPICS,
+            Self::Topics(_) | Self::Webhook(_) | Self::Responses(_) => level::TOPICS,
             Self::DataLocation(_) => level::DURABLE_WORKERS,
             Self::TicketKey(_) | Self::Admission(_) => level::DURABLE_WORKERS,
         }
@@ -100,7 +102,7 @@ impl Record<'_> {
 /// Hands every record of a state to `push`, in a fixed order, the trailer excepted.
 pub(super) fn each<'a>(state: &'a State, mut push: impl FnMut(Record<'a>) -> io::Result<()>) -> io::Result<()> {
     // Every field is named, so a new one does not compile until it is written below or listed as derived.
-    let State { below, kv: _, topics: _, responses: _, dedup: _ } = state;
+    let State { below, kv: _, topics: _, webhooks: _, responses: _, dedup: _ } = state;
     let Flows { below, apps: _, instances: _, tasks: _, locations: _, tasks_by_node: _derived } = below;
     let Auth { below, credentials: _, tokens: _, ticket_key: _, admissions: _ } = below;
     let Nodes {
@@ -143,6 +145,7 @@ pub(super) fn each<'a>(state: &'a State, mut push: impl FnMut(Record<'a>) -> io:
     let kv = leases.chain(state.kv.iter().map(Record::Kv));
     let mut all = credentials
         .chain(tokens)
+        .chain(state.webhooks.iter().map(|webhook| Record::Webhook(Cow::Borrowed(webhook))))
         .chain(state.ticket_key.map(Record::TicketKey))
         .chain(state.admissions.values().map(|each| Record::Admission(Cow::Borrowed(each))))
         .chain(nodes)
@@ -176,6 +179,7 @@ pub(super) fn restore(state: &mut State, record: Record<'_>) {
         Record::Token(token) => {
             state.tokens.insert(token.name.clone(), Arc::new(token.into_owned()));
         }
+        Record::Webhook(webhook) => state.webhooks.insert(webhook.into_owned()),
         Record::TicketKey(key) => state.ticket_key = Some(key),
         Record::Admission(admission) => {
             state.admissions.insert(admission.node, Arc::new(admission.into_owned()));

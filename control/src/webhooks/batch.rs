@@ -1,0 +1,164 @@
+//! Collects the events of one message.
+
+use super::text;
+use bytes::Bytes;
+use longshore_state::{Event, Webhook, kind_matches};
+use serde::Serialize;
+use sha2::{Digest as _, Sha256};
+
+/// Bytes of events at which a batch is full. The message stays below the 1 MiB that nginx accepts by default.
+pub(crate) const MAX_BYTES: usize = 900 * 1024;
+
+/// Consecutive events that a webhook wants.
+#[derive(Debug)]
+pub(crate) struct Batch {
+    /// The id of the last event that was examined.
+    pub(crate) cursor: u64,
+    pub(crate) events: Vec<Event>,
+    pub(crate) gap: Option<Gap>,
+    /// Bytes until it is full.
+    room: usize,
+}
+
+/// Some events between these two ids are no longer in the history.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+pub(crate) struct Gap {
+    after: u64,
+    before: u64,
+}
+
+/// A request body and its id.
+#[derive(Debug)]
+pub(crate) struct Message {
+    pub(super) id: String,
+    pub(crate) body: Bytes,
+}
+
+#[derive(Serialize)]
+struct Payload<'a> {
+    text: String,
+    cluster: &'a str,
+    webhook: &'a str,
+    test: bool,
+    gap: Option<Gap>,
+    events: &'a [Event],
+}
+
+/// Whether a webhook with these patterns gets an event.
+pub(crate) fn wants(kinds: &[String], event: &Event) -> bool {
+    kinds.is_empty() || kinds.iter().any(|pattern| kind_matches(pattern, &event.kind))
+}
+
+impl Batch {
+    pub(crate) const fn new(cursor: u64, max_bytes: usize) -> Self {
+        Self { cursor, events: Vec::new(), gap: None, room: max_bytes }
+    }
+
+    /// Takes from `history`, the stored events after the cursor, until the batch is full. `last` is the newest id that was issued.
+    pub(crate) fn fill(&mut self, kinds: &[String], history: impl Iterator<Item = Event>, last: u64) {
+        for event in history {
+            if self.is_full() {
+                return;
+            }
+            self.skip_to(event.id);
+            self.cursor = event.id;
+            if wants(kinds, &event) {
+                self.room = self.room.saturating_sub(encode(&event).len() + 1);
+                self.events.push(event);
+            }
+        }
+        self.skip_to(last + 1);
+    }
+
+    fn skip_to(&mut self, next: u64) {
+        if next > self.cursor + 1 {
+            self.gap = Some(Gap { after: self.gap.map_or(self.cursor, |gap| gap.after), before: next });
+            self.cursor = next - 1;
+        }
+    }
+
+    pub(crate) const fn is_full(&self) -> bool {
+        self.room == 0
+    }
+
+    pub(crate) const fn is_empty(&self) -> bool {
+        self.events.is_empty() && self.gap.is_none()
+    }
+
+    /// What each event and the gap are about. Equal subjects are repeats.
+    pub(crate) fn subjects(&self) -> impl Iterator<Item = u64> {
+        self.events.iter().map(text::subject).chain(self.gap.map(|_| 0))
+    }
+
+    /// The id depends only on the content, so a new leader that repeats a message repeats its id.
+    pub(crate) fn message(&self, cluster: &str, webhook: &Webhook) -> Message {
+        let text = text::summary(cluster, self);
+        let body = encode(&Payload {
+            text,
+            cluster,
+            webhook: &webhook.name,
+            test: false,
+            gap: self.gap,
+            events: &self.events,
+        });
+        let hash = longshore_wire::Digest(Sha256::digest(&body).into()).to_string();
+        Message { id: format!("msg_{hash:.32}"), body }
+    }
+}
+
+impl Message {
+    pub(crate) fn test(cluster: &str, webhook: &str) -> Self {
+        let text = text::block("test message", &[format!("cluster {cluster}: webhook {webhook} works")]);
+        let body = encode(&Payload { text, cluster, webhook, test: true, gap: None, events: &[] });
+        Self { id: format!("msg_{:032x}", rand::random::<u128>()), body }
+    }
+}
+
+fn encode(value: &impl Serialize) -> Bytes {
+    serde_json::to_vec(value).expect("all keys are strings").into()
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+
+    pub(in crate::webhooks) fn event(id: u64, kind: &str, node: &str) -> Event {
+        Event {
+            id,
+            time: "2030-01-01T00:00:00.000Z".to_owned(),
+            kind: kind.to_owned(),
+            who: "cluster".to_owned(),
+            text: format!("{kind} {node}"),
+            details: [("node".to_owned(), node.into())].into_iter().collect(),
+        }
+    }
+
+    #[test]
+    fn missing_ids_are_a_gap_and_filtered_events_are_not() {
+        let gap = |ids: &[u64], last| {
+            let mut batch = Batch::new(4, MAX_BYTES);
+            batch.fill(&["task".to_owned()], ids.iter().map(|id| event(*id, "node.lost", "a")), last);
+            assert_eq!((batch.cursor, batch.is_empty()), (last, batch.gap.is_none()));
+            batch.gap.map(|gap| (gap.after, gap.before))
+        };
+        assert_eq!((gap(&[], 4), gap(&[5, 6], 6)), (None, None));
+        assert_eq!(gap(&[7, 8], 8), Some((4, 7)));
+        assert_eq!(gap(&[5, 7, 9, 10], 10), Some((5, 9)));
+        assert_eq!(gap(&[5], 9), Some((5, 10)));
+    }
+
+    #[test]
+    fn ten_thousand_lost_workers_take_a_few_batches_and_none_is_left_out() {
+        let (mut ids, mut batches) = (Vec::new(), 0);
+        while ids.len() < 10_000 {
+            let mut batch = Batch::new(ids.last().copied().unwrap_or(0), MAX_BYTES);
+            batch.fill(&[], (batch.cursor + 1..=10_000).map(|id| event(id, "node.lost", &format!("{id:064}"))), 10_000);
+            assert_eq!((batch.gap, batch.cursor), (None, batch.events.last().unwrap().id));
+            assert!(encode(&batch.events).len() < 1_000_000 && text::summary("c", &batch).len() < 4000);
+            ids.extend(batch.events.iter().map(|event| event.id));
+            batches += 1;
+        }
+        assert!(ids.into_iter().eq(1..=10_000));
+        assert_eq!(batches, 3);
+    }
+}

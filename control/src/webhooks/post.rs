@@ -1,0 +1,136 @@
+//! One attempt to deliver a message, signed as the Standard Webhooks specification describes.
+
+use super::{Message, Url};
+use crate::clock::now_ms;
+use axum::body::Body;
+use axum::http::{Request, StatusCode, header, response};
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use futures_util::future::select_ok;
+use hmac::{Hmac, KeyInit as _, Mac as _};
+use hyper_util::rt::TokioIo;
+use longshore_state::WebhookTarget;
+use longshore_transport::{DialError, DialOptions, Link, dial};
+use longshore_wire::uri::TlsVerify;
+use longshore_wire::{Endpoint, Transport};
+use sha2::Sha256;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::time::Duration;
+use tokio::net::lookup_host;
+use tokio::time::{sleep, timeout};
+
+/// Time for a whole attempt. It is below the CLI's timeout, so that `webhook test` can say what failed.
+const TIMEOUT: Duration = Duration::from_secs(20);
+/// Time for DNS. It leaves a proxy enough time to resolve a name that is unknown here.
+const DNS_TIMEOUT: Duration = Duration::from_secs(11);
+/// Delay before the host's next address is tried as well (RFC 8305).
+const STAGGER: Duration = Duration::from_millis(250);
+/// Most addresses of a host that are tried.
+const MAX_ADDRESSES: u32 = 16;
+
+/// Why a message was not accepted.
+#[derive(Debug)]
+pub(crate) struct Undelivered {
+    pub(crate) reason: String,
+    pub(crate) status: Option<StatusCode>,
+    pub(crate) retry_after: Option<Duration>,
+}
+
+/// Posts a message. The response's body is never read: error pages often repeat the URL.
+pub(crate) async fn post(
+    options: &DialOptions,
+    target: &WebhookTarget,
+    message: &Message,
+) -> Result<StatusCode, Undelivered> {
+    let response = timeout(TIMEOUT, exchange(options, target, message)).await;
+    let response = response.unwrap_or_else(|_| Err(format!("no response within {TIMEOUT:?}")));
+    let response::Parts { status, headers, .. } =
+        response.map_err(|reason| Undelivered { reason, status: None, retry_after: None })?;
+    if status.is_success() {
+        return Ok(status);
+    }
+    let seconds = headers.get(header::RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse().ok());
+    let hint = if status.is_redirection() { "; redirects are not followed" } else { "" };
+    Err(Undelivered {
+        reason: format!("HTTP {status}{hint}"),
+        status: Some(status),
+        retry_after: seconds.map(Duration::from_secs),
+    })
+}
+
+async fn exchange(options: &DialOptions, target: &WebhookTarget, message: &Message) -> Result<response::Parts, String> {
+    let url = Url::parse(&target.url)?;
+    let link = connect(options, &url).await?;
+    let timestamp = now_ms() / 1000;
+    let mut request = Request::post(url.target)
+        .header(header::HOST, url.authority)
+        .header(header::CONTENT_TYPE, "application/json")
+        .header(header::USER_AGENT, concat!("longshore/", env!("CARGO_PKG_VERSION")))
+        .header("webhook-id", &message.id)
+        .header("webhook-timestamp", timestamp)
+        .header("webhook-signature", signature(&target.key, timestamp, message));
+    if let Some(value) = url.authorization {
+        request = request.header(header::AUTHORIZATION, value);
+    }
+    let request = request.body(Body::from(message.body.clone())).map_err(|error| error.to_string())?;
+    let failed = |error: hyper::Error| format!("no HTTP response: {error}");
+    let (mut sender, connection) =
+        hyper::client::conn::http1::handshake(TokioIo::new(link.io)).await.map_err(failed)?;
+    let mut response = std::pin::pin!(sender.send_request(request));
+    let early = tokio::select! {
+        response = &mut response => Some(response),
+        _ = connection => None,
+    };
+    let response = match early {
+        Some(response) => response,
+        // The connection has ended, and left the response or its error.
+        None => response.await,
+    };
+    Ok(response.map_err(failed)?.into_parts().0)
+}
+
+fn signature(key: &[u8], timestamp: u64, message: &Message) -> String {
+    let mut mac = Hmac::<Sha256>::new_from_slice(key).expect("HMAC takes keys of any length");
+    mac.update(format!("{}.{timestamp}.", message.id).as_bytes());
+    mac.update(&message.body);
+    format!("v1,{}", BASE64_STANDARD.encode(mac.finalize().into_bytes()))
+}
+
+async fn connect(options: &DialOptions, url: &Url) -> Result<Link, String> {
+    let found = timeout(DNS_TIMEOUT, lookup_host((url.host.as_str(), url.port))).await;
+    let mut addresses: Vec<SocketAddr> = found.into_iter().flatten().flatten().collect();
+    if addresses.is_empty() {
+        // Marks the name as unresolved, which only a proxy can dial.
+        addresses.push((Ipv4Addr::UNSPECIFIED, url.port).into());
+    }
+    let attempts = (0..MAX_ADDRESSES).zip(addresses).map(|(number, address)| {
+        Box::pin(async move {
+            sleep(STAGGER * number).await;
+            connect_to(options, url, address).await
+        })
+    });
+    select_ok(attempts).await.map(|(link, _)| link).map_err(|error| match error {
+        // The transport's advice is about links between nodes.
+        DialError::Tls { .. } => {
+            let reason = error.reason().replace(url.host.trim_end_matches('.'), "HOST");
+            format!("TLS failed: {:.200}", reason.split("; ").next().unwrap_or_default())
+        }
+        DialError::Proxy { .. } => {
+            format!("proxy: {:.200}", error.reason().replace(url.host.trim_end_matches('.'), "HOST"))
+        }
+        _ => format!("cannot connect: {:.200}", error.reason()),
+    })
+}
+
+/// Accepts a certificate from the system's CAs or from `tls.ca_file`, whatever `tls.verify` says for nodes.
+async fn connect_to(options: &DialOptions, url: &Url, address: SocketAddr) -> Result<Link, DialError> {
+    let transport = if url.is_tls { Transport::Tls } else { Transport::Tcp };
+    let endpoint =
+        |verify| Endpoint { transport, address, host: url.host.clone(), path: String::new(), tls_verify: Some(verify) };
+    let first = match dial(&endpoint(TlsVerify::System), options).await {
+        Err(error @ (DialError::Tls { .. } | DialError::TlsSettings { .. })) => error,
+        other => return other,
+    };
+    // If `tls.ca_file` is unset or does not know the issuer, the first error says more.
+    let second = dial(&endpoint(TlsVerify::Ca), options).await;
+    second.map_err(|second| if second.reason().contains("ca_file") { first } else { second })
+}

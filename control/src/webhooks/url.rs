@@ -1,0 +1,76 @@
+//! A receiver's URL, split into what a request needs.
+
+use axum::http::Uri;
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use percent_encoding::percent_decode_str;
+
+/// Longest URL, in bytes. Signed URLs of cloud services have several hundred.
+const MAX_LENGTH: usize = 4096;
+
+/// A valid `http` or `https` URL.
+pub(crate) struct Url {
+    pub(super) is_tls: bool,
+    /// Without brackets.
+    pub(super) host: String,
+    pub(super) port: u16,
+    /// The `Host` header.
+    pub(super) authority: String,
+    /// Path and query.
+    pub(super) target: String,
+    /// The `Authorization` header, from `user:password@`.
+    pub(super) authorization: Option<String>,
+}
+
+impl Url {
+    pub(crate) fn parse(text: &str) -> Result<Self, &'static str> {
+        const FORM: &str =
+            "url: expected http://HOST/PATH or https://HOST/PATH, with special characters written as %XX";
+        if text.len() > MAX_LENGTH {
+            return Err("url: longer than 4096 bytes");
+        }
+        let uri: Uri = text.parse().ok().filter(|_| text.is_ascii()).ok_or(FORM)?;
+        let (is_tls, default_port) = match uri.scheme_str() {
+            Some("http") => (false, 80),
+            Some("https") => (true, 443),
+            _ => return Err(FORM),
+        };
+        let (whole, host) = uri.authority().zip(uri.host().filter(|host| !host.is_empty())).ok_or(FORM)?;
+        let (user, authority) = whole.as_str().rsplit_once('@').unwrap_or(("", whole.as_str()));
+        let port = match authority == host {
+            true => default_port,
+            false => uri.port_u16().filter(|port| *port != 0).ok_or("url: the port must be 1 to 65535")?,
+        };
+        let login: Vec<u8> = percent_decode_str(user).chain((!user.contains(':')).then_some(b':')).collect();
+        Ok(Self {
+            is_tls,
+            host: host.trim_matches(['[', ']']).to_owned(),
+            port,
+            authority: authority.to_owned(),
+            target: uri.query().map_or_else(|| uri.path().to_owned(), |query| format!("{}?{query}", uri.path())),
+            authorization: (!user.is_empty()).then(|| format!("Basic {}", BASE64_STANDARD.encode(login))),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_url_is_split_into_its_parts() {
+        let url = Url::parse("HTTPS://me:p%40ss@[::1]:8443?a=b#c").unwrap();
+        assert_eq!((url.is_tls, url.port), (true, 8443));
+        assert_eq!([url.host, url.authority, url.target], ["::1", "[::1]:8443", "/?a=b"]);
+        assert_eq!(url.authorization.unwrap(), format!("Basic {}", BASE64_STANDARD.encode("me:p@ss")));
+        let url = Url::parse("http://localhost/a@b").unwrap();
+        assert_eq!((url.port, url.target.as_str(), url.authorization), (80, "/a@b", None));
+    }
+
+    #[test]
+    fn malformed_urls_are_refused() {
+        for wrong in ["", "a/b", "ftp://a", "http://", "http://:80", "http://a:0", "http://a:99999", "http://a/b c\r\n"]
+        {
+            assert!(Url::parse(wrong).is_err(), "{wrong}");
+        }
+    }
+}

@@ -1,0 +1,73 @@
+//! `longshore webhook`: where the cluster posts its events.
+
+use super::Remote;
+use crate::args::webhook::Webhook as Args;
+use crate::error::{Exit, Failed};
+use crate::output::{self, Table, cell, plain};
+use anyhow::Context as _;
+use longshore_api::webhooks::{self, NewWebhook, Webhook};
+use std::io::{self, IsTerminal as _, Read as _};
+
+/// Bytes read from standard input: more than the longest URL in UTF-16.
+const MAX_INPUT: u64 = 12 * 1024;
+
+pub(crate) async fn webhook(remote: &Remote, args: Args) -> anyhow::Result<()> {
+    match args {
+        Args::Add { name, url, kinds } => {
+            let url = if url == "-" { read_url().context("cannot read the URL from standard input")? } else { url };
+            let new = NewWebhook { name, url: longshore_input::trim(&url).to_owned(), kinds };
+            remote.print(&remote.api.call(webhooks::ADD, []).body(&new).await?, |added| {
+                let name = &added.name;
+                output::say(&format!(
+                    "added webhook '{name}'; try it with `longshore webhook test {name}`. Its signing key is shown only once:"
+                ));
+                output::line(&added.secret)
+            })
+        }
+        Args::List(reading) => {
+            let all = remote.fetch(remote.api.call(webhooks::LIST, []).query(&reading.into()), reading).await?;
+            remote.print(&all, |all| list(remote, all))
+        }
+        Args::Test { name } => {
+            let tested = remote.api.call(webhooks::TEST, [&name]).await?;
+            remote.print(&tested, |tested| match tested.delivered {
+                true => output::line(&format!("delivered a test message to '{name}' (HTTP {})", cell(&tested.status))),
+                false => Ok(()),
+            })?;
+            let Some(error) = tested.error else { return Ok(()) };
+            Err(Failed::new(Exit::Failed, format!("the test of webhook '{name}' failed: {}", plain(&error))).into())
+        }
+        Args::Remove { name } => {
+            let removed = remote.api.call(webhooks::REMOVE, [&name]).await?;
+            remote.print(&removed, |_| output::line(&format!("removed webhook '{name}'")))
+        }
+    }
+}
+
+fn read_url() -> io::Result<String> {
+    if io::stdin().is_terminal() {
+        output::say("paste the URL and press Enter:");
+        return io::stdin().lines().next().unwrap_or(Ok(String::new()));
+    }
+    let mut bytes = Vec::new();
+    io::stdin().take(MAX_INPUT).read_to_end(&mut bytes)?;
+    longshore_input::decode(&bytes)
+}
+
+fn list(remote: &Remote, all: &[Webhook]) -> anyhow::Result<()> {
+    let gap = if all.iter().any(|webhook| webhook.last_gap.is_some()) { "LAST GAP" } else { "(LAST GAP)" };
+    let mut table = Table::new(&["NAME", "KINDS", "STATE", "PENDING", "LAST DELIVERED", gap, "ERROR"], remote.wide());
+    for webhook in all {
+        let state = match (webhook.failing_since, webhook.last_delivered) {
+            (Some(since), _) => format!("failing for {}", output::age(since)),
+            (None, Some(_)) => "ok".to_owned(),
+            (None, None) => "new".to_owned(),
+        };
+        table.row(vec![
+            cell(&webhook.name),
+            if webhook.kinds.is_empty() { "all".to_owned() } else { cell(&webhook.kinds) },
+            state, cell(&webhook.pending), cell(&webhook.last_delivered.map(output::time)), cell(&webhook.last_gap.map(output::time)), cell(&webhook.error),
+        ]);
+    }
+    table.print()
+}
