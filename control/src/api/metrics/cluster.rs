@@ -27,6 +27,8 @@ const STATES: [TaskState; 11] = [
 pub(super) fn write(encoder: &mut DescriptorEncoder<'_>, state: &State, now_ms: u64) -> fmt::Result {
     workers(encoder, state)?;
     tasks(encoder, state, now_ms)?;
+    let failing = state.webhooks().iter().map(|each| ([each.name.clone()], u64::from(each.delivery.error.is_some())));
+    write_family(encoder, ("longshore_webhook_failing", "Whether the last delivery failed."), ["webhook"], failing)?;
     topics(encoder, state)
 }
 
