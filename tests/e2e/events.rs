@@ -1,3 +1,4 @@
 //! Event streams and their history.
 
+mod history;
 mod membership;

@@ -9,7 +9,7 @@ use crate::link::{Connector, Dispatch, Introduction, Link, Listeners, Reporter, 
 use crate::log_index::LogIndex;
 use crate::options::{OnStop, Options};
 use crate::services::{ServiceOptions, Services};
-use crate::socket::{CurrentSession, OpenSocket, SocketFolder, Sockets, Uplink};
+use crate::socket::{CurrentSession, NodeLabels, OpenSocket, SocketFolder, Sockets, Uplink};
 use crate::status::StatusKeeper;
 use crate::tasks::archives::Archives;
 use crate::tasks::{Context, DataStore, Runtimes, STOP_GRACE, Supervisor, TasksUnit};
@@ -65,6 +65,7 @@ impl Worker {
         let index = LogIndex::default();
         let uplink = Uplink::new(session.clone(), index.clone());
         let status = StatusKeeper::new();
+        let labels = NodeLabels::open(folder.root(), options.labels.clone()).await;
         let sockets =
             Sockets::new(sockets, uplink, status.watch(), (node, options.name.clone()), background.tracker.clone());
         let context = Context {
@@ -72,7 +73,7 @@ impl Worker {
             folder: folder.clone(),
             archives: Arc::clone(&archives),
             fence: Arc::clone(&fence),
-            sockets: sockets.clone(),
+            sockets: sockets.clone().with_labels(&labels),
             status: status.clone(),
             users,
             allowed_users: options.users.clone(),
@@ -101,6 +102,7 @@ impl Worker {
             tasks: supervisor.clone(),
             archives,
             services,
+            labels,
             secrets: Arc::clone(&secrets),
             background: background.clone(),
         };

@@ -6,7 +6,7 @@ use longshore_api::cluster::{
     self, ClusterLimits, ClusterStatus, Member, MemberHealth, MemberRole, NodeLeft, SetLimits, SetVoters, Voters,
 };
 use longshore_http::{Input, Problem};
-use longshore_state::{Command, Node, State};
+use longshore_state::{Command, NewEvent, Node, State};
 use longshore_wire::NodeId;
 use longshore_wire::peer::NodeHealth;
 use std::collections::BTreeMap;
@@ -66,6 +66,11 @@ fn describe_voters(api: &Context) -> Voters {
 }
 
 async fn leave(api: Api, _: Input<0>) -> Result<NodeLeft, Problem> {
+    // Recorded first: once it has left, this node cannot commit anything.
+    let name = api.group.state().node_name(api.me);
+    let event = NewEvent::action("cluster.leave", format!("asked {name} to leave the cluster"));
+    api.group.record_action(event.with("outcome", "requested").with_node(api.me, &name));
+    api.group.audit().queue.committed().await;
     api.lifecycle.leave().await?;
     Ok(NodeLeft { id: api.me.to_string(), left: true })
 }

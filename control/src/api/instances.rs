@@ -5,6 +5,7 @@ mod describe;
 use super::requests::data::expiry_warning;
 use super::{Api, Context, Routes};
 use crate::clock::now_ms;
+use crate::consensus::audit::mark_audited;
 use axum::http::StatusCode;
 use longshore_api::instances::{
     self, Instance, InstanceQuery, InstanceStopped, InstanceSummaryQuery, Placement, StartFlow, StartRollout,
@@ -53,6 +54,7 @@ async fn start(api: Api, input: Input<2, (), StartFlow>) -> Result<Reply<Json<In
         selector: super::read::selector(&selector.unwrap_or_default(), &api.group.state())?.to_string(),
     };
     if dry_run {
+        mark_audited();
         let state = api.read(Consistency::Linearizable).await?;
         state.check_command(&Command::StartInstance(spec.clone()))?;
         let state = state.dry_run(&spec, now_ms())?;

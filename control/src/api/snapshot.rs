@@ -1,11 +1,13 @@
 //! `/v1/snapshot`: the whole state as one file, and the archives that it names.
 
+use super::access::CallerName;
 use super::{Api, Routes};
 use crate::services::snapshot_download::download;
 use axum::body::Body;
 use axum::http::header;
 use longshore_api::{Raw, snapshots};
 use longshore_http::{Input, Problem, Reply};
+use longshore_state::NewEvent;
 use longshore_wire::{Code, Digest, Failure};
 use std::time::Duration;
 use tokio::time::timeout;
@@ -20,8 +22,10 @@ const FETCH: Duration = Duration::from_secs(5);
 /// Bytes read at a time.
 const PIECE: usize = 64 * 1024;
 
-async fn save(api: Api, _: Input<0>) -> Result<Reply<Raw>, Problem> {
+async fn save(api: Api, input: Input<0>) -> Result<Reply<Raw>, Problem> {
     let body = Body::from_stream(download(&api.group).await?);
+    let CallerName(who) = input.extension();
+    api.group.record(&who, NewEvent::action("snapshot.download", "started to download a snapshot".to_owned()));
     Ok(Reply::stream(([(header::CONTENT_TYPE, "application/octet-stream")], body)))
 }
 

@@ -86,6 +86,10 @@ async fn commit(group: &Group) {
     let queue = &group.audit().queue;
     let mut content = queue.watch();
     while content.wait_for(|content| !content.records.is_empty()).await.is_ok() {
+        // Without a quorum each record would retry by itself, and they would lose their order.
+        while group.read_index().await.is_err() {
+            sleep(RETRY).await;
+        }
         let batch: Vec<Arc<Queued>> = content.borrow().records.iter().take(BATCH).cloned().collect();
         join_all(batch.iter().map(|record| commit_one(group, record))).await;
         let dropped = queue.pop(batch.len());

@@ -7,6 +7,7 @@ use super::secrets::{Secrets, UsedSecret};
 use crate::background::Background;
 use crate::fence::Fence;
 use crate::services::Services;
+use crate::socket::NodeLabels;
 use crate::tasks::Supervisor;
 use crate::tasks::archives::Archives;
 use bytes::Bytes;
@@ -30,6 +31,7 @@ pub(crate) struct Dispatch {
     pub(crate) tasks: Supervisor,
     pub(crate) archives: Arc<Archives>,
     pub(crate) services: Services,
+    pub(crate) labels: Arc<NodeLabels>,
     pub(crate) secrets: Arc<Secrets>,
     pub(crate) background: Background,
 }
@@ -81,6 +83,11 @@ impl Service for ControlService {
                 }
             });
             return;
+        }
+        if head.class == class::LABELS
+            && let Ok(labels) = decode(&body)
+        {
+            return self.dispatch.labels.set(labels, &self.dispatch.background.tracker);
         }
         if head.class == class::NEW_SECRET
             && let Ok(asked) = decode(&body)

@@ -1,0 +1,158 @@
+//! The event history: what apply records, what it keeps, and that every replica has the same.
+#![allow(clippy::unwrap_used)]
+
+use longshore_state::{
+    Category, Command, ControlNode, EVENT_KINDS, Event, NewEvent, Outcome, Proposal, Selector, State, WorkerNode,
+    check_kind, snapshot,
+};
+use longshore_wire::kv::{Compare, Condition, KvRequest, Txn, TxnOp};
+use longshore_wire::level::TOPICS;
+use longshore_wire::{ClusterId, NodeId, RequestId};
+
+const CONTROL: NodeId = NodeId::from_u128(1);
+
+fn apply_as(state: &mut State, id: u64, command: Command) -> Outcome {
+    let since = state.applied();
+    let proposal = Proposal { request_id: RequestId::from_u128(id.into()), since, now_ms: since, command };
+    state.apply(since + 1, &[proposal]).remove(0)
+}
+
+fn apply(state: &mut State, command: Command) -> Outcome {
+    apply_as(state, state.applied() + 1, command)
+}
+
+fn by(command: Command) -> Command {
+    Command::By { who: "ci".into(), command: Box::new(command) }
+}
+
+fn cluster(level: u32) -> State {
+    let mut state = State::default();
+    let (name, release) = ("c".to_owned(), "1".to_owned());
+    apply(&mut state, Command::InitCluster { cluster_id: ClusterId::default(), name: name.clone(), verifiers: vec![] })
+        .unwrap();
+    let control = ControlNode { node: CONTROL, name, boot: RequestId::default(), addresses: vec![], release, level };
+    apply(&mut state, Command::RegisterControl(control)).unwrap();
+    apply(&mut state, Command::SetLevel { level }).unwrap();
+    state
+}
+
+fn worker(number: u128) -> Command {
+    let labels = format!("site=s{number}").parse().unwrap();
+    Command::RegisterWorker(WorkerNode {
+        node: NodeId::from_u128(number),
+        name: format!("w{number}"),
+        labels,
+        ..WorkerNode::default()
+    })
+}
+
+fn reloaded(state: &State) -> State {
+    let mut bytes = Vec::new();
+    snapshot::write(state, &[], &mut bytes).unwrap();
+    snapshot::read(&mut bytes.as_slice()).unwrap().0
+}
+
+fn lines(events: impl Iterator<Item = Event>) -> Vec<String> {
+    events.map(|event| format!("{} {}: {}", event.who, event.kind, event.text)).collect()
+}
+
+#[test]
+fn nothing_is_recorded_below_the_feature_level() {
+    let mut state = cluster(TOPICS - 1);
+    apply(&mut state, worker(2)).unwrap();
+    assert_eq!(state.topics().iter().count(), 0);
+    assert!(state.check_command(&by(Command::SetVoters { wanted: 1 })).is_err());
+}
+
+#[test]
+fn an_action_is_recorded_once_without_values_and_only_if_it_happened() {
+    let mut state = cluster(TOPICS);
+    for _ in 0..2 {
+        apply_as(&mut state, 1000, by(Command::Kv(KvRequest::put("db", "hunter2")))).unwrap();
+    }
+    apply(&mut state, by(Command::SetVoters { wanted: 2 })).unwrap_err();
+    apply(&mut state, by(Command::Kv(KvRequest::delete("missing")))).unwrap();
+    let [then, otherwise] =
+        ["then", "else"].map(|key| vec![TxnOp::Put { key: key.into(), value: "hunter2".into(), lease: None }]);
+    let compare = vec![Compare { key: "db".into(), condition: Condition::Absent }];
+    apply(&mut state, by(Command::Txn(Txn { compare, then, otherwise }))).unwrap();
+    assert_eq!(lines(state.events_after(1)), ["ci kv.put: wrote key db", "ci kv.txn: ran a transaction: put else"]);
+    assert!(state.events_after(0).all(|event| !format!("{event:?}").contains("hunter2")));
+}
+
+#[test]
+fn floods_of_other_categories_evict_no_action() {
+    let mut state = cluster(TOPICS);
+    apply(&mut state, by(Command::SetVoters { wanted: 5 })).unwrap();
+    let flood =
+        [Category::Cluster, Category::Nodes, Category::Tasks, Category::Custom, Category::Data, Category::Summary];
+    let flood = flood.map(|category| NewEvent::new(category, "noise", String::new()).with("data", "x".repeat(500_000)));
+    for event in flood.iter().cycle().take(120).cloned() {
+        apply(&mut state, Command::Record { who: "noisy".into(), time_ms: 0, event }).unwrap();
+    }
+    assert_eq!(lines(state.events_after(0).take(1)), ["ci cluster.configured: set voters to 5"]);
+    assert!(state.topics().get("events").unwrap().bytes() < 32 << 20);
+    assert_eq!(state.topics().usage().0, 0);
+    let ids = |after| state.topics().event_records(after).map(|(id, _)| id).collect::<Vec<_>>();
+    assert!(ids(0).is_sorted() && ids(0).last() == Some(&122));
+    for after in 0..125 {
+        assert!(ids(0).into_iter().filter(|id| *id > after).eq(ids(after)), "after {after}");
+    }
+}
+
+#[test]
+fn a_replica_that_starts_from_a_snapshot_records_the_same() {
+    let (mut state, mut replica) = (cluster(TOPICS), cluster(TOPICS));
+    let numbers = || (0..500).map(|step| step * 211 % 500 + 2);
+    let removals = numbers().map(|number| by(Command::RemoveNode { node: NodeId::from_u128(number) }));
+    for (step, command) in numbers().map(worker).chain(removals).enumerate() {
+        if step % 150 == 0 {
+            replica = reloaded(&replica);
+        }
+        assert_eq!(apply(&mut state, command.clone()).unwrap(), apply(&mut replica, command).unwrap());
+    }
+    assert_eq!(state.last_event_id(), 1001);
+    assert!(state.events_after(0).eq(replica.events_after(0)));
+}
+
+#[test]
+fn a_selector_finds_the_events_of_present_and_removed_nodes() {
+    let mut state = cluster(TOPICS);
+    let nodes = vec![NodeId::from_u128(2), NodeId::from_u128(3)];
+    let removal = by(Command::RemoveNode { node: nodes[1] });
+    let labels = by(Command::SetLabels { nodes, set: "gpu".parse().unwrap(), removed: vec![] });
+    for command in [worker(2), worker(3), labels, removal] {
+        apply(&mut state, command).unwrap();
+    }
+    let about =
+        |text| lines(state.events_after(0).filter(|event| event.concerns(&Selector::parse(text).unwrap(), &state)));
+    let labelled = "ci node.labelled: set labels gpu on w2, w3";
+    assert_eq!(about("site=s2"), ["cluster node.joined: worker w2 joined", labelled]);
+    assert_eq!(
+        about("name=w3"),
+        ["cluster node.joined: worker w3 joined", labelled, "ci node.removed: removed node w3"]
+    );
+}
+
+#[test]
+fn a_restore_keeps_the_history_and_reuses_no_id() {
+    let mut state = cluster(TOPICS);
+    state.restore(10, Some(CONTROL), CONTROL, 1_900_000_000);
+    let mut state = reloaded(&state);
+    apply(&mut state, worker(2)).unwrap();
+    let kinds = |after| state.events_after(after).map(|event| event.kind).collect::<Vec<_>>();
+    assert_eq!(kinds(0), ["cluster.level", "cluster.restored", "node.joined"]);
+    assert_eq!(kinds(1_000_000), ["cluster.restored", "node.joined"]);
+    assert_eq!(kinds(state.last_event_id() - 1), ["node.joined"]);
+    assert!(state.last_event_id() < 1 << 53);
+}
+
+#[test]
+fn every_kind_is_documented_and_typos_are_refused() {
+    for kind in EVENT_KINDS.split(' ') {
+        assert!(include_str!("../../docs/events.md").contains(&format!("`{kind}`")), "{kind}");
+    }
+    assert!(["node", "node.*", "exec", "custom.shop.sale"].into_iter().all(|kind| check_kind(kind).is_ok()));
+    assert!(["", "nod", "node.", "exec.done"].into_iter().all(|kind| check_kind(kind).is_err()));
+    assert!(check_kind("node.down").unwrap_err().contains("node.lost"));
+}
