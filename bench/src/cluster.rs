@@ -3,9 +3,13 @@
 use crate::args::Build;
 use crate::node::{Node, free_address};
 use anyhow::Context as _;
+use longshore_api::cluster::{self, ClusterStatus, MemberRole};
+use longshore_api::nodes::{self, NodeState};
+use longshore_api::tokens::{self, NewToken, Scope};
+use longshore_api::{Client, Json, Route};
 use longshore_transport::{Keyring, Secret};
 use longshore_wire::{NodeId, Role, Transport};
-use serde_json::Value;
+use serde::de::DeserializeOwned;
 use std::ffi::OsString;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -78,10 +82,12 @@ impl Cluster {
         cluster.run(&["init", "--cluster", CLUSTER, "--iterations", "4096", "secrets"]).await?;
         let nodes = places.len();
         places.into_iter().try_for_each(|place| cluster.add_control(place))?;
-        let voters = |status: &Value| items(&status["members"]).filter(|member| member["role"] == "voter").count();
-        cluster.wait(&["cluster", "status"], |status| voters(status) == nodes).await?;
-        let token = cluster.run(&["token", "create", "bench", "--scope", "operate"]).await?;
-        cluster.token = token["token"].as_str().context("a new token is shown")?.into();
+        let voters = |status: &ClusterStatus| {
+            status.members.iter().filter(|member| member.role == Some(MemberRole::Voter)).count()
+        };
+        cluster.wait(cluster::STATUS, |status| voters(status) == nodes).await?;
+        let token = NewToken { name: "bench".to_owned(), scope: Scope::Operate, ..NewToken::default() };
+        cluster.token = cluster.api(0)?.call(tokens::CREATE, []).body(&token).await?.token.into();
         Ok(cluster)
     }
 
@@ -119,10 +125,9 @@ impl Cluster {
         let mut node = self.node(name, &self.config(name, "worker", (transport, control)), control, namespace)?;
         node.start()?;
         self.workers.push(node);
-        let ready = |node: &&Value| node["name"] == name && node["state"] == "ready";
-        let nodes = self.wait(&["node", "list"], |nodes| items(nodes).any(|node| ready(&node))).await?;
-        let id = items(&nodes).find(ready).and_then(|node| node["id"].as_str()).context("a node has an id")?;
-        Ok(id.parse()?)
+        let ready = |node: &nodes::Node| node.name == name && is_ready_worker(node);
+        let nodes = self.wait(nodes::LIST, |nodes| nodes.iter().any(ready)).await?;
+        Ok(nodes.into_iter().find(ready).context("the worker is listed")?.id.parse()?)
     }
 
     /// Starts so many workers at once, and waits until all are ready. They run every program, and take files.
@@ -138,8 +143,14 @@ impl Cluster {
             node.start()?;
             self.workers.push(node);
         }
-        let ready = ["node", "list", "--where", "role=worker && state=ready"];
-        self.wait(&ready, |nodes| items(nodes).count() == count as usize).await.map(drop)
+        self.wait_ready(count).await
+    }
+
+    /// Waits until this many workers are ready.
+    pub(crate) async fn wait_ready(&mut self, count: u32) -> anyhow::Result<()> {
+        self.wait(nodes::LIST, |nodes| nodes.iter().filter(|node| is_ready_worker(node)).count() >= count as usize)
+            .await
+            .map(drop)
     }
 
     /// The workers that were added.
@@ -196,37 +207,47 @@ impl Cluster {
         self.folder.path()
     }
 
+    fn socket(&self, index: usize) -> String {
+        format!("unix://{}/{}/api.sock", self.folder.path().display(), control_name(index))
+    }
+
+    /// A client of control node `index`.
+    pub(crate) fn api(&self, index: usize) -> anyhow::Result<Client> {
+        Ok(Client::new(&self.socket(index))?.with_timeout(DEADLINE))
+    }
+
     /// A `longshore` command in the cluster's folder that asks control node `index`, and prints JSON.
     pub(crate) fn command(&self, index: usize, arguments: &[&str]) -> Command {
-        let socket = self.folder.path().join(control_name(index)).join("api.sock");
         let mut command = Command::new(&self.program);
-        command.args(["--api", &format!("unix://{}", socket.display()), "-o", "json"]).args(arguments);
+        command.args(["--api", &self.socket(index), "-o", "json"]).args(arguments);
         command.current_dir(self.folder.path()).stdin(Stdio::null()).kill_on_drop(true);
         command
     }
 
-    /// Runs a `longshore` command, and gives the JSON that it prints.
-    pub(crate) async fn run(&self, arguments: &[&str]) -> anyhow::Result<Value> {
+    /// Runs a `longshore` command.
+    pub(crate) async fn run(&self, arguments: &[&str]) -> anyhow::Result<()> {
         let output = self.command(0, &[&["--timeout", "5m"][..], arguments].concat()).output().await?;
         let said = String::from_utf8_lossy(&output.stderr);
         anyhow::ensure!(output.status.success(), "`longshore {}` failed: {said}", arguments.join(" "));
-        Ok(serde_json::from_slice(&output.stdout).unwrap_or_default())
+        Ok(())
     }
 
     /// Which control node leads.
     pub(crate) async fn leader(&self) -> anyhow::Result<usize> {
-        let status = self.run(&["cluster", "status"]).await?;
-        let leader = items(&status["members"]).find(|member| member["id"] == status["leader"]);
-        let leader = leader.context("there is no leader")?;
-        let index = (0..self.control.len()).find(|index| leader["name"] == control_name(*index).as_str());
+        let leader = self.api(0)?.call(cluster::STATUS, []).await?.leader_name.context("there is no leader")?;
+        let index = (0..self.control.len()).find(|index| leader == control_name(*index));
         index.context("the leader has an unknown name")
     }
 
-    /// Runs a command until its result is as wanted.
-    pub(crate) async fn wait(&mut self, arguments: &[&str], wanted: impl Fn(&Value) -> bool) -> anyhow::Result<Value> {
+    /// Polls a route until its answer is as wanted.
+    pub(crate) async fn wait<Q: 'static, T: DeserializeOwned + std::fmt::Debug + 'static>(
+        &mut self,
+        route: Route<0, Q, (), Json<T>>,
+        wanted: impl Fn(&T) -> bool,
+    ) -> anyhow::Result<T> {
         let start = Instant::now();
         loop {
-            let result = self.run(arguments).await;
+            let result = self.api(0)?.call(route, []).await;
             match result {
                 Ok(result) if wanted(&result) => return Ok(result),
                 result if start.elapsed() > DEADLINE => {
@@ -244,9 +265,8 @@ pub(crate) fn control_name(index: usize) -> String {
     format!("control-{}", index + 1)
 }
 
-/// The items of a JSON list.
-pub(crate) fn items(list: &Value) -> impl Iterator<Item = &Value> {
-    list.as_array().into_iter().flatten()
+fn is_ready_worker(node: &nodes::Node) -> bool {
+    node.roles.contains(&nodes::Role::Worker) && node.state == NodeState::Ready
 }
 
 /// A folder that is removed when it is dropped.

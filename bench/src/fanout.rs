@@ -6,12 +6,14 @@
 mod salt;
 
 use crate::args::{Build, Fanout, Pace};
-use crate::cluster::{Cluster, items};
+use crate::cluster::Cluster;
 use crate::figures::{Case, Figures, Main, Other};
 use crate::simulated::Fleet;
 use anyhow::Context as _;
+use longshore_api::Outcome;
+use longshore_api::nodes::{self, Node, NodeQuery};
+use longshore_api::requests::NodeResult;
 use longshore_wire::{NodeId, Role};
-use serde_json::Value;
 use std::collections::HashMap;
 use std::process::Output;
 use std::time::{Duration, Instant};
@@ -85,8 +87,8 @@ async fn round(cluster: &mut Cluster, fleet: &Fleet, count: u32) -> anyhow::Resu
     let start = Instant::now();
     let output = cluster.command(0, &["node", "list"]).output().await?;
     let listed = start.elapsed();
-    let nodes: Value = serde_json::from_slice(&output.stdout).with_context(|| said(&output))?;
-    anyhow::ensure!(items(&nodes).count() == count as usize + CONTROL, "`node list` does not show all nodes");
+    let nodes: Vec<Node> = serde_json::from_slice(&output.stdout).with_context(|| said(&output))?;
+    anyhow::ensure!(nodes.len() == count as usize + CONTROL, "`node list` does not show all nodes");
 
     let leader = cluster.leader().await?;
     let asked = usize::from(leader == 0);
@@ -143,15 +145,10 @@ async fn until(fleet: &Fleet, good: impl Fn(&[u32]) -> bool) -> anyhow::Result<(
 async fn until_driven(cluster: &Cluster, asked: usize) -> anyhow::Result<()> {
     let start = Instant::now();
     loop {
-        let others = ["node", "list", "--where", "role=worker && state!=ready"];
-        let output = cluster.command(asked, &others).output().await?;
-        match serde_json::from_slice::<Value>(&output.stdout) {
-            Ok(nodes) if output.status.success() && items(&nodes).next().is_none() => return Ok(()),
-            _ => anyhow::ensure!(
-                start.elapsed() < ATTACH,
-                "not all workers are ready after {ATTACH:?}: {}",
-                said(&output)
-            ),
+        let others = NodeQuery { selector: Some("role=worker && state!=ready".to_owned()), ..NodeQuery::default() };
+        match cluster.api(asked)?.call(nodes::LIST, []).query(&others).await.map(|nodes| nodes.len()) {
+            Ok(0) => return Ok(()),
+            left => anyhow::ensure!(start.elapsed() < ATTACH, "not all workers are ready after {ATTACH:?}: {left:?}"),
         }
         sleep(POLL).await;
     }
@@ -176,15 +173,15 @@ impl Answers {
     fn read(output: &Output, carried_out: &HashMap<NodeId, u32>, count: u32) -> anyhow::Result<Self> {
         let mut answers = Self::default();
         for line in output.stdout.split(|byte| *byte == b'\n').filter(|line| !line.is_empty()) {
-            let line: Value = serde_json::from_slice(line)?;
-            let worker: NodeId = line["node"].as_str().context("an answer names its worker")?.parse()?;
+            let line: NodeResult = serde_json::from_slice(line)?;
+            let worker: NodeId = line.node.parse()?;
             let times = carried_out.get(&worker).copied().unwrap_or_default();
-            let is_true = match line["outcome"].as_str() {
-                Some("done") => {
+            let is_true = match line.outcome {
+                Some(Outcome::Done) => {
                     answers.done += 1;
                     times == 1
                 }
-                Some("not_done") => {
+                Some(Outcome::NotDone) => {
                     answers.not_done += 1;
                     times == 0
                 }

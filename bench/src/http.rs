@@ -1,10 +1,10 @@
-//! An HTTP/1.1 connection that is kept: one request after the other.
+//! A plain HTTP/1.1 connection, for etcd's status.
 
 use anyhow::Context as _;
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full};
 use hyper::client::conn::http1::{SendRequest, handshake};
-use hyper::header::{AUTHORIZATION, HOST};
+use hyper::header::HOST;
 use hyper::{Method, Request};
 use hyper_util::rt::TokioIo;
 use std::net::SocketAddr;
@@ -14,7 +14,6 @@ use tokio::task::JoinSet;
 /// One connection.
 pub(crate) struct Connection {
     sender: SendRequest<Full<Bytes>>,
-    token: Option<String>,
     /// Drives the connection; ends when this is dropped.
     _driver: JoinSet<()>,
 }
@@ -27,21 +26,12 @@ impl Connection {
         let mut driver = JoinSet::new();
         // Its errors come out of the requests too.
         driver.spawn(async move { drop(connection.await) });
-        Ok(Self { sender, token: None, _driver: driver })
-    }
-
-    /// Sends this token with every request.
-    pub(crate) fn with_token(self, token: &str) -> Self {
-        Self { token: Some(format!("Bearer {token}")), ..self }
+        Ok(Self { sender, _driver: driver })
     }
 
     /// Sends a request, and gives the body of a successful answer.
     pub(crate) async fn send(&mut self, method: Method, path: &str, body: Bytes) -> anyhow::Result<Bytes> {
-        let mut request = Request::builder().method(method).uri(path).header(HOST, "localhost");
-        if let Some(token) = &self.token {
-            request = request.header(AUTHORIZATION, token);
-        }
-        let request = request.body(Full::new(body))?;
+        let request = Request::builder().method(method).uri(path).header(HOST, "localhost").body(Full::new(body))?;
         self.sender.ready().await?;
         let answer = self.sender.send_request(request).await?;
         let status = answer.status();

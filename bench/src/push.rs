@@ -4,10 +4,10 @@ mod line;
 
 use crate::args::{Build, Pace, Push};
 use crate::bare::Bare;
-use crate::cluster::{Cluster, items};
+use crate::cluster::Cluster;
 use crate::figures::{Case, Figures, Main, Other};
+use longshore_api::tasks::{self, Task, TaskState};
 use longshore_wire::Transport;
-use serde_json::Value;
 use std::fs::{self, File};
 use std::io::{Read as _, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
@@ -69,8 +69,8 @@ async fn push_once(cluster: &mut Cluster, transport: Transport, round: u32) -> a
     cluster.add_worker(&worker, transport, None).await?;
     let start = Instant::now();
     cluster.run(&["flow", "start", "bulk", "--name", &worker, "--where", &worker]).await?;
-    let runs = |task: &Value| task["instance"] == worker.as_str() && task["state"] == "running";
-    cluster.wait(&["task", "list"], |tasks| items(tasks).any(runs)).await?;
+    let runs = |task: &Task| task.instance == worker && task.state == TaskState::Running;
+    cluster.wait(tasks::LIST, |tasks| tasks.iter().any(runs)).await?;
     let time = start.elapsed();
     // A killed worker would leave its task behind.
     cluster.run(&["flow", "stop", &worker, "--wait"]).await?;

@@ -67,7 +67,7 @@ pub(crate) async fn topic(args: &Topic, pace: Pace, builds: &[Build]) -> anyhow:
 async fn start(args: &Topic, build: &Build, retained: i64) -> anyhow::Result<Cluster> {
     let mut cluster = Cluster::start(build, args.data.as_deref(), NODES, &[Transport::Tcp]).await?;
     // The built-in topic exists once the feature level has risen.
-    cluster.wait(&["topic", "show", "events"], |_| true).await?;
+    cluster.wait(longshore_api::topics::LIST, |all| all.iter().any(|topic| topic.name == "events")).await?;
     let settings = NewTopic { partitions: None, keep: Some(retained.to_string()) };
     client::api(&cluster, 0)?.call(topics::CREATE, [TOPIC]).body(&settings).await?;
     Ok(cluster)

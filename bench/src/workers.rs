@@ -3,7 +3,7 @@
 //! The workers are simulated; the control node is whole.
 
 use crate::args::{Build, Pace, Workers};
-use crate::cluster::{Cluster, items};
+use crate::cluster::Cluster;
 use crate::figures::{Case, Figures, Main, Other};
 use crate::simulated::Fleet;
 use longshore_wire::Role;
@@ -71,8 +71,7 @@ async fn measure(args: &Workers, pace: Pace, build: &Build) -> anyhow::Result<[f
     let back = start.elapsed();
     let processor = cluster.control[0].processor_time()?;
     let failed = fleet.failed() - failed;
-    let ready = |nodes: &serde_json::Value| items(nodes).filter(|node| node["state"] == "ready").count();
-    cluster.wait(&["node", "list"], |nodes| ready(nodes) >= count as usize).await?;
+    cluster.wait_ready(count).await?;
     Ok([
         arrival.as_secs_f64(),
         memory,

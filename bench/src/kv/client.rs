@@ -1,10 +1,9 @@
 //! One client of a store, with a connection and a key of its own.
 
 use super::{VALUE, etcd, key, zookeeper};
-use crate::http::Connection;
 use crate::session::{self, DEADLINE};
 use bytes::Bytes;
-use hyper::Method;
+use longshore_api::{self as api, ReadQuery, health, kv};
 use longshore_transport::{Keyring, Session};
 use longshore_wire::client::ClientKv;
 use longshore_wire::kv::{Consistency, KvAnswer, KvReply, KvRequest};
@@ -48,7 +47,7 @@ pub(super) struct Client {
 }
 
 enum Connected {
-    Http(Connection),
+    Http(api::Client),
     Session(Session),
     Etcd(etcd::Client),
     ZooKeeper(zookeeper::Client),
@@ -59,7 +58,9 @@ impl Client {
         let address = target.address;
         let connecting = async {
             anyhow::Ok(match &target.protocol {
-                Protocol::Http(token) => Connected::Http(Connection::open(address).await?.with_token(token)),
+                Protocol::Http(token) => {
+                    Connected::Http(api::Client::new(&format!("http://{address}"))?.with_token(token)?)
+                }
                 Protocol::Session(keyring) => {
                     Connected::Session(session::open(Transport::Tcp, address, keyring).await?)
                 }
@@ -75,7 +76,7 @@ impl Client {
         let key = key(self.number);
         let read = timeout(DEADLINE, async {
             match &mut self.connection {
-                Connected::Http(connection) => over_http(connection, request, &key).await,
+                Connected::Http(client) => over_http(client, request, &key).await,
                 Connected::Session(client) => over_session(client, request, key).await,
                 Connected::Etcd(client) => client.run(request, &key).await,
                 Connected::ZooKeeper(client) => client.run(request, &key).await,
@@ -88,14 +89,17 @@ impl Client {
 }
 
 /// The length of the answer.
-async fn over_http(connection: &mut Connection, request: Request, key: &str) -> anyhow::Result<usize> {
-    let (method, path, body) = match request {
-        Request::Put => (Method::PUT, format!("/v1/kv/{key}"), Bytes::from_static(&[b'x'; VALUE])),
-        Request::Get => (Method::GET, format!("/v1/kv/{key}"), Bytes::new()),
-        Request::GetLocal => (Method::GET, format!("/v1/kv/{key}?consistency=local"), Bytes::new()),
-        Request::Livez => (Method::GET, "/livez".to_owned(), Bytes::new()),
+async fn over_http(client: &api::Client, request: Request, key: &str) -> anyhow::Result<usize> {
+    let get = |consistency| client.call(kv::GET, [key]).query(&ReadQuery { consistency }).send();
+    let body = match request {
+        Request::Put => {
+            client.call(kv::PUT, [key]).bytes(Bytes::from_static(&[b'x'; VALUE])).send().await?.bytes().await
+        }
+        Request::Get => get(api::Consistency::Linearizable).await?.bytes().await,
+        Request::GetLocal => get(api::Consistency::Local).await?.bytes().await,
+        Request::Livez => client.call(health::LIVE, []).send().await?.bytes().await,
     };
-    Ok(connection.send(method, &path, body).await?.len())
+    Ok(body?.len())
 }
 
 /// The length of the value.

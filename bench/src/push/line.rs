@@ -9,10 +9,11 @@
 
 use super::deploy;
 use crate::args::{Build, Pace};
-use crate::cluster::{Cluster, Place, items};
+use crate::cluster::{Cluster, Place};
 use crate::figures::{Case, Main, Other};
 use crate::session;
 use anyhow::Context as _;
+use longshore_api::tasks::{self, TaskState};
 use longshore_wire::{Role, Transport};
 use std::process::Command;
 
@@ -85,7 +86,10 @@ pub(super) async fn requests_during_a_push(transport: Transport, pace: Pace, bui
     for idle in idle {
         case.add(vec![session::round(&client, worker, 1, pace.time).await?, idle]);
     }
-    let tasks = cluster.run(&["task", "list"]).await?;
-    anyhow::ensure!(items(&tasks).all(|task| task["state"] != "running"), "the push ended before the measurement did");
+    let tasks = cluster.api(0)?.call(tasks::LIST, []).await?;
+    anyhow::ensure!(
+        tasks.iter().all(|task| task.state != TaskState::Running),
+        "the push ended before the measurement did"
+    );
     Ok(case)
 }
