@@ -77,13 +77,6 @@ pub(crate) struct Reading {
     pub(crate) local: bool,
 }
 
-impl Reading {
-    /// The parameter of the API.
-    pub(crate) fn consistency(self) -> Option<&'static str> {
-        self.local.then_some("local")
-    }
-}
-
 /// The commands.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {

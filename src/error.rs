@@ -94,23 +94,9 @@ impl Failed {
         self.outcome
     }
 
-    /// Whether the request was certainly not carried out.
-    pub(crate) fn is_not_done(&self) -> bool {
-        self.outcome == Some(Outcome::NotDone)
-    }
-
     /// Whether another attempt may succeed.
     pub(crate) const fn is_temporary(&self) -> bool {
         self.exit == Exit::TimedOut as u8 || self.exit == Exit::Unreachable as u8
-    }
-
-    /// The same after an earlier attempt with an unknown outcome.
-    pub(crate) fn after_unknown_attempt(&self) -> Self {
-        let message = match self.outcome {
-            Some(Outcome::NotDone) => format!("{self} (an earlier attempt may have been carried out)"),
-            _ => self.to_string(),
-        };
-        Self { exit: self.exit, message: Some(message), outcome: Some(Outcome::Unknown) }
     }
 
     /// The same with advice at the end.

@@ -52,8 +52,16 @@ impl Client {
     /// # Errors
     /// When the address is malformed.
     pub fn new(address: &str) -> Result<Self, Error> {
-        let pool = Arc::new(Pool::new(Address::parse(address)?, None));
-        Ok(Self { pool, token: None, timeout: DEFAULT_TIMEOUT, index: Arc::default() })
+        Address::parse(address).map(Self::at)
+    }
+
+    /// A client for a Unix socket, such as a task's `$LONGSHORE_SOCKET`.
+    pub fn unix(path: impl Into<std::path::PathBuf>) -> Self {
+        Self::at(Address::Unix(path.into()))
+    }
+
+    fn at(address: Address) -> Self {
+        Self { pool: Arc::new(Pool::new(address, None)), token: None, timeout: DEFAULT_TIMEOUT, index: Arc::default() }
     }
 
     /// A client that sends this token.

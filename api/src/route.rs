@@ -145,11 +145,6 @@ pub struct Spec {
 }
 
 impl Spec {
-    #[doc(hidden)]
-    pub fn untyped(method: &'static Method, path: &'static str, access: Access) -> &'static Self {
-        Box::leak(Box::new(Self::new::<(), (), Raw>(("", ""), method, path, access)))
-    }
-
     /// Whether a repeat with the same request id gets the first answer.
     pub fn takes_request_id(&self) -> bool {
         // An upgraded connection has no answer to store, and a node that has left cannot store one.

@@ -7,9 +7,8 @@
 
 use crate::Problem;
 use axum::body::Body;
-use axum::extract::{Extension, Request, State};
+use axum::extract::Request;
 use axum::http::header;
-use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
 use bytes::{Bytes, BytesMut};
 use http_body_util::BodyExt as _;
@@ -149,23 +148,6 @@ impl Caller {
             bytes.extend_from_slice(&data);
         }
         Ok(bytes.freeze())
-    }
-}
-
-/// A layer that reads the whole body, of at most `most` bytes, before the handler runs.
-pub async fn whole_body(
-    State(most): State<usize>,
-    Extension(caller): Extension<Caller>,
-    request: Request,
-    next: Next,
-) -> Response {
-    let (parts, mut body) = request.into_parts();
-    match caller.read(&mut body, most).await {
-        Ok(body) => next.run(Request::from_parts(parts, Body::from(body))).await,
-        Err(failure) => {
-            drop_rest(body).await;
-            Problem::from(failure).into_response()
-        }
     }
 }
 

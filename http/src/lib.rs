@@ -17,7 +17,7 @@ mod serve;
 pub mod topics;
 mod upgrade;
 
-pub use caller::{Caller, whole_body};
+pub use caller::Caller;
 pub use input::{FromBody, Input};
 pub use json::json;
 pub use problem::{Problem, problem_from};

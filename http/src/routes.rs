@@ -84,27 +84,6 @@ impl<S: Clone + Send + Sync + 'static> Routes<S> {
         self
     }
 
-    /// Serves a route that has no types yet.
-    pub fn untyped<T, H: axum::handler::Handler<T, S>>(
-        mut self,
-        route: &'static str,
-        access: longshore_api::Access,
-        handler: H,
-    ) -> Self {
-        let (method, path) = route.split_once(' ').expect("method and path");
-        let spec = Spec::untyped(Box::leak(Box::new(method.parse().expect("a method"))), path, access);
-        let (state, limit) =
-            (self.state.clone(), (!["PUT /v1/apps", "PUT /v1/files"].contains(&route)).then_some(MAX_BODY));
-        let handler = move |Received { request, bytes }| -> BoxFuture<'static, _> {
-            let running = handler
-                .clone()
-                .call(request.map(|body| if limit.is_some() { bytes.into() } else { body }), state.clone());
-            Box::pin(async move { Ok(running.await) })
-        };
-        self.endpoints.push(Endpoint { spec, limit, handler: Arc::new(handler) });
-        self
-    }
-
     /// Adds the routes of a subject.
     pub fn with(self, subject: fn(Self) -> Self) -> Self {
         subject(self)

@@ -1,36 +1,36 @@
 //! Finds the API when the operator names no address.
 
-use super::target::Target;
-use super::{Call, Client};
 use crate::error::{Exit, Failed};
-use crate::output::{cell, plain};
+use crate::output::plain;
 use crate::running;
 use futures_util::future::join_all;
+use longshore_api::{Client, cluster};
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::time::Duration;
 use tokio::net::UnixStream;
 
 /// Time for a control node of this machine to say which cluster it belongs to.
 const ANSWER: Duration = Duration::from_secs(2);
 
-/// A control node that runs on this machine; `None` if there is none that this user may command.
+/// The address of a control node that runs on this machine; `None` if there is none that this user may command.
 ///
 /// # Errors
 /// When there are nodes of several clusters.
-pub(super) async fn local_node() -> anyhow::Result<Option<Target>> {
+pub(super) async fn local_node() -> anyhow::Result<Option<String>> {
     let mut living = Vec::new();
     for socket in running::sockets() {
         if UnixStream::connect(&socket).await.is_ok() {
-            living.push(Target::Unix(socket));
+            living.push(format!("unix://{}", std::path::absolute(socket)?.display()));
         }
     }
     if living.len() < 2 {
         return Ok(living.pop());
     }
     let asking = living.iter().map(|target| async move {
-        let status = Client::to(target.clone(), ANSWER).json(Call::get("/v1/cluster")).await.ok()?;
+        let status = Client::new(target).ok()?.call(cluster::STATUS, []).timeout(ANSWER).await.ok()?;
         // A node that has not joined yet has no id.
-        Some((status["cluster_id"].as_str()?.to_owned(), (cell(&status["cluster"]), target.clone())))
+        Some((status.cluster_id?, (status.cluster, target.clone())))
     });
     let mut clusters: BTreeMap<_, _> = join_all(asking).await.into_iter().flatten().collect();
     if clusters.len() < 2 {
@@ -46,7 +46,7 @@ pub(super) async fn local_node() -> anyhow::Result<Option<Target>> {
 ///
 /// # Errors
 /// When there is none that this user may command, or several.
-pub(super) async fn local_worker() -> anyhow::Result<Target> {
+pub(super) async fn local_worker() -> anyhow::Result<PathBuf> {
     let mut living = Vec::new();
     for socket in running::workers() {
         if UnixStream::connect(&socket).await.is_ok() {
@@ -54,7 +54,7 @@ pub(super) async fn local_worker() -> anyhow::Result<Target> {
         }
     }
     match living.pop() {
-        Some(only) if living.is_empty() => Ok(Target::Unix(only)),
+        Some(only) if living.is_empty() => Ok(only),
         Some(last) => {
             let sockets: String =
                 living.iter().chain([&last]).map(|socket| format!("\n  {}", socket.display())).collect();

@@ -1,15 +1,13 @@
 //! What every command shares that asks the API.
 
 use crate::args::{Globals, Reading};
-use crate::client::{Call, Client, query};
+use crate::client;
 use crate::error::Failed;
 use crate::output::{self, Format};
 use longshore_api::{Consistency, ReadQuery};
-use serde_json::Value;
 
 /// The API and how its answers are printed.
 pub(crate) struct Remote {
-    pub(crate) client: Client,
     pub(crate) api: longshore_api::Client,
     pub(crate) format: Format,
 }
@@ -17,23 +15,7 @@ pub(crate) struct Remote {
 impl Remote {
     /// The API that the global options name.
     pub(crate) async fn new(globals: &Globals) -> anyhow::Result<Self> {
-        let client = Client::new(globals).await?;
-        Ok(Self { api: client.api(), client, format: globals.format() })
-    }
-
-    /// Reads a record or a list: the newest state, or with `--local` what this control node knows.
-    pub(crate) async fn read(
-        &self,
-        path: &str,
-        parameters: &[(&str, Option<&str>)],
-        reading: Reading,
-    ) -> anyhow::Result<Value> {
-        let query = query(&[parameters, &[("consistency", reading.consistency())]].concat());
-        let answer = self.client.json(Call::get(format!("{path}{query}"))).await.map_err(advise_local)?;
-        if reading.local {
-            output::say("what this control node knows, which may be old:");
-        }
-        Ok(answer)
+        Ok(Self { api: client::control(globals).await?, format: globals.format() })
     }
 
     /// Awaits a read, and says when its answer may be stale or `--local` would help.
@@ -81,11 +63,6 @@ pub(super) fn advise_local(error: anyhow::Error) -> anyhow::Error {
     let failed = Failed::of(&error).filter(|failed| failed.is_temporary() && failed.outcome().is_some());
     let advised = failed.map(|failed| failed.with_advice("--local shows what this control node knows"));
     advised.map_or(error, Into::into)
-}
-
-/// The items of a list in an answer of the API.
-pub(crate) fn items(value: &Value) -> &[Value] {
-    value.as_array().map(Vec::as_slice).unwrap_or_default()
 }
 
 #[cfg(test)]

@@ -13,7 +13,6 @@ mod draft;
 use crate::args::Globals;
 use crate::args::local::ConfigFile;
 use crate::args::token::{FOLDER, Join};
-use crate::client::Client;
 use crate::error::{Exit, Failed};
 use crate::output::{self, Format, plain};
 use crate::run;
@@ -265,8 +264,8 @@ async fn start(globals: &Globals, name: &str, verb: &str, until: Instant) -> any
 /// Whether a worker of this machine has this name and a control node.
 async fn is_connected(globals: &Globals, name: &str) -> bool {
     for socket in running::workers() {
-        let Ok(client) = Client::worker(globals, Some(&socket)).await else { continue };
-        let worker = client.api().call(longshore_api::nodes::WORKER, []).await.unwrap_or_default();
+        let Ok(client) = crate::client::worker(globals, Some(&socket)).await else { continue };
+        let worker = client.call(longshore_api::nodes::WORKER, []).await.unwrap_or_default();
         if worker.name == name && worker.connected {
             return true;
         }

@@ -20,7 +20,7 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
 #[derive(Debug, Clone)]
 pub(super) enum Address {
-    Unix(String),
+    Unix(std::path::PathBuf),
     Tcp { host: String, port: u16, is_tls: bool },
 }
 
@@ -36,7 +36,7 @@ impl Address {
             (!host.is_empty()).then_some(Self::Tcp { host, port, is_tls })
         };
         let address = match text.split_once("://") {
-            Some(("unix", path)) if path.starts_with('/') => Some(Self::Unix(path.to_owned())),
+            Some(("unix", path)) if path.starts_with('/') => Some(Self::Unix(path.into())),
             Some(("http", rest)) => tcp(rest.trim_end(), PORT, false),
             Some(("https", rest)) => tcp(rest.trim_end(), 443, true),
             _ => None,
@@ -81,7 +81,7 @@ impl Address {
 impl fmt::Display for Address {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Unix(path) => write!(f, "unix://{path}"),
+            Self::Unix(path) => write!(f, "unix://{}", path.display()),
             Self::Tcp { is_tls: true, .. } => write!(f, "https://{}", self.authority()),
             Self::Tcp { .. } => write!(f, "http://{}", self.authority()),
         }

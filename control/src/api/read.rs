@@ -1,9 +1,9 @@
 //! What handlers have in common: fresh state and selectors.
 
 use super::Context;
+use longshore_api::Consistency;
 use longshore_http::Problem;
 use longshore_state::{Selector, State};
-use longshore_wire::kv::Consistency;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
@@ -13,8 +13,8 @@ const NEWEST: Duration = Duration::from_secs(1);
 
 impl Context {
     /// The state, linearizable or as this node has it.
-    pub(super) async fn read(&self, consistency: impl IsLinearizable) -> Result<Arc<State>, Problem> {
-        if consistency.is_linearizable() {
+    pub(super) async fn read(&self, consistency: Consistency) -> Result<Arc<State>, Problem> {
+        if consistency == Consistency::Linearizable {
             self.group.read_index().await?;
         }
         Ok(self.group.state())
@@ -41,20 +41,4 @@ impl Context {
 /// Parses a caller's selector. All routes use this, so that a list shows exactly the nodes that a command would act on.
 pub(super) fn selector(text: &str, state: &State) -> Result<Selector, Problem> {
     Ok(Selector::parse(&longshore_migrate::selector::accept(text, state))?)
-}
-
-pub(super) trait IsLinearizable {
-    fn is_linearizable(self) -> bool;
-}
-
-impl IsLinearizable for Consistency {
-    fn is_linearizable(self) -> bool {
-        self == Self::Linearizable
-    }
-}
-
-impl IsLinearizable for longshore_api::Consistency {
-    fn is_linearizable(self) -> bool {
-        self == Self::Linearizable
-    }
 }

@@ -127,7 +127,7 @@ impl std::fmt::Display for Progress {
 
 /// `longshore drain`
 pub(crate) async fn drain_here(globals: &Globals, args: &DrainHere) -> anyhow::Result<()> {
-    let client = crate::client::Client::worker(globals, args.socket.as_deref()).await?.api();
+    let client = crate::client::worker(globals, args.socket.as_deref()).await?;
     let query = DrainQuery { deadline_ms: Some(millis(args.deadline)) };
     let mut progress = client.call(nodes::DRAIN, []).query(&query).await?;
     let until = Instant::now() + args.deadline + REST;
