@@ -21,6 +21,7 @@ mod leases;
 mod logs;
 mod metrics;
 mod nodes;
+mod once;
 mod read;
 mod requests;
 mod serve;
@@ -51,7 +52,7 @@ use crate::sessions::{CredentialUsage, WorkerDialler};
 use crate::workers::{FanOut, Logs, Proxies, WorkerRouter};
 use axum::Router;
 use axum::extract::Request;
-use axum::response::{IntoResponse as _, Response};
+use axum::response::IntoResponse as _;
 use longshore_api::Access;
 use longshore_http::Problem;
 use longshore_wire::{Code, Failure, NodeId};
@@ -88,7 +89,6 @@ pub(crate) struct Context {
 
 type Api = axum::extract::State<Arc<Context>>;
 type Routes = longshore_http::Routes<Arc<Context>>;
-type Answer = Result<Response, Problem>;
 
 /// All routes of a listener with this guard.
 pub(crate) fn router(context: Arc<Context>, guard: access::Guard) -> Router {
@@ -128,10 +128,7 @@ pub(crate) fn router(context: Arc<Context>, guard: access::Guard) -> Router {
         let context = Arc::clone(&context);
         async move {
             access::enter((&context, guard, endpoint.spec.access), request, |request| async {
-                match endpoint.receive(request).await {
-                    Ok(received) => audit::run(&context.group, &endpoint, received).await,
-                    Err(problem) => problem.into_response(),
-                }
+                once::serve(&context, endpoint, request).await.into_response()
             })
             .await
         }

@@ -1,0 +1,92 @@
+//! Retries, outcomes and streams when the server misbehaves.
+
+use longshore_api::{Client, Code, ErrorKind, Outcome, kv, leases, socket};
+use std::time::Duration;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpListener;
+use tokio::task::JoinSet;
+
+/// Answers one connection with each response, and returns the heads of the requests. An empty response only closes.
+async fn server<const N: usize>(responses: [String; N]) -> (Client, JoinSet<Vec<String>>) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let client = Client::new(&format!("http://{}", listener.local_addr().unwrap())).unwrap();
+    let mut serving = JoinSet::new();
+    serving.spawn(async move {
+        let mut heads = Vec::new();
+        for response in responses {
+            let (mut stream, mut head) = (listener.accept().await.unwrap().0, String::new());
+            while !head.ends_with("\r\n\r\n") {
+                head.push(stream.read_u8().await.unwrap().into());
+            }
+            stream.write_all(response.as_bytes()).await.unwrap();
+            heads.push(head);
+        }
+        heads
+    });
+    (client, serving)
+}
+
+fn response(status: u16, body: &str) -> String {
+    format!(
+        "HTTP/1.1 {status} X\r\nconnection: close\r\nx-longshore-index: 7\r\ncontent-length: {}\r\n\r\n{body}",
+        body.len()
+    )
+}
+
+fn refusal(status: u16, code: &str) -> String {
+    response(status, &format!(r#"{{"code":"{code}","detail":"no","outcome":"not_done"}}"#))
+}
+
+#[tokio::test]
+async fn a_key_write_is_retried_with_the_same_id() {
+    let written = response(200, r#"{"key":"k","revision":3,"created":true,"from_a_later_release":1}"#);
+    let cut = written[..written.len() - 5].to_owned();
+    let (client, serving) = server([response(200, "{}"), String::new(), refusal(503, "no_quorum"), cut, written]).await;
+    assert_eq!(client.call(kv::PUT, ["k"]).await.unwrap().revision, 3);
+    let heads = serving.join_all().await.concat();
+    assert!(heads[1].contains("x-longshore-request-id: ") && heads[1].contains("x-longshore-since: 7"), "{heads:?}");
+    assert!(heads[2..].iter().all(|head| *head == heads[1]), "{heads:?}");
+}
+
+#[tokio::test]
+async fn a_refusal_after_a_lost_answer_leaves_the_outcome_unknown() {
+    let (client, _serving) = server([response(200, "{}"), String::new(), refusal(403, "forbidden")]).await;
+    let error = client.call(kv::DELETE, ["k"]).await.unwrap_err();
+    assert_eq!((error.code(), error.outcome()), (Code::Forbidden, Outcome::Unknown));
+}
+
+#[tokio::test]
+async fn other_writes_are_sent_once() {
+    let (client, _serving) = server([String::new(), response(502, "<html>"), refusal(500, "a_later_code")]).await;
+    for expected in [
+        (ErrorKind::Transport, Code::Unavailable, Outcome::Unknown),
+        (ErrorKind::Protocol, Code::Unavailable, Outcome::Unknown),
+        (ErrorKind::Api, Code::Other, Outcome::NotDone),
+    ] {
+        let error = client.call(leases::KEEP, ["1"]).await.unwrap_err();
+        assert_eq!((error.kind(), error.code(), error.outcome()), expected);
+    }
+}
+
+#[tokio::test]
+async fn a_stream_that_ends_inside_an_event_is_an_error() {
+    let (client, _serving) =
+        server([response(200, ": idle\n\nevent: status\ndata: {\"state\":\"ready\"}\n\nevent: st")]).await;
+    let mut events = client.call(socket::STATUS, []).send().await.unwrap();
+    assert_eq!(events.next().await.unwrap().unwrap().data.state, "ready");
+    assert!(events.next().await.unwrap_err().is_temporary());
+}
+
+#[tokio::test]
+async fn no_content_is_none() {
+    let (client, _serving) = server([response(204, "")]).await;
+    assert!(client.call(socket::NEXT_REQUEST, []).await.unwrap().is_none());
+}
+
+#[tokio::test]
+async fn a_silent_server_times_out() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let client = Client::new(&format!("http://{}", listener.local_addr().unwrap())).unwrap();
+    let error = client.call(leases::LIST, []).timeout(Duration::from_millis(50)).await.unwrap_err();
+    assert_eq!((error.kind(), error.outcome()), (ErrorKind::Timeout, Outcome::NotDone));
+}

@@ -1,0 +1,91 @@
+//! The stored form of a response. It may hold a new token or a command's output, so it is encrypted with a key derived from the
+//! request, and the cluster keeps only a hash of the id.
+
+use axum::http::response::Parts;
+use axum::response::Response;
+use longshore_http::Received;
+use longshore_state::ResponseCommand;
+use longshore_transport::SessionKey;
+use longshore_wire::{Code, Digest, Failure, RequestId, decode, encode};
+use sha2::{Digest as _, Sha256};
+
+/// Most bytes of a stored body, so that one response does not evict thousands.
+const MAX_BODY: usize = 256 * 1024;
+
+/// What a request and its repeats have in common.
+pub(super) struct Identity {
+    pub(super) key: Digest,
+    cipher: SessionKey,
+}
+
+/// The stored form: status, headers and body. All writes answer with text.
+type Stored = (u16, Vec<(String, String)>, Option<String>);
+
+/// A response while it is sent.
+pub(super) struct Recording {
+    status: u16,
+    headers: Vec<(String, String)>,
+    /// `None` if it is too large or incomplete.
+    body: Option<Vec<u8>>,
+}
+
+impl Identity {
+    pub(super) fn new(id: RequestId, Received { request, bytes }: &Received) -> Self {
+        let target = request.uri().path_and_query().map_or("", |target| target.as_str());
+        let secret = Sha256::new_with_prefix(format!("longshore response {id} {} {target}\n", request.method()));
+        Self {
+            key: Digest(Sha256::digest(format!("longshore request {id}")).into()),
+            cipher: SessionKey::new(secret.chain_update(bytes).finalize().into()),
+        }
+    }
+
+    /// The command that ends the claim.
+    pub(super) fn finish(&self, recording: Recording) -> ResponseCommand {
+        if recording.may_be_retried() {
+            return ResponseCommand::Release { key: self.key };
+        }
+        let stored: Stored =
+            (recording.status, recording.headers, recording.body.and_then(|body| String::from_utf8(body).ok()));
+        ResponseCommand::Finish { key: self.key, response: self.cipher.seal(&encode(&stored)) }
+    }
+
+    pub(super) fn replay(&self, sealed: &[u8]) -> Result<Response, Failure> {
+        let reused = "this request id was used for a different request; a repeat needs the same method, path and body";
+        let plain = self.cipher.open(sealed).ok_or_else(|| Failure::new(Code::Conflict, reused))?;
+        let damaged = || Failure::unknown(Code::Internal, "the stored response cannot be read");
+        let (status, headers, body): Stored = decode(&plain).map_err(|_| damaged())?;
+        let lost = format!(
+            "the first request with this id got status {status}, but its answer was cut off or too large to store"
+        );
+        let body = body.ok_or_else(|| Failure::unknown(Code::Forgotten, lost))?;
+        let response =
+            headers.into_iter().fold(Response::builder(), |response, (name, value)| response.header(name, value));
+        response.status(status).body(body.into()).map_err(|_| damaged())
+    }
+}
+
+impl Recording {
+    pub(super) fn new(head: &Parts) -> Self {
+        let headers =
+            head.headers.iter().filter_map(|(name, value)| Some((name.to_string(), value.to_str().ok()?.to_owned())));
+        Self { status: head.status.as_u16(), headers: headers.collect(), body: Some(Vec::new()) }
+    }
+
+    pub(super) fn push(&mut self, chunk: &[u8]) {
+        match &mut self.body {
+            Some(body) if body.len() + chunk.len() <= MAX_BODY => body.extend_from_slice(chunk),
+            _ => self.body = None,
+        }
+    }
+
+    pub(super) fn incomplete(self) -> Self {
+        Self { body: None, ..self }
+    }
+
+    /// Whether nothing was done or decided: the cluster was unavailable, or the request was malformed, as an upload is that broke off.
+    fn may_be_retried(&self) -> bool {
+        let problem = || serde_json::from_slice::<longshore_api::Problem>(self.body.as_ref()?).ok();
+        matches!(self.status, 400 | 422 | 500..)
+            && problem().is_some_and(|problem| problem.outcome == longshore_api::Outcome::NotDone)
+    }
+}
