@@ -16,6 +16,7 @@ pub(crate) mod snapshot;
 pub(crate) mod task;
 pub(crate) mod token;
 pub(crate) mod topic;
+pub(crate) mod webhook;
 
 pub(crate) use longshore_input::size as bytes;
 
@@ -111,6 +112,9 @@ pub(crate) enum Command {
     /// Manage access tokens for the API: create, list, revoke
     #[command(subcommand)]
     Token(token::Token),
+    /// Post events to chat tools and other HTTP receivers
+    #[command(subcommand)]
+    Webhook(webhook::Webhook),
     /// Pack, deploy and remove apps
     #[command(subcommand)]
     App(app::App),

@@ -16,6 +16,7 @@ mod remote;
 pub(crate) mod task;
 mod token;
 mod topic;
+mod webhook;
 
 pub(crate) use app::app;
 pub(crate) use cluster::cluster;
@@ -32,3 +33,4 @@ use remote::advise_local;
 pub(crate) use task::task;
 pub(crate) use token::token;
 pub(crate) use topic::topic;
+pub(crate) use webhook::webhook;

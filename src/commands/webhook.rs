@@ -66,7 +66,11 @@ fn list(remote: &Remote, all: &[Webhook]) -> anyhow::Result<()> {
         table.row(vec![
             cell(&webhook.name),
             if webhook.kinds.is_empty() { "all".to_owned() } else { cell(&webhook.kinds) },
-            state, cell(&webhook.pending), cell(&webhook.last_delivered.map(output::time)), cell(&webhook.last_gap.map(output::time)), cell(&webhook.error),
+            state,
+            cell(&webhook.pending),
+            cell(&webhook.last_delivered.map(output::time)),
+            cell(&webhook.last_gap.map(output::time)),
+            cell(&webhook.error),
         ]);
     }
     table.print()

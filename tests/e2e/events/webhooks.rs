@@ -138,7 +138,9 @@ fn https_is_verified_and_only_admins_manage_webhooks() {
     let cli = single.cli();
     wait_level(&cli);
     let (stem, stranger) = (single.dir.path().join("receiver"), Authority::new());
-    for (name, issuer, host) in [("good", &authority, "127.0.0.1"), ("name", &authority, "other.test"), ("issuer", &stranger, "127.0.0.1")] {
+    for (name, issuer, host) in
+        [("good", &authority, "127.0.0.1"), ("name", &authority, "other.test"), ("issuer", &stranger, "127.0.0.1")]
+    {
         issuer.issue(host, &stem);
         let receiver = Receiver::start(Some(&stem.with_extension("both.pem")));
         receiver.add(&cli, name, "rollout", "204");
@@ -149,16 +151,32 @@ fn https_is_verified_and_only_admins_manage_webhooks() {
     }
 
     let url = format!("http://{}/{SECRET}", single.subnet.host(1));
-    for (line, code) in [("add good URL", 4), ("add URL x", 2), ("add X! URL", 2), ("add x URL --kind node.down", 2), ("remove name", 0), ("remove name", 3), ("test name", 3)] {
+    for (line, code) in [
+        ("add good URL", 4),
+        ("add URL x", 2),
+        ("add X! URL", 2),
+        ("add x URL --kind node.down", 2),
+        ("remove name", 0),
+        ("remove name", 3),
+        ("test name", 3),
+    ] {
         let output = cli.run(&format!("webhook {line}").replace("URL", &url).split(' ').collect::<Vec<_>>());
         assert!(output.status.code() == Some(code) && !stderr(&output).contains(SECRET), "{line}: {output:?}");
     }
     for scope in ["read", "operate"] {
-        let header = format!("Authorization: Bearer {}", cli.text(&["token", "create", scope, "--scope", scope]).trim());
-        let call = |method, path| Connection::tcp((single.subnet.host(1), 8138)).call(method, &format!("/v1/webhooks{path}"), &[&header], b"").unwrap();
+        let header =
+            format!("Authorization: Bearer {}", cli.text(&["token", "create", scope, "--scope", scope]).trim());
+        let call = |method, path| {
+            Connection::tcp((single.subnet.host(1), 8138))
+                .call(method, &format!("/v1/webhooks{path}"), &[&header], b"")
+                .unwrap()
+        };
         let listed = call("GET", "").good().unwrap().to_string();
         assert!(listed.contains("good") && !["127.0.0.1", SECRET, "whsec"].iter().any(|part| listed.contains(part)));
-        assert_eq!([call("POST", ""), call("POST", "/good/test"), call("DELETE", "/good")].map(|it| it.status), [403; 3]);
+        assert_eq!(
+            [call("POST", ""), call("POST", "/good/test"), call("DELETE", "/good")].map(|it| it.status),
+            [403; 3]
+        );
     }
 }
 
