@@ -29,6 +29,10 @@ fix:
     cargo fmt --all
     cargo clippy --workspace --all-targets --fix --allow-dirty --allow-staged
 
+# Rewrites docs/openapi.json and the table of routes in docs/api.md.
+openapi:
+    WRITE_OPENAPI=1 cargo test --locked -p longshore-api --test api documents
+
 # A whole cluster with the greeter app.
 dev:
     cargo run -- dev examples/greeter
