@@ -44,12 +44,10 @@ deny:
 # The Debian package, in target/.
 package:
     cargo build --release --locked
+    cargo build --release --locked -p longshore-flow
     packaging/build-deb
 
-# The Debian package of the runtime for Troy, in target/.
-package-flow:
-    cargo build --release --locked -p longshore-flow
-    packaging/build-flow-deb
+alias package-flow := package
 
 # Mixed faults on workers for so many minutes. As root, or no disk is filled.
 chaos minutes="30" seed="1":

@@ -165,12 +165,13 @@ SCENARIOS = {
 }
 
 
-def binary_of(source, variable, target):
+def binary_of(source, variable, target, name="longshore"):
     if variable in os.environ:
-        return Path(os.environ[variable]).resolve()
-    build = ["cargo", "build", "--release", "--locked", "--bin", "longshore", "--target-dir", target]
+        given = Path(os.environ[variable]).resolve()
+        return given if name == "longshore" else given.with_name(name)
+    build = ["cargo", "build", "--release", "--locked", "-p", name, "--target-dir", target]
     subprocess.run(build, cwd=source, check=True)
-    return target / "release/longshore"
+    return target / "release" / name
 
 
 def prepare(directory, packages):
@@ -178,7 +179,8 @@ def prepare(directory, packages):
     if not (IMAGE / "disk.raw").exists():
         subprocess.run([HERE / "build-image", IMAGE], check=True)
     binary = directory / "longshore"
-    run("strip", "-o", binary, binary_of(ROOT, "SYSTEMD_TEST_BINARY", ROOT / "target"))
+    for name in ("longshore", "longshore-flow"):
+        run("strip", "-o", directory / name, binary_of(ROOT, "SYSTEMD_TEST_BINARY", ROOT / "target", name))
     os.rename(run(ROOT / "packaging/build-deb", binary, directory).stdout.strip(), directory / "new.deb")
     if "old.deb" in packages:
         source = ROOT / "target/systemd-release"

@@ -16,7 +16,14 @@ cp "$3" "$1/root/run/longshore.deb" && exec chroot "$1/root" /bin/sh -exc "$2"
 
 /// What an administrator does with the package; any failure ends it.
 const USE: &str = r#"
+# Release 0.1.0 had the Troy runtime in a package of its own.
+mkdir -p -m 755 /run/old/DEBIAN && install -D /bin/false /run/old/usr/bin/longshore-flow
+printf 'Package: longshore-flow\nVersion: 0.1.0\nArchitecture: all\nMaintainer: test\nDescription: old\n' >/run/old/DEBIAN/control
+dpkg-deb --build /run/old /run/old.deb
+dpkg -i /run/old.deb
 dpkg -i /run/longshore.deb
+longshore-flow --version
+test "$(dpkg -S /usr/bin/longshore-flow)" = "longshore: /usr/bin/longshore-flow"
 test "$(command -v longshore)" = /usr/bin/longshore
 longshore init /etc/longshore
 longshore config check -c /etc/longshore/control.toml
@@ -25,6 +32,7 @@ if command -v systemd-analyze; then systemd-analyze verify longshore-control.ser
 mkdir -p /var/lib/longshore/worker
 dpkg -r longshore
 test ! -e /usr/bin/longshore
+test ! -e /usr/bin/longshore-flow
 test ! -e /usr/lib/systemd/system/longshore-worker.service
 test -s /etc/longshore/worker.secret
 dpkg -P longshore
@@ -57,6 +65,9 @@ fn the_package_is_installed_used_and_removed() {
     }
     if !Command::new("unshare").args(["--mount", "true"]).output().unwrap().status.success() {
         return skip("this machine allows no mount namespace");
+    }
+    if !Path::new(BINARY).with_file_name("longshore-flow").exists() {
+        return skip("longshore-flow, which `cargo test --workspace` builds");
     }
     let folder = tempfile::tempdir().unwrap();
     let package = build(folder.path()).unwrap();
