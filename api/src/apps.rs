@@ -93,6 +93,9 @@ responses! {
         /// Absent for `keep`.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub data: Option<DataPolicy>,
+        /// The topics that its tasks may use.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        pub topics: Vec<String>,
         /// How long a task may take to end after SIGTERM.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub stop_timeout_ms: Option<u64>,

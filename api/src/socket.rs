@@ -72,6 +72,8 @@ responses! {
         /// The task's partitions, with their fencing numbers.
         #[schema(value_type = BTreeMap<String, u64>)]
         pub partitions: BTreeMap<u32, u64>,
+        /// The topic of `--on partitions:TOPIC`.
+        pub topic: Option<String>,
         /// Whether the worker is connected to the cluster.
         pub connected: bool,
         /// The worker's labels as last known, such as `gpu, site=berlin`.

@@ -74,6 +74,8 @@ struct RawFlow {
     stop: RawStop,
     #[serde(default)]
     data: DataPolicy,
+    #[serde(default)]
+    topics: Vec<Spanned<String>>,
 }
 
 #[derive(Default, Deserialize)]
@@ -212,6 +214,11 @@ impl Source<'_> {
         Ok(RequestEntry { entry: self.entry(raw.entry)?, timeout_ms })
     }
 
+    fn topic(&self, name: Spanned<String>) -> Result<String, ArchiveError> {
+        longshore_wire::topic::check_name(name.get_ref()).map_err(|why| self.wrong(name.span().start, why))?;
+        Ok(name.into_inner())
+    }
+
     fn limits(&self, raw: RawLimits) -> Result<Limits, ArchiveError> {
         // The kernel gives no less than a hundredth of a processor.
         let cpu = |count: &f64| (0.01..=1024.0).contains(count).then(|| (count * 1000.0).round() as u32);
@@ -253,6 +260,7 @@ impl Source<'_> {
         let word = |text: &String| (!text.is_empty() && !text.contains(' ')).then(|| text.clone());
         Ok(Flow {
             data: raw.data,
+            topics: raw.topics.into_iter().map(|name| self.topic(name)).collect::<Result<_, _>>()?,
             entry: self.entry(raw.entry)?,
             args,
             restart: raw.restart.policy,
@@ -324,6 +332,7 @@ mod tests {
             ("[flows.main]\nentry = \"x\"\n", 2, "flows.main.entry: expected a list"),
             ("[flows.main]\nentry = [\"x\"]\nready = \"soon\"\n", 3, "flows.main.ready: \"soon\" is not"),
             ("[flows.main]\nentry = [\"x\"]\nlimits = { cpu = 0 }\n", 3, "flows.main.limits.cpu: "),
+            ("[flows.main]\nentry = ['x']\ntopics = ['a b']\n", 3, "'a b' is not a topic name"),
             ("\n[flows.main]\n", 2, "flows.main: entry is missing"),
             ("[requests.a]\ntimeout = \"20M\"\n", 2, "ambiguous"),
             ("[flows.main]\nimage = \"x\"\n", 2, "needs runtime"),

@@ -66,6 +66,9 @@ pub(crate) fn check(manifest: &Manifest, limits: &Limits) -> Result<(), ArchiveE
     }
     for (name, flow) in &manifest.flows {
         check_name("flow", name).map_err(ArchiveError::ManifestInvalid)?;
+        for topic in &flow.topics {
+            longshore_wire::topic::check_name(topic).map_err(ArchiveError::ManifestInvalid)?;
+        }
         let invalid = |why: &str| Err(ArchiveError::ManifestInvalid(format!("flow '{name}' {why}")));
         match (manifest.runtime.as_str(), flow.entry.first(), &flow.image) {
             (EXEC, None, _) => return invalid("has an empty entry"),

@@ -23,24 +23,29 @@ pub(crate) type Libraries = BTreeMap<String, String>;
 struct Description {
     flows: BTreeMap<String, BTreeMap<String, Value>>,
     libraries: Libraries,
+    /// The topics that the connectors of each flow name.
+    #[serde(default)]
+    topics: BTreeMap<String, Vec<String>>,
 }
 
 /// Adds the flows of `main.troy`. Of a flow in `app.toml`, restart policy and limits are kept.
 pub(crate) fn add_flows(dir: &Path, app: &mut AppToml) -> Result<Libraries, ArchiveError> {
     let file = dir.join(MAIN_TROY);
     let failed = |why| ArchiveError::Troy { file: file.clone(), why };
-    let Description { flows, libraries } = describe(&file).map_err(failed)?;
+    let Description { flows, libraries, mut topics } = describe(&file).map_err(failed)?;
     for (name, flow) in &app.flows {
         if !flows.contains_key(name) {
             return Err(failed(format!("it has no flow '{name}', which {APP_TOML} names")));
         }
         if !flow.entry.is_empty() || !flow.args.is_empty() || flow.image.is_some() {
-            let keys = "`data`, `restart`, `stop`, `limits` and `user`";
+            let keys = "`data`, `restart`, `stop`, `limits`, `topics` and `user`";
             return Err(failed(format!("{APP_TOML} can set only {keys} of its flow '{name}'")));
         }
     }
     for (name, args) in flows {
+        let named = topics.remove(&name).unwrap_or_default();
         let flow = app.flows.entry(name).or_default();
+        flow.topics.extend(named);
         (flow.args, flow.ready) = (args, Ready::Socket);
     }
     Ok(libraries)

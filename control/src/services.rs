@@ -8,6 +8,7 @@ pub(crate) mod kv;
 pub(crate) mod membership;
 pub(crate) mod snapshot_download;
 pub(crate) mod snapshot_schedule;
+mod task_caller;
 pub(crate) mod tickets;
 pub(crate) mod topics;
 pub(crate) mod upgrade;

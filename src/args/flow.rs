@@ -58,7 +58,7 @@ pub(crate) struct Start {
     /// The app's version [default: the newest]
     #[arg(long, value_name = "N")]
     pub(crate) app_version: Option<u32>,
-    /// How many workers run it: all, one, a number, or partitions:N (the workers share N partitions)
+    /// How many workers run it: all, one, a number, partitions:N or partitions:TOPIC (the workers share the partitions)
     #[arg(long, default_value = "all")]
     pub(crate) on: String,
     /// Run it only on workers that this picks, for example `dc=eu && !gpu`

@@ -2,6 +2,7 @@
 
 mod follow;
 mod nodes;
+mod topics;
 
 use crate::args::app::Deploy;
 use crate::args::flow::Start;
@@ -110,8 +111,10 @@ fn greet(args: &Dev, nodes: &Nodes) {
 
 /// Packs, deploys and starts the app, after stopping an instance of an earlier run. Returns the instance's name.
 async fn launch(client: &Client, args: &Dev, dir: &Path) -> anyhow::Result<String> {
+    topics::wait_for_level(client).await?;
     let deployed = app::deploy(client, &Deploy { path: dir.to_owned(), name: None }).await?;
     let app = deployed.app;
+    topics::create_declared(client, &app).await?;
     output::say(&format!("Deployed app {app} version {} and started it on all workers. Its output:", deployed.version));
     let earlier = client.call(instances::SHOW, [&app]).await;
     if earlier.is_ok_and(|earlier| earlier.wanted != InstanceState::Stopped) {

@@ -11,6 +11,7 @@ pub(crate) mod restore;
 pub(crate) mod rollout;
 pub(crate) mod spec;
 pub(crate) mod tasks;
+mod topics;
 pub(crate) mod view;
 
 use crate::auth::Auth;

@@ -1,6 +1,7 @@
 //! The whole state, and the one way to change it. Commands are dispatched to the rooms; one that spans rooms calls them in order.
 
 mod compare;
+mod consumers;
 mod events;
 mod kv;
 mod level;
@@ -158,7 +159,7 @@ impl State {
             Command::SetDataLocation { instance, app, node, present } => {
                 self.set_data_location((instance.clone(), app.clone(), *node), *present)
             }
-            Command::StartInstance(spec) => self.start_instance(at, spec),
+            Command::StartInstance(spec) => self.start_flow(at, spec),
             Command::DropVersions(app) => self.drop_versions(at, app),
             Command::SetInstance { instance, wanted } => self.set_instance(at, instance, *wanted),
             Command::Upgrade { instance, to, options } => self.upgrade(at, instance, *to, *options),
@@ -169,9 +170,7 @@ impl State {
             Command::CloseWorkers(workers) => self.close_workers(at, workers),
             Command::ReleaseWorkers(workers) => self.release_workers(workers),
             Command::NoteProblem { task, revision, problem } => self.note_problem(task, *revision, problem),
-            Command::Fenced { task, fence, write } => {
-                self.check_fence(task, *fence).and_then(|()| self.execute(at, write))
-            }
+            Command::Fenced { task, fence, write } => self.fenced(at, task, *fence, write),
             Command::ReportTasks { node, epoch, tasks, ended } => self.report_tasks(*node, *epoch, tasks, ended),
             Command::CreateCredential { verifier, holder } => self.create_credential(at, verifier, holder.as_ref()),
             Command::AddSecret { verifier } => self.add_secret(at, verifier),

@@ -237,7 +237,7 @@ impl State {
     /// What a real start would be refused with.
     pub fn dry_run(&self, spec: &InstanceSpec, now_ms: u64) -> Result<Self, Failure> {
         let (mut state, at) = (self.clone(), At { index: self.applied + 1, now_ms, room: 0 });
-        state.start_instance(at, spec)?;
+        state.execute(at, &Command::StartInstance(spec.clone()))?;
         state.instances = state.instances.clone().into_iter().filter(|(name, _)| *name == spec.instance).collect();
         for command in Placer::default().plan(&state) {
             state.execute(at, &command)?;

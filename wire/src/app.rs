@@ -5,7 +5,7 @@ use crate::task::{Limits, Ready, RestartPolicy};
 use crate::{Digest, level};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Version of the manifest's format.
 pub const MANIFEST_FORMAT: u32 = 1;
@@ -81,13 +81,17 @@ pub struct Flow {
     /// What happens to its data folder while no task uses it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub data: DataPolicy,
+    /// The topics that its tasks may use.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub topics: BTreeSet<String>,
 }
 
 impl Flow {
     fn level(&self) -> u32 {
-        let Self { entry: _, args: _, restart: _, limits, ready: _, image: _, user: _, stop_timeout_ms, data } = self;
+        let Self { entry: _, args: _, restart: _, limits, ready: _, image: _, user: _, stop_timeout_ms, data, topics } =
+            self;
         let Limits { memory: _, cpu: _, open_files: _ } = limits;
-        if stop_timeout_ms.is_some() {
+        if stop_timeout_ms.is_some() || !topics.is_empty() {
             return level::TOPICS;
         }
         if is_default(data) { level::FIRST } else { level::DURABLE_WORKERS }

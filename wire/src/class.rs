@@ -2,7 +2,7 @@
 //!
 //! | from → to | requests | notices | streams |
 //! |---|---|---|---|
-//! | worker → control node | `attach`, `report`, `lease`, `drain`, `drain_status`, `kv`, `event`, `own_secret` | `node_info` | `tunnel`, `blob.get`, `file.get`, `members` |
+//! | worker → control node | `attach`, `report`, `lease`, `drain`, `drain_status`, `kv`, `topic`, `event`, `own_secret` | `node_info` | `tunnel`, `blob.get`, `file.get`, `members` |
 //! | control node → its own worker | `order`, `fetch` | `moved`, `cut_off`, `new_secret`, `ticket`, `labels` | `archive` |
 //! | joiner → control node | `join` | | |
 //! | client → control node | `kv` | | |
@@ -33,6 +33,8 @@ pub const NODE_INFO: &str = "node_info";
 /// An operation of the key-value store. A worker sends a [`TaskKv`](crate::worker::TaskKv), a client a
 /// [`ClientKv`](crate::client::ClientKv); the reply is a [`KvAnswer`](crate::kv::KvAnswer).
 pub const KV: &str = "kv";
+/// A task uses a topic. [`TaskTopic`](crate::worker::TaskTopic) → [`TopicAnswer`](crate::worker::TopicAnswer).
+pub const TOPIC: &str = "topic";
 /// A task adds an event to the history. [`TaskEvent`](crate::events::TaskEvent) → the kind under which it is stored.
 pub const EVENT: &str = "event";
 /// A part of the membership stream. [`MembersRequest`](crate::events::MembersRequest); the control node sends one

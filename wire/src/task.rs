@@ -249,6 +249,9 @@ pub struct TaskSpec {
     /// The partitions that it holds, with the log index at which it got each.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub partitions: BTreeMap<u32, u64>,
+    /// The topic that the partitions belong to.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub topic: Option<String>,
 }
 
 /// What a worker says of one task.

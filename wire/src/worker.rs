@@ -2,6 +2,7 @@
 
 use crate::kv::{KvRequest, WriteId};
 use crate::task::{NodeState, TaskSpec, TaskStatus, WantedState};
+use crate::topic::{TopicReply, TopicRequest};
 use crate::{ClusterUri, Digest, Epoch, Generation, Labels, NodeId, RequestId, ShortId, Slot, TaskId};
 use serde::{Deserialize, Serialize};
 
@@ -145,6 +146,28 @@ pub struct TaskKv {
     pub write: Option<WriteId>,
     /// What.
     pub request: KvRequest,
+}
+
+/// A task's use of a topic that its flow declares.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct TaskTopic {
+    /// Who asks.
+    pub task: TaskId,
+    /// Under which assignment an exclusive task writes.
+    pub fence: Option<Fence>,
+    /// Names a write; a read needs none.
+    pub write: Option<WriteId>,
+    /// What.
+    pub request: TopicRequest,
+}
+
+/// The answer to a [`TaskTopic`].
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct TopicAnswer {
+    /// A log index for the next write.
+    pub index: u64,
+    /// The result.
+    pub reply: TopicReply,
 }
 
 /// An order of the owner. Refused as [`crate::Code::StaleEpoch`] when the worker has obeyed a newer owner.

@@ -174,6 +174,8 @@ fn the_workers_fields() {
     let request = KvRequest::delete("");
     let kv = TaskKv { task: TaskId(String::new()), fence: None, write: Some(write_id()), request };
     check("### KV", &kv);
+    let request = longshore_wire::topic::TopicRequest::Read(Default::default());
+    check("### Topics", &longshore_wire::worker::TaskTopic { task: kv.task, fence: None, write: kv.write, request });
     let spec = TaskSpec {
         task: TaskId(String::new()),
         revision: 1,
@@ -196,6 +198,7 @@ fn the_workers_fields() {
         paused: false,
         exclusive: false,
         partitions: [(1, 1)].into(),
+        topic: Some(String::new()),
     };
     check("### TaskSpec", &spec);
     let replies = [

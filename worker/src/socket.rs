@@ -15,6 +15,7 @@ mod listener;
 mod local;
 mod mailbox;
 mod run_state;
+mod topics;
 mod uplink;
 
 pub(crate) use folder::SocketFolder;
@@ -235,6 +236,7 @@ fn router(app: App) -> Router {
         .with(run_state::routes)
         .merge(events::routes(app.clone()))
         .merge(longshore_http::kv::watch::remote_route(store.clone(), app.stop.clone()))
+        .merge(longshore_http::topics::routes(topics::TaskTopics::new(store.clone()), app.stop.clone()))
         .merge(longshore_http::kv::routes(store))
         .finish(Endpoint::call)
         .layer(from_fn_with_state(app.clone(), run_state::fenced))
@@ -263,6 +265,7 @@ async fn describe(State(app): State<App>, _: Input<0>) -> Result<TaskIdentity, P
         task: spec.task.to_string(),
         args: spec.args.clone(),
         lease: spec.revision,
+        topic: spec.topic.clone(),
         partitions: app.run.partitions.borrow().keep.clone(),
         connected: app.uplink.is_connected(),
         labels: app.labels.merged().to_string(),

@@ -39,6 +39,7 @@ pub(crate) fn spec(task: &str, entry: &[&str]) -> TaskSpec {
         limits: Limits::default(),
         ready: Default::default(),
         image: None,
+        topic: None,
         stop_timeout_ms: None,
         user: None,
         data: Default::default(),

@@ -12,7 +12,7 @@ use longshore_api::instances::{
 };
 use longshore_api::{Consistency, Empty, Json, ReadQuery, Summary};
 use longshore_http::{Input, Problem, Reply, page};
-use longshore_state::{Command, InstanceSpec, On, RolloutState, Target, UpgradeOptions, Wanted, WhenLost};
+use longshore_state::{Command, InstanceSpec, RolloutState, Target, UpgradeOptions, Wanted, WhenLost};
 use longshore_wire::{Failure, Outcome};
 use serde_json::Value;
 use serde_json::value::RawValue;
@@ -41,7 +41,6 @@ async fn start(api: Api, input: Input<2, (), StartFlow>) -> Result<Reply<Json<In
         version,
         flow,
         args: args.into_iter().map(argument).collect::<Result<_, _>>()?,
-        on: on.map(placement).transpose()?.unwrap_or_default(),
         when_lost: match when_lost {
             None => None,
             Some(instances::WhenLost::Replace) => Some(WhenLost::Replace),
@@ -52,6 +51,7 @@ async fn start(api: Api, input: Input<2, (), StartFlow>) -> Result<Reply<Json<In
         },
         paused,
         selector: super::read::selector(&selector.unwrap_or_default(), &api.group.state())?.to_string(),
+        ..on.map(placement).transpose()?.unwrap_or_default()
     };
     if dry_run {
         mark_audited();
@@ -72,12 +72,12 @@ fn argument((name, json): (String, Box<RawValue>)) -> Result<(String, Value), Pr
     Ok((name, value))
 }
 
-fn placement(on: Placement) -> Result<On, Problem> {
+fn placement(on: Placement) -> Result<InstanceSpec, Problem> {
     let text = match on {
         Placement::Count(count) => count.to_string(),
         Placement::Text(text) => text,
     };
-    text.parse().map_err(|error| Problem::invalid(format!("on: {error}")))
+    InstanceSpec::default().with_on(&text).map_err(|error| Problem::invalid(format!("on: {error}")))
 }
 
 /// Commits a command, and answers with the instance as it is after that: callers wait for what this answer shows.
@@ -183,7 +183,7 @@ mod tests {
 
     #[test]
     fn on_is_all_one_or_a_number() {
-        let read = |json: &str| Some(placement(serde_json::from_str(json).ok()?).ok()?.to_string());
+        let read = |json: &str| Some(placement(serde_json::from_str(json).ok()?).ok()?.on.to_string());
         assert_eq!(read(r#""one""#).unwrap(), "one");
         assert_eq!(read("3").unwrap(), "3");
         for wrong in [r#""some""#, "0", "-1", "[]", "1.5"] {

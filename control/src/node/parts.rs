@@ -254,7 +254,8 @@ impl FirstParts {
             peers: self.peers.clone(),
             proxies: proxies.clone(),
         };
-        let workers = WorkerContext::new(attaching, kv.clone(), files.clone(), self.lifecycle.clone());
+        let workers =
+            WorkerContext::new(attaching, kv.clone(), later.topics.clone(), files.clone(), self.lifecycle.clone());
         Arc::new(Acceptor {
             me: self.identity.clone(),
             group: self.group.clone(),

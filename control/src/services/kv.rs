@@ -8,6 +8,7 @@ mod watch;
 
 pub(crate) use watch::{MAX_BYTES as MAX_CHANGES_BYTES, Seen, Watch, change_of};
 
+use super::task_caller::TaskCaller;
 use crate::consensus::Group;
 use crate::metrics::write_gauges;
 use longshore_http::kv::Store;
@@ -180,13 +181,16 @@ impl Kv {
     ///
     /// # Errors
     /// [`Code::Forbidden`] when the worker has no such task; else as [`Kv::execute`].
-    pub(crate) async fn execute_for(&self, worker: NodeId, asked: TaskKv) -> Result<KvAnswer, Failure> {
-        let (prefix, fence) = rights(&self.group.state(), worker, &asked)?;
-        let kv = Self {
-            fence: fence.map(|fence| (asked.task, fence)),
-            watches: Arc::clone(&self.task_watches),
-            ..self.clone()
+    pub(crate) async fn execute_for(&self, worker: NodeId, mut asked: TaskKv) -> Result<KvAnswer, Failure> {
+        let (prefix, fence) = {
+            let state = self.group.state();
+            let caller = TaskCaller::find(&state, worker, &asked.task, asked.fence)?;
+            if let KvRequest::Txn(txn) = &mut asked.request {
+                caller.authorize_txn(txn)?;
+            }
+            (caller.key_prefix(), caller.fence())
         };
+        let kv = Self { fence, watches: Arc::clone(&self.task_watches), ..self.clone() };
         let reply = kv.execute(asked.write, inside(&prefix, asked.request)).await?;
         Ok(self.answer(outside(&prefix, reply)))
     }
@@ -214,28 +218,6 @@ fn reply_of(reply: Reply) -> Result<KvReply, Failure> {
 
 fn other_request() -> Failure {
     Failure::unknown(Code::Conflict, "the request id belongs to another request; each write needs an id of its own")
-}
-
-/// What a task's keys start with, and the fence of its writes.
-fn rights(state: &State, worker: NodeId, asked: &TaskKv) -> Result<(String, Option<Fence>), Failure> {
-    let id = &asked.task;
-    if let KvRequest::Txn(txn) = &asked.request
-        && let Some(topic) = txn.operations().find_map(TxnOp::topic)
-    {
-        return Err(Failure::new(Code::Forbidden, format!("the flow of task {id} does not declare topic '{topic}'")));
-    }
-    match state.task(id) {
-        Some(task) if task.node == worker => {
-            // No assignment has revision 0, so a write without a fence is refused.
-            let fence = asked.fence.unwrap_or(Fence { revision: 0, partition: None });
-            Ok((format!("apps/{}/", task.app), task.exclusive.then_some(fence)))
-        }
-        // Unknown: this may repeat a write that was made in time.
-        None if asked.fence.is_some() => {
-            Err(Failure::unknown(Code::Conflict, format!("the assignment of task {id} has ended")))
-        }
-        _ => Err(Failure::new(Code::Forbidden, format!("task {id} is not one of this worker's tasks"))),
-    }
 }
 
 fn inside(prefix: &str, request: KvRequest) -> KvRequest {

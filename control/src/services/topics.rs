@@ -2,13 +2,14 @@
 //!
 //! A follower is only a position and a waiting read, so nothing is queued for it.
 
+use super::task_caller::TaskCaller;
 use crate::consensus::Group;
 use longshore_http::topics::Store;
 use longshore_state::{Command, Reply, State, Topic, TopicCommand, check_append, check_commit};
 use longshore_wire::kv::{Consistency, WriteId};
 use longshore_wire::topic::{Page, Read, Start, TopicReply, TopicRequest};
-use longshore_wire::worker::Fence;
-use longshore_wire::{Code, Failure, TaskId};
+use longshore_wire::worker::{Fence, TaskTopic, TopicAnswer};
+use longshore_wire::{Code, Failure, NodeId, TaskId};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
@@ -42,9 +43,17 @@ impl Topics {
         Self { group, followers: places(MAX_FOLLOWERS), task_followers: places(MAX_TASK_FOLLOWERS), fence: None }
     }
 
-    /// The service as a task uses it. The caller checks that the task may use the topic.
-    pub(crate) fn for_task(&self, fence: Option<(TaskId, Fence)>) -> Self {
-        Self { fence, followers: Arc::clone(&self.task_followers), ..self.clone() }
+    /// Carries out a request of one of this worker's tasks, if its flow declares the topic.
+    pub(crate) async fn execute_for(&self, worker: NodeId, asked: TaskTopic) -> Result<TopicAnswer, Failure> {
+        let fence = {
+            let state = self.group.state();
+            let caller = TaskCaller::find(&state, worker, &asked.task, asked.fence)?;
+            caller.authorize_topic(asked.request.topic())?;
+            caller.fence()
+        };
+        let topics = Self { fence, followers: Arc::clone(&self.task_followers), ..self.clone() };
+        let reply = topics.execute(asked.write, asked.request).await?;
+        Ok(TopicAnswer { index: self.group.index(), reply })
     }
 
     pub(crate) async fn execute(&self, id: Option<WriteId>, request: TopicRequest) -> Result<TopicReply, Failure> {

@@ -20,6 +20,7 @@ use crate::lifecycle::Lifecycle;
 use crate::services::blobs::Part;
 use crate::services::files::Files;
 use crate::services::kv::Kv;
+use crate::services::topics::Topics;
 use crate::workers::{Attached, Attaching, WorkerConnection, redirect};
 use bytes::Bytes;
 use longshore_state::Command;
@@ -60,6 +61,7 @@ const FETCHES: usize = 16;
 pub(crate) struct WorkerContext {
     attaching: Attaching,
     kv: Kv,
+    topics: Topics,
     files: Files,
     lifecycle: Lifecycle,
     members: events::MemberReaders,
@@ -68,8 +70,8 @@ pub(crate) struct WorkerContext {
 }
 
 impl WorkerContext {
-    pub(crate) fn new(attaching: Attaching, kv: Kv, files: Files, lifecycle: Lifecycle) -> Self {
-        Self { attaching, kv, files, lifecycle, members: events::MemberReaders::new(), next: AtomicU64::new(0) }
+    pub(crate) fn new(attaching: Attaching, kv: Kv, topics: Topics, files: Files, lifecycle: Lifecycle) -> Self {
+        Self { attaching, kv, topics, files, lifecycle, members: events::MemberReaders::new(), next: AtomicU64::new(0) }
     }
 
     async fn serve_download(&self, get: FileGet, stream: Stream) {
@@ -184,6 +186,11 @@ impl Service for WorkerService {
                 }
                 Err(failure) => request.reply(Err(failure)),
             },
+            class::TOPIC if this.connection().is_none() => request.reply(Err(not_attached())),
+            class::TOPIC => {
+                let (topics, worker, asked) = (this.shared.topics.clone(), this.worker.node, read(&request.body));
+                request.spawn(async move { Ok(encode(&topics.execute_for(worker, asked?).await?).into()) });
+            }
             _ => RefuseAll.request(session, request),
         }
     }

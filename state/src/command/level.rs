@@ -45,8 +45,11 @@ impl Command {
                 selector,
                 when_lost: _,
                 paused: _,
+                topic,
             }) => {
-                if Selector::is_extended(selector) {
+                if topic.is_some() {
+                    TOPICS
+                } else if Selector::is_extended(selector) {
                     DURABLE_WORKERS
                 } else {
                     FIRST

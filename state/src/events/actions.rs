@@ -79,7 +79,7 @@ pub(crate) fn describe(flows: &Flows, command: &Command, reply: &Reply) -> Optio
             .with("app", &spec.app)
             .with("flow", &spec.flow)
             .with("version", version)
-            .with("on", spec.on.to_string())
+            .with("on", spec.on.describe(spec.topic.as_deref()))
             .with("where", &spec.selector)
             .with("arg_names", Vec::from_iter(spec.args.keys())),
         Command::SetInstance { instance: name, wanted } => match wanted {

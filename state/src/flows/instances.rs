@@ -38,6 +38,7 @@ impl Flows {
             return Err(Failure::new(Code::Conflict, why));
         }
         check_args(spec, flow)?;
+        super::topics::check_declared(spec.topic.as_deref(), flow, app.version)?;
         let when_lost = match (spec.on, super::data::when_lost(spec, flow)?) {
             (On::All, Some(WhenLost::Replace)) => {
                 return Err(invalid(
@@ -64,6 +65,7 @@ impl Flows {
             completed: 0,
             completed_partitions: BTreeSet::new(),
             on: spec.on,
+            topic: spec.topic.clone(),
             selector: spec.selector.clone(),
             wanted: if spec.paused { Wanted::Paused } else { Wanted::Running },
             started_ms: at.now_ms,
@@ -169,6 +171,7 @@ impl Flows {
             paused: instance.wanted == Wanted::Paused,
             exclusive: task.leased,
             partitions: task.partitions.clone(),
+            topic: instance.topic.clone(),
         })
     }
 }

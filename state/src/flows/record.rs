@@ -93,6 +93,9 @@ pub struct Instance {
     pub completed_partitions: BTreeSet<u32>,
     /// On how many workers.
     pub on: On,
+    /// The topic whose partitions its tasks share.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub topic: Option<String>,
     /// Which workers, as written.
     pub selector: String,
     /// What the operator wants.

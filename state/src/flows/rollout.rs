@@ -159,6 +159,7 @@ impl Flows {
             return Err(Failure::new(Code::NotFound, why));
         };
         self.check_policy_change(instance, flow)?;
+        super::topics::check_declared(instance.topic.as_deref(), flow, version)?;
         let missing = missing_args(&instance.args, flow).join(", ");
         if !missing.is_empty() {
             let why = format!(

@@ -31,6 +31,22 @@ pub struct InstanceSpec {
     pub when_lost: Option<WhenLost>,
     /// Whether its tasks wait until it is resumed.
     pub paused: bool,
+    /// The topic whose partitions the workers share. Apply replaces `on` with their number.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub topic: Option<String>,
+}
+
+impl InstanceSpec {
+    /// Sets `on` and `topic` from the text of an [`On`], or from `partitions:TOPIC`.
+    ///
+    /// # Errors
+    /// What the text may be.
+    pub fn with_on(self, text: &str) -> Result<Self, String> {
+        match text.strip_prefix("partitions:").filter(|name| longshore_wire::topic::check_name(name).is_ok()) {
+            Some(topic) => Ok(Self { topic: Some(topic.to_owned()), ..self }),
+            None => Ok(Self { on: text.parse()?, topic: None, ..self }),
+        }
+    }
 }
 
 /// What happens to a task whose worker is lost.
@@ -58,6 +74,11 @@ pub enum On {
 }
 
 impl On {
+    /// As the operator wrote it.
+    pub fn describe(self, topic: Option<&str>) -> String {
+        topic.map_or_else(|| self.to_string(), |topic| format!("partitions:{topic}"))
+    }
+
     /// The number of tasks, where it is fixed.
     pub(crate) fn count(self) -> Option<usize> {
         match self {
@@ -80,7 +101,7 @@ impl FromStr for On {
                 _ => Err(format!("'{text:.80}': the number of partitions is 1 to {MAX_PARTITIONS}")),
             },
             (_, None) => text.parse().map(Self::Count).map_err(|_| {
-                format!("'{text:.80}': an instance runs on `all`, `one`, a number of workers, or `partitions:N`")
+                format!("'{text:.80}': an instance runs on `all`, `one`, a number of workers, `partitions:N` or `partitions:TOPIC`")
             }),
         }
     }

@@ -54,7 +54,7 @@ impl State {
             }
             TopicCommand::Create { topic, partitions, keep } => self.topics.check_same(topic, *partitions, *keep),
             TopicCommand::SetKeep { topic, keep } => self.topics.set_keep(topic, *keep),
-            TopicCommand::Delete { topic } => self.topics.delete(topic),
+            TopicCommand::Delete { topic } => self.check_no_consumer(topic).and_then(|()| self.topics.delete(topic)),
             TopicCommand::Commit(commit) => self.topics.commit(commit),
             TopicCommand::DeleteGroup { topic, group } => self.topics.delete_group(topic, group),
             TopicCommand::Expire { topic } => self.topics.expire(topic, at.now_ms),

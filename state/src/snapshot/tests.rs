@@ -22,6 +22,7 @@ pub(crate) fn manifest() -> Manifest {
         limits: Default::default(),
         ready: Default::default(),
         image: None,
+        topics: Default::default(),
         stop_timeout_ms: None,
         user: None,
         data: Default::default(),

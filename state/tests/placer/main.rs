@@ -5,6 +5,7 @@
 mod data;
 mod scale;
 mod schedules;
+mod topics;
 
 use longshore_state::{Command, ControlNode, InstanceSpec, Outcome, Proposal, State, WorkerNode};
 use longshore_wire::task::NodeState;

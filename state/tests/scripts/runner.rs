@@ -349,7 +349,7 @@ fn expect(text: &str) -> Condition {
     if text == "absent" { Condition::Absent } else { Condition::Revision(text.parse().unwrap()) }
 }
 
-/// `install APP [digest=N] [runtime=exec] [args=a,b] [required=c,d] [format=1] [data=keep]`: flows `main` (with the arguments) and `side`
+/// `install APP [digest=N] [runtime=exec] [args=a,b] [required=c,d] [format=1] [data=keep] [topics=a,b]`: flows `main` (with the arguments) and `side`
 fn install(app: &str, line: &Line) -> Command {
     let flow = |args| Flow {
         entry: vec!["./run".into()],
@@ -358,6 +358,7 @@ fn install(app: &str, line: &Line) -> Command {
         limits: Default::default(),
         ready: Default::default(),
         image: None,
+        topics: line.list("topics").into_iter().collect(),
         stop_timeout_ms: None,
         user: None,
         data: serde_json::from_value(line.option("data").into()).unwrap_or_default(),
@@ -387,11 +388,13 @@ fn start(instance: &str, line: &Line) -> InstanceSpec {
         app: or("app", ""),
         flow: or("flow", "main"),
         args: args.map(|(key, value)| (key.to_owned(), Value::from(value.as_str()))).collect(),
-        on: or("on", "all").parse().unwrap(),
         selector: or("where", ""),
         when_lost: serde_json::from_value(line.option("lost").into()).ok(),
         paused: line.option("paused") == "yes",
+        ..InstanceSpec::default()
     }
+    .with_on(&or("on", "all"))
+    .unwrap()
 }
 
 /// The role is the option's, else the credential's name up to its first `-`.

@@ -10,12 +10,14 @@ use longshore_http::kv::Store;
 use longshore_transport::{Backoff, Session};
 use longshore_wire::data::{Removal, RemovalAction};
 use longshore_wire::kv::{KvAnswer, KvReply, KvRequest, WriteId};
-use longshore_wire::worker::{Lease, TaskKv};
+use longshore_wire::topic::TopicReply;
+use longshore_wire::worker::{Lease, TaskKv, TaskTopic, TopicAnswer};
 use longshore_wire::{Code, Failure, Outcome, RequestId, TaskId, class, decode, encode};
+use serde::de::DeserializeOwned;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::{Semaphore, SemaphorePermit, watch};
 use tokio::time::{Instant, sleep_until, timeout_at};
 use ulid::Ulid;
 
@@ -35,8 +37,8 @@ pub(crate) type CurrentSession = Result<Session, String>;
 /// The key-value store as one task sees it.
 #[derive(Clone)]
 pub(super) struct TaskStore {
-    uplink: Uplink,
-    task: TaskId,
+    pub(super) uplink: Uplink,
+    pub(super) task: TaskId,
     calls: Arc<Semaphore>,
 }
 
@@ -44,13 +46,12 @@ impl TaskStore {
     pub(super) fn new(uplink: Uplink, task: TaskId) -> Self {
         Self { uplink, task, calls: Arc::new(Semaphore::new(CALLS)) }
     }
-}
 
-impl Store for TaskStore {
-    async fn request(&self, id: Option<WriteId>, request: KvRequest) -> Result<KvReply, Failure> {
+    /// Takes a place for a call, and gives it an id unless the task has.
+    pub(super) async fn admit(&self, id: Option<WriteId>) -> Result<(SemaphorePermit<'_>, WriteId), Failure> {
         let busy =
             |_| Failure::new(Code::Busy, format!("this task has {CALLS} requests and watches under way already"));
-        let _place = timeout_at(Instant::now() + DEADLINE, self.calls.acquire()).await.map_err(busy)?;
+        let place = timeout_at(Instant::now() + DEADLINE, self.calls.acquire()).await.map_err(busy)?;
         let write = match id {
             Some(id) => id,
             None => {
@@ -59,6 +60,13 @@ impl Store for TaskStore {
                 WriteId { id: RequestId::from(Ulid::generate()), since: self.uplink.index.last() }
             }
         };
+        Ok((place.expect("the semaphore is never closed"), write))
+    }
+}
+
+impl Store for TaskStore {
+    async fn request(&self, id: Option<WriteId>, request: KvRequest) -> Result<KvReply, Failure> {
+        let (_place, write) = self.admit(id).await?;
         self.uplink
             .call(TaskKv { task: self.task.clone(), fence: FENCE.try_get().ok(), write: Some(write), request })
             .await
@@ -100,7 +108,17 @@ impl Uplink {
     /// The last failure. Its outcome is *unknown* when any attempt may have been carried out.
     pub(crate) async fn call(&self, request: TaskKv) -> Result<KvReply, Failure> {
         let body = Bytes::from(encode(&request));
-        retry(|deadline| self.attempt(body.clone(), deadline)).await
+        let KvAnswer { index, reply } = retry(|deadline| self.attempt(class::KV, body.clone(), deadline)).await?;
+        self.index.note(index);
+        Ok(reply)
+    }
+
+    /// The same for a topic.
+    pub(super) async fn call_topic(&self, request: &TaskTopic) -> Result<TopicReply, Failure> {
+        let body = Bytes::from(encode(request));
+        let TopicAnswer { index, reply } = retry(|deadline| self.attempt(class::TOPIC, body.clone(), deadline)).await?;
+        self.index.note(index);
+        Ok(reply)
     }
 
     /// Asks the owner for something else, once.
@@ -149,14 +167,10 @@ impl Uplink {
         }
     }
 
-    async fn attempt(&self, body: Bytes, deadline: Instant) -> Result<KvReply, Failure> {
+    async fn attempt<A: DeserializeOwned>(&self, class: &str, body: Bytes, deadline: Instant) -> Result<A, Failure> {
         let session = self.session(deadline).await?;
-        let reply = session.request(class::KV, body, deadline.saturating_duration_since(Instant::now())).await?;
-        let answer = decode::<KvAnswer>(&reply);
-        let wrong = |error| Failure::unknown(Code::Internal, format!("the owner's answer: {error}"));
-        let KvAnswer { index, reply } = answer.map_err(wrong)?;
-        self.index.note(index);
-        Ok(reply)
+        let reply = session.request(class, body, deadline.saturating_duration_since(Instant::now())).await?;
+        decode(&reply).map_err(|error| Failure::unknown(Code::Internal, format!("the owner's answer: {error}")))
     }
 
     pub(super) async fn session(&self, deadline: Instant) -> Result<Session, Failure> {
@@ -211,6 +225,6 @@ const fn is_decided(code: Code) -> bool {
 }
 
 /// Whether the connection or the present state of the cluster is to blame, so that a repeat may succeed.
-const fn may_pass(code: Code) -> bool {
+pub(super) const fn may_pass(code: Code) -> bool {
     matches!(code, Code::Unavailable | Code::NotOwner | Code::StaleEpoch | Code::NoQuorum | Code::Busy | Code::Timeout)
 }

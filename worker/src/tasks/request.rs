@@ -56,6 +56,7 @@ impl Supervisor {
             limits: Limits::default(),
             ready: Default::default(),
             image: None,
+            topic: None,
             stop_timeout_ms: None,
             user: None,
             data: DataSpec { app_removed: request.app_removed, ..DataSpec::default() },

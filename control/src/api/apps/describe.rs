@@ -54,7 +54,7 @@ fn app_version(version: &AppVersion) -> api::AppVersion {
     }
 }
 
-fn flow(Flow { entry, args, restart, limits, ready, image, user, data, stop_timeout_ms }: Flow) -> api::Flow {
+fn flow(Flow { entry, args, restart, limits, ready, image, user, data, stop_timeout_ms, topics }: Flow) -> api::Flow {
     let Limits { memory, cpu, open_files } = limits;
     let restart = match restart {
         RestartPolicy::Always => api::RestartPolicy::Always,
@@ -76,6 +76,7 @@ fn flow(Flow { entry, args, restart, limits, ready, image, user, data, stop_time
         user,
         data,
         stop_timeout_ms,
+        topics: topics.into_iter().collect(),
     }
 }
 

@@ -18,7 +18,7 @@ pub(super) fn instance(context: &Context, state: &State, instance: &Instance) ->
         app: instance.app.clone(),
         version: instance.version,
         flow: instance.flow.clone(),
-        on: instance.on.to_string(),
+        on: instance.on.describe(instance.topic.as_deref()),
         selector: instance.selector.clone(),
         args: state.args_of(instance),
         when_lost: match instance.when_lost {

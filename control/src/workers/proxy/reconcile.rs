@@ -156,6 +156,7 @@ mod tests {
             limits: Default::default(),
             ready: Default::default(),
             image: None,
+            topic: None,
             stop_timeout_ms: None,
             user: None,
             data: Default::default(),

@@ -1,0 +1,53 @@
+//! What a worker may do on behalf of a task: use its app's keys and its flow's topics, under its fence.
+
+use longshore_state::{State, Task};
+use longshore_wire::kv::{Txn, TxnOp};
+use longshore_wire::worker::Fence;
+use longshore_wire::{Code, Failure, NodeId, TaskId};
+
+/// A task that belongs to the calling worker.
+pub(super) struct TaskCaller<'a> {
+    state: &'a State,
+    task: &'a Task,
+    fence: Option<Fence>,
+}
+
+impl<'a> TaskCaller<'a> {
+    pub(super) fn find(state: &'a State, worker: NodeId, id: &TaskId, fence: Option<Fence>) -> Result<Self, Failure> {
+        match state.task(id) {
+            Some(task) if task.node == worker => Ok(Self { state, task, fence }),
+            // Unknown: this may repeat a write that was made in time.
+            None if fence.is_some() => {
+                Err(Failure::unknown(Code::Conflict, format!("the assignment of task {id} has ended")))
+            }
+            _ => Err(Failure::new(Code::Forbidden, format!("task {id} is not one of this worker's tasks"))),
+        }
+    }
+
+    pub(super) fn key_prefix(&self) -> String {
+        format!("apps/{}/", self.task.app)
+    }
+
+    /// What apply checks for each write of an exclusive task.
+    pub(super) fn fence(&self) -> Option<(TaskId, Fence)> {
+        // No assignment has revision 0, so a write without a fence is refused.
+        let fence = self.fence.unwrap_or(Fence { revision: 0, partition: None });
+        self.task.exclusive.then(|| (self.task.id.clone(), fence))
+    }
+
+    pub(super) fn authorize_topic(&self, topic: &str) -> Result<(), Failure> {
+        self.state.check_topic_access(self.task, topic)
+    }
+
+    /// Checks the topics of both branches. A commit without a group gets the task's instance.
+    pub(super) fn authorize_txn(&self, txn: &mut Txn) -> Result<(), Failure> {
+        for op in txn.then.iter_mut().chain(&mut txn.otherwise) {
+            if let TxnOp::Commit(commit) = op
+                && commit.group.is_empty()
+            {
+                commit.group.clone_from(&self.task.instance);
+            }
+        }
+        txn.operations().filter_map(TxnOp::topic).try_for_each(|topic| self.authorize_topic(topic))
+    }
+}

@@ -1,0 +1,62 @@
+//! Which topics a task may use, and the rules for instances that share a topic's partitions.
+
+use crate::flows::Flows;
+use crate::flows::record::Wanted;
+use crate::flows::tasks::Task;
+use longshore_wire::app::Flow;
+use longshore_wire::topic::Commit;
+use longshore_wire::{Code, Failure, TaskId};
+
+impl Flows {
+    /// Checks that a task's flow declares a topic.
+    ///
+    /// # Errors
+    /// [`Code::Forbidden`] if it does not.
+    pub fn check_topic_access(&self, task: &Task, topic: &str) -> Result<(), Failure> {
+        // A process that is being replaced must be able to finish its work. Its version is not recorded, nor is its flow once
+        // the instance's name has been reused, so any of the app's will do until it has ended.
+        let is_replaced = task.oldest < task.revision;
+        let instance = self.instance(&task.instance).filter(|instance| instance.revision <= task.oldest);
+        let mut flows = (self.app(&task.app).into_iter())
+            .flat_map(|app| app.versions.values())
+            .filter(|app| is_replaced || app.version == task.version)
+            .flat_map(|app| &app.manifest.flows)
+            .filter(|(name, _)| instance.is_none_or(|instance| instance.flow == **name));
+        if flows.any(|(_, flow)| flow.topics.contains(topic)) {
+            return Ok(());
+        }
+        Err(Failure::new(Code::Forbidden, undeclared(topic, task.version)))
+    }
+
+    /// Only the holder of a partition commits its offset, whether or not the write names a fencing number.
+    pub(crate) fn check_holder(&self, id: &TaskId, commit: &Commit) -> Result<(), Failure> {
+        let topic_of = |task: &Task| self.instance(&task.instance)?.topic.as_ref();
+        let Some(task) = self.task(id).filter(|task| topic_of(task) == Some(&commit.topic)) else { return Ok(()) };
+        let is_foreign = |number: &u32| !task.partitions.contains_key(number) && !task.leaving.contains_key(number);
+        let Some(number) = commit.offsets.iter().map(|each| each.partition).find(is_foreign) else { return Ok(()) };
+        let why =
+            format!("task {id} does not hold partition {number} of topic '{}'; nothing was written", commit.topic);
+        Err(Failure::new(Code::Conflict, why))
+    }
+
+    /// A topic that came back with more partitions would have some that no task consumes.
+    pub(crate) fn check_no_consumer(&self, topic: &str) -> Result<(), Failure> {
+        let mut live = self.instances().filter(|instance| instance.wanted != Wanted::Stopped);
+        let Some(instance) = live.find(|instance| instance.topic.as_deref() == Some(topic)) else { return Ok(()) };
+        let name = &instance.name;
+        let why = format!("the instance '{name}' runs on topic '{topic}'; run `longshore flow stop {name}` first");
+        Err(Failure::new(Code::Conflict, why))
+    }
+}
+
+/// A flow must declare the topic whose partitions it gets. That also keeps it from workers that do not know topics.
+pub(super) fn check_declared(topic: Option<&str>, flow: &Flow, version: u32) -> Result<(), Failure> {
+    match topic {
+        Some(topic) if !flow.topics.contains(topic) => Err(Failure::new(Code::Invalid, undeclared(topic, version))),
+        _ => Ok(()),
+    }
+}
+
+fn undeclared(topic: &str, version: u32) -> String {
+    format!("version {version} of the flow does not declare topic '{topic:.80}'; add it to `topics` in app.toml")
+}

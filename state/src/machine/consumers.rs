@@ -1,0 +1,32 @@
+//! Commands that tie instances and tasks to the partitions of a topic.
+
+use crate::command::Command;
+use crate::flows::spec::{InstanceSpec, On};
+use crate::machine::State;
+use crate::outcome::{At, Outcome};
+use crate::topics::TopicCommand;
+use longshore_wire::TaskId;
+use longshore_wire::kv::TxnOp;
+use longshore_wire::worker::Fence;
+
+impl State {
+    pub(super) fn start_flow(&mut self, at: At, spec: &InstanceSpec) -> Outcome {
+        let Some(topic) = &spec.topic else { return self.start_instance(at, spec) };
+        let on = On::Partitions(self.topics.find(topic)?.partitions());
+        self.start_instance(at, &InstanceSpec { on, ..spec.clone() })
+    }
+
+    /// A write of an exclusive task.
+    pub(super) fn fenced(&mut self, at: At, task: &TaskId, fence: Fence, write: &Command) -> Outcome {
+        self.check_fence(task, fence)?;
+        match write {
+            Command::Topic(TopicCommand::Commit(commit)) => self.check_holder(task, commit)?,
+            Command::Txn(txn) => txn.operations().try_for_each(|op| match op {
+                TxnOp::Commit(commit) => self.check_holder(task, commit),
+                _ => Ok(()),
+            })?,
+            _ => (),
+        }
+        self.execute(at, write)
+    }
+}

@@ -1,0 +1,74 @@
+//! Flows that declare topics: feature levels, and permissions during an upgrade.
+
+use super::{EPOCH, cluster, commit, id, start};
+use longshore_state::placement::Placer;
+use longshore_state::{Command, ControlNode, InstanceSpec, LEVEL, State, Target, TopicCommand, UpgradeOptions};
+use longshore_wire::level::DURABLE_WORKERS;
+use longshore_wire::task::NodeState;
+use longshore_wire::{Digest, NodeId, RequestId};
+use serde_json::json;
+
+fn deploy(topic: &str) -> Command {
+    let flows = json!({"main": {"args": {}, "topics": [topic]}, "side": {"args": {}, "topics": ["side"]}});
+    let digest = Digest([topic.as_bytes()[0]; 32]);
+    let manifest =
+        json!({"format": 1, "name": "app", "sha256": digest, "runtime": "exec", "flows": flows, "files": []});
+    Command::InstallApp { manifest: serde_json::from_value(manifest).unwrap(), digest, size: 1 }
+}
+
+fn run(state: &mut State, command: Command) {
+    commit(state, command).unwrap();
+    for command in Placer::default().plan(state) {
+        commit(state, command).unwrap();
+    }
+}
+
+/// Worker 0 knows topics, and worker 1 does not. The newest version declares `a`.
+fn mixed_cluster() -> State {
+    let (mut state, node, boot, level) = (cluster(2), NodeId::from_u128(1), RequestId::default(), LEVEL);
+    let control = ControlNode { node, name: "c".into(), boot, addresses: vec![], release: "2".into(), level };
+    run(&mut state, Command::RegisterControl(control));
+    run(&mut state, Command::SetLevel { level: DURABLE_WORKERS });
+    assert!(state.check_command(&deploy("a")).is_err());
+    run(&mut state, Command::SetLevel { level });
+    run(&mut state, Command::SetWorkerLevel { node: id(0), boot, level });
+    run(&mut state, Command::SetWorkerLevel { node: id(1), boot, level: DURABLE_WORKERS });
+    run(&mut state, deploy("a"));
+    state
+}
+
+#[test]
+fn an_old_worker_runs_no_flow_with_topics() {
+    let mut state = mixed_cluster();
+    run(&mut state, Command::Topic(TopicCommand::Create { topic: "a".into(), partitions: Some(6), keep: None }));
+    let spec = InstanceSpec { instance: "i".into(), app: "app".into(), flow: "main".into(), ..InstanceSpec::default() };
+    run(&mut state, Command::StartInstance(spec.with_on("partitions:a").unwrap()));
+    assert_eq!(Vec::from_iter(state.tasks().map(|task| (task.node, task.partitions.len()))), [(id(0), 6)]);
+
+    run(&mut state, start("everywhere", "all", ""));
+    let view = state.task_view(state.tasks_on(id(1)).next().unwrap(), Some(NodeState::Ready), 0);
+    assert!(view.reason.unwrap().starts_with("upgrade this worker"));
+}
+
+#[test]
+fn a_replaced_process_keeps_its_topics_until_it_has_ended() {
+    let allowed = |state: &State| {
+        ["a", "b", "side"].map(|topic| state.check_topic_access(state.tasks().next().unwrap(), topic).is_ok())
+    };
+    let report = |state: &mut State| {
+        let task = state.tasks().next().unwrap();
+        let tasks =
+            json!([{"task": task.id, "revision": task.revision, "state": "running", "restarts": 0, "since_ms": 0}]);
+        let tasks = serde_json::from_value(tasks).unwrap();
+        run(state, Command::ReportTasks { node: id(0), epoch: EPOCH, tasks, ended: Vec::new() });
+    };
+    let mut state = mixed_cluster();
+    run(&mut state, start("i", "one", ""));
+    report(&mut state);
+    run(&mut state, deploy("b"));
+    assert_eq!(allowed(&state), [true, false, false]);
+    run(&mut state, Command::Upgrade { instance: "i".into(), to: Target::Newest, options: UpgradeOptions::default() });
+    assert_eq!(allowed(&state), [true, true, false]);
+    report(&mut state);
+    assert_eq!(allowed(&state), [false, true, false]);
+}

@@ -1,0 +1,56 @@
+//! Topics on the app socket. The owner checks the permission.
+
+use super::run_state::FENCE;
+use super::uplink::{TaskStore, may_pass};
+use longshore_http::topics::Store;
+use longshore_wire::kv::WriteId;
+use longshore_wire::topic::{TopicReply, TopicRequest};
+use longshore_wire::worker::TaskTopic;
+use longshore_wire::{Code, Failure};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::Semaphore;
+
+/// Followers of one task. They are counted apart from its other calls, which idle followers would otherwise block.
+const MAX_FOLLOWERS: usize = 128;
+/// Keeps a follower from spinning while the worker stops, when calls fail at once.
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
+
+/// The topics as one task sees them.
+#[derive(Clone)]
+pub(super) struct TaskTopics {
+    store: TaskStore,
+    followers: Arc<Semaphore>,
+}
+
+impl TaskTopics {
+    pub(super) fn new(store: TaskStore) -> Self {
+        Self { store, followers: Arc::new(Semaphore::new(MAX_FOLLOWERS)) }
+    }
+
+    /// Waits for a follower's next page through any outage, until the task closes the stream.
+    async fn follow(&self, call: &TaskTopic) -> Result<TopicReply, Failure> {
+        let _place = self.followers.try_acquire().map_err(|_| {
+            let message = format!("this task has {MAX_FOLLOWERS} followers; read several partitions in one stream");
+            Failure::new(Code::Busy, message)
+        })?;
+        loop {
+            match self.store.uplink.call_topic(call).await {
+                Err(failure) if failure.code == Code::NotConnected || may_pass(failure.code) => {}
+                result => return result,
+            }
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
+    }
+}
+
+impl Store for TaskTopics {
+    async fn request(&self, id: Option<WriteId>, request: TopicRequest) -> Result<TopicReply, Failure> {
+        let call = TaskTopic { task: self.store.task.clone(), fence: FENCE.try_get().ok(), write: None, request };
+        if matches!(&call.request, TopicRequest::Read(read) if read.wait) {
+            return self.follow(&call).await;
+        }
+        let (_place, write) = self.store.admit(id).await?;
+        self.store.uplink.call_topic(&TaskTopic { write: Some(write), ..call }).await
+    }
+}
