@@ -2,6 +2,7 @@
 
 pub(crate) mod apps;
 pub(crate) mod binaries;
+pub(crate) mod browser;
 pub(crate) mod cable;
 pub(crate) mod capture;
 pub(crate) mod cluster;

@@ -55,9 +55,14 @@ impl Connection {
 impl Connection<TcpStream> {
     /// Connects to a TCP address of the API, which asks for a token.
     pub(crate) fn tcp(api: impl ToSocketAddrs) -> Self {
-        let stream = TcpStream::connect(api).unwrap();
+        Self::try_tcp(api).unwrap()
+    }
+
+    /// The same for a server that may be down.
+    pub(crate) fn try_tcp(address: impl ToSocketAddrs) -> Result<Self, String> {
+        let stream = TcpStream::connect(address).map_err(|error| error.to_string())?;
         stream.set_read_timeout(Some(DEADLINE)).unwrap();
-        Self(BufReader::new(stream))
+        Ok(Self(BufReader::new(stream)))
     }
 }
 

@@ -1,0 +1,113 @@
+"""This worker's copy of the topic, in SQLite. A message's sequence number is its offset plus one."""
+
+from __future__ import annotations
+
+import json
+import sqlite3
+import threading
+import time
+from pathlib import Path
+from typing import Any
+
+from app_socket import Problem, pages, request
+
+TOPIC = "chat"
+DEFAULT_CHANNEL = "general"
+# Seconds for which a successful probe proves the copy current.
+FRESH_FOR = 4.5
+SCHEMA = f"""
+BEGIN;
+CREATE TABLE messages (seq INTEGER PRIMARY KEY, channel TEXT, json TEXT);
+CREATE INDEX by_channel ON messages (channel, seq);
+CREATE TABLE joined (channel TEXT PRIMARY KEY);
+INSERT INTO joined VALUES ('{DEFAULT_CHANNEL}');
+COMMIT;
+"""
+
+
+def row_of(record: dict[str, Any]) -> tuple[int, str, str]:
+    """A record that the chat did not write, such as one from `longshore topic append`, is shown as plain text."""
+    try:
+        sent = json.loads(record["value"])
+        name, text = str(sent["name"]), str(sent["text"])
+    except (ValueError, LookupError, TypeError, RecursionError):
+        name, text = "", record["value"]
+    seq, channel = record["offset"] + 1, record["key"] or DEFAULT_CHANNEL
+    message = {"seq": seq, "time": record["time"], "channel": channel, "name": name, "text": text}
+    return seq, channel, json.dumps(message)
+
+
+class Replica:
+    def __init__(self, file: Path) -> None:
+        # Guards the database, and signals new messages.
+        self.changed = threading.Condition()
+        self.db = sqlite3.connect(file, check_same_thread=False)
+        self.db.executescript("PRAGMA journal_mode = WAL; PRAGMA synchronous = NORMAL;")
+        if not self.db.execute("SELECT 1 FROM sqlite_master").fetchall():
+            self.db.executescript(SCHEMA)
+        # The last sequence number that is known to match the topic.
+        self.position = -1
+        self.fresh_until = 0.0
+
+    def is_fresh(self) -> bool:
+        return time.monotonic() < self.fresh_until
+
+    def write(self, statement: str, *values: object) -> bool:
+        """Returns whether anything changed."""
+        with self.changed, self.db:
+            return self.db.execute(statement, values).rowcount > 0
+
+    def join(self, channel: str) -> bool:
+        return self.write("INSERT OR IGNORE INTO joined VALUES (?)", channel)
+
+    def leave(self, channel: str) -> bool:
+        return self.write("DELETE FROM joined WHERE channel = ?", channel)
+
+    def channels(self) -> list[str]:
+        with self.changed:
+            return [channel for (channel,) in self.db.execute("SELECT channel FROM joined ORDER BY 1")]
+
+    def messages(self, channel: str, after: int | None, limit: int) -> list[tuple[int, str]]:
+        """The messages after a sequence number, or the newest ones."""
+        order = "DESC" if after is None else "ASC"
+        query = f"SELECT seq, json FROM messages WHERE channel = ? AND seq > ? ORDER BY seq {order} LIMIT ?"
+        with self.changed:
+            return sorted(self.db.execute(query, (channel, after or 0, limit))) if channel in self.channels() else []
+
+    def resume_offset(self) -> int | None:
+        """Discards the copy unless the topic has its last message: the topic may have been restored or recreated."""
+        with self.changed:
+            last = self.db.execute("SELECT * FROM messages ORDER BY seq DESC LIMIT 1").fetchone()
+        if last and last[0] <= json.load(request("GET", f"/v1/topics/{TOPIC}"))["offsets"][0]["end"]:
+            records, _ = next(pages(TOPIC, f"from=0:{last[0] - 1}&limit=1"))
+            if list(map(row_of, records)) == [last]:
+                return int(last[0])
+        self.fresh_until = 0
+        self.write("DELETE FROM messages")
+        return None
+
+    def follow(self) -> None:
+        """Copies records until the stream fails."""
+        try:
+            offset = self.resume_offset()
+            for records, position in pages(TOPIC, f"partition=0&from={offset or 'start'}"):
+                with self.changed:
+                    with self.db:
+                        self.db.executemany("INSERT INTO messages VALUES (?, ?, ?)", map(row_of, records))
+                    self.position = position
+                    self.changed.notify_all()
+        finally:
+            self.position = -1
+
+    def probe(self) -> None:
+        """Asks a quorum for the end of the topic. The copy is fresh once it has got there."""
+        started = time.monotonic()
+        partition, *others = json.load(request("GET", f"/v1/topics/{TOPIC}", timeout=FRESH_FOR))["offsets"]
+        if others:
+            raise Problem(409, f"the topic '{TOPIC}' must have one partition, so that all messages have one order")
+        self.write("DELETE FROM messages WHERE seq <= ?", partition["start"])
+        with self.changed:
+            if not self.changed.wait_for(lambda: self.position >= partition["end"], FRESH_FOR):
+                return
+            self.fresh_until = started + FRESH_FOR
+        request("POST", "/v1/ready")

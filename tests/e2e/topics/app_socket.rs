@@ -1,0 +1,116 @@
+//! Topics as a task sees them: permissions, fences, and a follower that outlives its worker's session.
+
+use crate::harness::apps::{wait_logs, write};
+use crate::harness::http::Connection;
+use crate::harness::process::{Cli, stderr, wait_for};
+use crate::harness::workers::scene;
+use serde_json::{Value, json};
+use std::fs;
+
+const FOLLOWER: &str = r#"#!/bin/sh
+echo "socket=$LONGSHORE_SOCKET"
+exec curl -sN --unix-socket "$LONGSHORE_SOCKET" 'http://app/v1/topics/out/records?follow=true'
+"#;
+
+/// The path of a task's socket.
+struct Task(String);
+
+impl Task {
+    fn expect(&self, status: u16, request: &str, headers: &[&str], body: &Value) -> Value {
+        let (method, path) = request.split_once(' ').unwrap();
+        let body = if body.is_null() { String::new() } else { body.to_string() };
+        let reply = Connection::open(&self.0).unwrap().call(method, path, headers, body.as_bytes()).unwrap();
+        assert_eq!(reply.status, status, "{request}: {}", String::from_utf8_lossy(&reply.body));
+        reply.json().unwrap()
+    }
+
+    fn uses_only_declared_topics(&self) {
+        for (request, body) in [
+            ("GET /v1/topics/private", Value::Null),
+            ("GET /v1/topics/events/records", Value::Null),
+            ("POST /v1/topics/private/records", json!(1)),
+            ("PUT /v1/topics/private/groups/g", json!({})),
+            ("POST /v1/kv/txn", json!({"else": [{"append": "private", "value": "x"}]})),
+            ("POST /v1/kv/txn", json!({"then": [{"commit": "private", "offset": 0}]})),
+        ] {
+            assert!(self.expect(403, request, &[], &body)["detail"].as_str().unwrap().contains("does not declare"));
+        }
+        self.expect(404, "POST /v1/topics/missing/records", &[], &json!(1));
+        self.expect(400, "GET /v1/topics/in/records?from=99", &[], &Value::Null);
+        self.expect(405, "DELETE /v1/topics/out", &[], &Value::Null);
+    }
+
+    fn commits_only_its_partition_and_only_once(&self) {
+        let own = self.expect(200, "GET /v1/self", &[], &Value::Null);
+        assert_eq!(own["topic"], "in");
+        let held = usize::from(own["partitions"]["0"].is_null());
+        let txn = |partition: usize| {
+            let commit = json!({"commit": "in", "partition": partition, "expect": 0, "offset": 1});
+            json!({"then": [{"append": "out", "value": "result"}, commit]})
+        };
+        let stale = format!("x-longshore-partition: {held}:1");
+        self.expect(409, "POST /v1/kv/txn", &[], &txn(1 - held));
+        self.expect(
+            409,
+            "PUT /v1/topics/in/groups/app",
+            &[],
+            &json!({"offsets": [{"partition": 1 - held, "offset": 1}]}),
+        );
+        self.expect(409, "POST /v1/kv/txn", &[&stale], &txn(held));
+        self.expect(409, "POST /v1/topics/out/records", &[&stale], &json!(1));
+        self.expect(200, "POST /v1/kv/txn", &[], &txn(held));
+        self.expect(409, "POST /v1/kv/txn", &[], &txn(held));
+        assert_eq!(self.expect(200, "GET /v1/topics/in/groups/app", &[], &Value::Null)["lag"], 1);
+    }
+}
+
+fn refused(cli: &Cli, line: &str, reason: &str) {
+    let output = cli.run(&Vec::from_iter(line.split(' ')));
+    assert!(!output.status.success() && stderr(&output).contains(reason), "{line}: {output:?}");
+}
+
+#[test]
+fn a_task_uses_its_declared_topics_under_its_fence() {
+    let (mut single, _workers) = scene(("LONGSHORE_LOG", "info"));
+    let (cli, folder) = (single.cli(), single.dir.path().join("app"));
+    let run = |line: &str| cli.text(&Vec::from_iter(line.split(' ')));
+    write(&folder, "app", FOLLOWER);
+    let plain = fs::read_to_string(folder.join("app.toml")).unwrap();
+    for topics in ["", "topics = ['in', 'out', 'missing']\nrestart.policy = 'never'"] {
+        fs::write(folder.join("app.toml"), format!("{plain}{topics}")).unwrap();
+        cli.text(&["app", "deploy", folder.to_str().unwrap()]);
+    }
+    for line in ["create in --partitions 2", "create out", "create private", "append in a", "append in b"] {
+        run(&format!("topic {line}"));
+    }
+    refused(&cli, "flow start app --on partitions:missing", "no topic 'missing'");
+    refused(&cli, "flow start app --on partitions:private", "does not declare");
+    refused(&cli, "flow start app --on partitions:private --dry-run", "does not declare");
+    run("flow start app --on partitions:in --wait");
+    refused(&cli, "topic delete in", "instance 'app'");
+    refused(&cli, "flow upgrade app --to 1", "does not declare");
+    let instance = cli.json(&["flow", "show", "app"]);
+    assert_eq!(instance["on"], "partitions:in");
+
+    let name = instance["tasks"][0]["task"].as_str().unwrap();
+    let log = wait_logs(&cli, &[name], "app.sock");
+    let task = Task(log.lines().find_map(|line| line.split_once("socket=")).unwrap().1.to_owned());
+    task.uses_only_declared_topics();
+    task.commits_only_its_partition_and_only_once();
+    let id = ["x-longshore-request-id: 01J8ZJ3V5T0000000000000000", "x-longshore-since: 0"];
+    let append = || task.expect(200, "POST /v1/topics/out/records", &id, &json!(7));
+    assert_eq!(append(), append());
+    wait_logs(&cli, &[name], r#""offset":1"#);
+
+    single.control.kill();
+    // This waits out the worker's timeout for a session, which must not end the follower.
+    task.expect(503, "GET /v1/topics/out", &[], &Value::Null);
+    single.control.start(&[]);
+    wait_for("the control node", || cli.try_json(&["topic", "show", "out"]));
+    run("topic append out afterwards");
+    let log = wait_logs(&cli, &[name], "afterwards");
+    let records = log.lines().filter_map(|line| serde_json::from_str::<Value>(&line[line.find('{')?..]).ok());
+    assert_eq!(Vec::from_iter(records.map(|record| record["value"].clone())), ["result", "7", "afterwards"]);
+    run("flow stop app --wait");
+    run("topic delete in");
+}

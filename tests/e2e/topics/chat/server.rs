@@ -1,0 +1,69 @@
+//! A client of one chat server.
+
+use crate::harness::http::{Answer, Connection};
+use crate::harness::process::{PATIENCE, wait_for};
+use serde_json::{Value, json};
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::net::{SocketAddr, TcpStream};
+use std::time::Instant;
+
+/// A sequence number and a text.
+pub(super) type Message = (u64, String);
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Server(pub(super) SocketAddr);
+
+fn message(value: &Value) -> Message {
+    (value["seq"].as_u64().unwrap(), value["text"].as_str().unwrap().to_owned())
+}
+
+impl Server {
+    pub(super) fn call(self, method: &str, path: &str, body: &[u8]) -> Result<Answer, String> {
+        Connection::try_tcp(self.0)?.call(method, path, &["content-type: application/json"], body)
+    }
+
+    pub(super) fn get(self, path: &str) -> Result<Value, String> {
+        self.call("GET", path, b"")?.good()
+    }
+
+    pub(super) fn send(self, channel: &str, text: &str) -> Result<Message, String> {
+        let body = json!({"text": text}).to_string();
+        let sent = self.call("POST", &format!("/messages?channel={channel}"), body.as_bytes())?.good()?;
+        Ok((sent["seq"].as_u64().unwrap(), text.to_owned()))
+    }
+
+    /// All pages of a channel.
+    pub(super) fn list(self, channel: &str) -> Result<Vec<Message>, String> {
+        let mut all: Vec<Message> = Vec::new();
+        loop {
+            let page =
+                self.get(&format!("/messages?channel={channel}&after={}", all.last().map_or(0, |last| last.0)))?;
+            match page["messages"].as_array().unwrap().as_slice() {
+                [] => return Ok(all),
+                messages => all.extend(messages.iter().map(message)),
+            }
+        }
+    }
+
+    /// Follows the default channel after a sequence number.
+    pub(super) fn live(self, after: u64) -> impl Iterator<Item = Message> {
+        let (mut stream, start) = (TcpStream::connect(self.0).unwrap(), Instant::now());
+        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        write!(stream, "GET /live HTTP/1.0\r\nLast-Event-ID: {after}\r\n\r\n").unwrap();
+        let lines =
+            BufReader::new(stream).lines().map_while(Result::ok).take_while(move |_| start.elapsed() < PATIENCE);
+        let events = lines.filter_map(|line| serde_json::from_str::<Value>(line.strip_prefix("data: ")?).ok());
+        events.filter(|event| event["seq"].is_u64()).map(|event| message(&event))
+    }
+
+    pub(super) fn wait_ready(self) {
+        wait_for("a ready server", || self.get("/ready"));
+    }
+
+    pub(super) fn wait_stale(self) {
+        wait_for("a server that is not ready", || match self.call("GET", "/ready", b"")?.status {
+            503 => Ok(()),
+            status => Err(status.to_string()),
+        });
+    }
+}

@@ -1,0 +1,221 @@
+//! Appends, and `examples/wordcount` on five workers, under kills, cuts and full disks. `just topic-faults` runs the full size.
+
+use crate::harness::apps::example;
+use crate::harness::cable::cable;
+use crate::harness::cluster::{Cluster, Reach};
+use crate::harness::dice::Dice;
+use crate::harness::http::{Connection, call};
+use crate::harness::process::{TaskReaper, wait_for};
+use crate::harness::scale::{full, scaled, seconds, within};
+use crate::harness::small_disk::SmallDisk;
+use longshore_testkit::or_skip;
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, mpsc};
+use std::thread;
+
+const PRODUCERS: u64 = 4;
+const BATCH: u64 = 25;
+const PARTITIONS: usize = 10;
+
+#[derive(Debug, Clone, Copy)]
+enum Fault {
+    KillLeader,
+    KillOwner,
+    /// With its tasks.
+    KillWorker,
+    Cut,
+    /// The leader's and a worker's.
+    FullDisks,
+}
+
+struct Rig {
+    cluster: Cluster,
+    cut: Arc<AtomicBool>,
+    /// Those of the control nodes, then that of the first worker.
+    disks: Option<Vec<SmallDisk>>,
+}
+
+/// The acknowledged records, by partition and offset.
+type Ledger = BTreeMap<(u64, u64), String>;
+
+impl Rig {
+    fn start() -> Self {
+        let (mut cluster, cut) = (Cluster::prepare(4, Reach::All), Arc::default());
+        let last = cluster.worker("worker-5", "worker.secret", "");
+        cluster.workers.push(last.with("LONGSHORE_PROXY__URL", &cable(cluster.subnet, &cut)));
+        let nodes = cluster.controls.iter().chain(&cluster.workers[..1]);
+        let disks = nodes.map(|node| SmallDisk::at(&cluster.dir.path().join(&node.name), "256m"));
+        let disks = or_skip(disks.collect::<Result<_, _>>());
+        cluster.controls =
+            cluster.controls.drain(..).map(|node| node.with("LONGSHORE_LIMITS__DISK_LOW_MIB", "16")).collect();
+        cluster.start_controls();
+        cluster.workers.iter_mut().for_each(|worker| worker.start(&[]));
+        cluster.wait_driven();
+        let rig = Self { cluster, cut, disks };
+        rig.run(&format!("topic create lines --partitions {PARTITIONS}"));
+        rig.run(&format!("topic create words --partitions {PARTITIONS} --keep consumed"));
+        rig.cluster.cli(0).text(&["app", "deploy", &example("wordcount")]);
+        rig.run("flow start wordcount/split --name split --on partitions:lines --wait");
+        rig.run("flow start wordcount/count --name count --on partitions:words --wait");
+        rig.wait_consumers(5);
+        rig
+    }
+
+    fn run(&self, line: &str) -> String {
+        self.cluster.cli(0).text(&line.split(' ').chain(["--timeout", "90s"]).collect::<Vec<_>>())
+    }
+
+    fn get(&self, path: &str) -> Result<Value, String> {
+        call(self.cluster.socket(0), "GET", path, b"")?.good()
+    }
+
+    /// Waits until this many workers run both flows, and share all partitions.
+    fn wait_consumers(&self, workers: usize) {
+        within(seconds(100), format!("{workers} workers consume"), || {
+            let tasks = self.get("/v1/tasks")?;
+            let running = tasks.as_array().unwrap().iter().filter(|task| task["state"] == "running");
+            let held = Vec::from_iter(running.map(|task| task["partitions"].as_array().unwrap().len()));
+            let is_shared = held.len() == 2 * workers && held.iter().sum::<usize>() == 2 * PARTITIONS;
+            if is_shared { Ok(()) } else { Err(tasks.to_string()) }
+        });
+    }
+
+    /// The control node that the fault hits, if it hits one.
+    fn victim(&self, fault: Fault) -> usize {
+        wait_for("a leader and owners", || {
+            let leader = self.cluster.leader_seen_by(0)?;
+            let workers = self.cluster.worker_records(0)?;
+            let owns =
+                |node: &usize| workers.iter().any(|each| each["owner_name"] == self.cluster.controls[*node].name);
+            match fault {
+                Fault::KillOwner => (1..=3).map(|step| (leader + step) % 3).find(owns).ok_or(format!("{workers:?}")),
+                _ => Ok(leader),
+            }
+        })
+    }
+
+    fn inject(&mut self, fault: Fault, victim: usize) {
+        match fault {
+            Fault::KillLeader | Fault::KillOwner => self.cluster.controls[victim].kill(),
+            Fault::KillWorker => {
+                self.cluster.workers[1].kill();
+                drop(TaskReaper(self.cluster.dir.path().join("worker-2")));
+            }
+            Fault::Cut => self.cut.store(true, Relaxed),
+            Fault::FullDisks => {
+                let Some(disks) = &self.disks else { return };
+                [victim, 3].iter().for_each(|disk| disks[*disk].fill_but(0));
+                wait_for("the node to notice its full disk", || {
+                    let ready = call(self.cluster.socket(victim), "GET", "/readyz", b"")?;
+                    if ready.status == 503 { Ok(()) } else { Err("it is ready".into()) }
+                });
+            }
+        }
+    }
+
+    fn heal(&mut self, fault: Fault, victim: usize) {
+        match fault {
+            Fault::KillLeader | Fault::KillOwner => self.cluster.controls[victim].start(&[]),
+            Fault::KillWorker => self.cluster.workers[1].start(&[]),
+            Fault::Cut => self.cut.store(false, Relaxed),
+            Fault::FullDisks => self.disks.iter().flat_map(|all| [&all[victim], &all[3]]).for_each(SmallDisk::empty),
+        }
+        self.cluster.wait_voters();
+    }
+
+    fn assert_stored(&self, ledger: &Ledger) {
+        for node in 0..3 {
+            let read = self.cluster.cli(node).text(&["topic", "read", "lines", "-o", "json"]);
+            let mut records: Vec<Value> = read.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+            // A stable sort keeps the order within each partition.
+            records.sort_by_key(|record| record["partition"].as_u64());
+            assert_eq!(records.len(), ledger.len());
+            for (record, ((partition, offset), line)) in records.iter().zip(ledger) {
+                assert_eq!(
+                    json!([record["partition"], record["offset"], record["value"]]),
+                    json!([partition, offset, line])
+                );
+            }
+        }
+    }
+
+    fn assert_counted(&self, ledger: &Ledger) {
+        for (topic, group) in [("lines", "split"), ("words", "count")] {
+            within(seconds(100), format!("{topic} is consumed"), || {
+                let group = self.get(&format!("/v1/topics/{topic}/groups/{group}"))?;
+                if group["lag"] == 0 { Ok(()) } else { Err(group.to_string()) }
+            });
+        }
+        let mut expected = BTreeMap::<String, u64>::new();
+        for word in ledger.values().flat_map(|line| line.split(' ')) {
+            *expected.entry(format!("apps/wordcount/count/{word}")).or_default() += 1;
+        }
+        let keys = wait_for("the counts", || self.get("/v1/kv?prefix=apps/wordcount/&limit=1000"));
+        let pair = |entry: &Value| Some((entry["key"].as_str()?.to_owned(), entry["value"].as_str()?.parse().ok()?));
+        assert_eq!(keys["entries"].as_array().unwrap().iter().map(pair).collect::<Option<_>>(), Some(expected));
+    }
+}
+
+/// Appends a batch of random lines to one partition. It retries with the same request id at any node, until one acknowledges.
+fn append(sockets: &[PathBuf], dice: &mut Dice, ledger: &Mutex<Ledger>) {
+    let line = |_| [(); 5].map(|()| format!("w{}", dice.below(60))).join(" ");
+    let lines: Vec<String> = (0..BATCH).map(line).collect();
+    let partition = dice.below(PARTITIONS) as u64;
+    let body: String =
+        lines.iter().map(|line| json!({"partition": partition, "value": line}).to_string() + "\n").collect();
+    let last = ledger.lock().unwrap().range((partition, 0)..(partition + 1, 0)).next_back().map(|(at, _)| at.1);
+    let id = format!("x-longshore-request-id: {}", dice.request());
+    let headers = ["content-type: application/x-ndjson", &id, "x-longshore-since: 0"];
+    let appended = wait_for("an acknowledgement", || {
+        let mut node = Connection::patient(&sockets[dice.below(3)], seconds(3))?;
+        node.call("POST", "/v1/topics/lines/records", &headers, body.as_bytes())?.good()
+    });
+    assert!(appended["offset"].as_u64() > last, "{appended} precedes a record that was acknowledged earlier");
+    for (offset, line) in (appended["offset"].as_u64().unwrap()..).zip(lines) {
+        assert_eq!(ledger.lock().unwrap().insert((partition, offset), line), None, "an offset was given out twice");
+    }
+}
+
+#[test]
+fn no_record_is_lost_doubled_or_reordered_and_the_word_count_is_exact() {
+    let faults = [Fault::Cut, Fault::KillWorker, Fault::KillLeader, Fault::KillOwner, Fault::FullDisks];
+    let (records, rounds) = scaled((4000, 5), (100_000, 10));
+    let batches = records / rounds / PRODUCERS / BATCH;
+    let (mut rig, ledger) = (Rig::start(), Mutex::default());
+    let sockets = [0, 1, 2].map(|node| rig.cluster.socket(node));
+    for (round, fault) in (0..rounds).zip(faults.into_iter().cycle()) {
+        let victim = rig.victim(fault);
+        println!("{fault:?}");
+        thread::scope(|scope| {
+            // Producers wait for this thread after each batch, so they cannot finish before the fault.
+            let (acknowledged, progress) = mpsc::sync_channel(PRODUCERS as usize);
+            for producer in 0..PRODUCERS {
+                let (acknowledged, sockets, ledger) = (acknowledged.clone(), &sockets, &ledger);
+                let mut dice = Dice(round * PRODUCERS + producer);
+                scope.spawn(move || {
+                    for _ in 0..batches {
+                        append(sockets, &mut dice, ledger);
+                        acknowledged.send(()).unwrap();
+                    }
+                });
+            }
+            drop(acknowledged);
+            progress.iter().take(batches as usize).for_each(drop);
+            rig.inject(fault, victim);
+            progress.iter().for_each(drop);
+        });
+        if full() && round < 2 {
+            // The lease ends, and the others take over.
+            rig.wait_consumers(4);
+        }
+        rig.heal(fault, victim);
+    }
+    wait_for("partitions to move", || rig.cluster.cli(0).try_json(&["node", "drain", "worker-3"]));
+    let ledger = ledger.into_inner().unwrap();
+    assert_eq!(ledger.len() as u64, records);
+    rig.assert_counted(&ledger);
+    rig.assert_stored(&ledger);
+}
