@@ -90,6 +90,21 @@ fn a_lost_rotation_is_repeated_by_the_admission() {
 }
 
 #[test]
+fn a_rotation_between_two_restores_strands_nobody() {
+    let mut fleet = Fleet::new();
+    fleet.register();
+    let older = fleet.state.clone();
+    fleet.rotate(2);
+    fleet.rotate(3);
+    let newer = std::mem::replace(&mut fleet.state, older);
+    let ticket = fleet.rotate(20);
+    fleet.state = newer;
+    assert!(fleet.show(&ticket), "its number was used in both histories");
+    fleet.admit();
+    assert!(fleet.accepts("worker", 120));
+}
+
+#[test]
 fn the_ticket_of_a_join_admits_one_new_node() {
     let mut fleet = Fleet::new();
     let saved = fleet.state.clone();

@@ -84,8 +84,9 @@ impl Auth {
             None => !has_salt(credential, secret) && is_newer(secret, credential.next_number(), credential.revoked_ms),
             Some(oldest) => {
                 let none_ended = credential.valid().count() == credential.secrets.len();
-                (none_ended && has_salt(credential, secret))
-                    || is_newer(secret, oldest.number.saturating_add(1), Some(oldest.created_ms))
+                // A listed number with another verifier comes from a history that a restore has lost, so only its time counts.
+                let first_listed = credential.secrets.first().unwrap_or(oldest).number;
+                (none_ended && has_salt(credential, secret)) || is_newer(secret, first_listed, Some(oldest.created_ms))
             }
         }
     }
