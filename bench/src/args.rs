@@ -97,6 +97,8 @@ pub(crate) enum Command {
     Kv(Kv),
     /// Appends to a topic and delivery to its followers, beside NATS JetStream
     Topic(Topic),
+    /// A flow in Troy through a topic, beside the same flow without it. Needs longshore-flow beside longshore
+    Troy,
     /// The other end of a bare connection; started by the benchmarks
     #[command(hide = true)]
     OtherEnd(OtherEnd),

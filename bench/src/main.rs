@@ -17,6 +17,7 @@ mod rpc;
 mod session;
 mod simulated;
 mod topic;
+mod troy;
 mod workers;
 
 use anyhow::Context as _;
@@ -56,6 +57,7 @@ async fn run(args: Args) -> anyhow::Result<()> {
         Command::Fanout(args) => fanout::fanout(args, pace, &builds).await?,
         Command::Kv(args) => kv::kv(args, pace, &builds).await?,
         Command::Topic(args) => topic::topic(args, pace, &builds).await?,
+        Command::Troy => troy::troy(pace, &builds).await?,
         Command::OtherEnd(_) => Vec::new(),
     };
     figures::print(&cases, args.output == "json")

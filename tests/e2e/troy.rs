@@ -1,3 +1,6 @@
 //! Apps in Troy on a cluster.
 
 mod deployment;
+mod outage;
+mod scene;
+mod vnodes;

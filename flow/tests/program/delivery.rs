@@ -80,10 +80,10 @@ fn a_flow_fails_when_reconnect_allows_no_further_attempt() {
 
 #[test]
 fn a_failed_event_is_repeated_and_then_leaves_through_err_or_is_counted() {
-    let dead_letters = through("numbers/err", "dead", "select event.event from in into out;", "io");
+    let dead_letters = through("numbers/err", "dead", "select event.`event` from in into out;", "io");
     let runs = [dead_letters, String::new()].map(|errors| {
         let (sink, attempts) = http_sink("", |number, count| if number == 7 || count == 0 { 500 } else { 200 });
-        let fails_on_9 = "select match event of case 9 => event.absent case _ => event end from in into out;";
+        let fails_on_9 = "select match event of case 9 => event.missing case _ => event end from in into out;";
         (from_file(10, &[sink, through("numbers", "p", fails_on_9, "sink"), errors], &[]), attempts)
     });
     let [(mut handled, attempts), (mut unhandled, _)] = runs;

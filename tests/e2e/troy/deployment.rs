@@ -45,7 +45,7 @@ end;
 deploy flow main with url = "nowhere:1" end;
 "#;
 
-fn is_built() -> bool {
+pub(super) fn is_built() -> bool {
     let is_built = Path::new(BINARY).with_file_name("longshore-flow").exists();
     if !is_built {
         skip("longshore-flow is not built; run `cargo test --workspace`");

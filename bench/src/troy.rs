@@ -1,0 +1,111 @@
+//! `troy`: a flow whose events pass a topic on three control nodes, beside the same flow without the topic.
+
+use crate::args::{Build, Pace};
+use crate::cluster::{Cluster, temporary_folder};
+use crate::figures::{Case, Figures, Main, Other};
+use anyhow::Context as _;
+use longshore_wire::Transport;
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt as _;
+use std::time::{Duration, Instant};
+use tokio::io::AsyncReadExt as _;
+use tokio::net::TcpListener;
+use tokio::time::timeout;
+
+/// They fit the default quota of topics even if none is consumed.
+const EVENTS: u32 = 500_000;
+const QUICK_EVENTS: u32 = 20_000;
+const DEADLINE: Duration = Duration::from_secs(300);
+
+/// A file, a key for each event, the script of `cargo bench -p longshore-flow`, and JSON lines to `/dev/null`. The first
+/// and the last event go to the stopwatch instead.
+const FLOW: &str = r#"
+  define connector input from file
+  with codec = "json", preprocessors = ["separate"], config = {"path": "INPUT", "mode": "read"} end;
+  define connector output from file
+  with codec = "json", postprocessors = ["separate"], config = {"path": "/dev/null", "mode": "append"} end;
+  define connector stopwatch from tcp_client with codec = "json", config = {"url": "STOPWATCH"} end;
+  define pipeline route pipeline
+    define script s script
+      let $cluster_topic = {"key": event.site};
+      match event.id of case 0 => emit 0 => "mark" case _ => null end;
+      event
+    end;
+    create script s;
+    select event from in into s; select event from s into out; select event from s/mark into out/mark;
+  end;
+  define pipeline work pipeline
+    define script s script
+      let event.fahrenheit = event.celsius * 1.8 + 32;
+      let event.level = match event of case %{celsius > 30} => "hot" case _ => "normal" end;
+      match event.id of case LAST => emit 1 => "mark" case _ => null end;
+      event
+    end;
+    create script s;
+    select event from in into s; select event from s into out; select event from s/mark into out/mark;
+  end;
+  create connector input; create connector output; create connector stopwatch;
+  create pipeline route; create pipeline work;
+  connect /connector/input to /pipeline/route; connect /pipeline/work to /connector/output;
+  connect /pipeline/route/mark to /connector/stopwatch; connect /pipeline/work/mark to /connector/stopwatch;
+"#;
+const LOCAL: &str = "connect /pipeline/route to /pipeline/work;";
+const ROUTED: &str = r#"
+  define connector topic from cluster_topic with codec = "json", config = {"topic": "routed"} end;
+  create connector topic;
+  connect /pipeline/route to /connector/topic; connect /connector/topic to /pipeline/work;
+"#;
+
+pub(crate) async fn troy(pace: Pace, builds: &[Build]) -> anyhow::Result<Vec<Case>> {
+    let [build] = builds else { anyhow::bail!("this benchmark measures one build; leave out --against") };
+    let events = if pace.quick { QUICK_EVENTS } else { EVENTS };
+    let (stopwatch, public) = (TcpListener::bind("127.0.0.1:0").await?, temporary_folder(None)?);
+    let (input, app) = (public.path().join("events"), public.path().join("speed"));
+    fs::write(&input, (0..=events).map(event).collect::<String>())?;
+    // A task may run as a user of its own.
+    fs::set_permissions(&public, Permissions::from_mode(0o755))?;
+    let flow = FLOW.replace("LAST", &events.to_string()).replace("STOPWATCH", &stopwatch.local_addr()?.to_string());
+    let flow = flow.replace("INPUT", &input.to_string_lossy());
+    fs::create_dir(&app)?;
+    let text = format!("define flow main flow {flow} {ROUTED} end; define flow local flow {flow} {LOCAL} end;");
+    fs::write(app.join("main.troy"), text)?;
+
+    let mut cluster = Cluster::start(build, None, 3, &[Transport::Tls]).await?;
+    cluster.add_worker("worker", Transport::Tls, None).await?;
+    cluster.run(&["app", "deploy", &app.to_string_lossy()]).await?;
+    let local = [Other::Floor("without the topic")];
+    let mut case = Case::new("a flow through a topic to 64 vnodes", "events/s", Main::Rate, &local);
+    for round in 0..pace.rounds {
+        cluster.run(&["topic", "create", "routed", "--partitions=64", "--keep=consumed"]).await?;
+        let mut figures = Vec::new();
+        for (flow, on) in [("main", "--on=partitions:routed"), ("local", "--on=all")] {
+            let (name, flow) = (format!("{flow}{round}"), format!("speed/{flow}"));
+            let start = ["flow", "start", &flow, "--name", &name, on];
+            let (_, time) = tokio::try_join!(cluster.run(&start), measure(&stopwatch))?;
+            figures.push(Figures::value(f64::from(events) / time.as_secs_f64()));
+            cluster.run(&["flow", "stop", &name, "--wait"]).await?;
+            // The flow may have connected again before its end.
+            while timeout(Duration::ZERO, stopwatch.accept()).await.is_ok() {}
+        }
+        case.add(figures);
+        cluster.run(&["topic", "delete", "routed"]).await?;
+    }
+    Ok(vec![case])
+}
+
+fn event(id: u32) -> String {
+    let (site, celsius) = (id % 100, id % 40);
+    format!(r#"{{"id":{id},"site":"site-{site}","sensor":"hall","celsius":{celsius},"tags":["eu","indoor"]}}"#) + "\n"
+}
+
+/// The time between the first event and the last.
+async fn measure(stopwatch: &TcpListener) -> anyhow::Result<Duration> {
+    let marks = async {
+        let (mut stream, _) = stopwatch.accept().await?;
+        stream.read_u8().await?;
+        let start = Instant::now();
+        stream.read_u8().await?;
+        Ok(start.elapsed())
+    };
+    timeout(DEADLINE, marks).await.context("the flow has not processed its events")?
+}

@@ -1,0 +1,165 @@
+//! A site that loses its line, its task and its power; and what the cluster shows when events are lost after all.
+
+use super::deployment::is_built;
+use super::scene::{HTTP, deploy, kill_tasks, post, script, through, topic, wait_tasks, wait_values};
+use crate::harness::apps::{wait_key, wait_logs};
+use crate::harness::loop_disk::Disk;
+use crate::harness::process::{TaskReaper, stderr, wait_for};
+use crate::harness::scale::scaled;
+use crate::harness::single::Single;
+use crate::harness::workers::{worker, works};
+use longshore_testkit::or_skip;
+use serde_json::{Value, json};
+use std::collections::BTreeSet;
+use std::fs;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+
+const PASS: &str = "select event from in into out;";
+/// Events in one request.
+const STEP: u64 = 100;
+/// An event has at least so many bytes.
+const PADDING: u64 = 200;
+
+#[test]
+fn acknowledged_events_outlast_an_outage_a_kill_a_power_cut_and_an_upgrade() {
+    let Some(disk) = is_built().then(Disk::new).and_then(or_skip) else { return };
+    // Declared before the worker, so that it is unmounted after the worker's end.
+    let after_cut;
+    let (mut single, total) = (Single::start(), scaled(5000, 100_000));
+    let (cli, address) = (single.cli(), SocketAddr::new(single.subnet.host(70), 8080));
+    let mut data = disk.path().join("site");
+    let mut tasks = TaskReaper(data.clone());
+    let (mut site, config) = (worker(&single, "site", &single.wss(), ""), single.dir.path().join("site.toml"));
+    let (text, usual) = (fs::read_to_string(&config).unwrap(), single.dir.path().join("site").display().to_string());
+    fs::write(&config, text.replace(&usual, data.to_str().unwrap())).unwrap();
+    site.start(&[]);
+    works(&single, "site");
+    cli.text(&["topic", "create", "readings", "--partitions=4"]);
+    // It has no room for more than half of the events.
+    let size = format!(r#"{{"path": "wal", "chunk_size": {}, "max_chunks": 10}}"#, total * PADDING / 20);
+    let wal = format!("define connector wal from wal with config = {size} end; create connector wal;");
+    let store = through("source", &script("let $http_server = null; event"), "wal");
+    let flow =
+        [HTTP, &wal, &topic("readings"), &store, &through("wal", "select event.n from in into out;", "readings")];
+    deploy(&cli, "site", &flow, "");
+    cli.text(&["flow", "start", "site", &format!("--arg=url={address}"), "--wait"]);
+    deploy(&cli, "site", &flow, "stop.timeout = \"2m\"");
+
+    single.control.kill();
+    let client = Client::start(address, total);
+    client.send_until(total / 10);
+    kill_tasks(&data);
+    client.send_until(total / 5);
+    site.kill();
+    kill_tasks(&data);
+    drop(tasks);
+    after_cut = disk.cut();
+    data = after_cut.path().join("site");
+    tasks = TaskReaper(data.clone());
+    fs::write(&config, text.replace(&usual, data.to_str().unwrap())).unwrap();
+    site.start(&[]);
+    client.send_until(total / 4);
+    client.allowed.store(total * 4 / 5, Relaxed);
+    let held = wait_for("the full buffer to hold the source back", || {
+        let before = client.accepted.load(Relaxed);
+        std::thread::sleep(Duration::from_secs(1));
+        (client.accepted.load(Relaxed) == before).then_some(before).ok_or_else(String::new)
+    });
+    assert!(held < total * 3 / 5, "{held} events were accepted");
+
+    single.control.start(&[]);
+    works(&single, "site");
+    cli.text(&["flow", "upgrade", "site", "--detach"]);
+    let upgraded = wait_tasks(&cli, "site", |tasks| tasks[0]["version"] == 2 && tasks[0]["state"] == "running");
+    assert_eq!(upgraded[0]["reason"], Value::Null);
+    client.send_until(total);
+    let is_all = |found: &[Value]| BTreeSet::from_iter(found.iter().filter_map(Value::as_u64)).into_iter().eq(0..total);
+    println!("{total} events acknowledged, {} records, full at {held}", wait_values(&cli, "readings", is_all).len());
+    drop((site, tasks));
+}
+
+/// Sends numbered events, as far as it is allowed to.
+#[derive(Default)]
+struct Client {
+    allowed: AtomicU64,
+    accepted: AtomicU64,
+}
+
+impl Client {
+    fn start(address: SocketAddr, total: u64) -> Arc<Self> {
+        let client = Arc::new(Self::default());
+        let (own, padding) = (client.clone(), "x".repeat(PADDING as usize));
+        std::thread::spawn(move || {
+            for first in (0..total).step_by(STEP as usize) {
+                wait_for("the test", || (own.allowed.load(Relaxed) > first).then_some(()).ok_or_else(String::new));
+                post(address, (first..first + STEP).map(|number| json!({"n": number, "padding": padding})));
+                own.accepted.store(first + STEP, Relaxed);
+            }
+        });
+        client
+    }
+
+    /// It goes on a little, so that the next fault can hit a request.
+    fn send_until(&self, goal: u64) {
+        self.allowed.store(goal + goal / 5, Relaxed);
+        wait_for("acknowledgements", || {
+            let accepted = self.accepted.load(Relaxed);
+            if accepted >= goal { Ok(()) } else { Err(format!("{accepted} of {goal}")) }
+        });
+    }
+}
+
+#[test]
+fn a_loss_shows_in_the_task_and_fails_an_upgrade_and_keys_wait_for_the_cluster() {
+    if !is_built() {
+        return;
+    }
+    let mut single = Single::start();
+    let (cli, mut site) = (single.cli(), worker(&single, "site", &single.wss(), ""));
+    site.start(&[]);
+    works(&single, "site");
+    let beat =
+        r#"define connector beat from metronome with config = {"interval": 50000000} end; create connector beat;"#;
+
+    // This codec takes only lists.
+    let sinks = r#"define connector sink from stdio with codec = "csv" end; create connector sink;
+                   define connector exit from exit; create connector exit;"#;
+    let three = through("beat", "select event from in where event.id < 3 into out;", "sink");
+    let end = through("beat", "select event from in where event.id == 3 into out;", "exit");
+    deploy(&cli, "job", &[beat, sinks, &three, &end], "");
+    deploy(&cli, "service", &[beat, sinks, &three], "");
+    for (app, state) in [("job", "failed"), ("service", "running")] {
+        cli.text(&["flow", "start", app]);
+        let is_shown = |task: &Value| task["state"] == state && task["reason"].to_string().contains("3 events dropped");
+        assert_eq!(wait_tasks(&cli, app, |tasks| tasks.iter().any(is_shown))[0]["restarts"], 0);
+    }
+
+    let stuck = [beat, &topic("nowhere"), &through("beat", PASS, "nowhere")];
+    deploy(&cli, "stuck", &stuck, "stop.timeout = \"2s\"");
+    cli.text(&["flow", "start", "stuck", "--wait"]);
+    wait_logs(&cli, &["stuck"], "cannot append to topic 'nowhere'");
+    deploy(&cli, "stuck", &stuck, "");
+    let upgrade = cli.run(&["flow", "upgrade", "stuck"]);
+    assert!(upgrade.status.code() == Some(1) && stderr(&upgrade).contains("did not drain"), "{}", stderr(&upgrade));
+
+    let keys = "define connector keys from cluster_kv; create connector keys;";
+    let address = SocketAddr::new(single.subnet.host(70), 8080);
+    let put = through("source", &script(r#"let $kv = {"put": "k"}; event"#), "keys");
+    // The answer comes at once, so nobody would send the event again.
+    let accept = through("source", &script(r#"let $http_server.response = {"status": 202}; null"#), "source");
+    deploy(&cli, "keys", &[HTTP, keys, &put, &accept], "");
+    cli.text(&["flow", "start", "keys", &format!("--arg=url={address}"), "--wait"]);
+    let task = wait_tasks(&cli, "keys", |_| true)[0]["task"].as_str().unwrap().to_owned();
+    single.control.kill();
+    post(address, [json!(7)].into_iter());
+    wait_for("the put to fail once", || {
+        let files = fs::read_dir(single.dir.path().join("site/tasks").join(&task)).unwrap().flatten();
+        let log: String = files.filter_map(|file| fs::read_to_string(file.path()).ok()).collect();
+        if log.contains("; retrying") { Ok(()) } else { Err(log) }
+    });
+    single.control.start(&[]);
+    wait_key(&cli, "apps/keys/keys/keys/k", "7");
+}

@@ -1,0 +1,166 @@
+//! Sources on all workers send events through a topic to pipelines on vnodes, while workers come and go.
+
+use super::deployment::is_built;
+use super::scene::{HTTP, deploy, kill_tasks, post, script, through, topic, wait_tasks, wait_values};
+use crate::harness::cluster::{Cluster, Reach};
+use crate::harness::process::{Cli, wait_for};
+use crate::harness::scale::{full, scaled};
+use serde_json::{Value, json};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+
+/// Of each source. A request has the next event of each.
+const KEYS: u64 = 100;
+/// The state remembers the first partition that this copy of the pipeline has seen.
+const PROCESS: &str = r#"
+  use tremor::cluster;
+  let state = match state of case null => $cluster_topic.partition case _ => state end;
+  merge event of {"partition": $cluster_topic.partition, "vnode": state, "node": cluster::node_id()} end"#;
+
+#[test]
+fn every_accepted_event_is_processed_in_order_while_vnodes_move() {
+    if !is_built() {
+        return;
+    }
+    let mut cluster = Cluster::start(4, Reach::All);
+    let cli = cluster.cli(0);
+    cli.text(&["topic", "create", "orders", "--partitions=64", "--keep=consumed"]);
+    cli.text(&["topic", "create", "done"]);
+    let by_key = script(r#"let $cluster_topic = {"key": event.key}; event"#);
+    deploy(&cli, "collect", &[HTTP, &topic("orders"), &through("source", &by_key, "orders")], "");
+    deploy(&cli, "process", &[&topic("orders"), &topic("done"), &through("orders", &script(PROCESS), "done")], "");
+    cli.text(&["flow", "start", "process", "--on=partitions:orders"]);
+    wait_shares(&cli, "process", &[16; 4]);
+    let stop = Arc::new(AtomicBool::new(false));
+    let sources = [1, 2, 3, 4].map(|number| Source::start(&cluster, number, stop.clone()));
+
+    sources.iter().for_each(Source::wait_more);
+    cluster.workers[3].kill();
+    kill_tasks(&cluster.dir.path().join("worker-4"));
+    // The records for its vnodes wait in the topic. Only the full run waits out its lease, after which they move.
+    sources[..3].iter().for_each(Source::wait_more);
+    if full() {
+        wait_shares(&cli, "process", &[21, 21, 22]);
+    }
+    cluster.workers[3].start(&[]);
+    sources.iter().for_each(Source::wait_more);
+    wait_shares(&cli, "process", &[16; 4]);
+    cluster.workers.push(cluster.worker("worker-5", "worker.secret", ""));
+    cluster.workers[4].start(&[]);
+    let tasks = wait_shares(&cli, "process", &[12, 13, 13, 13, 13]);
+    assert!(tasks.iter().all(|task| task["restarts"] == 0 || task["node_name"] == "worker-4"), "{tasks:?}");
+    sources.iter().for_each(Source::wait_more);
+    stop.store(true, Relaxed);
+
+    let accepted: u64 = sources.map(|source| source.thread.join().unwrap() * KEYS).iter().sum();
+    let done = wait_values(&cli, "done", |done| first_deliveries(done) == accepted);
+    assert!(done.iter().all(|event| event["partition"] == event["vnode"]));
+    assert_eq!((count_by(&done, "partition").len(), count_by(&done, "node").len()), (64, 5));
+    wait_lag(&cli, "orders", 0);
+    println!("{accepted} events accepted, {} processed", done.len());
+
+    the_example_limits_each_key(&cluster);
+    open_windows_are_rebuilt_by_replay(&cli);
+}
+
+struct Source {
+    accepted: Arc<AtomicU64>,
+    thread: std::thread::JoinHandle<u64>,
+}
+
+impl Source {
+    fn start(cluster: &Cluster, number: u8, stop: Arc<AtomicBool>) -> Self {
+        let address = SocketAddr::new(cluster.subnet.host(70 + number), 8080);
+        let command =
+            format!("flow start collect --name=site{number} --where=site=worker-{number} --arg=url={address}");
+        cluster.cli(0).text(&Vec::from_iter(command.split(' ')));
+        let accepted = Arc::new(AtomicU64::new(0));
+        let counter = accepted.clone();
+        let thread = std::thread::spawn(move || {
+            while !stop.load(Relaxed) {
+                let round = counter.load(Relaxed);
+                post(address, (0..KEYS).map(|key| json!({"key": format!("{number}/{key}"), "n": round})));
+                counter.store(round + 1, Relaxed);
+                std::thread::sleep(Duration::from_millis(200));
+            }
+            counter.load(Relaxed)
+        });
+        Self { accepted, thread }
+    }
+
+    fn wait_more(&self) {
+        let goal = self.accepted.load(Relaxed) + scaled(2, 20);
+        wait_for("a source to go on", || (self.accepted.load(Relaxed) >= goal).then_some(()).ok_or_else(String::new));
+    }
+}
+
+/// Counts the different events. None may come before its predecessor.
+fn first_deliveries(done: &[Value]) -> u64 {
+    let mut next = BTreeMap::new();
+    for event in done {
+        let (next, number) = (next.entry(event["key"].as_str()).or_insert(0), event["n"].as_u64().unwrap());
+        assert!(number <= *next, "{event} came before number {next}");
+        *next += u64::from(number == *next);
+    }
+    next.values().sum()
+}
+
+fn count_by(events: &[Value], field: &str) -> Vec<usize> {
+    let mut counts = BTreeMap::new();
+    events.iter().for_each(|event| *counts.entry(event[field].to_string()).or_default() += 1);
+    counts.into_values().collect()
+}
+
+fn wait_shares(cli: &Cli, instance: &str, wanted: &[usize]) -> Vec<Value> {
+    wait_tasks(cli, instance, |tasks| {
+        let running = tasks.iter().filter(|task| task["state"] == "running");
+        let mut shares: Vec<_> = running.map(|task| task["partitions"].as_array().map_or(0, Vec::len)).collect();
+        shares.sort_unstable();
+        shares == wanted
+    })
+}
+
+fn wait_lag(cli: &Cli, topic: &str, lag: u64) {
+    wait_for("the commits", || {
+        let shown = cli.try_json(&["topic", "show", topic])?;
+        if shown["groups"][0]["lag"] == lag { Ok(()) } else { Err(shown.to_string()) }
+    });
+}
+
+fn the_example_limits_each_key(cluster: &Cluster) {
+    let cli = cluster.cli(0);
+    for (topic, partitions) in [("requests", "64"), ("allowed", "1"), ("rejected", "1")] {
+        cli.text(&["topic", "create", topic, "--partitions", partitions]);
+    }
+    cluster.run_app("throttle", &["--on=partitions:requests", "--arg=rate=3", "--arg=per_ms=3600000"]);
+    wait_shares(&cli, "throttle", &[12, 13, 13, 13, 13]);
+    cli.text(&["flow", "start", "throttle/traffic", "--name=traffic"]);
+    wait_values(&cli, "rejected", |rejected| BTreeSet::from_iter(rejected.iter().map(Value::to_string)).len() == 50);
+    assert_eq!(count_by(&wait_values(&cli, "allowed", |allowed| allowed.len() >= 30), "user"), [3; 10]);
+    cli.text(&["flow", "stop", "traffic"]);
+}
+
+fn open_windows_are_rebuilt_by_replay(cli: &Cli) {
+    cli.text(&["topic", "create", "numbers"]);
+    cli.text(&["topic", "create", "triples", "--partitions=2"]);
+    let window = "use tremor::system; define window three from tumbling with size = 3 end;
+        select aggr::win::collect_flattened([event, system::ingest_ns()]) from in[three] into out;";
+    deploy(cli, "windows", &[&topic("numbers"), &topic("triples"), &through("numbers", window, "triples")], "");
+    let append = |number: u8| drop(cli.text(&["topic", "append", "numbers", &number.to_string()]));
+    (0..5).for_each(append);
+    cli.text(&["flow", "start", "windows", "--on=partitions:numbers"]);
+    wait_lag(cli, "numbers", 2);
+    let holder = wait_shares(cli, "windows", &[1]).remove(0)["node_name"].clone();
+    cli.text(&["node", "drain", holder.as_str().unwrap()]);
+    wait_tasks(cli, "windows", |tasks| tasks.iter().all(|task| task["node_name"] != holder));
+    append(5);
+    let records = cli.text(&["topic", "read", "numbers", "-o", "json"]);
+    let times = records.lines().map(|line| serde_json::from_str::<Value>(line).unwrap()["time_ms"].as_u64().unwrap());
+    let expected: Vec<_> = times.enumerate().map(|(number, ms)| json!([number, ms * 1_000_000])).collect();
+    assert_eq!(wait_values(cli, "triples", |found| found.len() >= 2), [json!(expected[..3]), json!(expected[3..])]);
+    // Records without a key go round-robin.
+    assert_eq!(cli.text(&["topic", "read", "triples", "--partition=1"]).lines().count(), 1);
+}
