@@ -128,7 +128,12 @@ impl Fleet {
             }
             Fault::RemoveNode => {
                 self.sites[site].worker.kill();
-                self.attempt(&["node", "remove", name, "--force"]);
+                // Other refusals are legitimate, such as a lease that has not expired.
+                let said = wait_for("the loss to be noticed", || {
+                    let said = stderr(&self.cli.run(&["node", "remove", name, "--force"]));
+                    if said.contains("is connected") { Err(said) } else { Ok(said) }
+                });
+                println!("  {said}");
                 self.sites[site].worker.start(&[]);
             }
             Fault::Cut => self.sites[site].cut(),
