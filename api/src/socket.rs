@@ -13,6 +13,8 @@ routes! {
     STATUS: GET "/v1/status", Task, ((), ()) -> Events<StatusEvent>;
     /// Reports that the task is ready.
     READY: POST "/v1/ready", Task, ((), ()) -> Raw, status(204);
+    /// Tells how long the task has until SIGKILL.
+    DEADLINE: GET "/v1/deadline", Task, ((), ()) -> Json<KillDeadline>;
     /// Reports the events that this run of the task has lost. They show in its state.
     LOSSES: PUT "/v1/losses", Task, ((), Json<Losses>) -> Raw, status(204);
     /// Follows the task's partitions.
@@ -47,6 +49,12 @@ requests! {
 }
 
 responses! {
+    /// The end of a stop or of the lease, whichever comes first. A renewed lease moves it.
+    pub struct KillDeadline {
+        /// Milliseconds from now; `null` if there is neither.
+        pub kill_in_ms: Option<u64>,
+    }
+
     /// A task and its worker.
     pub struct TaskIdentity {
         /// The worker's name.

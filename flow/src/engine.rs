@@ -64,10 +64,11 @@ impl Engine {
         // The signals come first: their handlers must be there before the worker hears that the flow is ready.
         tokio::select! {
             biased;
-            Err(error) = obey_signals(hub, &stop) => stop.fail(error),
+            Err(error) = obey_signals(hub, &stop, worker) => stop.fail(error),
             () = stop.deadline(stop_timeout) => {}
             // No source has begun, so there is nothing to drain.
             true = async { hub.until(|| hub.is_ready() || hub.phase() >= Phase::Draining).await; !hub.is_ready() } => {}
+            never = stop.follow_kill(worker) => match never {},
             never = tick(hub) => match never {},
             never = hub.handle_failures() => match never {},
             never = answer_requests(hub, worker) => match never {},
@@ -82,7 +83,7 @@ impl Engine {
     }
 }
 
-async fn obey_signals(hub: &Hub, stop: &Stop<'_>) -> Result<Infallible> {
+async fn obey_signals(hub: &Hub, stop: &Stop<'_>, worker: Option<&AppSocket>) -> Result<Infallible> {
     let (mut pause, mut resume) = (signal(SignalKind::user_defined1())?, signal(SignalKind::user_defined2())?);
     let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
     loop {
@@ -90,7 +91,10 @@ async fn obey_signals(hub: &Hub, stop: &Stop<'_>) -> Result<Infallible> {
             _ = pause.recv(), if hub.is_ready() => (Phase::Paused, Some(&mut resume)),
             _ = resume.recv(), if hub.is_ready() => (Phase::Running, Some(&mut pause)),
             () = hub.until(|| hub.is_ready()), if !hub.is_ready() => continue,
-            _ = terminate.recv() => (Phase::Draining, None),
+            _ = terminate.recv() => {
+                worker.inspect(|_| stop.expect_kill());
+                (Phase::Draining, None)
+            }
             _ = interrupt.recv() => match hub.phase() {
                 Phase::Paused | Phase::Running => (Phase::Draining, None),
                 _ => {

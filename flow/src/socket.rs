@@ -130,6 +130,12 @@ impl AppSocket {
         Ok(())
     }
 
+    /// The time until SIGKILL, if the worker plans one.
+    pub(crate) async fn time_left(&self) -> Result<Option<Duration>> {
+        let answer: serde_json::Value = self.send(self.client.get("http://app/v1/deadline")).await??.json().await?;
+        Ok(answer["kill_in_ms"].as_u64().map(Duration::from_millis))
+    }
+
     pub(crate) fn write_id(&self) -> WriteId {
         WriteId(RandomState::new().hash_one(()), self.index.get())
     }

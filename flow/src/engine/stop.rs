@@ -4,14 +4,19 @@ use super::TICK;
 use crate::hub::{Hub, Phase};
 use crate::log::say;
 use crate::operators::Drain;
+use crate::socket::AppSocket;
 use anyhow::{Result, anyhow, bail};
-use std::cell::OnceCell;
+use std::cell::{Cell, OnceCell};
+use std::convert::Infallible;
 use std::fmt;
+use std::future::pending;
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
 
 /// The shortest wait for progress. It spans an event's repeats, and ends before a SIGKILL that comes after 10 s.
 const STALL: Duration = Duration::from_secs(7);
+/// What a task gets when its worker cannot say: at a shutdown, or from release 0.1.
+const SHORT_GRACE: Duration = Duration::from_secs(10);
 /// After giving up: for sources to store their positions, and to count what they have read.
 const CLOSE: Duration = Duration::from_secs(2);
 /// A window's result can return as a reply and open the window again. Such a cycle is cut after so many rounds.
@@ -33,13 +38,15 @@ pub(super) struct Stop<'a> {
     hub: &'a Hub,
     /// Why the drain was cut short, and the events dropped before that.
     gave_up: OnceCell<(String, u64)>,
+    /// When the worker will send SIGKILL.
+    kill_at: Cell<Option<Instant>>,
     /// The first error of a connector.
     error: OnceCell<anyhow::Error>,
 }
 
 impl<'a> Stop<'a> {
     pub(super) fn new(hub: &'a Hub) -> Self {
-        Self { hub, gave_up: OnceCell::new(), error: OnceCell::new() }
+        Self { hub, kill_at: Cell::default(), gave_up: OnceCell::new(), error: OnceCell::new() }
     }
 
     /// Waits for a stop or for the end of all sources, and delivers what is left.
@@ -58,20 +65,39 @@ impl<'a> Stop<'a> {
         }
     }
 
+    /// Notes a SIGTERM from a worker. Its SIGKILL must not come before the losses are counted.
+    pub(super) fn expect_kill(&self) {
+        self.kill_at.update(|at| at.or(Some(Instant::now() + SHORT_GRACE)));
+    }
+
+    /// A drain or a lease may leave less than the stop timeout.
+    pub(super) async fn follow_kill(&self, worker: Option<&AppSocket>) -> Infallible {
+        let Some(worker) = worker else { return pending().await };
+        self.hub.until(|| self.hub.phase() >= Phase::Draining).await;
+        loop {
+            if let Ok(Some(left)) = worker.time_left().await {
+                self.kill_at.set(Some(Instant::now() + left));
+            }
+            sleep(5 * TICK).await;
+        }
+    }
+
     /// Returns when the connectors have had their time: `limit` after the stop began, or sooner without progress.
     pub(super) async fn deadline(&self, limit: Duration) {
         let hub = self.hub;
         hub.until(|| hub.phase() >= Phase::Draining).await;
-        let (start, stall, close) = (Instant::now(), STALL.max(limit / 6), CLOSE.min(limit / 5));
+        let (start, stall, mut close) = (Instant::now(), STALL.max(limit / 6), CLOSE);
         let (mut progress, mut advanced) = (hub.progress(), start);
         while self.gave_up.get().is_none() {
             sleep(TICK).await;
             if hub.progress() != progress {
                 (progress, advanced) = (hub.progress(), Instant::now());
             }
+            let limit = self.kill_at.get().map_or(limit, |at| limit.min(at - start));
+            close = CLOSE.min(limit / 10);
             // Half of `close` remains for the last report.
             if start.elapsed() + close + close / 2 >= limit {
-                self.give_up(format!("the stop timeout of {limit:?} was reached"));
+                self.give_up(format!("the stop timeout of {limit:.1?} was reached"));
             } else if advanced.elapsed() >= stall {
                 self.give_up(format!("the stop made no progress for {} s", stall.as_secs()));
             }

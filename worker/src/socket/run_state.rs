@@ -5,7 +5,7 @@ use super::App;
 use axum::extract::{Request, State};
 use axum::middleware::Next;
 use axum::response::Response;
-use longshore_api::socket::{self, Losses, PARTITION, PartitionsEvent};
+use longshore_api::socket::{self, KillDeadline, Losses, PARTITION, PartitionsEvent};
 use longshore_api::{Events, Raw};
 use longshore_http::follow::Follower;
 use longshore_http::{Input, Problem, Reply, Routes};
@@ -41,6 +41,7 @@ pub(crate) struct RunState {
     released: Mutex<BTreeSet<u32>>,
     /// The last report, and when the supervisor was last woken for one.
     losses: Mutex<Option<(Losses, Instant)>>,
+    kill_at: Mutex<Option<Instant>>,
     news: Arc<Notify>,
 }
 
@@ -50,6 +51,7 @@ impl RunState {
             ready: false.into(),
             partitions: watch::Sender::new(partitions),
             released: Mutex::default(),
+            kill_at: Mutex::default(),
             losses: Mutex::default(),
             news,
         }
@@ -61,6 +63,11 @@ impl RunState {
 
     pub(crate) fn losses(&self) -> Option<Losses> {
         self.losses.lock().unwrap_or_else(PoisonError::into_inner).as_ref().map(|(losses, _)| losses.clone())
+    }
+
+    /// Says how long the task has until SIGKILL.
+    pub(crate) fn set_deadline(&self, left: Option<Duration>) {
+        *self.kill_at.lock().unwrap_or_else(PoisonError::into_inner) = left.map(|left| Instant::now() + left);
     }
 
     /// Whether the task follows its partitions now.
@@ -101,6 +108,7 @@ impl RunState {
 pub(super) fn routes(routes: Routes<App>) -> Routes<App> {
     routes
         .add(socket::READY, ready)
+        .add(socket::DEADLINE, deadline)
         .add(socket::LOSSES, report_losses)
         .add(socket::PARTITIONS, follow)
         .add(socket::RELEASE, release)
@@ -118,6 +126,11 @@ async fn ready(State(app): State<App>, _: Input<0>) -> Result<Reply<Raw>, Proble
         app.run.news.notify_one();
     }
     Ok(Reply::stream(()))
+}
+
+async fn deadline(State(app): State<App>, _: Input<0>) -> Result<KillDeadline, Problem> {
+    let kill_at = *app.run.kill_at.lock().unwrap_or_else(PoisonError::into_inner);
+    Ok(KillDeadline { kill_in_ms: kill_at.map(|at| at.saturating_duration_since(Instant::now()).as_millis() as u64) })
 }
 
 async fn report_losses(State(app): State<App>, input: Input<0, (), Losses>) -> Result<Reply<Raw>, Problem> {

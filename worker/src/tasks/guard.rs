@@ -107,7 +107,7 @@ impl Deadlines {
 
 impl Wish {
     /// By the lease and by an order to stop.
-    fn deadlines(&self) -> Option<Deadlines> {
+    pub(super) fn deadlines(&self) -> Option<Deadlines> {
         let lease = self.lease.map(|asked| Deadlines { term: asked + LEASE_TERM_MS, kill: asked + LEASE_KILL_MS });
         lease.map(|lease| lease.or_earlier(self.stop)).or(self.stop)
     }

@@ -10,7 +10,7 @@ use longshore_wire::task::TaskState;
 use longshore_wire::{Digest, TaskId};
 use std::io;
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 use tokio::process::Child;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
@@ -119,6 +119,8 @@ impl Task {
         // A full disk must not keep a task from being stopped.
         let _ = self.save().await;
         if let Some(run) = self.machine.run() {
+            let left = run.wish().deadlines().map(|it| Duration::from_millis(it.kill.saturating_sub(boot_ms())));
+            self.socket.iter().for_each(|socket| socket.state().set_deadline(left));
             self.guard.iter().for_each(|(wishes, _)| super::set(wishes, run.wish()));
             self.socket.iter().for_each(|socket| socket.state().tell(run.partitions()));
         }
