@@ -88,6 +88,7 @@ impl<'a> Stop<'a> {
         hub.until(|| hub.phase() >= Phase::Draining).await;
         let (start, stall, mut close) = (Instant::now(), STALL.max(limit / 6), CLOSE);
         let (mut progress, mut advanced) = (hub.progress(), start);
+        let mut has_flushed = false;
         while self.gave_up.get().is_none() {
             sleep(TICK).await;
             if hub.progress() != progress {
@@ -95,6 +96,12 @@ impl<'a> Stop<'a> {
             }
             let limit = self.kill_at.get().map_or(limit, |at| limit.min(at - start));
             close = CLOSE.min(limit / 10);
+            // A sink that is stuck must not keep batches and windows from the sinks that work, such as a `wal`.
+            if !has_flushed && (advanced.elapsed() + close >= stall || start.elapsed() + 3 * close >= limit) {
+                has_flushed = true;
+                hub.drain(if hub.has_exited.get() { Drain::Discard } else { Drain::Flush });
+                continue;
+            }
             // Half of `close` remains for the last report.
             if start.elapsed() + close + close / 2 >= limit {
                 self.give_up(format!("the stop timeout of {limit:.1?} was reached"));

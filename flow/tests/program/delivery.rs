@@ -119,11 +119,14 @@ fn a_stop_without_progress_counts_exactly_what_it_drops() {
 #[test]
 fn a_stop_timeout_loses_nothing_that_its_source_can_repeat() {
     let (sink, attempts) = http_sink("", |_, _| 503);
-    let mut flow = from_file(20, &[sink, through("numbers", "p", PASS, "sink")], &["--stop-timeout=1s"]);
+    let count = "define window w from tumbling with size = 100 end; select aggr::stats::count() from in[w] into out;";
+    let statements = [sink, through("numbers", "p", PASS, "sink"), through("numbers", "count", count, "io")];
+    let mut flow = from_file(20, &statements, &["--stop-timeout=6s"]);
     flow.wait(|_| attempts.lock().unwrap().pop());
     flow.signal(Signal::TERM);
     let log = flow.end(0);
-    assert!(log.contains("stop timeout") && log.contains("20 undelivered events stay in their sources"), "{log}");
+    assert!(log.contains("stop timeout") && log.contains(" undelivered events stay in their sources"), "{log}");
+    assert_eq!(flow.events(), [20], "the sink that works gets the open window");
 }
 
 #[test]

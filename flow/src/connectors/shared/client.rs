@@ -91,6 +91,10 @@ impl StreamClient {
             loop {
                 let attempt = async {
                     if let Some(error) = error.take() {
+                        // A flow that stops needs a new connection only for events.
+                        retry.up();
+                        let is_needed = || context.hub.phase() < Phase::Draining || context.input().len() > 0;
+                        context.hub.until(|| is_needed() || !kept.chunks.is_empty()).await;
                         retry.failed(error).await?;
                     }
                     anyhow::Ok(timeout(CONNECT, connect()).await.context("no answer").flatten())
