@@ -39,6 +39,11 @@ fn metrics_outlast_a_worker_and_pass_promtool() {
     cli.text(&["app", "deploy", app.to_str().unwrap()]);
     cli.text(&["flow", "start", "web"]);
     cli.text(&["flow", "start", "web", "--name", "nowhere", "--where", "gpu"]);
+    wait_for("the feature level", || cli.try_json(&["topic", "create", "orders"]));
+    for record in ["a", "b", "c"] {
+        cli.text(&["topic", "append", "orders", record]);
+    }
+    cli.text(&["topic", "commit", "orders", "billing", "1"]);
     let healthy = wait_samples(
         &single,
         &[
@@ -47,8 +52,15 @@ fn metrics_outlast_a_worker_and_pass_promtool() {
             r#"tasks{flow_instance="web",state="running"} 1"#,
             r#"task_restarts{flow_instance="web"} 1"#,
             r#"tasks_unplaced{flow_instance="nowhere"} 1"#,
+            r#"topic_records{topic="orders"} 3"#,
+            r#"topic_group_lag{topic="orders",group="billing"} 2"#,
         ],
     );
+    let rules = fs::read_to_string(format!("{RULES}/alerts.yml")).unwrap();
+    let words = rules.split(|letter: char| letter != '_' && !letter.is_ascii_lowercase());
+    for name in words.filter(|word| word.starts_with("longshore_")) {
+        assert!(healthy.contains(&format!("# TYPE {name} ")), "an alert uses {name}, which is not exported");
+    }
     shop.kill();
     let down = wait_samples(
         &single,
