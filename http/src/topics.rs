@@ -40,9 +40,9 @@ pub fn routes<S: Store>(store: S, stop: CancellationToken) -> Routes<S> {
 async fn show<S: Store>(State(store): State<S>, input: Input<1, ReadQuery>) -> Result<api::Topic, Problem> {
     let TopicInfo { name, keep, partitions, groups } = info(&store, &input.path[0], &input.query).await?;
     let summary = TopicSummary {
+        keep: format_keep(&name, keep),
         name,
         partitions: u32::try_from(partitions.len()).unwrap_or(u32::MAX),
-        keep: format_keep(keep),
         records: partitions.iter().map(|partition| partition.records).sum(),
         bytes: partitions.iter().map(|partition| partition.bytes).sum(),
     };

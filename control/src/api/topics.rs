@@ -25,7 +25,7 @@ async fn list(api: Api, Input { query, .. }: Input<0, TopicsQuery>) -> Result<Re
     let describe = |topic: &Topic| TopicSummary {
         name: topic.name().to_owned(),
         partitions: topic.partitions(),
-        keep: format_keep(topic.keep()),
+        keep: format_keep(topic.name(), topic.keep()),
         records: topic.records(),
         bytes: topic.bytes(),
     };

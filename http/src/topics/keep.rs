@@ -1,7 +1,7 @@
 //! A topic's retention as text.
 
 use crate::Problem;
-use longshore_wire::topic::Keep;
+use longshore_wire::topic::{EVENTS, Keep};
 use std::time::Duration;
 
 /// Parses `7d`, `1GiB`, `100000`, `consumed` or `all`.
@@ -21,12 +21,13 @@ pub fn parse_keep(text: &str) -> Result<Keep, Problem> {
     keep.ok_or_else(|| Problem::invalid(format!("keep: '{text:.80}' is not {choices}")))
 }
 
-/// The text that [`parse_keep`] reads as exactly this retention.
-pub fn format_keep(keep: Keep) -> String {
+/// The text that [`parse_keep`] reads as exactly this retention; `auto` for the built-in topic, which trims itself.
+pub fn format_keep(topic: &str, keep: Keep) -> String {
     const DAY_MS: u64 = 24 * 3600 * 1000;
     const UNITS: [(&str, u64); 6] =
         [("GiB", 1 << 30), ("GB", 1_000_000_000), ("MiB", 1 << 20), ("MB", 1_000_000), ("KiB", 1 << 10), ("kB", 1000)];
     match keep {
+        _ if topic == EVENTS => "auto".to_owned(),
         Keep::All => "all".to_owned(),
         Keep::Consumed => "consumed".to_owned(),
         Keep::Records(count) => count.to_string(),
@@ -46,7 +47,7 @@ mod tests {
     #[test]
     fn retentions_round_trip_and_ambiguous_ones_are_refused() {
         for text in ["all", "consumed", "100000", "90d", "1h 30m", "1GiB", "5MB", "1001B"] {
-            assert_eq!(format_keep(parse_keep(text).unwrap()), text);
+            assert_eq!(format_keep("t", parse_keep(text).unwrap()), text);
         }
         assert_eq!(parse_keep("10m").unwrap(), Keep::AgeMs(600_000));
         for text in ["", "100k", "10M", "1G", "-1", "1.5", "100,000", "10Mb", "forever"] {
