@@ -6,7 +6,7 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use longshore_api::ReadQuery;
 use longshore_api::webhooks::{self, NewWebhook, WebhookAdded, WebhookRemoved, WebhookTested};
 use longshore_http::{Input, Problem};
-use longshore_state::{Command, Delivery, State, Webhook, WebhookCommand, WebhookTarget};
+use longshore_state::{Command, Delivery, NewEvent, State, Webhook, WebhookCommand, WebhookTarget};
 use longshore_wire::{Code, Failure};
 
 /// Most patterns of one webhook: each event is compared with all.
@@ -50,6 +50,8 @@ async fn test(api: Api, Input { path: [name], .. }: Input<1>) -> Result<WebhookT
         Ok(status) => (Some(status), None),
         Err(undelivered) => (undelivered.status, Some(undelivered.reason)),
     };
+    let event = NewEvent::action("webhook.tested", format!("tested webhook {name}"));
+    api.group.record_action(event.with("webhook", &name).with("delivered", error.is_none()));
     Ok(WebhookTested { name, delivered: error.is_none(), status: status.map(u16::from), error })
 }
 
