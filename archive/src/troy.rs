@@ -60,7 +60,7 @@ fn describe(file: &Path) -> Result<Description, String> {
             .map_err(|error| format!("cannot read the answer of {PROGRAM} ({error}); install the same version of it")),
         Ok(output) => Err(format!("{PROGRAM} has refused it ({})", output.status)),
         Err(error) if error.kind() == ErrorKind::NotFound => Err(format!(
-            "apps in Troy need the program {PROGRAM}, beside this program or on the PATH; install the package {PROGRAM}, or run `cargo install --locked --path flow` in Longshore's source"
+            "apps in Troy need the program {PROGRAM}, beside this program or on the PATH; install the package longshore, or run `cargo install --locked --path flow` in Longshore's source"
         )),
         Err(error) => Err(format!("cannot start {PROGRAM}: {error}")),
     }
