@@ -2,6 +2,7 @@
 verify:
     cargo fmt --all --check
     .ci/python
+    .ci/javascript
     cargo clippy --workspace --all-targets --locked -- -D warnings
     RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --locked
     cargo test --workspace --locked
@@ -52,3 +53,7 @@ alias package-flow := package
 # Mixed faults on workers for so many minutes. As root, or no disk is filled.
 chaos minutes="30" seed="1":
     LONGSHORE_CHAOS_MINUTES={{minutes}} LONGSHORE_CHAOS_SEED={{seed}} cargo test --workspace --locked --test e2e chaos:: -- --nocapture
+
+# The word count over 100,000 records, and the chat, under faults. As root, or no disk is filled.
+topic-faults:
+    LONGSHORE_FULL=slow cargo test --workspace --locked --test e2e -- topics::faults:: topics::chat:: --nocapture --test-threads 1
