@@ -44,6 +44,9 @@ impl Connector for File {
     fn new(settings: &Settings) -> Result<Self> {
         let file = Self { config: settings.config()?, format: settings.format()? };
         ensure!(file.is_source() || file.config.resume.is_none(), "`resume` needs the mode `read` or `follow`");
+        if !file.is_source() && file.config.chunk_size.is_some() {
+            crate::log::no_effect("`chunk_size` of a file that is written")?;
+        }
         Ok(file)
     }
 

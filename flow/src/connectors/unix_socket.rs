@@ -17,6 +17,7 @@ use std::io::{self, ErrorKind};
 use std::num::NonZeroUsize;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::path::Path;
+use tokio::io::BufWriter;
 use tokio::net::{UnixListener, UnixSocket, UnixStream};
 
 const BACKLOG: u32 = 128;
@@ -132,7 +133,9 @@ impl Connector for Client {
 
     async fn run(self, context: Context<'_>) -> Result<()> {
         let connect = async || {
-            let stream: Stream = Box::new(UnixStream::connect(writable(&self.path)).await?);
+            // The buffer absorbs the empty write that probes TCP for a reset. Here that would fail after any close,
+            // and unread data shows as a reset when reading.
+            let stream: Stream = Box::new(BufWriter::new(UnixStream::connect(writable(&self.path)).await?));
             let mut outlet = Outlet::new(context, local_origin("tremor-unix-socket-client", Some(self.path.clone())));
             outlet.meta = literal!({"unix_socket_client": {"peer": self.path.clone()}});
             Ok((stream, outlet))

@@ -115,18 +115,25 @@ impl Buffer<'_> {
     }
 
     async fn append(&self, payloads: Arc<[Vec<u8>]>) -> Result<()> {
-        let mut retry = self.context.retry();
-        let end = loop {
-            let payloads = payloads.clone();
-            match self.store.call(move |store| store.append(&payloads).map(|()| store.end)).await {
-                Ok(end) => break end,
-                Err(error) => retry.failed(anyhow!("cannot write to {}: {error}", self.config.path)).await?,
+        let (mut retry, mut stored, mut step) = (self.context.retry(), 0, payloads.len());
+        while stored < payloads.len() {
+            let (all, part) = (payloads.clone(), stored..payloads.len().min(stored + step));
+            match self.store.call(move |store| store.append(&all[part]).map(|()| store.end)).await {
+                Ok(end) => {
+                    (stored, step) = (stored + step, payloads.len().min(2 * step));
+                    if self.context.hub.phase() < Phase::Draining {
+                        self.has_unread.set(self.context.busy());
+                    }
+                    self.end.send_replace(end);
+                    retry.succeeded();
+                }
+                Err(error) => {
+                    // A nearly full disk may never have room for the whole batch.
+                    step = step.div_ceil(2);
+                    retry.failed(anyhow!("cannot write to {}: {error}", self.config.path)).await?;
+                }
             }
-        };
-        if self.context.hub.phase() < Phase::Draining {
-            self.has_unread.set(self.context.busy());
         }
-        self.end.send_replace(end);
         Ok(())
     }
 

@@ -98,6 +98,11 @@ impl WsClient {
                     (confirmed..count).take(WINDOW).for_each(|_| flight.ack());
                     confirmed = confirmed.max(count);
                 }
+                Message::Close(_) => {
+                    // The next read sends our reply.
+                    let _ = timeout(LINGER, reader.next()).await;
+                    break;
+                }
                 message if context.hub.phase() < Phase::Draining => {
                     let _busy = context.busy();
                     ws::emit(&mut outlet, message, &self.format).await?;

@@ -4,14 +4,12 @@ use super::check_nesting;
 use crate::prelude::*;
 use anyhow::{Result, ensure};
 use std::ops::RangeInclusive;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
 use tremor_script::TremorFn;
 use tremor_script::ast::warning::Class;
 use tremor_script::registry::{FResult, mfa, to_runtime_error};
 
-/// The modules that parse or generate data. Some of their functions panic on unusual arguments.
-const MODULES: &[&str] = &["base64", "binary", "chash", "datetime", "json", "random", "range", "re", "url"];
+const MODULES: &[&str] = &["json", "random", "range"];
 /// Elements of a range, or characters of a random string. Events can supply these numbers.
 const MAX_GENERATED: u32 = 4 << 20;
 
@@ -57,8 +55,7 @@ impl TremorFn for Guarded {
         // The ingest time is the seed, and many events share one.
         let needs_seed = self.module == "random" && !IS_REPEATABLE.load(Ordering::Relaxed);
         let seeded = needs_seed.then(|| EventContext::new(rand::random(), None));
-        catch_unwind(AssertUnwindSafe(|| self.inner.invoke(seeded.as_ref().unwrap_or(context), args)))
-            .unwrap_or_else(|_| Err(to_runtime_error(name(), "invalid arguments")))
+        self.inner.invoke(seeded.as_ref().unwrap_or(context), args)
     }
 
     fn boxed_clone(&self) -> Box<dyn TremorFn> {
