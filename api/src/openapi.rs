@@ -49,7 +49,8 @@ fn build(schemas: &mut Schemas) -> String {
         .security_scheme("token", SecurityScheme::Http(Http::new(HttpAuthScheme::Bearer)));
     let info = InfoBuilder::new().title("Longshore").version(env!("CARGO_PKG_VERSION")).description(Some(DESCRIPTION));
     let document = OpenApiBuilder::new().info(info).paths(paths).components(Some(components.build())).build();
-    document.to_pretty_json().expect("all keys are strings") + "\n"
+    // The variants of an untagged enum may overlap, which `oneOf` forbids.
+    document.to_pretty_json().expect("all keys are strings").replace(r#""oneOf":"#, r#""anyOf":"#) + "\n"
 }
 
 fn operation(spec: &Spec, schemas: &mut Schemas) -> Operation {

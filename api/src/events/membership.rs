@@ -15,6 +15,7 @@ requests! {
 
 responses! {
     /// A node at the time of an event.
+    #[schema(as = EventNode)]
     pub struct Member {
         /// Its id.
         pub id: String,
