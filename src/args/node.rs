@@ -110,7 +110,7 @@ pub(crate) struct Info {
 not connect within 2 minutes goes back to the old one by itself. Nodes that are away are skipped: run the same command again later."
 )]
 pub(crate) struct Upgrade {
-    /// The new program: `longshore`, built for the machines of the nodes
+    /// The new program: `longshore` or `longshore-flow`, built for the machines of the nodes
     pub(crate) file: PathBuf,
     /// Names, node ids or short ids [default: all nodes]
     #[arg(value_name = "NODE", conflicts_with = "selector")]

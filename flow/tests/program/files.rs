@@ -88,6 +88,22 @@ fn a_log_is_followed_through_rotations_also_while_the_flow_is_stopped() {
     assert_eq!(start().wait_events(3), [16, 17, 18]);
 }
 
+#[test]
+fn a_log_that_is_copied_and_truncated_before_its_first_read_is_not_missed() {
+    let dir = tempfile::tempdir().unwrap();
+    let (log, server) = (dir.path().join("app.log"), address());
+    append(&log, "1\n");
+    File::open(&log).unwrap().set_modified(SystemTime::now() - Duration::from_secs(60)).unwrap();
+    let late = connector("b", "tcp_client", &format!(r#"codec = "json", config = {{"url": "{server}"}}"#));
+    let mut flow =
+        Running::flow(&[file("a", &log, "follow"), late, through("a", "p", PASS, "b"), through("a", "q", PASS, "io")]);
+    flow.wait(|flow| flow.file("log").contains("retrying").then_some(()));
+    fs::copy(&log, dir.path().join("app.log.1")).unwrap();
+    fs::write(&log, "2\n").unwrap();
+    let _listener = std::net::TcpListener::bind(server).unwrap();
+    assert_eq!(flow.wait_events(2), [1, 2]);
+}
+
 fn wal() -> String {
     connector("wal", "wal", r#"config = {"path": "buffer", "chunk_size": 4096, "max_chunks": 4}"#)
 }

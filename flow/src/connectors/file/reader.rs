@@ -124,15 +124,31 @@ pub(super) struct Reader {
     lost: Option<Position>,
     /// Since when the open file has had a successor and no new bytes.
     quiet_since: Option<Instant>,
+    /// The time of the newest bytes that were read, in any file.
+    read_until: Option<SystemTime>,
 }
 
 impl Reader {
     pub(super) fn once(path: PathBuf) -> io::Result<Self> {
-        Ok(Self { open: Some(Open::new(&path)?), path, follows: false, lost: None, quiet_since: None })
+        Ok(Self {
+            open: Some(Open::new(&path)?),
+            path,
+            follows: false,
+            lost: None,
+            quiet_since: None,
+            read_until: None,
+        })
     }
 
     pub(super) fn following(path: PathBuf) -> io::Result<Self> {
-        Ok(Self { open: if_present(Open::new(&path))?, path, follows: true, lost: None, quiet_since: None })
+        Ok(Self {
+            open: if_present(Open::new(&path))?,
+            path,
+            follows: true,
+            lost: None,
+            quiet_since: None,
+            read_until: None,
+        })
     }
 
     /// Goes to the start of the file that has this position. Otherwise returns the bytes that are known to be unread.
@@ -168,6 +184,10 @@ impl Reader {
         if !self.follows {
             // Files in /proc differ at each read.
             open.tail.clear();
+        } else if open.position.offset == 0
+            && let Some(copy) = missed_copy(&self.path, &open.position, self.read_until)
+        {
+            *open = copy;
         }
         let before = open.position;
         match open.read(size) {
@@ -177,6 +197,7 @@ impl Reader {
             }
             Ok(Some(bytes)) => {
                 self.quiet_since = None;
+                self.read_until = self.read_until.max(Some(open.position.modified));
                 Ok(Step::Data(bytes, Position { offset: before.offset, crc: before.crc, ..open.position }))
             }
             Ok(None) => {
@@ -230,6 +251,13 @@ impl Reader {
         };
         next.map_or(newest, Open::rotated)
     }
+}
+
+/// Before the first byte of a log is read, only a new generation shows that it was copied and truncated.
+fn missed_copy(log: &Path, position: &Position, read_until: Option<SystemTime>) -> Option<Open> {
+    fs::metadata(log).ok().filter(|file| file.ino() == position.inode && modified(file) > position.modified)?;
+    let seen = read_until.max(Some(position.modified));
+    Open::rotated(generations(log, 0).iter().find(|it| Some(it.modified) > seen)?).ok()
 }
 
 fn if_present<T>(result: io::Result<T>) -> io::Result<Option<T>> {
