@@ -156,7 +156,7 @@ fn a_loss_shows_in_the_task_and_fails_an_upgrade_and_keys_wait_for_the_cluster()
     single.control.kill();
     post(address, [json!(7)].into_iter());
     wait_for("the put to fail once", || {
-        let files = fs::read_dir(single.dir.path().join("site/tasks").join(&task)).unwrap().flatten();
+        let files = fs::read_dir(single.dir.path().join("site/tasks").join(&task).join("log")).unwrap().flatten();
         let log: String = files.filter_map(|file| fs::read_to_string(file.path()).ok()).collect();
         if log.contains("; retrying") { Ok(()) } else { Err(log) }
     });

@@ -75,7 +75,7 @@ impl Source {
     fn start(cluster: &Cluster, number: u8, stop: Arc<AtomicBool>) -> Self {
         let address = SocketAddr::new(cluster.subnet.host(70 + number), 8080);
         let command =
-            format!("flow start collect --name=site{number} --where=site=worker-{number} --arg=url={address}");
+            format!("flow start collect --name=site{number} --where=name=worker-{number} --arg=url={address}");
         cluster.cli(0).text(&Vec::from_iter(command.split(' ')));
         let accepted = Arc::new(AtomicU64::new(0));
         let counter = accepted.clone();
