@@ -67,6 +67,8 @@ class Handler(BaseHTTPRequestHandler):
             self.methods[self.command]()
         except Problem as problem:
             self.reply({"error": str(problem), "outcome": problem.outcome}, problem.status)
+        except sqlite3.Error as error:
+            self.reply({"error": f"the local copy failed: {error}", "outcome": "not_done"}, 503)
         except (ValueError, OverflowError, RecursionError) as error:
             self.reply({"error": f"invalid request: {error}", "outcome": "not_done"}, 400)
 
@@ -106,10 +108,10 @@ class Handler(BaseHTTPRequestHandler):
         name, text = (sent.get("name", ""), sent.get("text")) if isinstance(sent, dict) else ("", None)
         if not (isinstance(name, str) and isinstance(text, str) and text):
             raise Problem(400, 'send {"name": "...", "text": "..."}, with some text')
-        if not replica.is_fresh():
-            raise Problem(503, "this server is not in sync with the cluster; the message was not sent")
-        path = f"/v1/topics/{TOPIC}/records?key={quote(self.channel(), safe='')}"
+        path = f"/v1/topics/{TOPIC}/records?partition=0&key={quote(self.channel(), safe='')}"
         try:
+            if not json.load(request("GET", "/v1/self", timeout=SEND_TIMEOUT))["connected"]:
+                raise Problem(503, "this server is not connected to the cluster; the message was not sent")
             stored = json.load(request("POST", path, {"name": name, "text": text}, timeout=SEND_TIMEOUT))
         except Problem:
             raise
@@ -119,7 +121,7 @@ class Handler(BaseHTTPRequestHandler):
 
     def stream(self) -> None:
         """Nothing is queued for a slow client: it only has a position in the copy."""
-        channel, after = self.channel(), self.after()
+        channel, after, started = self.channel(), self.after(), time.monotonic()
         # Behind a load balancer, a separate request might join on another server.
         if self.query.get("join") == "true":
             replica.join(channel)
@@ -129,6 +131,9 @@ class Handler(BaseHTTPRequestHandler):
             events = "".join(f"id: {seq}\ndata: {message}\n\n" for seq, message in rows)
             self.wfile.write(f"{events}event: status\ndata: {json.dumps(status())}\n\n".encode())
             after = rows[-1][0] if rows else after or 0
+            if replica.is_beyond_end(after, started):
+                self.wfile.write(b"event: reset\nid: 0\ndata: {}\n\n")
+                after = 0
             with replica.changed:
                 if not replica.messages(channel, after, 1):
                     replica.changed.wait(1)
@@ -181,7 +186,8 @@ def listen(host: str, first_port: int) -> Server:
             if error.errno == errno.EADDRINUSE:
                 continue
             raise SystemExit(f"cannot listen on {host}:{port}: {error}") from error
-        note.write_text(str(port))
+        if str(port) != last:
+            note.write_text(str(port))
         print(f"open http://{host}:{server.server_address[1]}/", flush=True)
         return server
     raise SystemExit(f"no port from {first_port} on is free; choose another with --arg port=N")

@@ -52,6 +52,11 @@ class Replica:
     def is_fresh(self) -> bool:
         return time.monotonic() < self.fresh_until
 
+    def is_beyond_end(self, seq: int, seen_at: float) -> bool:
+        """Whether a client's position is from a deleted topic. Only a later probe rules out that this copy lags."""
+        with self.changed:
+            return self.fresh_until - FRESH_FOR > seen_at and 0 <= self.position < seq
+
     def write(self, statement: str, *values: object) -> bool:
         """Returns whether anything changed."""
         with self.changed, self.db:

@@ -48,6 +48,10 @@ async function follow() {
       show(JSON.parse(event.data));
       heard();
     });
+    source.addEventListener("reset", () => {
+      lastSeq = "0";
+      element("messages").replaceChildren();
+    });
     source.addEventListener("status", (event) => {
       const { node, ready } = JSON.parse(event.data);
       showStatus(ready ? node : `${node} is out of sync`, ready);

@@ -86,7 +86,8 @@ fn a_task_uses_its_declared_topics_under_its_fence() {
     refused(&cli, "flow start app --on partitions:missing", "no topic 'missing'");
     refused(&cli, "flow start app --on partitions:private", "does not declare");
     refused(&cli, "flow start app --on partitions:private --dry-run", "does not declare");
-    run("flow start app --on partitions:in --wait");
+    // Without a lease, whose end in the outage below would restart the follower.
+    run("flow start app --on partitions:in --when-lost wait --wait --timeout 90s");
     refused(&cli, "topic delete in", "instance 'app'");
     refused(&cli, "flow upgrade app --to 1", "does not declare");
     let instance = cli.json(&["flow", "show", "app"]);
@@ -110,7 +111,7 @@ fn a_task_uses_its_declared_topics_under_its_fence() {
     run("topic append out afterwards");
     let log = wait_logs(&cli, &[name], "afterwards");
     let records = log.lines().filter_map(|line| serde_json::from_str::<Value>(&line[line.find('{')?..]).ok());
-    assert_eq!(Vec::from_iter(records.map(|record| record["value"].clone())), ["result", "7", "afterwards"]);
-    run("flow stop app --wait");
+    assert_eq!(Vec::from_iter(records.map(|record| record["value"].clone())), ["result", "7", "afterwards"], "{log}");
+    run("flow stop app --wait --timeout 90s");
     run("topic delete in");
 }

@@ -199,10 +199,12 @@ impl Chat {
     }
 
     fn a_recreated_topic_replaces_the_copies(&mut self) {
+        let last = self.assert_converges().pop().unwrap().0;
         self.cluster.cli(0).text(&["topic", "delete", "chat"]);
         self.cluster.cli(0).text(&["topic", "create", "chat"]);
         self.acknowledged.clear();
         self.under_traffic(1, |_| ());
+        assert_eq!(self.servers[0].live(last).next().unwrap().0, 1, "a client with an old position starts over");
     }
 }
 

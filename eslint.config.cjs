@@ -1,0 +1,2 @@
+// Run by .ci/javascript. tsc reports undefined names, since it knows the browser's globals.
+module.exports = [require("@eslint/js").configs.recommended, { rules: { "no-undef": "off", eqeqeq: "error" } }];
