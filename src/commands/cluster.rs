@@ -25,7 +25,8 @@ pub(crate) async fn cluster(remote: &Remote, args: &Cluster) -> anyhow::Result<(
         Cluster::Leave => return leave(remote).await,
         Cluster::Status | Cluster::Members => (),
     }
-    let status = remote.api.call(cluster::STATUS, []).await?;
+    let mut status = remote.api.call(cluster::STATUS, []).await?;
+    status.level_held = level::is_held(remote, &status).await;
     match args {
         Cluster::Status => remote.print(&status, |status| {
             summary(status)?;
@@ -63,7 +64,7 @@ async fn limits<T>(
     wanted: Option<Setting<T>>,
     field: fn(&mut SetLimits) -> &mut Option<Option<T>>,
 ) -> anyhow::Result<()> {
-    let limits = match wanted {
+    let mut limits = match wanted {
         None => remote.api.call(cluster::LIMITS, []).await?,
         Some(Setting(value)) => {
             let mut change = SetLimits::default();
@@ -71,6 +72,8 @@ async fn limits<T>(
             remote.api.call(cluster::SET_LIMITS, []).body(&change).await?
         }
     };
+    // Release 0.1.0 omits the alias, and null would mean no limit.
+    limits.brake = limits.write_limit;
     remote.print(&limits, |limits| {
         let writes = limits.write_limit.map_or_else(|| "off".to_owned(), |writes| format!("{writes} writes/s"));
         output::line(&format!("quota        {} ({} used)", output::size(limits.quota), output::size(limits.used)))?;

@@ -4,8 +4,8 @@ use crate::args::cluster::Level;
 use crate::commands::Remote;
 use crate::output::{self, cell};
 use longshore_api::cluster::{self, ClusterStatus};
-use longshore_api::{Code, Error, kv};
-use longshore_wire::level::{CURRENT, HOLD_KEY};
+use longshore_api::{Code, Consistency, Error, ReadQuery, kv};
+use longshore_wire::level::{CURRENT, FLEET, HOLD_KEY};
 use serde::Serialize;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -40,6 +40,12 @@ pub(super) async fn level(remote: &Remote, args: &Level) -> anyhow::Result<()> {
     status.level_held = held;
     let shown = LevelReport { level: status.feature_level, held, held_back_by: &status.held_back_by };
     remote.print(&shown, |_| output::line(&format!("feature level {}", output::plain(&describe(&status)))))
+}
+
+/// The status of release 0.1.0 does not tell, so the key is read. A local read works without a quorum.
+pub(super) async fn is_held(remote: &Remote, status: &ClusterStatus) -> bool {
+    let key = remote.api.call(kv::GET, [HOLD_KEY]).query(&ReadQuery { consistency: Consistency::Local });
+    status.level_held || (status.feature_level <= FLEET && key.send().await.is_ok())
 }
 
 /// The level in a cluster's status, and what keeps it from rising.
