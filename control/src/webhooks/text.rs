@@ -15,8 +15,8 @@ const MAX_LINE: usize = 240;
 /// Identifies what an event says, so that repeats can be recognized.
 pub(super) fn subject(event: &Event) -> u64 {
     let mut hasher = DefaultHasher::new();
-    (&event.kind, event.detail("node"), event.detail("task")).hash(&mut hasher);
-    // The details of a crash loop or a flapping link vary from one time to the next.
+    (&event.kind, ["node", "task", "failed", "exit_code"].map(|name| event.details.get(name))).hash(&mut hasher);
+    // The other details of a crash loop or a flapping link vary from one time to the next.
     if !matches!(
         event.kind.as_str(),
         "node.lost" | "node.connected" | "node.restarted" | "task.started" | "task.ready" | "task.ended"
@@ -101,6 +101,16 @@ mod tests {
     fn a_flapping_worker_takes_two_lines_and_its_last_state_comes_last() {
         let shown = lines((1..=41).map(|id| event(id, if id % 2 == 1 { "node.lost" } else { "node.connected" }, "a")));
         assert_eq!(shown[3..], ["(20 times) node.connected a", "(21 times) node.lost a", "```"]);
+    }
+
+    #[test]
+    fn a_failure_is_no_repeat_of_a_normal_end() {
+        let ended = |failed: bool| {
+            let mut event = event(1, "task.ended", "a");
+            event.details.insert("failed".to_owned(), failed.into());
+            subject(&event)
+        };
+        assert_ne!(ended(true), ended(false));
     }
 
     #[test]
