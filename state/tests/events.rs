@@ -112,7 +112,7 @@ fn a_replica_that_starts_from_a_snapshot_records_the_same() {
         assert_eq!(apply(&mut state, command.clone()).unwrap(), apply(&mut replica, command).unwrap());
     }
     assert_eq!(state.last_event_id(), 1001);
-    assert!(state.events_after(0).eq(replica.events_after(0)));
+    assert!(state.topics().event_records(0).eq(replica.topics().event_records(0)));
 }
 
 #[test]
@@ -155,4 +155,13 @@ fn every_kind_is_documented_and_typos_are_refused() {
     assert!(["node", "node.*", "exec", "custom.shop.sale"].into_iter().all(|kind| check_kind(kind).is_ok()));
     assert!(["", "nod", "node.", "exec.done"].into_iter().all(|kind| check_kind(kind).is_err()));
     assert!(check_kind("node.down").unwrap_err().contains("node.lost"));
+}
+
+#[test]
+fn a_decoded_event_keeps_the_numbers_that_a_task_sent() {
+    let mut state = cluster(TOPICS);
+    let data = serde_json::value::RawValue::from_string("[89014103211118510720123,4.20]".to_owned()).unwrap();
+    let event = NewEvent::new(Category::Custom, "custom.shop.sale", String::new()).with("data", &data);
+    apply(&mut state, Command::Record { who: "app:shop".into(), time_ms: 0, event }).unwrap();
+    assert!(serde_json::to_string(&state.events_after(1).next()).unwrap().contains(data.get()));
 }

@@ -125,6 +125,7 @@ pub(super) mod tests {
     pub(in crate::webhooks) fn event(id: u64, kind: &str, node: &str) -> Event {
         Event {
             id,
+            data: None,
             time: "2030-01-01T00:00:00.000Z".to_owned(),
             kind: kind.to_owned(),
             who: "cluster".to_owned(),

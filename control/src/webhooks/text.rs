@@ -21,7 +21,7 @@ pub(super) fn subject(event: &Event) -> u64 {
         event.kind.as_str(),
         "node.lost" | "node.connected" | "node.restarted" | "task.started" | "task.ready" | "task.ended"
     ) {
-        (&event.text, &event.details).hash(&mut hasher);
+        (&event.text, &event.details, event.data.as_ref().map(|data| data.get())).hash(&mut hasher);
     }
     hasher.finish()
 }

@@ -7,6 +7,7 @@ use crate::topics::{RecordRef, Topic, Topics};
 use longshore_wire::task::NodeState;
 use longshore_wire::topic::EVENTS;
 use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 use std::time::UNIX_EPOCH;
 
@@ -26,7 +27,7 @@ pub const EVENT_KINDS: &str = "\
     webhook.added webhook.removed webhook.tested";
 
 /// A decoded event.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Event {
     /// Rises by one with each event, and jumps at a restore.
     pub id: u64,
@@ -41,6 +42,9 @@ pub struct Event {
     /// The fields of its kind.
     #[serde(flatten)]
     pub details: Map<String, Value>,
+    /// What a task has sent with its own event. As text, so that its numbers stay exact.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub data: Option<Box<RawValue>>,
 }
 
 impl Event {
