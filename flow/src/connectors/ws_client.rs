@@ -103,11 +103,10 @@ impl WsClient {
                     let _ = timeout(LINGER, reader.next()).await;
                     break;
                 }
-                message if context.hub.phase() < Phase::Draining => {
+                message => {
                     let _busy = context.busy();
                     ws::emit(&mut outlet, message, &self.format).await?;
                 }
-                _ => {}
             }
         }
         bail!("the server has closed the connection")
