@@ -43,7 +43,7 @@ def request(
 def pages(topic: str, query: str) -> Iterator[tuple[list[dict[str, Any]], int]]:
     """Follows one partition. Yields batches of records, which are empty while it is idle, each with the next offset."""
     with request("GET", f"/v1/topics/{topic}/records?{query}&follow=true&progress=true") as response:
-        page = []
+        page, is_first = [], True
         for item in (json.loads(line) for line in response if line.strip()):
             if "offset" in item:
                 if item.get("encoding") == "base64":
@@ -51,8 +51,10 @@ def pages(topic: str, query: str) -> Iterator[tuple[list[dict[str, Any]], int]]:
                 page.append(item)
             elif "progress" in item:
                 yield page, int(item["progress"]["position"].split(":")[1])
-                page = []
+                page, is_first = [], False
             elif "gap" in item:
+                if item["gap"]["reason"] == "restore" and not is_first:
+                    raise Problem(409, "the cluster was restored, and may have lost records that were read before")
                 print(f"{topic} no longer has these records: {item['gap']}", flush=True)
             elif "error" in item:
                 raise Problem(503, item["error"]["message"])
