@@ -7,13 +7,19 @@ use crate::outcome::{At, Outcome};
 use crate::topics::TopicCommand;
 use longshore_wire::TaskId;
 use longshore_wire::kv::TxnOp;
+use longshore_wire::topic::Commit;
 use longshore_wire::worker::Fence;
 
 impl State {
     pub(super) fn start_flow(&mut self, at: At, spec: &InstanceSpec) -> Outcome {
         let Some(topic) = &spec.topic else { return self.start_instance(at, spec) };
         let on = On::Partitions(self.topics.find(topic)?.partitions());
-        self.start_instance(at, &InstanceSpec { on, ..spec.clone() })
+        // The group exists from now on, or another group's commit could drop records before a task has read them.
+        let mut topics = self.topics.clone();
+        topics.commit(&Commit { topic: topic.clone(), group: spec.instance.clone(), offsets: Vec::new() })?;
+        let started = self.start_instance(at, &InstanceSpec { on, ..spec.clone() })?;
+        self.topics = topics;
+        Ok(started)
     }
 
     /// A write of an exclusive task.

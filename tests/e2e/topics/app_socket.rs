@@ -88,6 +88,8 @@ fn a_task_uses_its_declared_topics_under_its_fence() {
     refused(&cli, "flow start app --on partitions:private --dry-run", "does not declare");
     // Without a lease, whose end in the outage below would restart the follower.
     run("flow start app --on partitions:in --when-lost wait --wait --timeout 90s");
+    assert_eq!(cli.json(&["topic", "show", "in"])["groups"][0]["lag"], 2);
+    assert_eq!(cli.json(&["topic", "show", "private"])["groups"], json!([]));
     refused(&cli, "topic delete in", "instance 'app'");
     refused(&cli, "flow upgrade app --to 1", "does not declare");
     let instance = cli.json(&["flow", "show", "app"]);
