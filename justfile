@@ -57,3 +57,8 @@ chaos minutes="30" seed="1":
 # The word count over 100,000 records, and the chat, under faults. As root, or no disk is filled.
 topic-faults:
     LONGSHORE_FULL=slow cargo test --workspace --locked --test e2e -- topics::faults:: topics::chat:: --nocapture --test-threads 1
+
+# Troy's tests of moving vnodes and of an outage, at full size. Needs root.
+test-troy:
+    cargo build --locked -p longshore-flow
+    LONGSHORE_FULL=slow cargo test --workspace --locked --test e2e -- troy::vnodes:: troy::outage:: --nocapture --test-threads 1

@@ -22,8 +22,8 @@ use std::time::Duration;
 /// Tremor's defaults.
 const CONCURRENCY: usize = 4;
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// These say nothing about the event: the server, or the one behind a proxy, takes no requests now.
-const UNAVAILABLE: [u16; 5] = [408, 429, 502, 503, 504];
+/// These say nothing about the event: the server, or the one behind a proxy, takes no requests of ours now.
+const UNAVAILABLE: [u16; 8] = [401, 407, 408, 429, 502, 503, 504, 507];
 
 pub(super) struct HttpClient {
     config: Config,

@@ -34,6 +34,8 @@ pub(crate) struct Outlet<'a> {
     tracker: Option<Rc<Tracker>>,
     /// The stored time of the next events, in place of the present.
     pub(crate) ingest_ns: Option<u64>,
+    /// Whether it reads a client's connection. A server's has `answers`.
+    pub(crate) is_client: bool,
     /// The metadata of decoded events.
     pub(crate) meta: Value<'static>,
     /// Answers to this stream. It is not read while they pile up.
@@ -52,6 +54,7 @@ impl<'a> Outlet<'a> {
             watchers,
             since_turn: (TURN, 0),
             tracker: None,
+            is_client: false,
             ingest_ns: None,
             meta: Value::object(),
             answers: None,
@@ -135,9 +138,9 @@ impl<'a> Outlet<'a> {
                 return Ok(());
             }
         }
-        // A server's peer takes what it has written as delivered.
+        // The peer of a connection takes what it has written as delivered.
         let (mut wait, mut bytes) = (LAST_WAIT, 0);
-        while self.answers.is_some() && bytes < LAST_BYTES {
+        while (self.is_client || self.answers.is_some()) && bytes < LAST_BYTES {
             let start = Instant::now();
             let Ok(length) = timeout(wait, reader.read(&mut buffer)).await else { break };
             let length = length?;
@@ -148,7 +151,7 @@ impl<'a> Outlet<'a> {
             }
         }
         if bytes >= LAST_BYTES {
-            context.report(&anyhow!("a peer kept sending during the stop; its connection is reset"));
+            context.report(&anyhow!("a peer kept sending during the stop; the rest is not read"));
         }
         Ok(())
     }

@@ -106,7 +106,8 @@ impl StreamClient {
                 };
                 error = Some(match connected {
                     Err(error) => error.context(format!("cannot connect to {peer}")),
-                    Ok((stream, outlet)) => {
+                    Ok((stream, mut outlet)) => {
+                        outlet.is_client = context.has_output();
                         retry.up();
                         let start = Instant::now();
                         let result = self.exchange(stream, outlet, &mut kept).await;
