@@ -90,6 +90,8 @@ pub(crate) struct WiredConnector {
     /// The last such error that was logged.
     pub(crate) last_outage: RefCell<Option<(Instant, String)>>,
     pub(crate) repeat_bytes: Cell<usize>,
+    /// How many different events in a row its peer has answered with a server error.
+    pub(crate) server_errors: Cell<u64>,
     /// Events that it has lost.
     pub(crate) dropped: Cell<u64>,
     pub(crate) received: Cell<u64>,

@@ -1,4 +1,4 @@
-//! `cluster_topic`: appends events to a topic, and reads them as the instance's consumer group.
+//! `cluster_topic`: appends events to a topic, and reads them as a consumer group.
 
 mod partitions;
 mod sink;
@@ -13,6 +13,7 @@ use serde::Deserialize;
 
 pub(super) struct ClusterTopic {
     topic: String,
+    group: Group,
     format: Format,
     /// Processors have state, so each record then needs a decoder or encoder of its own.
     has_processors: bool,
@@ -22,6 +23,19 @@ pub(super) struct ClusterTopic {
 #[serde(deny_unknown_fields)]
 struct Config {
     topic: String,
+    #[serde(default)]
+    group: Group,
+}
+
+/// Whose offsets a source commits.
+#[derive(Default, PartialEq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum Group {
+    /// They move with the work.
+    #[default]
+    Instance,
+    /// Each task gets every record, however far the others have read.
+    Task,
 }
 
 impl Connector for ClusterTopic {
@@ -29,7 +43,8 @@ impl Connector for ClusterTopic {
 
     fn new(settings: &Settings) -> Result<Self> {
         let has_processors = !settings.preprocessors.is_empty() || !settings.postprocessors.is_empty();
-        Ok(Self { topic: topic_of(settings)?, format: settings.format()?, has_processors })
+        let Config { group, .. } = settings.config()?;
+        Ok(Self { topic: topic_of(settings)?, group, format: settings.format()?, has_processors })
     }
 
     async fn run(self, context: Context<'_>) -> Result<()> {
@@ -39,6 +54,7 @@ impl Connector for ClusterTopic {
                 context.hub.is_resuming.set(true);
                 return source::run(&self, context, &socket).await;
             }
+            ensure!(self.group == Group::Instance, "`group` has no effect on a sink; remove it");
             context.ready();
             Ok(())
         };
@@ -48,7 +64,7 @@ impl Connector for ClusterTopic {
 
 /// The topic that a connector of this kind names.
 pub(crate) fn topic_of(settings: &Settings) -> Result<String> {
-    let Config { topic } = settings.config()?;
+    let Config { topic, .. } = settings.config()?;
     let is_plain = |letter: char| letter.is_ascii_lowercase() || letter.is_ascii_digit();
     ensure!(
         topic.len() <= 64 && topic.starts_with(is_plain) && topic.chars().all(|it| is_plain(it) || "-_.".contains(it)),

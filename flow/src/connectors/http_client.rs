@@ -112,6 +112,8 @@ impl HttpClient {
         let exchange = async {
             let request = self.request(client, &event).await.map_err(Failure::Invalid)?;
             let response = self.send(context, client, &request).await.map_err(Failure::Unreachable)?;
+            let (is_error, new) = (response.status().is_server_error(), u64::from(!ticket.is_repeat()));
+            context.own().server_errors.update(|events| if is_error { events + new } else { 0 });
             self.reply(context, &event, &request, response).await.map_err(Failure::Failed)
         };
         match exchange.await {

@@ -20,6 +20,9 @@ use tremor_common::time::nanotime;
 /// With doubling pauses these take 6.2 s: less than a stop waits for progress.
 const REPEATS: u32 = 5;
 const FIRST_PAUSE: Duration = Duration::from_millis(200);
+/// After so many events in a row have met a server error, the server is to blame and not the events.
+const OUTAGE_EVENTS: u64 = 3;
+const OUTAGE_PAUSE: Duration = Duration::from_secs(3);
 /// Sources wait while so many bytes wait for a repeat at their sink.
 pub(super) const REPEAT_BYTES: usize = 1 << 20;
 
@@ -90,7 +93,8 @@ impl Hub {
 
     fn decide(&self, Failure { mut attempt, error, is_final }: Failure) {
         let sink = &self.connectors[attempt.sink];
-        let is_last = is_final || !attempt.has_repeats_left();
+        let is_outage = self.waits_out_errors(&attempt);
+        let is_last = is_final || !(is_outage || attempt.has_repeats_left());
         if let Some(error) = error.as_ref().filter(|_| is_last || attempt.repeats == 0) {
             let next = if is_last { "" } else { "; the event will be repeated" };
             say(format_args!("error: connector {}: {error}{next}", sink.name()));
@@ -99,8 +103,9 @@ impl Hub {
         let lost = match attempt.event.clone() {
             Some(event) if sink.queues[attempt.queue].is_closed() => self.leave_unfinished(&attempt, &event),
             Some(event) if !is_last => {
-                let due = Instant::now() + FIRST_PAUSE * 2_u32.pow(attempt.repeats);
-                attempt.repeats += 1;
+                let pause = if is_outage { OUTAGE_PAUSE } else { FIRST_PAUSE * 2_u32.pow(attempt.repeats) };
+                let due = Instant::now() + pause;
+                attempt.repeats = if is_outage { 1 } else { attempt.repeats + 1 };
                 let (place, delivery) = ((attempt.sink, attempt.queue), Delivery::of(event, attempt));
                 sink.repeat_bytes.update(|bytes| bytes + delivery.size);
                 return self.activity.failures.repeats.borrow_mut().push((due, place, delivery));
@@ -114,6 +119,17 @@ impl Hub {
         };
         sink.dropped.update(|dropped| dropped + lost);
         self.activity.advance();
+    }
+
+    /// Whether a server that fails everything would cost this event's only copy. It then keeps its repeats. The sink
+    /// is not marked as down, so that a later event can show that the server works.
+    fn waits_out_errors(&self, Attempt { sink, watchers, .. }: &Attempt) -> bool {
+        let has_err = |connector: usize| !self.connectors[connector].err.links.is_empty();
+        self.connectors[*sink].server_errors.get() >= OUTAGE_EVENTS
+            && !has_err(*sink)
+            && (watchers.is_dead_letter || !watchers.positions().any(|position| has_err(position.ledger.source)))
+            // A file that is read to its end keeps its lines, and its flow must end.
+            && watchers.positions().any(|position| position.expires)
     }
 
     /// Returns how many of its events no source will read again.

@@ -90,6 +90,10 @@ impl Ticket {
         self.0.as_ref().is_some_and(Attempt::has_repeats_left)
     }
 
+    pub(crate) fn is_repeat(&self) -> bool {
+        self.0.as_ref().is_some_and(|attempt| attempt.repeats > 0)
+    }
+
     pub(super) fn start_clock(&mut self) {
         if let Some(attempt) = self.0.as_mut().filter(|attempt| !attempt.watchers.is_empty()) {
             attempt.taken = Some(Instant::now());

@@ -6,6 +6,7 @@ use serde_json::json;
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Read, Write, read_to_string};
 use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::os::unix::net::UnixListener;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -91,6 +92,20 @@ fn a_failed_event_is_repeated_and_then_leaves_through_err_or_is_counted() {
     assert_eq!((delivered(&attempts), handled.events()), (vec![0, 1, 2, 3, 4, 5, 6, 8], vec![json!(9), json!(7)]));
     assert_eq!(attempts.lock().unwrap().iter().filter(|it| it.0 == 7).count(), 6);
     assert!(unhandled.end(1).contains("error: 1 events dropped (1 at connector main::sink)"));
+}
+
+#[test]
+fn a_server_that_fails_every_event_costs_a_wal_none() {
+    // Six errors for each event would use up its repeats.
+    let (sink, attempts) = http_sink("", |_, count| if count < 6 * 10 { 500 } else { 200 });
+    let wal = connector("buffer", "wal", r#"config = {"path": "wal", "chunk_size": 4096, "max_chunks": 4}"#);
+    let statements = [sink, wal, through("numbers", "p", PASS, "buffer"), through("buffer", "q", PASS, "sink")];
+    let mut flow = from_file(10, &statements, &[]);
+    for round in 1..=6 {
+        flow.wait(|_| (attempts.lock().unwrap().len() >= round * 10).then_some(()));
+    }
+    flow.end(0);
+    assert_eq!(delivered(&attempts), Vec::from_iter(0..10));
 }
 
 #[test]
@@ -188,4 +203,27 @@ fn describe_names_the_topics_that_do_not_depend_on_a_missing_argument() {
     let mut describe = Running::start(&["describe", "main.troy"], &[("main.troy", text)]);
     describe.end(0);
     assert_eq!(describe.events()[0]["topics"], json!({"main": ["a", "b"]}));
+}
+
+#[test]
+fn a_topic_source_joins_the_group_of_its_instance_or_of_its_task() {
+    for (setting, group) in [("", "shop"), (r#", "group": "task""#, "shop-7")] {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("socket");
+        let worker = UnixListener::bind(&path).unwrap();
+        worker.set_nonblocking(true).unwrap();
+        let variables = [
+            ("LONGSHORE_SOCKET", path.to_str().unwrap()),
+            ("LONGSHORE_INSTANCE", "shop"),
+            ("LONGSHORE_TASK", "shop-7"),
+        ];
+        let source = connector("t", "cluster_topic", &format!(r#"codec = "json", config = {{"topic": "t"{setting}}}"#));
+        let request = Running::with_variables(&variables, &[source, through("t", "p", PASS, "io")]).wait(|_| {
+            let (mut stream, _) = worker.accept().ok()?;
+            let request = BufReader::new(&stream).lines().next()?.ok()?;
+            stream.write_all(b"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 2\r\n\r\n{}").ok()?;
+            request.contains("/groups/").then_some(request)
+        });
+        assert_eq!(request, format!("PUT /v1/topics/t/groups/{group} HTTP/1.1"));
+    }
 }

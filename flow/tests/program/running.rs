@@ -40,15 +40,19 @@ pub(crate) fn connector(name: &str, kind: &str, settings: &str) -> String {
 
 impl Running {
     pub(crate) fn start(args: &[&str], files: &[(&str, &str)]) -> Self {
-        Self::spawn(args, files, None)
+        Self::spawn(args, files, &[])
     }
 
     /// A flow with the data directory of a task.
     pub(crate) fn with_data(data: &Path, statements: &[String]) -> Self {
-        Self::spawn(&["run", "main.troy"], &[("main.troy", &main_flow(&statements.join("\n")))], Some(data))
+        Self::with_variables(&[("LONGSHORE_DATA", data.to_str().unwrap())], statements)
     }
 
-    fn spawn(args: &[&str], files: &[(&str, &str)], data: Option<&Path>) -> Self {
+    pub(crate) fn with_variables(variables: &[(&str, &str)], statements: &[String]) -> Self {
+        Self::spawn(&["run", "main.troy"], &[("main.troy", &main_flow(&statements.join("\n")))], variables)
+    }
+
+    fn spawn(args: &[&str], files: &[(&str, &str)], variables: &[(&str, &str)]) -> Self {
         let dir = tempfile::tempdir().unwrap();
         for (name, text) in files {
             let path = dir.path().join(name);
@@ -58,10 +62,7 @@ impl Running {
         let file = |name| File::create(dir.path().join(name)).unwrap();
         let mut command = Command::new(env!("CARGO_BIN_EXE_longshore-flow"));
         command.args(args).current_dir(&dir).env_clear().env("TREMOR_PATH", "elsewhere");
-        command
-            .env("LONGSHORE_FLOW", "main")
-            .env("LONGSHORE_ARGS", "{}")
-            .envs(data.map(|data| ("LONGSHORE_DATA", data)));
+        command.env("LONGSHORE_FLOW", "main").env("LONGSHORE_ARGS", "{}").envs(variables.iter().copied());
         Self { child: command.stdin(Stdio::piped()).stdout(file("out")).stderr(file("log")).spawn().unwrap(), dir }
     }
 

@@ -1,7 +1,7 @@
 //! Reads all held partitions over one stream, which is opened anew when they change.
 
-use super::ClusterTopic;
 use super::partitions::{Partition, Partitions};
+use super::{ClusterTopic, Group};
 use crate::connectors::shared::{local_origin, persist};
 use crate::event::Port;
 use crate::format::Decoder;
@@ -59,11 +59,16 @@ pub(super) async fn run(own: &ClusterTopic, context: Context<'_>, socket: &AppSo
     let is_first = TOPICS.with_borrow_mut(|topics| topics.insert(topic.to_owned()));
     ensure!(is_first, "another connector reads topic '{topic}' already; connect that one to both pipelines");
     let has_vnodes = persist(context, async || socket.partitioned_topic().await).await?.as_deref() == Some(topic);
+    let variable = match own.group {
+        Group::Instance => "LONGSHORE_INSTANCE",
+        Group::Task if has_vnodes => bail!("the offsets of vnodes move between tasks; remove `group`"),
+        Group::Task => "LONGSHORE_TASK",
+    };
     let partitions = Partitions {
         context,
         socket,
         topic,
-        group: std::env::var("LONGSHORE_INSTANCE").unwrap_or_else(|_| context.own().flow.clone()),
+        group: std::env::var(variable).unwrap_or_else(|_| context.own().flow.clone()),
         assignment: watch::Sender::new(has_vnodes.then(Assignment::default)),
         clock: Rc::new(Clock::Replay(0).into()),
         held: RefCell::default(),
