@@ -1,0 +1,39 @@
+//! The fuzz target for the parsers of `longshore-flow`. It includes their sources, so the fuzzer builds no Tremor.
+
+#[path = "format.rs"]
+pub(crate) mod format;
+#[path = "../../src/connectors/wal/record.rs"]
+mod record;
+
+use std::io::Write;
+
+pub(crate) mod troy {
+    pub(crate) const MAX_NESTING: usize = 256;
+}
+
+pub(crate) fn run(data: &[u8]) {
+    format::scan(data);
+    format::check_framing(data);
+    check_wal(data).expect("a temporary file works");
+}
+
+/// Each record that is read stands in the chunk as written, and damage hides no later record.
+fn check_wal(data: &[u8]) -> std::io::Result<()> {
+    let (mut chunk, mut file) = (data.to_vec(), tempfile::tempfile()?);
+    // Keeps a record that is cut short from being completed by the next one's magic.
+    chunk.extend([0; record::HEADER]);
+    record::write(7, data, &mut chunk);
+    file.write_all(&chunk)?;
+    let mut offset = 0;
+    while offset < chunk.len() {
+        let records = record::read(&file, offset as u64, chunk.len() as u64)?;
+        assert!(!records.is_empty(), "the last record is lost");
+        for found in records {
+            let mut written = Vec::new();
+            record::write(found.number, &found.payload, &mut written);
+            assert!(chunk[offset..found.end as usize].ends_with(&written));
+            offset = found.end as usize;
+        }
+    }
+    Ok(())
+}

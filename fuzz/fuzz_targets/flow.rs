@@ -1,0 +1,14 @@
+//! The fuzzer's entry to `flow/tests/fuzz/target.rs`.
+#![no_main]
+
+#[path = "../../flow/tests/fuzz/target.rs"]
+mod target;
+
+// The included sources look for these at the crate's root.
+use target::{format, troy};
+
+libfuzzer_sys::fuzz_target!(
+    // The Avro scanner catches panics of its schema parser, on which the fuzzer's hook would abort.
+    init: drop(std::panic::take_hook()),
+    |data: &[u8]| target::run(data)
+);
