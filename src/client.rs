@@ -1,19 +1,15 @@
-//! Makes the API client from the global options, and explains its errors in their terms.
+//! Makes the API client from the global options.
 
 mod find;
 
 use crate::args::Globals;
 use crate::output::Progress;
 use anyhow::Context as _;
-use longshore_api::{Client, ErrorKind};
+use longshore_api::Client;
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 /// The default of `api.listen`.
 const DEFAULT_ADDRESS: &str = "http://127.0.0.1:8138";
-
-/// Whether the default address is used because none was given or found.
-static IS_GUESS: AtomicBool = AtomicBool::new(false);
 
 /// A client of the control node that the operator means.
 pub(crate) async fn control(globals: &Globals) -> anyhow::Result<Client> {
@@ -21,7 +17,9 @@ pub(crate) async fn control(globals: &Globals) -> anyhow::Result<Client> {
         None => find::local_node().await?,
         given => given,
     };
-    IS_GUESS.store(address.is_none(), Ordering::Relaxed);
+    if address.is_none() {
+        crate::error::SEARCHED.get_or_init(find::places);
+    }
     let client = Client::new(address.as_deref().unwrap_or(DEFAULT_ADDRESS))?.with_timeout(globals.timeout);
     let token = match &globals.token_file {
         Some(path) => {
@@ -47,22 +45,6 @@ pub(crate) async fn worker(globals: &Globals, socket: Option<&Path>) -> anyhow::
         None => find::local_worker().await?,
     };
     Ok(Client::unix(socket).with_timeout(globals.timeout))
-}
-
-/// The text of an error, with the options that may help.
-pub(crate) fn explain(error: &longshore_api::Error) -> String {
-    let hint =
-        "start a control node (`longshore run` or `longshore dev`), or name a running one with --api or LONGSHORE_API";
-    match error.kind() {
-        ErrorKind::Connect if IS_GUESS.load(Ordering::Relaxed) => {
-            format!("no control node found on this machine: none in {}, and {error}; {hint}", find::places())
-        }
-        ErrorKind::Connect => format!("{error}; {hint}"),
-        ErrorKind::Timeout => {
-            error.to_string().replacen(error.message(), &format!("{} (see --timeout)", error.message()), 1)
-        }
-        _ => error.to_string(),
-    }
 }
 
 /// Reads a file and shows the progress.

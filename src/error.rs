@@ -3,6 +3,10 @@
 use longshore_api::{self as api, ErrorKind};
 use longshore_wire::{Code, Failure, Outcome};
 use std::fmt;
+use std::sync::OnceLock;
+
+/// Where a control node was looked for, if none was named or found.
+pub(crate) static SEARCHED: OnceLock<String> = OnceLock::new();
 
 /// The exit codes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -137,7 +141,23 @@ impl From<api::Error> for Failed {
             api::Outcome::NotDone => Outcome::NotDone,
             api::Outcome::Unknown => Outcome::Unknown,
         });
-        Self { outcome, ..Self::new(error.code().into(), crate::client::explain(&error)) }
+        Self { outcome, ..Self::new(error.code().into(), explain(&error)) }
+    }
+}
+
+/// The text of an error, with the options that may help.
+fn explain(error: &api::Error) -> String {
+    let hint =
+        "start a control node (`longshore run` or `longshore dev`), or name a running one with --api or LONGSHORE_API";
+    match error.kind() {
+        ErrorKind::Connect if let Some(places) = SEARCHED.get() => {
+            format!("no control node found on this machine: none in {places}, and {error}; {hint}")
+        }
+        ErrorKind::Connect => format!("{error}; {hint}"),
+        ErrorKind::Timeout => {
+            error.to_string().replacen(error.message(), &format!("{} (see --timeout)", error.message()), 1)
+        }
+        _ => error.to_string(),
     }
 }
 
