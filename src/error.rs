@@ -146,7 +146,7 @@ impl From<api::Error> for Failed {
 }
 
 /// The text of an error, with the options that may help.
-fn explain(error: &api::Error) -> String {
+pub(crate) fn explain(error: &api::Error) -> String {
     let hint =
         "start a control node (`longshore run` or `longshore dev`), or name a running one with --api or LONGSHORE_API";
     match error.kind() {

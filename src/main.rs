@@ -91,7 +91,7 @@ fn report(error: &anyhow::Error) -> ExitCode {
     let failed = failed.as_ref();
     if failed.is_none_or(Failed::has_message) {
         let mut chain =
-            error.chain().map(|cause| cause.downcast_ref().map_or_else(|| cause.to_string(), client::explain));
+            error.chain().map(|cause| cause.downcast_ref().map_or_else(|| cause.to_string(), error::explain));
         let mut text = chain.next().unwrap_or_default();
         for cause in chain {
             // Many errors say their cause already.
