@@ -16,7 +16,7 @@ use longshore_api::requests::Batch;
 use longshore_api::tasks::TaskState;
 use longshore_api::{Client, Empty, Json, Route};
 use serde::Serialize;
-use warnings::warnings;
+use warnings::{missing_topics, warnings};
 
 pub(crate) async fn flow(remote: &Remote, args: Flow) -> anyhow::Result<()> {
     match args {
@@ -26,6 +26,12 @@ pub(crate) async fn flow(remote: &Remote, args: Flow) -> anyhow::Result<()> {
             say_lease(&instance);
             for (heading, warning) in warnings(&instance) {
                 output::say(&format!("{heading}: {warning}"));
+            }
+            // The instance has started, so a failed look-up must not fail the command.
+            for topic in missing_topics(&remote.api, &instance).await.unwrap_or_default() {
+                warn(Some(&format!(
+                    "the declared topic '{topic}' does not exist; run `longshore topic create {topic}`"
+                )));
             }
             if let Some(pending) = pending(&instance).filter(|pending| pending.contains("no worker")) {
                 output::say(&format!("pending: {pending}"));

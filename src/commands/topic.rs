@@ -27,10 +27,7 @@ pub(crate) async fn topic(remote: &Remote, command: Topic) -> anyhow::Result<()>
             let topic = remote.fetch(api.call(topics::SHOW, [&topic]).query(&reading.into()), reading).await?;
             remote.print(&topic, |topic| print_topic(remote, topic))
         }
-        Topic::Update { topic, keep } => {
-            let done = api.call(topics::SET_RETENTION, [&topic]).body(&Retention { keep }).await?;
-            remote.print(&done, |_| output::line(&format!("changed the retention of topic '{topic}'")))
-        }
+        Topic::Update { topic, keep } => update(remote, topic, keep).await,
         Topic::Delete { topic } => {
             let done = api.call(topics::DELETE, [&topic]).await?;
             remote.print(&done, |_| output::line(&format!("deleted topic '{topic}'")))
@@ -51,6 +48,29 @@ pub(crate) async fn topic(remote: &Remote, command: Topic) -> anyhow::Result<()>
             remote.print(&usage, |_| output::line(&text))
         }
     }
+}
+
+async fn update(remote: &Remote, topic: String, keep: String) -> anyhow::Result<()> {
+    // Offsets without a record: appends in the meantime do not change their number.
+    let gone =
+        |topic: &topics::Topic| topic.offsets.iter().map(|each| u128::from(each.end - each.records)).sum::<u128>();
+    let before = remote.api.call(topics::SHOW, [&topic]).await?;
+    let done = remote.api.call(topics::SET_RETENTION, [&topic]).body(&Retention { keep }).await?;
+    remote.print(&done, |_| output::line(&format!("changed the retention of topic '{topic}'")))?;
+    output::say(&match remote.api.call(topics::SHOW, [&topic]).await {
+        // The leader expires records a moment later.
+        Ok(after) if humantime::parse_duration(&after.summary.keep).is_ok() => {
+            format!(
+                "of its {} records, those older than {} are being dropped",
+                before.summary.records, after.summary.keep
+            )
+        }
+        Ok(after) => {
+            format!("records dropped: {}, kept: {}", gone(&after).saturating_sub(gone(&before)), after.summary.records)
+        }
+        Err(error) => format!("cannot tell how many records were dropped: {error}"),
+    });
+    Ok(())
 }
 
 fn print_list(list: &[TopicSummary]) -> anyhow::Result<()> {
@@ -84,6 +104,13 @@ fn print_topic(remote: &Remote, topic: &topics::Topic) -> anyhow::Result<()> {
 
 async fn read(remote: &Remote, args: Read) -> anyhow::Result<()> {
     let Read { topic, partition, from, group, limit, follow, reading } = args;
+    if let Some(group) = &group {
+        let shown = remote.api.call(topics::SHOW, [&topic]).query(&reading.into()).await;
+        if !shown.map_err(|error| advise_local(error.into()))?.groups.iter().any(|known| known.name == *group) {
+            let group = output::plain(group);
+            output::say(&format!("warning: topic '{topic}' has no group '{group}'; reading from the oldest record"));
+        }
+    }
     let consistency = reading.into();
     let query = RecordsQuery { partition, from, group, limit, follow, consistency, ..RecordsQuery::default() };
     let mut reader = remote.api.read_topic(&topic, query);

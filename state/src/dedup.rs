@@ -58,22 +58,27 @@ pub(crate) enum CachedReply {
     /// Revision of the write, and whether it created the key.
     #[serde(rename = "w")]
     Written(u64, bool),
-    /// Partition, first offset and count of an append to one partition.
+    /// Partition, first offset, count and checksum of a small append to one partition.
     #[serde(rename = "a")]
-    Appended(u16, u64, u32),
+    Appended(u16, u64, u8, u32),
+    /// Any other write to topics, with its checksum.
+    #[serde(rename = "t")]
+    TopicWrite(Arc<Outcome>, u32),
     #[serde(rename = "o")]
     Other(Arc<Outcome>),
 }
 
 impl CachedReply {
-    fn new(outcome: &Outcome) -> Self {
+    fn new(outcome: &Outcome, checksum: Option<u32>) -> Self {
         if let Ok(Reply::Appended(ranges)) = outcome
             && let [range] = ranges.as_slice()
             && let Ok(partition) = u16::try_from(range.partition)
+            && let Ok(count) = u8::try_from(range.count)
+            && let Some(checksum) = checksum
         {
-            return Self::Appended(partition, range.offset, range.count);
+            return Self::Appended(partition, range.offset, count, checksum);
         }
-        match outcome {
+        let reply = match outcome {
             Ok(Reply::Txn(reply)) if uses_topics(reply) && read_bytes(reply) <= MAX_BYTES => {
                 Self::Other(Arc::new(outcome.clone()))
             }
@@ -84,12 +89,27 @@ impl CachedReply {
                 Self::Other(Arc::new(Err(Failure { message, ..failure.clone() })))
             }
             other => Self::Other(Arc::new(other.clone())),
+        };
+        match (reply, checksum) {
+            (Self::Other(kept), Some(checksum)) if outcome.is_ok() => Self::TopicWrite(kept, checksum),
+            (reply, _) => reply,
         }
+    }
+
+    /// The answer to a request with the same id and this checksum.
+    fn replay(&self, checksum: Option<u32>) -> Outcome {
+        let is_retry = match self {
+            Self::Appended(.., first) | Self::TopicWrite(_, first) => checksum == Some(*first),
+            Self::Other(outcome) if outcome.is_err() => true,
+            Self::Written(..) | Self::Other(_) => checksum.is_none(),
+        };
+        let reused = "the request id belongs to another request; each write needs an id of its own";
+        if is_retry { self.outcome() } else { Err(Failure::unknown(Code::Conflict, reused)) }
     }
 
     /// As how many outcomes it counts.
     fn weight(&self) -> usize {
-        let Self::Other(outcome) = self else { return 1 };
+        let (Self::Other(outcome) | Self::TopicWrite(outcome, _)) = self else { return 1 };
         match outcome.as_ref() {
             Ok(Reply::Txn(reply)) if !uses_topics(reply) => 1,
             Ok(reply) => 1 + (answer_bytes(reply) + reply.ranges() * size_of::<OffsetRange>()) / WEIGHT_BYTES,
@@ -99,13 +119,13 @@ impl CachedReply {
 
     fn outcome(&self) -> Outcome {
         match self {
-            &Self::Appended(partition, offset, count) => {
-                Ok(Reply::Appended(vec![OffsetRange { partition: partition.into(), offset, count }]))
+            &Self::Appended(partition, offset, count, _) => {
+                Ok(Reply::Appended(vec![OffsetRange { partition: partition.into(), offset, count: count.into() }]))
             }
             Self::Written(revision, created) => {
                 Ok(Reply::Kv(KvReply::Written { revision: *revision, created: *created }))
             }
-            Self::Other(outcome) => Outcome::clone(outcome),
+            Self::Other(outcome) | Self::TopicWrite(outcome, _) => Outcome::clone(outcome),
         }
     }
 }
@@ -146,13 +166,16 @@ impl Dedup {
         Self { bound: self.bound, forgotten: index, ..Self::default() }
     }
 
-    /// The first outcome of a request.
-    pub(crate) fn find(&self, request: RequestId) -> Option<Outcome> {
+    /// The first outcome of a request, or a conflict if its id was used with another checksum.
+    pub(crate) fn find(&self, request: RequestId, checksum: Option<u32>) -> Option<Outcome> {
         let in_full = |group: &Group| {
             let place = group.outcomes.binary_search_by_key(&request, |(id, _)| *id).ok()?;
-            Some(group.outcomes[place].1.outcome())
+            Some(group.outcomes[place].1.replay(checksum))
         };
-        self.newest.get(&request).map(CachedReply::outcome).or_else(|| self.full.iter().rev().find_map(in_full))
+        self.newest
+            .get(&request)
+            .map(|reply| reply.replay(checksum))
+            .or_else(|| self.full.iter().rev().find_map(in_full))
     }
 
     /// Whether an outcome from after this log index may be forgotten.
@@ -161,8 +184,8 @@ impl Dedup {
     }
 
     /// Remembers the outcome of a request that was applied at this log index.
-    pub(crate) fn remember(&mut self, index: u64, request: RequestId, outcome: &Outcome) {
-        let reply = CachedReply::new(outcome);
+    pub(crate) fn remember(&mut self, index: u64, request: RequestId, checksum: Option<u32>, outcome: &Outcome) {
+        let reply = CachedReply::new(outcome, checksum);
         self.newest_weight += reply.weight();
         self.newest.insert(request, reply);
         if self.newest_weight >= self.bound.div_ceil(GROUPS).min(MAX_GROUP) as usize {
@@ -241,12 +264,12 @@ mod tests {
             let mut dedup = Dedup::default();
             dedup.set_bound(bound);
             for number in 1..=1000_u64 {
-                dedup.remember(number * 2, request(number), &written(number));
+                dedup.remember(number * 2, request(number), None, &written(number));
                 let first = dedup.forgotten() / 2 + 1;
                 assert!(number < bound.into() || number + 1 - first >= bound.into(), "{first} to {number} of {bound}");
                 assert!(number + 1 - first <= u64::from(bound) + u64::from(bound.div_ceil(GROUPS)) * 2);
-                assert_eq!(dedup.find(request(first)), Some(written(first)));
-                assert_eq!(dedup.find(request(first - 1)), None);
+                assert_eq!(dedup.find(request(first), None), Some(written(first)));
+                assert_eq!(dedup.find(request(first - 1), None), None);
             }
         }
     }
@@ -256,8 +279,8 @@ mod tests {
         assert_eq!(size_of::<(RequestId, CachedReply)>(), 32);
         let mut dedup = Dedup::default();
         let long = Failure::new(Code::Conflict, "é".repeat(1000));
-        dedup.remember(1, request(1), &Err(long));
-        let kept = dedup.find(request(1)).unwrap().unwrap_err();
+        dedup.remember(1, request(1), None, &Err(long));
+        let kept = dedup.find(request(1), None).unwrap().unwrap_err();
         assert!(kept.code == Code::Conflict && kept.message.len() <= MAX_BYTES, "{kept:?}");
     }
 }

@@ -1,5 +1,6 @@
 //! The whole state, and the one way to change it. Commands are dispatched to the rooms; one that spans rooms calls them in order.
 
+mod checksum;
 mod compare;
 mod consumers;
 mod events;
@@ -64,7 +65,8 @@ impl State {
     /// Decides whether a request is carried out. Nobody else does, so all nodes decide alike, and it happens at most once
     /// through whichever nodes and however often it comes.
     fn apply_once(&mut self, at: At, proposal: &Proposal) -> Outcome {
-        if let Some(first) = self.dedup.find(proposal.request_id) {
+        let checksum = checksum::checksum(&proposal.command);
+        if let Some(first) = self.dedup.find(proposal.request_id, checksum) {
             return first;
         }
         if self.dedup.has_forgotten_after(proposal.since) {
@@ -82,7 +84,7 @@ impl State {
         let outcome = self.execute_and_record(at, &proposal.command);
         // A busy cluster has not decided: the same request may come again.
         if !matches!(&outcome, Err(failure) if failure.code == Code::Busy) {
-            Arc::make_mut(&mut self.dedup).remember(at.index, proposal.request_id, &outcome);
+            Arc::make_mut(&mut self.dedup).remember(at.index, proposal.request_id, checksum, &outcome);
         }
         outcome
     }

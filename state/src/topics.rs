@@ -158,7 +158,9 @@ impl Topics {
 
     pub(crate) fn delete(&mut self, name: &str) -> Result<(), Failure> {
         check_not_builtin(name)?;
-        self.bytes -= self.by_name.remove(name).ok_or_else(|| missing(name))?.bytes();
+        check_name(name).map_err(invalid)?;
+        let unknown = || Failure::new(Code::NotFound, format!("there is no topic '{name}'"));
+        self.bytes -= self.by_name.remove(name).ok_or_else(unknown)?.bytes();
         Ok(())
     }
 

@@ -3,12 +3,25 @@
 use super::text;
 use longshore_api::apps::VersionWarning;
 use longshore_api::instances::{Instance, SkipReason, SkippedWorkers};
+use longshore_api::{Client, apps, topics};
 
 /// Each warning with its heading.
 pub(super) fn warnings(instance: &Instance) -> Vec<(&'static str, String)> {
     let runtime = text(&instance.runtime);
     let skipped = instance.skipped.iter().map(|group| ("skipped", skipped(group, &runtime)));
     skipped.chain(version(instance).map(|warning| ("warning", warning))).collect()
+}
+
+/// The declared topics that do not exist. The API shows the declarations of an app's newest version only.
+pub(super) async fn missing_topics(client: &Client, instance: &Instance) -> anyhow::Result<Vec<String>> {
+    let mut app = client.call(apps::SHOW, [&instance.app]).await?;
+    let flow = app.flows.remove(&instance.flow).filter(|_| app.version == instance.version);
+    let mut names = flow.map(|flow| flow.topics).unwrap_or_default();
+    if !names.is_empty() {
+        let existing = client.call(topics::LIST, []).await?;
+        names.retain(|name| existing.iter().all(|topic| topic.name != *name));
+    }
+    Ok(names)
 }
 
 fn skipped(group: &SkippedWorkers, runtime: &str) -> String {

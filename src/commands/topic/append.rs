@@ -87,7 +87,8 @@ fn read_lines(sender: &mpsc::Sender<Line>) -> anyhow::Result<()> {
             let mut bytes = Vec::new();
             input.read_to_end(&mut bytes)?;
             // Text in UTF-16 has a zero byte in each line end, so without one this is binary data.
-            let text = longshore_input::decode(&bytes).ok().filter(|_| bytes.contains(&0));
+            let text = bytes.contains(&0).then(|| longshore_input::decode(&bytes)).transpose();
+            let text = text.map_err(|error| Failed::usage(format!("cannot read standard input: {error}")))?;
             input = Box::new(io::Cursor::new(text.map_or(bytes, String::into_bytes)));
         }
         _ => {}

@@ -6,6 +6,7 @@ use crate::event::CLUSTER;
 use crate::events::read::Event;
 use crate::events::{actions, changes};
 use crate::outcome::{At, Outcome};
+use crate::topics::TopicCommand;
 use longshore_wire::level::TOPICS;
 
 impl State {
@@ -18,6 +19,10 @@ impl State {
             }
             _ => (None, command),
         };
+        // Creating a topic that exists changes nothing.
+        if matches!(command, Command::Topic(TopicCommand::Create { topic, .. }) if self.topics.get(topic).is_some()) {
+            return self.execute(at, command);
+        }
         let before = self.below.clone();
         let outcome = self.execute(at, command);
         if self.level() < TOPICS {

@@ -32,6 +32,42 @@ fn a_repeated_write_gets_its_first_reply_also_after_a_restart() {
 }
 
 #[test]
+fn a_request_id_reused_for_another_write_is_a_conflict() {
+    let writes = [
+        Command::Append(batch(1)),
+        Command::Append(Append { topic: "u".into(), ..batch(1) }),
+        Command::Append(Append { records: vec![NewRecord::default()], ..batch(1) }),
+        Command::Append(batch(300)),
+        Command::Topic(TopicCommand::Commit(commit("g", 0, None))),
+        Command::Topic(TopicCommand::Commit(commit("g", 1, None))),
+        txn(1, commit("g", 0, None)),
+        txn(1, commit("h", 0, None)),
+    ];
+    let mut rig = Rig::new(1, Keep::All);
+    rig.change(TopicCommand::Create { topic: "u".into(), partitions: None, keep: None }).unwrap();
+    for write in &writes {
+        let proposal = rig.proposal(write.clone());
+        let (first, records) = (rig.apply(&proposal).unwrap(), rig.records());
+        rig.restart();
+        for other in writes.iter().filter(|other| *other != write) {
+            let reused = Proposal { command: other.clone(), ..proposal };
+            assert_eq!(rig.apply(&reused).unwrap_err().code, Code::Conflict);
+        }
+        assert_eq!((rig.apply(&proposal), rig.records()), (Ok(first), records));
+    }
+}
+
+#[test]
+fn creating_a_topic_twice_records_one_event() {
+    let mut rig = Rig::new(1, Keep::All);
+    for keep in [Some(Keep::Records(3)), None] {
+        let create = Command::Topic(TopicCommand::Create { topic: "u".into(), partitions: None, keep });
+        rig.run(Command::By { who: "ci".into(), command: Box::new(create) }).unwrap();
+    }
+    assert_eq!(rig.state.events_after(0).filter(|event| event.kind == "topic.created").count(), 1);
+}
+
+#[test]
 fn large_replies_are_forgotten_sooner_and_then_refused() {
     let mut rig = Rig::new(512, Keep::All);
     rig.run(Command::SetRemembered { outcomes: 100 }).unwrap();

@@ -87,7 +87,9 @@ fn a_task_uses_its_declared_topics_under_its_fence() {
     refused(&cli, "flow start app --on partitions:private", "does not declare");
     refused(&cli, "flow start app --on partitions:private --dry-run", "does not declare");
     // Without a lease, whose end in the outage below would restart the follower.
-    run("flow start app --on partitions:in --when-lost wait --wait --timeout 90s");
+    let start = "flow start app --on partitions:in --when-lost wait --wait --timeout 90s";
+    let started = cli.run(&Vec::from_iter(start.split(' ')));
+    assert!(started.status.success() && stderr(&started).contains("topic 'missing' does not exist"), "{started:?}");
     assert_eq!(cli.json(&["topic", "show", "in"])["groups"][0]["lag"], 2);
     assert_eq!(cli.json(&["topic", "show", "private"])["groups"], json!([]));
     refused(&cli, "topic delete in", "instance 'app'");

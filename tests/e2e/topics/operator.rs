@@ -49,13 +49,22 @@ fn lines_come_back_in_order(node: &Single) {
         let done = pipe(node, "log", input);
         assert!(done.status.success(), "{}", stderr(&done));
     }
+    let truncated = pipe(node, "log", b"\xff\xfea\0\n\0b");
+    assert!(!truncated.status.success() && stderr(&truncated).contains("truncated"), "{truncated:?}");
     assert!(stderr(&pipe(node, "log", &vec![b'x'; 2 << 20])).contains("line 1 is too large"));
     assert!(cli.run(&["topic", "read", "log"]).stdout == [input.as_bytes(), b"a\n\n\xff\0\nb\n"].concat());
     assert_eq!(lines(cli, &["log", "--partition", "1", "--from", "2", "--limit", "1"])[0]["value"], "7");
     cli.text(&["topic", "commit", "log", "g", "end", "--partition", "0"]);
     assert_eq!(cli.json(&["topic", "show", "log"])["groups"][0]["lag"], 8002);
     assert_eq!(cli.run(&["topic", "create", "log", "--keep", "1"]).status.code(), Some(4));
+    for (group, warns) in [("g", false), ("typo", true)] {
+        let read = cli.run(&["topic", "read", "log", "--group", group, "--limit", "1"]);
+        assert!(read.status.success() && stderr(&read).contains("has no group") == warns, "{read:?}");
+    }
+    assert!(stderr(&cli.run(&["topic", "update", "log", "--keep", "7"])).contains("dropped: 11997, kept: 7"));
     cli.text(&["topic", "delete", "log"]);
+    let again = cli.run(&["topic", "delete", "log"]);
+    assert!(again.status.code() == Some(3) && !stderr(&again).contains("create"), "{again:?}");
     assert_eq!(pipe(node, "log", b"").status.code(), Some(3));
 }
 
