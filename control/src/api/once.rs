@@ -62,7 +62,8 @@ async fn serve_once(
         // Older control nodes ignore the id too.
         return Ok(audit::run(&context.group, &endpoint, received).await);
     }
-    let busy = |_| Failure::new(Code::Busy, "too many writes with a request id are running; try again later");
+    // Until the id has been looked up, an earlier attempt may have run.
+    let busy = |_| Failure::unknown(Code::Busy, "too many writes with a request id are running; try again later");
     let permit = RUNNING.try_acquire().map_err(busy)?;
     let (caller, response) = oneshot::channel();
     context.lifecycle.spawn_work(async move {
@@ -108,7 +109,7 @@ impl Attempt {
 
     /// The stored response; `None` if the id is free.
     async fn first_response(&self, deadline: Instant) -> Result<Option<Response>, Failure> {
-        self.context.group.read_index().await?;
+        self.context.group.read_index().await.map_err(|failure| Failure { outcome: Outcome::Unknown, ..failure })?;
         loop {
             match self.context.group.state().response(&self.identity.key).map(|entry| &entry.response) {
                 None => return Ok(None),
