@@ -103,7 +103,7 @@ impl Attempt {
         };
         // Many clients read the answer only after they have sent their whole upload.
         let mut upload = received.request.into_body().into_data_stream();
-        while let Some(Ok(_)) = upload.next().await {}
+        while let Ok(Some(Ok(_))) = timeout(WAIT, upload.next()).await {}
         let _ = caller.send(answer.map_err(Problem::from).into_response());
     }
 
