@@ -62,9 +62,8 @@ impl Worker {
         let _stop_on_drop = background.stop.clone().drop_guard();
         let (current, session) = watch::channel(Err("not connected yet".to_owned()));
         let (downloader, archives) = start_downloads(&folder, &options, session.clone(), &background).await?;
-        let index = LogIndex::default();
+        let (index, status) = (LogIndex::default(), StatusKeeper::new());
         let uplink = Uplink::new(session.clone(), index.clone());
-        let status = StatusKeeper::new();
         let labels = NodeLabels::open(folder.root(), options.labels.clone()).await;
         let sockets =
             Sockets::new(sockets, uplink, status.watch(), (node, options.name.clone()), background.tracker.clone());
@@ -120,8 +119,7 @@ impl Worker {
             dispatch: Arc::new(dispatch),
         });
         let accepted = listeners.serve(&connector, &session, &background);
-        let link = Link { connector, accepted, backoff, current, background: background.clone() };
-        background.spawn("link", link.run());
+        background.spawn("link", Link { connector, accepted, backoff, current, background: background.clone() }.run());
         Ok(Self { _stop_on_drop, node, supervisor, reporter, status, session, background, on_stop, socket })
     }
 

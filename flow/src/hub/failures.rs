@@ -32,13 +32,15 @@ pub(super) struct Failure {
     pub(super) is_final: bool,
 }
 
+/// When it is due, and at which queue of which sink.
+type DueRepeat = (Instant, (usize, usize), Delivery);
+
 #[derive(Default)]
 pub(super) struct Failures {
     new: RefCell<Vec<Failure>>,
     /// For the `err` of the connector with this index.
     dead_letters: RefCell<Vec<(usize, Event, Busy)>>,
-    /// When each is due, and at which queue of which sink.
-    repeats: RefCell<Vec<(Instant, (usize, usize), Delivery)>>,
+    repeats: RefCell<Vec<DueRepeat>>,
     arrived: Notify,
     /// Events that their sources must read again.
     pub(super) unfinished: Cell<u64>,

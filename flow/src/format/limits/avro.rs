@@ -28,8 +28,8 @@ pub(super) fn check_container(message: &[u8], configured: &Schema) -> Result<()>
     let schema = *header.get(&b"avro.schema"[..]).context("an Avro container has no schema")?;
     ensure!(schema.len() <= MAX_SCHEMA, "an Avro schema has more than {MAX_SCHEMA} bytes");
     let schema = str::from_utf8(schema)?;
-    let schema =
-        std::panic::catch_unwind(|| Schema::parse_str(schema)).map_err(|_| anyhow!("invalid Avro schema"))??;
+    let schema = std::panic::catch_unwind(|| Schema::parse_str(schema).map_err(anyhow::Error::from))
+        .map_err(|_| anyhow!("invalid Avro schema"))??;
     take(input, SYNC_MARKER)?;
     if input.is_empty() {
         return Ok(());
