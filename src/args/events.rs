@@ -12,7 +12,7 @@ pub(crate) struct Events {
     #[arg(long, value_name = "ID")]
     pub(crate) after: Option<u64>,
     /// Only events about nodes that match, such as name=w1 or site=berlin
-    #[arg(long = "where", value_name = "SELECTOR")]
+    #[arg(long = "where", value_parser = super::selector, value_name = "SELECTOR")]
     pub(crate) selector: Option<String>,
     /// Only this kind, such as node.lost, or all below it, such as task; can be repeated
     #[arg(long, value_name = "KIND")]
