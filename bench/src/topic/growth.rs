@@ -15,7 +15,7 @@ pub(super) async fn growth(args: &Topic, records: u32, pace: Pace, build: &Build
     for stored in [records * 10, records] {
         let cluster = start(args, build, stored.into()).await?;
         let api = client::api(&cluster, cluster.leader().await?)?;
-        api.call(topics::SET_QUOTA, []).body(&TopicQuota { bytes: 4 << 30 }).await?;
+        cluster.api(0)?.call(topics::SET_QUOTA, []).body(&TopicQuota { bytes: 4 << 30 }).await?;
         let clients = Client::spread(&cluster, CLIENTS).await?;
         for _ in 0..(stored as usize).div_ceil(BATCH) {
             clients[0].append(BATCH).await?;
