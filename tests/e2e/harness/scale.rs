@@ -5,6 +5,8 @@ use std::time::{Duration, Instant};
 
 /// How much longer everything may take in the ordinary suite.
 const SLACK: u32 = 8;
+/// The ordinary suite shares the CPU between tests, so it only waits for conditions. Full runs check the times.
+const MIN_WAIT: Duration = Duration::from_secs(90);
 
 /// What the switch says.
 fn switch() -> String {
@@ -26,7 +28,7 @@ pub(crate) fn scaled<T>(small: T, all: T) -> T {
 /// # Panics
 /// When it takes longer than [`limit`] of `mark`; the message holds the last complaint.
 pub(crate) fn within<T>(mark: Duration, what: impl Display, mut probe: impl FnMut() -> Result<T, String>) -> T {
-    let (start, limit) = (Instant::now(), limit(mark));
+    let (start, limit) = (Instant::now(), limit(mark).max(scaled(MIN_WAIT, Duration::ZERO)));
     loop {
         let complaint = match probe() {
             Ok(value) => {
