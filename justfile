@@ -62,3 +62,8 @@ topic-faults:
 test-troy:
     cargo build --locked -p longshore-flow
     LONGSHORE_FULL=slow cargo test --workspace --locked --test e2e -- troy::vnodes:: troy::outage:: --nocapture --test-threads 1
+
+# Measures examples/chat over HTTP against its limits. LONGSHORE_NEW may name a prebuilt binary.
+chat-load *options:
+    [ -n "${LONGSHORE_NEW:-}" ] || cargo build --release --locked
+    PYTHONPATH=tests/compat python3 -B tests/chat/load.py "${LONGSHORE_NEW:-${CARGO_TARGET_DIR:-target}/release/longshore}" {{options}}
