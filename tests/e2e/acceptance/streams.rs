@@ -4,7 +4,7 @@ use crate::harness::control_group::Fleet;
 use crate::harness::follower::Follower;
 use crate::harness::http::Connection;
 use crate::harness::process::{BINARY, Cli, PATIENCE, wait_for};
-use crate::harness::raw_client::{run, session};
+use crate::harness::raw_client::session;
 use crate::harness::scale::{full, scaled, seconds, within};
 use crate::harness::single::TCP_PORT;
 use longshore_transport::{
@@ -80,7 +80,8 @@ fn a9_a_stalled_event_reader_does_not_delay_others() {
 
     // So many events that no socket's buffer holds them.
     let workers = scaled(300, 2000);
-    run(come_and_go(&fleet, workers));
+    // Each step has a deadline. One for all of them would time the machine.
+    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(come_and_go(&fleet, workers));
     wait_for("every worker to be told", || {
         let joined = observer.told().iter().filter(|it| it["event"] == "joined").count();
         if joined >= workers { Ok(()) } else { Err(format!("{joined} of {workers}")) }
