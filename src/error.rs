@@ -84,8 +84,10 @@ impl Failed {
     }
 
     /// The exit code of the process.
-    pub(crate) const fn exit(&self) -> u8 {
-        self.exit
+    pub(crate) fn exit(&self) -> u8 {
+        // Worth a retry, but scripts know it by exit code 1.
+        let is_cut_off = self.message.as_ref().is_some_and(|text| text.starts_with("the API's answer was cut off"));
+        if is_cut_off { Exit::Failed as u8 } else { self.exit }
     }
 
     /// Whether there is something to print.
