@@ -23,7 +23,7 @@ impl Nodes {
     /// The same, but among nodes with one name it prefers the one with `role`.
     ///
     /// # Errors
-    /// As [`State::find_node`].
+    /// As [`Self::find_node`].
     pub fn find_node_as(&self, text: &str, role: Role) -> Result<&Node, Failure> {
         let found = self.candidates(text);
         let with_role: Vec<&Node> = found.iter().copied().filter(|node| node.roles.contains(&role)).collect();
@@ -37,7 +37,7 @@ impl Nodes {
     /// All records of the machine that an operator means, the control node first.
     ///
     /// # Errors
-    /// As [`State::find_node`].
+    /// As [`Self::find_node`].
     pub fn find_machine(&self, text: &str) -> Result<Vec<&Node>, Failure> {
         let mut found = self.candidates(text);
         found.sort_by_key(|node| node.is_worker());
