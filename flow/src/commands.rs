@@ -35,7 +35,7 @@ pub(crate) enum Command {
         /// An argument of the flow. Text if its default is text; otherwise JSON, or else text
         #[arg(long = "arg", value_name = "NAME=VALUE", value_parser = argument)]
         args: Vec<(String, String)>,
-        /// How long a stop may take to deliver the events that are under way
+        /// How long a stop may take to deliver the events that are in flight
         #[arg(long, value_name = "DURATION", default_value = "90s", value_parser = longshore_input::duration)]
         stop_timeout: Duration,
     },

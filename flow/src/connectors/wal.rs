@@ -86,7 +86,7 @@ impl Buffer<'_> {
     async fn write(&self) -> Result<()> {
         let (context, limit) = (self.context, BATCH.min(self.config.chunk_size.get()));
         loop {
-            // At a stop, exceeding the limit is better than losing what is under way.
+            // At a stop, exceeding the limit is better than losing what is in flight.
             context.before(Phase::Draining, self.room()).await;
             let Some(first) = context.input().next().await else { return Ok(()) };
             let (mut next, mut payloads, mut tickets, mut size) = (Some(first), Vec::new(), Vec::new(), 0);

@@ -1,4 +1,4 @@
-//! Appends events in batches. One batch is under way at a time, which keeps the order; the next one fills meanwhile.
+//! Appends events in batches. One batch is in flight at a time, which keeps the order; the next one fills meanwhile.
 
 use super::ClusterTopic;
 use crate::event::Event;

@@ -17,7 +17,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-/// How long a peer that has closed its side can wait for answers that are under way.
+/// How long a peer that has closed its side can wait for answers that are in flight.
 const LAST_ANSWERS: Duration = Duration::from_secs(30);
 
 /// `K` is how metadata names a peer.
