@@ -12,8 +12,10 @@ pub const WORKER_LEVELS: u32 = 3;
 pub const DURABLE_WORKERS: u32 = 4;
 /// Topics, the event history and webhooks.
 pub const TOPICS: u32 = 5;
+/// Templates, secrets, health checks, schedules and numbered specifications.
+pub const SERVICES: u32 = 6;
 /// The highest level that this build knows.
-pub const CURRENT: u32 = TOPICS;
+pub const CURRENT: u32 = SERVICES;
 
 /// The cluster's level does not rise while this key exists. It is an ordinary key so that every release can store it.
 pub const HOLD_KEY: &str = "longshore/level-hold";
