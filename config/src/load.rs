@@ -11,7 +11,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// Directories in `conf.d` for keys that older releases would refuse. A release that adds keys adds its own here.
-const RELEASE_DIRS: [&str; 1] = ["0.2"];
+const RELEASE_DIRS: [&str; 2] = ["0.2", "0.3"];
 
 /// Loads the configuration: the file at `path`, then `conf.d/*.toml` beside it in the order of their names, then
 /// `conf.d/MAJOR.MINOR/*.toml` of this and earlier releases, then the
