@@ -22,6 +22,9 @@ requests! {
         pub expires_in_ms: Option<u64>,
         /// How many machines may join with a join token; 1 by default.
         pub uses: Option<u32>,
+        /// For a join token: the labels that the cluster sets on each worker that joins, such as `site=a, gpu`.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub labels: Option<String>,
     }
 }
 
@@ -42,6 +45,9 @@ responses! {
         pub uses: Option<u32>,
         /// How many have joined.
         pub used: Option<u32>,
+        /// The labels that the cluster sets on them.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub labels: Option<String>,
     }
 
     /// A new token.

@@ -33,6 +33,9 @@ pub(crate) struct Create {
     /// How many machines may join with a join token [default: 1]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) uses: Option<u32>,
+    /// Label that the cluster sets on each worker that joins with a join token, for example site=a; can be repeated
+    #[arg(long = "label", value_name = "NAME=VALUE", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    pub(crate) labels: Vec<String>,
 }
 
 /// What a token allows; each scope includes the one before.

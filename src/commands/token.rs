@@ -18,7 +18,8 @@ pub(crate) async fn token(remote: &Remote, args: Token) -> anyhow::Result<()> {
         Token::List => {
             let all = remote.api.call(tokens::LIST, []).await?;
             remote.print(&all, |all| {
-                let mut table = Table::new(&["NAME", "SCOPE", "CREATED", "EXPIRES", "EXPIRED", "USED"], remote.wide());
+                let mut table =
+                    Table::new(&["NAME", "SCOPE", "CREATED", "EXPIRES", "EXPIRED", "USED", "LABELS"], remote.wide());
                 for token in all {
                     table.row(vec![
                         cell(&token.name),
@@ -27,6 +28,7 @@ pub(crate) async fn token(remote: &Remote, args: Token) -> anyhow::Result<()> {
                         cell(&token.expires.map(output::time)),
                         if token.expired { "yes" } else { "no" }.to_owned(),
                         cell(&token.used.zip(token.uses).map(|(used, uses)| format!("{used} of {uses}"))),
+                        cell(&token.labels),
                     ]);
                 }
                 table.print()
@@ -56,7 +58,8 @@ async fn create(remote: &Remote, args: &Create) -> anyhow::Result<()> {
     };
     let expires = args.expires.or((args.scope == Scope::Join).then_some(JOIN_EXPIRES));
     let expires = expires.map(|expires| u64::try_from(expires.as_millis()).unwrap_or(u64::MAX));
-    let new = NewToken { name: args.name.clone(), scope, expires_in_ms: expires, uses: args.uses };
+    let labels = (!args.labels.is_empty()).then(|| args.labels.join(", "));
+    let new = NewToken { name: args.name.clone(), scope, expires_in_ms: expires, uses: args.uses, labels };
     let made = remote.api.call(tokens::CREATE, []).body(&new).await?;
     let command = (args.scope == Scope::Join).then(|| join_command(&made));
     if remote.format == Format::Json {

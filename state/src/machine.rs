@@ -114,9 +114,10 @@ impl State {
             Command::InitCluster { cluster_id, name, verifiers } => self.init(at, *cluster_id, name, verifiers),
             Command::SetVoters { wanted } => self.set_voters(*wanted),
             Command::RegisterControl(control) => self.register_control(at, control),
-            Command::RegisterWorker(worker) => {
-                self.register_worker(at, worker).inspect(|_| self.finish_admission(worker.node))
-            }
+            Command::RegisterWorker(worker) => self.register_worker(at, worker).inspect(|_| {
+                self.finish_admission(worker.node);
+                self.set_join_labels(worker.node, &worker.credential);
+            }),
             Command::SetConnected { node, epoch, owner, state, since_ms, transport, remote, clone } => {
                 self.check_owner(*node, *owner, *epoch)?;
                 let via = Via { transport: transport.clone(), remote: remote.clone() };

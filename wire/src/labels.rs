@@ -30,6 +30,11 @@ pub enum LabelError {
 }
 
 impl Labels {
+    /// Whether there are none.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// The names of all items.
     pub fn items(&self) -> impl Iterator<Item = &str> {
         self.0

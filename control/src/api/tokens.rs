@@ -10,7 +10,7 @@ use longshore_http::{Input, Problem};
 use longshore_state::{Command, JoinGrant, Scope, Token};
 use longshore_transport::{Secret, make_verifier};
 use longshore_wire::credential::{JoinToken, MIN_ITERATIONS, Verifier};
-use longshore_wire::{ClusterUri, Role};
+use longshore_wire::{ClusterUri, Labels, Role};
 
 /// What every token begins with, so that scanners find one that got lost.
 const PREFIX: &str = "lst_";
@@ -24,7 +24,8 @@ async fn list(api: Api, input: Input<0, ReadQuery>) -> Result<Vec<tokens::Token>
 }
 
 async fn create(api: Api, input: Input<0, (), NewToken>) -> Result<TokenCreated, Problem> {
-    let NewToken { name, scope, expires_in_ms, uses } = input.body;
+    let NewToken { name, scope, expires_in_ms, uses, labels } = input.body;
+    let labels = labels.unwrap_or_default().parse::<Labels>().map_err(|error| Problem::invalid(error.to_string()))?;
     let scope = match scope {
         tokens::Scope::Join => Scope::Join,
         tokens::Scope::Read => Scope::Read,
@@ -36,8 +37,10 @@ async fn create(api: Api, input: Input<0, (), NewToken>) -> Result<TokenCreated,
     let (secret, join) = match (scope, uses) {
         (Scope::Join, uses) => {
             let token = JoinToken { cluster: api.cluster.clone(), name: name.clone(), secret: random };
-            (token.to_string(), Some(JoinGrant { verifier: verifier(&token)?, uses: uses.unwrap_or(1), used: 0 }))
+            let grant = JoinGrant { verifier: verifier(&token)?, uses: uses.unwrap_or(1), used: 0, labels };
+            (token.to_string(), Some(grant))
         }
+        _ if !labels.is_empty() => return Err(Problem::invalid("labels: only tokens with the scope join set labels")),
         (_, None) => (format!("{PREFIX}{random}"), None),
         (_, Some(_)) => return Err(Problem::invalid("uses: only tokens with the scope join are counted")),
     };
@@ -82,5 +85,6 @@ fn describe(token: &Token) -> tokens::Token {
         expired: token.expires_ms.is_some_and(|expires| expires <= now_ms()),
         uses: token.join.as_ref().map(|grant| grant.uses),
         used: token.join.as_ref().map(|grant| grant.used),
+        labels: token.join.as_ref().map(|grant| grant.labels.to_string()).filter(|labels| !labels.is_empty()),
     }
 }

@@ -110,7 +110,15 @@ mod tests {
             retired_ms: (number == 1).then_some(1),
         };
         let (name, role, stored) = ("control".to_owned(), Role::Control, [1, 2, 3].map(stored).into());
-        let mut known = Credential { name, role, holder: None, secrets: stored, created_ms: 0, revoked_ms: None };
+        let mut known = Credential {
+            name,
+            role,
+            holder: None,
+            secrets: stored,
+            created_ms: 0,
+            revoked_ms: None,
+            labels: Default::default(),
+        };
         let commands = |secret: &Secret, known: &Credential| {
             let (credential, secret) = (known.name.clone(), secret.clone());
             Restored { folder: PathBuf::new(), node: NodeId::from(2), credential, secret }.commands(Some(known))

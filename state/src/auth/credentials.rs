@@ -9,7 +9,7 @@ use crate::nodes::record::StoredSecret;
 use crate::outcome::{At, Outcome, Reply};
 use imbl::OrdMap;
 use longshore_wire::credential::{MAX_ITERATIONS, MIN_ITERATIONS, Verifier};
-use longshore_wire::{Code, Failure, NodeId, Role};
+use longshore_wire::{Code, Failure, Labels, NodeId, Role};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -42,6 +42,9 @@ pub struct Credential {
     pub created_ms: u64,
     /// When it was revoked, in Unix milliseconds.
     pub revoked_ms: Option<u64>,
+    /// The labels of its join token, until its holder has registered.
+    #[serde(default, skip_serializing_if = "Labels::is_empty")]
+    pub labels: Labels,
 }
 
 impl Credential {
@@ -66,6 +69,7 @@ impl Credential {
             secrets: vec![secret],
             created_ms: at.now_ms,
             revoked_ms: None,
+            labels: Labels::default(),
         }
     }
 

@@ -2,10 +2,11 @@
 //! is stored; a token never enters the log.
 
 use crate::auth::Auth;
-use crate::auth::credentials::{Holder, is_name};
+use crate::auth::credentials::{Credential, Holder, is_name};
+use crate::nodes::settings::check_set_labels;
 use crate::outcome::{At, Outcome, Reply};
 use longshore_wire::credential::Verifier;
-use longshore_wire::{Code, Digest, Failure, Role};
+use longshore_wire::{Code, Digest, Failure, Labels, NodeId, Role};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::sync::Arc;
@@ -65,6 +66,9 @@ pub struct JoinGrant {
     pub uses: u32,
     /// How many have.
     pub used: u32,
+    /// The labels that the cluster sets on each of them.
+    #[serde(default, skip_serializing_if = "Labels::is_empty")]
+    pub labels: Labels,
 }
 
 impl Auth {
@@ -80,6 +84,7 @@ impl Auth {
         if (token.scope == Scope::Join) != token.join.as_ref().is_some_and(|grant| grant.uses > 0) {
             return Err(Failure::new(Code::Invalid, "a join token, and no other one, has a number of uses"));
         }
+        token.join.iter().try_for_each(|grant| check_set_labels(&grant.labels))?;
         if self.tokens.contains_key(&token.name) {
             let message = format!("there is a token '{}'; revoke it first, or take another name", token.name);
             return Err(Failure::new(Code::Conflict, message));
@@ -139,8 +144,22 @@ impl Auth {
         let made = self.create_credential(at, verifier, Some(&Holder::Awaited(name.to_owned())))?;
         if let Some(grant) = self.tokens.get_mut(token).and_then(|token| Arc::make_mut(token).join.as_mut()) {
             grant.used += 1;
+            if let Some(credential) = self.credentials.get_mut(&verifier.credential) {
+                Arc::make_mut(credential).labels = grant.labels.clone();
+            }
         }
         Ok(made)
+    }
+
+    /// Sets the labels of its join token on a worker that has registered. Only once, so that they never undo a `node label`.
+    pub(crate) fn set_join_labels(&mut self, node: NodeId, credential: &str) {
+        let is_due = |known: &Credential| !known.labels.is_empty() && known.holder == Some(Holder::Node(node));
+        if self.credential(credential).is_some_and(is_due)
+            && let Some(credential) = self.credentials.get_mut(credential)
+            && let Ok(worker) = self.below.worker_mut(node)
+        {
+            worker.set_labels = Arc::new(std::mem::take(&mut Arc::make_mut(credential).labels));
+        }
     }
 }
 

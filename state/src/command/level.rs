@@ -7,7 +7,7 @@ use crate::flows::rollout::WaveResult;
 use crate::flows::spec::{InstanceSpec, UpgradeOptions};
 use crate::nodes::record::{ControlNode, WorkerNode};
 use crate::nodes::selector::Selector;
-use longshore_wire::level::{DURABLE_WORKERS, FIRST, FLEET, TOPICS, WORKER_LEVELS};
+use longshore_wire::level::{DURABLE_WORKERS, FIRST, FLEET, SERVICES, TOPICS, WORKER_LEVELS};
 
 impl Command {
     /// The feature level that the command needs.
@@ -28,6 +28,7 @@ impl Command {
             | Self::SetLabels { nodes: _, set: _, removed: _ }
             | Self::AddOwnSecret { node: _, secret: _, verifier: _ }
             | Self::Join { token: _, name: _, verifier: _ } => FLEET,
+            Self::CreateToken(Token { join: Some(grant), .. }) if !grant.labels.is_empty() => SERVICES,
             Self::CreateToken(Token { name: _, scope: _, digest: _, created_ms: _, expires_ms: _, join }) => {
                 if join.is_some() { FLEET } else { FIRST }
             }

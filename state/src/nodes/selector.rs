@@ -23,6 +23,7 @@
 
 mod number;
 mod parse;
+mod trusted;
 
 use crate::nodes::Nodes;
 use crate::nodes::record::Node;
@@ -166,14 +167,14 @@ impl Nodes {
 }
 
 impl Test {
-    /// `None` if the result depends on a number that the node does not have.
-    fn matches(&self, node: &Node, state: NodeState) -> Option<bool> {
+    /// Combines what `leaf` says of the single tests. `None` is unknown.
+    fn evaluate(&self, leaf: &impl Fn(&Self) -> Option<bool>) -> Option<bool> {
         match self {
             Self::Any(tests) | Self::All(tests) => {
                 let decisive = matches!(self, Self::Any(_));
                 let mut result = Some(!decisive);
                 for test in tests {
-                    match test.matches(node, state) {
+                    match test.evaluate(leaf) {
                         Some(value) if value == decisive => return Some(decisive),
                         Some(_) => (),
                         None => result = None,
@@ -181,7 +182,15 @@ impl Test {
                 }
                 result
             }
-            Self::Not(test) => test.matches(node, state).map(|value| !value),
+            Self::Not(test) => test.evaluate(leaf).map(|value| !value),
+            Self::Has(_) | Self::Compare(..) => leaf(self),
+        }
+    }
+
+    /// `None` if the result depends on a number that the node does not have.
+    fn matches(&self, node: &Node, state: NodeState) -> Option<bool> {
+        match self {
+            Self::Any(_) | Self::All(_) | Self::Not(_) => self.evaluate(&|test| test.matches(node, state)),
             Self::Has(label) => Some(node.label(label).is_some()),
             Self::Compare(Subject::Label(label), Pattern::Order(accepted, bound)) => {
                 Some(accepted.contains(&Number::parse(node.label(label)??)?.cmp(bound)))

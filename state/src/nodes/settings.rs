@@ -32,10 +32,7 @@ impl Nodes {
 
     /// Nodes that are gone are passed over.
     pub(crate) fn set_labels(&mut self, nodes: &[NodeId], set: &Labels, removed: &[String]) -> Outcome {
-        if set.to_string().contains(';') {
-            let why = "a label that is set here has a name and perhaps a value, without `;`: rack=7, gpu";
-            return Err(Failure::new(Code::Invalid, why));
-        }
+        check_set_labels(set)?;
         let known = nodes.iter().filter_map(|id| self.node(*id));
         let changed = known.map(|node| {
             let changed = node.set_labels.with(set, removed);
@@ -57,4 +54,13 @@ impl Nodes {
         let own = [Some(node.id), self.other_role(node).map(|other| other.id)];
         self.named(&node.name).filter(move |other| !own.contains(&Some(other.id)) && other.is_worker())
     }
+}
+
+/// Refuses labels that only a node's own configuration may have.
+pub(crate) fn check_set_labels(set: &Labels) -> Result<(), Failure> {
+    if set.to_string().contains(';') {
+        let why = "a label that is set here has a name and perhaps a value, without `;`: rack=7, gpu";
+        return Err(Failure::new(Code::Invalid, why));
+    }
+    Ok(())
 }

@@ -411,10 +411,11 @@ fn verifier(name: &str, line: &Line) -> Verifier {
     }
 }
 
-/// `token NAME uses=N expires=MS`: a join token
+/// `token NAME uses=N expires=MS [labels=…]`: a join token
 fn join_token(name: String, line: &Line) -> Token {
     let verifier = Verifier { role: Role::Joiner, ..verifier("worker", line) };
-    let join = JoinGrant { verifier, uses: u32::try_from(line.number("uses", 0)).unwrap(), used: 0 };
+    let labels = line.option("labels").parse().unwrap();
+    let join = JoinGrant { verifier, uses: u32::try_from(line.number("uses", 0)).unwrap(), used: 0, labels };
     let expires_ms = Some(line.number("expires", u64::MAX));
     Token { name, scope: Scope::Join, digest: Digest([0; 32]), created_ms: 0, expires_ms, join: Some(join) }
 }

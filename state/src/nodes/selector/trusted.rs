@@ -1,0 +1,92 @@
+//! Selectors that grant something: a site's secret, or a token's reach. They see only the labels that the cluster has set, with
+//! `node label` or a join token, because a worker chooses its own name, id, version and configured labels.
+
+use super::{Number, Pattern, Selector, Subject, Test};
+use crate::nodes::record::Node;
+use longshore_wire::{Code, Failure, Labels};
+
+impl Selector {
+    /// Reads a selector for [`Node::matches_trusted`], as typed or as stored. It displays as the text to store.
+    ///
+    /// # Errors
+    /// Also when it uses a field such as `name`, or holds for a worker without labels, as `!site` does.
+    pub fn parse_trusted(text: &str) -> Result<Self, Failure> {
+        let selector = Self::parse(text)?;
+        let why = match &selector.test {
+            Some(test) if test.has_field() => {
+                "it uses a field such as `name` or `id`, which a worker can choose. Set a label with `longshore node label NODE site=a` and select by that"
+            }
+            Some(test) if !test.holds_for(&Labels::default()) => return Ok(selector),
+            _ => "it matches every new worker. Require a label too, as in `site && !canary`",
+        };
+        Err(Failure::new(Code::Invalid, format!("the selector `{selector}` cannot grant access: {why}")))
+    }
+}
+
+impl Node {
+    /// Whether the labels that the cluster has set on this node match. A comparison with a label that is not set is unknown, so
+    /// neither `site=a` nor `site!=a` holds. What [`Selector::parse_trusted`] refuses matches no node.
+    pub fn matches_trusted(&self, selector: &Selector) -> bool {
+        let test = selector.test.as_ref();
+        test.is_some_and(|test| {
+            test.holds_for(&self.set_labels) && !test.has_field() && !test.holds_for(&Labels::default())
+        })
+    }
+}
+
+impl Test {
+    fn holds_for(&self, labels: &Labels) -> bool {
+        let leaf = |test: &Self| match test {
+            Self::Has(label) => Some(labels.get(label).is_some()),
+            Self::Compare(Subject::Label(label), Pattern::Order(accepted, bound)) => {
+                Some(accepted.contains(&Number::parse(labels.get(label)??)?.cmp(bound)))
+            }
+            Self::Compare(Subject::Label(label), pattern) => {
+                Some(pattern.matches(labels.get(label)?.unwrap_or_default()))
+            }
+            _ => None,
+        };
+        self.evaluate(&leaf) == Some(true)
+    }
+
+    fn has_field(&self) -> bool {
+        match self {
+            Self::Any(tests) | Self::All(tests) => tests.iter().any(Self::has_field),
+            Self::Not(test) => test.has_field(),
+            Self::Compare(subject, _) => matches!(subject, Subject::Field(_)),
+            Self::Has(_) => false,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::nodes::registry::tests::worker;
+    use std::sync::Arc;
+
+    fn matches(selector: &str, claimed: &str, set: &str) -> bool {
+        let node = Node { set_labels: Arc::new(set.parse().unwrap()), ..worker("edge-7", claimed) };
+        node.matches_trusted(&Selector::parse(selector).unwrap())
+    }
+
+    #[test]
+    fn only_labels_of_the_cluster_count() {
+        for selector in ["site=a", "site", "site~*", "site!=b", "ram<16", "site=a && !canary", "site=a || gpu"] {
+            let stored = Selector::parse_trusted(selector).unwrap().to_string();
+            assert_eq!(Selector::parse_trusted(&stored).unwrap().to_string(), stored);
+            assert!(matches(selector, "site=b, ram=32, canary", "site=a, ram=8"), "{selector}");
+            assert!(!matches(selector, "site=a, ram=8, gpu", ""), "{selector}");
+        }
+        assert!(!matches("shop && site!=a", "site=b", "shop"));
+        assert!(!matches("site=a && !canary", "", "site=a, canary"));
+    }
+
+    #[test]
+    fn fields_and_bare_negations_grant_nothing() {
+        for selector in ["", "!gpu", "site=a || !gpu", "name=edge-7", "id~*", "short_id=1", "site=a || version=1"] {
+            assert_eq!(Selector::parse_trusted(selector).unwrap_err().code, Code::Invalid, "{selector}");
+            assert!(!matches(selector, "", "site=a"), "{selector}");
+        }
+    }
+}
