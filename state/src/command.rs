@@ -11,7 +11,7 @@ use crate::auth::tokens::Token;
 use crate::event::NewEvent;
 use crate::flows::assign::Assignment;
 use crate::flows::record::Wanted;
-use crate::flows::rollout::WaveResult;
+use crate::flows::rollout::{Update, WaveResult};
 use crate::flows::spec::{InstanceSpec, Target, UpgradeOptions};
 use crate::nodes::record::{CloneAlarm, ControlNode, WorkerNode};
 use crate::responses::ResponseCommand;
@@ -231,6 +231,8 @@ pub enum Command {
         /// How.
         options: UpgradeOptions,
     },
+    /// Begins to give an instance another specification, in waves.
+    Update(Box<Update>),
     /// The leader has judged a wave: the next one begins, or the upgrade ends.
     EndWave(WaveResult),
     /// Replaces the process of a task, or starts one that has ended.

@@ -31,6 +31,7 @@ pub struct Deadlines {
 enum Fact {
     Closing(u64),
     LeaseWait,
+    Wave(u64),
     InWave(u64, NodeId),
     Ready(u64, NodeId),
     Steady(u64, NodeId),
@@ -84,7 +85,7 @@ impl Deadlines {
         let (mut is_open, mut vanished) = (false, None);
         let must_keep_running = state.must_keep_running(instance, rollout);
         for task in state.tasks_of_instance(&instance.name) {
-            if !task.is_wanted() || task.revision < wave_revision || task.version != rollout.to {
+            if !rollout.is_in_wave(task) {
                 continue;
             }
             let Some(node) = state.node(task.node).filter(|node| !node.is_away() || task.current().is_some()) else {
@@ -107,7 +108,7 @@ impl Deadlines {
             }
         }
         if let Some((node, is_late)) =
-            vanished.filter(|_| rollout.good + result.good == 0 && rollout.to != instance.version)
+            vanished.filter(|_| rollout.good + result.good == 0 && rollout.spec() != instance.spec())
         {
             is_open |= !is_late;
             if is_late {
@@ -115,7 +116,26 @@ impl Deadlines {
                 result.reason = Some(format!("worker '{}' was lost after it had started this version", node.name));
             }
         }
+        is_open |= self.is_moving(state, instance, deadline_ms, &mut result);
         (!is_open || rollout.failures + result.failures > rollout.options.max_failures).then_some(result)
+    }
+
+    /// Whether a wave still waits for a task to end or to be placed. After the deadline that is a failure.
+    fn is_moving(&mut self, state: &State, instance: &Instance, deadline_ms: u64, result: &mut WaveResult) -> bool {
+        let is_late = self.age(Fact::Wave(result.wave_revision)) >= deadline_ms;
+        let what = match state.ending_in_wave(instance) {
+            // Its lease ends by itself.
+            Some((_, node)) if node.is_away() => return true,
+            Some((task, node)) => format!("task {} on '{}' did not end", task.id, node.name),
+            None if state.is_placing_wave(instance) => "a new task was not placed".to_owned(),
+            None => return false,
+        };
+        if is_late {
+            let why = state.unplaced(instance, 0).map(|unplaced| format!(": {}", unplaced.reason));
+            result.failures += 1;
+            result.reason = Some(format!("{what} within {} s{}", deadline_ms / 1000, why.unwrap_or_default()));
+        }
+        !is_late
     }
 }
 

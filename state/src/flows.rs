@@ -10,6 +10,7 @@ pub(crate) mod reports;
 pub(crate) mod restore;
 pub(crate) mod rollout;
 pub(crate) mod spec;
+pub(crate) mod specification;
 pub(crate) mod tasks;
 mod topics;
 pub(crate) mod view;

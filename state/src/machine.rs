@@ -166,6 +166,7 @@ impl State {
             Command::DropVersions(app) => self.drop_versions(at, app),
             Command::SetInstance { instance, wanted } => self.set_instance(at, instance, *wanted),
             Command::Upgrade { instance, to, options } => self.upgrade(at, instance, *to, *options),
+            Command::Update(update) => self.update(at, update),
             Command::EndWave(result) => self.end_wave(at, result),
             Command::RestartTask(task) => self.restart_task(at, task),
             Command::StopTask(task) => self.stop_task(task),

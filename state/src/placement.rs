@@ -15,6 +15,7 @@ use crate::command::Command;
 use crate::flows::assign::{Assignment, Move};
 use crate::flows::record::{Instance, Wanted};
 use crate::flows::spec::{InstanceSpec, On};
+use crate::flows::tasks::Task;
 use crate::machine::State;
 use crate::nodes::key;
 use crate::nodes::record::Node;
@@ -55,6 +56,8 @@ struct Needs {
     runtime: String,
     /// Under `--on all` a worker below this feature level gets a task that stays pending; otherwise it is passed over.
     level: u32,
+    /// During a rollout: the selectors of the specifications that tasks may still have.
+    others: BTreeMap<u32, Selector>,
 }
 
 impl Needs {
@@ -64,11 +67,20 @@ impl Needs {
             selector: Selector::parse_for_flow(&instance.selector).ok()?,
             runtime: app.manifest.runtime.clone(),
             level: app.manifest.level(),
+            others: (instance.specifications())
+                .filter(|(_, spec)| instance.unfinished().is_some() && spec.selector != instance.selector)
+                .filter_map(|(number, spec)| Some((number, Selector::parse_for_flow(&spec.selector).ok()?)))
+                .collect(),
         })
     }
 
     fn fit(&self, node: &Node) -> bool {
         node.runtimes.contains(&self.runtime) && !node.is_draining() && self.selector.matches(node, node.state)
+    }
+
+    /// Whether a task stays until a wave ends it, although its worker does not fit.
+    fn spares(&self, task: &Task, node: &Node) -> bool {
+        !node.is_draining() && self.others.get(&task.spec()).is_some_and(|own| own.matches(node, node.state))
     }
 }
 
@@ -129,7 +141,7 @@ impl Placer {
         for item in seen.instances.diff(&state.instances) {
             self.instances.remove(key(&item));
             if let Some(instance) = state.instance(key(&item).as_str()) {
-                let (needs, changed) = (Needs::of(state, instance), state.nodes.keys().copied().collect());
+                let (needs, changed) = (Needs::of(state, &instance.placing()), state.nodes.keys().copied().collect());
                 self.instances.insert(instance.name.clone(), Tracked { needs, free: Vec::new(), changed });
             }
         }
@@ -150,18 +162,23 @@ impl Tracked {
         changed.sort_unstable();
         changed.dedup();
         let (name, mut moves) = (Arc::from(instance.name.as_str()), Vec::new());
+        let placing = instance.placing();
+        // A rollout that moves tasks adds these in its waves.
+        let adds_all = instance.on == On::All && instance.moving().is_none();
         for node in changed.iter().filter_map(|node| state.node(*node)) {
             let task = state.tasks.get(&(Arc::clone(&name), node.id));
             if node.is_away() && node.closing.is_none() && task.is_some_and(|task| task.has_lease()) {
                 close.insert(node.id);
                 self.changed.push(node.id);
             }
-            let Some(fits) = self.needs.as_ref().map(|needs| needs.fit(node)) else { continue };
+            let Some(needs) = &self.needs else { continue };
+            let fits = needs.fit(node);
             let is_free = task.is_none() && fits && node.takes_tasks();
-            let can_run = self.needs.as_ref().is_some_and(|needs| needs.level <= node.known_level());
+            let can_run = needs.level <= node.known_level();
             *cell(&mut self.free, node.short_id) = is_free && can_run;
             match task {
-                None if is_free && instance.on == On::All => moves.push((node.id, Move::Add)),
+                None if is_free && adds_all => moves.push((node.id, Move::Add)),
+                Some(task) if !fits && needs.spares(task, node) => (),
                 Some(task) if !fits && task.is_wanted() && !task.is_done() => moves.push((node.id, Move::Drop)),
                 Some(task) if fits && instance.must_catch_up(task, node) => moves.push((node.id, Move::CatchUp)),
                 _ => (),
@@ -171,9 +188,11 @@ impl Tracked {
         if let Some(needs) =
             self.needs.as_ref().filter(|_| !changed.is_empty() && moves.is_empty() && instance.adopt_after.is_none())
         {
+            let (instance, room) = (&*placing, state.wave_room(instance));
             let (affinity, mut delayed) = (Affinity { state, instance, needs, free: &self.free, now_ms }, Vec::new());
             let mut idlest = |wanted| {
-                let (chosen, later) = affinity.choose(wanted, |count| self.idlest(state, load, count));
+                let (mut chosen, later) = affinity.choose(wanted, |count| self.idlest(state, load, count));
+                chosen.truncate(room);
                 delayed = later;
                 chosen
             };

@@ -121,6 +121,11 @@ fn rollouts() {
 }
 
 #[test]
+fn updates() {
+    check("updates");
+}
+
+#[test]
 fn mishaps() {
     check("mishaps");
 }

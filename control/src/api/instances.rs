@@ -170,6 +170,7 @@ async fn roll(api: &Context, instance: &str, request: StartRollout, to: Target) 
         batch: batch.map_err(|error| Problem::invalid(format!("batch: {error}")))?,
         max_failures: request.max_failures.unwrap_or(usual.max_failures),
         deadline_ms: request.deadline_ms.unwrap_or(usual.deadline_ms),
+        auto_rollback: usual.auto_rollback,
     };
     if options.deadline_ms < 1000 {
         return Err(Problem::invalid("the deadline must be at least 1 s"));

@@ -47,11 +47,26 @@ impl Command {
                 when_lost: _,
                 paused: _,
                 topic,
+                owner,
             }) => {
-                if topic.is_some() {
+                if owner.is_some() {
+                    SERVICES
+                } else if topic.is_some() {
                     TOPICS
                 } else if Selector::is_extended(selector) {
                     DURABLE_WORKERS
+                } else {
+                    FIRST
+                }
+            }
+            Self::Update(_) => SERVICES,
+            Self::Upgrade {
+                instance: _,
+                to: _,
+                options: UpgradeOptions { batch: _, max_failures: _, deadline_ms: _, auto_rollback },
+            } => {
+                if *auto_rollback {
+                    SERVICES
                 } else {
                     FIRST
                 }
@@ -96,11 +111,6 @@ impl Command {
             | Self::RemoveApp { app: _ }
             | Self::DropVersions(_)
             | Self::SetInstance { instance: _, wanted: _ }
-            | Self::Upgrade {
-                instance: _,
-                to: _,
-                options: UpgradeOptions { batch: _, max_failures: _, deadline_ms: _ },
-            }
             | Self::EndWave(WaveResult { instance: _, wave_revision: _, good: _, failures: _, reason: _ })
             | Self::RestartTask(_)
             | Self::StopTask(_)

@@ -92,6 +92,11 @@ pub(crate) fn describe(flows: &Flows, command: &Command, reply: &Reply) -> Optio
             Target::Newest | Target::Version(_) => instance("flow.upgrade", "requested an upgrade of", name),
         }
         .with("version", flows.instance(name).and_then(|instance| flows.version_for(instance, *to))),
+        Command::Update(update) => instance("flow.update", "requested an update of", &update.instance)
+            .with("version", update.version)
+            .with("on", &update.on)
+            .with("where", &update.selector)
+            .with("arg_names", Vec::from_iter(update.args.keys().chain(&update.unset_args))),
         Command::ReleaseInstance(name) => instance("flow.released", "released", name),
         Command::RestartTask(id) => task("task.restart", "requested a restart of", id)?,
         Command::StopTask(id) => task("task.stop", "requested a stop of", id)?,

@@ -4,7 +4,7 @@ use super::tasks;
 use crate::event::{Category, NewEvent};
 use crate::flows::Flows;
 use crate::flows::record::Instance;
-use crate::flows::rollout::RolloutState;
+use crate::flows::rollout::{Rollout, RolloutState};
 use crate::nodes::key;
 use crate::nodes::record::Node;
 use imbl::OrdMap;
@@ -65,10 +65,22 @@ fn state(node: &Node) -> NodeState {
 }
 
 fn of_rollout(before: Option<&Instance>, now: Option<&Instance>) -> Vec<NewEvent> {
-    let Some((before, Instance { name, app, rollout: Some(rollout), .. })) = before.zip(now) else { return Vec::new() };
+    let Some((before, Instance { rollout: Some(rollout), .. })) = before.zip(now) else { return Vec::new() };
+    // A failure and its automatic rollback are one step.
+    let undone = rollout.undoes.as_deref().filter(|_| before.spec_revision() != rollout.revision);
+    undone.into_iter().chain([rollout]).flat_map(|rollout| rollout_events(before, rollout)).collect()
+}
+
+fn rollout_events(before: &Instance, rollout: &Rollout) -> Vec<NewEvent> {
+    let Instance { name, app, .. } = before;
+    let target = match rollout.spec {
+        Some(spec) if rollout.to == before.version => format!("specification {spec}"),
+        _ => format!("version {}", rollout.to),
+    };
     let event = |kind, what: &str| {
-        let text = format!("the rollout of {name} to version {} {what}", rollout.to);
-        NewEvent::new(Category::Cluster, kind, text).with("instance", name).with("app", app).with("version", rollout.to)
+        let event = NewEvent::new(Category::Cluster, kind, format!("the rollout of {name} to {target} {what}"));
+        let event = event.with("instance", name).with("app", app).with("version", rollout.to);
+        rollout.spec.into_iter().fold(event, |event, spec| event.with("specification", spec))
     };
     let was = before.rollout.as_ref().filter(|was| was.revision == rollout.revision).map(|was| was.state);
     let started = was.is_none().then(|| event("rollout.started", "started").with("from", before.version));

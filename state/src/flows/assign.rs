@@ -29,7 +29,7 @@ pub enum Move {
     Add,
     /// Its task must end.
     Drop,
-    /// Its task gets the instance's version.
+    /// Its task gets the instance's specification.
     CatchUp,
     /// Its task gets these free partitions.
     Give(Vec<u32>),
@@ -44,8 +44,9 @@ impl Flows {
         if instance.revision != *revision || instance.wanted == Wanted::Stopped {
             return Err(Failure::new(Code::Conflict, format!("the instance '{name}' has changed since; plan again")));
         }
-        self.check_moves(&instance, moves)?;
-        let missed = self.passed_over(&instance, moves)?;
+        let placing = instance.placing();
+        self.check_moves(&placing, moves)?;
+        let missed = self.passed_over(&placing, moves)?;
         let stamp = self.next_stamp(at);
         for (node, each) in moves {
             let Some(node) = self.node(*node) else { continue };
@@ -53,13 +54,18 @@ impl Flows {
                 Some(task) if task.is_wanted() => task.clone(),
                 None if *each == Move::Add => Task {
                     data_note: missed.as_ref().and_then(|missed| self.data_note(missed, node.id)),
-                    ..Task::new(&instance, node, stamp)
+                    ..Task::new(&placing, node, stamp)
                 },
                 _ => continue,
             };
             match each {
                 Move::Drop if !task.is_done() => task.assigned = false,
-                Move::CatchUp if instance.must_catch_up(&task, node) => task.replace(stamp, instance.version),
+                Move::CatchUp if instance.must_catch_up(&task, node) => {
+                    if self.inputs_differ(&instance, &task, &instance.specification(instance.spec())) {
+                        task.replace(stamp);
+                    }
+                    task.set_spec(&instance, instance.spec());
+                }
                 Move::Give(partitions) => self.give(&mut task, partitions, stamp),
                 Move::Take(partitions) if !task.is_done() => {
                     let taken = partitions.iter().filter_map(|number| task.partitions.remove_entry(number));
@@ -78,7 +84,7 @@ impl Flows {
         if task.is_done() {
             let completed = std::mem::take(&mut task.partitions).into_keys();
             self.change_instance(&task.instance, |instance| instance.completed_partitions.extend(completed));
-            task.replace(stamp, task.version);
+            task.replace(stamp);
         }
         task.partitions.extend(partitions.iter().map(|number| (*number, stamp)));
         task.update = stamp;
@@ -111,7 +117,9 @@ impl Flows {
     /// How many more tasks an instance may get. An exclusive task that must end counts until it has ended.
     pub(crate) fn free_places(&self, instance: &Instance) -> usize {
         let Some(count) = instance.on.count() else { return usize::MAX };
-        let counts = |task: &&Task| task.assigned || (task.exclusive && !task.state().is_final());
+        // So does one from before an update made the instance exclusive.
+        let is_own = |task: &Task| instance.spec.is_some() && task.revision > instance.revision;
+        let counts = |task: &&Task| task.assigned || ((task.exclusive || is_own(task)) && !task.state().is_final());
         count.saturating_sub(instance.completed + self.tasks_of_instance(&instance.name).filter(counts).count())
     }
 

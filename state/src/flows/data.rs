@@ -25,9 +25,9 @@ impl Flows {
     }
 
     /// Refuses an upgrade that pins or unpins exclusive tasks: whether they need leases was decided at the start.
-    pub(crate) fn check_policy_change(&self, instance: &Instance, flow: &Flow) -> Result<(), Failure> {
+    pub(crate) fn check_policy_change(&self, instance: &Instance, on: On, flow: &Flow) -> Result<(), Failure> {
         let [before, after] = [self.data_policy(instance), flow.data].map(|policy| policy == DataPolicy::Pinned);
-        if before == after || instance.on == On::All {
+        if before == after || [instance.on, on] == [On::All; 2] {
             return Ok(());
         }
         let name = &instance.name;

@@ -4,12 +4,13 @@ use crate::flows::Flows;
 use crate::flows::apps::app_not_found;
 use crate::flows::record::{AppVersion, Instance, Wanted};
 use crate::flows::spec::{InstanceSpec, On, WhenLost};
+use crate::flows::specification::Specification;
 use crate::flows::tasks::Task;
 use crate::nodes::selector::Selector;
 use crate::outcome::{At, Outcome, Reply};
 use longshore_wire::app::{Flow, check_name};
 use longshore_wire::data::DataSpec;
-use longshore_wire::level::DURABLE_WORKERS;
+use longshore_wire::level::{DURABLE_WORKERS, SERVICES};
 use longshore_wire::task::TaskSpec;
 use longshore_wire::{Code, Failure, NodeId};
 use serde_json::Value;
@@ -24,6 +25,7 @@ impl Flows {
     pub(crate) fn start_instance(&mut self, at: At, spec: &InstanceSpec) -> Outcome {
         let (name, invalid) = (&spec.instance, |message: String| Failure::new(Code::Invalid, message));
         check_name("instance", name).map_err(invalid)?;
+        spec.owner.iter().try_for_each(|owner| check_name("owner", owner)).map_err(invalid)?;
         if self.level() < DURABLE_WORKERS {
             Selector::check_original(&spec.selector)?;
         }
@@ -39,20 +41,12 @@ impl Flows {
         }
         check_args(spec, flow)?;
         super::topics::check_declared(spec.topic.as_deref(), flow, app.version)?;
-        let when_lost = match (spec.on, super::data::when_lost(spec, flow)?) {
-            (On::All, Some(WhenLost::Replace)) => {
-                return Err(invalid(
-                    "tasks on all workers cannot move; `--when-lost replace` needs another `--on`".into(),
-                ));
-            }
-            (On::All, _) => WhenLost::Wait,
-            (_, given) => given.unwrap_or(WhenLost::Replace),
-        };
+        let when_lost = when_lost(spec, flow)?;
         let (version, revision) = (app.version, self.next_stamp(at));
         // A stop has not reached the workers that a restored snapshot does not know.
         let is_unleased = spec.on != On::All && when_lost == WhenLost::Wait;
         let adopt_after = self.instance(name).and_then(|stopped| stopped.adopt_after).filter(|_| is_unleased);
-        let instance = Instance {
+        let mut instance = Instance {
             name: name.clone(),
             revision,
             app: spec.app.clone(),
@@ -70,7 +64,15 @@ impl Flows {
             wanted: if spec.paused { Wanted::Paused } else { Wanted::Running },
             started_ms: at.now_ms,
             adopt_after,
+            specs: BTreeMap::new(),
+            spec: None,
+            previous_spec: None,
+            owner: spec.owner.clone(),
         };
+        if self.level() >= SERVICES {
+            let first = Specification { secrets: at.index, ..instance.specification(version).into_owned() };
+            instance.spec = Some(instance.add_spec(first));
+        }
         self.instances.insert(name.clone(), Arc::new(instance));
         self.recall_lost_run(name);
         self.update_pins(name);
@@ -160,7 +162,7 @@ impl Flows {
             flow: instance.flow.clone(),
             runtime: app.manifest.runtime.clone(),
             entry: flow.entry.clone(),
-            args: fill_args(&instance.args, flow),
+            args: fill_args(&instance.specification(task.spec()).args, flow),
             restart: flow.restart,
             limits: flow.limits.clone(),
             ready: flow.ready,
@@ -176,6 +178,18 @@ impl Flows {
     }
 }
 
+/// What happens to a lost worker's task, by the operator's choice, the data policy, or the default.
+pub(crate) fn when_lost(spec: &InstanceSpec, flow: &Flow) -> Result<WhenLost, Failure> {
+    match (spec.on, super::data::when_lost(spec, flow)?) {
+        (On::All, Some(WhenLost::Replace)) => {
+            let why = "tasks on all workers cannot move; `--when-lost replace` needs another `--on`";
+            Err(Failure::new(Code::Invalid, why))
+        }
+        (On::All, _) => Ok(WhenLost::Wait),
+        (_, given) => Ok(given.unwrap_or(WhenLost::Replace)),
+    }
+}
+
 fn flow_not_found(spec: &InstanceSpec, flows: &BTreeMap<String, Flow>) -> Failure {
     let known: Vec<&str> = flows.keys().map(String::as_str).collect();
     let message = format!("the app '{}' has no flow '{}'; its flows are {}", spec.app, spec.flow, known.join(", "));
@@ -183,7 +197,7 @@ fn flow_not_found(spec: &InstanceSpec, flows: &BTreeMap<String, Flow>) -> Failur
 }
 
 /// The arguments that the flow names: as given, or their defaults.
-fn fill_args(given: &BTreeMap<String, Value>, flow: &Flow) -> BTreeMap<String, Value> {
+pub(crate) fn fill_args(given: &BTreeMap<String, Value>, flow: &Flow) -> BTreeMap<String, Value> {
     flow.args.iter().map(|(name, default)| (name.clone(), given.get(name).unwrap_or(default).clone())).collect()
 }
 
@@ -193,7 +207,7 @@ pub(crate) fn missing_args(given: &BTreeMap<String, Value>, flow: &Flow) -> Vec<
 }
 
 /// All required arguments must be there, and no others than the flow names.
-fn check_args(spec: &InstanceSpec, flow: &Flow) -> Result<(), Failure> {
+pub(crate) fn check_args(spec: &InstanceSpec, flow: &Flow) -> Result<(), Failure> {
     let unknown: Vec<&str> =
         spec.args.keys().filter(|name| !flow.args.contains_key(*name)).map(String::as_str).collect();
     if !unknown.is_empty() {

@@ -2,6 +2,7 @@
 
 use crate::flows::rollout::{Rollout, VersionWarning};
 use crate::flows::spec::{On, WhenLost};
+use crate::flows::specification::Specification;
 use longshore_wire::Digest;
 use longshore_wire::app::Manifest;
 use serde::{Deserialize, Serialize};
@@ -77,9 +78,9 @@ pub struct Instance {
     pub app: String,
     /// The app's version, which new tasks get. It changes when an upgrade has succeeded.
     pub version: u32,
-    /// The version before that.
+    /// The version of the specification before that.
     pub previous: Option<u32>,
-    /// The last upgrade.
+    /// The last rollout.
     pub rollout: Option<Rollout>,
     /// The flow.
     pub flow: String,
@@ -105,4 +106,16 @@ pub struct Instance {
     /// Set after a restore while its tasks may run on workers that have not reported: the last revision that the snapshot knew.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub adopt_after: Option<u64>,
+    /// Its specifications by number; empty until it is started or changed at feature level 6.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) specs: BTreeMap<u32, Specification>,
+    /// See [`Instance::spec`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) spec: Option<u32>,
+    /// See [`Instance::previous_spec`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) previous_spec: Option<u32>,
+    /// The `name` of the file that has applied it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub owner: Option<String>,
 }

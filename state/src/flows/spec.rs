@@ -34,6 +34,9 @@ pub struct InstanceSpec {
     /// The topic whose partitions the workers share. Apply replaces `on` with their number.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub topic: Option<String>,
+    /// The `name` of the file that applies it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub owner: Option<String>,
 }
 
 impl InstanceSpec {
@@ -151,11 +154,14 @@ pub struct UpgradeOptions {
     pub max_failures: usize,
     /// A task has failed when it is not ready after this many milliseconds, plus the flow's own `ready` time.
     pub deadline_ms: u64,
+    /// Whether a failure begins a rollback.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub auto_rollback: bool,
 }
 
 impl Default for UpgradeOptions {
     fn default() -> Self {
-        Self { batch: Batch::Percent(10), max_failures: 0, deadline_ms: 120_000 }
+        Self { batch: Batch::Percent(10), max_failures: 0, deadline_ms: 120_000, auto_rollback: false }
     }
 }
 

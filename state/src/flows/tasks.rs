@@ -24,6 +24,9 @@ pub struct Task {
     pub app: String,
     /// The version that it shall run.
     pub version: u32,
+    /// See [`Task::spec`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) spec: Option<u32>,
     /// The worker.
     pub node: NodeId,
     /// Revision of the assignment; rises when the process must be replaced.
@@ -79,6 +82,7 @@ impl Task {
             instance: instance.name.clone(),
             app: instance.app.clone(),
             version: instance.version,
+            spec: instance.spec,
             node: node.id,
             revision,
             oldest: revision,
@@ -140,16 +144,16 @@ impl Task {
     }
 
     /// Makes the worker replace the process.
-    pub(crate) fn replace(&mut self, revision: u64, version: u32) {
+    pub(crate) fn replace(&mut self, revision: u64) {
         if self.stop.take() == Some(Stop::Done) {
             self.oldest = revision;
         }
-        (self.revision, self.version, self.problem) = (revision, version, None);
+        (self.revision, self.problem) = (revision, None);
     }
 
     /// Replaces the process, and ends the rights of all earlier ones at once.
     pub(crate) fn start_anew(&mut self, stamp: u64) {
-        self.replace(stamp, self.version);
+        self.replace(stamp);
         (self.oldest, self.update) = (stamp, stamp);
         self.partitions.values_mut().for_each(|fence| *fence = stamp);
     }
@@ -188,9 +192,11 @@ impl Flows {
             let why = format!("the task '{id}' must leave its worker; see `longshore flow show {}`", task.instance);
             return Err(Failure::new(Code::Conflict, why));
         }
-        // Upgrades pass over a stopped task.
-        let version = if task.stop.is_some() { instance.version } else { task.version };
-        task.replace(self.next_stamp(at), version);
+        // Rollouts pass over a stopped task.
+        if task.stop.is_some() {
+            task.set_spec(instance, instance.spec());
+        }
+        task.replace(self.next_stamp(at));
         self.insert_task(task.clone());
         if task.unconfirmed {
             self.confirm_task(&task.instance, task.node, task.revision);

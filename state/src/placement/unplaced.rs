@@ -29,6 +29,7 @@ impl Unplaced {
 impl State {
     /// What an instance lacks; `None` when all its work is assigned.
     pub fn unplaced(&self, instance: &Instance, now_ms: u64) -> Option<Unplaced> {
+        let instance = &*instance.placing();
         let needs = Needs::of(self, instance)?;
         if instance.adopt_after.is_some() {
             return Some(Unplaced { count: self.unclaimed(instance), reason: adoption_reason(&instance.name) });

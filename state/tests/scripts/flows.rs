@@ -1,11 +1,28 @@
 //! Commands about instances and tasks, the placer, and the leader's clock.
 
 use super::{Line, Runner, task_state};
-use longshore_state::{Assignment, Command, Move, Target, UpgradeOptions, Wanted};
+use longshore_state::{Assignment, Command, Move, Target, Update, UpgradeOptions, Wanted};
 use longshore_wire::TaskId;
 use longshore_wire::kv::KvRequest;
 use longshore_wire::task::TaskStatus;
 use longshore_wire::worker::Fence;
+
+/// `update INSTANCE [version=N] [arg=NAME:VALUE] [unset=NAME] [on=…] [where=…] [expect=REVISION]`
+fn update(instance: String, line: &Line, options: UpgradeOptions) -> Command {
+    let text = |name| Some(line.option(name).to_owned()).filter(|text| !text.is_empty());
+    let arg = line.option("arg").split_once(':').map(|(name, value)| (name.to_owned(), value.into()));
+    Command::Update(Box::new(Update {
+        instance,
+        expected: line.option("expect").parse().ok(),
+        version: line.option("version").parse().ok(),
+        args: arg.into_iter().collect(),
+        unset_args: text("unset").into_iter().collect(),
+        on: text("on"),
+        selector: text("where"),
+        options,
+        ..Update::default()
+    }))
+}
 
 impl Runner {
     pub(super) fn flow_command(&mut self, line: &Line) -> Option<Command> {
@@ -15,6 +32,7 @@ impl Runner {
         let options = UpgradeOptions {
             batch: line.option("batch").parse().unwrap_or(usual.batch),
             max_failures: line.option("failures").parse().unwrap_or(0),
+            auto_rollback: line.option("auto") == "rollback",
             ..usual
         };
         Some(match line.word(0) {
@@ -27,6 +45,7 @@ impl Runner {
                 options,
             },
             "rollback" => Command::Upgrade { instance, to: Target::Back, options },
+            "update" => update(instance, line, options),
             "release" => Command::ReleaseInstance(instance),
             "restart-task" => Command::RestartTask(task),
             "stop-task" => Command::StopTask(task),
@@ -120,6 +139,22 @@ impl Runner {
         let covered =
             self.state.covered(worker, &reported).into_iter().map(|(task, revision)| format!("{task}@{revision}"));
         self.answer(&format!("lease [{}]", covered.collect::<Vec<_>>().join(" ")));
+    }
+
+    /// `specs INSTANCE`: the rollout, the specifications, and what each task is told
+    pub(super) fn show_specs(&mut self, name: &str) {
+        let state = self.state.clone();
+        let instance = state.instance(name).unwrap();
+        if let Some(rollout) = &instance.rollout {
+            let why = rollout.undoes.as_deref().unwrap_or(rollout).reason.as_deref().unwrap_or("-");
+            let (from, to) = (instance.spec(), rollout.spec());
+            self.answer(&format!("{from} to {to}: {:?} in wave {}: {why}", rollout.state, rollout.wave));
+        }
+        for task in state.tasks_of_instance(name) {
+            let args = state.task_spec(task).map(|spec| serde_json::to_string(&spec.args).unwrap());
+            let (id, revision, spec) = (&task.id, task.revision, task.spec());
+            self.answer(&format!("{id}@{revision} spec {spec} {}", args.as_deref().unwrap_or("must end")));
+        }
     }
 
     pub(super) fn show_flow(&mut self, name: &str) {

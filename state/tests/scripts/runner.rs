@@ -115,6 +115,7 @@ impl Runner {
             "apps" => self.show_apps(),
             "instances" => self.show_instances(),
             "tasks" => self.show_tasks(),
+            "specs" => self.show_specs(line.word(1)),
             "levels" => self.show_levels(),
             "find" => self.find(line.word(1)),
             "select" => self.select(line.option("where")),

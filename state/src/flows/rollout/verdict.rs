@@ -22,7 +22,7 @@ pub enum VersionWarning {
 impl Flows {
     /// Whether a task of this rollout has failed if it exits at once with code 0. `restart.policy = "never"` declares a job.
     pub(crate) fn must_keep_running(&self, instance: &Instance, rollout: &Rollout) -> bool {
-        let returns = rollout.goes_back || rollout.to == instance.version;
+        let returns = rollout.goes_back || rollout.spec() == instance.spec();
         let is_job = self.flow_of(instance, rollout.to).is_some_and(|(_, flow)| flow.restart == RestartPolicy::Never);
         // Below that level nothing is recorded, so only the tasks that are not upgraded yet can tell.
         !returns && !is_job && (rollout.service || (self.level() < DURABLE_WORKERS && self.runs_as_service(instance)))
@@ -34,11 +34,11 @@ impl Flows {
             && (instance.unfinished().is_some_and(|last| last.service) || self.runs_as_service(instance))
     }
 
-    /// Whether tasks of the instance's version are running, and none has completed.
+    /// Whether tasks of the instance's specification are running, and none has completed.
     fn runs_as_service(&self, instance: &Instance) -> bool {
         let states = || {
             self.tasks_of_instance(&instance.name)
-                .filter(|task| task.assigned && task.version == instance.version)
+                .filter(|task| task.assigned && task.spec() == instance.spec())
                 .map(Task::state)
         };
         instance.completed == 0
@@ -56,8 +56,11 @@ impl Flows {
     }
 
     /// Marks or clears the version of a rollout that has ended.
-    pub(super) fn note_result(&mut self, app: &str, rollout: &Rollout) {
+    pub(super) fn note_result(&mut self, instance: &Instance, rollout: &Rollout) {
+        let app = &instance.app;
         match rollout.state {
+            // The version has not changed, so it is not the cause.
+            RolloutState::Failed if rollout.spec.is_some() && rollout.to == instance.version => (),
             RolloutState::Failed => self.set_warning(app, rollout.to, Some(VersionWarning::UpgradeFailed)),
             RolloutState::Complete if rollout.good > 0 => self.set_warning(app, rollout.to, None),
             RolloutState::Complete | RolloutState::Running => (),

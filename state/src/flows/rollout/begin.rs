@@ -1,0 +1,182 @@
+//! The ways to begin a rollout: upgrade, update, rollback, and a newer secrets pin.
+//!
+//! A change builds on the target of a running rollout. A failed target is not built on: the change starts from the instance's
+//! current specification.
+
+use super::{Rollout, RolloutState, WaveResult};
+use crate::flows::Flows;
+use crate::flows::record::{App, Instance};
+use crate::flows::spec::{Target, UpgradeOptions, WhenLost};
+use crate::flows::specification::Specification;
+use crate::outcome::{At, Outcome, Reply};
+use longshore_wire::{Code, Failure};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use std::collections::BTreeMap;
+
+/// A change of an instance. What is unset stays as it is.
+#[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
+pub struct Update {
+    /// The instance.
+    pub instance: String,
+    /// Refused unless this is its [`Instance::spec_revision`].
+    pub expected: Option<u64>,
+    /// The app's version.
+    pub version: Option<u32>,
+    /// Arguments to set.
+    pub args: BTreeMap<String, Value>,
+    /// Arguments that return to their defaults.
+    pub unset_args: Vec<String>,
+    /// On how many workers, as written.
+    pub on: Option<String>,
+    /// Which workers.
+    pub selector: Option<String>,
+    /// What happens to a task whose worker is lost.
+    pub when_lost: Option<WhenLost>,
+    /// See [`Instance::owner`].
+    pub owner: Option<String>,
+    /// How to roll it out.
+    pub options: UpgradeOptions,
+}
+
+impl Instance {
+    /// The specification that a change builds on.
+    pub(super) fn base(&self) -> Specification {
+        self.specification(self.rolling().map_or(self.spec(), Rollout::spec)).into_owned()
+    }
+
+    /// The number of the specification that a rollback returns to.
+    fn way_back(&self) -> Option<u32> {
+        let back = |last: &Rollout| if last.goes_back { last.spec() } else { self.spec() };
+        self.unfinished().map(back).or(self.previous_spec())
+    }
+
+    /// The number for what an operator wants. A new specification pins the secrets as they are now.
+    fn number_for(&mut self, at: At, wanted: Specification) -> u32 {
+        if self.specs.is_empty() {
+            return wanted.version;
+        }
+        let mut known = self.rolling().map(Rollout::spec).into_iter().chain([self.spec()]);
+        let known = known.find(|number| self.specification(*number).is_like(&wanted));
+        known.unwrap_or_else(|| self.add_spec(Specification { secrets: at.index, ..wanted }))
+    }
+}
+
+impl Flows {
+    /// The version that an operator means; `None` when there is none to go back to.
+    pub fn version_for(&self, instance: &Instance, target: Target) -> Option<u32> {
+        match target {
+            Target::Version(version) => Some(version),
+            Target::Newest => self.app(&instance.app).and_then(App::newest).map(|newest| newest.version),
+            Target::Back => instance.way_back().map(|number| instance.specification(number).version),
+        }
+    }
+
+    pub(crate) fn upgrade(&mut self, at: At, name: &str, target: Target, options: UpgradeOptions) -> Outcome {
+        let mut instance = self.numbered(self.live_instance(name)?);
+        let to = match target {
+            Target::Back => instance.way_back(),
+            _ => (self.version_for(&instance, target))
+                .map(|version| instance.number_for(at, Specification { version, ..instance.base() })),
+        };
+        let to = to.ok_or_else(|| {
+            let why = format!("the instance '{name}' has had no other version; choose one with `longshore flow upgrade {name} --to VERSION`");
+            Failure::new(Code::Conflict, why)
+        })?;
+        self.roll(at, instance, to, options, target == Target::Back)
+    }
+
+    pub(crate) fn update(&mut self, at: At, update: &Update) -> Outcome {
+        let name = &update.instance;
+        let mut instance = self.numbered(self.live_instance(name)?);
+        if update.expected.is_some_and(|expected| expected != instance.spec_revision()) {
+            let why = format!("another command has changed the instance '{name}' meanwhile; try again");
+            return Err(Failure::new(Code::Conflict, why));
+        }
+        let wanted = self.updated(&instance, update)?;
+        let to = instance.number_for(at, wanted);
+        instance.owner = update.owner.clone().or(instance.owner);
+        self.roll(at, instance, to, update.options, false)
+    }
+
+    /// Rolls out the secrets as they are at this log index. Only tasks whose values differ are restarted.
+    ///
+    /// - A running rollout goes on, with the new pin in its target.
+    /// - A failed rollout is replaced by one to the current specification with the new pin.
+    /// - If there is neither and no task's values differ, the pin moves without a rollout.
+    #[allow(dead_code, reason = "no command stores a secret yet")]
+    pub(crate) fn roll_secrets(&mut self, at: At, name: &str, options: UpgradeOptions) -> Outcome {
+        let mut instance = self.numbered(self.live_instance(name)?);
+        let wanted = Specification { secrets: at.index, ..instance.base() };
+        let current = instance.spec();
+        let is_affected = (self.tasks_of_instance(name))
+            .any(|task| task.is_wanted() && task.spec() == current && self.inputs_differ(&instance, task, &wanted));
+        if instance.unfinished().is_none() && !is_affected {
+            instance.specs.insert(current, wanted);
+        } else {
+            let to = instance.add_spec(wanted);
+            let Some(rollout) = instance.rollout.as_mut().filter(|rollout| rollout.state == RolloutState::Running)
+            else {
+                let rollout = self.new_rollout(at, &instance, to, options);
+                return self.begin(at, instance, rollout);
+            };
+            (rollout.wave_spec, rollout.spec) = (rollout.wave_spec.or(Some(rollout.spec())), Some(to));
+            self.drop_old_specs(&mut instance);
+        }
+        self.change_instance(name, |stored| *stored = instance);
+        Ok(Reply::Done)
+    }
+
+    /// Begins a rollout, unless the instance has that specification or is on its way there.
+    fn roll(&mut self, at: At, mut instance: Instance, to: u32, options: UpgradeOptions, goes_back: bool) -> Outcome {
+        if instance.rolling().is_some_and(|rollout| rollout.spec() == to) {
+            instance.rollout.iter_mut().for_each(|rollout| rollout.options = options);
+        } else if instance.unfinished().is_some() || to != instance.spec() {
+            self.check_target(&instance, to)?;
+            let rollout = Rollout { goes_back, ..self.new_rollout(at, &instance, to, options) };
+            return self.begin(at, instance, rollout);
+        }
+        self.change_instance(&instance.name.clone(), |stored| *stored = instance);
+        Ok(Reply::Done)
+    }
+
+    /// Returns to the current specification after a rollout has failed.
+    pub(super) fn roll_back(&mut self, at: At, instance: Instance, failed: Rollout) -> Outcome {
+        let options = UpgradeOptions { auto_rollback: false, ..failed.options };
+        let rollout = self.new_rollout(at, &instance, instance.spec(), options);
+        let undoes = Some(Box::new(Rollout { undoes: None, ..failed }));
+        self.begin(at, instance, Rollout { goes_back: true, undoes, ..rollout })
+    }
+
+    fn new_rollout(&mut self, at: At, instance: &Instance, to: u32, options: UpgradeOptions) -> Rollout {
+        let revision = self.next_stamp(at);
+        Rollout {
+            revision,
+            first: instance.unfinished().map_or(revision, |last| last.first),
+            goes_back: false,
+            service: self.replaces_service(instance),
+            to: instance.specification(to).version,
+            options,
+            state: RolloutState::Running,
+            wave: 0,
+            wave_revision: revision,
+            good: 0,
+            failures: 0,
+            reason: None,
+            spec: instance.spec.map(|_| to),
+            wave_spec: None,
+            limit: self.moves_tasks(instance, to).then_some(0),
+            undoes: None,
+        }
+    }
+
+    fn begin(&mut self, at: At, mut instance: Instance, rollout: Rollout) -> Outcome {
+        self.note_rollback(&instance, rollout.to);
+        let start =
+            WaveResult { instance: instance.name.clone(), wave_revision: rollout.revision, ..WaveResult::default() };
+        instance.rollout = Some(rollout);
+        self.drop_old_specs(&mut instance);
+        self.change_instance(&start.instance, |stored| *stored = instance);
+        self.end_wave(at, &start)
+    }
+}

@@ -1,0 +1,124 @@
+//! Refuses a specification that cannot work, before any task is touched.
+
+use super::Update;
+use super::moves::Places;
+use crate::flows::Flows;
+use crate::flows::instances::{check_args, missing_args, when_lost};
+use crate::flows::record::Instance;
+use crate::flows::spec::{InstanceSpec, On};
+use crate::flows::specification::Specification;
+use crate::nodes::selector::Selector;
+use longshore_wire::app::{Flow, check_name};
+use longshore_wire::data::DataPolicy;
+use longshore_wire::{Code, Failure};
+
+impl Flows {
+    /// The specification that an update asks for.
+    pub(super) fn updated(&self, instance: &Instance, update: &Update) -> Result<Specification, Failure> {
+        let (name, base) = (&instance.name, instance.base());
+        let version = update.version.unwrap_or(base.version);
+        let flow = self.find_flow(instance, version)?;
+        if let Some(owner) = &update.owner {
+            check_name("owner", owner).map_err(|why| Failure::new(Code::Invalid, why))?;
+        }
+        let is_known = |arg: &&String| base.args.contains_key(*arg) || flow.args.contains_key(*arg);
+        if let Some(arg) = update.unset_args.iter().find(|arg| !is_known(arg)) {
+            return Err(Failure::new(Code::Invalid, format!("the flow '{}' has no argument {arg:.80}", instance.flow)));
+        }
+        let mut args = base.args.clone();
+        args.retain(|arg, _| !update.unset_args.contains(arg));
+        args.extend(update.args.clone());
+        // Arguments that only an earlier version took stay, unchecked, for a return to it.
+        let mut checked = args.clone();
+        checked.retain(|arg, _| flow.args.contains_key(arg) || update.args.contains_key(arg));
+        let mut start = InstanceSpec { flow: instance.flow.clone(), args: checked, on: base.on, ..Default::default() };
+        check_args(&start, flow)?;
+        if let Some(on) = update.on.as_ref().filter(|on| **on != base.on.describe(instance.topic.as_deref())) {
+            start = start.with_on(on).map_err(|why| Failure::new(Code::Invalid, why))?;
+            if start.topic.is_some() || [start.on, base.on].iter().any(|on| matches!(on, On::Partitions(_))) {
+                let why = format!(
+                    "partitions cannot change in waves, because old and new tasks would share work; stop '{name}' and start it again"
+                );
+                return Err(Failure::new(Code::Conflict, why));
+            }
+        }
+        let keeps_kind = (start.on == On::All) == (base.on == On::All);
+        start.when_lost = update.when_lost;
+        let when_lost =
+            if keeps_kind && update.when_lost.is_none() { base.when_lost } else { when_lost(&start, flow)? };
+        let selector = update.selector.clone().unwrap_or(base.selector);
+        Selector::parse_for_flow(&selector)?;
+        Ok(Specification { version, args, on: start.on, selector, when_lost, secrets: base.secrets })
+    }
+
+    pub(super) fn check_target(&self, instance: &Instance, number: u32) -> Result<(), Failure> {
+        let target = instance.specification(number);
+        let (version, flow) = (target.version, self.find_flow(instance, target.version)?);
+        self.check_policy_change(instance, target.on, flow)?;
+        crate::flows::topics::check_declared(instance.topic.as_deref(), flow, version)?;
+        let missing = missing_args(&target.args, flow).join(", ");
+        if !missing.is_empty() {
+            let how = match instance.spec {
+                Some(_) => format!("run `longshore flow update {} --app-version {version}`", instance.name),
+                None => "stop the instance and start it".to_owned(),
+            };
+            let why = format!(
+                "version {version} needs the argument {missing}; give it a default in the app, or {how} with --arg"
+            );
+            return Err(Failure::new(Code::Conflict, why));
+        }
+        let Some(places) = Places::of(self, instance, number) else { return Ok(()) };
+        let (runtime, moves) = (places.runtime, self.moves_tasks(instance, number));
+        let mut staying = self.placed(instance).filter(|(_, node)| !moves || places.matches(node));
+        if let Some((_, node)) = staying.find(|(_, node)| !node.runtimes.contains(runtime)) {
+            let why =
+                format!("version {version} needs the runtime '{runtime}', which worker '{}' does not offer", node.name);
+            return Err(Failure::new(Code::Conflict, why));
+        }
+        match self.why_not_move(instance, &target, &places).filter(|_| moves && number != instance.spec()) {
+            Some(why) => Err(Failure::new(Code::Conflict, why)),
+            None => Ok(()),
+        }
+    }
+
+    /// Why tasks would end without successors.
+    fn why_not_move(&self, instance: &Instance, target: &Specification, places: &Places) -> Option<String> {
+        let (name, selector) = (&instance.name, &target.selector);
+        if instance.adopt_after.is_some() {
+            return Some(format!("the instance '{name}' waits after a restore; see `longshore flow show {name}`"));
+        }
+        let mut unleased = self.placed(instance).filter(|(task, _)| !task.leased && !places.suits(task));
+        if let Some((task, node)) = unleased.find(|(_, node)| node.is_away()) {
+            return Some(format!(
+                "task {} must end for this change, but its worker '{}' is not connected",
+                task.id, node.name
+            ));
+        }
+        let wanted = target.on.count().unwrap_or(1);
+        if instance.on != On::All && target.on != On::All && self.data_policy(instance) == DataPolicy::Pinned {
+            let vacant = self.vacant_locations(instance).into_iter().take(self.free_places(instance));
+            let vacant = vacant.filter(|location| location.pinned).filter_map(|location| self.node(location.node));
+            let pins = self.placed(instance).map(|(_, node)| node).chain(vacant);
+            let (inside, outside): (Vec<_>, Vec<_>) = pins.partition(|node| places.matches(node));
+            if let Some(node) = outside.first().filter(|_| inside.len() < wanted) {
+                return Some(format!(
+                    "the data of '{name}' is pinned to '{0}', which `{selector}` does not match; to give up that data, stop the instance and run `longshore data remove {name} {0}`",
+                    node.name
+                ));
+            }
+        }
+        let staying = self.placed(instance).filter(|(_, node)| places.matches(node)).count();
+        let (usable, placed) = (staying + places.vacant(self, instance).count(), self.placed(instance).count());
+        (usable < wanted.min(placed)).then(|| match usable {
+            0 => format!("no worker that matches `{selector}` can take a task, so '{name}' would run nowhere"),
+            _ => format!("'{name}' needs {wanted} workers, but only {usable} that match `{selector}` can take a task"),
+        })
+    }
+
+    fn find_flow(&self, instance: &Instance, version: u32) -> Result<&Flow, Failure> {
+        let Instance { app, flow, .. } = instance;
+        let why =
+            || format!("the app '{app}' has no version {version} with a flow '{flow}'; see `longshore app show {app}`");
+        Ok(self.flow_of(instance, version).ok_or_else(|| Failure::new(Code::NotFound, why()))?.1)
+    }
+}

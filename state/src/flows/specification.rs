@@ -1,0 +1,169 @@
+//! The numbered specifications of an instance: what its tasks run, and where.
+//!
+//! The instance's own fields repeat its current one. Below feature level 6 none is stored, and only the version can change:
+//! then specification N is the instance with version N.
+
+use crate::flows::Flows;
+use crate::flows::instances::fill_args;
+use crate::flows::record::{Instance, Wanted};
+use crate::flows::spec::{On, WhenLost};
+use crate::flows::tasks::Task;
+use longshore_wire::level::SERVICES;
+use longshore_wire::task::TaskState;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// So many unused specifications stay, for `flow show`.
+const HISTORY: usize = 5;
+
+/// All that a rollout can change.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Specification {
+    /// The app's version.
+    pub version: u32,
+    /// The arguments that were given.
+    pub args: BTreeMap<String, Value>,
+    /// On how many workers.
+    pub on: On,
+    /// Which workers, as written.
+    pub selector: String,
+    /// What happens to a task whose worker is lost.
+    pub when_lost: WhenLost,
+    /// The secrets pin, a log index: a task gets the newest value of each secret at or below it.
+    pub secrets: u64,
+}
+
+impl Specification {
+    /// Whether both put the same kind of task on the same workers.
+    pub(crate) fn places_like(&self, other: &Self) -> bool {
+        (self.on, &self.selector, self.when_lost) == (other.on, &other.selector, other.when_lost)
+    }
+
+    /// Whether both are equal but for the secrets pin.
+    pub(crate) fn is_like(&self, other: &Self) -> bool {
+        self.places_like(other) && self.version == other.version && self.args == other.args
+    }
+}
+
+impl Task {
+    /// The number of the specification that it shall run.
+    pub fn spec(&self) -> u32 {
+        self.spec.unwrap_or(self.version)
+    }
+
+    /// Gives it a specification. Its process stays unless [`Task::replace`] is called too.
+    pub(crate) fn set_spec(&mut self, instance: &Instance, number: u32) {
+        let stored = instance.specs.get(&number);
+        (self.spec, self.version) = (stored.map(|_| number), stored.map_or(number, |spec| spec.version));
+    }
+}
+
+impl Instance {
+    /// The number of its current specification, which new tasks get. It changes when a rollout has succeeded.
+    pub fn spec(&self) -> u32 {
+        self.spec.unwrap_or(self.version)
+    }
+
+    /// The number of the one before.
+    pub fn previous_spec(&self) -> Option<u32> {
+        self.previous_spec.or(self.previous)
+    }
+
+    /// A specification that the instance, its rollout or one of its tasks names.
+    pub fn specification(&self, number: u32) -> Cow<'_, Specification> {
+        let implied = || Specification {
+            version: number,
+            args: self.args.clone(),
+            on: self.on,
+            selector: self.selector.clone(),
+            when_lost: self.when_lost,
+            secrets: 0,
+        };
+        self.specs.get(&number).map_or_else(|| Cow::Owned(implied()), Cow::Borrowed)
+    }
+
+    /// The stored specifications, oldest first.
+    pub fn specifications(&self) -> impl Iterator<Item = (u32, &Specification)> {
+        self.specs.iter().map(|(number, spec)| (*number, spec))
+    }
+
+    /// Stores a specification under the next number.
+    pub(crate) fn add_spec(&mut self, spec: Specification) -> u32 {
+        let number = self.specs.keys().next_back().map_or(1, |last| last + 1);
+        self.specs.insert(number, spec);
+        number
+    }
+
+    /// Makes a specification the current one.
+    pub(crate) fn set_spec(&mut self, number: u32) {
+        let Specification { version, args, on, selector, when_lost, secrets: _ } =
+            self.specification(number).into_owned();
+        (self.version, self.args, self.on, self.selector, self.when_lost) = (version, args, on, selector, when_lost);
+        self.spec = self.specs.contains_key(&number).then_some(number);
+    }
+}
+
+impl Flows {
+    /// The secrets pin of a task that shall run.
+    pub fn secrets_pin(&self, task: &Task) -> Option<u64> {
+        let instance = self.instance(&task.instance).filter(|_| task.assigned)?;
+        Some(instance.specs.get(&task.spec())?.secrets)
+    }
+
+    /// The secrets pins that an app's instances still need: for their tasks, for new tasks, and for a rollback.
+    pub fn secrets_pins_in_use(&self, app: &str) -> BTreeSet<u64> {
+        let live = self.instances().filter(|instance| instance.app == app && instance.wanted != Wanted::Stopped);
+        let pins = live.flat_map(|instance| {
+            self.specs_in_use(instance).into_iter().filter_map(|number| Some(instance.specs.get(&number)?.secrets))
+        });
+        pins.collect()
+    }
+
+    /// Whether a task's process must be replaced to get from its specification to `to`.
+    pub(crate) fn inputs_differ(&self, instance: &Instance, task: &Task, to: &Specification) -> bool {
+        let from = instance.specification(task.spec());
+        // A new value of a secret is no reason to repeat finished work.
+        self.work_differs(instance, &from, to)
+            || (task.state() != TaskState::Complete && self.secrets_differ(task, from.secrets, to.secrets))
+    }
+
+    /// Whether a task gets other secret values under pin `to` than under pin `from`. Its version is the same under both.
+    #[allow(clippy::unused_self, reason = "no flow can declare a secret yet")]
+    const fn secrets_differ(&self, _task: &Task, _from: u64, _to: u64) -> bool {
+        false
+    }
+
+    /// Whether the version differs, or an argument once the defaults are filled in.
+    pub(crate) fn work_differs(&self, instance: &Instance, from: &Specification, to: &Specification) -> bool {
+        let filled = |spec: &Specification| Some(fill_args(&spec.args, self.flow_of(instance, spec.version)?.1));
+        from.version != to.version || (from.args != to.args && filled(from) != filled(to))
+    }
+
+    /// A copy of an instance in which the implied specifications are stored, if the feature level allows that.
+    pub(crate) fn numbered(&self, instance: &Instance) -> Instance {
+        let mut copy = instance.clone();
+        if instance.specs.is_empty() && self.level() >= SERVICES {
+            let used = self.specs_in_use(instance).into_iter();
+            copy.specs = used.map(|number| (number, instance.specification(number).into_owned())).collect();
+            (copy.spec, copy.previous_spec) = (Some(instance.version), instance.previous);
+        }
+        copy
+    }
+
+    /// The newest always stays, so no number is used twice.
+    pub(crate) fn drop_old_specs(&self, instance: &mut Instance) {
+        let used = self.specs_in_use(instance);
+        let unused = instance.specs.keys().rev().filter(|number| !used.contains(number));
+        for number in unused.skip(HISTORY).copied().collect::<Vec<_>>() {
+            instance.specs.remove(&number);
+        }
+    }
+
+    fn specs_in_use(&self, instance: &Instance) -> BTreeSet<u32> {
+        let tasks = self.tasks_of_instance(&instance.name).filter(|task| task.assigned).map(Task::spec);
+        let target = instance.unfinished().map(|rollout| rollout.spec());
+        tasks.chain([instance.spec()]).chain(instance.previous_spec()).chain(target).collect()
+    }
+}
