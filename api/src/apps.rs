@@ -99,6 +99,15 @@ responses! {
         /// How long a task may take to end after SIGTERM.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub stop_timeout_ms: Option<u64>,
+        /// The signal that asks a task to end, such as `INT`. Absent for `TERM`.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub stop_signal: Option<String>,
+        /// Environment variables, with their templates.
+        #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+        pub env: BTreeMap<String, String>,
+        /// Rendered files, with the paths of their templates.
+        #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+        pub files: BTreeMap<String, String>,
     }
 
     /// The resource limits of one task.

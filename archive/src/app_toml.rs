@@ -1,13 +1,16 @@
 //! Reads `app.toml`, which the author of an app writes.
 
 mod mistake;
+mod templates;
+
+pub(crate) use mistake::{advice, line_of};
 
 use crate::ArchiveError;
 use crate::manifest::{DOCKER, EXEC};
 use crate::troy::TROY;
 use longshore_wire::app::{Flow, RequestEntry, check_name};
 use longshore_wire::data::DataPolicy;
-use longshore_wire::task::{Limits, Ready, RestartPolicy};
+use longshore_wire::task::{Limits, Ready, RestartPolicy, StopSignal};
 use serde::Deserialize;
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -73,6 +76,10 @@ struct RawFlow {
     #[serde(default)]
     stop: RawStop,
     #[serde(default)]
+    env: templates::RawTable,
+    #[serde(default)]
+    files: templates::RawTable,
+    #[serde(default)]
     data: DataPolicy,
     #[serde(default)]
     topics: Vec<Spanned<String>>,
@@ -95,6 +102,7 @@ struct RawRestart {
 #[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table")]
 struct RawStop {
+    signal: Option<Spanned<String>>,
     timeout: Option<Spanned<String>>,
 }
 
@@ -267,10 +275,19 @@ impl Source<'_> {
             limits: self.limits(raw.limits)?,
             ready: self.parsed(raw.ready, "\"socket\" or a time", ready)?.unwrap_or_default(),
             stop_timeout_ms: self.parsed(raw.stop.timeout, "a time", millis)?,
+            stop_signal: self.parsed(raw.stop.signal, "a stop signal", stop_signal)?.unwrap_or_default(),
+            env: self.env(raw.env)?,
+            files: self.files(raw.files)?,
             image: self.value(raw.image, "the name of an image or a file", word)?,
             user: self.value(raw.user, "the name of a user", word)?,
         })
     }
+}
+
+fn stop_signal(text: &str) -> Result<StopSignal, String> {
+    let name = text.to_uppercase();
+    let found = StopSignal::ALL.into_iter().find(|signal| signal.name() == name.strip_prefix("SIG").unwrap_or(&name));
+    found.ok_or_else(|| format!("possible are {}", StopSignal::ALL.map(StopSignal::name).join(", ")))
 }
 
 fn millis(text: &str) -> Result<u64, String> {

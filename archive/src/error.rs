@@ -159,9 +159,12 @@ pub enum ArchiveError {
         /// What is wrong.
         why: String,
     },
+    /// A template has a mistake.
+    #[error(transparent)]
+    Template(#[from] crate::template::TemplateError),
     /// The entry of a flow or a request is not a file of the app.
     #[error(
-        "{of}: entry '{entry}' is not in the archive; name a file of the app, such as [\"./run.sh\", \"-v\"]. A script can call the machine's programs"
+        "{of}: entry '{entry}' is not in the archive; name a file of the app, such as [\"./run.sh\", \"-v\"], or an installed program by its absolute path"
     )]
     EntryMissing {
         /// The flow or request.

@@ -21,6 +21,7 @@ mod pack;
 mod path;
 mod read;
 mod sniff;
+pub mod template;
 mod troy;
 
 pub use backup::ArchiveDir;

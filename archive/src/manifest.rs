@@ -1,8 +1,10 @@
 //! The rules for a manifest, `app.json`.
 
-use crate::{ArchiveError, Limits, link, path};
+use crate::{ArchiveError, Limits, link, path, template};
 use longshore_wire::Digest;
-use longshore_wire::app::{FileEntry, LINKS_FORMAT, MANIFEST_FORMAT, MANIFEST_NAME, Manifest, check_name};
+use longshore_wire::app::{
+    FileEntry, LINKS_FORMAT, MANIFEST_FORMAT, MANIFEST_NAME, Manifest, check_name, is_installed, is_template,
+};
 use sha2::{Digest as _, Sha256};
 use std::collections::HashMap;
 use std::fmt::Write;
@@ -70,8 +72,14 @@ pub(crate) fn check(manifest: &Manifest, limits: &Limits) -> Result<(), ArchiveE
             longshore_wire::topic::check_name(topic).map_err(ArchiveError::ManifestInvalid)?;
         }
         let invalid = |why: &str| Err(ArchiveError::ManifestInvalid(format!("flow '{name}' {why}")));
+        template::check_names(&flow.env, &flow.files).or_else(|why| invalid(&format!("is invalid: {why}")))?;
+        if let Some(path) = flow.files.values().find(|path| find(&files, path).is_none()) {
+            return invalid(&format!("has the template '{path}', which is not in the archive; add it to `include`"));
+        }
         match (manifest.runtime.as_str(), flow.entry.first(), &flow.image) {
             (EXEC, None, _) => return invalid("has an empty entry"),
+            // Only packing and workers evaluate templates.
+            (EXEC, Some(program), _) if is_template(program) => {}
             (EXEC, Some(program), _) => check_program(format!("flow '{name}'"), program, &files)?,
             (DOCKER, _, None) => return invalid("has no image"),
             (DOCKER, _, Some(image)) if image.strip_prefix("./").is_some_and(|file| find(&files, file).is_none()) => {
@@ -106,10 +114,28 @@ fn find<'a>(files: &HashMap<&str, &'a FileEntry>, path: &str) -> Option<&'a File
     files.get(link::resolve(files, path::check(path.as_bytes()).ok()?)?.as_str()).copied()
 }
 
-/// The program of the runtime `exec` must be in the archive: nodes run nothing else for an app.
+/// A program that depends on the architecture must be there for at least one, and be executable wherever it is there.
+pub(crate) fn check_programs(manifest: &Manifest) -> Result<(), ArchiveError> {
+    let files = manifest.files.iter().map(|file| (file.path.as_str(), file)).collect();
+    for (name, flow) in manifest.flows.iter().filter(|_| manifest.runtime == EXEC) {
+        let Some(source) = flow.entry.first().filter(|program| is_template(program)) else { continue };
+        let check = |program: &String| check_program(format!("flow '{name}'"), program, &files);
+        let mut results: Vec<_> = template::programs(source).iter().map(check).collect();
+        let is_known = !results.is_empty();
+        results.retain(|result| !matches!(result, Err(ArchiveError::EntryMissing { .. })));
+        if is_known && results.is_empty() {
+            check(source)?;
+        }
+        results.into_iter().try_for_each(|result| result)?;
+    }
+    Ok(())
+}
+
+/// The program of the runtime `exec` is a file of the archive, or has an absolute path.
 fn check_program(of: String, program: &str, files: &HashMap<&str, &FileEntry>) -> Result<(), ArchiveError> {
     let entry = program.to_owned();
     match find(files, program.strip_prefix("./").unwrap_or(program)) {
+        None if is_installed(program) => Ok(()),
         None => Err(ArchiveError::EntryMissing { of, entry }),
         Some(file) if !file.executable => Err(ArchiveError::EntryNotExecutable { of, entry }),
         Some(_) => Ok(()),

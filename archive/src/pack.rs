@@ -5,7 +5,7 @@ mod warnings;
 
 use crate::app_toml::{self, APP_TOML, AppToml};
 use crate::troy::{self, Libraries, MAIN_TROY, TROY};
-use crate::{ArchiveError, Hashing, Limits, link, manifest};
+use crate::{ArchiveError, Hashing, Limits, link, manifest, template};
 use collect::Selection;
 use longshore_wire::Digest;
 use longshore_wire::app::{FileEntry, LINKS_FORMAT, MANIFEST_FORMAT, MANIFEST_NAME, Manifest, check_name};
@@ -53,6 +53,7 @@ pub fn pack(dir: &Path, options: &PackOptions, out: &mut impl Write) -> Result<P
     let name = app_name(dir, options, &app)?;
     build(dir, &app.build)?;
     let libraries = if app.runtime == TROY { troy::add_flows(dir, &mut app)? } else { Libraries::new() };
+    check_templates(dir, &app)?;
     let limits = Limits::default();
     let mut files = Vec::new();
     let selection = Selection::new(dir, &name, &app.include)?;
@@ -70,6 +71,7 @@ pub fn pack(dir: &Path, options: &PackOptions, out: &mut impl Write) -> Result<P
     let format = if files.iter().all(is_plain) { MANIFEST_FORMAT } else { LINKS_FORMAT };
     let manifest = Manifest { format, name, sha256, runtime, flows, requests, files };
     manifest::check(&manifest, &limits)?;
+    manifest::check_programs(&manifest)?;
     let (digest, size) = write((dir, &libraries), &manifest, &limits, out)?;
     let warnings = warnings::find(&selection, &manifest.files);
     Ok(PackReport { manifest, digest, size, warnings })
@@ -87,6 +89,17 @@ fn read_app_toml(dir: &Path) -> Result<AppToml, ArchiveError> {
         }
         Err(error) => Err(ArchiveError::io(path.display(), error)),
     }
+}
+
+fn check_templates(dir: &Path, app: &AppToml) -> Result<(), ArchiveError> {
+    for (name, flow) in &app.flows {
+        let invalid = |why| ArchiveError::ManifestInvalid(format!("flow '{name}': {why}"));
+        template::check_names(&flow.env, &flow.files).map_err(invalid)?;
+        let program = flow.entry.first().filter(|_| app.runtime == manifest::EXEC).map(String::as_str);
+        let templates = template::Templates { dir, flow: name, program, env: &flow.env, files: &flow.files };
+        template::check_templates(&templates, &flow.args, &[])?;
+    }
+    Ok(())
 }
 
 fn build(dir: &Path, command: &[String]) -> Result<(), ArchiveError> {

@@ -2,7 +2,7 @@
 
 use crate::ArchiveError;
 use crate::app_toml::{APP_TOML, AppToml};
-use longshore_wire::task::Ready;
+use longshore_wire::task::{Ready, StopSignal};
 use serde::Deserialize;
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -37,8 +37,12 @@ pub(crate) fn add_flows(dir: &Path, app: &mut AppToml) -> Result<Libraries, Arch
         if !flows.contains_key(name) {
             return Err(failed(format!("it has no flow '{name}', which {APP_TOML} names")));
         }
-        if !flow.entry.is_empty() || !flow.args.is_empty() || flow.image.is_some() {
-            let keys = "`data`, `restart`, `stop`, `limits`, `topics` and `user`";
+        if !flow.entry.is_empty()
+            || !flow.args.is_empty()
+            || flow.image.is_some()
+            || flow.stop_signal != StopSignal::Term
+        {
+            let keys = "`data`, `env`, `files`, `restart`, `stop.timeout`, `limits`, `topics` and `user`";
             return Err(failed(format!("{APP_TOML} can set only {keys} of its flow '{name}'")));
         }
     }

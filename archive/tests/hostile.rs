@@ -397,7 +397,7 @@ fn entry_outside_or_not_executable() {
         value["flows"]["main"]["entry"] = json!([program]);
         Tar::default().file("app.json", value.to_string().as_bytes()).end()
     };
-    refused!(with("/bin/sh"), ArchiveError::EntryMissing { .. });
+    refused!(with("sh"), ArchiveError::EntryMissing { .. });
     refused!(with("data/a.txt"), ArchiveError::EntryNotExecutable { .. });
 }
 

@@ -1,7 +1,7 @@
 //! `app.json`: what an archive says of itself.
 
 use crate::data::{DataPolicy, is_default};
-use crate::task::{Limits, Ready, RestartPolicy};
+use crate::task::{Limits, Ready, RestartPolicy, StopSignal};
 use crate::{Digest, level};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -39,7 +39,13 @@ impl Manifest {
     /// The feature level that the cluster needs to store this app, and a worker to run it. Every field is named, so a new one
     /// does not compile until it has a level.
     pub fn level(&self) -> u32 {
-        let Self { format, name: _, sha256: _, runtime: _, flows, requests, files } = self;
+        let Self { format, name: _, sha256: _, runtime, flows, requests, files } = self;
+        let entries = flows.values().map(|flow| &flow.entry).chain(requests.values().map(|request| &request.entry));
+        let is_packed = |program: &str| files.iter().any(|file| file.path == program.trim_start_matches("./"));
+        let is_new = |program: &String| is_installed(program) || (is_template(program) && !is_packed(program));
+        if runtime == "exec" && entries.filter_map(|entry| entry.first()).any(is_new) {
+            return level::SERVICES;
+        }
         let requests = requests.values().map(|RequestEntry { entry: _, timeout_ms: _ }| level::FLEET);
         let files = files.iter().map(
             |FileEntry { path: _, size: _, sha256: _, executable: _, link }| {
@@ -78,6 +84,15 @@ pub struct Flow {
     /// Milliseconds from SIGTERM to SIGKILL; `None` for the runtime's default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stop_timeout_ms: Option<u64>,
+    /// The signal that asks a task to end.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub stop_signal: StopSignal,
+    /// Environment variables: name and template.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub env: BTreeMap<String, String>,
+    /// Rendered files: name, and the path of the template in the archive.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub files: BTreeMap<String, String>,
     /// What happens to its data folder while no task uses it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub data: DataPolicy,
@@ -88,9 +103,25 @@ pub struct Flow {
 
 impl Flow {
     fn level(&self) -> u32 {
-        let Self { entry: _, args: _, restart: _, limits, ready: _, image: _, user: _, stop_timeout_ms, data, topics } =
-            self;
+        let Self {
+            entry: _,
+            args: _,
+            restart: _,
+            limits,
+            ready: _,
+            image: _,
+            user: _,
+            stop_timeout_ms,
+            stop_signal,
+            env,
+            files,
+            data,
+            topics,
+        } = self;
         let Limits { memory: _, cpu: _, open_files: _ } = limits;
+        if !is_default(stop_signal) || !env.is_empty() || !files.is_empty() {
+            return level::SERVICES;
+        }
         if stop_timeout_ms.is_some() || !topics.is_empty() {
             return level::TOPICS;
         }
@@ -125,6 +156,16 @@ pub struct FileEntry {
     /// The target, if this is a symbolic link. It then counts as the content.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub link: Option<String>,
+}
+
+/// Whether the first word of an `entry` names a program of the worker's machine, and not one of the archive.
+pub fn is_installed(program: &str) -> bool {
+    program.starts_with('/')
+}
+
+/// Whether the first word of an `entry` is a template. A file of the archive with that very name wins.
+pub fn is_template(program: &str) -> bool {
+    program.contains("{{")
 }
 
 /// Checks a name of an app, flow, request or instance: 1 to 64 of `a-z 0-9 - _ .`, first a letter or digit.

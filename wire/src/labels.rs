@@ -44,6 +44,19 @@ impl Labels {
             .filter(|name| !name.is_empty())
     }
 
+    /// `arch` and `os` of this binary.
+    pub fn platform() -> Self {
+        Self(format!("arch={}, os={}", std::env::consts::ARCH, std::env::consts::OS).into())
+    }
+
+    /// Every name that [`Labels::get`] knows, with its value.
+    pub fn pairs(&self) -> impl Iterator<Item = (String, Option<&str>)> {
+        self.0.split(", ").filter_map(|item| parse_item(item).ok()).flat_map(|(name, Item { value, keys })| {
+            let keys = keys.into_iter().map(move |(key, value)| (format!("{name};{key}"), value));
+            [(name.to_owned(), value)].into_iter().chain(keys)
+        })
+    }
+
     /// A label's value, `None` for a flag; `None` without the label. `name` is that of an item, or `item;key`.
     pub fn get(&self, name: &str) -> Option<Option<&str>> {
         let (item, key) = name.split_once(';').map_or((name, None), |(item, key)| (item, Some(key)));

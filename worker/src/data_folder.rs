@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! worker.lock  node-id  cluster.json  secrets  tickets  cache/<digest>/…  downloads/<digest>  arriving/<id>  trash/  s/<short>/app.sock  s/<short>.guard
-//! tasks/<task>/task.json  run.json  guard.json  stopped.json  log/<position>  data/<app>/  data-<app>.json
+//! tasks/<task>/task.json  run.json  guard.json  stopped.json  log/<position>  config/  data/<app>/  data-<app>.json
 //! aside/<instance>-<id>/data/<app>/  reserve/
 //! ```
 //!

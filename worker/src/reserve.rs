@@ -58,7 +58,7 @@ pub(crate) fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
         written => written,
     };
     // Tickets and backup copies are written again later, so they are not worth a spare.
-    if is_json(path) || path.ends_with("secrets") {
+    if is_json(path) || path.ends_with("secrets") || path.ends_with("labels") {
         with_room(path, attempt)?;
     } else {
         attempt()?;

@@ -119,6 +119,14 @@ impl Sockets {
         Self { labels: Arc::clone(labels), ..self }
     }
 
+    pub(crate) const fn node(&self) -> NodeId {
+        self.node
+    }
+
+    pub(crate) fn labels(&self) -> &NodeLabels {
+        &self.labels
+    }
+
     pub(crate) const fn folder(&self) -> &SocketFolder {
         &self.folder
     }

@@ -8,6 +8,7 @@
 //! A task does not depend on the worker: its parent is a guard, and its file is on disk. No task ends because the supervisor does,
 //! unless its lease runs out. Where apps have users of their own, no process of an app outlives its last task.
 
+mod account;
 mod actor;
 pub(crate) mod archives;
 mod clock;
@@ -24,6 +25,7 @@ mod machine;
 mod passage;
 mod process;
 mod record;
+mod render;
 mod request;
 mod runtimes;
 mod spawn;

@@ -10,6 +10,17 @@ pub(super) fn key_at(text: &str, at: usize) -> Option<String> {
     key_in(DeTable::parse(text).ok()?.get_ref(), at)
 }
 
+/// The line of a key such as `["flows", "main", "entry"]`.
+pub(crate) fn line_of(text: &str, path: &[&str]) -> Option<usize> {
+    let root = DeTable::parse(text).ok()?;
+    let (mut table, mut at) = (Some(root.get_ref()), 0);
+    for part in path {
+        let (key, value) = table?.iter().find(|(key, _)| key.get_ref() == part)?;
+        (table, at) = (value.get_ref().as_table(), key.span().start);
+    }
+    Some(1 + text.get(..at)?.matches('\n').count())
+}
+
 fn key_in(table: &DeTable<'_>, at: usize) -> Option<String> {
     table.iter().find_map(|(key, value)| match value.get_ref().as_table().and_then(|inner| key_in(inner, at)) {
         Some(rest) => Some(format!("{}.{rest}", key.get_ref())),
@@ -46,7 +57,7 @@ pub(super) fn reword(message: &str) -> String {
     }
 }
 
-fn advice(wrong: &str, known: &[&str]) -> String {
+pub(crate) fn advice(wrong: &str, known: &[&str]) -> String {
     let rated = known.iter().map(|word| (strsim::jaro_winkler(&wrong.to_lowercase(), word), word));
     match rated.max_by(|a, b| a.0.total_cmp(&b.0)) {
         Some((likeness, word)) if likeness >= ALIKE => format!("did you mean '{word}'?"),

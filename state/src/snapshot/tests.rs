@@ -24,6 +24,9 @@ pub(crate) fn manifest() -> Manifest {
         image: None,
         topics: Default::default(),
         stop_timeout_ms: None,
+        stop_signal: Default::default(),
+        env: Default::default(),
+        files: Default::default(),
         user: None,
         data: Default::default(),
     };

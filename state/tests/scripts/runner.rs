@@ -361,6 +361,9 @@ fn install(app: &str, line: &Line) -> Command {
         image: None,
         topics: line.list("topics").into_iter().collect(),
         stop_timeout_ms: None,
+        stop_signal: Default::default(),
+        env: Default::default(),
+        files: Default::default(),
         user: None,
         data: serde_json::from_value(line.option("data").into()).unwrap_or_default(),
     };

@@ -1,4 +1,4 @@
-//! The worker's labels, for `/v1/self`. Those that operators have set are kept in a file, so tasks also see them after an offline start.
+//! The worker's labels, for `/v1/self` and templates. Those that operators have set are kept in a file, so tasks also see them after an offline start.
 
 use crate::data_folder::replace;
 use longshore_wire::Labels;
@@ -25,13 +25,18 @@ impl NodeLabels {
         Arc::new(Self { configured, set: watch::Sender::new(set.clone()), file, stored: Mutex::new(set) })
     }
 
-    pub(super) fn merged(&self) -> Labels {
+    /// Marked as changed whenever the owner sends other labels.
+    pub(crate) fn changes(&self) -> watch::Receiver<Labels> {
+        self.set.subscribe()
+    }
+
+    pub(crate) fn merged(&self) -> Labels {
         self.configured.merged(&self.set.borrow(), &[])
     }
 
     /// Takes effect at once, and is stored in the background.
     pub(crate) fn set(self: &Arc<Self>, labels: Labels, tracker: &TaskTracker) {
-        self.set.send_replace(labels);
+        self.set.send_if_modified(|known| std::mem::replace(known, labels) != *known);
         let this = Arc::clone(self);
         tracker.spawn_blocking(move || this.store());
     }

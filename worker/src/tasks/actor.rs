@@ -60,6 +60,7 @@ impl Actor {
     /// Runs until it is dropped. Tasks run on.
     pub(super) async fn run(mut self, mut messages: mpsc::Receiver<Message>) {
         let news = self.context.sockets.news();
+        let mut labels = self.context.sockets.labels().changes();
         loop {
             let pause = self.settle().await.map(|next| Duration::from_millis(next.saturating_sub(boot_ms())));
             tokio::select! {
@@ -81,6 +82,7 @@ impl Actor {
                 }
                 Some(message) = messages.recv() => self.handle(message).await,
                 () = news.notified() => {}
+                Ok(()) = labels.changed() => {}
                 () = sleep(pause.unwrap_or_default()), if pause.is_some() => {}
             }
         }
@@ -91,6 +93,7 @@ impl Actor {
         let (now, winds_down, mut forgotten) = (boot_ms(), self.winds_down(), Vec::new());
         let mut writers: BTreeSet<_> = self.machines().filter_map(Machine::run).map(|run| owner(run.spec())).collect();
         for (id, task) in &mut self.tasks {
+            task.follow_labels().await;
             match task.tick(now) {
                 Some(Action::Start) if winds_down => {}
                 // After a change of the short id, the task with the old name must leave the data first.

@@ -12,7 +12,7 @@
 mod container;
 mod image;
 
-pub(super) use container::Container;
+pub(super) use container::{Container, dirs};
 
 use bollard::errors::Error;
 use bollard::query_parameters::{ListContainersOptions, RemoveContainerOptions};

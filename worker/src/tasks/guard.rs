@@ -19,12 +19,14 @@ mod systemd;
 
 pub(super) use cgroup::Cgroup;
 pub(crate) use exec::{ExecGuard, ExecPlan};
-pub(super) use launch::Launch;
+pub(super) use launch::{Launch, Variables};
 pub(crate) use systemd::TasksUnit;
 
 use super::docker::{Container, remove_container};
 use super::process::Process;
-use longshore_wire::task::Limits;
+use longshore_wire::Digest;
+use longshore_wire::data::is_default;
+use longshore_wire::task::{Limits, StopSignal};
 use longshore_wire::worker::{LEASE_KILL_MS, LEASE_TERM_MS};
 use rustix::net::SendFlags;
 use serde::de::DeserializeOwned;
@@ -67,6 +69,12 @@ pub(super) struct Plan {
     pub(super) pause: Pause,
     /// For a container: the four words of the command that removes it. It may run more than once.
     pub(super) cleanup: Vec<OsString>,
+    /// Sent in place of SIGTERM. It belongs to the run, so a guard of an earlier release never needs to know it.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(super) stop_signal: StopSignal,
+    /// The fingerprint of what its templates gave.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) rendered: Option<Digest>,
     /// The first wish, so that the lease holds even if the worker never says another word.
     pub(super) wish: Wish,
 }

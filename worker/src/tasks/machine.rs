@@ -9,6 +9,7 @@
 //!
 //! Times are milliseconds of [`super::clock`].
 
+mod labels;
 mod losses;
 mod orphan;
 mod run;
@@ -208,7 +209,7 @@ impl Machine {
             }
             End::Ran { code, cause, how } => (code, cause, how),
         };
-        if run.reason() == Some(Reason::Partitions) {
+        if matches!(run.reason(), Some(Reason::Partitions | Reason::Labels)) {
             history.message = None;
             return;
         }
@@ -266,7 +267,8 @@ impl Machine {
         let inherited = exit_code.filter(|_| restarts == 0 && !is_restart);
         let inherited = inherited.map(|code| format!("the process before it did not drain (code {code})"));
         let losses = self.run.as_ref().map_or(losses, |run| losses.plus(run.losses));
-        let parts: Vec<_> = losses.notes().chain(inherited).chain(message).collect();
+        let render_error = self.run.as_ref().and_then(|run| run.render_error.clone());
+        let parts: Vec<_> = losses.notes().chain(inherited).chain(render_error).chain(message).collect();
         (!parts.is_empty()).then(|| parts.join("; "))
     }
 

@@ -52,12 +52,8 @@ impl Passage {
         })
     }
 
-    #[expect(deprecated, reason = "its replacement is unsafe because of a flag that is not used here")]
     fn mount(&self) -> io::Result<()> {
-        // Also gives the thread a mask for new files of its own.
-        rustix::thread::unshare(UnshareFlags::NEWNS)?;
-        // What is mounted on the machine from now on is seen here, but not the other way round.
-        mount_change("/", MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC)?;
+        own_mounts()?;
         // Opened before they are covered.
         let needed = self.needed.iter().map(|path| Ok((path, File::open(path)?))).collect::<io::Result<Vec<_>>>()?;
         let mask = umask(Mode::from_raw_mode(0o022));
@@ -77,6 +73,15 @@ impl Passage {
         umask(mask);
         Ok(())
     }
+}
+
+/// Moves the calling thread to a new mount namespace.
+#[expect(deprecated, reason = "its replacement is unsafe because of a flag that is not used here")]
+pub(super) fn own_mounts() -> io::Result<()> {
+    // Also gives the thread a mask for new files of its own.
+    rustix::thread::unshare(UnshareFlags::NEWNS)?;
+    // What is mounted on the machine from now on is seen here, but not the other way round.
+    Ok(mount_change("/", MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC)?)
 }
 
 /// Whether users without special rights may not enter a folder.

@@ -61,12 +61,15 @@ fn read(path: &Path, expected: &TaskId) -> io::Result<Machine> {
     Ok(machine)
 }
 
-/// Removes the file in a task's folder. The janitor removes the rest.
+/// Removes the file in a task's folder, and its rendered files. The janitor removes the rest.
 pub(super) fn forget(folder: &Path) -> io::Result<()> {
+    // They may hold secrets.
+    let rendered = super::render::remove(&folder.join(super::render::FOLDER));
     match fs::remove_file(folder.join(NAME)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         removed => removed.and_then(|()| fs::File::open(folder)?.sync_all()),
     }
+    .and(rendered)
 }
 
 /// Writes down an order to stop, so that a late order cannot start this revision again.

@@ -4,11 +4,16 @@
 //! environment are not for tasks.
 
 use super::Context;
-use super::guard::{Cgroup, Launch, Pause, Plan, Wish};
+use super::account::Account;
+use super::guard::{Cgroup, Launch, Pause, Plan, Variables, Wish};
 use super::passage::Passage;
+use super::render::{self, Reader};
 use crate::users::{Identity, User};
+use longshore_archive::template::{Rendered, TemplateError};
 use longshore_wire::Digest;
+use longshore_wire::app::is_installed;
 use longshore_wire::task::TaskSpec;
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs::{self, File, Permissions};
 use std::io;
@@ -44,6 +49,8 @@ pub(super) enum SpawnError {
     Io(#[from] io::Error),
     #[error("{0}")]
     Program(String),
+    #[error(transparent)]
+    Template(#[from] TemplateError),
 }
 
 impl SpawnError {
@@ -53,14 +60,19 @@ impl SpawnError {
     }
 }
 
-/// What the guard of a task's next run does.
-pub(super) fn plan(spec: &TaskSpec, context: &Context, run: u32, wish: Wish) -> Result<Plan, SpawnError> {
+/// A task's templates with the present inputs. Blocks.
+pub(super) fn rendered(spec: &TaskSpec, context: &Context) -> Result<Rendered, SpawnError> {
+    render::render(spec, context, BTreeMap::new())
+}
+
+/// The user, folder and whole environment of a task, without a program. [`Launch::prepare`] gives them to a command. Blocks.
+pub(super) fn task_launch(spec: &TaskSpec, context: &Context, rendered: &Rendered) -> Result<Launch, SpawnError> {
     let user = context.users.find(&spec.app)?;
     let mut launch = launch(spec, context, user)?;
     if let Some(name) = &spec.user {
         let app =
             user.filter(|_| context.allowed_users.contains(name)).ok_or_else(|| SpawnError::User(name.clone()))?;
-        launch.user = Some(Identity::named(name, app)?);
+        (launch.user, launch.account) = (Some(Identity::named(name, app)?), None);
     }
     let partitions: Vec<_> = spec.partitions.keys().map(ToString::to_string).collect();
     let ours: [(&str, OsString); 8] = [
@@ -74,6 +86,20 @@ pub(super) fn plan(spec: &TaskSpec, context: &Context, run: u32, wish: Wish) -> 
         ("LEASE", spec.revision.to_string().into()),
     ];
     launch.env.extend(ours.map(|(name, value)| (format!("LONGSHORE_{name}"), value)));
+    if !spec.files.is_empty() {
+        launch.env.push(("LONGSHORE_CONFIG".to_owned(), render::folder(spec, context).into()));
+    }
+    launch.variables = Variables(rendered.env.clone());
+    Ok(launch)
+}
+
+/// What the guard of a task's next run does. Writes the task's rendered files. Blocks.
+pub(super) fn plan(spec: &TaskSpec, context: &Context, run: u32, wish: Wish) -> Result<Plan, SpawnError> {
+    let rendered = rendered(spec, context)?;
+    let launch = task_launch(spec, context, &rendered)?;
+    let reader = launch.user.as_ref().zip(context.users.find(&spec.app)?);
+    let reader = reader.map(|(user, group)| Reader { uid: user.uid, group });
+    render::write(&render::folder(spec, context), &rendered.files, reader)?;
     let id = format!("{}-{}", spec.task, Ulid::generate());
     let mut plan = Plan {
         cgroup: Cgroup::choose(&id),
@@ -86,9 +112,13 @@ pub(super) fn plan(spec: &TaskSpec, context: &Context, run: u32, wish: Wish) -> 
         soft_open_files: *super::descriptors::ORIGINAL,
         pause: Pause::Stop,
         cleanup: Vec::new(),
+        stop_signal: spec.stop_signal,
+        rendered: render::fingerprint(&rendered),
         wish,
     };
-    context.runtimes.adapt(spec, &mut plan)?;
+    let mut spec = spec.clone();
+    spec.entry.iter_mut().zip(rendered.program).for_each(|(template, program)| *template = program);
+    context.runtimes.adapt(&spec, &mut plan)?;
     plan.launch.passage = passage(&plan.launch, context);
     Ok(plan)
 }
@@ -114,8 +144,8 @@ pub(super) fn spawn_request(spec: &TaskSpec, context: &Context, user: Option<Use
     command.env("LONGSHORE_REQUEST", &spec.flow);
     // The caller may go before it has begun.
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
-    start(&mut command, passage(&launch, context).as_ref())?
-        .map_err(|error| SpawnError::Program(launch.explain(&error)))
+    launch.passage = passage(&launch, context);
+    start(&mut command, &launch)?.map_err(|error| SpawnError::Program(launch.explain(&error)))
 }
 
 /// All but the program and its arguments.
@@ -123,23 +153,32 @@ fn launch(spec: &TaskSpec, context: &Context, user: Option<User>) -> Result<Laun
     let folder = context.archives.find(spec.digest).ok_or(SpawnError::Archive(spec.digest))?;
     user.map_or(Ok(()), |user| open_archive(&folder, user))?;
     let env = environment(spec, context, user);
-    Ok(Launch { program: PathBuf::new(), args: Vec::new(), env, folder, user: user.map(Identity::of), passage: None })
+    let account = user.map(|User(id)| Account { app: spec.app.clone(), id, home: context.folder.task_data(spec) });
+    Ok(Launch { env, folder, user: user.map(Identity::of), account, ..Launch::default() })
 }
 
-/// Sets a program of the archive, with its arguments.
+/// Sets a program of the archive or an installed one, with its arguments.
 pub(super) fn use_entry(launch: &mut Launch, entry: &[String]) -> Result<(), SpawnError> {
     let name = entry.first().map_or("", String::as_str);
+    launch.args = entry.iter().skip(1).cloned().collect();
+    launch.is_installed = is_installed(name);
+    if launch.is_installed {
+        // The app has chosen this path, so only its own user may open it.
+        launch.program = name.into();
+        return Ok(());
+    }
     let program = inside(&launch.folder, name).filter(|program| program.is_file());
     launch.program = program.ok_or_else(|| SpawnError::Entry(name.to_owned()))?;
     if let Some(target) = super::foreign::built_for(&launch.program) {
         return Err(SpawnError::Foreign(name.to_owned(), target));
     }
-    launch.args = entry.iter().skip(1).cloned().collect();
     Ok(())
 }
 
 fn passage(launch: &Launch, context: &Context) -> Option<Passage> {
-    launch.user.as_ref().and_then(|_| Passage::find(context.folder.root(), &launch.program))
+    // An installed program in a closed folder stays out of reach.
+    let program = if launch.is_installed { &launch.folder } else { &launch.program };
+    launch.user.as_ref().and_then(|_| Passage::find(context.folder.root(), program))
 }
 
 /// Lets one app read its archive, and no other one.
@@ -148,13 +187,12 @@ fn open_archive(archive: &Path, user: User) -> io::Result<()> {
     fs::set_permissions(archive, Permissions::from_mode(0o550))
 }
 
-/// Starts the program, through a passage if it needs one.
-fn start(command: &mut Command, passage: Option<&Passage>) -> Result<io::Result<Child>, SpawnError> {
-    let Some(passage) = passage else { return Ok(command.spawn()) };
+/// Starts the program, with the mounts that it needs.
+fn start(command: &mut Command, launch: &Launch) -> Result<io::Result<Child>, SpawnError> {
     let runtime = Handle::current();
     let with_passage = || {
         let _runtime = runtime.enter();
-        passage.open().map(|()| command.spawn())
+        launch.mount().map(|()| command.spawn())
     };
     // A thread of its own, since the mounts stay with the thread that makes them.
     let started = thread::scope(|scope| scope.spawn(with_passage).join());
@@ -189,7 +227,7 @@ fn environment(spec: &TaskSpec, context: &Context, user: Option<User>) -> Vec<(S
     let mut variables = inherited();
     variables.push(("HOME".to_owned(), data.clone().into()));
     if user.is_some() {
-        // Programs look here for a name before they ask /etc/passwd, which has none.
+        // Programs look here for a name before they ask /etc/passwd.
         variables.extend(
             ["USER", "LOGNAME"].map(|name| (name.to_owned(), OsString::from(spec.user.as_ref().unwrap_or(&spec.app)))),
         );

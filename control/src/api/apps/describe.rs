@@ -4,7 +4,7 @@ use longshore_api::apps as api;
 use longshore_state::{App, AppVersion, VersionWarning};
 use longshore_wire::app::{FileEntry, Flow, RequestEntry};
 use longshore_wire::data::DataPolicy;
-use longshore_wire::task::{Limits, Ready, RestartPolicy};
+use longshore_wire::task::{Limits, Ready, RestartPolicy, StopSignal};
 
 pub(super) fn app(app: &App) -> Option<api::App> {
     let AppVersion { version, digest, size, ref manifest, .. } = *app.newest()?;
@@ -54,7 +54,9 @@ fn app_version(version: &AppVersion) -> api::AppVersion {
     }
 }
 
-fn flow(Flow { entry, args, restart, limits, ready, image, user, data, stop_timeout_ms, topics }: Flow) -> api::Flow {
+fn flow(
+    Flow { entry, args, restart, limits, ready, image, user, data, stop_timeout_ms, stop_signal, env, files, topics }: Flow,
+) -> api::Flow {
     let Limits { memory, cpu, open_files } = limits;
     let restart = match restart {
         RestartPolicy::Always => api::RestartPolicy::Always,
@@ -76,6 +78,9 @@ fn flow(Flow { entry, args, restart, limits, ready, image, user, data, stop_time
         user,
         data,
         stop_timeout_ms,
+        stop_signal: (stop_signal != StopSignal::Term).then(|| stop_signal.name().to_owned()),
+        env,
+        files,
         topics: topics.into_iter().collect(),
     }
 }

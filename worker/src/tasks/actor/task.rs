@@ -4,10 +4,10 @@ use crate::socket::{AppSocket, Intake, Reachable};
 use crate::tasks::clock::{boot_ms, millis};
 use crate::tasks::guard::{End, News, Wish};
 use crate::tasks::machine::{Action, Activity, Losses, Machine};
-use crate::tasks::spawn::{SpawnError, plan};
-use crate::tasks::{Context, blocking, descriptors, record};
+use crate::tasks::spawn::{SpawnError, plan, rendered};
+use crate::tasks::{Context, blocking, descriptors, record, render};
 use longshore_wire::task::TaskState;
-use longshore_wire::{Digest, TaskId};
+use longshore_wire::{Digest, Labels, TaskId};
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -29,6 +29,9 @@ pub(super) struct Task {
     check: Option<(Digest, oneshot::Receiver<bool>)>,
     /// To its guard, and from it.
     guard: Option<(watch::Sender<Wish>, watch::Receiver<News>)>,
+    /// The fingerprint of what the templates of its run gave, and the labels that have changed since.
+    rendered: Option<Digest>,
+    labels: watch::Receiver<Labels>,
 }
 
 impl Task {
@@ -42,6 +45,8 @@ impl Task {
             socket: None,
             check: None,
             guard: None,
+            rendered: None,
+            labels: context.sockets.labels().changes(),
         }
     }
 
@@ -58,6 +63,9 @@ impl Task {
         tracing::info!(%task, running, "found a task of an earlier run");
         let Some(run) = self.machine.run_mut() else { return };
         if running {
+            self.rendered = self.context.guard(&task).plan().and_then(|plan| plan.rendered);
+            // The configuration may have other labels now.
+            self.labels.mark_changed();
             self.reopen_socket();
         } else {
             run.abandon();
@@ -71,6 +79,28 @@ impl Task {
             && let Err(error) = self.open_socket()
         {
             tracing::error!(task = %self.id(), %error, "the app socket cannot be made");
+        }
+    }
+
+    /// Renders again after a change of the labels. A run whose templates fail now goes on, and says so.
+    pub(super) async fn follow_labels(&mut self) {
+        let spec = self.machine.spec();
+        if spec.paused || self.machine.is_orphan() || !self.labels.has_changed().unwrap_or(false) {
+            return;
+        }
+        self.labels.mark_unchanged();
+        let Some(run) = self.machine.run() else { return self.machine.retry_now() };
+        if self.rendered.is_none() || run.spec().revision != spec.revision {
+            return;
+        }
+        let (spec, context) = (spec.clone(), Arc::clone(&self.context));
+        let Ok(result) = blocking(move || Ok(rendered(&spec, &context))).await else { return };
+        if result.as_ref().is_ok_and(|new| render::fingerprint(new) != self.rendered) {
+            self.machine.outdate(boot_ms());
+        }
+        if let Some(run) = self.machine.run_mut() {
+            run.render_error =
+                result.err().map(|error| format!("it runs with its earlier values and cannot restart: {error}"));
         }
     }
 
@@ -163,7 +193,9 @@ impl Task {
         // The file has the run before there is a guard, so that a worker that is killed now looks for one.
         self.save().await?;
         self.open_socket()?;
-        let plan = plan(&spec, &self.context, run, wish)?;
+        let context = Arc::clone(&self.context);
+        let plan = blocking(move || Ok(plan(&spec, &context, run, wish))).await??;
+        self.rendered = plan.rendered;
         Ok(blocking(move || link.start(&plan)).await?)
     }
 

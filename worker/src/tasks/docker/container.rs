@@ -12,21 +12,28 @@ use bollard::models::{
 use bollard::query_parameters::{AttachContainerOptions, CreateContainerOptions, KillContainerOptions};
 use futures_util::StreamExt as _;
 use futures_util::stream::BoxStream;
-use longshore_wire::task::{Limits, TaskSpec};
+use longshore_archive::template::Dirs;
+use longshore_wire::task::{Limits, StopSignal, TaskSpec};
 use rustix::process::{getegid, geteuid};
 use serde::{Deserialize, Serialize};
 use std::io::{self, Write as _};
 use std::path::Path;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Where a container finds the unpacked archive, its data, and its socket.
+/// Where a container finds the unpacked archive, its rendered files, its data, and its socket.
 const APP: &str = "/longshore/app";
+const CONFIG: &str = "/longshore/config";
 const DATA: &str = "/longshore/data";
 const SOCKETS: &str = "/longshore/socket";
 /// The kernel shares out processor time in periods of so many microseconds.
 const CPU_PERIOD: i64 = 100_000;
 
 type Output = BoxStream<'static, Result<LogOutput, Error>>;
+
+/// A task's folders inside its container.
+pub(in crate::tasks) fn dirs() -> Dirs {
+    Dirs { app: APP.into(), config: CONFIG.into(), data: DATA.into() }
+}
 
 /// The part of a plan that is for the engine.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -46,6 +53,7 @@ impl Container {
         let name = format!("longshore-{}", plan.id);
         let own = Identity { uid: geteuid().as_raw(), gid: getegid().as_raw(), groups: Vec::new() };
         plan.pause = Pause::Signals;
+        plan.launch.account = None;
         plan.cleanup = vec![program.into(), REMOVE_CONTAINER.into(), (&engine.socket).into(), (&name).into()];
         plan.container = Some(Self {
             engine: engine.clone(),
@@ -67,7 +75,7 @@ impl Container {
             let refused = |error| not_started(format!("the container cannot be started: {}", explain(error)));
             let output = self.start(&docker, self.config(image, plan)).await.map_err(refused)?;
             let lost = |error| End::Ran { code: None, cause: None, how: format!("killed: {}", explain(error)) };
-            let code = self.follow(&docker, output, started).await.map_err(lost)?;
+            let code = self.follow(&docker, output, plan.stop_signal, started).await.map_err(lost)?;
             self.check_memory(&docker, code).await
         };
         block_on(running).map_err(|error| not_started(error.to_string()))?
@@ -87,7 +95,13 @@ impl Container {
     }
 
     /// Passes on output and signals until the container has ended.
-    async fn follow(&self, docker: &Docker, mut output: Output, started: impl FnOnce()) -> Result<i32, Error> {
+    async fn follow(
+        &self,
+        docker: &Docker,
+        mut output: Output,
+        stop_signal: StopSignal,
+        started: impl FnOnce(),
+    ) -> Result<i32, Error> {
         let (mut pause, mut resume) = (signal(SignalKind::user_defined1())?, signal(SignalKind::user_defined2())?);
         let mut stop = signal(SignalKind::terminate())?;
         started();
@@ -99,7 +113,8 @@ impl Container {
                 _ = resume.recv() => drop(docker.unpause_container(&self.name).await),
                 _ = stop.recv() => {
                     let _ = docker.unpause_container(&self.name).await;
-                    let _ = docker.kill_container(&self.name, Some(KillContainerOptions { signal: "TERM".to_owned() })).await;
+                    let options = KillContainerOptions { signal: stop_signal.name().to_owned() };
+                    let _ = docker.kill_container(&self.name, Some(options)).await;
                 }
                 piece = output.next() => match piece.transpose()? {
                     Some(LogOutput::StdErr { message }) => io::stderr().write_all(&message)?,
@@ -131,12 +146,15 @@ impl Container {
 
     fn config(&self, image: String, Plan { id, launch, .. }: &Plan) -> ContainerCreateBody {
         let inside = launch.env.iter().filter_map(|(name, value)| match name.as_str() {
+            _ if launch.variables.0.contains_key(name) => None,
+            "LONGSHORE_CONFIG" => Some(format!("{name}={CONFIG}")),
             "HOME" | "LONGSHORE_DATA" => Some(format!("{name}={DATA}")),
             "LONGSHORE_SOCKET" => Some(format!("{name}={SOCKETS}/{}", Path::new(value).file_name()?.display())),
             // The image has its own programs and languages.
             "PATH" | "LANG" | "LC_ALL" | "LC_CTYPE" => None,
             _ => Some(format!("{name}={}", value.display())),
         });
+        let inside = inside.chain(launch.variables.0.iter().map(|(name, value)| format!("{name}={value}")));
         let worker = short_hash(launch.folder.parent().unwrap_or(&launch.folder));
         ContainerCreateBody {
             image: Some(image),
@@ -156,7 +174,8 @@ impl Container {
         // The socket's folder, since a worker that starts again makes a new socket.
         let sockets = path("LONGSHORE_SOCKET").and_then(Path::parent);
         let mounts = [(Some(launch.folder.as_path()), APP), (path("LONGSHORE_DATA"), DATA), (sockets, SOCKETS)];
-        let mounts = mounts.map(|(source, target)| Mount {
+        let config = path("LONGSHORE_CONFIG").map(|config| (Some(config), CONFIG));
+        let mounts = mounts.into_iter().chain(config).map(|(source, target)| Mount {
             typ: Some(MountType::BIND),
             source: source.map(|source| source.display().to_string()),
             target: Some(target.to_owned()),
@@ -168,7 +187,7 @@ impl Container {
             |most| vec![ResourcesUlimits { name: Some("nofile".to_owned()), soft: Some(most), hard: Some(most) }];
         let Limits { memory, cpu, open_files } = self.limits;
         HostConfig {
-            mounts: Some(mounts.into()),
+            mounts: Some(mounts.collect()),
             network_mode: Some("host".to_owned()),
             group_add: Some(self.user.groups.iter().map(ToString::to_string).collect()),
             cap_drop: Some(vec!["ALL".to_owned()]),

@@ -5,6 +5,7 @@
 
 use super::cgroup::Enforced;
 use super::{End, MARK, PLAN, Plan, read, send};
+use crate::tasks::account::Account;
 use crate::tasks::passage::Passage;
 use crate::users::Identity;
 use rustix::process::{
@@ -12,8 +13,10 @@ use rustix::process::{
 };
 use rustix::thread::{set_thread_gid, set_thread_groups, set_thread_uid};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::ffi::OsString;
+use std::fmt;
 use std::io::{self, ErrorKind};
 use std::os::fd::AsFd as _;
 use std::os::unix::process::CommandExt as _;
@@ -21,28 +24,75 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 /// A program of an app, and how it is started.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Launch {
     pub(crate) program: PathBuf,
     pub(crate) args: Vec<String>,
-    /// Its whole environment.
+    /// Its environment, but for `variables`.
     pub(crate) env: Vec<(String, OsString)>,
     /// Its working directory.
     pub(crate) folder: PathBuf,
     /// None for the worker's own.
     pub(crate) user: Option<Identity>,
     pub(crate) passage: Option<Passage>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) account: Option<Account>,
+    /// The program is one of the machine.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_installed: bool,
+    #[serde(skip)]
+    pub(crate) variables: Variables,
+}
+
+/// Rendered variables. They may hold secrets, so they are in no file: guard and launcher get them in their environment.
+#[derive(Clone, Default)]
+pub(crate) struct Variables(pub(crate) BTreeMap<String, String>);
+
+impl Variables {
+    /// Guard and launcher may be root, so a name such as `LD_PRELOAD` must mean nothing to them.
+    const PREFIX: &str = "LONGSHORE_ENV_";
+
+    /// For the environment of a guard or launcher.
+    pub(super) fn wrapped(&self) -> impl Iterator<Item = (String, &String)> {
+        self.0.iter().map(|(name, value)| (format!("{}{name}", Self::PREFIX), value))
+    }
+
+    /// Those that this process was given.
+    pub(super) fn received() -> Self {
+        let unwrap = |(name, value): (OsString, OsString)| {
+            Some((name.to_str()?.strip_prefix(Self::PREFIX)?.to_owned(), value.into_string().ok()?))
+        };
+        Self(std::env::vars_os().filter_map(unwrap).collect())
+    }
+}
+
+impl fmt::Debug for Variables {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_set().entries(self.0.keys()).finish()
+    }
 }
 
 impl Launch {
+    /// Gives the calling thread the task's mounts. Processes that it starts inherit them.
+    pub(crate) fn mount(&self) -> io::Result<()> {
+        if let Some(account) = &self.account {
+            // A worker in a container may not mount. Most programs run without a name.
+            let _ = account.mount(&self.folder);
+        }
+        self.passage.as_ref().map_or(Ok(()), Passage::open)
+    }
+
     /// Gives a command the arguments, the folder and the environment.
     pub(crate) fn prepare(&self, command: &mut Command) {
         command.args(&self.args).current_dir(&self.folder).env_clear().envs(self.env.iter().cloned());
+        command.envs(&self.variables.0);
     }
 
     /// Why the system has refused the program, for people.
     pub(crate) fn explain(&self, error: &io::Error) -> String {
         let why = match error.kind() {
+            ErrorKind::NotFound if self.is_installed => "; install it on this machine",
+            ErrorKind::PermissionDenied if self.is_installed => "; it must be executable for all users",
             ErrorKind::NotFound => {
                 "; its interpreter (the `#!` line) or loader is not on this machine, or the file has Windows line ends"
             }
@@ -67,7 +117,8 @@ pub(super) fn run(folder: &Path) -> io::Result<()> {
 
 fn become_task(folder: &Path) -> Result<Infallible, End> {
     let failed = |error: io::Error| End::NotStarted { why: error.to_string(), permanent: false };
-    let plan: Plan = read(&folder.join(PLAN)).map_err(failed)?;
+    let mut plan: Plan = read(&folder.join(PLAN)).map_err(failed)?;
+    plan.launch.variables = Variables::received();
     let mut command = Command::new(&plan.launch.program);
     plan.launch.prepare(&mut command);
     command.env(MARK, &plan.id).stdin(Stdio::null());
@@ -76,16 +127,16 @@ fn become_task(folder: &Path) -> Result<Infallible, End> {
         std::process::exit(container.run(&plan, || send(io::stdin(), &"started"))?);
     }
     let error = command.exec();
-    // An archive never changes.
+    // An archive never changes, but a program can be installed later.
     let permanent = matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied | ErrorKind::InvalidInput);
-    Err(End::NotStarted { why: plan.launch.explain(&error), permanent })
+    Err(End::NotStarted { why: plan.launch.explain(&error), permanent: permanent && !plan.launch.is_installed })
 }
 
 fn confine(Plan { launch, limits, soft_open_files, .. }: &Plan) -> io::Result<()> {
     let mut line = String::new();
     io::stdin().read_line(&mut line)?;
     let (guard, enforced): (i32, Enforced) = serde_json::from_str(&line)?;
-    launch.passage.as_ref().map_or(Ok(()), Passage::open)?;
+    launch.mount()?;
     if soft_open_files.is_some() {
         // Fails only if the hard limit was lowered below it since.
         let _ = setrlimit(Resource::Nofile, Rlimit { current: *soft_open_files, ..getrlimit(Resource::Nofile) });

@@ -58,6 +58,7 @@ impl GuardLink {
         replace(&self.folder.join(PLAN), &serde_json::to_vec(plan)?)?;
         let listener = OwnedFd::from(crate::socket::bind(&self.socket, None)?.into_std()?);
         let mut command = Command::from(own_program(GUARD, &self.folder));
+        command.envs(plan.launch.variables.wrapped());
         command.envs(crate::tasks::inherited()).stdin(listener).stdout(Stdio::null()).stderr(Stdio::null()).spawn()
     }
 

@@ -3,13 +3,14 @@
 //! While the task runs, this thread waits neither for the disk nor for the worker.
 
 use super::cgroup::Enforced;
-use super::{Cause, Deadlines, End, LAUNCH, PLAN, Pause, Plan, STATUS, Status, Wish};
+use super::{Cause, Deadlines, End, LAUNCH, PLAN, Pause, Plan, STATUS, Status, Variables, Wish};
 use super::{cleaner, output, own_program, read, send};
 use crate::data_folder::replace;
 use crate::tasks::STOP_GRACE;
 use crate::tasks::clock::{Timer, boot_ms, millis};
 use crate::tasks::log::LogWriter;
 use crate::tasks::process::{Process, descendants, exit_code, signal_group, signal_one};
+use longshore_wire::task::StopSignal;
 use longshore_wire::worker::LEASE_TERM_MS;
 use rustix::process::{Signal, WaitOptions, getpid, set_child_subreaper, setsid, wait};
 use std::collections::BTreeSet;
@@ -75,7 +76,7 @@ struct Guard<'a> {
     cleaner: Option<Child>,
     enforced: Enforced,
     paused: bool,
-    /// SIGTERM or SIGKILL.
+    /// SIGTERM, which stands for the stop signal, or SIGKILL.
     sent: Option<Signal>,
 }
 
@@ -110,7 +111,12 @@ impl Guard<'_> {
     fn start(&mut self) -> io::Result<(i32, net::UnixStream)> {
         self.event(&format!("started: {}", self.plan.title));
         let (launcher, input) = net::UnixStream::pair()?;
+        if self.stop_signal() != Signal::TERM {
+            // The task would inherit an ignored signal, as under `nohup`, but not a handled one.
+            drop(signal(SignalKind::from_raw(self.stop_signal().as_raw()))?);
+        }
         let mut command = own_program(LAUNCH, self.folder);
+        command.envs(Variables::received().wrapped());
         command.stdin(OwnedFd::from(input)).stdout(self.output("stdout")?).stderr(self.output("stderr")?);
         let pid = command.process_group(0).spawn()?.id();
         let task = pid.cast_signed();
@@ -223,11 +229,25 @@ impl Guard<'_> {
         };
         let due = if kill <= now { Signal::KILL } else { Signal::TERM };
         if self.sent.replace(due) != Some(due) {
-            self.signal_all(task, due);
+            self.signal_all(task, if due == Signal::TERM { self.stop_signal() } else { due });
             // A halted process would not see SIGTERM.
             self.signal_all(task, Signal::CONT);
         }
         (now < kill).then_some(kill)
+    }
+
+    fn stop_signal(&self) -> Signal {
+        match self.plan.stop_signal {
+            // A container's launcher translates it.
+            _ if self.plan.container.is_some() => Signal::TERM,
+            StopSignal::Term => Signal::TERM,
+            StopSignal::Int => Signal::INT,
+            StopSignal::Quit => Signal::QUIT,
+            StopSignal::Hup => Signal::HUP,
+            StopSignal::Usr1 => Signal::USR1,
+            StopSignal::Usr2 => Signal::USR2,
+            StopSignal::Winch => Signal::WINCH,
+        }
     }
 
     fn pause(&mut self, task: i32) {

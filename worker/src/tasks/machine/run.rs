@@ -45,6 +45,8 @@ pub(super) enum Reason {
     Stop,
     Revision,
     Partitions,
+    /// Its templates give another result.
+    Labels,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -71,6 +73,8 @@ pub(crate) struct Run {
     pub(super) cause: Option<Cause>,
     pub(super) lease: Option<u64>,
     pub(crate) losses: Losses,
+    /// Why its templates cannot be rendered any more.
+    pub(crate) render_error: Option<String>,
 }
 
 impl Run {
@@ -87,6 +91,7 @@ impl Run {
             cause: None,
             lease,
             losses: Losses::default(),
+            render_error: None,
         }
     }
 
@@ -206,6 +211,7 @@ impl Run {
             (Some(Cause::Lease), _) => (TaskState::Stopping, Some("its lease has run out")),
             (_, Some(Reason::Revision)) => (TaskState::Stopping, Some("it is being replaced")),
             (_, Some(Reason::Partitions)) => (TaskState::Stopping, Some("it starts again with other partitions")),
+            (_, Some(Reason::Labels)) => (TaskState::Stopping, Some("it starts again with changed labels")),
             (Some(_), _) | (_, Some(_)) => (TaskState::Stopping, None),
             _ if self.spec.paused => (TaskState::Paused, None),
             _ if self.ready => (TaskState::Running, None),

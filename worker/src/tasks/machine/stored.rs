@@ -61,6 +61,7 @@ enum StoredReason {
     Stop,
     Revision,
     Partitions,
+    Labels,
 }
 
 impl From<Machine> for StoredTask {
@@ -102,7 +103,20 @@ impl From<StoredTask> for Machine {
 
 impl From<Run> for StoredRun {
     fn from(
-        Run { spec, begun, started, ready, held, changing, has_followed, ending, cause, losses, lease: _ }: Run,
+        Run {
+            spec,
+            begun,
+            started,
+            ready,
+            held,
+            changing,
+            has_followed,
+            ending,
+            cause,
+            losses,
+            lease: _,
+            render_error: _,
+        }: Run,
     ) -> Self {
         let ending = ending.map(|Ending { reason, deadlines, grace }| StoredEnding { reason, deadlines, grace });
         Self { spec, begun, started, ready, held, changing, has_followed, ending, cause, losses }
@@ -114,6 +128,19 @@ impl From<StoredRun> for Run {
         StoredRun { spec, begun, started, ready, held, changing, has_followed, ending, cause, losses }: StoredRun,
     ) -> Self {
         let ending = ending.map(|StoredEnding { reason, deadlines, grace }| Ending { reason, deadlines, grace });
-        Self { spec, begun, started, ready, held, changing, has_followed, ending, cause, losses, lease: None }
+        Self {
+            spec,
+            begun,
+            started,
+            ready,
+            held,
+            changing,
+            has_followed,
+            ending,
+            cause,
+            losses,
+            lease: None,
+            render_error: None,
+        }
     }
 }

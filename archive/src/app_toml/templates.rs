@@ -1,0 +1,42 @@
+//! The tables `env` and `files` of a flow. Their templates are checked later, when the app is built.
+
+use super::Source;
+use crate::ArchiveError;
+use crate::template::{check_file_name, check_variable_name};
+use std::collections::BTreeMap;
+use toml::{Spanned, Value};
+
+pub(super) type RawTable = BTreeMap<Spanned<String>, Value>;
+type Table = BTreeMap<String, String>;
+
+impl Source<'_> {
+    pub(super) fn env(&self, raw: RawTable) -> Result<Table, ArchiveError> {
+        self.table(raw, check_variable_name, |value| match value {
+            Value::String(text) => Ok(text),
+            Value::Integer(number) => Ok(number.to_string()),
+            Value::Boolean(flag) => Ok(flag.to_string()),
+            _ => Err("expected a text in quotes"),
+        })
+    }
+
+    pub(super) fn files(&self, raw: RawTable) -> Result<Table, ArchiveError> {
+        self.table(raw, check_file_name, |value| match value {
+            Value::String(path) => Ok(path.strip_prefix("./").unwrap_or(&path).to_owned()),
+            _ => Err("write both names in quotes, for example files.\"site.conf\" = \"site.conf.j2\""),
+        })
+    }
+
+    fn table(
+        &self,
+        raw: RawTable,
+        check_name: fn(&str) -> Result<(), String>,
+        convert: fn(Value) -> Result<String, &'static str>,
+    ) -> Result<Table, ArchiveError> {
+        let entry = |(name, value): (Spanned<String>, Value)| {
+            let wrong = |why| self.wrong(name.span().start, why);
+            check_name(name.get_ref()).map_err(wrong)?;
+            Ok((name.get_ref().clone(), convert(value).map_err(|why| wrong(why.to_owned()))?))
+        };
+        raw.into_iter().map(entry).collect()
+    }
+}

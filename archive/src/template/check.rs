@@ -1,0 +1,124 @@
+//! What can be checked without a worker: names, syntax, and what a template refers to.
+
+use super::engine::Engine;
+use super::{Inputs, MAX_ENV, Mistake, Part, TemplateError, Templates};
+use crate::app_toml::advice;
+use crate::path;
+use minijinja::Value;
+use minijinja::value::Serde;
+use std::collections::BTreeMap;
+
+/// Variables, and files, of one flow.
+const MAX_ENTRIES: usize = 256;
+/// The values of `arch` on Linux.
+const ARCHITECTURES: [&str; 10] =
+    ["x86_64", "aarch64", "arm", "x86", "riscv64", "powerpc64", "s390x", "loongarch64", "mips", "mips64"];
+
+pub(crate) fn check_variable_name(name: &str) -> Result<(), String> {
+    let is_word = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte));
+    if !is_word || !name.starts_with(|first: char| first.is_ascii_alphabetic() || first == '_') || name.len() > 128 {
+        return Err("a variable's name has up to 128 characters A-Z a-z 0-9 _ . - and starts with a letter or _".into());
+    }
+    if name.starts_with("LONGSHORE_") {
+        return Err("the worker sets the variables that begin with LONGSHORE_; choose another name".into());
+    }
+    Ok(())
+}
+
+pub(crate) fn check_file_name(name: &str) -> Result<(), String> {
+    path::check(name.as_bytes()).map(drop).map_err(|_| format!("{name:?} is not a relative path without . and .."))
+}
+
+/// Checks the tables of a manifest or an order, which may not come from `app.toml`.
+pub(crate) fn check_names(env: &BTreeMap<String, String>, files: &BTreeMap<String, String>) -> Result<(), String> {
+    if env.len().max(files.len()) > MAX_ENTRIES {
+        return Err(format!("a flow can have {MAX_ENTRIES} variables and as many files"));
+    }
+    if env.values().map(String::len).sum::<usize>() > MAX_ENV {
+        return Err(format!("its variables exceed {} KiB; use `files` for long texts", MAX_ENV >> 10));
+    }
+    env.keys().try_for_each(|name| check_variable_name(name))?;
+    files.keys().chain(files.values()).try_for_each(|name| check_file_name(name))?;
+    match files.keys().flat_map(|name| path::parents(name)).find(|parent| files.contains_key(*parent)) {
+        Some(parent) => Err(format!("in `files`, '{parent}' is both a file and a folder")),
+        None => Ok(()),
+    }
+}
+
+/// Checks the templates of a flow that declares these arguments and secrets.
+pub(crate) fn check_templates(
+    templates: &Templates<'_>,
+    args: &BTreeMap<String, serde_json::Value>,
+    secrets: &[&str],
+) -> Result<(), TemplateError> {
+    // "1" also passes for a number.
+    let mut inputs = Inputs { args: args.clone(), ..Inputs::default() };
+    inputs.args.values_mut().filter(|value| value.is_null()).for_each(|value| *value = "1".into());
+    let mut context = inputs.context();
+    context.insert("secrets", Value::from(Serde(BTreeMap::from_iter(secrets.iter().map(|name| (name, "1"))))));
+    templates.each(|engine, part, source| {
+        let names = engine.names(source)?;
+        for name in &names {
+            let why = match part {
+                Part::Program(_) if name.split('.').next() == Some("secrets") => {
+                    Err("other users can see a command line; pass a secret in `env` or `files`".to_owned())
+                }
+                _ => check_reference(name, &context),
+            };
+            why.map_err(|why| Mistake { line: Some(line_with(source, name)), why })?;
+        }
+        let labels = names.iter().filter_map(|name| name.strip_prefix("labels.")).map(|name| (name, "1"));
+        let mut context = context.clone();
+        context.insert("labels", Value::from(Serde(labels.collect::<BTreeMap<_, _>>())));
+        engine.rehearse(source, context)
+    })
+}
+
+/// What a program's template gives on each architecture. Empty if it also depends on other inputs.
+pub(crate) fn programs(source: &str) -> Vec<String> {
+    let render = |engine: &mut Engine, arch: &str| {
+        let platform = Value::from(Serde(BTreeMap::from([("arch", arch), ("os", "linux")])));
+        engine.render(source, BTreeMap::from([("node", platform.clone()), ("labels", platform)])).ok()
+    };
+    Engine::run(|engine| ARCHITECTURES.iter().filter_map(|arch| render(engine, arch)).collect()).unwrap_or_default()
+}
+
+fn check_reference(name: &str, context: &BTreeMap<&str, Value>) -> Result<(), String> {
+    let mut parts = name.split('.');
+    let top = parts.next().unwrap_or_default();
+    let Some(table) = context.get(top) else {
+        return Err(format!("unknown name '{top}'; {}", advice(top, &Vec::from_iter(context.keys().copied()))));
+    };
+    let Some(key) = parts.next().filter(|_| top != "labels") else { return Ok(()) };
+    let known: Vec<String> = table.try_iter().into_iter().flatten().map(|key| key.to_string()).collect();
+    let known: Vec<&str> = known.iter().map(String::as_str).collect();
+    if known.contains(&key) {
+        return Ok(());
+    }
+    // `secrets.db-password` is a subtraction.
+    if let Some(meant) =
+        known.iter().find(|name| name.strip_prefix(key).is_some_and(|rest| rest.starts_with(['-', '.'])))
+    {
+        return Err(format!("unknown name '{top}.{key}'; write {top}[\"{meant}\"]"));
+    }
+    Err(match top {
+        "args" => format!("the flow has no argument '{key}'; declare it in `args` or `required.args`"),
+        "secrets" => format!("the flow has no secret '{key}'; declare it in `secrets`"),
+        _ => format!("unknown name '{top}.{key}'; {}", advice(key, &known)),
+    })
+}
+
+/// The first line that has this name in a tag. The engine gives no positions of names.
+fn line_with(source: &str, name: &str) -> usize {
+    let is_word = |letter: char| letter.is_alphanumeric() || letter == '_';
+    let is_reference = |at: &usize| {
+        let (before, after) = (&source[..*at], &source[at + name.len()..]);
+        let last = |marks: [&str; 2]| marks.map(|mark| before.rfind(mark)).into_iter().max();
+        !before.ends_with(is_word)
+            && !before.ends_with('.')
+            && !after.starts_with(is_word)
+            && last(["{{", "{%"]) > last(["}}", "%}"])
+    };
+    let at = source.match_indices(name).map(|(at, _)| at).find(is_reference).unwrap_or(0);
+    1 + source[..at].matches('\n').count()
+}

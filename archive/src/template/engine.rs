@@ -1,0 +1,102 @@
+//! MiniJinja with its limits, and its errors without values.
+
+use super::Mistake;
+use minijinja::syntax::SyntaxConfig;
+use minijinja::value::ValueKind;
+use minijinja::{AutoEscape, Environment, Error, ErrorKind, UndefinedBehavior, Value, escape_formatter};
+use std::collections::{BTreeMap, BTreeSet};
+use std::{io, thread};
+
+/// For all templates of a task together. A unit pays for one instruction or 64 bytes, so they can allocate about 32 MB.
+const FUEL: u64 = 500_000;
+/// The compiler and the destructors of values recurse, and an overflow would end the process. Only used pages take memory.
+const STACK: usize = 256 << 20;
+/// Characters of a template or a message that an error quotes.
+const QUOTED: usize = 120;
+
+pub(super) type Context = BTreeMap<&'static str, Value>;
+
+pub(super) struct Engine {
+    environment: Environment<'static>,
+}
+
+impl Engine {
+    /// Runs `work` on a thread with a large stack.
+    pub(super) fn run<T: Send>(work: impl FnOnce(&mut Self) -> T + Send) -> io::Result<T> {
+        thread::scope(|scope| {
+            let thread = thread::Builder::new().stack_size(STACK).spawn_scoped(scope, || work(&mut Self::new()))?;
+            thread.join().map_err(|_| io::Error::other("the template engine has panicked"))
+        })
+    }
+
+    fn new() -> Self {
+        let mut environment = Environment::new();
+        environment.set_undefined_behavior(UndefinedBehavior::Strict);
+        environment.set_auto_escape_callback(|_| AutoEscape::None);
+        let syntax = SyntaxConfig::builder().keep_trailing_newline(true).build();
+        environment.set_syntax(syntax.expect("the default delimiters are valid"));
+        // As configuration files spell them, not as Python does.
+        environment.set_formatter(|out, state, value| match value.kind() {
+            ValueKind::Bool => Ok(out.write_str(if value.is_true() { "true" } else { "false" })?),
+            _ => escape_formatter(out, state, value),
+        });
+        environment.set_fuel(Some(FUEL));
+        // So that an error names what is undefined.
+        environment.set_debug(true);
+        // One prints all inputs; with the other a template could build a cycle, which is never freed.
+        ["debug", "namespace"].into_iter().for_each(|name| environment.remove_global(name));
+        Self { environment }
+    }
+
+    /// The names that a template takes from its context, such as `labels.site`.
+    pub(super) fn names(&self, source: &str) -> Result<BTreeSet<String>, Mistake> {
+        let template = self.environment.template_from_str(source).map_err(|error| explain(&error))?;
+        let is_builtin = |name: &String| self.environment.globals().any(|(global, _)| global == name);
+        Ok(template.undeclared_variables(true).into_iter().filter(|name| !is_builtin(name)).collect())
+    }
+
+    pub(super) fn render(&mut self, source: &str, context: Context) -> Result<String, Mistake> {
+        let has_secrets = context.contains_key("secrets");
+        self.evaluate(source, context).map_err(|error| match error.kind() {
+            ErrorKind::OutOfFuel => explain(&error),
+            // The details may quote a value, or anything computed from it.
+            kind if has_secrets => {
+                let line = source.lines().nth(error.line().unwrap_or(1).saturating_sub(1)).unwrap_or_default();
+                Mistake { line: error.line(), why: format!("{kind} in `{}`", shorten(line.trim())) }
+            }
+            _ => explain(&error),
+        })
+    }
+
+    /// Renders with made-up inputs, and reports only the mistakes that do not depend on them.
+    pub(super) fn rehearse(&mut self, source: &str, context: Context) -> Result<(), Mistake> {
+        use ErrorKind::{UnknownFilter, UnknownFunction, UnknownMethod, UnknownTest};
+        match self.evaluate(source, context) {
+            Err(error) if matches!(error.kind(), UnknownFilter | UnknownFunction | UnknownMethod | UnknownTest) => {
+                Err(explain(&error))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn evaluate(&mut self, source: &str, context: Context) -> Result<String, Error> {
+        let captured = self.environment.template_from_str(source)?.render_captured(context)?;
+        let left = captured.state().fuel_levels().map(|(_, left)| left);
+        let text = captured.into_output();
+        self.environment.set_fuel(left);
+        Ok(text)
+    }
+}
+
+fn explain(error: &Error) -> Mistake {
+    let why = match (error.kind(), error.detail()) {
+        (ErrorKind::OutOfFuel, _) => "the flow's templates need too much work or memory".to_owned(),
+        (kind, Some(detail)) => format!("{kind}: {}", shorten(detail)),
+        (kind, None) => kind.to_string(),
+    };
+    Mistake { line: error.line(), why }
+}
+
+fn shorten(text: &str) -> String {
+    text.char_indices().nth(QUOTED).map_or_else(|| text.to_owned(), |(end, _)| format!("{}…", &text[..end]))
+}

@@ -1,0 +1,53 @@
+//! Gives an app's user a name, in private copies of `/etc/passwd` and `/etc/group` (docs/decisions/0025-templates-and-accounts.md).
+
+use super::passage::own_mounts;
+use rustix::mount::{MountFlags, UnmountFlags, mount, mount_bind, unmount};
+use serde::{Deserialize, Serialize};
+use std::fs::{self, Permissions};
+use std::io;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+
+/// Without it an app could take the name of a real user, and with that its rules in `sudoers`.
+const PREFIX: &str = "longshore-";
+
+/// The user and group of an app.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Account {
+    pub(super) app: String,
+    pub(super) id: u32,
+    pub(super) home: PathBuf,
+}
+
+impl Account {
+    /// The two files, each with the line that it gets.
+    pub(super) fn lines(&self) -> [(&'static str, String); 2] {
+        let Self { app, id, home } = self;
+        let home = home.to_str().filter(|home| !home.contains([':', '\n'])).unwrap_or("/");
+        [
+            ("passwd", format!("{PREFIX}{app}:*:{id}:{id}::{home}:/bin/sh\n")),
+            ("group", format!("{PREFIX}{app}:*:{id}:\n")),
+        ]
+    }
+
+    /// Gives the calling thread mounts of its own, with the copies. They are made in memory, mounted on `scratch` for a moment.
+    pub(super) fn mount(&self, scratch: &Path) -> io::Result<()> {
+        own_mounts()?;
+        mount("longshore", scratch, "tmpfs", MountFlags::NOSUID | MountFlags::NODEV, c"mode=0700")?;
+        let result = self.lines().into_iter().try_for_each(|(name, line)| {
+            let (original, copy) = (Path::new("/etc").join(name), scratch.join(name));
+            fs::write(&copy, with_line(fs::read(&original)?, &line))?;
+            fs::set_permissions(&copy, Permissions::from_mode(0o644))?;
+            Ok(mount_bind(&copy, &original)?)
+        });
+        unmount(scratch, UnmountFlags::DETACH)?;
+        result
+    }
+}
+
+pub(super) fn with_line(mut text: Vec<u8>, line: &str) -> Vec<u8> {
+    if text.last().is_some_and(|last| *last != b'\n') {
+        text.push(b'\n');
+    }
+    [&text, line.as_bytes()].concat()
+}
