@@ -11,15 +11,22 @@ verify:
 test-systemd *scenarios:
     python3 -B tests/systemd/run.py {{scenarios}}
 
-# Release a29bf41 beside today's binary. LONGSHORE_OLD and LONGSHORE_NEW may name prebuilt ones.
-compat *options:
+# Each release beside today's binary.
+compat *options: (compat-with "a29bf41" options) (compat-with "5349b65" options)
+
+# One release beside today's binary. LONGSHORE_OLD and LONGSHORE_NEW may name prebuilt ones.
+compat-with release *options:
     [ -n "${LONGSHORE_NEW:-}" ] || cargo build --locked
-    old=$(tests/compat/build-old) && LONGSHORE_OLD=$old LONGSHORE_NEW=${LONGSHORE_NEW:-${CARGO_TARGET_DIR:-target}/debug/longshore} \
+    old=$(tests/compat/build-old {{release}}) && LONGSHORE_OLD=$old LONGSHORE_NEW=${LONGSHORE_NEW:-${CARGO_TARGET_DIR:-target}/debug/longshore} \
         PYTHONPATH=tests/compat python3 -B -m unittest -v test_mixed {{options}}
 
 # Has a29bf41 write tests/compat/a29bf41 again. Parts: archives, troy, folders, interface.
 fixtures *parts:
-    old=$(tests/compat/build-old longshore-flow) && LONGSHORE_OLD=$old python3 -B tests/compat/record.py {{parts}}
+    old=$(tests/compat/build-old a29bf41 longshore-flow) && LONGSHORE_OLD=$old python3 -B tests/compat/record.py {{parts}}
+
+# Has release 0.2.0 write tests/compat/5349b65 again.
+fixtures-0-2:
+    old=$(tests/compat/build-old 5349b65) && LONGSHORE_OLD=$old python3 -B tests/compat/record_0_2.py
 
 # The release build, and the README's first example with it.
 release:

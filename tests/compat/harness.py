@@ -17,6 +17,7 @@ from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
 FIXTURES = HERE / "a29bf41"
+FIXTURES_0_2 = HERE / "5349b65"
 # Seconds. Generous: no test depends on speed.
 TIMEOUT = 120
 
@@ -194,6 +195,9 @@ class Cluster:
 
     def json(self, line, **options):
         return json.loads(self.text(f"{line} -o json", **options))
+
+    def lines(self, line):
+        return [json.loads(each) for each in self.text(f"{line} -o json").splitlines()]
 
     def api(self, request, body=None, at="c1"):
         with call(self.nodes[at].socket, request, body) as response:

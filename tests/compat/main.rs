@@ -1,6 +1,6 @@
-//! The built program with what release a29bf41 wrote and printed.
+//! The built program with what earlier releases wrote and printed.
 //!
-//! The tests are in test_fixtures.py, since they share their steps with the recipe of the fixtures and `just compat`.
+//! The tests are in test_fixtures*.py, since they share their steps with the recipe of the fixtures and `just compat`.
 
 use longshore_testkit::skip;
 use std::path::Path;
@@ -9,8 +9,12 @@ use std::process::Command;
 const BINARY: &str = env!("CARGO_BIN_EXE_longshore");
 
 fn run(test: &str) {
+    run_in("test_fixtures", test);
+}
+
+fn run_in(module: &str, test: &str) {
     let output = Command::new("python3")
-        .args(["-B", "-m", "unittest", &format!("test_fixtures.Fixtures.test_{test}")])
+        .args(["-B", "-m", "unittest", &format!("{module}.Fixtures.test_{test}")])
         .current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/compat"))
         .env("LONGSHORE_NEW", BINARY)
         .env_remove("PYTHONOPTIMIZE")
@@ -60,4 +64,19 @@ fn an_old_troy_archive_runs() {
         return skip("longshore-flow is not built; run `cargo test --workspace`");
     }
     run("troy");
+}
+
+#[test]
+fn folders_of_0_2_open_with_their_topics_events_webhooks_and_pins() {
+    run_in("test_fixtures_0_2", "folders");
+}
+
+#[test]
+fn a_snapshot_of_0_2_restores() {
+    run_in("test_fixtures_0_2", "snapshot");
+}
+
+#[test]
+fn no_command_flag_or_default_of_0_2_is_gone() {
+    run_in("test_fixtures_0_2", "usage");
 }

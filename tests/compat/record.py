@@ -22,15 +22,15 @@ READS = [
 ]
 
 
-def save(name, value):
+def save(path, value):
     text = json.dumps(value, indent=1, ensure_ascii=False, default=lambda words: " ".join(sorted(words)))
-    (FIXTURES / name).write_text(text + "\n", encoding="utf-8")
+    path.write_text(text + "\n", encoding="utf-8")
 
 
 def pack(cluster, *apps):
     for app in apps:
         cluster.text(f"app pack apps/{app} -o {app}.tar")
-        save(f"{app}.json", cluster.json(f"app inspect {app}.tar"))
+        save(FIXTURES / f"{app}.json", cluster.json(f"app inspect {app}.tar"))
         shutil.copyfile(cluster.dir / f"{app}.tar", FIXTURES / f"{app}.tar")
 
 
@@ -43,11 +43,11 @@ def troy(cluster):
 
 
 def interface(cluster):
-    save("usage.json", usage(cluster))
+    save(FIXTURES / "usage.json", usage(cluster))
     cluster.start([OLD], [OLD])
     seen = Tour(cluster).run()
     # Progress lines appear only if a transfer is slow.
-    save("shapes.json", {step: words - {".received:number"} for step, words in seen.items()})
+    save(FIXTURES / "shapes.json", {step: words - {".received:number"} for step, words in seen.items()})
 
 
 def wait_logged(cluster, *commands):
@@ -153,7 +153,11 @@ def folders(cluster):
     }
     for node in answers["reads"]["node list"]:
         node.pop("machine", None)  # Describes the recording machine, and is not stored.
-    save("answers.json", answers)
+    save(FIXTURES / "answers.json", answers)
+    archive_folders(cluster, FIXTURES, ["c1", "w1", "restored", "states", "init", "joined", "config"])
+
+
+def archive_folders(cluster, fixtures, names):
     # As a power cut would: the task records still say "running".
     cluster.kill_all()
     # The only edit: the cgroup in which this script runs is cut out of the tasks' cgroup paths.
@@ -164,8 +168,8 @@ def folders(cluster):
         entry.uid, entry.gid, entry.uname, entry.gname = 0, 0, "", ""
         return entry
 
-    with tarfile.open(FIXTURES / "folders.tar.gz", "w:gz", format=tarfile.GNU_FORMAT) as archive:
-        for name in ("c1", "w1", "restored", "states", "init", "joined", "config"):
+    with tarfile.open(fixtures / "folders.tar.gz", "w:gz", format=tarfile.GNU_FORMAT) as archive:
+        for name in names:
             archive.add(cluster.dir / name, name, filter=anonymous)
         cluster.nodes["c1"].restart()
         archive.add(cluster.compact(), "compacted.snap", filter=anonymous)

@@ -18,17 +18,24 @@ VOLATILE = {
 }
 
 
-def unpack(cluster):
-    """Unpacks the folders, and returns what a29bf41 said about them."""
+def unpack(cluster, fixtures=FIXTURES):
+    """Unpacks the folders, and returns what the release said about them."""
     # With fresh times, since workers delete old logs.
-    subprocess.run(["tar", "-xmzf", FIXTURES / "folders.tar.gz", "-C", cluster.dir], check=True)
-    answers = (FIXTURES / "answers.json").read_text(encoding="utf-8")
+    subprocess.run(["tar", "-xmzf", fixtures / "folders.tar.gz", "-C", cluster.dir], check=True)
+    answers = (fixtures / "answers.json").read_text(encoding="utf-8")
     return json.loads(answers.replace("/tmp/longshore-fixtures", str(cluster.dir)))
 
 
 def assert_same(what, old, new, ignore=()):
     differences = changed(old, new, ignore)
     assert not differences, f"{what}: " + "\n".join(differences)
+
+
+def lost_flags(fixtures):
+    with Cluster(NEW) as cluster:
+        now = usage(cluster)
+    lost = {command: flags - now.get(command, set()) for command, flags in load("usage.json", fixtures).items()}
+    return {command: flags for command, flags in lost.items() if flags}
 
 
 class Fixtures(unittest.TestCase):
@@ -118,10 +125,7 @@ class Fixtures(unittest.TestCase):
             wait_for("an event", lambda: "TOCK" in cluster.text("task logs ticker"))
 
     def test_usage(self):
-        with Cluster(NEW) as cluster:
-            now = usage(cluster)
-        lost = {command: flags - now.get(command, set()) for command, flags in load("usage.json").items()}
-        self.assertEqual({command: flags for command, flags in lost.items() if flags}, {})
+        self.assertEqual(lost_flags(FIXTURES), {})
 
     def test_shapes(self):
         with Cluster(NEW) as cluster:

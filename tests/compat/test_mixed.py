@@ -4,7 +4,9 @@ import contextlib
 import filecmp
 import http.client
 import itertools
+import json
 import signal
+import subprocess
 import threading
 import unittest
 from pathlib import Path
@@ -13,7 +15,7 @@ from harness import TIMEOUT, Cluster, binary, wait_for
 from tour import Tour, load
 
 OLD, NEW = binary("OLD"), binary("NEW")
-OLD_LEVEL = 2
+OLD_LEVEL = json.loads(subprocess.check_output([OLD, "version", "-o", "json"]))["feature_level"]
 PLACEMENTS = {"agent": "all", "solo": "one", "parts": "partitions:4"}
 
 
@@ -138,7 +140,10 @@ class Interfaces(unittest.TestCase):
         with Cluster(OLD) as cluster:
             cluster.start([NEW], [NEW])
             wait_new_level(cluster)
-            # The one exception: the old CLI verifies the snapshot that it saves, and cannot read the new level.
+            if OLD_LEVEL > 2:
+                Tour(cluster, load("shapes.json")).run()
+                return
+            # The one exception: the CLI of a29bf41 verifies the snapshot that it saves, and cannot read the new level.
             Tour(cluster, load("shapes.json") | {"snapshot save tour.snap": {"exit=1"}}).run()
             self.assertIn("install release", cluster.run("snapshot save tour.snap").stderr)
             self.assertFalse((cluster.dir / "tour.snap").exists())

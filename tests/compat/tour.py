@@ -30,8 +30,8 @@ def usage(cluster, command=""):
     return found
 
 
-def load(name):
-    return {key: set(words.split()) for key, words in json.loads((FIXTURES / name).read_text()).items()}
+def load(name, fixtures=FIXTURES):
+    return {key: set(words.split()) for key, words in json.loads((fixtures / name).read_text()).items()}
 
 
 def parse(text):

@@ -1,6 +1,6 @@
-//! The log and the snapshots that release a29bf41 wrote (tests/compat/record.py), compared byte for byte.
+//! The log and the snapshots that earlier releases wrote (tests/compat/record*.py), compared byte for byte.
 //!
-//! Equal bytes show both directions: this release loses nothing of them, and writes what a29bf41 reads.
+//! Equal bytes show both directions: this release loses nothing of them, and writes what those read.
 
 #![allow(clippy::unwrap_used)]
 
@@ -21,6 +21,9 @@ const COMMANDS: &str = "init_cluster register_control register_worker set_connec
     report_tasks create_credential add_secret retire_secret revoke_credential bind_credential add_own_secret join
     create_token revoke_token";
 
+/// Each release's folder in tests/compat, and its feature level.
+const RELEASES: [(&str, u32); 2] = [("a29bf41", 2), ("5349b65", 5)];
+
 struct Fixture {
     /// The proposals of each log entry, by its index.
     entries: Vec<(u64, Bytes)>,
@@ -30,11 +33,11 @@ struct Fixture {
     compacted: Vec<u8>,
 }
 
-fn fixture() -> Fixture {
+fn fixture(release: &str) -> Fixture {
     let dir = tempfile::tempdir().unwrap();
-    let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/compat/a29bf41/folders.tar.gz");
+    let archive = format!("{}/../tests/compat/{release}/folders.tar.gz", env!("CARGO_MANIFEST_DIR"));
     let unpacked =
-        Command::new("tar").args(["-xzf", archive, "c1/log", "states", "compacted.snap"]).current_dir(&dir).status();
+        Command::new("tar").args(["-xzf", &archive, "c1/log", "states", "compacted.snap"]).current_dir(&dir).status();
     assert!(unpacked.unwrap().success());
     let log = Log::open(&dir.path().join("c1/log")).unwrap();
     let entries = log.read(0, u64::MAX, usize::MAX).unwrap().into_iter().filter_map(|entry| match entry.payload {
@@ -61,7 +64,7 @@ fn assert_same(what: &str, old: &[u8], new: &[u8]) {
     if old != new {
         let (old, new) = (words(old), words(new));
         let (gone, added): (Vec<_>, Vec<_>) = (old.difference(&new).collect(), new.difference(&old).collect());
-        panic!("{what} differs; only in a29bf41: {gone:?}; only now: {added:?}");
+        panic!("{what} differs; only in the release: {gone:?}; only now: {added:?}");
     }
 }
 
@@ -73,39 +76,48 @@ fn written(state: &State, meta: &[u8]) -> Vec<u8> {
 
 #[test]
 fn every_command_is_decoded_and_encoded_to_the_same_bytes() {
-    let mut seen = BTreeSet::new();
-    for (index, old) in fixture().entries {
-        let proposals = decode_proposals(&old).unwrap();
-        for proposal in &proposals {
-            assert!(proposal.command.level() <= 2, "a held cluster would refuse {proposal:?}");
-            seen.extend(decode::<BTreeMap<String, IgnoredAny>>(&encode(&proposal.command)).unwrap().into_keys());
+    for (release, level) in RELEASES {
+        let mut seen = BTreeSet::new();
+        for (index, old) in fixture(release).entries {
+            let proposals = decode_proposals(&old).unwrap();
+            for proposal in &proposals {
+                assert!(proposal.command.level() <= level, "a cluster held at {release} would refuse {proposal:?}");
+                seen.extend(decode::<BTreeMap<String, IgnoredAny>>(&encode(&proposal.command)).unwrap().into_keys());
+            }
+            let parts: Vec<_> = proposals.iter().map(encode).collect();
+            let new = pack_proposals(parts.len().try_into().unwrap(), parts.iter().map(Vec::as_slice), old.len());
+            assert_same(&format!("log entry {index} of {release}"), &old, &new);
         }
-        let parts: Vec<_> = proposals.iter().map(encode).collect();
-        let new = pack_proposals(parts.len().try_into().unwrap(), parts.iter().map(Vec::as_slice), old.len());
-        assert_same(&format!("log entry {index}"), &old, &new);
+        if release == "a29bf41" {
+            assert_eq!(seen, COMMANDS.split_whitespace().map(str::to_owned).collect());
+        }
     }
-    assert_eq!(seen, COMMANDS.split_whitespace().map(str::to_owned).collect());
 }
 
 #[test]
 fn every_snapshot_is_read_and_written_to_the_same_bytes() {
-    let Fixture { snapshots, compacted, .. } = fixture();
-    for (number, old) in snapshots.iter().chain([&compacted]).enumerate() {
-        let (state, meta) = snapshot::read(&mut &old[..]).unwrap();
-        assert_same(&format!("snapshot {number}"), old, &written(&state, &meta));
+    for (release, _) in RELEASES {
+        let Fixture { snapshots, compacted, .. } = fixture(release);
+        for (number, old) in snapshots.iter().chain([&compacted]).enumerate() {
+            let (state, meta) = snapshot::read(&mut &old[..]).unwrap();
+            assert_same(&format!("snapshot {number} of {release}"), old, &written(&state, &meta));
+        }
     }
 }
 
 #[test]
-fn replaying_the_log_gives_the_states_that_a29bf41_had() {
-    let Fixture { entries, snapshots, .. } = fixture();
-    let (mut state, mut entries) = (State::default(), entries.into_iter().peekable());
-    for old in snapshots {
-        let (_, meta) = snapshot::read(&mut &old[..]).unwrap();
-        let applied = decode::<Meta>(&meta).unwrap().applied.unwrap().index;
-        while let Some((index, bytes)) = entries.next_if(|(index, _)| *index <= applied) {
-            state.apply_entry(index, &bytes, LEVEL).unwrap();
+fn replaying_the_log_gives_the_states_that_the_release_had() {
+    for (release, _) in RELEASES {
+        let Fixture { entries, snapshots, .. } = fixture(release);
+        let (mut state, mut entries) = (State::default(), entries.into_iter().peekable());
+        for old in snapshots {
+            let (_, meta) = snapshot::read(&mut &old[..]).unwrap();
+            let applied = decode::<Meta>(&meta).unwrap().applied.unwrap().index;
+            while let Some((index, bytes)) = entries.next_if(|(index, _)| *index <= applied) {
+                state.apply_entry(index, &bytes, LEVEL).unwrap();
+            }
+            let what = format!("the state after log entry {applied} of {release}");
+            assert_same(&what, &old, &written(&state.without_outcomes(), &meta));
         }
-        assert_same(&format!("the state after log entry {applied}"), &old, &written(&state.without_outcomes(), &meta));
     }
 }

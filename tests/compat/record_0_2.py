@@ -1,0 +1,68 @@
+"""Has release 0.2.0 write what it added to the stored formats. `just fixtures-0-2` runs this."""
+
+import shutil
+
+from harness import FIXTURES_0_2, Cluster, wait_for
+from record import FOLDER, OLD, archive_folders, do, save, wait_logged
+from tour import usage
+
+# Nothing listens here during the recording, so the webhook's events stay pending.
+WEBHOOK = "http://127.229.0.1:18139/hook?token=of-the-fixture"
+READS = [
+    *("topic show orders", "topic show jobs", "topic show recent", "topic quota"),
+    *("app list", "app show pinned", "flow list", "token list"),
+]
+STREAMS = ["topic read orders", "topic read jobs --group billing", "topic read recent", "events --kind app"]
+
+
+def write_topics(cluster):
+    do(cluster, "topic quota 256MiB", "topic create orders --partitions 4", "topic create jobs --keep consumed")
+    do(cluster, "topic create recent --keep 3", "topic create brief --keep 1s", "topic create gone")
+    do(cluster, *(f"topic append {topic} --key shop-{n} größe-{n}" for n in range(5) for topic in ("orders", "recent")))
+    do(cluster, "topic append brief old", *(f"topic append jobs job-{n}" for n in range(4)))
+    cluster.api("POST /v1/topics/orders/records", b"\xff\x00\n")
+    do(cluster, "topic commit jobs billing 1", "topic commit orders gone start", "topic delete-group orders gone")
+    commit = {"commit": "jobs", "group": "billing", "partition": 0, "offset": 2, "expect": 1}
+    cluster.api("POST /v1/kv/txn", {"then": [{"put": "total", "value": "2"}, {"append": "orders", "value": "x"}, commit]})
+    wait_logged(cluster, "expire")
+    do(cluster, "topic update recent --keep 2", "topic delete gone")
+
+
+def run_flows(cluster):
+    app = cluster.dir / "apps/pinned"
+    shutil.copytree(cluster.dir / "apps/ledger", app)
+    (app / "link").symlink_to("run.sh")
+    flow = 'entry = ["./run.sh"]\nready = "socket"\nstop.timeout = "20s"\ntopics = ["orders"]\nargs.count = 3\n'
+    (app / "app.toml").write_text(f'name = "pinned"\n[flows.db]\n{flow}data = "pinned"\n[flows.main]\n{flow}')
+    do(cluster, "app deploy apps/pinned", "node label w1 ram=32")
+    do(cluster, "flow start pinned/db --name db --on one --where 'ram>=16' --wait")
+    do(cluster, "flow start pinned/main --name parts --on partitions:orders --arg count=4 --wait")
+    (app / "release").write_text("2\n")
+    do(cluster, "app deploy apps/pinned", "flow upgrade parts", "flow rollback parts", "flow upgrade parts")
+    cluster.deploy(1, "purged")
+    do(cluster, "flow start purged --on one --wait", "flow stop purged --wait", "app remove purged --purge")
+
+
+def record(cluster):
+    save(FIXTURES_0_2 / "usage.json", usage(cluster))
+    cluster.start([OLD], [OLD], {"control.voters": 1})
+    wait_for("feature level 5", lambda: cluster.json("cluster level")["level"] == 5)
+    key = cluster.text(f"webhook add ops '{WEBHOOK}' --kind app").strip()
+    do(cluster, f"webhook add gone '{WEBHOOK}'", "webhook remove gone", "token create ci --scope operate --expires 99y")
+    write_topics(cluster)
+    run_flows(cluster)
+    do(cluster, "snapshot save saved.snap")
+    answers = {
+        "reads": {line: cluster.json(line) for line in READS},
+        "streams": {line: cluster.lines(line) for line in STREAMS},
+        "webhook": {"url": WEBHOOK, "key": key},
+    }
+    save(FIXTURES_0_2 / "answers.json", answers)
+    archive_folders(cluster, FIXTURES_0_2, ["c1", "w1", "states", "init", "saved.snap"])
+
+
+if __name__ == "__main__":
+    FIXTURES_0_2.mkdir(exist_ok=True)
+    FOLDER.mkdir()
+    with Cluster(OLD, FOLDER) as started:
+        record(started)

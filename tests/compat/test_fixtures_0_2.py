@@ -1,0 +1,71 @@
+"""The binary in LONGSHORE_NEW with what release 0.2.0 wrote and printed. main.rs runs these tests."""
+
+import base64
+import hmac
+import http.server
+import json
+import unittest
+from urllib.parse import urlsplit
+
+from harness import FIXTURES_0_2, TIMEOUT, Cluster
+from test_fixtures import NEW, VOLATILE, assert_same, lost_flags, unpack
+
+
+def receive(url):
+    """Accepts one webhook message, and returns its path, headers and body."""
+
+    class Handler(http.server.BaseHTTPRequestHandler):
+        def do_POST(self):
+            received.extend([self.path, self.headers, self.rfile.read(int(self.headers["Content-Length"]))])
+            self.send_response(204)
+            self.end_headers()
+
+    received = []
+    with http.server.HTTPServer((url.hostname, url.port), Handler) as server:
+        server.timeout = TIMEOUT
+        server.handle_request()
+    assert received, "the webhook was not called"
+    return received
+
+
+class Fixtures(unittest.TestCase):
+    def test_folders(self):
+        with Cluster(NEW) as cluster:
+            answers = unpack(cluster, FIXTURES_0_2)
+            cluster.add("c1", NEW)
+            for line, old in answers["reads"].items():
+                assert_same(line, old, cluster.json(line), VOLATILE.get(line, ()))
+            for line, old in answers["streams"].items():
+                assert_same(line, old, cluster.lines(line))
+            self.assert_webhook_delivers(answers)
+
+            before = {name: cluster.report(name, app="pinned") for name in ("db", "parts")}
+            cluster.add("w1", NEW)
+            for name, old in before.items():
+                now = cluster.report(name, app="pinned", after=old)
+                for kept in ("FIRST_RUN", "LONGSHORE_ARGS", "LONGSHORE_TASK"):
+                    self.assertEqual(now[kept], old[kept], f"{kept} of {name}")
+            self.assertEqual(cluster.json("flow rollback parts")["version"], 1)
+
+    def assert_webhook_delivers(self, answers):
+        url = urlsplit(answers["webhook"]["url"])
+        path, headers, body = receive(url)
+        self.assertEqual(path, f"{url.path}?{url.query}")
+        key = base64.b64decode(answers["webhook"]["key"].removeprefix("whsec_"))
+        signed = f"{headers['webhook-id']}.{headers['webhook-timestamp']}.".encode() + body
+        self.assertEqual(headers["webhook-signature"], "v1," + base64.b64encode(hmac.digest(key, signed, "sha256")).decode())
+        assert_same("pending events", answers["streams"]["events --kind app"], json.loads(body)["events"])
+
+    def test_snapshot(self):
+        with Cluster(NEW) as cluster:
+            answers = unpack(cluster, FIXTURES_0_2)
+            (cluster.dir / "c1").rename(cluster.dir / "lost")
+            cluster.text("snapshot restore saved.snap --data c1")
+            cluster.add("c1", NEW)
+            for line, old in answers["streams"].items():
+                # A restore adds a gap to each partition.
+                assert_same(line, old, [each for each in cluster.lines(line) if "gap" not in each])
+            self.assertEqual([each["name"] for each in cluster.json("webhook list")], ["ops"])
+
+    def test_usage(self):
+        self.assertEqual(lost_flags(FIXTURES_0_2), {})
