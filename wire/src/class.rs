@@ -71,6 +71,8 @@ pub const FORWARD: &str = "forward";
 pub const FILE_READ: &str = "file.read";
 /// Downloads a file, a binary or an archive. [`FileGet`](crate::file::FileGet).
 pub const FILE_GET: &str = "file.get";
+/// Like [`FILE_GET`], but the bytes come as Zstandard frames.
+pub const FILE_GET_ZSTD: &str = "file.get.zstd";
 
 /// Built into every worker: the reply is the body.
 pub const ECHO: &str = "echo";

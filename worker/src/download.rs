@@ -15,6 +15,7 @@ pub(crate) use locks::Locks;
 pub(crate) use spool::{Partial, Spool};
 
 use crate::socket::CurrentSession;
+use async_compression::tokio::bufread::ZstdDecoder;
 use longshore_archive::{Hashing, Limits};
 use longshore_transport::{Session, failure_of};
 use longshore_wire::file::{FileContent, FileGet};
@@ -132,8 +133,16 @@ impl Downloader {
             Source::Archive(digest, _) => FileContent { digest, holder: session.peer().node, rate: None },
         };
         content.rate = content.rate.into_iter().chain(self.rate).min();
-        let stream = session.open(class::FILE_GET, encode(&FileGet { content, offset })).await?;
-        match (write(stream, file, offset, source.size()).await, source) {
+        let request = encode(&FileGet { content, offset });
+        let frames = session.open(class::FILE_GET_ZSTD, request.clone()).await?;
+        let mut stream = ZstdDecoder::new(tokio::io::BufReader::new(frames));
+        stream.multiple_members(true);
+        let mut result = write(stream, file, offset, source.size()).await;
+        // Owners before 0.3.0 do not compress.
+        if result.as_ref().is_err_and(|failure| failure.code == Code::Unsupported) {
+            result = write(session.open(class::FILE_GET, request).await?, file, offset, source.size()).await;
+        }
+        match (result, source) {
             // An owner of 0.1.0 serves archives only as a whole.
             (Err(Failure { code: Code::NotFound, .. }), Source::Archive(digest, size)) => {
                 write(session.open(class::BLOB_GET, encode(&digest)).await?, file, 0, size).await

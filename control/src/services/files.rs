@@ -144,18 +144,22 @@ impl Files {
     }
 
     /// Sends a file to a worker of this node.
-    pub(crate) async fn serve_worker(&self, wish: FileGet, stream: Stream) {
+    pub(crate) async fn serve_worker(&self, content: FileContent, part: Part, stream: Stream) {
         let _place = self.0.places.acquire().await;
-        self.serve(wish, stream).await;
+        self.send(content, part, stream).await;
     }
 
-    /// Sends a file.
-    pub(crate) async fn serve(&self, FileGet { content, offset }: FileGet, mut stream: Stream) {
+    /// Sends a file to another control node.
+    pub(crate) async fn serve(&self, FileGet { content, offset }: FileGet, stream: Stream) {
+        self.send(content, Part { offset, rate: content.rate, zstd: false }, stream).await;
+    }
+
+    async fn send(&self, content: FileContent, part: Part, mut stream: Stream) {
         let sending = async {
             let kept = self.get(content).await?;
             let gone = || Failure::new(Code::NotFound, "the file is gone");
             let path = kept.path().ok_or_else(gone)?;
-            let sent = send_part(path, &Part { offset, rate: content.rate }, &mut stream).await;
+            let sent = send_part(path, &part, &mut stream).await;
             *kept.used() = Instant::now();
             sent
         };

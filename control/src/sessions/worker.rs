@@ -29,7 +29,7 @@ use longshore_transport::{
 };
 use longshore_wire::credential::{NewSecret, OwnSecret};
 use longshore_wire::data::Removal;
-use longshore_wire::file::FileGet;
+use longshore_wire::file::{FileContent, FileGet};
 use longshore_wire::info::{MAX_INFO, NodeSummary};
 use longshore_wire::level::DURABLE_WORKERS;
 use longshore_wire::peer::Tunnel;
@@ -74,12 +74,11 @@ impl WorkerContext {
         Self { attaching, kv, topics, files, lifecycle, members: events::MemberReaders::new(), next: AtomicU64::new(0) }
     }
 
-    async fn serve_download(&self, get: FileGet, stream: Stream) {
-        let FileGet { content, offset } = get;
+    async fn serve_download(&self, content: FileContent, part: Part, stream: Stream) {
         if self.files.knows(content) || !self.attaching.group.state().blobs().contains_key(&content.digest) {
-            return self.files.serve_worker(get, stream).await;
+            return self.files.serve_worker(content, part, stream).await;
         }
-        self.attaching.proxies.send_archive(content.digest, Part { offset, rate: content.rate }, stream).await;
+        self.attaching.proxies.send_archive(content.digest, part, stream).await;
     }
 
     /// The machines of this node's workers.
@@ -213,11 +212,14 @@ impl Service for WorkerService {
                 }),
                 Err(failure) => stream.reset(failure),
             },
-            class::FILE_GET => match read::<FileGet>(&body) {
-                Ok(wish) => lifecycle.spawn_work(async move {
-                    let _turn = worker.fetches.acquire().await;
-                    worker.shared.serve_download(wish, stream).await;
-                }),
+            class::FILE_GET | class::FILE_GET_ZSTD => match read(&body) {
+                Ok(FileGet { content, offset }) => {
+                    let part = Part { offset, rate: content.rate, zstd: head.class == class::FILE_GET_ZSTD };
+                    lifecycle.spawn_work(async move {
+                        let _turn = worker.fetches.acquire().await;
+                        worker.shared.serve_download(content, part, stream).await;
+                    });
+                }
                 Err(failure) => stream.reset(failure),
             },
             class::MEMBERS if worker.connection().is_none() => stream.reset(not_attached()),

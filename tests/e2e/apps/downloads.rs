@@ -1,14 +1,16 @@
 //! Archives reach a worker despite full disks, restarts and damage; so does a runtime that starts late.
 
 use crate::harness::apps::write;
+use crate::harness::capture::Capture;
 use crate::harness::process::{Cli, Process, wait_for};
-use crate::harness::single::Single;
+use crate::harness::single::{Single, TCP_PORT};
 use crate::harness::small_disk::SmallDisk;
 use crate::harness::workers::{worker, works};
 use longshore_testkit::or_skip;
 use serde_json::Value;
 use std::fs::{self, Permissions};
 use std::io::{Read as _, Write as _};
+use std::net::SocketAddr;
 use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::os::unix::net::UnixListener;
 use std::path::PathBuf;
@@ -67,6 +69,20 @@ fn an_archive_survives_a_restart_of_the_worker_and_damage_on_both_sides() {
     single.control.wait_log(&["an archive on this node's disk is damaged"]);
     deploy(&single, 0);
     wait_task(&cli, "state", "running");
+}
+
+#[test]
+fn an_archive_is_compressed_on_the_line() {
+    let single = Single::start();
+    let [control, door] = [1, 7].map(|host| SocketAddr::new(single.subnet.host(host), TCP_PORT));
+    let capture = Capture::start(door, control);
+    let mut worker = worker(&single, "w1", &format!("longshore://{door};transport=tcp"), "");
+    worker.start(&[]);
+    deploy(&single, 4 << 20);
+    single.cli().text(&["flow", "start", "big"]);
+    wait_task(&single.cli(), "state", "running");
+    let sent: usize = capture.recordings().iter().map(|each| each.from_acceptor.len()).sum();
+    assert!(sent < 1 << 20, "{sent} bytes were sent");
 }
 
 #[test]

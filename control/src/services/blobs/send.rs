@@ -1,6 +1,6 @@
 //! Sends a file over a stream.
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use longshore_transport::{Stream, failure_of};
 use longshore_wire::{Code, Failure};
 use std::io::{self, SeekFrom};
@@ -8,10 +8,16 @@ use std::path::Path;
 use std::time::Duration;
 use tokio::fs::File;
 use tokio::io::{AsyncReadExt, AsyncSeekExt, AsyncWriteExt};
+use tokio::sync::Semaphore;
+use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep_until, timeout};
 
 /// Bytes read from the file at a time.
 const BLOCK: usize = 64 * 1024;
+/// Bytes in a Zstandard frame. Each frame is compressed alone, so a waiting transfer holds no compressor.
+const FRAME: usize = 256 * 1024;
+/// A transfer to a thousand workers must leave CPUs for Raft.
+static COMPRESSORS: Semaphore = Semaphore::const_new(1);
 /// A receiver that takes nothing for this long has gone. On a slow line, its window opens only every few minutes.
 const IDLE: Duration = Duration::from_secs(600);
 /// Time for the last window to arrive, and for the receiver to unpack and sync the archive.
@@ -44,8 +50,10 @@ pub(crate) async fn send_file(path: &Path, stream: &mut Stream) -> Result<(), Fa
 pub(crate) struct Part {
     /// From this byte on.
     pub(crate) offset: u64,
-    /// Most bytes a second.
+    /// Most bytes a second, before compression.
     pub(crate) rate: Option<u64>,
+    /// Whether it is sent as Zstandard frames.
+    pub(crate) zstd: bool,
 }
 
 /// Sends a part of a file and finishes.
@@ -58,7 +66,8 @@ pub(crate) async fn send_part(path: &Path, part: &Part, stream: &mut Stream) -> 
     file.seek(SeekFrom::Start(part.offset)).await.map_err(unreadable)?;
     // A slow one gets a little every second. Workers name the rate, too: 0 would last forever.
     let rate = part.rate.map(|rate| rate.max(1));
-    let most = rate.map_or(BLOCK, |rate| usize::try_from(rate).unwrap_or(usize::MAX).clamp(1, BLOCK));
+    let most = if part.zstd { FRAME } else { BLOCK };
+    let most = rate.map_or(most, |rate| usize::try_from(rate).unwrap_or(usize::MAX).clamp(1, most));
     let mut next = Instant::now();
     loop {
         let mut block = BytesMut::with_capacity(most);
@@ -69,8 +78,14 @@ pub(crate) async fn send_part(path: &Path, part: &Part, stream: &mut Stream) -> 
             sleep_until(next).await;
             next = next.max(Instant::now()) + Duration::from_secs_f64(block.len() as f64 / rate as f64);
         }
-        in_time(stream.send(block.freeze())).await?;
+        let block = if part.zstd { compress(block).await.map_err(unreadable)? } else { block.freeze() };
+        in_time(stream.send(block)).await?;
     }
+}
+
+async fn compress(block: BytesMut) -> io::Result<Bytes> {
+    let _turn = COMPRESSORS.acquire().await;
+    Ok(spawn_blocking(move || zstd::bulk::compress(&block, zstd::DEFAULT_COMPRESSION_LEVEL)).await??.into())
 }
 
 async fn in_time(write: impl Future<Output = io::Result<()>>) -> Result<(), Failure> {

@@ -35,7 +35,9 @@ struct Holder {
 
 impl Service for Holder {
     fn open(&self, session: &Session, head: Head<'_>, body: Bytes, mut stream: Stream) {
-        assert_eq!(head.class, class::FILE_GET);
+        if head.class != class::FILE_GET {
+            return stream.reset(Failure::new(Code::Unsupported, "this owner does not compress"));
+        }
         let start = usize::try_from(decode::<FileGet>(&body).unwrap().offset).unwrap();
         let end = self.bytes.len().min(start + self.most);
         let (bytes, is_all) = (Bytes::copy_from_slice(&self.bytes[start..end]), end == self.bytes.len());

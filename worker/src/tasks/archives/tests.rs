@@ -32,6 +32,7 @@ impl Service for Owner {
                 get.offset
             }
             (class::BLOB_GET, true) => 0,
+            (class::FILE_GET_ZSTD, _) => return stream.reset(Failure::new(Code::Unsupported, "unknown class")),
             _ => return stream.reset(Failure::new(Code::NotFound, "no such file")),
         };
         self.offsets.lock().unwrap().push(offset);
