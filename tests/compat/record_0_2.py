@@ -23,7 +23,9 @@ def write_topics(cluster):
     cluster.api("POST /v1/topics/orders/records", b"\xff\x00\n")
     do(cluster, "topic commit jobs billing 1", "topic commit orders gone start", "topic delete-group orders gone")
     commit = {"commit": "jobs", "group": "billing", "partition": 0, "offset": 2, "expect": 1}
-    cluster.api("POST /v1/kv/txn", {"then": [{"put": "total", "value": "2"}, {"append": "orders", "value": "x"}, commit]})
+    cluster.api(
+        "POST /v1/kv/txn", {"then": [{"put": "total", "value": "2"}, {"append": "orders", "value": "x"}, commit]}
+    )
     wait_logged(cluster, "expire")
     do(cluster, "topic update recent --keep 2", "topic delete gone")
 

@@ -53,7 +53,9 @@ class Fixtures(unittest.TestCase):
         self.assertEqual(path, f"{url.path}?{url.query}")
         key = base64.b64decode(answers["webhook"]["key"].removeprefix("whsec_"))
         signed = f"{headers['webhook-id']}.{headers['webhook-timestamp']}.".encode() + body
-        self.assertEqual(headers["webhook-signature"], "v1," + base64.b64encode(hmac.digest(key, signed, "sha256")).decode())
+        self.assertEqual(
+            headers["webhook-signature"], "v1," + base64.b64encode(hmac.digest(key, signed, "sha256")).decode()
+        )
         assert_same("pending events", answers["streams"]["events --kind app"], json.loads(body)["events"])
 
     def test_snapshot(self):
