@@ -45,8 +45,9 @@ fn fixture(release: &str) -> Fixture {
         _ => None,
     });
     log.close();
-    let files: BTreeSet<_> =
-        fs::read_dir(dir.path().join("states")).unwrap().map(|file| file.unwrap().path()).collect();
+    // From 0.2.0 on, each snapshot has a directory of archives beside it.
+    let paths = fs::read_dir(dir.path().join("states")).unwrap().map(|file| file.unwrap().path());
+    let files: BTreeSet<_> = paths.filter(|path| path.is_file()).collect();
     assert!(!files.is_empty());
     Fixture {
         entries: entries.collect(),
