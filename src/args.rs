@@ -2,6 +2,7 @@
 
 pub(crate) mod app;
 pub(crate) mod cluster;
+pub(crate) mod context;
 pub(crate) mod credential;
 pub(crate) mod data;
 pub(crate) mod events;
@@ -47,12 +48,15 @@ pub(crate) struct Globals {
     #[arg(value_parser = ["table", "json", "wide"], help_heading = "Global options")]
     output: Option<String>,
     /// Address of a control node's API: unix:///PATH, http://HOST:PORT or https://HOST:PORT
-    /// [default: the control node of this machine]
+    /// [default: the current context, or the control node of this machine]
     #[arg(long, global = true, env = "LONGSHORE_API", value_name = "URL", help_heading = "Global options")]
     pub(crate) api: Option<String>,
     /// File with the access token for the API. LONGSHORE_TOKEN can contain the token itself
     #[arg(long, global = true, env = "LONGSHORE_TOKEN_FILE", value_name = "FILE", help_heading = "Global options")]
     pub(crate) token_file: Option<PathBuf>,
+    /// Saved context to use instead of the current one (see `longshore context`)
+    #[arg(long, global = true, value_name = "NAME", help_heading = "Global options")]
+    pub(crate) context: Option<String>,
     /// How long to wait for an answer
     #[arg(long, global = true, value_parser = duration, default_value = "30s", value_name = "DURATION")]
     #[arg(help_heading = "Global options")]
@@ -112,6 +116,9 @@ pub(crate) enum Command {
     /// Manage access tokens for the API: create, list, revoke
     #[command(subcommand)]
     Token(token::Token),
+    /// Save the addresses, token and certificate of a cluster under a name
+    #[command(subcommand)]
+    Context(context::Context),
     /// Post events to chat tools and other HTTP receivers
     #[command(subcommand)]
     Webhook(webhook::Webhook),

@@ -1,11 +1,14 @@
 //! Makes the API client from the global options.
 
+pub(crate) mod contexts;
 mod find;
 
 use crate::args::Globals;
-use crate::output::Progress;
+use crate::error::Failed;
+use crate::output::{self, Progress};
 use anyhow::Context as _;
 use longshore_api::Client;
+use std::io::IsTerminal as _;
 use std::path::Path;
 
 /// The default of `api.listen`.
@@ -13,29 +16,71 @@ const DEFAULT_ADDRESS: &str = "http://127.0.0.1:8138";
 
 /// A client of the control node that the operator means.
 pub(crate) async fn control(globals: &Globals) -> anyhow::Result<Client> {
-    let address = match globals.api.clone().filter(|text| !text.is_empty()) {
-        None => find::local_node().await?,
-        given => given,
-    };
-    if address.is_none() {
-        crate::error::SEARCHED.get_or_init(find::places);
-    }
-    let client = Client::new(address.as_deref().unwrap_or(DEFAULT_ADDRESS))?.with_timeout(globals.timeout);
+    let (client, saved_token) = target(globals).await?;
+    let client = client.with_timeout(globals.timeout);
     let token = match &globals.token_file {
         Some(path) => {
-            let text = longshore_input::read_text(path);
-            let text = text.with_context(|| format!("cannot read the token file {}", path.display()))?;
-            if longshore_input::trim(&text).is_empty() {
+            let token = read_token(path)?;
+            if token.is_empty() {
                 tracing::warn!(path = %path.display(), "the token file is empty");
             }
-            Some(text)
+            Some(token)
         }
         None => std::env::var("LONGSHORE_TOKEN").ok().filter(|token| !token.is_empty()),
     };
-    match token {
+    match token.or(saved_token) {
         Some(token) => Ok(client.with_token(longshore_input::trim(&token))?),
         None => Ok(client),
     }
+}
+
+/// The token in a file.
+pub(crate) fn read_token(path: &Path) -> anyhow::Result<String> {
+    let text = longshore_input::read_text(path);
+    let text = text.with_context(|| format!("cannot read the token file {}", path.display()))?;
+    Ok(longshore_input::trim(&text).to_owned())
+}
+
+/// Where requests go, and the token that is saved for there.
+async fn target(globals: &Globals) -> anyhow::Result<(Client, Option<String>)> {
+    let given = globals.api.as_deref().filter(|text| !text.is_empty());
+    match (&globals.context, given) {
+        (Some(name), given) => return saved(name, given),
+        (None, Some(address)) => return Ok((Client::new(address)?, None)),
+        (None, None) => (),
+    }
+    if let Some(name) = contexts::current()? {
+        if let Some(dev) = find::dev_node().await? {
+            output::say(&format!("using the running `longshore dev`; for the context '{name}', add --context {name}"));
+            return Ok((Client::new(&dev)?, None));
+        }
+        // The same command went to `longshore dev` while that ran.
+        if std::io::stderr().is_terminal() {
+            output::say(&format!("context: {name}"));
+        }
+        return saved(&name, None);
+    }
+    let address = find::local_node().await?;
+    if address.is_none() {
+        crate::error::SEARCHED.get_or_init(find::places);
+    }
+    Ok((Client::new(address.as_deref().unwrap_or(DEFAULT_ADDRESS))?, None))
+}
+
+/// A context, or `only` one of its addresses.
+fn saved(name: &str, only: Option<&str>) -> anyhow::Result<(Client, Option<String>)> {
+    let mut context = contexts::load(name)?;
+    if let Some(address) = only {
+        let only = Client::new(address)?.addresses();
+        // Either choice could send a command to the wrong cluster.
+        if !context.client()?.addresses().contains(&only[0]) {
+            let why = format!("{address} (--api or LONGSHORE_API) is not an address of the context '{name}'");
+            return Err(Failed::usage(format!("{why}; use only one of the two")).into());
+        }
+        context.api = only;
+    }
+    crate::error::CONTEXT.get_or_init(|| name.to_owned());
+    Ok((context.client()?, Some(context.token)))
 }
 
 /// A client of the worker on this machine.

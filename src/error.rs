@@ -8,6 +8,9 @@ use std::sync::OnceLock;
 /// Where a control node was looked for, if none was named or found.
 pub(crate) static SEARCHED: OnceLock<String> = OnceLock::new();
 
+/// The name of the context in use.
+pub(crate) static CONTEXT: OnceLock<String> = OnceLock::new();
+
 /// The exit codes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Exit {
@@ -152,6 +155,10 @@ pub(crate) fn explain(error: &api::Error) -> String {
     let hint =
         "start a control node (`longshore run` or `longshore dev`), or name a running one with --api or LONGSHORE_API";
     match error.kind() {
+        ErrorKind::Connect if let Some(advice) = certificate_advice(error.message()) => format!("{error}; {advice}"),
+        ErrorKind::Connect if let Some(name) = CONTEXT.get() => {
+            format!("{error}; no control node of the context '{name}' can be reached")
+        }
         ErrorKind::Connect if let Some(places) = SEARCHED.get() => {
             format!("no control node found on this machine: none in {places}, and {error}; {hint}")
         }
@@ -161,6 +168,31 @@ pub(crate) fn explain(error: &api::Error) -> String {
         }
         _ => error.to_string(),
     }
+}
+
+/// What to do about a certificate that rustls has refused.
+fn certificate_advice(message: &str) -> Option<String> {
+    let says = |parts: &[&str]| parts.iter().any(|part| message.contains(part));
+    // A CA with the same name and another key, such as another node's own certificate, leads to a bad signature.
+    if says(&["UnknownIssuer", "BadSignature", "no valid CA certificate"]) {
+        let how = match CONTEXT.get() {
+            Some(name) => format!("save it with `longshore context add {name} --replace … --ca-file FILE`"),
+            None => "set SSL_CERT_FILE=FILE, or save it with `longshore context add … --ca-file FILE`".to_owned(),
+        };
+        return Some(format!(
+            "the certificate is not trusted. Get the certificate of its CA, or a copy of tls.crt from that control node's data directory, and {how}"
+        ));
+    }
+    let advice = if says(&["not valid for name", "NotValidForName"]) {
+        "use a name that the certificate contains; a node's own certificate has the hosts of its listen.advertise and listen.uri"
+    } else if says(&["CaUsedAsEndEntity"]) {
+        "the control node shows a CA certificate; give it a server certificate (basicConstraints CA:FALSE) in tls.cert_file"
+    } else if says(&["invalid peer certificate"]) {
+        "check this machine's clock, or renew the control node's certificate (tls.cert_file)"
+    } else {
+        return None;
+    };
+    Some(advice.to_owned())
 }
 
 #[cfg(test)]

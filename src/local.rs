@@ -2,6 +2,7 @@
 
 mod bench;
 mod config;
+mod context;
 mod dev;
 mod discover;
 mod doctor;
@@ -13,6 +14,7 @@ mod snapshot;
 
 pub(crate) use bench::bench;
 pub(crate) use config::config;
+pub(crate) use context::context;
 pub(crate) use dev::dev;
 pub(crate) use discover::discover;
 pub(crate) use doctor::doctor;

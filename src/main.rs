@@ -62,6 +62,7 @@ async fn dispatch(args: Args) -> anyhow::Result<()> {
         Command::Drain(args) => commands::drain_here(&globals, &args).await,
         Command::Credential(args) => commands::credential(&remote().await?, args).await,
         Command::Token(args) => commands::token(&remote().await?, args).await,
+        Command::Context(args) => local::context(args, globals.format()),
         Command::Webhook(args) => commands::webhook(&remote().await?, args).await,
         Command::App(args) => commands::app(&globals, args).await,
         Command::Flow(args) => commands::flow(&remote().await?, args).await,

@@ -27,15 +27,32 @@ const USER: &str = ".longshore";
 /// Where workers put their links, in each of the folders.
 const WORKERS: &str = "workers";
 
+/// Where `longshore dev` puts a second link, in the user's folder: it takes precedence over that user's current context.
+const DEV: &str = "dev";
+
+/// `~/.longshore`
+pub(crate) fn user_folder() -> Option<PathBuf> {
+    std::env::var_os("HOME").filter(|home| !home.is_empty()).map(|home| Path::new(&home).join(USER))
+}
+
 /// The folders, in the order in which a node tries them.
 pub(crate) fn folders() -> Vec<PathBuf> {
-    let home = std::env::var_os("HOME").map(|home| Path::new(&home).join(USER));
-    [PathBuf::from(SYSTEM)].into_iter().chain(home).collect()
+    [PathBuf::from(SYSTEM)].into_iter().chain(user_folder()).collect()
 }
 
 /// The sockets of the control nodes that were started here. Some may have ended.
 pub(crate) fn sockets() -> Vec<PathBuf> {
     folders().iter().flat_map(|folder| links(folder)).collect()
+}
+
+/// The sockets of the clusters that this user has started with `longshore dev`. Some may have ended.
+pub(crate) fn dev_sockets() -> Vec<PathBuf> {
+    user_folder().map(|folder| links(&folder.join(DEV))).unwrap_or_default()
+}
+
+/// Marks a control node as one of `longshore dev`. Returns false if a context could get the commands that are meant for it.
+pub(crate) fn announce_dev(node: NodeId, socket: &Path) -> bool {
+    user_folder().is_none_or(|folder| link(&folder.join(DEV), node, socket).is_ok() || !folder.exists())
 }
 
 /// The sockets of the workers that were started here. Some may have ended.

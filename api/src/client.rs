@@ -1,18 +1,20 @@
 //! The client: settings, idle connections, timeouts and retries.
 //!
-//! It retries only writes whose request id is committed with them. Any other change with an unknown outcome is left to the caller.
+//! It retries only writes whose request id is committed with them, and reads if it has several addresses. Any other change with an
+//! unknown outcome is left to the caller.
 
 mod address;
 mod call;
 mod connection;
 mod decode;
+mod failover;
 mod response;
 
 pub use call::Call;
 pub use decode::Event;
 pub use response::Response;
 
-use crate::{Error, Outcome, Route, header};
+use crate::{Code, Error, ErrorKind, Outcome, Route, header};
 use address::Address;
 use call::Request;
 use connection::Pool;
@@ -52,16 +54,36 @@ impl Client {
     /// # Errors
     /// When the address is malformed.
     pub fn new(address: &str) -> Result<Self, Error> {
-        Address::parse(address).map(Self::at)
+        Self::with_failover([address])
+    }
+
+    /// A client for several control nodes of one cluster. Each new connection goes to one that is ready, or else to one that answers.
+    ///
+    /// # Errors
+    /// When there is no address, or one is malformed.
+    pub fn with_failover(addresses: impl IntoIterator<Item: AsRef<str>>) -> Result<Self, Error> {
+        let addresses = addresses.into_iter().map(|text| Address::parse(text.as_ref()));
+        let addresses = addresses.collect::<Result<Vec<_>, _>>()?;
+        if addresses.is_empty() { Err(Error::usage("there is no API address")) } else { Ok(Self::at(addresses)) }
+    }
+
+    /// Its addresses, in canonical form.
+    pub fn addresses(&self) -> Vec<String> {
+        self.pool.addresses.iter().map(ToString::to_string).collect()
     }
 
     /// A client for a Unix socket, such as a task's `$LONGSHORE_SOCKET`.
     pub fn unix(path: impl Into<std::path::PathBuf>) -> Self {
-        Self::at(Address::Unix(path.into()))
+        Self::at(vec![Address::Unix(path.into())])
     }
 
-    fn at(address: Address) -> Self {
-        Self { pool: Arc::new(Pool::new(address, None)), token: None, timeout: DEFAULT_TIMEOUT, index: Arc::default() }
+    fn at(addresses: Vec<Address>) -> Self {
+        Self {
+            pool: Arc::new(Pool::new(addresses, None)),
+            token: None,
+            timeout: DEFAULT_TIMEOUT,
+            index: Arc::default(),
+        }
     }
 
     /// A client that sends this token.
@@ -72,7 +94,7 @@ impl Client {
         let value = HeaderValue::from_str(&format!("Bearer {token}"));
         let mut value = value.map_err(|_| Error::usage("the token contains invalid characters"))?;
         value.set_sensitive(true);
-        if !self.pool.address.is_confidential() {
+        if !self.pool.addresses.iter().all(Address::is_confidential) {
             return Err(Error::usage(
                 "a token is not sent over plain HTTP to another machine; use https:// or unix://",
             ));
@@ -86,7 +108,7 @@ impl Client {
     /// When there is no valid certificate.
     pub fn with_ca(&self, pem: &[u8]) -> Result<Self, Error> {
         let tls = address::trust_pem(pem).map_err(Error::usage)?;
-        Ok(Self { pool: Arc::new(Pool::new(self.pool.address.clone(), Some(tls))), ..self.clone() })
+        Ok(Self { pool: Arc::new(Pool::new(self.pool.addresses.clone(), Some(tls))), ..self.clone() })
     }
 
     /// A client with another timeout; the default is 30 s. It covers a response with all retries, but not the items of a stream.
@@ -121,7 +143,7 @@ impl Client {
                 // A linearizable read, because a node that has just started may be far behind. No key has this prefix.
                 let mut read = Request::new(http::Method::GET, "/v1/kv".to_owned());
                 read.query = "limit=1&prefix=%F4%8F%BF%BF".to_owned();
-                let mut response = connection::exchange(self, &mut read, start).await?;
+                let mut response = self.read(&mut read, start).await?;
                 response.buffer().await?;
                 self.note_index(&response)
                     .ok_or_else(|| Error::protocol("the API's answer has no X-Longshore-Index"))?
@@ -136,9 +158,23 @@ impl Client {
         Some(index)
     }
 
+    /// Sends a read. If its node fails meanwhile or has lost the quorum, another one gets it.
+    async fn read(&self, request: &mut Request, start: Instant) -> Result<Incoming, Error> {
+        for _ in 1..self.pool.addresses.len() {
+            match connection::exchange(self, request, start).await {
+                Err(error) if error.kind == ErrorKind::Transport || error.code == Code::NoQuorum => (),
+                result => return result,
+            }
+        }
+        connection::exchange(self, request, start).await
+    }
+
     /// Sends a request. A deduplicated write is retried until the timeout, always with the same id.
     async fn send(&self, mut request: Request) -> Result<Incoming, Error> {
         let start = Instant::now();
+        if request.method.is_safe() {
+            return self.read(&mut request, start).await;
+        }
         if !request.dedup {
             return connection::exchange(self, &mut request, start).await;
         }
@@ -161,7 +197,7 @@ impl Client {
             if error.outcome != Outcome::NotDone && outcome != Outcome::Done {
                 outcome = error.outcome;
             }
-            let is_down = error.kind == crate::ErrorKind::Connect && outcome == Outcome::NotDone;
+            let is_down = error.kind == ErrorKind::Connect && outcome == Outcome::NotDone;
             if is_down || !error.is_temporary() || start.elapsed() + PAUSE >= self.timeout {
                 return Err(error.with_outcome(outcome));
             }

@@ -18,8 +18,17 @@ const ANSWER: Duration = Duration::from_secs(2);
 /// # Errors
 /// When there are nodes of several clusters.
 pub(super) async fn local_node() -> anyhow::Result<Option<String>> {
+    one_cluster(running::sockets()).await
+}
+
+/// The same among the clusters of this user's `longshore dev`.
+pub(super) async fn dev_node() -> anyhow::Result<Option<String>> {
+    one_cluster(running::dev_sockets()).await
+}
+
+async fn one_cluster(sockets: Vec<PathBuf>) -> anyhow::Result<Option<String>> {
     let mut living = Vec::new();
-    for socket in running::sockets() {
+    for socket in sockets {
         if UnixStream::connect(&socket).await.is_ok() {
             living.push(format!("unix://{}", std::path::absolute(socket)?.display()));
         }

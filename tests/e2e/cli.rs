@@ -1,5 +1,6 @@
 //! The command line, `longshore dev`, and the README.
 
+mod contexts;
 mod conventions;
 mod cut_off;
 mod dev;

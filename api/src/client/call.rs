@@ -41,7 +41,13 @@ pub struct Call<Q, B, R> {
 impl<Q, B, R> Call<Q, B, R> {
     pub(super) fn new(client: Client, spec: &Spec, parameters: &[&str]) -> Self {
         let request = Request { dedup: spec.dedup, ..Request::new(spec.method.clone(), path(spec.path, parameters)) };
-        Self { client, request: Ok(request), types: PhantomData }
+        let request = match spec.path == crate::cluster::LEAVE.spec().path && client.pool.addresses.len() > 1 {
+            true => {
+                Err(Error::usage("this removes the control node that answers, so it needs exactly one API address"))
+            }
+            false => Ok(request),
+        };
+        Self { client, request, types: PhantomData }
     }
 
     /// Sets the query.
@@ -133,7 +139,7 @@ impl<Q: 'static, B: 'static, T: DeserializeOwned + 'static> IntoFuture for Call<
 
 #[derive(Debug, Default)]
 pub(super) struct Request {
-    method: Method,
+    pub(super) method: Method,
     path: String,
     pub(super) query: String,
     pub(super) headers: HeaderMap,

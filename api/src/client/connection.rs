@@ -3,11 +3,12 @@
 use super::address::{Address, Tls};
 use super::call::{Body, Request};
 use super::response::Incoming;
-use super::{Client, lock};
+use super::{Client, failover, lock};
 use crate::{Error, ErrorKind, Outcome};
 use http::header::{AUTHORIZATION, HOST, HeaderValue, USER_AGENT};
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, OnceLock};
 use std::time::Duration;
 use tokio::task::JoinSet;
@@ -18,10 +19,13 @@ const MAX_IDLE_TIME: Duration = Duration::from_secs(2);
 /// Idle connections count against the server's limit.
 const MAX_IDLE: usize = 64;
 
-/// The idle connections to one address.
+/// The idle connections to one cluster.
 #[derive(Debug)]
 pub(super) struct Pool {
-    pub(super) address: Address,
+    /// At least one.
+    pub(super) addresses: Vec<Address>,
+    /// The index of the address that is tried first.
+    pub(super) preferred: AtomicUsize,
     tls: OnceLock<Tls>,
     idle: Mutex<Vec<(Connection, Instant)>>,
 }
@@ -29,13 +33,16 @@ pub(super) struct Pool {
 /// Closed when dropped.
 #[derive(Debug)]
 pub(super) struct Connection {
-    sender: SendRequest<Body>,
+    pub(super) sender: SendRequest<Body>,
+    /// The index of its address.
+    pub(super) index: usize,
     _driver: JoinSet<()>,
 }
 
 impl Pool {
-    pub(super) fn new(address: Address, tls: Option<Tls>) -> Self {
-        Self { address, tls: tls.map(OnceLock::from).unwrap_or_default(), idle: Mutex::default() }
+    pub(super) fn new(addresses: Vec<Address>, tls: Option<Tls>) -> Self {
+        let tls = tls.map(OnceLock::from).unwrap_or_default();
+        Self { addresses, preferred: AtomicUsize::new(0), tls, idle: Mutex::default() }
     }
 
     pub(super) fn put(&self, connection: Connection) {
@@ -45,7 +52,7 @@ impl Pool {
         }
     }
 
-    async fn take(&self) -> std::io::Result<Connection> {
+    async fn take(&self) -> Result<Connection, Error> {
         let pop = || lock(&self.idle).pop();
         while let Some((mut connection, since)) = pop() {
             if since.elapsed() < MAX_IDLE_TIME && connection.sender.ready().await.is_ok() {
@@ -53,36 +60,54 @@ impl Pool {
             }
         }
         // Boxed, since the state of a TLS handshake would make every call's future large.
-        let stream = Box::pin(self.address.connect(&self.tls)).await?;
-        let (sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(std::io::Error::other)?;
+        let opened = match self.addresses.len() {
+            1 => Box::pin(self.open(0)).await,
+            _ => Box::pin(failover::connect(self)).await,
+        };
+        opened.map_err(|why| Error::new(ErrorKind::Connect, format!("cannot connect to {why}")))
+    }
+
+    /// Connects to one address. The error begins with that address.
+    pub(super) async fn open(&self, index: usize) -> Result<Connection, String> {
+        let address = &self.addresses[index];
+        let stream = address.connect(&self.tls).await.map_err(|error| format!("{address}: {error}"))?;
+        let (sender, connection) =
+            http1::handshake(TokioIo::new(stream)).await.map_err(|error| format!("{address}: {error}"))?;
         let mut driver = JoinSet::new();
         // Its errors reach the requests too.
         driver.spawn(async move { drop(connection.with_upgrades().await) });
-        Ok(Connection { sender, _driver: driver })
+        Ok(Connection { sender, index, _driver: driver })
+    }
+
+    /// Makes the next request choose again, and try this address last.
+    fn avoid(&self, index: usize) {
+        if self.addresses.len() > 1 {
+            self.preferred.store((index + 1) % self.addresses.len(), Ordering::Relaxed);
+            lock(&self.idle).retain(|(connection, _)| connection.index != index);
+        }
     }
 }
 
 /// Sends a request once and reads the head of the response. The client's timeout counts from `start`.
 pub(super) async fn exchange(client: &Client, request: &mut Request, start: Instant) -> Result<Incoming, Error> {
-    let address = &client.pool.address;
     let mut request = request.build()?;
-    let headers = request.headers_mut();
-    headers.insert(HOST, address.authority().try_into().map_err(Error::usage)?);
+    let left = || client.timeout.saturating_sub(start.elapsed());
+    let mut connection = timeout(left(), client.pool.take()).await.map_err(|_| Error::timeout(client.timeout))??;
+    let (index, headers) = (connection.index, request.headers_mut());
+    headers.insert(HOST, client.pool.addresses[index].authority().try_into().map_err(Error::usage)?);
     headers.insert(USER_AGENT, HeaderValue::from_static(concat!("longshore/", env!("CARGO_PKG_VERSION"))));
     headers.extend(client.token.clone().map(|token| (AUTHORIZATION, token)));
 
-    let left = || client.timeout.saturating_sub(start.elapsed());
-    let connection = timeout(left(), client.pool.take()).await.map_err(|_| Error::timeout(client.timeout))?;
-    let mut connection =
-        connection.map_err(|error| Error::new(ErrorKind::Connect, format!("cannot connect to {address}: {error}")))?;
-
     let if_lost = if request.method().is_safe() { Outcome::NotDone } else { Outcome::Unknown };
     let response = match timeout(left(), connection.sender.send_request(request)).await {
-        Ok(response) => response.map_err(|error| no_response(&error)),
-        Err(_) => Err(Error::timeout(client.timeout)),
+        Ok(Ok(response)) => Incoming::new(response, connection, client.clone(), if_lost).check().await,
+        Ok(Err(error)) => Err(no_response(&error).with_outcome(if_lost)),
+        Err(_) => Err(Error::timeout(client.timeout).with_outcome(if_lost)),
     };
-    let response = response.map_err(|error| error.with_outcome(if_lost))?;
-    Incoming::new(response, connection, client.clone(), if_lost).check().await
+    if response.as_ref().is_err_and(Error::is_temporary) {
+        client.pool.avoid(index);
+    }
+    response
 }
 
 fn no_response(error: &hyper::Error) -> Error {

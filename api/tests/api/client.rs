@@ -1,6 +1,6 @@
 //! Retries, outcomes and streams when the server misbehaves.
 
-use longshore_api::{Client, Code, ErrorKind, Outcome, kv, leases, socket};
+use longshore_api::{Client, Code, ErrorKind, Outcome, cluster, kv, leases, socket};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
@@ -89,4 +89,43 @@ async fn a_silent_server_times_out() {
     let client = Client::new(&format!("http://{}", listener.local_addr().unwrap())).unwrap();
     let error = client.call(leases::LIST, []).timeout(Duration::from_millis(50)).await.unwrap_err();
     assert_eq!((error.kind(), error.outcome()), (ErrorKind::Timeout, Outcome::NotDone));
+}
+
+fn failover(servers: &[&Client]) -> Client {
+    Client::with_failover(servers.iter().flat_map(|server| server.addresses())).unwrap().with_token("t").unwrap()
+}
+
+fn ready() -> String {
+    response(200, "ok")
+}
+
+#[tokio::test]
+async fn a_write_goes_past_frozen_and_unready_nodes_to_a_ready_one() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let frozen = Client::new(&format!("http://{}", listener.local_addr().unwrap())).unwrap();
+    let (unready, _probed) = server([refusal(503, "no_quorum")]).await;
+    let (good, serving) = server([ready(), refusal(404, "not_found")]).await;
+    let error = failover(&[&frozen, &unready, &good]).call(leases::KEEP, ["1"]).await.unwrap_err();
+    assert_eq!(error.code(), Code::NotFound);
+    let heads = serving.join_all().await.concat();
+    assert!(heads[0].starts_with("GET /readyz") && !heads[0].contains("authorization"), "{heads:?}");
+    assert!(heads[1].starts_with("POST") && heads[1].contains("Bearer t"), "{heads:?}");
+}
+
+#[tokio::test]
+async fn after_a_lost_answer_another_node_gets_a_read_but_no_write() {
+    let (first, _serving) = server([ready(), String::new(), ready(), String::new()]).await;
+    let (second, _serving) = server([ready(), response(200, "[]")]).await;
+    let error = failover(&[&first, &second]).call(leases::KEEP, ["1"]).await.unwrap_err();
+    assert_eq!((error.kind(), error.outcome()), (ErrorKind::Transport, Outcome::Unknown));
+    assert!(failover(&[&first, &second]).call(leases::LIST, []).await.unwrap().is_empty());
+}
+
+#[tokio::test]
+async fn without_a_ready_node_one_that_answers_is_used() {
+    let (gone, _serving) = server([String::new()]).await;
+    let (unready, _serving) = server([refusal(503, "no_quorum"), response(200, "[]")]).await;
+    let client = failover(&[&gone, &unready]);
+    assert!(client.call(leases::LIST, []).await.unwrap().is_empty());
+    assert_eq!(client.call(cluster::LEAVE, []).await.unwrap_err().kind(), ErrorKind::Usage);
 }

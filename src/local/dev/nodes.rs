@@ -80,7 +80,8 @@ impl Nodes {
             known.extend(control.listen_addresses().iter().map(|(transport, address)| uri(*transport, *address)));
             if number == 1 {
                 plan.mark_founded()?;
-                self.announced = running::announce(&control);
+                self.announced =
+                    running::announce(&control) & running::announce_dev(control.node_id(), &plan.socket(1));
             }
             self.controls.push(control);
         }

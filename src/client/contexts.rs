@@ -1,0 +1,118 @@
+//! Saved contexts: `~/.longshore/contexts/NAME.toml`, and the file `current` with a name.
+//!
+//! Each change replaces one file atomically, so concurrent commands need no lock. Errors never quote a file: it holds a token.
+
+use crate::error::{Exit, Failed};
+use crate::output::OutputFile;
+use crate::running;
+use anyhow::Context as _;
+use longshore_api::Client;
+use longshore_wire::app::check_name;
+use serde::{Deserialize, Serialize};
+use std::fs::{self, DirBuilder};
+use std::io::{self, ErrorKind, Write as _};
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+
+const CURRENT: &str = "current";
+
+/// How to reach one cluster.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Context {
+    pub(crate) api: Vec<String>,
+    pub(crate) token: String,
+    /// PEM certificates that replace the system's trust store.
+    pub(crate) ca: Option<String>,
+}
+
+impl Context {
+    /// A client without the token, which the command line may override.
+    pub(crate) fn client(&self) -> Result<Client, longshore_api::Error> {
+        let client = Client::with_failover(&self.api)?;
+        match &self.ca {
+            Some(pem) => client.with_ca(pem.as_bytes()),
+            None => Ok(client),
+        }
+    }
+}
+
+/// The name of the current context.
+pub(crate) fn current() -> anyhow::Result<Option<String>> {
+    // A service may have no home, or one that it cannot read.
+    let Some(path) = folder().ok().map(|folder| folder.join(CURRENT)).filter(|path| path.exists()) else {
+        return Ok(None);
+    };
+    let text = longshore_input::read_text(&path).with_context(|| format!("cannot read {}", path.display()))?;
+    Ok(Some(longshore_input::trim(&text).to_owned()).filter(|name| !name.is_empty()))
+}
+
+pub(crate) fn set_current(name: Option<&str>) -> anyhow::Result<()> {
+    let path = folder()?.join(CURRENT);
+    match name {
+        Some(name) => write(&path, &format!("{name}\n")),
+        None => found(fs::remove_file(&path)).map(drop).with_context(|| format!("cannot remove {}", path.display())),
+    }
+}
+
+/// All names, sorted.
+pub(crate) fn names() -> anyhow::Result<Vec<String>> {
+    let folder = folder()?;
+    let entries = found(fs::read_dir(&folder)).with_context(|| format!("cannot read {}", folder.display()))?;
+    let name = |entry: fs::DirEntry| Some(entry.file_name().to_str()?.strip_suffix(".toml")?.to_owned());
+    let mut names: Vec<String> = entries.into_iter().flatten().flatten().filter_map(name).collect();
+    names.retain(|name| check_name("context", name).is_ok());
+    names.sort();
+    Ok(names)
+}
+
+pub(crate) fn load(name: &str) -> anyhow::Result<Context> {
+    let path = path(name)?;
+    let text = found(longshore_input::read_text(&path)).with_context(|| format!("cannot read {}", path.display()))?;
+    let text = text.ok_or_else(|| missing(name))?;
+    toml::from_str(&text).map_err(|error| {
+        let before = text.get(..error.span().map_or(0, |span| span.start)).unwrap_or_default();
+        let (path, line) = (path.display(), 1 + before.matches('\n').count());
+        anyhow::anyhow!(
+            "{path}, line {line}: not a valid context; `longshore context add {name} --replace …` rewrites it"
+        )
+    })
+}
+
+pub(crate) fn save(name: &str, context: &Context) -> anyhow::Result<()> {
+    write(&path(name)?, &toml::to_string_pretty(context)?)
+}
+
+pub(crate) fn remove(name: &str) -> anyhow::Result<()> {
+    let path = path(name)?;
+    let removed = found(fs::remove_file(&path)).with_context(|| format!("cannot remove {}", path.display()))?;
+    if current()?.as_deref() == Some(name) {
+        set_current(None)?;
+    }
+    Ok(removed.ok_or_else(|| missing(name))?)
+}
+
+fn folder() -> anyhow::Result<PathBuf> {
+    Ok(running::user_folder().context("contexts are saved in ~/.longshore, but HOME is not set")?.join("contexts"))
+}
+
+fn path(name: &str) -> anyhow::Result<PathBuf> {
+    check_name("context", name).map_err(Failed::usage)?;
+    Ok(folder()?.join(format!("{name}.toml")))
+}
+
+fn write(path: &Path, text: &str) -> anyhow::Result<()> {
+    let folder = folder()?;
+    let made = DirBuilder::new().recursive(true).mode(0o700).create(&folder);
+    made.with_context(|| format!("cannot create {}", folder.display()))?;
+    let mut file = OutputFile::create(path)?;
+    file.file().write_all(text.as_bytes()).with_context(|| format!("cannot write {}", path.display()))?;
+    file.commit(0o600)
+}
+
+fn found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    result.map(Some).or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(None) } else { Err(error) })
+}
+
+fn missing(name: &str) -> Failed {
+    Failed::new(Exit::NotFound, format!("there is no context '{name}'; see `longshore context list`"))
+}
