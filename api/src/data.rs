@@ -4,11 +4,11 @@ use crate::requests::{Batch, FAN_OUT_HEADERS, NodeResult, Timeout};
 
 routes! {
     /// Lists the data folders on workers.
-    LIST: GET "/v1/data", Read, (DataQuery, ()) -> Lines<DataLine>, reply_headers(FAN_OUT_HEADERS);
+    LIST: GET "/v1/data", Read, (DataQuery, ()) -> Lines<DataLine>, site(), reply_headers(FAN_OUT_HEADERS);
     /// Deletes an instance's data on workers.
-    REMOVE: POST "/v1/data/remove", Operate, ((), Json<DataSelection>) -> Lines<DataLine>, reply_headers(FAN_OUT_HEADERS);
+    REMOVE: POST "/v1/data/remove", Operate, ((), Json<DataSelection>) -> Lines<DataLine>, site(), reply_headers(FAN_OUT_HEADERS);
     /// Restores data that was set aside.
-    RESTORE: POST "/v1/data/restore", Operate, ((), Json<DataSelection>) -> Lines<DataLine>, reply_headers(FAN_OUT_HEADERS);
+    RESTORE: POST "/v1/data/restore", Operate, ((), Json<DataSelection>) -> Lines<DataLine>, site(), reply_headers(FAN_OUT_HEADERS);
 }
 
 requests! {

@@ -10,10 +10,10 @@ routes! {
     /// Streams the membership: a snapshot, then every change.
     ///
     /// Event ids are the same on every control node.
-    MEMBERSHIP: GET "/v1/events", Read, (MembershipQuery, ()) -> Events<MembershipEvent>,
+    MEMBERSHIP: GET "/v1/events", Read, (MembershipQuery, ()) -> Events<MembershipEvent>, site(),
         headers(&[("Last-Event-ID", "Resume after this event.")]), app_socket();
     /// Streams the event history, oldest first.
-    HISTORY: GET "/v1/events/history", Read, (HistoryQuery, ()) -> Lines<HistoryEvent>;
+    HISTORY: GET "/v1/events/history", Read, (HistoryQuery, ()) -> Lines<HistoryEvent>, site();
     /// Adds a task's own event to the history.
     SEND: POST "/v1/events", Task, ((), Json<CustomEvent>) -> Json<RecordedEvent>, dedup();
 }

@@ -4,9 +4,9 @@ use crate::requests::{Batch, FAN_OUT_HEADERS, NodeResult, Timeout};
 
 routes! {
     /// Uploads a file, which the control node keeps for a while.
-    UPLOAD: PUT "/v1/files", Admin, ((), Upload) -> Json<UploadedFile>;
+    UPLOAD: PUT "/v1/files", Admin, ((), Upload) -> Json<UploadedFile>, site();
     /// Writes an uploaded file on workers.
-    SEND: POST "/v1/files", Admin, ((), Json<SendFile>) -> Lines<FileLine>, reply_headers(FAN_OUT_HEADERS);
+    SEND: POST "/v1/files", Admin, ((), Json<SendFile>) -> Lines<FileLine>, site(), reply_headers(FAN_OUT_HEADERS);
 }
 
 requests! {

@@ -6,7 +6,7 @@ routes! {
     /// Succeeds while the node can serve requests.
     READY: GET "/readyz", Public, (ReadyQuery, ()) -> Raw, media("text/plain");
     /// Returns metrics for Prometheus.
-    METRICS: GET "/metrics", Read, ((), ()) -> Raw, media("application/openmetrics-text");
+    METRICS: GET "/metrics", Metrics, ((), ()) -> Raw, media("application/openmetrics-text");
 }
 
 requests! {

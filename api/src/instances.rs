@@ -13,11 +13,11 @@ routes! {
     /// Starts a flow.
     START: POST "/v1/apps/{app}/flows/{flow}", Operate, ((), Json<StartFlow>) -> Json<Instance>, status(201), also_status(200);
     /// Lists the instances, by name.
-    LIST: GET "/v1/instances", Read, (InstanceQuery, ()) -> Json<Vec<Instance>>, paged();
+    LIST: GET "/v1/instances", Read, (InstanceQuery, ()) -> Json<Vec<Instance>>, site(), paged();
     /// Counts instances by wanted state, app or rollout state.
-    SUMMARY: GET "/v1/summary/instances", Read, (InstanceSummaryQuery, ()) -> Json<Summary>;
+    SUMMARY: GET "/v1/summary/instances", Read, (InstanceSummaryQuery, ()) -> Json<Summary>, site();
     /// Shows an instance and its tasks.
-    SHOW: GET "/v1/instances/{instance}", Read, (ReadQuery, ()) -> Json<Instance>;
+    SHOW: GET "/v1/instances/{instance}", Read, (ReadQuery, ()) -> Json<Instance>, site();
     /// Pauses an instance.
     PAUSE: POST "/v1/instances/{instance}/pause", Operate, ((), Json<Empty>) -> Json<Instance>;
     /// Resumes an instance.

@@ -11,11 +11,11 @@ routes! {
     /// Streams the output of a task, also of one that has ended.
     ///
     /// The default format is `text`.
-    TASK: GET "/v1/tasks/{task}/logs", Read, (LogQuery, ()) -> Lines<LogEntry>, media("application/octet-stream");
+    TASK: GET "/v1/tasks/{task}/logs", Read, (LogQuery, ()) -> Lines<LogEntry>, site(), media("application/octet-stream");
     /// Streams the merged output of an instance's tasks.
     ///
     /// The default format is `json`.
-    INSTANCE: GET "/v1/instances/{instance}/logs", Read, (LogQuery, ()) -> Lines<LogEntry>,
+    INSTANCE: GET "/v1/instances/{instance}/logs", Read, (LogQuery, ()) -> Lines<LogEntry>, site(),
         media("application/octet-stream"), reply_headers(&[(NAME_WIDTH, "The length of the longest worker name.")]);
 }
 

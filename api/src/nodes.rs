@@ -10,21 +10,21 @@ use std::collections::BTreeMap;
 
 routes! {
     /// Lists nodes, ordered by name and short id.
-    LIST: GET "/v1/nodes", Read, (NodeQuery, ()) -> Json<Vec<Node>>, paged();
+    LIST: GET "/v1/nodes", Read, (NodeQuery, ()) -> Json<Vec<Node>>, site(), paged();
     /// Counts nodes by state, role, version or the value of a label.
-    SUMMARY: GET "/v1/summary/nodes", Read, (NodeSummaryQuery, ()) -> Json<Summary>;
+    SUMMARY: GET "/v1/summary/nodes", Read, (NodeSummaryQuery, ()) -> Json<Summary>, site();
     /// Sets the wanted state or labels of all nodes that match a selector.
-    UPDATE_ALL: PATCH "/v1/nodes", Operate, (NodeSelector, Json<NodeUpdate>) -> Json<Vec<Node>>;
+    UPDATE_ALL: PATCH "/v1/nodes", Operate, (NodeSelector, Json<NodeUpdate>) -> Json<Vec<Node>>, site();
     /// Dials a worker that listens.
     CONNECT: POST "/v1/nodes/connect", Admin, ((), Json<Connect>) -> Json<Connected>;
     /// Shows a node, given by name, id or short id.
-    SHOW: GET "/v1/nodes/{node}", Read, (ReadQuery, ()) -> Json<Node>;
+    SHOW: GET "/v1/nodes/{node}", Read, (ReadQuery, ()) -> Json<Node>, site();
     /// Sets the wanted state or labels of a node.
-    UPDATE: PATCH "/v1/nodes/{node}", Operate, ((), Json<NodeUpdate>) -> Json<Node>;
+    UPDATE: PATCH "/v1/nodes/{node}", Operate, ((), Json<NodeUpdate>) -> Json<Node>, site();
     /// Removes a disconnected node.
     REMOVE: DELETE "/v1/nodes/{node}", Admin, (RemoveNodeQuery, ()) -> Json<RemovedNode>;
     /// Upgrades the connection to a session whose streams reach a worker's ports and files.
-    STREAMS: POST "/v1/nodes/{node}/streams", Admin, ((), ()) -> Raw, status(101),
+    STREAMS: POST "/v1/nodes/{node}/streams", Admin, ((), ()) -> Raw, site(), status(101),
         headers(&[("Upgrade", "`longshore/1`, with `Connection: upgrade`")]);
     /// Shows the worker that serves this socket.
     WORKER: GET "/v1/worker", Worker, ((), ()) -> Json<LocalWorker>;

@@ -14,11 +14,12 @@ use utoipa::openapi::{
 
 routes! {
     /// Returns the OpenAPI document.
-    DOCUMENT: GET "/v1/openapi.json", Read, ((), ()) -> Raw, media("application/json"), app_socket();
+    DOCUMENT: GET "/v1/openapi.json", Read, ((), ()) -> Raw, site(), media("application/json"), app_socket();
 }
 
 const DESCRIPTION: &str = "Tags say who serves an operation: a control node (`control`), a task's socket (`app-socket`) or the \
-    worker's own socket (`worker-socket`). Unix sockets need no token. The schema of a stream describes one line, or the data of \
+    worker's own socket (`worker-socket`). Unix sockets need no token. A token with a selector may call only operations with \
+    the tag `site`. The schema of a stream describes one line, or the data of \
     one event. Later releases add fields and enum values.";
 
 /// The document as JSON.
@@ -59,6 +60,7 @@ fn operation(spec: &Spec, schemas: &mut Schemas) -> Operation {
     let name: Vec<_> = spec.name.split("::").skip(1).collect();
     let (server, scope) = match spec.access {
         Access::Public => (Some("control"), None),
+        Access::Metrics => (Some("control"), Some("metrics")),
         Access::Read => (Some("control"), Some("read")),
         Access::Operate => (Some("control"), Some("operate")),
         Access::Admin => (Some("control"), Some("admin")),
@@ -69,9 +71,10 @@ fn operation(spec: &Spec, schemas: &mut Schemas) -> Operation {
         let contents = contents(spec.body, spec.accepts, schemas);
         contents.fold(RequestBodyBuilder::new(), |body, (media, content)| body.content(media, content)).build()
     });
+    let tags = [Some(name[0]), server, spec.app_socket.then_some("app-socket"), spec.site.then_some("site")];
     let mut operation = OperationBuilder::new()
         .operation_id(Some(name.join("_").to_lowercase()))
-        .tags(Some([Some(name[0]), server, spec.app_socket.then_some("app-socket")].into_iter().flatten()))
+        .tags(Some(tags.into_iter().flatten()))
         .summary(Some(summary))
         .description(description)
         .securities(scope.map(|scope| [SecurityRequirement::new("token", [scope])]))

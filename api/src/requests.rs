@@ -18,13 +18,13 @@ use utoipa::ToSchema;
 
 routes! {
     /// Sends a request to one worker.
-    SEND_ONE: POST "/v1/nodes/{node}/request", Operate, ((), Json<NodeRequest>) -> Json<RequestResult>;
+    SEND_ONE: POST "/v1/nodes/{node}/request", Operate, ((), Json<NodeRequest>) -> Json<RequestResult>, site();
     /// Sends a request to many workers.
-    SEND: POST "/v1/requests", Operate, ((), Json<FleetRequest>) -> Lines<RequestResult>, reply_headers(FAN_OUT_HEADERS);
+    SEND: POST "/v1/requests", Operate, ((), Json<FleetRequest>) -> Lines<RequestResult>, site(), reply_headers(FAN_OUT_HEADERS);
     /// Asks a worker for the outcome of a request whose reply was lost.
-    OUTCOME: GET "/v1/nodes/{node}/requests/{id}", Read, (OutcomeQuery, ()) -> Json<RequestOutcome>;
+    OUTCOME: GET "/v1/nodes/{node}/requests/{id}", Read, (OutcomeQuery, ()) -> Json<RequestOutcome>, site();
     /// Runs a program on workers.
-    EXEC: POST "/v1/exec", Admin, ((), Json<Exec>) -> Lines<ExecLine>, reply_headers(FAN_OUT_HEADERS);
+    EXEC: POST "/v1/exec", Admin, ((), Json<Exec>) -> Lines<ExecLine>, site(), reply_headers(FAN_OUT_HEADERS);
 }
 
 requests! {

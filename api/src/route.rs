@@ -106,6 +106,8 @@ pub enum Access {
     Task,
     /// The worker's user, on the worker's own socket.
     Worker,
+    /// A token with at least the scope `metrics`.
+    Metrics,
 }
 
 /// Names of headers, with their descriptions.
@@ -130,6 +132,8 @@ pub struct Spec {
     pub status: u16,
     /// Whether the app socket serves it.
     pub app_socket: bool,
+    /// Whether it serves tokens that are limited to some nodes. All other routes refuse them.
+    pub site: bool,
     /// Whether the request id is committed atomically with the write. The client retries such writes by itself.
     pub dedup: bool,
     pub(crate) name: &'static str,
@@ -164,6 +168,7 @@ impl Spec {
             access,
             status: 200,
             app_socket: matches!(access, Access::Task),
+            site: false,
             dedup: false,
             name,
             doc,
@@ -206,6 +211,11 @@ impl Spec {
 
     pub(crate) const fn app_socket(self) -> Self {
         Self { app_socket: true, ..self }
+    }
+
+    /// The handler must see and change only what its caller's `Site` reaches.
+    pub(crate) const fn site(self) -> Self {
+        Self { site: true, ..self }
     }
 
     /// The handler must pass the request id into its proposal.

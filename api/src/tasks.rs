@@ -6,15 +6,15 @@ use serde::{Deserialize, Serialize};
 
 routes! {
     /// Lists tasks, by instance and worker.
-    LIST: GET "/v1/tasks", Read, (TaskQuery, ()) -> Json<Vec<Task>>, paged();
+    LIST: GET "/v1/tasks", Read, (TaskQuery, ()) -> Json<Vec<Task>>, site(), paged();
     /// Counts tasks by state, instance, worker or version.
-    SUMMARY: GET "/v1/summary/tasks", Read, (TaskSummaryQuery, ()) -> Json<Summary>;
+    SUMMARY: GET "/v1/summary/tasks", Read, (TaskSummaryQuery, ()) -> Json<Summary>, site();
     /// Shows a task.
-    SHOW: GET "/v1/tasks/{task}", Read, (ReadQuery, ()) -> Json<Task>;
+    SHOW: GET "/v1/tasks/{task}", Read, (ReadQuery, ()) -> Json<Task>, site();
     /// Restarts a task.
-    RESTART: POST "/v1/tasks/{task}/restart", Operate, ((), ()) -> Json<TaskChanged>;
+    RESTART: POST "/v1/tasks/{task}/restart", Operate, ((), ()) -> Json<TaskChanged>, site();
     /// Stops a task until it is restarted.
-    STOP: POST "/v1/tasks/{task}/stop", Operate, ((), ()) -> Json<TaskChanged>;
+    STOP: POST "/v1/tasks/{task}/stop", Operate, ((), ()) -> Json<TaskChanged>, site();
 }
 
 requests! {

@@ -25,6 +25,9 @@ requests! {
         /// For a join token: the labels that the cluster sets on each worker that joins, such as `site=a, gpu`.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         pub labels: Option<String>,
+        /// Limits it to the nodes that match this selector by the labels that the cluster has set.
+        #[serde(default, rename = "where", skip_serializing_if = "Option::is_none")]
+        pub selector: Option<String>,
     }
 }
 
@@ -48,6 +51,9 @@ responses! {
         /// The labels that the cluster sets on them.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         pub labels: Option<String>,
+        /// The selector of the nodes that it is limited to.
+        #[serde(default, rename = "where", skip_serializing_if = "Option::is_none")]
+        pub selector: Option<String>,
     }
 
     /// A new token.
@@ -82,5 +88,7 @@ enums! {
         Operate,
         /// Everything.
         Admin,
+        /// Reading `/metrics`, and nothing else.
+        Metrics,
     }
 }

@@ -25,6 +25,7 @@ mod once;
 mod read;
 mod requests;
 mod serve;
+mod site;
 mod snapshot;
 mod streams;
 mod tasks;
@@ -50,6 +51,7 @@ use crate::services::topics::Topics;
 use crate::services::upgrade::ControlPrograms;
 use crate::sessions::{CredentialUsage, WorkerDialler};
 use crate::workers::{FanOut, Logs, Proxies, WorkerRouter};
+use access::Rule;
 use axum::Router;
 use axum::extract::Request;
 use axum::response::IntoResponse as _;
@@ -119,7 +121,10 @@ pub(crate) fn router(context: Arc<Context>, guard: access::Guard) -> Router {
         let context = Arc::clone(&context);
         move |request: Request| async move {
             let access = if request.method().is_safe() { Access::Read } else { Access::Operate };
-            access::enter((&context, guard, access), request, |_| async { problem().into_response() }).await
+            access::enter((&context, guard, Rule { access, site: true }), request, |_| async {
+                problem().into_response()
+            })
+            .await
         }
     };
     let no_path = refuse(|| Failure::new(Code::NotFound, "there is no such path in the API").into());
@@ -127,7 +132,7 @@ pub(crate) fn router(context: Arc<Context>, guard: access::Guard) -> Router {
     let router = routes.finish(move |endpoint, request| {
         let context = Arc::clone(&context);
         async move {
-            access::enter((&context, guard, endpoint.spec.access), request, |request| async {
+            access::enter((&context, guard, Rule::of(endpoint.spec)), request, |request| async {
                 once::serve(&context, endpoint, request).await.into_response()
             })
             .await

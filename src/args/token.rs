@@ -27,6 +27,9 @@ pub(crate) struct Create {
     /// What the token allows
     #[arg(long)]
     pub(crate) scope: Scope,
+    /// Limit the token to matching nodes, with their tasks, logs and events. Only labels from `node label` or a join token count
+    #[arg(long = "where", value_name = "SELECTOR", value_parser = super::selector)]
+    pub(crate) selector: Option<String>,
     /// How long it is valid, for example 30d [default: until it is revoked; 1d for a join token]
     #[arg(long, value_parser = super::duration, value_name = "DURATION")]
     pub(crate) expires: Option<Duration>,
@@ -41,6 +44,8 @@ pub(crate) struct Create {
 /// What a token allows; each scope includes the one before.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Scope {
+    /// Only read /metrics
+    Metrics,
     /// Read only
     Read,
     /// Also change keys, apps and flows, and send requests to workers

@@ -18,8 +18,10 @@ pub(crate) async fn token(remote: &Remote, args: Token) -> anyhow::Result<()> {
         Token::List => {
             let all = remote.api.call(tokens::LIST, []).await?;
             remote.print(&all, |all| {
-                let mut table =
-                    Table::new(&["NAME", "SCOPE", "CREATED", "EXPIRES", "EXPIRED", "USED", "LABELS"], remote.wide());
+                let mut table = Table::new(
+                    &["NAME", "SCOPE", "CREATED", "EXPIRES", "EXPIRED", "USED", "LABELS", "WHERE"],
+                    remote.wide(),
+                );
                 for token in all {
                     table.row(vec![
                         cell(&token.name),
@@ -29,6 +31,7 @@ pub(crate) async fn token(remote: &Remote, args: Token) -> anyhow::Result<()> {
                         if token.expired { "yes" } else { "no" }.to_owned(),
                         cell(&token.used.zip(token.uses).map(|(used, uses)| format!("{used} of {uses}"))),
                         cell(&token.labels),
+                        cell(&token.selector),
                     ]);
                 }
                 table.print()
@@ -51,6 +54,7 @@ struct Created {
 
 async fn create(remote: &Remote, args: &Create) -> anyhow::Result<()> {
     let scope = match args.scope {
+        Scope::Metrics => tokens::Scope::Metrics,
         Scope::Read => tokens::Scope::Read,
         Scope::Operate => tokens::Scope::Operate,
         Scope::Admin => tokens::Scope::Admin,
@@ -59,7 +63,8 @@ async fn create(remote: &Remote, args: &Create) -> anyhow::Result<()> {
     let expires = args.expires.or((args.scope == Scope::Join).then_some(JOIN_EXPIRES));
     let expires = expires.map(|expires| u64::try_from(expires.as_millis()).unwrap_or(u64::MAX));
     let labels = (!args.labels.is_empty()).then(|| args.labels.join(", "));
-    let new = NewToken { name: args.name.clone(), scope, expires_in_ms: expires, uses: args.uses, labels };
+    let selector = args.selector.clone();
+    let new = NewToken { name: args.name.clone(), scope, expires_in_ms: expires, uses: args.uses, labels, selector };
     let made = remote.api.call(tokens::CREATE, []).body(&new).await?;
     let command = (args.scope == Scope::Join).then(|| join_command(&made));
     if remote.format == Format::Json {
@@ -78,8 +83,10 @@ async fn create(remote: &Remote, args: &Create) -> anyhow::Result<()> {
         }
         return output::line(&command);
     }
+    let limit = made.info.selector.as_ref().map(|selector| format!(" on the nodes that match `{selector}`"));
+    let limit = limit.unwrap_or_default();
     output::say(&format!(
-        "created token '{}' with scope {scope}. It is shown only once; save it to a file:",
+        "created token '{}' with scope {scope}{limit}. It is shown only once; save it to a file:",
         args.name
     ));
     output::line(&made.token)

@@ -8,6 +8,7 @@ mod kv;
 mod level;
 mod membership;
 mod restore;
+mod site;
 mod topics;
 
 pub use restore::Counts;

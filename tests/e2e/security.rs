@@ -7,3 +7,4 @@ mod encrypted_keys;
 mod handshake_attacks;
 mod join_tokens;
 mod refused_nodes;
+mod site_tokens;

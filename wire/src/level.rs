@@ -14,8 +14,10 @@ pub const DURABLE_WORKERS: u32 = 4;
 pub const TOPICS: u32 = 5;
 /// Templates, secrets, health checks, schedules and numbered specifications.
 pub const SERVICES: u32 = 6;
+/// Tokens with a selector, and the scope `metrics`.
+pub const SITE_TOKENS: u32 = 8;
 /// The highest level that this build knows.
-pub const CURRENT: u32 = SERVICES;
+pub const CURRENT: u32 = SITE_TOKENS;
 
 /// The cluster's level does not rise while this key exists. It is an ordinary key so that every release can store it.
 pub const HOLD_KEY: &str = "longshore/level-hold";

@@ -42,7 +42,8 @@ fn the_table_of_routes_is_current() {
         let summary = document["paths"][&path][method.to_lowercase()]["summary"].as_str().unwrap();
         let access = format!("{:?}", route.access).to_lowercase();
         let task = if route.app_socket && route.access != Access::Task { ", task" } else { "" };
-        rows += &format!("| `{method} {path}` | {access}{task} | {summary} |\n");
+        let site = if route.site { ", site" } else { "" };
+        rows += &format!("| `{method} {path}` | {access}{site}{task} | {summary} |\n");
     }
     compare("api.md", |page| {
         let (before, table) = page.split_once(HEAD).unwrap();

@@ -1,12 +1,13 @@
 //! Access control: tokens, scopes, and an audit line for every change.
 //!
 //! The Unix socket needs no token, since only its owner can open it. All other requests need one, except probes. Each route
-//! declares its scope. Tokens are never logged.
+//! declares its scope, and whether it serves tokens with a selector. Tokens are never logged.
 //!
 //! Requests of foreign web pages are refused everywhere. The socket is no exception: people forward it to a port of their machine.
 
 use super::Context;
 use super::browsers::{check_host, check_page};
+use super::site::Site;
 use crate::clock::now_ms;
 use crate::consensus::Group;
 use axum::body::{Body, HttpBody as _};
@@ -15,6 +16,7 @@ use axum::http::{HeaderMap, HeaderValue, Method, header};
 use axum::response::{IntoResponse, Response};
 use futures_util::{StreamExt as _, stream};
 use longshore_api::Access;
+use longshore_api::route::Spec;
 use longshore_http::{Caller, Problem, problem_from};
 use longshore_state::{Scope, Token};
 use longshore_transport::LogLimit;
@@ -34,8 +36,22 @@ pub(crate) enum Guard {
     Token,
 }
 
+/// What a route asks of its callers.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Rule {
+    pub(super) access: Access,
+    /// Whether it serves tokens with a selector.
+    pub(super) site: bool,
+}
+
+impl Rule {
+    pub(super) const fn of(spec: &Spec) -> Self {
+        Self { access: spec.access, site: spec.site }
+    }
+}
+
 /// How often the token of an answer that goes on is checked.
-const CHECK: Duration = Duration::from_secs(1);
+pub(super) const CHECK: Duration = Duration::from_secs(1);
 
 static REFUSALS: LogLimit = LogLimit::new("refused API requests");
 
@@ -62,6 +78,7 @@ impl ShownToken {
 const fn needed_scope(access: Access) -> Option<Scope> {
     match access {
         Access::Public => None,
+        Access::Metrics => Some(Scope::Metrics),
         Access::Read => Some(Scope::Read),
         Access::Operate => Some(Scope::Operate),
         Access::Admin | Access::Task | Access::Worker => Some(Scope::Admin),
@@ -70,12 +87,12 @@ const fn needed_scope(access: Access) -> Option<Scope> {
 
 /// Authorizes a request, writes the audit line of a change, and counts the answer.
 pub(super) async fn enter<F: Future<Output = Response>>(
-    (context, guard, access): (&Context, Guard, Access),
+    (context, guard, rule): (&Context, Guard, Rule),
     request: Request,
     next: impl FnOnce(Request) -> F,
 ) -> Response {
     let (begun, method) = (Instant::now(), request.method().clone());
-    let allowed = allowed(context, guard, access, &request);
+    let allowed = allowed(context, guard, rule, &request);
     let response = checked(context, allowed, request, next).await;
     let mut response = problem_from(response).await;
     response.headers_mut().insert(longshore_http::INDEX, context.group.index().into());
@@ -85,14 +102,15 @@ pub(super) async fn enter<F: Future<Output = Response>>(
 
 async fn checked<F: Future<Output = Response>>(
     context: &Context,
-    allowed: Result<(String, ShownToken), Refused>,
+    allowed: Result<(String, ShownToken, Site), Refused>,
     mut request: Request,
     next: impl FnOnce(Request) -> F,
 ) -> Response {
     match allowed {
-        Ok((who, shown)) => {
+        Ok((who, shown, site)) => {
             request.extensions_mut().insert(CallerName(who.clone()));
             request.extensions_mut().insert(shown);
+            request.extensions_mut().insert(site);
             longshore_http::kv::default_since(request.headers_mut(), context.group.index());
             let changes = ![Method::GET, Method::HEAD].contains(request.method());
             let noted = changes && tracing::enabled!(target: "longshore::audit", tracing::Level::INFO);
@@ -145,9 +163,9 @@ struct Refused {
 fn allowed(
     context: &Context,
     guard: Guard,
-    access: Access,
+    rule: Rule,
     request: &Request,
-) -> Result<(String, ShownToken), Refused> {
+) -> Result<(String, ShownToken, Site), Refused> {
     let (state, headers) = (context.group.state(), request.headers());
     let refused =
         |who: &str, code: Code, why: String| Refused { who: who.to_owned(), failure: Failure::new(code, why) };
@@ -159,11 +177,11 @@ fn allowed(
             state.controls().any(|node| node.name.eq_ignore_ascii_case(name) || node.addresses.iter().any(advertised))
         };
         check_host(headers, is_ours).map_err(page)?;
-        return Ok(("socket".to_owned(), ShownToken(None)));
+        return Ok(("socket".to_owned(), ShownToken(None), Site::default()));
     }
     // A balancer may probe under any name, and the answer is no secret.
-    let Some(needed) = needed_scope(access) else {
-        return Ok(("probe".to_owned(), ShownToken(None)));
+    let Some(needed) = needed_scope(rule.access) else {
+        return Ok(("probe".to_owned(), ShownToken(None), Site::default()));
     };
     let advice = "on the node's own machine the user that runs it needs none; others get one from an admin (`longshore token create`), and the command line takes it from --token-file or LONGSHORE_TOKEN_FILE";
     let Some(shown) = bearer(headers) else {
@@ -182,10 +200,15 @@ fn allowed(
         let why = format!("the token '{}' has the scope {}; this needs {needed}; {advice}", token.name, token.scope);
         return Err(refused(&token.name, Code::Forbidden, why));
     }
+    let site = Site::of(token);
+    if !rule.site {
+        let refusal = site.refuse("read or change what belongs to the whole cluster");
+        refusal.map_err(|failure| Refused { who: token.name.clone(), failure })?;
+    }
     if let Some(caller) = request.extensions().get::<Caller>() {
         caller.known_as(&token.name);
     }
-    Ok((token.name.clone(), ShownToken(Some(token.digest))))
+    Ok((token.name.clone(), ShownToken(Some(token.digest)), site))
 }
 
 fn has_expired(token: &Token) -> bool {

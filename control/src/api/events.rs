@@ -2,6 +2,7 @@
 
 mod history;
 
+use super::site::Site;
 use super::{Api, Routes};
 use crate::consensus::Group;
 use crate::services::membership::MembershipFeed;
@@ -21,7 +22,8 @@ pub(super) fn routes(routes: Routes) -> Routes {
 }
 
 async fn membership(api: Api, input: Input<0, MembershipQuery>) -> Result<Reply<Events<MembershipEvent>>, Problem> {
-    let feed = MembershipFeed::new(&api.group, input.query.follow.unwrap_or(true), api.readers.enter()?);
+    let mut feed = MembershipFeed::new(&api.group, input.query.follow.unwrap_or(true), api.readers.enter()?)
+        .of_site(input.extension::<Site>().selector());
     let (first, cursor) = feed.start(last_event_id(&input.parts.headers)?.or(input.query.after.as_deref())).await?;
     let follower = Follower::events(api.lifecycle.stop_token()).keep_alive(": alive\n\n");
     Ok(Reply::stream(follower.first(first).follow(feed, cursor)))

@@ -3,6 +3,7 @@
 mod describe;
 
 use super::requests::data::expiry_warning;
+use super::site::Site;
 use super::{Api, Context, Routes};
 use crate::clock::now_ms;
 use crate::consensus::audit::mark_audited;
@@ -97,12 +98,15 @@ fn default_name(app: &str, flow: &str) -> String {
 }
 
 async fn list(api: Api, input: Input<0, InstanceQuery>) -> Result<Reply<Json<Vec<Instance>>>, Problem> {
+    let site: Site = input.extension();
     let InstanceQuery { limit, after, consistency } = input.query;
-    let state = api.read(consistency).await?;
-    page(state.instances(), (limit, after), |each| each.name.clone(), |each| describe::instance(&api, &state, each))
+    let state = site.view(api.read(consistency).await?);
+    let describe = |each| describe::for_site(&site, describe::instance(&api, &state, each));
+    page(state.instances(), (limit, after), |each| each.name.clone(), describe)
 }
 
-async fn summary(api: Api, Input { query, .. }: Input<0, InstanceSummaryQuery>) -> Result<Summary, Problem> {
+async fn summary(api: Api, input: Input<0, InstanceSummaryQuery>) -> Result<Summary, Problem> {
+    let (site, query) = (input.extension::<Site>(), input.query);
     let value: fn(&longshore_state::Instance) -> String = match query.by.as_deref() {
         None | Some("state") => |each| each.wanted.name().to_owned(),
         Some("app") => |each| each.app.clone(),
@@ -111,12 +115,13 @@ async fn summary(api: Api, Input { query, .. }: Input<0, InstanceSummaryQuery>) 
         }
         Some(_) => return Err(Problem::invalid("by: expected `state`, `app` or `upgrade`")),
     };
-    Ok(api.read(query.consistency).await?.instances().map(value).collect())
+    Ok(site.view(api.read(query.consistency).await?).instances().map(value).collect())
 }
 
-async fn show(api: Api, Input { path: [name], query, .. }: Input<1, ReadQuery>) -> Result<Instance, Problem> {
-    let state = api.read(query.consistency).await?;
-    Ok(describe::instance(&api, &state, state.find_instance(&name)?))
+async fn show(api: Api, input: Input<1, ReadQuery>) -> Result<Instance, Problem> {
+    let (site, Input { path: [name], query, .. }) = (input.extension::<Site>(), input);
+    let state = site.view(api.read(query.consistency).await?);
+    Ok(describe::for_site(&site, describe::instance(&api, &state, state.find_instance(&name)?)))
 }
 
 async fn pause(api: Api, Input { path: [name], .. }: Input<1, (), Empty>) -> Result<Instance, Problem> {

@@ -1,6 +1,7 @@
 //! `/v1/tasks/T/logs` and `/v1/instances/I/logs`: the output of tasks, also of those that have ended. Needs no majority.
 
 use super::access::CallerName;
+use super::site::Site;
 use super::{Api, Routes};
 use crate::workers::{Follow, LogContent, LogItem, LogReader, LogSelection};
 use longshore_api::Lines;
@@ -17,43 +18,55 @@ pub(super) fn routes(routes: Routes) -> Routes {
     routes.add(logs::INSTANCE, of_instance).add(logs::TASK, of_task)
 }
 
-fn selection(api: &Api, query: &LogQuery, instance: &str, worker: Option<NodeId>) -> Result<LogSelection, Problem> {
+fn selection(
+    api: &Api,
+    (query, site): (&LogQuery, &Site),
+    instance: &str,
+    worker: Option<NodeId>,
+) -> Result<LogSelection, Problem> {
     let follow = match query.follow {
         None | Some(LogFollow::No) => Follow::No,
         Some(LogFollow::ToEnd) => Follow::ToEnd,
         Some(LogFollow::Forever) => Follow::Forever,
     };
     let selector = query.selector.as_deref().map(|text| super::read::selector(text, &api.group.state())).transpose()?;
-    Ok(LogSelection { instance: instance.to_owned(), worker, selector, tail: query.tail, run: query.run, follow })
+    let site = site.selector().cloned();
+    Ok(LogSelection { instance: instance.to_owned(), worker, selector, site, tail: query.tail, run: query.run, follow })
 }
 
 async fn of_instance(api: Api, input: Input<1, LogQuery>) -> Result<Reply<Lines<LogEntry>>, Problem> {
+    let site: Site = input.extension();
     let (CallerName(caller), Input { path: [instance], query, .. }) = (input.extension(), input);
-    let (state, selection) = (api.read_newest().await, selection(&api, &query, &instance, None)?);
-    if state.instance(&instance).is_none() {
-        return Err(Failure::new(
-            Code::NotFound,
-            format!("there is no instance '{instance}'; see `longshore flow list`"),
-        )
-        .into());
-    }
+    let (state, selection) = (api.read_newest().await, selection(&api, (&query, &site), &instance, None)?);
+    let missing =
+        || Failure::new(Code::NotFound, format!("there is no instance '{instance}'; see `longshore flow list`"));
+    state.instance(&instance).ok_or_else(missing)?;
+    let state = site.view(state);
     if let Some(selector) = selection.selector.as_ref().filter(|_| selection.workers(&state).is_empty()) {
         return Err(selector.matches_nothing().into());
     }
     let width = state.tasks_of_instance(&instance).map(|task| state.node_name(task.node).len()).max();
-    let reply = respond(api.logs.read(&caller, selection)?, Vec::new(), query.format.unwrap_or(LogFormat::Json), &api);
+    let (mut reader, mut first) = (api.logs.read(&caller, selection)?, Vec::new());
+    // Without a task at this site, the instance exists only if an earlier one has left a log there.
+    if state.instance(&instance).is_none() {
+        first = reader.step().await?.unwrap_or_default();
+        reader.has_found_log().then_some(()).ok_or_else(missing)?;
+    }
+    let reply = respond(reader, first, query.format.unwrap_or(LogFormat::Json), &api);
     Ok(reply.header(logs::NAME_WIDTH, width.unwrap_or_default()))
 }
 
 async fn of_task(api: Api, input: Input<1, LogQuery>) -> Result<Reply<Lines<LogEntry>>, Problem> {
+    let site: Site = input.extension();
     let (CallerName(caller), Input { path: [task], query, .. }) = (input.extension(), input);
     let task = TaskId(task);
     let missing = || Failure::new(Code::NotFound, format!("there is no task '{task}'; see `longshore task list`"));
-    let state = api.read_newest().await;
+    let state = site.view(api.read_newest().await);
     // The state forgets a task that has ended, but its name says where it was.
     let (instance, short_id) = task.as_str().rsplit_once('-').ok_or_else(missing)?;
     let worker = state.workers().find(|node| short_id.parse() == Ok(node.short_id.0)).ok_or_else(missing)?;
-    let (selection, exists) = (selection(&api, &query, instance, Some(worker.id))?, state.task(&task).is_some());
+    let (selection, exists) =
+        (selection(&api, (&query, &site), instance, Some(worker.id))?, state.task(&task).is_some());
     let waits = exists && selection.follow != Follow::No;
     let mut reader = api.logs.read(&caller, selection)?;
     let first = reader.step().await?.unwrap_or_default();

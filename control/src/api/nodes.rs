@@ -4,6 +4,7 @@ mod change;
 mod describe;
 
 use super::read::selector;
+use super::site::Site;
 use super::{Api, Routes};
 use crate::clock::now_ms;
 use crate::workers;
@@ -16,6 +17,7 @@ use longshore_wire::task::NodeState;
 use longshore_wire::{ClusterUri, Code, Failure, NodeId, TaskId};
 use std::cell::LazyCell;
 use std::collections::HashMap;
+use std::sync::Arc;
 
 /// Most tasks that an error names, and most nodes with the same name.
 const MAX_NAMED: usize = 10;
@@ -31,13 +33,20 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .add(nodes::CONNECT, connect)
 }
 
-async fn list(api: Api, Input { query, .. }: Input<0, NodeQuery>) -> Result<Reply<Json<Vec<nodes::Node>>>, Problem> {
+async fn list(api: Api, input: Input<0, NodeQuery>) -> Result<Reply<Json<Vec<nodes::Node>>>, Problem> {
+    let (site, query) = (input.extension::<Site>(), input.query);
     let selector = selector(&query.selector.unwrap_or_default(), &api.group.state())?;
-    let state = api.read(query.consistency).await?;
+    let whole = api.read(query.consistency).await?;
+    let state = site.view(Arc::clone(&whole));
     let machines = if query.machines { workers::machines(&api.proxies, &api.peers).await } else { HashMap::new() };
-    let shortages = LazyCell::new(|| state.shortages(now_ms()));
+    let shortages = LazyCell::new(|| whole.shortages(now_ms()));
+    let stranded = |stranded| match (convert::stranded(stranded), site.selector()) {
+        (stranded, None) => stranded,
+        // The reason may name other workers.
+        (stranded, Some(_)) => nodes::Stranded { reason: "no other worker takes its task".to_owned(), ..stranded },
+    };
     let describe = |node: &Node| nodes::Node {
-        stranded: state.is_drained(node).then(|| shortages.of(node).into_iter().map(convert::stranded).collect()),
+        stranded: state.is_drained(node).then(|| shortages.of(node).into_iter().map(stranded).collect()),
         machine: machines.get(&node.id).map(describe::machine),
         ..api.describe(&state, node)
     };
@@ -45,9 +54,10 @@ async fn list(api: Api, Input { query, .. }: Input<0, NodeQuery>) -> Result<Repl
     page(state.select(&selector), (query.limit, query.after), key, describe)
 }
 
-async fn summary(api: Api, Input { query, .. }: Input<0, NodeSummaryQuery>) -> Result<Summary, Problem> {
+async fn summary(api: Api, input: Input<0, NodeSummaryQuery>) -> Result<Summary, Problem> {
+    let (site, query) = (input.extension::<Site>(), input.query);
     let selector = selector(&query.selector.unwrap_or_default(), &api.group.state())?;
-    let state = api.read(query.consistency).await?;
+    let state = site.view(api.read(query.consistency).await?);
     let nodes = state.select(&selector).into_iter();
     let by = query.by.as_deref().unwrap_or("state");
     Ok(match (by, by.strip_prefix("label:")) {
@@ -61,8 +71,9 @@ async fn summary(api: Api, Input { query, .. }: Input<0, NodeSummaryQuery>) -> R
     })
 }
 
-async fn show(api: Api, Input { path: [node], query, .. }: Input<1, ReadQuery>) -> Result<nodes::Node, Problem> {
-    let state = api.read(query.consistency).await?;
+async fn show(api: Api, input: Input<1, ReadQuery>) -> Result<nodes::Node, Problem> {
+    let (site, Input { path: [node], query, .. }) = (input.extension::<Site>(), input);
+    let state = site.view(api.read(query.consistency).await?);
     Ok(api.describe(&state, state.find_node(&node)?))
 }
 

@@ -14,6 +14,7 @@ mod upgrade;
 pub(super) use targets::worker_of;
 
 use super::access::CallerName;
+use super::site::Site;
 use super::{Api, Routes};
 use crate::workers::Question;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
@@ -52,11 +53,11 @@ pub(super) fn routes(routes: Routes) -> Routes {
 }
 
 async fn send_one(api: Api, input: Input<1, (), NodeRequest>) -> Result<RequestResult, Problem> {
-    let CallerName(caller) = input.extension();
+    let (CallerName(caller), site) = (input.extension(), input.extension::<Site>());
     let Input { path: [node], body: NodeRequest { class, body, timeout_ms, id }, .. } = input;
     let timeout = targets::timeout(timeout_ms)?;
     let id: RequestId = id.map_or_else(|| Ok(Ulid::generate().into()), |id| parse("id", &id))?;
-    let state = api.read_newest().await;
+    let state = site.view(api.read_newest().await);
     let worker = worker_of(&state, &node)?;
     let (app, name) = class.split_once('/').unwrap_or((class.as_str(), MAIN));
     let call = ServiceCall { app, name, task: None, body: bytes_of(body, None)? };
@@ -68,10 +69,10 @@ async fn send_one(api: Api, input: Input<1, (), NodeRequest>) -> Result<RequestR
 }
 
 async fn send(api: Api, input: Input<0, (), FleetRequest>) -> Streamed<RequestResult> {
-    let CallerName(caller) = input.extension();
+    let (CallerName(caller), site) = (input.extension(), input.extension::<Site>());
     let FleetRequest { selector, nodes, batch, timeout, app, name, task, body, body_base64 } = input.body;
     let (timeout, task) = (targets::timeout(timeout)?, task.map(TaskId));
-    let state = api.read_newest().await;
+    let state = site.view(api.read_newest().await);
     let targets = Targets { selector, nodes, task: task.as_ref() }.find(&state)?;
     let batch = targets::batch(batch, targets.len())?;
     let call =

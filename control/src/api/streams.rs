@@ -1,33 +1,36 @@
 //! `/v1/nodes/N/streams`: the connection leaves HTTP, and becomes a session for streams to one worker. `longshore forward` and
 //! `longshore file fetch` use it.
 
-use super::access::{CallerName, ShownToken};
+use super::access::{CHECK, CallerName, ShownToken};
 use super::requests::worker_of;
+use super::site::Site;
 use super::{Api, Routes};
+use crate::consensus::Group;
 use crate::sessions::WorkerStreams;
 use axum::body::Body;
 use axum::extract::Request;
 use longshore_api::{Raw, nodes};
 use longshore_http::{Caller, Input, Problem, Reply, upgrade};
 use longshore_wire::client::UPGRADE;
+use longshore_wire::{Code, Failure, NodeId};
 
 pub(super) fn routes(routes: Routes) -> Routes {
     routes.add(nodes::STREAMS, open)
 }
 
 async fn open(api: Api, input: Input<1>) -> Result<Reply<Raw>, Problem> {
-    let CallerName(caller) = input.extension();
+    let (CallerName(caller), site) = (input.extension(), input.extension::<Site>());
     let (token, connection) = (input.extension::<ShownToken>(), input.extension::<Caller>());
     let Input { path: [node], parts, .. } = input;
     let mut request = Request::from_parts(parts, Body::empty());
-    let state = api.read_newest().await;
+    let state = site.view(api.read_newest().await);
     let node = worker_of(&state, &node)?;
     let (worker, name) = (node.id, node.name.clone());
     let (router, lifecycle) = (api.router.clone(), api.lifecycle.clone());
     let streams =
         WorkerStreams { worker, name, caller, router, lifecycle, group: api.group.clone(), ports: Default::default() };
     let (response, upgrading) = upgrade(&mut request, &connection, UPGRADE)?;
-    let (options, ended) = (api.dialler.acceptor.session.clone(), token.ended(api.group.clone()));
+    let (options, ended) = (api.dialler.acceptor.session.clone(), ended(api.group.clone(), token, site, worker));
     api.lifecycle.spawn_work(async move {
         // It counts as a connection of the API until it ends.
         let _connection = connection;
@@ -37,4 +40,17 @@ async fn open(api: Api, input: Input<1>) -> Result<Reply<Raw>, Problem> {
         }
     });
     Ok(Reply::stream(response))
+}
+
+/// Resolves when the caller may no longer reach the worker.
+async fn ended(group: Group, token: ShownToken, site: Site, worker: NodeId) -> Failure {
+    let left = async {
+        while site.contains(&group.state(), worker) {
+            tokio::time::sleep(CHECK).await;
+        }
+    };
+    tokio::select! {
+        failure = token.ended(group.clone()) => failure,
+        () = left => Failure::new(Code::Forbidden, "the worker no longer matches the token's selector"),
+    }
 }

@@ -1,9 +1,10 @@
 //! `/v1/tasks`: the tasks, and where they run.
 
+use super::site::Site;
 use super::{Api, Context, Routes};
 use crate::clock::now_ms;
 use longshore_api::tasks::{self, TaskChanged, TaskGone, TaskQuery, TaskSummaryQuery};
-use longshore_api::{Json, ReadQuery, Summary};
+use longshore_api::{Consistency, Json, ReadQuery, Summary};
 use longshore_http::{Input, Problem, Reply, page};
 use longshore_state::{Command, State, Task};
 use longshore_wire::task::TaskState;
@@ -19,8 +20,9 @@ pub(super) fn routes(routes: Routes) -> Routes {
 }
 
 async fn list(api: Api, input: Input<0, TaskQuery>) -> Result<Reply<Json<Vec<tasks::Task>>>, Problem> {
+    let site: Site = input.extension();
     let TaskQuery { instance, node, limit, after, consistency } = input.query;
-    let state = api.read(consistency).await?;
+    let state = site.view(api.read(consistency).await?);
     page(
         sorted(&state, select(&state, instance, node)?),
         (limit, after),
@@ -30,8 +32,9 @@ async fn list(api: Api, input: Input<0, TaskQuery>) -> Result<Reply<Json<Vec<tas
 }
 
 async fn summary(api: Api, input: Input<0, TaskSummaryQuery>) -> Result<Summary, Problem> {
+    let site: Site = input.extension();
     let TaskSummaryQuery { instance, node, by, consistency } = input.query;
-    let state = api.read(consistency).await?;
+    let state = site.view(api.read(consistency).await?);
     let tasks = select(&state, instance, node)?;
     Ok(match by.as_deref() {
         None | Some("state") => tasks.map(|task| describe(&api, &state, task).state.to_string()).collect(),
@@ -53,23 +56,28 @@ fn select(
     }))
 }
 
-async fn show(api: Api, Input { path: [task], query, .. }: Input<1, ReadQuery>) -> Result<tasks::Task, Problem> {
-    let (state, task) = (api.read(query.consistency).await?, TaskId(task));
+async fn show(api: Api, input: Input<1, ReadQuery>) -> Result<tasks::Task, Problem> {
+    let (site, Input { path: [task], query, .. }) = (input.extension::<Site>(), input);
+    let (state, task) = (site.view(api.read(query.consistency).await?), TaskId(task));
     let missing = || Failure::new(Code::NotFound, format!("there is no task '{task}'; see `longshore task list`"));
     Ok(describe(&api, &state, state.task(&task).ok_or_else(missing)?))
 }
 
-async fn restart(api: Api, Input { path: [task], .. }: Input<1>) -> Result<TaskChanged, Problem> {
-    change(&api, TaskId(task), Command::RestartTask).await
+async fn restart(api: Api, input: Input<1>) -> Result<TaskChanged, Problem> {
+    change(&api, input, Command::RestartTask).await
 }
 
-async fn stop(api: Api, Input { path: [task], .. }: Input<1>) -> Result<TaskChanged, Problem> {
-    change(&api, TaskId(task), Command::StopTask).await
+async fn stop(api: Api, input: Input<1>) -> Result<TaskChanged, Problem> {
+    change(&api, input, Command::StopTask).await
 }
 
-async fn change(api: &Context, task: TaskId, command: fn(TaskId) -> Command) -> Result<TaskChanged, Problem> {
+async fn change(api: &Context, input: Input<1>, command: fn(TaskId) -> Command) -> Result<TaskChanged, Problem> {
+    let (site, [task]) = (input.extension::<Site>(), input.path.map(TaskId));
+    if site.selector().is_some() {
+        site.view(api.read(Consistency::Linearizable).await?).find_task(&task)?;
+    }
     api.group.propose_one(command(task.clone())).await?;
-    let state = api.read_after_write().await;
+    let state = site.view(api.read_after_write().await);
     Ok(match state.task(&task) {
         Some(task) => TaskChanged::Task(Box::new(describe(api, &state, task))),
         None => TaskChanged::Gone(TaskGone { task: task.0 }),

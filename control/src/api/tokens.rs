@@ -7,7 +7,7 @@ use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use longshore_api::ReadQuery;
 use longshore_api::tokens::{self, NewToken, TokenCreated, TokenRevoked};
 use longshore_http::{Input, Problem};
-use longshore_state::{Command, JoinGrant, Scope, Token};
+use longshore_state::{Command, JoinGrant, Scope, Selector, Token};
 use longshore_transport::{Secret, make_verifier};
 use longshore_wire::credential::{JoinToken, MIN_ITERATIONS, Verifier};
 use longshore_wire::{ClusterUri, Labels, Role};
@@ -24,14 +24,18 @@ async fn list(api: Api, input: Input<0, ReadQuery>) -> Result<Vec<tokens::Token>
 }
 
 async fn create(api: Api, input: Input<0, (), NewToken>) -> Result<TokenCreated, Problem> {
-    let NewToken { name, scope, expires_in_ms, uses, labels } = input.body;
+    let NewToken { name, scope, expires_in_ms, uses, labels, selector } = input.body;
+    let selector = selector.map(|text| Selector::parse_trusted(&text)).transpose()?.map(|parsed| parsed.to_string());
     let labels = labels.unwrap_or_default().parse::<Labels>().map_err(|error| Problem::invalid(error.to_string()))?;
     let scope = match scope {
         tokens::Scope::Join => Scope::Join,
+        tokens::Scope::Metrics => Scope::Metrics,
         tokens::Scope::Read => Scope::Read,
         tokens::Scope::Operate => Scope::Operate,
         tokens::Scope::Admin => Scope::Admin,
-        tokens::Scope::Other => return Err(Problem::invalid("scope: expected `join`, `read`, `operate` or `admin`")),
+        tokens::Scope::Other => {
+            return Err(Problem::invalid("scope: expected `join`, `metrics`, `read`, `operate` or `admin`"));
+        }
     };
     let random = BASE64_URL_SAFE_NO_PAD.encode(rand::random::<[u8; 32]>());
     let (secret, join) = match (scope, uses) {
@@ -46,7 +50,7 @@ async fn create(api: Api, input: Input<0, (), NewToken>) -> Result<TokenCreated,
     };
     let (created_ms, digest) = (now_ms(), hash(&secret));
     let expires_ms = expires_in_ms.map(|millis| created_ms.saturating_add(millis));
-    let token = Token { name, scope, digest, created_ms, expires_ms, join };
+    let token = Token { name, scope, digest, created_ms, expires_ms, join, selector };
     api.group.propose_one(Command::CreateToken(token.clone())).await?;
     let uris = (scope == Scope::Join).then(|| addresses(&api).iter().map(ToString::to_string).collect());
     Ok(TokenCreated { info: describe(&token), token: secret, uris })
@@ -76,10 +80,12 @@ fn describe(token: &Token) -> tokens::Token {
         name: token.name.clone(),
         scope: match token.scope {
             Scope::Join => tokens::Scope::Join,
+            Scope::Metrics => tokens::Scope::Metrics,
             Scope::Read => tokens::Scope::Read,
             Scope::Operate => tokens::Scope::Operate,
             Scope::Admin => tokens::Scope::Admin,
         },
+        selector: token.selector.clone(),
         created: token.created_ms,
         expires: token.expires_ms,
         expired: token.expires_ms.is_some_and(|expires| expires <= now_ms()),

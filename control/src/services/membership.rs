@@ -1,14 +1,17 @@
 //! The membership as server-sent events, for the API and for tasks: a snapshot, then every change.
 
 mod describe;
+mod site;
 
 use crate::consensus::Group;
 use crate::consensus::machine::{Cursor, Gap};
 use bytes::Bytes;
 use longshore_api::events::MembershipEvent;
 use longshore_http::follow::{Feed, Step, event};
+use longshore_state::Selector;
 use longshore_wire::events::{MEMBERS_WAIT, MembersPage, MembersRequest};
 use longshore_wire::{Code, Failure};
+use site::SiteMembers;
 use tokio::sync::{OwnedSemaphorePermit, watch};
 use tokio::time::timeout;
 
@@ -20,17 +23,27 @@ pub(crate) struct MembershipFeed {
     group: Group,
     /// `None` ends the stream at the last known event.
     changed: Option<watch::Receiver<()>>,
+    /// Set for a token with a selector.
+    site: Option<SiteMembers>,
     _permit: OwnedSemaphorePermit,
 }
 
 impl MembershipFeed {
     pub(crate) fn new(group: &Group, follow: bool, permit: OwnedSemaphorePermit) -> Self {
-        Self { group: group.clone(), changed: follow.then(|| group.events().changed()), _permit: permit }
+        Self { group: group.clone(), changed: follow.then(|| group.events().changed()), site: None, _permit: permit }
+    }
+
+    /// Limits the stream to the nodes that a token's selector matches.
+    pub(crate) fn of_site(self, selector: Option<&Selector>) -> Self {
+        Self { site: selector.cloned().map(SiteMembers::new), ..self }
     }
 
     /// The first event of a stream, `resumed` or `snapshot`, and the position after it.
-    pub(crate) async fn start(&self, after: Option<&str>) -> Result<(Bytes, Cursor), Failure> {
-        let Some(after) = self.position(after).await? else { return Ok(self.snapshot("start")) };
+    pub(crate) async fn start(&mut self, after: Option<&str>) -> Result<(Bytes, Cursor), Failure> {
+        let after = self.position(after).await?;
+        self.site_has_changed();
+        // A site may have gained or lost nodes since that id.
+        let Some(after) = after.filter(|_| self.site.is_none()) else { return Ok(self.snapshot("start")) };
         Ok(match self.group.events().after(after, 0) {
             Ok(_) => (encode([(after, MembershipEvent::Resumed { after: after.to_string() })]), after),
             Err(gap) => self.snapshot(reason(gap)),
@@ -70,7 +83,16 @@ impl MembershipFeed {
 
     fn snapshot(&self, reason: &str) -> (Bytes, Cursor) {
         let membership = self.group.events().membership();
-        (encode([(membership.cursor(), describe::snapshot(&membership, reason))]), membership.cursor())
+        (self.visible([(membership.cursor(), describe::snapshot(&membership, reason))]), membership.cursor())
+    }
+
+    fn site_has_changed(&mut self) -> bool {
+        self.site.as_mut().is_some_and(|site| site.update(&self.group.state()))
+    }
+
+    fn visible(&self, events: impl IntoIterator<Item = (Cursor, MembershipEvent)>) -> Bytes {
+        let Some(site) = &self.site else { return encode(events) };
+        encode(events.into_iter().filter_map(|(id, event)| Some((id, site.filter(event)?))))
     }
 
     fn cut_off(&self, after: Cursor) -> Bytes {
@@ -86,10 +108,14 @@ impl Feed for MembershipFeed {
     type Position = Cursor;
 
     async fn read(&mut self, after: &Cursor) -> Result<Step<Cursor>, Failure> {
+        if self.site_has_changed() {
+            let (snapshot, cursor) = self.snapshot("other nodes match the token's selector now");
+            return Ok(Step::Next(snapshot, cursor));
+        }
         Ok(match self.group.events().after(*after, CHUNK).as_deref() {
             Ok([]) => Step::CaughtUp,
             Ok(events @ [.., last]) => {
-                Step::Next(encode(events.iter().map(|event| (event.at, describe::change(&event.kind)))), last.at)
+                Step::Next(self.visible(events.iter().map(|event| (event.at, describe::change(&event.kind)))), last.at)
             }
             Err(Gap::Forgotten) => Step::Last(self.cut_off(*after)),
             Err(gap) => {
@@ -101,7 +127,10 @@ impl Feed for MembershipFeed {
 
     async fn changed(&mut self) -> bool {
         let Some(changed) = &mut self.changed else { return false };
-        changed.changed().await.is_ok()
+        match self.site {
+            None => changed.changed().await.is_ok(),
+            Some(_) => timeout(site::CHECK, changed.changed()).await.unwrap_or(Ok(())).is_ok(),
+        }
     }
 }
 

@@ -57,6 +57,8 @@ pub(crate) struct LogSelection {
     pub(crate) worker: Option<NodeId>,
     /// Only the tasks on these workers.
     pub(crate) selector: Option<Selector>,
+    /// The selector of the caller's token.
+    pub(crate) site: Option<Selector>,
     /// Only the last lines of each task.
     pub(crate) tail: Option<u64>,
     pub(crate) run: Option<u32>,
@@ -149,16 +151,22 @@ impl Logs {
 impl LogSelection {
     /// The selected workers.
     pub(crate) fn workers<'a>(&self, state: &'a State) -> Vec<&'a Node> {
-        match (self.worker, &self.selector) {
+        let mut workers: Vec<&Node> = match (self.worker, &self.selector) {
             (Some(worker), _) => state.node(worker).into_iter().collect(),
             (None, Some(selector)) => state.select(selector).into_iter().filter(|node| node.is_worker()).collect(),
             (None, None) => state.workers().collect(),
-        }
+        };
+        workers.retain(|node| self.may_read(node));
+        workers
+    }
+
+    fn may_read(&self, node: &Node) -> bool {
+        self.site.as_ref().is_none_or(|site| node.matches_trusted(site))
     }
 
     fn tasks<'a>(&'a self, state: &'a State) -> BTreeMap<NodeId, &'a Task> {
         let mut tasks: BTreeMap<_, _> = state.tasks_of_instance(&self.instance).map(|task| (task.node, task)).collect();
-        if self.worker.is_some() || self.selector.is_some() {
+        if self.worker.is_some() || self.selector.is_some() || self.site.is_some() {
             let workers: BTreeSet<NodeId> = self.workers(state).iter().map(|node| node.id).collect();
             tasks.retain(|worker, _| workers.contains(worker));
         }
@@ -175,7 +183,7 @@ impl LogReader {
     /// The next items, perhaps none; `None` at the end.
     ///
     /// # Errors
-    /// [`Code::Busy`] when the lines need more memory than there is for this caller.
+    /// [`Code::Busy`] when the lines need more memory than there is for this caller, [`Code::Forbidden`] when a worker has left its site.
     pub(crate) async fn step(&mut self) -> Result<Option<Vec<LogItem>>, Failure> {
         if !self.sources.values().any(Source::is_behind) {
             if !self.is_following {
@@ -186,6 +194,7 @@ impl LogReader {
         if self.is_following && Instant::now() >= self.next_poll {
             self.poll();
         }
+        self.check_site()?;
         let mut items = self.fetch().await?;
         let until = self.sources.values().filter_map(Source::complete_until).min();
         let mut lines: Vec<_> = self.sources.values_mut().flat_map(|source| source.take_lines(until)).collect();
@@ -193,6 +202,15 @@ impl LogReader {
         lines.sort_by_key(|(time, _)| *time);
         items.extend(lines.into_iter().map(|(_, item)| item));
         Ok(Some(items))
+    }
+
+    fn check_site(&self) -> Result<(), Failure> {
+        let state = self.group.state();
+        let mut workers = self.sources.keys().filter_map(|worker| state.node(*worker));
+        if self.selection.site.is_none() || workers.all(|node| self.selection.may_read(node)) {
+            return Ok(());
+        }
+        Err(Failure::new(Code::Forbidden, "a worker no longer matches the token's selector"))
     }
 
     /// Finds the tasks that may have new output. The state is read before the logs, so the last page of a task has its last line.

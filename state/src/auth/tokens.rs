@@ -3,6 +3,7 @@
 
 use crate::auth::Auth;
 use crate::auth::credentials::{Credential, Holder, is_name};
+use crate::nodes::selector::Selector;
 use crate::nodes::settings::check_set_labels;
 use crate::outcome::{At, Outcome, Reply};
 use longshore_wire::credential::Verifier;
@@ -20,6 +21,8 @@ pub const MAX_TOKENS: usize = 1_024;
 pub enum Scope {
     /// Make a new machine a worker. Nothing in the API.
     Join,
+    /// Read the metrics, and nothing else.
+    Metrics,
     /// Look at everything but secrets of the cluster.
     Read,
     /// Change keys, apps, flows; ask workers.
@@ -32,6 +35,7 @@ impl fmt::Display for Scope {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {
             Self::Join => "join",
+            Self::Metrics => "metrics",
             Self::Read => "read",
             Self::Operate => "operate",
             Self::Admin => "admin",
@@ -55,6 +59,9 @@ pub struct Token {
     /// What a token with the scope `join` has besides; `None` for all others.
     #[serde(default)]
     pub join: Option<JoinGrant>,
+    /// Limits it to the nodes that this [trusted selector](Selector::parse_trusted) matches.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub selector: Option<String>,
 }
 
 /// What a join token has besides.
@@ -85,6 +92,12 @@ impl Auth {
             return Err(Failure::new(Code::Invalid, "a join token, and no other one, has a number of uses"));
         }
         token.join.iter().try_for_each(|grant| check_set_labels(&grant.labels))?;
+        if let Some(selector) = &token.selector {
+            Selector::parse_trusted(selector)?;
+            if token.scope < Scope::Read {
+                return Err(Failure::new(Code::Invalid, "only the scopes read, operate and admin take a selector"));
+            }
+        }
         if self.tokens.contains_key(&token.name) {
             let message = format!("there is a token '{}'; revoke it first, or take another name", token.name);
             return Err(Failure::new(Code::Conflict, message));
@@ -177,7 +190,17 @@ mod tests {
 
     fn token(name: &str) -> Token {
         let (scope, digest) = (Scope::Operate, Digest([7; 32]));
-        Token { name: name.to_owned(), scope, digest, created_ms: 0, expires_ms: Some(9), join: None }
+        Token { name: name.to_owned(), scope, digest, created_ms: 0, expires_ms: Some(9), join: None, selector: None }
+    }
+
+    #[test]
+    fn limited_tokens_need_their_level_and_others_are_stored_as_before() {
+        let site = Token { selector: Some("site=a".to_owned()), ..token("a") };
+        for limited in [site.clone(), Token { scope: Scope::Metrics, ..token("m") }] {
+            assert_eq!(Command::CreateToken(limited).level(), longshore_wire::level::SITE_TOKENS);
+        }
+        assert!(!serde_json::to_string(&token("ci")).unwrap().contains("selector"));
+        assert_eq!(longshore_wire::decode::<Token>(&longshore_wire::encode(&site)).unwrap(), site);
     }
 
     #[test]

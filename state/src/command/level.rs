@@ -1,13 +1,13 @@
 //! The feature level of each command. There is no `_` arm and no `..`, so a new command or field does not compile until it has one.
 
-use crate::auth::tokens::Token;
+use crate::auth::tokens::{Scope, Token};
 use crate::command::Command;
 use crate::flows::assign::Assignment;
 use crate::flows::rollout::WaveResult;
 use crate::flows::spec::{InstanceSpec, UpgradeOptions};
 use crate::nodes::record::{ControlNode, WorkerNode};
 use crate::nodes::selector::Selector;
-use longshore_wire::level::{DURABLE_WORKERS, FIRST, FLEET, SERVICES, TOPICS, WORKER_LEVELS};
+use longshore_wire::level::{DURABLE_WORKERS, FIRST, FLEET, SERVICES, SITE_TOKENS, TOPICS, WORKER_LEVELS};
 
 impl Command {
     /// The feature level that the command needs.
@@ -28,9 +28,23 @@ impl Command {
             | Self::SetLabels { nodes: _, set: _, removed: _ }
             | Self::AddOwnSecret { node: _, secret: _, verifier: _ }
             | Self::Join { token: _, name: _, verifier: _ } => FLEET,
+            // An older node would ignore the selector, and grant everything.
+            Self::CreateToken(token) if token.selector.is_some() || token.scope == Scope::Metrics => SITE_TOKENS,
             Self::CreateToken(Token { join: Some(grant), .. }) if !grant.labels.is_empty() => SERVICES,
-            Self::CreateToken(Token { name: _, scope: _, digest: _, created_ms: _, expires_ms: _, join }) => {
-                if join.is_some() { FLEET } else { FIRST }
+            Self::CreateToken(Token {
+                name: _,
+                scope: _,
+                digest: _,
+                created_ms: _,
+                expires_ms: _,
+                join,
+                selector: _,
+            }) => {
+                if join.is_some() {
+                    FLEET
+                } else {
+                    FIRST
+                }
             }
             Self::InstallApp { manifest, digest: _, size: _ } => manifest.level(),
             Self::By { who: _, command } => command.level().max(TOPICS),

@@ -109,7 +109,7 @@ Command::Webhook(WebhookCommand::Add(webhook)) => on("webhook.added", "added", "
 Command::Webhook(WebhookCommand::Remove(name)) => on("webhook.removed", "removed", "webhook", name),
         Command::CreateToken(token) => {
             let scope = if token.join.is_some() { "join".to_owned() } else { token.scope.to_string() };
-            on("token.created", "created", "token", &token.name).with("scope", scope)
+            on("token.created", "created", "token", &token.name).with("scope", scope).with("where", &token.selector)
         }
         Command::RevokeToken { name } => on("token.revoked", "revoked", "token", name),
         Command::Join { token, name, verifier } => on("token.used", "joined with", "token", token)

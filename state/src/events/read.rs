@@ -1,5 +1,6 @@
 //! Reads the history in the order of ids. An event's id is one more than its record's `seq`.
 
+use crate::event::list_names;
 use crate::nodes::Nodes;
 use crate::nodes::record::Node;
 use crate::nodes::selector::Selector;
@@ -78,6 +79,24 @@ impl Event {
             Some(_) => nodes.named(name).any(matches),
             None => matches_removed(Default::default(), name),
         })
+    }
+
+    /// The event as a site token sees it: only if it names a node that the trusted selector matches today, and without the others.
+    pub fn of_site(mut self, selector: &Selector, nodes: &Nodes) -> Option<Self> {
+        if let Some(id) = self.detail("node") {
+            return nodes.node(id.parse().ok()?)?.matches_trusted(selector).then_some(self);
+        }
+        let mut names = Vec::<String>::deserialize(self.details.get("nodes")?).ok()?;
+        // Any other text, such as the counts of `action.finished`, is about all of them.
+        let action = self.text.strip_suffix(&format!(" on {}", list_names(&names)))?;
+        // A worker chooses its name, so it must not gain the events of a namesake.
+        names.retain(|name| {
+            let mut workers = nodes.named(name).filter(|node| node.is_worker()).peekable();
+            workers.peek().is_some() && workers.all(|node| node.matches_trusted(selector))
+        });
+        self.text = format!("{action} on {}", list_names(&names));
+        self.details.insert("nodes".to_owned(), names.as_slice().into());
+        (!names.is_empty()).then_some(self)
     }
 }
 

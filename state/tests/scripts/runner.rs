@@ -421,7 +421,15 @@ fn join_token(name: String, line: &Line) -> Token {
     let labels = line.option("labels").parse().unwrap();
     let join = JoinGrant { verifier, uses: u32::try_from(line.number("uses", 0)).unwrap(), used: 0, labels };
     let expires_ms = Some(line.number("expires", u64::MAX));
-    Token { name, scope: Scope::Join, digest: Digest([0; 32]), created_ms: 0, expires_ms, join: Some(join) }
+    Token {
+        name,
+        scope: Scope::Join,
+        digest: Digest([0; 32]),
+        created_ms: 0,
+        expires_ms,
+        join: Some(join),
+        selector: None,
+    }
 }
 
 fn node_state(text: &str) -> NodeState {

@@ -1,5 +1,6 @@
 //! `GET /v1/events/history`: the stored events, filtered, and then new ones.
 
+use crate::api::site::Site;
 use crate::api::{Api, read};
 use crate::clock::now_ms;
 use crate::consensus::Group;
@@ -16,6 +17,7 @@ use tokio::sync::{OwnedSemaphorePermit, watch};
 const CHUNK: usize = 64 * 1024;
 
 pub(super) async fn history(api: Api, input: Input<0, HistoryQuery>) -> Result<Reply<Lines<HistoryEvent>>, Problem> {
+    let site: Site = input.extension();
     let HistoryQuery { since, after, kind, selector, follow, consistency } = input.query;
     let kinds: Vec<String> =
         kind.iter().flat_map(|kinds| kinds.split(',')).map(|kind| kind.trim().to_owned()).collect();
@@ -39,7 +41,7 @@ pub(super) async fn history(api: Api, input: Input<0, HistoryQuery>) -> Result<R
     let feed = History {
         group: api.group.clone(),
         changed,
-        filter: Filter { since, kinds, selector },
+        filter: Filter { since, kinds, selector, site },
         complete_after: after.unwrap_or(last),
         until: if follow { u64::MAX } else { last },
         _permit: permit,
@@ -62,6 +64,7 @@ struct Filter {
     since: Option<String>,
     kinds: Vec<String>,
     selector: Option<Selector>,
+    site: Site,
 }
 
 impl Feed for History {
@@ -76,10 +79,7 @@ impl Feed for History {
             if id > expected {
                 line(&mut out, &gap(expected, id - 1));
             }
-            if self.filter.matches(record, &state) {
-                out.extend_from_slice(record.value);
-                out.push(b'\n');
-            }
+            self.filter.write(record, &state, &mut out);
             (position, bytes) = (id, bytes + record.value.len());
             if bytes >= CHUNK {
                 break;
@@ -94,14 +94,23 @@ impl Feed for History {
 }
 
 impl Filter {
-    fn matches(&self, record: RecordRef<'_>, state: &State) -> bool {
-        let Self { since, kinds, selector } = self;
-        let is_wanted = |event: Event| {
+    /// Writes the record's line, if it is selected.
+    fn write(&self, record: RecordRef<'_>, state: &State, out: &mut Vec<u8>) {
+        let Self { since, kinds, selector, site } = self;
+        let is_wanted = |event: &Event| {
             since.as_ref().is_none_or(|since| event.time >= *since)
                 && selector.as_ref().is_none_or(|selector| event.concerns(selector, state))
         };
-        (kinds.is_empty() || kinds.iter().any(|kind| kind_matches(kind, record.key.unwrap_or_default())))
-            && ((since.is_none() && selector.is_none()) || Event::decode(record).is_some_and(is_wanted))
+        if !kinds.is_empty() && !kinds.iter().any(|kind| kind_matches(kind, record.key.unwrap_or_default())) {
+            return;
+        }
+        if let Some(site) = site.selector() {
+            let event = Event::decode(record).and_then(|event| event.of_site(site, state));
+            event.filter(is_wanted).iter().for_each(|event| line(out, event));
+        } else if (since.is_none() && selector.is_none()) || Event::decode(record).as_ref().is_some_and(is_wanted) {
+            out.extend_from_slice(record.value);
+            out.push(b'\n');
+        }
     }
 }
 

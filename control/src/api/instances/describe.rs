@@ -1,6 +1,7 @@
 //! Converts stored instances to the API's types.
 
 use crate::api::apps::describe::{data_policy, version_warning};
+use crate::api::site::Site;
 use crate::api::{Context, tasks};
 use crate::clock::now_ms;
 use longshore_api::instances as api;
@@ -42,6 +43,32 @@ pub(super) fn instance(context: &Context, state: &State, instance: &Instance) ->
         started: instance.started_ms,
         tasks: tasks.map(|task| tasks::describe(context, state, task)).collect(),
         dry_run: false,
+    }
+}
+
+/// Leaves out the arguments, and what is about the workers of all sites. A new field is left out until it is listed here.
+pub(super) fn for_site(site: &Site, all: api::Instance) -> api::Instance {
+    if site.selector().is_none() {
+        return all;
+    }
+    api::Instance {
+        instance: all.instance,
+        app: all.app,
+        version: all.version,
+        flow: all.flow,
+        on: all.on,
+        selector: all.selector,
+        when_lost: all.when_lost,
+        data: all.data,
+        previous_version: all.previous_version,
+        upgrade: all.upgrade.map(|rollout| api::Rollout { reason: None, waits: None, ..rollout }),
+        runtime: all.runtime,
+        skipped: all.skipped,
+        version_warning: all.version_warning,
+        wanted: all.wanted,
+        started: all.started,
+        tasks: all.tasks,
+        ..api::Instance::default()
     }
 }
 

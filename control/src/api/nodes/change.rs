@@ -1,6 +1,7 @@
 //! `PATCH /v1/nodes`: the wanted state and the labels of one node, or of all that a selector picks.
 
 use crate::api::read::selector;
+use crate::api::site::Site;
 use crate::api::{Api, Context};
 use longshore_api::Consistency;
 use longshore_api::nodes::{self, NodeSelector, NodeUpdate};
@@ -8,11 +9,13 @@ use longshore_http::{Input, Problem};
 use longshore_state::{Command, MAX_NODES, Node};
 use longshore_wire::task::WantedState;
 use longshore_wire::{Code, Failure, Labels, NodeId};
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 pub(super) async fn update(api: Api, input: Input<1, (), NodeUpdate>) -> Result<nodes::Node, Problem> {
+    let site = site(&input)?;
     let Input { path: [name], body: change, .. } = input;
-    let state = api.read(Consistency::Linearizable).await?;
+    let state = site.view(api.read(Consistency::Linearizable).await?);
     let node = state.find_node(&name)?;
     if change.state.is_some() && !node.is_worker() {
         let message = format!("'{}' is a control node and runs no tasks; only workers have such a state", node.name);
@@ -21,7 +24,7 @@ pub(super) async fn update(api: Api, input: Input<1, (), NodeUpdate>) -> Result<
     // Labels describe the machine, so a name sets them on both of its roles.
     let other = state.other_role(node).filter(|other| other.name.eq_ignore_ascii_case(&name));
     apply(&api, &change, other.into_iter().chain([node]).map(|node| node.id).collect()).await?;
-    let state = api.read_after_write().await;
+    let state = site.view(api.read_after_write().await);
     let node = state.node(node.id).ok_or_else(|| Failure::new(Code::NotFound, "the node was removed meanwhile"))?;
     Ok(api.describe(&state, node))
 }
@@ -30,16 +33,26 @@ pub(super) async fn update_all(
     api: Api,
     input: Input<0, NodeSelector, NodeUpdate>,
 ) -> Result<Vec<nodes::Node>, Problem> {
+    let site = site(&input)?;
     let (selector, change) = (selector(&input.query.selector, &api.group.state())?, input.body);
-    let state = api.read(Consistency::Linearizable).await?;
+    let state = site.view(api.read(Consistency::Linearizable).await?);
     let fits = |node: &&Node| change.state.is_none() || node.is_worker();
     let nodes: Vec<NodeId> = state.select(&selector).into_iter().filter(fits).map(|node| node.id).collect();
     if nodes.is_empty() {
         return Err(selector.matches_nothing().into());
     }
     apply(&api, &change, nodes.clone()).await?;
-    let state = api.read_after_write().await;
+    let state = site.view(api.read_after_write().await);
     Ok(nodes.iter().filter_map(|node| state.node(*node)).map(|node| api.describe(&state, node)).collect())
+}
+
+/// Labels decide which tasks and secrets a node gets, and who commands it.
+fn site<const N: usize, Q: DeserializeOwned + 'static>(input: &Input<N, Q, NodeUpdate>) -> Result<Site, Failure> {
+    let site: Site = input.extension();
+    if !input.body.labels.is_empty() {
+        site.refuse("change labels")?;
+    }
+    Ok(site)
 }
 
 async fn apply(api: &Context, change: &NodeUpdate, nodes: Vec<NodeId>) -> Result<(), Problem> {

@@ -1,6 +1,7 @@
 //! The stored form of a response. It may hold a new token or a command's output, so it is encrypted with a key derived from the
 //! request, and the cluster keeps only a hash of the id.
 
+use crate::api::site::Site;
 use axum::http::response::Parts;
 use axum::response::Response;
 use longshore_http::Received;
@@ -32,7 +33,10 @@ pub(super) struct Recording {
 impl Identity {
     pub(super) fn new(id: RequestId, Received { request, bytes }: &Received) -> Self {
         let target = request.uri().path_and_query().map_or("", |target| target.as_str());
-        let secret = Sha256::new_with_prefix(format!("longshore response {id} {} {target}\n", request.method()));
+        // A token of one site must not replay the answer to another caller.
+        let site =
+            request.extensions().get().and_then(Site::selector).map(|site| format!(" {site}")).unwrap_or_default();
+        let secret = Sha256::new_with_prefix(format!("longshore response {id} {} {target}{site}\n", request.method()));
         Self {
             key: Digest(Sha256::digest(format!("longshore request {id}")).into()),
             cipher: SessionKey::new(secret.chain_update(bytes).finalize().into()),

@@ -3,6 +3,7 @@
 use super::lines::{Streamed, done, failed, pending, stream_lines};
 use super::targets::{self, Targets};
 use crate::api::access::CallerName;
+use crate::api::site::Site;
 use crate::api::{Api, Context};
 use crate::clock::now_ms;
 use crate::workers::Question;
@@ -28,10 +29,10 @@ const COMMITS: usize = 16;
 const PURGE_WAIT: Duration = Duration::from_secs(5);
 
 pub(super) async fn list(api: Api, input: Input<0, DataQuery>) -> Streamed<DataLine> {
-    let CallerName(caller) = input.extension();
+    let (CallerName(caller), site) = (input.extension(), input.extension::<Site>());
     let timeout = targets::timeout(input.query.timeout.map(Timeout::Text))?;
     let selector = Some(input.query.selector.unwrap_or_default());
-    let state = api.read_newest().await;
+    let state = site.view(api.read_newest().await);
     let targets = Targets { selector, nodes: Vec::new(), task: None }.find(&state)?;
     ask(&api, targets, question(&DataRequest::List, caller, timeout), DataRequest::List)
 }
@@ -49,13 +50,13 @@ async fn change(
     input: Input<0, (), DataSelection>,
     request: fn(DataFilter, u64) -> DataRequest,
 ) -> Streamed<DataLine> {
-    let caller = input.extension::<CallerName>();
+    let (caller, site) = (input.extension::<CallerName>(), input.extension::<Site>());
     let DataSelection { selector, nodes, batch, timeout, instance, app, copy } = input.body;
     let timeout = targets::timeout(timeout)?;
     check_name("instance", instance.strip_suffix("/requests").unwrap_or(&instance)).map_err(Problem::invalid)?;
     app.iter().try_for_each(|app| check_name("app", app)).map_err(Problem::invalid)?;
     let state = api.read(Consistency::Linearizable).await?;
-    let targets = Targets { selector, nodes, task: None }.find(&state)?;
+    let targets = Targets { selector, nodes, task: None }.find(&site.view(Arc::clone(&state)))?;
     let request = request(DataFilter { instance, app, copy }, state.newest_revision());
     tracing::info!(target: "longshore::audit", who = caller.0, ?request, workers = targets.len(), "audit: data");
     let batch = targets::batch(batch, targets.len())?;

@@ -5,6 +5,7 @@ use super::parse;
 use super::targets::{self, Targets};
 use crate::api::Api;
 use crate::api::access::CallerName;
+use crate::api::site::Site;
 use crate::workers::{Answer as Part, Event, Question};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use futures_util::StreamExt as _;
@@ -22,7 +23,7 @@ const MAX_SHOWN: usize = 512;
 const DOWNLOADS: usize = 128;
 
 pub(super) async fn exec(api: Api, input: Input<0, (), Exec>) -> Streamed<ExecLine> {
-    let CallerName(caller) = input.extension();
+    let (CallerName(caller), site) = (input.extension(), input.extension::<Site>());
     let Exec { selector, nodes, batch, timeout, command, stdin_base64, stdin_file } = input.body;
     let timeout = targets::timeout(timeout)?;
     if command.is_empty() {
@@ -30,7 +31,7 @@ pub(super) async fn exec(api: Api, input: Input<0, (), Exec>) -> Streamed<ExecLi
     }
     let shown = shorten(command.join(" "), MAX_SHOWN);
     let to = shorten(selector.clone().unwrap_or_else(|| nodes.join(" ")), MAX_SHOWN);
-    let state = api.read_newest().await;
+    let state = site.view(api.read_newest().await);
     let targets = Targets { selector, nodes, task: None }.find(&state)?;
     let (input, kept) = match (stdin_base64, stdin_file) {
         (None, None) => (None, None),

@@ -5,6 +5,7 @@ use super::parse;
 use super::targets::{self, Targets};
 use crate::api::Api;
 use crate::api::access::CallerName;
+use crate::api::site::Site;
 use crate::services::incoming::UPLOAD;
 use crate::workers::{Answer as Part, Event, Question};
 use axum::body::Body;
@@ -42,13 +43,13 @@ pub(super) async fn upload(api: Api, input: Input<0, (), Body>) -> Result<Upload
 }
 
 pub(super) async fn send(api: Api, input: Input<0, (), SendFile>) -> Streamed<FileLine> {
-    let CallerName(caller) = input.extension();
+    let (CallerName(caller), site) = (input.extension(), input.extension::<Site>());
     let request = input.body;
     let timeout = targets::timeout(request.timeout)?;
     let digest = request.sha256.map(|digest| parse("sha256", &digest)).transpose()?;
     let holder = request.holder.map_or(Ok(api.me), |holder| parse("holder", &holder))?;
     let shown = shorten(request.selector.clone().unwrap_or_else(|| request.nodes.join(" ")), MAX_SHOWN);
-    let state = api.read_newest().await;
+    let state = site.view(api.read_newest().await);
     let targets = Targets { selector: request.selector, nodes: request.nodes, task: None }.find(&state)?;
     let batch = targets::batch(request.batch, targets.len())?.unwrap_or(BATCH).min(targets.len());
     let content =

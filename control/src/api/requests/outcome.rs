@@ -4,6 +4,7 @@ use super::lines::node_error;
 use super::{encode_reply, no_answer, parse, worker_of};
 use crate::api::Api;
 use crate::api::access::CallerName;
+use crate::api::site::Site;
 use crate::workers::Question;
 use futures_util::StreamExt as _;
 use longshore_api::requests::{self, NodeError, RequestOutcome, RequestState};
@@ -17,10 +18,10 @@ use std::time::Duration;
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) async fn outcome(api: Api, input: Input<2, requests::OutcomeQuery>) -> Result<RequestOutcome, Problem> {
-    let CallerName(caller) = input.extension();
+    let (CallerName(caller), site) = (input.extension(), input.extension::<Site>());
     let Input { path: [node, id], query, .. } = input;
     let (id, boot) = (parse::<RequestId>("id", &id)?, query.boot.map(|boot| parse("boot", &boot)).transpose()?);
-    let state = api.read_newest().await;
+    let state = site.view(api.read_newest().await);
     let worker = worker_of(&state, &node)?;
     let (workers, body) = (vec![worker.id], encode(&OutcomeQuery { id, boot }));
     let question =

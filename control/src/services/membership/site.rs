@@ -1,0 +1,45 @@
+//! The part of the membership that a token with a selector sees.
+
+use longshore_api::events::{MemberRef, MembershipEvent};
+use longshore_state::{Selector, State};
+use longshore_wire::NodeId;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+/// How often labels are checked: changing one causes no membership event.
+pub(super) const CHECK: Duration = Duration::from_secs(1);
+
+/// The nodes that the reader knows of.
+pub(super) struct SiteMembers {
+    selector: Selector,
+    nodes: BTreeSet<NodeId>,
+}
+
+impl SiteMembers {
+    pub(super) const fn new(selector: Selector) -> Self {
+        Self { selector, nodes: BTreeSet::new() }
+    }
+
+    /// Returns whether other nodes match than before, so that the reader needs a snapshot.
+    pub(super) fn update(&mut self, state: &State) -> bool {
+        let nodes = state.nodes().filter(|node| node.matches_trusted(&self.selector)).map(|node| node.id).collect();
+        std::mem::replace(&mut self.nodes, nodes) != self.nodes
+    }
+
+    pub(super) fn filter(&self, mut event: MembershipEvent) -> Option<MembershipEvent> {
+        use MembershipEvent::{Joined, Leader, Left, Owner, Role, Snapshot, State};
+        let contains = |id: &str| id.parse().is_ok_and(|id| self.nodes.contains(&id));
+        let is_visible = match &mut event {
+            Snapshot { nodes, .. } => {
+                nodes.retain(|member| contains(&member.node.id));
+                true
+            }
+            Joined { node } | Left { node, .. } | State { node, .. } | Owner { node, .. } => contains(&node.id),
+            Leader { node: MemberRef::Known(node), .. } | Role { node: MemberRef::Known(node), .. } => {
+                contains(&node.id)
+            }
+            _ => false,
+        };
+        is_visible.then_some(event)
+    }
+}

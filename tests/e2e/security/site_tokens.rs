@@ -1,0 +1,243 @@
+//! Tokens with a selector, and the scope `metrics`.
+
+use crate::harness::apps::{self, wait_logs};
+use crate::harness::process::{BINARY, Process, stderr, wait_for};
+use crate::harness::single::Single;
+use crate::harness::workers::{worker, works};
+use serde_json::Value;
+use std::fs::{self, File};
+use std::io::{Read as _, Write as _};
+use std::net::TcpListener;
+use std::process::{Child, Command, Stdio};
+
+/// An instance's argument, which no limited token may see.
+const ARGUMENT: &str = "hunter2";
+/// Every operation that serves site tokens, with a request. `$NODE` is a worker.
+const CASES: &str = r#"
+get /v1/openapi.json
+put /v1/files
+get /v1/nodes ?machines=true
+get /v1/summary/nodes ?by=label:site
+get /v1/tasks
+get /v1/summary/tasks ?by=node
+get /v1/instances
+get /v1/summary/instances ?by=app
+get /v1/events ?follow=false
+get /v1/events/history
+get /v1/data
+get /v1/nodes/{node}
+get /v1/tasks/{task}
+get /v1/tasks/{task}/logs
+get /v1/instances/{instance}
+get /v1/instances/{instance}/logs
+get /v1/nodes/{node}/requests/{id}
+patch /v1/nodes/{node} {"state":"ready"}
+patch /v1/nodes ?where=name=$NODE {"state":"ready"}
+post /v1/nodes/{node}/request {"class":"echo"}
+post /v1/nodes/{node}/streams
+post /v1/requests {"nodes":["$NODE"],"app":"echo"}
+post /v1/exec {"nodes":["$NODE"],"command":["true"]}
+post /v1/files {"nodes":["$NODE"],"to":"$FILES/","name":"a","size":0,"mode":420}
+post /v1/data/remove {"nodes":["$NODE"],"instance":"none"}
+post /v1/data/restore {"nodes":["$NODE"],"instance":"none"}
+post /v1/tasks/{task}/stop
+post /v1/tasks/{task}/restart"#;
+
+/// The worker `ours` at site `north`, and `theirs`, which only claims to be there. Both run `web`, and an instance `NAME-only`.
+struct Scene {
+    _workers: [Process; 2],
+    single: Single,
+    /// The workers let `forward` connect to it.
+    port: TcpListener,
+}
+
+impl Scene {
+    fn start() -> Self {
+        let (single, port) = (Single::start(), TcpListener::bind("127.0.0.1:0").unwrap());
+        let (cli, dir) = (single.cli(), single.dir.path());
+        fs::create_dir(dir.join("files")).unwrap();
+        let (number, files) = (port.local_addr().unwrap().port(), dir.join("files"));
+        let allowed = format!("[worker]\nexec = \"any\"\nforward = [{number}]\nfiles = [{files:?}]\n");
+        let mut workers = ["ours", "theirs"]
+            .map(|name| worker(&single, name, &single.wss(), &allowed).with("LONGSHORE_NODE__LABELS", "site=north"));
+        workers.iter_mut().for_each(|worker| worker.start(&[]));
+        workers.iter().for_each(|worker| works(&single, &worker.name));
+        cli.text(&["node", "label", "ours", "site=north"]);
+        for (app, selector) in [("web", "role=worker"), ("ours-only", "name=ours"), ("theirs-only", "name=theirs")] {
+            apps::write(&dir.join(app), app, "#!/bin/sh\nwhile :; do echo tick; sleep 1; done\n");
+            let mut manifest = File::options().append(true).open(dir.join(app).join("app.toml")).unwrap();
+            writeln!(manifest, "args.password = \"{ARGUMENT}\"").unwrap();
+            cli.text(&["app", "deploy", dir.join(app).to_str().unwrap()]);
+            cli.text(&["flow", "start", app, "--on", "all", "--where", selector, "--wait"]);
+            wait_logs(&cli, &[app], "tick");
+        }
+        cli.text(&["exec", "--all", "--", "true"]);
+        Self { _workers: workers, single, port }
+    }
+
+    fn token(&self, name: &str, more: &[&str]) -> String {
+        self.single.cli().text(&[&["token", "create", name], more].concat()).trim().to_owned()
+    }
+
+    fn api(&self) -> String {
+        format!("http://{}:8138", self.single.subnet.host(1))
+    }
+
+    fn task(&self, node: &str) -> String {
+        format!("web-{}", self.single.cli().json(&["node", "show", node])["short_id"])
+    }
+
+    /// Status and body.
+    fn call(&self, token: &str, (method, path): (&str, &str), body: &str) -> (u16, String) {
+        let mut curl = Command::new("curl");
+        curl.args([
+            "-sg",
+            "--noproxy",
+            "*",
+            "-m",
+            "60",
+            "-w",
+            "%{http_code}",
+            "-X",
+            &method.to_uppercase(),
+            "-d",
+            body,
+        ]);
+        let output = curl.args(["--oauth2-bearer", token]).arg(self.api() + path).output().unwrap();
+        let mut body = String::from_utf8_lossy(&output.stdout).into_owned();
+        (body.split_off(body.len() - 3).parse().unwrap(), body)
+    }
+
+    fn command(&self, token: &str, line: &str) -> Command {
+        let mut command = Command::new(BINARY);
+        command.args(line.split(' ')).env("LONGSHORE_API", self.api()).env("LONGSHORE_TOKEN", token);
+        command.current_dir(self.single.dir.path());
+        command
+    }
+
+    /// Sends a case for both workers.
+    fn check_case(&self, token: &str, (method, path): (&str, &str), words: &[&str]) {
+        let word = |first| words.iter().copied().find(|word| word.starts_with(first)).unwrap_or_default();
+        let is_aimed = path.contains('{') || words.concat().contains("$NODE");
+        for node in ["theirs", "ours"] {
+            let (task, files) = (self.task(node), self.single.dir.path().join("files"));
+            let fill = |text: &str| text.replace("$NODE", node).replace("$FILES", files.to_str().unwrap());
+            let target = path.replace("{node}", node).replace("{task}", &task);
+            let target = target.replace("{instance}", &format!("{node}-only")).replace("{id}", &"1".repeat(26));
+            let (status, body) = self.call(token, (method, &(target + &fill(word('?')))), &fill(word('{')));
+            let shown = format!("{method} {path} for {node}: {status} {body:.2000}");
+            if is_aimed && node == "theirs" {
+                assert_eq!(status, 404, "{shown}");
+                continue;
+            }
+            // curl does not ask for an upgrade.
+            assert_eq!(status, if path.ends_with("/streams") { 400 } else { 200 }, "{shown}");
+            assert!(["theirs", ARGUMENT].iter().all(|hidden| !body.contains(hidden)), "{shown}");
+            let is_list = method == "get" && !is_aimed;
+            assert!(
+                !is_list || ["ours", r#""north":1"#, r#""openapi""#].iter().any(|own| body.contains(own)),
+                "{shown}"
+            );
+        }
+    }
+}
+
+#[test]
+fn every_route_keeps_limited_tokens_within_their_limits() {
+    let scene = Scene::start();
+    let site = scene.token("north", &["--scope", "admin", "--where", "site=north"]);
+    let reader = scene.token("reader", &["--scope", "read", "--where", "site=north"]);
+    let metrics = scene.token("prometheus", &["--scope", "metrics"]);
+    let cases: Vec<Vec<&str>> = CASES.trim().lines().map(|line| line.split(' ').collect()).collect();
+    let document: Value = serde_json::from_str(&scene.call(&site, ("get", "/v1/openapi.json"), "").1).unwrap();
+    let mut served = 0;
+    for (path, operations) in document["paths"].as_object().unwrap() {
+        for (method, operation) in operations.as_object().unwrap() {
+            let Some(scope) = operation["security"][0]["token"][0].as_str() else { continue };
+            let call = |token| scene.call(token, (method, &path.replace(['{', '}'], "")), "");
+            let (status, body) = call(&metrics);
+            assert_eq!(status, if path == "/metrics" { 200 } else { 403 }, "{method} {path}");
+            assert!(!body.contains(ARGUMENT), "{method} {path}");
+            assert!(scope == "read" || call(&reader).0 == 403, "{method} {path}");
+            match cases.iter().any(|case| case[..2] == [method, path]) {
+                true => served += 1,
+                false => assert_eq!(call(&site).0, 403, "{method} {path} serves site tokens: add it to CASES"),
+            }
+        }
+    }
+    assert_eq!(served, cases.len());
+    cases.iter().for_each(|case| scene.check_case(&site, (case[0], case[1]), &case[2..]));
+
+    for path in ["/v1/nodes/ours", "/v1/nodes?where=site"] {
+        assert_eq!(scene.call(&site, ("patch", path), r#"{"labels":{"gpu":true}}"#).0, 403, "{path}");
+    }
+    let (_, web) = scene.call(&site, ("get", "/v1/instances/web/logs"), "");
+    assert!(web.contains("ours") && !web.contains("theirs"), "{web}");
+    let (_, exec) = scene.call(&site, ("get", "/v1/events/history?kind=exec"), "");
+    assert_eq!(exec.matches("asked to run `true` on ours\"").count(), 2, "the fleet's and the site's: {exec}");
+    assert_eq!(scene.call(&site, ("post", "/v1/nodes/ours/request"), r#"{"class":"theirs-only"}"#).0, 404);
+    assert_eq!(scene.single.cli().json(&["task", "show", &scene.task("theirs")])["state"], "running");
+    for wrong in ["read --where name=ours", "read --where !site", "metrics --where site", "join --where site"] {
+        let line = format!("token create wrong --scope {wrong}");
+        assert_eq!(scene.single.cli().run(&line.split(' ').collect::<Vec<_>>()).status.code(), Some(2), "{wrong}");
+    }
+}
+
+/// Kills the process when the test ends.
+struct Running(Child);
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+#[test]
+fn commands_work_with_a_site_token_until_the_worker_leaves_the_site() {
+    let scene = Scene::start();
+    let (site, dir) = (scene.token("north", &["--scope", "admin", "--where", "site=north"]), scene.single.dir.path());
+    fs::write(dir.join("note"), "hello").unwrap();
+    let send = format!("file send note --all --to {}/files/", dir.display());
+    let fetch = format!("file fetch ours {}/files/note copy", dir.display());
+    let lines = "node list -o wide, node info --all, flow list, flow show web, task list, task logs web, data list, events, \
+                 exec --all -- true, node standby --where site, node ready ours";
+    for line in lines.split(", ").chain([send.as_str(), &fetch]) {
+        let output = scene.command(&site, line).output().unwrap();
+        assert!(output.status.success() && !format!("{output:?}").contains("theirs"), "{line}: {output:?}");
+    }
+    assert_eq!(fs::read_to_string(dir.join("copy")).unwrap(), "hello");
+    let output = scene.command(&site, "flow stop web").output().unwrap();
+    assert!(output.status.code() == Some(7) && stderr(&output).contains("site=north"), "{output:?}");
+
+    let start = |name: &str, line: &str| {
+        let out = File::create(dir.join(name)).unwrap();
+        Running(scene.command(&site, line).stdin(Stdio::piped()).stdout(out).stderr(Stdio::null()).spawn().unwrap())
+    };
+    let wait_text = |name: &str, part: &str| {
+        wait_for(&format!("'{part}' in {name}"), || {
+            let text = fs::read_to_string(dir.join(name)).unwrap();
+            if text.contains(part) { Ok(text) } else { Err(text) }
+        })
+    };
+    let _followers = [start("members", "cluster events -o json"), start("history", "events -f --kind node")];
+    let logs = start("logs", "task logs web -f");
+    let forward = start("port", &format!("forward ours {} --stdio", scene.port.local_addr().unwrap().port()));
+    scene.port.set_nonblocking(true).unwrap();
+    let (mut connection, _) =
+        wait_for("the forwarded connection", || scene.port.accept().map_err(|why| why.to_string()));
+    connection.write_all(b"open").unwrap();
+    for (name, part) in [("port", "open"), ("logs", "tick"), ("members", "ours"), ("history", "ours")] {
+        assert!(!wait_text(name, part).contains("theirs"), "{name}");
+    }
+
+    scene.single.cli().text(&["node", "label", "ours", "site=south"]);
+    for mut ended in [logs, forward] {
+        assert!(!wait_for("the end", || ended.0.try_wait().unwrap().ok_or_else(|| "it runs".to_owned())).success());
+    }
+    assert!(!connection.read(&mut [0]).is_ok_and(|read| read > 0));
+    wait_text("members", r#""nodes":[]"#);
+    scene.single.cli().text(&["node", "label", "theirs", "site=north"]);
+    wait_text("members", "theirs");
+    assert!(!wait_text("history", "on theirs").contains("south"));
+}
