@@ -5,7 +5,10 @@ mod decompression;
 mod framing;
 mod json;
 mod limits;
+mod step;
 mod unpacker;
+
+pub(crate) use step::Message;
 
 use crate::prelude::*;
 use crate::troy::parse_json;
@@ -19,6 +22,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
+use step::{Postprocessor, Preprocessor};
 use tremor_codec::Codec;
 
 /// The longest message, so that a peer cannot take all memory.
@@ -127,39 +131,6 @@ impl Format {
         let steps = self.postprocessors.iter().map(postprocessor).collect::<Result<_>>()?;
         let json = (self.codec.name() == "json").then(json::Writer::new);
         Ok(Encoder { steps, json, codec: self.codec.boxed_clone() })
-    }
-}
-
-/// A message, or the error in the place of a broken one.
-pub(crate) type Message = Result<Vec<u8>>;
-
-/// Gives one message at a time, since a few compressed bytes can hold millions.
-trait Preprocessor {
-    /// Takes more bytes, and gives the first message that they complete.
-    fn read(&mut self, bytes: Vec<u8>) -> Option<Message>;
-
-    /// A further message. It is called until there is none, before the next `read`.
-    fn more(&mut self) -> Option<Message> {
-        None
-    }
-
-    /// Takes out what is left at the end of the stream.
-    fn finish(&mut self) -> Option<Message> {
-        None
-    }
-}
-
-trait Postprocessor {
-    fn write(&mut self, message: &[u8], out: &mut Vec<u8>) -> Result<()>;
-
-    /// The bytes that a reader needs to decode all messages so far.
-    fn flush(&mut self) -> Result<Vec<u8>> {
-        Ok(Vec::new())
-    }
-
-    /// The bytes that end the stream.
-    fn finish(&mut self) -> Result<Vec<u8>> {
-        Ok(Vec::new())
     }
 }
 

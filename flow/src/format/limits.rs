@@ -2,6 +2,7 @@
 
 mod avro;
 mod binary;
+mod input;
 mod registry;
 mod yaml;
 
@@ -48,9 +49,4 @@ fn check_msgpack(message: &[u8]) -> Result<()> {
     let mut reader = rmp_serde::Deserializer::from_read_ref(message);
     reader.set_max_depth(MAX_NESTING + 1);
     IgnoredAny::deserialize(&mut reader).map(drop).map_err(|error| anyhow!("a message is not valid msgpack: {error}"))
-}
-
-/// Removes the first `length` bytes.
-fn take<'a>(input: &mut &'a [u8], length: u64) -> Result<&'a [u8]> {
-    input.split_off(..usize::try_from(length)?).context("the message is truncated")
 }

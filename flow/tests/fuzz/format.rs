@@ -7,38 +7,21 @@ mod binary;
 #[path = "../../src/format/framing.rs"]
 #[allow(dead_code)] // not all of its processors are parsers
 mod framing;
+#[path = "../../src/format/limits/input.rs"]
+mod input;
+#[path = "../../src/format/step.rs"]
+#[allow(dead_code)] // only compressors flush
+mod step;
 #[path = "../../src/format/limits/yaml.rs"]
 mod yaml;
 
-use anyhow::{Context as _, Result};
+use step::{Message, Postprocessor, Preprocessor};
 
 /// Far below the real limit, so that short inputs reach it.
 const MAX_MESSAGE: usize = 4096;
 
 mod unpacker {
     pub(super) const MAX_WINDOW: u64 = 16 << 20;
-}
-
-type Message = Result<Vec<u8>>;
-
-trait Preprocessor {
-    fn read(&mut self, bytes: Vec<u8>) -> Option<Message>;
-
-    fn more(&mut self) -> Option<Message> {
-        None
-    }
-
-    fn finish(&mut self) -> Option<Message> {
-        None
-    }
-}
-
-trait Postprocessor {
-    fn write(&mut self, message: &[u8], out: &mut Vec<u8>) -> Result<()>;
-}
-
-fn take<'a>(input: &mut &'a [u8], length: u64) -> Result<&'a [u8]> {
-    input.split_off(..usize::try_from(length)?).context("the message is truncated")
 }
 
 /// The codecs whose scanners accept a message. None may panic or hang.

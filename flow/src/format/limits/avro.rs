@@ -1,6 +1,6 @@
 //! Avro. A message brings its own schema, which can be recursive, and can claim billions of values that take no bytes.
 
-use super::take;
+use super::input::take;
 use crate::format::MAX_MESSAGE;
 use crate::format::unpacker::MAX_WINDOW;
 use anyhow::{Context as _, Result, anyhow, bail, ensure};

@@ -1,6 +1,6 @@
 //! Tremor's own binary formats. Their codecs trust every length, and do not validate UTF-8.
 
-use super::take;
+use super::input::take;
 use crate::troy::MAX_NESTING;
 use anyhow::{Result, bail, ensure};
 
