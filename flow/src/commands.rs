@@ -54,6 +54,9 @@ pub(crate) enum Command {
     },
     /// Run a task in the current folder; a worker calls this
     Task,
+    /// Time patterns of the extractor `grok`; a running flow calls this
+    #[command(hide = true)]
+    TryGrok,
 }
 
 impl Command {
@@ -65,6 +68,7 @@ impl Command {
             Self::Query { file, clock } => query::query(&file, clock).await,
             Self::Describe { file } => describe::describe(&file),
             Self::Task => task().await,
+            Self::TryGrok => crate::troy::serve_trials(),
         }
     }
 }

@@ -5,6 +5,7 @@
 mod extractors;
 mod flows;
 mod functions;
+mod grok;
 mod guards;
 mod json;
 mod library;
@@ -13,6 +14,7 @@ mod text;
 
 pub(crate) use extractors::LimitExtractors;
 pub(crate) use flows::{Args, Flow, Program};
+pub(crate) use grok::serve_trials;
 pub(crate) use guards::make_random_repeatable;
 pub(crate) use json::{MAX_NESTING, check_nesting, parse_json};
 pub(crate) use library::{Modules, Source};

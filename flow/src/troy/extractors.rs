@@ -3,10 +3,12 @@
 //! Tremor has no hook for extractors. So `match TARGET of …` becomes `match check(TARGET) of …`, where `check` fails if
 //! a text that one of the patterns would extract from is over its limit.
 
-use super::check_nesting;
+use super::{check_nesting, grok};
 use crate::prelude::*;
 use anyhow::ensure;
 use std::ops::RangeInclusive;
+use std::sync::Arc;
+use std::time::Duration;
 use tremor_script::ast::visitors::{VisitRes, expr, imut_expr, query};
 use tremor_script::ast::walkers::{ExprWalker, ImutExprWalker, QueryWalker};
 use tremor_script::ast::{
@@ -15,9 +17,6 @@ use tremor_script::ast::{
 };
 use tremor_script::registry::{FResult, mfa, to_runtime_error};
 use tremor_script::{Result, TremorFn};
-
-/// A syslog datagram fits.
-const MAX_GROK: usize = 64 << 10;
 
 /// Adds the checks to the tree that it walks.
 pub(crate) struct LimitExtractors {
@@ -102,27 +101,25 @@ impl query::Visitor<'static> for LimitExtractors {
 #[derive(Clone)]
 enum Check {
     Json,
-    Grok,
+    Grok(Arc<grok::Limit>),
     Field(String, Box<Self>),
     Index(usize, Box<Self>),
     Each(Box<Self>),
 }
 
 impl Check {
-    fn run(&self, value: &Value) -> anyhow::Result<()> {
+    /// `time` is what is left for `grok`.
+    fn run(&self, value: &Value, time: &mut Duration) -> anyhow::Result<()> {
         match (self, value) {
             // Text that is not JSON just does not match. Finding that out needs no recursion.
             (Self::Json, Value::String(text)) => check_nesting(text.as_bytes()).or_else(|error| {
                 ensure!(simd_json::to_tape(&mut text.as_bytes().to_vec()).is_err(), "json||: {error}");
                 Ok(())
             }),
-            (Self::Grok, Value::String(text)) => {
-                ensure!(text.len() <= MAX_GROK, "grok||: the text has more than {MAX_GROK} bytes");
-                Ok(())
-            }
-            (Self::Field(name, inner), _) => value.get(name.as_str()).map_or(Ok(()), |field| inner.run(field)),
-            (Self::Index(index, inner), _) => value.get_idx(*index).map_or(Ok(()), |item| inner.run(item)),
-            (Self::Each(inner), Value::Array(items)) => items.iter().try_for_each(|item| inner.run(item)),
+            (Self::Grok(limit), Value::String(text)) => limit.check(text, time),
+            (Self::Field(name, inner), _) => value.get(name.as_str()).map_or(Ok(()), |field| inner.run(field, time)),
+            (Self::Index(index, inner), _) => value.get_idx(*index).map_or(Ok(()), |item| inner.run(item, time)),
+            (Self::Each(inner), Value::Array(items)) => items.iter().try_for_each(|item| inner.run(item, time)),
             _ => Ok(()),
         }
     }
@@ -187,7 +184,7 @@ fn of_items(items: &[ArrayPredicatePattern], step: fn(usize, Box<Check>) -> Chec
 fn of_test(test: &TestExpr) -> Vec<Check> {
     match test.id.to_lowercase().as_str() {
         "json" => vec![Check::Json],
-        "grok" => vec![Check::Grok],
+        "grok" => vec![Check::Grok(Arc::new(grok::Limit::new(&test.test)))],
         _ => Vec::new(),
     }
 }
@@ -207,7 +204,8 @@ impl Checks {
 
 impl TremorFn for Checks {
     fn invoke<'event>(&self, _: &EventContext, args: &[&Value<'event>]) -> FResult<Value<'event>> {
-        let checked = self.checks.iter().try_for_each(|check| check.run(args[0]));
+        let mut time = grok::MAX_TIME;
+        let checked = self.checks.iter().try_for_each(|check| check.run(args[0], &mut time));
         checked.map(|()| args[0].clone()).map_err(|error| {
             to_runtime_error(mfa("extractor", "limit", 1), format!("match in line {}: {error}", self.line))
         })

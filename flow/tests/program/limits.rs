@@ -51,3 +51,24 @@ fn random_values_differ_unless_the_clock_is_fixed_and_their_length_is_limited() 
     assert_eq!(drawn.iter().filter_map(Value::as_array).flatten().collect::<HashSet<_>>().len(), 400);
     assert_eq!(query(text, &events, &["--clock", "1"]), query(text, &events, &["--clock", "1"]));
 }
+
+#[test]
+fn a_text_on_which_grok_is_slow_fails_only_its_event() {
+    for (rule, good, long, slow) in [
+        // Minutes of backtracking, and seconds of scanning without any.
+        (
+            "%{DATA:a} %{DATA:b} %{DATA:c} %{DATA:d} %{INT:n}$",
+            "a b c d 1",
+            "a".repeat(60_000) + " b c d 1",
+            "a ".repeat(999) + "1 a",
+        ),
+        ("%{DATA:a}[a-z]++[0-9]", "a1", "-".repeat(60_000) + "a1", "a".repeat(60_000)),
+        ("%{X:a=.*?} %{X:b} %{X:c} %{X:d} %{INT:n}$", "a b c d 1", "a b c d 1".to_owned(), "a ".repeat(999) + "1 a"),
+    ] {
+        let text = format!("select match event of case ~ grok|{rule}| => 1 case _ => 0 end from in into out;");
+        let (mut events, log) = query(&text, &[&*long, &slow, good, "-", &long].map(Value::from), &[]);
+        let errors = Value::from_iter(events.extract_if(.., |event| !event.is_number())).to_string();
+        assert_eq!(events, [1, 1, 0, 1], "{rule}: {log}");
+        assert!((log + &errors).contains("takes more than 50ms"), "{rule}");
+    }
+}

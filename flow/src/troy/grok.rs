@@ -1,0 +1,94 @@
+//! Finds out, in bounded time, whether a pattern of `grok` is too slow on a text.
+//!
+//! Tremor's matcher backtracks, and cannot be interrupted. Most texts are cleared by a copy of the pattern with a limit
+//! of retries. That limit must assume the worst, so the other texts are tried in a child process, which can end.
+
+mod trial;
+
+pub(crate) use trial::serve_trials;
+
+use anyhow::{Result, ensure};
+use grok::parser::{GrokComponent, grok_split};
+use onig::{MatchParam, Regex, SearchOptions};
+use rustix::time::{ClockId, clock_gettime};
+use std::path::Path;
+use std::time::Duration;
+
+/// A syslog datagram fits.
+const MAX_TEXT: usize = 64 << 10;
+/// CPU time for the patterns of one `match`. Less than the matcher needs to give up by itself, which looks like no match.
+pub(super) const MAX_TIME: Duration = Duration::from_millis(50);
+/// Retries times the length of the text, since each retry may scan all of it. At worst some milliseconds.
+const QUICK_STEPS: usize = 1 << 23;
+/// If this file exists, Tremor prefers its definitions to the built-in ones.
+const SITE_PATTERNS: &str = "/etc/tremor/grok.patterns";
+
+pub(super) struct Limit {
+    rule: String,
+    /// Finds the pattern anywhere within one attempt, since retries are counted for each attempt.
+    copy: Option<Regex>,
+}
+
+impl Limit {
+    pub(super) fn new(rule: &str) -> Self {
+        let expanded = if Path::new(SITE_PATTERNS).exists() { None } else { expand(rule) };
+        let start = if rule.starts_with('^') && !rule.contains('|') { r"(?:.*\n)*?" } else { "(?m:.*?)" };
+        Self { rule: rule.to_owned(), copy: expanded.and_then(|it| Regex::new(&format!("{start}(?:{it})")).ok()) }
+    }
+
+    /// Takes the time that the pattern needs from `left`.
+    pub(super) fn check(&self, text: &str, left: &mut Duration) -> Result<()> {
+        ensure!(text.len() <= MAX_TEXT, "grok||: the text has more than {MAX_TEXT} bytes");
+        let start = cpu_time(ClockId::ThreadCPUTime);
+        let time = if self.is_quick(text) {
+            cpu_time(ClockId::ThreadCPUTime).saturating_sub(start)
+        } else {
+            trial::time(&self.rule, text, *left)?
+        };
+        *left = left.saturating_sub(time);
+        ensure!(
+            !left.is_zero(),
+            "grok||: matching takes more than {MAX_TIME:?}; anchor the pattern with ^, or use `re` or `dissect`"
+        );
+        Ok(())
+    }
+
+    fn is_quick(&self, text: &str) -> bool {
+        let mut limit = MatchParam::default();
+        limit.set_retry_limit_in_match((QUICK_STEPS / text.len().max(256)) as u32);
+        let options = SearchOptions::SEARCH_OPTION_NONE;
+        self.copy.as_ref().is_some_and(|copy| copy.match_with_param(text, 0, options, None, limit).is_ok())
+    }
+}
+
+/// The regular expression of a rule that uses only built-in definitions.
+fn expand(rule: &str) -> Option<String> {
+    let part = |part: GrokComponent<'_>| match part {
+        GrokComponent::RegularExpression { string, .. } => Some(string.to_owned()),
+        GrokComponent::GrokPattern { name, definition: "", .. } => {
+            let (_, definition) = grok::patterns().iter().find(|(known, _)| *known == name)?;
+            Some(format!("(?:{})", expand(definition)?))
+        }
+        _ => None,
+    };
+    grok_split(rule).map(part).collect()
+}
+
+/// Unlike the wall clock, it does not fail events because the machine is busy.
+fn cpu_time(clock: ClockId) -> Duration {
+    clock_gettime(clock).try_into().unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ordinary_lines_need_no_child_process() {
+        let line = r#"10.0.0.1 - - [10/Oct/2026:13:55:36 +0000] "GET /a/b?c=d HTTP/1.1" 200 2326 "-" "curl/8""#;
+        for rule in ["%{COMBINEDAPACHELOG}", "%{SYSLOGBASE} %{GREEDYDATA:text}", "^%{WORD:a} %{INT:b}$"] {
+            assert!(Limit::new(rule).is_quick(line), "{rule}");
+        }
+        assert!(!Limit::new("%{DATA:a} %{DATA:b} %{DATA:c} %{INT:d}$").is_quick(&"a ".repeat(500)));
+    }
+}
