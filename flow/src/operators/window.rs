@@ -4,7 +4,7 @@ use super::MAX_AGE;
 use crate::event::Event;
 use crate::log::no_effect;
 use crate::prelude::*;
-use crate::troy::{error_at, warn};
+use crate::troy::error_at;
 use tremor_script::Result;
 use tremor_script::ast::{Script, WindowDefinition, WindowKind};
 
@@ -44,10 +44,9 @@ impl Window {
         }
         for (name, _) in &definition.params.with.0 {
             if !matches!(name.as_str(), "size" | "interval" | "max_groups" | "max_age") {
-                warn(
-                    name,
-                    &format!("`{name}` is ignored; a window has the settings size, interval, max_groups and max_age"),
-                );
+                let known = "A window has the settings size, interval, max_groups and max_age";
+                no_effect(format!("`{name}` on a window"))
+                    .map_err(|error| error_at(name, format!("{error}. {known}")))?;
             }
         }
         let settings = definition.params.render()?;
@@ -65,6 +64,10 @@ impl Window {
                 no_effect(format!("a `{name}` that is no whole number"))
                     .map_err(|error| error_at(&definition, error))?;
             }
+        }
+        if definition.tick_script.is_some() && !matches!(start, Progress::State(_)) {
+            no_effect("`script from tick` on a window without `state`")
+                .map_err(|error| error_at(&definition, error))?;
         }
         let max_age = settings.get_u64("max_age");
         let max_groups = settings.get_usize("max_groups").unwrap_or(usize::MAX);

@@ -193,6 +193,23 @@ fn a_setting_without_effect_is_refused_but_only_warned_of_in_an_archive() {
 }
 
 #[test]
+fn an_unknown_setting_of_a_window_is_refused_but_only_warned_of_in_an_archive() {
+    for rest in [", emit_empty_windows = true", "script from tick true script 1"] {
+        let count = format!(
+            "define window w from tumbling with size = 2 {rest} end; select aggr::stats::count() from in[w] into out;"
+        );
+        let files = [("main.troy", &*main_flow(&through("io", "p", &count, "io")))];
+        for command in ["describe", "run"] {
+            let log = Running::start(&[command, "main.troy"], &files).end(1);
+            assert!(log.contains("has no effect; remove it") && log.contains("main.troy:2:"), "{log}");
+        }
+        let files = [("main.troy", &*files[0].1.replace("use tremor::pipelines;", ""))];
+        let log = Running::start(&["task"], &files).end(1);
+        assert!(log.starts_with("warning: ") && log.contains("LONGSHORE_SOCKET is not set"), "{log}");
+    }
+}
+
+#[test]
 fn describe_names_the_topics_that_do_not_depend_on_a_missing_argument() {
     let text = r#"define flow main args missing, given = "b" flow
         define connector t from cluster_topic args name = "a" with codec = "json", config = {"topic": args.name} end;
