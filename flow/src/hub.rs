@@ -16,6 +16,7 @@ mod outlet;
 mod queue;
 mod retry;
 mod ticket;
+mod unacked;
 mod vnode;
 
 pub(crate) use context::Context;
@@ -24,6 +25,7 @@ pub(crate) use outlet::{Outlet, READ_SIZE};
 pub(crate) use queue::Queue;
 pub(crate) use retry::{Reconnect, Retry};
 pub(crate) use ticket::{Delivery, Ticket};
+pub(crate) use unacked::{Batch, Gauge, Unacked, measure};
 pub(crate) use vnode::{Clock, Vnode};
 
 use crate::event::{Event, Outcome, Port, Pressure, VnodeId};
@@ -56,6 +58,8 @@ pub(crate) struct Hub {
     phase: watch::Sender<Phase>,
     activity: Rc<Activity>,
     ready: Cell<usize>,
+    /// Events that lie in the pipes of outputs. Each holds one [`Busy`].
+    unread: Cell<usize>,
     vnodes: RefCell<BTreeMap<VnodeId, Rc<Cell<Clock>>>>,
     /// A source continues where an earlier run has stopped. Set before it is ready.
     pub(crate) is_resuming: Cell<bool>,

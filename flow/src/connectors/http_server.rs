@@ -60,7 +60,7 @@ impl Connector for HttpServer {
     async fn run(self, context: Context<'_>) -> Result<()> {
         let Config { url, tls, .. } = &self.config;
         let listen = Listen { address: url, tls: tls.as_ref(), options: SocketOptions::default(), backlog: None };
-        let serve = listen.serve(context, async |stream, _| self.serve(context, stream).await);
+        let serve = listen.serve(context, async |(stream, _), _| self.serve(context, stream).await);
         let answer = async {
             while let Some(Delivery { event, ticket, .. }) = context.input().next().await {
                 match self.answer(context, &event).await {

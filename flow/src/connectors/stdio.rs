@@ -3,10 +3,9 @@
 use super::shared::local_origin;
 use super::{Connector, Inputs, Settings};
 use crate::format::Format;
-use crate::hub::{Context, Outlet, READ_SIZE};
+use crate::hub::{Context, Outlet, READ_SIZE, Unacked, measure};
 use anyhow::{Result, ensure};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 use tokio::io::{stderr, stdin, stdout};
 
 static HAS_READER: AtomicBool = AtomicBool::new(false);
@@ -33,8 +32,9 @@ impl Connector for Stdio {
             Ok(())
         };
         let queues = &context.own().queues;
-        let output = queues[0].write(context, stdout(), &self.0, Duration::MAX);
-        let errors = queues[1].write(context, stderr(), &self.0, Duration::MAX);
+        let ((output, of_output), (errors, of_errors)) = (measure(stdout()), measure(stderr()));
+        let output = queues[0].write(context, output, &self.0, Unacked::of_output(context.hub, of_output));
+        let errors = queues[1].write(context, errors, &self.0, Unacked::of_output(context.hub, of_errors));
         tokio::try_join!(read, output, errors).map(drop)
     }
 }

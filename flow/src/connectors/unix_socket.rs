@@ -8,7 +8,7 @@ use super::shared::peers::Peers;
 use super::shared::{local_origin, read_size};
 use super::{Connector, Settings};
 use crate::format::Format;
-use crate::hub::{Context, Outlet};
+use crate::hub::{Context, Outlet, measure};
 use crate::prelude::*;
 use anyhow::{Context as _, Result};
 use serde::Deserialize;
@@ -57,8 +57,9 @@ impl Connector for Server {
             let mut outlet = Outlet::new(context, local_origin("tremor-unix-socket-server", Some(name.clone())));
             let peer = outlet.stream().number;
             outlet.meta = literal!({"unix_socket_server": {"path": name.clone(), "peer": peer}});
+            let (stream, gauge) = measure(stream);
             let served = peers.add(context, peer, &mut outlet).stream(
-                Box::new(stream),
+                (Box::new(stream), gauge),
                 outlet,
                 &self.format,
                 read_size(self.config.buf_size),
@@ -133,12 +134,13 @@ impl Connector for Client {
 
     async fn run(self, context: Context<'_>) -> Result<()> {
         let connect = async || {
+            let (stream, gauge) = measure(UnixStream::connect(writable(&self.path)).await?);
             // The buffer absorbs the empty write that probes TCP for a reset. Here that would fail after any close,
             // and unread data shows as a reset when reading.
-            let stream: Stream = Box::new(BufWriter::new(UnixStream::connect(writable(&self.path)).await?));
+            let stream: Stream = Box::new(BufWriter::new(stream));
             let mut outlet = Outlet::new(context, local_origin("tremor-unix-socket-client", Some(self.path.clone())));
             outlet.meta = literal!({"unix_socket_client": {"peer": self.path.clone()}});
-            Ok((stream, outlet))
+            Ok(((stream, gauge), outlet))
         };
         self.client.run(context, &self.path, connect).await
     }

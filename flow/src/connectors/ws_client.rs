@@ -63,7 +63,7 @@ impl Connector for WsClient {
         context.ready();
         let connection = async |retry: &mut Retry<'_>| {
             let connect = timeout(CONNECT, async {
-                let (stream, outlet) = dialer.connect(context, "ws_client").await?;
+                let ((stream, _), outlet) = dialer.connect(context, "ws_client").await?;
                 anyhow::Ok((client_async_with_config(&self.url, stream, Some(ws::config())).await?.0, outlet))
             });
             let Some(connected) = context.before(Phase::Closing, connect).await else { return Ok(()) };

@@ -1,12 +1,12 @@
 //! `ws_server`: events from all WebSocket connections. Events at its input are routed as those of `tcp_server`.
 
-use super::shared::net::{Address, CONNECT, Listen, SocketOptions, Stream, WRITE, named_peer};
+use super::shared::net::{Address, CONNECT, Listen, Measured, SocketOptions, WRITE, named_peer};
 use super::shared::peers::Peers;
 use super::shared::tls::ServerTls;
 use super::shared::ws::{self, Reader};
 use super::{Connector, Settings};
 use crate::format::Format;
-use crate::hub::{Context, Outlet, Phase, Queue};
+use crate::hub::{Batch, Context, Outlet, Phase, Queue, Unacked};
 use anyhow::{Context as _, Result, ensure};
 use futures_util::{SinkExt, StreamExt};
 use serde::Deserialize;
@@ -58,7 +58,7 @@ impl WsServer {
     async fn serve(
         &self,
         context: Context<'_>,
-        stream: Stream,
+        (stream, gauge): Measured,
         peer: SocketAddr,
         mut outlet: Outlet<'_>,
     ) -> Result<()> {
@@ -67,15 +67,19 @@ impl WsServer {
         let (mut writer, reader) = socket.context("no WebSocket handshake")??.split();
         let connection = self.peers.add(context, peer, &mut outlet);
         let queue = Rc::clone(&connection.queue);
+        let unacked = Unacked::new(context.hub, Some(gauge), WRITE);
         let write = async {
             while let Some((delivery, message)) = ws::next_frame(&queue, &self.format).await {
+                let (batch, length) = (Batch::default(), message.len());
                 timeout(WRITE, writer.send(message)).await.context("the peer takes no more bytes")??;
-                delivery.ticket.ack();
+                batch.add(delivery);
+                unacked.push(batch, length).await?;
             }
+            unacked.settle().await;
             let _ = timeout(WRITE, writer.close()).await;
             Ok(())
         };
-        connection.run(self.read(context, reader, outlet, &queue), write).await
+        connection.run(self.read(context, reader, outlet, &queue), unacked.during(write)).await
     }
 
     async fn read(

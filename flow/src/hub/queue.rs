@@ -1,11 +1,10 @@
 //! The events that wait for a sink, and their way into a stream of bytes.
 
-use super::{Context, Delivery, Phase, Ticket};
+use super::{Batch, Context, Delivery, Phase, Unacked};
 use crate::format::{Encoder, Format};
 use anyhow::{Context as _, Result, ensure};
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
-use std::time::Duration;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::sync::Notify;
 use tokio::task::coop::consume_budget;
@@ -104,32 +103,42 @@ impl Queue {
         Some(delivery)
     }
 
-    /// Writes all events until the queue is closed. Each is acknowledged when the system has taken its bytes.
+    /// Writes all events until the queue is closed. `unacked` acknowledges them.
     pub(crate) async fn write(
+        &self,
+        context: Context<'_>,
+        writer: impl AsyncWrite + Unpin,
+        format: &Format,
+        unacked: Unacked<'_>,
+    ) -> Result<()> {
+        unacked.during(self.write_all(context, writer, format, &unacked)).await
+    }
+
+    async fn write_all(
         &self,
         context: Context<'_>,
         mut writer: impl AsyncWrite + Unpin,
         format: &Format,
-        deadline: Duration,
+        unacked: &Unacked<'_>,
     ) -> Result<()> {
         let mut write = async |bytes: &[u8]| {
             let written = async { writer.write_all(bytes).await.and(writer.flush().await) };
-            anyhow::Ok(timeout(deadline, written).await.context("the peer takes no more bytes")??)
+            anyhow::Ok(timeout(unacked.deadline, written).await.context("the peer takes no more bytes")??)
         };
-        let (mut encoder, mut bytes, mut tickets) = (format.encoder()?, Vec::new(), Vec::new());
+        let (mut encoder, mut bytes) = (format.encoder()?, Vec::new());
         let mut is_used = false;
         self.is_interrupted.set(false);
         while let Some(first) = self.next().await {
             is_used = true;
-            let mut next = Some(first);
+            let (mut next, batch) = (Some(first), Batch::default());
             // A stop must see the progress of a slow reader.
             let size = if context.hub.phase() >= Phase::Draining { WRITE_SIZE / 32 } else { WRITE_SIZE };
             while let Some(delivery) = next {
                 if delivery.event.batch.is_none() {
-                    tickets.extend(encode(&mut encoder, delivery, &mut bytes).await);
+                    encode(&mut encoder, delivery, &mut bytes, &batch).await;
                 } else {
                     for one in delivery.unbatch() {
-                        tickets.extend(encode(&mut encoder, one, &mut bytes).await);
+                        encode(&mut encoder, one, &mut bytes, &batch).await;
                     }
                 }
                 // A source in the middle of a read has had its next turn after two of ours.
@@ -138,13 +147,14 @@ impl Queue {
                         yield_now().await;
                     }
                 }
-                next = if bytes.len() + tickets.len() < size { self.pop() } else { None };
+                next = if bytes.len() + batch.len() < size { self.pop() } else { None };
             }
             encoder.flush(&mut bytes)?;
-            write(&bytes).await.with_context(|| format!("cannot write {} events", tickets.len()))?;
+            write(&bytes).await.with_context(|| format!("cannot write {} events", batch.len()))?;
+            unacked.push(batch, bytes.len()).await?;
             bytes.clear();
-            tickets.drain(..).for_each(Ticket::ack);
         }
+        unacked.settle().await;
         // An output that is not in use stays empty, also with a compressor.
         if is_used {
             encoder.finish(&mut bytes)?;
@@ -153,12 +163,11 @@ impl Queue {
     }
 }
 
-/// Gives the ticket back, unless the event cannot be encoded.
-async fn encode(encoder: &mut Encoder, delivery: Delivery, out: &mut Vec<u8>) -> Option<Ticket> {
+/// Adds the event to the batch, unless it cannot be encoded.
+async fn encode(encoder: &mut Encoder, delivery: Delivery, out: &mut Vec<u8>, batch: &Batch) {
     let (value, meta) = delivery.event.data.parts();
     if let Err(error) = encoder.encode(value, meta, out).await {
-        delivery.ticket.refuse(&error);
-        return None;
+        return delivery.ticket.refuse(&error);
     }
-    Some(delivery.ticket)
+    batch.add(delivery);
 }

@@ -11,3 +11,4 @@ mod network;
 mod queries;
 mod running;
 mod sockets;
+mod streams;

@@ -2,7 +2,7 @@
 
 use super::{File, Mode};
 use crate::connectors::shared::disk::{blocking, replace, state_file, sync_name, writable};
-use crate::hub::Context;
+use crate::hub::{Context, Unacked, measure};
 use anyhow::Result;
 use futures_util::future::LocalBoxFuture;
 use std::io::{self, SeekFrom};
@@ -21,7 +21,8 @@ impl File {
         let mut file = context.open(async || Ok(options.open(&path).await?)).await?;
         context.ready();
         if !file.metadata().await?.is_file() {
-            return context.input().write(context, file, &self.format, Duration::MAX).await;
+            let (file, gauge) = measure(file);
+            return context.input().write(context, file, &self.format, Unacked::of_output(context.hub, gauge)).await;
         }
         let appends = mode == Mode::Append || self.continues(context).await?;
         if !appends && mode == Mode::Truncate {
@@ -40,7 +41,8 @@ impl File {
             file.write_all(&[terminator]).await?;
         }
         let handle = Arc::new(file.try_clone().await?.into_std().await);
-        context.input().write(context, Synced { file, handle, syncing: None }, &self.format, Duration::MAX).await
+        let unacked = Unacked::new(context.hub, None, Duration::MAX);
+        context.input().write(context, Synced { file, handle, syncing: None }, &self.format, unacked).await
     }
 
     /// Whether the file holds output of an earlier run of this task, which the sources will not send again.

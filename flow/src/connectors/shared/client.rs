@@ -1,13 +1,13 @@
 //! The client of a byte stream: one connection, made again when it ends. While there is none, its sources wait.
 //!
-//! A stream has no acknowledgements, and a reset discards what the buffers of both sides hold. So the last messages
-//! are kept, and sent again unless the connection has ended in order.
+//! An event is acknowledged when its bytes have reached the peer's socket. A reset may still discard them there, so the
+//! last messages are kept beyond that, and sent again unless the connection has ended in order.
 
-use super::net::{CONNECT, Stream};
+use super::net::{CONNECT, Measured, Stream};
 use super::read_size;
 use crate::connectors::Settings;
 use crate::format::{Encoder, Format, Named};
-use crate::hub::{Busy, Context, Delivery, Outlet, Phase, Ticket};
+use crate::hub::{Batch, Busy, Context, Delivery, Outlet, Phase, Unacked};
 use crate::prelude::*;
 use anyhow::{Context as _, Result, anyhow};
 use futures_util::future::{FusedFuture as _, FutureExt as _};
@@ -53,8 +53,8 @@ struct Chunk {
     bytes: Vec<u8>,
     /// Where each message ends.
     ends: Vec<usize>,
-    /// Until it has been written once.
-    tickets: Vec<Ticket>,
+    /// Empty once the peer has acknowledged it.
+    tickets: Batch,
     written: Instant,
 }
 
@@ -74,7 +74,7 @@ impl StreamClient {
         &self,
         context: Context<'a>,
         peer: &str,
-        connect: impl AsyncFn() -> Result<(Stream, Outlet<'a>)>,
+        connect: impl AsyncFn() -> Result<(Measured, Outlet<'a>)>,
     ) -> Result<()> {
         let (busy, mut retry) = (context.busy(), context.retry());
         retry.down();
@@ -123,8 +123,10 @@ impl StreamClient {
     }
 
     /// Ends well if the server has closed in order, or the flow has.
-    async fn exchange(&self, stream: Stream, outlet: Outlet<'_>, kept: &mut Unconfirmed<'_>) -> Result<()> {
+    async fn exchange(&self, (stream, gauge): Measured, outlet: Outlet<'_>, kept: &mut Unconfirmed<'_>) -> Result<()> {
         let (context, (mut reader, mut writer)) = (kept.context, io::split(stream));
+        // TCP has its own timeout. A local peer that does not read holds the sources back.
+        let unacked = Unacked::new(context.hub, Some(gauge), Duration::MAX);
         let read = async {
             let read = async {
                 outlet.read(&mut reader, &self.format, self.read_size).await?;
@@ -138,7 +140,7 @@ impl StreamClient {
             result.or_else(|error| if kind(&error) == Some(ErrorKind::UnexpectedEof) { Ok(()) } else { Err(error) })
         };
         context.input().resume();
-        let (mut read, mut write) = (pin!(read.fuse()), pin!(self.write(&mut writer, kept)));
+        let (mut read, mut write) = (pin!(read.fuse()), pin!(unacked.during(self.write(&mut writer, kept, &unacked))));
         let (written, mut was_read) = tokio::select! {
             written = &mut write => (written, Ok(())),
             // A server that has only closed its own side still gets what is being written.
@@ -150,7 +152,12 @@ impl StreamClient {
         was_read.and(written)
     }
 
-    async fn write(&self, writer: &mut WriteHalf<Stream>, kept: &mut Unconfirmed<'_>) -> Result<()> {
+    async fn write(
+        &self,
+        writer: &mut WriteHalf<Stream>,
+        kept: &mut Unconfirmed<'_>,
+        unacked: &Unacked<'_>,
+    ) -> Result<()> {
         let context = kept.context;
         let (mut codec, mut framing, mut out) = (self.codec.encoder()?, self.framing.encoder()?, Vec::new());
         for chunk in &mut kept.chunks {
@@ -159,13 +166,14 @@ impl StreamClient {
                 frame(&mut framing, &chunk.bytes[std::mem::replace(&mut start, *end)..*end], &mut out).await?;
             }
             framing.flush(&mut out)?;
-            chunk.write(writer, &mut out).await?;
+            chunk.write(writer, &mut out, unacked).await?;
         }
+        unacked.settle().await;
         kept.busy = None;
         let resent = Instant::now();
         kept.chunks.iter_mut().for_each(|chunk| chunk.written = resent);
         while let Some(first) = context.input().next().await {
-            let mut chunk = Chunk { bytes: Vec::new(), ends: Vec::new(), tickets: Vec::new(), written: resent };
+            let mut chunk = Chunk { bytes: Vec::new(), ends: Vec::new(), tickets: Batch::default(), written: resent };
             let mut next = Some(first);
             while let Some(delivery) = next {
                 for one in delivery.unbatch() {
@@ -174,8 +182,9 @@ impl StreamClient {
                 next = if chunk.bytes.len() + chunk.ends.len() < CHUNK { context.input().pop() } else { None };
             }
             framing.flush(&mut out)?;
-            kept.push(chunk).write(writer, &mut out).await?;
+            kept.push(chunk).write(writer, &mut out, unacked).await?;
         }
+        unacked.settle().await;
         let Some(last) = kept.chunks.back().map(|chunk| chunk.written) else {
             let _ = writer.shutdown().await;
             return Ok(());
@@ -204,14 +213,14 @@ impl Chunk {
             return delivery.ticket.refuse(&error);
         }
         self.ends.push(self.bytes.len());
-        self.tickets.push(delivery.ticket);
+        self.tickets.add(delivery);
     }
 
-    async fn write(&mut self, writer: &mut WriteHalf<Stream>, out: &mut Vec<u8>) -> Result<()> {
+    async fn write(&mut self, writer: &mut WriteHalf<Stream>, out: &mut Vec<u8>, unacked: &Unacked<'_>) -> Result<()> {
         writer.write_all(out).await.and(writer.flush().await)?;
-        out.clear();
         self.written = Instant::now();
-        std::mem::take(&mut self.tickets).into_iter().for_each(Ticket::ack);
+        unacked.push(self.tickets.clone(), out.len()).await?;
+        out.clear();
         Ok(())
     }
 
@@ -223,9 +232,9 @@ impl Chunk {
 
 impl Unconfirmed<'_> {
     fn push(&mut self, chunk: Chunk) -> &mut Chunk {
-        while let Some(old) =
-            self.chunks.pop_front_if(|old| self.bytes - old.size() >= KEPT_BYTES || old.written.elapsed() > KEPT_TIME)
-        {
+        while let Some(old) = self.chunks.pop_front_if(|old| {
+            old.tickets.len() == 0 && (self.bytes - old.size() >= KEPT_BYTES || old.written.elapsed() > KEPT_TIME)
+        }) {
             self.bytes -= old.size();
         }
         self.bytes += chunk.size();
@@ -249,8 +258,9 @@ impl Drop for Unconfirmed<'_> {
     fn drop(&mut self) {
         // Events that still have their ticket are counted by it.
         let messages: usize = self.chunks.iter().map(|chunk| chunk.ends.len() - chunk.tickets.len()).sum();
-        if messages > 0 {
-            self.context.count_dropped(messages as u64, &anyhow!("they were written, but may not have arrived"));
+        if messages > 0 && self.busy.is_some() {
+            self.context
+                .count_dropped(messages as u64, &anyhow!("the connection broke, and the peer may not have read them"));
         }
     }
 }

@@ -1,8 +1,8 @@
 //! Outgoing TCP connections, with or without TLS.
 
-use super::net::{Address, SocketOptions, Stream, WRITE, origin_scheme, peer_meta};
+use super::net::{Address, Measured, SocketOptions, Stream, WRITE, origin_scheme, peer_meta};
 use super::tls::ClientTls;
-use crate::hub::{Context, Outlet};
+use crate::hub::{Context, Outlet, measure};
 use crate::prelude::*;
 use anyhow::{Result, anyhow};
 use rustix::net::sockopt::set_tcp_user_timeout;
@@ -41,7 +41,7 @@ impl<'c> Dialer<'c> {
     }
 
     /// `kind` names the connector in the origin and metadata of events.
-    pub(crate) async fn connect<'a>(&self, context: Context<'a>, kind: &'static str) -> Result<(Stream, Outlet<'a>)> {
+    pub(crate) async fn connect<'a>(&self, context: Context<'a>, kind: &'static str) -> Result<(Measured, Outlet<'a>)> {
         let Address { host, port, .. } = self.address;
         let stream = self.dial().await?;
         // Otherwise a dead line takes writes for a quarter of an hour.
@@ -49,9 +49,11 @@ impl<'c> Dialer<'c> {
         let (scheme, path) = (origin_scheme(kind), vec![stream.local_addr()?.port().to_string()]);
         let mut outlet = Outlet::new(context, EventOriginUri { scheme, host: host.clone(), port: Some(*port), path });
         outlet.meta.try_insert(kind, literal!({"tls": self.tls.is_some(), "peer": peer_meta(stream.peer_addr()?)}));
-        Ok(match &self.tls {
-            Some((connector, name)) => (Box::new(connector.connect(name.clone(), stream).await?), outlet),
-            None => (Box::new(stream), outlet),
-        })
+        let (stream, gauge) = measure(stream);
+        let stream: Stream = match &self.tls {
+            Some((connector, name)) => Box::new(connector.connect(name.clone(), stream).await?),
+            None => Box::new(stream),
+        };
+        Ok(((stream, gauge), outlet))
     }
 }

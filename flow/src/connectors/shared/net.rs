@@ -2,7 +2,7 @@
 
 use super::tls::ServerTls;
 use crate::event::Event;
-use crate::hub::{Context, Outlet, Phase};
+use crate::hub::{Context, Gauge, Outlet, Phase, measure};
 use crate::prelude::*;
 use anyhow::{Context as _, Result};
 use futures_util::StreamExt;
@@ -28,6 +28,8 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// A connection with or without TLS.
 pub(crate) type Stream = Box<dyn Io>;
+/// The same, with the gauge of its socket.
+pub(crate) type Measured = (Stream, Gauge);
 pub(crate) trait Io: AsyncRead + AsyncWrite + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Unpin> Io for T {}
 
@@ -109,7 +111,7 @@ impl Listen<'_> {
     pub(crate) async fn serve(
         &self,
         context: Context<'_>,
-        serve: impl AsyncFn(Stream, SocketAddr) -> Result<()>,
+        serve: impl AsyncFn(Measured, SocketAddr) -> Result<()>,
     ) -> Result<()> {
         let Address { host, port, .. } = self.address;
         let tls = self.tls.map(ServerTls::acceptor).transpose()?;
@@ -171,9 +173,11 @@ pub(crate) async fn accept_all<T>(
     Ok(())
 }
 
-async fn secure(stream: TcpStream, tls: Option<&TlsAcceptor>) -> Result<Stream> {
-    Ok(match tls {
+async fn secure(stream: TcpStream, tls: Option<&TlsAcceptor>) -> Result<Measured> {
+    let (stream, gauge) = measure(stream);
+    let stream: Stream = match tls {
         Some(tls) => Box::new(timeout(CONNECT, tls.accept(stream)).await.context("no TLS handshake")??),
         None => Box::new(stream),
-    })
+    };
+    Ok((stream, gauge))
 }

@@ -1,10 +1,10 @@
 //! The connections of a server. An event at its input goes to the peer that its metadata names, or else to the
 //! connections from which it has come. Each connection has its own queue, so a slow peer holds up only itself.
 
-use super::net::{Stream, WRITE};
+use super::net::{Measured, WRITE};
 use crate::event::{Event, StreamId};
 use crate::format::Format;
-use crate::hub::{Context, Delivery, Outlet, Phase, Queue};
+use crate::hub::{Context, Delivery, Outlet, Phase, Queue, Unacked};
 use anyhow::{Context as _, Result};
 use futures_util::future::{FusedFuture as _, FutureExt as _};
 use std::cell::RefCell;
@@ -72,11 +72,18 @@ impl<K: Copy + Eq + Hash> Peers<K> {
 
 impl<K: Eq + Hash> Connection<'_, K> {
     /// Serves a byte stream.
-    pub(crate) async fn stream(self, stream: Stream, outlet: Outlet<'_>, format: &Format, size: usize) -> Result<()> {
+    pub(crate) async fn stream(
+        self,
+        (stream, gauge): Measured,
+        outlet: Outlet<'_>,
+        format: &Format,
+        size: usize,
+    ) -> Result<()> {
         let (context, queue, (reader, mut writer)) = (self.context, self.queue.clone(), tokio::io::split(stream));
         let mut outlet = outlet;
         outlet.answers = Some(&queue);
-        self.run(outlet.read(reader, format, size), queue.write(context, &mut writer, format, WRITE)).await?;
+        let unacked = Unacked::new(context.hub, Some(gauge), WRITE);
+        self.run(outlet.read(reader, format, size), queue.write(context, &mut writer, format, unacked)).await?;
         let _ = timeout(WRITE, writer.shutdown()).await;
         Ok(())
     }

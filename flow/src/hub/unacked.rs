@@ -1,0 +1,181 @@
+//! The events that are written to a byte stream, until its peer has acknowledged their bytes.
+//!
+//! The kernel tells only how many bytes are outstanding. An event is acknowledged when at least as many were written
+//! after it. TLS and WebSocket only add bytes, so this holds for them too.
+
+mod diag;
+mod gauge;
+
+pub(crate) use gauge::{Gauge, measure};
+
+use super::{Delivery, Hub, Phase, Ticket};
+use anyhow::{Result, ensure};
+use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
+use std::convert::Infallible;
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+use tokio::sync::Notify;
+use tokio::time::sleep;
+
+/// The writer waits from so many events on. With small ones, the kernel's buffer would hold millions.
+const MAX_EVENTS: usize = 64 << 10;
+/// And from so many bytes in memory on, which a compressor may have made small.
+const MAX_MEMORY: usize = 32 << 20;
+/// No event tells of an acknowledgement, so the kernel is polled, with pauses between these two.
+const FIRST_PAUSE: Duration = Duration::from_millis(1);
+const LONGEST_PAUSE: Duration = Duration::from_millis(50);
+
+pub(crate) struct Unacked<'a> {
+    hub: &'a Hub,
+    gauge: Option<Gauge>,
+    /// For a peer that acknowledges nothing.
+    pub(super) deadline: Duration,
+    /// Whether the stream is a local one that keeps its bytes when this process ends.
+    is_inherited: bool,
+    /// With the position of each one's end, and its number of events and their memory.
+    batches: RefCell<VecDeque<(Batch, u64, usize, usize)>>,
+    written: Cell<u64>,
+    acknowledged: Cell<u64>,
+    events: Cell<usize>,
+    memory: Cell<usize>,
+    changed: Notify,
+}
+
+/// The tickets of one write. A clone keeps those that are not acknowledged for the next connection.
+#[derive(Clone, Default)]
+pub(crate) struct Batch(Rc<RefCell<(Vec<Ticket>, usize)>>);
+
+impl Batch {
+    pub(crate) fn add(&self, delivery: Delivery) {
+        let (tickets, memory) = &mut *self.0.borrow_mut();
+        tickets.push(delivery.ticket);
+        *memory += delivery.size;
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.0.borrow().0.len()
+    }
+
+    fn ack(&self) {
+        self.0.take().0.into_iter().for_each(Ticket::ack);
+    }
+}
+
+impl<'a> Unacked<'a> {
+    /// Without a gauge, what is written is acknowledged.
+    pub(crate) fn new(hub: &'a Hub, gauge: Option<Gauge>, deadline: Duration) -> Self {
+        Self {
+            hub,
+            gauge,
+            deadline,
+            is_inherited: false,
+            batches: RefCell::default(),
+            written: Cell::new(0),
+            acknowledged: Cell::new(0),
+            events: Cell::new(0),
+            memory: Cell::new(0),
+            changed: Notify::new(),
+        }
+    }
+
+    /// For standard output and pipes. Their reader may wait for the end of this process, so that does not wait for it.
+    pub(crate) fn of_output(hub: &'a Hub, gauge: Gauge) -> Self {
+        let mut unacked = Self::new(hub, Some(gauge), Duration::MAX);
+        unacked.is_inherited = unacked.gauge.as_ref().is_some_and(Gauge::is_local);
+        unacked
+    }
+
+    /// Runs the writer, and acknowledges events meanwhile.
+    pub(crate) async fn during<T>(&self, writer: impl Future<Output = Result<T>>) -> Result<T> {
+        tokio::select! {
+            biased;
+            result = writer => result,
+            Err(error) = self.follow() => Err(error),
+        }
+    }
+
+    /// Takes the events of so many bytes, which are written and flushed. Waits until there is room for more.
+    pub(crate) async fn push(&self, batch: Batch, bytes: usize) -> Result<()> {
+        let (events, memory) = (batch.len(), batch.0.borrow().1);
+        self.written.update(|written| written + bytes as u64);
+        self.batches.borrow_mut().push_back((batch, self.written.get(), events, memory));
+        self.count(|sum| sum + events, |sum| sum + memory);
+        self.check()?;
+        self.changed.notify_waiters();
+        self.until(|| self.events.get() < MAX_EVENTS && self.memory.get() < MAX_MEMORY).await;
+        Ok(())
+    }
+
+    /// Waits until all is acknowledged.
+    pub(crate) async fn settle(&self) {
+        self.until(|| self.is_empty()).await;
+    }
+
+    fn is_empty(&self) -> bool {
+        self.batches.borrow().is_empty()
+    }
+
+    async fn until(&self, condition: impl Fn() -> bool) {
+        while !condition() {
+            self.changed.notified().await;
+        }
+    }
+
+    async fn follow(&self) -> Result<Infallible> {
+        loop {
+            self.until(|| !self.is_empty()).await;
+            let (start, before, mut pause) = (Instant::now(), self.acknowledged.get(), FIRST_PAUSE);
+            while !self.is_empty() && self.acknowledged.get() == before {
+                ensure!(start.elapsed() < self.deadline, "the peer takes no more bytes");
+                sleep(pause).await;
+                pause = LONGEST_PAUSE.min(2 * pause);
+                self.check()?;
+                let hub = self.hub;
+                if self.is_inherited && (hub.phase() == Phase::Closing || hub.activity.busy.get() == hub.unread.get()) {
+                    self.acknowledge(self.written.get());
+                }
+            }
+        }
+    }
+
+    /// Fails if the rest will never be acknowledged.
+    fn check(&self) -> Result<()> {
+        let (outstanding, error) = self.gauge.as_ref().map_or((Some(0), None), Gauge::read);
+        if let Some(position) = outstanding.and_then(|bytes| self.written.get().checked_sub(bytes)) {
+            self.acknowledge(position);
+        }
+        match error {
+            Some(error) if !self.is_empty() => Err(error.into()),
+            _ => Ok(()),
+        }
+    }
+
+    fn acknowledge(&self, position: u64) {
+        self.acknowledged.update(|before| before.max(position));
+        let next = || self.batches.borrow_mut().pop_front_if(|(_, end, ..)| *end <= position);
+        while let Some((batch, _, events, memory)) = next() {
+            self.count(|sum| sum - events, |sum| sum - memory);
+            batch.ack();
+            self.changed.notify_waiters();
+        }
+    }
+
+    fn count(&self, events: impl Fn(usize) -> usize, memory: impl Fn(usize) -> usize) {
+        self.events.update(&events);
+        self.memory.update(memory);
+        if self.is_inherited {
+            self.hub.unread.update(events);
+        }
+    }
+}
+
+impl Drop for Unacked<'_> {
+    fn drop(&mut self) {
+        if !self.is_empty() {
+            let _ = self.check();
+        }
+        let events = self.events.get();
+        self.count(|sum| sum - events, |_| 0);
+    }
+}

@@ -1,0 +1,95 @@
+//! Asks the kernel for the send queue of one of our own sockets, as `ss` does: sock_diag(7). `SIOCOUTQ` gives the same
+//! number, but only to unsafe code.
+
+use rustix::io::{Errno, Result};
+use rustix::net::sockopt::socket_type;
+use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink};
+use rustix::net::{getpeername, getsockname, recv, send, socket_with};
+use std::cell::RefCell;
+use std::net::{IpAddr, SocketAddr};
+use std::os::fd::{BorrowedFd, OwnedFd};
+
+/// The size of `nlmsghdr`.
+const HEADER: usize = 16;
+const SOCK_DIAG_BY_FAMILY: u16 = 20;
+const NLM_F_REQUEST: u16 = 1;
+const IPPROTO_TCP: u8 = 6;
+const UDIAG_SHOW_RQLEN: u32 = 0x10;
+const UNIX_DIAG_RQLEN: u16 = 4;
+const ANY_STATE: [u8; 4] = [0xff; 4];
+const NO_COOKIE: [u8; 8] = [0xff; 8];
+
+thread_local!(static KERNEL: RefCell<Option<OwnedFd>> = const { RefCell::new(None) });
+
+pub(super) struct Query {
+    message: Vec<u8>,
+    inode: u32,
+}
+
+impl Query {
+    /// None unless it is a TCP or Unix stream socket.
+    pub(super) fn of(socket: BorrowedFd<'_>, inode: u32) -> Result<Option<Self>> {
+        let local = getsockname(socket)?;
+        let family = local.address_family().as_raw() as u8;
+        let body = match local.address_family() {
+            _ if socket_type(socket)? != SocketType::STREAM => return Ok(None),
+            // `unix_diag_req`
+            AddressFamily::UNIX => {
+                let (inode, show) = (inode.to_ne_bytes(), UDIAG_SHOW_RQLEN.to_ne_bytes());
+                [&[family, 0, 0, 0][..], &ANY_STATE, &inode, &show, &NO_COOKIE].concat()
+            }
+            // `inet_diag_req_v2`
+            AddressFamily::INET | AddressFamily::INET6 => {
+                let peer = getpeername(socket)?.ok_or(Errno::NOTCONN)?;
+                let ends = [SocketAddr::try_from(local)?, SocketAddr::try_from(peer)?];
+                let (ports, hosts) = (ends.map(|end| end.port().to_be_bytes()).concat(), ends.map(octets).concat());
+                let interface = if let SocketAddr::V6(peer) = ends[1] { peer.scope_id() } else { 0 }.to_ne_bytes();
+                [&[family, IPPROTO_TCP, 0, 0][..], &ANY_STATE, &ports, &hosts, &interface, &NO_COOKIE].concat()
+            }
+            _ => return Ok(None),
+        };
+        let length = ((HEADER + body.len()) as u32).to_ne_bytes();
+        let (kind, flags) = (SOCK_DIAG_BY_FAMILY.to_ne_bytes(), NLM_F_REQUEST.to_ne_bytes());
+        Ok(Some(Self { message: [&length[..], &kind, &flags, &[0; 8], &body].concat(), inode }))
+    }
+
+    pub(super) fn is_tcp(&self) -> bool {
+        self.message[HEADER + 1] == IPPROTO_TCP
+    }
+
+    /// For TCP, the bytes that are not acknowledged. For a Unix socket, the memory of those that are not read.
+    pub(super) fn send_queue(&self) -> Result<u64> {
+        let mut reply = [0; 512];
+        KERNEL.with_borrow_mut(|kernel| {
+            let open = || {
+                socket_with(AddressFamily::NETLINK, SocketType::DGRAM, SocketFlags::CLOEXEC, Some(netlink::SOCK_DIAG))
+            };
+            let socket = kernel.take().map_or_else(open, Ok)?;
+            send(&socket, &self.message, SendFlags::empty())?;
+            // The kernel answers within the call above.
+            recv(&socket, &mut reply[..], RecvFlags::DONTWAIT)?;
+            *kernel = Some(socket);
+            Ok::<_, Errno>(())
+        })?;
+        let short = |at: usize| u16::from_ne_bytes([reply[at], reply[at + 1]]);
+        let word = |at: usize| u32::from_ne_bytes([reply[at], reply[at + 1], reply[at + 2], reply[at + 3]]);
+        match short(4) {
+            // `inet_diag_msg`. For a connection that is gone, the kernel describes the listener on its port.
+            SOCK_DIAG_BY_FAMILY if self.is_tcp() && word(HEADER + 68) == self.inode => Ok(word(HEADER + 60).into()),
+            // `unix_diag_msg`, and the one attribute that was asked for.
+            SOCK_DIAG_BY_FAMILY if !self.is_tcp() && short(HEADER + 18) == UNIX_DIAG_RQLEN => {
+                Ok(word(HEADER + 24).into())
+            }
+            SOCK_DIAG_BY_FAMILY => Err(Errno::NOENT),
+            // `nlmsgerr`
+            _ => Err(Errno::from_raw_os_error(word(HEADER).wrapping_neg().clamp(1, 4095) as i32)),
+        }
+    }
+}
+
+fn octets(address: SocketAddr) -> [u8; 16] {
+    match address.ip() {
+        IpAddr::V4(ip) => (u128::from(ip.to_bits()) << 96).to_be_bytes(),
+        IpAddr::V6(ip) => ip.octets(),
+    }
+}

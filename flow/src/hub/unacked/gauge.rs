@@ -1,0 +1,193 @@
+//! How many of the bytes that were written to a socket or pipe have not reached the other end.
+//!
+//! | | a byte has reached it when |
+//! |---|---|
+//! | TCP | the peer's kernel has acknowledged it |
+//! | Unix socket, pipe | the peer has read it |
+//! | anything else | it is written |
+
+use super::diag::Query;
+use crate::log::say;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::fs::{FileType, fstat};
+use rustix::io::{Errno, ioctl_fionread};
+use rustix::net::{getpeername, sockopt::socket_error};
+use std::cell::{Cell, RefCell};
+use std::io::{self, ErrorKind};
+use std::os::fd::{AsFd, BorrowedFd};
+use std::pin::Pin;
+use std::rc::Rc;
+use std::sync::Once;
+use std::task::{Context, Poll};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+/// The outstanding bytes, or more, if that is known; and why they will stay outstanding.
+type Reading = (Option<u64>, Option<io::Error>);
+
+pub(crate) struct Gauge {
+    shared: Rc<Shared<dyn AsFd>>,
+    kind: Kind,
+}
+
+/// A stream with a [`Gauge`]. It is closed when both are dropped.
+pub(crate) struct Watched<S>(Rc<Shared<S>>);
+
+struct Shared<S: ?Sized> {
+    /// The kernel reports a reset only once, perhaps to the reader.
+    was_reset: Cell<bool>,
+    stream: RefCell<S>,
+}
+
+enum Kind {
+    Tcp(Query),
+    Unix(Query),
+    Pipe,
+    /// A socket without a connection.
+    Broken,
+    Other,
+}
+
+pub(crate) fn measure<S: AsFd + 'static>(stream: S) -> (Watched<S>, Gauge) {
+    let kind = Kind::of(stream.as_fd()).unwrap_or(Kind::Other);
+    let shared = Rc::new(Shared { was_reset: Cell::new(false), stream: RefCell::new(stream) });
+    (Watched(shared.clone()), Gauge { shared, kind })
+}
+
+impl Kind {
+    fn of(fd: BorrowedFd<'_>) -> rustix::io::Result<Self> {
+        let stat = fstat(fd)?;
+        Ok(match FileType::from_raw_mode(stat.st_mode) {
+            FileType::Fifo => Self::Pipe,
+            FileType::Socket => match Query::of(fd, stat.st_ino as u32) {
+                Ok(Some(query)) if query.is_tcp() => Self::Tcp(query),
+                Ok(Some(query)) => Self::Unix(query),
+                Ok(None) => Self::Other,
+                Err(_) => Self::Broken,
+            },
+            _ => Self::Other,
+        })
+    }
+}
+
+impl Gauge {
+    pub(super) fn is_local(&self) -> bool {
+        matches!(self.kind, Kind::Unix(_) | Kind::Pipe)
+    }
+
+    pub(super) fn read(&self) -> Reading {
+        let stream = self.shared.stream.borrow();
+        let (fd, reset) = (stream.as_fd(), || (None, Some(Errno::CONNRESET.into())));
+        match &self.kind {
+            Kind::Tcp(query) => match query.send_queue() {
+                Ok(bytes) => (Some(bytes), None),
+                Err(_) if getpeername(fd).is_err() => reset(),
+                Err(error) => unmeasured(error),
+            },
+            Kind::Unix(query) => {
+                let queue = query.send_queue();
+                // A peer that closes with unread bytes first sets this error, and then empties the queue.
+                self.shared.was_reset.update(|was| was || socket_error(fd) != Ok(Ok(())));
+                if self.shared.was_reset.get() { reset() } else { queue.map_or_else(unmeasured, |it| (Some(it), None)) }
+            }
+            Kind::Pipe => {
+                // In this order, since a reader may take the rest and then close.
+                let mut polled = [PollFd::new(&fd, PollFlags::empty())];
+                let is_closed = poll(&mut polled, Some(&Timespec::default())).is_ok_and(|ready| ready > 0);
+                (ioctl_fionread(fd).ok(), is_closed.then(|| Errno::PIPE.into()))
+            }
+            Kind::Broken => reset(),
+            Kind::Other => (Some(0), None),
+        }
+    }
+}
+
+/// Some sandboxes and small kernels have no socket diagnostics.
+fn unmeasured(error: Errno) -> Reading {
+    static WARNING: Once = Once::new();
+    if [Errno::MFILE, Errno::NFILE, Errno::NOMEM, Errno::NOBUFS, Errno::AGAIN, Errno::INTR].contains(&error) {
+        return (None, None);
+    }
+    WARNING.call_once(|| {
+        say(format_args!("warning: no socket diagnostics ({error}); events count as delivered when they are written"));
+    });
+    (Some(0), None)
+}
+
+impl<S: Unpin> Watched<S> {
+    fn with<T>(&self, poll: impl FnOnce(Pin<&mut S>) -> Poll<io::Result<T>>) -> Poll<io::Result<T>> {
+        let result = poll(Pin::new(&mut self.0.stream.borrow_mut()));
+        if matches!(&result, Poll::Ready(Err(error)) if error.kind() == ErrorKind::ConnectionReset) {
+            self.0.was_reset.set(true);
+        }
+        result
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for Watched<S> {
+    fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        self.with(|stream| stream.poll_read(context, buffer))
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for Watched<S> {
+    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.with(|stream| stream.poll_write(context, bytes))
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.with(|stream| stream.poll_flush(context))
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.with(|stream| stream.poll_shutdown(context))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::io::{Read, Write};
+    use std::net::{TcpListener, TcpStream};
+    use std::os::unix::net::UnixStream;
+    use std::time::{Duration, Instant};
+
+    fn wait(gauge: &Gauge, condition: impl Fn(&Reading) -> bool) {
+        let start = Instant::now();
+        while !condition(&gauge.read()) {
+            assert!(start.elapsed() < Duration::from_secs(60), "{:?}", gauge.read());
+            std::thread::sleep(Duration::from_millis(1));
+        }
+    }
+
+    /// `writer` does not block.
+    fn check(mut writer: impl AsFd + Write, mut peer: impl Read) {
+        let gauge = measure(writer.as_fd().try_clone_to_owned().unwrap()).1;
+        let mut fill = || std::iter::from_fn(|| writer.write(&[0; 4096]).ok()).sum();
+        let written = fill();
+        assert!(matches!(gauge.read(), (Some(1..), None)), "{:?}", gauge.read());
+        peer.read_exact(&mut vec![0; written]).unwrap();
+        wait(&gauge, |reading| matches!(reading, (Some(0), None)));
+        fill();
+        drop(peer);
+        wait(&gauge, |reading| reading.1.is_some());
+        assert!(matches!(gauge.read(), (None | Some(1..), Some(_))), "discarded bytes have not arrived");
+    }
+
+    #[test]
+    fn bytes_are_outstanding_until_the_peer_has_them() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        for is_server in [false, true] {
+            let (client, server) = (TcpStream::connect(listener.local_addr().unwrap()), listener.accept());
+            let (client, server) = (client.unwrap(), server.unwrap().0);
+            let (writer, peer) = if is_server { (server, client) } else { (client, server) };
+            writer.set_nonblocking(true).unwrap();
+            check(writer, peer);
+        }
+        let (writer, peer) = UnixStream::pair().unwrap();
+        writer.set_nonblocking(true).unwrap();
+        check(writer, peer);
+        let (peer, writer) = io::pipe().unwrap();
+        rustix::io::ioctl_fionbio(&writer, true).unwrap();
+        check(writer, peer);
+    }
+}
