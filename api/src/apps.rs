@@ -84,6 +84,12 @@ responses! {
         pub limits: TaskLimits,
         /// When a task counts as ready.
         pub ready: ReadyWhen,
+        /// Its health check.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub health: Option<HealthCheck>,
+        /// When it runs, if not all the time.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub schedule: Option<Schedule>,
         /// The Docker image.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub image: Option<String>,
@@ -108,6 +114,34 @@ responses! {
         /// Rendered files, with the paths of their templates.
         #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
         pub files: BTreeMap<String, String>,
+    }
+
+    /// A health check. It has one of `http`, `tcp` and `command`.
+    pub struct HealthCheck {
+        /// The URL to get.
+        pub http: Option<String>,
+        /// The address to connect to.
+        pub tcp: Option<String>,
+        /// The command line to run.
+        pub command: Option<Vec<String>>,
+        /// The time between two checks.
+        pub interval_ms: u64,
+        /// The time for one check.
+        pub timeout_ms: u64,
+        /// Consecutive failures that make a task unhealthy.
+        pub failures: u32,
+        /// The time to pass the first check, if the flow sets it.
+        pub start_timeout_ms: Option<u64>,
+    }
+
+    /// When a flow runs.
+    pub struct Schedule {
+        /// The cron expression.
+        pub cron: String,
+        /// Its time zone.
+        pub time_zone: String,
+        /// The time after which a run is stopped.
+        pub timeout_ms: Option<u64>,
     }
 
     /// The resource limits of one task.

@@ -24,6 +24,8 @@ routes! {
     RESUME: POST "/v1/instances/{instance}/resume", Operate, ((), Json<Empty>) -> Json<Instance>;
     /// Starts the tasks that are held back after a restore.
     RELEASE: POST "/v1/instances/{instance}/release", Operate, ((), Json<Empty>) -> Json<Instance>;
+    /// Asks the tasks of a scheduled instance for a run now.
+    RUN: POST "/v1/instances/{instance}/run", Operate, ((), Json<RunFlow>) -> Json<Instance>;
     /// Stops an instance.
     STOP: POST "/v1/instances/{instance}/stop", Operate, ((), Json<Empty>) -> Json<InstanceStopped>;
     /// Rolls out another version in waves.
@@ -33,6 +35,12 @@ routes! {
 }
 
 requests! {
+    /// Which tasks shall run now.
+    pub struct RunFlow {
+        /// Only the one on this worker, by name or id.
+        pub node: Option<String>,
+    }
+
     /// How to start a flow.
     pub struct StartFlow {
         /// The instance's name; by default `APP-FLOW`, or `APP` for the flow `main`.

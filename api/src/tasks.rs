@@ -80,6 +80,12 @@ responses! {
         pub exit_code: Option<i32>,
         /// What its worker reports.
         pub message: Option<String>,
+        /// Set if it has a health check.
+        pub health: Option<TaskHealth>,
+        /// Why it is unhealthy.
+        pub health_reason: Option<String>,
+        /// Set if it has a schedule.
+        pub schedule: Option<TaskSchedule>,
         /// The app's version.
         pub version: u32,
         /// The partitions that it holds.
@@ -88,6 +94,42 @@ responses! {
         pub lease: Option<u64>,
         /// False while it is being removed.
         pub assigned: bool,
+    }
+
+    /// The schedule of a task, and what it has done on its worker.
+    pub struct TaskSchedule {
+        /// The cron expression.
+        pub cron: String,
+        /// Its time zone.
+        pub time_zone: String,
+        /// The next run in Unix milliseconds, as last reported. Unset while a run is due or the task is paused.
+        pub next_run: Option<u64>,
+        /// Whether a run that an operator asked for has not ended yet.
+        pub requested: bool,
+        /// Runs that have ended.
+        pub runs: u64,
+        /// Those of them that have failed.
+        pub failures: u64,
+        /// The last ten of them, oldest first.
+        pub last_runs: Vec<TaskRun>,
+    }
+
+    /// A run of a scheduled task that has ended.
+    pub struct TaskRun {
+        /// The time that it was scheduled for, in Unix milliseconds.
+        pub tick: Option<u64>,
+        /// Whether an operator asked for it.
+        pub requested: bool,
+        /// When it began, in Unix milliseconds.
+        pub started: u64,
+        /// How long it took; 0 if that is unknown.
+        pub duration_ms: u64,
+        /// Its exit code.
+        pub exit_code: Option<i32>,
+        /// Why it has failed, if it has.
+        pub failure: Option<String>,
+        /// Ticks that were skipped because it still ran.
+        pub skipped: u32,
     }
 }
 
@@ -121,17 +163,31 @@ enums! {
         Complete,
         /// Was stopped.
         Stopped,
-        /// Cannot start, or failed and is not restarted.
+        /// Cannot start, or failed and is not restarted. A scheduled task runs again at its next tick.
         Failed,
         /// Its worker is not connected.
         Unknown,
         /// Its worker has been away for over a minute.
         Lost,
+        /// Waits for the next tick of its schedule.
+        Scheduled,
+    }
+
+    /// What a task's health check has found.
+    pub enum TaskHealth {
+        /// Its run has not passed a check yet, or is not ready.
+        Starting,
+        /// It passes.
+        Healthy,
+        /// It has failed, and no later run has passed yet.
+        Unhealthy,
+        /// It is not checked now, or its worker is not connected.
+        Unknown,
     }
 }
 
 impl TaskState {
-    /// Whether only a command changes this state.
+    /// Whether only a command or a schedule changes this state.
     pub const fn is_final(self) -> bool {
         matches!(self, Self::Complete | Self::Stopped | Self::Failed)
     }

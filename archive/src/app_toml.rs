@@ -1,6 +1,7 @@
 //! Reads `app.toml`, which the author of an app writes.
 
 mod mistake;
+mod supervision;
 mod templates;
 
 pub(crate) use mistake::{advice, line_of};
@@ -65,6 +66,8 @@ struct RawFlow {
     image: Option<Spanned<String>>,
     user: Option<Spanned<String>>,
     ready: Option<Spanned<String>>,
+    health: Option<supervision::RawHealth>,
+    schedule: Option<supervision::RawSchedule>,
     #[serde(default)]
     args: toml::Table,
     #[serde(default)]
@@ -95,8 +98,7 @@ struct RawRequired {
 #[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table")]
 struct RawRestart {
-    #[serde(default)]
-    policy: RestartPolicy,
+    policy: Option<Spanned<RestartPolicy>>,
 }
 
 #[derive(Default, Deserialize)]
@@ -271,7 +273,9 @@ impl Source<'_> {
             topics: raw.topics.into_iter().map(|name| self.topic(name)).collect::<Result<_, _>>()?,
             entry: self.entry(raw.entry)?,
             args,
-            restart: raw.restart.policy,
+            health: raw.health.map(|health| self.health(at, health)).transpose()?,
+            schedule: raw.schedule.map(|schedule| self.schedule(at, schedule, &raw.restart)).transpose()?,
+            restart: raw.restart.policy.map(Spanned::into_inner).unwrap_or_default(),
             limits: self.limits(raw.limits)?,
             ready: self.parsed(raw.ready, "\"socket\" or a time", ready)?.unwrap_or_default(),
             stop_timeout_ms: self.parsed(raw.stop.timeout, "a time", millis)?,

@@ -5,6 +5,7 @@ use longshore_wire::Digest;
 use longshore_wire::app::{
     FileEntry, LINKS_FORMAT, MANIFEST_FORMAT, MANIFEST_NAME, Manifest, check_name, is_installed, is_template,
 };
+use longshore_wire::health::Probe;
 use sha2::{Digest as _, Sha256};
 use std::collections::HashMap;
 use std::fmt::Write;
@@ -75,6 +76,11 @@ pub(crate) fn check(manifest: &Manifest, limits: &Limits) -> Result<(), ArchiveE
         template::check_names(&flow.env, &flow.files).or_else(|why| invalid(&format!("is invalid: {why}")))?;
         if let Some(path) = flow.files.values().find(|path| find(&files, path).is_none()) {
             return invalid(&format!("has the template '{path}', which is not in the archive; add it to `include`"));
+        }
+        if let Some(Probe::Command(words)) = flow.health.as_ref().map(|health| &health.probe)
+            && let Some(program) = words.first().filter(|program| program.starts_with("./") && !is_template(program))
+        {
+            check_program(format!("the health check of flow '{name}'"), program, &files)?;
         }
         match (manifest.runtime.as_str(), flow.entry.first(), &flow.image) {
             (EXEC, None, _) => return invalid("has an empty entry"),

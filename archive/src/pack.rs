@@ -96,7 +96,8 @@ fn check_templates(dir: &Path, app: &AppToml) -> Result<(), ArchiveError> {
         let invalid = |why| ArchiveError::ManifestInvalid(format!("flow '{name}': {why}"));
         template::check_names(&flow.env, &flow.files).map_err(invalid)?;
         let program = flow.entry.first().filter(|_| app.runtime == manifest::EXEC).map(String::as_str);
-        let templates = template::Templates { dir, flow: name, program, env: &flow.env, files: &flow.files };
+        let probe = flow.health.as_ref().map(|health| &health.probe);
+        let templates = template::Templates { dir, flow: name, program, probe, env: &flow.env, files: &flow.files };
         template::check_templates(&templates, &flow.args, &[])?;
     }
     Ok(())

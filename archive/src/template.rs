@@ -1,4 +1,4 @@
-//! Templates of a flow's variables, files and program: checked when the app is packed, rendered on the worker.
+//! Templates of a flow's variables, files, program and health check: checked when the app is packed, rendered on the worker.
 //!
 //! Work and memory are bounded, values are never read as templates, and no error holds a secret.
 
@@ -13,6 +13,7 @@ use crate::app_toml::{APP_TOML, line_of};
 use engine::Engine;
 use longshore_wire::Labels;
 use longshore_wire::app::is_template;
+use longshore_wire::health::Probe;
 use minijinja::Value;
 use minijinja::value::Serde;
 use serde::Serialize;
@@ -37,6 +38,8 @@ pub struct Templates<'a> {
     pub flow: &'a str,
     /// The first word of `entry`, if the runtime is `exec`.
     pub program: Option<&'a str>,
+    /// Its health check.
+    pub probe: Option<&'a Probe>,
     /// Names of variables, with their templates.
     pub env: &'a BTreeMap<String, String>,
     /// Names of files, with the paths of their templates.
@@ -89,6 +92,9 @@ pub struct Dirs {
 pub struct Rendered {
     /// The first word of `entry`, if that is a template.
     pub program: Option<String>,
+    /// The texts of the health check that are templates, with their results.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub probe: BTreeMap<String, String>,
     /// Variables by name.
     pub env: BTreeMap<String, String>,
     /// Contents of files by name.
@@ -104,6 +110,7 @@ pub struct TemplateError(String);
 #[derive(Debug, Clone, Copy)]
 enum Part<'a> {
     Program(&'a str),
+    Probe(&'a str),
     Variable { name: &'a str, source: &'a str },
     File { name: &'a str, path: &'a str },
 }
@@ -137,7 +144,7 @@ impl<'a> Templates<'a> {
         self.each(|engine, part, source| {
             let mut context = context.clone();
             // Only a template that names them can reach the secrets, and then its errors say less.
-            if source.contains("secrets") && !matches!(part, Part::Program(_)) {
+            if source.contains("secrets") && !matches!(part, Part::Program(_) | Part::Probe(_)) {
                 context.insert("secrets", Value::from(Serde(&inputs.secrets)));
             }
             let text = engine.render(source, context)?;
@@ -145,6 +152,10 @@ impl<'a> Templates<'a> {
                 Part::File { name, .. } => (name, &mut rendered.files, &mut file_bytes, MAX_FILES),
                 _ if text.contains('\0') => return Err("the result holds a NUL character".to_owned().into()),
                 Part::Variable { name, .. } => (name, &mut rendered.env, &mut env_bytes, MAX_ENV),
+                Part::Probe(source) => {
+                    rendered.probe.insert(source.to_owned(), text);
+                    return Ok(());
+                }
                 Part::Program(_) => {
                     rendered.program = Some(text);
                     return Ok(());
@@ -164,7 +175,8 @@ impl<'a> Templates<'a> {
         let program = self.program.filter(|program| is_template(program) && !self.dir.join(program).is_file());
         let env = self.env.iter().map(|(name, source)| Part::Variable { name, source });
         let files = self.files.iter().map(|(name, path)| Part::File { name, path });
-        program.map(Part::Program).into_iter().chain(env).chain(files)
+        let probe = self.probe.into_iter().flat_map(Probe::texts).filter(|text| is_template(text));
+        program.map(Part::Program).into_iter().chain(probe.map(|text| Part::Probe(text))).chain(env).chain(files)
     }
 
     /// Calls `work` with the source of each template.
@@ -186,7 +198,7 @@ impl<'a> Templates<'a> {
 
     fn source(&self, part: Part<'_>) -> Result<String, Mistake> {
         match part {
-            Part::Program(source) | Part::Variable { source, .. } => Ok(source.to_owned()),
+            Part::Program(source) | Part::Probe(source) | Part::Variable { source, .. } => Ok(source.to_owned()),
             Part::File { path, .. } => {
                 read(&self.dir.join(path)).map_err(|error| format!("cannot read '{path}': {error}").into())
             }
@@ -198,6 +210,7 @@ impl<'a> Templates<'a> {
             (Part::File { path, .. }, Some(line)) => return TemplateError(format!("{path}:{line}: {why}")),
             (Part::File { name, .. }, None) => vec!["flows", self.flow, "files", name],
             (Part::Variable { name, .. }, _) => vec!["flows", self.flow, "env", name],
+            (Part::Probe(_), _) => vec!["flows", self.flow, "health"],
             (Part::Program(_), _) => vec!["flows", self.flow, "entry"],
         };
         // `include` may have left the file out of the archive.

@@ -24,6 +24,8 @@ pub(crate) enum Flow {
     Pause(Change),
     /// Let a paused instance go on
     Resume(Change),
+    /// Run a scheduled instance now, outside its schedule
+    Run(Run),
     /// After a restore, start the tasks that no worker has reported. Make sure first that they run nowhere
     Release(Change),
     /// Give an instance another version of its app, in waves. The cluster goes on with it after Ctrl-C
@@ -78,6 +80,19 @@ pub(crate) struct Start {
     #[arg(long, conflicts_with = "wait")]
     pub(crate) dry_run: bool,
     /// Wait until all tasks are ready or complete (at most --timeout); exit code 1 if one has failed
+    #[arg(long)]
+    pub(crate) wait: bool,
+}
+
+/// `longshore flow run`
+#[derive(Debug, Args)]
+pub(crate) struct Run {
+    #[command(flatten)]
+    pub(crate) instance: Instance,
+    /// Only the task on this worker, by name or id
+    #[arg(long)]
+    pub(crate) node: Option<String>,
+    /// Wait until the runs have ended (at most --timeout); exit code 1 if one has failed
     #[arg(long)]
     pub(crate) wait: bool,
 }

@@ -1,6 +1,7 @@
 //! `longshore flow`: instances of flows.
 
 mod arguments;
+mod schedule;
 mod wait;
 mod warnings;
 
@@ -51,6 +52,7 @@ pub(crate) async fn flow(remote: &Remote, args: Flow) -> anyhow::Result<()> {
             let instance = remote.fetch(call, reading).await?;
             remote.print(&instance, |instance| show(remote, instance))
         }
+        Flow::Run(args) => schedule::run(remote, args).await,
         Flow::Stop(args) => stop(remote, args).await,
         Flow::Pause(args) => change(remote, args, instances::PAUSE, ["pausing", "paused"]).await,
         Flow::Release(args) => change(remote, args, instances::RELEASE, ["starting", "started"]).await,
@@ -256,9 +258,12 @@ fn show(remote: &Remote, instance: &Instance) -> anyhow::Result<()> {
     ];
     let upgrade = instance.upgrade.as_ref().map(|upgrade| ("upgrade", wait::progress(upgrade)));
     let pending = pending(instance).map(|why| ("pending", why));
-    for (name, value) in rows.into_iter().chain(upgrade).chain(pending).chain(warnings(instance)) {
+    for (name, value) in
+        rows.into_iter().chain(schedule::rows(instance)).chain(upgrade).chain(pending).chain(warnings(instance))
+    {
         output::line(&format!("{name:<9}  {value}"))?;
     }
     output::line("")?;
-    task::table(remote, &instance.tasks)
+    task::table(remote, &instance.tasks)?;
+    schedule::table(instance)
 }

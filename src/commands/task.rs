@@ -58,13 +58,15 @@ pub(super) fn partitions(task: &Task) -> String {
 pub(super) fn table(remote: &Remote, tasks: &[Task]) -> anyhow::Result<()> {
     let reason = if tasks.iter().any(|task| !reasons(task).is_empty()) { "REASON" } else { "(REASON)" };
     let held = if tasks.iter().all(|task| task.partitions.is_empty()) { "(PARTITIONS)" } else { "PARTITIONS" };
-    let names = ["TASK", "NODE", "STATE", "RESTARTS", "EXIT", "AGE", "VERSION", held, reason];
+    let health = if tasks.iter().any(|task| task.health.is_some()) { "HEALTH" } else { "(HEALTH)" };
+    let names = ["TASK", "NODE", "STATE", health, "RESTARTS", "EXIT", "AGE", "VERSION", held, reason];
     let mut table = Table::new(&names, remote.wide());
     for task in tasks {
         table.row(vec![
             cell(&task.task),
             cell(task.node_name.as_ref().unwrap_or(&task.node)),
             state(task),
+            cell(&task.health),
             cell(&task.restarts),
             cell(&task.exit_code),
             cell(&task.since.map(output::age)),

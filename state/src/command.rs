@@ -239,6 +239,20 @@ pub enum Command {
     RestartTask(TaskId),
     /// Ends a task until it is restarted.
     StopTask(TaskId),
+    /// Asks scheduled tasks for a run now.
+    RunNow {
+        /// Their instance.
+        instance: String,
+        /// Only the task on this worker.
+        node: Option<NodeId>,
+    },
+    /// Grants a tick of its schedule to a leased task, unless it is taken.
+    ClaimTick {
+        /// The worker that asks.
+        node: NodeId,
+        /// What it asks for.
+        claim: longshore_wire::schedule::TickClaim,
+    },
     /// The placer's decision about one instance.
     Assign(Assignment),
     /// These workers get no more leases, if they are still not connected. `SetConnected` opens them again.

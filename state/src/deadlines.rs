@@ -76,10 +76,13 @@ impl Deadlines {
         if state.upgrade_waits(instance, rollout).is_some() {
             return None;
         }
-        let deadline_ms = match state.flow_of(instance, rollout.to)?.1.ready {
+        let flow = state.flow_of(instance, rollout.to)?.1;
+        let deadline_ms = match flow.ready {
             Ready::After(millis) => rollout.options.deadline_ms.saturating_add(millis),
             Ready::Socket => rollout.options.deadline_ms,
         };
+        let slow_start = flow.health.as_ref().and_then(|health| health.start_timeout_ms);
+        let deadline_ms = deadline_ms.saturating_add(slow_start.unwrap_or(0));
         let wave_revision = rollout.wave_revision;
         let mut result = WaveResult { instance: instance.name.clone(), wave_revision, ..WaveResult::default() };
         let (mut is_open, mut vanished) = (false, None);
@@ -101,7 +104,7 @@ impl Deadlines {
                 result.reason = Some(format!("task {} on '{}' {why}", task.id, node.name));
             } else if node.is_away() && !task.is_done() {
                 vanished = Some((node, is_late));
-            } else if task.is_done() || is_steady {
+            } else if task.is_done() || is_steady || task.is_on_schedule() {
                 result.good += 1;
             } else {
                 is_open = true;
@@ -142,7 +145,13 @@ impl Deadlines {
 /// How a task of a wave has failed. `missed_ms` is the deadline, once it has passed.
 fn failure(task: &Task, missed_ms: Option<u64>) -> Option<String> {
     let status = task.current();
+    if let Some(why) =
+        status.filter(|status| status.schedule.is_none()).and_then(|status| status.health.as_ref()?.reason.as_ref())
+    {
+        return Some(format!("is unhealthy: {why}"));
+    }
     let what = match task.state() {
+        _ if task.is_on_schedule() => return None,
         TaskState::Failed | TaskState::Stopped => "has failed".to_owned(),
         _ if status.is_some_and(|status| status.restarts > 0) => "had to be restarted".to_owned(),
         // Without a restart, the code is that of the process that it has replaced.

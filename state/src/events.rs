@@ -13,6 +13,7 @@
 pub(crate) mod actions;
 pub(crate) mod changes;
 pub(crate) mod read;
+mod runs;
 mod tasks;
 pub(crate) mod writes;
 

@@ -9,6 +9,7 @@ pub(crate) mod record;
 pub(crate) mod reports;
 pub(crate) mod restore;
 pub(crate) mod rollout;
+mod schedules;
 pub(crate) mod spec;
 pub(crate) mod specification;
 pub(crate) mod tasks;

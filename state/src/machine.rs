@@ -171,6 +171,8 @@ impl State {
             Command::EndWave(result) => self.end_wave(at, result),
             Command::RestartTask(task) => self.restart_task(at, task),
             Command::StopTask(task) => self.stop_task(task),
+            Command::RunNow { instance, node } => self.run_now(at, instance, *node),
+            Command::ClaimTick { node, claim } => self.claim_tick(at, *node, claim),
             Command::Assign(assignment) => self.assign(at, assignment),
             Command::CloseWorkers(workers) => self.close_workers(at, workers),
             Command::ReleaseWorkers(workers) => self.release_workers(workers),

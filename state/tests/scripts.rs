@@ -56,6 +56,11 @@ fn registry() {
 }
 
 #[test]
+fn schedules() {
+    check("schedules");
+}
+
+#[test]
 fn wishes() {
     check("wishes");
 }

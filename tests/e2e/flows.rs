@@ -1,10 +1,13 @@
 //! Flows as an operator sees them: plans, ends, pauses, upgrades, partitions. `LONGSHORE_FULL=1` runs the full sizes.
 
 mod data;
+mod health;
 mod lists;
 mod partitions;
 mod reports;
 mod rollout;
+mod schedules;
+mod site;
 
 use crate::harness::apps;
 use crate::harness::cluster::{Cluster, Reach};

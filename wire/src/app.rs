@@ -1,6 +1,8 @@
 //! `app.json`: what an archive says of itself.
 
 use crate::data::{DataPolicy, is_default};
+use crate::health::HealthCheck;
+use crate::schedule::Schedule;
 use crate::task::{Limits, Ready, RestartPolicy, StopSignal};
 use crate::{Digest, level};
 use serde::{Deserialize, Serialize};
@@ -75,6 +77,12 @@ pub struct Flow {
     /// When a started task is ready.
     #[serde(default)]
     pub ready: Ready,
+    /// Its health check.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub health: Option<HealthCheck>,
+    /// When it runs, if not all the time.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub schedule: Option<Schedule>,
     /// For the runtime `docker`: the name of an image, or `./FILE` for one in the archive that `docker save` has written.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image: Option<String>,
@@ -109,6 +117,8 @@ impl Flow {
             restart: _,
             limits,
             ready: _,
+            health,
+            schedule,
             image: _,
             user: _,
             stop_timeout_ms,
@@ -119,6 +129,9 @@ impl Flow {
             topics,
         } = self;
         let Limits { memory: _, cpu: _, open_files: _ } = limits;
+        if health.is_some() || schedule.is_some() {
+            return level::SERVICES;
+        }
         if !is_default(stop_signal) || !env.is_empty() || !files.is_empty() {
             return level::SERVICES;
         }

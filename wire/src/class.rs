@@ -20,6 +20,8 @@ pub const ATTACH: &str = "attach";
 pub const REPORT: &str = "report";
 /// A worker asks which exclusive tasks it may run on. Nothing → [`Lease`](crate::worker::Lease).
 pub const LEASE: &str = "lease";
+/// A worker asks whether a leased task may run a tick. [`TickClaim`](crate::schedule::TickClaim) → nothing.
+pub const CLAIM_TICK: &str = "claim_tick";
 /// A worker asks whose files it may delete. Names of apps → the removed ones whose data is no longer kept.
 pub const REMOVED_APPS: &str = "removed_apps";
 /// A worker asks for the removals of apps. Their names → `Vec` of [`Removal`](crate::data::Removal).

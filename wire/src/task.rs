@@ -2,6 +2,8 @@
 
 use crate::codec::if_known;
 use crate::data::{DataSpec, is_default};
+use crate::health::{HealthCheck, HealthStatus};
+use crate::schedule::{Schedule, ScheduleStatus};
 use crate::{Digest, Note, TaskId};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
@@ -119,6 +121,8 @@ pub enum TaskState {
     Unknown,
     /// The worker has not been connected for long. Never reported.
     Lost,
+    /// It has a schedule, and no run is due.
+    Scheduled,
 }
 
 impl TaskState {
@@ -147,6 +151,7 @@ impl fmt::Display for TaskState {
             Self::Failed => "failed",
             Self::Unknown => "unknown",
             Self::Lost => "lost",
+            Self::Scheduled => "scheduled",
         })
     }
 }
@@ -261,6 +266,15 @@ pub struct TaskSpec {
     pub limits: Limits,
     /// When it is ready.
     pub ready: Ready,
+    /// Its health check.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub health: Option<HealthCheck>,
+    /// When it runs, if not all the time.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub schedule: Option<Schedule>,
+    /// Rises, with `update`, when an operator asks for a run outside the schedule; 0 while no request is open.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub run_request: u64,
     /// The container image, for the runtime `docker`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image: Option<String>,
@@ -317,6 +331,12 @@ pub struct TaskStatus {
     pub since_ms: u64,
     /// Why, where a state needs a reason.
     pub message: Option<Note>,
+    /// Set if it has a health check.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub health: Option<HealthStatus>,
+    /// Set if it has a schedule.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub schedule: Option<ScheduleStatus>,
     /// The partitions that it holds or may still hold, also in a process that is being replaced.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub partitions: Vec<u32>,

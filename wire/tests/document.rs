@@ -9,6 +9,7 @@ use longshore_wire::frame::{self, Goodbye, Kind};
 use longshore_wire::handshake::{
     Binding, Challenge, Hello, MAX_MESSAGE, Membership, Message, NONCE, Proof, Reject, RejectCode, VERSION,
 };
+use longshore_wire::health::{HealthCheck, Probe};
 use longshore_wire::info::NodeInfo;
 use longshore_wire::kv::{KvRequest, WriteId};
 use longshore_wire::log::LogRequest;
@@ -16,6 +17,7 @@ use longshore_wire::peer::{
     AskReadIndex, Confirm, Confirmed, CredentialReport, CredentialUse, CredentialUseRequest, Join, NodeHealth,
     ReadIndex, SnapshotStream, Tunnel,
 };
+use longshore_wire::schedule::{RunResult, Schedule, TickClaim};
 use longshore_wire::task::{NodeState, TaskSpec, TaskState, TaskStatus};
 use longshore_wire::worker::{
     Accepted, ArchiveHead, Attach, AttachReply, Forward, Lease, Moved, Order, OwnerOrder, Report, ReportReply, TaskKv,
@@ -167,6 +169,8 @@ fn the_workers_fields() {
         exit_code: None,
         since_ms: 0,
         message: None,
+        health: Some(Default::default()),
+        schedule: Some(Default::default()),
         update: 0,
         partitions: vec![1],
     };
@@ -176,6 +180,7 @@ fn the_workers_fields() {
     check("### KV", &kv);
     let request = longshore_wire::topic::TopicRequest::Read(Default::default());
     check("### Topics", &longshore_wire::worker::TaskTopic { task: kv.task, fence: None, write: kv.write, request });
+    let probe = Probe::Tcp(String::new());
     let spec = TaskSpec {
         task: TaskId(String::new()),
         revision: 1,
@@ -190,6 +195,9 @@ fn the_workers_fields() {
         restart: Default::default(),
         limits: Default::default(),
         ready: Default::default(),
+        health: Some(HealthCheck { probe, interval_ms: 1, timeout_ms: 1, failures: 1, start_timeout_ms: Some(1) }),
+        schedule: Some(Schedule { cron: String::new(), time_zone: String::new(), timeout_ms: Some(1) }),
+        run_request: 1,
         image: Some(String::new()),
         stop_timeout_ms: Some(0),
         stop_signal: longshore_wire::task::StopSignal::Int,
@@ -210,6 +218,12 @@ fn the_workers_fields() {
         AttachReply::Wait { retry_after_ms: 1, reason: String::new() },
     ];
     assert_eq!(names("### Attach", "variant"), replies.iter().map(|reply| content(reply).0).collect());
+}
+
+#[test]
+fn the_fields_of_schedules() {
+    check("### RunResult", &RunResult { requested: true, skipped: 1, ..RunResult::default() });
+    check("### TickClaim", &TickClaim { task: TaskId(String::new()), revision: 1, tick_ms: 1, token: 1 });
 }
 
 #[test]

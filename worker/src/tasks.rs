@@ -17,6 +17,7 @@ mod descriptors;
 mod docker;
 mod foreign;
 mod guard;
+mod health;
 mod janitor;
 mod lease;
 mod log;

@@ -63,6 +63,9 @@ pub(crate) fn check_templates(
                 Part::Program(_) if name.split('.').next() == Some("secrets") => {
                     Err("other users can see a command line; pass a secret in `env` or `files`".to_owned())
                 }
+                Part::Probe(_) if name.split('.').next() == Some("secrets") => {
+                    Err("a health check is shown in reports; give its command a secret in `env`".to_owned())
+                }
                 _ => check_reference(name, &context),
             };
             why.map_err(|why| Mistake { line: Some(line_with(source, name)), why })?;

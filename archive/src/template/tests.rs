@@ -17,7 +17,8 @@ fn render(source: impl AsRef<[u8]>) -> Result<String, String> {
         secrets: [("db".to_owned(), SECRET.to_owned())].into(),
         ..Inputs::default()
     };
-    let templates = Templates { dir: dir.path(), flow: "main", program: None, env: &BTreeMap::new(), files: &files };
+    let templates =
+        Templates { dir: dir.path(), flow: "main", program: None, probe: None, env: &BTreeMap::new(), files: &files };
     templates.render(&inputs).map(|rendered| rendered.files["a"].clone()).map_err(|error| error.to_string())
 }
 

@@ -27,6 +27,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .add(instances::PAUSE, pause)
         .add(instances::RESUME, resume)
         .add(instances::RELEASE, release)
+        .add(instances::RUN, run)
         .add(instances::STOP, stop)
         .add(instances::UPGRADE, upgrade)
         .add(instances::ROLLBACK, rollback)
@@ -144,6 +145,15 @@ async fn stop(api: Api, Input { path: [name], .. }: Input<1, (), Empty>) -> Resu
 
 async fn release(api: Api, Input { path: [name], .. }: Input<1, (), Empty>) -> Result<Instance, Problem> {
     commit(&api, &name, Command::ReleaseInstance(name.clone())).await
+}
+
+async fn run(
+    api: Api,
+    Input { path: [name], body, .. }: Input<1, (), instances::RunFlow>,
+) -> Result<Instance, Problem> {
+    let state = api.read(Consistency::Linearizable).await?;
+    let node = body.node.map(|node| state.find_node(&node).map(|node| node.id)).transpose()?;
+    commit(&api, &name, Command::RunNow { instance: name.clone(), node }).await
 }
 
 async fn set(api: &Context, instance: &str, wanted: Wanted) -> Result<Instance, Problem> {

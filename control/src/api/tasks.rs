@@ -3,10 +3,13 @@
 use super::site::Site;
 use super::{Api, Context, Routes};
 use crate::clock::now_ms;
-use longshore_api::tasks::{self, TaskChanged, TaskGone, TaskQuery, TaskSummaryQuery};
+use longshore_api::tasks::{
+    self, TaskChanged, TaskGone, TaskHealth, TaskQuery, TaskRun, TaskSchedule, TaskSummaryQuery,
+};
 use longshore_api::{Consistency, Json, ReadQuery, Summary};
 use longshore_http::{Input, Problem, Reply, page};
 use longshore_state::{Command, State, Task};
+use longshore_wire::schedule::RunResult;
 use longshore_wire::task::TaskState;
 use longshore_wire::{Code, Failure, TaskId};
 
@@ -109,11 +112,49 @@ pub(super) fn describe(api: &Context, state: &State, task: &Task) -> tasks::Task
         restarts: status.map_or(0, |status| status.restarts),
         exit_code: status.and_then(|status| status.exit_code),
         message: status.and_then(|status| status.message.as_ref()).map(ToString::to_string),
+        health: health(task, view.state),
+        health_reason: status.and_then(|status| status.health.as_ref()?.reason.as_ref()).map(ToString::to_string),
+        schedule: schedule(state, task),
         version: task.version,
         partitions: task.partitions.keys().copied().collect(),
         lease: task.exclusive.then_some(task.revision),
         assigned: task.assigned,
     }
+}
+
+/// `shown` is the state of the task's view.
+pub(super) fn health(task: &Task, shown: TaskState) -> Option<TaskHealth> {
+    let reason = &task.current()?.health.as_ref()?.reason;
+    Some(match shown {
+        TaskState::Unknown | TaskState::Lost => TaskHealth::Unknown,
+        _ if reason.is_some() => TaskHealth::Unhealthy,
+        TaskState::Running => TaskHealth::Healthy,
+        TaskState::Starting => TaskHealth::Starting,
+        _ => TaskHealth::Unknown,
+    })
+}
+
+fn schedule(state: &State, task: &Task) -> Option<TaskSchedule> {
+    let schedule = state.schedule_of(task)?;
+    let status = task.schedule_status().cloned().unwrap_or_default();
+    let run = |result: RunResult| TaskRun {
+        tick: result.tick_ms,
+        requested: result.requested,
+        started: result.started_ms,
+        duration_ms: result.duration_ms,
+        exit_code: result.exit_code,
+        failure: result.failure.map(|why| why.to_string()),
+        skipped: result.skipped,
+    };
+    Some(TaskSchedule {
+        cron: schedule.cron.clone(),
+        time_zone: schedule.time_zone.clone(),
+        next_run: status.next_ms.filter(|_| task.current().is_some()),
+        requested: task.run_request != 0,
+        runs: status.runs,
+        failures: status.failures,
+        last_runs: status.results.into_iter().map(run).collect(),
+    })
 }
 
 fn task_state(state: TaskState) -> tasks::TaskState {
@@ -129,5 +170,6 @@ fn task_state(state: TaskState) -> tasks::TaskState {
         TaskState::Failed => tasks::TaskState::Failed,
         TaskState::Unknown => tasks::TaskState::Unknown,
         TaskState::Lost => tasks::TaskState::Lost,
+        TaskState::Scheduled => tasks::TaskState::Scheduled,
     }
 }

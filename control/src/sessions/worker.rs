@@ -33,6 +33,7 @@ use longshore_wire::file::{FileContent, FileGet};
 use longshore_wire::info::{MAX_INFO, NodeSummary};
 use longshore_wire::level::DURABLE_WORKERS;
 use longshore_wire::peer::Tunnel;
+use longshore_wire::schedule::TickClaim;
 use longshore_wire::worker::{Attach, AttachReply, Report, ReportReply, TaskKv};
 use longshore_wire::{Code, Digest, Failure, NodeId, class, decode, encode};
 use serde::de::DeserializeOwned;
@@ -147,7 +148,7 @@ impl Service for WorkerService {
                 }
                 None => request.reply(Err(not_attached())),
             },
-            class::DRAIN | class::DRAIN_STATUS | class::EVENT if this.connection().is_none() => {
+            class::DRAIN | class::DRAIN_STATUS | class::EVENT | class::CLAIM_TICK if this.connection().is_none() => {
                 request.reply(Err(not_attached()))
             }
             class::DRAIN => {
@@ -162,6 +163,10 @@ impl Service for WorkerService {
                 }
                 Err(failure) => request.reply(Err(failure)),
             },
+            class::CLAIM_TICK => {
+                let claim = read(&request.body);
+                request.spawn(claim_tick(this.shared.attaching.group.clone(), this.worker.node, claim));
+            }
             class::REMOVALS => {
                 let removals = read(&request.body).and_then(|apps| this.removals(&apps));
                 request.reply(removals.map(|removals| encode(&removals).into()));
@@ -236,6 +241,13 @@ impl Service for WorkerService {
             _ => RefuseAll.open(session, head, body, stream),
         }
     }
+}
+
+async fn claim_tick(group: Group, node: NodeId, claim: Result<TickClaim, Failure>) -> Result<Bytes, Failure> {
+    let claim = claim?;
+    // So that a worker cannot fill the log with names of its choice.
+    group.state().find_task(&claim.task)?;
+    group.propose_one(Command::ClaimTick { node, claim }).await.map(|_| Bytes::new())
 }
 
 impl WorkerSession {

@@ -19,7 +19,13 @@ pub(super) fn subject(event: &Event) -> u64 {
     // The other details of a crash loop or a flapping link vary from one time to the next.
     if !matches!(
         event.kind.as_str(),
-        "node.lost" | "node.connected" | "node.restarted" | "task.started" | "task.ready" | "task.ended"
+        "node.lost"
+            | "node.connected"
+            | "node.restarted"
+            | "task.started"
+            | "task.ready"
+            | "task.ended"
+            | "task.unhealthy"
     ) {
         (&event.text, &event.details, event.data.as_ref().map(|data| data.get())).hash(&mut hasher);
     }

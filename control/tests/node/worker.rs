@@ -170,6 +170,8 @@ impl TestWorker {
                     exit_code: None,
                     since_ms: 1,
                     message: None,
+                    health: None,
+                    schedule: None,
                     update: 0,
                     partitions: vec![],
                 });

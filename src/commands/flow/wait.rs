@@ -16,7 +16,7 @@ const POLL_PER_TASK: Duration = Duration::from_micros(300);
 const RESTARTS: u32 = 3;
 
 /// The instance a moment later. While the control nodes elect a leader, it asks again.
-async fn next(client: &Client, instance: &Instance) -> anyhow::Result<Instance> {
+pub(super) async fn next(client: &Client, instance: &Instance) -> anyhow::Result<Instance> {
     let start = Instant::now();
     loop {
         tokio::time::sleep(POLL + POLL_PER_TASK * u32::try_from(instance.tasks.len())?).await;
@@ -54,16 +54,25 @@ fn missing(instance: &Instance) -> Option<String> {
     };
     let is_open = |task: &&Task| {
         let counts = task.assigned || wanted == TaskState::Stopped;
-        counts && task.state != wanted && !task.state.is_final() && !has_failed(task)
+        let is_settled = if awaits_tick(task) { wanted == TaskState::Running } else { task.state.is_final() };
+        counts && task.state != wanted && !is_settled && !has_failed(task)
     };
     let reason =
         instance.reason.as_deref().filter(|reason| wanted != TaskState::Paused || !reason.contains("no worker"));
     reason.map(output::plain).or_else(|| instance.tasks.iter().find(is_open).map(describe))
 }
 
+/// Also after a failed run.
+fn awaits_tick(task: &Task) -> bool {
+    let has_next_run = task.schedule.as_ref().is_some_and(|schedule| schedule.next_run.is_some());
+    task.state == TaskState::Scheduled || (task.state == TaskState::Failed && has_next_run)
+}
+
 fn has_failed(task: &Task) -> bool {
-    let keeps_failing = task.restarts >= RESTARTS && task.exit_code != Some(0);
-    task.assigned && (task.state == TaskState::Failed || (task.state == TaskState::Pending && keeps_failing))
+    let keeps_failing = task.restarts >= RESTARTS && (task.exit_code != Some(0) || task.health_reason.is_some());
+    task.assigned
+        && !awaits_tick(task)
+        && (task.state == TaskState::Failed || (task.state == TaskState::Pending && keeps_failing))
 }
 
 fn check_failed(instance: &Instance) -> anyhow::Result<()> {
@@ -75,7 +84,7 @@ fn check_failed(instance: &Instance) -> anyhow::Result<()> {
     Err(Failed::new(Exit::Failed, why).into())
 }
 
-fn describe(task: &Task) -> String {
+pub(super) fn describe(task: &Task) -> String {
     let reason = task.reason.as_ref().map(|reason| format!(" ({})", output::plain(reason))).unwrap_or_default();
     format!("task {} on '{}' is {}{reason}", text(&task.task), text(&task.node_name), text(&task.state))
 }

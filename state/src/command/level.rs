@@ -21,6 +21,7 @@ impl Command {
                 DURABLE_WORKERS
             }
             Self::Admission(_) | Self::EndLeaseWait | Self::ReleaseInstance(_) => DURABLE_WORKERS,
+            Self::RunNow { instance: _, node: _ } | Self::ClaimTick { node: _, claim: _ } => SERVICES,
             Self::SetWorkerLevel { node: _, boot: _, level: _ } => WORKER_LEVELS,
             Self::ForgetWorkers { workers: _ }
             | Self::SetWorkerLimit { workers: _ }

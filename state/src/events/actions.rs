@@ -98,6 +98,9 @@ pub(crate) fn describe(flows: &Flows, command: &Command, reply: &Reply) -> Optio
             .with("where", &update.selector)
             .with("arg_names", Vec::from_iter(update.args.keys().chain(&update.unset_args))),
         Command::ReleaseInstance(name) => instance("flow.released", "released", name),
+        Command::RunNow { instance: name, node } => {
+            instance("flow.run", "requested a run of", name).with("worker", node.map(|node| flows.node_name(node)))
+        }
         Command::RestartTask(id) => task("task.restart", "requested a restart of", id)?,
         Command::StopTask(id) => task("task.stop", "requested a stop of", id)?,
 
@@ -145,6 +148,7 @@ Command::Webhook(WebhookCommand::Remove(name)) => on("webhook.removed", "removed
         | Command::Assign(_)
         | Command::CloseWorkers(_)
         | Command::ReleaseWorkers(_)
+        | Command::ClaimTick { .. }
         | Command::NoteProblem { .. }
         | Command::Fenced { .. }
         | Command::ReportTasks { .. }

@@ -18,11 +18,11 @@ pub const EVENT_KINDS: &str = "\
     audit.dropped cluster.configured cluster.leave cluster.level cluster.level_held cluster.level_released cluster.restored \
     credential.created credential.retired credential.revoked credential.rotated \
     data.remove data.restore exec file.fetch file.send file.uploaded \
-    flow.paused flow.released flow.resumed flow.rollback flow.started flow.stopped flow.update flow.upgrade forward \
+    flow.paused flow.released flow.resumed flow.rollback flow.run flow.started flow.stopped flow.update flow.upgrade forward \
     kv.delete kv.put kv.txn leader.changed lease.granted lease.revoked \
     node.connected node.dialled node.drain node.joined node.labelled node.lost node.ready node.removed node.restarted \
     node.standby node.state node.upgrade request rollout.failed rollout.finished rollout.started snapshot.download \
-    task.ended task.paused task.ready task.restart task.resumed task.started task.stop \
+    task.ended task.healthy task.paused task.ready task.restart task.resumed task.started task.stop task.unhealthy \
     token.created token.revoked token.used \
     topic.append topic.commit topic.created topic.deleted topic.group_deleted topic.updated \
     webhook.added webhook.removed webhook.tested";

@@ -3,16 +3,20 @@
 use crate::event::{Category, NewEvent};
 use crate::flows::Flows;
 use crate::flows::tasks::Task;
+use longshore_wire::schedule::RunResult;
 use longshore_wire::task::TaskState::{self, Failed, Paused, Pending, Running, Starting, Stopping};
 use longshore_wire::task::TaskStatus;
 
 #[derive(Debug, PartialEq, Eq)]
-enum Transition {
+pub(super) enum Transition {
     Started,
     Ready,
     Paused,
     Resumed,
     Ended { reason: String, exit_code: Option<i32>, failed: bool },
+    RunEnded(RunResult),
+    Unhealthy(String),
+    Healthy,
 }
 
 /// `flows` is the state before the change.
@@ -20,7 +24,7 @@ pub(super) fn events(flows: &Flows, before: Option<&Task>, now: Option<&Task>) -
     let Some(task) = now.or(before) else { return Vec::new() };
     let [was, is] = [before, now].map(|task| task.and_then(|task| task.status.as_ref()));
     let transitions = match (was, is) {
-        (_, Some(is)) => transitions(was, is),
+        (_, Some(is)) => with_health(was, is),
         (Some(was), None) if is_live(was.state) || was.state == Paused => {
             let (reason, failed) = match before {
                 _ if flows.node(task.node).is_none_or(|node| node.is_away()) => ("its worker was lost", true),
@@ -52,8 +56,46 @@ pub(super) fn events(flows: &Flows, before: Option<&Task>, now: Option<&Task>) -
             .with("reason", reason)
             .with("exit_code", exit_code)
             .with("failed", failed),
+        Transition::RunEnded(run) => event("task.ended", &format!("ended: {}", super::runs::reason(&run)))
+            .with("reason", super::runs::reason(&run))
+            .with("exit_code", run.exit_code)
+            .with("failed", run.failure.is_some())
+            .with("started", run.started_ms)
+            .with("duration_ms", run.duration_ms)
+            .with("skipped", run.skipped),
+        Transition::Unhealthy(reason) => {
+            event("task.unhealthy", &format!("is unhealthy: {reason}")).with("reason", reason)
+        }
+        Transition::Healthy => event("task.healthy", "is healthy again"),
     };
     transitions.into_iter().map(describe).collect()
+}
+
+fn with_health(was: Option<&TaskStatus>, is: &TaskStatus) -> Vec<Transition> {
+    let mut seen = match &is.schedule {
+        Some(schedule) => super::runs::transitions(was, is, schedule),
+        None => transitions(was, is),
+    };
+    let Some(now) = &is.health else { return seen };
+    let before = was.filter(|was| was.revision == is.revision).and_then(|was| was.health.as_ref());
+    let has_failed = now.failures > before.map_or(0, |before| before.failures);
+    if has_failed {
+        let reason = now.reason.as_ref().map_or_else(|| "it has recovered since".to_owned(), ToString::to_string);
+        seen.insert(0, Transition::Unhealthy(reason));
+    }
+    if now.reason.is_none() && (has_failed || before.is_some_and(|before| before.reason.is_some())) {
+        seen.push(Transition::Healthy);
+    }
+    seen
+}
+
+/// Whether a task is being stopped on purpose, so that its end is no failure.
+fn is_stopping(status: &TaskStatus) -> bool {
+    status.state == Stopping && !is_unhealthy(status)
+}
+
+fn is_unhealthy(status: &TaskStatus) -> bool {
+    status.health.as_ref().is_some_and(|health| health.reason.is_some())
 }
 
 fn transitions(was: Option<&TaskStatus>, is: &TaskStatus) -> Vec<Transition> {
@@ -62,11 +104,12 @@ fn transitions(was: Option<&TaskStatus>, is: &TaskStatus) -> Vec<Transition> {
         seen.push(Transition::Ended { reason: "it was replaced".to_owned(), exit_code: None, failed: false });
     }
     let was = was.filter(|was| was.revision == is.revision);
-    let was_stopping = was.is_some_and(|was| was.state == Stopping);
+    let was_stopping = was.is_some_and(is_stopping);
+    let is_bad = is.exit_code != Some(0) || is_unhealthy(is) || was.is_some_and(is_unhealthy);
     // An earlier run has ended between the reports. `exit_code` is that of the last run that ended.
     if is.restarts > was.map_or(0, |was| was.restarts.saturating_add(has_ended(was).into())) {
         let exit_code = is.exit_code.filter(|_| !has_ended(is));
-        let failed = !was_stopping && is.exit_code != Some(0);
+        let failed = !was_stopping && is_bad;
         seen.push(Transition::Ended { reason: exit_reason(exit_code), exit_code, failed });
     }
     let was = was.filter(|was| was.restarts == is.restarts);
@@ -83,7 +126,7 @@ fn transitions(was: Option<&TaskStatus>, is: &TaskStatus) -> Vec<Transition> {
                 seen.push(Transition::Started);
             }
             let reason = is.message.as_ref().map_or_else(|| exit_reason(is.exit_code), ToString::to_string);
-            let failed = state == Failed || (state == Pending && !was_stopping && is.exit_code != Some(0));
+            let failed = state == Failed || (state == Pending && !was_stopping && is_bad);
             seen.push(Transition::Ended { reason, exit_code: is.exit_code, failed });
         }
         _ => {}
@@ -124,6 +167,8 @@ mod tests {
                 exit_code,
                 since_ms: 0,
                 message: None,
+                health: None,
+                schedule: None,
                 partitions,
             };
             words.extend(transitions(was.as_ref(), &is).into_iter().map(|transition| match transition {

@@ -1,6 +1,7 @@
 //! The records of apps and instances.
 
 use crate::flows::rollout::{Rollout, VersionWarning};
+use crate::flows::schedules::Claims;
 use crate::flows::spec::{On, WhenLost};
 use crate::flows::specification::Specification;
 use longshore_wire::Digest;
@@ -103,6 +104,9 @@ pub struct Instance {
     pub wanted: Wanted,
     /// When it was started, in Unix milliseconds.
     pub started_ms: u64,
+    /// The newest tick of its schedule that a leased task has claimed.
+    #[serde(default, skip_serializing_if = "longshore_wire::data::is_default")]
+    pub(crate) claims: Claims,
     /// Set after a restore while its tasks may run on workers that have not reported: the last revision that the snapshot knew.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub adopt_after: Option<u64>,

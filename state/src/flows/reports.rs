@@ -144,6 +144,8 @@ mod tests {
             exit_code: None,
             since_ms: 0,
             message: Some("why".to_owned().into()),
+            health: None,
+            schedule: None,
             update: 0,
             partitions: vec![],
         };

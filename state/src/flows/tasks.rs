@@ -35,6 +35,9 @@ pub struct Task {
     pub(crate) oldest: u64,
     /// Rises when it is paused or resumed, and when its partitions change.
     pub(crate) update: u64,
+    /// When an operator asked for a run outside its schedule; 0 once that has ended.
+    #[serde(default, skip_serializing_if = "longshore_wire::data::is_default")]
+    pub run_request: u64,
     /// Whether it belongs on this worker. If not, the record stays until the task has ended.
     pub assigned: bool,
     /// Whether no other worker may do its work.
@@ -87,6 +90,7 @@ impl Task {
             revision,
             oldest: revision,
             update: 0,
+            run_request: 0,
             assigned: true,
             exclusive: instance.on != On::All,
             leased: instance.when_lost == WhenLost::Replace,
@@ -167,7 +171,10 @@ impl Task {
                 self.partitions.retain(|_, given| *given <= status.update);
                 self.leaving.clear();
             }
-            if status.state == TaskState::Running || status.state.is_final() {
+            if status.schedule.as_ref().is_some_and(|schedule| schedule.run_request >= self.run_request) {
+                self.run_request = 0;
+            }
+            if matches!(status.state, TaskState::Running | TaskState::Scheduled) || status.state.is_final() {
                 self.oldest = self.revision;
             }
         }
@@ -219,7 +226,7 @@ impl Flows {
         }
         self.remember_data(instance, node);
         self.change_task(instance, node, |task| {
-            (task.stop, task.status) = (Some(Stop::Done), None);
+            (task.stop, task.status, task.run_request) = (Some(Stop::Done), None, 0);
             (task.partitions, task.leaving) = Default::default();
         });
     }

@@ -45,6 +45,13 @@ impl Flows {
         {
             return TaskView { state: TaskState::Pending, since_ms: None, reason: Some(reason) };
         }
+        let failed_run = task.failed_run().filter(|_| reported.state == TaskState::Scheduled);
+        let reported = match failed_run.and_then(|run| run.failure.as_ref()) {
+            Some(why) => {
+                TaskView { state: TaskState::Failed, reason: Some(format!("its last run failed: {why}")), ..reported }
+            }
+            None => reported,
+        };
         match worker {
             Some(NodeState::Ready | NodeState::Standby) if is_on_its_way => {
                 TaskView { state: TaskState::Fetching, ..reported }

@@ -21,6 +21,8 @@ pub(crate) fn manifest() -> Manifest {
         restart: Default::default(),
         limits: Default::default(),
         ready: Default::default(),
+        health: None,
+        schedule: None,
         image: None,
         topics: Default::default(),
         stop_timeout_ms: None,

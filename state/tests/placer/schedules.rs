@@ -115,6 +115,8 @@ impl World {
                 exit_code: None,
                 since_ms: 0,
                 message: None,
+                health: None,
+                schedule: None,
                 partitions: BTreeSet::from_iter(spec.partitions.keys().chain(kept).copied()).into_iter().collect(),
             };
             self.workers[worker].push(Process { status, lease_ends: before.map_or(0, |process| process.lease_ends) });

@@ -4,6 +4,7 @@ use super::{Line, Runner, task_state};
 use longshore_state::{Assignment, Command, Move, Target, Update, UpgradeOptions, Wanted};
 use longshore_wire::TaskId;
 use longshore_wire::kv::KvRequest;
+use longshore_wire::schedule::{Schedule, TickClaim};
 use longshore_wire::task::TaskStatus;
 use longshore_wire::worker::Fence;
 
@@ -22,6 +23,11 @@ fn update(instance: String, line: &Line, options: UpgradeOptions) -> Command {
         options,
         ..Update::default()
     }))
+}
+
+/// The option `cron` of `install`.
+pub(super) fn schedule(line: &Line) -> Option<Schedule> {
+    line.options.get("cron").map(|cron| Schedule { cron: cron.clone(), time_zone: "UTC".into(), timeout_ms: None })
 }
 
 impl Runner {
@@ -47,6 +53,12 @@ impl Runner {
             "rollback" => Command::Upgrade { instance, to: Target::Back, options },
             "update" => update(instance, line, options),
             "release" => Command::ReleaseInstance(instance),
+            "run" => Command::RunNow { instance, node: None },
+            // `claim TASK WORKER tick=MILLIS [token=N] [revision=N]`
+            "claim" => Command::ClaimTick {
+                node: self.id(line.word(2)),
+                claim: TickClaim { task, revision, tick_ms: line.number("tick", 0), token: line.number("token", 1) },
+            },
             "restart-task" => Command::RestartTask(task),
             "stop-task" => Command::StopTask(task),
             "problem" => Command::NoteProblem { task, revision, problem: line.word(2).to_owned().into() },
@@ -84,6 +96,8 @@ impl Runner {
             exit_code: None,
             since_ms: 0,
             message: None,
+            health: None,
+            schedule: None,
             partitions: parts.iter().filter_map(|part| part.parse().ok()).collect(),
         }
     }

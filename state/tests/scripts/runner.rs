@@ -358,6 +358,8 @@ fn install(app: &str, line: &Line) -> Command {
         restart: Default::default(),
         limits: Default::default(),
         ready: Default::default(),
+        health: None,
+        schedule: flows::schedule(line),
         image: None,
         topics: line.list("topics").into_iter().collect(),
         stop_timeout_ms: None,

@@ -178,6 +178,36 @@ limits.memory = "32MiB"
 }
 
 #[test]
+fn a_command_check_runs_in_the_container_and_is_killed_at_its_timeout() {
+    let Some((engine, single, _worker)) = start() else { return };
+    let (cli, folder) = (single.cli(), single.dir.path().join("checked"));
+    write(
+        &folder,
+        "checked",
+        "#!/bin/sh\n[ -e /longshore/data/hang ] || exit 0\necho \"$LONGSHORE_APP hangs\"; sleep 77 & sleep 77\n",
+    );
+    let toml = r#"name = "checked"
+runtime = "docker"
+[flows.main]
+image = "longshore-example:1"
+entry = ["sh", "-c", "trap 'echo stopping; sleep 600' TERM; while :; do sleep 1; done"]
+health = { command = ["./run.sh"], interval = "200ms", timeout = "5s", failures = 1 }
+stop.timeout = "60s"
+"#;
+    fs::write(folder.join("app.toml"), toml).unwrap();
+    cli.text(&["app", "deploy", folder.to_str().unwrap()]);
+    cli.text(&["flow", "start", "checked", "--wait", "--timeout", "90s"]);
+    engine.shell("docker exec $(docker ps -q) sh -c 'echo >/longshore/data/hang'");
+    // The container outlasts SIGTERM, so it is not its end that kills the check.
+    wait_logs(&cli, &["checked"], "stopping");
+    assert_eq!(cli.json(&["task", "list"])[0]["health_reason"], "./run.sh: killed after 5s: checked hangs");
+    let processes = engine.shell("docker top $(docker ps -q)");
+    assert!(processes.contains("trap") && !processes.contains("sleep 77"), "{processes}");
+    engine.shell("docker kill $(docker ps -q)");
+    cli.text(&["flow", "stop", "checked", "--wait"]);
+}
+
+#[test]
 fn a_container_ends_with_its_lease_while_worker_and_engine_are_halted() {
     let Some((engine, single, worker)) = start() else { return };
     let cli = single.cli();

@@ -10,6 +10,7 @@ use longshore_http::kv::Store;
 use longshore_transport::{Backoff, Session};
 use longshore_wire::data::{Removal, RemovalAction};
 use longshore_wire::kv::{KvAnswer, KvReply, KvRequest, WriteId};
+use longshore_wire::schedule::TickClaim;
 use longshore_wire::topic::TopicReply;
 use longshore_wire::worker::{Lease, TaskKv, TaskTopic, TopicAnswer};
 use longshore_wire::{Code, Failure, Outcome, RequestId, TaskId, class, decode, encode};
@@ -146,6 +147,14 @@ impl Uplink {
         let Lease { tasks, index } = decode(&answer).map_err(wrong)?;
         self.index.note(index);
         Ok(tasks)
+    }
+
+    /// Asks the cluster whether a leased task may run a tick.
+    ///
+    /// # Errors
+    /// [`Code::Conflict`] when it may not; any other failure leaves that open.
+    pub(crate) async fn claim_tick(&self, claim: &TickClaim) -> Result<(), Failure> {
+        retry(|_| self.ask(class::CLAIM_TICK, encode(claim))).await.map(drop)
     }
 
     /// The removals of these apps; none without an answer.

@@ -1,5 +1,6 @@
 //! The supervisor's loop. It alone changes tasks: after each event it lets every task's machine decide, and does that.
 
+mod claim;
 mod task;
 
 use super::clock::{boot_ms, millis};

@@ -9,6 +9,7 @@
 //! defaults, and change none. `link` runs in the worker; `process` is the guard itself.
 
 mod cgroup;
+pub(super) mod check;
 mod cleaner;
 mod exec;
 mod launch;
@@ -40,6 +41,7 @@ use std::process::{Command, ExitCode};
 
 /// The hidden subcommands.
 const GUARD: &str = "guard";
+const CHECK: &str = "guard-check";
 const EXEC: &str = "guard-exec";
 const LAUNCH: &str = "guard-launch";
 pub(super) const REMOVE_CONTAINER: &str = "guard-remove-container";
@@ -173,6 +175,7 @@ pub fn run_guard(mut arguments: impl Iterator<Item = OsString>) -> Option<ExitCo
     let (part, path) = (arguments.next()?, arguments.next()?);
     let result = match part.to_str()? {
         GUARD => process::run(path.as_ref()),
+        CHECK => check::serve(),
         EXEC => exec::process::run(),
         LAUNCH => launch::run(path.as_ref()),
         REMOVE_CONTAINER => remove_container(path.to_str()?, arguments.next()?.to_str()?),

@@ -9,13 +9,19 @@
 //!
 //! Times are milliseconds of [`super::clock`].
 
+mod calendar;
+mod health;
 mod labels;
 mod losses;
 mod orphan;
 mod run;
+mod scheduled;
 mod stored;
 
 use super::guard::{Cause, End};
+use calendar::Calendar;
+pub(super) use health::Verdict;
+use longshore_wire::health::HealthStatus;
 use longshore_wire::task::{RestartPolicy, TaskSpec, TaskState, TaskStatus};
 use longshore_wire::worker::LEASE_TERM_MS;
 pub(super) use losses::Losses;
@@ -51,6 +57,8 @@ pub(super) struct Machine {
     leaves: bool,
     run: Option<Run>,
     history: History,
+    /// Set once it has had a schedule.
+    calendar: Option<Calendar>,
     /// The state that was last reported, and since when, in Unix milliseconds.
     since: Option<(TaskState, u64)>,
     /// When the last lease for this revision was asked for. A worker that starts again must ask again.
@@ -73,6 +81,7 @@ struct History {
     failures: u32,
     exit_code: Option<i32>,
     message: Option<String>,
+    health: HealthStatus,
     /// Of the runs that have ended.
     losses: Losses,
     /// The pause before the next start, and its end.
@@ -83,7 +92,17 @@ struct History {
 impl Machine {
     /// A task that starts as soon as it may.
     pub(super) fn new(spec: TaskSpec) -> Self {
-        Self { spec, leaves: false, run: None, history: History::default(), since: None, lease: None, adoptable: None }
+        let calendar = spec.schedule.as_ref().map(|_| Calendar::new(&spec));
+        Self {
+            spec,
+            leaves: false,
+            run: None,
+            history: History::default(),
+            calendar,
+            since: None,
+            lease: None,
+            adoptable: None,
+        }
     }
 
     /// A task whose revision was stopped before.
@@ -123,9 +142,13 @@ impl Machine {
     pub(super) fn order(&mut self, spec: TaskSpec, now: u64) {
         self.adopt(&spec);
         if spec.revision > self.spec.revision {
+            let (mut calendar, phase) = (self.calendar.take(), self.phase());
+            if spec.schedule != self.spec.schedule {
+                calendar.get_or_insert_default().reset(phase);
+            }
             let mut run = self.run.take();
             run.iter_mut().for_each(|run| run.replace(Reason::Revision, now));
-            *self = Self { run, ..Self::new(spec) };
+            *self = Self { run, calendar, ..Self::new(spec) };
         } else if spec.revision == self.spec.revision && spec.update > self.spec.update {
             self.run.iter_mut().for_each(|run| run.update(&spec));
             self.spec = spec;
@@ -166,6 +189,7 @@ impl Machine {
             None if self.leaves || is_orphan => Some(Action::Forget),
             None => {
                 let waits = self.spec.paused || self.lacks_lease(now) || now < self.history.next_start;
+                let waits = waits || self.awaits_tick() || self.open_claim().is_some();
                 (!waits && !self.is_over()).then_some(Action::Start)
             }
         }
@@ -173,22 +197,28 @@ impl Machine {
 
     /// When [`Machine::tick`], last called at `now`, has something to do without any event.
     pub(super) fn deadline(&self, now: u64) -> Option<u64> {
-        match &self.run {
+        let own = match &self.run {
             Some(run) => run.deadline(),
             None => Some(self.history.next_start).filter(|start| *start > now),
-        }
+        };
+        let calendar = self.calendar.as_ref().filter(|_| self.spec.schedule.is_some());
+        own.into_iter().chain(calendar.map(|calendar| calendar.deadline(now))).min()
     }
 
     /// A guard is about to be started.
     pub(super) fn begin(&mut self, now: u64) -> &Run {
         let history = &mut self.history;
         history.restarts = history.restarts.saturating_add(std::mem::take(&mut history.is_restart).into());
+        self.calendar.iter_mut().for_each(|calendar| calendar.begin(&self.spec));
         self.run.insert(Run::new(self.spec.clone(), self.lease.filter(|_| self.spec.exclusive), now))
     }
 
     /// No process of the run is left.
     pub(super) fn ended(&mut self, end: End, now: u64) {
         let Some(run) = self.run.take() else { return };
+        if run.spec.schedule.is_some() {
+            return self.scheduled_run_ended(&run, end, now);
+        }
         let (history, policy) = (&mut self.history, self.spec.restart);
         if run.spec().revision != self.spec.revision {
             // An exit code without a restart tells a rollout that the replacement has cost events.
@@ -216,6 +246,12 @@ impl Machine {
         (history.exit_code, history.is_restart) = (code, true);
         if run.age(now) >= STEADY {
             history.failures = 0;
+        }
+        if let Some(why) = &run.failure {
+            return match policy {
+                RestartPolicy::Never => history.finish(TaskState::Failed, Some(why.clone())),
+                RestartPolicy::OnFailure | RestartPolicy::Always => history.retry(why, now),
+            };
         }
         let is_stopped = cause.is_some() || run.reason().is_some();
         match policy {
@@ -258,13 +294,15 @@ impl Machine {
             exit_code: self.history.exit_code,
             since_ms: self.since.map_or(0, |(_, since)| since),
             message: self.with_losses(message).map(Into::into),
+            health: spec.health.as_ref().map(|_| self.history.health.clone()),
+            schedule: spec.schedule.as_ref().and(self.calendar.as_ref()).map(|calendar| calendar.status(spec)),
             partitions: partitions.into_iter().collect(),
         }
     }
 
     fn with_losses(&self, message: Option<String>) -> Option<String> {
         let History { exit_code, restarts, is_restart, losses, .. } = self.history;
-        let inherited = exit_code.filter(|_| restarts == 0 && !is_restart);
+        let inherited = exit_code.filter(|_| restarts == 0 && !is_restart && self.spec.schedule.is_none());
         let inherited = inherited.map(|code| format!("the process before it did not drain (code {code})"));
         let losses = self.run.as_ref().map_or(losses, |run| losses.plus(run.losses));
         let render_error = self.run.as_ref().and_then(|run| run.render_error.clone());
@@ -283,6 +321,7 @@ impl Machine {
             }
             (None, Some(result)) => (result, message),
             (None, None) if self.spec.paused => (TaskState::Paused, None),
+            (None, None) if self.awaits_tick() => (TaskState::Scheduled, None),
             (None, None) if self.lacks_lease(now) => {
                 let before = message.map(|message| message + "; ").unwrap_or_default();
                 (TaskState::Pending, Some(before + "waiting for a lease from the control nodes"))

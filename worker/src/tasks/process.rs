@@ -178,6 +178,12 @@ pub(super) fn descendants(except: Option<i32>) -> Vec<(i32, i32)> {
     found
 }
 
+/// The processes with this `NAME=VALUE` in their environment.
+pub(super) fn marked(variable: &str) -> Vec<i32> {
+    let has_it = |environment: Vec<u8>| environment.split(|byte| *byte == 0).any(|each| each == variable.as_bytes());
+    pids().filter(|pid| fs::read(format!("/proc/{pid}/environ")).is_ok_and(has_it)).collect()
+}
+
 /// The state letter of each living process in a group (field 3 of `/proc/PID/stat`).
 pub(super) fn group_states(group: i32) -> String {
     if Pid::from_raw(group).is_none_or(|group| rustix::process::test_kill_process_group(group).is_err()) {

@@ -44,7 +44,8 @@ pub(super) fn render(
     };
     let labels = Labels::platform().merged(&context.sockets.labels().merged(), &[]);
     let program = spec.entry.first().filter(|_| spec.runtime == "exec").map(String::as_str);
-    let templates = Templates { dir: &dir, flow: &spec.flow, program, env: &spec.env, files: &spec.files };
+    let probe = spec.health.as_ref().map(|health| &health.probe);
+    let templates = Templates { dir: &dir, flow: &spec.flow, program, probe, env: &spec.env, files: &spec.files };
     Ok(templates.render(&Inputs { node, labels, args: spec.args.clone(), secrets, dirs })?)
 }
 

@@ -5,6 +5,7 @@
 
 use super::Context;
 use super::account::Account;
+use super::docker::Container;
 use super::guard::{Cgroup, Launch, Pause, Plan, Variables, Wish};
 use super::passage::Passage;
 use super::render::{self, Reader};
@@ -121,6 +122,21 @@ pub(super) fn plan(spec: &TaskSpec, context: &Context, run: u32, wish: Wish) -> 
     context.runtimes.adapt(&spec, &mut plan)?;
     plan.launch.passage = passage(&plan.launch, context);
     Ok(plan)
+}
+
+/// How the command of a health check runs: like the task's current run, whose plan is on disk. Blocks.
+pub(super) fn check_plan(
+    spec: &TaskSpec,
+    context: &Context,
+    mut words: Vec<String>,
+) -> io::Result<(Launch, Option<Container>)> {
+    let plan = context.guard(&spec.task).plan().ok_or_else(|| io::Error::other("the plan of its run is unreadable"))?;
+    let (mut launch, program) = (plan.launch, words.drain(..words.len().min(1)).collect::<String>());
+    let of_archive = inside(&launch.folder, &program).filter(|path| plan.container.is_none() && path.is_file());
+    launch.is_installed = of_archive.is_none();
+    (launch.program, launch.args) = (of_archive.unwrap_or_else(|| program.into()), words);
+    launch.passage = passage(&launch, context);
+    Ok((launch, plan.container))
 }
 
 /// Makes a process that answers one request: the body is its input, the answer its output.

@@ -4,6 +4,8 @@ use longshore_api::apps as api;
 use longshore_state::{App, AppVersion, VersionWarning};
 use longshore_wire::app::{FileEntry, Flow, RequestEntry};
 use longshore_wire::data::DataPolicy;
+use longshore_wire::health::{HealthCheck, Probe};
+use longshore_wire::schedule::Schedule;
 use longshore_wire::task::{Limits, Ready, RestartPolicy, StopSignal};
 
 pub(super) fn app(app: &App) -> Option<api::App> {
@@ -55,7 +57,23 @@ fn app_version(version: &AppVersion) -> api::AppVersion {
 }
 
 fn flow(
-    Flow { entry, args, restart, limits, ready, image, user, data, stop_timeout_ms, stop_signal, env, files, topics }: Flow,
+    Flow {
+        entry,
+        args,
+        restart,
+        limits,
+        ready,
+        health,
+        schedule,
+        image,
+        user,
+        data,
+        stop_timeout_ms,
+        stop_signal,
+        env,
+        files,
+        topics,
+    }: Flow,
 ) -> api::Flow {
     let Limits { memory, cpu, open_files } = limits;
     let restart = match restart {
@@ -74,6 +92,12 @@ fn flow(
         restart,
         limits: api::TaskLimits { memory, cpu, open_files },
         ready,
+        health: health.map(health_check),
+        schedule: schedule.map(|Schedule { cron, time_zone, timeout_ms }| api::Schedule {
+            cron,
+            time_zone,
+            timeout_ms,
+        }),
         image,
         user,
         data,
@@ -83,6 +107,17 @@ fn flow(
         files,
         topics: topics.into_iter().collect(),
     }
+}
+
+fn health_check(
+    HealthCheck { probe, interval_ms, timeout_ms, failures, start_timeout_ms }: HealthCheck,
+) -> api::HealthCheck {
+    let (http, tcp, command) = match probe {
+        Probe::Http(url) => (Some(url), None, None),
+        Probe::Tcp(address) => (None, Some(address), None),
+        Probe::Command(words) => (None, None, Some(words)),
+    };
+    api::HealthCheck { http, tcp, command, interval_ms, timeout_ms, failures, start_timeout_ms }
 }
 
 fn file(FileEntry { path, size, sha256, executable, link }: FileEntry) -> api::AppFile {

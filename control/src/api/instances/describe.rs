@@ -83,7 +83,8 @@ pub(super) fn rollout_state(rollout: &Rollout) -> api::RolloutState {
 fn progress(state: &State, instance: &Instance, rollout: &Rollout) -> api::Rollout {
     let (mut tasks, mut ready, mut complete, mut away) = (0, 0, 0, 0);
     for (task, node) in state.placed(instance) {
-        let works = task.is_done() || (task.state() == TaskState::Running && !node.is_away());
+        let works =
+            task.is_done() || ((task.state() == TaskState::Running || task.is_on_schedule()) && !node.is_away());
         tasks += 1;
         ready += usize::from(task.version == rollout.to && works);
         complete += usize::from(task.version == rollout.to && task.state() == TaskState::Complete);

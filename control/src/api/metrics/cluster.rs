@@ -1,7 +1,10 @@
 //! Metrics of the replicated state, which are the same on every control node.
 
+use crate::api::tasks::health as health_of;
 use crate::metrics::{write_family, write_gauges};
+use longshore_api::tasks::TaskHealth;
 use longshore_state::{Instance, State};
+use longshore_wire::schedule::ScheduleStatus;
 use longshore_wire::task::{NodeState, TaskState};
 use prometheus_client::encoding::DescriptorEncoder;
 use std::fmt;
@@ -10,7 +13,7 @@ use std::fmt;
 const INSTANCE: &str = "flow_instance";
 
 /// Each has a series, also at 0.
-const STATES: [TaskState; 11] = [
+const STATES: [TaskState; 12] = [
     TaskState::Pending,
     TaskState::Fetching,
     TaskState::Starting,
@@ -22,11 +25,14 @@ const STATES: [TaskState; 11] = [
     TaskState::Failed,
     TaskState::Unknown,
     TaskState::Lost,
+    TaskState::Scheduled,
 ];
 
 pub(super) fn write(encoder: &mut DescriptorEncoder<'_>, state: &State, now_ms: u64) -> fmt::Result {
     workers(encoder, state)?;
     tasks(encoder, state, now_ms)?;
+    health(encoder, state, now_ms)?;
+    schedules(encoder, state)?;
     let failing = state.webhooks().iter().map(|each| ([each.name.clone()], u64::from(each.delivery.error.is_some())));
     write_family(encoder, ("longshore_webhook_failing", "Whether the last delivery failed."), ["webhook"], failing)?;
     topics(encoder, state)
@@ -59,6 +65,36 @@ fn tasks(encoder: &mut DescriptorEncoder<'_>, state: &State, now_ms: u64) -> fmt
         ([instance.name.clone()], reports.map(|report| u64::from(report.restarts)).sum::<u64>())
     });
     write_family(encoder, ("longshore_task_restarts", "Restarts of the current tasks."), [INSTANCE], restarts)
+}
+
+fn health(encoder: &mut DescriptorEncoder<'_>, state: &State, now_ms: u64) -> fmt::Result {
+    let (mut unhealthy, mut failures) = (Vec::new(), Vec::new());
+    for instance in state.instances() {
+        let tasks = || state.tasks_of_instance(&instance.name);
+        let counts = tasks().filter_map(|task| Some(u64::from(task.current()?.health.as_ref()?.failures)));
+        let Some(sum) = counts.reduce(u64::saturating_add) else { continue };
+        let shown = tasks().zip(task_states(state, instance, now_ms));
+        let count = shown.filter(|(task, shown)| health_of(task, *shown) == Some(TaskHealth::Unhealthy)).count();
+        unhealthy.push(([instance.name.clone()], count as u64));
+        failures.push(([instance.name.clone()], sum));
+    }
+    let help = "Tasks that fail their health check.";
+    write_family(encoder, ("longshore_tasks_unhealthy", help), [INSTANCE], unhealthy.into_iter())?;
+    let help = "How often the current tasks have become unhealthy.";
+    write_family(encoder, ("longshore_task_health_failures", help), [INSTANCE], failures.into_iter())
+}
+
+fn schedules(encoder: &mut DescriptorEncoder<'_>, state: &State) -> fmt::Result {
+    let sums = |count: fn(&ScheduleStatus) -> u64| {
+        state.instances().filter_map(move |instance| {
+            let counts = state.tasks_of_instance(&instance.name).filter_map(|task| task.schedule_status().map(count));
+            Some(([instance.name.clone()], counts.reduce(u64::saturating_add)?))
+        })
+    };
+    let help = "Ended runs of the current scheduled tasks.";
+    write_family(encoder, ("longshore_scheduled_runs", help), [INSTANCE], sums(|status| status.runs))?;
+    let help = "Failed runs of the current scheduled tasks.";
+    write_family(encoder, ("longshore_scheduled_run_failures", help), [INSTANCE], sums(|status| status.failures))
 }
 
 fn task_states(state: &State, instance: &Instance, now_ms: u64) -> Vec<TaskState> {

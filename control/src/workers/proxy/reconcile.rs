@@ -155,6 +155,9 @@ mod tests {
             restart: Default::default(),
             limits: Default::default(),
             ready: Default::default(),
+            health: None,
+            schedule: None,
+            run_request: 0,
             image: None,
             topic: None,
             stop_timeout_ms: None,
@@ -179,6 +182,8 @@ mod tests {
             exit_code: None,
             since_ms: 0,
             message: None,
+            health: None,
+            schedule: None,
             update: 0,
             partitions: vec![],
         };

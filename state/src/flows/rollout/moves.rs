@@ -144,7 +144,8 @@ impl Flows {
         let (mut leaving, mut staying): (Vec<_>, Vec<_>) = (self.assigned(instance))
             .filter_map(|task| Some((task, self.node(task.node).filter(|node| !node.is_draining())?)))
             .partition(|(task, node)| !places.suits(task) || !(places.matches(node) || is_finished(task)));
-        let works = |task: &Task, node: &Node| task.state() == TaskState::Running && !node.is_away();
+        let works =
+            |task: &Task, node: &Node| (task.state() == TaskState::Running || task.is_on_schedule()) && !node.is_away();
         staying.sort_by_key(|(task, node)| (!is_finished(task), !works(task, node), task.oldest, node.short_id));
         let count = places.on.count().map_or(usize::MAX, |count| count.saturating_sub(instance.completed));
         leaving.extend(staying.into_iter().skip(count).filter(|(task, _)| !is_finished(task)));

@@ -93,8 +93,11 @@ impl Flows {
             (wave.added, wave.ended) = (self.openings(instance, &places), self.leavers(instance, to, &places));
         }
         let may_complete = !(rollout.service && self.must_keep_running(instance, rollout));
-        let works =
-            |task: &Task| task.state() == TaskState::Running || (may_complete && task.state() == TaskState::Complete);
+        let works = |task: &Task| {
+            task.state() == TaskState::Running
+                || task.is_on_schedule()
+                || (may_complete && task.state() == TaskState::Complete)
+        };
         // An earlier rollout of the same inputs has failed here: that must not pass for a success now.
         let failed_before = |task: &Task| {
             let is_good = works(task) && task.current().is_some_and(|status| status.restarts == 0);

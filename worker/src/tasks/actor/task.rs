@@ -1,9 +1,11 @@
 //! One task with what belongs to it: its machine, its file, its socket and its guard.
 
+use super::claim::Claiming;
 use crate::socket::{AppSocket, Intake, Reachable};
 use crate::tasks::clock::{boot_ms, millis};
 use crate::tasks::guard::{End, News, Wish};
-use crate::tasks::machine::{Action, Activity, Losses, Machine};
+use crate::tasks::health::Monitor;
+use crate::tasks::machine::{Action, Activity, Losses, Machine, Run};
 use crate::tasks::spawn::{SpawnError, plan, rendered};
 use crate::tasks::{Context, blocking, descriptors, record, render};
 use longshore_wire::task::TaskState;
@@ -27,6 +29,8 @@ pub(super) struct Task {
     socket: Option<AppSocket>,
     /// The check of an archive for which the next start waits.
     check: Option<(Digest, oneshot::Receiver<bool>)>,
+    monitor: Option<Monitor>,
+    claiming: Option<Claiming>,
     /// To its guard, and from it.
     guard: Option<(watch::Sender<Wish>, watch::Receiver<News>)>,
     /// The fingerprint of what the templates of its run gave, and the labels that have changed since.
@@ -44,6 +48,8 @@ impl Task {
             requests,
             socket: None,
             check: None,
+            monitor: None,
+            claiming: None,
             guard: None,
             rendered: None,
             labels: context.sockets.labels().changes(),
@@ -116,6 +122,8 @@ impl Task {
             }
         }
         self.take_losses();
+        self.follow_health(now);
+        self.follow_schedule(now);
         let mut activity = Activity { drained: self.requests.is_drained(), ..Activity::default() };
         if let Some(state) = self.socket.as_ref().map(AppSocket::state) {
             (activity.ready, activity.follows) = (state.is_ready(), state.is_followed());
@@ -124,6 +132,33 @@ impl Task {
         let action = self.machine.tick(activity, now);
         self.check.take_if(|(digest, _)| action != Some(Action::Start) || *digest != self.machine.spec().digest);
         action
+    }
+
+    /// Takes the verdict of its health check, which runs exactly while the machine wants it.
+    fn follow_health(&mut self, now: u64) {
+        if let Some(verdict) = self.monitor.as_mut().and_then(Monitor::take) {
+            self.machine.judged(verdict, now);
+        }
+        let checked = self.machine.checked();
+        self.monitor.take_if(|monitor| checked.is_none() || monitor.has_ended());
+        if let Some(spec) = checked.filter(|_| self.monitor.is_none()) {
+            let has_passed = self.machine.run().is_some_and(Run::has_passed);
+            self.monitor = Monitor::start(spec.clone(), Arc::clone(&self.context), has_passed);
+        }
+    }
+
+    /// Reads the wall clock, and claims a due tick if the task is leased.
+    fn follow_schedule(&mut self, now: u64) {
+        let claiming =
+            self.claiming.as_mut().filter(|claiming| self.machine.claim(now).as_ref() == Some(&claiming.claim));
+        if let Some(answer) = claiming.and_then(Claiming::take) {
+            self.machine.claim_answered(answer);
+        }
+        self.machine.read_clock(unix_ms());
+        let claim = self.machine.claim(now);
+        if self.claiming.as_ref().map(|claiming| &claiming.claim) != claim.as_ref() {
+            self.claiming = claim.map(|claim| Claiming::start(claim, &self.context));
+        }
     }
 
     fn take_losses(&mut self) {
@@ -145,7 +180,7 @@ impl Task {
 
     /// Tells the disk what the machine has decided; then the guard, the socket and the mailbox.
     pub(super) async fn apply(&mut self, now: u64) {
-        self.machine.stamp(now, millis(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default()));
+        self.machine.stamp(now, unix_ms());
         // A full disk must not keep a task from being stopped.
         let _ = self.save().await;
         if let Some(run) = self.machine.run() {
@@ -224,8 +259,12 @@ impl Task {
             End::Ran { how, .. } => tracing::info!(task = %self.id(), how, "a task's process has ended"),
         }
         self.take_losses();
-        (self.socket, self.guard) = (None, None);
+        (self.socket, self.guard, self.monitor) = (None, None, None);
         self.requests.run_ended();
         self.machine.ended(end, boot_ms());
     }
+}
+
+fn unix_ms() -> u64 {
+    millis(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default())
 }

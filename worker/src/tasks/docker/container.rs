@@ -21,7 +21,7 @@ use std::path::Path;
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Where a container finds the unpacked archive, its rendered files, its data, and its socket.
-const APP: &str = "/longshore/app";
+pub(super) const APP: &str = "/longshore/app";
 const CONFIG: &str = "/longshore/config";
 const DATA: &str = "/longshore/data";
 const SOCKETS: &str = "/longshore/socket";
@@ -38,8 +38,8 @@ pub(in crate::tasks) fn dirs() -> Dirs {
 /// The part of a plan that is for the engine.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(in crate::tasks) struct Container {
-    engine: Engine,
-    name: String,
+    pub(super) engine: Engine,
+    pub(super) name: String,
     image: String,
     /// In place of the image's own command; may be empty.
     entry: Vec<String>,

@@ -88,6 +88,14 @@ impl Launch {
         command.envs(&self.variables.0);
     }
 
+    /// Becomes its user. The calling process must have one thread.
+    pub(super) fn take_user(&self) -> io::Result<()> {
+        let Some(Identity { uid, gid, groups }) = &self.user else { return Ok(()) };
+        set_thread_groups(&groups.iter().copied().map(Gid::from_raw).collect::<Vec<_>>())?;
+        set_thread_gid(Gid::from_raw(*gid))?;
+        Ok(set_thread_uid(Uid::from_raw(*uid))?)
+    }
+
     /// Why the system has refused the program, for people.
     pub(crate) fn explain(&self, error: &io::Error) -> String {
         let why = match error.kind() {
@@ -144,12 +152,7 @@ fn confine(Plan { launch, limits, soft_open_files, .. }: &Plan) -> io::Result<()
     limit(Resource::Nofile, limits.open_files)?;
     // Not the address space: Go and Java reserve far more of it than they use.
     limit(Resource::Data, limits.memory.filter(|_| !enforced.memory))?;
-    if let Some(Identity { uid, gid, groups }) = &launch.user {
-        // This process has one thread.
-        set_thread_groups(&groups.iter().copied().map(Gid::from_raw).collect::<Vec<_>>())?;
-        set_thread_gid(Gid::from_raw(*gid))?;
-        set_thread_uid(Uid::from_raw(*uid))?;
-    }
+    launch.take_user()?;
     // After the change of the user, which would undo it.
     set_parent_process_death_signal(Some(Signal::KILL))?;
     match getppid() {

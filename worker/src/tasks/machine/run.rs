@@ -47,6 +47,8 @@ pub(super) enum Reason {
     Partitions,
     /// Its templates give another result.
     Labels,
+    /// See [`Run::failure`].
+    Failure,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -64,6 +66,13 @@ pub(crate) struct Run {
     /// When the guard has said that the program runs.
     pub(super) started: Option<u64>,
     pub(super) ready: bool,
+    /// Whether this worker has heard of it from its guard.
+    pub(super) is_confirmed: bool,
+    /// Whether it has passed a health check; until then, why not.
+    pub(super) passed: bool,
+    pub(super) not_passed: Option<String>,
+    /// Why the worker ends it as failed, whatever its exit code.
+    pub(super) failure: Option<String>,
     /// The partitions that it was told of and has not let go of, with their fencing numbers.
     pub(super) held: BTreeMap<u32, u64>,
     /// The partitions in which `held` differs from the specification, and since when.
@@ -85,6 +94,10 @@ impl Run {
             begun: now,
             started: None,
             ready: false,
+            is_confirmed: false,
+            passed: false,
+            not_passed: None,
+            failure: None,
             changing: BTreeMap::new(),
             has_followed: false,
             ending: None,
@@ -126,7 +139,7 @@ impl Run {
     /// The guard says that the program runs, and perhaps that it ends it.
     pub(in crate::tasks) fn heard(&mut self, cause: Option<Cause>, now: u64) {
         self.started.get_or_insert(now);
-        self.cause = cause;
+        (self.cause, self.is_confirmed) = (cause, true);
     }
 
     /// The program has not started yet, or has ended: time no longer makes it ready.
@@ -164,6 +177,13 @@ impl Run {
         self.end(Ending { reason, deadlines: Deadlines { term, kill: term + grace }, grace });
     }
 
+    /// Ends it without waiting for its requests, since it may hang.
+    pub(super) fn fail(&mut self, why: String, now: u64) {
+        let grace = stop_timeout(&self.spec);
+        self.failure = Some(why);
+        self.end(Ending { reason: Reason::Failure, deadlines: Deadlines { term: now, kill: now + grace }, grace });
+    }
+
     /// A second reason can only bring the end nearer.
     fn end(&mut self, new: Ending) {
         let ending = self.ending.get_or_insert(new);
@@ -184,13 +204,23 @@ impl Run {
         if self.restart_at().is_some_and(|at| at <= now) {
             self.replace(Reason::Partitions, now);
         }
+        if let Some(at) = self.timeout_at().filter(|at| *at <= now) {
+            let allowed = humantime::format_duration(std::time::Duration::from_millis(at - self.begun));
+            self.fail(format!("it did not end within {allowed}"), now);
+        }
         if let Some(ending) = self.ending.as_mut().filter(|_| activity.drained || self.spec.paused) {
             ending.deadlines = Deadlines { term: now, kill: now + ending.grace }.or_earlier(Some(ending.deadlines));
         }
     }
 
     pub(super) fn deadline(&self) -> Option<u64> {
-        self.ready_at().into_iter().chain(self.restart_at()).min()
+        self.ready_at().into_iter().chain(self.restart_at()).chain(self.timeout_at()).min()
+    }
+
+    /// When a scheduled run has taken too long.
+    fn timeout_at(&self) -> Option<u64> {
+        let timeout = self.spec.schedule.as_ref()?.timeout_ms?;
+        (self.is_confirmed && self.ending.is_none() && !self.spec.paused).then(|| self.begun.saturating_add(timeout))
     }
 
     fn ready_at(&self) -> Option<u64> {
@@ -206,14 +236,16 @@ impl Run {
         Some(if self.ready && !self.has_followed { self.begun + FIRST_FOLLOW } else { since + LET_GO })
     }
 
-    pub(crate) fn state(&self) -> (TaskState, Option<&'static str>) {
+    pub(crate) fn state(&self) -> (TaskState, Option<&str>) {
         match (self.cause, self.reason()) {
             (Some(Cause::Lease), _) => (TaskState::Stopping, Some("its lease has run out")),
             (_, Some(Reason::Revision)) => (TaskState::Stopping, Some("it is being replaced")),
             (_, Some(Reason::Partitions)) => (TaskState::Stopping, Some("it starts again with other partitions")),
             (_, Some(Reason::Labels)) => (TaskState::Stopping, Some("it starts again with changed labels")),
+            (_, Some(Reason::Failure)) => (TaskState::Stopping, self.failure.as_deref()),
             (Some(_), _) | (_, Some(_)) => (TaskState::Stopping, None),
             _ if self.spec.paused => (TaskState::Paused, None),
+            _ if !self.has_passed() => (TaskState::Starting, self.not_passed.as_deref()),
             _ if self.ready => (TaskState::Running, None),
             _ if self.spec.ready == Ready::Socket => (TaskState::Starting, Some("waiting for its POST /v1/ready")),
             _ => (TaskState::Starting, None),

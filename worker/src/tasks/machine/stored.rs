@@ -1,10 +1,12 @@
 //! The content of `task.json`. The previous release reads it after a failed upgrade, so no name here may change, and a new field
 //! needs a default.
 
+use super::calendar::Calendar;
 use super::run::{Ending, Reason};
 use super::{History, Losses, Machine, Run};
 use crate::tasks::guard::{Cause, Deadlines};
 use longshore_wire::data::is_default;
+use longshore_wire::health::HealthStatus;
 use longshore_wire::task::{TaskSpec, TaskState};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -17,6 +19,8 @@ pub(in crate::tasks) struct StoredTask {
     run: Option<StoredRun>,
     history: StoredHistory,
     since: Option<(TaskState, u64)>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    calendar: Option<Calendar>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -29,6 +33,8 @@ struct StoredHistory {
     exit_code: Option<i32>,
     message: Option<String>,
     #[serde(default, skip_serializing_if = "is_default")]
+    health: HealthStatus,
+    #[serde(default, skip_serializing_if = "is_default")]
     losses: Losses,
 }
 
@@ -38,6 +44,10 @@ struct StoredRun {
     begun: u64,
     started: Option<u64>,
     ready: bool,
+    #[serde(default, skip_serializing_if = "is_default")]
+    passed: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    failure: Option<String>,
     held: BTreeMap<u32, u64>,
     changing: BTreeMap<u32, u64>,
     has_followed: bool,
@@ -62,10 +72,11 @@ enum StoredReason {
     Revision,
     Partitions,
     Labels,
+    Failure,
 }
 
 impl From<Machine> for StoredTask {
-    fn from(Machine { spec, leaves, run, history, since, lease: _, adoptable: _ }: Machine) -> Self {
+    fn from(Machine { spec, leaves, run, history, since, calendar, lease: _, adoptable: _ }: Machine) -> Self {
         let History {
             result,
             last_update,
@@ -74,18 +85,21 @@ impl From<Machine> for StoredTask {
             failures,
             exit_code,
             message,
+            health,
             losses,
             pause: _,
             next_start: _,
         } = history;
-        let history = StoredHistory { result, last_update, restarts, is_restart, failures, exit_code, message, losses };
-        Self { spec, leaves, run: run.map(Into::into), history, since }
+        let history =
+            StoredHistory { result, last_update, restarts, is_restart, failures, exit_code, message, health, losses };
+        Self { spec, leaves, run: run.map(Into::into), history, since, calendar }
     }
 }
 
 impl From<StoredTask> for Machine {
-    fn from(StoredTask { spec, leaves, run, history, since }: StoredTask) -> Self {
-        let StoredHistory { result, last_update, restarts, is_restart, failures, exit_code, message, losses } = history;
+    fn from(StoredTask { spec, leaves, run, history, since, calendar }: StoredTask) -> Self {
+        let StoredHistory { result, last_update, restarts, is_restart, failures, exit_code, message, health, losses } =
+            history;
         let history = History {
             result,
             last_update,
@@ -94,10 +108,11 @@ impl From<StoredTask> for Machine {
             failures,
             exit_code,
             message,
+            health,
             losses,
             ..History::default()
         };
-        Self { leaves, run: run.map(Into::into), history, since, ..Self::new(spec) }
+        Self { leaves, run: run.map(Into::into), history, since, calendar, ..Self::new(spec) }
     }
 }
 
@@ -108,6 +123,8 @@ impl From<Run> for StoredRun {
             begun,
             started,
             ready,
+            passed,
+            failure,
             held,
             changing,
             has_followed,
@@ -116,16 +133,18 @@ impl From<Run> for StoredRun {
             losses,
             lease: _,
             render_error: _,
+            is_confirmed: _,
+            not_passed: _,
         }: Run,
     ) -> Self {
         let ending = ending.map(|Ending { reason, deadlines, grace }| StoredEnding { reason, deadlines, grace });
-        Self { spec, begun, started, ready, held, changing, has_followed, ending, cause, losses }
+        Self { spec, begun, started, ready, passed, failure, held, changing, has_followed, ending, cause, losses }
     }
 }
 
 impl From<StoredRun> for Run {
     fn from(
-        StoredRun { spec, begun, started, ready, held, changing, has_followed, ending, cause, losses }: StoredRun,
+        StoredRun { spec, begun, started, ready, passed, failure, held, changing, has_followed, ending, cause, losses }: StoredRun,
     ) -> Self {
         let ending = ending.map(|StoredEnding { reason, deadlines, grace }| Ending { reason, deadlines, grace });
         Self {
@@ -133,6 +152,8 @@ impl From<StoredRun> for Run {
             begun,
             started,
             ready,
+            passed,
+            failure,
             held,
             changing,
             has_followed,
@@ -141,6 +162,8 @@ impl From<StoredRun> for Run {
             losses,
             lease: None,
             render_error: None,
+            is_confirmed: false,
+            not_passed: None,
         }
     }
 }

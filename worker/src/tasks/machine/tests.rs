@@ -1,5 +1,7 @@
 //! The decisions about one task, without processes.
 
+mod schedules;
+
 use super::*;
 use crate::tasks::guard::Deadlines;
 use longshore_wire::task::Ready;

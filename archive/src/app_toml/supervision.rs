@@ -1,0 +1,125 @@
+//! The keys `health` and `schedule` of a flow.
+
+use super::{RawRestart, Source, millis};
+use crate::{ArchiveError, timetable};
+use longshore_wire::health::{HealthCheck, Probe};
+use longshore_wire::schedule::Schedule;
+use longshore_wire::task::RestartPolicy;
+use serde::Deserialize;
+use toml::Spanned;
+
+const INTERVAL_MS: u64 = 10_000;
+const TIMEOUT_MS: u64 = 2000;
+const FAILURES: u32 = 3;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields, expecting = "a table")]
+pub(super) struct RawHealth {
+    http: Option<Spanned<String>>,
+    tcp: Option<Spanned<String>>,
+    command: Option<Spanned<Vec<String>>>,
+    interval: Option<Spanned<String>>,
+    timeout: Option<Spanned<String>>,
+    failures: Option<Spanned<i64>>,
+    start_timeout: Option<Spanned<String>>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields, expecting = "a table")]
+pub(super) struct RawSchedule {
+    cron: Option<Spanned<String>>,
+    time_zone: Option<Spanned<String>>,
+    timeout: Option<Spanned<String>>,
+}
+
+impl Source<'_> {
+    /// `at` is the position of the flow.
+    pub(super) fn health(&self, at: usize, raw: RawHealth) -> Result<HealthCheck, ArchiveError> {
+        let checked = |probe: Probe| crate::probe::check(&probe).map(|()| probe);
+        let http = self.parsed(raw.http, "a URL", |text| checked(Probe::Http(text.to_owned())))?;
+        let tcp = self.parsed(raw.tcp, "an address", |text| checked(Probe::Tcp(text.to_owned())))?;
+        let command = raw.command.map(|words| {
+            checked(Probe::Command(words.get_ref().clone())).map_err(|why| self.wrong(words.span().start, why))
+        });
+        let mut probes = [http, tcp, command.transpose()?].into_iter().flatten();
+        let (Some(probe), None) = (probes.next(), probes.next()) else {
+            return Err(self.wrong(at, "health needs exactly one of http, tcp and command".to_owned()));
+        };
+        let count = |count: &i64| u32::try_from(*count).ok().filter(|count| *count > 0);
+        Ok(HealthCheck {
+            probe,
+            interval_ms: self.parsed(raw.interval, "a time", positive)?.unwrap_or(INTERVAL_MS),
+            timeout_ms: self.parsed(raw.timeout, "a time", positive)?.unwrap_or(TIMEOUT_MS),
+            failures: self.value(raw.failures, "a number of at least 1", count)?.unwrap_or(FAILURES),
+            start_timeout_ms: self.parsed(raw.start_timeout, "a time", positive)?,
+        })
+    }
+
+    pub(super) fn schedule(&self, at: usize, raw: RawSchedule, restart: &RawRestart) -> Result<Schedule, ArchiveError> {
+        if let Some(policy) = restart.policy.as_ref().filter(|policy| *policy.get_ref() != RestartPolicy::Never) {
+            let why = "a scheduled flow runs once for each tick and is not restarted; remove this line";
+            return Err(self.wrong(policy.span().start, why.to_owned()));
+        }
+        let cron = self.parsed(raw.cron, "a cron expression", |text| timetable::cron(text).map(|_| text.to_owned()))?;
+        let zone = self.parsed(raw.time_zone, "a time zone", |text| timetable::zone(text).map(|_| text.to_owned()))?;
+        let missing = || self.wrong(at, "schedule.cron is missing; write for example cron = \"0 3 * * *\"".to_owned());
+        Ok(Schedule {
+            cron: cron.ok_or_else(missing)?,
+            time_zone: zone.unwrap_or_else(|| "UTC".to_owned()),
+            timeout_ms: self.parsed(raw.timeout, "a time", positive)?,
+        })
+    }
+}
+
+fn positive(text: &str) -> Result<u64, String> {
+    Some(millis(text)?).filter(|millis| *millis > 0).ok_or_else(|| "it must be at least 1ms".to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use longshore_wire::app::Flow;
+
+    fn flow(lines: &str) -> Result<Flow, String> {
+        let app = crate::app_toml::parse("app.toml".as_ref(), &format!("[flows.main]\nentry = ['x']\n{lines}\n"));
+        app.map(|app| app.flows["main"].clone()).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn health_and_schedule_have_defaults() {
+        let read = flow("health.tcp = '[::1]:80'\nschedule.cron = '@daily'").unwrap();
+        let probe = Probe::Tcp("[::1]:80".into());
+        let health = HealthCheck { probe, interval_ms: 10_000, timeout_ms: 2000, failures: 3, start_timeout_ms: None };
+        assert_eq!(read.health, Some(health));
+        assert_eq!(read.schedule, Some(Schedule { cron: "@daily".into(), time_zone: "UTC".into(), timeout_ms: None }));
+    }
+
+    #[test]
+    fn mistakes_are_named() {
+        for (lines, part) in [
+            ("health = {}", "exactly one"),
+            ("health = { tcp = 'a:1', command = ['x'] }", "exactly one"),
+            ("health = { tcp = '8080' }", "HOST:PORT"),
+            ("health = { tcp = 'a:99999' }", "HOST:PORT"),
+            ("health = { http = 'localhost:80/x' }", "http://"),
+            ("health = { http = 'http://a:99999/' }", "port"),
+            ("health = { http = 'https://a/' }", "command"),
+            ("health = { http = 'http://me:pw@a/' }", "command"),
+            ("health = { command = [] }", "empty"),
+            ("health = { tcp = 'a:1', interval = '0s' }", "health.interval"),
+            ("health = { tcp = 'a:1', failures = 0 }", "health.failures"),
+            ("health = { tcp = 'a:1', timout = '1s' }", "did you mean 'timeout'"),
+            ("schedule = {}", "cron is missing"),
+            ("schedule.cron = '0 3 * *'", "schedule.cron"),
+            ("schedule.cron = '0 25 * * *'", "schedule.cron"),
+            ("schedule.cron = '@reboot'", "schedule.cron"),
+            ("schedule.cron = '0 0 30 2 *'", "matches no date"),
+            ("schedule = { cron = '@daily', time_zone = 'Europe/Berln' }", "IANA"),
+            ("schedule = { cron = '@daily', time_zone = 'localtime' }", "IANA"),
+            ("schedule.cron = '@daily'\nrestart.policy = 'always'", "not restarted"),
+        ] {
+            let error = flow(lines).unwrap_err();
+            assert!(error.contains(part), "{lines}: {error}");
+        }
+    }
+}

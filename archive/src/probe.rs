@@ -1,0 +1,49 @@
+//! The addresses of health checks. Packing checks those that are no templates, and a worker those that it has rendered.
+
+use http::Uri;
+use http::uri::Authority;
+use longshore_wire::app::is_template;
+use longshore_wire::health::Probe;
+
+/// Parses the URL of an HTTP check. Returns it with the `HOST:PORT` to connect to.
+///
+/// # Errors
+/// A sentence that says what is wrong.
+pub fn http_target(url: &str) -> Result<(Uri, String), String> {
+    let usual = || "write for example \"http://127.0.0.1:8080/health\"".to_owned();
+    let uri: Uri = url.parse().map_err(|_| usual())?;
+    let authority = uri.authority().filter(|authority| !authority.host().is_empty()).ok_or_else(usual)?;
+    if uri.scheme_str() == Some("https") || authority.as_str().contains('@') {
+        return Err("for TLS or a login, use a command check, for example with curl".to_owned());
+    }
+    if uri.scheme_str() != Some("http") {
+        return Err(usual());
+    }
+    let address = if authority == authority.host() { format!("{authority}:80") } else { authority.to_string() };
+    check_address(&address).map_err(|_| "its port is not a number from 1 to 65535".to_owned())?;
+    Ok((uri, address))
+}
+
+/// Checks the address of a TCP check.
+///
+/// # Errors
+/// A sentence that says what is wrong.
+pub fn check_address(address: &str) -> Result<(), String> {
+    let parsed = address.parse::<Authority>().ok().filter(|parsed| !parsed.host().is_empty() && !address.contains('@'));
+    match parsed.and_then(|parsed| parsed.port_u16()) {
+        Some(1..) => Ok(()),
+        _ => Err("write HOST:PORT, for example \"127.0.0.1:5432\"".to_owned()),
+    }
+}
+
+pub(crate) fn check(probe: &Probe) -> Result<(), String> {
+    match probe {
+        Probe::Http(text) | Probe::Tcp(text) if is_template(text) => Ok(()),
+        Probe::Http(url) => http_target(url).map(drop),
+        Probe::Tcp(address) => check_address(address),
+        Probe::Command(words) if words.first().is_none_or(String::is_empty) => {
+            Err("it is empty; write for example command = [\"./check.sh\"]".to_owned())
+        }
+        Probe::Command(_) => Ok(()),
+    }
+}

@@ -1,0 +1,99 @@
+//! The ticks of a schedule. Packing and workers use the same parser, so what packs also runs.
+
+use croner::Cron;
+use croner::parser::{CronParser, FixedTimeRule, Year};
+use jiff::tz::{TimeZone, TimeZoneDatabase};
+use jiff::{Timestamp, ZonedDateTime};
+use longshore_wire::schedule::Schedule;
+
+/// A parsed schedule. Times are Unix milliseconds.
+#[derive(Debug, Clone)]
+pub struct Timetable {
+    cron: Cron,
+    zone: TimeZone,
+}
+
+impl Timetable {
+    /// Parses a schedule.
+    ///
+    /// # Errors
+    /// A sentence that says what is wrong.
+    pub fn new(schedule: &Schedule) -> Result<Self, String> {
+        let cron = cron(&schedule.cron).map_err(|why| format!("cron {:?}: {why}", schedule.cron))?;
+        let zone = zone(&schedule.time_zone).map_err(|why| format!("time zone {:?}: {why}", schedule.time_zone))?;
+        Ok(Self { cron, zone })
+    }
+
+    /// The first tick after this time.
+    pub fn after(&self, time: u64) -> Option<u64> {
+        millis(&self.cron.find_next_occurrence(&self.second(time)?, false).ok()?)
+    }
+
+    /// The last tick at or before this time.
+    pub fn latest(&self, time: u64) -> Option<u64> {
+        millis(&self.cron.find_previous_occurrence(&self.second(time)?, true).ok()?)
+    }
+
+    fn second(&self, time: u64) -> Option<ZonedDateTime> {
+        Some(Timestamp::from_second(i64::try_from(time / 1000).ok()?).ok()?.to_zoned_datetime(self.zone.clone()))
+    }
+}
+
+pub(crate) fn cron(text: &str) -> Result<Cron, String> {
+    // As in Vixie cron, `30 2,14 * * *` names fixed times, which daylight saving neither skips nor repeats.
+    let parser = CronParser::builder().year(Year::Disallowed).fixed_time_rule(FixedTimeRule::NoWildcard).build();
+    let cron = parser.parse(text).map_err(|error| error.to_string())?;
+    match cron.find_next_occurrence(&Timestamp::UNIX_EPOCH.to_zoned_datetime(TimeZone::UTC), false) {
+        Ok(_) => Ok(cron),
+        Err(_) => Err("it matches no date".to_owned()),
+    }
+}
+
+/// The machine's tzdata comes first, since it gets updates. The built-in copy serves machines that have none, or only a part.
+pub(crate) fn zone(name: &str) -> Result<TimeZone, String> {
+    let found = TimeZone::get(name).or_else(|_| TimeZoneDatabase::bundled().get(name)).ok();
+    // Some machines list their own zone under this name.
+    let found = found.filter(|zone| !zone.is_unknown() && !name.eq_ignore_ascii_case("localtime"));
+    found.ok_or_else(|| "the IANA database has no such name; write for example \"Europe/Berlin\"".to_owned())
+}
+
+fn millis(time: &ZonedDateTime) -> Option<u64> {
+    time.timestamp().as_millisecond().try_into().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The next ticks in Berlin, by the built-in database, as UTC.
+    fn ticks(expression: &str, from: &str, count: usize) -> String {
+        let zone = TimeZoneDatabase::bundled().get("Europe/Berlin").unwrap();
+        let table = Timetable { cron: cron(expression).unwrap(), zone };
+        let mut time = from.parse::<Timestamp>().unwrap().as_millisecond().unsigned_abs();
+        let next = |_| {
+            let tick = table.after(time).unwrap();
+            assert!(table.latest(tick - 1).unwrap() <= time, "no tick lies between");
+            assert_eq!([tick, tick + 999].map(|at| table.latest(at)), [Some(tick); 2]);
+            time = tick;
+            Timestamp::from_millisecond(tick.cast_signed()).unwrap().strftime("%d %H:%M").to_string()
+        };
+        (0..count).map(next).collect::<Vec<_>>().join(", ")
+    }
+
+    #[test]
+    fn a_fixed_time_that_daylight_saving_skips_runs_after_the_gap() {
+        assert_eq!(ticks("30 2 * * *", "2027-03-27T00:00Z", 3), "27 01:30, 28 01:00, 29 00:30");
+        assert_eq!(ticks("30 2,14 * * *", "2027-03-28T00:00Z", 2), "28 01:00, 28 12:30");
+    }
+
+    #[test]
+    fn a_fixed_time_that_daylight_saving_repeats_runs_once() {
+        assert_eq!(ticks("30 2 * * *", "2027-10-30T00:00Z", 3), "30 00:30, 31 00:30, 01 01:30");
+    }
+
+    #[test]
+    fn an_interval_keeps_its_pace_through_daylight_saving() {
+        assert_eq!(ticks("30 * * * *", "2027-03-28T00:00Z", 3), "28 00:30, 28 01:30, 28 02:30");
+        assert_eq!(ticks("30 * * * *", "2027-10-31T00:00Z", 3), "31 00:30, 31 01:30, 31 02:30");
+    }
+}

@@ -1,0 +1,113 @@
+//! Scheduled tasks: runs that an operator asks for, and the claims that keep a tick from running twice when a task moves.
+
+use crate::flows::Flows;
+use crate::flows::record::Wanted;
+use crate::flows::spec::On;
+use crate::flows::tasks::Task;
+use crate::outcome::{At, Outcome, Reply};
+use longshore_wire::schedule::{RunResult, Schedule, ScheduleStatus, TickClaim};
+use longshore_wire::task::TaskState;
+use longshore_wire::{Code, Failure, NodeId};
+use serde::{Deserialize, Serialize};
+
+/// How far a claimed tick may be ahead of the leader's clock. One from a wrong clock would block all ticks before it.
+const MAX_AHEAD_MS: u64 = 60_000;
+
+/// Who runs the newest claimed tick of an instance.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Claims {
+    tick_ms: u64,
+    holders: Vec<Holder>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct Holder {
+    node: NodeId,
+    token: u64,
+    partitions: Vec<u32>,
+}
+
+impl Task {
+    /// Whether its worker has taken its schedule. For a rollout it is then as good as a task that is ready.
+    pub fn is_on_schedule(&self) -> bool {
+        self.current().is_some_and(|status| status.schedule.is_some())
+            && matches!(self.state(), TaskState::Scheduled | TaskState::Starting | TaskState::Running)
+    }
+
+    /// What it has done on its worker, also under earlier revisions.
+    pub fn schedule_status(&self) -> Option<&ScheduleStatus> {
+        self.status.as_ref()?.schedule.as_ref()
+    }
+
+    /// The last run, if it was of the present revision and has failed.
+    pub(crate) fn failed_run(&self) -> Option<&RunResult> {
+        let last = self.current()?.schedule.as_ref()?.results.last()?;
+        (last.revision == self.revision && last.failure.is_some()).then_some(last)
+    }
+}
+
+impl Flows {
+    /// The schedule of a task's version.
+    pub fn schedule_of(&self, task: &Task) -> Option<&Schedule> {
+        self.flow_of(self.instance(&task.instance)?, task.version)?.1.schedule.as_ref()
+    }
+
+    /// Asks the tasks of an instance, or the one on a worker, for a run outside their schedule.
+    pub(crate) fn run_now(&mut self, at: At, name: &str, node: Option<NodeId>) -> Outcome {
+        let instance = self.live_instance(name)?;
+        let conflict = |why: String| Err(Failure::new(Code::Conflict, format!("the instance '{name}' {why}")));
+        if instance.wanted == Wanted::Paused {
+            return conflict(format!("is paused; see `longshore flow resume {name}`"));
+        }
+        let mut tasks: Vec<&Task> = self.placed(instance).map(|(task, _)| task).collect();
+        tasks.retain(|task| node.is_none_or(|node| task.node == node));
+        if tasks.is_empty() {
+            let there = node.map(|node| format!(" on '{}'", self.node_name(node))).unwrap_or_default();
+            return conflict(format!("has no task{there}; see `longshore flow show {name}`"));
+        }
+        let nodes: Vec<NodeId> =
+            tasks.into_iter().filter(|task| self.schedule_of(task).is_some()).map(|task| task.node).collect();
+        if nodes.is_empty() {
+            return conflict("has no schedule; `longshore task restart` runs a task again".to_owned());
+        }
+        let stamp = self.next_stamp(at);
+        for node in nodes {
+            self.change_task(name, node, |task| (task.run_request, task.update) = (stamp, stamp));
+        }
+        Ok(Reply::Done)
+    }
+
+    /// Grants a tick to as many tasks as the instance has places, and to each partition once. [`Code::Conflict`] is final.
+    pub(crate) fn claim_tick(&mut self, at: At, node: NodeId, claim: &TickClaim) -> Outcome {
+        let TickClaim { task: id, revision, tick_ms, token } = claim;
+        let holds = |task: &&Task| task.node == node && task.is_wanted() && task.may_run(*revision);
+        // Not final: the worker may get a new revision of the task, which inherits the tick.
+        let ended = || Failure::new(Code::NotFound, format!("the lease {revision} of task {id} has ended"));
+        let task = self.task(id).filter(holds).ok_or_else(ended)?;
+        let instance = self.live_instance(&task.instance)?;
+        if *tick_ms > at.now_ms.saturating_add(MAX_AHEAD_MS) {
+            return Err(Failure::new(Code::Invalid, "the worker's clock is ahead of the control nodes'"));
+        }
+        let Claims { tick_ms: newest, mut holders } = instance.claims.clone();
+        holders.retain(|_| newest == *tick_ms);
+        if holders.iter().any(|holder| (holder.node, holder.token) == (node, *token)) {
+            return Ok(Reply::Done);
+        }
+        let partitions: Vec<u32> = task.held().collect();
+        let is_free = match instance.on {
+            On::All => true,
+            On::One => holders.is_empty(),
+            On::Count(count) => holders.len() < count.get() as usize,
+            On::Partitions(_) => {
+                holders.iter().flat_map(|holder| &holder.partitions).all(|taken| !partitions.contains(taken))
+            }
+        };
+        if !is_free || *tick_ms < newest.max(instance.started_ms) || holders.iter().any(|holder| holder.node == node) {
+            return Err(Failure::new(Code::Conflict, "this tick is taken, or was before the instance's start"));
+        }
+        holders.push(Holder { node, token: *token, partitions });
+        let name = instance.name.clone();
+        self.change_instance(&name, |instance| instance.claims = Claims { tick_ms: *tick_ms, holders });
+        Ok(Reply::Done)
+    }
+}

@@ -1,0 +1,120 @@
+//! Health checks with real programs.
+
+use super::site::Site;
+use crate::harness::process::wait_for;
+use rustix::process::{Pid, Signal, kill_process};
+use std::path::Path;
+
+/// Notes its starts and its checks. It answers with the status in the file `status`.
+const SERVER: &str = r#"#!/usr/bin/env python3
+import http.server, os, signal, socketserver
+def note(file, line):
+    with open("$DIR/" + file, "a") as out: print(line, file=out)
+class Handler(http.server.BaseHTTPRequestHandler):
+    def do_GET(self):
+        note("checks", self.path)
+        self.send_response(int(open("$DIR/status").read() or 503))
+        self.end_headers()
+    def log_message(self, *_): pass
+signal.signal(signal.SIGTERM, lambda *_: os._exit(0))
+socketserver.TCPServer.allow_reuse_address = True
+server = socketserver.TCPServer(("$IP", 8080), Handler)
+note("starts", os.getpid())
+server.serve_forever()
+"#;
+
+fn halt(pid: &str) {
+    kill_process(Pid::from_raw(pid.parse().unwrap()).unwrap(), Signal::STOP).unwrap();
+}
+
+#[test]
+fn an_http_check_decides_readiness_and_restarts_a_hung_task_also_offline() {
+    let mut site = Site::start(1);
+    site.write("status", "503");
+    site.deploy(SERVER, "health = { http = 'http://$IP:8080/up?x=1', interval = '1ms', timeout = '2s', failures = 2 }");
+    site.run("flow start site", 0);
+    let says = |task: &serde_json::Value| task["reason"].as_str().is_some_and(|why| why.ends_with("status 503"));
+    let task = site.task("the reason", says);
+    assert_eq!([&task["state"], &task["health"]], ["starting", "starting"]);
+    site.write("status", "200");
+    site.task("its health", |task| task["health"] == "healthy");
+
+    let committed = || site.cli.json(&["cluster", "status"])["committed"].as_u64().unwrap();
+    let (index, checks) = (committed(), site.lines("checks").len());
+    assert_eq!(site.wait_lines("checks", checks + 1000)[0], "/up?x=1");
+    assert_eq!(committed(), index, "healthy checks add no log entry");
+
+    // It exits with code 0 on SIGTERM, which must not count as complete.
+    site.write("status", "500");
+    let task = site.task("a restart", |task| task["restarts"] == 1);
+    assert_eq!(task["health"], "unhealthy");
+    let listed = site.run("task list", 0);
+    assert!(listed.contains("HEALTH") && listed.contains("status 500"));
+    assert!(site.has_metric("longshore_tasks_unhealthy{flow_instance=\"site\"} 1"));
+    site.write("status", "200");
+    site.task("its health", |task| task["health"] == "healthy");
+    assert!(site.events("task.unhealthy")[0]["reason"].as_str().unwrap().ends_with("status 500"));
+    assert_eq!(site.events("task.ended")[0]["failed"], true);
+    assert_eq!(site.events("task.healthy").len(), 1);
+
+    site.single.control.kill();
+    site.workers[0].kill();
+    halt(&site.lines("starts")[1]);
+    site.workers[0].start(&[]);
+    site.wait_lines("starts", 3);
+    site.single.control.start(&[]);
+    site.task("the report", |task| task["restarts"] == 2 && task["health"] == "healthy");
+    assert_eq!(site.events("task.unhealthy").len(), 2);
+    site.run("flow stop site --wait", 0);
+}
+
+#[test]
+fn a_version_that_never_listens_stops_its_rollout() {
+    let site = Site::start(1);
+    site.write("status", "200");
+    site.deploy(SERVER, "health = { tcp = '$IP:{{ labels.port }}', interval = '200ms' }");
+    site.run("node label w1 port=8080", 0);
+    site.run("flow start site --wait", 0);
+    site.deploy("#!/bin/sh\nexec sleep 600\n", "health = { tcp = '$IP:8080', start_timeout = '2s' }");
+    let said = site.run("flow upgrade site", 1);
+    assert!(said.contains("is unhealthy: no check passed within 2s") && said.contains("connection refused"));
+    site.run("flow stop site --wait", 0);
+}
+
+#[test]
+fn a_command_check_runs_like_its_task_and_is_killed_with_its_children() {
+    let mut site = Site::start(1);
+    let script = r#"#!/bin/sh
+echo "$(id -u) $LONGSHORE_TASK $LONGSHORE_SOCKET $PWD $(id -un) $PLACE" >>$DIR/${1:-task}
+[ "$1" ] || exec sleep 600
+[ -s $DIR/hang ] || exit 0
+(setsid env -i sleep 600 & echo $! >>$DIR/children)
+echo "the database is locked"
+sleep 600
+"#;
+    let more = "args.word = 'check'\nenv.PLACE = 'at {{ node.name }}'";
+    let check = "command = ['./run.sh', '{{ args.word }}'], interval = '100ms', timeout = '3s', failures = 1";
+    site.deploy(script, &format!("health = {{ {check} }}\nrestart.policy = 'never'\n{more}"));
+    site.run("flow start site --wait", 0);
+    assert_eq!(site.lines("check")[0], site.lines("task")[0]);
+    assert!(site.lines("check")[0].ends_with("at w1"));
+    let gone = |count: usize| {
+        let pid = site.wait_lines("children", count).remove(count - 1);
+        wait_for("the child's end", || if Path::new("/proc").join(&pid).exists() { Err(pid.clone()) } else { Ok(()) });
+    };
+
+    // A pause ends the check in progress, which does not count.
+    site.write("hang", "yes");
+    site.wait_lines("children", 1);
+    site.run("flow pause site --wait", 0);
+    gone(1);
+    site.run("flow resume site", 0);
+    let task = site.task("its end", |task| task["state"] == "failed");
+    assert_eq!(task["reason"], "unhealthy: ./run.sh: killed after 3s: the database is locked");
+    gone(2);
+
+    site.run(&format!("task restart {}", task["task"].as_str().unwrap()), 0);
+    let pid = site.wait_lines("children", 3).remove(2);
+    site.workers[0].kill();
+    wait_for("the child's end", || if Path::new("/proc").join(&pid).exists() { Err(pid.clone()) } else { Ok(()) });
+}

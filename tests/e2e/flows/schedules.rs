@@ -1,0 +1,76 @@
+//! Scheduled flows with real programs. The rules for clocks are tested with the worker's machine.
+
+use super::site::Site;
+use serde_json::{Value, json};
+
+const JOB: &str = "#!/bin/sh\ncode=$(cat $DIR/code)\necho \"$LONGSHORE_NODE $code\" >>$DIR/runs\nexit $code\n";
+const LEAP_DAY: &str = "schedule = { cron = '0 3 29 2 *', time_zone = 'Europe/Berlin' }";
+
+fn ticks(task: &Value) -> Vec<u64> {
+    task["schedule"]["last_runs"].as_array().unwrap().iter().map(|run| run["tick"].as_u64().unwrap()).collect()
+}
+
+#[test]
+fn a_scheduled_flow_waits_runs_on_request_and_shows_a_failure() {
+    let site = Site::start(1);
+    site.write("code", "0");
+    site.deploy(JOB, LEAP_DAY);
+    site.run("flow start site --on one --wait", 0);
+    let task = site.task("its schedule", |task| task["state"] == "scheduled");
+    assert_eq!(task["schedule"]["next_run"].as_u64().unwrap() % 86_400_000, 2 * 3_600_000, "03:00 in Berlin's winter");
+    site.run("flow run site --wait", 0);
+    site.write("code", "7");
+    assert!(site.run("flow run site --node w1 --wait", 1).contains("code 7"));
+    assert_eq!(site.task("its failure", |task| task["state"] == "failed")["exit_code"], 7);
+    assert!(site.has_metric("longshore_scheduled_run_failures{flow_instance=\"site\"} 1"));
+    let ends: Vec<_> = site.events("task.ended").iter().map(|event| event["failed"].clone()).collect();
+    assert_eq!(json!(ends), json!([false, true]));
+
+    site.run("flow pause site --wait", 0);
+    assert!(site.run("flow run site", 4).contains("paused"));
+    site.run("flow resume site --wait", 0);
+    site.deploy(&format!("{JOB}# 2\n"), LEAP_DAY);
+    assert!(site.run("flow upgrade site", 0).contains("1 of 1 tasks ready"));
+    site.task("its schedule", |task| task["state"] == "scheduled");
+    let shown = site.run("flow show site", 0);
+    for part in ["0 3 29 2 * (Europe/Berlin)", "next run", "succeeded", "failed: ended with code 7"] {
+        assert!(shown.contains(part), "{part}");
+    }
+    assert_eq!(site.lines("runs"), ["w1 0", "w1 7"], "neither start, resume nor upgrade runs it");
+    site.run("flow stop site --wait", 0);
+}
+
+#[test]
+fn a_pinned_schedule_runs_offline_and_reports_later() {
+    let mut site = Site::start(1);
+    site.write("code", "0");
+    site.deploy(JOB, "schedule.cron = '* * * * * *'\ndata = 'pinned'");
+    site.run("flow start site --on one --wait", 0);
+    site.single.control.kill();
+    site.workers[0].kill();
+    site.write("code", "3");
+    let before = site.lines("runs").len();
+    site.workers[0].start(&[]);
+    let offline = site.wait_lines("runs", before + 3).len() as u64 - 1;
+    site.single.control.start(&[]);
+    site.task("the results", |task| task["schedule"]["runs"].as_u64() >= Some(offline));
+    site.run("flow pause site --wait", 0);
+    let ends = site.events("task.ended");
+    assert!(ends.iter().filter(|event| event["failed"] == true).count() >= 2, "{ends:?}");
+    site.run("flow stop site --wait", 0);
+}
+
+#[test]
+fn an_exclusive_schedule_runs_no_tick_twice_when_it_moves() {
+    let site = Site::start(2);
+    site.write("code", "0");
+    site.deploy(JOB, "schedule.cron = '*/5 * * * * *'");
+    site.run("flow start site --on one --wait", 0);
+    // Just after a run, so that the next worker finds the same tick to be the last one.
+    let first = site.task("a run", |task| task["schedule"]["runs"].as_u64() > Some(0));
+    site.run(&format!("node drain {}", first["node_name"].as_str().unwrap()), 0);
+    let has_run = |task: &Value| task["node"] != first["node"] && task["schedule"]["runs"].as_u64() > Some(0);
+    let second = site.task("a run on the other worker", has_run);
+    assert!(ticks(&first).last() < ticks(&second).first(), "{first} {second}");
+    site.run("flow stop site --wait", 0);
+}

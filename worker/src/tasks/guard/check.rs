@@ -1,0 +1,152 @@
+//! The checker: a process that runs one command of a health check, and leaves none of its children behind.
+//!
+//! Its input is a socket to the worker, which sends the [`Job`] and reads the result. It kills the command at the timeout, and
+//! when that socket closes, so a worker that is killed leaves no check running.
+
+use super::{CHECK, Launch, Variables, own_program, send};
+use crate::tasks::docker::Container;
+use crate::tasks::process::{descendants, exit_code, signal_one};
+use rustix::process::{Signal, WaitOptions, getpid, set_child_subreaper, setsid, wait};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::io::{self, ErrorKind};
+use std::os::fd::{AsFd as _, OwnedFd};
+use std::os::unix::net;
+use std::path::Path;
+use std::process::Stdio;
+use std::time::Duration;
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::net::UnixStream;
+use tokio::net::unix::pipe;
+use tokio::process::Command;
+use tokio::time::{sleep, timeout};
+
+/// Time for the checker beyond the command's timeout.
+const OVERDUE: Duration = Duration::from_secs(10);
+/// Bytes of the end of the output that are kept.
+const TAIL: usize = 1024;
+/// The exit code of a command that cannot be run, as in a shell.
+pub(in crate::tasks) const NOT_RUN: i32 = 127;
+
+#[derive(Serialize, Deserialize)]
+pub(in crate::tasks) struct Job {
+    pub(in crate::tasks) launch: Launch,
+    /// The rendered variables, which a serialized `launch` lacks.
+    pub(in crate::tasks) variables: BTreeMap<String, String>,
+    /// Where the command runs, if the task is a container.
+    pub(in crate::tasks) container: Option<Container>,
+    pub(in crate::tasks) timeout_ms: u64,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(in crate::tasks) struct Ended {
+    /// `None` if it was killed at its timeout.
+    pub(in crate::tasks) code: Option<i32>,
+    pub(in crate::tasks) last_line: String,
+}
+
+/// The end of a command's output.
+#[derive(Default)]
+pub(in crate::tasks) struct Tail(Vec<u8>);
+
+impl Tail {
+    pub(in crate::tasks) fn push(&mut self, bytes: &[u8]) {
+        self.0.extend_from_slice(bytes);
+        self.0.drain(..self.0.len().saturating_sub(TAIL));
+    }
+
+    fn last_line(&self) -> String {
+        String::from_utf8_lossy(&self.0).trim().lines().next_back().unwrap_or_default().to_owned()
+    }
+}
+
+/// For the worker: runs a job in a new checker.
+pub(in crate::tasks) async fn run(job: &Job) -> io::Result<Ended> {
+    let (ours, theirs) = net::UnixStream::pair()?;
+    let mut command = Command::from(own_program(CHECK, Path::new("-")));
+    let mut checker = command.stdin(OwnedFd::from(theirs)).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
+    // It holds the other end.
+    drop(command);
+    ours.set_nonblocking(true)?;
+    let (mut socket, mut line) = (BufReader::new(UnixStream::from_std(ours)?), String::new());
+    let exchange = async {
+        socket.write_all((serde_json::to_string(job)? + "\n").as_bytes()).await?;
+        socket.read_line(&mut line).await?;
+        checker.wait().await
+    };
+    if let Ok(result) = timeout(Duration::from_millis(job.timeout_ms).saturating_add(OVERDUE), exchange).await {
+        result?;
+        return serde_json::from_str::<Result<_, String>>(&line)?.map_err(io::Error::other);
+    }
+    checker.start_kill()?;
+    Ok(Ended { code: None, last_line: String::new() })
+}
+
+/// The checker's own process.
+pub(super) fn serve() -> io::Result<()> {
+    let result = work().map_err(|error| error.to_string());
+    send(io::stdin(), &result);
+    Ok(())
+}
+
+fn work() -> io::Result<Ended> {
+    // Away from the worker's terminal, where an app must not type.
+    setsid()?;
+    set_child_subreaper(Some(getpid()))?;
+    let mut line = String::new();
+    io::stdin().read_line(&mut line)?;
+    let Job { mut launch, variables, container, timeout_ms } = serde_json::from_str(&line)?;
+    launch.variables = Variables(variables);
+    if container.is_none() {
+        launch.mount()?;
+        launch.take_user()?;
+    }
+    let worker = net::UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
+    worker.set_nonblocking(true)?;
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+        let (mut worker, mut tail) = (UnixStream::from_std(worker)?, Tail::default());
+        let give_up = async { drop(timeout(Duration::from_millis(timeout_ms), worker.read_u8()).await) };
+        let code = match &container {
+            Some(container) => container.check(&launch, &mut tail, give_up).await?,
+            None => run_process(&launch, &mut tail, give_up).await?,
+        };
+        Ok(Ended { code, last_line: tail.last_line() })
+    })
+}
+
+async fn run_process(launch: &Launch, tail: &mut Tail, give_up: impl Future) -> io::Result<Option<i32>> {
+    let (reader, writer) = io::pipe()?;
+    let mut command = Command::new(&launch.program);
+    launch.prepare(command.as_std_mut());
+    let spawned = command.process_group(0).stdin(Stdio::null()).stdout(writer.try_clone()?).stderr(writer).spawn();
+    drop(command);
+    let mut child = match spawned {
+        Ok(child) => child,
+        Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::OutOfMemory) => return Err(error),
+        Err(error) => {
+            tail.push(error.to_string().as_bytes());
+            return Ok(Some(NOT_RUN));
+        }
+    };
+    let mut output = pipe::Receiver::from_owned_fd(reader.into())?;
+    let reading = async {
+        let mut bytes = [0; 8192];
+        while let Ok(count @ 1..) = output.read(&mut bytes).await {
+            tail.push(&bytes[..count]);
+        }
+    };
+    let ending = async {
+        let code = tokio::select! {
+            status = child.wait() => status.ok().map(exit_code),
+            _ = give_up => None,
+        };
+        while let Ok(ended) = wait(WaitOptions::NOHANG) {
+            if ended.is_none() {
+                descendants(None).into_iter().for_each(|(pid, _)| signal_one(pid, Signal::KILL));
+                sleep(Duration::from_millis(1)).await;
+            }
+        }
+        code
+    };
+    Ok(tokio::join!(ending, reading).0)
+}

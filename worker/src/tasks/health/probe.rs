@@ -1,0 +1,117 @@
+//! One attempt of a health check.
+
+use super::duration;
+use crate::tasks::Context;
+use crate::tasks::guard::check::{self, Ended, Job};
+use crate::tasks::spawn::{check_plan, rendered};
+use http_body_util::BodyExt as _;
+use hyper::Request;
+use hyper::header::{CONNECTION, HOST, USER_AGENT};
+use hyper_util::rt::TokioIo;
+use longshore_archive::template::Rendered;
+use longshore_archive::{check_address, http_target};
+use longshore_wire::health::{HealthCheck, Probe};
+use longshore_wire::task::TaskSpec;
+use rustix::io::Errno;
+use std::io;
+use std::time::Duration;
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+
+/// The inner error is the task's. The outer one is the worker's own, and says nothing about the task.
+type Attempt<T = ()> = io::Result<Result<T, String>>;
+
+/// A check with its templates rendered.
+pub(super) enum Prepared {
+    Http(String),
+    Tcp(String),
+    Command { name: String, job: Box<Job>, may_quote: bool },
+}
+
+impl Prepared {
+    /// Blocks.
+    pub(super) fn new(check: &HealthCheck, spec: &TaskSpec, context: &Context) -> io::Result<Self> {
+        let Rendered { probe, env, .. } = rendered(spec, context).map_err(io::Error::other)?;
+        let fill = |text: &String| probe.get(text).unwrap_or(text).clone();
+        Ok(match &check.probe {
+            Probe::Http(url) => Self::Http(fill(url)),
+            Probe::Tcp(address) => Self::Tcp(fill(address)),
+            Probe::Command(words) => {
+                let (launch, container) = check_plan(spec, context, words.iter().map(fill).collect())?;
+                let job = Box::new(Job { launch, variables: env, container, timeout_ms: check.timeout_ms });
+                Self::Command { name: words.first().map(fill).unwrap_or_default(), job, may_quote: true }
+            }
+        })
+    }
+
+    pub(super) async fn run(&self, timeout_ms: u64) -> Attempt {
+        let (what, result) = match self {
+            Self::Http(url) => (format!("GET {url}"), within(timeout_ms, get(url)).await?),
+            Self::Tcp(address) => (format!("TCP {address}"), within(timeout_ms, connect(address)).await?.map(drop)),
+            Self::Command { name, job, may_quote } => {
+                let Ended { code, last_line } = check::run(job).await?;
+                let said = if *may_quote && !last_line.is_empty() { format!(": {last_line}") } else { String::new() };
+                let result = match code {
+                    Some(0) => Ok(()),
+                    Some(code) => Err(format!("exit code {code}{said}")),
+                    None => Err(format!("killed after {}{said}", duration(timeout_ms))),
+                };
+                (name.clone(), result)
+            }
+        };
+        Ok(result.map_err(|why| format!("{what}: {why}")))
+    }
+}
+
+async fn within<T>(timeout_ms: u64, attempt: impl Future<Output = Attempt<T>>) -> Attempt<T> {
+    let result = timeout(Duration::from_millis(timeout_ms), attempt).await;
+    result.unwrap_or_else(|_| Ok(Err(format!("no answer within {}", duration(timeout_ms)))))
+}
+
+async fn connect(address: &str) -> Attempt<TcpStream> {
+    if let Err(why) = check_address(address) {
+        return Ok(Err(why));
+    }
+    match TcpStream::connect(address).await {
+        Err(error) if matches!(Errno::from_io_error(&error), Some(Errno::MFILE | Errno::NFILE | Errno::NOMEM)) => {
+            Err(error)
+        }
+        Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => Ok(Err("connection refused".to_owned())),
+        connected => Ok(connected.map_err(|error| error.to_string())),
+    }
+}
+
+async fn get(url: &str) -> Attempt {
+    let (uri, address) = match http_target(url) {
+        Ok(target) => target,
+        Err(why) => return Ok(Err(why)),
+    };
+    let request =
+        Request::get(format!("{}{}", uri.path(), uri.query().map(|query| format!("?{query}")).unwrap_or_default()))
+            .header(HOST, uri.authority().map_or("", |authority| authority.as_str()))
+            .header(USER_AGENT, "longshore-health")
+            .header(CONNECTION, "close")
+            .body(String::new())
+            .map_err(io::Error::other)?;
+    Ok(match connect(&address).await? {
+        Ok(stream) => match status(stream, request).await {
+            Ok(200..400) => Ok(()),
+            Ok(status) => Err(format!("status {status}")),
+            Err(error) => Err(error.to_string()),
+        },
+        Err(why) => Err(why),
+    })
+}
+
+async fn status(stream: TcpStream, request: Request<String>) -> hyper::Result<u16> {
+    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
+    let exchange = async move {
+        let response = sender.send_request(request).await?;
+        let status = response.status().as_u16();
+        // Many servers log an error if the client leaves before the end of the body.
+        let mut body = response.into_body();
+        while body.frame().await.transpose()?.is_some() {}
+        Ok(status)
+    };
+    tokio::join!(exchange, connection).0
+}
