@@ -52,6 +52,11 @@ impl Runner {
             },
             "rollback" => Command::Upgrade { instance, to: Target::Back, options },
             "update" => update(instance, line, options),
+            "worker-level" => Command::SetWorkerLevel {
+                node: self.id(line.word(1)),
+                boot: longshore_wire::RequestId::from_u128(1),
+                level: line.word(2).parse().unwrap(),
+            },
             "release" => Command::ReleaseInstance(instance),
             "run" => Command::RunNow { instance, node: None },
             // `claim TASK WORKER tick=MILLIS [token=N] [revision=N]`
