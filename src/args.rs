@@ -1,6 +1,7 @@
 //! The command line as typed, with its help. `main` decides what runs.
 
 pub(crate) mod app;
+pub(crate) mod apply;
 pub(crate) mod cluster;
 pub(crate) mod context;
 pub(crate) mod credential;
@@ -128,6 +129,8 @@ pub(crate) enum Command {
     /// Start and stop the flows of apps
     #[command(subcommand)]
     Flow(flow::Flow),
+    /// Make flows and topics match a file: deploy, start and update what differs
+    Apply(apply::Apply),
     /// List tasks and read their output
     #[command(subcommand)]
     Task(task::Task),
@@ -158,7 +161,7 @@ pub(crate) enum Command {
     Recover(snapshot::Recover),
     /// Measure this binary with longshore-bench, which must be beside it or on the PATH
     Bench {
-        /// rpc, push, workers, fanout or kv, and its options
+        /// rpc, push, workers, fanout, kv or apply, and its options
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         arguments: Vec<std::ffi::OsString>,
     },

@@ -1,6 +1,7 @@
 //! Commands that ask the API of a control node, and print its answer.
 
 pub(crate) mod app;
+pub(crate) mod apply;
 mod cluster;
 mod credential;
 pub(crate) mod events;

@@ -66,6 +66,7 @@ async fn dispatch(args: Args) -> anyhow::Result<()> {
         Command::Webhook(args) => commands::webhook(&remote().await?, args).await,
         Command::App(args) => commands::app(&globals, args).await,
         Command::Flow(args) => commands::flow(&remote().await?, args).await,
+        Command::Apply(args) => commands::apply::run(&globals, args).await,
         Command::Task(args) => commands::task(&remote().await?, args).await,
         Command::Data(args) => commands::data(&remote().await?, args).await,
         Command::Exec(args) => {

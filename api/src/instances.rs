@@ -30,7 +30,11 @@ routes! {
     STOP: POST "/v1/instances/{instance}/stop", Operate, ((), Json<Empty>) -> Json<InstanceStopped>;
     /// Rolls out another version in waves.
     UPGRADE: POST "/v1/instances/{instance}/upgrade", Operate, ((), Json<StartRollout>) -> Json<Instance>;
-    /// Returns to the version before the last upgrade.
+    /// Changes arguments, count, selector or version in waves.
+    ///
+    /// It builds on the target of a running rollout, and otherwise on the current specification.
+    UPDATE: POST "/v1/instances/{instance}/update", Operate, ((), Json<UpdateInstance>) -> Json<Instance>;
+    /// Returns to the specification before the last rollout.
     ROLLBACK: POST "/v1/instances/{instance}/rollback", Operate, ((), Json<StartRollout>) -> Json<Instance>;
 }
 
@@ -64,6 +68,39 @@ requests! {
         /// Only shows the placement.
         #[serde(default)]
         pub dry_run: bool,
+        /// The `name` of the file that applies it.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub owner: Option<String>,
+    }
+
+    /// A change of an instance. What is unset stays as it is.
+    pub struct UpdateInstance {
+        /// The app's version.
+        pub version: Option<u32>,
+        /// Arguments to set.
+        #[serde(default)]
+        #[schema(value_type = BTreeMap<String, Value>)]
+        pub args: BTreeMap<String, Box<RawValue>>,
+        /// Arguments that return to their defaults.
+        #[serde(default)]
+        pub unset_args: Vec<String>,
+        /// On how many workers. Partitions cannot change.
+        pub on: Option<Placement>,
+        /// On which workers; empty for all.
+        #[serde(rename = "where")]
+        pub selector: Option<String>,
+        /// What happens to a task whose worker is lost.
+        pub when_lost: Option<WhenLost>,
+        /// The `name` of the file that applies it.
+        pub owner: Option<String>,
+        /// Refuses the change with `conflict` unless this is the instance's `revision`.
+        pub expected_revision: Option<u64>,
+        /// The options of the waves, without `to`.
+        #[serde(default)]
+        pub rollout: StartRollout,
+        /// Only checks the change, and shows the instance as it would be in the first wave.
+        #[serde(default)]
+        pub dry_run: bool,
     }
 
     /// How to roll out a version. Unset options keep their values if that rollout is already running.
@@ -76,6 +113,9 @@ requests! {
         pub max_failures: Option<usize>,
         /// The time for a task to become ready; by default 2 minutes.
         pub deadline_ms: Option<u64>,
+        /// Whether the cluster rolls back after a failure; by default not.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub auto_rollback: Option<bool>,
     }
 
     /// Which instances to list.
@@ -121,9 +161,21 @@ responses! {
         pub when_lost: WhenLost,
         /// What happens to unused data. Release 0.1.0 omits this.
         pub data: Option<DataPolicy>,
-        /// The version before the last upgrade.
+        /// The version before the last rollout.
         pub previous_version: Option<u32>,
-        /// The last upgrade or rollback.
+        /// Rises with each start and rollout; 0 from releases before 0.3.
+        #[serde(default)]
+        pub revision: u64,
+        /// The number of the specification that new tasks get.
+        pub specification: Option<u32>,
+        /// The number of the one before.
+        pub previous_specification: Option<u32>,
+        /// Those in use and the last few others, oldest first.
+        #[serde(default)]
+        pub specifications: Vec<Specification>,
+        /// The `name` of the file that has applied it.
+        pub owner: Option<String>,
+        /// The last rollout.
         pub upgrade: Option<Rollout>,
         /// How many tasks completed on workers that were removed since.
         pub completed: usize,
@@ -144,7 +196,7 @@ responses! {
         pub started: u64,
         /// Its tasks, by worker.
         pub tasks: Vec<Task>,
-        /// Set if nothing was started.
+        /// Set if nothing was started or changed.
         #[serde(default, skip_serializing_if = "crate::is_default")]
         pub dry_run: bool,
     }
@@ -158,19 +210,54 @@ responses! {
         pub data_warning: Option<String>,
     }
 
-    /// The progress of an upgrade or rollback.
+    /// What an instance's tasks run, and where. Rollouts go from one to another.
+    pub struct Specification {
+        /// Its number within the instance.
+        pub number: u32,
+        /// The app's version.
+        pub version: u32,
+        /// The arguments that were given, without defaults.
+        pub args: BTreeMap<String, Value>,
+        /// On how many workers.
+        pub on: String,
+        /// Selects the workers; empty for all.
+        #[serde(rename = "where")]
+        pub selector: String,
+        /// What happens to a task whose worker is lost.
+        pub when_lost: WhenLost,
+        /// Tasks get the secrets as they were at this log index.
+        pub secrets: u64,
+    }
+
+    /// A rollout that has failed and is rolled back automatically.
+    pub struct FailedRollout {
+        /// Its id.
+        pub id: u64,
+        /// Its target version.
+        pub to: u32,
+        /// Its target specification.
+        pub specification: u32,
+        /// The wave in which it stopped.
+        pub wave: u32,
+        /// The last failure.
+        pub reason: Option<String>,
+    }
+
+    /// The progress of an upgrade, update or rollback.
     pub struct Rollout {
         /// Tells it from the instance's other rollouts.
         pub id: u64,
         /// The target version.
         pub to: u32,
+        /// The number of the target specification.
+        pub specification: Option<u32>,
         /// Its state.
         pub state: RolloutState,
         /// The current wave, from 1.
         pub wave: u32,
         /// The number of tasks.
         pub tasks: usize,
-        /// How many have the target version and are ready or complete.
+        /// How many have the target and are ready or complete.
         pub ready: usize,
         /// How many of those are complete.
         #[serde(default)]
@@ -183,6 +270,8 @@ responses! {
         pub reason: Option<String>,
         /// Why it makes no progress.
         pub waits: Option<String>,
+        /// Set if this is an automatic rollback.
+        pub undoes: Option<FailedRollout>,
     }
 
     /// The workers that an instance skips for one reason.
@@ -232,7 +321,7 @@ enums! {
         Running,
         /// It has stopped, and an operator must decide.
         Failed,
-        /// The instance has the new version.
+        /// The instance has the new specification.
         Complete,
     }
 
@@ -253,5 +342,12 @@ impl Instance {
     /// Whether its workers share partitions.
     pub fn is_partitioned(&self) -> bool {
         self.on.starts_with("partitions")
+    }
+
+    /// The specification that an update builds on: the target of a running rollout, or else the current one.
+    pub fn base_specification(&self) -> Option<&Specification> {
+        let running = self.upgrade.as_ref().filter(|rollout| rollout.state == RolloutState::Running);
+        let number = running.map_or(self.specification, |rollout| rollout.specification)?;
+        self.specifications.iter().find(|each| each.number == number)
     }
 }

@@ -88,6 +88,8 @@ responses! {
         pub schedule: Option<TaskSchedule>,
         /// The app's version.
         pub version: u32,
+        /// The number of its instance's specification that it runs.
+        pub specification: Option<u32>,
         /// The partitions that it holds.
         pub partitions: Vec<u32>,
         /// The fencing number of an exclusive task.

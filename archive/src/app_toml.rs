@@ -1,6 +1,6 @@
 //! Reads `app.toml`, which the author of an app writes.
 
-mod mistake;
+pub(crate) mod mistake;
 mod supervision;
 mod templates;
 
@@ -298,7 +298,11 @@ fn millis(text: &str) -> Result<u64, String> {
     longshore_input::duration(text)?.as_millis().try_into().map_err(|_| "it is too long".to_owned())
 }
 
-fn json(value: toml::Value) -> Result<Value, String> {
+/// An argument's value as tasks get it.
+///
+/// # Errors
+/// For a number that JSON does not have.
+pub fn json(value: toml::Value) -> Result<Value, String> {
     Ok(match value {
         toml::Value::String(text) => Value::String(text),
         toml::Value::Integer(number) => Value::from(number),

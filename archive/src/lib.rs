@@ -26,6 +26,8 @@ pub mod template;
 mod timetable;
 mod troy;
 
+pub use app_toml::json as toml_to_json;
+pub use app_toml::mistake::{key_at as toml_key_at, reword as reword_toml_error};
 pub use backup::ArchiveDir;
 pub use digest::Hashing;
 pub use error::ArchiveError;

@@ -99,6 +99,12 @@ pub(crate) enum Command {
     Topic(Topic),
     /// A flow in Troy through a topic, beside the same flow without it. Needs longshore-flow beside longshore
     Troy,
+    /// `longshore apply` of a file whose instances all run already, beside `flow list`
+    Apply {
+        /// How many instances the file has; every tenth has another app
+        #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u32).range(1..=2000))]
+        instances: u32,
+    },
     /// The other end of a bare connection; started by the benchmarks
     #[command(hide = true)]
     OtherEnd(OtherEnd),

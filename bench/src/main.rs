@@ -4,6 +4,7 @@
 //! every round, so a machine that slows down slows both.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+mod apply;
 mod args;
 mod bare;
 mod cluster;
@@ -57,6 +58,7 @@ async fn run(args: Args) -> anyhow::Result<()> {
         Command::Fanout(args) => fanout::fanout(args, pace, &builds).await?,
         Command::Kv(args) => kv::kv(args, pace, &builds).await?,
         Command::Topic(args) => topic::topic(args, pace, &builds).await?,
+        Command::Apply { instances } => apply::apply(*instances, pace, &builds).await?,
         Command::Troy => troy::troy(pace, &builds).await?,
         Command::OtherEnd(_) => Vec::new(),
     };

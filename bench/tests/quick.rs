@@ -58,6 +58,11 @@ fn topics_are_measured_with_followers_and_at_two_sizes() {
 }
 
 #[test]
+fn an_apply_without_changes_is_measured_beside_a_list() {
+    assert_eq!(cases(&["apply"])[0]["floor"]["name"], "flow list");
+}
+
+#[test]
 fn a_program_that_is_missing_is_named() {
     let output = bench(&["rpc", "--longshore", "/nonexistent"]);
     let said = String::from_utf8_lossy(&output.stderr);

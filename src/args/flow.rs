@@ -38,7 +38,10 @@ pub(crate) enum Flow {
         #[command(flatten)]
         waves: Waves,
     },
-    /// Return to the version before the last upgrade, in waves
+    /// Change the arguments, count or selector of an instance, in waves
+    Update(Update),
+    /// Undo the last upgrade or update, in waves
+    #[command(mut_arg("auto_rollback", |flag| flag.hide(true)))]
     Rollback {
         #[command(flatten)]
         instance: Instance,
@@ -97,7 +100,38 @@ pub(crate) struct Run {
     pub(crate) wait: bool,
 }
 
-/// How an upgrade goes.
+/// `longshore flow update`
+#[derive(Debug, Args)]
+#[command(group = clap::ArgGroup::new("change").required(true).multiple(true))]
+pub(crate) struct Update {
+    #[command(flatten)]
+    pub(crate) instance: Instance,
+    /// Set an argument; can be repeated. The others keep their values
+    #[arg(long = "arg", value_name = "KEY=VALUE", value_parser = super::pair, group = "change")]
+    pub(crate) args: Vec<(String, String)>,
+    /// Return an argument to its default; can be repeated
+    #[arg(long = "unset-arg", value_name = "KEY", group = "change")]
+    pub(crate) unset_args: Vec<String>,
+    /// How many workers run it: all, one or a number
+    #[arg(long, group = "change")]
+    pub(crate) on: Option<String>,
+    /// Run it only on workers that this picks; `role=worker` picks all
+    #[arg(long = "where", value_parser = super::selector, value_name = "SELECTOR", group = "change")]
+    pub(crate) selector: Option<String>,
+    /// When a worker is lost: `replace` ends its task and starts it elsewhere, `wait` lets it run on there
+    #[arg(long, value_parser = ["replace", "wait"], value_name = "WHAT", group = "change")]
+    pub(crate) when_lost: Option<String>,
+    /// Change the app's version in the same rollout
+    #[arg(long, value_name = "N", group = "change")]
+    pub(crate) app_version: Option<u32>,
+    /// Check the change and show the new specification, but change nothing
+    #[arg(long)]
+    pub(crate) dry_run: bool,
+    #[command(flatten)]
+    pub(crate) waves: Waves,
+}
+
+/// How a rollout goes.
 #[derive(Debug, Default, Args)]
 pub(crate) struct Waves {
     /// Tasks in a wave, for example 5 or 25% [default: 10%; for a rollback, as in the last upgrade]
@@ -109,6 +143,9 @@ pub(crate) struct Waves {
     /// A task that is not ready after this time has failed [default: 2m]
     #[arg(long, value_name = "DURATION", value_parser = super::duration)]
     pub(crate) deadline: Option<Duration>,
+    /// After a failure the cluster rolls back by itself; the exit code is still 1
+    #[arg(long)]
+    pub(crate) auto_rollback: bool,
     /// Show the progress until the last wave has ended (the default)
     #[arg(long, overrides_with = "detach")]
     wait: bool,

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 /// `longshore dev`
 #[derive(Debug, Args)]
 pub(crate) struct Dev {
-    /// Folder of an app to run on all workers; its output is printed
+    /// Folder of an app to run on all workers, or a file of `apply` or its folder; the output is printed
     pub(crate) app_dir: Option<PathBuf>,
     /// Number of control nodes
     #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=9))]
@@ -29,6 +29,9 @@ pub(crate) struct Dev {
     /// An argument for the app; can be repeated
     #[arg(long = "arg", value_name = "KEY=VALUE", value_parser = super::pair)]
     pub(crate) args: Vec<(String, String)>,
+    /// A label for all workers, in which {n} is the worker's number; can be repeated
+    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = super::pair)]
+    pub(crate) labels: Vec<(String, String)>,
     /// Exit when all tasks have ended, with their exit code
     #[arg(long, requires = "app_dir")]
     pub(crate) once: bool,

@@ -93,7 +93,7 @@ fn pack(args: Pack) -> anyhow::Result<()> {
     output::line(&format!("{name}: {app}, {files} files, {}, sha256 {}", size(report.size), report.digest))
 }
 
-fn pack_into(dir: &Path, name: Option<String>, out: &mut File) -> anyhow::Result<PackReport> {
+pub(super) fn pack_into(dir: &Path, name: Option<String>, out: &mut File) -> anyhow::Result<PackReport> {
     let mut out = BufWriter::new(out);
     let report = longshore_archive::pack(dir, &PackOptions { name }, &mut out)?;
     out.flush().context("cannot write the archive")?;
@@ -156,7 +156,7 @@ fn print_manifest(manifest: &Manifest, digest: Digest, bytes: u64) -> anyhow::Re
 pub(crate) async fn deploy(client: &Client, args: &Deploy) -> anyhow::Result<Deployed> {
     let shown = args.path.display();
     let is_folder = std::fs::metadata(&args.path).with_context(|| format!("cannot read {shown}"))?.is_dir();
-    let mut archive = if is_folder {
+    let archive = if is_folder {
         let (dir, name) = (args.path.clone(), args.name.clone());
         let packing = tokio::task::spawn_blocking(move || {
             let mut file = tempfile::tempfile().context("cannot make a temporary file")?;
@@ -170,6 +170,12 @@ pub(crate) async fn deploy(client: &Client, args: &Deploy) -> anyhow::Result<Dep
     } else {
         File::open(&args.path).with_context(|| format!("cannot read {shown}"))?
     };
+    upload(client, archive, &args.path).await
+}
+
+/// Uploads an archive that was made from `source`.
+pub(super) async fn upload(client: &Client, mut archive: File, source: &Path) -> anyhow::Result<Deployed> {
+    let shown = source.display();
     longshore_archive::sniff(&archive).with_context(|| format!("cannot deploy {shown}"))?;
     archive.rewind()?;
     let has_links = longshore_archive::peek(&archive, &Limits::default()).is_ok_and(|it| it.format == LINKS_FORMAT);

@@ -1,21 +1,22 @@
 //! `longshore flow`: instances of flows.
 
 mod arguments;
+pub(super) mod rollout;
 mod schedule;
-mod wait;
+mod specifications;
+pub(super) mod wait;
 mod warnings;
 
+pub(super) use rollout::upgrade_all;
+
 use super::{Remote, task};
-use crate::args::flow::{Change, Flow, Instance as InstanceName, Start, Waves};
-use crate::error::{Exit, Failed};
+use crate::args::flow::{Change, Flow, Instance as InstanceName, Start};
 use crate::output::{self, Table, cell};
-use longshore_api::apps::Deployed;
 use longshore_api::instances::{
-    self, Instance, InstanceQuery, InstanceState, Placement, RolloutState, StartFlow, StartRollout, WhenLost,
+    self, Instance, InstanceQuery, InstanceState, Placement, RolloutState, StartFlow, WhenLost,
 };
-use longshore_api::requests::Batch;
-use longshore_api::tasks::TaskState;
 use longshore_api::{Client, Empty, Json, Route};
+use rollout::{Roll, roll};
 use serde::Serialize;
 use warnings::{missing_topics, warnings};
 
@@ -60,6 +61,7 @@ pub(crate) async fn flow(remote: &Remote, args: Flow) -> anyhow::Result<()> {
         Flow::Upgrade { instance: InstanceName { instance }, to, waves } => {
             remote.print(&roll(&remote.api, &instance, Roll::Upgrade(to), &waves).await?, |_| Ok(()))
         }
+        Flow::Update(args) => rollout::update(remote, &args).await,
         Flow::Rollback { instance: InstanceName { instance }, waves } => {
             remote.print(&roll(&remote.api, &instance, Roll::Back, &waves).await?, |_| Ok(()))
         }
@@ -102,63 +104,6 @@ async fn change(
 /// Stops an instance, and waits until its tasks have ended.
 pub(crate) async fn stop_and_wait(client: &Client, instance: &str) -> anyhow::Result<()> {
     wait::settled(client, client.call(instances::STOP, [instance]).body(&Empty {}).await?.instance).await.map(drop)
-}
-
-enum Roll {
-    /// To this version, or the newest.
-    Upgrade(Option<u32>),
-    Back,
-}
-
-async fn roll(client: &Client, name: &str, roll: Roll, waves: &Waves) -> anyhow::Result<Instance> {
-    let (route, verb, to) = match roll {
-        Roll::Upgrade(to) => (instances::UPGRADE, "upgrade", to),
-        Roll::Back => (instances::ROLLBACK, "rollback", None),
-    };
-    let request = StartRollout {
-        to,
-        batch: waves.batch.clone().map(Batch::Text),
-        max_failures: waves.max_failures.map(|count| count as usize),
-        deadline_ms: waves.deadline.map(|deadline| u64::try_from(deadline.as_millis()).unwrap_or(u64::MAX)),
-    };
-    let instance = client.call(route, [name]).body(&request).await?;
-    if instance.upgrade.as_ref().is_some_and(|upgrade| upgrade.state == RolloutState::Running) {
-        output::say(&format!(
-            "the {verb} has begun, and goes on without this command; see `longshore flow show {name}`"
-        ));
-    }
-    if waves.detach { Ok(instance) } else { wait::upgraded(client, instance).await }
-}
-
-/// Upgrades the instances of an app that was just deployed, until one fails.
-pub(super) async fn upgrade_all(client: &Client, deployed: &Deployed, waves: &Waves) -> anyhow::Result<()> {
-    let mut instances = client.call(instances::LIST, []).await?;
-    instances.retain(|instance| instance.app == deployed.app && instance.wanted != InstanceState::Stopped);
-    if instances.is_empty() {
-        output::say("the app has no instance to upgrade; start one with `longshore flow start`");
-    }
-    let mut result = Ok(());
-    let mut has_failed = false;
-    for instance in instances {
-        let (name, tasks) = (text(&instance.instance), &instance.tasks);
-        let has_worked = !tasks.is_empty() || instance.completed != 0;
-        // After a failed upgrade, complete tasks may be a service that has exited.
-        if has_worked
-            && instance.upgrade.as_ref().is_none_or(|upgrade| upgrade.state != RolloutState::Failed)
-            && tasks.iter().all(|task| task.state == TaskState::Complete)
-        {
-            output::say(&format!(
-                "{name} is complete and stays so; `longshore flow upgrade {name}` would run it again"
-            ));
-        } else if has_failed {
-            output::say(&format!("{name} keeps version {}, since another instance has failed", instance.version));
-        } else if let Err(error) = roll(client, &name, Roll::Upgrade(Some(deployed.version)), waves).await {
-            // One that only waits must not keep the others from theirs.
-            has_failed = Failed::of(&error).is_none_or(|failed| failed.exit() != Exit::TimedOut as u8);
-            result = Err(error);
-        }
-    }
-    result
 }
 
 fn say_lease(instance: &Instance) {
@@ -205,14 +150,19 @@ pub(crate) async fn start(client: &Client, args: &Start) -> anyhow::Result<Insta
     let request = StartFlow {
         instance: args.name.clone(),
         version: args.app_version,
-        args: arguments::resolve(client, app, flow, args).await?,
+        args: arguments::resolve(client, (app, args.app_version), flow, &args.args).await?,
         on: Some(Placement::Text(args.on.clone())),
         selector: args.selector.clone(),
-        when_lost: args.when_lost.as_ref().map(|what| if what == "wait" { WhenLost::Wait } else { WhenLost::Replace }),
+        when_lost: args.when_lost.as_deref().map(when_lost),
+        owner: None,
         paused: args.paused,
         dry_run: args.dry_run,
     };
     Ok(client.call(instances::START, [app, flow]).body(&request).await?)
+}
+
+fn when_lost(text: &str) -> WhenLost {
+    if text == "wait" { WhenLost::Wait } else { WhenLost::Replace }
 }
 
 fn list(remote: &Remote, instances: &[Instance]) -> anyhow::Result<()> {
@@ -236,6 +186,8 @@ fn list(remote: &Remote, instances: &[Instance]) -> anyhow::Result<()> {
 /// The version, and the upgrade that is not complete.
 fn version(Instance { version, upgrade, .. }: &Instance) -> String {
     match upgrade.as_ref().map(|upgrade| (upgrade.state, upgrade.to)) {
+        Some((RolloutState::Running, to)) if to == *version => format!("{version} (updating)"),
+        Some((RolloutState::Failed, to)) if to == *version => format!("{version} (update failed)"),
         Some((RolloutState::Running, to)) => format!("{version} (rolling out {to})"),
         Some((RolloutState::Failed, to)) => format!("{version} ({to} failed)"),
         _ => version.to_string(),
@@ -256,7 +208,11 @@ fn show(remote: &Remote, instance: &Instance) -> anyhow::Result<()> {
         ("wanted", text(&instance.wanted)),
         ("tasks", task::summary(instance)),
     ];
-    let upgrade = instance.upgrade.as_ref().map(|upgrade| ("upgrade", wait::progress(upgrade)));
+    let owner = instance.owner.as_ref().map(|owner| ("owner", text(owner)));
+    let undone = instance.upgrade.as_ref().and_then(|upgrade| upgrade.undoes.as_ref());
+    let undone = undone.map(|failed| ("failed", rollout::failure(instance, failed)));
+    let upgrade = instance.upgrade.as_ref().map(|upgrade| ("upgrade", rollout::progress(instance, upgrade)));
+    let upgrade = owner.into_iter().chain(undone).chain(upgrade);
     let pending = pending(instance).map(|why| ("pending", why));
     for (name, value) in
         rows.into_iter().chain(schedule::rows(instance)).chain(upgrade).chain(pending).chain(warnings(instance))
@@ -264,6 +220,10 @@ fn show(remote: &Remote, instance: &Instance) -> anyhow::Result<()> {
         output::line(&format!("{name:<9}  {value}"))?;
     }
     output::line("")?;
+    if instance.specifications.len() > 1 {
+        specifications::table(instance)?;
+        output::line("")?;
+    }
     task::table(remote, &instance.tasks)?;
     schedule::table(instance)
 }

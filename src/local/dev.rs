@@ -1,5 +1,6 @@
-//! `longshore dev`: a whole cluster in one process, and an app on it.
+//! `longshore dev`: a whole cluster in one process, and an app or a file of `apply` on it.
 
+mod fleet;
 mod follow;
 mod nodes;
 mod topics;
@@ -7,13 +8,14 @@ mod topics;
 use crate::args::app::Deploy;
 use crate::args::flow::Start;
 use crate::args::local::Dev;
+use crate::commands::apply::{self, Apps, File};
 use crate::commands::{app, flow};
 use crate::error::{Exit, Failed};
 use crate::output;
 use crate::run::{STOP_DEADLINE, Signals, end_now};
 use longshore_api::Client;
 use longshore_api::instances::{self, InstanceState};
-use longshore_api::nodes::{LIST, NodeState};
+use longshore_api::nodes::{LIST, NodeState, NodeUpdate, UPDATE};
 use longshore_archive::{PackOptions, pack};
 use nodes::Nodes;
 use std::path::Path;
@@ -23,17 +25,15 @@ use std::time::{Duration, Instant};
 const POLL: Duration = Duration::from_millis(50);
 
 pub(crate) async fn dev(args: Dev, timeout: Duration) -> anyhow::Result<()> {
-    if let Some(dir) = args.app_dir.clone() {
-        // Check the folder before anything starts: a wrong one is the most common mistake.
-        tokio::task::spawn_blocking(move || pack(&dir, &PackOptions::default(), &mut std::io::sink())).await??;
-    }
+    // Before anything starts: a wrong folder is the most common mistake.
+    let fleet = check(&args).await?;
     let mut signals = Signals::new()?;
     let nodes = tokio::select! {
         nodes = Nodes::start(&args) => nodes?,
         signal = signals.wanted() => return Err(Failed::new(Exit::Failed, format!("{signal} while starting")).into()),
     };
     let result = tokio::select! {
-        result = live(&args, &nodes, timeout) => result,
+        result = live(&args, &nodes, fleet, timeout) => result,
         why = nodes.stopped() => Err(Failed::new(Exit::Failed, why).into()),
         _ = signals.wanted() => {
             output::say("stopping; press Ctrl-C again to end at once");
@@ -50,14 +50,47 @@ pub(crate) async fn dev(args: Dev, timeout: Duration) -> anyhow::Result<()> {
     result
 }
 
-/// Waits for the cluster, runs the app, and follows it.
-async fn live(args: &Dev, nodes: &Nodes, timeout: Duration) -> anyhow::Result<()> {
+/// Checks what shall run. Returns the file of `apply`, if it is one.
+async fn check(args: &Dev) -> anyhow::Result<Option<(File, Apps)>> {
+    let Some(path) = args.app_dir.clone() else { return Ok(None) };
+    let Some(file) = File::find(&path).filter(|file| file.is_file()) else {
+        tokio::task::spawn_blocking(move || pack(&path, &PackOptions::default(), &mut std::io::sink())).await??;
+        return Ok(None);
+    };
+    if !args.args.is_empty() {
+        return Err(Failed::usage(format!("--arg is for an app's folder; set `args` in {}", file.display())).into());
+    }
+    apply::load(file).await.map(Some)
+}
+
+/// Waits for the cluster, runs the app or the file, and follows it.
+async fn live(args: &Dev, nodes: &Nodes, fleet: Option<(File, Apps)>, timeout: Duration) -> anyhow::Result<()> {
     let client = Client::new(nodes.api())?.with_timeout(timeout);
     wait_up(&client, args, timeout).await?;
+    label(&client, args).await?;
     greet(args, nodes);
     let Some(dir) = &args.app_dir else { return std::future::pending().await };
-    let instance = launch(&client, args, dir).await?;
-    follow::follow(&client, &instance, args).await
+    topics::wait_for_level(&client).await?;
+    let instances = match fleet {
+        Some((file, apps)) => fleet::launch(&client, file, apps).await?,
+        None => vec![launch(&client, args, dir).await?],
+    };
+    follow::follow(&client, &instances, args).await
+}
+
+async fn label(client: &Client, args: &Dev) -> anyhow::Result<()> {
+    if args.labels.is_empty() {
+        return Ok(());
+    }
+    topics::wait_for_level(client).await?;
+    for number in 1..=args.workers {
+        let mut update = NodeUpdate::default();
+        for (name, value) in &args.labels {
+            update.set_label(name, Some(&value.replace("{n}", &number.to_string())));
+        }
+        client.call(UPDATE, [&format!("worker-{number}")]).body(&update).await?;
+    }
+    Ok(())
 }
 
 /// Waits until all nodes are ready.
@@ -111,7 +144,6 @@ fn greet(args: &Dev, nodes: &Nodes) {
 
 /// Packs, deploys and starts the app, after stopping an instance of an earlier run. Returns the instance's name.
 async fn launch(client: &Client, args: &Dev, dir: &Path) -> anyhow::Result<String> {
-    topics::wait_for_level(client).await?;
     let deployed = app::deploy(client, &Deploy { path: dir.to_owned(), name: None }).await?;
     let app = deployed.app;
     topics::create_declared(client, &app).await?;

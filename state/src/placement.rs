@@ -14,6 +14,7 @@ pub use unplaced::Unplaced;
 use crate::command::Command;
 use crate::flows::assign::{Assignment, Move};
 use crate::flows::record::{Instance, Wanted};
+use crate::flows::rollout::Update;
 use crate::flows::spec::{InstanceSpec, On};
 use crate::flows::tasks::Task;
 use crate::machine::State;
@@ -261,6 +262,16 @@ impl State {
         for command in Placer::default().plan(&state) {
             state.execute(at, &command)?;
         }
+        Ok(state)
+    }
+
+    /// A copy of the state in which this update has begun.
+    ///
+    /// # Errors
+    /// What the real update would be refused with.
+    pub fn dry_update(&self, update: &Update, now_ms: u64) -> Result<Self, Failure> {
+        let mut state = self.clone();
+        state.update(At { index: self.applied + 1, now_ms, room: 0 }, update)?;
         Ok(state)
     }
 }

@@ -6,7 +6,7 @@ use toml::de::DeTable;
 const ALIKE: f64 = 0.75;
 
 /// The whole key, such as `flows.main.entry`, whose name or value is at this byte.
-pub(super) fn key_at(text: &str, at: usize) -> Option<String> {
+pub fn key_at(text: &str, at: usize) -> Option<String> {
     key_in(DeTable::parse(text).ok()?.get_ref(), at)
 }
 
@@ -29,7 +29,7 @@ fn key_in(table: &DeTable<'_>, at: usize) -> Option<String> {
 }
 
 /// A message of serde, without the words of Rust.
-pub(super) fn reword(message: &str) -> String {
+pub fn reword(message: &str) -> String {
     let message = message.trim().replace('\n', ", ");
     if let Some((found, expected)) =
         message.strip_prefix("invalid type: ").and_then(|rest| rest.rsplit_once(", expected "))

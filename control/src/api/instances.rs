@@ -1,6 +1,7 @@
 //! `/v1/instances`, and the start of flows.
 
 mod describe;
+mod rollouts;
 
 use super::requests::data::expiry_warning;
 use super::site::Site;
@@ -9,11 +10,11 @@ use crate::clock::now_ms;
 use crate::consensus::audit::mark_audited;
 use axum::http::StatusCode;
 use longshore_api::instances::{
-    self, Instance, InstanceQuery, InstanceStopped, InstanceSummaryQuery, Placement, StartFlow, StartRollout,
+    self, Instance, InstanceQuery, InstanceStopped, InstanceSummaryQuery, Placement, StartFlow,
 };
 use longshore_api::{Consistency, Empty, Json, ReadQuery, Summary};
 use longshore_http::{Input, Problem, Reply, page};
-use longshore_state::{Command, InstanceSpec, RolloutState, Target, UpgradeOptions, Wanted, WhenLost};
+use longshore_state::{Command, InstanceSpec, Wanted, WhenLost};
 use longshore_wire::{Failure, Outcome};
 use serde_json::Value;
 use serde_json::value::RawValue;
@@ -29,12 +30,13 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .add(instances::RELEASE, release)
         .add(instances::RUN, run)
         .add(instances::STOP, stop)
-        .add(instances::UPGRADE, upgrade)
-        .add(instances::ROLLBACK, rollback)
+        .add(instances::UPGRADE, rollouts::upgrade)
+        .add(instances::UPDATE, rollouts::update)
+        .add(instances::ROLLBACK, rollouts::rollback)
 }
 
 async fn start(api: Api, input: Input<2, (), StartFlow>) -> Result<Reply<Json<Instance>>, Problem> {
-    let StartFlow { instance, version, args, on, selector, when_lost, paused, dry_run } = input.body;
+    let StartFlow { instance, version, args, on, selector, when_lost, paused, dry_run, owner } = input.body;
     let [app, flow] = input.path;
     let instance = instance.unwrap_or_else(|| default_name(&app, &flow));
     let spec = InstanceSpec {
@@ -43,14 +45,8 @@ async fn start(api: Api, input: Input<2, (), StartFlow>) -> Result<Reply<Json<In
         version,
         flow,
         args: args.into_iter().map(argument).collect::<Result<_, _>>()?,
-        when_lost: match when_lost {
-            None => None,
-            Some(instances::WhenLost::Replace) => Some(WhenLost::Replace),
-            Some(instances::WhenLost::Wait) => Some(WhenLost::Wait),
-            Some(instances::WhenLost::Other) => {
-                return Err(Problem::invalid("when_lost: expected `replace` or `wait`"));
-            }
-        },
+        when_lost: when_lost.map(self::when_lost).transpose()?,
+        owner,
         paused,
         selector: super::read::selector(&selector.unwrap_or_default(), &api.group.state())?.to_string(),
         ..on.map(placement).transpose()?.unwrap_or_default()
@@ -74,12 +70,23 @@ fn argument((name, json): (String, Box<RawValue>)) -> Result<(String, Value), Pr
     Ok((name, value))
 }
 
-fn placement(on: Placement) -> Result<InstanceSpec, Problem> {
-    let text = match on {
+fn when_lost(when_lost: instances::WhenLost) -> Result<WhenLost, Problem> {
+    match when_lost {
+        instances::WhenLost::Replace => Ok(WhenLost::Replace),
+        instances::WhenLost::Wait => Ok(WhenLost::Wait),
+        instances::WhenLost::Other => Err(Problem::invalid("when_lost: expected `replace` or `wait`")),
+    }
+}
+
+fn placement_text(on: Placement) -> String {
+    match on {
         Placement::Count(count) => count.to_string(),
         Placement::Text(text) => text,
-    };
-    InstanceSpec::default().with_on(&text).map_err(|error| Problem::invalid(format!("on: {error}")))
+    }
+}
+
+fn placement(on: Placement) -> Result<InstanceSpec, Problem> {
+    InstanceSpec::default().with_on(&placement_text(on)).map_err(|error| Problem::invalid(format!("on: {error}")))
 }
 
 /// Commits a command, and answers with the instance as it is after that: callers wait for what this answer shows.
@@ -158,39 +165,6 @@ async fn run(
 
 async fn set(api: &Context, instance: &str, wanted: Wanted) -> Result<Instance, Problem> {
     commit(api, instance, Command::SetInstance { instance: instance.to_owned(), wanted }).await
-}
-
-async fn upgrade(api: Api, Input { path: [name], body, .. }: Input<1, (), StartRollout>) -> Result<Instance, Problem> {
-    roll(&api, &name, body, Target::Newest).await
-}
-
-/// By default it has the batch size of the upgrade.
-async fn rollback(api: Api, Input { path: [name], body, .. }: Input<1, (), StartRollout>) -> Result<Instance, Problem> {
-    roll(&api, &name, body, Target::Back).await
-}
-
-async fn roll(api: &Context, instance: &str, request: StartRollout, to: Target) -> Result<Instance, Problem> {
-    let state = api.read(Consistency::Linearizable).await?;
-    let found = state.find_instance(instance)?;
-    let to = request.to.map_or(to, Target::Version);
-    let usual = match &found.rollout {
-        Some(last) if last.state == RolloutState::Running && state.version_for(found, to) == Some(last.to) => {
-            last.options
-        }
-        Some(last) if to == Target::Back => UpgradeOptions { batch: last.options.batch, ..UpgradeOptions::default() },
-        _ => UpgradeOptions::default(),
-    };
-    let batch = request.batch.map_or(Ok(usual.batch), |batch| batch.to_string().parse());
-    let options = UpgradeOptions {
-        batch: batch.map_err(|error| Problem::invalid(format!("batch: {error}")))?,
-        max_failures: request.max_failures.unwrap_or(usual.max_failures),
-        deadline_ms: request.deadline_ms.unwrap_or(usual.deadline_ms),
-        auto_rollback: usual.auto_rollback,
-    };
-    if options.deadline_ms < 1000 {
-        return Err(Problem::invalid("the deadline must be at least 1 s"));
-    }
-    commit(api, instance, Command::Upgrade { instance: instance.to_owned(), to, options }).await
 }
 
 #[cfg(test)]

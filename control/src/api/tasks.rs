@@ -116,6 +116,7 @@ pub(super) fn describe(api: &Context, state: &State, task: &Task) -> tasks::Task
         health_reason: status.and_then(|status| status.health.as_ref()?.reason.as_ref()).map(ToString::to_string),
         schedule: schedule(state, task),
         version: task.version,
+        specification: Some(task.spec()),
         partitions: task.partitions.keys().copied().collect(),
         lease: task.exclusive.then_some(task.revision),
         assigned: task.assigned,

@@ -1,6 +1,5 @@
 //! Turns `--arg` values into JSON, by the types of the flow's defaults.
 
-use crate::args::flow::Start;
 use crate::error::Failed;
 use crate::output;
 use longshore_api::Client;
@@ -9,20 +8,20 @@ use serde_json::Value;
 use serde_json::value::{RawValue, to_raw_value};
 use std::collections::BTreeMap;
 
-/// The arguments of a start.
+/// The arguments for a flow of an app's version, by default the newest.
 pub(super) async fn resolve(
     client: &Client,
-    app: &str,
+    (app, version): (&str, Option<u32>),
     flow: &str,
-    start: &Start,
+    args: &[(String, String)],
 ) -> anyhow::Result<BTreeMap<String, Box<RawValue>>> {
     let mut given = BTreeMap::new();
-    if start.args.is_empty() {
+    if args.is_empty() {
         return Ok(given);
     }
     let app = client.call(apps::SHOW, [app]).await?;
-    let defaults = defaults(&app, flow, start.app_version);
-    for (name, text) in &start.args {
+    let defaults = defaults(&app, flow, version);
+    for (name, text) in args {
         let (shown, default) = (output::plain(name), defaults.and_then(|defaults| defaults.get(name)));
         let value = longshore_input::argument(text, default.unwrap_or(&Value::Null))
             .map_err(|why| Failed::usage(format!("--arg {shown}: {why}")))?;

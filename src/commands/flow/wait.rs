@@ -1,10 +1,10 @@
-//! Waits for an instance: until its tasks are as wanted, or until its upgrade has ended. The cluster does the work; this only
-//! watches.
+//! Waits for an instance: until its tasks are as wanted. The cluster does the work; this only watches.
 
 use super::text;
 use crate::error::{Exit, Failed};
 use crate::output;
-use longshore_api::instances::{self, Instance, InstanceState, Rollout, RolloutState};
+use longshore_api::instances::{self, Instance, InstanceState};
+use longshore_api::nodes::NodeState;
 use longshore_api::tasks::{Task, TaskState};
 use longshore_api::{Client, Error};
 use std::time::{Duration, Instant};
@@ -28,10 +28,39 @@ pub(super) async fn next(client: &Client, instance: &Instance) -> anyhow::Result
 }
 
 /// Waits until all tasks are as the instance wants them, or have ended. Fails when one has failed.
-pub(super) async fn settled(client: &Client, mut instance: Instance) -> anyhow::Result<Instance> {
-    let (name, wanted, start) = (text(&instance.instance), instance.wanted, Instant::now());
+pub(super) async fn settled(client: &Client, instance: Instance) -> anyhow::Result<Instance> {
+    until(client, instance, Instant::now() + client.timeout(), missing).await
+}
+
+/// The same without waiting for workers that are offline, or for a first one to match `--on all`.
+pub(in crate::commands) async fn settled_where_connected(
+    client: &Client,
+    instance: Instance,
+    deadline: Instant,
+) -> anyhow::Result<Instance> {
+    let connected = |instance: &Instance| {
+        let mut instance = instance.clone();
+        instance.tasks.retain(|task| !is_offline(task));
+        instance.reason.take_if(|reason| instance.on == "all" && reason.contains("no worker"));
+        missing(&instance)
+    };
+    until(client, instance, deadline, connected).await
+}
+
+/// Whether its worker is not connected.
+pub(in crate::commands) fn is_offline(task: &Task) -> bool {
+    task.node_state == Some(NodeState::NotConnected)
+}
+
+async fn until(
+    client: &Client,
+    mut instance: Instance,
+    deadline: Instant,
+    missing: fn(&Instance) -> Option<String>,
+) -> anyhow::Result<Instance> {
+    let (name, wanted) = (text(&instance.instance), instance.wanted);
     while let Some(missing) = missing(&instance) {
-        if start.elapsed() > client.timeout() {
+        if Instant::now() > deadline {
             check_failed(&instance)?;
             let why = format!("{name} is not {} yet: {missing}; see `longshore flow show {name}`", text(&wanted));
             return Err(Failed::new(Exit::TimedOut, why).into());
@@ -87,70 +116,6 @@ fn check_failed(instance: &Instance) -> anyhow::Result<()> {
 pub(super) fn describe(task: &Task) -> String {
     let reason = task.reason.as_ref().map(|reason| format!(" ({})", output::plain(reason))).unwrap_or_default();
     format!("task {} on '{}' is {}{reason}", text(&task.task), text(&task.node_name), text(&task.state))
-}
-
-/// Shows the progress of an upgrade until it has ended. Fails when it has failed, or cannot go on.
-pub(super) async fn upgraded(client: &Client, mut instance: Instance) -> anyhow::Result<Instance> {
-    let (name, id) = (text(&instance.instance), instance.upgrade.as_ref().map(|upgrade| upgrade.id));
-    let (mut said, mut moved) = (String::new(), Instant::now());
-    while let Some(upgrade) = instance.upgrade.as_ref().filter(|upgrade| upgrade.state == RolloutState::Running) {
-        let line = progress(upgrade);
-        if line != said {
-            output::say(&format!("{name}: {line}"));
-            (said, moved) = (line, Instant::now());
-        }
-        if instance.wanted == InstanceState::Paused || (upgrade.waits.is_some() && moved.elapsed() > client.timeout()) {
-            let why = format!("the upgrade of {name} waits, and goes on by itself; see `longshore flow show {name}`");
-            return Err(Failed::new(Exit::TimedOut, why).into());
-        }
-        let lost = format!("the upgrade goes on without this command; see `longshore flow show {name}`");
-        instance = next(client, &instance).await.inspect_err(|_| output::say(&lost))?;
-        if instance.upgrade.as_ref().map(|upgrade| upgrade.id) != id {
-            return Err(Failed::new(Exit::Conflict, format!("another command has ended this upgrade of {name}")).into());
-        }
-    }
-    let version = instance.version;
-    let Some(upgrade) = &instance.upgrade else {
-        output::say(&format!("{name} has version {version} already"));
-        return Ok(instance);
-    };
-    if upgrade.state == RolloutState::Failed {
-        let back = match upgrade.to < version {
-            true => format!("upgrade {name} --to {version}"),
-            false => format!("rollback {name}"),
-        };
-        let advice = format!(
-            "`longshore task logs {name}` shows the output; `longshore flow {back}` returns to version {version}"
-        );
-        return Err(Failed::new(Exit::Failed, format!("{name}: {}. {advice}", progress(upgrade))).into());
-    }
-    output::say(&format!("{name}: {}", progress(upgrade)));
-    Ok(instance)
-}
-
-/// An upgrade in one line.
-pub(super) fn progress(upgrade: &Rollout) -> String {
-    let Rollout { state, to, wave, ready, complete, tasks, away, failures, .. } = *upgrade;
-    let mut line = match state {
-        RolloutState::Running if upgrade.waits.is_some() => {
-            format!("version {to} waits because {}", text(&upgrade.waits))
-        }
-        RolloutState::Running => format!("version {to}, wave {wave}"),
-        RolloutState::Failed => format!("version {to} stopped in wave {wave}"),
-        _ => format!("version {to} is rolled out"),
-    };
-    // The API counts complete tasks as ready.
-    line += &format!(": {} of {tasks} tasks ready", ready.saturating_sub(complete));
-    if complete != 0 {
-        line += &format!(", {complete} complete");
-    }
-    if away != 0 && state != RolloutState::Failed {
-        line += &format!(", {away} follow when their workers connect");
-    }
-    if failures != 0 {
-        line += &format!(", {failures} failed ({})", text(&upgrade.reason));
-    }
-    line
 }
 
 #[cfg(test)]

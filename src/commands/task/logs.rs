@@ -6,7 +6,7 @@ use crate::args::task::Logs;
 use crate::commands::Remote;
 use crate::commands::fleet::some;
 use crate::error::{Exit, Failed};
-use crate::output::{self, Format};
+use crate::output::{self, Format, cell};
 use futures_util::FutureExt as _;
 use join::Joiner;
 use longshore_api::logs::{self, LogEntry, LogFollow, LogFormat, LogQuery};
@@ -32,6 +32,8 @@ pub(crate) enum Layout {
     Bare,
     /// After the name of its worker.
     Named,
+    /// After the name of its task.
+    Tasks,
     /// After its time and the name of its worker.
     Timed,
     /// As JSON.
@@ -157,6 +159,7 @@ impl Printer {
                     out.extend(item.content());
                     out.extend((!item.partial).then_some(b'\n'));
                 }
+                (None, Layout::Tasks) => out.extend(self.labelled(output::plain(&cell(&item.task)), item)),
                 (None, Layout::Named | Layout::Timed) => out.extend(self.labelled(name, item)),
             }
         }

@@ -1,12 +1,14 @@
-//! The output of all tasks of an instance, each line after its node's name, until they have ended.
+//! The output of all tasks of some instances, each line after its node's name, until they have ended.
 
 use crate::args::local::Dev;
 use crate::commands::task::logs::{Layout, print};
 use crate::error::Failed;
 use crate::output;
+use futures_util::future::try_join_all;
 use longshore_api::Client;
+use longshore_api::instances::{self, Instance};
 use longshore_api::logs::{self, LogFollow, LogQuery};
-use longshore_api::tasks::{self, Task, TaskQuery, TaskState};
+use longshore_api::tasks::{Task, TaskState};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -14,36 +16,50 @@ use std::time::Duration;
 const POLL: Duration = Duration::from_millis(200);
 
 /// Prints output forever, or with `--once` until all tasks have ended.
-pub(super) async fn follow(client: &Client, instance: &str, args: &Dev) -> anyhow::Result<()> {
+pub(super) async fn follow(client: &Client, instances: &[String], args: &Dev) -> anyhow::Result<()> {
+    if instances.is_empty() && !args.once {
+        return std::future::pending().await;
+    }
+    let layout = if instances.len() > 1 { Layout::Tasks } else { Layout::Named };
+    let codes = try_join_all(instances.iter().map(|instance| follow_one(client, instance, layout, args))).await?;
+    codes.into_iter().find(|code| *code != 0).map_or(Ok(()), |code| Err(Failed::with_code(code).into()))
+}
+
+async fn follow_one(client: &Client, instance: &str, layout: Layout, args: &Dev) -> anyhow::Result<u8> {
     let follow = Some(if args.once { LogFollow::ToEnd } else { LogFollow::Forever });
     let logs =
         client.call(logs::INSTANCE, [instance]).query(&LogQuery { follow, ..LogQuery::default() }).send().await?;
-    let (_, code) = tokio::try_join!(print(logs, Layout::Named), watch(client, instance, args))?;
-    if code == 0 { Ok(()) } else { Err(Failed::with_code(code).into()) }
+    let (_, code) = tokio::try_join!(print(logs, layout), watch(client, instance, layout, args))?;
+    Ok(code)
 }
 
 /// Says why tasks wait or have failed. With `--once` it returns their exit code.
-async fn watch(client: &Client, instance: &str, args: &Dev) -> anyhow::Result<u8> {
+async fn watch(client: &Client, instance: &str, layout: Layout, args: &Dev) -> anyhow::Result<u8> {
     let mut messages = BTreeMap::new();
-    let query = TaskQuery { instance: Some(instance.to_owned()), ..TaskQuery::default() };
     loop {
-        let tasks = client.call(tasks::LIST, []).query(&query).await?;
+        let Instance { tasks, pending, reason, .. } = client.call(instances::SHOW, [instance]).await?;
+        let unplaced = reason.filter(|reason| reason.contains("no worker"));
+        if let Some(reason) = unplaced.as_ref().filter(|_| messages.insert(String::new(), String::new()).is_none()) {
+            output::say(&format!("{instance} lacks workers: {}; see --workers", output::plain(reason)));
+        }
         for task in &tasks {
             let has_trouble = matches!(task.state, TaskState::Pending | TaskState::Failed);
             let message = task.message.as_deref().filter(|_| has_trouble).unwrap_or_default();
             if messages.insert(node_name(task), message.to_owned()).unwrap_or_default() != message
                 && !message.is_empty()
             {
-                output::say(&format!("{}: {}", node_name(task), output::plain(message)));
+                let name = if layout == Layout::Tasks { output::plain(&task.task) } else { node_name(task) };
+                output::say(&format!("{name}: {}", output::plain(message)));
             }
         }
         if !args.once && output::is_closed() {
             return Ok(0);
         }
+        // Work that no worker can take is not waited for, and is no success.
         if args.once
-            && let Some(code) = ended(&tasks, usize::from(args.workers))
+            && let Some(code) = ended(&tasks, tasks.len() + if unplaced.is_some() { 0 } else { pending })
         {
-            return Ok(code);
+            return Ok(if code == 0 { u8::from(pending > 0 && args.workers > 0) } else { code });
         }
         tokio::time::sleep(POLL).await;
     }

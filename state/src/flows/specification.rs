@@ -6,6 +6,7 @@
 use crate::flows::Flows;
 use crate::flows::instances::fill_args;
 use crate::flows::record::{Instance, Wanted};
+use crate::flows::rollout::Rollout;
 use crate::flows::spec::{On, WhenLost};
 use crate::flows::tasks::Task;
 use longshore_wire::level::SERVICES;
@@ -89,6 +90,12 @@ impl Instance {
         self.specs.iter().map(|(number, spec)| (*number, spec))
     }
 
+    /// The numbers of the stored specifications, and of the implied ones that the instance names.
+    pub fn spec_numbers(&self) -> BTreeSet<u32> {
+        let named = [Some(self.spec()), self.previous_spec(), self.unfinished().map(Rollout::spec)];
+        self.specs.keys().copied().chain(named.into_iter().flatten()).collect()
+    }
+
     /// Stores a specification under the next number.
     pub(crate) fn add_spec(&mut self, spec: Specification) -> u32 {
         let number = self.specs.keys().next_back().map_or(1, |last| last + 1);
@@ -163,7 +170,7 @@ impl Flows {
 
     fn specs_in_use(&self, instance: &Instance) -> BTreeSet<u32> {
         let tasks = self.tasks_of_instance(&instance.name).filter(|task| task.assigned).map(Task::spec);
-        let target = instance.unfinished().map(|rollout| rollout.spec());
+        let target = instance.unfinished().map(Rollout::spec);
         tasks.chain([instance.spec()]).chain(instance.previous_spec()).chain(target).collect()
     }
 }

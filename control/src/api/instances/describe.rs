@@ -22,12 +22,14 @@ pub(super) fn instance(context: &Context, state: &State, instance: &Instance) ->
         on: instance.on.describe(instance.topic.as_deref()),
         selector: instance.selector.clone(),
         args: state.args_of(instance),
-        when_lost: match instance.when_lost {
-            WhenLost::Replace => api::WhenLost::Replace,
-            WhenLost::Wait => api::WhenLost::Wait,
-        },
+        when_lost: when_lost(instance.when_lost),
         data: Some(data_policy(state.data_policy(instance))),
         previous_version: instance.previous,
+        revision: instance.spec_revision(),
+        specification: Some(instance.spec()),
+        previous_specification: instance.previous_spec(),
+        specifications: instance.spec_numbers().into_iter().map(|number| specification(instance, number)).collect(),
+        owner: instance.owner.clone(),
         upgrade: instance.rollout.as_ref().map(|rollout| progress(state, instance, rollout)),
         completed: instance.completed,
         pending: unplaced.as_ref().map_or(0, |unplaced| unplaced.count),
@@ -61,7 +63,7 @@ pub(super) fn for_site(site: &Site, all: api::Instance) -> api::Instance {
         when_lost: all.when_lost,
         data: all.data,
         previous_version: all.previous_version,
-        upgrade: all.upgrade.map(|rollout| api::Rollout { reason: None, waits: None, ..rollout }),
+        upgrade: all.upgrade.map(|rollout| api::Rollout { reason: None, waits: None, undoes: None, ..rollout }),
         runtime: all.runtime,
         skipped: all.skipped,
         version_warning: all.version_warning,
@@ -69,6 +71,26 @@ pub(super) fn for_site(site: &Site, all: api::Instance) -> api::Instance {
         started: all.started,
         tasks: all.tasks,
         ..api::Instance::default()
+    }
+}
+
+const fn when_lost(when_lost: WhenLost) -> api::WhenLost {
+    match when_lost {
+        WhenLost::Replace => api::WhenLost::Replace,
+        WhenLost::Wait => api::WhenLost::Wait,
+    }
+}
+
+fn specification(instance: &Instance, number: u32) -> api::Specification {
+    let spec = instance.specification(number).into_owned();
+    api::Specification {
+        number,
+        version: spec.version,
+        args: spec.args,
+        on: spec.on.describe(instance.topic.as_deref()),
+        selector: spec.selector,
+        when_lost: when_lost(spec.when_lost),
+        secrets: spec.secrets,
     }
 }
 
@@ -86,13 +108,14 @@ fn progress(state: &State, instance: &Instance, rollout: &Rollout) -> api::Rollo
         let works =
             task.is_done() || ((task.state() == TaskState::Running || task.is_on_schedule()) && !node.is_away());
         tasks += 1;
-        ready += usize::from(task.version == rollout.to && works);
-        complete += usize::from(task.version == rollout.to && task.state() == TaskState::Complete);
-        away += usize::from(task.version != rollout.to && node.is_away());
+        ready += usize::from(task.spec() == rollout.spec() && works);
+        complete += usize::from(task.spec() == rollout.spec() && task.state() == TaskState::Complete);
+        away += usize::from(task.spec() != rollout.spec() && node.is_away());
     }
     api::Rollout {
         id: rollout.revision,
         to: rollout.to,
+        specification: Some(rollout.spec()),
         state: rollout_state(rollout),
         wave: rollout.wave,
         tasks,
@@ -102,6 +125,13 @@ fn progress(state: &State, instance: &Instance, rollout: &Rollout) -> api::Rollo
         failures: rollout.failures,
         reason: rollout.reason.clone(),
         waits: state.upgrade_waits(instance, rollout).map(str::to_owned),
+        undoes: rollout.undoes.as_ref().map(|failed| api::FailedRollout {
+            id: failed.revision,
+            to: failed.to,
+            specification: failed.spec(),
+            wave: failed.wave,
+            reason: failed.reason.clone(),
+        }),
     }
 }
 

@@ -56,8 +56,13 @@ impl Instance {
         if self.specs.is_empty() {
             return wanted.version;
         }
-        let mut known = self.rolling().map(Rollout::spec).into_iter().chain([self.spec()]);
-        let known = known.find(|number| self.specification(*number).is_like(&wanted));
+        let is_wanted = |number: &u32| self.specification(*number).is_like(&wanted);
+        let known = match self.unfinished().filter(|last| is_wanted(&last.spec())) {
+            // Another attempt, also if only the secrets had changed: a return would pass for their success.
+            Some(last) if last.state == RolloutState::Failed && last.spec() != self.spec() => None,
+            Some(last) => Some(last.spec()),
+            None => Some(self.spec()).filter(is_wanted),
+        };
         known.unwrap_or_else(|| self.add_spec(Specification { secrets: at.index, ..wanted }))
     }
 }

@@ -1,0 +1,164 @@
+//! The apps of a file: packs each once, checks the flows against them, and finds or deploys their versions.
+
+use super::file::{File, Flow};
+use crate::commands::app::{pack_into, upload};
+use crate::error::Failed;
+use anyhow::Context as _;
+use longshore_api::instances::WhenLost;
+use longshore_api::{Client, apps};
+use longshore_archive::{Limits, toml_to_json};
+use longshore_wire::app::{self, Manifest};
+use longshore_wire::data::DataPolicy;
+use serde_json::Value;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::io::BufReader;
+use std::path::{Path, PathBuf};
+use tempfile::TempDir;
+
+/// The archives, and what each instance wants of its own.
+pub(crate) struct Apps {
+    /// Holds the archives of folders.
+    folder: TempDir,
+    pub(super) archives: Vec<Archive>,
+    pub(super) wanted: BTreeMap<String, Wanted>,
+}
+
+pub(super) struct Archive {
+    source: PathBuf,
+    path: PathBuf,
+    pub(super) manifest: Manifest,
+    pub(super) sha256: String,
+    /// The versions in the cluster that are this archive.
+    pub(super) versions: BTreeSet<u32>,
+}
+
+/// What of a flow depends on its app.
+pub(super) struct Wanted {
+    /// Index in [`Apps::archives`].
+    pub(super) archive: usize,
+    pub(super) declared: app::Flow,
+    pub(super) args: BTreeMap<String, Value>,
+    pub(super) when_lost: WhenLost,
+}
+
+impl Apps {
+    /// Blocks.
+    pub(super) fn pack(file: &File) -> anyhow::Result<Self> {
+        let folder = tempfile::tempdir().context("cannot make a temporary folder")?;
+        let (mut apps, mut known) = (Self { folder, archives: Vec::new(), wanted: BTreeMap::new() }, BTreeMap::new());
+        for (name, flow) in &file.flows {
+            let (source, at) = (flow.app.get_ref(), flow.app.span().start);
+            let unreadable = |error| file.wrong(at, &format!("cannot read {}: {error}", source.display()));
+            let archive = *known.entry(source.canonicalize().map_err(unreadable)?).or_insert(apps.archives.len());
+            if archive == apps.archives.len() {
+                let packed = Archive::read(source, apps.folder.path().join(archive.to_string()));
+                apps.archives.push(packed.map_err(|error| file.wrong(at, &format!("{error:#}")))?);
+            }
+            let declared = declared(file, flow, &apps.archives[archive].manifest)?.clone();
+            let (args, when_lost) = (arguments(file, flow, &declared)?, when_lost(file, flow, &declared)?);
+            apps.wanted.insert(name.clone(), Wanted { archive, declared, args, when_lost });
+        }
+        Ok(apps)
+    }
+
+    pub(super) fn name(&self, archive: usize) -> String {
+        self.archives[archive].manifest.name.clone()
+    }
+
+    /// The app's name and the flow of each instance.
+    pub(crate) fn flows(&self) -> impl Iterator<Item = (&str, &app::Flow)> {
+        self.wanted.values().map(|wanted| (self.archives[wanted.archive].manifest.name.as_str(), &wanted.declared))
+    }
+
+    pub(super) async fn find_versions(&mut self, client: &Client) -> anyhow::Result<()> {
+        let deployed: BTreeSet<String> = client.call(apps::LIST, []).await?.into_iter().map(|each| each.app).collect();
+        for archive in self.archives.iter_mut().filter(|archive| deployed.contains(&archive.manifest.name)) {
+            let versions = client.call(apps::SHOW, [&archive.manifest.name]).await?.versions.into_iter();
+            archive.versions = versions.filter(|each| each.sha256 == archive.sha256).map(|each| each.version).collect();
+        }
+        Ok(())
+    }
+
+    /// Deploys these archives. Returns the newest version of every archive.
+    pub(super) async fn deploy(&self, client: &Client, new: &[usize]) -> anyhow::Result<BTreeMap<usize, u32>> {
+        let known = self.archives.iter().enumerate().filter_map(|(index, each)| Some((index, *each.versions.last()?)));
+        let mut versions: BTreeMap<usize, u32> = known.collect();
+        for index in new {
+            let Archive { source, path, .. } = &self.archives[*index];
+            let archive = fs::File::open(path).with_context(|| format!("cannot read {}", source.display()))?;
+            versions.insert(*index, upload(client, archive, source).await?.version);
+        }
+        Ok(versions)
+    }
+}
+
+impl Archive {
+    /// A folder is packed into `spare`.
+    fn read(source: &Path, spare: PathBuf) -> anyhow::Result<Self> {
+        let (path, manifest, digest) = if source.is_dir() {
+            let report = pack_into(source, None, &mut fs::File::create(&spare).context("cannot write the archive")?)?;
+            (spare, report.manifest, report.digest)
+        } else {
+            let found = longshore_archive::inspect(BufReader::new(fs::File::open(source)?), &Limits::default())
+                .with_context(|| format!("{} is not a valid archive", source.display()))?;
+            (source.to_owned(), found.manifest, found.digest)
+        };
+        Ok(Self { source: source.to_owned(), path, manifest, sha256: digest.to_string(), versions: BTreeSet::new() })
+    }
+}
+
+fn names<T>(map: &BTreeMap<String, T>) -> String {
+    if map.is_empty() { "none".to_owned() } else { map.keys().map(String::as_str).collect::<Vec<_>>().join(", ") }
+}
+
+fn declared<'a>(file: &File, flow: &Flow, manifest: &'a Manifest) -> Result<&'a app::Flow, Failed> {
+    let (app, name) = (&manifest.name, flow.flow.get_ref());
+    let why =
+        || format!("the app '{app}' has no flow '{name}'; set `flow` to one of its flows: {}", names(&manifest.flows));
+    let declared = manifest.flows.get(name).ok_or_else(|| file.wrong(flow.flow.span().start, &why()))?;
+    match flow.topic().filter(|topic| !declared.topics.contains(*topic)) {
+        Some(topic) => {
+            let why = format!("the flow does not declare topic '{topic}'; add it to `topics` in app.toml");
+            Err(file.wrong(flow.on.span().start, &why))
+        }
+        None => Ok(declared),
+    }
+}
+
+fn arguments(file: &File, flow: &Flow, declared: &app::Flow) -> Result<BTreeMap<String, Value>, Failed> {
+    let mut args = BTreeMap::new();
+    for (name, given) in &flow.args {
+        let wrong = |why: String| file.wrong(given.span().start, &why);
+        let unknown = || wrong(format!("the flow has no such argument; it takes {}", names(&declared.args)));
+        let value = match (declared.args.get(name).ok_or_else(unknown)?, given.get_ref()) {
+            // As with `--arg`, so that 1.10 does not become 1.1.
+            (Value::String(_), toml::Value::Integer(_) | toml::Value::Float(_) | toml::Value::Boolean(_)) => {
+                file.source(given).into()
+            }
+            (_, value) => toml_to_json(value.clone()).map_err(wrong)?,
+        };
+        args.insert(name.clone(), value);
+    }
+    match declared.args.iter().find(|(name, default)| default.is_null() && !args.contains_key(*name)) {
+        Some((name, _)) => Err(file.wrong(flow.at, &format!("the flow needs an argument; add args.{name} = …"))),
+        None => Ok(args),
+    }
+}
+
+fn when_lost(file: &File, flow: &Flow, declared: &app::Flow) -> Result<WhenLost, Failed> {
+    let (on, is_pinned) = (flow.on.get_ref(), declared.data == DataPolicy::Pinned);
+    if is_pinned && on.starts_with("partitions") {
+        return Err(
+            file.wrong(flow.on.span().start, "the flow has data = \"pinned\", but partitions move between workers")
+        );
+    }
+    let cannot_move = is_pinned || on == "all";
+    match &flow.when_lost {
+        Some(given) if cannot_move && *given.get_ref() == WhenLost::Replace => {
+            Err(file.wrong(given.span().start, "tasks on all workers, or with data = \"pinned\", cannot move"))
+        }
+        Some(given) => Ok(*given.get_ref()),
+        None => Ok(if cannot_move { WhenLost::Wait } else { WhenLost::Replace }),
+    }
+}

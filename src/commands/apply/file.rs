@@ -1,0 +1,270 @@
+//! Reads the file of `apply`, and checks all that needs neither the apps nor the cluster.
+
+use crate::args;
+use crate::error::Failed;
+use crate::output;
+use longshore_api::instances::WhenLost;
+use longshore_archive::{reword_toml_error, toml_key_at};
+use longshore_control::{On, Selector};
+use longshore_http::topics::{format_keep, parse_keep};
+use longshore_wire::app::check_name;
+use longshore_wire::topic::{self, EVENTS, Keep, MAX_PARTITIONS};
+use serde::Deserialize;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use toml::{Spanned, Value};
+
+/// Among several TOML files in a folder, this is the one.
+const USUAL_NAME: &str = "apply.toml";
+
+/// The checked content. Values keep their places, for messages.
+#[derive(Debug)]
+pub(crate) struct File {
+    path: PathBuf,
+    text: String,
+    pub(crate) name: Option<String>,
+    pub(crate) flows: BTreeMap<String, Flow>,
+    pub(crate) topics: BTreeMap<String, Topic>,
+}
+
+/// `[flows.INSTANCE]`
+#[derive(Debug)]
+pub(crate) struct Flow {
+    pub(super) at: usize,
+    /// Relative to the working directory.
+    pub(super) app: Spanned<PathBuf>,
+    pub(super) flow: Spanned<String>,
+    pub(super) on: Spanned<String>,
+    pub(crate) selector: Spanned<String>,
+    pub(super) when_lost: Option<Spanned<WhenLost>>,
+    pub(super) args: BTreeMap<String, Spanned<Value>>,
+}
+
+/// `[topics.NAME]`
+#[derive(Debug)]
+pub(crate) struct Topic {
+    pub(super) partitions: Option<Spanned<u32>>,
+    /// As the API writes it.
+    pub(super) keep: Option<String>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields, expecting = "a table")]
+struct Raw {
+    name: Option<Spanned<String>>,
+    #[serde(default)]
+    flows: BTreeMap<Spanned<String>, RawFlow>,
+    #[serde(default)]
+    topics: BTreeMap<Spanned<String>, RawTopic>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields, expecting = "a table")]
+struct RawFlow {
+    app: Option<Spanned<String>>,
+    flow: Option<Spanned<String>>,
+    on: Option<Spanned<Value>>,
+    #[serde(rename = "where")]
+    selector: Option<Spanned<String>>,
+    when_lost: Option<Spanned<String>>,
+    #[serde(default)]
+    args: BTreeMap<String, Spanned<Value>>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields, expecting = "a table")]
+struct RawTopic {
+    partitions: Option<Spanned<i64>>,
+    keep: Option<Spanned<Value>>,
+}
+
+impl File {
+    /// The file that a path names: itself, or the one in a folder that is no app.
+    pub(crate) fn find(path: &Path) -> Option<PathBuf> {
+        if !path.is_dir() {
+            return Some(path.to_owned());
+        }
+        let entries = path.read_dir().ok()?.filter_map(|entry| Some(entry.ok()?.path()));
+        let mut files: Vec<PathBuf> = entries.filter(|file| file.extension().is_some_and(|it| it == "toml")).collect();
+        let is_app = ["app.toml", "main.troy"].iter().any(|name| path.join(name).exists());
+        if files.len() > 1 || is_app {
+            files.retain(|file| file.ends_with(USUAL_NAME));
+        }
+        files.pop()
+    }
+
+    pub(super) fn read(path: &Path) -> Result<Self, Failed> {
+        let missing = || Failed::usage(format!("{} is a folder without {USUAL_NAME}; name the file", path.display()));
+        let path = Self::find(path).ok_or_else(missing)?;
+        let text = longshore_input::read_text(&path)
+            .map_err(|error| Failed::usage(format!("cannot read {}: {error}", path.display())))?;
+        Self::parse(path, &text)
+    }
+
+    fn parse(path: PathBuf, text: &str) -> Result<Self, Failed> {
+        let text = text.replace("\r\n", "\n");
+        let mut file = Self { path, text, name: None, flows: BTreeMap::new(), topics: BTreeMap::new() };
+        let raw: Raw = toml::from_str(&file.text).map_err(|error| {
+            file.wrong(error.span().map_or(0, |span| span.start), &reword_toml_error(error.message()))
+        })?;
+        if raw.name.is_none() && raw.flows.is_empty() && raw.topics.is_empty() {
+            return Err(file.wrong(0, "there is no flow and no topic; write [flows.NAME] with its app"));
+        }
+        let name = raw.name.map(|name| file.check(name, |name| check_name("name", &name).map(|()| name)));
+        file.name = name.transpose()?.map(Spanned::into_inner);
+        for (name, flow) in raw.flows {
+            let name = file.check(name, |name| check_name("instance", &name).map(|()| name))?;
+            let flow = file.flow(name.span().start, flow)?;
+            file.flows.insert(name.into_inner(), flow);
+        }
+        for (name, topic) in raw.topics {
+            let name = file.check(name, |name| match name.as_str() {
+                EVENTS => Err("this topic is built in".to_owned()),
+                _ => topic::check_name(&name).map(|()| name),
+            })?;
+            let topic = file.topic(topic)?;
+            file.topics.insert(name.into_inner(), topic);
+        }
+        Ok(file)
+    }
+
+    /// File, line and key of this byte, to begin a message.
+    pub(super) fn place(&self, at: usize) -> String {
+        let line = 1 + self.text.bytes().take(at).filter(|byte| *byte == b'\n').count();
+        let key = toml_key_at(&self.text, at).filter(|_| at > 0).map(|key| format!(": {key}")).unwrap_or_default();
+        output::plain(&format!("{}, line {line}{key}", self.path.display()))
+    }
+
+    pub(super) fn wrong(&self, at: usize, why: &str) -> Failed {
+        Failed::usage(format!("{}: {}", self.place(at), output::plain(why)))
+    }
+
+    /// A value as it was typed.
+    pub(super) fn source<T>(&self, value: &Spanned<T>) -> &str {
+        self.text.get(value.span()).unwrap_or_default()
+    }
+
+    fn check<T, U>(
+        &self,
+        value: Spanned<T>,
+        convert: impl FnOnce(T) -> Result<U, String>,
+    ) -> Result<Spanned<U>, Failed> {
+        let span = value.span();
+        let converted = convert(value.into_inner()).map_err(|why| self.wrong(span.start, &why))?;
+        Ok(Spanned::new(span, converted))
+    }
+
+    fn flow(&self, at: usize, raw: RawFlow) -> Result<Flow, Failed> {
+        let default = |text: &str| Spanned::new(at..at, text.to_owned());
+        let app = raw.app.ok_or_else(|| self.wrong(at, "app is missing; write for example app = \"./web\""))?;
+        let app = self.check(app, |app| match app.as_str() {
+            "" => Err("it is empty; name a folder or an archive".to_owned()),
+            _ => Ok(self.path.with_file_name("").join(app)),
+        })?;
+        let when_lost = |text: String| match text.as_str() {
+            "replace" => Ok(WhenLost::Replace),
+            "wait" => Ok(WhenLost::Wait),
+            _ => Err("write \"replace\" or \"wait\"".to_owned()),
+        };
+        Ok(Flow {
+            at,
+            app,
+            flow: raw.flow.unwrap_or_else(|| default("main")),
+            on: raw.on.map_or_else(|| Ok(default("all")), |value| self.check(value, on))?,
+            selector: raw.selector.map_or_else(|| Ok(default("")), |text| self.check(text, |text| selector(&text)))?,
+            when_lost: raw.when_lost.map(|text| self.check(text, when_lost)).transpose()?,
+            args: raw.args,
+        })
+    }
+
+    fn topic(&self, raw: RawTopic) -> Result<Topic, Failed> {
+        let partitions = |count: i64| match u32::try_from(count) {
+            Ok(count @ 1..=MAX_PARTITIONS) => Ok(count),
+            _ => Err(format!("a topic has 1 to {MAX_PARTITIONS} partitions")),
+        };
+        let keep = |value| match parse_keep(&text_or_number(value)?) {
+            Ok(Keep::Records(0) | Keep::Bytes(0) | Keep::AgeMs(0)) => {
+                Err("0 would drop every record; use \"all\" for no limit".to_owned())
+            }
+            Ok(keep) => Ok(format_keep("", keep)),
+            Err(_) => Err("write an age (7d), a size (1GiB), a number of records, \"consumed\" or \"all\"".to_owned()),
+        };
+        Ok(Topic {
+            partitions: raw.partitions.map(|count| self.check(count, partitions)).transpose()?,
+            keep: raw.keep.map(|value| self.check(value, keep)).transpose()?.map(Spanned::into_inner),
+        })
+    }
+}
+
+impl Flow {
+    /// The topic whose partitions its tasks share.
+    pub(super) fn topic(&self) -> Option<&str> {
+        topic_of(self.on.get_ref())
+    }
+}
+
+fn topic_of(on: &str) -> Option<&str> {
+    on.strip_prefix("partitions:").filter(|name| topic::check_name(name).is_ok())
+}
+
+fn text_or_number(value: Value) -> Result<String, String> {
+    match value {
+        Value::String(text) => Ok(text),
+        Value::Integer(number) => Ok(number.to_string()),
+        other => Err(format!("expected a text in quotes or a whole number, found {}", other.type_str())),
+    }
+}
+
+fn on(value: Value) -> Result<String, String> {
+    let text = text_or_number(value)?;
+    if topic_of(&text).is_some() { Ok(text) } else { text.parse::<On>().map(|on| on.to_string()) }
+}
+
+fn selector(text: &str) -> Result<String, String> {
+    if text.trim().is_empty() {
+        return Err("the selector is empty; for all workers leave the line out".to_owned());
+    }
+    let text = args::selector(text)?;
+    Selector::parse_for_flow(&text).map(|_| text).map_err(|failure| failure.message)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(text: &str) -> Result<File, String> {
+        File::parse("fleet/apply.toml".into(), text).map_err(|failed| failed.to_string())
+    }
+
+    #[test]
+    fn values_are_written_as_the_api_writes_them() {
+        let text = "[flows.web]\r\napp = 'web'\r\non = 3\r\nwhere = 'a=b&&c'\r\nargs.deep.x = 1\r\n[topics.t]\r\nkeep = '48h'\r\n";
+        let file = parse(text).unwrap();
+        let web = &file.flows["web"];
+        assert_eq!(web.app.get_ref(), Path::new("fleet/web"));
+        assert_eq!([web.on.get_ref(), web.selector.get_ref(), web.flow.get_ref()], ["3", "a=b && c", "main"]);
+        assert!(web.args["deep"].get_ref().is_table());
+        assert_eq!(file.topics["t"].keep.as_deref(), Some("2d"));
+    }
+
+    #[test]
+    fn a_mistake_is_named_with_its_line() {
+        for (more, expected) in [
+            ("wher = 'a'", "line 4: flows.web.wher: unknown key; did you mean 'where'?"),
+            ("where = ''", "line 4: flows.web.where: the selector is empty"),
+            ("where = 'state=ready'", "line 4: flows.web.where: the selector"),
+            ("on = 0", "line 4: flows.web.on: '0'"),
+            ("on = 1.5", "line 4: flows.web.on: expected a text"),
+            ("app = 'again'", "line 4: duplicate key"),
+            ("[flows.Big]\napp = 'x'", "line 4: flows.Big: instance 'Big'"),
+            ("[flows.db]", "line 4: flows.db: app is missing"),
+            ("[topics.events]", "line 4: topics.events: this topic is built in"),
+            ("[topics.t]\npartitions = 0", "line 5: topics.t.partitions: a topic has"),
+            ("[topics.t]\nkeep = 0", "line 5: topics.t.keep: 0 would drop"),
+        ] {
+            let error = parse(&format!("name = 'n'\n[flows.web]\napp = 'web'\n{more}\n")).unwrap_err();
+            assert!(error.starts_with(&format!("fleet/apply.toml, {expected}")), "{error}");
+        }
+        assert!(parse("# nothing\n").unwrap_err().contains("no flow"));
+    }
+}

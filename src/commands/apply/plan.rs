@@ -1,0 +1,316 @@
+//! The difference between a file and the cluster, and the requests that remove it. It only reads.
+
+use super::apps::{Apps, Wanted};
+use super::file::{File, Flow};
+use crate::args::apply::Apply;
+use crate::commands::flow::rollout::{self, has_failed};
+use crate::error::{Exit, Failed};
+use crate::output;
+use longshore_api::Client;
+use longshore_api::apps::DataPolicy;
+use longshore_api::instances::{
+    self, Instance, InstanceState, Placement, RolloutState, Specification, StartFlow, UpdateInstance,
+};
+use longshore_api::topics::{self, NewTopic, TopicSummary};
+use serde::Serialize;
+use serde_json::value::{RawValue, to_raw_value};
+use serde_json::{Value, json};
+use std::collections::{BTreeMap, BTreeSet};
+
+#[derive(Default)]
+pub(super) struct Plan {
+    pub(super) report: Report,
+    pub(super) warnings: Vec<String>,
+    /// Indexes of archives.
+    pub(super) deploy: Vec<usize>,
+    pub(super) topics: Vec<TopicStep>,
+    pub(super) prune: Vec<String>,
+    pub(super) flows: Vec<FlowStep>,
+}
+
+pub(super) enum TopicStep {
+    Create(String, NewTopic),
+    Keep(String, String),
+}
+
+/// A request without a version gets the newest one of its archive.
+pub(super) enum FlowStep {
+    Keep(Box<Instance>),
+    Start { archive: usize, flow: String, request: StartFlow },
+    Update { archive: usize, name: String, request: UpdateInstance },
+}
+
+/// What is printed.
+#[derive(Default, Serialize)]
+pub(super) struct Report {
+    name: Option<String>,
+    dry_run: bool,
+    changes: Vec<Change>,
+    /// Instances and topics.
+    unchanged: usize,
+}
+
+#[derive(Serialize)]
+struct Change {
+    action: &'static str,
+    kind: &'static str,
+    name: String,
+    fields: Vec<Field>,
+}
+
+/// `null` is a value that is not set.
+#[derive(Serialize)]
+struct Field {
+    field: String,
+    from: Value,
+    to: Value,
+}
+
+/// One flow of the file.
+struct Entry<'a> {
+    file: &'a File,
+    apps: &'a Apps,
+    name: &'a String,
+    flow: &'a Flow,
+    wanted: &'a Wanted,
+}
+
+impl Plan {
+    pub(super) async fn make(client: &Client, file: &File, apps: &Apps, args: &Apply) -> anyhow::Result<Self> {
+        let report = Report { name: file.name.clone(), dry_run: args.dry_run, ..Report::default() };
+        let mut plan = Self { report, ..Self::default() };
+        let (topics, instances) = (client.call(topics::LIST, []).await?, client.call(instances::LIST, []).await?);
+        let live = instances.into_iter().filter(|each| each.wanted != InstanceState::Stopped);
+        let mut live: BTreeMap<String, Instance> = live.map(|each| (each.instance.clone(), each)).collect();
+        for (index, archive) in apps.archives.iter().enumerate().filter(|(_, archive)| archive.versions.is_empty()) {
+            plan.deploy.push(index);
+            plan.note("deploy", "app", &archive.manifest.name, vec![field("sha256", Value::Null, &archive.sha256)]);
+        }
+        plan.compare_topics(file, &topics)?;
+        for ((name, flow), wanted) in file.flows.iter().zip(apps.wanted.values()) {
+            let entry = Entry { file, apps, name, flow, wanted };
+            plan.check_topics(&entry, &topics)?;
+            match live.remove(name) {
+                Some(instance) => plan.compare(client, &entry, instance, args).await?,
+                None => plan.start(&entry)?,
+            }
+        }
+        for name in
+            live.into_values().filter(|each| each.owner.is_some() && each.owner == file.name).map(|it| it.instance)
+        {
+            if args.prune {
+                plan.note("stop", "instance", &name, Vec::new());
+                plan.prune.push(name);
+            } else {
+                plan.warnings.push(format!("the instance '{name}' is no longer in the file; --prune stops it"));
+            }
+        }
+        Ok(plan)
+    }
+
+    fn note(&mut self, action: &'static str, kind: &'static str, name: &str, fields: Vec<Field>) {
+        self.report.changes.push(Change { action, kind, name: name.to_owned(), fields });
+    }
+
+    fn compare_topics(&mut self, file: &File, existing: &[TopicSummary]) -> Result<(), Failed> {
+        for (name, topic) in &file.topics {
+            let (partitions, keep) = (topic.partitions.as_ref(), topic.keep.clone());
+            let Some(found) = existing.iter().find(|each| each.name == *name) else {
+                let new = NewTopic { partitions: partitions.map(|count| *count.get_ref()), keep };
+                let fields = [field("partitions", Value::Null, new.partitions), field("keep", Value::Null, &new.keep)];
+                self.note("create", "topic", name, differing(fields));
+                self.topics.push(TopicStep::Create(name.clone(), new));
+                continue;
+            };
+            if let Some(count) = partitions.filter(|count| *count.get_ref() != found.partitions) {
+                let why = format!("the topic has {} partitions, and that number cannot change", found.partitions);
+                return Err(conflict(file, count.span().start, &why));
+            }
+            match keep.filter(|keep| *keep != found.keep) {
+                Some(keep) => {
+                    self.note("update", "topic", name, vec![field("keep", &found.keep, &keep)]);
+                    self.topics.push(TopicStep::Keep(name.clone(), keep));
+                }
+                None => self.report.unchanged += 1,
+            }
+        }
+        Ok(())
+    }
+
+    fn check_topics(&mut self, entry: &Entry, existing: &[TopicSummary]) -> Result<(), Failed> {
+        let Entry { file, name, flow, wanted, .. } = *entry;
+        let is_missing =
+            |topic: &&String| !file.topics.contains_key(*topic) && existing.iter().all(|it| it.name != **topic);
+        for topic in wanted.declared.topics.iter().filter(is_missing) {
+            let why = format!("the topic '{topic}' does not exist; add [topics.{topic}]");
+            if flow.topic() == Some(topic) {
+                return Err(file.wrong(flow.on.span().start, &why));
+            }
+            self.warnings.push(format!("{name}: {why}"));
+        }
+        Ok(())
+    }
+
+    fn start(&mut self, entry: &Entry) -> anyhow::Result<()> {
+        let Entry { file, apps, name, flow, wanted } = *entry;
+        let (on, selector) = (flow.on.get_ref(), flow.selector.get_ref());
+        let mut fields = vec![
+            field("app", Value::Null, format!("{}/{}", apps.name(wanted.archive), flow.flow.get_ref())),
+            field("on", Value::Null, on),
+            field("where", Value::Null, Some(selector).filter(|text| !text.is_empty())),
+        ];
+        fields.extend(compare_args(&BTreeMap::new(), &wanted.args));
+        self.note("start", "instance", name, differing(fields));
+        let request = StartFlow {
+            instance: Some(name.clone()),
+            args: raw(&wanted.args)?,
+            on: Some(Placement::Text(on.clone())),
+            selector: Some(selector.clone()),
+            when_lost: Some(wanted.when_lost),
+            owner: file.name.clone(),
+            ..StartFlow::default()
+        };
+        self.flows.push(FlowStep::Start { archive: wanted.archive, flow: flow.flow.get_ref().clone(), request });
+        Ok(())
+    }
+
+    async fn compare(
+        &mut self,
+        client: &Client,
+        entry: &Entry<'_>,
+        instance: Instance,
+        args: &Apply,
+    ) -> anyhow::Result<()> {
+        let Entry { file, apps, name, flow, wanted } = *entry;
+        entry.check_updatable(&instance)?;
+        let unknown = || Failed::new(Exit::Failed, "this control node is too old for apply; upgrade it");
+        let base = instance.base_specification().ok_or_else(unknown)?;
+        let (on, selector) = entry.placement(client, base).await?;
+        let versions = &apps.archives[wanted.archive].versions;
+        let version = [base.version, instance.version].into_iter().find(|each| versions.contains(each));
+        let mut fields = vec![
+            field("version", base.version, version.or(versions.last().copied()).map_or(json!("new"), Value::from)),
+            field("on", &base.on, &on),
+            field("where", &base.selector, &selector),
+            field("when_lost", base.when_lost, wanted.when_lost),
+            field("owner", &instance.owner, &file.name),
+        ];
+        fields.extend(compare_args(&base.args, &wanted.args));
+        let mut fields = differing(fields);
+        if has_failed(&instance) {
+            fields.push(field("rollout", "failed", "running"));
+        }
+        if fields.is_empty() {
+            match instance.upgrade.as_ref().filter(|last| last.state == RolloutState::Running) {
+                Some(_) => self.note("wait", "instance", name, fields),
+                None => self.report.unchanged += 1,
+            }
+            self.flows.push(FlowStep::Keep(Box::new(instance)));
+            return Ok(());
+        }
+        self.note("update", "instance", name, fields);
+        let request = UpdateInstance {
+            version,
+            args: raw(&wanted.args)?,
+            unset_args: base.args.keys().filter(|arg| !flow.args.contains_key(*arg)).cloned().collect(),
+            on: Some(Placement::Text(on)),
+            selector: Some(selector),
+            when_lost: Some(wanted.when_lost),
+            owner: file.name.clone(),
+            expected_revision: Some(instance.revision),
+            rollout: rollout::options(&args.waves),
+            dry_run: false,
+        };
+        self.flows.push(FlowStep::Update { archive: wanted.archive, name: name.clone(), request });
+        Ok(())
+    }
+}
+
+impl Entry<'_> {
+    /// Refuses what no rollout can change. Stopping the instance means an outage, so that is left to the operator.
+    fn check_updatable(&self, instance: &Instance) -> Result<(), Failed> {
+        let Self { file, apps, name, flow, wanted } = *self;
+        let is_pinned = wanted.declared.data == longshore_wire::data::DataPolicy::Pinned;
+        let is_everywhere = instance.on == "all" && flow.on.get_ref() == "all";
+        let (at, why) = match &instance.owner {
+            Some(owner) if Some(owner) != file.name.as_ref() => {
+                (flow.at, format!("belongs to the file named '{owner}'"))
+            }
+            _ if instance.app != apps.name(wanted.archive) => {
+                (flow.app.span().start, format!("runs another app, '{}'", instance.app))
+            }
+            _ if instance.flow != *flow.flow.get_ref() => {
+                (flow.flow.span().start, format!("runs another flow, '{}'", instance.flow))
+            }
+            _ if is_pinned != (instance.data == Some(DataPolicy::Pinned)) && !is_everywhere => {
+                (flow.app.span().start, "cannot add or remove data = \"pinned\" while it runs".to_owned())
+            }
+            _ => return Ok(()),
+        };
+        let advice = format!("to replace it, run `longshore flow stop {name}` first, which keeps its data");
+        Err(conflict(file, at, &format!("the instance {why}; {advice}")))
+    }
+
+    /// `on` and `where` as the cluster would store them. If they change, the cluster checks now that the tasks can move.
+    async fn placement(&self, client: &Client, base: &Specification) -> anyhow::Result<(String, String)> {
+        let (on, selector) = (&self.flow.on, &self.flow.selector);
+        let is_same_count = [on.get_ref(), &base.on].iter().all(|each| matches!(each.as_str(), "one" | "1"));
+        let count = if is_same_count { &base.on } else { on.get_ref() };
+        if (count, selector.get_ref(), self.wanted.when_lost) == (&base.on, &base.selector, base.when_lost) {
+            return Ok((count.clone(), base.selector.clone()));
+        }
+        let request = UpdateInstance {
+            on: Some(Placement::Text(count.clone())),
+            selector: Some(selector.get_ref().clone()),
+            when_lost: Some(self.wanted.when_lost),
+            dry_run: true,
+            ..UpdateInstance::default()
+        };
+        let at = if *count == base.on { selector.span().start } else { on.span().start };
+        let planned = client.call(instances::UPDATE, [self.name]).body(&request).await;
+        let planned = planned.map_err(|error| anyhow::Error::from(error).context(self.file.place(at)))?;
+        Ok((count.clone(), planned.base_specification().map_or(selector.get_ref(), |it| &it.selector).clone()))
+    }
+}
+
+fn conflict(file: &File, at: usize, why: &str) -> Failed {
+    Failed::new(Exit::Conflict, format!("{}: {}", file.place(at), output::plain(why)))
+}
+
+fn field(name: &str, from: impl Serialize, to: impl Serialize) -> Field {
+    Field { field: name.to_owned(), from: json!(from), to: json!(to) }
+}
+
+fn differing(fields: impl IntoIterator<Item = Field>) -> Vec<Field> {
+    fields.into_iter().filter(|field| field.from != field.to).collect()
+}
+
+fn compare_args(from: &BTreeMap<String, Value>, to: &BTreeMap<String, Value>) -> Vec<Field> {
+    let names: BTreeSet<&String> = from.keys().chain(to.keys()).collect();
+    names.into_iter().map(|name| field(&format!("args.{name}"), from.get(name), to.get(name))).collect()
+}
+
+fn raw(args: &BTreeMap<String, Value>) -> serde_json::Result<BTreeMap<String, Box<RawValue>>> {
+    args.iter().map(|(name, value)| Ok((name.clone(), to_raw_value(value)?))).collect()
+}
+
+pub(super) fn print(report: &Report) -> anyhow::Result<()> {
+    for Change { action, kind, name, fields } in &report.changes {
+        let action = if *action == "wait" { "wait for" } else { action };
+        output::line(&output::plain(&format!("{action} {kind} {name}")))?;
+        for Field { field, from, to } in fields {
+            let change = match (from, to) {
+                (Value::Null, to) => to.to_string(),
+                (from, Value::Null) => format!("{from} -> unset"),
+                (from, to) => format!("{from} -> {to}"),
+            };
+            output::line(&output::plain(&format!("    {field}: {change}")))?;
+        }
+    }
+    let changes = match report.changes.len() {
+        0 => "no changes".to_owned(),
+        1 => "1 change".to_owned(),
+        count => format!("{count} changes"),
+    };
+    output::line(&format!("{changes}, {} unchanged", report.unchanged))
+}

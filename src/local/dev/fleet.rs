@@ -1,0 +1,34 @@
+//! `longshore dev` with a file of `apply`: fits the file to this small cluster, and applies it.
+
+use crate::args::apply::Apply;
+use crate::args::flow::Waves;
+use crate::commands::Remote;
+use crate::commands::apply::{Apps, File, apply};
+use crate::output::{self, Format};
+use longshore_api::Client;
+use longshore_api::nodes::{self, NodeQuery};
+use longshore_api::topics::{self, NewTopic};
+use longshore_wire::topic::EVENTS;
+use std::collections::BTreeSet;
+
+/// Returns the names of the instances.
+pub(super) async fn launch(client: &Client, mut file: File, apps: Apps) -> anyhow::Result<Vec<String>> {
+    for (name, flow) in file.flows.iter_mut().filter(|(_, flow)| !flow.selector.get_ref().is_empty()) {
+        let query = NodeQuery { selector: Some(flow.selector.get_ref().clone()), ..NodeQuery::default() };
+        if !client.call(nodes::LIST, []).query(&query).await?.iter().any(nodes::Node::is_worker) {
+            let selector = output::plain(&std::mem::take(flow.selector.get_mut()));
+            output::say(&format!("No worker matches `{selector}`, so {name} may run on any; --label sets labels."));
+        }
+    }
+    let declared: BTreeSet<&String> = apps.flows().flat_map(|(_, flow)| &flow.topics).collect();
+    for topic in declared.into_iter().filter(|topic| *topic != EVENTS && !file.topics.contains_key(*topic)) {
+        client.call(topics::CREATE, [topic]).body(&NewTopic::default()).await?;
+        output::say(&format!("Topic {topic} is ready; a real cluster needs [topics.{topic}] in the file."));
+    }
+    let mut waves = Waves::default();
+    (waves.batch, waves.detach) = (Some("100%".to_owned()), true);
+    let remote = Remote { api: client.clone(), format: Format::Table };
+    apply(&remote, &file, apps, &Apply { prune: file.name.is_some(), waves, ..Apply::default() }).await?;
+    output::say("Its output:");
+    Ok(file.flows.into_keys().collect())
+}
