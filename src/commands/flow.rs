@@ -13,7 +13,7 @@ use super::{Remote, task};
 use crate::args::flow::{Change, Flow, Instance as InstanceName, Start};
 use crate::output::{self, Table, cell};
 use longshore_api::instances::{
-    self, Instance, InstanceQuery, InstanceState, Placement, RolloutState, StartFlow, WhenLost,
+    self, Instance, InstanceQuery, Placement, RolloutState, StartFlow, WhenLost,
 };
 use longshore_api::{Client, Empty, Json, Route};
 use rollout::{Roll, roll};
