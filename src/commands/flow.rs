@@ -12,9 +12,7 @@ pub(super) use rollout::upgrade_all;
 use super::{Remote, task};
 use crate::args::flow::{Change, Flow, Instance as InstanceName, Start};
 use crate::output::{self, Table, cell};
-use longshore_api::instances::{
-    self, Instance, InstanceQuery, Placement, RolloutState, StartFlow, WhenLost,
-};
+use longshore_api::instances::{self, Instance, InstanceQuery, Placement, RolloutState, StartFlow, WhenLost};
 use longshore_api::{Client, Empty, Json, Route};
 use rollout::{Roll, roll};
 use serde::Serialize;

@@ -1,5 +1,6 @@
 //! Flows as an operator sees them: plans, ends, pauses, upgrades, partitions. `LONGSHORE_FULL=1` runs the full sizes.
 
+mod apply;
 mod data;
 mod health;
 mod lists;
@@ -8,6 +9,7 @@ mod reports;
 mod rollout;
 mod schedules;
 mod site;
+mod update;
 
 use crate::harness::apps;
 use crate::harness::cluster::{Cluster, Reach};

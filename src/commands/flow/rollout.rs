@@ -70,9 +70,10 @@ pub(super) async fn update(remote: &Remote, args: &Update) -> anyhow::Result<()>
     if has_failed(&before) {
         output::say("note: this builds on the current specification, not on the one that has failed");
     }
-    let instance = begun(client, instance, ("update", before.revision), &args.waves).await?;
-    if let Some(pending) = super::pending(&instance).filter(|pending| pending.contains("no worker")) {
-        output::say(&format!("pending: {pending}"));
+    let mut instance = begun(client, instance, ("update", before.revision), &args.waves).await?;
+    // Waves do not wait for a task that no worker can take.
+    if !args.waves.detach && instance.pending > 0 {
+        instance = wait::settled_where_connected(client, instance, Instant::now() + client.timeout()).await?;
     }
     remote.print(&instance, |_| Ok(()))
 }

@@ -1,0 +1,68 @@
+//! `apply` makes the cluster match a file, and `dev` runs one.
+
+use super::update::SERVICE;
+use super::{run, shown, tasks, write};
+use crate::harness::apps;
+use crate::harness::cluster::{Cluster, Reach};
+use crate::harness::process::{BINARY, stderr, wait_for};
+use std::fs;
+use std::process::{Command, Stdio};
+
+const TOPIC: &str = "name = \"shops\"\n[topics.orders]\npartitions = 2\n";
+
+#[test]
+fn a_file_is_applied_once_and_a_mistake_changes_nothing() {
+    let mut cluster = Cluster::start(2, Reach::All);
+    let (cli, file) = (cluster.cli(0), cluster.dir.path().join("apply.toml"));
+    write(&cluster, "web", SERVICE, "args.banner = \"\"\n");
+    let apply = |flows: &str, flags: &str, code| {
+        fs::write(&file, format!("{TOPIC}{flows}")).unwrap();
+        run(&cli, format!("apply -f {} {flags}", file.display()).trim_end(), code)
+    };
+    let web = |banner: &str| format!("[flows.web]\napp = \"app-web\"\nargs.banner = \"{banner}\"\n");
+    let is_empty = |what| cli.json(&[what, "list"]).as_array().unwrap().iter().all(|each| each["name"] == "events");
+    assert!(apply(&web("Sale"), "--dry-run", 0).contains("start instance web"));
+    let mistake = web("Sale") + "[flows.zoo]\napp = \"app-web\"\nargs.colour = 1\n";
+    assert!(apply(&mistake, "", 2).contains("line 9: flows.zoo.args.colour"));
+    assert!(["app", "flow", "topic"].into_iter().all(is_empty));
+
+    apply(&web("Sale"), "", 0);
+    let first = cli.json(&["flow", "show", "web"]);
+    assert!(tasks(&first).len() == 2 && tasks(&first).iter().all(|task| task["state"] == "running"));
+    assert!(apply(&web("Sale"), "", 0).contains("no changes"));
+    assert!(apply(&(web("New") + "where = \"nowhere\"\n[topics.more]\n"), "", 4).contains("line 7"));
+    run(&cli, "topic show more", 3);
+    assert_eq!(cli.json(&["flow", "show", "web"])["revision"], first["revision"]);
+
+    assert!(apply(&web("bad"), "", 1).contains(r#"args.banner: "Sale" -> "bad""#));
+    assert!(apply(&web("bad"), "--auto-rollback", 1).contains("It is rolled back"));
+    // An offline site does not fail the command.
+    cluster.workers[1].kill();
+    wait_for("its loss", || shown(&cli, "web", |flow| flow.to_string().contains("not_connected")));
+    assert!(apply(&web("Sale"), "", 0).contains("1 of 2 tasks are on workers that are not connected"));
+    cluster.workers[1].start(&[]);
+
+    run(&cli, "flow start web --name other --on one --wait", 0);
+    run(&cli, "topic append orders kept", 0);
+    assert!(apply("", "", 0).contains("--prune stops it"));
+    fs::write(&file, "name = \"shops\"\n").unwrap();
+    run(&cli, &format!("apply -f {} --prune", file.display()), 0);
+    let wanted = |name| cli.json(&["flow", "show", name])["wanted"].clone();
+    assert_eq!([wanted("web"), wanted("other")], ["stopped", "running"]);
+    assert!(run(&cli, "topic read orders", 0).contains("kept"));
+    run(&cli, "flow stop other --wait", 0);
+}
+
+#[test]
+fn dev_runs_the_file_in_a_folder() {
+    let folder = tempfile::tempdir().unwrap();
+    apps::write(&folder.path().join("job"), "job", "#!/bin/sh\necho \"$LONGSHORE_INSTANCE is done\"\n");
+    let file = "[flows.all]\napp = \"job\"\nwhere = \"kind=shop\"\n[flows.few]\napp = \"job\"\nwhere = \"site=s2\"\n";
+    fs::write(folder.path().join("fleet.toml"), file).unwrap();
+    let mut dev = Command::new(BINARY);
+    let output = dev.args(["dev", "--once", "--label", "site=s{n}"]).arg(folder.path()).stdin(Stdio::null());
+    let output = output.output().unwrap();
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success(), "{stdout}{}", stderr(&output));
+    assert_eq!(["all is done", "few is done"].map(|line| stdout.matches(line).count()), [2, 1], "{stdout}");
+}
