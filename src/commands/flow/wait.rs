@@ -17,13 +17,18 @@ const RESTARTS: u32 = 3;
 
 /// The instance a moment later. While the control nodes elect a leader, it asks again.
 pub(super) async fn next(client: &Client, instance: &Instance) -> anyhow::Result<Instance> {
+    tokio::time::sleep(POLL + POLL_PER_TASK * u32::try_from(instance.tasks.len())?).await;
+    refresh(client, instance).await
+}
+
+async fn refresh(client: &Client, instance: &Instance) -> anyhow::Result<Instance> {
     let start = Instant::now();
     loop {
-        tokio::time::sleep(POLL + POLL_PER_TASK * u32::try_from(instance.tasks.len())?).await;
         let answer = client.call(instances::SHOW, [&instance.instance]).await;
         if !answer.as_ref().is_err_and(Error::is_temporary) || start.elapsed() > client.timeout() {
             return Ok(answer?);
         }
+        tokio::time::sleep(POLL).await;
     }
 }
 
@@ -58,14 +63,16 @@ async fn until(
     deadline: Instant,
     missing: fn(&Instance) -> Option<String>,
 ) -> anyhow::Result<Instance> {
-    let (name, wanted) = (text(&instance.instance), instance.wanted);
+    // The caller may have waited for other instances since it read this one.
+    let (name, wanted, mut is_fresh) = (text(&instance.instance), instance.wanted, false);
     while let Some(missing) = missing(&instance) {
-        if Instant::now() > deadline {
+        if is_fresh && Instant::now() > deadline {
             check_failed(&instance)?;
             let why = format!("{name} is not {} yet: {missing}; see `longshore flow show {name}`", text(&wanted));
             return Err(Failed::new(Exit::TimedOut, why).into());
         }
-        instance = next(client, &instance).await?;
+        instance = if is_fresh { next(client, &instance).await? } else { refresh(client, &instance).await? };
+        is_fresh = true;
         if instance.wanted != wanted {
             let why = format!("another command has changed {name}: it shall be {} now", text(&instance.wanted));
             return Err(Failed::new(Exit::Conflict, why).into());
