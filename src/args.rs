@@ -14,6 +14,7 @@ pub(crate) mod kv;
 pub(crate) mod local;
 pub(crate) mod node;
 pub(crate) mod outcome;
+pub(crate) mod secret;
 pub(crate) mod snapshot;
 pub(crate) mod task;
 pub(crate) mod token;
@@ -123,6 +124,9 @@ pub(crate) enum Command {
     /// Post events to chat tools and other HTTP receivers
     #[command(subcommand)]
     Webhook(webhook::Webhook),
+    /// Store passwords and keys that only tasks can read
+    #[command(subcommand)]
+    Secret(secret::Secret),
     /// Pack, deploy and remove apps
     #[command(subcommand)]
     App(app::App),

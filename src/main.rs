@@ -64,6 +64,7 @@ async fn dispatch(args: Args) -> anyhow::Result<()> {
         Command::Token(args) => commands::token(&remote().await?, args).await,
         Command::Context(args) => local::context(args, globals.format()),
         Command::Webhook(args) => commands::webhook(&remote().await?, args).await,
+        Command::Secret(args) => commands::secret(&remote().await?, args).await,
         Command::App(args) => commands::app(&globals, args).await,
         Command::Flow(args) => commands::flow(&remote().await?, args).await,
         Command::Apply(args) => commands::apply::run(&globals, args).await,

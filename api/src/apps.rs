@@ -102,6 +102,12 @@ responses! {
         /// The topics that its tasks may use.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         pub topics: Vec<String>,
+        /// The secrets that its tasks get.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        pub secrets: Vec<String>,
+        /// The secret that is the login for the registry of its image.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub registry_login: Option<String>,
         /// How long a task may take to end after SIGTERM.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub stop_timeout_ms: Option<u64>,

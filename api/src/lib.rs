@@ -25,6 +25,7 @@ pub mod logs;
 pub mod nodes;
 pub mod openapi;
 pub mod requests;
+pub mod secrets;
 pub mod snapshots;
 pub mod socket;
 pub mod tasks;
@@ -61,6 +62,7 @@ const SUBJECTS: &[&[route::Spec]] = &[
     nodes::ROUTES,
     openapi::ROUTES,
     requests::ROUTES,
+    secrets::ROUTES,
     snapshots::ROUTES,
     socket::ROUTES,
     tasks::ROUTES,

@@ -1,6 +1,7 @@
 //! Reads `app.toml`, which the author of an app writes.
 
 pub(crate) mod mistake;
+mod secrets;
 mod supervision;
 mod templates;
 
@@ -64,6 +65,9 @@ struct RawRequest {
 struct RawFlow {
     entry: Option<Spanned<Vec<String>>>,
     image: Option<Spanned<String>>,
+    #[serde(default)]
+    secrets: Vec<Spanned<String>>,
+    registry_login: Option<Spanned<String>>,
     user: Option<Spanned<String>>,
     ready: Option<Spanned<String>>,
     health: Option<supervision::RawHealth>,
@@ -270,6 +274,8 @@ impl Source<'_> {
         let word = |text: &String| (!text.is_empty() && !text.contains(' ')).then(|| text.clone());
         Ok(Flow {
             data: raw.data,
+            secrets: self.secrets(raw.secrets, raw.registry_login.as_ref(), raw.image.as_ref())?,
+            registry_login: raw.registry_login.map(Spanned::into_inner),
             topics: raw.topics.into_iter().map(|name| self.topic(name)).collect::<Result<_, _>>()?,
             entry: self.entry(raw.entry)?,
             args,

@@ -98,7 +98,7 @@ fn check_templates(dir: &Path, app: &AppToml) -> Result<(), ArchiveError> {
         let program = flow.entry.first().filter(|_| app.runtime == manifest::EXEC).map(String::as_str);
         let probe = flow.health.as_ref().map(|health| &health.probe);
         let templates = template::Templates { dir, flow: name, program, probe, env: &flow.env, files: &flow.files };
-        template::check_templates(&templates, &flow.args, &[])?;
+        template::check_templates(&templates, &flow.args, &Vec::from_iter(flow.secrets.iter().map(String::as_str)))?;
     }
     Ok(())
 }

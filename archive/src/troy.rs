@@ -42,7 +42,7 @@ pub(crate) fn add_flows(dir: &Path, app: &mut AppToml) -> Result<Libraries, Arch
             || flow.image.is_some()
             || flow.stop_signal != StopSignal::Term
         {
-            let keys = "`data`, `env`, `files`, `health`, `restart`, `schedule`, `stop.timeout`, `limits`, `topics` and `user`";
+            let keys = "`data`, `env`, `files`, `health`, `restart`, `schedule`, `secrets`, `stop.timeout`, `limits`, `topics` and `user`";
             return Err(failed(format!("{APP_TOML} can set only {keys} of its flow '{name}'")));
         }
     }

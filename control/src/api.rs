@@ -24,6 +24,7 @@ mod nodes;
 mod once;
 mod read;
 mod requests;
+mod secrets;
 mod serve;
 mod site;
 mod snapshot;
@@ -43,6 +44,7 @@ pub(crate) use watch::LargeEvent;
 use crate::consensus::Group;
 use crate::lifecycle::Lifecycle;
 use crate::peers::Peers;
+use crate::secret_keys::SecretKeys;
 use crate::services::blobs::{Blobs, Replication};
 use crate::services::files::Files;
 use crate::services::kv::Kv;
@@ -77,6 +79,7 @@ pub(crate) struct Context {
     pub(crate) blobs: Blobs,
     pub(crate) replication: Arc<Replication>,
     pub(crate) files: Files,
+    pub(crate) secret_keys: SecretKeys,
     pub(crate) programs: ControlPrograms,
     pub(crate) dialler: WorkerDialler,
     pub(crate) credentials: CredentialUsage,
@@ -109,6 +112,7 @@ pub(crate) fn router(context: Arc<Context>, guard: access::Guard) -> Router {
         .with(metrics::routes)
         .with(nodes::routes)
         .with(requests::routes)
+        .with(secrets::routes)
         .with(snapshot::routes)
         .with(streams::routes)
         .with(tasks::routes)

@@ -31,6 +31,7 @@ use crate::consensus::Group;
 use crate::lifecycle::Lifecycle;
 use crate::options::Timers;
 use crate::peers::Peers;
+use crate::secret_keys::SecretKeys;
 use longshore_state::{Command, Outcome};
 use longshore_transport::DialOptions;
 use longshore_wire::Failure;
@@ -69,7 +70,7 @@ impl Leader {
     }
 
     /// Starts all loops.
-    pub(crate) fn spawn(&self, lifecycle: &Lifecycle, dial: DialOptions) {
+    pub(crate) fn spawn(&self, lifecycle: &Lifecycle, dial: DialOptions, keys: &SecretKeys) {
         lifecycle.spawn("membership loop", members::run(self.clone()));
         lifecycle.spawn("owners loop", owners::run(self.clone()));
         lifecycle.spawn("placement loop", placement::run(self.clone()));
@@ -78,7 +79,8 @@ impl Leader {
         lifecycle.spawn("ephemeral workers loop", ephemeral::run(self.clone()));
         lifecycle.spawn("topic retention loop", retention::run(self.clone()));
         lifecycle.spawn("feature level loop", level::run(self.clone()));
-        lifecycle.spawn("webhook loop", webhooks::run(self.clone(), dial));
+        lifecycle.spawn("webhook loop", webhooks::run(self.clone(), dial, keys.clone()));
+        lifecycle.spawn("webhook sealing loop", webhooks::seal::run(self.clone(), keys.clone()));
     }
 
     /// Waits for the next comparison, and until this node leads.

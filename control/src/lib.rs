@@ -25,6 +25,7 @@ mod metrics;
 mod node;
 mod options;
 mod peers;
+mod secret_keys;
 mod services;
 mod sessions;
 mod webhooks;

@@ -15,6 +15,7 @@ use crate::flows::rollout::{Update, WaveResult};
 use crate::flows::spec::{InstanceSpec, Target, UpgradeOptions};
 use crate::nodes::record::{CloneAlarm, ControlNode, WorkerNode};
 use crate::responses::ResponseCommand;
+use crate::secrets::SecretCommand;
 use crate::topics::TopicCommand;
 use crate::webhooks::WebhookCommand;
 use longshore_wire::app::Manifest;
@@ -360,6 +361,8 @@ pub enum Command {
     EndLeaseWait,
     /// Starts the tasks of this instance that no worker has reported since a restore.
     ReleaseInstance(String),
+    /// Changes the secrets of apps.
+    Secret(SecretCommand),
     /// Changes the webhooks.
     Webhook(WebhookCommand),
     /// Makes a token. Refused when its name is taken.

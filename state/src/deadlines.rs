@@ -100,6 +100,8 @@ impl Deadlines {
             let exited =
                 (must_keep_running && !is_steady && task.state() == TaskState::Complete).then(|| EXITED.to_owned());
             if let Some(why) = failure(task, (is_late && !node.is_away()).then_some(deadline_ms)).or(exited) {
+                let secret = state.secret_problem(task).map(|problem| format!(": {problem}"));
+                let why = why + &secret.unwrap_or_default();
                 result.failures += 1;
                 result.reason = Some(format!("task {} on '{}' {why}", task.id, node.name));
             } else if node.is_away() && !task.is_done() {

@@ -10,6 +10,7 @@ pub(crate) mod reports;
 pub(crate) mod restore;
 pub(crate) mod rollout;
 mod schedules;
+mod secrets;
 pub(crate) mod spec;
 pub(crate) mod specification;
 pub(crate) mod tasks;
@@ -20,6 +21,7 @@ use crate::auth::Auth;
 use crate::flows::data::Locations;
 use crate::flows::record::{App, Instance};
 use crate::flows::tasks::Task;
+use crate::secrets::Secrets;
 use imbl::{OrdMap, OrdSet};
 use longshore_wire::{Digest, NodeId, ShortId, TaskId};
 use std::collections::BTreeMap;
@@ -36,6 +38,7 @@ pub struct Flows {
     pub(crate) tasks: OrdMap<(Arc<str>, NodeId), Arc<Task>>,
     pub(crate) tasks_by_node: OrdSet<(NodeId, Arc<str>)>,
     pub(crate) locations: Locations,
+    pub(crate) secrets: Secrets,
 }
 
 impl Deref for Flows {

@@ -194,6 +194,7 @@ impl State {
             }
             Command::EndLeaseWait => self.end_lease_wait(),
             Command::ReleaseInstance(instance) => self.release_instance(at, instance),
+            Command::Secret(command) => self.change_secrets(at, command),
             Command::Webhook(command) => self.webhooks.apply(at, command, self.topics.last_event_id()),
             Command::CreateToken(token) => self.create_token(at, token),
             Command::RevokeToken { name } => self.revoke_token(name),

@@ -1,6 +1,7 @@
 //! Webhooks: where events are posted, and how far each delivery has come. The leader does the posting.
 
 use crate::outcome::{At, Outcome, Reply};
+use crate::secrets::Sealed;
 use imbl::OrdMap;
 use longshore_wire::app::check_name;
 use longshore_wire::{Code, Failure};
@@ -18,13 +19,23 @@ pub struct Webhook {
     /// Random. Tells it from an earlier webhook with the same name.
     pub id: u64,
     /// Where messages go.
-    pub target: WebhookTarget,
+    pub target: StoredTarget,
     /// Patterns of event kinds; empty for all.
     pub kinds: Vec<String>,
     /// When it was added, in Unix milliseconds. Set by apply.
     pub created_ms: u64,
     /// How far it has come. Set by apply.
     pub delivery: Delivery,
+}
+
+/// A [`WebhookTarget`] as it is stored.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(untagged)]
+pub enum StoredTarget {
+    /// Added below feature level 6. The leader seals it when the level has risen.
+    Plain(WebhookTarget),
+    /// Encoded, and sealed with the key of secrets.
+    Sealed(Sealed),
 }
 
 /// The confidential part of a webhook. `Debug` hides it.
@@ -66,6 +77,23 @@ pub enum WebhookCommand {
         /// The new progress.
         delivery: Delivery,
     },
+    /// Replaces a plain target.
+    Seal {
+        /// [`Webhook::id`].
+        id: u64,
+        /// The same target.
+        target: Sealed,
+    },
+}
+
+impl WebhookCommand {
+    pub(crate) const fn is_sealed(&self) -> bool {
+        match self {
+            Self::Add(webhook) => matches!(webhook.target, StoredTarget::Sealed(_)),
+            Self::Seal { .. } => true,
+            Self::Remove(_) | Self::Progress { .. } => false,
+        }
+    }
 }
 
 /// All webhooks.
@@ -101,6 +129,12 @@ impl Webhooks {
             WebhookCommand::Remove(name) => {
                 self.find(name)?;
                 self.0.remove(name);
+            }
+            WebhookCommand::Seal { id, target } => {
+                let found = self.iter().find(|each| each.id == *id).cloned();
+                if let Some(webhook) = found {
+                    self.insert(Webhook { target: StoredTarget::Sealed(target.clone()), ..webhook });
+                }
             }
             WebhookCommand::Progress { id, delivery } => {
                 let found = self.iter().find(|each| each.id == *id && each.delivery.cursor <= delivery.cursor).cloned();
@@ -139,7 +173,7 @@ mod tests {
     const AT: At = At { index: 1, now_ms: 1, room: 0 };
 
     fn add(name: &str, id: u64) -> WebhookCommand {
-        let target = WebhookTarget { url: "http://localhost/hidden".to_owned(), key: [7; 32] };
+        let target = StoredTarget::Plain(WebhookTarget { url: "http://localhost/hidden".to_owned(), key: [7; 32] });
         let (name, delivery) = (name.to_owned(), Delivery::default());
         WebhookCommand::Add(Box::new(Webhook { name, id, target, kinds: Vec::new(), created_ms: 0, delivery }))
     }
@@ -156,6 +190,16 @@ mod tests {
                 all.find("a").ok().map(|webhook| webhook.delivery.cursor)
             });
         assert_eq!(cursors, [Some(5), Some(9), Some(9), None, Some(5), Some(5)]);
+    }
+
+    #[test]
+    fn a_plain_target_is_stored_as_at_level_5() {
+        use longshore_wire::{decode, encode};
+        let old = WebhookTarget { url: "http://localhost/".to_owned(), key: [200; 32] };
+        assert_eq!(encode(&StoredTarget::Plain(old.clone())), encode(&old));
+        for target in [StoredTarget::Plain(old), StoredTarget::Sealed(Sealed { key: u64::MAX, bytes: vec![1, 2] })] {
+            assert_eq!(decode::<StoredTarget>(&encode(&target)).unwrap(), target);
+        }
     }
 
     #[test]

@@ -61,6 +61,11 @@ fn schedules() {
 }
 
 #[test]
+fn secrets() {
+    check("secrets");
+}
+
+#[test]
 fn wishes() {
     check("wishes");
 }

@@ -101,7 +101,7 @@ pub(crate) async fn found(
     let renamed = fs::rename(&unfinished, &finished).and_then(|()| durable::sync(folder));
     renamed.map_err(fault(&finished, "renaming the folder"))?;
     let kept = finish(folder)?;
-    Ok(Founded { node, index, kept, review: Review::of(&state, now_ms) })
+    Ok(Founded { node, index, kept, review: Review::of(&state, folder, now_ms) })
 }
 
 /// A log that begins after the snapshot, and a vote in the snapshot's term.

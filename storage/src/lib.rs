@@ -4,6 +4,7 @@
 //! DATA FOLDER/node-id, lock, members      data_folder, quarantine
 //!            /log/*.seg                   log
 //!            /snapshots/*.snap            snapshots
+//!            /secret.key                  secret_keys
 //! ```
 //!
 //! It also makes the data folder of a new group, from a saved snapshot or from the data of a stopped node.
@@ -24,6 +25,7 @@ mod quarantine;
 mod recovery;
 mod restored;
 pub mod saved_snapshot;
+mod secret_keys;
 mod snapshots;
 
 pub use data_folder::{DataFolder, FolderError};
@@ -37,4 +39,5 @@ pub use longshore_state::Counts;
 pub use quarantine::{after_damage, set_aside, write_members};
 pub use recovery::{RecoverError, Remains, inspect, recover};
 pub use restored::{Review, ValidCredential, ValidToken, finish_restore, is_restored};
+pub use secret_keys::SecretKey;
 pub use snapshots::{Meta, Partial, PartialId, SnapshotFile, SnapshotFileError, Snapshots};

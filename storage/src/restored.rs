@@ -1,7 +1,8 @@
 //! What follows a restore: what the operator must review, and a marker for the first start of the node.
 
 use crate::durable;
-use longshore_state::{Scope, State};
+use crate::secret_keys::SecretKey;
+use longshore_state::{Scope, Sealed, State, StoredTarget};
 use longshore_wire::{NodeId, Role};
 use serde::Serialize;
 use std::fs;
@@ -24,6 +25,10 @@ pub struct Review {
     pub protects_exclusive_tasks: bool,
     /// Whether workers with newer secrets can be admitted.
     pub has_ticket_key: bool,
+    /// The secrets whose key is not in the data folder, as `secret put` names them.
+    pub secrets_without_key: Vec<String>,
+    /// The same for webhooks.
+    pub webhooks_without_key: Vec<String>,
 }
 
 /// A token in a [`Review`].
@@ -47,7 +52,12 @@ pub struct ValidCredential {
 }
 
 impl Review {
-    pub(crate) fn of(state: &State, now_ms: u64) -> Self {
+    pub(crate) fn of(state: &State, folder: &Path, now_ms: u64) -> Self {
+        let keys: Vec<u64> = SecretKey::read_all(folder).iter().flatten().map(SecretKey::id).collect();
+        let lacks_key = |sealed: &Sealed| !keys.contains(&sealed.key);
+        let secrets = state.secrets().iter().filter(|each| each.value.as_ref().is_some_and(lacks_key));
+        let webhooks =
+            state.webhooks().iter().filter(|each| matches!(&each.target, StoredTarget::Sealed(it) if lacks_key(it)));
         let tokens = state.tokens().filter(|token| token.expires_ms.is_none_or(|expires| expires > now_ms));
         let credentials = state.credentials().filter(|each| each.revoked_ms.is_none()).map(|each| ValidCredential {
             name: each.name.clone(),
@@ -61,6 +71,8 @@ impl Review {
             held_instances: held.map(|instance| instance.name.clone()).collect(),
             protects_exclusive_tasks: state.waits_for_old_leases(),
             has_ticket_key: state.ticket_key().is_some(),
+            secrets_without_key: secrets.map(|each| each.secret.to_string()).collect(),
+            webhooks_without_key: webhooks.map(|each| each.name.clone()).collect(),
         }
     }
 }

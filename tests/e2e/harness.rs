@@ -20,6 +20,7 @@ pub(crate) mod netns_dns;
 pub(crate) mod process;
 pub(crate) mod raw_client;
 pub(crate) mod scale;
+pub(crate) mod secrets;
 pub(crate) mod single;
 pub(crate) mod small_disk;
 pub(crate) mod workers;

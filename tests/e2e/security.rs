@@ -7,4 +7,5 @@ mod encrypted_keys;
 mod handshake_attacks;
 mod join_tokens;
 mod refused_nodes;
+mod secrets;
 mod site_tokens;

@@ -106,7 +106,11 @@ fn messages() -> Vec<Vec<u8>> {
         request: KvRequest::put("k", "v"),
     };
     let wait = AttachReply::Wait { retry_after_ms: 10, reason: "no leader".to_owned() };
-    let order = OwnerOrder { epoch: Epoch(1), order: Order::Stop { task: TaskId("a-1".to_owned()), grace_ms: None } };
+    let order = OwnerOrder {
+        epoch: Epoch(1),
+        order: Order::Stop { task: TaskId("a-1".to_owned()), grace_ms: None },
+        secrets: Vec::new(),
+    };
     let kinds: [(u8, Vec<u8>); 13] = [
         (0, encode(&hello())),
         (0, encode(&Message::Proof(Proof { proof: [1; 32] }))),

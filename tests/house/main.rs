@@ -80,13 +80,13 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
 const ROOMS: &[(&str, &str)] = &[
     (
         "control/src",
-        "lib node api sessions workers services leader webhooks consensus peers lifecycle options clock metrics",
+        "lib node api sessions workers services leader webhooks secret_keys consensus peers lifecycle options clock metrics",
     ),
     ("flow/src", "main commands engine connectors hub pipeline operators format troy socket event log prelude"),
     ("src", "main local commands run client running args output logging error"),
     (
         "state/src",
-        "lib proposals snapshot placement deadlines machine events command webhooks responses dedup topics kv flows auth nodes outcome event history",
+        "lib proposals snapshot placement deadlines machine events command webhooks responses dedup topics kv flows secrets auth nodes outcome event history",
     ),
     (
         "transport/src",

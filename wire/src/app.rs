@@ -107,6 +107,12 @@ pub struct Flow {
     /// The topics that its tasks may use.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub topics: BTreeSet<String>,
+    /// The secrets of the app that its tasks get.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub secrets: BTreeSet<String>,
+    /// The one of them that holds `USER:PASSWORD` for the registry of its image.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub registry_login: Option<String>,
 }
 
 impl Flow {
@@ -127,12 +133,17 @@ impl Flow {
             files,
             data,
             topics,
+            secrets,
+            registry_login,
         } = self;
         let Limits { memory: _, cpu: _, open_files: _ } = limits;
         if health.is_some() || schedule.is_some() {
             return level::SERVICES;
         }
         if !is_default(stop_signal) || !env.is_empty() || !files.is_empty() {
+            return level::SERVICES;
+        }
+        if !secrets.is_empty() || registry_login.is_some() {
             return level::SERVICES;
         }
         if stop_timeout_ms.is_some() || !topics.is_empty() {

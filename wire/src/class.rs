@@ -9,7 +9,7 @@
 //! | caller of the API, about one worker → control node | | | `forward`, `file.read` |
 //! | client, control node → a worker that is named | `echo` | | |
 //! | control node → a worker that is named | `ask`, `more`, `stop`, `logs` | | `forward`, `file.read` |
-//! | control node → control node | `leaving`, `superseded`, `credential_use`, `node_summaries`, `upgrade`, `raft.*` | | `tunnel`, `blob.*`, `file.get`, `raft.snapshot` |
+//! | control node → control node | `leaving`, `superseded`, `credential_use`, `node_summaries`, `upgrade`, `secret_key.*`, `raft.*` | | `tunnel`, `blob.*`, `file.get`, `raft.snapshot` |
 //!
 //! A request that names a worker is passed on until it reaches that worker, and is answered by the worker's apps there. So a
 //! class can never reach what only the owner may order. The Raft group answers all classes that begin with [`RAFT`].
@@ -106,6 +106,10 @@ pub const NODE_SUMMARIES: &str = "node_summaries";
 /// Replaces the control node's program. [`UpgradeStep`](crate::upgrade::UpgradeStep) →
 /// [`UpgradeState`](crate::upgrade::UpgradeState).
 pub const UPGRADE: &str = "upgrade";
+/// Stores a key of secrets. Its 32 bytes, sealed with the session key → nothing, once it is synced.
+pub const SECRET_KEY_PUT: &str = "secret_key.put";
+/// Fetches a key of secrets. Its id → its 32 bytes, sealed with the session key.
+pub const SECRET_KEY_GET: &str = "secret_key.get";
 /// Stores an archive. Its [`Digest`](crate::Digest), then its bytes; the receiver finishes when it has stored them.
 pub const BLOB_PUT: &str = "blob.put";
 /// The archive with this [`Digest`](crate::Digest) is still being deployed: the receiver keeps it longer, and finishes.

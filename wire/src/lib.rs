@@ -27,6 +27,7 @@ pub mod log;
 pub mod note;
 pub mod peer;
 pub mod schedule;
+pub mod secret;
 pub mod task;
 pub mod topic;
 pub mod upgrade;

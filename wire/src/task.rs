@@ -278,6 +278,12 @@ pub struct TaskSpec {
     /// The container image, for the runtime `docker`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image: Option<String>,
+    /// The version of each secret that it gets. Only the order carries the values.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub secrets: BTreeMap<String, u64>,
+    /// The secret that holds `USER:PASSWORD` for the registry of its image.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub registry_login: Option<String>,
     /// A user of the worker's machine, in place of the app's own. The worker's configuration must allow it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user: Option<String>,

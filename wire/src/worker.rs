@@ -177,6 +177,9 @@ pub struct OwnerOrder {
     pub epoch: Epoch,
     /// What to do.
     pub order: Order,
+    /// With [`Order::Start`]: the task's [`SecretValue`](crate::secret::SecretValue)s as a list, sealed with the session key.
+    #[serde(default, with = "serde_bytes", skip_serializing_if = "Vec::is_empty")]
+    pub secrets: Vec<u8>,
 }
 
 /// What an owner can order.

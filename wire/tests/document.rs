@@ -199,6 +199,8 @@ fn the_workers_fields() {
         schedule: Some(Schedule { cron: String::new(), time_zone: String::new(), timeout_ms: Some(1) }),
         run_request: 1,
         image: Some(String::new()),
+        secrets: [("db".to_owned(), 1)].into(),
+        registry_login: Some("db".to_owned()),
         stop_timeout_ms: Some(0),
         stop_signal: longshore_wire::task::StopSignal::Int,
         env: [(String::new(), String::new())].into(),
@@ -229,7 +231,11 @@ fn the_fields_of_schedules() {
 #[test]
 fn the_fields_of_what_a_worker_gets() {
     let (epoch, digest) = (Epoch(1), Digest([0; 32]));
-    check("### Orders", &OwnerOrder { epoch, order: Order::DropArchives { digests: Vec::new() } });
+    check("### Orders", &OwnerOrder { epoch, order: Order::DropArchives { digests: Vec::new() }, secrets: vec![1] });
+    check(
+        "### Secrets of a task",
+        &longshore_wire::secret::SecretValue { name: "db".into(), version: 1, value: "x".into() },
+    );
     check("### Archive", &ArchiveHead { epoch, digest, size: 1 });
     check("### Lease", &Lease { tasks: vec![], index: 1 });
     check("### Logs", &LogRequest { task: TaskId(String::new()), tail: None, from: None, run: None, bytes: 1 });

@@ -108,8 +108,17 @@ fn take(path: &Path, [own, other]: [usize; 2], claim: impl Fn(&Path) -> io::Resu
     fs::read_dir(pool).into_iter().flatten().flatten().skip(keep).any(|spare| claim(&spare.path()).is_ok())
 }
 
+/// Makes a file a spare again. It may hold secrets, so it is blanked first, under a name that nobody reads.
 fn recycle(path: &Path) -> bool {
-    pool(path).is_some_and(|pool| fs::rename(path, pool.join(Ulid::generate().to_string())).is_ok())
+    let (Some(pool), unused) = (pool(path), path.with_extension("new")) else { return false };
+    if fs::rename(path, &unused).is_err() {
+        return false;
+    }
+    let blanked = OpenOptions::new().write(true).open(&unused).and_then(|mut file| file.write_all(&[b' '; SPARE]));
+    blanked
+        .and_then(|()| fs::rename(&unused, pool.join(Ulid::generate().to_string())))
+        .or_else(|_| fs::remove_file(&unused))
+        .is_ok()
 }
 
 #[cfg(test)]
@@ -132,6 +141,11 @@ mod tests {
         }
         remove(&path).unwrap();
         assert_eq!(spares(), BASE);
+        assert!(
+            fs::read_dir(dir.path().join(FOLDER))
+                .unwrap()
+                .all(|spare| fs::read(spare.unwrap().path()).unwrap() == [b' '; SPARE])
+        );
 
         symlink("/dev/full", dir.path().join("tickets.new")).unwrap();
         assert!(replace(&dir.path().join("tickets"), b"x").is_err());

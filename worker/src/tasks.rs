@@ -29,6 +29,7 @@ mod record;
 mod render;
 mod request;
 mod runtimes;
+mod secrets;
 mod spawn;
 
 pub(crate) use data::DataStore;
@@ -47,6 +48,7 @@ use crate::users::Users;
 use archives::Archives;
 use guard::link::GuardLink;
 use longshore_wire::log::{LogPage, LogRequest};
+use longshore_wire::secret::SecretValue;
 use longshore_wire::task::TaskStatus;
 use longshore_wire::worker::Order;
 use longshore_wire::{Code, Epoch, Failure, TaskId};
@@ -97,6 +99,7 @@ enum Message {
     Order {
         epoch: Epoch,
         order: Order,
+        secrets: Vec<SecretValue>,
         done: oneshot::Sender<Result<(), Failure>>,
     },
     /// The owner lets these revisions run. It was asked at this time.
@@ -170,14 +173,20 @@ impl Supervisor {
 
     /// Queues an order of the owner, and returns its result. Orders are carried out in this order, also when the result is not
     /// awaited.
-    pub(crate) fn order(&self, epoch: Epoch, order: Order) -> impl Future<Output = Result<(), Failure>> + Send + use<> {
+    pub(crate) fn order(
+        &self,
+        epoch: Epoch,
+        order: Order,
+        secrets: Vec<SecretValue>,
+    ) -> impl Future<Output = Result<(), Failure>> + Send + use<> {
         let (done, result) = oneshot::channel();
-        let queued = self.sender.try_send(Message::Order { epoch, order, done }).map_err(|error| match error {
-            mpsc::error::TrySendError::Full(_) => {
-                Failure::new(Code::Busy, format!("{QUEUE} orders wait at this worker already; try again"))
-            }
-            mpsc::error::TrySendError::Closed(_) => Failure::new(Code::Unavailable, "this worker is stopping"),
-        });
+        let queued =
+            self.sender.try_send(Message::Order { epoch, order, secrets, done }).map_err(|error| match error {
+                mpsc::error::TrySendError::Full(_) => {
+                    Failure::new(Code::Busy, format!("{QUEUE} orders wait at this worker already; try again"))
+                }
+                mpsc::error::TrySendError::Closed(_) => Failure::new(Code::Unavailable, "this worker is stopping"),
+            });
         async move {
             queued?;
             result.await.unwrap_or_else(|_| Err(Failure::unknown(Code::Unavailable, "this worker is stopping")))

@@ -42,6 +42,8 @@ pub(crate) fn spec(task: &str, entry: &[&str]) -> TaskSpec {
         schedule: None,
         run_request: 0,
         image: None,
+        secrets: Default::default(),
+        registry_login: None,
         topic: None,
         stop_timeout_ms: None,
         stop_signal: Default::default(),

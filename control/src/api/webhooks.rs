@@ -6,8 +6,8 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use longshore_api::ReadQuery;
 use longshore_api::webhooks::{self, NewWebhook, WebhookAdded, WebhookRemoved, WebhookTested};
 use longshore_http::{Input, Problem};
-use longshore_state::{Command, Delivery, NewEvent, State, Webhook, WebhookCommand, WebhookTarget};
-use longshore_wire::{Code, Failure};
+use longshore_state::{Command, Delivery, NewEvent, State, StoredTarget, Webhook, WebhookCommand, WebhookTarget};
+use longshore_wire::{Code, Failure, encode};
 
 /// Most patterns of one webhook: each event is compared with all.
 const MAX_KINDS: usize = 64;
@@ -39,6 +39,12 @@ async fn add(api: Api, input: Input<0, (), NewWebhook>) -> Result<WebhookAdded, 
     let target = WebhookTarget { url, key: rand::random() };
     let secret = format!("whsec_{}", BASE64_STANDARD.encode(target.key));
     let added = WebhookAdded { name: name.clone(), kinds: kinds.clone(), secret };
+    api.group.read_index().await?;
+    let target = if api.secret_keys.check_level().is_ok() {
+        StoredTarget::Sealed(api.secret_keys.seal(&encode(&target)).await?)
+    } else {
+        StoredTarget::Plain(target)
+    };
     let webhook = Webhook { name, id: rand::random(), target, kinds, created_ms: 0, delivery: Delivery::default() };
     api.group.propose_one(Command::Webhook(WebhookCommand::Add(Box::new(webhook)))).await?;
     Ok(added)
@@ -46,10 +52,11 @@ async fn add(api: Api, input: Input<0, (), NewWebhook>) -> Result<WebhookAdded, 
 
 async fn test(api: Api, Input { path: [name], .. }: Input<1>) -> Result<WebhookTested, Problem> {
     let target = api.read_newest().await.webhooks().find(&name)?.target.clone();
-    let (status, error) = match post(&api.dialler.dial, &target, &Message::test(&api.cluster, &name)).await {
-        Ok(status) => (Some(status), None),
-        Err(undelivered) => (undelivered.status, Some(undelivered.reason)),
-    };
+    let (status, error) =
+        match post(&api.dialler.dial, &api.secret_keys, &target, &Message::test(&api.cluster, &name)).await {
+            Ok(status) => (Some(status), None),
+            Err(undelivered) => (undelivered.status, Some(undelivered.reason)),
+        };
     let event = NewEvent::action("webhook.tested", format!("tested webhook {name}"));
     api.group.record_action(event.with("webhook", &name).with("delivered", error.is_none()));
     Ok(WebhookTested { name, delivered: error.is_none(), status: status.map(u16::from), error })

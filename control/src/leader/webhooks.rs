@@ -4,10 +4,12 @@
 //! a message.
 
 mod pace;
+pub(super) mod seal;
 
 use super::{EVERY, Leader, Leading};
 use crate::clock::now_ms;
 use crate::consensus::Group;
+use crate::secret_keys::SecretKeys;
 use crate::webhooks::{Batch, MAX_BYTES, Undelivered, post};
 use axum::http::StatusCode;
 use longshore_state::{Command, Webhook, WebhookCommand};
@@ -28,7 +30,7 @@ const MAX_RETRY_AFTER: Duration = Duration::from_secs(600);
 /// A larger message that fails may be too large, even without status 413: many servers just close the connection.
 const SMALL: usize = 64 * 1024;
 
-pub(super) async fn run(mut leader: Leader, dial: DialOptions) {
+pub(super) async fn run(mut leader: Leader, dial: DialOptions, keys: SecretKeys) {
     let (tracker, mut senders) = (TaskTracker::new(), HashMap::<(u64, u64), AbortOnDropHandle<()>>::new());
     loop {
         sleep(EVERY).await;
@@ -38,8 +40,9 @@ pub(super) async fn run(mut leader: Leader, dial: DialOptions) {
         for webhook in leader.group.state().webhooks().iter() {
             let key = (leading.term, webhook.id);
             let task = running.remove(&key).filter(|task| !task.is_finished()).unwrap_or_else(|| {
-                let (group, dial, webhook) = (leader.group.clone(), dial.clone(), webhook.clone());
-                let sender = Sender { group, leading, dial, webhook, pace: Pace::default(), max_bytes: MAX_BYTES };
+                let (group, dial, keys, webhook) = (leader.group.clone(), dial.clone(), keys.clone(), webhook.clone());
+                let sender =
+                    Sender { group, leading, dial, keys, webhook, pace: Pace::default(), max_bytes: MAX_BYTES };
                 AbortOnDropHandle::new(tracker.spawn(sender.run()))
             });
             senders.insert(key, task);
@@ -52,6 +55,7 @@ struct Sender {
     group: Group,
     leading: Leading,
     dial: DialOptions,
+    keys: SecretKeys,
     /// Its `delivery` is ahead of the state until it is committed.
     webhook: Webhook,
     pace: Pace,
@@ -104,7 +108,7 @@ impl Sender {
         let message = batch.message(self.group.state().cluster().map_or("", |cluster| &cluster.name), &self.webhook);
         let mut backoff = POLL;
         while let Err(Undelivered { reason, status, retry_after }) =
-            post(&self.dial, &self.webhook.target, &message).await
+            post(&self.dial, &self.keys, &self.webhook.target, &message).await
         {
             self.fail(reason).await;
             sleep(backoff.max(retry_after.unwrap_or_default().min(MAX_RETRY_AFTER))).await;

@@ -7,6 +7,7 @@ use crate::leader::Leader;
 use crate::lifecycle::{LeaveRequest, Lifecycle};
 use crate::options::{ApiListen, Bootstrap, Listen, Timers, advertised};
 use crate::peers::Peers;
+use crate::secret_keys::SecretKeys;
 use crate::services::audit;
 use crate::services::blobs::{Blobs, Replication};
 use crate::services::files::Files;
@@ -106,6 +107,7 @@ pub(super) struct FirstParts {
 struct LaterParts {
     replication: Arc<Replication>,
     files: Files,
+    secret_keys: SecretKeys,
     programs: ControlPrograms,
     proxies: Proxies,
     router: WorkerRouter,
@@ -133,6 +135,7 @@ impl FirstParts {
             requests: later.requests.clone(),
             replication: Arc::clone(&later.replication),
             files: later.files.clone(),
+            secret_keys: later.secret_keys.clone(),
             programs: later.programs.clone(),
             acceptor: Arc::clone(&acceptor),
             credentials: later.credentials.clone(),
@@ -181,6 +184,7 @@ impl FirstParts {
             blobs,
             replication,
             files,
+            secret_keys: later.secret_keys,
             programs,
             credentials,
             request_counts: api::RequestCounts::new(&mut metrics, api_metrics),
@@ -209,11 +213,13 @@ impl FirstParts {
     fn later_parts(&self) -> LaterParts {
         let (node, group, peers) = (self.me.node, &self.group, &self.peers);
         let replication = Arc::new(Replication::new(node, self.blobs.clone(), group.clone(), peers.clone()));
+        let secret_keys = SecretKeys::open(node, group.clone(), peers.clone(), self.folder.clone());
         let proxies = Proxies::new(ProxyOptions {
             me: node,
             group: group.clone(),
             blobs: self.blobs.clone(),
             replication: Arc::clone(&replication),
+            secret_keys: secret_keys.clone(),
             lifecycle: self.lifecycle.clone(),
             attach_grace: self.timers.attach_grace,
         });
@@ -230,6 +236,7 @@ impl FirstParts {
                 upgrades: self.upgrades.clone(),
             },
             files,
+            secret_keys,
             proxies,
             requests: WorkerRequests::new(router.clone()),
             router,
@@ -277,11 +284,16 @@ impl FirstParts {
         lifecycle.spawn("credential loop", later.live_sessions.clone().watch());
         lifecycle.spawn("archive loop", Arc::clone(&later.replication).run());
         lifecycle.spawn("file loop", later.files.clone().run());
+        lifecycle.spawn("secret key loop", later.secret_keys.clone().run());
         lifecycle.spawn("control group", watch_group(self.group.clone(), lifecycle.clone()));
         lifecycle.spawn("ownership loop", workers::follow(self.group.clone(), later.proxies.clone()));
         let registering = consensus::keep_registered(self.group.clone(), self.me.clone());
         lifecycle.spawn("registration loop", registering);
-        Leader::new(self.group.clone(), self.peers.clone(), self.timers.clone()).spawn(lifecycle, self.dial.clone());
+        Leader::new(self.group.clone(), self.peers.clone(), self.timers.clone()).spawn(
+            lifecycle,
+            self.dial.clone(),
+            &later.secret_keys,
+        );
         let noting = consensus::note_members(self.folder.clone(), self.group.clone());
         let auditing =
             audit::run(self.group.clone(), self.me.node, self.folder.clone(), lifecycle.stop_token().clone());

@@ -4,6 +4,7 @@
 //! Nothing is passed on to a third control node.
 
 use super::{Acceptor, CredentialUsage};
+use crate::secret_keys::SecretKeys;
 use crate::services::blobs::Replication;
 use crate::services::files::Files;
 use crate::services::upgrade::ControlPrograms;
@@ -22,6 +23,7 @@ pub(crate) struct ControlService {
     pub(crate) requests: WorkerRequests,
     pub(crate) replication: Arc<Replication>,
     pub(crate) files: Files,
+    pub(crate) secret_keys: SecretKeys,
     pub(crate) programs: ControlPrograms,
     pub(crate) acceptor: Arc<Acceptor>,
     pub(crate) credentials: CredentialUsage,
@@ -51,6 +53,14 @@ impl Service for ControlService {
         if request.class == class::UPGRADE {
             let (programs, step) = (self.programs.clone(), request.body.clone());
             return request.spawn(async move { Ok(encode(&programs.answer(&step).await?).into()) });
+        }
+        if request.class == class::SECRET_KEY_GET {
+            let sealed = self.secret_keys.serve_get(&session.peer().key, &request.body);
+            return request.reply(sealed.map(Bytes::from));
+        }
+        if request.class == class::SECRET_KEY_PUT {
+            let (keys, key, body) = (self.secret_keys.clone(), session.peer().key.clone(), request.body.clone());
+            return request.spawn(async move { keys.serve_put(&key, &body).await.map(|()| Bytes::new()) });
         }
         match (request.class.as_str(), decode::<CredentialUseRequest>(&request.body)) {
             (class::CREDENTIAL_USE, Ok(CredentialUseRequest { nodes_of })) => {

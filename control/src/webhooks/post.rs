@@ -2,16 +2,17 @@
 
 use super::{Message, Url};
 use crate::clock::now_ms;
+use crate::secret_keys::SecretKeys;
 use axum::body::Body;
 use axum::http::{Request, StatusCode, header, response};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use futures_util::future::select_ok;
 use hmac::{Hmac, KeyInit as _, Mac as _};
 use hyper_util::rt::TokioIo;
-use longshore_state::WebhookTarget;
+use longshore_state::{StoredTarget, WebhookTarget};
 use longshore_transport::{DialError, DialOptions, Link, dial};
 use longshore_wire::uri::TlsVerify;
-use longshore_wire::{Endpoint, Transport};
+use longshore_wire::{Endpoint, Transport, decode};
 use sha2::Sha256;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
@@ -38,10 +39,11 @@ pub(crate) struct Undelivered {
 /// Posts a message. The response's body is never read: error pages often repeat the URL.
 pub(crate) async fn post(
     options: &DialOptions,
-    target: &WebhookTarget,
+    keys: &SecretKeys,
+    target: &StoredTarget,
     message: &Message,
 ) -> Result<StatusCode, Undelivered> {
-    let response = timeout(TIMEOUT, exchange(options, target, message)).await;
+    let response = timeout(TIMEOUT, async { exchange(options, &unseal(keys, target).await?, message).await }).await;
     let response = response.unwrap_or_else(|_| Err(format!("no response within {TIMEOUT:?}")));
     let response::Parts { status, headers, .. } =
         response.map_err(|reason| Undelivered { reason, status: None, retry_after: None })?;
@@ -55,6 +57,16 @@ pub(crate) async fn post(
         status: Some(status),
         retry_after: seconds.map(Duration::from_secs),
     })
+}
+
+async fn unseal(keys: &SecretKeys, target: &StoredTarget) -> Result<WebhookTarget, &'static str> {
+    let sealed = match target {
+        StoredTarget::Plain(target) => return Ok(target.clone()),
+        StoredTarget::Sealed(sealed) => sealed,
+    };
+    keys.fetch_missing().await;
+    let missing = "its key is missing; run `longshore secret key load FILE`, or remove the webhook and add it again";
+    keys.unseal(sealed).and_then(|plain| decode(&plain).ok()).ok_or(missing)
 }
 
 async fn exchange(options: &DialOptions, target: &WebhookTarget, message: &Message) -> Result<response::Parts, String> {

@@ -18,6 +18,7 @@ mod connection;
 mod lease;
 mod reconcile;
 mod report;
+mod secrets;
 
 pub(crate) use connection::{Attached, WorkerConnection};
 
@@ -25,6 +26,7 @@ use super::{machines, redirect};
 use crate::consensus::Group;
 use crate::lifecycle::{Lifecycle, restart_on_panic};
 use crate::metrics::write_gauges;
+use crate::secret_keys::SecretKeys;
 use crate::services::blobs::{Blobs, Replication};
 use longshore_state::State;
 use longshore_transport::Session;
@@ -60,6 +62,7 @@ pub(crate) struct ProxyOptions {
     pub(crate) group: Group,
     pub(crate) blobs: Blobs,
     pub(crate) replication: Arc<Replication>,
+    pub(crate) secret_keys: SecretKeys,
     pub(crate) lifecycle: Lifecycle,
     /// A worker that has not attached within this time is reported as not connected.
     pub(crate) attach_grace: Duration,

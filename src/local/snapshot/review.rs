@@ -23,6 +23,7 @@ pub(in crate::local) fn next_steps(founded: &Founded, data: &Path, cluster: &str
         "      4. Workers reconnect, except those that joined or got a new secret later: this state is too old to have the key\n         \
          of their tickets. Run `longshore join` on them again, or give them a valid secret."
     })?;
+    without_key(review)?;
     line(
         "\nFlows that were started later are stopped when their workers reconnect, and their data stays. Before you start one again,\n\
           wait for its workers, and see `longshore data list`: the cluster does not know where the newest data is.",
@@ -41,6 +42,23 @@ pub(in crate::local) fn next_steps(founded: &Founded, data: &Path, cluster: &str
         "These instances continue where a worker reports their tasks; `longshore flow release INSTANCE` starts the rest:",
     )?;
     line(&format!("  {}", plain(&review.held_instances.join(", "))))
+}
+
+fn without_key(review: &Review) -> anyhow::Result<()> {
+    if review.secrets_without_key.is_empty() && review.webhooks_without_key.is_empty() {
+        return Ok(());
+    }
+    line(
+        "\nSnapshots do not hold the secret key. After step 2, run `longshore secret key load FILE`.\n\
+          Without that file, running tasks keep their secrets, and these must be given again:",
+    )?;
+    for secret in &review.secrets_without_key {
+        line(&format!("  longshore secret put {}", plain(secret)))?;
+    }
+    review
+        .webhooks_without_key
+        .iter()
+        .try_for_each(|name| line(&format!("  longshore webhook remove {0}; longshore webhook add {0} -", plain(name))))
 }
 
 fn valid_again(review: &Review) -> anyhow::Result<()> {

@@ -15,6 +15,8 @@ impl Command {
     #[deny(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
     pub fn level(&self) -> u32 {
         match self {
+            Self::Secret(_) => SERVICES,
+            Self::Webhook(command) if command.is_sealed() => SERVICES,
             Self::Append(_) | Self::Topic(_) | Self::Webhook(_) | Self::Response(_) => TOPICS,
             Self::Txn(txn) if txn.operations().any(|op| op.topic().is_some()) => TOPICS,
             Self::PurgeApp { app: _ } | Self::SetDataLocation { instance: _, app: _, node: _, present: _ } => {

@@ -10,6 +10,7 @@ use crate::flows::Flows;
 use crate::flows::record::Wanted;
 use crate::flows::spec::Target;
 use crate::outcome::Reply;
+use crate::secrets::{SecretCommand, SecretName};
 use crate::topics::TopicCommand;
 use crate::webhooks::WebhookCommand;
 use longshore_wire::task::WantedState;
@@ -108,6 +109,11 @@ pub(crate) fn describe(flows: &Flows, command: &Command, reply: &Reply) -> Optio
         Command::AddSecret { verifier } => on("credential.rotated", "added a secret to", "credential", &verifier.credential),
         Command::RetireSecret { credential, .. } => on("credential.retired", "retired a secret of", "credential", credential),
         Command::RevokeCredential { credential } => on("credential.revoked", "revoked", "credential", credential),
+        Command::Secret(SecretCommand::Put { secret: name, .. }) => secret("secret.put", "put", name),
+        Command::Secret(SecretCommand::Remove(name)) => secret("secret.removed", "removed", name),
+        Command::Secret(SecretCommand::UseKey { key, replaces }) => {
+            (flows.secrets().key() == *replaces).then(|| on("secret.key_created", "created secret", "key", &format!("{key:016x}")))?
+        }
 Command::Webhook(WebhookCommand::Add(webhook)) => on("webhook.added", "added", "webhook", &webhook.name).with("kinds", &webhook.kinds),
 Command::Webhook(WebhookCommand::Remove(name)) => on("webhook.removed", "removed", "webhook", name),
         Command::CreateToken(token) => {
@@ -155,7 +161,7 @@ Command::Webhook(WebhookCommand::Remove(name)) => on("webhook.removed", "removed
         | Command::BindCredential { .. }
         | Command::AddOwnSecret { .. }
         | Command::Admission(AdmissionCommand::CreateKey(_) | AdmissionCommand::Wait { .. })
-        | Command::EndLeaseWait | Command::Webhook(WebhookCommand::Progress { .. })
+        | Command::EndLeaseWait | Command::Webhook(WebhookCommand::Progress { .. } | WebhookCommand::Seal { .. })
         | Command::Topic(TopicCommand::Expire { .. })
         | Command::Response(_)
         | Command::By { .. }
@@ -165,6 +171,11 @@ Command::Webhook(WebhookCommand::Remove(name)) => on("webhook.removed", "removed
 
 fn on(kind: &str, verb: &str, field: &'static str, name: &str) -> NewEvent {
     NewEvent::action(kind, format!("{verb} {field} {name}")).with(field, name)
+}
+
+fn secret(kind: &str, verb: &str, secret: &SecretName) -> NewEvent {
+    let event = NewEvent::action(kind, format!("{verb} secret {secret}"));
+    event.with("app", &secret.app).with("secret", &secret.name).with("where", &secret.selector)
 }
 
 fn setting(name: &str, value: Option<impl Into<u64>>) -> NewEvent {

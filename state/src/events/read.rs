@@ -22,6 +22,7 @@ pub const EVENT_KINDS: &str = "\
     kv.delete kv.put kv.txn leader.changed lease.granted lease.revoked \
     node.connected node.dialled node.drain node.joined node.labelled node.lost node.ready node.removed node.restarted \
     node.standby node.state node.upgrade request rollout.failed rollout.finished rollout.started snapshot.download \
+    secret.key_created secret.key_loaded secret.key_saved secret.put secret.removed \
     task.ended task.healthy task.paused task.ready task.restart task.resumed task.started task.stop task.unhealthy \
     token.created token.revoked token.used \
     topic.append topic.commit topic.created topic.deleted topic.group_deleted topic.updated \

@@ -71,7 +71,7 @@ impl Flows {
             owner: spec.owner.clone(),
         };
         if self.level() >= SERVICES {
-            let first = Specification { secrets: at.index, ..instance.specification(version).into_owned() };
+            let first = Specification { secrets: revision, ..instance.specification(version).into_owned() };
             instance.spec = Some(instance.add_spec(first));
         }
         self.instances.insert(name.clone(), Arc::new(instance));
@@ -171,6 +171,8 @@ impl Flows {
             schedule: flow.schedule.clone(),
             run_request: task.run_request,
             image: flow.image.clone(),
+            secrets: self.task_secrets(task),
+            registry_login: flow.registry_login.clone(),
             stop_timeout_ms: flow.stop_timeout_ms,
             stop_signal: flow.stop_signal,
             env: flow.env.clone(),

@@ -5,7 +5,7 @@
 
 use crate::flows::Flows;
 use crate::flows::instances::fill_args;
-use crate::flows::record::{Instance, Wanted};
+use crate::flows::record::Instance;
 use crate::flows::rollout::Rollout;
 use crate::flows::spec::{On, WhenLost};
 use crate::flows::tasks::Task;
@@ -32,7 +32,7 @@ pub struct Specification {
     pub selector: String,
     /// What happens to a task whose worker is lost.
     pub when_lost: WhenLost,
-    /// The secrets pin, a log index: a task gets the newest value of each secret at or below it.
+    /// The secrets pin: a task gets the newest value of each secret at or below it. A stamp, since one log entry may hold several puts.
     pub secrets: u64,
 }
 
@@ -119,27 +119,16 @@ impl Flows {
         Some(instance.specs.get(&task.spec())?.secrets)
     }
 
-    /// The secrets pins that an app's instances still need: for their tasks, for new tasks, and for a rollback.
-    pub fn secrets_pins_in_use(&self, app: &str) -> BTreeSet<u64> {
-        let live = self.instances().filter(|instance| instance.app == app && instance.wanted != Wanted::Stopped);
-        let pins = live.flat_map(|instance| {
-            self.specs_in_use(instance).into_iter().filter_map(|number| Some(instance.specs.get(&number)?.secrets))
-        });
-        pins.collect()
-    }
-
     /// Whether a task's process must be replaced to get from its specification to `to`.
     pub(crate) fn inputs_differ(&self, instance: &Instance, task: &Task, to: &Specification) -> bool {
         let from = instance.specification(task.spec());
-        // A new value of a secret is no reason to repeat finished work.
+        // A new value of a secret is no reason to repeat finished work. A task that is withheld from its worker has no process
+        // to replace, and would fail every wave.
+        let is_withheld = || task.current().is_none() && self.secret_problem(task).is_some();
         self.work_differs(instance, &from, to)
-            || (task.state() != TaskState::Complete && self.secrets_differ(task, from.secrets, to.secrets))
-    }
-
-    /// Whether a task gets other secret values under pin `to` than under pin `from`. Its version is the same under both.
-    #[allow(clippy::unused_self, reason = "no flow can declare a secret yet")]
-    const fn secrets_differ(&self, _task: &Task, _from: u64, _to: u64) -> bool {
-        false
+            || (task.state() != TaskState::Complete
+                && self.secrets_differ(task, from.secrets, to.secrets)
+                && !is_withheld())
     }
 
     /// Whether the version differs, or an argument once the defaults are filled in.
@@ -168,7 +157,7 @@ impl Flows {
         }
     }
 
-    fn specs_in_use(&self, instance: &Instance) -> BTreeSet<u32> {
+    pub(super) fn specs_in_use(&self, instance: &Instance) -> BTreeSet<u32> {
         let tasks = self.tasks_of_instance(&instance.name).filter(|task| task.assigned).map(Task::spec);
         let target = instance.unfinished().map(Rollout::spec);
         tasks.chain([instance.spec()]).chain(instance.previous_spec()).chain(target).collect()

@@ -36,7 +36,7 @@ impl Flows {
         if task.is_wanted()
             && status.is_none()
             && matches!(worker, Some(NodeState::Ready | NodeState::Standby))
-            && let Some(reason) = self.needs_newer_worker(task)
+            && let Some(reason) = self.needs_newer_worker(task).or_else(|| self.secret_problem(task))
         {
             return TaskView { state: TaskState::Pending, since_ms: None, reason: Some(reason) };
         }

@@ -20,6 +20,7 @@ impl State {
             && self.tokens.ptr_eq(&other.tokens)
             && self.nodes.ptr_eq(&other.nodes)
             && self.ring.is_same(&other.ring)
+            && self.secrets.is_same(&other.secrets)
             && self.apps.ptr_eq(&other.apps)
             && self.instances.ptr_eq(&other.instances)
             && self.tasks.ptr_eq(&other.tasks)
@@ -29,7 +30,10 @@ impl State {
     /// The workers whose record, tasks or owner may differ from `other`, an earlier clone; `None` = perhaps all of them. Shared
     /// parts are skipped, so the cost depends on the number of differences.
     pub fn touched(&self, other: &Self) -> Option<BTreeSet<NodeId>> {
-        if !self.apps.ptr_eq(&other.apps) || !self.instances.ptr_eq(&other.instances) {
+        if !self.apps.ptr_eq(&other.apps)
+            || !self.instances.ptr_eq(&other.instances)
+            || !self.secrets.is_same(&other.secrets)
+        {
             return None;
         }
         let mut touched: BTreeSet<NodeId> = self.nodes.diff(&other.nodes).map(|item| *key(&item)).collect();

@@ -28,6 +28,14 @@ impl State {
         if self.level() < TOPICS {
             return outcome;
         }
+        if let Command::SetLabels { nodes, .. } = command {
+            self.refresh_secrets(at, &before, nodes);
+        }
+        // These may take the last task from an old specification.
+        let moves_tasks = matches!(command, Command::Assign(_) | Command::RestartTask(_) | Command::RemoveNode { .. });
+        if moves_tasks || !self.instances.ptr_eq(&before.instances) || !self.secrets.is_same(&before.secrets) {
+            self.prune_secrets();
+        }
         let mut changes = changes::between(&before, self);
         if let (Some(who), Ok(reply)) = (who, &outcome)
             && let Some(action) = actions::describe(&before, command, reply)

@@ -16,6 +16,7 @@ use crate::nodes::cluster::Cluster;
 use crate::nodes::record::Node;
 use crate::nodes::ring::{Ring, SlotState};
 use crate::responses::ResponseRecord;
+use crate::secrets::SecretVersion;
 use crate::topics::TopicRecord;
 use crate::webhooks::Webhook;
 use longshore_wire::kv::KvEntry;
@@ -47,6 +48,9 @@ pub(super) enum Record<'a> {
     Credential(Cow<'a, Credential>),
     Token(Cow<'a, Token>),
     Webhook(Cow<'a, Webhook>),
+    /// The id of a key of secrets; the last one is in use.
+    SecretKey(u64),
+    Secret(Cow<'a, SecretVersion>),
     TicketKey(TicketKey),
     Admission(Cow<'a, Admission>),
     Node(Cow<'a, Node>),
@@ -93,6 +97,7 @@ impl Record<'_> {
             | Self::Outcomes { .. }
             | Self::End { .. } => level::FIRST,
             Self::Topics(_) | Self::Webhook(_) | Self::Responses(_) => level::TOPICS,
+            Self::SecretKey(_) | Self::Secret(_) => level::SERVICES,
             Self::DataLocation(_) => level::DURABLE_WORKERS,
             Self::TicketKey(_) | Self::Admission(_) => level::DURABLE_WORKERS,
         }
@@ -103,7 +108,7 @@ impl Record<'_> {
 pub(super) fn each<'a>(state: &'a State, mut push: impl FnMut(Record<'a>) -> io::Result<()>) -> io::Result<()> {
     // Every field is named, so a new one does not compile until it is written below or listed as derived.
     let State { below, kv: _, topics: _, webhooks: _, responses: _, dedup: _ } = state;
-    let Flows { below, apps: _, instances: _, tasks: _, locations: _, tasks_by_node: _derived } = below;
+    let Flows { below, apps: _, instances: _, tasks: _, locations: _, secrets: _, tasks_by_node: _derived } = below;
     let Auth { below, credentials: _, tokens: _, ticket_key: _, admissions: _ } = below;
     let Nodes {
         applied: _,
@@ -146,6 +151,8 @@ pub(super) fn each<'a>(state: &'a State, mut push: impl FnMut(Record<'a>) -> io:
     let mut all = credentials
         .chain(tokens)
         .chain(state.webhooks.iter().map(|webhook| Record::Webhook(Cow::Borrowed(webhook))))
+        .chain(state.secrets.keys().iter().copied().map(Record::SecretKey))
+        .chain(state.secrets.versions().map(|version| Record::Secret(Cow::Borrowed(version))))
         .chain(state.ticket_key.map(Record::TicketKey))
         .chain(state.admissions.values().map(|each| Record::Admission(Cow::Borrowed(each))))
         .chain(nodes)
@@ -180,6 +187,9 @@ pub(super) fn restore(state: &mut State, record: Record<'_>) {
             state.tokens.insert(token.name.clone(), Arc::new(token.into_owned()));
         }
         Record::Webhook(webhook) => state.webhooks.insert(webhook.into_owned()),
+        Record::SecretKey(id) => state.secrets.keys.push(id),
+        // Its selector was accepted when it was put.
+        Record::Secret(version) => drop(state.secrets.insert(version.into_owned())),
         Record::TicketKey(key) => state.ticket_key = Some(key),
         Record::Admission(admission) => {
             state.admissions.insert(admission.node, Arc::new(admission.into_owned()));

@@ -24,6 +24,8 @@ pub(crate) fn manifest() -> Manifest {
         health: None,
         schedule: None,
         image: None,
+        secrets: Default::default(),
+        registry_login: None,
         topics: Default::default(),
         stop_timeout_ms: None,
         stop_signal: Default::default(),

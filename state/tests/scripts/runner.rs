@@ -22,6 +22,8 @@ mod coverage;
 mod flows;
 #[path = "kv.rs"]
 mod kv;
+#[path = "secrets.rs"]
+mod secrets;
 #[path = "show.rs"]
 mod show;
 #[path = "wishes.rs"]
@@ -129,6 +131,7 @@ impl Runner {
             "covered" => self.show_covered(&line),
             "coverage" => self.show_coverage(),
             "plan" => self.plan(),
+            "secrets" => self.show_secrets(),
             "credentials" => self.show_credentials(),
             "own-secrets" => self.show_own_secrets(line.word(1), line.word(2)),
             _ => {
@@ -224,6 +227,7 @@ impl Runner {
                 verifier: verifier(line.word(3), line),
             },
             "token" => Command::CreateToken(join_token(first, line)),
+            "secret" => secrets::command(line),
             "revoke-token" => Command::RevokeToken { name: first },
             "join" => {
                 Command::Join { token: first, name: line.word(2).into(), verifier: verifier(line.option("as"), line) }
@@ -361,6 +365,8 @@ fn install(app: &str, line: &Line) -> Command {
         health: None,
         schedule: flows::schedule(line),
         image: None,
+        secrets: line.list("secrets").into_iter().collect(),
+        registry_login: None,
         topics: line.list("topics").into_iter().collect(),
         stop_timeout_ms: None,
         stop_signal: Default::default(),

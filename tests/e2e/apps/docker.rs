@@ -1,5 +1,7 @@
 //! The runtime `docker`, with a real engine that belongs to the test and leaves the machine's network alone.
 
+mod registry;
+
 use crate::harness::apps::{example, wait_key, wait_logs, write};
 use crate::harness::process::{BINARY, Cli, Process, wait_for};
 use crate::harness::single::{Claim, Single};

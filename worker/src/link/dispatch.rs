@@ -12,6 +12,7 @@ use crate::tasks::Supervisor;
 use crate::tasks::archives::Archives;
 use bytes::Bytes;
 use longshore_transport::{Head, RefuseAll, Request, Service, Session, Stream};
+use longshore_wire::secret::SecretValue;
 use longshore_wire::worker::{ArchiveHead, Moved, OwnerOrder};
 use longshore_wire::{ClusterUri, Code, Failure, class, decode, encode};
 use std::sync::Arc;
@@ -57,8 +58,11 @@ impl Service for ControlService {
             // A request that names this worker is for its services, and may come from a client. All others come from the owner.
             _ if request.worker.is_some() => self.dispatch.services.answer(request),
             class::ORDER => match decode::<OwnerOrder>(&request.body) {
-                Ok(OwnerOrder { epoch, order }) => {
-                    let result = self.dispatch.tasks.order(epoch, order);
+                Ok(OwnerOrder { epoch, order, secrets }) => {
+                    let result = match unseal(session, &secrets) {
+                        Ok(secrets) => self.dispatch.tasks.order(epoch, order, secrets),
+                        Err(failure) => return request.reply(Err(failure)),
+                    };
                     request.spawn(async move { result.await.map(|()| Bytes::new()) });
                 }
                 Err(error) => request.reply(Err(Failure::new(Code::Unsupported, error.to_string()))),
@@ -125,6 +129,15 @@ impl Service for ControlService {
             _ => RefuseAll.open(session, head, body, stream),
         }
     }
+}
+
+fn unseal(session: &Session, sealed: &[u8]) -> Result<Vec<SecretValue>, Failure> {
+    if sealed.is_empty() {
+        return Ok(Vec::new());
+    }
+    // The decoder's error might quote a value.
+    let values = session.peer().key.open(sealed).and_then(|plain| decode(&plain).ok());
+    values.ok_or_else(|| Failure::new(Code::Invalid, "the task's secrets were not sealed with the key of this session"))
 }
 
 impl Dispatch {

@@ -8,9 +8,10 @@ use super::data::owner;
 use super::janitor::Garbage;
 use super::machine::{Action, LONGEST_GRACE, Machine, stop_timeout};
 use super::process::kill_all_of;
-use super::{Context, Message, blocking, record};
+use super::{Context, Message, blocking, record, secrets};
 use crate::data_folder::check_task_id;
 use longshore_wire::app::check_name;
+use longshore_wire::secret::SecretValue;
 use longshore_wire::task::{NodeState, TaskSpec, TaskStatus};
 use longshore_wire::worker::Order;
 use longshore_wire::{Code, Digest, Epoch, Failure, TaskId};
@@ -48,7 +49,11 @@ impl Actor {
                 None if check_task_id(&id) && guard.exists().await => {
                     Machine::orphan(&id, guard.plan().as_ref(), boot_ms())
                 }
-                None => continue,
+                None => {
+                    let folder = actor.context.folder.task(&id);
+                    let _ = blocking(move || secrets::forget(&folder)).await;
+                    continue;
+                }
             };
             let mut task = Task::new(machine, &actor.context);
             task.adopt(&mut actor.runs).await;
@@ -100,6 +105,8 @@ impl Actor {
                 // After a change of the short id, the task with the old name must leave the data first.
                 Some(Action::Start) if writers.contains(&owner(task.machine.spec())) => {}
                 Some(Action::Start) => match task.archive_is_intact() {
+                    // The owner misses the task in the report, and sends it again with its secrets.
+                    Some(true) if task.lacks_secrets().await => forgotten.push(id.clone()),
                     Some(true) => {
                         task.start(&mut self.runs).await;
                         writers.extend(task.machine.run().map(|run| owner(run.spec())));
@@ -117,7 +124,7 @@ impl Actor {
             self.tasks.remove(&task);
             self.context.sockets.folder().forget(&task);
             let folder = self.context.folder.task(&task);
-            if let Err(error) = blocking(move || record::forget(&folder)).await {
+            if let Err(error) = blocking(move || record::forget(&folder).and(secrets::forget(&folder))).await {
                 tracing::error!(%task, %error, "a task's file cannot be removed");
             }
         }
@@ -139,8 +146,8 @@ impl Actor {
 
     async fn handle(&mut self, message: Message) {
         match message {
-            Message::Order { epoch, order, done } => {
-                let result = self.carry_out(epoch, order).await;
+            Message::Order { epoch, order, secrets, done } => {
+                let result = self.carry_out(epoch, order, secrets).await;
                 self.publish();
                 // The owner may have gone.
                 let _ = done.send(result);
@@ -162,10 +169,10 @@ impl Actor {
         }
     }
 
-    async fn carry_out(&mut self, epoch: Epoch, order: Order) -> Result<(), Failure> {
+    async fn carry_out(&mut self, epoch: Epoch, order: Order, secrets: Vec<SecretValue>) -> Result<(), Failure> {
         self.context.fence.admit(epoch).await?;
         match order {
-            Order::Start(spec) => return self.order_start(*spec, epoch).await,
+            Order::Start(spec) => return self.order_start(*spec, epoch, secrets).await,
             Order::Stop { task, grace_ms } => self.order_stop(&task, grace_ms, epoch).await,
             Order::SetState { wanted } => self.context.status.obey(wanted),
             Order::DropArchives { digests } => {
@@ -176,7 +183,7 @@ impl Actor {
         Ok(())
     }
 
-    async fn order_start(&mut self, spec: TaskSpec, epoch: Epoch) -> Result<(), Failure> {
+    async fn order_start(&mut self, spec: TaskSpec, epoch: Epoch, secrets: Vec<SecretValue>) -> Result<(), Failure> {
         if self.stopping.is_some() {
             return Err(Failure::new(Code::NotReady, "this worker is stopping and takes no tasks"));
         }
@@ -187,6 +194,7 @@ impl Actor {
         if self.context.archives.find(spec.digest).is_none() {
             return Err(Failure::new(Code::NotFound, format!("archive {} is not on this worker", spec.digest)));
         }
+        self.store_secrets(&spec, secrets).await?;
         let id = spec.task.clone();
         let task = self.tasks.entry(id.clone()).or_insert_with(|| {
             let was_stopped = record::was_stopped(&self.context.folder.task(&id), epoch, spec.revision);
@@ -202,6 +210,22 @@ impl Actor {
         task.save().await.map_err(|error| {
             task.machine = before;
             Failure::new(Code::Internal, format!("task '{id}' cannot be saved: {error}"))
+        })
+    }
+
+    /// Before the order is taken, so that a running process is never ended for one that cannot start.
+    async fn store_secrets(&mut self, spec: &TaskSpec, new: Vec<SecretValue>) -> Result<(), Failure> {
+        if spec.secrets.is_empty() {
+            return Ok(());
+        }
+        let (folder, task) = (self.context.folder.task(&spec.task), self.tasks.get_mut(&spec.task));
+        let in_use = secrets::versions(task.iter().flat_map(|task| task.machine.specs()));
+        let ordered = secrets::versions([spec]);
+        task.into_iter().for_each(|task| task.stored_secrets = None);
+        let stored = blocking(move || secrets::add(&folder, new, &ordered, &in_use)).await;
+        stored.map_err(|error| match error.kind() {
+            io::ErrorKind::NotFound => Failure::new(Code::NotFound, error.to_string()),
+            _ => Failure::new(Code::Internal, format!("its secrets cannot be saved: {error}")),
         })
     }
 

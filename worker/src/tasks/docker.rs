@@ -12,8 +12,10 @@
 mod check;
 mod container;
 mod image;
+mod login;
 
 pub(super) use container::{Container, dirs};
+pub(super) use login::Login;
 
 use bollard::errors::Error;
 use bollard::query_parameters::{ListContainersOptions, RemoveContainerOptions};

@@ -59,6 +59,8 @@ impl Supervisor {
             schedule: None,
             run_request: 0,
             image: None,
+            secrets: Default::default(),
+            registry_login: None,
             topic: None,
             stop_timeout_ms: None,
             stop_signal: Default::default(),

@@ -3,18 +3,17 @@
 //! The program inherits only where to find programs and how to write dates and text. Tokens and passwords in the worker's own
 //! environment are not for tasks.
 
-use super::Context;
 use super::account::Account;
-use super::docker::Container;
+use super::docker::{Container, Login};
 use super::guard::{Cgroup, Launch, Pause, Plan, Variables, Wish};
 use super::passage::Passage;
 use super::render::{self, Reader};
+use super::{Context, secrets};
 use crate::users::{Identity, User};
 use longshore_archive::template::{Rendered, TemplateError};
 use longshore_wire::Digest;
 use longshore_wire::app::is_installed;
 use longshore_wire::task::TaskSpec;
-use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs::{self, File, Permissions};
 use std::io;
@@ -50,6 +49,8 @@ pub(super) enum SpawnError {
     Io(#[from] io::Error),
     #[error("{0}")]
     Program(String),
+    #[error("its registry login is not of the form USER:PASSWORD; correct it with `longshore secret put {0}`")]
+    Login(String),
     #[error(transparent)]
     Template(#[from] TemplateError),
 }
@@ -63,7 +64,7 @@ impl SpawnError {
 
 /// A task's templates with the present inputs. Blocks.
 pub(super) fn rendered(spec: &TaskSpec, context: &Context) -> Result<Rendered, SpawnError> {
-    render::render(spec, context, BTreeMap::new())
+    render::render(spec, context, secrets::values(&context.folder.task(&spec.task), spec)?)
 }
 
 /// The user, folder and whole environment of a task, without a program. [`Launch::prepare`] gives them to a command. Blocks.
@@ -120,6 +121,11 @@ pub(super) fn plan(spec: &TaskSpec, context: &Context, run: u32, wish: Wish) -> 
     let mut spec = spec.clone();
     spec.entry.iter_mut().zip(rendered.program).for_each(|(template, program)| *template = program);
     context.runtimes.adapt(&spec, &mut plan)?;
+    if let Some(name) = spec.registry_login.as_ref().filter(|_| plan.container.is_some()) {
+        let value = secrets::values(&context.folder.task(&spec.task), &spec)?.remove(name).unwrap_or_default();
+        Login::parse(&value).ok_or_else(|| SpawnError::Login(format!("{}/{name}", spec.app)))?;
+        plan.launch.variables.0.insert(Login::VARIABLE.to_owned(), value);
+    }
     plan.launch.passage = passage(&plan.launch, context);
     Ok(plan)
 }

@@ -46,7 +46,7 @@ impl Rig {
     }
 
     async fn order(&self, order: Order) -> Result<(), Failure> {
-        self.supervisor.order(Epoch(1), order).await
+        self.supervisor.order(Epoch(1), order, Vec::new()).await
     }
 
     async fn run(&self, spec: &TaskSpec) -> Result<(), Failure> {

@@ -73,6 +73,8 @@ fn flow(
         env,
         files,
         topics,
+        secrets,
+        registry_login,
     }: Flow,
 ) -> api::Flow {
     let Limits { memory, cpu, open_files } = limits;
@@ -106,6 +108,8 @@ fn flow(
         env,
         files,
         topics: topics.into_iter().collect(),
+        secrets: secrets.into_iter().collect(),
+        registry_login,
     }
 }
 

@@ -258,6 +258,12 @@ impl Actor {
             if step.archive().is_some_and(|digest| state.archive_level(digest) > attached.level) {
                 continue;
             }
+            // The same while a secret is missing.
+            if let Step::Start(spec) = &step
+                && state.task(&spec.task).is_some_and(|task| state.secret_problem(task).is_some())
+            {
+                continue;
+            }
             // A stop names no revision, so a start must not overtake it.
             if let Step::Start(spec) = &step
                 && self.attempt(StepKey::Stop(spec.task.clone())).is_some_and(|stop| stop.is_running)
@@ -389,9 +395,10 @@ impl StepRunner {
         match step {
             Step::Push(digest) => self.proxies.deliver(&self.connection, digest, self.epoch).await,
             Step::Start(spec) => {
-                let result = self.order(Order::Start(spec)).await;
+                let secrets = self.proxies.seal_secrets(&spec, self.session.peer())?;
+                let result = self.send(Order::Start(spec), secrets.sealed.clone()).await;
                 self.connection.note_start();
-                result
+                result.map_err(|failure| secrets.explain(failure))
             }
             Step::Stop(task, grace_ms) => self.order(Order::Stop { task, grace_ms }).await,
             Step::SetState(wanted) => self.order(Order::SetState { wanted }).await,
@@ -400,7 +407,11 @@ impl StepRunner {
     }
 
     async fn order(&self, order: Order) -> Result<(), Failure> {
-        let order = encode(&OwnerOrder { epoch: self.epoch, order });
+        self.send(order, Vec::new()).await
+    }
+
+    async fn send(&self, order: Order, secrets: Vec<u8>) -> Result<(), Failure> {
+        let order = encode(&OwnerOrder { epoch: self.epoch, order, secrets });
         self.session.request(class::ORDER, order, ORDER).await.map(drop)
     }
 }

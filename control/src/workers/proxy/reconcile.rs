@@ -159,6 +159,8 @@ mod tests {
             schedule: None,
             run_request: 0,
             image: None,
+            secrets: Default::default(),
+            registry_login: None,
             topic: None,
             stop_timeout_ms: None,
             stop_signal: Default::default(),

@@ -69,6 +69,7 @@ impl Flows {
         if self.app(app).is_some() || self.removals(app, at.now_ms).is_empty() {
             self.remove_app(app)?;
         }
+        self.secrets.purge(app);
         self.record_removal(at, app, Deletion::Purge);
         Ok(Reply::Done)
     }

@@ -41,7 +41,7 @@ pub struct Update {
 
 impl Instance {
     /// The specification that a change builds on.
-    pub(super) fn base(&self) -> Specification {
+    pub(in crate::flows) fn base(&self) -> Specification {
         self.specification(self.rolling().map_or(self.spec(), Rollout::spec)).into_owned()
     }
 
@@ -52,7 +52,7 @@ impl Instance {
     }
 
     /// The number for what an operator wants. A new specification pins the secrets as they are now.
-    fn number_for(&mut self, at: At, wanted: Specification) -> u32 {
+    fn number_for(&mut self, pin: u64, wanted: Specification) -> u32 {
         if self.specs.is_empty() {
             return wanted.version;
         }
@@ -63,7 +63,7 @@ impl Instance {
             Some(last) => Some(last.spec()),
             None => Some(self.spec()).filter(is_wanted),
         };
-        known.unwrap_or_else(|| self.add_spec(Specification { secrets: at.index, ..wanted }))
+        known.unwrap_or_else(|| self.add_spec(Specification { secrets: pin, ..wanted }))
     }
 }
 
@@ -82,7 +82,7 @@ impl Flows {
         let to = match target {
             Target::Back => instance.way_back(),
             _ => (self.version_for(&instance, target))
-                .map(|version| instance.number_for(at, Specification { version, ..instance.base() })),
+                .map(|version| instance.number_for(self.stamp, Specification { version, ..instance.base() })),
         };
         let to = to.ok_or_else(|| {
             let why = format!("the instance '{name}' has had no other version; choose one with `longshore flow upgrade {name} --to VERSION`");
@@ -99,27 +99,35 @@ impl Flows {
             return Err(Failure::new(Code::Conflict, why));
         }
         let wanted = self.updated(&instance, update)?;
-        let to = instance.number_for(at, wanted);
+        let to = instance.number_for(self.stamp, wanted);
         instance.owner = update.owner.clone().or(instance.owner);
         self.roll(at, instance, to, update.options, false)
     }
 
-    /// Rolls out the secrets as they are at this log index. Only tasks whose values differ are restarted.
+    /// Rolls out the secrets as they are now. Only tasks whose values differ are restarted.
     ///
-    /// - A running rollout goes on, with the new pin in its target.
+    /// - A running rollout goes on, with the new pin in its target. It begins again if the new value is for a task of its wave,
+    ///   which may be about to fail for the old one.
     /// - A failed rollout is replaced by one to the current specification with the new pin.
     /// - If there is neither and no task's values differ, the pin moves without a rollout.
-    #[allow(dead_code, reason = "no command stores a secret yet")]
     pub(crate) fn roll_secrets(&mut self, at: At, name: &str, options: UpgradeOptions) -> Outcome {
         let mut instance = self.numbered(self.live_instance(name)?);
-        let wanted = Specification { secrets: at.index, ..instance.base() };
+        let wanted = Specification { secrets: self.stamp, ..instance.base() };
         let current = instance.spec();
         let is_affected = (self.tasks_of_instance(name))
             .any(|task| task.is_wanted() && task.spec() == current && self.inputs_differ(&instance, task, &wanted));
         if instance.unfinished().is_none() && !is_affected {
             instance.specs.insert(current, wanted);
         } else {
+            let corrected = instance.rolling().cloned().filter(|rollout| {
+                (self.tasks_of_instance(name))
+                    .any(|task| rollout.is_in_wave(task) && self.inputs_differ(&instance, task, &wanted))
+            });
             let to = instance.add_spec(wanted);
+            if let Some(Rollout { options, goes_back, undoes, .. }) = corrected {
+                let rollout = Rollout { goes_back, undoes, ..self.new_rollout(at, &instance, to, options) };
+                return self.begin(at, instance, rollout);
+            }
             let Some(rollout) = instance.rollout.as_mut().filter(|rollout| rollout.state == RolloutState::Running)
             else {
                 let rollout = self.new_rollout(at, &instance, to, options);

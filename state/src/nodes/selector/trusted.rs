@@ -21,6 +21,19 @@ impl Selector {
         };
         Err(Failure::new(Code::Invalid, format!("the selector `{selector}` cannot grant access: {why}")))
     }
+
+    /// The label and its value, if the selector is just `label=value`.
+    pub(crate) fn as_label(&self) -> Option<(&str, &str)> {
+        match self.test.as_ref()? {
+            Test::Compare(Subject::Label(label), Pattern::Equal(value)) => Some((label, value)),
+            _ => None,
+        }
+    }
+
+    /// Whether both differ only in how they are written.
+    pub(crate) fn is_equivalent(&self, other: &Self) -> bool {
+        self.test == other.test
+    }
 }
 
 impl Node {

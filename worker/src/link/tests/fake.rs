@@ -126,7 +126,7 @@ impl Fake {
     }
 
     pub(super) async fn order(&self, epoch: u64, order: Order) -> Result<(), Failure> {
-        let order = OwnerOrder { epoch: Epoch(epoch), order };
+        let order = OwnerOrder { epoch: Epoch(epoch), order, secrets: Vec::new() };
         self.session().request(class::ORDER, encode(&order), Duration::from_secs(10)).await.map(drop)
     }
 

@@ -7,7 +7,7 @@ use crate::tasks::guard::{End, News, Wish};
 use crate::tasks::health::Monitor;
 use crate::tasks::machine::{Action, Activity, Losses, Machine, Run};
 use crate::tasks::spawn::{SpawnError, plan, rendered};
-use crate::tasks::{Context, blocking, descriptors, record, render};
+use crate::tasks::{Context, blocking, descriptors, record, render, secrets};
 use longshore_wire::task::TaskState;
 use longshore_wire::{Digest, Labels, TaskId};
 use std::io;
@@ -25,6 +25,8 @@ pub(super) struct Task {
     context: Arc<Context>,
     /// What its file holds.
     saved: Vec<u8>,
+    /// The versions that its copy of secrets was last reduced to.
+    pub(super) stored_secrets: Option<secrets::Versions>,
     requests: Reachable,
     socket: Option<AppSocket>,
     /// The check of an archive for which the next start waits.
@@ -45,6 +47,7 @@ impl Task {
             machine,
             context: Arc::clone(context),
             saved: Vec::new(),
+            stored_secrets: None,
             requests,
             socket: None,
             check: None,
@@ -182,7 +185,9 @@ impl Task {
     pub(super) async fn apply(&mut self, now: u64) {
         self.machine.stamp(now, unix_ms());
         // A full disk must not keep a task from being stopped.
-        let _ = self.save().await;
+        if self.save().await.is_ok() {
+            self.prune_secrets().await;
+        }
         if let Some(run) = self.machine.run() {
             let left = run.wish().deadlines().map(|it| Duration::from_millis(it.kill.saturating_sub(boot_ms())));
             self.socket.iter().for_each(|socket| socket.state().set_deadline(left));
@@ -196,6 +201,29 @@ impl Task {
             _ => Intake::Later,
         };
         self.requests.set(&self.machine.spec().app, intake);
+    }
+
+    /// Whether the copy of its secrets is lost or damaged.
+    pub(super) async fn lacks_secrets(&self) -> bool {
+        let (folder, spec) = (self.context.folder.task(&self.id()), self.machine.spec().clone());
+        let values = blocking(move || secrets::values(&folder, &spec)).await;
+        values.is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
+    }
+
+    /// Deletes the values that no run needs any more.
+    async fn prune_secrets(&mut self) {
+        let is_finished = self.machine.is_over() && self.machine.run().is_none();
+        let needed = secrets::versions(self.machine.specs().filter(|_| !is_finished));
+        if self.stored_secrets.as_ref() == Some(&needed) || self.machine.is_orphan() {
+            return;
+        }
+        let (folder, kept) = (self.context.folder.task(&self.id()), needed.clone());
+        let pruned =
+            blocking(move || if is_finished { secrets::forget(&folder) } else { secrets::retain(&folder, &kept) });
+        match pruned.await {
+            Ok(()) => self.stored_secrets = Some(needed),
+            Err(error) => tracing::warn!(task = %self.id(), %error, "old secrets of a task cannot be removed"),
+        }
     }
 
     /// Writes its file, if that has changed.

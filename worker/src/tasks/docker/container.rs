@@ -1,6 +1,6 @@
 //! One container: what it is made of, and the launcher's work while it runs.
 
-use super::{Engine, WORKER_LABEL, block_on, explain, image, short_hash};
+use super::{Engine, Login, WORKER_LABEL, block_on, explain, image, short_hash};
 use crate::tasks::guard::{End, Launch, MARK, Pause, Plan, REMOVE_CONTAINER};
 use crate::users::{Identity, MAX_PROCESSES};
 use bollard::Docker;
@@ -70,8 +70,10 @@ impl Container {
         let not_started = |why| End::NotStarted { why, permanent: false };
         let running = async {
             let docker = self.engine.client().map_err(|error| not_started(explain(error)))?;
+            let login = plan.launch.variables.0.get(Login::VARIABLE).and_then(|value| Login::parse(value));
             let no_image = |error| not_started(format!("cannot get the image '{}': {}", self.image, explain(error)));
-            let image = image::provide(&docker, &plan.launch.folder, &self.image).await.map_err(no_image)?;
+            let image =
+                image::provide(&docker, &plan.launch.folder, &self.image, login.as_ref()).await.map_err(no_image)?;
             let refused = |error| not_started(format!("the container cannot be started: {}", explain(error)));
             let output = self.start(&docker, self.config(image, plan)).await.map_err(refused)?;
             let lost = |error| End::Ran { code: None, cause: None, how: format!("killed: {}", explain(error)) };
@@ -154,7 +156,8 @@ impl Container {
             "PATH" | "LANG" | "LC_ALL" | "LC_CTYPE" => None,
             _ => Some(format!("{name}={}", value.display())),
         });
-        let inside = inside.chain(launch.variables.0.iter().map(|(name, value)| format!("{name}={value}")));
+        let rendered = launch.variables.0.iter().filter(|(name, _)| *name != Login::VARIABLE);
+        let inside = inside.chain(rendered.map(|(name, value)| format!("{name}={value}")));
         let worker = short_hash(launch.folder.parent().unwrap_or(&launch.folder));
         ContainerCreateBody {
             image: Some(image),

@@ -1,6 +1,6 @@
 //! Gets a flow's image into the engine: from a registry, or from a file of the archive.
 
-use super::{is_missing, short_hash};
+use super::{Login, is_missing, short_hash};
 use bollard::Docker;
 use bollard::errors::Error;
 use bollard::query_parameters::{CreateImageOptions, ImportImageOptions, ListImagesOptions, RemoveImageOptions};
@@ -25,15 +25,20 @@ const NAME_FILES: [&str; 3] = ["repositories", "index.json", "oci-layout"];
 const LOAD: Duration = Duration::from_secs(1800);
 
 /// Makes sure that the engine has the image. Returns its name there.
-pub(super) async fn provide(docker: &Docker, archive: &Path, image: &str) -> Result<String, Error> {
+pub(super) async fn provide(
+    docker: &Docker,
+    archive: &Path,
+    image: &str,
+    login: Option<&Login>,
+) -> Result<String, Error> {
     match image.strip_prefix("./") {
         _ if image.contains("..") => Err(refused("the name contains '..'")),
         Some(file) => load(docker, archive, file.trim_start_matches('/')).await,
-        None => pull(docker, image).await,
+        None => pull(docker, image, login).await,
     }
 }
 
-async fn pull(docker: &Docker, name: &str) -> Result<String, Error> {
+async fn pull(docker: &Docker, name: &str, login: Option<&Login>) -> Result<String, Error> {
     // The name becomes a part of a URL.
     if !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-/:@".contains(&byte)) {
         return Err(refused("this is not the name of an image"));
@@ -47,7 +52,11 @@ async fn pull(docker: &Docker, name: &str) -> Result<String, Error> {
         }
         Err(error) if is_missing(&error) => {
             let options = CreateImageOptions { from_image: Some(name.clone()), ..Default::default() };
-            docker.create_image(Some(options), None, None).try_for_each(async |_| Ok(())).await.map(|()| name)
+            Login::adapt(docker)
+                .create_image(Some(options), None, login.map(Login::credentials))
+                .try_for_each(async |_| Ok(()))
+                .await
+                .map(|()| name)
         }
         found => found.map(|_| name),
     }

@@ -1,0 +1,35 @@
+//! Seals the webhooks that were added below feature level 6.
+
+use crate::leader::Leader;
+use crate::secret_keys::SecretKeys;
+use longshore_state::{Command, StoredTarget, WebhookCommand};
+use longshore_wire::encode;
+use longshore_wire::level::SERVICES;
+use std::time::Duration;
+use tokio::time::sleep;
+
+/// Pause after a failure, such as too few control nodes that can store the key.
+const RETRY: Duration = Duration::from_secs(5);
+
+pub(in crate::leader) async fn run(mut leader: Leader, keys: SecretKeys) {
+    loop {
+        let leading = leader.next_turn().await;
+        let state = leader.group.state();
+        for webhook in state.webhooks().iter().filter(|_| state.level() >= SERVICES) {
+            let StoredTarget::Plain(target) = &webhook.target else { continue };
+            let sealing = async {
+                let command = WebhookCommand::Seal { id: webhook.id, target: keys.seal(&encode(target)).await? };
+                leading.propose_one(&leader.group, Command::Webhook(command)).await
+            };
+            if let Err(failure) = sealing.await {
+                tracing::warn!(webhook = webhook.name, %failure, "a webhook was not encrypted; trying again");
+                sleep(RETRY).await;
+                break;
+            }
+            tracing::warn!(
+                webhook = webhook.name,
+                "a webhook is now encrypted; a restore needs the key from `longshore secret key save`"
+            );
+        }
+    }
+}

@@ -1,0 +1,178 @@
+//! `longshore secret`: values that only tasks can read, and the key that seals them.
+
+use super::Remote;
+use crate::args::secret::{Key, Secret as Args, Target};
+use crate::error::Failed;
+use crate::output::{self, OutputFile, Table, cell, plain};
+use anyhow::Context as _;
+use longshore_api::secrets::{self, Secret, SecretScope, SecretStored, SecretsQuery};
+use longshore_wire::secret::{MAX_VALUE, check_value};
+use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
+use serde_json::json;
+use std::fs::File;
+use std::io::{self, IsTerminal as _, Read, Write as _};
+use std::path::Path;
+
+/// Bytes that are read: more than the longest value takes in UTF-16 with CRLF.
+const MAX_INPUT: u64 = 4 * MAX_VALUE as u64 + 16;
+
+pub(crate) async fn secret(remote: &Remote, args: Args) -> anyhow::Result<()> {
+    match args {
+        Args::Put { value, .. } if !value.is_empty() => {
+            Err(Failed::usage("give the value on standard input: other users can read arguments").into())
+        }
+        Args::Put { target, .. } => {
+            let (path, scope) = parse(&target)?;
+            let value = read_value().await?;
+            remote.print(&remote.api.call(secrets::PUT, path).query(&scope).bytes(value).await?, print_stored)
+        }
+        Args::List { app, reading } => {
+            let query = SecretsQuery { app, consistency: reading.into(), ..SecretsQuery::default() };
+            let all = remote.fetch(remote.api.call(secrets::LIST, []).query(&query), reading).await?;
+            remote.print(&all, |all| list(remote, all))
+        }
+        Args::Remove(target) => {
+            let (path, scope) = parse(&target)?;
+            let removed = remote.api.call(secrets::REMOVE, path).query(&scope).await?;
+            let what = label(&removed.app, &removed.name, removed.selector.as_deref());
+            remote.print(&removed, |_| output::line(&format!("removed secret {what}")))
+        }
+        Args::Key(Key::Save { file }) => save_key(remote, &file).await,
+        Args::Key(Key::Load { file }) => {
+            let bytes = if file == Path::new("-") { read(io::stdin()) } else { File::open(&file).and_then(read) };
+            let bytes = bytes.with_context(|| format!("cannot read {}", file.display()))?;
+            remote.print(&remote.api.call(secrets::LOAD_KEY, []).bytes(bytes).await?, |loaded| {
+                output::line(&match loaded.key_missing {
+                    0 => "loaded the secret key".to_owned(),
+                    count => {
+                        format!("loaded the secret key; {count} values need another one, see `longshore secret list`")
+                    }
+                })
+            })
+        }
+    }
+}
+
+fn parse(target: &Target) -> Result<([&str; 2], SecretScope), Failed> {
+    let (app, name) = target.secret.split_once('/').unwrap_or_default();
+    if app.is_empty() {
+        return Err(Failed::usage("name the secret as APP/NAME, for example shop/db"));
+    }
+    longshore_wire::secret::check_name(name).map_err(Failed::usage)?;
+    Ok(([app, name], SecretScope { selector: target.selector.clone() }))
+}
+
+async fn read_value() -> anyhow::Result<String> {
+    let bytes = if io::stdin().is_terminal() { prompt().await } else { read(io::stdin()) };
+    Ok(normalize(&bytes.context("cannot read the value from standard input")?).map_err(Failed::usage)?)
+}
+
+/// Drops what editors and `echo` add. Text of several lines keeps its last line end, which PEM and SSH keys need.
+fn normalize(bytes: &[u8]) -> Result<String, &'static str> {
+    let text = longshore_input::decode(bytes).map(|text| text.replace("\r\n", "\n"));
+    let line = text.as_ref().ok().map(|text| text.trim_end_matches('\n')).filter(|line| !line.contains('\n'));
+    let value = line.or(text.as_deref().ok());
+    check_value(value.map_or(bytes, str::as_bytes))?;
+    Ok(value.unwrap_or_default().to_owned())
+}
+
+fn read(input: impl Read) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    input.take(MAX_INPUT).read_to_end(&mut bytes)?;
+    Ok(bytes)
+}
+
+/// Reads a line without echo.
+async fn prompt() -> io::Result<Vec<u8>> {
+    let before = tcgetattr(io::stdin())?;
+    let mut silent = before.clone();
+    silent.local_modes.remove(LocalModes::ECHO);
+    let mut interrupted = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::interrupt())?;
+    tcsetattr(io::stdin(), OptionalActions::Now, &silent)?;
+    output::say("type the value and press Enter; it is not shown. For several lines, redirect a file:");
+    let (sender, typed) = tokio::sync::oneshot::channel();
+    // Not a task of the runtime, which would wait for it after Ctrl-C.
+    std::thread::spawn(move || sender.send(io::stdin().lines().next().unwrap_or(Ok(String::new()))));
+    let line = tokio::select! {
+        line = typed => line.map_err(io::Error::other).flatten(),
+        _ = interrupted.recv() => Err(io::ErrorKind::Interrupted.into()),
+    };
+    // Discards further pasted lines, which the shell would run.
+    tcsetattr(io::stdin(), OptionalActions::Flush, &before)?;
+    line.map(String::into_bytes)
+}
+
+fn print_stored(stored: &SecretStored) -> anyhow::Result<()> {
+    let Secret { app, name, selector, .. } = &stored.secret;
+    let what = label(app, name, selector.as_deref());
+    output::line(&if stored.changed {
+        format!("stored secret {what}")
+    } else {
+        format!("secret {what} is unchanged")
+    })?;
+    if !stored.rollouts.is_empty() {
+        output::line(&format!("rolling out to {}; see `longshore flow show`", plain(&stored.rollouts.join(", "))))?;
+    }
+    if stored.workers == Some(0) {
+        output::say("no worker matches yet: only labels from `longshore node label` or a join token count");
+    }
+    if stored.new_key {
+        output::say("snapshots do not hold the key of this secret; back it up once: longshore secret key save FILE");
+    }
+    Ok(())
+}
+
+fn label(app: &str, name: &str, selector: Option<&str>) -> String {
+    plain(&format!("{app}/{name}{}", selector.map(|selector| format!(" for {selector}")).unwrap_or_default()))
+}
+
+fn list(remote: &Remote, all: &[Secret]) -> anyhow::Result<()> {
+    let mut table = Table::new(&["SECRET", "WHERE", "UPDATED", "STATE", "(VERSION)"], remote.wide());
+    for secret in all {
+        table.row(vec![
+            label(&secret.app, &secret.name, None),
+            cell(&secret.selector),
+            output::time(secret.updated),
+            if secret.key_missing { "key missing" } else { "ok" }.to_owned(),
+            cell(&secret.version),
+        ]);
+    }
+    table.print()?;
+    if all.iter().any(|secret| secret.key_missing) {
+        output::say("run `longshore secret key load FILE`, or put the secrets whose key is missing again");
+    }
+    Ok(())
+}
+
+async fn save_key(remote: &Remote, file: &Path) -> anyhow::Result<()> {
+    let mut out = OutputFile::create(file)?;
+    let mut response = remote.api.call(secrets::SAVE_KEY, []).send().await?;
+    let late = "the download was cut off: no data within --timeout";
+    while let Some(piece) = tokio::time::timeout(remote.api.timeout(), response.chunk()).await.context(late)?? {
+        out.file().write_all(&piece).with_context(|| format!("cannot write {}", file.display()))?;
+    }
+    let is_stdout = out.is_stdout();
+    out.commit(0o600)?;
+    if is_stdout {
+        return Ok(());
+    }
+    remote.print(&json!({"file": file.display().to_string(), "saved": true}), |_| {
+        output::line(&format!("saved the secret key to {}; keep it apart from your snapshots", file.display()))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_value_is_the_same_however_it_was_saved() {
+        for saved in ["pw 1 ", "pw 1 \n", "\u{feff}pw 1 \r\n\r\n"] {
+            assert_eq!(normalize(saved.as_bytes()).unwrap(), "pw 1 ");
+        }
+        assert_eq!(normalize(b"-----BEGIN\r\nabc\r\n").unwrap(), "-----BEGIN\nabc\n");
+        for wrong in [&b""[..], b"\n", b"a\0b", b"\xff", &[b'x'; MAX_VALUE + 1]] {
+            assert!(normalize(wrong).is_err());
+        }
+    }
+}

@@ -1,0 +1,216 @@
+//! Which secrets a task gets, and what a new value does to the instances that declare it.
+
+use crate::auth::credentials::Holder;
+use crate::flows::Flows;
+use crate::flows::record::{Instance, Wanted};
+use crate::flows::spec::UpgradeOptions;
+use crate::flows::tasks::Task;
+use crate::nodes::record::Node;
+use crate::outcome::{At, Outcome, Reply};
+use crate::secrets::{SecretCommand, SecretName, SecretVersion, Secrets};
+use longshore_wire::task::TaskSpec;
+use longshore_wire::{Code, Failure, NodeId};
+use std::collections::BTreeMap;
+
+impl Flows {
+    /// The secrets of all apps.
+    pub const fn secrets(&self) -> &Secrets {
+        &self.secrets
+    }
+
+    /// Why a task cannot be sent to its worker, if one of its secrets is the reason.
+    pub fn secret_problem(&self, task: &Task) -> Option<String> {
+        let node = self.node(task.node)?;
+        self.resolve_secrets(task).into_iter().find_map(|(name, found)| match found {
+            Some(stored) => {
+                self.check_recipient(stored, node.id, &node.credential).err().map(|failure| failure.message)
+            }
+            None => Some(self.missing_secret(&task.app, name, node)),
+        })
+    }
+
+    /// The stored values that a specification names, if the peer with this credential may have them.
+    ///
+    /// # Errors
+    /// When it may not, or the task has changed since.
+    pub fn deliverable_secrets(
+        &self,
+        spec: &TaskSpec,
+        worker: NodeId,
+        credential: &str,
+    ) -> Result<Vec<&SecretVersion>, Failure> {
+        let task = self.task(&spec.task).filter(|task| task.node == worker && self.task_secrets(task) == spec.secrets);
+        let task = task.ok_or_else(|| Failure::new(Code::Conflict, "the task's secrets have changed meanwhile"))?;
+        let found = self.resolve_secrets(task).into_iter().filter_map(|(_, found)| found);
+        found.map(|stored| self.check_recipient(stored, worker, credential).map(|()| stored)).collect()
+    }
+
+    /// The instances that declare a secret and have a rollout under way.
+    pub fn secret_rollouts(&self, app: &str, name: &str) -> Vec<String> {
+        let rolling = self.declaring(app, name).filter(|instance| instance.rolling().is_some());
+        rolling.map(|instance| instance.name.clone()).collect()
+    }
+
+    /// The version of each secret that a task gets. Those that are missing are left out.
+    pub(crate) fn task_secrets(&self, task: &Task) -> BTreeMap<String, u64> {
+        self.resolve_secrets(task)
+            .into_iter()
+            .filter_map(|(name, found)| Some((name.to_owned(), found?.version)))
+            .collect()
+    }
+
+    pub(crate) fn change_secrets(&mut self, at: At, command: &SecretCommand) -> Outcome {
+        match command {
+            SecretCommand::UseKey { key, replaces } => self.secrets.use_key(*key, *replaces),
+            SecretCommand::Put { secret, value } => {
+                let newest = self.secrets.newest(secret).filter(|newest| newest.value.as_ref() == Some(value));
+                let version = match newest {
+                    Some(newest) => newest.version,
+                    None => {
+                        self.secrets.check_room(secret, value)?;
+                        let (version, value) = (self.next_stamp(at), Some(value.clone()));
+                        self.secrets.insert(SecretVersion {
+                            secret: secret.clone(),
+                            version,
+                            created_ms: at.now_ms,
+                            value,
+                        })?;
+                        version
+                    }
+                };
+                self.roll_out_secret(at, secret, version);
+            }
+            SecretCommand::Remove(secret) => self.remove_secret(at, secret)?,
+        }
+        Ok(Reply::Done)
+    }
+
+    /// Restarts the tasks of these workers whose values differ from `before` although no rollout has reached them, as after a change
+    /// of labels.
+    pub(crate) fn refresh_secrets(&mut self, at: At, before: &Self, workers: &[NodeId]) {
+        let has_changed = |task: &&Task| {
+            let earlier = before.task_at(&task.instance, task.node).filter(|earlier| earlier.revision == task.revision);
+            !task.is_done()
+                && !task.unconfirmed
+                && earlier.is_some_and(|earlier| before.task_secrets(earlier) != self.task_secrets(task))
+        };
+        let changed = workers.iter().flat_map(|worker| self.tasks_of(*worker)).filter(has_changed);
+        for mut task in changed.cloned().collect::<Vec<_>>() {
+            task.replace(self.next_stamp(at));
+            self.insert_task(task);
+        }
+    }
+
+    /// Drops the old values that no specification refers to any more.
+    pub(crate) fn prune_secrets(&mut self) {
+        let (mut secrets, mut known) = (self.secrets.clone(), BTreeMap::new());
+        secrets.prune(|app, name| {
+            known.entry((app.to_owned(), name.to_owned())).or_insert_with(|| self.pins_of(app, name)).clone()
+        });
+        self.secrets = secrets;
+    }
+
+    fn remove_secret(&mut self, at: At, secret: &SecretName) -> Result<(), Failure> {
+        let SecretName { app, name, .. } = secret;
+        if self.secrets.newest(secret).is_none() {
+            return Err(Failure::new(
+                Code::NotFound,
+                format!("there is no secret {secret}; see `longshore secret list`"),
+            ));
+        }
+        let mut after = self.clone();
+        let version = after.next_stamp(at);
+        after.secrets.insert(SecretVersion { secret: secret.clone(), version, created_ms: at.now_ms, value: None })?;
+        let has_value = |flows: &Self, node| flows.secrets.resolve(app, name, node, u64::MAX).is_some();
+        let mut workers = Vec::new();
+        let tasks = self.live_instances_of(app).flat_map(|instance| {
+            self.placed(instance).filter(|(task, _)| !task.is_done() && self.declares(instance, task.version, name))
+        });
+        for (task, node) in tasks {
+            if has_value(self, node) && !has_value(&after, node) {
+                let (id, instance) = (&task.id, &task.instance);
+                let why = format!(
+                    "task {id} needs the secret {app}/{name} and has no other value; put one, or run `longshore flow stop {instance}` first"
+                );
+                return Err(Failure::new(Code::Conflict, why));
+            }
+            workers.push(node.id);
+        }
+        after.roll_out_secret(at, secret, version);
+        after.refresh_secrets(at, self, &workers);
+        *self = after;
+        Ok(())
+    }
+
+    /// A shared credential can claim the id of any node, and with it that node's labels.
+    fn check_recipient(&self, stored: &SecretVersion, worker: NodeId, credential: &str) -> Result<(), Failure> {
+        let SecretName { app, name, selector } = &stored.secret;
+        let holder = self.credential(credential).and_then(|credential| credential.holder.as_ref());
+        if selector.is_empty() || holder == Some(&Holder::Node(worker)) {
+            return Ok(());
+        }
+        let node = self.node_name(worker);
+        let why = format!(
+            "a site's value of the secret {app}/{name} needs a worker with a credential of its own; run `longshore credential create worker --node {node}` and install it there"
+        );
+        Err(Failure::new(Code::Forbidden, why))
+    }
+
+    fn missing_secret(&self, app: &str, name: &str, node: &Node) -> String {
+        if !self.secrets.has(app, name) {
+            return format!("its secret is missing; run `longshore secret put {app}/{name}`");
+        }
+        format!(
+            "its secret has no value for '{}'; run `longshore secret put {app}/{name}`, or set the worker's site with `longshore node label`: labels in its own configuration do not count",
+            node.name
+        )
+    }
+
+    /// Each secret that a task declares, with its value under the task's pin.
+    fn resolve_secrets(&self, task: &Task) -> Vec<(&str, Option<&SecretVersion>)> {
+        self.secrets_pin(task).map(|pin| self.resolve_at(task, pin)).unwrap_or_default()
+    }
+
+    fn resolve_at(&self, task: &Task, pin: u64) -> Vec<(&str, Option<&SecretVersion>)> {
+        let flow = self.instance(&task.instance).and_then(|instance| self.flow_of(instance, task.version));
+        let Some(((_, flow), node)) = flow.zip(self.node(task.node)) else { return Vec::new() };
+        flow.secrets.iter().map(|name| (name.as_str(), self.secrets.resolve(&task.app, name, node, pin))).collect()
+    }
+
+    /// Whether a task gets other secret values under pin `to` than under pin `from`. Its version is the same under both.
+    pub(super) fn secrets_differ(&self, task: &Task, from: u64, to: u64) -> bool {
+        let versions = |pin| self.resolve_at(task, pin).into_iter().map(|(_, found)| found.map(|each| each.version));
+        from != to && versions(from).ne(versions(to))
+    }
+
+    fn declares(&self, instance: &Instance, version: u32, name: &str) -> bool {
+        self.flow_of(instance, version).is_some_and(|(_, flow)| flow.secrets.contains(name))
+    }
+
+    fn live_instances_of(&self, app: &str) -> impl Iterator<Item = &Instance> {
+        self.instances().filter(move |instance| instance.app == app && instance.wanted != Wanted::Stopped)
+    }
+
+    /// The instances whose newest specification declares a secret.
+    fn declaring(&self, app: &str, name: &str) -> impl Iterator<Item = &Instance> {
+        self.live_instances_of(app).filter(move |instance| self.declares(instance, instance.base().version, name))
+    }
+
+    /// The pins that refer to a secret: for tasks, for new tasks, and for a rollback.
+    fn pins_of(&self, app: &str, name: &str) -> Vec<u64> {
+        let mut pins = Vec::new();
+        for instance in self.live_instances_of(app) {
+            let specs = self.specs_in_use(instance).into_iter().map(|number| instance.specification(number));
+            pins.extend(specs.filter(|spec| self.declares(instance, spec.version, name)).map(|spec| spec.secrets));
+        }
+        pins
+    }
+
+    fn roll_out_secret(&mut self, at: At, secret: &SecretName, version: u64) {
+        let behind = self.declaring(&secret.app, &secret.name).filter(|instance| instance.base().secrets < version);
+        for name in behind.map(|instance| instance.name.clone()).collect::<Vec<_>>() {
+            // Refused only for a stopped instance.
+            let _ = self.roll_secrets(at, &name, UpgradeOptions::default());
+        }
+    }
+}

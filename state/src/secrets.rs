@@ -1,0 +1,289 @@
+//! The sealed values of apps' secrets, and the ids of the keys that seal them. Neither a value nor a key ever comes here.
+//!
+//! A secret has one entry for the whole app and one for each selector, and an entry has versions. A **pin** is a point in that
+//! history: it sees, of each entry, the newest version at or below it.
+
+use crate::nodes::record::Node;
+use crate::nodes::selector::Selector;
+use imbl::{OrdMap, OrdSet};
+use longshore_wire::{Code, Failure};
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+
+/// Most bytes of all versions, which every control node holds in memory.
+const QUOTA: usize = 64 << 20;
+/// What a version costs besides its value and selector.
+const OVERHEAD: usize = 256;
+/// Most selectors of one secret that are not `label=value`: each is evaluated for every task.
+const MAX_EXPRESSIONS: usize = 256;
+
+/// Bytes that only the holder of a key can read.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Sealed {
+    /// The key's id.
+    pub key: u64,
+    /// Nonce and ciphertext.
+    #[serde(with = "serde_bytes")]
+    pub bytes: Vec<u8>,
+}
+
+/// Names one entry of a secret.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SecretName {
+    /// The app. It need not be deployed.
+    pub app: String,
+    /// The name that flows declare.
+    pub name: String,
+    /// The workers that get this value; empty for the whole app.
+    pub selector: String,
+}
+
+/// One version of an entry.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SecretVersion {
+    /// The entry.
+    pub secret: SecretName,
+    /// The stamp at which it was put; unique in the cluster.
+    pub version: u64,
+    /// When it was put, in Unix milliseconds.
+    pub created_ms: u64,
+    /// `None` records a removal.
+    pub value: Option<Sealed>,
+}
+
+/// A change of the secrets.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum SecretCommand {
+    /// New values are sealed with this key, which a majority holds. Does nothing if another key came first.
+    UseKey {
+        /// Its id.
+        key: u64,
+        /// The key that was in use, and is lost.
+        replaces: Option<u64>,
+    },
+    /// Stores a value and rolls it out. The newest ciphertext again makes no new version.
+    Put {
+        /// Which.
+        secret: SecretName,
+        /// The value.
+        value: Sealed,
+    },
+    /// Removes an entry, and rolls out the values that take its place.
+    Remove(SecretName),
+}
+
+/// All secrets.
+#[derive(Debug, Clone, Default)]
+pub struct Secrets {
+    /// Every key that was ever in use; the last one is now.
+    pub(crate) keys: Vec<u64>,
+    entries: OrdMap<Key, Arc<Entry>>,
+    /// The entries that have more than their newest value.
+    with_history: OrdSet<Key>,
+    bytes: usize,
+}
+
+/// App, name and scope.
+type Key = (String, String, Scope);
+
+/// Most selectors are `label=value`. Those are found by a worker's labels, so 10,000 sites cost no more than one.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum Scope {
+    App,
+    Label(String, String),
+    Expression(String),
+}
+
+#[derive(Debug, Clone)]
+struct Entry {
+    selector: Selector,
+    /// Oldest first; never empty.
+    versions: Vec<Arc<SecretVersion>>,
+}
+
+impl Secrets {
+    /// The id of the key for new values; `None` before its first use.
+    pub fn key(&self) -> Option<u64> {
+        self.keys.last().copied()
+    }
+
+    /// The ids of all keys that were ever in use.
+    pub fn keys(&self) -> &[u64] {
+        &self.keys
+    }
+
+    /// The newest version of every entry that is not removed.
+    pub fn iter(&self) -> impl Iterator<Item = &SecretVersion> {
+        self.entries.values().filter_map(|entry| entry.at(u64::MAX))
+    }
+
+    /// The newest version of an entry, unless it is removed. Blanks and quotes in the selector do not matter.
+    pub fn newest(&self, secret: &SecretName) -> Option<&SecretVersion> {
+        self.entries.get(&self.locate(secret).ok()?.0)?.at(u64::MAX)
+    }
+
+    /// Whether a secret has any value.
+    pub(crate) fn has(&self, app: &str, name: &str) -> bool {
+        let from = self.entries.range((app.to_owned(), name.to_owned(), Scope::App)..);
+        from.take_while(|(key, _)| key.0 == app && key.1 == name).any(|(_, entry)| entry.at(u64::MAX).is_some())
+    }
+
+    /// The value for a worker at a pin: the newest one whose selector matches, else that of the whole app. If the pin sees none, the
+    /// first one that was put later, so that a task which waits for it needs no rollout.
+    pub(crate) fn resolve(&self, app: &str, name: &str, node: &Node, pin: u64) -> Option<&SecretVersion> {
+        let entry = |scope| self.entries.get(&(app.to_owned(), name.to_owned(), scope)).map(Arc::as_ref);
+        let labels = &node.set_labels;
+        let by_label = labels.items().filter_map(|label| {
+            entry(Scope::Label(label.to_owned(), labels.get(label)?.unwrap_or_default().to_owned()))
+        });
+        let by_expression = self.expressions(app, name).map(|(_, entry)| entry);
+        let sites: Vec<&Entry> =
+            by_label.chain(by_expression.filter(|entry| node.matches_trusted(&entry.selector))).collect();
+        let whole_app = entry(Scope::App);
+        let of_site = sites.iter().filter_map(|entry| entry.at(pin)).max_by_key(|each| each.version);
+        of_site.or_else(|| whole_app?.at(pin)).or_else(|| {
+            let later = sites.iter().copied().chain(whole_app).filter_map(|entry| entry.first_after(pin));
+            later.min_by_key(|each| each.version)
+        })
+    }
+
+    pub(crate) fn use_key(&mut self, key: u64, replaces: Option<u64>) {
+        if self.key() == replaces && replaces != Some(key) {
+            self.keys.push(key);
+        }
+    }
+
+    /// Refuses a value for which there is no room.
+    pub(crate) fn check_room(&self, secret: &SecretName, value: &Sealed) -> Result<(), Failure> {
+        let (key, _) = self.locate(secret)?;
+        let is_new_expression = matches!(key.2, Scope::Expression(_)) && !self.entries.contains_key(&key);
+        let why = if self.bytes + value.bytes.len() > QUOTA {
+            format!("secrets may take {} MiB, old versions included; remove some", QUOTA >> 20)
+        } else if is_new_expression && self.expressions(&secret.app, &secret.name).count() >= MAX_EXPRESSIONS {
+            format!("a secret has at most {MAX_EXPRESSIONS} selectors other than LABEL=VALUE")
+        } else {
+            return Ok(());
+        };
+        Err(Failure::new(Code::TooLarge, why))
+    }
+
+    /// Adds a version that is newer than all others of its entry.
+    pub(crate) fn insert(&mut self, version: SecretVersion) -> Result<(), Failure> {
+        let (key, selector) = self.locate(&version.secret)?;
+        self.bytes += version.size();
+        let entry = self.entries.entry(key.clone()).or_insert_with(|| Arc::new(Entry { selector, versions: vec![] }));
+        Arc::make_mut(entry).versions.push(Arc::new(version));
+        if entry.has_history() {
+            self.with_history.insert(key);
+        }
+        Ok(())
+    }
+
+    /// Drops the old versions that no pin sees. `pins` gives those that refer to an app's secret.
+    pub(crate) fn prune(&mut self, mut pins: impl FnMut(&str, &str) -> Vec<u64>) {
+        for key in &self.with_history.clone() {
+            let (app, name, _) = key;
+            let Some(entry) = self.entries.get(key) else { continue };
+            let whole_app = self.entries.get(&(app.clone(), name.clone(), Scope::App));
+            let mut needed = Vec::new();
+            for pin in pins(app, name) {
+                let has_fallback = whole_app.is_some_and(|entry| entry.at(pin).is_some());
+                let seen = entry.at(pin).or_else(|| entry.first_after(pin).filter(|_| !has_fallback));
+                needed.extend(seen.map(|each| each.version));
+            }
+            needed.extend(entry.at(u64::MAX).map(|each| each.version));
+            let mut kept: Vec<Arc<SecretVersion>> = Vec::new();
+            for each in &entry.versions {
+                // A removal matters only while it hides a value.
+                let hides = each.value.is_none() && kept.last().is_some_and(|last| last.value.is_some());
+                if hides || needed.contains(&each.version) {
+                    kept.push(Arc::clone(each));
+                }
+            }
+            if kept.len() < entry.versions.len() {
+                self.replace(key, kept);
+            }
+        }
+    }
+
+    /// Forgets all versions of an app's secrets.
+    pub(crate) fn purge(&mut self, app: &str) {
+        let keys: Vec<Key> = self.entries.keys().filter(|key| key.0 == app).cloned().collect();
+        keys.iter().for_each(|key| self.replace(key, Vec::new()));
+    }
+
+    /// Every version, those of one entry oldest first.
+    pub fn versions(&self) -> impl Iterator<Item = &SecretVersion> {
+        self.entries.values().flat_map(|entry| &entry.versions).map(Arc::as_ref)
+    }
+
+    /// Whether nothing can differ from `other`, an earlier or later clone.
+    pub(crate) fn is_same(&self, other: &Self) -> bool {
+        self.entries.ptr_eq(&other.entries) && self.keys == other.keys
+    }
+
+    fn replace(&mut self, key: &Key, versions: Vec<Arc<SecretVersion>>) {
+        let Some(old) = self.entries.remove(key) else { return };
+        let size = |versions: &[Arc<SecretVersion>]| versions.iter().map(|each| each.size()).sum::<usize>();
+        self.bytes = self.bytes - size(&old.versions) + size(&versions);
+        let entry = Entry { selector: old.selector.clone(), versions };
+        if !entry.has_history() {
+            self.with_history.remove(key);
+        }
+        if !entry.versions.is_empty() {
+            self.entries.insert(key.clone(), Arc::new(entry));
+        }
+    }
+
+    fn locate(&self, SecretName { app, name, selector }: &SecretName) -> Result<(Key, Selector), Failure> {
+        if selector.is_empty() {
+            return Ok(((app.clone(), name.clone(), Scope::App), Selector::default()));
+        }
+        let selector = Selector::parse_trusted(selector)?;
+        let scope = match selector.as_label() {
+            Some((label, value)) => Scope::Label(label.to_owned(), value.to_owned()),
+            None => match self.expressions(app, name).find(|(_, entry)| entry.selector.is_equivalent(&selector)) {
+                Some((key, _)) => key.2.clone(),
+                None => Scope::Expression(selector.to_string()),
+            },
+        };
+        Ok(((app.clone(), name.clone(), scope), selector))
+    }
+
+    fn expressions(&self, app: &str, name: &str) -> impl Iterator<Item = (&Key, &Entry)> + use<'_> {
+        let (app, name) = (app.to_owned(), name.to_owned());
+        let from = self.entries.range((app.clone(), name.clone(), Scope::Expression(String::new()))..);
+        from.take_while(move |(key, _)| key.0 == app && key.1 == name).map(|(key, entry)| (key, entry.as_ref()))
+    }
+}
+
+impl Entry {
+    fn at(&self, pin: u64) -> Option<&SecretVersion> {
+        self.versions.iter().rfind(|each| each.version <= pin).filter(|each| each.value.is_some()).map(Arc::as_ref)
+    }
+
+    /// The first value above a pin, since the last removal: a task that starts after a removal must not get what was removed.
+    fn first_after(&self, pin: u64) -> Option<&SecretVersion> {
+        let later = self.versions.iter().rev().take_while(|each| each.version > pin && each.value.is_some());
+        later.last().map(Arc::as_ref)
+    }
+
+    fn has_history(&self) -> bool {
+        self.versions.len() > 1
+    }
+}
+
+impl SecretVersion {
+    fn size(&self) -> usize {
+        OVERHEAD + self.secret.selector.len() + self.value.as_ref().map_or(0, |value| value.bytes.len())
+    }
+}
+
+impl std::fmt::Display for SecretName {
+    /// As `secret put` takes it.
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}/{}", self.app, self.name)?;
+        if self.selector.is_empty() { Ok(()) } else { write!(f, " --where '{}'", self.selector.replace('\'', r"'\''")) }
+    }
+}

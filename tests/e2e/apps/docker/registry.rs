@@ -1,0 +1,56 @@
+//! A secret as the login for a real registry, which listens on the loopback of the engine's network namespace.
+
+use super::{start, wait_logs};
+use crate::harness::middleboxes::Middlebox;
+use crate::harness::process::wait_for;
+use crate::harness::secrets::{assert_nowhere, put, wait_task};
+use longshore_testkit::has_programs;
+use std::fs;
+
+/// Its signs differ between the two alphabets of base64.
+const LOGIN: &str = "puller:a:b???>>>~~~";
+/// The same, from `htpasswd -B`.
+const HTPASSWD: &str = "puller:$2y$04$cuwTcET0QNp/yamDsNHLmu9bmVCEdCnEOVFTT5YNf7mIltLSwX5Aq";
+const IMAGE: &str = "127.0.0.1:5000/private:1";
+
+#[test]
+fn a_secret_is_the_login_for_a_private_image() {
+    if !has_programs(&["docker-registry", "nsenter", "ip"]) {
+        return;
+    }
+    let Some((engine, single, _worker)) = start() else { return };
+    let (cli, dir, at) = (single.cli(), engine.dir.path(), engine.dir.path().display());
+    fs::write(dir.join("htpasswd"), HTPASSWD).unwrap();
+    let config = format!(
+        "version: 0.1\nstorage: {{filesystem: {{rootdirectory: {at}/registry}}}}\nhttp: {{addr: '127.0.0.1:5000'}}\n\
+         auth: {{htpasswd: {{realm: test, path: {at}/htpasswd}}}}\n"
+    );
+    fs::write(dir.join("registry.yml"), config).unwrap();
+    let namespace = format!("--net=/proc/{}/ns/net", engine.process.id());
+    let line = format!("PATH=$PATH:/usr/sbin; ip link set lo up && exec docker-registry serve {at}/registry.yml");
+    let _registry = Middlebox::start("nsenter".into(), &[&namespace, "sh", "-c", &line], dir.join("registry.log"), &[]);
+    let (user, password) = LOGIN.split_once(':').unwrap();
+    fs::write(dir.join("password"), password).unwrap();
+    let login = format!("docker --config client login -u {user} --password-stdin 127.0.0.1:5000 < password");
+    wait_for("the registry", || engine.try_shell(&login));
+    engine.shell(&format!("docker tag longshore-example:1 {IMAGE}; docker --config client push {IMAGE}"));
+    engine.shell(&format!("docker rmi {IMAGE} longshore-example:1"));
+
+    let folder = single.dir.path().join("private");
+    fs::create_dir(&folder).unwrap();
+    let toml = format!(
+        "name = 'private'\nruntime = 'docker'\n[flows.main]\nimage = '{IMAGE}'\nregistry_login = 'pull'\n\
+         entry = ['sh', '-c', 'echo pulled; cat /proc/self/environ']\n"
+    );
+    fs::write(folder.join("app.toml"), toml).unwrap();
+    cli.text(&["app", "deploy", folder.to_str().unwrap()]);
+    cli.text(&["flow", "start", "private", "--name", "private"]);
+    for (value, reason) in [("token", "USER:PASSWORD"), ("puller:wrong", "authentication required")] {
+        put(&cli, &["private/pull"], value);
+        wait_task(&cli, "private", "worker-1", |task| task["reason"].to_string().contains(reason));
+    }
+    put(&cli, &["private/pull"], LOGIN);
+    wait_logs(&cli, &["private"], "pulled");
+    wait_task(&cli, "private", "worker-1", |task| task["state"] == "complete");
+    assert_nowhere(single.dir.path(), password.as_bytes());
+}

@@ -1,0 +1,58 @@
+//! Putting secrets, and searching files for them.
+
+use crate::harness::process::{BINARY, Cli, stderr, wait_for};
+use serde_json::Value;
+use std::fs;
+use std::io::Write as _;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output, Stdio};
+
+/// Runs `secret put -o json` with the value on standard input.
+pub(crate) fn try_put(cli: &Cli, arguments: &[&str], value: &str) -> Output {
+    let mut command = Command::new(BINARY);
+    command.args(["secret", "put", "-o", "json"]).args(arguments).env("LONGSHORE_API", &cli.api);
+    let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    // It may refuse its arguments without reading.
+    let _ = writeln!(child.stdin.take().unwrap(), "{value}");
+    child.wait_with_output().unwrap()
+}
+
+/// The same, which must succeed.
+pub(crate) fn put(cli: &Cli, arguments: &[&str], value: &str) -> Value {
+    let output = try_put(cli, arguments, value);
+    assert!(output.status.success(), "{}", stderr(&output));
+    serde_json::from_slice(&output.stdout).unwrap()
+}
+
+/// The task of an instance on a worker, once it passes the test.
+pub(crate) fn wait_task(cli: &Cli, instance: &str, worker: &str, test: impl Fn(&Value) -> bool) -> Value {
+    wait_for(&format!("the task of {instance} on {worker}"), || {
+        let tasks = cli.try_json(&["task", "list", "--instance", instance])?;
+        let found = tasks.as_array().unwrap().iter().find(|task| task["node_name"] == worker && test(task));
+        found.cloned().ok_or_else(|| tasks.to_string())
+    })
+}
+
+pub(crate) fn contains(bytes: &[u8], part: &[u8]) -> bool {
+    bytes.windows(part.len()).any(|window| window == part)
+}
+
+/// The files at or below `path` that hold these bytes.
+pub(crate) fn files_with(path: &Path, part: &[u8]) -> Vec<PathBuf> {
+    match path.symlink_metadata() {
+        Ok(found) if found.is_dir() => {
+            fs::read_dir(path).into_iter().flatten().flatten().flat_map(|each| files_with(&each.path(), part)).collect()
+        }
+        Ok(found) if found.is_file() && contains(&fs::read(path).unwrap_or_default(), part) => vec![path.to_owned()],
+        _ => Vec::new(),
+    }
+}
+
+/// Waits until no file at or below `path` holds these bytes.
+pub(crate) fn assert_nowhere(path: &Path, part: &[u8]) {
+    assert!(path.exists(), "{}", path.display());
+    wait_for("no file with the secret", || match files_with(path, part) {
+        found if found.is_empty() => Ok(()),
+        found => Err(format!("{found:?}")),
+    });
+}

@@ -1,0 +1,239 @@
+//! A secret reaches the tasks that declare it, and nothing else.
+
+use crate::harness::apps::{self, wait_logs};
+use crate::harness::capture::Capture;
+use crate::harness::cluster::{Cluster, Reach};
+use crate::harness::http::Connection;
+use crate::harness::process::{BINARY, Cli, Process, TaskReaper, stderr, wait_for};
+use crate::harness::secrets::{assert_nowhere, contains, files_with, put, try_put, wait_task};
+use crate::harness::single::{Claim, Single, TCP_PORT};
+use crate::harness::workers::worker;
+use longshore_wire::Digest;
+use serde_json::{Value, json};
+use sha2::{Digest as _, Sha256};
+use std::fs;
+use std::net::SocketAddr;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+use std::process::Command;
+
+/// Shows which values it has without printing them.
+const SCRIPT: &str = r#"#!/bin/sh
+[ "$DB" = "$(cat "$LONGSHORE_CONFIG/db.conf")" ] || exit 1
+seen=$(printf %s "$DB" | sha256sum)
+echo "$seen"; echo "$seen" >>"$LONGSHORE_DATA/starts"
+while [ -e "$LONGSHORE_DATA" ]; do sleep 0.2; done
+"#;
+
+fn deploy(cli: &Cli, dir: &Path) {
+    let folder = dir.join("shop");
+    apps::write(&folder, "shop", SCRIPT);
+    let toml = fs::read_to_string(folder.join("app.toml")).unwrap();
+    let more = "secrets = ['db']\nenv.DB = '{{ secrets.db }}'\nfiles.'db.conf' = 'db.conf.j2'\n";
+    fs::write(folder.join("app.toml"), toml + more).unwrap();
+    fs::write(folder.join("db.conf.j2"), "{{ secrets.db }}\n").unwrap();
+    cli.text(&["app", "deploy", folder.to_str().unwrap()]);
+    cli.text(&["flow", "start", "shop", "--name", "shop", "--on", "all"]);
+}
+
+fn new_value() -> String {
+    format!("pw-{}", ulid::Ulid::generate())
+}
+
+fn hash(value: &str) -> String {
+    Digest(Sha256::digest(value).into()).to_string()
+}
+
+/// Waits until the task on a worker runs with this value. Returns its name.
+fn wait_value(cli: &Cli, worker: &str, value: &str) -> String {
+    let task = wait_task(cli, "shop", worker, |task| task["state"] == "running")["task"].as_str().unwrap().to_owned();
+    wait_logs(cli, &[&task], &hash(value));
+    task
+}
+
+fn wait_reason(cli: &Cli, worker: &str, part: &str) {
+    wait_task(cli, "shop", worker, |task| task["state"] == "pending" && task["reason"].to_string().contains(part));
+}
+
+/// A worker that joins with a token for `site`, and says of itself that it is of site a.
+fn join(single: &Single, uri: &str, name: &str, site: &str) -> Process {
+    let made = single.cli().json(&["token", "create", name, "--scope", "join", "--label", &format!("site={site}")]);
+    let dir = single.dir.path().join(name);
+    let mut command = Command::new(BINARY);
+    command.args(["join", uri, "--name", name, "--labels", "site=a", "--token", made["token"].as_str().unwrap()]);
+    let joined = command.arg("--dir").arg(&dir).output().unwrap();
+    assert!(joined.status.success(), "{}", stderr(&joined));
+    let mut process = Process::new(name, dir.join("worker.toml"));
+    process.start(&[]);
+    process
+}
+
+/// The bytes of the only key in a key file.
+fn key_bytes(file: &Path) -> [u8; 32] {
+    fs::read_to_string(file).unwrap().trim().strip_prefix("lsk_").unwrap().parse::<Digest>().unwrap().0
+}
+
+#[test]
+fn a_secret_is_only_on_its_own_site_whatever_a_worker_says_of_itself() {
+    let single = Single::start();
+    let (cli, dir, [of_a, of_all, next]) = (single.cli(), single.dir.path(), [(); 3].map(|()| new_value()));
+    let tap = SocketAddr::new(single.subnet.host(2), TCP_PORT);
+    let capture = Capture::start(tap, SocketAddr::new(single.subnet.host(1), TCP_PORT));
+    let uri = format!("longshore://{tap};transport=tcp");
+    let mut shared = worker(&single, "shared", &uri, "").with("LONGSHORE_NODE__LABELS", "site=a");
+    shared.start(&[]);
+    let _joined = [join(&single, &uri, "a", "a"), join(&single, &uri, "liar", "b")];
+    deploy(&cli, dir);
+    wait_reason(&cli, "a", "longshore secret put shop/db");
+    for selector in ["name=a", "!site"] {
+        assert!(stderr(&try_put(&cli, &["shop/db", "--where", selector], &of_a)).contains("cannot grant access"));
+    }
+    let stored = put(&cli, &["shop/db", "--where", "site=a"], &of_a);
+    assert!(stored["workers"] == 1 && stored["new_key"] == true, "{stored}");
+    wait_value(&cli, "a", &of_a);
+    ["liar", "shared"].iter().for_each(|name| wait_reason(&cli, name, "own configuration do not count"));
+    // Anyone with the shared credential could be this node.
+    cli.text(&["node", "label", "shared", "site=a"]);
+    wait_reason(&cli, "shared", "credential of its own");
+
+    let mut api = Connection::open(single.socket()).unwrap();
+    let id = format!("X-Longshore-Request-Id: {}", ulid::Ulid::generate());
+    let mut put_once = |value: &str| api.call("PUT", "/v1/secrets/shop/db", &[&id], value.as_bytes()).unwrap().json();
+    let (first, repeat, other) = (put_once(&of_all).unwrap(), put_once(&of_all).unwrap(), put_once(&next).unwrap());
+    assert!(first == repeat && first["changed"] == true && other["code"] == "conflict", "{first} {other}");
+    let liar = wait_value(&cli, "liar", &of_all);
+    put(&cli, &["shop/db", "--where", "site = a"], &next);
+    wait_value(&cli, "a", &next);
+    assert_eq!(cli.text(&["task", "logs", &liar]).matches(&hash(&of_all)).count(), 1, "its value has not changed");
+    assert_nowhere(&dir.join("a"), of_a.as_bytes());
+
+    let secret = dir.join("made/control.secret");
+    let claim = Claim { role: "control", credential: "control", secret: &secret, cluster: "test" };
+    let mut second = single.peer("control-2", claim, &uri);
+    second.start(&[]);
+    second.wait_log(&["stored a secret key"]);
+    cli.text(&["snapshot", "save", dir.join("saved.snap").to_str().unwrap()]);
+    let answers = ["secret list", "events", "flow show shop", "task list", "app show shop", "node list"]
+        .map(|line| cli.text(&Vec::from_iter(line.split(' ').chain(["-o", "json"]))));
+    assert!(answers[1].contains("secret.put"));
+    let mut seen = answers.concat().into_bytes();
+    seen.extend(other.to_string().bytes());
+    seen.extend(capture.recordings().into_iter().flat_map(|each| [each.from_dialler, each.from_acceptor]).flatten());
+    assert!(contains(&seen, b"secret_key.get"), "the capture has the key's way");
+    seen.extend(fs::read_dir("/proc").unwrap().flatten().flat_map(|it| fs::read(it.path().join("cmdline"))).flatten());
+    assert_only_where_needed(dir, &seen, [(&of_a, "a"), (&next, "a"), (&of_all, "liar")]);
+
+    assert_eq!(cli.run(&["secret", "remove", "shop/db"]).status.code(), Some(4), "a task needs it");
+    cli.text(&["flow", "stop", "shop"]);
+    [&next, &of_all].iter().for_each(|value| assert_nowhere(dir, value.as_bytes()));
+    cli.text(&["secret", "remove", "shop/db"]);
+    assert_eq!(cli.json(&["secret", "list"]).as_array().unwrap().len(), 1);
+}
+
+/// Each value is at most in private files of its worker. The key is only in `secret.key`.
+fn assert_only_where_needed(dir: &Path, seen: &[u8], values: [(&String, &str); 3]) {
+    for (value, worker) in values {
+        assert!(!contains(seen, value.as_bytes()) && !contains(seen, &Sha256::digest(value)));
+        for file in files_with(dir, value.as_bytes()) {
+            let is_private = file.metadata().unwrap().permissions().mode() & 0o007 == 0;
+            let is_record = file.ends_with("task.json") || file.to_str().unwrap().contains("/log");
+            assert!(file.starts_with(dir.join(worker)) && is_private && !is_record, "{}", file.display());
+        }
+        assert_nowhere(&dir.join("data"), hash(value).as_bytes());
+        assert_nowhere(dir, &Sha256::digest(value));
+    }
+    let key = key_bytes(&dir.join("data/secret.key"));
+    assert!(!contains(seen, &key) && !contains(seen, Digest(key).to_string().as_bytes()));
+    assert_nowhere(dir, &key);
+    let copies = files_with(dir, Digest(key).to_string().as_bytes());
+    assert!(copies.len() == 2 && copies.iter().all(|file| file.ends_with("secret.key")), "{copies:?}");
+}
+
+/// Kills the first worker and its task, and waits until the task has started again with this value.
+fn reboot(cluster: &mut Cluster, task: &str, value: &str) {
+    let dir = cluster.dir.path().join("worker-1");
+    cluster.workers[0].kill();
+    drop(TaskReaper(dir.clone()));
+    let starts = dir.join("tasks").join(task).join("data/shop/starts");
+    fs::remove_file(&starts).unwrap();
+    cluster.workers[0].start(&[]);
+    wait_for("a start", || {
+        let text = fs::read_to_string(&starts).unwrap_or_default();
+        if text.contains(&hash(value)) { Ok(()) } else { Err(text) }
+    });
+}
+
+#[test]
+fn a_secret_survives_an_offline_boot_and_a_restore_names_what_lacks_its_key() {
+    // Two of three owners can only be reached through a tunnel.
+    let mut cluster = Cluster::start(3, Reach::FirstOnly);
+    let (cli, dir, value) = (cluster.cli(0), cluster.dir.path().to_owned(), new_value());
+    let [snapshot, key] = ["saved.snap", "saved.key"].map(|name| dir.join(name).to_str().unwrap().to_owned());
+    put(&cluster.cli(1), &["shop/db"], &value);
+    let holders = (1..=3).filter(|number| dir.join(format!("control-{number}/secret.key")).exists());
+    assert!(holders.count() >= 2, "a majority has the key before `put` returns");
+    assert_eq!(put(&cluster.cli(2), &["shop/db"], &value)["changed"], false);
+    put(&cli, &["other/token", "--where", "site=a"], &new_value());
+    cli.text(&["webhook", "add", "ops", &format!("http://{}:9/hidden-path", cluster.subnet.host(9)), "--kind", "kv"]);
+    deploy(&cli, &dir);
+    let tasks = ["worker-1", "worker-2", "worker-3"].map(|worker| wait_value(&cli, worker, &value));
+    cli.text(&["secret", "key", "save", &key]);
+    cli.text(&["snapshot", "save", &snapshot]);
+    assert_eq!(fs::metadata(&key).unwrap().permissions().mode() & 0o777, 0o600);
+    assert_nowhere(&dir, b"hidden-path");
+
+    cluster.controls.iter_mut().for_each(Process::kill);
+    reboot(&mut cluster, &tasks[0], &value);
+
+    let data = dir.join("control-1");
+    fs::remove_dir_all(&data).unwrap();
+    let said = cli.text(&["snapshot", "restore", &snapshot, "--data", data.to_str().unwrap()]);
+    for line in ["secret put shop/db\n", "secret put other/token --where 'site=a'\n", "webhook add ops"] {
+        assert!(said.contains(line), "{said}");
+    }
+    cluster.controls[0].start(&[]);
+    let missing = || -> Result<Value, String> {
+        Ok(cli.try_json(&["secret", "list"])?.as_array().unwrap().iter().map(|it| it["key_missing"].clone()).collect())
+    };
+    assert_eq!(wait_for("the list", missing), json!([true, true]));
+    assert!(stderr(&cli.run(&["webhook", "test", "ops"])).contains("secret key load"));
+    // A worker restarts a task from its own copy. Without that, the task waits.
+    cli.text(&["task", "restart", &tasks[0]]);
+    wait_logs(&cli, &[&tasks[0], "--run", "3"], &hash(&value));
+    cli.text(&["flow", "start", "shop", "--name", "new", "--where", "name=worker-1"]);
+    wait_task(&cli, "new", "worker-1", |task| task["reason"].to_string().contains("secret key load"));
+
+    put(&cli, &["other/token", "--where", "site=a"], &new_value());
+    assert_eq!(missing(), Ok(json!([false, true])));
+    assert_eq!(cli.json(&["secret", "key", "load", &key])["key_missing"], 0);
+    wait_task(&cli, "new", "worker-1", |task| task["state"] == "running");
+    assert!(!stderr(&cli.run(&["webhook", "test", "ops"])).contains("secret key load"));
+}
+
+#[test]
+fn the_leader_seals_a_webhook_of_level_5() {
+    let mut cluster = Cluster::prepare(0, Reach::All);
+    let (cli, file) = (cluster.cli(0), cluster.dir.path().join("saved.snap"));
+    let config = cluster.dir.path().join("control-1.toml");
+    let mut old = Process::new("control-1", config).with("LONGSHORE_CONTROL__FEATURE_LEVEL", "5");
+    old.start(&["--bootstrap=force"]);
+    let receiver = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("http://{}/hidden-path", receiver.local_addr().unwrap());
+    wait_for("a webhook", || cli.try_json(&["webhook", "add", "ops", &url, "--kind", "kv"]));
+    assert!(stderr(&try_put(&cli, &["shop/db"], "value")).contains("feature level 6"));
+    let is_plain = || {
+        cli.text(&["snapshot", "save", file.to_str().unwrap()]);
+        !files_with(&file, b"hidden-path").is_empty()
+    };
+    assert!(is_plain());
+    old.kill();
+    cluster.controls[0].start(&[]);
+    cluster.controls[0].wait_log(&["a webhook is now encrypted"]);
+    assert!(!is_plain());
+    let testing = cli.spawn(&["webhook", "test", "ops"]);
+    receiver.set_nonblocking(true).unwrap();
+    let (stream, _) = wait_for("a message", || receiver.accept().map_err(|error| error.to_string()));
+    let line = std::io::BufRead::lines(std::io::BufReader::new(stream)).next().unwrap().unwrap();
+    assert_eq!(line, "POST /hidden-path HTTP/1.1");
+    testing.wait_with_output().unwrap();
+}

@@ -1,0 +1,51 @@
+//! Secrets of apps on their way to a worker. They travel only sealed, in [`OwnerOrder::secrets`](crate::worker::OwnerOrder::secrets).
+
+use serde::{Deserialize, Serialize};
+use std::fmt;
+
+/// Longest value, in bytes: room for a certificate chain with its key.
+pub const MAX_VALUE: usize = 64 * 1024;
+/// Most secrets of one flow, so that all their values fit into one order.
+pub const MAX_PER_FLOW: usize = 24;
+
+/// One version of a secret. `Debug` hides the value.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SecretValue {
+    /// The secret's name within its app.
+    pub name: String,
+    /// As in [`TaskSpec::secrets`](crate::task::TaskSpec::secrets).
+    pub version: u64,
+    /// The value.
+    pub value: String,
+}
+
+impl fmt::Debug for SecretValue {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("SecretValue").field("name", &self.name).field("version", &self.version).finish_non_exhaustive()
+    }
+}
+
+/// Checks the name of a secret.
+///
+/// # Errors
+/// The rule. It does not quote the name, which may be a value that was typed in the wrong place.
+pub fn check_name(name: &str) -> Result<(), &'static str> {
+    let is_fine = |byte: u8| byte.is_ascii_alphanumeric() || b"_-.".contains(&byte);
+    if name.len() <= 64 && name.starts_with(|first: char| first.is_ascii_alphanumeric()) && name.bytes().all(is_fine) {
+        return Ok(());
+    }
+    Err("a secret's name has 1 to 64 letters, digits and - _ . and starts with a letter or digit")
+}
+
+/// Checks that a value can be a variable of a process.
+///
+/// # Errors
+/// What is wrong, without the value.
+pub fn check_value(value: &[u8]) -> Result<(), &'static str> {
+    match str::from_utf8(value) {
+        _ if value.len() > MAX_VALUE => Err("the value is too long; a secret has at most 64 KiB"),
+        Ok("") => Err("the value is empty"),
+        Ok(text) if !text.contains('\0') => Ok(()),
+        _ => Err("the value is not UTF-8 text; encode binary data with base64"),
+    }
+}
