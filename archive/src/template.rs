@@ -1,6 +1,7 @@
 //! Templates of a flow's variables, files, program and health check: checked when the app is packed, rendered on the worker.
 //!
-//! Work and memory are bounded, values are never read as templates, and no error holds a secret.
+//! Fuel bounds most work and memory, but not a comparison of nested lists, so a worker renders in a process of its own.
+//! Values are never read as templates, and no error holds a secret.
 
 mod check;
 mod engine;
@@ -16,7 +17,7 @@ use longshore_wire::app::is_template;
 use longshore_wire::health::Probe;
 use minijinja::Value;
 use minijinja::value::Serde;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read as _};
@@ -47,7 +48,7 @@ pub struct Templates<'a> {
 }
 
 /// What templates can use. Not `Debug`, since it holds secrets.
-#[derive(Clone, Default)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 pub struct Inputs {
     /// The worker.
     pub node: Node,
@@ -62,7 +63,7 @@ pub struct Inputs {
 }
 
 /// `node` in a template.
-#[derive(Debug, Clone, Default, Serialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Node {
     /// Its name.
     pub name: String,
@@ -71,13 +72,13 @@ pub struct Node {
     /// Its short id.
     pub short_id: u32,
     /// Its CPU architecture, whatever the labels say.
-    pub arch: &'static str,
+    pub arch: String,
     /// Its operating system, whatever the labels say.
-    pub os: &'static str,
+    pub os: String,
 }
 
 /// `dirs` in a template: paths as the task sees them.
-#[derive(Debug, Clone, Default, Serialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Dirs {
     /// The unpacked app.
     pub app: PathBuf,
@@ -88,12 +89,12 @@ pub struct Dirs {
 }
 
 /// The results. Not `Debug`, since they may hold secrets.
-#[derive(Clone, Default, PartialEq, Eq, Serialize)]
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rendered {
     /// The first word of `entry`, if that is a template.
     pub program: Option<String>,
     /// The texts of the health check that are templates, with their results.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub probe: BTreeMap<String, String>,
     /// Variables by name.
     pub env: BTreeMap<String, String>,
@@ -102,7 +103,7 @@ pub struct Rendered {
 }
 
 /// A mistake in a template, as `FILE:LINE: why`.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[error("{0}")]
 pub struct TemplateError(String);
 

@@ -51,6 +51,8 @@ pub(crate) fn add_flows(dir: &Path, app: &mut AppToml) -> Result<Libraries, Arch
         let flow = app.flows.entry(name).or_default();
         flow.topics.extend(named);
         (flow.args, flow.ready) = (args, Ready::Socket);
+        // The runtime takes these from the environment.
+        flow.args.retain(|name, _| !flow.env.contains_key(name));
     }
     Ok(libraries)
 }

@@ -193,6 +193,7 @@ impl Worker {
             name: format!("simulated-{}", self.number),
             boot: self.boot,
             labels: Labels::default(),
+            platform: Default::default(),
             release: RELEASE.to_owned(),
             runtimes: vec!["exec".to_owned()],
             epoch: Epoch(0),

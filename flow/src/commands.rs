@@ -94,9 +94,26 @@ async fn task() -> Result<()> {
     let variable = |name| env::var(name).with_context(|| format!("{name} is not set; without a worker, use `run`"));
     let args = serde_json::from_str(&variable("LONGSHORE_ARGS")?).context("LONGSHORE_ARGS")?;
     let program = Program::parse(&Source::open(Path::new(MAIN_FILE), Modules::Archive)?)?;
-    let engine = Engine::build(&[program.flow(&variable("LONGSHORE_FLOW")?, &args)?])?;
+    let flow = variable("LONGSHORE_FLOW")?;
+    let engine = Engine::build(&[program.flow(&flow, &with_variables(args, program.defaults(&flow)?)?)?])?;
     let stop_timeout = env::var("LONGSHORE_STOP_TIMEOUT_MS").ok().and_then(|ms| ms.parse().ok());
     engine.run(Some(&AppSocket::open()?), stop_timeout.map_or(OLD_STOP_TIMEOUT, Duration::from_millis)).await
+}
+
+/// Adds the arguments that `env` in `app.toml` sets. Their values may be secrets, so an error quotes none.
+fn with_variables(mut args: Args, defaults: Args) -> Result<Args> {
+    for (name, default) in defaults {
+        if let Some(text) = env::var(&name).ok().filter(|_| !args.contains_key(&name)) {
+            let wrong = |_| anyhow!("env.{name} does not fit the type of the argument's default");
+            let value = if default.is_null() {
+                text.into()
+            } else {
+                longshore_input::argument(&text, &default).map_err(wrong)?
+            };
+            args.insert(name, value);
+        }
+    }
+    Ok(args)
 }
 
 fn argument(text: &str) -> Result<(String, String), &'static str> {

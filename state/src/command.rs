@@ -140,6 +140,13 @@ pub enum Command {
         /// The level.
         level: u32,
     },
+    /// Records a worker's `arch` and `os`.
+    SetPlatform {
+        /// The worker.
+        node: NodeId,
+        /// Both as labels.
+        platform: Labels,
+    },
     /// A write to the key-value store; reads never enter the log. Answer: `Reply::Kv`.
     Kv(KvRequest),
     /// A transaction on the key-value store. Answer: `Reply::Txn`.

@@ -7,6 +7,7 @@ mod events;
 mod kv;
 mod level;
 mod membership;
+mod platform;
 mod restore;
 mod site;
 mod topics;
@@ -137,6 +138,7 @@ impl State {
             Command::ForgetWorkers { workers } => self.forget_workers(at, workers),
             Command::SetWorkerLimit { workers } => self.set_worker_limit(*workers),
             Command::SetLevel { level } => self.set_level(*level),
+            Command::SetPlatform { node, platform } => self.set_platform(*node, platform),
             Command::SetWorkerLevel { node, boot, level } => self.set_worker_level(*node, *boot, *level),
             Command::Kv(request) => self.kv.apply(request).map(Reply::Kv),
             Command::Txn(txn) => self.txn(at, txn),

@@ -7,3 +7,4 @@ mod examples;
 mod guards;
 mod isolation;
 mod logs;
+mod templates;

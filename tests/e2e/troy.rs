@@ -3,4 +3,5 @@
 mod deployment;
 mod outage;
 mod scene;
+mod variables;
 mod vnodes;

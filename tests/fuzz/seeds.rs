@@ -91,6 +91,7 @@ fn messages() -> Vec<Vec<u8>> {
         name: "worker-1".to_owned(),
         boot: RequestId::from_u128(5),
         labels: "core;group=a".parse::<Labels>().unwrap(),
+        platform: Default::default(),
         release: "1.2.3".to_owned(),
         runtimes: vec!["exec".to_owned()],
         epoch: Epoch(1),

@@ -316,6 +316,21 @@ pub struct TaskSpec {
     pub topic: Option<String>,
 }
 
+impl TaskSpec {
+    /// Whether a worker below [`crate::level::SERVICES`] would run it wrongly.
+    pub fn uses_services(&self) -> bool {
+        let is_new = |program: &String| crate::app::is_installed(program) || crate::app::is_template(program);
+        (self.runtime == "exec" && self.entry.first().is_some_and(is_new))
+            || !is_default(&self.stop_signal)
+            || !self.env.is_empty()
+            || !self.files.is_empty()
+            || self.health.is_some()
+            || self.schedule.is_some()
+            || !self.secrets.is_empty()
+            || self.registry_login.is_some()
+    }
+}
+
 /// What a worker says of one task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskStatus {

@@ -15,6 +15,9 @@ pub struct Attach {
     pub boot: RequestId,
     /// Its labels.
     pub labels: Labels,
+    /// The labels `arch` and `os`, which count where it has none of that name.
+    #[serde(default, skip_serializing_if = "crate::data::is_default")]
+    pub platform: Labels,
     /// Release of its program.
     pub release: String,
     /// The highest feature level that its binary knows.

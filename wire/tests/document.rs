@@ -138,6 +138,7 @@ fn the_workers_fields() {
         name: String::new(),
         boot: RequestId::from_u128(1),
         labels: Labels::default(),
+        platform: longshore_wire::Labels::platform(),
         release: String::new(),
         runtimes: Vec::new(),
         epoch: Epoch(0),

@@ -33,6 +33,9 @@ responses! {
         pub labels_set: String,
         /// The labels in its configuration.
         pub labels_configured: String,
+        /// A worker's `arch` and `os`, which selectors use unless it has labels of these names.
+        #[serde(default, skip_serializing_if = "String::is_empty")]
+        pub platform: String,
         /// The short ids of up to 10 other nodes with this name.
         pub same_name: Vec<u32>,
         /// The other node of a machine with both roles.

@@ -9,8 +9,8 @@ use std::{io, thread};
 
 /// For all templates of a task together. A unit pays for one instruction or 64 bytes, so they can allocate about 32 MB.
 const FUEL: u64 = 500_000;
-/// The compiler and the destructors of values recurse, and an overflow would end the process. Only used pages take memory.
-const STACK: usize = 256 << 20;
+/// The compiler and the destructors of values recurse. Only used pages take memory.
+const STACK: usize = 64 << 20;
 /// Characters of a template or a message that an error quotes.
 const QUOTED: usize = 120;
 

@@ -295,8 +295,13 @@ impl WorkerSession {
             if !is_accepted {
                 return;
             }
-            let attached =
-                Attached { number: self.number, boot: attach.boot, level: attach.level, session: session.clone() };
+            let attached = Attached {
+                number: self.number,
+                boot: attach.boot,
+                level: attach.level,
+                platform: attach.platform.into(),
+                session: session.clone(),
+            };
             let report = self.shared.attaching.group.state().relevant(worker, attach.report);
             *connection = self.shared.attaching.proxies.attach(worker, attached, report);
             if let Some(connection) = connection.as_ref().filter(|_| session.is_closed()) {

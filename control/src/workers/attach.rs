@@ -63,6 +63,10 @@ impl Attaching {
         // Only its owner registers a known worker again: a clone must not replace a worker's record.
         if self.group.state().node(peer.node).is_none() {
             self.register(peer, attach).await?;
+            // Before the worker is ready, or `arch!=arm` could give it a task by mistake.
+            if let Some(command) = self.group.state().platform_update(peer.node, &attach.platform) {
+                self.group.propose_one(command).await?;
+            }
         }
         let (mut changed, mut sessions) = (self.group.changed(), self.peers.changed());
         loop {

@@ -115,6 +115,7 @@ impl TestWorker {
             name: format!("w{}", self.id.as_u128() & 0xff),
             boot: RequestId::from_u128(7),
             labels: "core;group=a".parse().unwrap(),
+            platform: Default::default(),
             release: "test".to_owned(),
             runtimes: vec!["exec".to_owned()],
             epoch: Epoch(0),

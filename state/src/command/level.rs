@@ -24,6 +24,7 @@ impl Command {
             }
             Self::Admission(_) | Self::EndLeaseWait | Self::ReleaseInstance(_) => DURABLE_WORKERS,
             Self::RunNow { instance: _, node: _ } | Self::ClaimTick { node: _, claim: _ } => SERVICES,
+            Self::SetPlatform { node: _, platform: _ } => SERVICES,
             Self::SetWorkerLevel { node: _, boot: _, level: _ } => WORKER_LEVELS,
             Self::ForgetWorkers { workers: _ }
             | Self::SetWorkerLimit { workers: _ }

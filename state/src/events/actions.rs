@@ -149,6 +149,7 @@ Command::Webhook(WebhookCommand::Remove(name)) => on("webhook.removed", "removed
         | Command::ForgetWorkers { .. }
         | Command::SetLevel { .. }
         | Command::SetWorkerLevel { .. }
+        | Command::SetPlatform { .. }
         | Command::DropVersions(_)
         | Command::EndWave(_)
         | Command::Assign(_)

@@ -37,6 +37,9 @@ pub struct Node {
     pub labels: Arc<Labels>,
     /// The labels that operators have given it. They win over those in its configuration.
     pub set_labels: Arc<Labels>,
+    /// The labels `arch` and `os`, as it has reported them (workers). All other labels win over them.
+    #[serde(default, skip_serializing_if = "longshore_wire::data::is_default")]
+    pub platform: Arc<Labels>,
     /// Release of its program.
     pub release: String,
     /// The highest feature level that its binary knows; 0 for a worker until it is recorded. See [`Node::known_level`].
@@ -81,6 +84,7 @@ impl Node {
             reported_epoch: Epoch::default(),
             labels: Default::default(),
             set_labels: Default::default(),
+            platform: Default::default(),
             release: String::new(),
             level: 0,
             credential: Default::default(),
@@ -109,7 +113,7 @@ impl Node {
 
     /// A label's value, `None` for a flag; `None` without the label. `name` is that of an item, or `item;key`.
     pub fn label(&self, name: &str) -> Option<Option<&str>> {
-        self.set_labels.get(name).or_else(|| self.labels.get(name))
+        self.set_labels.get(name).or_else(|| self.labels.get(name)).or_else(|| self.platform.get(name))
     }
 
     /// Whether its tasks are being ended: it has told them so.

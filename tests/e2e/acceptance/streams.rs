@@ -57,6 +57,7 @@ async fn come_and_go(fleet: &Fleet, workers: usize) {
             name: format!("{number:0>120}"),
             boot: RequestId::from_u128(1),
             labels: Default::default(),
+            platform: Default::default(),
             release: String::new(),
             runtimes: Vec::new(),
             epoch: longshore_wire::Epoch(0),

@@ -109,8 +109,12 @@ fn wait_start(cli: &Cli, number: &str) {
 fn a_container_is_a_task_like_others() {
     let Some((engine, single, mut worker)) = start() else { return };
     let cli = single.cli();
+    engine.shell(
+        "mkdir -p with/etc; printf root:x:0:0::/:/bin/sh >with/etc/passwd; id=$(docker create longshore-example:1 sh)
+        docker cp with/etc $id:/; docker commit $id longshore-example:2; docker rm $id",
+    );
     run_named_images(&single);
-    engine.shell("docker rmi longshore-example:1");
+    engine.shell("docker rmi longshore-example:2 longshore-example:1");
     cli.text(&["flow", "start", "container", "--name", "container", "--wait"]);
     wait_start(&cli, "1");
     assert_eq!(engine.shell("docker images -q longshore-example"), "", "an app cannot give names to images");
@@ -149,7 +153,7 @@ fn a_container_is_a_task_like_others() {
     engine.wait_output("docker images -q", "");
 }
 
-/// Rights, exit code, lack of memory, and an image that cannot be used.
+/// Rights, exit code, templates, lack of memory, and an image that cannot be used.
 fn run_named_images(single: &Single) {
     let (cli, folder) = (single.cli(), single.dir.path().join("probe"));
     write(&folder, "probe", "#!/bin/sh\ncat /proc/self/status; echo >new; exit 7\n");
@@ -162,7 +166,14 @@ image = "longshore-example:1"
 entry = ["sh", "-c", "sleep 1; x=x; while :; do x=$x$x; done"]
 restart.policy = "never"
 limits.memory = "32MiB"
+[flows.service]
+image = "longshore-example:2"
+entry = ["sh", "-c", "trap 'echo got QUIT; exit' QUIT; cat /etc/passwd $LONGSHORE_CONFIG/a; echo $A; while :; do sleep 1; done"]
+env.A = "{{ dirs.config }}"
+files.a = "a.j2"
+stop.signal = "QUIT"
 "#;
+    fs::write(folder.join("a.j2"), "on {{ node.name }} in ").unwrap();
     fs::write(folder.join("app.toml"), toml).unwrap();
     cli.text(&["app", "deploy", folder.to_str().unwrap()]);
     let run = |flow: &str, end: &str| {
@@ -175,6 +186,10 @@ limits.memory = "32MiB"
     for expected in ["CapBnd:\t0000000000000000", "NoNewPrivs:\t1", "cannot create new"] {
         assert!(rights.contains(expected) && !rights.contains("Uid:\t0"), "{expected}: {rights}");
     }
+    let service = run("service", "on worker-1 in /longshore/config");
+    assert!(service.contains("root:x:0:0") && service.contains("longshore-probe:*:"), "{service}");
+    let short_id = &cli.json(&["node", "list", "--where", "role=worker"])[0]["short_id"];
+    wait_logs(&cli, &[&format!("service-{short_id}")], "got QUIT");
     run("hungry", "out of memory (its limit is 32 MiB)");
     run("broken", "write the file with `docker save`");
 }

@@ -45,6 +45,7 @@ async fn attach(session: &Session, name: &str, release: String, archives: Vec<Di
         name: name.to_owned(),
         boot: RequestId::from_u128(1),
         labels: Default::default(),
+        platform: Default::default(),
         release,
         runtimes: vec!["exec".to_owned()],
         epoch: Epoch(0),

@@ -288,6 +288,7 @@ fn attack_08_a_worker_cannot_command_others() {
             name: "evil".to_owned(),
             boot: RequestId::from_u128(9),
             labels: Default::default(),
+            platform: Default::default(),
             release: String::new(),
             runtimes: Vec::new(),
             epoch: longshore_wire::Epoch(0),

@@ -176,6 +176,7 @@ impl Connector {
             name: name.clone(),
             boot: *boot,
             labels: labels.clone(),
+            platform: Labels::platform(),
             release: release.clone(),
             runtimes: runtimes.borrow().clone(),
             epoch: Epoch(obeyed.saturating_add(u64::from(wanted == Wanted::Successor))),

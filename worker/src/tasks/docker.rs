@@ -9,6 +9,7 @@
 //! The launcher runs as long as the container, so the guard treats it like any task. The engine is root: nothing that an app says
 //! may give its container more rights than a process of the app has.
 
+mod account;
 mod check;
 mod container;
 mod image;

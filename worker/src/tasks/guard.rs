@@ -16,11 +16,13 @@ mod launch;
 pub(super) mod link;
 mod output;
 mod process;
+mod renderer;
 mod systemd;
 
 pub(super) use cgroup::Cgroup;
 pub(crate) use exec::{ExecGuard, ExecPlan};
 pub(super) use launch::{Launch, Variables};
+pub(super) use renderer::RenderJob;
 pub(crate) use systemd::TasksUnit;
 
 use super::docker::{Container, remove_container};
@@ -44,6 +46,7 @@ const GUARD: &str = "guard";
 const CHECK: &str = "guard-check";
 const EXEC: &str = "guard-exec";
 const LAUNCH: &str = "guard-launch";
+const RENDER: &str = "guard-render";
 pub(super) const REMOVE_CONTAINER: &str = "guard-remove-container";
 /// Files in the task's folder.
 const PLAN: &str = "run.json";
@@ -177,6 +180,7 @@ pub fn run_guard(mut arguments: impl Iterator<Item = OsString>) -> Option<ExitCo
         GUARD => process::run(path.as_ref()),
         CHECK => check::serve(),
         EXEC => exec::process::run(),
+        RENDER => renderer::serve(),
         LAUNCH => launch::run(path.as_ref()),
         REMOVE_CONTAINER => remove_container(path.to_str()?, arguments.next()?.to_str()?),
         _ => return None,

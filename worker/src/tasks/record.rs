@@ -2,6 +2,7 @@
 
 use super::machine::{Machine, StoredTask};
 use crate::data_folder::{DataFolder, check_task_id, make_private, replace};
+use longshore_wire::task::TaskSpec;
 use longshore_wire::{Epoch, TaskId};
 use serde::{Deserialize, Serialize};
 use std::fs;
@@ -9,7 +10,9 @@ use std::io;
 use std::path::Path;
 
 /// Version of the format.
-const FORMAT: u32 = 1;
+const FORMAT: u32 = 2;
+/// Written where it is enough. An earlier release would ignore the keys of services, so it must refuse a file that has them.
+const PLAIN_FORMAT: u32 = 1;
 pub(super) const NAME: &str = "task.json";
 /// The last order to stop: the owner's epoch and the task's revision.
 const STOPPED: &str = "stopped.json";
@@ -22,7 +25,8 @@ struct Record {
 }
 
 pub(super) fn content(task: &Machine) -> io::Result<Vec<u8>> {
-    Ok(serde_json::to_vec_pretty(&Record { format: FORMAT, task: task.clone().into() })?)
+    let format = if task.specs().any(TaskSpec::uses_services) { FORMAT } else { PLAIN_FORMAT };
+    Ok(serde_json::to_vec_pretty(&Record { format, task: task.clone().into() })?)
 }
 
 /// Writes the file in a task's folder. It is on disk when this returns.

@@ -2,11 +2,12 @@
 //!
 //! Results may hold secrets. They go to the task's environment and to that folder, and nowhere else. All functions block.
 
+use super::guard::RenderJob;
 use super::spawn::SpawnError;
 use super::{Context, docker};
 use crate::reserve;
 use crate::users::User;
-use longshore_archive::template::{Dirs, Inputs, Node, Rendered, Templates};
+use longshore_archive::template::{Dirs, Inputs, Node, Rendered};
 use longshore_wire::task::TaskSpec;
 use longshore_wire::{Digest, Labels};
 use sha2::{Digest as _, Sha256};
@@ -39,14 +40,12 @@ pub(super) fn render(
         name: context.name.clone(),
         id: context.sockets.node().to_string(),
         short_id: context.fence.known().short_id.map_or(0, |id| id.0),
-        arch: ARCH,
-        os: OS,
+        arch: ARCH.to_owned(),
+        os: OS.to_owned(),
     };
     let labels = Labels::platform().merged(&context.sockets.labels().merged(), &[]);
-    let program = spec.entry.first().filter(|_| spec.runtime == "exec").map(String::as_str);
-    let probe = spec.health.as_ref().map(|health| &health.probe);
-    let templates = Templates { dir: &dir, flow: &spec.flow, program, probe, env: &spec.env, files: &spec.files };
-    Ok(templates.render(&Inputs { node, labels, args: spec.args.clone(), secrets, dirs })?)
+    let inputs = Inputs { node, labels, args: spec.args.clone(), secrets, dirs };
+    RenderJob { dir, spec: spec.clone(), inputs }.run().map_err(SpawnError::Template)
 }
 
 /// Tells results apart without keeping them; `None` for a task without templates.

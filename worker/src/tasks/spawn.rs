@@ -10,7 +10,7 @@ use super::passage::Passage;
 use super::render::{self, Reader};
 use super::{Context, secrets};
 use crate::users::{Identity, User};
-use longshore_archive::template::{Rendered, TemplateError};
+use longshore_archive::template::Rendered;
 use longshore_wire::Digest;
 use longshore_wire::app::is_installed;
 use longshore_wire::task::TaskSpec;
@@ -51,8 +51,8 @@ pub(super) enum SpawnError {
     Program(String),
     #[error("its registry login is not of the form USER:PASSWORD; correct it with `longshore secret put {0}`")]
     Login(String),
-    #[error(transparent)]
-    Template(#[from] TemplateError),
+    #[error("{0}")]
+    Template(String),
 }
 
 impl SpawnError {

@@ -70,6 +70,7 @@ impl Context {
             labels: node.labels.merged(&node.set_labels, &[]).to_string(),
             labels_set: node.set_labels.to_string(),
             labels_configured: node.labels.to_string(),
+            platform: node.platform.to_string(),
             same_name: state.same_name(node).map(|other| other.short_id.0).take(MAX_NAMED).collect(),
             other_role: self.other_role(state, node),
             owner: owned.map(|(owner, _)| owner.to_string()),

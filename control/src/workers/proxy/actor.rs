@@ -191,7 +191,8 @@ impl Actor {
 
     fn report_level(&mut self, state: &State, view: &View) {
         let Some(attached) = &view.attached else { return };
-        if let Some(command) = state.worker_level_update(self.worker(), attached.boot, attached.level) {
+        let level = state.worker_level_update(self.worker(), attached.boot, attached.level);
+        if let Some(command) = level.or_else(|| state.platform_update(self.worker(), &attached.platform)) {
             self.start(Job::ReportLevel, propose(self.shared().group.clone(), command));
         }
     }

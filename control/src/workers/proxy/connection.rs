@@ -22,6 +22,7 @@ pub(crate) struct Attached {
     pub(crate) boot: RequestId,
     /// The highest feature level that this process knows.
     pub(crate) level: u32,
+    pub(crate) platform: Arc<longshore_wire::Labels>,
     pub(crate) session: Session,
 }
 

@@ -71,6 +71,7 @@ mod tests {
             reported_epoch: Epoch(1),
             labels: Default::default(),
             set_labels: Default::default(),
+            platform: Default::default(),
             release: String::new(),
             level: 0,
             credential: Default::default(),

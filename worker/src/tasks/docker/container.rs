@@ -1,6 +1,7 @@
 //! One container: what it is made of, and the launcher's work while it runs.
 
-use super::{Engine, Login, WORKER_LABEL, block_on, explain, image, short_hash};
+use super::{Engine, Login, WORKER_LABEL, account, block_on, explain, image, short_hash};
+use crate::tasks::account::Account;
 use crate::tasks::guard::{End, Launch, MARK, Pause, Plan, REMOVE_CONTAINER};
 use crate::users::{Identity, MAX_PROCESSES};
 use bollard::Docker;
@@ -44,6 +45,8 @@ pub(in crate::tasks) struct Container {
     /// In place of the image's own command; may be empty.
     entry: Vec<String>,
     user: Identity,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    account: Option<Account>,
     limits: Limits,
 }
 
@@ -53,7 +56,6 @@ impl Container {
         let name = format!("longshore-{}", plan.id);
         let own = Identity { uid: geteuid().as_raw(), gid: getegid().as_raw(), groups: Vec::new() };
         plan.pause = Pause::Signals;
-        plan.launch.account = None;
         plan.cleanup = vec![program.into(), REMOVE_CONTAINER.into(), (&engine.socket).into(), (&name).into()];
         plan.container = Some(Self {
             engine: engine.clone(),
@@ -61,6 +63,7 @@ impl Container {
             image: spec.image.clone().unwrap_or_default(),
             entry: spec.entry.clone(),
             user: plan.launch.user.take().unwrap_or(own),
+            account: plan.launch.account.take().map(|account| Account { home: DATA.into(), ..account }),
             limits: std::mem::take(&mut plan.limits),
         });
     }
@@ -88,6 +91,9 @@ impl Container {
         for warning in docker.create_container(Some(options), config).await?.warnings {
             // For example, that this machine cannot limit memory.
             writeln!(io::stderr(), "docker: {warning}")?;
+        }
+        if let Some(account) = &self.account {
+            account::add(docker, &self.name, account).await;
         }
         // Before the start, so that no output is lost.
         let options = AttachContainerOptions { stream: true, stdout: true, stderr: true, ..Default::default() };

@@ -1,0 +1,133 @@
+//! Variables and files from templates, installed programs, the app's user name, and stop signals.
+
+use crate::harness::apps::{wait_logs, write};
+use crate::harness::process::{Cli, Process, TaskReaper, wait_for};
+use crate::harness::single::Single;
+use crate::harness::workers::{worker, works};
+use longshore_testkit::has_root;
+use serde_json::Value;
+use std::env::consts::ARCH;
+use std::fs;
+use std::os::unix::fs::{MetadataExt as _, symlink};
+
+/// A worker with the configured label `kind=shop`, and the app `probe` with this `run.sh` and these flows.
+fn scene(script: &str, flows: &str) -> (Single, Process) {
+    let single = Single::start();
+    let mut worker = worker(&single, "w1", &single.wss(), "").with("LONGSHORE_NODE__LABELS", "kind=shop");
+    worker.start(&[]);
+    let folder = single.dir.path().join("probe");
+    write(&folder, "probe", script);
+    fs::write(folder.join("app.toml"), flows).unwrap();
+    fs::write(folder.join("site.j2"), "\u{feff}# {{ node.name }}\r\nsite={{ labels.site }}\r\n").unwrap();
+    symlink("run.sh", folder.join(format!("run-{ARCH}"))).unwrap();
+    works(&single, "w1");
+    wait_for("the app", || single.cli().try_json(&["app", "deploy", folder.to_str().unwrap()]));
+    (single, worker)
+}
+
+fn wait_task(cli: &Cli, instance: &str, state: &str, message: &str) -> Value {
+    wait_for(&format!("{instance} to be {state}: {message}"), || {
+        let task = cli.try_json(&["task", "list", "--instance", instance])?[0].clone();
+        if task["state"] == state && task.to_string().contains(message) { Ok(task) } else { Err(task.to_string()) }
+    })
+}
+
+#[test]
+fn templates_follow_the_labels_also_after_an_offline_boot() {
+    let script = r#"#!/bin/sh
+echo "$(tail -1 "$LONGSHORE_CONFIG/conf.d/site") $TEXT" | tee -a "$LONGSHORE_DATA/starts"
+exec sleep 1000
+"#;
+    let flows = r#"[flows.main]
+entry = ["./run-{{ labels.arch }}"]
+args.text = "{{ 6 * 7 }}"
+env.TEXT = "{{ labels.kind | upper }} {{ args.text }}"
+files."conf.d/site" = "site.j2"
+"#;
+    let (mut single, mut worker) = scene(script, flows);
+    let cli = single.cli();
+    cli.text(&[
+        "flow",
+        "start",
+        "probe",
+        "--name",
+        "probe",
+        "--on",
+        "all",
+        "--where",
+        &format!("arch={ARCH} && os=linux"),
+    ]);
+    let task = wait_task(&cli, "probe", "pending", "site.j2:2: undefined value");
+    let folder = single.dir.path().join("w1/tasks").join(task["task"].as_str().unwrap());
+    let wait_starts = |sites: &[&str]| {
+        let expected: String = sites.iter().map(|site| format!("site={site} SHOP {{{{ 6 * 7 }}}}\n")).collect();
+        wait_for(&expected, || {
+            let starts = fs::read_to_string(folder.join("data/probe/starts")).unwrap_or_default();
+            if starts == expected { Ok(()) } else { Err(starts) }
+        });
+    };
+
+    cli.text(&["node", "label", "w1", "site=ulm"]);
+    wait_starts(&["ulm"]);
+    wait_task(&cli, "probe", "running", "");
+    let file = folder.join("config/conf.d/site");
+    assert_eq!(fs::read_to_string(&file).unwrap(), "# w1\nsite=ulm\n");
+    let (file, data) = (file.metadata().unwrap(), folder.join("data/probe").metadata().unwrap());
+    assert_eq!((file.mode() & 0o777, file.uid()), (0o400, data.uid()));
+    for record in ["task.json", "run.json", "guard.json"] {
+        assert!(!fs::read_to_string(folder.join(record)).unwrap().contains("SHOP"), "{record}");
+    }
+
+    // None of these restarts it: another label, a new worker process, and a label that is gone for a while.
+    cli.text(&["node", "label", "w1", "rack=7"]);
+    worker.kill();
+    worker.start(&[]);
+    cli.text(&["node", "label", "w1", "site-"]);
+    wait_task(&cli, "probe", "running", "cannot restart: site.j2:2");
+    cli.text(&["node", "label", "w1", "site=bonn"]);
+    wait_starts(&["ulm", "bonn"]);
+    wait_task(&cli, "probe", "running", "");
+
+    single.control.kill();
+    worker.kill();
+    drop(TaskReaper(single.dir.path().join("w1")));
+    fs::remove_dir_all(folder.join("config")).unwrap();
+    worker.start(&[]);
+    wait_starts(&["ulm", "bonn", "bonn"]);
+
+    // The user's own `arch` wins, so the task leaves, and its files go.
+    single.control.start(&[]);
+    wait_for("the label", || cli.try_json(&["node", "label", "w1", "arch=other"]));
+    wait_for("the files to go", || if folder.join("config").exists() { Err(String::new()) } else { Ok(()) });
+}
+
+#[test]
+fn an_installed_program_has_a_user_name_and_its_stop_signal() {
+    if !has_root() {
+        return;
+    }
+    let script = r#"#!/bin/sh
+trap 'echo "got INT"; exit 0' INT
+echo "I am $(id -un):$(id -gn) in $(ls app.toml)"
+while :; do sleep 1; done
+"#;
+    let flows = r#"[flows.main]
+entry = ["/bin/sh", "run.sh"]
+stop = { signal = "INT", timeout = "60s" }
+[flows.missing]
+entry = ["/usr/bin/no-such-program"]
+[requests.main]
+entry = ["/usr/bin/id", "-un"]
+"#;
+    let (single, _worker) = scene(script, flows);
+    let cli = single.cli();
+    cli.text(&["flow", "start", "probe/missing", "--name", "missing"]);
+    cli.text(&["flow", "start", "probe", "--name", "probe"]);
+    wait_logs(&cli, &["probe"], "I am longshore-probe:longshore-probe in app.toml");
+    assert_eq!(cli.text(&["request", "w1", "probe"]).trim(), "longshore-probe");
+    assert!(!fs::read_to_string("/etc/passwd").unwrap().contains("longshore-probe"));
+    wait_task(&cli, "missing", "pending", "install it on this machine");
+    let task = wait_task(&cli, "probe", "running", "");
+    cli.text(&["flow", "stop", "probe", "--wait"]);
+    wait_logs(&cli, &[task["task"].as_str().unwrap()], "got INT");
+}

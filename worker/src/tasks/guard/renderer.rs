@@ -1,0 +1,103 @@
+//! Renders templates in a child process, so that no template can hang or crash the worker.
+//!
+//! The child's standard input is a socket, which carries the job and then the result. Both may hold secrets.
+
+use super::{RENDER, own_program};
+use longshore_archive::template::{Inputs, Rendered, TemplateError, Templates};
+use longshore_wire::task::TaskSpec;
+use rustix::process::{DumpableBehavior, Resource, Rlimit, set_dumpable_behavior, setrlimit};
+use serde::{Deserialize, Serialize};
+use std::io::{self, BufReader, Read as _, Write as _};
+use std::net::Shutdown;
+use std::os::fd::{AsFd as _, OwnedFd};
+use std::os::unix::net::UnixStream;
+use std::path::PathBuf;
+use std::process::Stdio;
+use std::time::Duration;
+
+/// Seconds of CPU time: more than a slow machine needs to use up the templates' fuel.
+const CPU: u64 = 2;
+/// Bytes: the engine's stack, what its fuel pays for, and the program itself.
+const MEMORY: u64 = 512 << 20;
+/// For a child that gets no CPU or waits for the disk. The supervisor waits meanwhile, so it is well within a lease.
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The templates of a task whose archive is in `dir`.
+#[derive(Serialize, Deserialize)]
+pub(in crate::tasks) struct RenderJob {
+    pub(in crate::tasks) dir: PathBuf,
+    pub(in crate::tasks) spec: TaskSpec,
+    pub(in crate::tasks) inputs: Inputs,
+}
+
+impl RenderJob {
+    /// The result, or why there is none. Blocks.
+    pub(in crate::tasks) fn run(&self) -> Result<Rendered, String> {
+        if self.templates().is_empty() {
+            return Ok(Rendered::default());
+        }
+        let answer = self.ask_child().map_err(|error| match error.kind() {
+            io::ErrorKind::WouldBlock => format!("its templates were not rendered within {} s", TIMEOUT.as_secs()),
+            _ => format!("its templates cannot be rendered: {error}"),
+        })?;
+        let result: Result<Rendered, TemplateError> = serde_json::from_slice(&answer)
+            .map_err(|_| format!("its templates need more than {CPU} s of CPU time, or too much memory"))?;
+        result.map_err(|error| error.to_string())
+    }
+
+    fn ask_child(&self) -> io::Result<Vec<u8>> {
+        let (mut socket, input) = UnixStream::pair()?;
+        socket.set_read_timeout(Some(TIMEOUT))?;
+        socket.set_write_timeout(Some(TIMEOUT))?;
+        let (job, mut answer) = (serde_json::to_vec(self)?, Vec::new());
+        let mut child = own_program(RENDER, &self.dir)
+            .stdin(OwnedFd::from(input))
+            .stdout(Stdio::null())
+            .stderr(Stdio::null())
+            .spawn()?;
+        let sent = socket.write_all(&job).and_then(|()| socket.shutdown(Shutdown::Write));
+        let received = sent.and_then(|()| socket.read_to_end(&mut answer));
+        child.kill()?;
+        child.wait()?;
+        received.map(|_| answer)
+    }
+
+    fn templates(&self) -> Templates<'_> {
+        let TaskSpec { flow, runtime, entry, env, files, health, .. } = &self.spec;
+        let program = entry.first().filter(|_| runtime == "exec").map(String::as_str);
+        let probe = health.as_ref().map(|health| &health.probe);
+        Templates { dir: &self.dir, flow, program, probe, env, files }
+    }
+}
+
+/// The child.
+pub(super) fn serve() -> io::Result<()> {
+    // A core dump would hold the secrets.
+    set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
+    for (resource, most) in [(Resource::Cpu, CPU), (Resource::Data, MEMORY)] {
+        // Fails only where the limit is lower already.
+        let _ = setrlimit(resource, Rlimit { current: Some(most), maximum: Some(most) });
+    }
+    let mut socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
+    let job: RenderJob = serde_json::from_reader(BufReader::new(&socket))?;
+    socket.write_all(&serde_json::to_vec(&job.templates().render(&job.inputs))?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn render(source: String) -> Result<String, String> {
+        let spec = TaskSpec { env: [("A".to_owned(), source)].into(), ..crate::testing::spec("t-1", &["./run.sh"]) };
+        let job = RenderJob { dir: "/nonexistent".into(), spec, inputs: Inputs::default() };
+        job.run().map(|rendered| rendered.env["A"].clone())
+    }
+
+    #[test]
+    fn work_that_costs_no_fuel_is_ended_too() {
+        assert_eq!(render("{{ 1 + 1 }}".to_owned()).as_deref(), Ok("2"));
+        let doubled = "{% set a = [a, a] %}{% set b = [b, b] %}".repeat(60);
+        let error = render(format!("{{% set a = [1] %}}{{% set b = [1] %}}{doubled}{{{{ a == b }}}}")).unwrap_err();
+        assert!(error.contains("templates"), "{error}");
+    }
+}
