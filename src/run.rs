@@ -39,8 +39,10 @@ pub(crate) async fn run(args: &Run) -> anyhow::Result<()> {
     let config = upgrade::hand_over_or_load(args)?;
     let programs = Programs::new(&config.node.data_dir);
     match args.upgrade {
-        Some(UpgradePart::Try) => return upgrade::try_new(&programs, &config, Duration::MAX).await,
-        Some(UpgradePart::TryBriefly) => return upgrade::try_new(&programs, &config, upgrade::LEASED_TRIAL).await,
+        Some(UpgradePart::Try) => return upgrade::try_new(&programs, &config, None).await,
+        Some(UpgradePart::TryBriefly) => {
+            return upgrade::try_new(&programs, &config, Some(args.upgrade_lease.unwrap_or_default())).await;
+        }
         Some(UpgradePart::Prove | UpgradePart::Run) => installed::link_runtime(&config.node.data_dir, args.upgrade),
         None => {}
     }
@@ -68,7 +70,7 @@ pub(crate) async fn run(args: &Run) -> anyhow::Result<()> {
         end = roles.stopped() => Some(end),
         () = replaced(args.upgrade, &roles, &upgrades, &programs) => Some(End::Replaced),
     };
-    let trial = if roles.sustains_leases() { UpgradePart::TryBriefly } else { UpgradePart::Try };
+    let lease = roles.sustained_lease();
     if !matches!(end, Some(End::Fault(_))) {
         programs.forget_starts();
     }
@@ -88,7 +90,7 @@ pub(crate) async fn run(args: &Run) -> anyhow::Result<()> {
     }
     match end {
         Some(End::Fault(fault)) => Err(Failed::new(Exit::Failed, fault).into()),
-        Some(End::Replaced) if args.upgrade != Some(UpgradePart::Prove) => Err(upgrade::begin(trial)),
+        Some(End::Replaced) if args.upgrade != Some(UpgradePart::Prove) => Err(upgrade::begin(lease)),
         Some(End::Left | End::Replaced) | None => {
             tracing::info!("stopped");
             Ok(())

@@ -62,6 +62,9 @@ requests! {
         pub selector: Option<String>,
         /// By default `wait` for an instance on all workers, else `replace`.
         pub when_lost: Option<WhenLost>,
+        /// The length of its tasks' leases, from 5,000 to 30,000, which is the default. Only with `replace`.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub lease_ms: Option<u64>,
         /// Starts it paused.
         #[serde(default)]
         pub paused: bool,
@@ -159,6 +162,8 @@ responses! {
         pub args: BTreeMap<String, Value>,
         /// What happens to a task whose worker is lost.
         pub when_lost: WhenLost,
+        /// The length of its tasks' leases, if they have any. Releases before 0.3.0 omit this.
+        pub lease_ms: Option<u64>,
         /// What happens to unused data. Release 0.1.0 omits this.
         pub data: Option<DataPolicy>,
         /// The version before the last rollout.

@@ -245,6 +245,8 @@ pub struct Worker {
     /// Most bytes a second for each download of an archive, a file or a binary.
     #[serde(deserialize_with = "crate::values::rate")]
     pub download_rate: Option<u64>,
+    /// The line is metered: an idle worker speaks less often, and its loss is noticed later.
+    pub metered: bool,
 }
 
 impl Default for Worker {
@@ -258,6 +260,7 @@ impl Default for Worker {
             forward: Vec::new(),
             files: Vec::new(),
             download_rate: None,
+            metered: false,
         }
     }
 }

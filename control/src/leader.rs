@@ -5,7 +5,7 @@
 //! members    state + group + presence of peers ─▶ add learner, promote, replace, remove
 //! owners     state + presence of peers + reads ─▶ SetAlive, SetRing
 //! placement  state ─────────────────────────────▶ Assign, CloseWorkers
-//! deadlines  state + clock ─────────────────────▶ ReleaseWorkers, EndWave, DropVersions
+//! deadlines  state + clock ─────────────────────▶ ReleaseWorkers, ReleaseLeases, EndWave, DropVersions
 //! leases     state + clock ─────────────────────▶ RevokeLease
 //! ephemeral  state + clock ─────────────────────▶ ForgetWorkers
 //! retention  state + clock ─────────────────────▶ Expire

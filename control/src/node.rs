@@ -28,6 +28,7 @@ use longshore_state::LEVEL;
 use longshore_storage::{DataFolder, DiskSpace, FolderError};
 use longshore_transport::{Identity, Keyring, ListenError, Secret, make_verifier};
 use longshore_wire::credential::{DEFAULT_ITERATIONS, Verifier};
+use longshore_wire::lease::LeaseLength;
 use longshore_wire::peer::Join;
 use longshore_wire::{Failure, NodeId, RequestId, Role, Transport};
 use std::net::SocketAddr;
@@ -201,10 +202,11 @@ impl ControlNode {
         }
     }
 
-    /// Whether tasks lose their leases if this node is down for long: one or two voters have no quorum without it.
-    pub fn sustains_leases(&self) -> bool {
+    /// The shortest lease that ends if this node is down for long: one or two voters have no quorum without it.
+    pub fn sustained_lease(&self) -> Option<LeaseLength> {
         let group = &self.drain.group;
-        group.status().voters.len() < 3 && group.state().tasks().any(|task| task.leased && !task.is_done())
+        let shortest = group.state().tasks().filter(|task| task.leased && !task.is_done()).map(|task| task.lease).min();
+        shortest.filter(|_| group.status().voters.len() < 3)
     }
 
     /// Resolves when the node has stopped, or cannot go on: then [`ControlNode::stop`] should follow.

@@ -2,6 +2,7 @@
 
 use super::Reading;
 use clap::{Args, Subcommand};
+use longshore_wire::lease::LeaseLength;
 use std::time::Duration;
 
 /// `longshore flow`
@@ -76,6 +77,10 @@ pub(crate) struct Start {
     /// [default: replace; wait for `--on all`]
     #[arg(long, value_parser = ["replace", "wait"], value_name = "WHAT")]
     pub(crate) when_lost: Option<String>,
+    /// How long an exclusive task runs on without the control nodes, from 5s to 30s. The shorter, the sooner it leaves a lost
+    /// worker [default: 30s]
+    #[arg(long, value_name = "DURATION", value_parser = lease)]
+    pub(crate) lease: Option<LeaseLength>,
     /// Place the tasks, but start them only at `flow resume`
     #[arg(long)]
     pub(crate) paused: bool,
@@ -85,6 +90,13 @@ pub(crate) struct Start {
     /// Wait until all tasks are ready or complete (at most --timeout); exit code 1 if one has failed
     #[arg(long)]
     pub(crate) wait: bool,
+}
+
+/// The value of `--lease`.
+pub(super) fn lease(text: &str) -> Result<LeaseLength, String> {
+    // What is no duration gets the same answer as one out of range.
+    let millis = longshore_input::duration(text).map_or(0, |length| length.as_millis());
+    LeaseLength::try_from(u64::try_from(millis).unwrap_or(u64::MAX)).map_err(|range| range + "; write for example 6s")
 }
 
 /// `longshore flow run`

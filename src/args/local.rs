@@ -75,6 +75,9 @@ pub(crate) struct Run {
     /// The part of this process in an upgrade. Programs start each other with it
     #[arg(long, hide = true, require_equals = true)]
     pub(crate) upgrade: Option<UpgradePart>,
+    /// The shortest lease that the trial must not outlast, if it is not the default
+    #[arg(long, hide = true, require_equals = true, value_parser = super::flow::lease)]
+    pub(crate) upgrade_lease: Option<longshore_wire::lease::LeaseLength>,
 }
 
 /// The part of a process in an upgrade. Programs of all releases know these words.

@@ -14,6 +14,7 @@ use crate::args::flow::{Change, Flow, Instance as InstanceName, Start};
 use crate::output::{self, Table, cell};
 use longshore_api::instances::{self, Instance, InstanceQuery, Placement, RolloutState, StartFlow, WhenLost};
 use longshore_api::{Client, Empty, Json, Route};
+use longshore_wire::lease::LeaseLength;
 use rollout::{Roll, roll};
 use serde::Serialize;
 use warnings::{missing_topics, warnings};
@@ -106,10 +107,15 @@ pub(crate) async fn stop_and_wait(client: &Client, instance: &str) -> anyhow::Re
 
 fn say_lease(instance: &Instance) {
     if instance.when_lost == WhenLost::Replace {
-        output::say(
-            "note: a task is stopped after 30 s without a majority of the control nodes, so that another worker can take it; `--when-lost wait` lets it run on",
-        );
+        let lease = lease(instance).unwrap_or_default();
+        output::say(&format!(
+            "note: a task is stopped after {lease} without a majority of the control nodes, so that another worker can take it; `--when-lost wait` lets it run on",
+        ));
     }
+}
+
+fn lease(instance: &Instance) -> Option<LeaseLength> {
+    instance.lease_ms?.try_into().ok()
 }
 
 /// What has no task, and why.
@@ -153,6 +159,7 @@ pub(crate) async fn start(client: &Client, args: &Start) -> anyhow::Result<Insta
         selector: args.selector.clone(),
         when_lost: args.when_lost.as_deref().map(when_lost),
         owner: None,
+        lease_ms: args.lease.map(LeaseLength::term_ms),
         paused: args.paused,
         dry_run: args.dry_run,
     };
@@ -212,9 +219,9 @@ fn show(remote: &Remote, instance: &Instance) -> anyhow::Result<()> {
     let upgrade = instance.upgrade.as_ref().map(|upgrade| ("upgrade", rollout::progress(instance, upgrade)));
     let upgrade = owner.into_iter().chain(undone).chain(upgrade);
     let pending = pending(instance).map(|why| ("pending", why));
-    for (name, value) in
-        rows.into_iter().chain(schedule::rows(instance)).chain(upgrade).chain(pending).chain(warnings(instance))
-    {
+    let lease = lease(instance).map(|length| ("lease", length.to_string()));
+    let rows = rows.into_iter().chain(lease).chain(schedule::rows(instance));
+    for (name, value) in rows.chain(upgrade).chain(pending).chain(warnings(instance)) {
         output::line(&format!("{name:<9}  {value}"))?;
     }
     output::line("")?;

@@ -242,6 +242,7 @@ pub(crate) fn worker_options(config: &Config, upgrades: Upgrades) -> anyhow::Res
         runtimes: config.worker.runtimes.clone(),
         exec: config.worker.exec.clone(),
         download_rate: config.worker.download_rate,
+        metered: config.worker.metered,
         forward: config.worker.forward.clone(),
         files: config.worker.files.clone(),
         session: session(config),

@@ -8,6 +8,7 @@ use longshore_config::{ApiTls, Config, Parting};
 use longshore_control::{ApiListen, ControlNode, StartError, StopReason};
 use longshore_upgrade::Upgrades;
 use longshore_wire::Role;
+use longshore_wire::lease::LeaseLength;
 use longshore_worker::Worker;
 use std::future::pending;
 use std::time::Duration;
@@ -92,10 +93,10 @@ impl Roles {
         }
     }
 
-    /// Whether exclusive tasks end if this process is down for long.
-    pub(super) fn sustains_leases(&self) -> bool {
-        self.worker.as_ref().is_some_and(Worker::sustains_leases)
-            || self.control.as_ref().is_some_and(ControlNode::sustains_leases)
+    /// The shortest lease that ends if this process is down for long.
+    pub(super) fn sustained_lease(&self) -> Option<LeaseLength> {
+        let worker = self.worker.as_ref().and_then(Worker::sustained_lease);
+        worker.into_iter().chain(self.control.as_ref().and_then(ControlNode::sustained_lease)).min()
     }
 
     /// Lets the worker's tasks run on when it stops.

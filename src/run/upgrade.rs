@@ -18,6 +18,7 @@ use clap::ValueEnum as _;
 use longshore_config::Config;
 use longshore_control::FEATURE_LEVEL;
 use longshore_upgrade::Programs;
+use longshore_wire::lease::LeaseLength;
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, kill_process_group, wait};
 use std::ffi::OsString;
 use std::io;
@@ -35,6 +36,8 @@ use tokio::time::{Instant, timeout};
 const PROOF: &str = "connected";
 /// The option that says which part a process has.
 const OPTION: &str = "--upgrade=";
+/// The option that names a short lease. Only the process that watches a trial gets it.
+const LEASE_OPTION: &str = "--upgrade-lease=";
 /// Most bytes of the new program's log that explain its failure.
 const LAST_WORDS: usize = 1024;
 /// Time to end for a program that has not proven itself.
@@ -43,8 +46,8 @@ const FAILED: Duration = Duration::from_secs(2);
 const LAST_LINE: Duration = Duration::from_millis(500);
 
 /// Longest trial while leases depend on this node. A lease has 25 s left when the node stops; the rest is for stopping both
-/// binaries and reconnecting.
-pub(super) const LEASED_TRIAL: Duration = Duration::from_secs(12);
+/// binaries and reconnecting. It shrinks with the shortest lease.
+const LEASED_TRIAL: Duration = Duration::from_secs(12);
 
 /// Becomes the upgraded binary if there is one, which may know keys that this one does not. Otherwise reads the configuration.
 pub(super) fn hand_over_or_load(args: &Run) -> anyhow::Result<Config> {
@@ -80,17 +83,21 @@ pub(super) fn forget_children() {
     while let Ok(Some(_)) = wait(WaitOptions::NOHANG) {}
 }
 
-/// Goes on as the same program, which tries the new one. Returns only if that fails.
-pub(super) fn begin(trial: UpgradePart) -> anyhow::Error {
+/// Goes on as the same program, which tries the new one. Returns only if that fails. `lease` is the shortest that depends on this node.
+pub(super) fn begin(lease: Option<LeaseLength>) -> anyhow::Error {
+    let trial = if lease.is_some() { UpgradePart::TryBriefly } else { UpgradePart::Try };
+    let short = lease.filter(|lease| *lease != LeaseLength::DEFAULT);
+    let option = short.map(|lease| format!("{LEASE_OPTION}{}ms", lease.term_ms()).into());
     match own_program() {
-        Ok(own) => become_program(&own, trial),
+        Ok(own) => exec(&own, arguments(trial).chain(option)),
         Err(error) => error.into(),
     }
 }
 
 /// Tries the new program while this process only watches. Then becomes the new one or the old one. Returns when a signal came, or
 /// when neither can be started.
-pub(super) async fn try_new(programs: &Programs, config: &Config, limit: Duration) -> anyhow::Result<()> {
+pub(super) async fn try_new(programs: &Programs, config: &Config, lease: Option<LeaseLength>) -> anyhow::Result<()> {
+    let limit = lease.map_or(Duration::MAX, |lease| lease.scale(LEASED_TRIAL));
     let (grace, level) =
         (config.timers.upgrade_grace.min(limit), config.control.feature_level.unwrap_or(FEATURE_LEVEL));
     let (own, mut signals) = (own_program()?, Signals::new()?);
@@ -111,7 +118,7 @@ pub(super) async fn try_new(programs: &Programs, config: &Config, limit: Duratio
             };
             let hint = " (the leases of exclusive tasks allow no longer trial; move or stop those tasks first)";
             let proven = proven.map_err(|why| if begun.elapsed() >= limit { why + hint } else { why });
-            trial.end(if proven.is_ok() { STOP_DEADLINE } else { FAILED }).await;
+            trial.end(if proven.is_ok() { STOP_DEADLINE } else { lease.unwrap_or_default().scale(FAILED) }).await;
             proven
         }
     };
@@ -157,13 +164,19 @@ fn own_program() -> io::Result<PathBuf> {
 
 /// Goes on as this program, with the same arguments. Returns only if that fails.
 fn become_program(program: &Path, part: UpgradePart) -> anyhow::Error {
-    let error = std::process::Command::new(program).args(arguments(part)).exec();
+    exec(program, arguments(part))
+}
+
+fn exec(program: &Path, arguments: impl Iterator<Item = OsString>) -> anyhow::Error {
+    let error = std::process::Command::new(program).args(arguments).exec();
     anyhow::Error::new(error).context(format!("cannot start {}", program.display()))
 }
 
 /// The arguments of this process, for one with another part.
 fn arguments(part: UpgradePart) -> impl Iterator<Item = OsString> {
-    let is_part = |argument: &OsString| argument.to_str().is_some_and(|text| text.starts_with(OPTION));
+    let is_part = |argument: &OsString| {
+        argument.to_str().is_some_and(|text| text.starts_with(OPTION) || text.starts_with(LEASE_OPTION))
+    };
     let name = part.to_possible_value().map(|value| OsString::from(format!("{OPTION}{}", value.get_name())));
     std::env::args_os().skip(1).filter(move |argument| !is_part(argument)).chain(name)
 }

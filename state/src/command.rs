@@ -21,6 +21,7 @@ use crate::webhooks::WebhookCommand;
 use longshore_wire::app::Manifest;
 use longshore_wire::credential::Verifier;
 use longshore_wire::kv::{KvRequest, Txn};
+use longshore_wire::lease::LeaseLength;
 use longshore_wire::task::{NodeState, TaskStatus, WantedState};
 use longshore_wire::topic::Append;
 use longshore_wire::worker::Fence;
@@ -267,6 +268,13 @@ pub enum Command {
     CloseWorkers(Vec<NodeId>),
     /// The leases of these workers have ended: each loses its tasks, if the closing with this revision still stands.
     ReleaseWorkers(Vec<(NodeId, u64)>),
+    /// The short leases of these workers have ended, if the closing with this revision still stands. It goes on for the longer ones.
+    ReleaseLeases {
+        /// The workers, each with the revision of its closing.
+        workers: Vec<(NodeId, u64)>,
+        /// The longest lease that was waited out.
+        up_to: LeaseLength,
+    },
     /// Why the owner of a worker cannot start a task there.
     NoteProblem {
         /// The task.
@@ -295,6 +303,19 @@ pub enum Command {
         tasks: Vec<TaskStatus>,
         /// Tasks that were told to stop and have ended (`State::ended_tasks`), with their revisions. They are named,
         /// not just missing, because a late report must not end a task that was started since.
+        ended: Vec<(TaskId, u64)>,
+    },
+    /// The same as `ReportTasks` with only what differs from the state. Other tasks stay as they are.
+    ReportChanges {
+        /// The worker.
+        node: NodeId,
+        /// Epoch under which the reporting node owns it.
+        epoch: Epoch,
+        /// The tasks that have changed.
+        tasks: Vec<TaskStatus>,
+        /// The tasks that the worker no longer has.
+        gone: Vec<TaskId>,
+        /// Those of them that were told to stop and have ended, with their revisions.
         ended: Vec<(TaskId, u64)>,
     },
     /// Makes a credential. Answer: `Reply::Secret`.

@@ -9,6 +9,7 @@ use crate::flows::tasks::Task;
 use crate::machine::State;
 use crate::nodes::settings::MAX_NODES;
 use longshore_wire::NodeId;
+use longshore_wire::lease::LeaseLength;
 use longshore_wire::task::{NodeState, Ready, TaskState};
 use longshore_wire::worker::LEASE_WAIT_MS;
 use std::collections::BTreeMap;
@@ -41,14 +42,29 @@ impl Deadlines {
     /// The commands whose time has come. `now_ms` is of a monotonic clock, and was read after the state.
     pub fn due(&mut self, state: &State, now_ms: u64) -> Vec<Command> {
         (self.before, self.now_ms) = (std::mem::take(&mut self.since), now_ms);
-        let closing = state.nodes().filter_map(|node| Some((node.id, node.closing?.revision)));
-        let ended: Vec<_> =
-            closing.filter(|(_, revision)| self.age(Fact::Closing(*revision)) >= LEASE_WAIT_MS).collect();
-        let released = ended.chunks(MAX_NODES).map(|workers| Command::ReleaseWorkers(workers.to_vec()));
+        let released = self.ended_leases(state).into_iter();
         let has_waited = state.waits_for_old_leases() && self.age(Fact::LeaseWait) >= LEASE_WAIT_MS;
         let released = released.chain(has_waited.then_some(Command::EndLeaseWait));
         let waves = state.instances().filter_map(|instance| self.judge(state, instance, instance.rolling()?));
         released.chain(waves.map(Command::EndWave)).collect()
+    }
+
+    /// Frees the tasks of closing workers, each after the wait for its own lease.
+    fn ended_leases(&mut self, state: &State) -> Vec<Command> {
+        let mut ended = BTreeMap::<LeaseLength, Vec<_>>::new();
+        for (worker, revision) in state.nodes().filter_map(|node| Some((node.id, node.closing?.revision))) {
+            let age = self.age(Fact::Closing(revision));
+            let lengths = state.tasks_on(worker).filter(|task| task.has_lease()).map(|task| task.lease);
+            // The default length ends the closing itself, so it is due without a task too.
+            if let Some(length) = lengths.chain([LeaseLength::DEFAULT]).filter(|each| each.wait_ms() <= age).max() {
+                ended.entry(length).or_default().push((worker, revision));
+            }
+        }
+        let release = |up_to, workers: &[_]| match up_to {
+            LeaseLength::DEFAULT => Command::ReleaseWorkers(workers.to_vec()),
+            _ => Command::ReleaseLeases { workers: workers.to_vec(), up_to },
+        };
+        ended.iter().flat_map(|(up_to, all)| all.chunks(MAX_NODES).map(|workers| release(*up_to, workers))).collect()
     }
 
     /// Notes that a fact holds, and says for how many milliseconds it has held in every turn.

@@ -8,6 +8,7 @@ mod kv;
 mod level;
 mod membership;
 mod platform;
+mod reports;
 mod restore;
 mod site;
 mod topics;
@@ -178,9 +179,13 @@ impl State {
             Command::Assign(assignment) => self.assign(at, assignment),
             Command::CloseWorkers(workers) => self.close_workers(at, workers),
             Command::ReleaseWorkers(workers) => self.release_workers(workers),
+            Command::ReleaseLeases { workers, up_to } => self.release_leases(workers, *up_to),
             Command::NoteProblem { task, revision, problem } => self.note_problem(task, *revision, problem),
             Command::Fenced { task, fence, write } => self.fenced(at, task, *fence, write),
-            Command::ReportTasks { node, epoch, tasks, ended } => self.report_tasks(*node, *epoch, tasks, ended),
+            Command::ReportTasks { node, epoch, tasks, ended } => self.report_tasks(*node, *epoch, tasks, None, ended),
+            Command::ReportChanges { node, epoch, tasks, gone, ended } => {
+                self.report_tasks(*node, *epoch, tasks, Some(gone), ended)
+            }
             Command::CreateCredential { verifier, holder } => self.create_credential(at, verifier, holder.as_ref()),
             Command::AddSecret { verifier } => self.add_secret(at, verifier),
             Command::RetireSecret { credential, secret } => self.retire_secret(at, credential, *secret),

@@ -76,6 +76,11 @@ fn levels() {
 }
 
 #[test]
+fn short_leases() {
+    check("short_leases");
+}
+
+#[test]
 fn limits() {
     check("limits");
 }

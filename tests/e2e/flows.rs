@@ -3,7 +3,9 @@
 mod apply;
 mod data;
 mod health;
+mod leases;
 mod lists;
+mod log_growth;
 mod partitions;
 mod reports;
 mod rollout;

@@ -23,6 +23,7 @@
 
 mod call;
 mod ending;
+mod keep_alive;
 mod keeper;
 mod memory;
 mod reader;
@@ -56,7 +57,7 @@ use tokio::time::Instant;
 /// Limits and clocks of a session.
 #[derive(Debug, Clone)]
 pub struct SessionOptions {
-    /// Time between two pings; both sides send them.
+    /// Time between two pings; both sides send them. See also [`Session::expect_heartbeats`].
     pub ping_every: Duration,
     /// The session ends when nothing has arrived, or nothing that waits could be written, for this long.
     pub lost_after: Duration,
@@ -217,6 +218,18 @@ impl Session {
     /// Whether the session has ended or is about to end: nothing more can be sent.
     pub fn is_closed(&self) -> bool {
         self.0.with(|state| state.ending.is_some())
+    }
+
+    /// From now on a request and its reply cross this session at this interval, so pings only fill silence. A faster heartbeat
+    /// than the usual one shortens the time until the session is lost, and a slower one lengthens it.
+    pub fn expect_heartbeats(&self, every: Duration) {
+        self.0.with(|state| {
+            state.heartbeat = Some(keep_alive::allowed(every));
+            // The silence so far was measured against another limit.
+            state.last_received = Instant::now();
+            state.last_sent = state.last_sent.map(|_| state.last_received);
+        });
+        self.0.keep.notify_one();
     }
 
     /// When anything last arrived from the peer.

@@ -2,7 +2,7 @@
 //!
 //! | from → to | requests | notices | streams |
 //! |---|---|---|---|
-//! | worker → control node | `attach`, `report`, `lease`, `drain`, `drain_status`, `kv`, `topic`, `event`, `own_secret` | `node_info` | `tunnel`, `blob.get`, `file.get`, `members` |
+//! | worker → control node | `attach`, `report`, `changes`, `heartbeat`, `lease`, `drain`, `drain_status`, `kv`, `topic`, `event`, `own_secret` | `node_info`, `pace` | `tunnel`, `blob.get`, `file.get`, `members` |
 //! | control node → its own worker | `order`, `fetch` | `moved`, `cut_off`, `new_secret`, `ticket`, `labels` | `archive` |
 //! | joiner → control node | `join` | | |
 //! | client → control node | `kv` | | |
@@ -18,7 +18,14 @@
 pub const ATTACH: &str = "attach";
 /// A worker says what runs there. [`Report`](crate::worker::Report) → [`ReportReply`](crate::worker::ReportReply).
 pub const REPORT: &str = "report";
-/// A worker asks which exclusive tasks it may run on. Nothing → [`Lease`](crate::worker::Lease).
+/// The same as [`ReportChanges`](crate::heartbeat::ReportChanges) → [`ReportReply`](crate::worker::ReportReply).
+pub const CHANGES: &str = "changes";
+/// A worker lives, and renews its leases. [`Heartbeat`](crate::heartbeat::Heartbeat) →
+/// [`HeartbeatReply`](crate::heartbeat::HeartbeatReply).
+pub const HEARTBEAT: &str = "heartbeat";
+/// Milliseconds between a worker's heartbeats from now on.
+pub const PACE: &str = "pace";
+/// A worker without heartbeats asks which exclusive tasks it may run. Nothing → [`Lease`](crate::worker::Lease).
 pub const LEASE: &str = "lease";
 /// A worker asks whether a leased task may run a tick. [`TickClaim`](crate::schedule::TickClaim) → nothing.
 pub const CLAIM_TICK: &str = "claim_tick";

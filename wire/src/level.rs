@@ -14,6 +14,10 @@ pub const DURABLE_WORKERS: u32 = 4;
 pub const TOPICS: u32 = 5;
 /// Templates, secrets, health checks, schedules and numbered specifications.
 pub const SERVICES: u32 = 6;
+/// Heartbeats; reports and commits that carry only changes.
+pub const HEARTBEATS: u32 = 7;
+/// Leases of another length than the default. They are granted in heartbeats.
+pub const SHORT_LEASES: u32 = HEARTBEATS;
 /// Tokens with a selector, and the scope `metrics`.
 pub const SITE_TOKENS: u32 = 8;
 /// The highest level that this build knows.

@@ -101,6 +101,9 @@ pub struct ReportReply {
     pub index: u64,
     /// Other workers with the name of this one, by their short ids; some of them, if there are many.
     pub same_name: Vec<ShortId>,
+    /// Set if the next report may be [changes](crate::heartbeat::ReportChanges) of this one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub number: Option<u64>,
 }
 
 /// A worker asks to be drained, since its machine is about to go away.
@@ -120,7 +123,7 @@ pub struct Lease {
     pub index: u64,
 }
 
-/// An exclusive task without a newer lease gets SIGTERM after this time, in milliseconds.
+/// An exclusive task without a newer lease gets SIGTERM after this time, in milliseconds. [`crate::lease`] has shorter ones.
 pub const LEASE_TERM_MS: u64 = 30_000;
 /// And SIGKILL after this time.
 pub const LEASE_KILL_MS: u64 = 40_000;

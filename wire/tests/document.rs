@@ -161,7 +161,7 @@ fn the_workers_fields() {
     check("### Accepted", &accepted);
     check("### NodeInfo", &NodeInfo::default());
     check("### Report", &report());
-    check("### ReportReply", &ReportReply { index: 1, same_name: Vec::new() });
+    check("### ReportReply", &ReportReply { index: 1, same_name: Vec::new(), number: Some(1) });
     let status = TaskStatus {
         task: TaskId(String::new()),
         revision: 1,
@@ -227,6 +227,17 @@ fn the_workers_fields() {
 fn the_fields_of_schedules() {
     check("### RunResult", &RunResult { requested: true, skipped: 1, ..RunResult::default() });
     check("### TickClaim", &TickClaim { task: TaskId(String::new()), revision: 1, tick_ms: 1, token: 1 });
+}
+
+#[test]
+fn the_fields_of_heartbeats_and_changes() {
+    use longshore_wire::heartbeat::{Heartbeat, HeartbeatReply, Leases, ReportChanges};
+    check("### Heartbeat", &Heartbeat { leases: Some(1) });
+    let reply = HeartbeatReply { index: 1, leases: Some(Leases::default()), report: true, same_name: vec![ShortId(1)] };
+    check("### HeartbeatReply", &reply);
+    let status = serde_json::json!({"task": "", "revision": 1, "state": "running", "restarts": 0, "since_ms": 0});
+    let (tasks, gone) = (vec![serde_json::from_value(status).unwrap()], vec![TaskId(String::new())]);
+    check("### Changes", &ReportChanges { base: 1, state: NodeState::Ready, tasks, gone, archives: Some(Vec::new()) });
 }
 
 #[test]

@@ -13,6 +13,7 @@ mod connect;
 mod connection;
 mod dispatch;
 mod error;
+mod heartbeat;
 mod listen;
 mod report;
 mod secrets;
@@ -31,6 +32,7 @@ use crate::socket::CurrentSession;
 use connect::Wanted;
 use connection::{Attached, Connection, Directions};
 use error::{ConnectError, Redirect};
+use heartbeat::Heartbeats;
 use longshore_transport::Backoff;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -153,12 +155,16 @@ impl Link {
         }
     }
 
-    /// Makes a session the current one, and reports over it until the guard is dropped.
-    fn enter(&self, Attached { connection, accepted }: &Attached) -> DropGuard {
+    /// Makes a session the current one, and sends reports and heartbeats over it until the guard is dropped.
+    fn enter(&self, attached: &Attached) -> DropGuard {
+        let Attached { connection, accepted } = attached;
         let session = &connection.session;
         let reporting = CancellationToken::new();
-        let reporter = self.connector.reporter.clone().run(session.clone());
+        let reporter = self.connector.reporter.clone().run(session.clone(), accepted.level);
         self.background.tracker.spawn(reporting.clone().run_until_cancelled_owned(reporter));
+        let heartbeats =
+            Heartbeats::new(attached, self.connector.dispatch.tasks.clone(), self.connector.reporter.clone());
+        self.background.tracker.spawn(reporting.clone().run_until_cancelled_owned(heartbeats.run()));
         let announcing = Arc::clone(&self.connector).announce_runtimes(session.clone());
         self.background.tracker.spawn(reporting.clone().run_until_cancelled_owned(announcing));
         let carrier = session.peer().carrier;

@@ -42,6 +42,8 @@ pub struct Options {
     pub files: Vec<PathBuf>,
     /// Most bytes a second for each download.
     pub download_rate: Option<u64>,
+    /// Whether its line is metered: it then speaks less often while it is idle.
+    pub metered: bool,
     /// Pings and limits of its sessions.
     pub session: SessionOptions,
     /// Pauses between attempts to reach the cluster.

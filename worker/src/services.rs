@@ -81,7 +81,8 @@ impl Services {
         let ServiceOptions { options, folder, boot, tasks, archives, downloader, mailbox, session, background } = parts;
         let name = options.name.clone();
         let machine = Arc::new(Machine::new(folder.root().to_owned(), options.release.clone()));
-        background.spawn("machine report", Arc::clone(&machine).report(session));
+        let every = if options.metered { info::METERED_EVERY } else { info::EVERY };
+        background.spawn("machine report", Arc::clone(&machine).report(session, every));
         let folders = Folders { worker: name.clone(), allowed: options.files.clone() };
         Self(Arc::new(Inner {
             jobs: Arc::new(Jobs::new(boot, background.clone())),

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! Supervisor (handle) ──Message──▶ Actor ── a Machine for each task (pure) ──▶ guards, files, app sockets
-//!                     ◀──watch───    ▲ leases, janitor
+//!                     ◀──watch───    ▲ janitor
 //! ```
 //!
 //! A task does not depend on the worker: its parent is a guard, and its file is on disk. No task ends because the supervisor does,
@@ -19,7 +19,6 @@ mod foreign;
 mod guard;
 mod health;
 mod janitor;
-mod lease;
 mod log;
 mod log_page;
 mod machine;
@@ -32,6 +31,7 @@ mod runtimes;
 mod secrets;
 mod spawn;
 
+pub(crate) use clock::boot_ms;
 pub(crate) use data::DataStore;
 pub use guard::run_guard;
 pub(crate) use guard::{ExecGuard, ExecPlan, TasksUnit};
@@ -47,6 +47,8 @@ use crate::status::StatusKeeper;
 use crate::users::Users;
 use archives::Archives;
 use guard::link::GuardLink;
+use longshore_wire::heartbeat::Grant;
+use longshore_wire::lease::LeaseLength;
 use longshore_wire::log::{LogPage, LogRequest};
 use longshore_wire::secret::SecretValue;
 use longshore_wire::task::TaskStatus;
@@ -77,6 +79,8 @@ pub(crate) struct Context {
     pub(crate) allowed_users: Vec<String>,
     pub(crate) name: String,
     pub(crate) runtimes: Runtimes,
+    /// Whether the line to the cluster is metered.
+    pub(crate) metered: bool,
 }
 
 impl Context {
@@ -85,13 +89,22 @@ impl Context {
     }
 }
 
+/// The leases that this worker needs.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct LeaseNeeds {
+    /// The exclusive tasks, with their revisions.
+    pub(crate) tasks: Vec<(TaskId, u64)>,
+    /// The shortest length that was granted to any of them; the default before that.
+    pub(crate) shortest: LeaseLength,
+}
+
 /// A handle to the supervisor. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Supervisor {
     context: Arc<Context>,
     sender: mpsc::Sender<Message>,
     statuses: watch::Receiver<Vec<TaskStatus>>,
-    exclusive: watch::Receiver<Vec<(TaskId, u64)>>,
+    exclusive: watch::Receiver<LeaseNeeds>,
 }
 
 /// A message to the actor.
@@ -105,7 +118,7 @@ enum Message {
     /// The owner lets these revisions run. It was asked at this time.
     Lease {
         asked: u64,
-        tasks: Vec<(TaskId, u64)>,
+        tasks: Vec<Grant>,
     },
     Discard {
         garbage: janitor::Garbage,
@@ -132,7 +145,6 @@ impl Supervisor {
         let context = Arc::new(context);
         let actor = actor::Actor::start(Arc::clone(&context)).await?;
         let (statuses, exclusive) = (actor.statuses.subscribe(), actor.exclusive.subscribe());
-        background.spawn("leases", lease::renew(context.sockets.uplink().clone(), exclusive.clone(), sender.clone()));
         background.spawn("disk reserve", janitor::keep_reserve(Arc::clone(&context)));
         background.spawn("janitor", janitor::run(Arc::clone(&context), sender.clone()));
         background.spawn("runtimes", context.runtimes.clone().keep_searching(actor.runtimes_in_use()));
@@ -140,9 +152,20 @@ impl Supervisor {
         Ok(Self { context, sender, statuses, exclusive })
     }
 
-    /// Whether a task here needs a lease.
-    pub(crate) fn has_leases(&self) -> bool {
-        !self.exclusive.borrow().is_empty()
+    /// Follows the leases that the tasks need.
+    pub(crate) fn lease_needs(&self) -> watch::Receiver<LeaseNeeds> {
+        self.exclusive.clone()
+    }
+
+    /// The owner lets these tasks run. It was asked at this time of [`boot_ms`].
+    pub(crate) async fn grant(&self, asked: u64, tasks: Vec<Grant>) {
+        // Fails only when the worker stops.
+        let _ = self.sender.send(Message::Lease { asked, tasks }).await;
+    }
+
+    /// Whether the line to the cluster is metered.
+    pub(crate) fn is_metered(&self) -> bool {
+        self.context.metered
     }
 
     /// Follows the runtimes that this worker offers.

@@ -111,6 +111,7 @@ pub(crate) async fn context(dir: &Path, script: &str, tracker: &TaskTracker) -> 
         folder: folder.clone(),
         name: "w1".into(),
         allowed_users: Vec::new(),
+        metered: false,
         runtimes: Runtimes::find(&["exec".into()], longshore_upgrade::Upgrades::refused("this is a test")),
     };
     (folder, context, TaskSpec { digest, ..spec("t-1", &["./run.sh"]) })

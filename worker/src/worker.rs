@@ -16,6 +16,7 @@ use crate::tasks::{Context, DataStore, Runtimes, STOP_GRACE, Supervisor, TasksUn
 use crate::users::Users;
 use longshore_discovery::Discovery;
 use longshore_transport::{Identity, Keyring};
+use longshore_wire::lease::LeaseLength;
 use longshore_wire::task::NodeState;
 use longshore_wire::{ClusterUri, Code, Failure, NodeId, RequestId, Role};
 use std::io;
@@ -78,6 +79,7 @@ impl Worker {
             allowed_users: options.users.clone(),
             name: options.name.clone(),
             runtimes,
+            metered: options.metered,
         };
         let started = Supervisor::start(context, &background).await;
         let supervisor = started.map_err(|source| StartError::Folder { path: folder.tasks(), source })?;
@@ -150,9 +152,10 @@ impl Worker {
         let _ = self.session.clone().wait_for(Result::is_ok).await;
     }
 
-    /// Whether tasks lose their leases if this worker is down for long.
-    pub fn sustains_leases(&self) -> bool {
-        self.supervisor.has_leases()
+    /// The shortest lease that ends if this worker is down for long.
+    pub fn sustained_lease(&self) -> Option<LeaseLength> {
+        let needs = self.supervisor.lease_needs().borrow().clone();
+        (!needs.tasks.is_empty()).then_some(needs.shortest)
     }
 
     /// Lets the tasks run on when the worker stops, whatever [`Options::on_stop`] says: another process takes over.
@@ -189,7 +192,7 @@ impl Worker {
     async fn report_stopped(&self, time: Duration) {
         let Ok(session) = self.session.borrow().clone() else { return };
         match timeout(time, self.reporter.send(&session)).await {
-            Ok(Ok(_)) => {}
+            Ok(Ok(())) => {}
             Ok(Err(failure)) => tracing::warn!(%failure, "the owner did not take the last report"),
             Err(_) => tracing::warn!("the owner did not take the last report in time"),
         }

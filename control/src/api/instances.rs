@@ -15,6 +15,7 @@ use longshore_api::instances::{
 use longshore_api::{Consistency, Empty, Json, ReadQuery, Summary};
 use longshore_http::{Input, Problem, Reply, page};
 use longshore_state::{Command, InstanceSpec, Wanted, WhenLost};
+use longshore_wire::lease::LeaseLength;
 use longshore_wire::{Failure, Outcome};
 use serde_json::Value;
 use serde_json::value::RawValue;
@@ -36,7 +37,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
 }
 
 async fn start(api: Api, input: Input<2, (), StartFlow>) -> Result<Reply<Json<Instance>>, Problem> {
-    let StartFlow { instance, version, args, on, selector, when_lost, paused, dry_run, owner } = input.body;
+    let StartFlow { instance, version, args, on, selector, when_lost, lease_ms, paused, dry_run, owner } = input.body;
     let [app, flow] = input.path;
     let instance = instance.unwrap_or_else(|| default_name(&app, &flow));
     let spec = InstanceSpec {
@@ -47,6 +48,7 @@ async fn start(api: Api, input: Input<2, (), StartFlow>) -> Result<Reply<Json<In
         args: args.into_iter().map(argument).collect::<Result<_, _>>()?,
         when_lost: when_lost.map(self::when_lost).transpose()?,
         owner,
+        lease: lease_ms.map(lease).transpose()?,
         paused,
         selector: super::read::selector(&selector.unwrap_or_default(), &api.group.state())?.to_string(),
         ..on.map(placement).transpose()?.unwrap_or_default()
@@ -60,6 +62,10 @@ async fn start(api: Api, input: Input<2, (), StartFlow>) -> Result<Reply<Json<In
         return Ok(Reply::json(&Instance { dry_run, ..plan }).status(StatusCode::OK));
     }
     Ok(Reply::json(&commit(&api, &instance, Command::StartInstance(spec)).await?))
+}
+
+fn lease(millis: u64) -> Result<LeaseLength, Problem> {
+    millis.try_into().map_err(|range| Problem::invalid(format!("lease_ms: {range}")))
 }
 
 fn argument((name, json): (String, Box<RawValue>)) -> Result<(String, Value), Problem> {

@@ -27,7 +27,7 @@ pub(super) async fn run(mut leader: Leader) {
         drop(state);
         for command in &commands {
             match command {
-                Command::ReleaseWorkers(workers) => {
+                Command::ReleaseWorkers(workers) | Command::ReleaseLeases { workers, .. } => {
                     tracing::info!(workers = workers.len(), "the leases of lost workers have ended; their tasks move");
                 }
                 Command::EndWave(result) => tracing::info!(?result, "a wave of an upgrade has ended"),

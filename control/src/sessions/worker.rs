@@ -1,7 +1,7 @@
 //! Serves the sessions of workers.
 //!
 //! ```text
-//! attach ─▶ `workers` decide ─┬─ accepted ──▶ the proxy uses the session; then `report`, `lease`, `drain` and `kv`
+//! attach ─▶ `workers` decide ─┬─ accepted ──▶ the proxy uses the session; then `report`, `heartbeat`, `drain` and `kv`
 //!                             ├─ elsewhere ─▶ the session stays open for a tunnel
 //!                             └─ wait ──────▶ … or for the next attach
 //! tunnel ─▶ joined with a stream to the owner
@@ -11,6 +11,7 @@
 
 mod drain;
 mod events;
+mod reports;
 
 use super::admission::TicketSender;
 use super::credentials::{bind, unseal};
@@ -30,11 +31,12 @@ use longshore_transport::{
 use longshore_wire::credential::{NewSecret, OwnSecret};
 use longshore_wire::data::Removal;
 use longshore_wire::file::{FileContent, FileGet};
+use longshore_wire::heartbeat::Leases;
 use longshore_wire::info::{MAX_INFO, NodeSummary};
 use longshore_wire::level::DURABLE_WORKERS;
 use longshore_wire::peer::Tunnel;
 use longshore_wire::schedule::TickClaim;
-use longshore_wire::worker::{Attach, AttachReply, Report, ReportReply, TaskKv};
+use longshore_wire::worker::{Attach, AttachReply, TaskKv};
 use longshore_wire::{Code, Digest, Failure, NodeId, class, decode, encode};
 use serde::de::DeserializeOwned;
 use std::collections::BTreeSet;
@@ -50,8 +52,6 @@ const FIRST_ATTACH: Duration = Duration::from_secs(5);
 const UNUSED: Duration = Duration::from_secs(60);
 /// Time for a worker with a new owner to leave by itself.
 const MOVED: Duration = Duration::from_secs(20);
-/// Workers with the same name that a worker is told of.
-const MAX_NAMED: usize = 10;
 /// How often the use of a session is checked.
 const CHECK: Duration = Duration::from_secs(5);
 /// Downloads of one worker at a time. The rest waits, so that a slow worker does not take the places of all others.
@@ -97,6 +97,8 @@ struct WorkerSession {
     /// Whether the worker has asked to attach, and was not refused.
     has_asked: AtomicBool,
     ticket: TicketSender,
+    /// The last list that was granted in a heartbeat.
+    leases: Mutex<Leases>,
     /// [`FETCHES`]
     fetches: Semaphore,
 }
@@ -117,6 +119,7 @@ pub(super) fn start(
         connection: Mutex::default(),
         has_asked: false.into(),
         ticket: TicketSender::default(),
+        leases: Mutex::default(),
         fetches: Semaphore::new(FETCHES),
     });
     let session = Session::start(proven, options, Arc::new(WorkerService(Arc::clone(&worker))));
@@ -137,17 +140,7 @@ impl Service for WorkerService {
                 }
                 Err(failure) => request.reply(Err(failure)),
             },
-            class::REPORT => {
-                let reply = read::<Report>(&request.body).and_then(|report| this.report(report));
-                request.reply(reply.map(|reply| encode(&reply).into()));
-            }
-            class::LEASE => match this.connection().clone() {
-                Some(connection) => {
-                    let (proxies, number) = (this.shared.attaching.proxies.clone(), this.number);
-                    request.spawn(async move { Ok(encode(&proxies.lease(&connection, number).await?).into()) });
-                }
-                None => request.reply(Err(not_attached())),
-            },
+            class::REPORT | class::CHANGES | class::HEARTBEAT | class::LEASE => reports::answer(this, request),
             class::DRAIN | class::DRAIN_STATUS | class::EVENT | class::CLAIM_TICK if this.connection().is_none() => {
                 request.reply(Err(not_attached()))
             }
@@ -200,6 +193,9 @@ impl Service for WorkerService {
     }
 
     fn notify(&self, session: &Session, head: Head<'_>, body: Bytes) {
+        if head.class == class::PACE {
+            return reports::set_pace(session, &body);
+        }
         let info = (head.class == class::NODE_INFO && body.len() <= MAX_INFO).then(|| decode(&body));
         match (info, &*self.0.connection()) {
             (Some(Ok(info)), Some(connection)) => connection.note_info(&info),
@@ -315,19 +311,6 @@ impl WorkerSession {
         } else {
             self.shared.attaching.proxies.notify_moved(worker, &session).await;
         }
-    }
-
-    /// Gives a report to the proxy.
-    fn report(&self, report: Report) -> Result<ReportReply, Failure> {
-        let (group, worker) = (&self.shared.attaching.group, self.worker.node);
-        let state = group.state();
-        let report = state.relevant(worker, report);
-        if !self.connection().as_ref().is_some_and(|used| used.report(self.number, report)) {
-            return Err(not_attached());
-        }
-        let same_name = state.node(worker).into_iter().flat_map(|node| state.same_name(node));
-        let same_name = same_name.map(|other| other.short_id).take(MAX_NAMED).collect();
-        Ok(ReportReply { index: group.index(), same_name })
     }
 
     /// Joins a stream of the worker with one to its owner: a whole connection runs inside.

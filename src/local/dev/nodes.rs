@@ -240,6 +240,7 @@ impl Plan {
             exec: vec!["any".to_owned()],
             forward: vec![22],
             download_rate: None,
+            metered: false,
             files: vec![files],
             session: SessionOptions::default(),
             backoff: Backoff::default(),

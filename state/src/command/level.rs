@@ -7,7 +7,9 @@ use crate::flows::rollout::WaveResult;
 use crate::flows::spec::{InstanceSpec, UpgradeOptions};
 use crate::nodes::record::{ControlNode, WorkerNode};
 use crate::nodes::selector::Selector;
-use longshore_wire::level::{DURABLE_WORKERS, FIRST, FLEET, SERVICES, SITE_TOKENS, TOPICS, WORKER_LEVELS};
+use longshore_wire::level::{
+    DURABLE_WORKERS, FIRST, FLEET, HEARTBEATS, SERVICES, SHORT_LEASES, SITE_TOKENS, TOPICS, WORKER_LEVELS,
+};
 
 impl Command {
     /// The feature level that the command needs.
@@ -25,6 +27,8 @@ impl Command {
             Self::Admission(_) | Self::EndLeaseWait | Self::ReleaseInstance(_) => DURABLE_WORKERS,
             Self::RunNow { instance: _, node: _ } | Self::ClaimTick { node: _, claim: _ } => SERVICES,
             Self::SetPlatform { node: _, platform: _ } => SERVICES,
+            Self::ReportChanges { node: _, epoch: _, tasks: _, gone: _, ended: _ } => HEARTBEATS,
+            Self::ReleaseLeases { workers: _, up_to: _ } => SHORT_LEASES,
             Self::SetWorkerLevel { node: _, boot: _, level: _ } => WORKER_LEVELS,
             Self::ForgetWorkers { workers: _ }
             | Self::SetWorkerLimit { workers: _ }
@@ -63,11 +67,14 @@ impl Command {
                 on: _,
                 selector,
                 when_lost: _,
+                lease,
                 paused: _,
                 topic,
                 owner,
             }) => {
-                if owner.is_some() {
+                if lease.is_some() {
+                    SHORT_LEASES
+                } else if owner.is_some() {
                     SERVICES
                 } else if topic.is_some() {
                     TOPICS

@@ -156,6 +156,8 @@ Command::Webhook(WebhookCommand::Remove(name)) => on("webhook.removed", "removed
         | Command::CloseWorkers(_)
         | Command::ReleaseWorkers(_)
         | Command::ClaimTick { .. }
+        | Command::ReleaseLeases { .. }
+        | Command::ReportChanges { .. }
         | Command::NoteProblem { .. }
         | Command::Fenced { .. }
         | Command::ReportTasks { .. }

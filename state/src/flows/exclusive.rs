@@ -5,12 +5,16 @@
 //!   ▲──────── connected ───────┘
 //! ```
 //!
-//! Every lease was asked for before the closing was committed, so the worker has killed its tasks 40 s after that.
+//! Every lease was asked for before the closing was committed, so the worker has killed its tasks 40 s after that. Both times
+//! shrink with the length of a task's lease, and each task is freed at its own. docs/decisions/0030 has the proof.
 
 use crate::flows::Flows;
+use crate::flows::spec::{InstanceSpec, WhenLost};
 use crate::flows::tasks::Task;
 use crate::nodes::record::{Closing, Node};
 use crate::outcome::{At, Outcome, Reply};
+use longshore_wire::heartbeat::Grant;
+use longshore_wire::lease::LeaseLength;
 use longshore_wire::task::TaskStatus;
 use longshore_wire::worker::{Fence, LEASE_WAIT_MS};
 use longshore_wire::{Code, Failure, NodeId, TaskId};
@@ -20,17 +24,32 @@ use std::collections::BTreeSet;
 const MAX_NAMED: usize = 10;
 
 impl Closing {
-    /// When the wait ends, for people.
-    pub(crate) fn when(self, now_ms: u64) -> String {
-        let time = self.until_ms.div_ceil(1000);
-        match self.until_ms.saturating_sub(now_ms).div_ceil(1000) {
-            0 => format!("soon (a new leader waits {} s again)", LEASE_WAIT_MS / 1000),
+    /// When the wait for a lease of this length ends, for people.
+    pub(crate) fn when(self, lease: LeaseLength, now_ms: u64) -> String {
+        let until_ms = self.until_ms.saturating_sub(LEASE_WAIT_MS - lease.wait_ms());
+        let time = until_ms.div_ceil(1000);
+        match until_ms.saturating_sub(now_ms).div_ceil(1000) {
+            0 => format!("soon (a new leader waits {} s again)", lease.wait_ms().div_ceil(1000)),
             left => format!("at {:02}:{:02}:{:02} UTC, in {left} s", time / 3600 % 24, time / 60 % 60, time % 60),
         }
     }
 }
 
+/// The length of a new instance's leases.
+pub(crate) fn lease_length(spec: &InstanceSpec, when_lost: WhenLost) -> Result<LeaseLength, Failure> {
+    if spec.lease.is_some() && when_lost == WhenLost::Wait {
+        let why = "`--lease` is for tasks that leave a lost worker; those of `--on all`, `--when-lost wait` and pinned data have no lease";
+        return Err(Failure::new(Code::Invalid, why));
+    }
+    Ok(spec.lease.unwrap_or_default())
+}
+
 impl Flows {
+    /// The shortest lease of a worker's tasks; the default without any.
+    pub fn shortest_lease(&self, worker: NodeId) -> LeaseLength {
+        self.leased_tasks(worker).map(|task| task.lease).min().unwrap_or_default()
+    }
+
     /// The tasks that a worker needs leases for. Also those that are being stopped: a drain may give them minutes to end.
     pub fn leased_tasks(&self, worker: NodeId) -> impl Iterator<Item = &Task> {
         self.tasks_on(worker).filter(|task| task.has_lease() && (task.is_wanted() || task.status.is_some()))
@@ -38,13 +57,14 @@ impl Flows {
 
     /// The tasks and revisions that a lease covers now. Only tasks in the worker's last report: so a later report without a task
     /// proves its end, even if an order to start it is still on its way.
-    pub fn covered(&self, worker: NodeId, reported: &[TaskStatus]) -> Vec<(TaskId, u64)> {
+    pub fn covered(&self, worker: NodeId, reported: &[TaskStatus]) -> Vec<Grant> {
         let is_open = !self.waits_for_old_leases() && self.node(worker).is_some_and(|node| node.closing.is_none());
         let mut covered = Vec::new();
         for task in self.leased_tasks(worker).filter(|_| is_open) {
             let Some(status) = reported.iter().find(|status| status.task == task.id) else { continue };
             let revisions = BTreeSet::from([task.oldest, status.revision, task.revision]).into_iter();
-            covered.extend(revisions.filter(|each| task.may_run(*each)).map(|each| (task.id.clone(), each)));
+            covered
+                .extend(revisions.filter(|each| task.may_run(*each)).map(|each| (task.id.clone(), each, task.lease)));
         }
         covered
     }
@@ -63,12 +83,25 @@ impl Flows {
         for (worker, revision) in workers {
             let Ok(node) = self.worker_mut(*worker) else { continue };
             if node.closing.take_if(|closing| closing.revision == *revision).is_some() {
-                let ended = self.tasks_on(*worker).filter(|task| task.has_lease());
-                let ended: Vec<String> = ended.map(|task| task.instance.clone()).collect();
-                ended.iter().for_each(|instance| self.end_task(instance, *worker));
+                self.end_leased_tasks(*worker, LeaseLength::DEFAULT);
             }
         }
         Ok(Reply::Done)
+    }
+
+    pub(crate) fn release_leases(&mut self, workers: &[(NodeId, u64)], up_to: LeaseLength) -> Outcome {
+        for (worker, revision) in workers {
+            if self.node(*worker).and_then(|node| node.closing).is_some_and(|closing| closing.revision == *revision) {
+                self.end_leased_tasks(*worker, up_to);
+            }
+        }
+        Ok(Reply::Done)
+    }
+
+    fn end_leased_tasks(&mut self, worker: NodeId, up_to: LeaseLength) {
+        let ended = self.tasks_on(worker).filter(|task| task.has_lease() && task.lease <= up_to);
+        let ended: Vec<String> = ended.map(|task| task.instance.clone()).collect();
+        ended.iter().for_each(|instance| self.end_task(instance, worker));
     }
 
     /// Whether a node can be removed without a task running twice.
@@ -76,15 +109,13 @@ impl Flows {
     /// # Errors
     /// [`Code::Conflict`]: which tasks may still run there, and until when.
     pub fn check_no_leases(&self, node: &Node, now_ms: u64) -> Result<(), Failure> {
-        let running = self.tasks_on(node.id).filter(|task| task.leased && !task.state().is_final());
-        let tasks = running.map(|task| task.id.as_str()).take(MAX_NAMED).collect::<Vec<_>>().join(", ");
-        if tasks.is_empty() {
-            return Ok(());
-        }
+        let running = || self.tasks_on(node.id).filter(|task| task.leased && !task.state().is_final());
+        let Some(longest) = running().map(|task| task.lease).max() else { return Ok(()) };
+        let tasks = running().map(|task| task.id.as_str()).take(MAX_NAMED).collect::<Vec<_>>().join(", ");
         let name = &node.name;
         let why = if node.is_away() {
             let soon = Closing { revision: 0, until_ms: now_ms.saturating_add(LEASE_WAIT_MS) };
-            let when = node.closing.unwrap_or(soon).when(now_ms);
+            let when = node.closing.unwrap_or(soon).when(longest, now_ms);
             format!(
                 "exclusive tasks may still run on '{name}' ({tasks}) until their leases end {when}. Then they move by themselves, and the node can be removed; --force does not shorten this"
             )

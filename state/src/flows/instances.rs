@@ -42,6 +42,7 @@ impl Flows {
         check_args(spec, flow)?;
         super::topics::check_declared(spec.topic.as_deref(), flow, app.version)?;
         let when_lost = when_lost(spec, flow)?;
+        let lease = super::exclusive::lease_length(spec, when_lost)?;
         let (version, revision) = (app.version, self.next_stamp(at));
         // A stop has not reached the workers that a restored snapshot does not know.
         let is_unleased = spec.on != On::All && when_lost == WhenLost::Wait;
@@ -56,6 +57,7 @@ impl Flows {
             flow: spec.flow.clone(),
             args: spec.args.clone(),
             when_lost,
+            lease,
             completed: 0,
             completed_partitions: BTreeSet::new(),
             on: spec.on,

@@ -6,6 +6,7 @@ use crate::flows::spec::{On, WhenLost};
 use crate::flows::specification::Specification;
 use longshore_wire::Digest;
 use longshore_wire::app::Manifest;
+use longshore_wire::lease::LeaseLength;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
@@ -89,6 +90,9 @@ pub struct Instance {
     pub args: BTreeMap<String, Value>,
     /// What happens to a task whose worker is lost.
     pub when_lost: WhenLost,
+    /// The length of its tasks' leases, if they have any.
+    #[serde(default, skip_serializing_if = "longshore_wire::data::is_default")]
+    pub lease: LeaseLength,
     /// Tasks that were complete when their workers were removed. They do not run again.
     pub completed: usize,
     /// Partitions whose work is complete, and that no task holds any more.

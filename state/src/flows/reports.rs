@@ -25,11 +25,13 @@ enum Change {
 }
 
 impl Flows {
+    /// With `gone`, the report has only changes: of a task that is in neither list it says nothing.
     pub(crate) fn report_tasks(
         &mut self,
         worker: NodeId,
         epoch: Epoch,
         reported: &[TaskStatus],
+        gone: Option<&[TaskId]>,
         ended: &[(TaskId, u64)],
     ) -> Outcome {
         match self.owner_of(worker) {
@@ -38,7 +40,11 @@ impl Flows {
         }
         self.adopt_tasks(worker, reported);
         self.note_lost_runs(worker, reported);
-        for (instance, change) in self.changes(worker, reported, ended) {
+        let changes = self
+            .changes(worker, reported, gone, ended)
+            .into_iter()
+            .map(|(task, change)| (task.instance.clone(), change));
+        for (instance, change) in changes.collect::<Vec<_>>() {
             match change {
                 Change::Status(status) => self.change_task(&instance, worker, |task| task.take_status(status)),
                 Change::Ended => self.end_task(&instance, worker),
@@ -90,9 +96,17 @@ impl Flows {
         report
     }
 
-    /// Whether committing this report of a worker's tasks would change anything.
-    pub fn report_differs(&self, worker: NodeId, reported: &[TaskStatus], ended: &[(TaskId, u64)]) -> bool {
-        self.would_adopt(worker, reported) || !self.changes(worker, reported, ended).is_empty()
+    /// What a report of all tasks of a worker changes: the statuses that are news, and the tasks whose absence is.
+    pub(crate) fn news(
+        &self,
+        worker: NodeId,
+        reported: &[TaskStatus],
+        ended: &[(TaskId, u64)],
+    ) -> (Vec<TaskStatus>, Vec<TaskId>) {
+        let mut changed: BTreeSet<_> =
+            self.changes(worker, reported, None, ended).into_iter().map(|(task, _)| &task.id).collect();
+        let tasks = reported.iter().filter(|status| changed.remove(&status.task)).cloned().collect();
+        (tasks, changed.into_iter().cloned().collect())
     }
 
     /// The tasks of a worker that must end and are not in its report, with their revisions. The worker's proxy must leave out
@@ -104,15 +118,21 @@ impl Flows {
         ended.map(|task| (task.id.clone(), task.revision)).collect()
     }
 
-    /// What a report of all tasks of a worker changes, by instance. Unknown tasks and those of an older assignment are ignored:
-    /// the proxy stops or replaces them.
-    fn changes(&self, worker: NodeId, reported: &[TaskStatus], ended: &[(TaskId, u64)]) -> Vec<(String, Change)> {
+    /// What a report changes. Unknown tasks and those of an older assignment are ignored: the proxy stops or replaces them.
+    fn changes(
+        &self,
+        worker: NodeId,
+        reported: &[TaskStatus],
+        gone: Option<&[TaskId]>,
+        ended: &[(TaskId, u64)],
+    ) -> Vec<(&Task, Change)> {
         let by_id: BTreeMap<&TaskId, &TaskStatus> = reported.iter().map(|status| (&status.task, status)).collect();
         let is_ahead = |status: &TaskStatus, task: &Task| {
             (status.revision, status.update) > (task.revision, task.update) && status.revision <= self.stamp
         };
         let change = |task: &Task| match by_id.get(&task.id) {
             _ if task.is_done() => None,
+            None if gone.is_some_and(|gone| !gone.contains(&task.id)) => None,
             None if task.must_end() => {
                 ended.iter().any(|(id, at)| *id == task.id && *at == task.revision).then_some(Change::Ended)
             }
@@ -121,7 +141,7 @@ impl Flows {
             Some(status) if !task.may_run(status.revision) || task.status.as_ref() == Some(status) => None,
             Some(status) => Some(Change::Status(Some((*status).clone()))),
         };
-        self.tasks_on(worker).filter_map(|task| change(task).map(|change| (task.instance.clone(), change))).collect()
+        self.tasks_on(worker).filter_map(|task| Some((task, change(task)?))).collect()
     }
 }
 

@@ -1,5 +1,6 @@
 //! What operators say when they start or upgrade a flow.
 
+use longshore_wire::lease::LeaseLength;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -29,6 +30,9 @@ pub struct InstanceSpec {
     pub selector: String,
     /// `None` for `wait` on all workers, else `replace`.
     pub when_lost: Option<WhenLost>,
+    /// The length of its tasks' leases; `None` for the default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lease: Option<LeaseLength>,
     /// Whether its tasks wait until it is resumed.
     pub paused: bool,
     /// The topic whose partitions the workers share. Apply replaces `on` with their number.

@@ -7,6 +7,7 @@ use crate::flows::record::Instance;
 use crate::flows::spec::{On, WhenLost};
 use crate::nodes::record::Node;
 use crate::outcome::{At, Outcome, Reply};
+use longshore_wire::lease::LeaseLength;
 use longshore_wire::task::{TaskState, TaskStatus, WantedState};
 use longshore_wire::{Code, Failure, NodeId, Note, TaskId};
 use serde::{Deserialize, Serialize};
@@ -44,6 +45,9 @@ pub struct Task {
     pub exclusive: bool,
     /// Whether it runs only with a lease.
     pub leased: bool,
+    /// The length of that lease. It never changes: the leader waits out what was granted under it.
+    #[serde(default, skip_serializing_if = "longshore_wire::data::is_default")]
+    pub lease: LeaseLength,
     /// Set after a restore until its worker reports it. It is not started, since it may have moved.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) unconfirmed: bool,
@@ -94,6 +98,7 @@ impl Task {
             assigned: true,
             exclusive: instance.on != On::All,
             leased: instance.when_lost == WhenLost::Replace,
+            lease: instance.lease,
             unconfirmed: false,
             stop: None,
             partitions: BTreeMap::new(),

@@ -2,6 +2,7 @@
 
 use crate::flows::Flows;
 use crate::flows::tasks::Task;
+use longshore_wire::lease::LeaseLength;
 use longshore_wire::task::{NodeState, TaskState};
 
 /// A task is lost when its worker has been away for this long.
@@ -31,10 +32,11 @@ impl Flows {
         let name = self.node_name(task.node);
         let never_started = task.status.is_none() && task.assigned;
         let closing = self.node(task.node).and_then(|node| node.closing).filter(|_| task.leased);
-        let moves = closing.map(|closing| format!("; its lease ends {}", closing.when(now_ms))).unwrap_or_default();
+        let moves =
+            closing.map(|closing| format!("; its lease ends {}", closing.when(task.lease, now_ms))).unwrap_or_default();
         let is_on_its_way = never_started && task.is_wanted() && task.problem.is_none();
         if task.is_wanted()
-            && status.is_none()
+            && (status.is_none() || (last == TaskState::Pending && task.lease != LeaseLength::DEFAULT))
             && matches!(worker, Some(NodeState::Ready | NodeState::Standby))
             && let Some(reason) = self.needs_newer_worker(task).or_else(|| self.secret_problem(task))
         {
@@ -84,9 +86,10 @@ impl Flows {
     pub(crate) fn needs_newer_worker(&self, task: &Task) -> Option<String> {
         let node = self.node(task.node).filter(|node| node.known_level() < self.level())?;
         let (app, _) = self.flow_of(self.instance(&task.instance)?, task.version)?;
-        let (needed, known) = (app.manifest.level(), node.known_level());
+        let (needed, known) = (app.manifest.level().max(task.lease.level()), node.known_level());
+        let what = if needed == task.lease.level() { "`--lease`" } else { "the app" };
         (needed > known).then(|| {
-            format!("upgrade this worker: the app needs feature level {needed}, and '{}' has level {known}", node.name)
+            format!("upgrade this worker: {what} needs feature level {needed}, and '{}' has level {known}", node.name)
         })
     }
 }

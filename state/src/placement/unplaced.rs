@@ -65,7 +65,8 @@ impl State {
             None if free().any(|node| needs.level <= node.known_level()) => BEING_PLACED.to_owned(),
             None => match free().next() {
                 Some(old) => {
-                    format!("the app needs feature level {}; upgrade this worker: '{}'", needs.level, old.name)
+                    let what = if needs.level == instance.lease.level() { "`--lease`" } else { "the app" };
+                    format!("{what} needs feature level {}; upgrade this worker: '{}'", needs.level, old.name)
                 }
                 None => self.no_worker(&needs, has_task),
             },
@@ -77,7 +78,7 @@ impl State {
         let node = self.node(task.node)?;
         let what = if task.assigned { "let go of partitions" } else { "end" };
         let more = match node.closing {
-            Some(closing) if task.leased => format!("; its lease ends {}", closing.when(now_ms)),
+            Some(closing) if task.leased => format!("; its lease ends {}", closing.when(task.lease, now_ms)),
             _ if node.is_away() && !task.leased => {
                 format!("; if that machine is off for good, run `longshore node remove {} --force`", node.name)
             }

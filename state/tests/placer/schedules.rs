@@ -3,9 +3,10 @@
 
 use super::{EPOCH, cluster, commit, connected, id, register, start};
 use longshore_state::placement::Placer;
-use longshore_state::{Command, Deadlines, State, Target, UpgradeOptions, Wanted};
+use longshore_state::{Command, ControlNode, Deadlines, InstanceSpec, State, Target, UpgradeOptions, Wanted};
+use longshore_wire::level::SHORT_LEASES;
 use longshore_wire::task::{NodeState, TaskState, TaskStatus, WantedState};
-use longshore_wire::worker::LEASE_KILL_MS;
+use longshore_wire::{NodeId, RequestId};
 use proptest::prelude::*;
 use std::collections::BTreeSet;
 
@@ -53,7 +54,7 @@ impl World {
             4 => {
                 let wanted = [Wanted::Running, Wanted::Running, Wanted::Paused, Wanted::Stopped][dice % 4];
                 self.commit(Command::SetInstance { instance, wanted });
-                self.commit(start(name, on, ""));
+                self.commit(self.start(name, on, dice));
             }
             5 => self.commit(Command::Upgrade {
                 instance,
@@ -74,6 +75,14 @@ impl World {
         }
     }
 
+    /// An instance that starts again gets another lease than the tasks that it waits for.
+    fn start(&self, name: &str, on: &str, dice: usize) -> Command {
+        let Command::StartInstance(spec) = start(name, on, "") else { unreachable!() };
+        let millis = [None, Some(6000_u64), Some(5000), Some(18_000), None][dice % 5];
+        let lease = millis.filter(|_| self.state.level() >= SHORT_LEASES).map(|millis| millis.try_into().unwrap());
+        Command::StartInstance(InstanceSpec { lease, ..spec })
+    }
+
     fn want(&mut self, worker: usize, wanted: WantedState) {
         self.commit(Command::SetWanted { nodes: vec![id(worker)], wanted, grace_ms: None });
     }
@@ -87,10 +96,23 @@ impl World {
         }
     }
 
+    fn register(&mut self, worker: usize) {
+        self.commit(register(worker));
+        self.commit(Command::SetWorkerLevel { node: id(worker), boot: RequestId::default(), level: SHORT_LEASES });
+    }
+
+    fn raise_level(&mut self) {
+        let (node, boot, level) = (NodeId::from_u128(1), RequestId::default(), SHORT_LEASES);
+        let control = ControlNode { node, name: "c".into(), boot, addresses: vec![], release: "1".into(), level };
+        self.commit(Command::RegisterControl(control));
+        commit(&mut self.state, Command::SetLevel { level }).unwrap();
+        (0..WORKERS).for_each(|worker| self.commit(Command::SetWorkerLevel { node: id(worker), boot, level }));
+    }
+
     fn connect(&mut self, worker: usize) {
         let state = match self.state.node(id(worker)).map(|node| node.wanted) {
             _ if self.cut_off[worker] => NodeState::NotConnected,
-            None => return self.commit(register(worker)),
+            None => return self.register(worker),
             Some(WantedState::Ready) => NodeState::Ready,
             Some(WantedState::Standby) => NodeState::Standby,
             Some(WantedState::Drained) => NodeState::Stopping,
@@ -131,14 +153,20 @@ impl World {
     fn report(&mut self, worker: usize, dice: usize) {
         let (node, tasks) = (id(worker), self.statuses(worker));
         let ended = self.state.ended_tasks(node, &tasks);
-        self.propose(Command::ReportTasks { node, epoch: EPOCH, tasks, ended }, dice);
+        let Some(changes) = self.state.report_command(node, EPOCH, &tasks, ended.clone()) else { return };
+        let [mut by_changes, mut by_all] = [self.state.clone(), self.state.clone()];
+        let _ = commit(&mut by_changes, changes.clone());
+        let _ = commit(&mut by_all, Command::ReportTasks { node, epoch: EPOCH, tasks, ended });
+        assert!(by_changes.tasks().eq(by_all.tasks()), "committing only the changes gives the same tasks");
+        self.propose(changes, dice);
     }
 
     fn lease(&mut self, worker: usize) {
         let covered = self.state.covered(id(worker), &self.statuses(worker));
         for process in &mut self.workers[worker] {
-            if covered.contains(&(process.status.task.clone(), process.status.revision)) {
-                process.lease_ends = self.now + LEASE_KILL_MS;
+            let own = (&process.status.task, process.status.revision);
+            if let Some((.., length)) = covered.iter().find(|(task, revision, _)| (task, *revision) == own) {
+                process.lease_ends = self.now + length.kill_ms();
             }
         }
     }
@@ -183,7 +211,13 @@ proptest! {
     #[test]
     fn no_work_is_ever_held_by_two(schedule in prop::collection::vec((0..54_u8, 0..6720_usize), 600)) {
         let mut world = World { state: cluster(WORKERS), ..World::default() };
-        FLOWS.iter().for_each(|(name, on)| world.commit(start(name, on, "")));
+        // Below that level, all leases have the default length, and reports are committed whole.
+        if schedule[0].1 % 4 > 0 {
+            world.raise_level();
+        }
+        for ((name, on), (_, dice)) in FLOWS.iter().zip(&schedule[1..]) {
+            world.commit(world.start(name, on, *dice));
+        }
         for (action, dice) in schedule {
             world.act(action, dice);
             world.check();

@@ -142,6 +142,9 @@ impl Runner {
                 }
                 Command::CloseWorkers(workers) => format!("close {}", self.name(workers[0])),
                 Command::ReleaseWorkers(workers) => format!("release {}", self.name(workers[0].0)),
+                Command::ReleaseLeases { workers, up_to } => {
+                    format!("release {} up to {up_to}", self.name(workers[0].0))
+                }
                 Command::EndLeaseWait => "the old leases have expired".to_owned(),
                 Command::EndWave(_) => "the wave ends".to_owned(),
                 other => panic!("{other:?}"),
@@ -156,7 +159,7 @@ impl Runner {
         let reported: Vec<TaskStatus> = line.words[2..].iter().map(|word| self.status(word)).collect();
         let worker = self.id(line.word(1));
         let covered =
-            self.state.covered(worker, &reported).into_iter().map(|(task, revision)| format!("{task}@{revision}"));
+            self.state.covered(worker, &reported).into_iter().map(|(task, revision, _)| format!("{task}@{revision}"));
         self.answer(&format!("lease [{}]", covered.collect::<Vec<_>>().join(" ")));
     }
 

@@ -195,6 +195,10 @@ impl Runner {
             "label" => self.label(line),
             "forget" => Command::ForgetWorkers { workers: self.nodes(&line.words[1..]) },
             "worker-limit" => Command::SetWorkerLimit { workers: first.parse().ok() },
+            "worker-level" => {
+                let (node, boot) = (self.id(&first), RequestId::from_u128(1));
+                Command::SetWorkerLevel { node, boot, level: line.word(2).parse().unwrap() }
+            }
             "level" => Command::SetLevel { level: first.parse().unwrap() },
             "put" => Command::Kv(KvRequest::put(first, line.word(2))),
             "delete" => Command::Kv(KvRequest::delete(first)),
@@ -390,7 +394,7 @@ fn install(app: &str, line: &Line) -> Command {
     Command::InstallApp { manifest, digest, size: 100 }
 }
 
-/// `start INSTANCE app=A [flow=main] [on=all] [where=SELECTOR] [lost=wait] [paused=yes] [arg.NAME=VALUE]…`
+/// `start INSTANCE app=A [flow=main] [on=all] [where=SELECTOR] [lost=wait] [lease=MS] [paused=yes] [arg.NAME=VALUE]…`
 fn start(instance: &str, line: &Line) -> InstanceSpec {
     let or = |key: &str, default: &str| line.options.get(key).map_or(default, String::as_str).to_owned();
     let args = line.options.iter().filter_map(|(key, value)| Some((key.strip_prefix("arg.")?, value)));
@@ -402,6 +406,7 @@ fn start(instance: &str, line: &Line) -> InstanceSpec {
         args: args.map(|(key, value)| (key.to_owned(), Value::from(value.as_str()))).collect(),
         selector: or("where", ""),
         when_lost: serde_json::from_value(line.option("lost").into()).ok(),
+        lease: line.option("lease").parse::<u64>().ok().map(|millis| millis.try_into().unwrap()),
         paused: line.option("paused") == "yes",
         ..InstanceSpec::default()
     }

@@ -9,14 +9,14 @@ use std::fs;
 use std::path::Path;
 
 /// Starts a task that runs for long, and prints its process id first.
-fn start_task(cli: &Cli, folder: &Path, on: &str) -> Pid {
+fn start_task(cli: &Cli, folder: &Path, options: &[&str]) -> Pid {
     let app = folder.join("app");
     fs::create_dir(&app).unwrap();
     fs::write(app.join("app.toml"), "name = \"sleeper\"\nruntime = \"exec\"\n[flows.main]\nentry = [\"./run\"]\n")
         .unwrap();
     script(&app, "run", "echo $$\nexec sleep 1000");
     cli.text(&["app", "deploy", app.to_str().unwrap()]);
-    cli.text(&["flow", "start", "sleeper", "--name", "s", "--where", "name=w1", "--on", on, "--wait"]);
+    cli.text(&[&["flow", "start", "sleeper", "--name", "s", "--where", "name=w1", "--wait"], options].concat());
     wait_for("the task's process id", || {
         let text = task_log(cli)?;
         text.trim().parse().ok().and_then(Pid::from_raw).ok_or(text)
@@ -55,7 +55,7 @@ fn a_program_that_fails_gives_way_to_the_old_one_and_tasks_run_on() {
         list if list.as_array().map(Vec::len) == Some(2) => Ok(()),
         list => Err(list.to_string()),
     });
-    let task = start_task(&cli, folder, "all");
+    let task = start_task(&cli, folder, &[]);
     let task_runs_on = || {
         let log = wait_for("the task's output", || task_log(&cli));
         assert_eq!(log.trim(), task.as_raw_nonzero().to_string(), "it was started once");
@@ -160,10 +160,22 @@ fn an_upgrade_keeps_the_troy_runtime_and_a_failed_one_keeps_leases() {
         longshore_testkit::skip("longshore-flow, which `cargo test --workspace` builds");
     }
 
-    let task = start_task(&cli, folder, "one");
+    let task = start_task(&cli, folder, &["--on", "one"]);
     let failed = cli.run(&["node", "upgrade", &program(folder, "is-silent", 9, "exec cat"), "w1"]);
     assert!(stderr(&failed).contains("not connected after 12s"), "{}", stderr(&failed));
     assert_eq!(wait_for("the task's output", || task_log(&cli)).trim(), task.as_raw_nonzero().to_string());
+    assert_eq!(rustix::process::test_kill_process(task), Ok(()));
+}
+
+#[test]
+fn a_short_lease_shortens_the_trial_and_outlasts_it() {
+    let (single, _workers) = crate::harness::workers::scene(("LONGSHORE_WORKER__RUNTIMES", "exec"));
+    let (cli, folder) = (single.cli(), single.dir.path());
+    let task = start_task(&cli, folder, &["--on", "one", "--lease", "15s"]);
+    let failed = cli.run(&["node", "upgrade", &program(folder, "is-silent", 9, "exec cat"), "w1"]);
+    assert!(stderr(&failed).contains("not connected after 6s"), "{}", stderr(&failed));
+    // By now the last lease from before the trial has ended.
+    std::thread::sleep(std::time::Duration::from_secs(9));
     assert_eq!(rustix::process::test_kill_process(task), Ok(()));
 }
 

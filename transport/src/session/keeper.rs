@@ -1,7 +1,8 @@
 //! The keeper: starts the reader and the writer, sends pings, ends what takes too long, and closes the link.
 
+use super::keep_alive::KeepAlive;
 use super::shared::{Farewell, Shared, TASKS};
-use super::{Service, SessionOptions, reader, writer};
+use super::{Service, reader, writer};
 use crate::link::Io;
 use longshore_wire::frame::Kind;
 use longshore_wire::{Code, Failure};
@@ -33,13 +34,13 @@ pub(super) fn start(shared: Arc<Shared>, io: Box<dyn Io>, service: Arc<dyn Servi
     tasks.spawn(reader::run(Arc::clone(&shared), reading, service));
     tasks.spawn(writer::run(Arc::clone(&shared), writing));
     let now = Instant::now();
-    let keeper = Keeper { shared, next_ping: now, cut_at: None, woken: now };
+    let keeper = Keeper { shared, last_ping: None, cut_at: None, woken: now };
     TASKS.spawn(keeper.run(tasks));
 }
 
 struct Keeper {
     shared: Arc<Shared>,
-    next_ping: Instant,
+    last_ping: Option<Instant>,
     /// When the link is closed, whatever still waits.
     cut_at: Option<Instant>,
     /// When the keeper last meant to wake up.
@@ -102,7 +103,8 @@ impl Keeper {
     /// Does all that is due, and says when to look next.
     fn check_deadlines(&mut self) -> Instant {
         let now = Instant::now();
-        let SessionOptions { lost_after, ping_every, .. } = self.shared.options;
+        let keep_alive = KeepAlive::new(&self.shared.options, self.shared.with(|state| state.heartbeat));
+        let lost_after = keep_alive.lost_after;
         if now > self.woken + lost_after / 4 {
             // This process was stopped or starved. What the peer sent meanwhile waits in the socket: read that first.
             self.shared.with(|state| {
@@ -110,8 +112,8 @@ impl Keeper {
                 state.last_sent = state.last_sent.map(|_| now);
             });
         }
-        let (ending, last_received, last_sent) =
-            self.shared.with(|state| (state.ending.is_some(), state.last_received, state.last_sent));
+        let (ending, last_received, last_sent, last_taken) =
+            self.shared.with(|state| (state.ending.is_some(), state.last_received, state.last_sent, state.last_taken));
         if ending && self.cut_at.is_none() {
             self.cut_within(CLOSING);
         }
@@ -130,13 +132,18 @@ impl Keeper {
             self.shared.end(Failure::new(Code::Unavailable, message).into(), Farewell::Cut);
             return now;
         }
-        if now >= self.next_ping {
-            self.next_ping = now + ping_every;
+        let after = |last_ping| keep_alive.next_ping(last_ping, last_received.min(last_taken));
+        if self.last_ping.is_none_or(|last_ping| now >= after(last_ping)) {
+            self.last_ping = Some(now);
             self.shared.ping(now);
         }
         self.shared.end_overdue(now);
-        let times =
-            [Some(self.next_ping), Some(last_received + lost_after), last_sent.map(|at| at + lost_after), self.cut_at];
+        let times = [
+            self.last_ping.map(after),
+            Some(last_received + lost_after),
+            last_sent.map(|at| at + lost_after),
+            self.cut_at,
+        ];
         let wake = times.into_iter().flatten().min().unwrap_or(now);
         self.woken = self.shared.with(|state| {
             state.keeper_wakes_at =

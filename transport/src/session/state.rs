@@ -67,6 +67,10 @@ pub(super) struct State {
     pub(super) last_received: Instant,
     /// When bytes last left, while some wait to leave.
     pub(super) last_sent: Option<Instant>,
+    /// When the writer last took something to write.
+    pub(super) last_taken: Instant,
+    /// The interval of the heartbeats that cross this session, if any do.
+    pub(super) heartbeat: Option<Duration>,
     /// Time of the ping that is not answered yet, in nanoseconds since the start.
     pub(super) ping_sent: Option<u64>,
     pub(super) rtt: Option<Duration>,
@@ -121,6 +125,8 @@ impl State {
             keeper_wakes_at: now,
             last_received: now,
             last_sent: None,
+            last_taken: now,
+            heartbeat: None,
             ping_sent: None,
             rtt: None,
             ending: None,
@@ -186,7 +192,8 @@ impl State {
         self.take_aside(control, ASIDE_ABOVE);
         self.writing = control.len();
         self.batch += 1;
-        self.last_sent = Some(Instant::now());
+        self.last_taken = Instant::now();
+        self.last_sent = Some(self.last_taken);
         Output::Write(self.take_data(control))
     }
 

@@ -1,25 +1,31 @@
-//! Reports to the owner: at once when something changes, and every 10 s.
+//! Reports to the owner: everything at first, then what has changed. An owner without heartbeats gets everything, every 10 s.
 
 use crate::log_index::LogIndex;
 use crate::status::Status;
 use crate::tasks::archives::Archives;
 use longshore_transport::Session;
+use longshore_wire::heartbeat::ReportChanges;
+use longshore_wire::level::HEARTBEATS;
 use longshore_wire::task::TaskStatus;
 use longshore_wire::worker::{Report, ReportReply};
 use longshore_wire::{Code, DecodeError, Digest, Failure, ShortId, class, decode, encode};
 use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
 /// Changes within this time make one report: a task that starts goes through several states.
 const GATHER: Duration = Duration::from_millis(50);
-/// Longest time without a report.
+/// Longest time without a report to an owner that knows no heartbeats.
 const INTERVAL: Duration = Duration::from_secs(10);
 /// Pause before a failed report is repeated.
 const RETRY: Duration = Duration::from_secs(1);
 /// Time for the owner to take a report.
 const TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A report that the owner has, and its number there.
+type Base = (u64, Report);
 
 /// Makes the reports.
 #[derive(Clone)]
@@ -28,6 +34,10 @@ pub(crate) struct Reporter {
     tasks: watch::Receiver<Vec<TaskStatus>>,
     archives: watch::Receiver<BTreeSet<Digest>>,
     index: LogIndex,
+    /// Changes when the owner asks for a report.
+    wanted: watch::Sender<()>,
+    /// The other workers with the name of this one, as last logged.
+    same_name: Arc<Mutex<Vec<ShortId>>>,
 }
 
 impl Reporter {
@@ -38,7 +48,14 @@ impl Reporter {
         archives: &Archives,
         index: LogIndex,
     ) -> Self {
-        Self { status, tasks, archives: archives.held(), index }
+        Self {
+            status,
+            tasks,
+            archives: archives.held(),
+            index,
+            wanted: watch::Sender::new(()),
+            same_name: Arc::default(),
+        }
     }
 
     /// The present state.
@@ -47,47 +64,75 @@ impl Reporter {
         Report { state: self.status.borrow().reported(!tasks.is_empty()), tasks, archives }
     }
 
-    /// Sends one report. Returns other workers with the name of this one.
+    /// Makes the next report leave though nothing has changed.
+    pub(super) fn report_soon(&self) {
+        self.wanted.send_replace(());
+    }
+
+    /// Takes what the owner says in each answer.
+    pub(super) fn note_answer(&self, index: u64, same_name: Vec<ShortId>) {
+        self.index.note(index);
+        let mut known = self.same_name.lock().unwrap_or_else(PoisonError::into_inner);
+        if *known != same_name {
+            warn_of(&same_name);
+            *known = same_name;
+        }
+    }
+
+    /// Sends one full report.
     ///
     /// # Errors
     /// Why the owner did not take it.
-    pub(crate) async fn send(&self, session: &Session) -> Result<Vec<ShortId>, Failure> {
-        let reply = session.request(class::REPORT, encode(&self.report()), TIMEOUT).await?;
-        let wrong = |error: DecodeError| Failure::unknown(Code::Internal, format!("the owner's answer: {error}"));
-        let ReportReply { index, same_name } = decode(&reply).map_err(wrong)?;
-        self.index.note(index);
-        Ok(same_name)
+    pub(crate) async fn send(&self, session: &Session) -> Result<(), Failure> {
+        self.send_after(session, None).await.map(drop)
     }
 
-    /// Reports over a session until it ends.
-    pub(super) async fn run(mut self, session: Session) {
+    /// Sends the changes since a numbered report, or everything. Returns the base of the next changes, if the owner offers one.
+    async fn send_after(&self, session: &Session, base: Option<Base>) -> Result<Option<Base>, Failure> {
+        let report = self.report();
+        let (class, body) = match base {
+            Some((number, before)) => (class::CHANGES, encode(&ReportChanges::between(number, &before, &report))),
+            None => (class::REPORT, encode(&report)),
+        };
+        let reply = session.request(class, body, TIMEOUT).await?;
+        let wrong = |error: DecodeError| Failure::unknown(Code::Internal, format!("the owner's answer: {error}"));
+        let ReportReply { index, same_name, number } = decode(&reply).map_err(wrong)?;
+        self.note_answer(index, same_name);
+        Ok(number.map(|number| (number, report)))
+    }
+
+    /// Reports over a session until it ends. The owner knows this feature level.
+    pub(super) async fn run(mut self, session: Session, level: u32) {
         // The report in the attach may be older than the last change.
         self.status.mark_changed();
-        let (mut pause, mut known) = (INTERVAL, Vec::new());
+        let interval = (level < HEARTBEATS).then_some(INTERVAL);
+        let (mut pause, mut base, mut wanted) = (interval, None, self.wanted.subscribe());
         loop {
             tokio::select! {
                 _ = session.closed() => return,
                 Ok(()) = self.status.changed() => {}
                 Ok(()) = self.tasks.changed() => {}
                 Ok(()) = self.archives.changed() => {}
-                () = sleep(pause) => {}
+                Ok(()) = wanted.changed() => {}
+                () = sleep(pause.unwrap_or_default()), if pause.is_some() => {}
             }
             sleep(GATHER).await;
             self.status.mark_unchanged();
             self.tasks.mark_unchanged();
             self.archives.mark_unchanged();
-            pause = match self.send(&session).await {
-                Ok(same_name) => {
-                    if known != same_name {
-                        warn_of(&same_name);
-                        known = same_name;
-                    }
-                    // The state changes by itself once the tasks have been told.
-                    self.status.borrow().notice().unwrap_or(INTERVAL)
+            wanted.mark_unchanged();
+            // The state changes by itself once the tasks have been told. Read first: that may happen while the report travels.
+            let notice = self.status.borrow().notice();
+            pause = match self.send_after(&session, base.take()).await {
+                Ok(next) => {
+                    base = next;
+                    notice.or(interval)
                 }
+                // The owner lacks the base, and takes a full report at once.
+                Err(Failure { code: Code::Conflict, .. }) => Some(Duration::ZERO),
                 Err(failure) => {
                     tracing::debug!(%failure, "the owner did not take a report");
-                    RETRY
+                    Some(RETRY)
                 }
             };
         }

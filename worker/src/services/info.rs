@@ -1,4 +1,4 @@
-//! What this machine is, and how much of it is in use; told to the owner every 30 s, and as soon as the machine has changed.
+//! What this machine is, and how much of it is in use; told to the owner every minute, and as soon as the machine has changed.
 
 use crate::socket::CurrentSession;
 use longshore_wire::info::{Disk, NodeInfo, Space};
@@ -13,7 +13,9 @@ use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 /// Time between two reports.
-const EVERY: Duration = Duration::from_secs(30);
+pub(super) const EVERY: Duration = Duration::from_secs(60);
+/// The same on a metered line.
+pub(super) const METERED_EVERY: Duration = Duration::from_secs(600);
 /// How often changes are looked for.
 const CHECK: Duration = Duration::from_secs(10);
 /// A disk that does not answer must not keep anybody waiting.
@@ -55,15 +57,15 @@ impl Machine {
     }
 
     /// Reports to the owner for as long as the worker runs.
-    pub(crate) async fn report(self: Arc<Self>, mut session: watch::Receiver<CurrentSession>) {
+    pub(crate) async fn report(self: Arc<Self>, mut session: watch::Receiver<CurrentSession>, every: Duration) {
         let mut last: Option<(Instant, NodeInfo)> = None;
         loop {
             let current = session.borrow_and_update().clone();
             if let Ok(session) = current
-                && let Ok(info) = self.info().await
+                && let Ok(info) = self.info().await.map(for_owner)
             {
                 let is_due =
-                    |(at, before): &(Instant, NodeInfo)| at.elapsed() >= EVERY || !info.is_same_machine(before);
+                    |(at, before): &(Instant, NodeInfo)| at.elapsed() >= every || !info.is_same_machine(before);
                 if last.as_ref().is_none_or(is_due) && session.notify(class::NODE_INFO, encode(&info)).await.is_ok() {
                     last = Some((Instant::now(), info));
                 }
@@ -78,6 +80,12 @@ impl Machine {
             }
         }
     }
+}
+
+/// The owner keeps only a summary. Containers bring addresses and mounts, which would make the traffic grow with the tasks.
+fn for_owner(mut info: NodeInfo) -> NodeInfo {
+    info.disks.truncate(1);
+    NodeInfo { addresses: Vec::new(), ..info }
 }
 
 /// Asks the system. Blocks.

@@ -12,7 +12,7 @@ use longshore_wire::data::{Removal, RemovalAction};
 use longshore_wire::kv::{KvAnswer, KvReply, KvRequest, WriteId};
 use longshore_wire::schedule::TickClaim;
 use longshore_wire::topic::TopicReply;
-use longshore_wire::worker::{Lease, TaskKv, TaskTopic, TopicAnswer};
+use longshore_wire::worker::{TaskKv, TaskTopic, TopicAnswer};
 use longshore_wire::{Code, Failure, Outcome, RequestId, TaskId, class, decode, encode};
 use serde::de::DeserializeOwned;
 use std::collections::BTreeSet;
@@ -130,23 +130,6 @@ impl Uplink {
         let deadline = Instant::now() + DEADLINE;
         let session = self.session(deadline).await?;
         session.request(class, body, deadline.saturating_duration_since(Instant::now())).await
-    }
-
-    /// Resolves when there is a session, or the worker stops.
-    pub(crate) async fn connected(&self) {
-        let _ = self.session.clone().wait_for(is_live).await;
-    }
-
-    /// Asks the owner which exclusive tasks may run, with their revisions.
-    ///
-    /// # Errors
-    /// When it has not said so within this time.
-    pub(crate) async fn lease(&self, time: Duration) -> Result<Vec<(TaskId, u64)>, Failure> {
-        let answer = self.session(Instant::now()).await?.request(class::LEASE, Bytes::new(), time).await?;
-        let wrong = |error| Failure::new(Code::Internal, format!("the owner's answer: {error}"));
-        let Lease { tasks, index } = decode(&answer).map_err(wrong)?;
-        self.index.note(index);
-        Ok(tasks)
     }
 
     /// Asks the cluster whether a leased task may run a tick.

@@ -5,10 +5,11 @@ mod task;
 
 use super::clock::{boot_ms, millis};
 use super::data::owner;
+use super::guard::Lease;
 use super::janitor::Garbage;
 use super::machine::{Action, LONGEST_GRACE, Machine, stop_timeout};
 use super::process::kill_all_of;
-use super::{Context, Message, blocking, record, secrets};
+use super::{Context, LeaseNeeds, Message, blocking, record, secrets};
 use crate::data_folder::check_task_id;
 use longshore_wire::app::check_name;
 use longshore_wire::secret::SecretValue;
@@ -28,8 +29,7 @@ pub(super) struct Actor {
     tasks: BTreeMap<TaskId, Task>,
     runs: Runs,
     pub(super) statuses: watch::Sender<Vec<TaskStatus>>,
-    /// The tasks that need a lease, with their revisions.
-    pub(super) exclusive: watch::Sender<Vec<(TaskId, u64)>>,
+    pub(super) exclusive: watch::Sender<LeaseNeeds>,
     /// The worker stops: nothing is started any more. These wait until no task runs.
     stopping: Option<Vec<oneshot::Sender<()>>>,
 }
@@ -153,8 +153,8 @@ impl Actor {
                 let _ = done.send(result);
             }
             Message::Lease { asked, tasks } => {
-                for (id, revision) in tasks {
-                    self.tasks.entry(id).and_modify(|task| task.machine.leased(revision, asked));
+                for (id, revision, length) in tasks {
+                    self.tasks.entry(id).and_modify(|task| task.machine.leased(revision, Lease { asked, length }));
                 }
             }
             Message::Tidy { app } => self.kill_rest(&app).await,
@@ -287,8 +287,10 @@ impl Actor {
             .set_running(self.machines().filter_map(Machine::run).map(|run| run.spec().digest).collect());
         set(&self.context.data.in_use, self.machines().flat_map(Machine::specs).map(owner).collect());
         set(&self.statuses, self.machines().map(|machine| machine.status(now)).collect());
-        let exclusive = self.machines().filter(|machine| machine.needs_lease()).map(Machine::spec);
-        set(&self.exclusive, exclusive.map(|spec| (spec.task.clone(), spec.revision)).collect());
+        let exclusive = || self.machines().filter(|machine| machine.needs_lease());
+        let tasks = exclusive().map(Machine::spec).map(|spec| (spec.task.clone(), spec.revision)).collect();
+        let shortest = exclusive().filter_map(Machine::lease_length).min().unwrap_or_default();
+        set(&self.exclusive, LeaseNeeds { tasks, shortest });
     }
 }
 

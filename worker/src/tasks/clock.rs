@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::io::{Interest, unix::AsyncFd};
 
 /// The time now.
-pub(super) fn boot_ms() -> u64 {
+pub(crate) fn boot_ms() -> u64 {
     let now = clock_gettime(ClockId::Boottime);
     now.tv_sec.unsigned_abs() * 1000 + millis(Duration::from_nanos(u64::try_from(now.tv_nsec).unwrap_or(0)))
 }

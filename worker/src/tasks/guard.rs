@@ -29,8 +29,8 @@ use super::docker::{Container, remove_container};
 use super::process::Process;
 use longshore_wire::Digest;
 use longshore_wire::data::is_default;
+use longshore_wire::lease::LeaseLength;
 use longshore_wire::task::{Limits, StopSignal};
-use longshore_wire::worker::{LEASE_KILL_MS, LEASE_TERM_MS};
 use rustix::net::SendFlags;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -99,9 +99,25 @@ pub(super) enum Pause {
 pub(super) struct Wish {
     /// When the worker has asked for the last lease that it got. A guard keeps the latest one that it has heard of.
     pub(super) lease: Option<u64>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(super) lease_length: LeaseLength,
     pub(super) stop: Option<Deadlines>,
     pub(super) paused: bool,
     pub(super) ready: bool,
+}
+
+/// A lease that the owner has granted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Lease {
+    /// When the worker has asked for it.
+    pub(super) asked: u64,
+    pub(super) length: LeaseLength,
+}
+
+impl Lease {
+    pub(super) const fn deadlines(self) -> Deadlines {
+        Deadlines { term: self.asked + self.length.term_ms(), kill: self.asked + self.length.kill_ms() }
+    }
 }
 
 /// When a task gets SIGTERM and SIGKILL.
@@ -119,10 +135,23 @@ impl Deadlines {
 }
 
 impl Wish {
-    /// By the lease and by an order to stop.
+    fn granted(&self) -> Option<Lease> {
+        self.lease.map(|asked| Lease { asked, length: self.lease_length })
+    }
+
+    /// With this lease, unless its own was asked for later.
+    pub(super) fn renewed(self, lease: Option<Lease>) -> Self {
+        match lease {
+            Some(Lease { asked, length }) if self.lease < Some(asked) => {
+                Self { lease: Some(asked), lease_length: length, ..self }
+            }
+            _ => self,
+        }
+    }
+
+    /// By the lease and by an order to stop, whichever is earlier: no stop timeout outlasts the lease.
     pub(super) fn deadlines(&self) -> Option<Deadlines> {
-        let lease = self.lease.map(|asked| Deadlines { term: asked + LEASE_TERM_MS, kill: asked + LEASE_KILL_MS });
-        lease.map(|lease| lease.or_earlier(self.stop)).or(self.stop)
+        self.granted().map(|lease| lease.deadlines().or_earlier(self.stop)).or(self.stop)
     }
 }
 
@@ -134,9 +163,17 @@ struct Status {
     /// The program does not run, so the task must not become ready: it has not started yet, or it has already ended.
     is_preparing: bool,
     lease: Option<u64>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    lease_length: LeaseLength,
     /// Why the guard ends the task by itself.
     cause: Option<Cause>,
     end: Option<End>,
+}
+
+impl Status {
+    fn granted(&self) -> Option<Lease> {
+        self.lease.map(|asked| Lease { asked, length: self.lease_length })
+    }
 }
 
 /// What a guard says while its run lasts.

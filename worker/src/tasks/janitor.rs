@@ -25,6 +25,8 @@ const MIN_AGE: Duration = Duration::from_secs(3600);
 const ARCHIVE_BYTES: u64 = 1 << 30;
 /// How often the owner is asked for removed apps, beside when it takes an archive away.
 const ASK_EVERY: Duration = Duration::from_secs(40);
+/// The same on a metered line.
+const ASK_METERED: Duration = Duration::from_secs(600);
 /// How often ages and sizes are checked, which reads many folders.
 const MEASURE_EVERY: Duration = Duration::from_secs(600);
 /// A container engine that hangs must not keep files from being removed.
@@ -62,7 +64,7 @@ pub(super) async fn run(context: Arc<Context>, actor: mpsc::Sender<Message>) {
             tracing::warn!(%error, "files that are no longer needed cannot be removed");
         }
         let _ = timeout(ENGINE_WAIT, context.runtimes.sweep(&context.folder.archives())).await;
-        let _ = timeout(ASK_EVERY, archives.changed()).await;
+        let _ = timeout(if context.metered { ASK_METERED } else { ASK_EVERY }, archives.changed()).await;
     }
 }
 

@@ -18,12 +18,12 @@ mod run;
 mod scheduled;
 mod stored;
 
-use super::guard::{Cause, End};
+use super::guard::{Cause, End, Lease};
 use calendar::Calendar;
 pub(super) use health::Verdict;
 use longshore_wire::health::HealthStatus;
+use longshore_wire::lease::LeaseLength;
 use longshore_wire::task::{RestartPolicy, TaskSpec, TaskState, TaskStatus};
-use longshore_wire::worker::LEASE_TERM_MS;
 pub(super) use losses::Losses;
 use run::Reason;
 pub(super) use run::{Activity, LONGEST_GRACE, Run, stop_timeout};
@@ -36,8 +36,6 @@ const FIRST_PAUSE: u64 = 1000;
 const LONGEST_PAUSE: u64 = 60_000;
 /// After a run of this length the next pause is the first one again.
 const STEADY: u64 = 60_000;
-/// No process begins under a lease that is older: it would hardly be ready before it must end.
-const FRESH_LEASE: u64 = LEASE_TERM_MS / 2;
 
 /// What the supervisor has to do now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -61,8 +59,8 @@ pub(super) struct Machine {
     calendar: Option<Calendar>,
     /// The state that was last reported, and since when, in Unix milliseconds.
     since: Option<(TaskState, u64)>,
-    /// When the last lease for this revision was asked for. A worker that starts again must ask again.
-    lease: Option<u64>,
+    /// The last lease for this revision. A worker that starts again must ask again.
+    lease: Option<Lease>,
     /// For an orphan: the revision whose order takes its process over.
     adoptable: Option<u64>,
 }
@@ -166,16 +164,22 @@ impl Machine {
         self.run.iter_mut().for_each(|run| run.stop(grace, now));
     }
 
-    /// The owner has granted a lease for this revision, which was asked for at this time.
-    pub(super) fn leased(&mut self, revision: u64, asked: u64) {
+    /// The owner has granted a lease for this revision.
+    pub(super) fn leased(&mut self, revision: u64, lease: Lease) {
         if revision == self.spec.revision {
-            self.lease = Some(asked);
+            self.lease = Some(lease);
         }
-        self.run.iter_mut().for_each(|run| run.leased(revision, asked));
+        self.run.iter_mut().for_each(|run| run.leased(revision, lease));
     }
 
+    /// The length of its last lease.
+    pub(super) fn lease_length(&self) -> Option<LeaseLength> {
+        self.lease.or_else(|| self.run.as_ref()?.lease).map(|lease| lease.length)
+    }
+
+    /// No process begins under a lease that is half over: it would hardly be ready before it must end.
     fn lacks_lease(&self, now: u64) -> bool {
-        self.spec.exclusive && self.lease.is_none_or(|asked| asked + FRESH_LEASE <= now)
+        self.spec.exclusive && self.lease.is_none_or(|Lease { asked, length }| asked + length.term_ms() / 2 <= now)
     }
 
     /// Time has passed, or something has happened.

@@ -23,6 +23,7 @@ pub(super) fn instance(context: &Context, state: &State, instance: &Instance) ->
         selector: instance.selector.clone(),
         args: state.args_of(instance),
         when_lost: when_lost(instance.when_lost),
+        lease_ms: (instance.when_lost == WhenLost::Replace).then_some(instance.lease.term_ms()),
         data: Some(data_policy(state.data_policy(instance))),
         previous_version: instance.previous,
         revision: instance.spec_revision(),

@@ -201,7 +201,7 @@ impl Actor {
     /// missing session is not reported yet.
     fn report_status(&mut self, state: &State, view: &View, epoch: Epoch) -> Option<Instant> {
         let record = state.node(self.worker())?;
-        let grace_ends = report::grace_ends(view, self.shared().attach_grace);
+        let grace_ends = report::grace_ends(view, self.shared().attach_grace, state.shortest_lease(record.id));
         let in_grace = grace_ends > Instant::now();
         // First the ends of its tasks, so that no list shows a stopped worker with a task.
         let is_early = |status: &report::Status| {
@@ -229,8 +229,7 @@ impl Actor {
         let mut ended = state.ended_tasks(self.worker(), &report.tasks);
         let is_proof = |task: &TaskId| view.has_reported || state.task(task).is_some_and(|task| !task.exclusive);
         ended.retain(|(task, _)| is_proof(task) && !self.may_start(task));
-        if state.report_differs(self.worker(), &report.tasks, &ended) {
-            let command = Command::ReportTasks { node: self.worker(), epoch, tasks: report.tasks.clone(), ended };
+        if let Some(command) = state.report_command(self.worker(), epoch, &report.tasks, ended) {
             self.start(Job::ReportTasks, propose(self.shared().group.clone(), command));
         }
     }

@@ -5,13 +5,18 @@
 use super::clones::ALARM_ENDS_AFTER;
 use longshore_state::CloneAlarm;
 use longshore_transport::{Ending, Session};
+use longshore_wire::heartbeat::ReportChanges;
 use longshore_wire::info::{NodeInfo, NodeSummary};
 use longshore_wire::worker::{LEASE_WAIT_MS, Report};
 use longshore_wire::{Code, Digest, Failure, NodeId, RequestId};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
+
+/// Numbers the reports of all workers: a session can outlast a [`WorkerConnection`].
+static REPORTS: AtomicU64 = AtomicU64::new(1);
 
 /// A session over which a worker has attached.
 #[derive(Debug, Clone)]
@@ -39,6 +44,10 @@ struct State {
     attached: Option<Attached>,
     report: Option<Report>,
     has_reported: bool,
+    /// The number of the report, if nothing of it was left out. Only then can changes follow it.
+    base: Option<u64>,
+    /// Whether the report names an archive that the worker has not reported itself.
+    assumes_archive: bool,
     /// When the last session ended, or this node became the owner.
     without_since: Instant,
     /// When anything last arrived over the last session, or this node became the owner.
@@ -85,6 +94,8 @@ impl WorkerConnection {
             attached: None,
             report: None,
             has_reported: false,
+            base: None,
+            assumes_archive: false,
             without_since,
             last_heard,
             was_attached: false,
@@ -154,7 +165,7 @@ impl WorkerConnection {
         let boot = attached.boot;
         let before = {
             let mut state = self.state();
-            (state.report, state.has_reported) = (Some(report), false);
+            (state.report, state.has_reported, state.base) = (Some(report), false, None);
             state.was_attached = true;
             if state.clone.as_ref().is_some_and(|(alarm, _)| alarm.boot == boot) {
                 state.clone_attached = Some(Instant::now());
@@ -169,17 +180,32 @@ impl WorkerConnection {
         self.wake_proxy();
     }
 
-    /// Takes a report; false when it came over a session that is not in use any more.
-    pub(crate) fn report(&self, number: u64, report: Report) -> bool {
+    /// Takes a report, and returns its number; `None` when it came over a session that is not in use any more.
+    pub(crate) fn report(&self, session: u64, report: Report, is_whole: bool) -> Option<u64> {
+        let number = REPORTS.fetch_add(1, Ordering::Relaxed);
         {
             let mut state = self.state();
-            if !state.uses(number) {
-                return false;
+            if !state.uses(session) {
+                return None;
             }
             (state.report, state.has_reported) = (Some(report), true);
+            (state.base, state.assumes_archive) = (is_whole.then_some(number), false);
         }
         self.wake_proxy();
-        true
+        Some(number)
+    }
+
+    /// The last report, if these changes lead from it to all that the worker has.
+    pub(crate) fn base_of(&self, changes: &ReportChanges) -> Option<Report> {
+        let state = self.state();
+        let fits = state.base == Some(changes.base) && (!state.assumes_archive || changes.archives.is_some());
+        state.report.as_ref().filter(|_| fits).cloned()
+    }
+
+    /// Whether the worker must report though nothing has changed there.
+    pub(crate) fn needs_report(&self) -> bool {
+        let state = self.state();
+        !state.has_reported || state.base.is_none() || state.assumes_archive
     }
 
     /// Notes what the worker says of its machine.
@@ -205,6 +231,7 @@ impl WorkerConnection {
         let mut state = self.state();
         if let Some(report) = state.report.as_mut().filter(|report| !report.archives.contains(&digest)) {
             report.archives.push(digest);
+            state.assumes_archive = true;
         }
     }
 

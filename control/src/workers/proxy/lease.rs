@@ -1,7 +1,7 @@
 //! Answers a worker that asks which exclusive tasks it may run.
 
 use super::{Proxies, WorkerConnection};
-use longshore_wire::worker::Lease;
+use longshore_wire::heartbeat::Grant;
 use longshore_wire::{Code, Failure};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -12,12 +12,14 @@ const HOLD: Duration = Duration::from_secs(1);
 const CHECK: Duration = Duration::from_millis(50);
 
 impl Proxies {
-    /// The lease for the worker of a session.
+    /// The leases for the worker of a session.
     ///
     /// # Errors
     /// Without a majority, and when this node does not drive the worker over this session.
-    pub(crate) async fn lease(&self, connection: &WorkerConnection, session: u64) -> Result<Lease, Failure> {
-        let (group, worker, until) = (&self.shared.group, connection.worker(), Instant::now() + HOLD);
+    pub(crate) async fn lease(&self, connection: &WorkerConnection, session: u64) -> Result<Vec<Grant>, Failure> {
+        let (group, worker) = (&self.shared.group, connection.worker());
+        // The leases of the other tasks wait too.
+        let until = Instant::now() + group.state().shortest_lease(worker).scale(HOLD);
         // Begun after the question has arrived: a closing that this read misses was committed after the worker had asked.
         group.read_index().await?;
         loop {
@@ -25,9 +27,9 @@ impl Proxies {
             let moved = || Failure::new(Code::NotOwner, "this control node does not own this worker; attach again");
             let (report, state) = (report.ok_or_else(moved)?, group.state());
             let tasks = if connection.clone_may_run() { Vec::new() } else { state.covered(worker, &report.tasks) };
-            let is_whole = state.leased_tasks(worker).all(|task| tasks.iter().any(|(covered, _)| *covered == task.id));
+            let is_whole = state.leased_tasks(worker).all(|task| tasks.iter().any(|(covered, ..)| *covered == task.id));
             if is_whole || Instant::now() >= until {
-                return Ok(Lease { tasks, index: group.index() });
+                return Ok(tasks);
             }
             sleep(CHECK).await;
         }

@@ -3,6 +3,7 @@
 use super::connection::View;
 use longshore_state::{CloneAlarm, Node, Via};
 use longshore_wire::Epoch;
+use longshore_wire::lease::LeaseLength;
 use longshore_wire::task::{NodeState, WantedState};
 use longshore_wire::worker::Report;
 use std::time::Duration;
@@ -19,9 +20,9 @@ pub(crate) struct Status {
     pub(crate) clone: Option<CloneAlarm>,
 }
 
-/// Until when a missing session is not reported.
-pub(crate) fn grace_ends(view: &View, attach_grace: Duration) -> Instant {
-    view.without_since + if view.was_attached { RETURN_GRACE } else { attach_grace }
+/// Until when a missing session is not reported. `lease` is the worker's shortest: its task cannot move before the report.
+pub(crate) fn grace_ends(view: &View, attach_grace: Duration, lease: LeaseLength) -> Instant {
+    view.without_since + lease.scale(if view.was_attached { RETURN_GRACE } else { attach_grace })
 }
 
 /// What must be reported of the worker's connection, if anything. `in_grace` = a missing session is not reported yet.

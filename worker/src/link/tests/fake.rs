@@ -11,6 +11,7 @@ use longshore_transport::{
 };
 use longshore_upgrade::Upgrades;
 use longshore_wire::credential::{MIN_ITERATIONS, OwnSecret, Verifier};
+use longshore_wire::heartbeat::HeartbeatReply;
 use longshore_wire::kv::{KvAnswer, KvReply};
 use longshore_wire::worker::{Attach, AttachReply, Moved, Order, OwnerOrder, Report, ReportReply, TaskKv};
 use longshore_wire::{ClusterUri, Epoch, Failure, NodeId, Role, Transport, class, decode, encode};
@@ -156,8 +157,9 @@ impl Service for Answers {
             }
             class::REPORT => {
                 fake.reports.lock().unwrap().push(decode(&request.body).unwrap());
-                encode(&ReportReply { index: 7, same_name: vec![] })
+                encode(&ReportReply { index: 7, same_name: vec![], number: None })
             }
+            class::HEARTBEAT => encode(&HeartbeatReply { index: 7, ..HeartbeatReply::default() }),
             class::KV => {
                 fake.kv.lock().unwrap().push(decode(&request.body).unwrap());
                 match fake.on_kv.lock().unwrap().pop_front().expect("no KV operation is expected") {
@@ -208,6 +210,7 @@ pub(super) fn options(dir: &Path, known: &[&Fake]) -> Options {
         exec: Vec::new(),
         forward: Vec::new(),
         download_rate: None,
+        metered: false,
         files: Vec::new(),
         session: SessionOptions::default(),
         backoff: Backoff::new(Duration::from_millis(10), Duration::from_millis(100)),

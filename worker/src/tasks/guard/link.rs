@@ -20,10 +20,9 @@ use tokio::process::{Child, Command};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-/// A guard that is still there so long after it had to kill its task is halted or stuck, and is killed. In milliseconds, and
-/// well within the 10 s after which another worker may get the task.
+/// A guard that is still there so long after it had to kill its task is halted or stuck, and is killed. In milliseconds.
 const OVERDUE: u64 = 3000;
-/// A guard that has not answered a new connection within this time is halted.
+/// A guard that has not answered a new connection within this time is halted. Less for a running task with a short lease.
 const GREETING: Duration = Duration::from_secs(8);
 /// Pause before what has failed is tried again.
 const RETRY: Duration = Duration::from_millis(200);
@@ -75,9 +74,11 @@ impl GuardLink {
         told: impl Fn(News),
     ) -> End {
         let mut heard: Option<Status> = None;
+        let adopted = if child.is_none() { self.plan() } else { None };
+        let greeting = adopted.map_or(GREETING, |plan| plan.wish.lease_length.scale(GREETING));
         while heard.as_ref().is_none_or(|status| status.end.is_none()) {
             match UnixStream::connect(&self.socket).await {
-                Ok(stream) if timeout(GREETING, stream.readable()).await.is_err() => {
+                Ok(stream) if timeout(greeting, stream.readable()).await.is_err() => {
                     tracing::warn!(folder = %self.folder.display(), "a guard does not answer; killing it and its task");
                     read::<Status>(&self.folder.join(STATUS)).iter().for_each(|status| status.guard.kill());
                 }
@@ -138,6 +139,12 @@ fn is_absent(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::NotFound | ErrorKind::ConnectionRefused)
 }
 
+/// When the worker ends the task in place of its guard. Under a lease, at most half way from SIGKILL to the start elsewhere.
+fn overdue_at(wish: Wish) -> Option<u64> {
+    let by_lease = wish.granted().map(|lease| lease.asked + lease.length.kill_ms().midpoint(lease.length.wait_ms()));
+    wish.deadlines().map(|deadlines| deadlines.kill + OVERDUE).into_iter().chain(by_lease).min()
+}
+
 /// Until the connection ends.
 async fn talk(
     mut stream: UnixStream,
@@ -150,9 +157,8 @@ async fn talk(
     wishes.mark_changed();
     loop {
         let wish = *wishes.borrow();
-        let deadlines =
-            heard.as_ref().and_then(|status| Wish { lease: wish.lease.max(status.lease), ..wish }.deadlines());
-        let left = deadlines.map(|deadlines| (deadlines.kill + OVERDUE).saturating_sub(boot_ms()));
+        let overdue = heard.as_ref().and_then(|status| overdue_at(wish.renewed(status.granted())));
+        let left = overdue.map(|at| at.saturating_sub(boot_ms()));
         tokio::select! {
             biased;
             line = lines.next_line() => {

@@ -11,7 +11,6 @@ use crate::tasks::clock::{Timer, boot_ms, millis};
 use crate::tasks::log::LogWriter;
 use crate::tasks::process::{Process, descendants, exit_code, signal_group, signal_one};
 use longshore_wire::task::StopSignal;
-use longshore_wire::worker::LEASE_TERM_MS;
 use rustix::process::{Signal, WaitOptions, getpid, set_child_subreaper, setsid, wait};
 use std::collections::BTreeSet;
 use std::io::{self, BufRead as _, PipeWriter};
@@ -46,9 +45,10 @@ pub(super) fn run(folder: &Path) -> io::Result<()> {
     rustix::thread::set_name(c"longshore-guard")?;
     let plan: Plan = read(&folder.join(PLAN))?;
     let guard = Process::find(getpid().as_raw_pid())?;
+    let Wish { lease, lease_length, .. } = plan.wish;
     let guard = Guard {
         folder,
-        status: Status { guard, task: None, is_preparing: true, lease: plan.wish.lease, cause: None, end: None },
+        status: Status { guard, task: None, is_preparing: true, lease, lease_length, cause: None, end: None },
         wish: plan.wish,
         log: Arc::new(Mutex::new(LogWriter::new(folder, plan.run))),
         plan,
@@ -205,15 +205,15 @@ impl Guard<'_> {
 
     /// A lease that has run out and an order to stop are final.
     fn take(&mut self, wish: Wish) {
-        if self.status.cause != Some(Cause::Lease) {
-            self.status.lease = self.status.lease.max(wish.lease);
-        }
+        let Wish { lease, lease_length, .. } =
+            self.wish.renewed(wish.granted().filter(|_| self.status.cause != Some(Cause::Lease)));
+        (self.status.lease, self.status.lease_length) = (lease, lease_length);
         let stop = wish.stop.map(|stop| stop.or_earlier(self.wish.stop)).or(self.wish.stop);
-        self.wish = Wish { lease: self.status.lease, stop, ..wish };
+        self.wish = Wish { lease, lease_length, stop, ..wish };
     }
 
     fn lease_is_over(&self, now: u64) -> bool {
-        self.wish.lease.is_some_and(|asked| asked + LEASE_TERM_MS <= now)
+        self.wish.granted().is_some_and(|lease| lease.deadlines().term <= now)
     }
 
     /// Sends the signals that are due. Returns when the next one is.
@@ -303,7 +303,7 @@ impl Guard<'_> {
         let limit = self.plan.limits.memory.map(|bytes| format!("its limit is {} MiB", bytes.div_ceil(1 << 20)));
         let how = match (self.status.cause, limit) {
             (Some(Cause::Lease), _) => {
-                format!("stopped because its lease was not renewed for {} s; {ended}", LEASE_TERM_MS / 1000)
+                format!("stopped because its lease was not renewed for {}; {ended}", self.wish.lease_length)
             }
             _ if self.sent == Some(Signal::KILL) => format!("killed because it did not stop in time; {ended}"),
             _ if self.sent.is_some() => format!("stopped; {ended}"),

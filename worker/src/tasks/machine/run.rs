@@ -4,7 +4,7 @@ use super::losses::{Losses, TROY};
 use crate::socket::Partitions;
 use crate::tasks::STOP_GRACE;
 use crate::tasks::clock::millis;
-use crate::tasks::guard::{Cause, Deadlines, Wish};
+use crate::tasks::guard::{Cause, Deadlines, Lease, Wish};
 use longshore_wire::task::{Ready, TaskSpec, TaskState};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -80,14 +80,14 @@ pub(crate) struct Run {
     pub(super) has_followed: bool,
     pub(super) ending: Option<Ending>,
     pub(super) cause: Option<Cause>,
-    pub(super) lease: Option<u64>,
+    pub(super) lease: Option<Lease>,
     pub(crate) losses: Losses,
     /// Why its templates cannot be rendered any more.
     pub(crate) render_error: Option<String>,
 }
 
 impl Run {
-    pub(super) fn new(spec: TaskSpec, lease: Option<u64>, now: u64) -> Self {
+    pub(super) fn new(spec: TaskSpec, lease: Option<Lease>, now: u64) -> Self {
         Self {
             held: spec.partitions.clone(),
             spec,
@@ -127,7 +127,7 @@ impl Run {
     /// What its guard shall do.
     pub(in crate::tasks) fn wish(&self) -> Wish {
         let stop = self.ending.map(|ending| ending.deadlines);
-        Wish { lease: self.lease, stop, paused: self.spec.paused, ready: self.ready }
+        Wish { stop, paused: self.spec.paused, ready: self.ready, ..Wish::default() }.renewed(self.lease)
     }
 
     /// What the task is told of its partitions.
@@ -159,9 +159,9 @@ impl Run {
     }
 
     /// A later revision covers this run too: it is on this worker, and begins only after this run's end.
-    pub(super) fn leased(&mut self, revision: u64, asked: u64) {
+    pub(super) fn leased(&mut self, revision: u64, lease: Lease) {
         if self.spec.exclusive && revision >= self.spec.revision && self.cause != Some(Cause::Lease) {
-            self.lease = Some(asked);
+            self.lease = Some(lease);
         }
     }
 

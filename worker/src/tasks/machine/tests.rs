@@ -99,19 +99,35 @@ fn a_task_runs_only_when_it_is_ready_and_does_not_start_while_paused() {
     }
 }
 
+fn lease(asked: u64, millis: u64) -> Lease {
+    Lease { asked, length: millis.try_into().unwrap() }
+}
+
+#[test]
+fn a_short_lease_sets_the_deadlines_whatever_the_stop_timeout() {
+    let mut machine = Machine::new(TaskSpec { exclusive: true, stop_timeout_ms: Some(600_000), ..spec() });
+    machine.leased(1, lease(0, 6000));
+    assert_eq!(tick(&mut machine, 3000), None, "half of it is over");
+    machine.leased(1, lease(4000, 6000));
+    start(&mut machine, 4000);
+    machine.stop(600_000, 4000);
+    let deadlines = machine.run().unwrap().wish().deadlines().unwrap();
+    assert!(deadlines.term <= 10_000 && deadlines.kill == 12_000, "{deadlines:?}");
+}
+
 #[test]
 fn an_exclusive_task_starts_only_under_a_fresh_lease_for_its_revision() {
     let mut machine = Machine::new(TaskSpec { exclusive: true, ..spec() });
-    machine.leased(2, 0);
+    machine.leased(2, lease(0, 30_000));
     assert_eq!(tick(&mut machine, 0), None);
-    machine.leased(1, 0);
+    machine.leased(1, lease(0, 30_000));
     assert_eq!(tick(&mut reread(&machine), 0), None);
-    assert_eq!(tick(&mut machine, FRESH_LEASE), None, "the answer was read late");
-    machine.leased(1, 20_000);
+    assert_eq!(tick(&mut machine, 15_000), None, "the answer was read late");
+    machine.leased(1, lease(20_000, 30_000));
     start(&mut machine, 21_000);
     assert_eq!(machine.run().unwrap().wish().lease, Some(20_000));
     machine.run_mut().unwrap().heard(Some(Cause::Lease), 50_000);
-    machine.leased(1, 51_000);
+    machine.leased(1, lease(51_000, 30_000));
     assert_eq!(machine.run().unwrap().wish().lease, Some(20_000), "a lease that has run out is not renewed");
     machine.ended(End::Ran { code: Some(0), cause: Some(Cause::Lease), how: String::new() }, 52_000);
     start(&mut machine, 52_000);

@@ -1,6 +1,7 @@
 //! What a guard does by itself, and what happens when it is killed.
 
 use super::*;
+use longshore_wire::lease::LeaseLength;
 use longshore_wire::worker::LEASE_TERM_MS;
 
 /// Ignores SIGTERM, and has a child in its group and one in a session of its own.
@@ -80,7 +81,7 @@ async fn a_paused_task_ends_with_its_lease_while_there_is_no_worker() {
     let spec = TaskSpec { exclusive: true, ..rig.spec.clone() };
     rig.run(&spec).await.unwrap();
     let asked = clock::boot_ms() - 12_000;
-    rig.supervisor.sender.send(Message::Lease { asked, tasks: vec![(spec.task.clone(), 1)] }).await.unwrap();
+    rig.supervisor.grant(asked, vec![(spec.task.clone(), 1, LeaseLength::DEFAULT)]).await;
     let guard = pid(&rig.says("guard=").await, "guard");
     rig.run(&TaskSpec { paused: true, update: 1, ..spec.clone() }).await.unwrap();
     tokio::time::sleep(Duration::from_secs(10)).await;

@@ -119,7 +119,7 @@ fn a_request_during_a_run_waits_for_its_end_and_is_served_once() {
 fn a_leased_task_runs_only_the_ticks_that_it_is_granted() {
     let mut machine = waiting(TaskSpec { exclusive: true, ..with_cron("0 * * * *") });
     assert_eq!(machine.claim(0), None, "it has no lease");
-    machine.leased(spec().revision, 0);
+    machine.leased(spec().revision, super::lease(0, 30_000));
     assert_eq!(machine.claim(0).unwrap().tick_ms, START, "this tick may have passed during a move");
     machine.claim_answered(Err(Failure::new(Code::Conflict, "taken")));
     assert_eq!(machine.status(0).state, TaskState::Scheduled);

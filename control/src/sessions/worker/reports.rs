@@ -1,0 +1,93 @@
+//! Takes a worker's reports and heartbeats.
+
+use super::{WorkerSession, not_attached, read};
+use crate::workers::WorkerConnection;
+use bytes::Bytes;
+use longshore_transport::{Request, Session};
+use longshore_wire::heartbeat::{Grant, Heartbeat, HeartbeatReply, Leases, ReportChanges};
+use longshore_wire::lease::LeaseLength;
+use longshore_wire::worker::{Lease, Report, ReportReply};
+use longshore_wire::{Code, Failure, ShortId, class, encode};
+use std::sync::{Arc, PoisonError};
+use std::time::Duration;
+
+/// Workers with the same name that a worker is told of.
+const MAX_NAMED: usize = 10;
+
+/// Reports are taken at once, and so in the order in which they were sent.
+pub(super) fn answer(worker: &Arc<WorkerSession>, request: Request) {
+    let reply = match request.class.as_str() {
+        class::REPORT => read(&request.body).and_then(|report| worker.report(report)),
+        class::CHANGES => read(&request.body).and_then(|changes| worker.report_changes(changes)),
+        class::LEASE => return request.spawn(Arc::clone(worker).lease()),
+        _ => match read(&request.body) {
+            Ok(heartbeat) => return request.spawn(Arc::clone(worker).heartbeat(heartbeat)),
+            Err(failure) => Err(failure),
+        },
+    };
+    request.reply(reply);
+}
+
+/// The worker says how often it sends heartbeats.
+pub(super) fn set_pace(session: &Session, body: &[u8]) {
+    if let Ok(millis) = read(body) {
+        session.expect_heartbeats(Duration::from_millis(millis));
+    }
+}
+
+impl WorkerSession {
+    fn used(&self) -> Result<Arc<WorkerConnection>, Failure> {
+        self.connection().clone().filter(|connection| connection.uses(self.number)).ok_or_else(not_attached)
+    }
+
+    /// Gives a report to the proxy.
+    fn report(&self, report: Report) -> Result<Bytes, Failure> {
+        let group = &self.shared.attaching.group;
+        let kept = group.state().relevant(self.worker.node, report.clone());
+        let is_whole = kept == report;
+        let number = self.used()?.report(self.number, kept, is_whole).ok_or_else(not_attached)?;
+        let number = is_whole.then_some(number);
+        Ok(encode(&ReportReply { index: group.index(), same_name: self.same_name(), number }).into())
+    }
+
+    /// The same for the changes since an earlier report.
+    fn report_changes(&self, changes: ReportChanges) -> Result<Bytes, Failure> {
+        let unknown = || Failure::new(Code::Conflict, "these changes do not fit the last report; send a full one");
+        let before = self.used()?.base_of(&changes).ok_or_else(unknown)?;
+        self.report(changes.apply(before))
+    }
+
+    async fn heartbeat(self: Arc<Self>, heartbeat: Heartbeat) -> Result<Bytes, Failure> {
+        let (connection, attaching) = (self.used()?, &self.shared.attaching);
+        let leases = match heartbeat.leases {
+            Some(known) => self.unless_known(known, attaching.proxies.lease(&connection, self.number).await?),
+            None => None,
+        };
+        let (index, report) = (attaching.group.index(), connection.needs_report());
+        Ok(encode(&HeartbeatReply { index, leases, report, same_name: self.same_name() }).into())
+    }
+
+    /// The answer to a worker that knows no heartbeats. It would run every task for the default length.
+    async fn lease(self: Arc<Self>) -> Result<Bytes, Failure> {
+        let attaching = &self.shared.attaching;
+        let granted = attaching.proxies.lease(&*self.used()?, self.number).await?.into_iter();
+        let granted = granted.filter(|(.., length)| *length == LeaseLength::DEFAULT);
+        let tasks = granted.map(|(task, revision, _)| (task, revision)).collect();
+        Ok(encode(&Lease { tasks, index: attaching.group.index() }).into())
+    }
+
+    /// The numbered list of these grants, unless the worker has it under the number `known`.
+    fn unless_known(&self, known: u64, tasks: Vec<Grant>) -> Option<Leases> {
+        let mut last = self.leases.lock().unwrap_or_else(PoisonError::into_inner);
+        if last.tasks != tasks {
+            *last = Leases { number: last.number + 1, tasks };
+        }
+        (last.number != known).then(|| last.clone())
+    }
+
+    fn same_name(&self) -> Vec<ShortId> {
+        let state = self.shared.attaching.group.state();
+        let same_name = state.node(self.worker.node).into_iter().flat_map(|node| state.same_name(node));
+        same_name.map(|other| other.short_id).take(MAX_NAMED).collect()
+    }
+}

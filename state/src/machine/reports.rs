@@ -1,0 +1,29 @@
+//! The command that brings a worker's report into the log.
+
+use crate::command::Command;
+use crate::machine::State;
+use longshore_wire::level::HEARTBEATS;
+use longshore_wire::task::TaskStatus;
+use longshore_wire::{Epoch, NodeId, TaskId};
+
+impl State {
+    /// The command that commits a report of all tasks of a worker, unless that would change nothing.
+    pub fn report_command(
+        &self,
+        node: NodeId,
+        epoch: Epoch,
+        reported: &[TaskStatus],
+        ended: Vec<(TaskId, u64)>,
+    ) -> Option<Command> {
+        let ((tasks, gone), adopts) = (self.news(node, reported, &ended), self.would_adopt(node, reported));
+        if !adopts && tasks.is_empty() && gone.is_empty() {
+            return None;
+        }
+        // Adoption after a restore needs the tasks that the state does not know, too.
+        Some(if adopts || self.level() < HEARTBEATS {
+            Command::ReportTasks { node, epoch, tasks: reported.to_vec(), ended }
+        } else {
+            Command::ReportChanges { node, epoch, tasks, gone, ended }
+        })
+    }
+}

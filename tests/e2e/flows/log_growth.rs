@@ -1,0 +1,43 @@
+//! What a task's restart writes to the Raft log.
+
+use crate::harness::apps;
+use crate::harness::process::wait_for;
+use crate::harness::workers::scene;
+
+#[test]
+fn a_restart_writes_as_much_beside_100_tasks_as_alone() {
+    let (single, _workers) = scene(("LONGSHORE_NODE__LABELS", "used"));
+    let (cli, folder) = (single.cli(), single.dir.path().join("idle"));
+    apps::write(&folder, "idle", "#!/bin/sh\nexec sleep 900\n");
+    cli.text(&["app", "deploy", folder.to_str().unwrap()]);
+    let wait = |count: usize, state: &str| {
+        wait_for(&format!("{count} tasks to be {state}"), || {
+            let tasks = cli.try_json(&["task", "list"])?;
+            let there = tasks.as_array().unwrap().iter().filter(|task| task["state"] == state).count();
+            if there == count { Ok(()) } else { Err(tasks.to_string()) }
+        });
+    };
+    let log_bytes = || -> u64 {
+        let metrics = crate::harness::http::call(single.socket(), "GET", "/metrics", b"").unwrap();
+        let metrics = String::from_utf8(metrics.body).unwrap();
+        metrics.lines().find_map(|line| line.strip_prefix("longshore_raft_log_bytes ")?.parse().ok()).unwrap()
+    };
+    let started = cli.json(&["flow", "start", "idle", "--where", "used", "--wait"]);
+    let cost = || {
+        let before = log_bytes();
+        for _ in 0..3 {
+            cli.text(&["task", "restart", started["tasks"][0]["task"].as_str().unwrap()]);
+            wait(1, "running");
+        }
+        log_bytes() - before
+    };
+    let alone = cost();
+    for number in 0..100 {
+        cli.text(&["flow", "start", "idle", "--where", "used", "--paused", "--name", &format!("held-{number}")]);
+    }
+    wait(100, "paused");
+    let beside = cost();
+    println!("{alone} bytes alone, {beside} beside 100 tasks");
+    // A report may or may not catch a state between two others. The tasks beside it would cost twenty times as much.
+    assert!(alone > 0 && beside <= 2 * alone);
+}

@@ -1,0 +1,59 @@
+//! What an idle worker costs its line beside many tasks.
+
+use crate::harness::apps;
+use crate::harness::netns::Net;
+use crate::harness::netns_cluster::{Plan, Shore};
+use crate::harness::process::{TaskReaper, wait_for};
+use crate::harness::scale::full;
+use std::thread;
+use std::time::{Duration, Instant};
+
+/// Bytes of IPv4 packets that the workers' host has sent and received. ARP stays on the local network.
+fn used(shore: &Shore) -> u64 {
+    let table = std::fs::read_to_string(format!("/proc/{}/net/netstat", shore.workers[0].pid())).unwrap();
+    let mut rows = table.lines().filter_map(|line| line.strip_prefix("IpExt: ")).map(str::split_whitespace);
+    let counts = rows.next().unwrap().zip(rows.next().unwrap());
+    counts.filter(|(name, _)| ["InOctets", "OutOctets"].contains(name)).map(|(_, n)| n.parse::<u64>().unwrap()).sum()
+}
+
+/// Starts so many instances, and waits until their tasks run.
+fn crowd(shore: &Shore, count: usize, on: &str) {
+    let (cli, folder) = (shore.cli(0), shore.dir.path().join("idle"));
+    apps::write(&folder, "idle", "#!/bin/sh\nexec sleep 900\n");
+    cli.text(&["app", "deploy", folder.to_str().unwrap()]);
+    for number in 0..count {
+        cli.text(&["flow", "start", "idle", "--name", &format!("idle-{number}"), "--on", on]);
+    }
+    wait_for("all tasks", || {
+        let tasks = cli.try_json(&["task", "list"])?;
+        let there = tasks.as_array().unwrap().iter().filter(|task| task["state"] == "running").count();
+        if there == count { Ok(()) } else { Err(tasks.to_string()) }
+    });
+}
+
+/// The megabytes a day of a worker with 20 tasks. The window is a whole number of heartbeats.
+fn daily_mb(more: &str, on: &str, window_s: u64) -> Option<f64> {
+    let shore = Shore::start_in(Net::new(2)?, Plan { more, ..Plan::pair("wss") });
+    let _tasks = TaskReaper(shore.dir.path().to_owned());
+    crowd(&shore, 20, on);
+    thread::sleep(Duration::from_secs(6));
+    let (before, begun) = (used(&shore), Instant::now());
+    thread::sleep(Duration::from_secs(if full() { 600 } else { window_s }));
+    let bytes = f64::from(u32::try_from(used(&shore) - before).unwrap());
+    assert_eq!(shore.sessions(), 1, "{}", shore.workers[0].log());
+    let daily = bytes / begun.elapsed().as_secs_f64() * 86_400.0 / 1e6;
+    println!("{daily:.2} MB a day");
+    Some(daily)
+}
+
+#[test]
+fn an_idle_worker_with_leases_uses_at_most_8_mb_a_day() {
+    let Some(daily) = daily_mb("", "one", 30) else { return };
+    assert!(daily > 0.0 && daily <= 8.0, "{daily}");
+}
+
+#[test]
+fn an_idle_metered_worker_uses_at_most_1_5_mb_a_day() {
+    let Some(daily) = daily_mb("[worker]\nmetered = true\n", "all", 50) else { return };
+    assert!(daily > 0.0 && daily <= 1.5, "{daily}");
+}

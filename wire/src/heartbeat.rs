@@ -1,0 +1,124 @@
+//! What an attached worker sends while it runs: a heartbeat of constant size, and what has changed since its last report.
+
+use crate::data::is_default;
+use crate::lease::LeaseLength;
+use crate::task::{NodeState, TaskStatus};
+use crate::worker::Report;
+use crate::{Digest, ShortId, TaskId};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// Between two heartbeats. A task with the default lease outlives five that fail.
+pub const HEARTBEAT: Duration = Duration::from_secs(5);
+/// The same on a metered line, without leases. Many NATs forget a UDP flow after 30 s.
+pub const METERED_HEARTBEAT: Duration = Duration::from_secs(25);
+
+/// A task, the revision of its assignment, and for how long it may run from when the heartbeat was sent.
+pub type Grant = (TaskId, u64, LeaseLength);
+
+/// The worker lives, and perhaps needs leases.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Heartbeat {
+    /// Asks for leases: the [`Leases::number`] of the last list that the worker got in this session, or 0 for the empty list.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub leases: Option<u64>,
+}
+
+/// The answer to a [`Heartbeat`].
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct HeartbeatReply {
+    /// A committed log index, for [`crate::kv::WriteId::since`] of the next write.
+    pub index: u64,
+    /// The leases that were asked for. Without it, those of the list that the heartbeat names are granted again.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub leases: Option<Leases>,
+    /// The owner needs a report, even if nothing has changed.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub report: bool,
+    /// Other workers with the name of this one, by their short ids; some of them, if there are many.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub same_name: Vec<ShortId>,
+}
+
+/// The exclusive tasks that a worker may run.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Leases {
+    /// Names this list within the session.
+    pub number: u64,
+    /// The tasks.
+    pub tasks: Vec<Grant>,
+}
+
+/// How a [`Report`] differs from the one before.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct ReportChanges {
+    /// The [`crate::worker::ReportReply::number`] of the report before.
+    pub base: u64,
+    /// The worker's state.
+    #[serde(deserialize_with = "NodeState::or_standby")]
+    pub state: NodeState,
+    /// The tasks that are new or have changed.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub tasks: Vec<TaskStatus>,
+    /// The tasks that the worker no longer has.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub gone: Vec<TaskId>,
+    /// All its archives, if they have changed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub archives: Option<Vec<Digest>>,
+}
+
+impl ReportChanges {
+    /// What leads from `before`, which has the number `base`, to `now`.
+    pub fn between(base: u64, before: &Report, now: &Report) -> Self {
+        let mut left: BTreeMap<_, _> = before.tasks.iter().map(|status| (&status.task, status)).collect();
+        let tasks = now.tasks.iter().filter(|status| left.remove(&status.task) != Some(status)).cloned().collect();
+        let archives = (now.archives != before.archives).then(|| now.archives.clone());
+        Self { base, state: now.state, tasks, gone: left.into_keys().cloned().collect(), archives }
+    }
+
+    /// The report that follows `before`.
+    pub fn apply(self, mut before: Report) -> Report {
+        let replaced: BTreeSet<_> = self.tasks.iter().map(|status| &status.task).chain(&self.gone).collect();
+        before.tasks.retain(|status| !replaced.contains(&status.task));
+        before.tasks.extend(self.tasks);
+        before.tasks.sort_by(|one, other| one.task.cmp(&other.task));
+        Report { state: self.state, tasks: before.tasks, archives: self.archives.unwrap_or(before.archives) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{decode, encode};
+    use serde_json::json;
+
+    fn report(tasks: impl IntoIterator<Item = (u32, u32)>, archives: &[u8]) -> Report {
+        let status = |(number, restarts)| {
+            let task = format!("t-{number:03}");
+            json!({"task": task, "revision": 1, "state": "running", "restarts": restarts, "since_ms": 0})
+        };
+        let tasks = serde_json::from_value(tasks.into_iter().map(status).collect()).unwrap();
+        Report { state: NodeState::Ready, tasks, archives: archives.iter().map(|byte| Digest([*byte; 32])).collect() }
+    }
+
+    #[test]
+    fn changes_lead_from_any_report_to_any_other() {
+        let standby = Report { state: NodeState::Standby, ..report([(2, 0)], &[1]) };
+        let reports = [report([], &[]), report([(1, 0), (2, 0)], &[1]), report([(0, 0), (2, 1)], &[1, 2]), standby];
+        for (before, now) in reports.iter().flat_map(|before| reports.iter().map(move |now| (before, now))) {
+            let changes: ReportChanges = decode(&encode(&ReportChanges::between(1, before, now))).unwrap();
+            assert_eq!(changes.apply(before.clone()), *now);
+        }
+    }
+
+    #[test]
+    fn a_restart_takes_the_same_bytes_beside_other_tasks() {
+        let bytes = |others| {
+            let with = |restarts| report((0..=others).map(|task| (task, if task == 0 { restarts } else { 0 })), &[1]);
+            encode(&ReportChanges::between(1, &with(0), &with(1))).len()
+        };
+        assert_eq!(bytes(100), bytes(0));
+    }
+}

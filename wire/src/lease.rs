@@ -1,0 +1,102 @@
+//! The length of an exclusive task's lease, and the times that follow from it (docs/decisions/0030).
+
+use crate::level::{FIRST, SHORT_LEASES};
+use crate::worker::{LEASE_KILL_MS, LEASE_TERM_MS, LEASE_WAIT_MS};
+use serde::{Deserialize, Serialize};
+use std::fmt;
+use std::time::Duration;
+
+/// For how long a task may run after its lease was asked for. Stored and sent as milliseconds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(try_from = "u64", into = "u64")]
+pub struct LeaseLength(u64);
+
+impl LeaseLength {
+    /// A third of it is left between SIGKILL and the start elsewhere, and that must suffice on a busy machine.
+    pub const MIN: Self = Self(5000);
+    /// Also the longest: where the outstanding leases are unknown, as after a restore, this one is waited out.
+    pub const DEFAULT: Self = Self(LEASE_TERM_MS);
+
+    /// Milliseconds from the request for a lease to SIGTERM.
+    pub const fn term_ms(self) -> u64 {
+        self.0
+    }
+
+    /// Milliseconds from the request to SIGKILL.
+    pub const fn kill_ms(self) -> u64 {
+        self.scale_ms(LEASE_KILL_MS)
+    }
+
+    /// Milliseconds for which the leader waits before another worker gets the task.
+    pub const fn wait_ms(self) -> u64 {
+        self.scale_ms(LEASE_WAIT_MS)
+    }
+
+    /// What a time that suits the default length is for this one.
+    pub fn scale(self, time: Duration) -> Duration {
+        Duration::from_millis(self.scale_ms(u64::try_from(time.as_millis()).unwrap_or(u64::MAX)))
+    }
+
+    const fn scale_ms(self, millis: u64) -> u64 {
+        millis.saturating_mul(self.0) / LEASE_TERM_MS
+    }
+
+    /// The feature level that control nodes and workers need for it.
+    pub const fn level(self) -> u32 {
+        if self.0 == LEASE_TERM_MS { FIRST } else { SHORT_LEASES }
+    }
+}
+
+impl Default for LeaseLength {
+    fn default() -> Self {
+        Self::DEFAULT
+    }
+}
+
+impl TryFrom<u64> for LeaseLength {
+    type Error = String;
+
+    fn try_from(millis: u64) -> Result<Self, String> {
+        if (Self::MIN.0..=Self::DEFAULT.0).contains(&millis) {
+            return Ok(Self(millis));
+        }
+        Err(format!("a lease lasts from {} to {}", Self::MIN, Self::DEFAULT))
+    }
+}
+
+impl From<LeaseLength> for u64 {
+    fn from(length: LeaseLength) -> Self {
+        length.0
+    }
+}
+
+impl fmt::Display for LeaseLength {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} s", Duration::from_millis(self.0).as_secs_f64())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{decode, encode};
+
+    #[test]
+    fn every_length_leaves_time_between_the_kill_and_the_next_start() {
+        let times = |length: LeaseLength| (length.term_ms(), length.kill_ms(), length.wait_ms());
+        assert_eq!(times(LeaseLength::DEFAULT), (30_000, 40_000, 50_000));
+        assert_eq!(times(6000.try_into().unwrap()), (6000, 8000, 10_000));
+        for (term, kill, wait) in (5000..=30_000).map(|millis| times(millis.try_into().unwrap())) {
+            assert!(term < kill && kill + 1666 <= wait && wait <= LEASE_WAIT_MS, "{term}");
+        }
+    }
+
+    #[test]
+    fn a_length_out_of_range_is_refused_with_the_range() {
+        for millis in [0, 4999, 30_001, u64::MAX] {
+            assert_eq!(LeaseLength::try_from(millis).unwrap_err(), "a lease lasts from 5 s to 30 s");
+            assert!(decode::<LeaseLength>(&encode(&millis)).is_err());
+        }
+        assert_eq!(decode::<LeaseLength>(&encode(&6500)).unwrap().to_string(), "6.5 s");
+    }
+}
