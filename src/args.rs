@@ -165,7 +165,7 @@ pub(crate) enum Command {
     Recover(snapshot::Recover),
     /// Measure this binary with longshore-bench, which must be beside it or on the PATH
     Bench {
-        /// rpc, push, workers, fanout, kv or apply, and its options
+        /// rpc, push, workers, fanout, kv, apply or edge, and its options
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         arguments: Vec<std::ffi::OsString>,
     },

@@ -105,9 +105,19 @@ pub(crate) enum Command {
         #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u32).range(1..=2000))]
         instances: u32,
     },
+    /// Time to start, memory, idle traffic and failover of two workers, beside Nomad. Needs root and `ip`
+    Edge(Edge),
     /// The other end of a bare connection; started by the benchmarks
     #[command(hide = true)]
     OtherEnd(OtherEnd),
+}
+
+/// `longshore-bench edge`
+#[derive(Debug, clap::Args)]
+pub(crate) struct Edge {
+    /// The scheduler to compare with; needs `nomad` on the PATH
+    #[arg(long, value_parser = ["nomad"])]
+    pub(crate) peer: Option<String>,
 }
 
 /// `longshore-bench topic`

@@ -121,8 +121,20 @@ impl Cluster {
         transport: Transport,
         namespace: Option<&str>,
     ) -> anyhow::Result<NodeId> {
+        self.add_configured(name, transport, namespace, "").await
+    }
+
+    /// The same with more sections of configuration.
+    pub(crate) async fn add_configured(
+        &mut self,
+        name: &str,
+        transport: Transport,
+        namespace: Option<&str>,
+        more: &str,
+    ) -> anyhow::Result<NodeId> {
         let control = self.address(0, transport)?;
-        let mut node = self.node(name, &self.config(name, "worker", (transport, control)), control, namespace)?;
+        let config = self.config(name, "worker", (transport, control)) + more;
+        let mut node = self.node(name, &config, control, namespace)?;
         node.start()?;
         self.workers.push(node);
         let ready = |node: &nodes::Node| node.name == name && is_ready_worker(node);

@@ -1,4 +1,4 @@
-//! A plain HTTP/1.1 connection, for etcd's status.
+//! A plain HTTP/1.1 connection, for etcd's status and Nomad's API.
 
 use anyhow::Context as _;
 use bytes::Bytes;
@@ -21,6 +21,10 @@ pub(crate) struct Connection {
 impl Connection {
     pub(crate) async fn open(address: SocketAddr) -> anyhow::Result<Self> {
         let stream = TcpStream::connect(address).await.with_context(|| format!("cannot connect to {address}"))?;
+        Self::over(stream).await
+    }
+
+    pub(crate) async fn over(stream: TcpStream) -> anyhow::Result<Self> {
         stream.set_nodelay(true)?;
         let (sender, connection) = handshake(TokioIo::new(stream)).await?;
         let mut driver = JoinSet::new();

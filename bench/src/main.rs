@@ -8,6 +8,7 @@ mod apply;
 mod args;
 mod bare;
 mod cluster;
+mod edge;
 mod fanout;
 mod figures;
 mod http;
@@ -59,6 +60,7 @@ async fn run(args: Args) -> anyhow::Result<()> {
         Command::Kv(args) => kv::kv(args, pace, &builds).await?,
         Command::Topic(args) => topic::topic(args, pace, &builds).await?,
         Command::Apply { instances } => apply::apply(*instances, pace, &builds).await?,
+        Command::Edge(args) => edge::edge(args, pace, &builds).await?,
         Command::Troy => troy::troy(pace, &builds).await?,
         Command::OtherEnd(_) => Vec::new(),
     };

@@ -94,7 +94,7 @@ impl Node {
 }
 
 /// A number as the kernel writes it: `  1234 kB`.
-fn kib(text: &str) -> anyhow::Result<f64> {
+pub(crate) fn kib(text: &str) -> anyhow::Result<f64> {
     Ok(text.trim().trim_end_matches(" kB").parse()?)
 }
 

@@ -63,6 +63,18 @@ fn an_apply_without_changes_is_measured_beside_a_list() {
 }
 
 #[test]
+fn the_costs_of_a_worker_are_measured() {
+    if !longshore_testkit::has_root() || !longshore_testkit::has_programs(&["ip"]) {
+        return;
+    }
+    let cases = cases(&["edge"]);
+    let figure = |index: usize| cases[index]["ours"]["rate"].as_f64().expect("a number");
+    assert_eq!(cases.len(), 6);
+    assert!(figure(2) > figure(1), "tasks need memory: {cases:?}");
+    assert!(figure(5) >= 10.0, "a lease of 6 s is waited out for 10 s: {cases:?}");
+}
+
+#[test]
 fn a_program_that_is_missing_is_named() {
     let output = bench(&["rpc", "--longshore", "/nonexistent"]);
     let said = String::from_utf8_lossy(&output.stderr);

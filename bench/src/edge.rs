@@ -1,0 +1,189 @@
+//! `edge`: what one control node and two workers cost on small machines and metered lines, beside Nomad.
+
+mod net;
+mod nomad;
+mod ours;
+
+use crate::args::{Build, Edge, Pace};
+use crate::cluster::temporary_folder;
+use crate::figures::{Case, Figures, Main, Other};
+use net::Net;
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+use std::time::{Duration, Instant};
+use tokio::time::sleep;
+
+/// The hosts of the workers, which have the same names.
+const WORKERS: [&str; 2] = ["worker-1", "worker-2"];
+/// Tasks on a worker while its memory and traffic are measured.
+const TASKS: usize = 10;
+/// Time for all that follows a start to end.
+const SETTLE: Duration = Duration::from_secs(15);
+/// Traffic is counted for this long: a whole number of Longshore's heartbeats, and about ten of Nomad's.
+const WINDOW: Duration = Duration::from_secs(150);
+/// Time for a task to run.
+const DEADLINE: Duration = Duration::from_secs(180);
+
+/// Where the tasks of a job run.
+#[derive(Debug, Clone, Copy)]
+enum Placement {
+    /// One on each worker.
+    Everywhere,
+    /// [`TASKS`] on this worker. Exclusive ones, unless the worker is metered.
+    Crowd(&'static str),
+    /// One on either worker, which moves when that is lost; perhaps with a lease of this many milliseconds.
+    Exclusive(Option<u64>),
+}
+
+/// A running cluster. Each task makes a file `JOB.WORKER.PID` in the folder of marks, and becomes `sleep`.
+trait Scheduler {
+    async fn start(&mut self, job: &str, placement: Placement) -> anyhow::Result<()>;
+    /// Returns when the tasks have ended.
+    async fn stop(&mut self, job: &str) -> anyhow::Result<()>;
+    /// Returns when both workers take tasks.
+    async fn wait_ready(&mut self) -> anyhow::Result<()>;
+}
+
+/// The figures of one side.
+struct Measured {
+    idle_mib: f64,
+    start_s: Vec<f64>,
+    busy_mib: f64,
+    /// Of each worker with tasks.
+    daily_mb: Vec<f64>,
+    /// For each lease.
+    failover_s: Vec<f64>,
+}
+
+pub(crate) async fn edge(args: &Edge, pace: Pace, builds: &[Build]) -> anyhow::Result<Vec<Case>> {
+    let [build] = builds else { anyhow::bail!("`edge` measures one build; run it once for each") };
+    if args.peer.is_some() {
+        nomad::check_installed()?;
+    }
+    let marks = temporary_folder(None)?;
+    // Tasks may run as users of their own.
+    fs::set_permissions(marks.path(), Permissions::from_mode(0o777))?;
+    let ours = {
+        let net = Net::new()?;
+        let mut cluster = ours::start(build, &net, marks.path()).await?;
+        let leases: &[_] = if pace.quick { &[Some(6000)] } else { &[Some(6000), None] };
+        let measured = Run { net: &net, marks: marks.path(), pace }.measure(&mut cluster, &WORKERS, leases).await;
+        net.end_processes();
+        measured?
+    };
+    let mut peer = None;
+    if args.peer.is_some() {
+        let (net, marks) = (Net::new()?, temporary_folder(Some(marks.path()))?);
+        let mut cluster = nomad::Nomad::launch(&net, marks.path())?;
+        let measured = Run { net: &net, marks: marks.path(), pace }.measure(&mut cluster, &WORKERS[..1], &[None]).await;
+        net.end_processes();
+        peer = Some(measured?);
+    }
+    Ok(cases(&ours, peer.as_ref()))
+}
+
+fn cases(ours: &Measured, peer: Option<&Measured>) -> Vec<Case> {
+    let others = Vec::from_iter(peer.map(|_| Other::Peer("nomad".to_owned())));
+    let case = |name: &str, unit, rounds: usize, figure: &dyn Fn(&Measured, usize) -> f64| {
+        let mut case = Case::new(name, unit, Main::Rate, &others);
+        for round in 0..rounds {
+            case.add([ours].into_iter().chain(peer).map(|side| Figures::value(figure(side, round))).collect());
+        }
+        case
+    };
+    // The peer has one figure where Longshore has one for each setting.
+    let setting = |figures: &[f64], index: usize| figures[index.min(figures.len() - 1)];
+    let mut cases = vec![
+        case("request until the tasks run", "s", ours.start_s.len(), &|side, round| side.start_s[round]),
+        case("anonymous memory of an idle worker", "MiB", 1, &|side, _| side.idle_mib),
+        case("anonymous memory of a worker with 10 tasks", "MiB", 1, &|side, _| side.busy_mib),
+        case("idle traffic with 10 tasks", "MB/day", 1, &|side, _| setting(&side.daily_mb, 0)),
+        case("the same with worker.metered", "MB/day", 1, &|side, _| setting(&side.daily_mb, 1)),
+    ];
+    let failovers = ["cut until an exclusive task runs elsewhere, --lease 6s", "the same with the default lease"];
+    for (index, name) in failovers.into_iter().enumerate().take(ours.failover_s.len()) {
+        cases.push(case(name, "s", 1, &|side, _| setting(&side.failover_s, index)));
+    }
+    cases
+}
+
+/// One side's turn.
+struct Run<'a> {
+    net: &'a Net,
+    marks: &'a Path,
+    pace: Pace,
+}
+
+impl Run<'_> {
+    async fn measure(
+        &self,
+        cluster: &mut impl Scheduler,
+        crowded: &[&'static str],
+        leases: &[Option<u64>],
+    ) -> anyhow::Result<Measured> {
+        let (settle, window) =
+            if self.pace.quick { (Duration::ZERO, Duration::from_secs(1)) } else { (SETTLE, WINDOW) };
+        cluster.wait_ready().await?;
+        sleep(settle).await;
+        let idle_mib = self.net.anonymous_mib(WORKERS[0])?;
+        let mut start_s = Vec::new();
+        for round in 0..self.pace.rounds {
+            let (job, begun) = (format!("start-{round}"), Instant::now());
+            cluster.start(&job, Placement::Everywhere).await?;
+            self.wait_marks(&job, WORKERS.len()).await?;
+            start_s.push(begun.elapsed().as_secs_f64());
+            cluster.stop(&job).await?;
+        }
+        for worker in crowded {
+            cluster.start(worker, Placement::Crowd(worker)).await?;
+            self.wait_marks(worker, TASKS).await?;
+        }
+        sleep(settle).await;
+        let used = || crowded.iter().map(|worker| self.net.ip_bytes(worker)).collect::<anyhow::Result<Vec<_>>>();
+        let (before, begun) = (used()?, Instant::now());
+        sleep(window).await;
+        let daily = |(after, before): (u64, u64)| (after - before) as f64 / begun.elapsed().as_secs_f64() * 0.0864;
+        let daily_mb = used()?.into_iter().zip(before).map(daily).collect();
+        let busy_mib = self.net.anonymous_mib(WORKERS[0])?;
+        for worker in crowded {
+            cluster.stop(worker).await?;
+        }
+        let mut failover_s = Vec::new();
+        for (number, lease) in leases.iter().enumerate() {
+            cluster.wait_ready().await?;
+            failover_s.push(self.failover(cluster, &format!("moving-{number}"), *lease).await?);
+        }
+        Ok(Measured { idle_mib, start_s, busy_mib, daily_mb, failover_s })
+    }
+
+    /// Seconds from a silent cut of a task's worker until the task runs on the other one.
+    async fn failover(&self, cluster: &mut impl Scheduler, job: &str, lease: Option<u64>) -> anyhow::Result<f64> {
+        cluster.start(job, Placement::Exclusive(lease)).await?;
+        let first = self.wait_marks(job, 1).await?.remove(0);
+        sleep(Duration::from_secs(3)).await;
+        self.net.plug(&first, false)?;
+        let cut = Instant::now();
+        let workers = self.wait_marks(job, 2).await?;
+        let seconds = cut.elapsed().as_secs_f64();
+        anyhow::ensure!(workers.iter().any(|worker| *worker != first), "the task has restarted on {first}");
+        self.net.plug(&first, true)?;
+        Ok(seconds)
+    }
+
+    /// Waits until so many tasks of a job have run. Returns their workers.
+    async fn wait_marks(&self, job: &str, count: usize) -> anyhow::Result<Vec<String>> {
+        let begun = Instant::now();
+        loop {
+            let worker = |name: String| Some(name.strip_prefix(job)?.split('.').nth(1)?.to_owned());
+            let names = fs::read_dir(self.marks)?.flatten().filter_map(|entry| entry.file_name().into_string().ok());
+            let workers: Vec<String> = names.filter_map(worker).collect();
+            if workers.len() >= count {
+                return Ok(workers);
+            }
+            anyhow::ensure!(begun.elapsed() < DEADLINE, "only {} of {count} tasks of {job} have run", workers.len());
+            // Never more than a hundredth of the time that is measured.
+            sleep((begun.elapsed() / 100).max(Duration::from_millis(1))).await;
+        }
+    }
+}

@@ -1,0 +1,125 @@
+//! Three hosts in network namespaces, on one bridge. None has a route out, or an interface that leaves them.
+
+use super::WORKERS;
+use anyhow::Context as _;
+use rustix::process::{Pid, Signal, kill_process};
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+use std::fs::{self, File};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::os::fd::AsFd as _;
+use std::process::Command;
+
+/// The host of the control node, which has the bridge.
+pub(super) const SERVER: &str = "server";
+const HOSTS: [&str; 3] = [SERVER, WORKERS[0], WORKERS[1]];
+
+/// The hosts. When dropped, their processes are killed, and they are removed.
+pub(super) struct Net(String);
+
+impl Net {
+    pub(super) fn new() -> anyhow::Result<Self> {
+        let net = Self(format!("longshore-bench-{}", std::process::id()));
+        let server = net.namespace(SERVER);
+        for host in HOSTS {
+            let own = net.namespace(host);
+            ip(&format!("netns add {own}")).context("cannot make a network namespace (that needs root and `ip`)")?;
+            if host == SERVER {
+                ip(&format!("-n {own} link add eth0 type bridge"))?;
+            } else {
+                ip(&format!("-n {own} link add eth0 type veth peer name {host} netns {server}"))?;
+                ip(&format!("-n {server} link set {host} master eth0 up"))?;
+            }
+            ip(&format!("-n {own} addr add {}/24 dev eth0", Self::address(host)))?;
+            ip(&format!("-n {own} link set eth0 up"))?;
+            ip(&format!("-n {own} link set lo up"))?;
+        }
+        Ok(net)
+    }
+
+    pub(super) fn namespace(&self, host: &str) -> String {
+        format!("{}-{host}", self.0)
+    }
+
+    pub(super) fn address(host: &str) -> Ipv4Addr {
+        let number = (1..).zip(HOSTS).find_map(|(number, each)| (each == host).then_some(number));
+        Ipv4Addr::new(10, 215, 0, number.expect("it is one of the hosts"))
+    }
+
+    /// Connects a worker to the bridge, or drops all its packets in silence.
+    pub(super) fn plug(&self, worker: &str, is_plugged: bool) -> anyhow::Result<()> {
+        let master = if is_plugged { "master eth0" } else { "nomaster" };
+        ip(&format!("-n {} link set {worker} {master}", self.namespace(SERVER))).map(drop)
+    }
+
+    /// A connection from the server's host to one of its own ports.
+    pub(super) fn connect(&self, port: u16) -> anyhow::Result<TcpStream> {
+        let namespace = File::open(format!("/run/netns/{}", self.namespace(SERVER)))?;
+        // Only this thread enters the namespace; the socket stays there.
+        let connecting = std::thread::spawn(move || {
+            move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))?;
+            TcpStream::connect(SocketAddr::from((Self::address(SERVER), port)))
+        });
+        Ok(connecting.join().ok().context("the connecting thread has panicked")??)
+    }
+
+    /// Bytes of the IP packets that a host has sent and received. ARP stays on the local network.
+    pub(super) fn ip_bytes(&self, host: &str) -> anyhow::Result<u64> {
+        let table = ip(&format!("netns exec {} cat /proc/net/netstat", self.namespace(host)))?;
+        let mut rows = table.lines().filter_map(|line| line.strip_prefix("IpExt: ")).map(str::split_whitespace);
+        let (names, counts) = rows.next().zip(rows.next()).context("the kernel shows no IpExt")?;
+        let octets = names.zip(counts).filter(|(name, _)| ["InOctets", "OutOctets"].contains(name));
+        Ok(octets.map(|(_, count)| count.parse::<u64>()).sum::<Result<u64, _>>()?)
+    }
+
+    /// Anonymous memory of a host's processes, the tasks apart. What several of them share counts once.
+    pub(super) fn anonymous_mib(&self, host: &str) -> anyhow::Result<f64> {
+        let mut kib = 0.0;
+        for pid in self.pids(host)? {
+            // One that has just ended has no memory.
+            let read = |name| fs::read_to_string(format!("/proc/{pid}/{name}")).unwrap_or_default();
+            if let Some(line) = read("smaps_rollup").lines().find_map(|line| line.strip_prefix("Pss_Anon:"))
+                && read("comm").trim() != "sleep"
+            {
+                kib += crate::node::kib(line)?;
+            }
+        }
+        anyhow::ensure!(kib > 0.0, "the kernel shows no Pss_Anon for the processes of {host}");
+        Ok(kib / 1024.0)
+    }
+
+    /// Kills all that was started on these hosts: tasks outlive their workers.
+    pub(super) fn end_processes(&self) {
+        // A process may have started another before it was killed.
+        for _ in 0..10 {
+            let pids: Vec<i32> = HOSTS.iter().flat_map(|host| self.pids(host).unwrap_or_default()).collect();
+            if pids.is_empty() {
+                return;
+            }
+            for pid in pids.into_iter().filter_map(Pid::from_raw) {
+                // It may have ended meanwhile.
+                let _ = kill_process(pid, Signal::KILL);
+            }
+        }
+    }
+
+    fn pids(&self, host: &str) -> anyhow::Result<Vec<i32>> {
+        let listed = ip(&format!("netns pids {}", self.namespace(host)))?;
+        let pids = listed.split_whitespace().map(str::parse).collect::<Result<Vec<i32>, _>>()?;
+        Ok(pids)
+    }
+}
+
+impl Drop for Net {
+    fn drop(&mut self) {
+        self.end_processes();
+        for host in HOSTS {
+            drop(ip(&format!("netns del {}", self.namespace(host))));
+        }
+    }
+}
+
+fn ip(arguments: &str) -> anyhow::Result<String> {
+    let output = Command::new("ip").args(arguments.split(' ')).output().context("cannot start `ip`")?;
+    anyhow::ensure!(output.status.success(), "`ip {arguments}`: {}", String::from_utf8_lossy(&output.stderr).trim());
+    Ok(String::from_utf8(output.stdout)?)
+}

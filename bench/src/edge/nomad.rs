@@ -1,0 +1,147 @@
+//! Nomad with its default timers, without TLS, and with the driver `raw_exec`.
+//!
+//! By default Nomad calls the metadata addresses of clouds, Consul, Vault and an update service. All of that is turned off, and
+//! it runs only where there is no route out.
+
+use super::net::{Net, SERVER};
+use super::{DEADLINE, Placement, Scheduler, TASKS, WORKERS};
+use crate::cluster::temporary_folder;
+use crate::http::Connection;
+use crate::node::Node;
+use anyhow::Context as _;
+use hyper::Method;
+use serde_json::{Value, json};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+use tempfile::TempDir;
+
+const API: u16 = 4646;
+const POLL: Duration = Duration::from_millis(100);
+
+/// A server and two clients.
+pub(super) struct Nomad<'a> {
+    net: &'a Net,
+    nodes: Vec<Node>,
+    marks: PathBuf,
+    _folder: TempDir,
+}
+
+/// Looks for the program without starting it, so that a run does not fail half way.
+pub(super) fn check_installed() -> anyhow::Result<()> {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let is_there = std::env::split_paths(&path).any(|folder| folder.join("nomad").is_file());
+    anyhow::ensure!(is_there, "`nomad` is not on the PATH");
+    Ok(())
+}
+
+impl<'a> Nomad<'a> {
+    pub(super) fn launch(net: &'a Net, marks: &Path) -> anyhow::Result<Self> {
+        let (folder, mut nodes) = (temporary_folder(None)?, Vec::new());
+        for host in [SERVER].into_iter().chain(WORKERS) {
+            let file = folder.path().join(format!("{host}.hcl"));
+            std::fs::write(&file, config(host, &folder.path().join(host)))?;
+            let command = ["netns", "exec", &net.namespace(host), "nomad", "agent", "-config"].map(Into::into);
+            let mut node = Node {
+                program: "ip".into(),
+                arguments: command.into_iter().chain([file.clone().into()]).collect(),
+                log: file.with_extension("log"),
+                address: (Net::address(host), API).into(),
+                child: None,
+            };
+            node.start()?;
+            nodes.push(node);
+        }
+        Ok(Self { net, nodes, marks: marks.to_owned(), _folder: folder })
+    }
+
+    async fn call(&self, method: Method, path: &str, body: &Value) -> anyhow::Result<Value> {
+        let stream = self.net.connect(API)?;
+        stream.set_nonblocking(true)?;
+        let mut connection = Connection::over(tokio::net::TcpStream::from_std(stream)?).await?;
+        let body = if body.is_null() { String::new() } else { body.to_string() };
+        let answer = tokio::time::timeout(DEADLINE, connection.send(method, path, body.into())).await;
+        Ok(serde_json::from_slice(&answer.context("nomad does not answer")??)?)
+    }
+
+    /// Polls a list until it is as wanted.
+    async fn wait(&mut self, path: &str, wanted: impl Fn(&[Value]) -> bool) -> anyhow::Result<()> {
+        let begun = Instant::now();
+        loop {
+            let result = self.call(Method::GET, path, &Value::Null).await;
+            if result.as_ref().ok().and_then(Value::as_array).is_some_and(|list| wanted(list)) {
+                return Ok(());
+            }
+            anyhow::ensure!(begun.elapsed() < DEADLINE, "nomad's {path} is not as wanted: {result:?}");
+            self.nodes.iter_mut().try_for_each(Node::check)?;
+            tokio::time::sleep(POLL).await;
+        }
+    }
+}
+
+impl Scheduler for Nomad<'_> {
+    async fn start(&mut self, job: &str, placement: Placement) -> anyhow::Result<()> {
+        let on = |worker| json!([{"LTarget": "${node.unique.name}", "Operand": "=", "RTarget": worker}]);
+        let (kind, count, constraints) = match placement {
+            Placement::Everywhere => ("system", 1, Value::Null),
+            Placement::Crowd(worker) => ("service", TASKS, on(worker)),
+            Placement::Exclusive(_) => ("service", 1, Value::Null),
+        };
+        let script = format!(": > \"{}/{job}.$WORKER.$$\"; exec sleep 3600", self.marks.display());
+        let task = json!({
+            "Name": "idle", "Driver": "raw_exec", "Config": {"command": "/bin/sh", "args": ["-c", script]},
+            "Env": {"WORKER": "${node.unique.name}"}, "Resources": {"CPU": 20, "MemoryMB": 32},
+        });
+        let group = json!({"Name": "idle", "Count": count, "Tasks": [task]});
+        let job = json!({"ID": job, "Type": kind, "Constraints": constraints, "TaskGroups": [group]});
+        self.call(Method::POST, "/v1/jobs", &json!({"Job": job})).await.map(drop)
+    }
+
+    async fn stop(&mut self, job: &str) -> anyhow::Result<()> {
+        self.call(Method::DELETE, &format!("/v1/job/{job}"), &Value::Null).await?;
+        let has_ended = |task: &Value| task["ClientStatus"] != "running" && task["ClientStatus"] != "pending";
+        self.wait(&format!("/v1/job/{job}/allocations"), |tasks| tasks.iter().all(has_ended)).await
+    }
+
+    async fn wait_ready(&mut self) -> anyhow::Result<()> {
+        let is_ready = |node: &&Value| node["Status"] == "ready" && node["Drivers"]["raw_exec"]["Healthy"] == true;
+        self.wait("/v1/nodes", |nodes| nodes.iter().filter(is_ready).count() == WORKERS.len()).await
+    }
+}
+
+fn config(host: &str, data: &Path) -> String {
+    let (own, server, data) = (Net::address(host), Net::address(SERVER), data.display());
+    let role = match host {
+        SERVER => "server {\n enabled = true\n bootstrap_expect = 1\n}".to_owned(),
+        _ => format!(
+            r#"client {{
+  enabled = true
+  servers = ["{server}"]
+  network_interface = "eth0"
+  cpu_total_compute = 2000
+  options = {{
+    "fingerprint.denylist" = "env_aws,env_gce,env_azure,env_digitalocean,consul,vault"
+    "driver.allowlist" = "raw_exec"
+  }}
+}}
+plugin "raw_exec" {{
+  config {{
+    enabled = true
+  }}
+}}"#
+        ),
+    };
+    format!(
+        r#"name = "{host}"
+data_dir = "{data}"
+bind_addr = "{own}"
+log_level = "WARN"
+disable_update_check = true
+consul {{
+  auto_advertise = false
+  server_auto_join = false
+  client_auto_join = false
+}}
+{role}
+"#
+    )
+}
