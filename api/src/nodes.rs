@@ -75,7 +75,7 @@ requests! {
     pub struct NodeUpdate {
         /// The wanted state; for workers only.
         pub state: Option<WantedState>,
-        /// How long the tasks of a drained worker may take to stop.
+        /// How long the tasks of a drained worker may take to stop; by default each one's stop timeout.
         pub deadline_ms: Option<u64>,
         /// A string or number sets a label, `true` sets it without a value, and `null` removes it.
         #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -98,7 +98,7 @@ requests! {
 
     /// Options of a drain.
     pub struct DrainQuery {
-        /// How long tasks may take to stop.
+        /// How long tasks may take to stop; by default each one's stop timeout.
         pub deadline_ms: Option<u64>,
     }
 }
@@ -152,6 +152,9 @@ responses! {
         /// Instances that lack a worker without this one. Release 0.1.0 omits it.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub stranded: Option<Vec<Stranded>>,
+        /// The longest `stop.timeout` that a task has set since the worker started.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub stop_timeout_ms: Option<u64>,
     }
 }
 

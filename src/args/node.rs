@@ -131,9 +131,9 @@ pub(crate) struct Upgrade {
 pub(crate) struct Drain {
     #[command(flatten)]
     pub(crate) targets: Targets,
-    /// How long the tasks may take to end. Then they are killed
-    #[arg(long, value_parser = duration, default_value = "10s", value_name = "DURATION")]
-    pub(crate) deadline: Duration,
+    /// How long the tasks may take to end. Then they are killed [default: each task's stop timeout]
+    #[arg(long, value_parser = duration, value_name = "DURATION")]
+    pub(crate) deadline: Option<Duration>,
 }
 
 /// `longshore node label`
@@ -151,9 +151,9 @@ pub(crate) struct Label {
 /// `longshore drain`
 #[derive(Debug, Args)]
 pub(crate) struct DrainHere {
-    /// How long the tasks may take to end. Then they are killed
-    #[arg(long, value_parser = duration, default_value = "10s", value_name = "DURATION")]
-    pub(crate) deadline: Duration,
+    /// How long the tasks may take to end. Then they are killed [default: each task's stop timeout]
+    #[arg(long, value_parser = duration, value_name = "DURATION")]
+    pub(crate) deadline: Option<Duration>,
     /// The worker's socket [default: that of the worker on this machine]
     #[arg(long, value_name = "PATH")]
     pub(crate) socket: Option<PathBuf>,

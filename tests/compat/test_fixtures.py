@@ -35,6 +35,9 @@ def lost_flags(fixtures):
     with Cluster(NEW) as cluster:
         now = usage(cluster)
     lost = {command: flags - now.get(command, set()) for command, flags in load("usage.json", fixtures).items()}
+    # Since 0.3 a drain grants each task its stop timeout, which is these 10 s unless its app asks for another.
+    for command in ("drain", "node drain"):
+        lost[command].remove("default:10s")
     return {command: flags for command, flags in lost.items() if flags}
 
 

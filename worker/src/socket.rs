@@ -69,6 +69,8 @@ pub(crate) struct Sockets {
     labels: Arc<NodeLabels>,
     member_readers: Arc<Semaphore>,
     news: Arc<Notify>,
+    /// The longest stop timeout that a task has set. `longshore drain` must wait that long.
+    longest_stop: watch::Sender<Option<u64>>,
 }
 
 /// An open socket; closed and removed when dropped.
@@ -112,7 +114,21 @@ impl Sockets {
         let news = Arc::default();
         let (budget, mailbox) = (Budget::new("the app sockets", MEMORY), Mailbox::new(Arc::clone(&news)));
         let (labels, member_readers) = (Arc::default(), Arc::new(Semaphore::new(events::MAX_READERS)));
-        Self { folder, uplink, status, node, name, tracker, budget, mailbox, labels, member_readers, news }
+        let longest_stop = watch::Sender::default();
+        Self {
+            folder,
+            uplink,
+            status,
+            node,
+            name,
+            tracker,
+            budget,
+            mailbox,
+            labels,
+            member_readers,
+            news,
+            longest_stop,
+        }
     }
 
     pub(crate) fn with_labels(self, labels: &Arc<NodeLabels>) -> Self {
@@ -155,6 +171,7 @@ impl Sockets {
         user: Option<User>,
     ) -> io::Result<AppSocket> {
         make_passable(&self.folder.folder_of(&spec.task))?;
+        self.longest_stop.send_modify(|longest| *longest = spec.stop_timeout_ms.max(*longest));
         let state = Arc::new(RunState::new(partitions, self.news()));
         let path = self.folder.path_of(&spec.task);
         let socket = Socket::Unix(listener::bind(&path, user)?);
@@ -200,6 +217,7 @@ impl Sockets {
             uplink: self.uplink.clone(),
             status: self.status.clone(),
             tasks,
+            longest_stop: self.longest_stop.subscribe(),
         };
         let (memory, connections) = LOCAL;
         let server = Server {

@@ -72,6 +72,9 @@ responses! {
         /// In lists, for a drained worker: the instances that lack a worker without it.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub stranded: Option<Vec<Stranded>>,
+        /// In lists, for a drained worker: the longest `stop.timeout` that one of its tasks sets.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub stop_timeout_ms: Option<u64>,
         /// In lists with `machines=true`, for a connected worker.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub machine: Option<MachineSummary>,

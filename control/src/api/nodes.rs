@@ -14,6 +14,7 @@ use longshore_http::{Input, Problem, Reply, convert, page};
 use longshore_state::NewEvent;
 use longshore_state::{AdmissionCommand, AdmissionStatus, Command, Node, State};
 use longshore_wire::task::NodeState;
+use longshore_wire::task::WantedState;
 use longshore_wire::{ClusterUri, Code, Failure, NodeId, TaskId};
 use std::cell::LazyCell;
 use std::collections::HashMap;
@@ -47,6 +48,7 @@ async fn list(api: Api, input: Input<0, NodeQuery>) -> Result<Reply<Json<Vec<nod
     };
     let describe = |node: &Node| nodes::Node {
         stranded: state.is_drained(node).then(|| shortages.of(node).into_iter().map(stranded).collect()),
+        stop_timeout_ms: (node.wanted == WantedState::Drained).then(|| state.longest_stop_timeout(node.id)).flatten(),
         machine: machines.get(&node.id).map(describe::machine),
         ..api.describe(&state, node)
     };

@@ -15,16 +15,21 @@ use std::time::{Duration, Instant};
 const POLL: Duration = Duration::from_millis(300);
 /// Time for all that is not the end of tasks: the workers hear of it, and report.
 const REST: Duration = Duration::from_secs(30);
+/// The longest stop timeout of a task that sets none: that of a flow in Troy.
+const DEFAULT_STOP_TIMEOUT: Duration = Duration::from_secs(90);
 
 pub(super) async fn drain(remote: &Remote, args: &Drain) -> anyhow::Result<()> {
-    let (state, deadline_ms) = (Some(WantedState::Drained), Some(millis(args.deadline)));
+    let (state, deadline_ms) = (Some(WantedState::Drained), args.deadline.map(millis));
     let told = change(remote, &args.targets, &NodeUpdate { state, deadline_ms, ..NodeUpdate::default() }).await?;
     fleet::data::warn_of_expiry(&told);
     let ids: BTreeSet<String> = told.into_iter().map(|node| node.id).collect();
-    let until = Instant::now() + args.deadline + REST;
+    let start = Instant::now();
+    let mut until = start + time_for(args.deadline, None);
     let mut said = String::new();
     loop {
         let nodes = drained(&remote.api, &ids, until).await?;
+        let longest = nodes.iter().filter_map(|node| node.stop_timeout_ms).max();
+        until = until.max(start + time_for(args.deadline, longest));
         let progress = Progress::of(&nodes);
         let line = progress.to_string();
         if line != said && progress.ending > 0 {
@@ -45,6 +50,11 @@ pub(super) async fn drain(remote: &Remote, args: &Drain) -> anyhow::Result<()> {
         }
         tokio::time::sleep(POLL).await;
     }
+}
+
+/// How long a drain may take, given the longest stop timeout that one of the tasks sets.
+fn time_for(deadline: Option<Duration>, stop_timeout_ms: Option<u64>) -> Duration {
+    deadline.unwrap_or(DEFAULT_STOP_TIMEOUT.max(Duration::from_millis(stop_timeout_ms.unwrap_or(0)))) + REST
 }
 
 /// Names each instance that lacks a worker without these.
@@ -128,9 +138,9 @@ impl std::fmt::Display for Progress {
 /// `longshore drain`
 pub(crate) async fn drain_here(globals: &Globals, args: &DrainHere) -> anyhow::Result<()> {
     let client = crate::client::worker(globals, args.socket.as_deref()).await?;
-    let query = DrainQuery { deadline_ms: Some(millis(args.deadline)) };
+    let query = DrainQuery { deadline_ms: args.deadline.map(millis) };
     let mut progress = client.call(nodes::DRAIN, []).query(&query).await?;
-    let until = Instant::now() + args.deadline + REST;
+    let until = Instant::now() + time_for(args.deadline, progress.stop_timeout_ms);
     let mut said = 0;
     while progress.worker.state != NodeState::Stopped || progress.committed == Some(false) {
         let left = progress.worker.tasks.len();
@@ -171,6 +181,15 @@ pub(crate) async fn drain_here(globals: &Globals, args: &DrainHere) -> anyhow::R
 mod tests {
     use super::*;
     use NodeState::{Connecting, NotConnected, Stopped, Stopping};
+
+    #[test]
+    fn without_a_deadline_the_longest_stop_timeout_is_waited_for() {
+        let seconds = |deadline: Option<u64>, longest| time_for(deadline.map(Duration::from_secs), longest).as_secs();
+        assert_eq!(
+            [seconds(None, None), seconds(None, Some(600_000)), seconds(Some(5), Some(600_000))],
+            [120, 630, 35]
+        );
+    }
 
     #[test]
     fn a_worker_that_is_away_is_not_drained() {

@@ -187,6 +187,12 @@ impl Flows {
             topic: instance.topic.clone(),
         })
     }
+
+    /// The longest stop timeout that a task of this worker sets, in milliseconds.
+    pub fn longest_stop_timeout(&self, worker: longshore_wire::NodeId) -> Option<u64> {
+        let timeout = |task: &Task| self.flow_of(self.instance(&task.instance)?, task.version)?.1.stop_timeout_ms;
+        self.tasks_of(worker).filter_map(timeout).max()
+    }
 }
 
 /// What happens to a lost worker's task, by the operator's choice, the data policy, or the default.

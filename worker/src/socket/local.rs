@@ -26,6 +26,7 @@ pub(super) struct LocalWorker {
     pub(super) uplink: Uplink,
     pub(super) status: watch::Receiver<Status>,
     pub(super) tasks: watch::Receiver<Vec<TaskStatus>>,
+    pub(super) longest_stop: watch::Receiver<Option<u64>>,
 }
 
 pub(super) fn router(worker: LocalWorker) -> Router {
@@ -61,7 +62,7 @@ async fn progress(worker: LocalWorker) -> Result<DrainProgress, Problem> {
     }
     let committed = status.as_ref().map(|status| status.committed);
     let stranded = Some(status.unwrap_or_default().stranded.into_iter().map(convert::stranded).collect());
-    Ok(DrainProgress { worker: described, committed, stranded })
+    Ok(DrainProgress { worker: described, committed, stranded, stop_timeout_ms: *worker.longest_stop.borrow() })
 }
 
 impl LocalWorker {

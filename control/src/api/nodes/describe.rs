@@ -88,6 +88,7 @@ impl Context {
             feature_level: Some(if node.is_control() { node.level } else { node.known_level() }),
             since: node.since_ms,
             stranded: None,
+            stop_timeout_ms: None,
             machine: None,
         }
     }
