@@ -25,6 +25,8 @@ pub enum Consistency {
     Linearizable,
     /// What the control node has applied, which may be stale.
     Local,
+    /// Only for one key on the app socket: linearizable if the cluster answers, else the worker's last known value.
+    Cached,
 }
 
 requests! {

@@ -15,6 +15,8 @@ pub const REVISION: &str = "x-longshore-revision";
 pub const CREATED_REVISION: &str = "x-longshore-created-revision";
 /// Header: the key's lease.
 pub const LEASE: &str = "x-longshore-lease";
+/// Header: the answer is the worker's last known one, which the cluster confirmed so many seconds ago.
+pub const STALE: &str = "x-longshore-stale";
 
 const FENCE: (&str, &str) =
     (crate::socket::PARTITION, "App socket: write only while the task holds this partition, `P` or `P:FENCE`.");
@@ -24,6 +26,7 @@ const METADATA: Headers = &[
     (REVISION, "The revision of the key's last write."),
     (CREATED_REVISION, "The revision that created the key."),
     (LEASE, "The key's lease, if it has one."),
+    (STALE, "With `consistency=cached`, if the answer is the worker's last known one: its age in seconds."),
 ];
 
 routes! {

@@ -43,17 +43,24 @@ pub(crate) struct Losses {
 #[derive(Clone, Copy)]
 pub(crate) struct WriteId(u64, Option<u64>);
 
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Consistency {
     /// What the worker's control node knows.
     Local,
     /// Includes every write that was acknowledged before.
     Strict,
+    /// The same if the cluster answers, and else what the worker has last known.
+    Cached,
 }
 
 impl Consistency {
     fn query(self) -> [(&'static str, &'static str); 1] {
-        [("consistency", if matches!(self, Self::Local) { "local" } else { "linearizable" })]
+        let name = match self {
+            Self::Local => "local",
+            Self::Strict => "linearizable",
+            Self::Cached => "cached",
+        };
+        [("consistency", name)]
     }
 }
 
@@ -85,6 +92,8 @@ impl Listed {
 struct Problem {
     #[serde(skip)]
     status: StatusCode,
+    #[serde(skip)]
+    stale: Option<u64>,
     code: String,
     detail: String,
     outcome: Option<String>,
@@ -104,6 +113,16 @@ pub(crate) fn is_transient(error: &anyhow::Error) -> bool {
     error.is::<tokio::time::error::Elapsed>()
         || error.is::<reqwest::Error>()
         || error.downcast_ref().is_some_and(|it: &Problem| it.status.is_server_error())
+}
+
+/// Whether the worker has answered that it does not reach the cluster.
+pub(crate) fn is_offline(error: &anyhow::Error) -> bool {
+    error.downcast_ref().is_some_and(|it: &Problem| it.code == "not_connected")
+}
+
+/// The age in seconds of an answer that is the worker's last known one.
+fn stale(response: &Response) -> Option<u64> {
+    response.headers().get("x-longshore-stale")?.to_str().ok()?.parse().ok()
 }
 
 #[derive(Deserialize)]
@@ -152,14 +171,18 @@ impl AppSocket {
         Ok(())
     }
 
-    pub(crate) async fn get(&self, key: &str, consistency: Consistency) -> Result<Option<Entry>> {
+    /// The entry, and the answer's age in seconds if it is stale.
+    pub(crate) async fn get(&self, key: &str, consistency: Consistency) -> Result<(Option<Entry>, Option<u64>)> {
         let response = match self.send(self.request(Method::GET, key)?.query(&consistency.query())).await? {
             // A task that the cluster does not know has the same code.
-            Err(problem) if problem.code == "not_found" && problem.detail.contains("no key") => return Ok(None),
+            Err(problem) if problem.code == "not_found" && problem.detail.contains("no key") => {
+                return Ok((None, problem.stale));
+            }
             answer => answer?,
         };
         let revision = response.headers().get("x-longshore-revision").context("the answer has no revision")?;
-        Ok(Some(Entry { revision: revision.to_str()?.parse()?, value: response.bytes().await?.into() }))
+        let (revision, stale) = (revision.to_str()?.parse()?, stale(&response));
+        Ok((Some(Entry { revision, value: response.bytes().await?.into() }), stale))
     }
 
     pub(crate) async fn put(&self, key: &str, value: Vec<u8>) -> Result<()> {
@@ -224,7 +247,8 @@ impl AppSocket {
         if status.is_success() {
             return Ok(Ok(response));
         }
+        let stale = stale(&response);
         let problem = serde_json::from_slice(&response.bytes().await?);
-        Ok(Err(Problem { status, ..problem.with_context(|| format!("the worker has answered {status}"))? }))
+        Ok(Err(Problem { status, stale, ..problem.with_context(|| format!("the worker has answered {status}"))? }))
     }
 }

@@ -41,7 +41,7 @@ pub const fn outcome(value: wire::Outcome) -> api::Outcome {
 /// Converts for the cluster.
 pub const fn consistency(value: api::Consistency) -> kv::Consistency {
     match value {
-        api::Consistency::Linearizable => kv::Consistency::Linearizable,
+        api::Consistency::Linearizable | api::Consistency::Cached => kv::Consistency::Linearizable,
         api::Consistency::Local => kv::Consistency::Local,
     }
 }

@@ -7,7 +7,7 @@ use axum::http::Uri;
 use axum::http::request::Parts;
 use bytes::Bytes;
 use longshore_api::route::Spec;
-use longshore_api::{Json, Raw, Upload};
+use longshore_api::{Consistency, Json, Raw, ReadQuery, Upload, kv};
 use serde::de::DeserializeOwned;
 use std::any::TypeId;
 
@@ -37,6 +37,12 @@ impl<const N: usize, Q: DeserializeOwned + 'static, B> Input<N, Q, B> {
         // A route that declares no query ignores it.
         let uri = if TypeId::of::<Q>() == TypeId::of::<()>() { &Uri::default() } else { &parts.uri };
         let Query(query) = Query::try_from_uri(uri).map_err(|error| Problem::invalid(error.body_text()))?;
+        // All reads share the type of this parameter.
+        if spec.path != kv::GET.spec().path
+            && Query::<ReadQuery>::try_from_uri(uri).is_ok_and(|it| it.consistency == Consistency::Cached)
+        {
+            return Err(crate::kv::not_cached().into());
+        }
         Ok(Self { path, query, body: F::decode(received.bytes, body)?, parts })
     }
 }

@@ -21,6 +21,7 @@ use longshore_wire::{Code, Failure, RequestId};
 const REVISION: HeaderName = HeaderName::from_static(kv::REVISION);
 const CREATED: HeaderName = HeaderName::from_static(kv::CREATED_REVISION);
 const LEASE: HeaderName = HeaderName::from_static(kv::LEASE);
+const STALE: HeaderName = HeaderName::from_static(kv::STALE);
 /// `local` marks an answer that may be stale. Other answers do not have this header.
 const CONSISTENCY: HeaderName = HeaderName::from_static("x-longshore-consistency");
 
@@ -29,6 +30,24 @@ pub trait Store: Clone + Send + Sync + 'static {
     /// Carries out a request. A write with an id that was used before returns the first outcome; without an id it is new.
     fn request(&self, id: Option<WriteId>, request: KvRequest)
     -> impl Future<Output = Result<KvReply, Failure>> + Send;
+
+    /// Reads a key with `consistency=cached`. Only a worker keeps a copy.
+    fn cached(&self, _key: &str) -> impl Future<Output = Result<Cached, Failure>> + Send {
+        async { Err(not_cached()) }
+    }
+}
+
+/// The answer to a read with `consistency=cached`.
+#[derive(Debug)]
+pub struct Cached {
+    /// None if the key is absent.
+    pub entry: Option<KvEntry>,
+    /// Its age in seconds, unless it is the cluster's answer.
+    pub stale: Option<u64>,
+}
+
+pub(crate) fn not_cached() -> Failure {
+    Failure::new(Code::Invalid, "consistency: `cached` works only for GET /v1/kv/KEY on a task's socket")
 }
 
 /// The routes of keys and transactions.
@@ -43,7 +62,12 @@ pub fn routes<S: Store>(store: S) -> Routes<S> {
 
 async fn read<S: Store>(State(store): State<S>, input: Input<1, ReadQuery>) -> Result<Reply<Raw>, Problem> {
     let ([key], consistency) = (input.path, convert::consistency(input.query.consistency));
-    let reply = match store.request(None, KvRequest::Get { key: key.clone(), consistency }).await? {
+    let (reply, stale) = if input.query.consistency == longshore_api::Consistency::Cached {
+        store.cached(&key).await.map(|cached| (KvReply::Entry(cached.entry), cached.stale))?
+    } else {
+        (store.request(None, KvRequest::Get { key: key.clone(), consistency }).await?, None)
+    };
+    let reply = match reply {
         KvReply::Entry(Some(entry)) => Reply::stream((entry.lease.map(|lease| [(LEASE, lease)]), entry.value))
             .header(header::ETAG, format_args!("\"{}\"", entry.revision))
             .header(REVISION, entry.revision)
@@ -53,7 +77,10 @@ async fn read<S: Store>(State(store): State<S>, input: Input<1, ReadQuery>) -> R
         }
         other => return Err(unexpected(&other)),
     };
-    Ok(mark_stale(reply, consistency))
+    Ok(match stale {
+        Some(seconds) => reply.header(STALE, seconds),
+        None => mark_stale(reply, consistency),
+    })
 }
 
 /// The lease with this id, or a new one for a time such as `30s`.

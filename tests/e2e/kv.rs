@@ -2,4 +2,5 @@
 
 mod commands;
 mod counter_failover;
+mod last_known;
 pub(crate) mod linearizability;

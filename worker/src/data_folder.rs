@@ -3,7 +3,7 @@
 //! ```text
 //! worker.lock  node-id  cluster.json  secrets  tickets  cache/<digest>/…  downloads/<digest>  arriving/<id>  trash/  s/<short>/app.sock  s/<short>.guard
 //! tasks/<task>/task.json  run.json  guard.json  stopped.json  log/<position>  config/  data/<app>/  data-<app>.json
-//! aside/<instance>-<id>/data/<app>/  reserve/
+//! aside/<instance>-<id>/data/<app>/  reserve/  known-keys/
 //! ```
 //!
 //! Nothing is written outside of it. Names that come from the cluster are checked before they become paths. Apps may run as

@@ -10,6 +10,7 @@
 
 mod events;
 mod folder;
+mod known_keys;
 mod labels;
 mod listener;
 mod local;
@@ -19,6 +20,7 @@ mod topics;
 mod uplink;
 
 pub(crate) use folder::SocketFolder;
+use known_keys::KnownKeys;
 pub(crate) use labels::NodeLabels;
 pub(crate) use listener::bind;
 use local::LocalWorker;
@@ -68,6 +70,7 @@ pub(crate) struct Sockets {
     mailbox: Mailbox,
     labels: Arc<NodeLabels>,
     member_readers: Arc<Semaphore>,
+    known_keys: Arc<KnownKeys>,
     news: Arc<Notify>,
     /// The longest stop timeout that a task has set. `longshore drain` must wait that long.
     longest_stop: watch::Sender<Option<u64>>,
@@ -109,8 +112,10 @@ impl Sockets {
         uplink: Uplink,
         status: watch::Receiver<Status>,
         (node, name): (NodeId, String),
+        data_dir: &Path,
         tracker: TaskTracker,
     ) -> Self {
+        let known_keys = KnownKeys::new(data_dir, tracker.clone());
         let news = Arc::default();
         let (budget, mailbox) = (Budget::new("the app sockets", MEMORY), Mailbox::new(Arc::clone(&news)));
         let (labels, member_readers) = (Arc::default(), Arc::new(Semaphore::new(events::MAX_READERS)));
@@ -126,6 +131,7 @@ impl Sockets {
             mailbox,
             labels,
             member_readers,
+            known_keys,
             news,
             longest_stop,
         }
@@ -191,7 +197,7 @@ impl Sockets {
         };
         let server = Server {
             socket,
-            router: router(app),
+            router: router(app, Arc::clone(&self.known_keys)),
             budget: self.budget.clone(),
             connections: descriptors_for_api(),
             caller_name: Some(spec.task.to_string()),
@@ -252,8 +258,8 @@ impl Drop for OpenSocket {
     }
 }
 
-fn router(app: App) -> Router {
-    let store = TaskStore::new(app.uplink.clone(), app.spec.task.clone());
+fn router(app: App, known_keys: Arc<KnownKeys>) -> Router {
+    let store = TaskStore::new(app.uplink.clone(), &app.spec, known_keys);
     Routes::new(app.clone())
         .with_openapi()
         .add(socket::SELF, describe)

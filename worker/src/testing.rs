@@ -103,7 +103,7 @@ pub(crate) async fn context(dir: &Path, script: &str, tracker: &TaskTracker) -> 
     let users = Users::open(folder.clone()).unwrap();
     let context = Context {
         fence: Arc::new(Fence::open(&folder.cluster(), "prod")),
-        sockets: Sockets::new(sockets, no_uplink(), status.watch(), node, tracker.clone()),
+        sockets: Sockets::new(sockets, no_uplink(), status.watch(), node, folder.root(), tracker.clone()),
         status,
         data: DataStore::new(folder.clone(), users.clone()),
         users,

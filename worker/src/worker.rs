@@ -66,8 +66,14 @@ impl Worker {
         let (index, status) = (LogIndex::default(), StatusKeeper::new());
         let uplink = Uplink::new(session.clone(), index.clone());
         let labels = NodeLabels::open(folder.root(), options.labels.clone()).await;
-        let sockets =
-            Sockets::new(sockets, uplink, status.watch(), (node, options.name.clone()), background.tracker.clone());
+        let sockets = Sockets::new(
+            sockets,
+            uplink,
+            status.watch(),
+            (node, options.name.clone()),
+            folder.root(),
+            background.tracker.clone(),
+        );
         let context = Context {
             data: DataStore::new(folder.clone(), users.clone()),
             folder: folder.clone(),

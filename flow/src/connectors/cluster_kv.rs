@@ -5,7 +5,7 @@ use super::{Connector, Settings};
 use crate::event::Port;
 use crate::hub::{Context, Delivery, Outlet};
 use crate::prelude::*;
-use crate::socket::{AppSocket, Consistency, is_transient};
+use crate::socket::{AppSocket, Consistency, is_offline, is_transient};
 use crate::troy::parse_json;
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use serde::Deserialize;
@@ -52,8 +52,12 @@ struct Command<'a> {
 impl<'a> Command<'a> {
     fn parse(meta: &'a Value<'a>) -> Result<Self> {
         let fields = meta.get("kv").context("Missing `$kv` field for commands")?;
-        let consistency =
-            if fields.get_bool("strict") == Some(true) { Consistency::Strict } else { Consistency::Local };
+        let consistency = match ["strict", "cached"].map(|name| fields.get_bool(name) == Some(true)) {
+            [false, false] => Consistency::Local,
+            [true, false] => Consistency::Strict,
+            [false, true] if fields.get_str("get").is_some() => Consistency::Cached,
+            _ => bail!("Invalid command: `cached` goes only with `get`, and not with `strict`: {}", fields.encode()),
+        };
         let named = |(name, operation)| Some(Self { name, operation, key: fields.get_str(name)?, consistency, fields });
         OPERATIONS.into_iter().find_map(named).ok_or_else(|| anyhow!("Invalid command: {}", fields.encode()))
     }
@@ -88,6 +92,8 @@ impl Connector for ClusterKv {
 struct Replies<'a, 'hub> {
     outlet: &'a mut Outlet<'hub>,
     correlation: Option<&'a Value<'a>>,
+    /// The age in seconds of a last known value.
+    stale: Option<u64>,
 }
 
 impl Replies<'_, '_> {
@@ -96,6 +102,9 @@ impl Replies<'_, '_> {
         let mut about = literal!({"op": command.name, "ok": key.to_owned()});
         if value.is_none() {
             about.try_insert("missing", true);
+        }
+        if let Some(seconds) = self.stale {
+            about.try_insert("stale", seconds);
         }
         self.send(Port::Out, value.unwrap_or_default(), literal!({"kv": about})).await;
     }
@@ -117,7 +126,7 @@ struct Store<'a> {
 impl Store<'_> {
     async fn deliver(&self, Delivery { event, ticket, .. }: Delivery, outlet: &mut Outlet<'_>) -> Result<()> {
         let (value, meta) = event.data.parts();
-        let mut replies = Replies { outlet, correlation: meta.get("correlation") };
+        let mut replies = Replies { outlet, correlation: meta.get("correlation"), stale: None };
         let (result, about) = match Command::parse(meta) {
             Ok(command) => {
                 let about = literal!({"op": command.name, "key": command.key.to_owned()});
@@ -141,7 +150,7 @@ impl Store<'_> {
     async fn execute(&self, command: &Command<'_>, value: &Value<'_>, replies: &mut Replies<'_, '_>) -> Result<()> {
         let key = format!("{}{}", self.prefix, command.key);
         let reply = match command.operation {
-            Operation::Get => self.get(&key, command).await?,
+            Operation::Get => self.get(&key, command, replies).await?,
             Operation::Put => {
                 persist(self.context, async || self.socket.put(&key, sorted_serialize(value)?).await).await?;
                 Some(value.clone_static())
@@ -155,8 +164,20 @@ impl Store<'_> {
         Ok(())
     }
 
-    async fn get(&self, key: &str, command: &Command<'_>) -> Result<Option<Value<'static>>> {
-        let entry = persist(self.context, async || self.socket.get(key, command.consistency).await).await?;
+    async fn get(
+        &self,
+        key: &str,
+        command: &Command<'_>,
+        replies: &mut Replies<'_, '_>,
+    ) -> Result<Option<Value<'static>>> {
+        // To wait for a key that the worker does not know would hold up the reads of those that it knows.
+        let fails_offline = command.consistency == Consistency::Cached && self.context.has_error_output();
+        let read = async || match self.socket.get(key, command.consistency).await {
+            Err(error) if fails_offline && is_offline(&error) => Err(anyhow!("{error}")),
+            result => result,
+        };
+        let (entry, stale) = persist(self.context, read).await?;
+        replies.stale = stale;
         Ok(entry.map(|entry| decode(&entry.value)))
     }
 
@@ -172,7 +193,7 @@ impl Store<'_> {
             None => Ok("no value".to_owned()),
         };
         for _ in 0..ATTEMPTS {
-            let entry = persist(self.context, async || self.socket.get(key, Consistency::Strict).await).await?;
+            let (entry, _) = persist(self.context, async || self.socket.get(key, Consistency::Strict).await).await?;
             let old = entry.as_ref().map(|entry| decode(&entry.value));
             if command.operation == Operation::Cas {
                 let (expected, found) = (shown(command.fields.get("old"))?, shown(old.as_ref())?);
@@ -192,7 +213,7 @@ impl Store<'_> {
         // A listing begins after a key, not with it.
         if !start.is_empty()
             && is_inside(command.key)
-            && let Some(first) = self.get(&start, command).await?
+            && let Some(first) = self.get(&start, command, replies).await?
         {
             replies.ok(command, command.key, Some(first)).await;
         }

@@ -38,7 +38,7 @@ fn plain(status: u16, body: &str) -> String {
 fn asked(fleet: &Fleet, index: usize) -> Vec<String> {
     let mut api = Connection::open(fleet.api(index)).unwrap();
     let ask = |(method, key, body): &(&str, &str, &str)| {
-        let Answer { status, body } = api.call(method, &format!("/v1/kv/{key}"), &[], body.as_bytes()).unwrap();
+        let Answer { status, body, .. } = api.call(method, &format!("/v1/kv/{key}"), &[], body.as_bytes()).unwrap();
         plain(status, std::str::from_utf8(&body).unwrap())
     };
     ASKED.iter().map(ask).collect()

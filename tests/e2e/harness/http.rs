@@ -15,6 +15,8 @@ const DEADLINE: Duration = Duration::from_secs(20);
 pub(crate) struct Answer {
     pub(crate) status: u16,
     pub(crate) body: Vec<u8>,
+    /// The header fields, in lower case.
+    pub(crate) head: String,
 }
 
 impl Answer {
@@ -76,7 +78,7 @@ impl<S: Read + Write> Connection<S> {
 
     fn talk(&mut self, asked: &[u8]) -> std::io::Result<Answer> {
         self.0.get_mut().write_all(asked)?;
-        let (mut line, mut length) = (String::new(), 0);
+        let (mut line, mut head, mut length) = (String::new(), String::new(), 0);
         self.0.read_line(&mut line)?;
         let status = line.split(' ').nth(1).and_then(|code| code.parse().ok());
         let status = status.ok_or_else(|| std::io::Error::other(format!("no answer but '{line}'")))?;
@@ -86,13 +88,13 @@ impl<S: Read + Write> Connection<S> {
             let field = line.trim().to_ascii_lowercase();
             match field.split_once(": ") {
                 Some(("content-length", value)) => length = value.parse().map_err(std::io::Error::other)?,
-                Some(_) => (),
+                Some(_) => head += &format!("{field}\n"),
                 None => break,
             }
         }
         let mut body = vec![0; length];
         self.0.read_exact(&mut body)?;
-        Ok(Answer { status, body })
+        Ok(Answer { status, body, head })
     }
 }
 

@@ -16,6 +16,7 @@ fn open(dir: &Path) -> OpenSocket {
         no_uplink(),
         StatusKeeper::new().watch(),
         node,
+        dir,
         TaskTracker::new(),
     );
     sockets.open(&spec("t-3", &["x"]), Partitions::default(), Some(ShortId(3)), None).unwrap()._open

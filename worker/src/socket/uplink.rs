@@ -3,14 +3,16 @@
 //! A call waits for a session, and is repeated when its session is lost. All repeats have the same [`WriteId`], so the cluster
 //! carries the write out once. A task notices a new owner only by a slower answer.
 
+use super::known_keys::{KnownKeys, Scope, scope_of};
 use super::run_state::FENCE;
 use crate::log_index::LogIndex;
 use bytes::Bytes;
-use longshore_http::kv::Store;
+use longshore_http::kv::{Cached, Store};
 use longshore_transport::{Backoff, Session};
 use longshore_wire::data::{Removal, RemovalAction};
-use longshore_wire::kv::{KvAnswer, KvReply, KvRequest, WriteId};
+use longshore_wire::kv::{Consistency, KvAnswer, KvReply, KvRequest, WriteId};
 use longshore_wire::schedule::TickClaim;
+use longshore_wire::task::TaskSpec;
 use longshore_wire::topic::TopicReply;
 use longshore_wire::worker::{TaskKv, TaskTopic, TopicAnswer};
 use longshore_wire::{Code, Failure, Outcome, RequestId, TaskId, class, decode, encode};
@@ -41,11 +43,14 @@ pub(super) struct TaskStore {
     pub(super) uplink: Uplink,
     pub(super) task: TaskId,
     calls: Arc<Semaphore>,
+    known_keys: Arc<KnownKeys>,
+    scope: Scope,
 }
 
 impl TaskStore {
-    pub(super) fn new(uplink: Uplink, task: TaskId) -> Self {
-        Self { uplink, task, calls: Arc::new(Semaphore::new(CALLS)) }
+    pub(super) fn new(uplink: Uplink, spec: &TaskSpec, known_keys: Arc<KnownKeys>) -> Self {
+        let (task, calls) = (spec.task.clone(), Arc::new(Semaphore::new(CALLS)));
+        Self { uplink, task, calls, known_keys, scope: scope_of(spec) }
     }
 
     /// Takes a place for a call, and gives it an id unless the task has.
@@ -68,9 +73,25 @@ impl TaskStore {
 impl Store for TaskStore {
     async fn request(&self, id: Option<WriteId>, request: KvRequest) -> Result<KvReply, Failure> {
         let (_place, write) = self.admit(id).await?;
-        self.uplink
-            .call(TaskKv { task: self.task.clone(), fence: FENCE.try_get().ok(), write: Some(write), request })
-            .await
+        let (task, fence) = (self.task.clone(), FENCE.try_get().ok());
+        let send = |request| self.uplink.call(TaskKv { task, fence, write: Some(write), request });
+        self.known_keys.observe(&self.scope, request, send).await
+    }
+
+    async fn cached(&self, key: &str) -> Result<Cached, Failure> {
+        let request = KvRequest::Get { key: key.to_owned(), consistency: Consistency::Linearizable };
+        let body = encode(&TaskKv { task: self.task.clone(), fence: FENCE.try_get().ok(), write: None, request });
+        let (uplink, calls) = (self.uplink.clone(), Arc::clone(&self.calls));
+        // One attempt: the copy answers in place of a repeat.
+        let cluster = async move {
+            let deadline = Instant::now() + DEADLINE;
+            let busy = |_| Failure::new(Code::Busy, "this task has too many requests under way");
+            let _place = timeout_at(deadline, calls.acquire()).await.map_err(busy)?;
+            let KvAnswer { index, reply } = uplink.attempt(class::KV, body.into(), deadline).await?;
+            uplink.index.note(index);
+            Ok(reply)
+        };
+        self.known_keys.read(&self.scope, key, self.uplink.is_connected().then_some(cluster)).await
     }
 }
 

@@ -1,0 +1,137 @@
+//! Reads with `consistency=cached` on a site that loses its line, its power and its disk space.
+
+use crate::harness::apps;
+use crate::harness::http::{Answer, call};
+use crate::harness::loop_disk::Disk;
+use crate::harness::process::{Process, TaskReaper, wait_for};
+use crate::harness::single::Single;
+use crate::harness::small_disk::SmallDisk;
+use crate::harness::workers::{control, worker, works};
+use longshore_testkit::or_skip;
+use rustix::process::Signal;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+const IDLE: &str = "#!/bin/sh\necho \"socket $LONGSHORE_SOCKET\"\nexec sleep 600\n";
+
+/// A worker with this data folder.
+fn site(single: &Single, data: &Path) -> Process {
+    let (mut site, config) = (worker(single, "site", &single.wss(), ""), single.dir.path().join("site.toml"));
+    let (text, usual) = (fs::read_to_string(&config).unwrap(), single.dir.path().join("site").display().to_string());
+    fs::write(&config, text.replace(&usual, data.to_str().unwrap())).unwrap();
+    site.start(&[]);
+    site
+}
+
+/// Starts an app, and gives the path of its socket within the data folder.
+fn start(single: &Single, data: &Path, app: &str) -> PathBuf {
+    let (cli, folder) = (single.cli(), single.dir.path().join(app));
+    apps::write(&folder, app, IDLE);
+    cli.text(&["app", "deploy", folder.to_str().unwrap()]);
+    cli.text(&["flow", "start", app, "--wait"]);
+    let log = apps::wait_logs(&cli, &[app], "app.sock");
+    Path::new(log.split_once("socket ").unwrap().1.trim()).strip_prefix(data).unwrap().to_owned()
+}
+
+fn cached(socket: &Path, key: &str) -> Answer {
+    wait_for("the socket", || call(socket, "GET", &format!("/v1/kv/{key}?consistency=cached"), b""))
+}
+
+/// Its status and value, and whether it is stale.
+fn read(socket: &Path, key: &str) -> (u16, String, bool) {
+    let answer = cached(socket, key);
+    let value = if answer.status == 200 { String::from_utf8_lossy(&answer.body).into_owned() } else { String::new() };
+    (answer.status, value, answer.head.contains("x-longshore-stale: "))
+}
+
+/// A busy machine may miss the short deadline.
+fn wait_fresh(socket: &Path, key: &str, value: &str) {
+    wait_for("the cluster's answer", || match read(socket, key) {
+        (200, found, false) if found == value => Ok(()),
+        (status, _, stale) => Err(format!("{status}, stale: {stale}")),
+    });
+}
+
+fn write(socket: &Path, method: &str, key: &str, value: &str) {
+    call(socket, method, &format!("/v1/kv/{key}"), value.as_bytes()).and_then(Answer::good).unwrap();
+}
+
+#[test]
+fn keys_outlast_a_silent_line_and_a_power_cut() {
+    let Some(disk) = or_skip(Disk::new()) else { return };
+    // Declared before the worker, so that it is unmounted after the worker's end.
+    let after_cut;
+    let (mut single, mut data) = (control(), disk.path().join("site"));
+    let (tasks, mut worker) = (TaskReaper(data.clone()), site(&single, &data));
+    works(&single, "site");
+    let ([till, other], large) = (["till", "other"].map(|app| start(&single, &data, app)), "x".repeat(500_000));
+    let socket = data.join(&till);
+    for key in ["price", "large", "gone"] {
+        write(&socket, "PUT", key, "old");
+    }
+    assert!(!data.join("known-keys").exists());
+    ["price", "large", "gone"].iter().for_each(|key| wait_fresh(&socket, key, "old"));
+    write(&socket, "PUT", "large", &large);
+    write(&socket, "PUT", "price", "new");
+    write(&socket, "DELETE", "gone", "");
+    for (socket, path) in [(&socket, "/v1/kv"), (&single.socket(), "/v1/kv/k"), (&single.socket(), "/v1/nodes")] {
+        assert_eq!(call(socket, "GET", &format!("{path}?consistency=cached"), b"").unwrap().status, 400, "{path}");
+    }
+    after_cut = disk.cut();
+    let check = |data: &Path| {
+        let socket = data.join(&till);
+        assert_eq!(read(&socket, "price"), (200, "new".to_owned(), true));
+        assert!(read(&socket, "large") == (200, large.clone(), true));
+        assert_eq!(read(&socket, "gone"), (404, String::new(), true));
+        for unknown in [cached(&socket, "never"), cached(&data.join(&other), "price")] {
+            assert!(unknown.status == 503 && unknown.json().unwrap().to_string().contains("no last known value"));
+        }
+    };
+
+    single.control.signal(Signal::STOP);
+    check(&data);
+    assert_eq!(call(&socket, "GET", "/v1/self", b"").and_then(Answer::good).unwrap()["connected"], true);
+
+    single.control.kill();
+    worker.kill();
+    drop(tasks);
+    data = after_cut.path().join("site");
+    let (_tasks, _worker) = (TaskReaper(data.clone()), site(&single, &data));
+    check(&data);
+
+    single.control.start(&[]);
+    works(&single, "site");
+    single.cli().text(&["kv", "put", "apps/till/price", "newer"]);
+    wait_fresh(&data.join(&till), "price", "newer");
+}
+
+#[test]
+fn a_full_disk_fails_no_read_and_brings_back_no_old_value() {
+    let mut single = control();
+    let data = single.dir.path().join("small");
+    let Some(disk) = or_skip(SmallDisk::at(&data, "32m")) else { return };
+    let (_tasks, mut worker) = (TaskReaper(data.clone()), site(&single, &data));
+    works(&single, "site");
+    let (socket, large) = (data.join(start(&single, &data, "till")), "x".repeat(500_000));
+    write(&socket, "PUT", "price", "old");
+    wait_fresh(&socket, "price", "old");
+    let restart = |worker: &mut Process| {
+        worker.kill();
+        disk.fill_but(0);
+        worker.start(&[]);
+    };
+
+    single.control.kill();
+    restart(&mut worker);
+    assert_eq!(read(&socket, "price"), (200, "old".to_owned(), true), "{}", worker.log());
+
+    single.control.start(&[]);
+    works(&single, "site");
+    disk.fill_but(0);
+    write(&socket, "PUT", "price", &large);
+    wait_fresh(&socket, "price", &large);
+    single.control.kill();
+    assert!(read(&socket, "price") == (200, large, true));
+    restart(&mut worker);
+    assert_eq!(cached(&socket, "price").status, 503);
+}

@@ -1,0 +1,77 @@
+//! The last known keys in sled, with the syncs that it leaves out. All functions block.
+
+use super::table::{Id, Record};
+use longshore_wire::{decode, encode};
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+
+/// Reads use the table, so sled needs little.
+const CACHE_BYTES: u64 = 256 << 10;
+
+pub(super) struct Files {
+    path: PathBuf,
+    db: sled::Db,
+    /// The number of the last blob that is synced.
+    synced_blob: Option<u64>,
+}
+
+impl Files {
+    pub(super) fn open(path: PathBuf) -> io::Result<Self> {
+        DirBuilder::new().recursive(true).mode(0o700).create(&path)?;
+        let db = sled::Config::new().path(&path).cache_capacity(CACHE_BYTES).flush_every_ms(None).open()?;
+        sync(&path.join("conf"))?;
+        path.ancestors().take(2).try_for_each(sync)?;
+        Ok(Self { path, db, synced_blob: None })
+    }
+
+    pub(super) fn read(&self) -> io::Result<Vec<(Id, Record)>> {
+        let mut records = Vec::new();
+        for pair in self.db.iter() {
+            let (key, value) = pair?;
+            records.push((decode(&key).map_err(io::Error::other)?, decode(&value).map_err(io::Error::other)?));
+        }
+        Ok(records)
+    }
+
+    /// Gives the size of the files.
+    pub(super) fn write(&mut self, records: &[(Id, Option<Record>)]) -> io::Result<u64> {
+        for (id, record) in records {
+            match record {
+                Some(record) => self.db.insert(encode(id), encode(record))?,
+                None => self.db.remove(encode(id))?,
+            };
+        }
+        self.db.flush()?;
+        self.sync()
+    }
+
+    /// sled's flush syncs neither its log, nor the files in which it keeps large pages.
+    fn sync(&mut self) -> io::Result<u64> {
+        let (blobs, log, synced) = (self.path.join("blobs"), File::open(self.path.join("db"))?, self.synced_blob);
+        let mut bytes = log.metadata()?.len();
+        for blob in fs::read_dir(&blobs)? {
+            let blob = blob?;
+            let number = blob.file_name().to_str().and_then(|name| name.parse::<u64>().ok());
+            bytes += blob.metadata().map_or(0, |file| file.len());
+            if number > synced {
+                sync(&blob.path())?;
+                self.synced_blob = self.synced_blob.max(number);
+            }
+        }
+        if self.synced_blob != synced {
+            sync(&blobs)?;
+        }
+        log.sync_data()?;
+        Ok(bytes)
+    }
+}
+
+/// A file that sled has removed meanwhile needs no sync.
+pub(super) fn sync(path: &Path) -> io::Result<()> {
+    match File::open(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        file => file?.sync_all(),
+    }
+}

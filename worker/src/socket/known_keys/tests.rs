@@ -1,0 +1,184 @@
+//! The copy, with a scripted cluster.
+
+use super::*;
+use longshore_wire::kv::{Consistency, KvChange, KvEntry, MAX_VALUE, Txn, TxnOp, TxnReply};
+use std::fs;
+use std::future::{Ready, pending, ready};
+
+const OFFLINE: Option<Ready<Result<KvReply, Failure>>> = None;
+
+fn scope(app: &str) -> Scope {
+    (app.to_owned(), 0)
+}
+
+fn entry(key: &str, value: &str, revision: u64) -> KvEntry {
+    KvEntry { key: key.to_owned(), value: value.into(), revision, created_revision: 1, lease: None }
+}
+
+fn open(dir: &Path) -> Arc<KnownKeys> {
+    KnownKeys::new(dir, TaskTracker::new())
+}
+
+/// Opens a copy of the files, as a worker finds them after a kill.
+fn restart(dir: &Path) -> (Arc<KnownKeys>, tempfile::TempDir) {
+    let copy = tempfile::tempdir().unwrap();
+    let mut command = std::process::Command::new("cp");
+    // It may complain of a file that sled removes meanwhile.
+    command.arg("-a").arg(dir.join("known-keys")).arg(copy.path()).status().unwrap();
+    (open(copy.path()), copy)
+}
+
+async fn online(keys: &Arc<KnownKeys>, app: &str, entry: KvEntry) {
+    let key = entry.key.clone();
+    let read = keys.read(&scope(app), &key, Some(ready(Ok(KvReply::Entry(Some(entry)))))).await.unwrap();
+    assert_eq!(read.stale, None);
+}
+
+async fn offline(keys: &Arc<KnownKeys>, app: &str, key: &str) -> String {
+    match keys.read(&scope(app), key, OFFLINE).await {
+        Ok(read) => read.entry.map_or("absent".to_owned(), |entry| String::from_utf8(entry.value).unwrap()),
+        Err(failure) => failure.code.name().to_owned(),
+    }
+}
+
+async fn exchange(keys: &Arc<KnownKeys>, request: KvRequest, reply: KvReply) {
+    keys.observe(&scope("a"), request, |_| ready(Ok(reply))).await.unwrap();
+}
+
+const fn written(revision: u64) -> KvReply {
+    KvReply::Written { revision, created: false }
+}
+
+#[tokio::test]
+async fn nothing_is_opened_before_a_cached_read_and_nothing_written_without_a_change() {
+    let dir = tempfile::tempdir().unwrap();
+    let keys = open(dir.path());
+    exchange(&keys, KvRequest::put("k", "1"), written(1)).await;
+    assert_eq!(offline(&keys, "a", "k").await, "not_connected");
+    assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
+    online(&keys, "a", entry("k", "1", 1)).await;
+    let stored = || fs::read(dir.path().join("known-keys/db")).unwrap();
+    let before = stored();
+    online(&keys, "a", entry("k", "1", 1)).await;
+    exchange(&keys, KvRequest::put("other", "2"), written(2)).await;
+    assert_eq!([offline(&keys, "a", "k").await, offline(&keys, "b", "k").await], ["1", "not_connected"]);
+    assert!(keys.read(&("a".to_owned(), 9), "k", OFFLINE).await.is_err(), "it belongs to a removed app");
+    assert!(stored() == before);
+}
+
+#[tokio::test]
+async fn every_kind_of_reply_updates_the_copy_also_before_its_first_use_after_a_restart() {
+    let dir = tempfile::tempdir().unwrap();
+    let (first, names) = (open(dir.path()), ["put", "delete", "txn", "get", "list/gone", "list/later", "watch"]);
+    for key in names {
+        online(&first, "a", entry(key, "old", 1)).await;
+    }
+    let (keys, dir) = restart(dir.path());
+    let (consistency, put) =
+        (Consistency::Linearizable, TxnOp::Put { key: "txn".into(), value: "new".into(), lease: None });
+    exchange(&keys, KvRequest::put("put", "new"), written(2)).await;
+    exchange(&keys, KvRequest::delete("delete"), KvReply::Deleted { revision: 3, existed: true }).await;
+    let txn = Txn { otherwise: vec![TxnOp::Delete { key: "txn".into() }, put], ..Txn::default() };
+    let results = vec![KvReply::Deleted { revision: 4, existed: true }, written(5)];
+    exchange(&keys, KvRequest::Txn(txn), KvReply::Txn(TxnReply { revision: 5, unmet: Some("no".into()), results }))
+        .await;
+    exchange(&keys, KvRequest::Get { key: "get".into(), consistency }, KvReply::Entry(None)).await;
+    let list = KvRequest::List { prefix: "list/".into(), after: None, limit: 1, consistency };
+    exchange(&keys, list, KvReply::Entries { entries: vec![entry("list/h", "", 6)], more: true, revision: 6 }).await;
+    let changes = vec![KvChange::Delete { key: "watch".into(), revision: 7, lease: None }];
+    let watch = KvRequest::Watch { prefix: String::new(), from: Some(7), consistency };
+    exchange(&keys, watch, KvReply::Changes { changes, gap: false, revision: 7 }).await;
+    let (keys, _dir) = restart(dir.path());
+    for (key, value) in names.into_iter().zip(["new", "absent", "new", "absent", "absent", "old", "absent"]) {
+        assert_eq!(offline(&keys, "a", key).await, value, "{key}");
+    }
+}
+
+#[test]
+fn a_late_reply_brings_no_old_value_back() {
+    let (mut table, id) = (Table::default(), (scope("a"), "k".to_owned()));
+    let value = |table: &mut Table| table.get(&id).map(|(entry, _)| entry.map(|entry| entry.revision));
+    let local = KvRequest::Get { key: "k".into(), consistency: Consistency::Local };
+    // The first read is overtaken by a write.
+    let (read, write) = (table.expect(&id), table.stamp());
+    table.learn(&id.0, (&KvRequest::put("k", "new"), &written(5)), write, 0);
+    table.confirm(&id, Some(&entry("k", "old", 4)), read, 0);
+    let later = table.stamp();
+    table.learn(&id.0, (&local, &KvReply::Entry(Some(entry("k", "old", 4)))), later, 0);
+    assert_eq!(value(&mut table), Some(Some(5)));
+    // A write is overtaken by a read that finds the key deleted since.
+    let (write, read) = (table.stamp(), table.expect(&id));
+    table.confirm(&id, None, read, 0);
+    table.learn(&id.0, (&KvRequest::put("k", "deleted"), &written(6)), write, 0);
+    assert_eq!(value(&mut table), None);
+    let read = table.expect(&id);
+    table.confirm(&id, Some(&entry("k", "restored", 2)), read, 0);
+    assert_eq!(value(&mut table), Some(Some(2)));
+}
+
+#[tokio::test]
+async fn a_silent_cluster_is_waited_for_only_once_and_a_late_answer_still_counts() {
+    let dir = tempfile::tempdir().unwrap();
+    let (keys, app) = (open(dir.path()), scope("a"));
+    online(&keys, "a", entry("k", "old", 1)).await;
+    let (answer, answered) = tokio::sync::oneshot::channel();
+    assert!(keys.read(&app, "k", Some(async { answered.await.unwrap() })).await.unwrap().stale.is_some());
+    let again = futures_util::FutureExt::now_or_never(keys.read(&app, "k", Some(pending())));
+    assert!(again.unwrap().unwrap().stale.is_some());
+    answer.send(Ok(KvReply::Entry(Some(entry("k", "new", 2))))).unwrap();
+    keys.tracker.close();
+    keys.tracker.wait().await;
+    assert_eq!(offline(&restart(dir.path()).0, "a", "k").await, "new");
+    let refused = keys.read(&app, "k", Some(ready(Err(Failure::new(Code::Forbidden, "not yours"))))).await;
+    assert_eq!(refused.unwrap_err().code, Code::Forbidden);
+}
+
+#[tokio::test]
+async fn a_damaged_copy_is_rebuilt() {
+    for damaged in ["conf", "db", "snap"] {
+        let dir = tempfile::tempdir().unwrap();
+        online(&open(dir.path()), "a", entry("k", "1", 1)).await;
+        // The second run has written a snapshot.
+        let (second, dir) = restart(dir.path());
+        assert_eq!(offline(&second, "a", "k").await, "1");
+        let (keys, dir) = restart(dir.path());
+        let files = fs::read_dir(dir.path().join("known-keys")).unwrap().flatten();
+        let files = Vec::from_iter(files.filter(|file| file.file_name().to_string_lossy().starts_with(damaged)));
+        assert!(!files.is_empty(), "{damaged}");
+        files.iter().for_each(|file| fs::write(file.path(), [0x5a; 100]).unwrap());
+        assert!(["1", "not_connected"].contains(&&*offline(&keys, "a", "k").await));
+        online(&keys, "a", entry("k", "2", 2)).await;
+        assert_eq!(offline(&restart(dir.path()).0, "a", "k").await, "2", "{damaged}");
+    }
+}
+
+#[tokio::test]
+async fn a_greedy_app_pushes_out_only_its_own_keys_and_the_files_stay_bounded() {
+    let dir = tempfile::tempdir().unwrap();
+    let (keys, large) = (open(dir.path()), "x".repeat(MAX_VALUE));
+    online(&keys, "b", entry("k", "small", 1)).await;
+    for number in 0..20 {
+        online(&keys, "a", entry(&number.to_string(), &large, 1)).await;
+    }
+    let (keys, _dir) = restart(dir.path());
+    assert_eq!([offline(&keys, "a", "0").await, offline(&keys, "b", "k").await], ["not_connected", "small"]);
+    assert!(offline(&keys, "a", "19").await == large && keys.table().size() <= table::MAX_BYTES);
+
+    let dir = tempfile::tempdir().unwrap();
+    let keys = open(dir.path());
+    for revision in 1..60 {
+        online(&keys, "a", entry("k", &large, revision)).await;
+    }
+    let blobs = fs::read_dir(dir.path().join("known-keys/blobs")).unwrap().flatten();
+    assert!(blobs.map(|blob| blob.metadata().unwrap().len()).sum::<u64>() < 32 << 20);
+}
+
+#[tokio::test]
+async fn a_write_that_fails_inside_sled_leaves_no_old_value() {
+    let dir = tempfile::tempdir().unwrap();
+    let (keys, large) = (open(dir.path()), "x".repeat(MAX_VALUE));
+    online(&keys, "a", entry("k", "old", 1)).await;
+    fs::remove_dir(dir.path().join("known-keys/blobs")).unwrap();
+    exchange(&keys, KvRequest::put("k", large.clone()), written(2)).await;
+    assert!(offline(&restart(dir.path()).0, "a", "k").await == large);
+}
