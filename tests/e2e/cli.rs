@@ -1,7 +1,7 @@
-//! The command line, `longshore dev`, and the README.
+//! The command line, `longshore dev`, and the guides.
 
 mod contexts;
 mod conventions;
 mod cut_off;
 mod dev;
-mod readme;
+mod guides;

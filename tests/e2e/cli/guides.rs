@@ -1,4 +1,7 @@
-//! The README's commands as they are written there, on a machine without other nodes; and what a web page can do to it.
+//! The guides' commands as they are written there, on a machine without other nodes; and what a web page can do to it.
+//!
+//! A block of `sh` is run. A block of `console` is meant for other machines, so only its commands and flags are checked. Another
+//! block is a file if its first line is a comment with the path.
 
 use crate::harness::process::{BINARY, TaskReaper, stderr, wait_for};
 use longshore_testkit::{has_programs, has_root, or_skip};
@@ -9,7 +12,15 @@ use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 use tempfile::TempDir;
 
-const README: &str = include_str!("../../../README.md");
+/// The language and the lines of each code block of a guide.
+fn blocks(guide: &str) -> Vec<(String, Vec<String>)> {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/guides").join(guide);
+    let block = |text: &str| {
+        let mut lines = text.lines().map(str::to_owned);
+        (lines.next().unwrap(), lines.collect())
+    };
+    std::fs::read_to_string(path).unwrap().split("```").skip(1).step_by(2).map(block).collect()
+}
 
 /// Ports and a `/run` of its own, and a folder to work in.
 struct Machine {
@@ -75,6 +86,41 @@ impl Machine {
         self.started.push(child);
     }
 
+    fn follow(&mut self, guide: &str) {
+        for (language, lines) in blocks(guide) {
+            match (language.as_str(), lines[0].strip_prefix("# ")) {
+                ("sh", _) => lines.iter().for_each(|line| self.enter(line)),
+                ("console", _) => lines.iter().for_each(|line| self.check_usage(line)),
+                (_, Some(path)) => {
+                    let path = self.dir.path().join(path.trim_start_matches('/'));
+                    std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+                    std::fs::write(path, lines.join("\n") + "\n").unwrap();
+                }
+                (_, None) => {}
+            }
+        }
+    }
+
+    fn enter(&mut self, line: &str) {
+        if line.starts_with("longshore run ") { self.start(line) } else { drop(self.until(line)) }
+    }
+
+    fn check_usage(&self, line: &str) {
+        let command = line.trim_start_matches("$ ").trim_start_matches("sudo ").split(" <").next().unwrap();
+        if command.starts_with("longshore ") {
+            let output = self.run(&format!("{command} --help"));
+            assert!(output.status.success(), "{line}: {}", stderr(&output));
+        }
+    }
+
+    /// The cluster with which the first guide begins, and on which the others build.
+    fn with_cluster() -> Option<Self> {
+        let mut machine = Self::new()?;
+        blocks("first-cluster.md")[0].1.iter().for_each(|line| machine.enter(line));
+        machine.until("longshore node info worker-1");
+        Some(machine)
+    }
+
     fn log(&self) -> String {
         std::fs::read_to_string(self.dir.path().join("log")).unwrap_or_default()
     }
@@ -96,19 +142,41 @@ impl Drop for Machine {
 }
 
 #[test]
-fn the_readme_works_as_written_and_web_pages_can_do_nothing() {
-    let Some(mut machine) = Machine::new() else { return };
-    let (_, section) = README.split_once("\n## A cluster that stays\n").expect("the section is there");
-    let section = section.split("\n## ").next().unwrap();
-    let commands: Vec<&str> =
-        section.lines().filter(|line| line.starts_with("longshore ") || line.starts_with("echo ")).collect();
-    assert!(commands.len() > 5, "{commands:?}");
-    for line in commands {
-        if line.starts_with("longshore run ") { machine.start(line) } else { drop(machine.until(line)) }
+fn the_guides_for_ci_alerts_offline_sites_and_migration_work_as_written() {
+    let Some(mut machine) = Machine::with_cluster() else { return };
+    for guide in ["ci.md", "alerts.md", "offline.md", "from-nomad-or-salt.md"] {
+        machine.follow(guide);
     }
+    machine.until("longshore task logs till | grep 4.20");
+    machine.until("longshore flow list | grep web");
+}
+
+#[test]
+fn the_database_guide_works_as_written() {
+    if !has_programs(&["redis-server", "redis-cli"]) {
+        return;
+    }
+    let Some(mut machine) = Machine::with_cluster() else { return };
+    machine.follow("database.md");
+    machine.until("find prod/data/worker-1 -name '???.rdb' -size +0 | grep rdb");
+}
+
+#[test]
+fn the_production_guide_has_a_valid_configuration() {
+    let Some(mut machine) = Machine::new() else { return };
+    machine.until("longshore init etc/longshore --cluster prod");
+    machine.follow("production.md");
+    machine.until("longshore config check -c etc/longshore/control.toml");
+    machine.until("longshore config show -c etc/longshore/control.toml | grep control-1.example.com:443");
+}
+
+#[test]
+fn the_first_guide_works_as_written_and_web_pages_can_do_nothing() {
+    let Some(mut machine) = Machine::new() else { return };
+    machine.follow("first-cluster.md");
     web_pages(&machine);
     machine.until("longshore flow stop counter --wait");
-    machine.until("longshore flow stop shop --wait");
+    machine.until("longshore flow stop hello --wait");
     local_nodes(&mut machine);
 }
 
