@@ -3,8 +3,10 @@
 
 use super::{EPOCH, cluster, commit, connected, id, register, start};
 use longshore_state::placement::Placer;
-use longshore_state::{Command, ControlNode, Deadlines, InstanceSpec, State, Target, UpgradeOptions, Wanted};
-use longshore_wire::level::SHORT_LEASES;
+use longshore_state::{
+    Command, ControlNode, Deadlines, InstanceSpec, RolloutState, State, Target, Update, UpgradeOptions, Wanted,
+};
+use longshore_wire::level::{SERVICES, SHORT_LEASES};
 use longshore_wire::task::{NodeState, TaskState, TaskStatus, WantedState};
 use longshore_wire::{NodeId, RequestId};
 use proptest::prelude::*;
@@ -68,6 +70,8 @@ impl World {
             7..12 => self.late.iter().rev().nth(dice % 64).cloned().into_iter().for_each(|each| self.commit(each)),
             12..22 => self.lead(dice),
             22..28 => self.connect(worker),
+            54 => self.update(name, ["", "rack=0 || rack=1", "rack!=0", "rack=3 || rack=4"][dice / 3 % 4], dice),
+            55 => self.commit(Command::Upgrade { instance, to: Target::Back, options: UpgradeOptions::default() }),
             _ if self.cut_off[worker] => (),
             28..36 => self.obey(worker, dice),
             36..44 => self.report(worker, dice),
@@ -81,6 +85,26 @@ impl World {
         let millis = [None, Some(6000_u64), Some(5000), Some(18_000), None][dice % 5];
         let lease = millis.filter(|_| self.state.level() >= SHORT_LEASES).map(|millis| millis.try_into().unwrap());
         Command::StartInstance(InstanceSpec { lease, ..spec })
+    }
+
+    /// The instance `two` has one task or two. A short deadline makes some rollouts fail.
+    fn update(&mut self, instance: &str, selector: &str, dice: usize) {
+        let (deadline_ms, auto_rollback) = ([120_000, 8_000][dice / 12 % 2], dice / 24 % 2 == 1);
+        self.commit(Command::Update(Box::new(Update {
+            instance: instance.to_owned(),
+            on: (instance == "two").then(|| ["2", "1"][dice / 48 % 2].to_owned()),
+            selector: Some(selector.to_owned()),
+            options: UpgradeOptions { deadline_ms, auto_rollback, ..UpgradeOptions::default() },
+            ..Update::default()
+        })));
+    }
+
+    fn raise_level(&mut self) {
+        let (node, boot, level) = (NodeId::from_u128(1), RequestId::default(), SERVICES);
+        let control = ControlNode { node, name: "c".into(), boot, addresses: vec![], release: "1".into(), level };
+        self.commit(Command::RegisterControl(control));
+        (2..=level).for_each(|level| self.commit(Command::SetLevel { level }));
+        assert_eq!(self.state.level(), level);
     }
 
     fn want(&mut self, worker: usize, wanted: WantedState) {
@@ -226,5 +250,37 @@ proptest! {
         let mut shares: Vec<usize> = world.running("parts").iter().map(Vec::len).collect();
         shares.sort_unstable();
         assert_eq!((world.running("one").len(), world.running("two").len(), shares), (1, 2, vec![2, 2, 3, 3, 3]));
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig {
+        cases: 96,
+        rng_seed: prop::test_runner::RngSeed::Fixed(1),
+        failure_persistence: None,
+        max_shrink_iters: 0,
+        ..ProptestConfig::default()
+    })]
+
+    #[test]
+    fn updates_and_rollbacks_run_no_work_twice(schedule in prop::collection::vec((0..56_u8, 0..6720_usize), 600)) {
+        let mut world = World { state: cluster(WORKERS), ..World::default() };
+        world.raise_level();
+        FLOWS.iter().for_each(|(name, on)| world.commit(start(name, on, "")));
+        for (action, dice) in schedule {
+            world.act(action, dice);
+            world.check();
+        }
+        for _ in 0..60 {
+            world.quiet_round();
+            FLOWS.iter().for_each(|(name, _)| world.update(name, "rack=3 || rack=4", 0));
+        }
+        for instance in world.state.instances() {
+            prop_assert!(instance.rollout.as_ref().is_none_or(|last| last.state == RolloutState::Complete), "{instance:?}");
+        }
+        prop_assert!(world.workers[..3].iter().all(Vec::is_empty), "a task is left outside the selector");
+        let mut shares: Vec<usize> = world.running("parts").iter().map(Vec::len).collect();
+        shares.sort_unstable();
+        assert_eq!((world.running("one").len(), world.running("two").len(), shares), (1, 2, vec![6, 7]));
     }
 }
