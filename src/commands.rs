@@ -14,7 +14,7 @@ mod node;
 mod outcome;
 mod reconnect;
 mod remote;
-mod secret;
+pub(crate) mod secret;
 pub(crate) mod task;
 mod token;
 mod topic;

@@ -230,7 +230,7 @@ responses! {
         pub selector: String,
         /// What happens to a task whose worker is lost.
         pub when_lost: WhenLost,
-        /// Tasks get the secrets as they were at this log index.
+        /// Tasks get the secrets as they were at this revision.
         pub secrets: u64,
     }
 

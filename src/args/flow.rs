@@ -93,7 +93,7 @@ pub(crate) struct Start {
 }
 
 /// The value of `--lease`.
-pub(super) fn lease(text: &str) -> Result<LeaseLength, String> {
+pub(crate) fn lease(text: &str) -> Result<LeaseLength, String> {
     // What is no duration gets the same answer as one out of range.
     let millis = longshore_input::duration(text).map_or(0, |length| length.as_millis());
     LeaseLength::try_from(u64::try_from(millis).unwrap_or(u64::MAX)).map_err(|range| range + "; write for example 6s")

@@ -32,6 +32,9 @@ pub(crate) struct Dev {
     /// A label for all workers, in which {n} is the worker's number; can be repeated
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = super::pair)]
     pub(crate) labels: Vec<(String, String)>,
+    /// The file with the value of a declared secret; can be repeated [default: a random value]
+    #[arg(long = "secret", value_name = "[APP/]NAME=FILE", value_parser = super::pair, requires = "app_dir")]
+    pub(crate) secrets: Vec<(String, String)>,
     /// Exit when all tasks have ended, with their exit code
     #[arg(long, requires = "app_dir")]
     pub(crate) once: bool,

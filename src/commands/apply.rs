@@ -24,7 +24,7 @@ use longshore_api::instances::{self, Instance, InstanceState, RolloutState};
 use longshore_api::topics::{self, Retention};
 use longshore_api::{Client, Empty, cluster};
 use longshore_control::Batch;
-use longshore_wire::level::SERVICES;
+use longshore_wire::level::{SERVICES, SHORT_LEASES};
 use plan::{FlowStep, Plan, TopicStep};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -59,7 +59,8 @@ pub(crate) async fn apply(remote: &Remote, file: &File, mut apps: Apps, args: &A
     if args.prune && file.name.is_none() {
         return Err(file.wrong(0, "--prune needs a `name` at the top, which marks the instances of this file").into());
     }
-    check_level(client).await?;
+    let has_lease = file.flows.values().any(|flow| flow.lease.is_some());
+    check_level(client, if has_lease { SHORT_LEASES } else { SERVICES }).await?;
     apps.find_versions(client).await?;
     let plan = Plan::make(client, file, &apps, args).await?;
     remote.print(&plan.report, plan::print)?;
@@ -107,17 +108,17 @@ pub(crate) async fn apply(remote: &Remote, file: &File, mut apps: Apps, args: &A
 }
 
 /// A refusal must come before the first change.
-async fn check_level(client: &Client) -> anyhow::Result<()> {
+async fn check_level(client: &Client, needed: u32) -> anyhow::Result<()> {
     let start = Instant::now();
     loop {
         let status = client.call(cluster::STATUS, []).await?;
-        if status.feature_level >= SERVICES {
+        if status.feature_level >= needed {
             return Ok(());
         }
         if status.level_held || start.elapsed() > LEVEL_WAIT {
             let level = status.feature_level;
             let why = format!(
-                "apply needs feature level {SERVICES}, and the cluster has {level}; see `longshore cluster level`"
+                "this file needs feature level {needed}, and the cluster has {level}; see `longshore cluster level`"
             );
             return Err(Failed::new(Exit::Failed, why).into());
         }

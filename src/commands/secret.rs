@@ -67,6 +67,13 @@ async fn read_value() -> anyhow::Result<String> {
     Ok(normalize(&bytes.context("cannot read the value from standard input")?).map_err(Failed::usage)?)
 }
 
+/// The value in a file, as `secret put` would read it.
+pub(crate) fn read_file(path: &Path) -> anyhow::Result<String> {
+    // The path is not shown: it may be the value itself, given by mistake.
+    let bytes = File::open(path).and_then(read).context("cannot read the file of a secret")?;
+    Ok(normalize(&bytes).map_err(Failed::usage)?)
+}
+
 /// Drops what editors and `echo` add. Text of several lines keeps its last line end, which PEM and SSH keys need.
 fn normalize(bytes: &[u8]) -> Result<String, &'static str> {
     let text = longshore_input::decode(bytes).map(|text| text.replace("\r\n", "\n"));

@@ -3,6 +3,7 @@
 mod fleet;
 mod follow;
 mod nodes;
+mod secrets;
 mod topics;
 
 use crate::args::app::Deploy;
@@ -72,7 +73,7 @@ async fn live(args: &Dev, nodes: &Nodes, fleet: Option<(File, Apps)>, timeout: D
     let Some(dir) = &args.app_dir else { return std::future::pending().await };
     topics::wait_for_level(&client).await?;
     let instances = match fleet {
-        Some((file, apps)) => fleet::launch(&client, file, apps).await?,
+        Some((file, apps)) => fleet::launch(&client, args, file, apps).await?,
         None => vec![launch(&client, args, dir).await?],
     };
     follow::follow(&client, &instances, args).await
@@ -147,6 +148,9 @@ async fn launch(client: &Client, args: &Dev, dir: &Path) -> anyhow::Result<Strin
     let deployed = app::deploy(client, &Deploy { path: dir.to_owned(), name: None }).await?;
     let app = deployed.app;
     topics::create_declared(client, &app).await?;
+    let flows = client.call(longshore_api::apps::SHOW, [&app]).await?.flows;
+    let declared = flows.values().flat_map(|flow| secrets::declared(&app, &flow.secrets, flow.registry_login.as_ref()));
+    secrets::put(client, args, declared.collect()).await?;
     output::say(&format!("Deployed app {app} version {} and started it on all workers. Its output:", deployed.version));
     let earlier = client.call(instances::SHOW, [&app]).await;
     if earlier.is_ok_and(|earlier| earlier.wanted != InstanceState::Stopped) {

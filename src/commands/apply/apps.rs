@@ -57,6 +57,10 @@ impl Apps {
             }
             let declared = declared(file, flow, &apps.archives[archive].manifest)?.clone();
             let (args, when_lost) = (arguments(file, flow, &declared)?, when_lost(file, flow, &declared)?);
+            if let Some(lease) = flow.lease.as_ref().filter(|_| when_lost == WhenLost::Wait) {
+                let why = "tasks on all workers, with when_lost = \"wait\" or with pinned data have no lease";
+                return Err(file.wrong(lease.span().start, why).into());
+            }
             apps.wanted.insert(name.clone(), Wanted { archive, declared, args, when_lost });
         }
         Ok(apps)

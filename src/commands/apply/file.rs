@@ -8,6 +8,7 @@ use longshore_archive::{reword_toml_error, toml_key_at};
 use longshore_control::{On, Selector};
 use longshore_http::topics::{format_keep, parse_keep};
 use longshore_wire::app::check_name;
+use longshore_wire::lease::LeaseLength;
 use longshore_wire::topic::{self, EVENTS, Keep, MAX_PARTITIONS};
 use serde::Deserialize;
 use std::collections::BTreeMap;
@@ -37,6 +38,7 @@ pub(crate) struct Flow {
     pub(super) on: Spanned<String>,
     pub(crate) selector: Spanned<String>,
     pub(super) when_lost: Option<Spanned<WhenLost>>,
+    pub(super) lease: Option<Spanned<LeaseLength>>,
     pub(super) args: BTreeMap<String, Spanned<Value>>,
 }
 
@@ -67,6 +69,7 @@ struct RawFlow {
     #[serde(rename = "where")]
     selector: Option<Spanned<String>>,
     when_lost: Option<Spanned<String>>,
+    lease: Option<Spanned<String>>,
     #[serde(default)]
     args: BTreeMap<String, Spanned<Value>>,
 }
@@ -173,6 +176,7 @@ impl File {
             on: raw.on.map_or_else(|| Ok(default("all")), |value| self.check(value, on))?,
             selector: raw.selector.map_or_else(|| Ok(default("")), |text| self.check(text, |text| selector(&text)))?,
             when_lost: raw.when_lost.map(|text| self.check(text, when_lost)).transpose()?,
+            lease: raw.lease.map(|text| self.check(text, |text| args::flow::lease(&text))).transpose()?,
             args: raw.args,
         })
     }

@@ -9,9 +9,11 @@ use crate::output;
 use longshore_api::Client;
 use longshore_api::apps::DataPolicy;
 use longshore_api::instances::{
-    self, Instance, InstanceState, Placement, RolloutState, Specification, StartFlow, UpdateInstance,
+    self, Instance, InstanceState, Placement, RolloutState, Specification, StartFlow, UpdateInstance, WhenLost,
 };
+use longshore_api::secrets;
 use longshore_api::topics::{self, NewTopic, TopicSummary};
+use longshore_wire::lease::LeaseLength;
 use serde::Serialize;
 use serde_json::value::{RawValue, to_raw_value};
 use serde_json::{Value, json};
@@ -87,6 +89,7 @@ impl Plan {
             plan.note("deploy", "app", &archive.manifest.name, vec![field("sha256", Value::Null, &archive.sha256)]);
         }
         plan.compare_topics(file, &topics)?;
+        plan.check_secrets(client, apps).await?;
         for ((name, flow), wanted) in file.flows.iter().zip(apps.wanted.values()) {
             let entry = Entry { file, apps, name, flow, wanted };
             plan.check_topics(&entry, &topics)?;
@@ -151,13 +154,28 @@ impl Plan {
         Ok(())
     }
 
+    /// Only a warning: the values of sites may be put later.
+    async fn check_secrets(&mut self, client: &Client, apps: &Apps) -> anyhow::Result<()> {
+        let declared = apps.flows().flat_map(|(app, flow)| flow.secrets.iter().map(move |name| (app, name.as_str())));
+        let (declared, stored): (BTreeSet<_>, _) = (declared.collect(), client.call(secrets::LIST, []).await?);
+        for (app, name) in declared {
+            if !stored.iter().any(|each| each.app == app && each.name == name) {
+                let advice = format!("its tasks wait for `longshore secret put {app}/{name}`");
+                self.warnings.push(format!("the secret {app}/{name} has no value; {advice}"));
+            }
+        }
+        Ok(())
+    }
+
     fn start(&mut self, entry: &Entry) -> anyhow::Result<()> {
         let Entry { file, apps, name, flow, wanted } = *entry;
         let (on, selector) = (flow.on.get_ref(), flow.selector.get_ref());
+        let lease_ms = flow.lease.as_ref().map(|lease| lease.get_ref().term_ms());
         let mut fields = vec![
             field("app", Value::Null, format!("{}/{}", apps.name(wanted.archive), flow.flow.get_ref())),
             field("on", Value::Null, on),
             field("where", Value::Null, Some(selector).filter(|text| !text.is_empty())),
+            field("lease_ms", Value::Null, lease_ms),
         ];
         fields.extend(compare_args(&BTreeMap::new(), &wanted.args));
         self.note("start", "instance", name, differing(fields));
@@ -168,6 +186,7 @@ impl Plan {
             selector: Some(selector.clone()),
             when_lost: Some(wanted.when_lost),
             owner: file.name.clone(),
+            lease_ms,
             ..StartFlow::default()
         };
         self.flows.push(FlowStep::Start { archive: wanted.archive, flow: flow.flow.get_ref().clone(), request });
@@ -232,6 +251,8 @@ impl Entry<'_> {
         let Self { file, apps, name, flow, wanted } = *self;
         let is_pinned = wanted.declared.data == longshore_wire::data::DataPolicy::Pinned;
         let is_everywhere = instance.on == "all" && flow.on.get_ref() == "all";
+        let lease = flow.lease.as_ref().map(|lease| *lease.get_ref()).unwrap_or_default();
+        let has_lease_ms = instance.lease_ms.unwrap_or(LeaseLength::default().term_ms());
         let (at, why) = match &instance.owner {
             Some(owner) if Some(owner) != file.name.as_ref() => {
                 (flow.at, format!("belongs to the file named '{owner}'"))
@@ -244,6 +265,10 @@ impl Entry<'_> {
             }
             _ if is_pinned != (instance.data == Some(DataPolicy::Pinned)) && !is_everywhere => {
                 (flow.app.span().start, "cannot add or remove data = \"pinned\" while it runs".to_owned())
+            }
+            _ if wanted.when_lost == WhenLost::Replace && lease.term_ms() != has_lease_ms => {
+                let at = flow.lease.as_ref().map_or(flow.at, |lease| lease.span().start);
+                (at, "cannot get another lease while it runs".to_owned())
             }
             _ => return Ok(()),
         };

@@ -1,7 +1,9 @@
 //! `longshore dev` with a file of `apply`: fits the file to this small cluster, and applies it.
 
+use super::secrets;
 use crate::args::apply::Apply;
 use crate::args::flow::Waves;
+use crate::args::local::Dev;
 use crate::commands::Remote;
 use crate::commands::apply::{Apps, File, apply};
 use crate::output::{self, Format};
@@ -12,7 +14,7 @@ use longshore_wire::topic::EVENTS;
 use std::collections::BTreeSet;
 
 /// Returns the names of the instances.
-pub(super) async fn launch(client: &Client, mut file: File, apps: Apps) -> anyhow::Result<Vec<String>> {
+pub(super) async fn launch(client: &Client, args: &Dev, mut file: File, apps: Apps) -> anyhow::Result<Vec<String>> {
     for (name, flow) in file.flows.iter_mut().filter(|(_, flow)| !flow.selector.get_ref().is_empty()) {
         let query = NodeQuery { selector: Some(flow.selector.get_ref().clone()), ..NodeQuery::default() };
         if !client.call(nodes::LIST, []).query(&query).await?.iter().any(nodes::Node::is_worker) {
@@ -25,6 +27,9 @@ pub(super) async fn launch(client: &Client, mut file: File, apps: Apps) -> anyho
         client.call(topics::CREATE, [topic]).body(&NewTopic::default()).await?;
         output::say(&format!("Topic {topic} is ready; a real cluster needs [topics.{topic}] in the file."));
     }
+    let declared =
+        apps.flows().flat_map(|(app, flow)| secrets::declared(app, &flow.secrets, flow.registry_login.as_ref()));
+    secrets::put(client, args, declared.collect()).await?;
     let mut waves = Waves::default();
     (waves.batch, waves.detach) = (Some("100%".to_owned()), true);
     let remote = Remote { api: client.clone(), format: Format::Table };

@@ -6,7 +6,7 @@ use longshore_state::placement::Placer;
 use longshore_state::{
     Command, ControlNode, Deadlines, InstanceSpec, RolloutState, State, Target, Update, UpgradeOptions, Wanted,
 };
-use longshore_wire::level::{SERVICES, SHORT_LEASES};
+use longshore_wire::level::SHORT_LEASES;
 use longshore_wire::task::{NodeState, TaskState, TaskStatus, WantedState};
 use longshore_wire::{NodeId, RequestId};
 use proptest::prelude::*;
@@ -97,14 +97,6 @@ impl World {
             options: UpgradeOptions { deadline_ms, auto_rollback, ..UpgradeOptions::default() },
             ..Update::default()
         })));
-    }
-
-    fn raise_level(&mut self) {
-        let (node, boot, level) = (NodeId::from_u128(1), RequestId::default(), SERVICES);
-        let control = ControlNode { node, name: "c".into(), boot, addresses: vec![], release: "1".into(), level };
-        self.commit(Command::RegisterControl(control));
-        (2..=level).for_each(|level| self.commit(Command::SetLevel { level }));
-        assert_eq!(self.state.level(), level);
     }
 
     fn want(&mut self, worker: usize, wanted: WantedState) {

@@ -42,6 +42,11 @@ fn a_file_is_applied_once_and_a_mistake_changes_nothing() {
     assert!(apply(&web("Sale"), "", 0).contains("1 of 2 tasks are on workers that are not connected"));
     cluster.workers[1].start(&[]);
 
+    let leased = |lease: &str| format!("[flows.leased]\napp = \"app-web\"\non = 1\nlease = \"{lease}\"\n");
+    apply(&leased("20s"), "", 0);
+    assert_eq!(cli.json(&["flow", "show", "leased"])["lease_ms"], 20_000);
+    assert!(apply(&leased("10s"), "", 4).contains("line 7: flows.leased.lease"));
+
     run(&cli, "flow start web --name other --on one --wait", 0);
     run(&cli, "topic append orders kept", 0);
     assert!(apply("", "", 0).contains("--prune stops it"));
@@ -56,12 +61,16 @@ fn a_file_is_applied_once_and_a_mistake_changes_nothing() {
 #[test]
 fn dev_runs_the_file_in_a_folder() {
     let folder = tempfile::tempdir().unwrap();
-    apps::write(&folder.path().join("job"), "job", "#!/bin/sh\necho \"$LONGSHORE_INSTANCE is done\"\n");
+    apps::write(&folder.path().join("job"), "job", "#!/bin/sh\necho \"$LONGSHORE_INSTANCE is $WORD\"\n");
+    let (manifest, word) = (folder.path().join("job/app.toml"), folder.path().join("word"));
+    let secrets = "secrets = [\"word\", \"other\"]\nenv.WORD = \"{{ secrets.word }}\"\n";
+    fs::write(&manifest, fs::read_to_string(&manifest).unwrap() + secrets).unwrap();
+    fs::write(&word, "done\n").unwrap();
     let file = "[flows.all]\napp = \"job\"\nwhere = \"kind=shop\"\n[flows.few]\napp = \"job\"\nwhere = \"site=s2\"\n";
     fs::write(folder.path().join("fleet.toml"), file).unwrap();
     let mut dev = Command::new(BINARY);
     let output = dev.args(["dev", "--once", "--label", "site=s{n}"]).arg(folder.path()).stdin(Stdio::null());
-    let output = output.output().unwrap();
+    let output = output.arg(format!("--secret=word={}", word.display())).output().unwrap();
     let stdout = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success(), "{stdout}{}", stderr(&output));
     assert_eq!(["all is done", "few is done"].map(|line| stdout.matches(line).count()), [2, 1], "{stdout}");

@@ -1,0 +1,51 @@
+//! Gives values to the secrets that the flows under `longshore dev` declare.
+
+use crate::args::local::Dev;
+use crate::commands::secret::read_file;
+use crate::error::Failed;
+use crate::output;
+use longshore_api::{Client, secrets};
+use std::collections::BTreeSet;
+use std::path::Path;
+use ulid::Ulid;
+
+/// A secret that a flow declares.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Declared {
+    app: String,
+    name: String,
+    /// No made-up value can stand in for a registry login.
+    is_login: bool,
+}
+
+pub(super) fn declared<'a>(
+    app: &str,
+    names: impl IntoIterator<Item = &'a String>,
+    login: Option<&String>,
+) -> Vec<Declared> {
+    let secret = |name: &String| Declared { app: app.to_owned(), name: name.clone(), is_login: Some(name) == login };
+    names.into_iter().map(secret).chain(login.map(secret)).collect()
+}
+
+/// Puts the values of `--secret`, and a random one for each other secret that has none from an earlier run.
+pub(super) async fn put(client: &Client, args: &Dev, declared: BTreeSet<Declared>) -> anyhow::Result<()> {
+    let names =
+        |key: &String, secret: &Declared| *key == secret.name || *key == format!("{}/{}", secret.app, secret.name);
+    if let Some((key, _)) = args.secrets.iter().find(|(key, _)| !declared.iter().any(|secret| names(key, secret))) {
+        return Err(Failed::usage(format!("--secret: no flow declares the secret '{}'", output::plain(key))).into());
+    }
+    let stored = client.call(secrets::LIST, []).await?;
+    for secret in &declared {
+        let Declared { app, name, is_login } = secret;
+        let value = match args.secrets.iter().rfind(|(key, _)| names(key, secret)) {
+            Some((_, file)) => read_file(Path::new(file))?,
+            None if *is_login || stored.iter().any(|each| each.app == *app && each.name == *name) => continue,
+            None => {
+                output::say(&format!("Secret {app}/{name} has a random value; --secret {name}=FILE gives your own."));
+                Ulid::generate().to_string()
+            }
+        };
+        client.call(secrets::PUT, [app, name]).bytes(value).await?;
+    }
+    Ok(())
+}
