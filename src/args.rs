@@ -105,6 +105,12 @@ pub(crate) enum Command {
     /// Show and change the control nodes and limits of the cluster
     #[command(subcommand)]
     Cluster(cluster::Cluster),
+    /// Print a one-time link to the dashboard in your browser
+    Dashboard {
+        /// Allow no changes from that browser, for example for a wall display
+        #[arg(long)]
+        read_only: bool,
+    },
     /// Show what happened in the cluster, and who did it
     Events(events::Events),
     /// List nodes, label them, drain them, remove them

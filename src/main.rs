@@ -17,6 +17,7 @@ use args::{Args, Command};
 use clap::Parser as _;
 use commands::Remote;
 use error::{Exit, Failed};
+use longshore_api::dashboard::NewLink;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -56,6 +57,7 @@ async fn dispatch(args: Args) -> anyhow::Result<()> {
         Command::Config(args) => local::config(&args, globals.format()),
         Command::Discover(args) => local::discover(args, globals.format()).await,
         Command::Doctor(args) => local::doctor(&args, globals.format()).await,
+        Command::Dashboard { read_only } => commands::dashboard(&remote().await?, &NewLink { read_only }).await,
         Command::Events(args) => commands::events::run(&remote().await?, &args).await,
         Command::Cluster(args) => commands::cluster(&remote().await?, &args).await,
         Command::Node(args) => commands::node(&remote().await?, args).await,

@@ -117,6 +117,11 @@ impl Client {
         Self { timeout, ..self.clone() }
     }
 
+    /// The address that it has connected to last, or else the first one.
+    pub fn address(&self) -> String {
+        self.pool.addresses[self.pool.preferred.load(std::sync::atomic::Ordering::Relaxed)].to_string()
+    }
+
     /// The timeout of a call.
     pub fn timeout(&self) -> Duration {
         self.timeout

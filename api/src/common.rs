@@ -48,6 +48,12 @@ responses! {
         pub total: u64,
         /// The number of items for each value.
         pub counts: BTreeMap<String, u64>,
+        /// With `states=true`: for each value, the number of items in each state.
+        #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+        pub states: BTreeMap<String, BTreeMap<String, u64>>,
+        /// How many values `limit` has left out.
+        #[serde(default, skip_serializing_if = "crate::is_default")]
+        pub omitted: u64,
     }
 }
 

@@ -123,6 +123,11 @@ requests! {
 
     /// Which instances to list.
     pub struct InstanceQuery {
+        /// Only the instance with this name.
+        pub instance: Option<String>,
+        /// Leaves `tasks` empty. `/v1/tasks` has them in pages.
+        #[serde(default, skip_serializing_if = "crate::is_default")]
+        pub brief: bool,
         /// The most items in the response; by default all.
         pub limit: Option<u32>,
         /// The header `X-Longshore-Next` of the previous page.

@@ -14,6 +14,7 @@ pub mod admissions;
 pub mod apps;
 pub mod cluster;
 pub mod credentials;
+pub mod dashboard;
 pub mod data;
 pub mod events;
 pub mod files;
@@ -51,6 +52,7 @@ const SUBJECTS: &[&[route::Spec]] = &[
     apps::ROUTES,
     cluster::ROUTES,
     credentials::ROUTES,
+    dashboard::ROUTES,
     data::ROUTES,
     events::ROUTES,
     files::ROUTES,

@@ -58,7 +58,13 @@ requests! {
         #[serde(rename = "where")]
         pub selector: Option<String>,
         /// `state` (default), `role`, `version` or `label:NAME`. A missing label counts as `""`, one without a value as `true`.
+        /// `labels` counts the names of labels, so a node counts once for each of its labels.
         pub by: Option<String>,
+        /// Whether to count the states within each value.
+        #[serde(default, skip_serializing_if = "crate::is_default")]
+        pub states: bool,
+        /// The most values: those with the most failed or unreachable items, then the largest.
+        pub limit: Option<u32>,
         /// How fresh the counts must be.
         #[serde(default, skip_serializing_if = "crate::is_default")]
         pub consistency: Consistency,

@@ -153,6 +153,8 @@ impl Spec {
     pub fn takes_request_id(&self) -> bool {
         // An upgraded connection has no answer to store, and a node that has left cannot store one.
         let is_storable = self.status != 101 && self.path != "/v1/cluster/leave";
+        // Callers that may not write must not fill the log with claims.
+        let is_storable = is_storable && !matches!(self.access, Access::Public | Access::Read);
         self.dedup || (!self.method.is_safe() && is_storable && !matches!(self.access, Access::Task | Access::Worker))
     }
 

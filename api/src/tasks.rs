@@ -24,6 +24,11 @@ requests! {
         pub instance: Option<String>,
         /// Only those on this worker, by name or id.
         pub node: Option<String>,
+        /// Only those on workers that match this selector.
+        #[serde(rename = "where")]
+        pub selector: Option<String>,
+        /// Only those in one of these states, separated by commas.
+        pub state: Option<String>,
         /// The most items in the response; by default all.
         pub limit: Option<u32>,
         /// The header `X-Longshore-Next` of the previous page.
@@ -39,8 +44,18 @@ requests! {
         pub instance: Option<String>,
         /// Only those on this worker, by name or id.
         pub node: Option<String>,
+        /// Only those on workers that match this selector.
+        #[serde(rename = "where")]
+        pub selector: Option<String>,
+        /// Only those in one of these states, separated by commas.
+        pub state: Option<String>,
         /// `state` (the default), `instance`, `node` or `version`.
         pub by: Option<String>,
+        /// Whether to count the states within each value.
+        #[serde(default, skip_serializing_if = "crate::is_default")]
+        pub states: bool,
+        /// The most values: those with the most failed or unreachable items, then the largest.
+        pub limit: Option<u32>,
         /// How fresh the answer must be.
         #[serde(default, skip_serializing_if = "crate::is_default")]
         pub consistency: Consistency,

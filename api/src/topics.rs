@@ -139,6 +139,9 @@ responses! {
         pub records: u64,
         /// Their size, as the quota counts it.
         pub bytes: u64,
+        /// The largest lag of its groups, if it has any.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub lag: Option<u64>,
     }
 
     /// A topic with its offsets and groups.

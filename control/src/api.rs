@@ -14,6 +14,7 @@ mod audit;
 mod browsers;
 mod cluster;
 mod credentials;
+mod dashboard;
 mod events;
 mod health;
 mod instances;
@@ -29,12 +30,14 @@ mod serve;
 mod site;
 mod snapshot;
 mod streams;
+mod summary;
 mod tasks;
 mod tokens;
 mod topics;
 mod watch;
 mod webhooks;
 
+pub(crate) use dashboard::Dashboard;
 pub(crate) use events::Readers;
 pub(crate) use metrics::{ApiMetrics, RequestCounts};
 pub use serve::ApiError;
@@ -83,6 +86,7 @@ pub(crate) struct Context {
     pub(crate) programs: ControlPrograms,
     pub(crate) dialler: WorkerDialler,
     pub(crate) credentials: CredentialUsage,
+    pub(crate) dashboard: Dashboard,
     pub(crate) request_counts: RequestCounts,
     pub(crate) readers: Readers,
     pub(crate) large_event: LargeEvent,
@@ -104,6 +108,7 @@ pub(crate) fn router(context: Arc<Context>, guard: access::Guard) -> Router {
         .with(apps::routes)
         .with(cluster::routes)
         .with(credentials::routes)
+        .with(dashboard::routes)
         .with(events::routes)
         .with(health::routes)
         .with(instances::routes)
@@ -142,5 +147,5 @@ pub(crate) fn router(context: Arc<Context>, guard: access::Guard) -> Router {
             .await
         }
     });
-    router.fallback(no_path).method_not_allowed_fallback(no_method)
+    router.merge(dashboard::files()).fallback(no_path).method_not_allowed_fallback(no_method)
 }

@@ -45,6 +45,7 @@ async fn show<S: Store>(State(store): State<S>, input: Input<1, ReadQuery>) -> R
         partitions: u32::try_from(partitions.len()).unwrap_or(u32::MAX),
         records: partitions.iter().map(|partition| partition.records).sum(),
         bytes: partitions.iter().map(|partition| partition.bytes).sum(),
+        lag: groups.iter().map(|group| group.offsets.iter().map(|(_, lag)| lag).sum()).max(),
     };
     let offsets = (0..).zip(partitions).map(|(partition, PartitionInfo { start, end, records, bytes })| {
         PartitionOffsets { partition, start, end, records, bytes }

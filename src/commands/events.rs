@@ -16,6 +16,7 @@ pub(crate) async fn run(remote: &Remote, args: &Events) -> anyhow::Result<()> {
         selector: args.selector.clone(),
         follow: args.follow,
         consistency: args.reading.into(),
+        ..HistoryQuery::default()
     };
     let mut reconnect = Reconnect::default();
     while let Err(error) = print(remote, args, &mut query, &mut reconnect).await {

@@ -75,7 +75,7 @@ async fn update(remote: &Remote, topic: String, keep: String) -> anyhow::Result<
 
 fn print_list(list: &[TopicSummary]) -> anyhow::Result<()> {
     let mut table = Table::new(&["NAME", "PARTITIONS", "KEEP", "RECORDS", "SIZE"], false);
-    for TopicSummary { name, partitions, keep, records, bytes } in list {
+    for TopicSummary { name, partitions, keep, records, bytes, .. } in list {
         table.row(vec![name.clone(), partitions.to_string(), keep.clone(), records.to_string(), output::size(*bytes)]);
     }
     table.print()

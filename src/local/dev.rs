@@ -15,6 +15,7 @@ use crate::error::{Exit, Failed};
 use crate::output;
 use crate::run::{STOP_DEADLINE, Signals, end_now};
 use longshore_api::Client;
+use longshore_api::dashboard::{CREATE_LINK, NewLink};
 use longshore_api::instances::{self, InstanceState};
 use longshore_api::nodes::{LIST, NodeState, NodeUpdate, UPDATE};
 use longshore_archive::{PackOptions, pack};
@@ -69,6 +70,10 @@ async fn live(args: &Dev, nodes: &Nodes, fleet: Option<(File, Apps)>, timeout: D
     let client = Client::new(nodes.api())?.with_timeout(timeout);
     wait_up(&client, args, timeout).await?;
     label(&client, args).await?;
+    if !args.once {
+        let link = client.call(CREATE_LINK, []).body(&NewLink::default()).await?;
+        output::say(&format!("Dashboard: {}\n", link.url.unwrap_or_default()));
+    }
     greet(args, nodes);
     let Some(dir) = &args.app_dir else { return std::future::pending().await };
     topics::wait_for_level(&client).await?;

@@ -7,6 +7,7 @@ mod api;
 mod apps;
 mod chaos;
 mod cli;
+mod dashboard;
 mod events;
 mod fleet;
 mod flows;

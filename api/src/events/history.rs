@@ -15,6 +15,10 @@ requests! {
         pub since: Option<String>,
         /// The id of the last event that the reader has.
         pub after: Option<u64>,
+        /// Only events with a lower id. Excludes `follow`.
+        pub before: Option<u64>,
+        /// Start with the last so many of the stored events that match.
+        pub tail: Option<u32>,
         /// Kinds or their first parts, separated by commas: `node.lost,task`.
         pub kind: Option<String>,
         /// Only events about nodes that match this selector.

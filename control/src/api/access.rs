@@ -7,6 +7,7 @@
 
 use super::Context;
 use super::browsers::{check_host, check_page};
+use super::dashboard::Session;
 use super::site::Site;
 use crate::clock::now_ms;
 use crate::consensus::Group;
@@ -53,6 +54,9 @@ impl Rule {
 /// How often the token of an answer that goes on is checked.
 pub(super) const CHECK: Duration = Duration::from_secs(1);
 
+/// The caller of a public route. It may be anybody, so it gets no log line.
+const PROBE: &str = "probe";
+
 static REFUSALS: LogLimit = LogLimit::new("refused API requests");
 
 /// Who sends a request, for logs: the name of a token, or `socket`. Every request has it as an extension.
@@ -61,12 +65,28 @@ pub(super) struct CallerName(pub(super) String);
 
 /// The token of a request; none at the socket. Every request has it as an extension.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct ShownToken(Option<Digest>);
+pub(super) struct ShownToken {
+    pub(super) digest: Option<Digest>,
+    /// The dashboard session that was shown in that token's place.
+    pub(super) session: Option<Session>,
+}
 
 impl ShownToken {
+    const NONE: Self = Self { digest: None, session: None };
+
+    const fn can_end(self) -> bool {
+        self.digest.is_some() || self.session.is_some()
+    }
+
     /// Resolves when the token is revoked or has expired. What it has begun must end then.
     pub(super) async fn ended(self, group: Group) -> Failure {
-        let Self(Some(digest)) = self else { return pending().await };
+        while let Some(session) = self.session {
+            if let Err(failure) = session.check(&group.state(), now_ms()) {
+                return failure;
+            }
+            sleep(CHECK).await;
+        }
+        let Some(digest) = self.digest else { return pending().await };
         while group.state().tokens().any(|token| token.digest == digest && !has_expired(token)) {
             sleep(CHECK).await;
         }
@@ -113,14 +133,16 @@ async fn checked<F: Future<Output = Response>>(
             request.extensions_mut().insert(site);
             longshore_http::kv::default_since(request.headers_mut(), context.group.index());
             let changes = ![Method::GET, Method::HEAD].contains(request.method());
-            let noted = changes && tracing::enabled!(target: "longshore::audit", tracing::Level::INFO);
+            let noted = changes
+                && (shown.can_end() || who != PROBE)
+                && tracing::enabled!(target: "longshore::audit", tracing::Level::INFO);
             let change = noted.then(|| (request.method().clone(), request.uri().clone()));
             let response = next(request).await;
             if let Some((method, uri)) = change {
                 let (status, path) = (response.status().as_u16(), uri.path());
                 tracing::info!(target: "longshore::audit", %who, %method, path, status, "audit: a change");
             }
-            if shown.0.is_some() { while_valid(response, shown.ended(context.group.clone())) } else { response }
+            if shown.can_end() { while_valid(response, shown.ended(context.group.clone())) } else { response }
         }
         Err(Refused { who, failure }) => {
             let (status, why) = (failure.code.http_status(), failure.message.as_str());
@@ -177,18 +199,31 @@ fn allowed(
             state.controls().any(|node| node.name.eq_ignore_ascii_case(name) || node.addresses.iter().any(advertised))
         };
         check_host(headers, is_ours).map_err(page)?;
-        return Ok(("socket".to_owned(), ShownToken(None), Site::default()));
+        return Ok(("socket".to_owned(), ShownToken::NONE, Site::default()));
     }
     // A balancer may probe under any name, and the answer is no secret.
     let Some(needed) = needed_scope(rule.access) else {
-        return Ok(("probe".to_owned(), ShownToken(None), Site::default()));
+        return Ok((PROBE.to_owned(), ShownToken::NONE, Site::default()));
     };
     let advice = "on the node's own machine the user that runs it needs none; others get one from an admin (`longshore token create`), and the command line takes it from --token-file or LONGSHORE_TOKEN_FILE";
     let Some(shown) = bearer(headers) else {
         let why = format!("this address of the API asks for a token (Authorization: Bearer …); {advice}");
         return Err(refused("no token", Code::Unauthenticated, why));
     };
-    let Some(token) = find(state.tokens(), shown) else {
+    let ended = |failure: Failure| refused("dashboard", failure.code, failure.message);
+    let session = Session::open(context, shown).transpose().map_err(ended)?;
+    if session.is_some_and(|session| session.read_only) && needed > Scope::Read {
+        return Err(refused("dashboard", Code::Forbidden, "this dashboard session is read-only".to_owned()));
+    }
+    let token = match session.map(|session| session.check(&state, now_ms())).transpose().map_err(ended)? {
+        None => find(state.tokens(), shown),
+        Some(Some(parent)) => Some(parent),
+        Some(None) => {
+            request.extensions().get::<Caller>().inspect(|caller| caller.known_as("socket"));
+            return Ok(("socket".to_owned(), ShownToken { digest: None, session }, Site::default()));
+        }
+    };
+    let Some(token) = token else {
         let why = format!("this token is not known, or is revoked; {advice}");
         return Err(refused("unknown token", Code::Unauthenticated, why));
     };
@@ -208,7 +243,7 @@ fn allowed(
     if let Some(caller) = request.extensions().get::<Caller>() {
         caller.known_as(&token.name);
     }
-    Ok((token.name.clone(), ShownToken(Some(token.digest)), site))
+    Ok((token.name.clone(), ShownToken { digest: Some(token.digest), session }, site))
 }
 
 fn has_expired(token: &Token) -> bool {

@@ -113,10 +113,14 @@ fn default_name(app: &str, flow: &str) -> String {
 
 async fn list(api: Api, input: Input<0, InstanceQuery>) -> Result<Reply<Json<Vec<Instance>>>, Problem> {
     let site: Site = input.extension();
-    let InstanceQuery { limit, after, consistency } = input.query;
+    let InstanceQuery { instance, brief, limit, after, consistency } = input.query;
     let state = site.view(api.read(consistency).await?);
-    let describe = |each| describe::for_site(&site, describe::instance(&api, &state, each));
-    page(state.instances(), (limit, after), |each| each.name.clone(), describe)
+    let listed = state.instances().filter(|each| instance.as_ref().is_none_or(|name| each.name == *name));
+    let describe = |each| {
+        let described = if brief { describe::brief(&state, each) } else { describe::instance(&api, &state, each) };
+        describe::for_site(&site, described)
+    };
+    page(listed, (limit, after), |each| each.name.clone(), describe)
 }
 
 async fn summary(api: Api, input: Input<0, InstanceSummaryQuery>) -> Result<Summary, Problem> {

@@ -62,15 +62,24 @@ async fn summary(api: Api, input: Input<0, NodeSummaryQuery>) -> Result<Summary,
     let state = site.view(api.read(query.consistency).await?);
     let nodes = state.select(&selector).into_iter();
     let by = query.by.as_deref().unwrap_or("state");
-    Ok(match (by, by.strip_prefix("label:")) {
-        ("state", _) => nodes.map(|node| api.shown_state(&state, node).to_string()).collect(),
-        ("role", _) => nodes.map(|node| describe::role(node).to_string()).collect(),
-        ("version", _) => nodes.map(|node| node.version().to_owned()).collect(),
+    let values: &dyn Fn(&Node) -> Vec<String> = match (by, by.strip_prefix("label:")) {
+        ("state", _) => &|node| vec![api.shown_state(&state, node).to_string()],
+        ("role", _) => &|node| vec![describe::role(node).to_string()],
+        ("version", _) => &|node| vec![node.version().to_owned()],
+        ("labels", _) => &|node| {
+            let configured = node.labels.items().filter(|name| node.set_labels.get(name).is_none());
+            configured.chain(node.set_labels.items()).map(str::to_owned).collect()
+        },
         (_, Some(name)) if !name.is_empty() => {
-            nodes.map(|node| node.label(name).map_or("", |value| value.unwrap_or("true")).to_owned()).collect()
+            &move |node| vec![node.label(name).map_or("", |value| value.unwrap_or("true")).to_owned()]
         }
-        _ => return Err(Problem::invalid(format!("by: '{by:.80}' is not state, role, version or label:NAME"))),
-    })
+        _ => return Err(Problem::invalid(format!("by: '{by:.80}' is not state, role, version, labels or label:NAME"))),
+    };
+    let items = nodes.flat_map(|node| {
+        let shown = query.states.then(|| api.shown_state(&state, node).to_string());
+        values(node).into_iter().map(move |value| (value, shown.clone()))
+    });
+    super::summary::count(items, query.limit)
 }
 
 async fn show(api: Api, input: Input<1, ReadQuery>) -> Result<nodes::Node, Problem> {

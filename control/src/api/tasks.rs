@@ -8,7 +8,7 @@ use longshore_api::tasks::{
 };
 use longshore_api::{Consistency, Json, ReadQuery, Summary};
 use longshore_http::{Input, Problem, Reply, page};
-use longshore_state::{Command, State, Task};
+use longshore_state::{Command, Selector, State, Task};
 use longshore_wire::schedule::RunResult;
 use longshore_wire::task::TaskState;
 use longshore_wire::{Code, Failure, TaskId};
@@ -24,10 +24,10 @@ pub(super) fn routes(routes: Routes) -> Routes {
 
 async fn list(api: Api, input: Input<0, TaskQuery>) -> Result<Reply<Json<Vec<tasks::Task>>>, Problem> {
     let site: Site = input.extension();
-    let TaskQuery { instance, node, limit, after, consistency } = input.query;
+    let TaskQuery { instance, node, selector, state: wanted, limit, after, consistency } = input.query;
     let state = site.view(api.read(consistency).await?);
     page(
-        sorted(&state, select(&state, instance, node)?),
+        sorted(&state, narrow(&api, &state, select(&state, instance, node)?, (selector, wanted))?),
         (limit, after),
         |task| format!("{}\0{}\0{}", task.instance, state.node_name(task.node), task.id),
         |task| describe(&api, &state, task),
@@ -36,16 +36,18 @@ async fn list(api: Api, input: Input<0, TaskQuery>) -> Result<Reply<Json<Vec<tas
 
 async fn summary(api: Api, input: Input<0, TaskSummaryQuery>) -> Result<Summary, Problem> {
     let site: Site = input.extension();
-    let TaskSummaryQuery { instance, node, by, consistency } = input.query;
+    let TaskSummaryQuery { instance, node, selector, state: wanted, by, states, limit, consistency } = input.query;
     let state = site.view(api.read(consistency).await?);
-    let tasks = select(&state, instance, node)?;
-    Ok(match by.as_deref() {
-        None | Some("state") => tasks.map(|task| describe(&api, &state, task).state.to_string()).collect(),
-        Some("instance") => tasks.map(|task| task.instance.clone()).collect(),
-        Some("node") => tasks.map(|task| state.node_name(task.node)).collect(),
-        Some("version") => tasks.map(|task| task.version.to_string()).collect(),
+    let tasks = narrow(&api, &state, select(&state, instance, node)?, (selector, wanted))?;
+    let shown = |task: &Task| shown_state(&api, &state, task).to_string();
+    let value: &dyn Fn(&Task) -> String = match by.as_deref() {
+        None | Some("state") => &shown,
+        Some("instance") => &|task| task.instance.clone(),
+        Some("node") => &|task| state.node_name(task.node),
+        Some("version") => &|task| task.version.to_string(),
         Some(_) => return Err(Problem::invalid("by: expected `state`, `instance`, `node` or `version`")),
-    })
+    };
+    super::summary::count(tasks.map(|task| (value(task), states.then(|| shown(task)))), limit)
 }
 
 fn select(
@@ -57,6 +59,33 @@ fn select(
     Ok(state.tasks().filter(move |task| {
         node.is_none_or(|node| task.node == node) && instance.as_ref().is_none_or(|instance| task.instance == *instance)
     }))
+}
+
+/// Keeps the tasks that match the parameters `where` and `state`.
+fn narrow<'a>(
+    api: &Context,
+    state: &State,
+    tasks: impl Iterator<Item = &'a Task>,
+    (selector, states): (Option<String>, Option<String>),
+) -> Result<impl Iterator<Item = &'a Task>, Problem> {
+    let selector = selector.map(|text| super::read::selector(&text, state)).transpose()?;
+    let parse = |name: &str| match serde_json::from_value(name.trim().into()) {
+        Ok(tasks::TaskState::Other) | Err(_) => Err(Problem::invalid(format!("state: '{name:.80}' is no task state"))),
+        Ok(state) => Ok(state),
+    };
+    let states: Option<Vec<_>> = states.map(|names| names.split(',').map(parse).collect()).transpose()?;
+    Ok(tasks.filter(move |task| {
+        let matches = |selector: &Selector| {
+            state.node(task.node).is_some_and(|node| selector.matches(node, state.node_state(node)))
+        };
+        selector.as_ref().is_none_or(matches)
+            && states.as_ref().is_none_or(|states| states.contains(&shown_state(api, state, task)))
+    }))
+}
+
+fn shown_state(api: &Context, state: &State, task: &Task) -> tasks::TaskState {
+    let node_state = state.node(task.node).and_then(|node| api.node_state(state, node));
+    task_state(state.task_view(task, node_state, now_ms()).state)
 }
 
 async fn show(api: Api, input: Input<1, ReadQuery>) -> Result<tasks::Task, Problem> {

@@ -28,6 +28,7 @@ async fn list(api: Api, Input { query, .. }: Input<0, TopicsQuery>) -> Result<Re
         keep: format_keep(topic.name(), topic.keep()),
         records: topic.records(),
         bytes: topic.bytes(),
+        lag: topic.info().groups.iter().map(|group| group.offsets.iter().map(|(_, lag)| lag).sum()).max(),
     };
     page(state.topics().iter(), (query.limit, query.after), |topic| topic.name().to_owned(), describe)
 }

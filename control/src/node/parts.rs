@@ -27,7 +27,7 @@ use longshore_transport::{
 use longshore_upgrade::Upgrades;
 use longshore_wire::credential::Verifier;
 use longshore_wire::peer::Join;
-use longshore_wire::{ClusterUri, Transport};
+use longshore_wire::{ClusterUri, NodeId, Transport};
 use prometheus_client::registry::Registry;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -49,6 +49,7 @@ pub(super) struct Sockets {
     pub(super) api: Vec<ApiListener>,
     /// The certificate, if there is one: all TLS listeners use the same.
     pub(super) tls: Option<ServerTls>,
+    api_scheme: &'static str,
 }
 
 impl Sockets {
@@ -57,8 +58,9 @@ impl Sockets {
         api: &[ApiListen],
         api_tls: Option<ServerTls>,
     ) -> Result<Self, StartError> {
-        let tls = api_tls.clone();
-        let mut sockets = Self { listeners: vec![], listening: vec![], addresses: vec![], api: vec![], tls };
+        let (tls, api_scheme) = (api_tls.clone(), if api_tls.is_some() { "https" } else { "http" });
+        let mut sockets =
+            Self { listeners: vec![], listening: vec![], addresses: vec![], api: vec![], tls, api_scheme };
         for Listen { options, advertise } in listen {
             sockets.tls = sockets.tls.or_else(|| options.tls.clone());
             let (transport, path) = (options.transport, options.path.clone());
@@ -72,6 +74,11 @@ impl Sockets {
             sockets.api.push(ApiListener::bind(each, api_tls.as_ref()).await?);
         }
         Ok(sockets)
+    }
+
+    fn dashboard(&self, me: NodeId) -> api::Dashboard {
+        let listeners: Vec<_> = self.api.iter().map(ApiListener::address).collect();
+        api::Dashboard::new(me, self.api_scheme, &listeners, &self.addresses)
     }
 }
 
@@ -128,7 +135,7 @@ impl FirstParts {
         sockets: Sockets,
         leave_requests: mpsc::Receiver<LeaveRequest>,
     ) -> Result<Drain, GroupError> {
-        let later = self.later_parts();
+        let (later, dashboard) = (self.later_parts(), sockets.dashboard(self.me.node));
         let acceptor = self.acceptor(&later);
         self.peers.serve_others(Arc::new(ControlService {
             router: later.router.clone(),
@@ -187,6 +194,7 @@ impl FirstParts {
             secret_keys: later.secret_keys,
             programs,
             credentials,
+            dashboard,
             request_counts: api::RequestCounts::new(&mut metrics, api_metrics),
             readers,
             large_event: api::LargeEvent::default(),

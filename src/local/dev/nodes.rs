@@ -208,7 +208,7 @@ impl Plan {
             credential: Role::Control.name().to_owned(),
             listen: vec![Listen { options, advertise: None }],
             dial: dial_options()?,
-            api: vec![ApiListen::Unix(self.socket(number))],
+            api: vec![ApiListen::Unix(self.socket(number)), ApiListen::Tcp((Ipv4Addr::LOCALHOST, 0).into())],
             api_tls: None,
             max_sessions: MAX_SESSIONS,
             timers: Timers::default(),

@@ -1,6 +1,7 @@
 //! Headless Chromium, driven through ChromeDriver (W3C WebDriver).
 
 use crate::harness::process::wait_for;
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use longshore_testkit::program;
 use rustix::process::{Pid, Signal, geteuid, kill_process_group};
 use serde_json::{Value, json};
@@ -62,12 +63,18 @@ impl Browser {
     }
 
     fn post(&self, path: &str, body: &Value) -> Value {
-        let (url, body) = (format!("{}/{path}", self.url), body.to_string());
-        let output = Command::new("curl").args(["-sS", "--noproxy", "*", "-m", "120", "-d", &body, &url]).output();
-        let output = output.unwrap();
+        self.try_post(path, body).unwrap_or_else(|error| panic!("{error}"))
+    }
+
+    fn try_post(&self, path: &str, body: &Value) -> Result<Value, String> {
+        // In a file, since a script can be too long for an argument.
+        let (url, file) = (format!("{}/{path}", self.url), self.dir.path().join("request"));
+        fs::write(&file, body.to_string()).unwrap();
+        let mut curl = Command::new("curl");
+        curl.args(["-sS", "--noproxy", "*", "-m", "120", "-H", "Expect:", "--data-binary", "@-", &url]);
+        let output = curl.stdin(File::open(file).unwrap()).output().unwrap();
         let mut reply: Value = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{path}: {output:?}"));
-        assert!(reply["value"]["error"].is_null(), "{path}: {reply}");
-        reply["value"].take()
+        if reply["value"]["error"].is_null() { Ok(reply["value"].take()) } else { Err(format!("{path}: {reply}")) }
     }
 }
 
@@ -93,6 +100,51 @@ impl Page<'_> {
             let texts = self.post("execute/sync", &json!({"script": script, "args": [selector]}));
             if texts == json!(expected) { Ok(()) } else { Err(texts.to_string()) }
         });
+    }
+
+    /// Waits for the element that matches and has this text, and clicks it with the mouse.
+    pub(crate) fn click(&self, selector: &str, text: &str) {
+        let script = "return [...document.querySelectorAll(arguments[0])].find((e) => e.textContent === arguments[1])";
+        wait_for(&format!("'{text}' in {selector}"), || {
+            let found = self.post("execute/sync", &json!({"script": script, "args": [selector, text]}));
+            let element = found.as_object().and_then(|found| found.values().next()?.as_str());
+            self.browser.try_post(&format!("element/{}/click", element.ok_or_else(|| self.text())?), &json!({}))
+        });
+    }
+
+    /// Goes to another fragment, and waits until the page has reacted.
+    pub(crate) fn go(&self, fragment: &str) {
+        let frame = "new Promise((done) => requestAnimationFrame(() => setTimeout(done)))";
+        self.run(&format!("location.hash = {}; return {frame}.then(() => {frame})", json!(fragment)));
+    }
+
+    /// Runs the body of a function, and awaits its result.
+    pub(crate) fn run(&self, script: &str) -> Value {
+        self.post("execute/sync", &json!({"script": script, "args": []}))
+    }
+
+    /// Waits until it returns `true`.
+    pub(crate) fn wait_script(&self, script: &str) {
+        wait_for(script, || if self.run(script) == true { Ok(()) } else { Err(self.text()) });
+    }
+
+    /// Sets the system's theme and the width in pixels.
+    pub(crate) fn emulate(&self, theme: &str, width: u32) {
+        let media = json!({"features": [{"name": "prefers-color-scheme", "value": theme}]});
+        let screen = json!({"width": width, "height": 1000, "deviceScaleFactor": 1, "mobile": false});
+        for (command, params) in [("setEmulatedMedia", media), ("setDeviceMetricsOverride", screen)] {
+            self.post("goog/cdp/execute", &json!({"cmd": format!("Emulation.{command}"), "params": params}));
+        }
+    }
+
+    /// The whole page as PNG.
+    pub(crate) fn screenshot(&self) -> Vec<u8> {
+        let command = json!({"cmd": "Page.captureScreenshot", "params": {"captureBeyondViewport": true}});
+        BASE64_STANDARD.decode(self.post("goog/cdp/execute", &command)["data"].as_str().unwrap()).unwrap()
+    }
+
+    fn text(&self) -> String {
+        self.run("return document.body.innerText").to_string()
     }
 
     fn post(&self, path: &str, body: &Value) -> Value {

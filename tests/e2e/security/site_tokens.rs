@@ -16,6 +16,7 @@ const ARGUMENT: &str = "hunter2";
 const CASES: &str = r#"
 get /v1/openapi.json
 put /v1/files
+post /v1/dashboard/links {}
 get /v1/nodes ?machines=true
 get /v1/summary/nodes ?by=label:site
 get /v1/tasks

@@ -18,7 +18,10 @@ const CHUNK: usize = 64 * 1024;
 
 pub(super) async fn history(api: Api, input: Input<0, HistoryQuery>) -> Result<Reply<Lines<HistoryEvent>>, Problem> {
     let site: Site = input.extension();
-    let HistoryQuery { since, after, kind, selector, follow, consistency } = input.query;
+    let HistoryQuery { since, after, before, tail, kind, selector, follow, consistency } = input.query;
+    if follow && before.is_some() {
+        return Err(Problem::invalid("before: cannot be combined with follow"));
+    }
     let kinds: Vec<String> =
         kind.iter().flat_map(|kinds| kinds.split(',')).map(|kind| kind.trim().to_owned()).collect();
     kinds.iter().try_for_each(|kind| check_kind(kind)).map_err(Problem::invalid)?;
@@ -38,15 +41,27 @@ pub(super) async fn history(api: Api, input: Input<0, HistoryQuery>) -> Result<R
     if after > Some(last) && consistency == Consistency::Linearizable {
         return Err(Problem::invalid(format!("after: the newest event has the id {last}")));
     }
+    let end = before.map_or(last, |before| before.saturating_sub(1).min(last));
     let feed = History {
         group: api.group.clone(),
         changed,
         filter: Filter { since, kinds, selector, site },
         complete_after: after.unwrap_or(last),
-        until: if follow { u64::MAX } else { last },
+        until: if follow { u64::MAX } else { end },
         _permit: permit,
     };
-    Ok(Reply::stream(Follower::lines(api.lifecycle.stop_token()).keep_alive(" ").follow(feed, after.unwrap_or(0))))
+    let (feed, after) = match tail {
+        None => (feed, after.unwrap_or(0)),
+        Some(tail) => {
+            // A rare kind or selector makes this read the whole history.
+            let search = tokio::task::spawn_blocking(move || {
+                let start = feed.start_of_tail(tail as usize, after.unwrap_or(0), end);
+                (feed, start)
+            });
+            search.await.map_err(|error| Failure::new(Code::Internal, error.to_string()))?
+        }
+    };
+    Ok(Reply::stream(Follower::lines(api.lifecycle.stop_token()).keep_alive(" ").follow(feed, after)))
 }
 
 struct History {
@@ -65,6 +80,26 @@ struct Filter {
     kinds: Vec<String>,
     selector: Option<Selector>,
     site: Site,
+}
+
+impl History {
+    /// The position before the last `count` matching events in `(after, end]`. It searches backwards, in growing windows.
+    fn start_of_tail(&self, mut count: usize, after: u64, mut end: u64) -> u64 {
+        let (state, mut window, mut start) = (self.group.state(), 256_u64, end.max(after));
+        let is_selected = |record: RecordRef<'_>| {
+            let mut line = Vec::new();
+            self.filter.write(record, &state, &mut line);
+            !line.is_empty()
+        };
+        while count > 0 && end > after {
+            let from = end.saturating_sub(window).max(after);
+            let records = state.topics().event_records(from).take_while(|(id, _)| *id <= end);
+            let ids: Vec<u64> = records.filter(|(_, record)| is_selected(*record)).map(|(id, _)| id).collect();
+            start = ids.get(ids.len().saturating_sub(count)).map_or(start, |id| id - 1);
+            (count, end, window) = (count.saturating_sub(ids.len()), from, window.saturating_mul(2));
+        }
+        start
+    }
 }
 
 impl Feed for History {

@@ -12,8 +12,13 @@ use longshore_wire::task::TaskState;
 const MAX_NAMED: usize = 10;
 
 pub(super) fn instance(context: &Context, state: &State, instance: &Instance) -> api::Instance {
-    let unplaced = state.unplaced(instance, now_ms());
     let tasks = tasks::sorted(state, state.tasks_of_instance(&instance.name));
+    api::Instance { tasks: tasks.map(|task| tasks::describe(context, state, task)).collect(), ..brief(state, instance) }
+}
+
+/// An instance without its tasks.
+pub(super) fn brief(state: &State, instance: &Instance) -> api::Instance {
+    let unplaced = state.unplaced(instance, now_ms());
     api::Instance {
         instance: instance.name.clone(),
         app: instance.app.clone(),
@@ -44,7 +49,7 @@ pub(super) fn instance(context: &Context, state: &State, instance: &Instance) ->
             Wanted::Stopped => api::InstanceState::Stopped,
         },
         started: instance.started_ms,
-        tasks: tasks.map(|task| tasks::describe(context, state, task)).collect(),
+        tasks: Vec::new(),
         dry_run: false,
     }
 }

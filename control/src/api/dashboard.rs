@@ -1,0 +1,102 @@
+//! The dashboard: its files, and signing in (docs/decisions/0031).
+//!
+//! ```text
+//! caller's token ──▶ link with a one-time code ──▶ sealed session token
+//! ```
+//!
+//! Neither step needs a quorum, since an outage is when people look.
+
+mod files;
+mod links;
+mod session;
+
+pub(super) use files::router as files;
+pub(super) use session::Session;
+
+use super::access::{CallerName, ShownToken};
+use super::{Api, Routes};
+use crate::clock::now_ms;
+use crate::consensus::audit::mark_audited;
+use crate::options::ApiListen;
+use crate::services::tickets::ensure_key;
+use links::{Grant, Links};
+use longshore_api::dashboard::{self, Link, NewLink, SignIn};
+use longshore_api::tokens::Scope as ApiScope;
+use longshore_http::{Input, Problem};
+use longshore_state::Scope;
+use longshore_wire::{ClusterUri, Code, Failure, NodeId};
+use std::net::Ipv4Addr;
+
+/// A working day.
+const SESSION_MS: u64 = 8 * 3600 * 1000;
+/// Anyone may send this body.
+const MAX_SIGN_IN: usize = 256;
+
+/// What a control node keeps for its dashboard.
+pub(crate) struct Dashboard {
+    /// Where a browser finds this node, such as `http://127.0.0.1:8138`.
+    address: Option<String>,
+    links: Links,
+    /// Seals sessions while the cluster has no ticket key.
+    own_key: [u8; 32],
+}
+
+impl std::fmt::Debug for Dashboard {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Dashboard").field("address", &self.address).finish_non_exhaustive()
+    }
+}
+
+impl Dashboard {
+    /// A listener on all interfaces is named by the node's advertised host.
+    pub(crate) fn new(me: NodeId, scheme: &str, listeners: &[ApiListen], advertised: &[ClusterUri]) -> Self {
+        let address = listeners.iter().find_map(|listener| match listener {
+            ApiListen::Unix(_) => None,
+            ApiListen::Tcp(address) if address.ip().is_unspecified() => {
+                let host = advertised.first().map_or(Ipv4Addr::LOCALHOST.to_string(), |uri| uri.host.clone());
+                let host = if host.contains(':') { format!("[{host}]") } else { host };
+                Some(format!("{scheme}://{host}:{}", address.port()))
+            }
+            ApiListen::Tcp(address) => Some(format!("{scheme}://{address}")),
+        });
+        Self { address, links: Links::new(me), own_key: rand::random() }
+    }
+}
+
+pub(super) fn routes(routes: Routes) -> Routes {
+    routes.add(dashboard::CREATE_LINK, create_link).add_limited(dashboard::SIGN_IN, MAX_SIGN_IN, sign_in)
+}
+
+async fn create_link(api: Api, input: Input<0, (), NewLink>) -> Result<Link, Problem> {
+    let (CallerName(who), shown) = (input.extension(), input.extension::<ShownToken>());
+    if shown.session.is_some() {
+        let why = "a dashboard session cannot renew itself; run `longshore dashboard`";
+        return Err(Failure::new(Code::Forbidden, why).into());
+    }
+    // No record: a `read` token must not be able to push operators' actions out of the history.
+    mark_audited();
+    if api.group.is_fresh() {
+        ensure_key(&api.group).await;
+    }
+    let grant = Grant { who, parent: shown.digest, read_only: input.body.read_only };
+    let (code, expires) = api.dashboard.links.add(grant, now_ms());
+    let link = Link { url: None, code, expires };
+    Ok(Link { url: api.dashboard.address.as_deref().map(|address| link.at(address)), ..link })
+}
+
+async fn sign_in(api: Api, input: Input<0, (), SignIn>) -> Result<dashboard::Session, Problem> {
+    mark_audited();
+    let (now, state) = (now_ms(), api.group.state());
+    let Grant { who, parent, read_only } = api.dashboard.links.take(&input.body.code, now)?;
+    let mut session = Session { parent, read_only, expires_ms: now + SESSION_MS };
+    let token = session.check(&state, now)?;
+    session.expires_ms = session.expires_ms.min(token.and_then(|token| token.expires_ms).unwrap_or(u64::MAX));
+    let scope = match token.map_or(Scope::Admin, |token| token.scope) {
+        Scope::Admin if !read_only => ApiScope::Admin,
+        Scope::Operate if !read_only => ApiScope::Operate,
+        _ => ApiScope::Read,
+    };
+    tracing::info!(target: "longshore::audit", %who, %scope, "audit: signed in to the dashboard");
+    let selector = token.and_then(|token| token.selector.clone());
+    Ok(dashboard::Session { token: session.seal(&api), who, scope, selector, expires: session.expires_ms })
+}

@@ -1,0 +1,57 @@
+//! Serves `control/ui` under `/ui/`. The files hold no secret, so they need no token, and a link from another site may open them.
+
+use axum::Router;
+use axum::http::header;
+use axum::response::Redirect;
+use axum::routing::get;
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use sha2::{Digest as _, Sha256};
+
+macro_rules! embed {
+    ($($path:literal)*) => { &[$(($path, include_str!(concat!("../../../ui/", $path)))),*] };
+}
+
+const INDEX: &str = include_str!("../../../ui/index.html");
+const FILES: &[(&str, &str)] = embed! {
+    "actions.js" "api.js" "app.js" "format.js" "html.js" "icon.svg" "live.js" "parts.js" "route.js" "selector.js" "states.js" "style.css"
+    "vendor/hooks.mjs" "vendor/htm.mjs" "vendor/preact.mjs" "vendor/LICENSE-htm" "vendor/LICENSE-preact"
+    "views/control.js" "views/events.js" "views/exec.js" "views/instance.js" "views/instances.js" "views/keys.js" "views/logs.js"
+    "views/node.js" "views/nodes.js" "views/overview.js" "views/problems.js" "views/tasks.js" "views/topics.js"
+};
+
+pub(in crate::api) fn router() -> Router {
+    let to_index = || get(async || Redirect::temporary("/ui/"));
+    let (mut router, policy) = (Router::new().route("/", to_index()).route("/ui", to_index()), policy());
+    for &(path, content) in FILES.iter().chain([&("", INDEX)]) {
+        let headers = [
+            (header::CONTENT_TYPE, media_type(path).to_owned()),
+            (header::CONTENT_SECURITY_POLICY, if path.is_empty() { &policy } else { "default-src 'none'" }.to_owned()),
+            (header::X_CONTENT_TYPE_OPTIONS, "nosniff".to_owned()),
+            (header::REFERRER_POLICY, "no-referrer".to_owned()),
+            // After an upgrade, old and new modules must not mix.
+            (header::CACHE_CONTROL, "no-cache".to_owned()),
+        ];
+        router = router.route(&format!("/ui/{path}"), get(move || std::future::ready((headers.clone(), content))));
+    }
+    router
+}
+
+/// The only inline script is the import map. Trusted Types make the browser refuse to parse any string as markup.
+fn policy() -> String {
+    let import_map = INDEX.split_once("<script type=\"importmap\">").and_then(|(_, rest)| rest.split_once("</script>"));
+    let hash = BASE64_STANDARD.encode(Sha256::digest(import_map.expect("the page has an import map").0));
+    format!(
+        "default-src 'none'; script-src 'self' 'sha256-{hash}'; style-src 'self'; img-src 'self'; connect-src 'self'; \
+         base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'"
+    )
+}
+
+fn media_type(path: &str) -> &'static str {
+    match path.rsplit('.').next() {
+        Some("") => "text/html; charset=utf-8",
+        Some("js" | "mjs") => "text/javascript; charset=utf-8",
+        Some("css") => "text/css; charset=utf-8",
+        Some("svg") => "image/svg+xml",
+        _ => "text/plain; charset=utf-8",
+    }
+}

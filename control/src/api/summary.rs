@@ -1,0 +1,55 @@
+//! Counts the items of a list by a value, and within each value by state.
+
+use longshore_api::Summary;
+use longshore_http::Problem;
+use std::cmp::Reverse;
+
+/// States that need an operator. With `limit`, the values with most of them are kept.
+const TROUBLE: [&str; 5] = ["not_connected", "launching", "unknown", "lost", "failed"];
+
+/// Counts pairs of a value and, if asked for, a state.
+pub(super) fn count(
+    items: impl Iterator<Item = (String, Option<String>)>,
+    limit: Option<u32>,
+) -> Result<Summary, Problem> {
+    let mut summary = Summary::default();
+    for (value, state) in items {
+        summary.total += 1;
+        if let Some(state) = state {
+            *summary.states.entry(value.clone()).or_default().entry(state).or_default() += 1;
+        }
+        *summary.counts.entry(value).or_default() += 1;
+    }
+    match limit {
+        Some(0) => return Err(Problem::invalid("limit: must be at least 1")),
+        Some(limit) => truncate(&mut summary, limit as usize),
+        None => (),
+    }
+    Ok(summary)
+}
+
+fn truncate(summary: &mut Summary, limit: usize) {
+    let trouble = |value: &String| -> u64 {
+        summary.states.get(value).map_or(0, |states| TROUBLE.iter().filter_map(|state| states.get(*state)).sum())
+    };
+    let mut values: Vec<_> = std::mem::take(&mut summary.counts).into_iter().collect();
+    values.sort_by_cached_key(|(value, count)| Reverse((trouble(value), *count)));
+    summary.omitted = values.len().saturating_sub(limit) as u64;
+    summary.counts = values.into_iter().take(limit).collect();
+    summary.states.retain(|value, _| summary.counts.contains_key(value));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn a_limit_keeps_the_troubled_values_then_the_largest() {
+        let items = [("a", "ready"), ("b", "ready"), ("b", "stopped"), ("z", "not_connected")];
+        let summary = count(items.into_iter().map(|(value, state)| (value.into(), Some(state.into()))), Some(2));
+        let states = json!({"b": {"ready": 1, "stopped": 1}, "z": {"not_connected": 1}});
+        let expected = json!({"total": 4, "counts": {"b": 2, "z": 1}, "states": states, "omitted": 1});
+        assert_eq!(json!(summary.unwrap()), expected);
+    }
+}

@@ -1,0 +1,8 @@
+// Templates. Values become text nodes or attributes, never markup.
+
+import htm from "htm";
+import { h } from "preact";
+
+export const html = htm.bind(h);
+
+/** @typedef {import("preact").ComponentChildren} Content */

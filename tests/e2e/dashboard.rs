@@ -1,0 +1,51 @@
+//! The dashboard: its sessions and queries over HTTP, and its page in Chromium.
+
+mod operate;
+mod queries;
+mod sessions;
+mod views;
+
+use crate::harness::apps;
+use crate::harness::cluster::{Cluster, Reach};
+use crate::harness::process::Cli;
+use std::fs;
+
+/// Three control nodes, and two workers that run any command. Both run version 1 of the app `shop`, which prints `greeting`.
+fn cluster(greeting: &str) -> Cluster {
+    let mut cluster = Cluster::prepare(0, Reach::All);
+    cluster.start_controls();
+    for name in ["worker-1", "worker-2"] {
+        let sections = "name = \"test\"\ndiscovery = [\"longshore://cluster.test\"]\n[worker]\nexec = \"any\"";
+        let mut worker = cluster.worker(name, "worker.secret", sections);
+        worker.start(&[]);
+        cluster.workers.push(worker);
+    }
+    cluster.wait_driven();
+    deploy(&cluster, "first", greeting);
+    cluster.cli(0).text(&["flow", "start", "shop", "--wait"]);
+    cluster
+}
+
+fn deploy(cluster: &Cluster, folder: &str, greeting: &str) {
+    let folder = cluster.dir.path().join(folder);
+    apps::write(&folder, "shop", &format!("#!/bin/sh\necho '{greeting}'\nexec sleep 600\n"));
+    cluster.cli(0).text(&["app", "deploy", folder.to_str().unwrap()]);
+}
+
+/// A link made on the Unix socket.
+fn link(cluster: &Cluster) -> String {
+    cluster.cli(0).text(&["dashboard"]).trim().to_owned()
+}
+
+/// A link made with a new token that is named after its scope.
+fn link_with_scope(cluster: &Cluster, scope: &str) -> String {
+    link_with_token(cluster, &[scope, "--scope", scope])
+}
+
+/// A link made over TCP, with a token from these arguments of `token create`.
+fn link_with_token(cluster: &Cluster, arguments: &[&str]) -> String {
+    let file = cluster.dir.path().join("token");
+    fs::write(&file, cluster.cli(0).text(&[&["token", "create"], arguments].concat())).unwrap();
+    let remote = Cli::new(&format!("http://{}:8138", cluster.subnet.host(1)));
+    remote.text(&["--token-file", file.to_str().unwrap(), "dashboard"]).trim().to_owned()
+}

@@ -1,0 +1,104 @@
+//! An operator's day in Chromium: commands, rollouts, and things that fail while the page is open.
+
+use super::{deploy, link};
+use crate::harness::browser::{Browser, Page};
+use crate::harness::process::{BINARY, TaskReaper, wait_for};
+use std::fs::{self, File};
+use std::process::{Command, Stdio};
+
+/// Presses a button, and then the one that confirms it.
+fn act(page: &Page<'_>, label: &str) {
+    page.click(".heading button", label);
+    page.click("dialog[open] button", label);
+    page.wait_texts("dialog", &[]);
+}
+
+/// Nothing on the page has the colour of a good state.
+fn wait_no_green(page: &Page<'_>) {
+    page.wait_script(
+        "const tone = (each, name) => getComputedStyle(each).getPropertyValue(name);
+         return [...document.querySelectorAll('.ok')].every((each) => tone(each, '--tone') === tone(each, '--idle'))",
+    );
+}
+
+#[test]
+fn the_page_commands_the_cluster_and_shows_failures_live() {
+    let Some(browser) = Browser::start() else { return };
+    let mut cluster = super::cluster("version one");
+    let page = browser.open(&link(&cluster));
+    page.wait_texts(".all-clear", &["Nothing needs attention."]);
+    page.wait_script("return location.hash === '#/'");
+
+    // With the keyboard: `/` goes to the selector box.
+    page.type_into("main", "/");
+    page.type_into(":focus", "name=(\n");
+    page.wait_script("return document.querySelector('[aria-invalid=true]') !== null");
+    page.type_into(":focus", "\u{e003}worker-1\n");
+    page.wait_texts("#fleet .legend", &["1 ready"]);
+    page.click("#fleet .tile strong", "edge");
+    page.wait_texts("td a", &["worker-1"]);
+    page.click("td a", "worker-1");
+    page.wait_texts("#logs .stdout span", &["version one"]);
+    page.wait_texts("#data td:first-child", &["shop"]);
+    page.type_into("#exec input", "sh -c 'echo $((6 * 7)); exit 3'\n");
+    page.click("dialog[open] button", "Run");
+    page.wait_texts("#exec .output, #exec .bad", &["42\n", "Exit code 3"]);
+
+    deploy(&cluster, "second", "version two");
+    page.click("#tasks a", "shop");
+    act(&page, "Upgrade");
+    page.wait_texts("#rollout :is(h2, .state, strong)", &["Rollout of version 2", "running", "1"]);
+    act(&page, "Roll back");
+    page.wait_texts("#rollout :is(h2, .state, strong)", &["Rollout of version 1", "complete", "2"]);
+    let tasks = cluster.cli(0).json(&["task", "list"]);
+    assert!(tasks.as_array().unwrap().iter().all(|task| task["version"] == 1), "{tasks}");
+
+    page.click("#tasks a", "worker-1");
+    page.click(".heading button", "Drain");
+    page.click("dialog[open] button", "Cancel");
+    page.wait_texts("dialog", &[]);
+    assert_eq!(cluster.cli(0).json(&["node", "show", "worker-1"])["wanted"], "ready");
+    act(&page, "Drain");
+    page.wait_texts("#state", &["stopped"]);
+
+    page.go("#/");
+    page.wait_texts("#fleet .legend .state", &["1 ready", "1 stopped"]);
+    cluster.workers[1].kill();
+    page.wait_texts("#fleet .legend .state", &["1 stopped", "1 not connected"]);
+    page.wait_texts("#problems li:first-child .state", &["worker-2 is not connected"]);
+
+    cluster.controls[1].kill();
+    cluster.controls[2].kill();
+    page.wait_texts("#contact, .banner strong", &["No quorum", "The cluster has no quorum."]);
+    wait_no_green(&page);
+    cluster.controls[0].kill();
+    page.wait_texts("#contact", &["No contact"]);
+    wait_no_green(&page);
+    cluster.controls.iter_mut().for_each(|control| control.start(&[]));
+    page.wait_texts("#contact, .banner", &["Live"]);
+}
+
+#[test]
+fn dev_prints_a_link_first_and_it_works_once() {
+    let Some(browser) = Browser::start() else { return };
+    let dir = tempfile::tempdir().unwrap();
+    let (log, _tasks) = (dir.path().join("log"), TaskReaper(dir.path().into()));
+    let (mut command, output) = (Command::new(BINARY), File::create(&log).unwrap());
+    command.args(["dev", "--data"]).arg(dir.path().join("data")).stdin(Stdio::null());
+    let _dev = Dev(command.stdout(output.try_clone().unwrap()).stderr(output).spawn().unwrap());
+    let first = wait_for("a line", || Ok(fs::read_to_string(&log).unwrap().split_once('\n').ok_or("")?.0.to_owned()));
+    let link = first.strip_prefix("Dashboard: ").expect(&first);
+    let page = browser.open(link);
+    page.wait_texts("#fleet .legend", &["2 ready"]);
+    page.click("button", "Sign out");
+    browser.open(link).wait_texts("h1, [role=alert]", &["Sign in", "This link was already used, or has expired."]);
+}
+
+struct Dev(std::process::Child);
+
+impl Drop for Dev {
+    fn drop(&mut self) {
+        drop(self.0.kill());
+        drop(self.0.wait());
+    }
+}

@@ -1,0 +1,107 @@
+//! Links and the tokens that they yield, without a browser.
+
+use super::{link, link_with_scope};
+use crate::harness::cluster::{Cluster, Reach};
+use crate::harness::http::{Answer, Connection};
+use crate::harness::process::wait_for;
+use longshore_api::{Access, Client, events, routes};
+use serde_json::{Value, json};
+use std::path::Path;
+
+fn call(cluster: &Cluster, node: u8, request: (&str, &str), headers: &[&str], body: &str) -> Result<Answer, String> {
+    Connection::try_tcp((cluster.subnet.host(node), 8138))?.call(request.0, request.1, headers, body.as_bytes())
+}
+
+fn sign_in(cluster: &Cluster, node: u8, link: &str) -> Answer {
+    let body = json!({"code": link.split_once("/ui/#code=").unwrap().1}).to_string();
+    call(cluster, node, ("POST", "/v1/dashboard/sessions"), &[], &body).unwrap()
+}
+
+fn bearer(session: &Value) -> String {
+    format!("authorization: Bearer {}", session["token"].as_str().unwrap())
+}
+
+fn wait_status(cluster: &Cluster, node: u8, session: &Value, expected: u16) {
+    wait_for(&format!("status {expected} from control-{node}"), || {
+        let status = call(cluster, node, ("GET", "/v1/nodes?consistency=local"), &[&bearer(session)], "")?.status;
+        if status == expected { Ok(()) } else { Err(status.to_string()) }
+    });
+}
+
+#[test]
+fn a_session_has_its_parents_rights_on_every_node_and_ends_with_it() {
+    let mut cluster = Cluster::start(0, Reach::All);
+    wait_for("the feature level", || cluster.cli(0).try_json(&["topic", "show", "events"]));
+    let made = link_with_scope(&cluster, "read");
+    assert_eq!(sign_in(&cluster, 2, &made).status, 503, "only its own node knows a code");
+    let reader = sign_in(&cluster, 1, &made).good().unwrap();
+    assert_eq!((&reader["who"], &reader["scope"]), (&json!("read"), &json!("read")));
+    assert_eq!(sign_in(&cluster, 1, &made).status, 401, "a link works once");
+    (1..=3).for_each(|node| wait_status(&cluster, node, &reader, 200));
+
+    let display = sign_in(&cluster, 1, cluster.cli(0).text(&["dashboard", "--read-only"]).trim()).good().unwrap();
+    for route in routes().filter(|route| matches!(route.access, Access::Operate | Access::Admin)) {
+        let path = route.path.replace(['{', '*', '}'], "");
+        for session in [&reader, &display] {
+            let answer = call(&cluster, 1, (route.method.as_str(), &path), &[&bearer(session)], "").unwrap();
+            assert_eq!(answer.status, 403, "{} {path}", route.method);
+        }
+    }
+
+    let admin = sign_in(&cluster, 1, &link(&cluster)).good().unwrap();
+    let status = |request, headers: &[&str]| call(&cluster, 1, request, headers, "{}").unwrap().status;
+    assert_eq!(status(("PUT", "/v1/kv/a"), &[&bearer(&admin)]) / 100, 2);
+    assert_eq!(status(("PUT", "/v1/kv/a"), &[&bearer(&admin), "origin: https://evil.example"]), 403);
+    assert_eq!(status(("POST", "/v1/dashboard/links"), &[&bearer(&admin)]), 403, "a session cannot renew itself");
+    assert_eq!(status(("POST", "/v1/dashboard/links"), &[]), 401);
+    assert_eq!(status(("PUT", "/v1/kv/a"), &[&bearer(&admin).replace("lsd_", "lsd_AAAA")]), 401);
+
+    revoking_ends_the_stream(&cluster, &reader);
+    (1..=3).for_each(|node| wait_status(&cluster, node, &reader, 401));
+    let unused = link_with_scope(&cluster, "operate");
+    cluster.cli(0).text(&["token", "revoke", "operate"]);
+    assert_eq!(sign_in(&cluster, 1, &unused).status, 401);
+
+    cluster.controls.iter_mut().for_each(|control| control.kill());
+    cluster.controls[0].start(&[]);
+    wait_status(&cluster, 1, &admin, 200);
+    let without_quorum = sign_in(&cluster, 1, &link(&cluster)).good().unwrap();
+    wait_status(&cluster, 1, &without_quorum, 200);
+    assert!(!cluster.controls[0].log().contains("lsd_"));
+}
+
+fn revoking_ends_the_stream(cluster: &Cluster, session: &Value) {
+    let client = Client::new(&format!("http://{}:8138", cluster.subnet.host(1))).unwrap();
+    let client = client.with_token(session["token"].as_str().unwrap()).unwrap();
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let query = events::HistoryQuery { follow: true, ..Default::default() };
+        let stream = client.call(events::HISTORY, []).query(&query).send().await.unwrap();
+        cluster.cli(0).text(&["token", "revoke", "read"]);
+        let rest = tokio::time::timeout(crate::harness::process::PATIENCE, read_all(stream)).await;
+        assert!(rest.expect("the stream ends").is_err());
+    });
+}
+
+async fn read_all(
+    mut stream: longshore_api::Response<longshore_api::Lines<events::HistoryEvent>>,
+) -> Result<(), longshore_api::Error> {
+    while stream.next().await?.is_some() {}
+    Ok(())
+}
+
+#[test]
+fn every_file_of_the_page_is_embedded() {
+    let single = crate::harness::single::Single::start();
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("control/ui");
+    for folder in ["", "views", "vendor"] {
+        for path in root.join(folder).read_dir().unwrap().map(|entry| entry.unwrap().path()) {
+            let name = path.strip_prefix(&root).unwrap().to_str().unwrap().replace("index.html", "");
+            if path.is_file() && name != "tsconfig.json" {
+                let mut connection = Connection::tcp((single.subnet.host(1), 8138));
+                // As when a link in a chat tool is clicked.
+                let answer = connection.call("GET", &format!("/ui/{name}"), &["sec-fetch-site: cross-site"], b"");
+                assert!(answer.unwrap().body == std::fs::read(&path).unwrap(), "{name}");
+            }
+        }
+    }
+}

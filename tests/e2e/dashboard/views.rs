@@ -1,0 +1,149 @@
+//! Every view in Chromium, filled with text that looks like markup.
+
+use super::{link, link_with_scope, link_with_token};
+use crate::harness::browser::{Browser, Page};
+use crate::harness::cluster::Cluster;
+use crate::harness::http;
+use longshore_testkit::or_skip;
+use serde_json::json;
+use std::fs;
+use std::path::Path;
+
+const MARKUP: &str = "<b>grüß</b><script>alert(1)</script>&lt";
+
+/// The address of each view, and where in it the markup must appear as text.
+const VIEWS: [(&str, Option<&str>); 12] = [
+    ("#/?by=note", Some("#fleet")),
+    ("#/nodes", Some(".chips")),
+    ("#/nodes/worker-1", Some("#logs")),
+    ("#/instances", None),
+    ("#/instances/shop", Some("#logs")),
+    ("#/tasks", None),
+    ("#/events?kind=exec", Some("#events")),
+    ("#/topics", None),
+    ("#/topics/orders", Some("#records")),
+    ("#/keys?key=plain", Some("#value")),
+    ("#/keys", Some("#keys td:first-child")),
+    ("#/control", None),
+];
+
+fn cluster() -> Cluster {
+    let cluster = super::cluster(MARKUP);
+    let cli = cluster.cli(0);
+    cli.text(&["node", "label", "worker-1", &format!("note={MARKUP}")]);
+    cli.text(&["exec", "--all", "--", "echo", MARKUP]);
+    cli.text(&["kv", "put", MARKUP, "value"]);
+    cli.text(&["kv", "put", "plain", MARKUP]);
+    cli.text(&["topic", "create", "orders"]);
+    cli.text(&["topic", "append", "orders", "--key", MARKUP, MARKUP]);
+    http::call(cluster.socket(0), "PUT", "/v1/topics/orders/groups/billing", b"{}").unwrap().good().unwrap();
+    cluster
+}
+
+fn show(page: &Page<'_>, (address, place): (&str, Option<&str>)) {
+    page.go(address);
+    page.wait_script("return document.querySelector('.panel') && !document.querySelector('.loading, .error') && true");
+    if let Some(place) = place {
+        let (place, markup) = (json!(place), json!(MARKUP));
+        page.wait_script(&format!(
+            "return [...document.querySelectorAll({place})].some((each) => each.textContent.includes({markup}))"
+        ));
+    }
+}
+
+#[test]
+fn markup_stays_text_and_the_page_follows_the_token() {
+    let Some(browser) = Browser::start() else { return };
+    let mut cluster = cluster();
+    let page = browser.open(&link_with_scope(&cluster, "read"));
+    page.wait_texts("#who", &["read · read-only"]);
+    for view in VIEWS {
+        show(&page, view);
+        page.wait_texts("main :is(b, script, button, #exec)", &[]);
+    }
+    page.go("#/topics");
+    page.wait_texts("#topics .state", &["1 behind"]);
+    page.go("#/?by=note");
+    page.click("#fleet .tile strong", MARKUP);
+    page.wait_texts("td a", &["worker-1"]);
+    page.wait_script("try { document.body.innerHTML = '<b>'; return false } catch { return true }");
+
+    cluster.cli(0).text(&["token", "revoke", "read"]);
+    let ended = "This dashboard session has ended, because its token was revoked or has expired.";
+    page.wait_texts("h1, [role=alert]", &["Sign in", ended]);
+
+    edit_a_key(&browser, &cluster);
+
+    let page = browser.open(&link_with_token(&cluster, &["shop", "--scope", "admin", "--where", "note"]));
+    page.wait_texts("#contact, .figure", &["Live", "1 of 1 ready", "1 of 1 running"]);
+    page.wait_texts("nav a", &["Overview", "Nodes", "Instances", "Tasks", "Events"]);
+    for view in &VIEWS[..7] {
+        show(&page, *view);
+        assert_eq!(page.run("return document.querySelector('main').textContent.includes('worker-2')"), false);
+    }
+    cluster.controls[1..].iter_mut().for_each(|control| control.kill());
+    page.wait_texts("#contact", &["No quorum"]);
+}
+
+/// A key is saved only if it is still as the operator saw it.
+fn edit_a_key(browser: &Browser, cluster: &Cluster) {
+    let page = browser.open(&link_with_scope(cluster, "operate"));
+    page.wait_texts("#who", &["operate · operate"]);
+    page.go("#/keys?key=plain");
+    page.click(".heading button", "Edit");
+    cluster.cli(0).text(&["kv", "put", "plain", "newer"]);
+    page.click("dialog[open] button", "Save");
+    page.wait_texts("dialog .error, #value pre", &["newer", "Not done. The key has changed meanwhile."]);
+    page.click("dialog[open] button", "Cancel");
+    page.click(".heading button", "Edit");
+    page.type_into("dialog textarea", "\u{e010} still");
+    page.click("dialog[open] button", "Save");
+    page.wait_texts("#value pre", &["newer still"]);
+}
+
+/// With `LONGSHORE_SCREENSHOTS=DIR` it also saves pictures, in both themes at both widths.
+#[test]
+fn every_view_passes_axe_and_fits_the_screen() {
+    let axe = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/javascript-tools/node_modules/axe-core/axe.min.js");
+    let Some(axe) = or_skip(fs::read_to_string(axe).map_err(|_| "axe-core, which .ci/javascript installs")) else {
+        return;
+    };
+    let Some(browser) = Browser::start() else { return };
+    let mut cluster = cluster();
+    cluster.workers[1].kill();
+    let page = browser.open(&link(&cluster));
+    page.wait_texts("#problems li:first-child .state", &["worker-2 is not connected"]);
+    page.run(&axe);
+    for (number, view) in VIEWS.into_iter().enumerate() {
+        show(&page, view);
+        inspect(&page, &format!("view-{number:02}"));
+    }
+    page.go("#/nodes/worker-1");
+    page.click(".heading button", "Drain");
+    inspect(&page, "dialog");
+    page.click("dialog[open] button", "Cancel");
+    cluster.controls[0].kill();
+    page.wait_texts("#contact", &["No contact"]);
+    inspect(&page, "no-contact");
+    page.click("button", "Sign out");
+    page.wait_texts("h1", &["Sign in"]);
+    inspect(&page, "signed-out");
+}
+
+fn inspect(page: &Page<'_>, name: &str) {
+    let pictures = std::env::var_os("LONGSHORE_SCREENSHOTS");
+    let looks = [("dark", 400), ("light", 1600), ("light", 400), ("dark", 1600)];
+    for (theme, width) in &looks[..if pictures.is_some() { 4 } else { 2 }] {
+        page.emulate(theme, *width);
+        let violations = page.run(
+            "return axe.run({resultTypes: ['violations']}).then(({violations}) =>
+               violations.flatMap(({id, nodes}) => nodes.map(({html}) => `${id}: ${html}`)))",
+        );
+        assert_eq!(violations, json!([]), "{name}, {theme}, {width}");
+        let cut = "return [...document.querySelectorAll('html, .panel')].some((e) => e.scrollWidth > e.clientWidth)";
+        assert_eq!(page.run(cut), false, "{name} is wider than {width}");
+        if let Some(dir) = &pictures {
+            fs::write(Path::new(dir).join(format!("{name}-{theme}-{width}.png")), page.screenshot()).unwrap();
+        }
+    }
+}
