@@ -93,6 +93,8 @@ pub(crate) enum Command {
     Workers(Workers),
     /// Questions to many workers while a control node is killed, or real workers beside Salt minions
     Fanout(Fanout),
+    /// Time and bytes for the dashboard's first screen. Needs chromium and chromedriver
+    Dashboard(Dashboard),
     /// Writes and reads of three control nodes, beside etcd, ZooKeeper or the disk
     Kv(Kv),
     /// Appends to a topic and delivery to its followers, beside NATS JetStream
@@ -186,6 +188,17 @@ pub(crate) struct Workers {
     #[arg(long, default_value = "30s", value_parser = humantime::parse_duration)]
     pub(crate) idle: Duration,
     /// Time before memory is measured; by default all have been pinged and have reported by then
+    #[arg(long, default_value = "15s", value_parser = longshore_input::duration)]
+    pub(crate) settle: Duration,
+}
+
+/// `longshore-bench dashboard`
+#[derive(Debug, clap::Args)]
+pub(crate) struct Dashboard {
+    /// How many workers
+    #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=50_000))]
+    pub(crate) count: u32,
+    /// Time between the start of the workers' tasks and the first round
     #[arg(long, default_value = "15s", value_parser = longshore_input::duration)]
     pub(crate) settle: Duration,
 }

@@ -1,4 +1,4 @@
-//! A plain HTTP/1.1 connection, for etcd's status and Nomad's API.
+//! A plain HTTP/1.1 connection, for etcd's status, Nomad's API and ChromeDriver.
 
 use anyhow::Context as _;
 use bytes::Bytes;

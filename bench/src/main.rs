@@ -8,6 +8,7 @@ mod apply;
 mod args;
 mod bare;
 mod cluster;
+mod dashboard;
 mod edge;
 mod fanout;
 mod figures;
@@ -57,6 +58,7 @@ async fn run(args: Args) -> anyhow::Result<()> {
         Command::Push(args) => push::push(args, pace, &builds).await?,
         Command::Workers(args) => workers::workers(args, pace, &builds).await?,
         Command::Fanout(args) => fanout::fanout(args, pace, &builds).await?,
+        Command::Dashboard(args) => dashboard::dashboard(args, pace, &builds[0]).await?,
         Command::Kv(args) => kv::kv(args, pace, &builds).await?,
         Command::Topic(args) => topic::topic(args, pace, &builds).await?,
         Command::Apply { instances } => apply::apply(*instances, pace, &builds).await?,

@@ -72,12 +72,18 @@ impl Fleet {
 
     /// Starts one worker.
     pub(crate) fn start(&mut self, number: u32) -> anyhow::Result<()> {
+        self.start_labelled(number, Labels::default())
+    }
+
+    /// The same, with labels.
+    pub(crate) fn start_labelled(&mut self, number: u32, labels: Labels) -> anyhow::Result<()> {
         let source = Ipv4Addr::from(u32::from(FIRST) + number);
         let node = NodeId::from(Ulid::generate());
         let boot = RequestId::from(Ulid::generate());
         let worker = Worker {
             shared: Arc::clone(&self.shared),
             number: number as usize,
+            labels,
             identity: Identity::new(node, Role::Worker, CLUSTER, RELEASE),
             boot,
             dial: DialOptions { source: Some(source.into()), ..dial_options()? },
@@ -128,6 +134,7 @@ impl Shared {
 struct Worker {
     shared: Arc<Shared>,
     number: usize,
+    labels: Labels,
     identity: Identity,
     boot: RequestId,
     dial: DialOptions,
@@ -192,7 +199,7 @@ impl Worker {
         Attach {
             name: format!("simulated-{}", self.number),
             boot: self.boot,
-            labels: Labels::default(),
+            labels: self.labels.clone(),
             platform: Default::default(),
             release: RELEASE.to_owned(),
             runtimes: vec!["exec".to_owned()],

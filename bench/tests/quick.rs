@@ -90,3 +90,11 @@ fn a_question_to_all_is_answered_truly_while_the_leader_is_killed() {
     };
     assert_eq!((figure("answers `not done`"), figure("answers that are missing")), (0.0.into(), 0.0.into()));
 }
+
+#[test]
+fn the_dashboards_first_screen_is_measured_in_a_browser() {
+    if longshore_testkit::has_programs(&["chromium", "chromedriver"]) {
+        let cases = cases(&["dashboard"]);
+        assert_eq!(cases.iter().filter(|case| case["ours"]["rate"].as_f64() > Some(0.0)).count(), 3, "{cases:?}");
+    }
+}

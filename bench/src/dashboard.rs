@@ -1,0 +1,152 @@
+//! `dashboard`: the first screen of a large fleet, in headless Chromium with an empty cache.
+//!
+//! The workers are simulated, in sites of 20, and one in a hundred is offline. Each has a task of one instance.
+
+use crate::args::{Build, Dashboard, Pace};
+use crate::cluster::Cluster;
+use crate::figures::{Case, Figures, Main};
+use crate::http::Connection;
+use crate::node::free_address;
+use crate::simulated::Fleet;
+use anyhow::Context as _;
+use hyper::Method;
+use longshore_api::dashboard::{CREATE_LINK, NewLink};
+use longshore_api::{nodes, tasks};
+use longshore_wire::{Role, Transport};
+use rustix::process::{Pid, Signal, geteuid, kill_process_group};
+use serde_json::{Value, json};
+use std::net::SocketAddr;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+use std::process::Stdio;
+use std::time::Duration;
+use tokio::process::{Child, Command};
+use tokio::time::{sleep, timeout};
+
+const SITE: u32 = 20;
+/// For one command of the browser.
+const TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Runs before the page's own scripts. It resolves when every panel has its data and that frame is painted.
+const OBSERVER: &str = "window.firstScreen = new Promise((resolve) => {
+  const kilobytes = (part) => performance.getEntries().filter((each) => each.name.includes(part))
+    .reduce((sum, each) => sum + (each.transferSize ?? 0), 0) / 1000;
+  new MutationObserver((_, observer) => {
+    const error = document.querySelector('.error');
+    if (error) resolve(error.textContent);
+    if (document.querySelector('.loading') || document.querySelectorAll('.total').length < 3) return;
+    observer.disconnect();
+    requestAnimationFrame(() => setTimeout(() => resolve([performance.now() / 1000, kilobytes('/v1/'), kilobytes('/ui/')])));
+  }).observe(document, {childList: true, subtree: true});
+})";
+
+/// In the order of the observer's figures.
+const CASES: [(&str, &str); 3] = [
+    ("from opening the link to the complete first screen", "s"),
+    ("data from the API", "KB"),
+    ("files of the page", "KB"),
+];
+
+pub(crate) async fn dashboard(args: &Dashboard, pace: Pace, build: &Build) -> anyhow::Result<Vec<Case>> {
+    let count = if pace.quick { 5 } else { args.count };
+    let mut cluster = Cluster::start(build, None, 3, &[Transport::Tcp]).await?;
+    let browser = Browser::start(cluster.folder()).await?;
+    let _fleet = populate(&mut cluster, count).await?;
+    sleep(if pace.quick { Duration::ZERO } else { args.settle }).await;
+    let mut cases = CASES.map(|(name, unit)| Case::new(format!("{count} workers: {name}"), unit, Main::Rate, &[]));
+    for _ in 0..pace.rounds {
+        let link = cluster.api(0)?.call(CREATE_LINK, []).body(&NewLink::default()).await?;
+        browser.post("url", json!({"url": "about:blank"})).await?;
+        browser.devtools("Network.clearBrowserCache", json!({})).await?;
+        browser.post("url", json!({"url": link.url})).await?;
+        let result = browser.post("execute/sync", json!({"script": "return firstScreen", "args": []})).await?;
+        let figures: [f64; 3] =
+            serde_json::from_value(result.clone()).with_context(|| format!("the page says {result}"))?;
+        for (case, figure) in cases.iter_mut().zip(figures) {
+            case.add(vec![Figures::value(figure)]);
+        }
+    }
+    Ok(cases.into())
+}
+
+/// Returns the workers that stay connected.
+async fn populate(cluster: &mut Cluster, count: u32) -> anyhow::Result<Fleet> {
+    let addresses = (0..3).map(|index| cluster.address(index, Transport::Tcp)).collect::<anyhow::Result<Vec<_>>>()?;
+    let fleet = || Fleet::new(Transport::Tcp, addresses.clone(), cluster.keyring(Role::Worker)?);
+    let (mut staying, mut leaving) = (fleet()?, fleet()?);
+    for number in 0..count {
+        let fleet = if number % 100 == 0 { &mut leaving } else { &mut staying };
+        fleet.start_labelled(number, format!("site=site-{}, kind=till", number / SITE).parse()?)?;
+    }
+    let has = |state: &'static str, count: u32| {
+        move |summary: &longshore_api::Summary| summary.counts.get(state) >= Some(&u64::from(count))
+    };
+    cluster.wait(nodes::SUMMARY, has("ready", count + 3)).await?;
+    let app = cluster.folder().join("app");
+    std::fs::create_dir(&app)?;
+    let manifest = "name = \"app\"\nruntime = \"exec\"\n[flows.main]\nentry = [\"./run.sh\"]\n";
+    std::fs::write(app.join("app.toml"), manifest)?;
+    std::fs::write(app.join("run.sh"), "#!/bin/sh\n")?;
+    std::fs::set_permissions(app.join("run.sh"), std::fs::Permissions::from_mode(0o755))?;
+    cluster.run(&["app", "deploy", "app"]).await?;
+    cluster.run(&["flow", "start", "app"]).await?;
+    cluster.wait(tasks::SUMMARY, |summary| summary.total == u64::from(count)).await?;
+    drop(leaving);
+    cluster.wait(nodes::SUMMARY, has("not_connected", count.div_ceil(100))).await?;
+    Ok(staying)
+}
+
+/// Chromium under ChromeDriver. Both end when this is dropped.
+struct Browser {
+    driver: Child,
+    address: SocketAddr,
+    path: String,
+}
+
+impl Browser {
+    async fn start(folder: &Path) -> anyhow::Result<Self> {
+        let (address, mut command) = (free_address()?, Command::new("chromedriver"));
+        command.arg(format!("--port={}", address.port())).env("HOME", folder).env("TMPDIR", folder);
+        let driver = command.stdout(Stdio::null()).stderr(Stdio::null()).process_group(0).spawn();
+        let driver = driver.context("cannot start chromedriver; install chromium and chromium-driver")?;
+        let mut browser = Self { driver, address, path: String::new() };
+        let listening = async {
+            while Connection::open(address).await.is_err() {
+                sleep(Duration::from_millis(50)).await;
+            }
+        };
+        timeout(TIMEOUT, listening).await.context("chromedriver does not listen")?;
+        let mut args = vec![
+            "--headless",
+            "--disable-gpu",
+            "--no-proxy-server",
+            "--disable-component-update",
+            "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.*",
+            "--window-size=1600,1000",
+        ];
+        args.extend(geteuid().is_root().then_some("--no-sandbox"));
+        let capabilities = json!({"capabilities": {"alwaysMatch": {"goog:chromeOptions": {"args": args}}}});
+        let session = browser.post("session", capabilities).await?;
+        browser.path = format!("/session/{}", session["sessionId"].as_str().context("a session id")?);
+        browser.devtools("Page.addScriptToEvaluateOnNewDocument", json!({"source": OBSERVER})).await?;
+        Ok(browser)
+    }
+
+    async fn devtools(&self, command: &str, parameters: Value) -> anyhow::Result<Value> {
+        self.post("goog/cdp/execute", json!({"cmd": command, "params": parameters})).await
+    }
+
+    async fn post(&self, command: &str, body: Value) -> anyhow::Result<Value> {
+        let (mut connection, path) = (Connection::open(self.address).await?, format!("{}/{command}", self.path));
+        let answer = timeout(TIMEOUT, connection.send(Method::POST, &path, body.to_string().into())).await??;
+        Ok(serde_json::from_slice::<Value>(&answer)?["value"].take())
+    }
+}
+
+impl Drop for Browser {
+    fn drop(&mut self) {
+        if let Some(group) = self.driver.id().and_then(|id| Pid::from_raw(id.try_into().ok()?)) {
+            let _ = kill_process_group(group, Signal::KILL);
+        }
+    }
+}
