@@ -29,6 +29,9 @@ requests! {
         pub selector: Option<String>,
         /// Only those in one of these states, separated by commas.
         pub state: Option<String>,
+        /// Only those whose health check fails.
+        #[serde(default, skip_serializing_if = "crate::is_default")]
+        pub unhealthy: bool,
         /// The most items in the response; by default all.
         pub limit: Option<u32>,
         /// The header `X-Longshore-Next` of the previous page.
@@ -49,6 +52,9 @@ requests! {
         pub selector: Option<String>,
         /// Only those in one of these states, separated by commas.
         pub state: Option<String>,
+        /// Only those whose health check fails.
+        #[serde(default, skip_serializing_if = "crate::is_default")]
+        pub unhealthy: bool,
         /// `state` (the default), `instance`, `node` or `version`.
         pub by: Option<String>,
         /// Whether to count the states within each value.

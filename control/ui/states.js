@@ -9,7 +9,7 @@ import { html } from "./html.js";
 
 /** @type {Record<Tone, string[]>} In the order in which bars show them. */
 const TONES = {
-  ok: ["ready", "running", "complete", "connected"],
+  ok: ["ready", "running", "complete", "scheduled", "connected"],
   busy: ["connecting", "fetching", "starting", "stopping"],
   idle: ["standby", "stopped", "paused"],
   warn: ["pending", "launching", "unknown"],

@@ -24,10 +24,10 @@ pub(super) fn routes(routes: Routes) -> Routes {
 
 async fn list(api: Api, input: Input<0, TaskQuery>) -> Result<Reply<Json<Vec<tasks::Task>>>, Problem> {
     let site: Site = input.extension();
-    let TaskQuery { instance, node, selector, state: wanted, limit, after, consistency } = input.query;
+    let TaskQuery { instance, node, selector, state: wanted, unhealthy, limit, after, consistency } = input.query;
     let state = site.view(api.read(consistency).await?);
     page(
-        sorted(&state, narrow(&api, &state, select(&state, instance, node)?, (selector, wanted))?),
+        sorted(&state, narrow(&api, &state, select(&state, instance, node)?, (selector, wanted, unhealthy))?),
         (limit, after),
         |task| format!("{}\0{}\0{}", task.instance, state.node_name(task.node), task.id),
         |task| describe(&api, &state, task),
@@ -36,10 +36,11 @@ async fn list(api: Api, input: Input<0, TaskQuery>) -> Result<Reply<Json<Vec<tas
 
 async fn summary(api: Api, input: Input<0, TaskSummaryQuery>) -> Result<Summary, Problem> {
     let site: Site = input.extension();
-    let TaskSummaryQuery { instance, node, selector, state: wanted, by, states, limit, consistency } = input.query;
+    let TaskSummaryQuery { instance, node, selector, state: wanted, unhealthy, by, states, limit, consistency } =
+        input.query;
     let state = site.view(api.read(consistency).await?);
-    let tasks = narrow(&api, &state, select(&state, instance, node)?, (selector, wanted))?;
-    let shown = |task: &Task| shown_state(&api, &state, task).to_string();
+    let tasks = narrow(&api, &state, select(&state, instance, node)?, (selector, wanted, unhealthy))?;
+    let shown = |task: &Task| task_state(shown_state(&api, &state, task)).to_string();
     let value: &dyn Fn(&Task) -> String = match by.as_deref() {
         None | Some("state") => &shown,
         Some("instance") => &|task| task.instance.clone(),
@@ -61,12 +62,12 @@ fn select(
     }))
 }
 
-/// Keeps the tasks that match the parameters `where` and `state`.
+/// Keeps the tasks that match the parameters `where`, `state` and `unhealthy`.
 fn narrow<'a>(
     api: &Context,
     state: &State,
     tasks: impl Iterator<Item = &'a Task>,
-    (selector, states): (Option<String>, Option<String>),
+    (selector, states, unhealthy): (Option<String>, Option<String>, bool),
 ) -> Result<impl Iterator<Item = &'a Task>, Problem> {
     let selector = selector.map(|text| super::read::selector(&text, state)).transpose()?;
     let parse = |name: &str| match serde_json::from_value(name.trim().into()) {
@@ -79,13 +80,14 @@ fn narrow<'a>(
             state.node(task.node).is_some_and(|node| selector.matches(node, state.node_state(node)))
         };
         selector.as_ref().is_none_or(matches)
-            && states.as_ref().is_none_or(|states| states.contains(&shown_state(api, state, task)))
+            && states.as_ref().is_none_or(|states| states.contains(&task_state(shown_state(api, state, task))))
+            && (!unhealthy || health(task, shown_state(api, state, task)) == Some(TaskHealth::Unhealthy))
     }))
 }
 
-fn shown_state(api: &Context, state: &State, task: &Task) -> tasks::TaskState {
+fn shown_state(api: &Context, state: &State, task: &Task) -> TaskState {
     let node_state = state.node(task.node).and_then(|node| api.node_state(state, node));
-    task_state(state.task_view(task, node_state, now_ms()).state)
+    state.task_view(task, node_state, now_ms()).state
 }
 
 async fn show(api: Api, input: Input<1, ReadQuery>) -> Result<tasks::Task, Problem> {

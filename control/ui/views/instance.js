@@ -52,21 +52,23 @@ export function InstanceView({ name, query }) {
         </div>
         <div>
           <${Panel} title="Versions" id="versions">${versionTable(instance, versions, app.data)}<//>
+          ${(instance.specifications?.length ?? 0) > 1 && html`<${Panel} title="Specifications" id="specifications">${specificationTable(instance)}<//>`}
           <${Panel} title="Details">${details(instance)}<//>
         </div>
       </div>`)}`;
 }
 
 /** @param {{rollout: Rollout}} props */
-function Progress({ rollout: { to, state, wave, tasks, ready, away, failures, reason, waits } }) {
+function Progress({ rollout: { to, state, wave, tasks, ready, away, failures, reason, waits, specification, undoes } }) {
   const rest = Math.max(0, tasks - ready - away - failures);
-  const parts = [state !== "complete" && `wave ${wave}`, failures && `${number(failures)} failed`, away && `${number(away)} on offline workers`];
+  const parts = [specification && `specification ${specification}`, state !== "complete" && `wave ${wave}`, failures && `${number(failures)} failed`, away && `${number(away)} on offline workers`];
   return html`
     <${Panel} title="Rollout of version ${to}" id="rollout"
       tools=${html`<${State} state=${state} tone=${state === "running" ? "busy" : undefined} />`}>
       <div class="total">
         <p class="figure"><strong>${number(ready)}</strong> of ${[`${number(tasks)} ready`, ...parts].filter(Boolean).join(" · ")}</p>
         <${Bar} counts=${{ ready, stopped: rest, unknown: away, failed: failures }} />
+        ${undoes && html`<p>This undoes the failed rollout of version ${undoes.to}. ${undoes.reason && sentence(undoes.reason)}</p>`}
         ${[reason, waits].map((text) => text && html`<p>${sentence(text)}</p>`)}
       </div>
     <//>`;
@@ -94,6 +96,18 @@ function versionTable(instance, tasks, app) {
   ]);
 }
 
+/** @param {Record<string, unknown>} args */
+const argumentChips = (args) => Object.keys(args).length > 0 && html`
+  <span class="chips">${Object.entries(args).map(([name, value]) => html`<code>${name}=${JSON.stringify(value)}</code>`)}</span>`;
+
+/** @param {Instance} instance */
+const specificationTable = ({ specifications = [], specification: current }) =>
+  table(specifications.toReversed(), { key: (each) => each.number, empty: "" }, [
+    ["Number", (each) => html`${each.number} ${each.number === current && html`<span class="tag">current</span>`}`],
+    ["Version", (each) => each.version],
+    ["Runs on", (each) => html`${each.on} ${each.where && html`<code>${each.where}</code>`}${argumentChips(each.args)}`],
+  ]);
+
 /** @param {Instance} instance */
 const details = (instance) => facts([
   ["Flow", `${instance.app}/${instance.flow}`],
@@ -103,14 +117,13 @@ const details = (instance) => facts([
   ["When lost", instance.when_lost],
   ["Data", instance.data],
   ["Started", when(instance.started)],
-  ["Arguments", Object.keys(instance.args).length > 0 && html`
-    <span class="chips">${Object.entries(instance.args).map(([name, value]) => html`<code>${name}=${JSON.stringify(value)}</code>`)}</span>`],
+  ["Arguments", argumentChips(instance.args)],
   ["Skipped", instance.skipped?.length ? instance.skipped.map((each) => html`
     <div>${number(each.count)} ${words(each.reason)}${detail(each.nodes.join(", ") + (each.count > each.nodes.length ? ", …" : ""))}</div>`) : null],
 ]);
 
 /** @param {{instance: Instance, app?: AppDetails}} props */
-function Actions({ instance: { instance: name, version, previous_version: previous, upgrade, wanted }, app }) {
+function Actions({ instance: { instance: name, version, previous_version: previous, previous_specification: earlier, upgrade, wanted }, app }) {
   /** @type {(verb: string, body?: object) => Promise<Instance & {data_warning?: string}>} */
   const post = (verb, body = {}) => write("POST", `instances/${encodeURIComponent(name)}/${verb}`, body);
   /** @type {(verb: string, body?: object) => Promise<string>} */
@@ -130,9 +143,9 @@ function Actions({ instance: { instance: name, version, previous_version: previo
         </select></label>
         <label>Tasks per wave <input name="batch" placeholder="10%" /></label>
       <//>`}
-    ${(isUnfinished || previous) && html`
+    ${(isUnfinished || previous || earlier) && html`
       <${Action} label="Roll back" harmful title="Roll back ${name}?" run=${() => roll("rollback")}>
-        <p>${isUnfinished ? "Tasks return to the version from before the unfinished upgrade" : `Tasks return to version ${previous}`}, in waves.</p>
+        <p>Tasks return to what they ran before the ${isUnfinished ? "unfinished" : "last"} rollout${!isUnfinished && previous && ` (version ${previous})`}, in waves.</p>
       <//>`}
     ${wanted === "paused" ? html`
       <${Action} label="Resume" title="Resume ${name}?" run=${() => post("resume").then(() => `${name} resumes.`)}><p>All its tasks continue.</p><//>`

@@ -22,6 +22,7 @@ import { Problems } from "./problems.js";
  * @property {Summary} workers
  * @property {Page<Node>} away
  * @property {Summary} tasks By instance, with states.
+ * @property {Summary} unhealthy Tasks, by instance.
  * @property {Task[]} stuck A few tasks that do not run, for their reasons.
  * @property {Page<Instance>} instances
  * @property {Admission[]} admissions
@@ -40,15 +41,16 @@ const USUAL = ["site", "dc", "datacenter", "region", "zone", "location"];
  * @returns {Promise<Fleet>}
  */
 async function loadFleet(where) {
-  const [workers, away, tasks, stuck, instances, admissions] = await Promise.all([
+  const [workers, away, tasks, unhealthy, stuck, instances, admissions] = await Promise.all([
     get("summary/nodes", { where: allOf(where, "role=worker") }),
     getPage("nodes", { where: allOf(where, "role=worker && state=not_connected"), limit: NAMED_WORKERS }),
     get("summary/tasks", { where, by: "instance", states: true }),
+    get("summary/tasks", { where, by: "instance", unhealthy: true }),
     get("tasks", { where, state: "failed,pending", limit: EXAMPLES }),
     getPage("instances", { brief: true, limit: CHECKED_INSTANCES }),
     isLimited() ? [] : get("admissions"),
   ]);
-  return { workers, away, tasks, stuck, instances, admissions };
+  return { workers, away, tasks, unhealthy, stuck, instances, admissions };
 }
 
 /** @param {import("../app.js").ViewProps} props */

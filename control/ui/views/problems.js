@@ -62,14 +62,22 @@ function* ofWorkers({ workers, away, admissions }, where) {
  * @param {string} [where]
  * @returns {Generator<Problem>}
  */
-function* ofInstances({ instances, tasks, stuck }, where) {
+function* ofInstances({ instances, tasks, unhealthy, stuck }, where) {
   for (const { instance, upgrade, pending, reason, wanted } of instances.items) {
     if (wanted === "stopped") continue;
     const href = link("instances", instance);
     if (upgrade?.state === "failed") {
       yield { tone: "bad", text: `${instance}: the rollout of version ${upgrade.to} failed`, href, why: upgrade.reason };
     }
+    if (upgrade?.undoes) {
+      const { to, reason: why } = upgrade.undoes;
+      yield { tone: "warn", text: `${instance}: the rollout of version ${to} failed; automatic rollback: ${upgrade.state}`, href, why };
+    }
     if (pending) yield { tone: "warn", text: `${instance}: ${count(pending, "task")} without a worker`, href, why: reason };
+  }
+  for (const [instance, tasks] of Object.entries(unhealthy.counts)) {
+    const href = link("instances", instance, { where, state: "unhealthy" });
+    yield { tone: "bad", text: `${instance}: ${count(tasks, "task")} unhealthy`, href };
   }
   for (const [instance, counts] of Object.entries(tasks.states ?? {})) {
     for (const [state, text] of Object.entries(TASKS).filter(([state]) => counts[state])) {

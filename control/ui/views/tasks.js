@@ -3,7 +3,7 @@
 import { useEffect } from "preact/hooks";
 import { Action } from "../actions.js";
 import { getPage, may, write } from "../api.js";
-import { words } from "../format.js";
+import { dateTime, words } from "../format.js";
 import { html } from "../html.js";
 import { useLive } from "../live.js";
 import { Choice, Heading, PAGE, Pager, Panel, detail, loaded, table, when } from "../parts.js";
@@ -16,7 +16,7 @@ import { Logs } from "./logs.js";
 /** @import { Route } from "../route.js" */
 /** @typedef {{instance?: string, node?: string, query: Route["query"]}} Scope */
 
-const STATES = ["running", "pending", "fetching", "starting", "paused", "stopping", "complete", "stopped", "failed", "unknown", "lost"];
+const STATES = ["running", "unhealthy", "scheduled", "pending", "fetching", "starting", "paused", "stopping", "complete", "stopped", "failed", "unknown", "lost"];
 /** Few enough to keep the logs below them in sight. */
 const ABOVE_LOGS = 10;
 
@@ -46,12 +46,20 @@ export function TasksAndLogs(scope) {
  * @returns {import("../live.js").Live<import("../api.js").Page<Task>>}
  */
 function useTasks({ instance, node, query: { where, state, after } }, limit) {
-  const query = { instance, node, where, state, after, limit };
+  const query = { instance, node, where, after, limit, ...(state === "unhealthy" ? { unhealthy: true } : { state }) };
   return useLive(() => getPage("tasks", query), [query]);
 }
 
 /** @param {Task} task */
 const describe = (task) => `${task.instance} on ${task.node_name ?? task.node}`;
+
+/** @param {Task} task */
+function status({ state, health, health_reason: sickness, reason, message, schedule, data_note: note }) {
+  const isSick = health === "unhealthy";
+  const text = isSick || health === "healthy" ? `${state}, ${health}` : state;
+  const why = new Set([reason ?? message, isSick ? sickness : null, note, schedule?.next_run ? `next run ${dateTime(schedule.next_run)}` : null]);
+  return html`<${State} state=${state} tone=${isSick ? "bad" : undefined}>${text}<//>${[...why].map(detail)}`;
+}
 
 /**
  * @param {ReturnType<typeof useTasks>} live
@@ -70,7 +78,7 @@ function panel(live, { instance, node, query }, shown) {
         ${table(items, { key: (task) => task.task, empty }, [
           !instance && ["Instance", (task) => html`<a href=${link("instances", task.instance)}>${task.instance}</a>`],
           !node && ["Worker", (task) => html`<a href=${link("nodes", task.node)}>${task.node_name ?? task.node}</a>`],
-          ["State", (task) => html`<${State} state=${task.state} />${detail(task.reason ?? task.message)}${detail(task.data_note)}`],
+          ["State", status],
           ["Since", (task) => when(task.since), "wide"],
           ["Version", (task) => task.version, "number wide"],
           ["Restarts", (task) => task.restarts, "number wide"],

@@ -18,6 +18,7 @@ fn the_server_filters_sums_and_tails() {
     assert_eq!(get("summary/tasks?where=dc&by=instance&states=true")["states"], json!({"shop": {"running": 1}}));
     assert_eq!(get("tasks?where=!dc&state=lost,running")[0]["node_name"], "worker-2");
     assert_eq!(get("tasks?state=failed"), json!([]));
+    assert_eq!(get("tasks?unhealthy=true"), json!([]));
     assert_eq!(get("instances?instance=shop&brief=true")[0]["tasks"], json!([]));
     assert_eq!(get("instances?instance=other"), json!([]));
     for wrong in ["tasks?state=asleep", "summary/nodes?limit=0", "events/history?before=9&follow=true"] {
