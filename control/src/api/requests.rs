@@ -61,7 +61,7 @@ async fn send_one(api: Api, input: Input<1, (), NodeRequest>) -> Result<RequestR
     let worker = worker_of(&state, &node)?;
     let (app, name) = class.split_once('/').unwrap_or((class.as_str(), MAIN));
     let call = ServiceCall { app, name, task: None, body: bytes_of(body, None)? };
-    let question = call.question(&state, vec![worker.id], timeout)?;
+    let question = call.question((&state, &site), vec![worker.id], timeout)?;
     let answers = api.fan_out.with_id(id).ask_whole(Question { caller, ..question })?;
     let (_, reply) = std::pin::pin!(answers).next().await.ok_or_else(no_answer)?;
     let reply = reply.map_err(|failure| outcome::advise(failure, Some(worker), id))?;
@@ -81,7 +81,7 @@ async fn send(api: Api, input: Input<0, (), FleetRequest>) -> Streamed<RequestRe
         Some(name) => format!("{app}/{name}"),
         None => app.clone(),
     };
-    let question = call.question(&state, targets.iter().map(|(id, _)| *id).collect(), timeout)?;
+    let question = call.question((&state, &site), targets.iter().map(|(id, _)| *id).collect(), timeout)?;
     let id = RequestId::from(Ulid::generate());
     // With many workers, advice would keep equal errors from being grouped.
     let single = targets.first().filter(|_| targets.len() == 1).and_then(|(worker, _)| state.node(*worker).cloned());
@@ -122,7 +122,12 @@ struct ServiceCall<'a> {
 }
 
 impl ServiceCall<'_> {
-    fn question(self, state: &State, workers: Vec<NodeId>, timeout: Duration) -> Result<Question, Failure> {
+    fn question(
+        self,
+        (state, site): (&State, &Site),
+        workers: Vec<NodeId>,
+        timeout: Duration,
+    ) -> Result<Question, Failure> {
         let Self { app, name, task, body } = self;
         let question = |service, body, timeout| {
             let (caller, batch, away) = (String::new(), None, None);
@@ -134,8 +139,14 @@ impl ServiceCall<'_> {
             _ => {}
         }
         let chosen = state.answering(app, name).ok_or_else(|| {
-            let message =
-                format!("there is no app '{app}', and no such built-in service (echo, node); see `longshore app list`");
+            let message = match site.selector() {
+                Some(site) => {
+                    format!("no app '{app}' has a task on the nodes that match `{site}`; see `longshore flow list`")
+                }
+                None => format!(
+                    "there is no app '{app}', and no such built-in service (echo, node); see `longshore app list`"
+                ),
+            };
             Failure::new(Code::NotFound, message)
         })?;
         let known = chosen.manifest.requests.get(name);
