@@ -141,7 +141,7 @@ fn next_steps(dir: &Path) -> String {
 Wrote control.toml, worker.toml, control.secret, worker.secret, client.secret and verifiers.json to {dir}
 
 Try it on this machine, each command in its own terminal, as the same user:
-  {program} run -c {dir}/control.toml --bootstrap     # --bootstrap only for the very first start
+  {program} run -c {dir}/control.toml --bootstrap     # creates the cluster unless one exists, so it may stay
   {program} run -c {dir}/worker.toml
   {program} node list
 
