@@ -41,6 +41,10 @@ fix:
 openapi:
     WRITE_OPENAPI=1 cargo test --locked -p longshore-api --test api documents
 
+# Rewrites docs/commands.md.
+commands:
+    WRITE_COMMANDS=1 cargo test --locked --bin longshore reference
+
 # A whole cluster with the greeter app.
 dev:
     cargo run -- dev examples/greeter

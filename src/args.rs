@@ -224,6 +224,9 @@ pub(crate) fn pair(text: &str) -> Result<(String, String), String> {
 }
 
 #[cfg(test)]
+mod reference;
+
+#[cfg(test)]
 mod tests {
     use super::*;
     use clap::CommandFactory as _;

@@ -1,0 +1,105 @@
+//! Generates docs/commands.md from the definitions of the commands. `just commands` rewrites it.
+
+use super::Args;
+use crate::error::Exit;
+use clap::builder::StyledStr;
+use clap::{Arg, Command, CommandFactory as _};
+
+const EXIT_CODES: [(Exit, &str); 7] = [
+    (Exit::Failed, "any other failure"),
+    (Exit::Usage, "wrong usage or invalid input"),
+    (Exit::NotFound, "not found, or a selector matches no node"),
+    (Exit::Conflict, "conflict: the name is taken, a condition failed, or the state does not allow it"),
+    (Exit::TimedOut, "timeout"),
+    (Exit::Unreachable, "no quorum, or a control node or worker cannot be reached"),
+    (Exit::Unauthenticated, "no valid token, or not allowed"),
+];
+
+#[test]
+fn the_reference_is_current() {
+    let (path, wanted) = (concat!(env!("CARGO_MANIFEST_DIR"), "/docs/commands.md"), page());
+    if std::env::var_os("WRITE_COMMANDS").is_some() {
+        return std::fs::write(path, wanted).unwrap();
+    }
+    let committed = std::fs::read_to_string(path).unwrap_or_default();
+    let first = committed.lines().zip(wanted.lines()).find(|(old, new)| old != new);
+    assert!(committed == wanted, "docs/commands.md is outdated; run `just commands`. First difference: {first:?}");
+}
+
+fn page() -> String {
+    let mut root = Args::command();
+    root.build();
+    let mut page = "# Commands\n\n<!-- Generated from the help texts by `just commands`. -->\n\n\
+        Results go to standard output, messages to standard error. See also the [global options](#global-options) and \
+        [exit codes](#exit-codes).\n\n| command | |\n|---|---|\n"
+        .to_owned();
+    for command in visible(&root) {
+        page += &format!("| [`{0}`](#longshore-{0}) | {1} |\n", command.get_name(), text(command.get_about()));
+    }
+    page += "\n## Global options\n";
+    page += &table(root.get_arguments().filter(|argument| argument.is_global_set()));
+    page += "\n## Exit codes\n\n| code | meaning |\n|---|---|\n| 0 | success |\n";
+    page.extend(EXIT_CODES.map(|(exit, meaning)| format!("| {} | {meaning} |\n", exit as u8)));
+    page += "\n[`exec`](fleet.md#longshore-exec) passes on the highest exit code of its programs. A write that failed with 5 or 6 may have taken \
+        effect; the message then says so.\n";
+    visible(&root).for_each(|command| section(command, 2, &mut page));
+    page
+}
+
+fn visible(parent: &Command) -> impl Iterator<Item = &Command> {
+    parent.get_subcommands().filter(|command| !command.is_hide_set() && command.get_name() != "help")
+}
+
+fn section(command: &Command, depth: usize, page: &mut String) {
+    let (name, about) = (command.get_bin_name().unwrap(), text(command.get_long_about().or(command.get_about())));
+    *page += &format!("\n{} `{name}`\n\n{}.\n", "#".repeat(depth), about.trim_end_matches('.'));
+    let aliases: Vec<&str> = command.get_visible_aliases().collect();
+    if !aliases.is_empty() {
+        *page += &format!("Alias: `{}`.\n", aliases.join("`, `"));
+    }
+    let is_own = |argument: &&Arg| !argument.is_global_set() && !argument.is_hide_set() && argument.get_id() != "help";
+    if command.get_arguments().any(|argument| is_own(&argument)) {
+        let usage = command.clone().render_usage().to_string();
+        let lines: Vec<&str> = usage.trim_start_matches("Usage:").lines().map(str::trim).collect();
+        *page += &format!("\n```text\n{}\n```\n{}", lines.join("\n"), table(command.get_arguments().filter(is_own)));
+    }
+    if let Some(more) = command.get_after_help() {
+        *page += &format!("\n```text\n{more}\n```\n");
+    }
+    visible(command).for_each(|command| section(command, depth + 1, page));
+}
+
+fn table<'a>(arguments: impl Iterator<Item = &'a Arg>) -> String {
+    format!("\n| argument | |\n|---|---|\n{}", arguments.map(row).collect::<String>())
+}
+
+fn row(argument: &Arg) -> String {
+    let mut parts = vec![text(argument.get_long_help().or(argument.get_help())).trim_end_matches('.').to_owned()];
+    if argument.get_action().takes_values() {
+        let values = argument.get_possible_values().into_iter().filter(|value| !value.is_hide_set());
+        let values = values.map(|value| match value.get_help() {
+            Some(help) => format!("`{}` ({})", value.get_name(), text(Some(help))),
+            None => format!("`{}`", value.get_name()),
+        });
+        let values = values.collect::<Vec<_>>().join(", ");
+        parts.extend((!values.is_empty()).then(|| format!("Values: {values}")));
+        let defaults = argument.get_default_values().iter().filter(|value| !value.is_empty());
+        parts.extend(defaults.map(|value| format!("Default: `{}`", value.display())));
+    }
+    parts.extend(argument.get_env().map(|name| format!("Variable: `{}`", name.display())));
+    let short = argument.get_short().filter(|_| argument.get_long().is_some()).map(|short| format!("-{short}, "));
+    format!("| `{}{}` | {} |\n", short.unwrap_or_default(), argument.to_string().replace('|', "\\|"), parts.join(". "))
+}
+
+/// A help text as one line of Markdown.
+fn text(help: Option<&StyledStr>) -> String {
+    let (mut out, mut is_code) = (String::new(), false);
+    for letter in help.map(ToString::to_string).unwrap_or_default().chars() {
+        is_code ^= letter == '`';
+        if letter == '|' || (!is_code && "<*".contains(letter)) {
+            out.push('\\');
+        }
+        out.push(if letter == '\n' { ' ' } else { letter });
+    }
+    out
+}
