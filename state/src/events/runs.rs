@@ -38,3 +38,31 @@ pub(super) fn transitions(was: Option<&TaskStatus>, is: &TaskStatus, now: &Sched
 pub(super) fn reason(result: &RunResult) -> String {
     result.failure.as_ref().map_or_else(|| "exit code 0".to_owned(), ToString::to_string)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use longshore_wire::schedule::KEPT_RUNS;
+    use serde_json::json;
+
+    /// A waiting task whose first three runs have failed.
+    fn after(runs: u64) -> TaskStatus {
+        let result = |run| RunResult {
+            started_ms: run,
+            failure: (run < 3).then(|| "no".to_owned().into()),
+            ..RunResult::default()
+        };
+        let results = (runs.saturating_sub(KEPT_RUNS as u64)..runs).map(result).collect();
+        let schedule = ScheduleStatus { runs, failures: runs.min(3), results, ..ScheduleStatus::default() };
+        let status = json!({"task": "t-1", "revision": 1, "state": "scheduled", "restarts": 0, "since_ms": 0, "schedule": schedule});
+        serde_json::from_value(status).unwrap()
+    }
+
+    #[test]
+    fn every_run_made_offline_is_counted_once() {
+        let seen = |was: u64, is: u64| transitions(Some(&after(was)), &after(is), &after(is).schedule.unwrap());
+        assert_eq!([seen(4, 4).len(), seen(4, 6).len(), seen(1, 30).len()], [0, 2, 1 + KEPT_RUNS]);
+        let reason = "19 earlier runs, of which 2 failed".to_owned();
+        assert_eq!(seen(1, 30)[0], Transition::Ended { reason, exit_code: None, failed: true });
+    }
+}

@@ -8,7 +8,7 @@ use crate::tasks::health::Monitor;
 use crate::tasks::machine::{Action, Activity, Losses, Machine, Run};
 use crate::tasks::spawn::{SpawnError, plan, rendered};
 use crate::tasks::{Context, blocking, descriptors, record, render, secrets};
-use longshore_wire::task::TaskState;
+use longshore_wire::task::{NodeState, TaskState};
 use longshore_wire::{Digest, Labels, TaskId};
 use std::io;
 use std::sync::Arc;
@@ -158,7 +158,9 @@ impl Task {
             self.machine.claim_answered(answer);
         }
         self.machine.read_clock(unix_ms());
-        let claim = self.machine.claim(now);
+        // A worker that is being drained starts nothing, so it leaves the tick to the next one.
+        let is_drained = || self.context.status.watch().borrow().state == NodeState::Stopping;
+        let claim = self.machine.claim(now).filter(|_| !is_drained());
         if self.claiming.as_ref().map(|claiming| &claiming.claim) != claim.as_ref() {
             self.claiming = claim.map(|claim| Claiming::start(claim, &self.context));
         }

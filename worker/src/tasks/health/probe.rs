@@ -39,11 +39,9 @@ impl Prepared {
             Probe::Command(words) => {
                 let (launch, container) = check_plan(spec, context, words.iter().map(fill).collect())?;
                 let job = Box::new(Job { launch, variables: env, container, timeout_ms: check.timeout_ms });
-                Self::Command {
-                    name: words.first().map(fill).unwrap_or_default(),
-                    job,
-                    may_quote: spec.secrets.is_empty(),
-                }
+                // Its output goes into reports and events, and may hold a secret.
+                let may_quote = spec.secrets.is_empty();
+                Self::Command { name: words.first().map(fill).unwrap_or_default(), job, may_quote }
             }
         })
     }
