@@ -90,7 +90,7 @@ pub(super) fn table(instance: &Instance) -> anyhow::Result<()> {
     runs.sort_by_key(|(_, run)| Reverse(run.started));
     let mut table = Table::new(&["STARTED", "TASK", "TOOK", "RESULT"], false);
     for (task, run) in runs.into_iter().take(SHOWN_RUNS) {
-        let took = humantime::format_duration(Duration::from_secs(run.duration_ms.div_ceil(1000)));
+        let took = humantime::format_duration(Duration::from_secs(run.duration_ms.saturating_add(500) / 1000));
         table.row(vec![output::time(run.started), cell(&task.task), took.to_string(), result(run)]);
     }
     output::line("")?;
