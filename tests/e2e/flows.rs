@@ -10,6 +10,7 @@ mod partitions;
 mod reports;
 mod rollout;
 mod schedules;
+mod shop;
 mod site;
 mod update;
 

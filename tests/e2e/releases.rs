@@ -4,3 +4,4 @@ mod debian_package;
 mod feature_levels;
 mod migration;
 mod node_upgrade;
+mod old_workers;

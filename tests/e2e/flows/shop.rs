@@ -1,0 +1,189 @@
+//! `examples/shop` on three sites, through changes, faults and an outage.
+
+use crate::harness::apps::example;
+use crate::harness::cable::cable;
+use crate::harness::process::{BINARY, Cli, Process, TaskReaper, stderr, wait_for};
+use crate::harness::secrets::{put, wait_task};
+use crate::harness::single::Single;
+use longshore_testkit::has_programs;
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::{Value, json};
+use std::fs;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::UNIX_EPOCH;
+
+struct Site {
+    name: &'static str,
+    worker: Process,
+    dir: PathBuf,
+    address: String,
+    is_cut: Arc<AtomicBool>,
+}
+
+impl Site {
+    fn join(single: &Single, name: &'static str, host: u8) -> Self {
+        let (address, dir) = (format!("{}:8080", single.subnet.host(host)), single.dir.path().join(name));
+        let labels = ["kind=shop".to_owned(), format!("site={name}"), format!("listen={address}")];
+        let mut create = vec!["token", "create", name, "--scope", "join"];
+        create.extend(labels.iter().flat_map(|label| ["--label", label]));
+        let token = wait_for("a join token", || single.cli().try_json(&create));
+        let mut join = Command::new(BINARY);
+        join.args(["join", &single.wss(), "--name", name, "--token", token["token"].as_str().unwrap()]);
+        let joined = join.arg("--dir").arg(&dir).output().unwrap();
+        assert!(joined.status.success(), "{}", stderr(&joined));
+        let is_cut = Arc::default();
+        let mut worker =
+            Process::new(name, dir.join("worker.toml")).with("LONGSHORE_PROXY__URL", &cable(single.subnet, &is_cut));
+        worker.start(&[]);
+        Self { name, worker, dir, address, is_cut }
+    }
+
+    fn curl(&self, path: &str, arguments: &[&str]) -> Result<Value, String> {
+        let url = format!("http://{}{path}", self.address);
+        let output = Command::new("curl").args(["-sS", "--noproxy", "*", "-m", "20", &url]).args(arguments).output();
+        let output = output.unwrap();
+        serde_json::from_slice(&output.stdout).map_err(|_| stderr(&output))
+    }
+
+    fn sell(&self, token: &str, item: &str) -> Result<Value, String> {
+        let reply = self.curl("/sales", &["-H", &format!("Authorization: Bearer {token}"), "-d", item])?;
+        if reply["error"].is_null() { Ok(reply) } else { Err(reply.to_string()) }
+    }
+
+    fn wait_page(&self, banner: &str, sales: u64) {
+        let expected = json!({"site": self.name, "banner": banner, "sales": sales});
+        wait_for(&expected.to_string(), || {
+            self.curl("/", &[]).and_then(|page| if page == expected { Ok(()) } else { Err(page.to_string()) })
+        });
+    }
+
+    /// Its tasks' processes whose command line has this part.
+    fn processes(&self, part: &str) -> Vec<Pid> {
+        let is_meant = |process: &Path| {
+            fs::read_link(process.join("cwd")).is_ok_and(|folder| folder.starts_with(&self.dir))
+                && fs::read_to_string(process.join("cmdline")).is_ok_and(|line| line.contains(part))
+        };
+        let found = fs::read_dir("/proc").unwrap().flatten().filter(|process| is_meant(&process.path()));
+        found.filter_map(|process| Pid::from_raw(process.file_name().to_str()?.parse().ok()?)).collect()
+    }
+
+    fn kill_everything(&mut self) {
+        self.worker.kill();
+        drop(TaskReaper(self.dir.clone()));
+        wait_for("the end of all tasks", || match self.processes("").as_slice() {
+            [] => Ok(()),
+            left => Err(format!("{left:?}")),
+        });
+    }
+
+    fn wait_dump(&self, item: &str) {
+        wait_for(&format!("a dump with {item}"), || {
+            let mut grep = Command::new("grep");
+            let found = grep.args(["-rqs", "--include=day-?.sql", item]).arg(&self.dir).status().unwrap();
+            if found.success() { Ok(()) } else { Err("there is none".to_owned()) }
+        });
+    }
+}
+
+fn edit(file: &Path, from: &str, to: &str) {
+    let text = fs::read_to_string(file).unwrap();
+    assert!(text.contains(from), "{} lacks {from}", file.display());
+    fs::write(file, text.replace(from, to)).unwrap();
+}
+
+/// The first wave fails and is rolled back. The other sites never get the version.
+fn roll_out_a_version_that_never_listens(cli: &Cli, app: &Path) {
+    let changes = [
+        (app.join("web.py"), "host, port = ", "__import__('time').sleep(1000)\nhost, port = "),
+        (app.join("app.toml"), "start_timeout = \"60s\"", "start_timeout = \"3s\""),
+    ];
+    changes.iter().for_each(|(file, from, to)| edit(file, from, to));
+    cli.text(&["app", "deploy", app.to_str().unwrap()]);
+    changes.iter().for_each(|(file, from, to)| edit(file, to, from));
+    let upgrade = cli.run(&["flow", "upgrade", "web", "--batch", "1", "--auto-rollback"]);
+    assert_eq!(upgrade.status.code(), Some(1), "{}", stderr(&upgrade));
+    let unhealthy = cli.text(&["events", "--kind", "task.unhealthy", "-o", "json"]);
+    assert_eq!(unhealthy.lines().count(), 2, "the hung till, and one site with the new version: {unhealthy}");
+}
+
+fn unix_ms() -> u64 {
+    UNIX_EPOCH.elapsed().unwrap().as_millis().try_into().unwrap()
+}
+
+/// Until the cluster knows of a good dump that ulm has started in this time.
+fn wait_dump_event(cli: &Cli, time: &Range<u64>) {
+    let is_meant =
+        |event: Value| event["failed"] == false && event["started"].as_u64().is_some_and(|at| time.contains(&at));
+    wait_for("the event of the offline dump", || {
+        let events = cli.text(&["events", "--kind", "task.ended", "--where", "site=ulm", "-o", "json"]);
+        if events.lines().flat_map(serde_json::from_str).any(is_meant) { Ok(()) } else { Err(events) }
+    });
+}
+
+#[test]
+fn shops_are_changed_mended_and_keep_working_offline() {
+    if !has_programs(&["psql", "pg_dump", "pg_isready"]) {
+        return;
+    }
+    let single = Single::start();
+    let (cli, copy) = (single.cli(), single.dir.path().join("example"));
+    assert!(Command::new("cp").args(["-r", &example("shop")]).arg(&copy).status().unwrap().success());
+    let (file, app) = (copy.join("apply.toml"), copy.join("shop"));
+    edit(&app.join("app.toml"), "\"0 3 * * *\"", "\"*/10 * * * * *\"");
+    let apply =
+        |flags: &[&str]| cli.text(&[&["apply", "-f", file.to_str().unwrap(), "--batch", "100%"], flags].concat());
+    let mut sites = [("aalen", 71), ("bonn", 72), ("ulm", 73)].map(|(name, host)| Site::join(&single, name, host));
+    wait_for("three shops", || {
+        let ready = cli.try_json(&["node", "list", "--where", "kind=shop && state=ready"])?;
+        if ready.as_array().map(Vec::len) == Some(3) { Ok(()) } else { Err(ready.to_string()) }
+    });
+
+    put(&cli, &["shop/till"], "first");
+    apply(&[]);
+    for site in &sites {
+        site.wait_page("Welcome", 0);
+        site.sell("first", "tea").unwrap();
+    }
+
+    edit(&file, "Welcome", "Sale");
+    apply(&[]);
+    sites.iter().for_each(|site| site.wait_page("Sale", 1));
+
+    put(&cli, &["shop/till", "--where", "site=ulm"], "second");
+    let [aalen, bonn, ulm] = &mut sites;
+    wait_for("the new token", || ulm.sell("second", "milk"));
+    assert!(ulm.sell("first", "milk").unwrap_err().contains("wrong token"));
+    aalen.sell("first", "milk").unwrap();
+    bonn.sell("first", "milk").unwrap();
+    wait_for("the end of the rollout", || {
+        let shown = cli.try_json(&["flow", "show", "web"])?;
+        if shown["upgrade"]["state"] == "complete" { Ok(()) } else { Err(shown.to_string()) }
+    });
+
+    kill_process(bonn.processes("web.py")[0], Signal::STOP).unwrap();
+    wait_task(&cli, "web", "bonn", |task| task["restarts"] == 1 && task["health"] == "healthy");
+
+    roll_out_a_version_that_never_listens(&cli, &app);
+    [&aalen, &bonn, &ulm].iter().for_each(|site| site.wait_page("Sale", 2));
+
+    ulm.is_cut.store(true, Relaxed);
+    ulm.kill_everything();
+    edit(&file, "Sale", "Closing down");
+    apply(&["--detach"]);
+    let booted = unix_ms();
+    ulm.worker.start(&[]);
+    ulm.wait_page("Sale", 2);
+    ulm.sell("second", "sold-offline").unwrap();
+    ulm.wait_dump("sold-offline");
+    ulm.wait_page("Sale", 3);
+
+    let offline = booted..unix_ms();
+    ulm.is_cut.store(false, Relaxed);
+    ulm.wait_page("Closing down", 3);
+    aalen.wait_page("Closing down", 2);
+    wait_dump_event(&cli, &offline);
+}

@@ -1,0 +1,98 @@
+//! Workers of earlier releases would ignore the keys of services, so they get no task that has one.
+
+use crate::harness::apps::write;
+use crate::harness::process::{Cli, PATIENCE, wait_for};
+use crate::harness::raw_client::{connect, run};
+use crate::harness::secrets::put;
+use crate::harness::single::Single;
+use bytes::Bytes;
+use longshore_transport::{Identity, Keyring, Request, Secret, Service, Session, SessionOptions, client_handshake};
+use longshore_wire::task::NodeState;
+use longshore_wire::worker::{Attach, Order, OwnerOrder, Report};
+use longshore_wire::{Digest, Epoch, NodeId, RequestId, Role, Transport, class, decode, encode, level};
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex};
+
+/// An app for each key, with the lines of its flow.
+const APPS: [(&str, &str); 9] = [
+    ("env", "entry = ['./run.sh']\nenv.A = 'b'"),
+    ("files", "entry = ['./run.sh']\nfiles.a = 'run.sh'"),
+    ("signal", "entry = ['./run.sh']\nstop.signal = 'INT'"),
+    ("installed", "entry = ['/bin/true']"),
+    ("template", "entry = [\"./{{ 'run' }}.sh\"]"),
+    ("secret", "entry = ['./run.sh']\nsecrets = ['a']"),
+    ("health", "entry = ['./run.sh']\nhealth.command = ['./run.sh']"),
+    ("schedule", "entry = ['./run.sh']\nschedule.cron = '@daily'"),
+    ("plain", "entry = ['./run.sh']"),
+];
+
+/// Notes the apps whose tasks it is told to start.
+#[derive(Default)]
+struct Ordered(Mutex<BTreeSet<String>>);
+
+impl Service for Ordered {
+    fn request(&self, _: &Session, request: Request) {
+        if let Ok(OwnerOrder { order: Order::Start(spec), .. }) = decode(&request.body) {
+            self.0.lock().unwrap().insert(spec.app);
+        }
+        request.reply(Ok(Bytes::new()));
+    }
+}
+
+/// A worker of this level that has all archives already.
+async fn attach(single: &Single, level: u32, archives: &[Digest]) -> (Session, Arc<Ordered>) {
+    let me = Identity::new(NodeId::from_u128(level.into()), Role::Worker, "test", "0");
+    let secret = Secret::from_bytes(single.secret("worker.secret").as_bytes()).unwrap();
+    let link = connect(single, Transport::Tcp).await;
+    let proven = client_handshake(link, &me, &Keyring::new(secret, "worker".to_owned())).await.unwrap();
+    let ordered = Arc::new(Ordered::default());
+    let session = Session::start(proven, SessionOptions::default(), ordered.clone());
+    let attach = Attach {
+        name: format!("level-{level}"),
+        boot: RequestId::from_u128(1),
+        labels: Default::default(),
+        platform: Default::default(),
+        release: "0".to_owned(),
+        runtimes: vec!["exec".to_owned()],
+        epoch: Epoch(0),
+        published: Vec::new(),
+        ephemeral: false,
+        level,
+        report: Report { state: NodeState::Ready, tasks: Vec::new(), archives: archives.to_vec() },
+    };
+    session.request(class::ATTACH, encode(&attach), PATIENCE).await.unwrap();
+    (session, ordered)
+}
+
+fn check(cli: &Cli, workers: &[Arc<Ordered>]) {
+    wait_for("each task to say why it waits", || {
+        let tasks = cli.try_json(&["task", "list"])?.to_string();
+        let waiting = tasks.matches("upgrade this worker").count();
+        if waiting == workers.len() * (APPS.len() - 1) { Ok(()) } else { Err(tasks) }
+    });
+    for ordered in workers {
+        wait_for("the plain task", || ordered.0.lock().unwrap().get("plain").map(drop).ok_or_else(String::new));
+        assert_eq!(*ordered.0.lock().unwrap(), BTreeSet::from(["plain".to_owned()]));
+    }
+}
+
+#[test]
+fn workers_of_earlier_releases_get_only_the_tasks_that_they_understand() {
+    let single = Single::start();
+    let cli = single.cli();
+    let archives = APPS.map(|(app, flow)| {
+        let folder = single.dir.path().join(format!("app-{app}"));
+        write(&folder, app, "#!/bin/sh\n");
+        std::fs::write(folder.join("app.toml"), format!("name = '{app}'\n[flows.main]\n{flow}\n")).unwrap();
+        let deployed = wait_for("the app", || cli.try_json(&["app", "deploy", folder.to_str().unwrap()]));
+        cli.text(&["flow", "start", app, "--name", app, "--on", "all"]);
+        deployed["sha256"].as_str().unwrap().parse().unwrap()
+    });
+    put(&cli, &["secret/a"], "value");
+    run(async {
+        let workers = [attach(&single, level::FLEET, &archives).await, attach(&single, level::TOPICS, &archives).await];
+        let orders = workers.each_ref().map(|(_, ordered)| Arc::clone(ordered));
+        // The sessions need this thread.
+        tokio::task::spawn_blocking(move || check(&cli, &orders)).await.unwrap();
+    });
+}
