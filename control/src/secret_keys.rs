@@ -14,6 +14,7 @@ use longshore_transport::SessionKey;
 use longshore_wire::{Code, Failure, NodeId, class, decode, encode};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 use tokio::sync::Mutex;
@@ -40,6 +41,8 @@ struct Inner {
     writing: Arc<Mutex<()>>,
     /// Used if the cluster needs a new key. Failed attempts share it, so that they do not fill the file.
     spare: SecretKey,
+    /// A full disk fails every retry.
+    has_warned: AtomicBool,
 }
 
 impl SecretKeys {
@@ -49,7 +52,7 @@ impl SecretKeys {
             .inspect_err(|error| tracing::error!(%error, "secret.key in the data folder cannot be read"));
         let synced = RwLock::new(keys.into_iter().flatten().map(|key| (key.id(), key)).collect());
         let (writing, spare) = (Arc::default(), SecretKey(rand::random()));
-        Self(Arc::new(Inner { me, group, peers, folder, synced, writing, spare }))
+        Self(Arc::new(Inner { me, group, peers, folder, synced, writing, spare, has_warned: AtomicBool::new(false) }))
     }
 
     /// A key, if this node has it.
@@ -126,8 +129,10 @@ impl SecretKeys {
     /// Fetches the keys that the state names and this node lacks, from the nodes in reach.
     pub(crate) async fn fetch_missing(&self) {
         for id in self.missing() {
-            if let Err(failure) = self.find(Some(id)).await {
-                tracing::warn!(%failure, "a secret key was not fetched");
+            if let Err(failure) = self.find(Some(id)).await
+                && !self.0.has_warned.swap(true, Ordering::Relaxed)
+            {
+                tracing::warn!(%failure, "a secret key was not fetched; trying again");
             }
         }
     }

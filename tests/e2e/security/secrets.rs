@@ -149,6 +149,35 @@ fn assert_only_where_needed(dir: &Path, seen: &[u8], values: [(&String, &str); 3
     assert!(copies.len() == 2 && copies.iter().all(|file| file.ends_with("secret.key")), "{copies:?}");
 }
 
+/// Adds workers until one reaches its owner through a tunnel, as two of three do. Returns its name.
+fn add_tunnelled_worker(cluster: &mut Cluster) -> String {
+    loop {
+        let records = cluster.worker_records(0).unwrap();
+        if let Some(found) = records.iter().find(|node| node["transport"] == "tunnel") {
+            return found["name"].as_str().unwrap().to_owned();
+        }
+        assert!(records.len() < 20, "{records:?}");
+        let mut worker = cluster.worker(&format!("worker-{}", records.len() + 1), "worker.secret", "");
+        worker.start(&[]);
+        cluster.workers.push(worker);
+        cluster.wait_driven();
+    }
+}
+
+/// A folder in place of its temporary file keeps a control node from storing the key.
+fn put_when_a_majority_has_the_key(cluster: &Cluster, value: &str) {
+    let blockers = [2, 3].map(|number| cluster.dir.path().join(format!("control-{number}/secret.key.tmp")));
+    blockers.iter().for_each(|path| fs::create_dir(path).unwrap());
+    let refused = try_put(&cluster.cli(0), &["shop/db"], value);
+    assert!(!refused.status.success() && stderr(&refused).contains("on 1 of the 2"), "{refused:?}");
+    assert_eq!(cluster.cli(0).json(&["secret", "list"]), json!([]));
+    fs::remove_dir(&blockers[0]).unwrap();
+    put(&cluster.cli(0), &["shop/db"], value);
+    assert!(blockers[0].with_extension("").is_file());
+    fs::remove_dir(&blockers[1]).unwrap();
+    cluster.controls[2].wait_log(&["stored a secret key"]);
+}
+
 /// Kills the first worker and its task, and waits until the task has started again with this value.
 fn reboot(cluster: &mut Cluster, task: &str, value: &str) {
     let dir = cluster.dir.path().join("worker-1");
@@ -165,23 +194,24 @@ fn reboot(cluster: &mut Cluster, task: &str, value: &str) {
 
 #[test]
 fn a_secret_survives_an_offline_boot_and_a_restore_names_what_lacks_its_key() {
-    // Two of three owners can only be reached through a tunnel.
-    let mut cluster = Cluster::start(3, Reach::FirstOnly);
+    let mut cluster = Cluster::start(1, Reach::FirstOnly);
+    let tunnelled = add_tunnelled_worker(&mut cluster);
     let (cli, dir, value) = (cluster.cli(0), cluster.dir.path().to_owned(), new_value());
     let [snapshot, key] = ["saved.snap", "saved.key"].map(|name| dir.join(name).to_str().unwrap().to_owned());
-    put(&cluster.cli(1), &["shop/db"], &value);
-    let holders = (1..=3).filter(|number| dir.join(format!("control-{number}/secret.key")).exists());
-    assert!(holders.count() >= 2, "a majority has the key before `put` returns");
+    put_when_a_majority_has_the_key(&cluster, &value);
     assert_eq!(put(&cluster.cli(2), &["shop/db"], &value)["changed"], false);
     put(&cli, &["other/token", "--where", "site=a"], &new_value());
     cli.text(&["webhook", "add", "ops", &format!("http://{}:9/hidden-path", cluster.subnet.host(9)), "--kind", "kv"]);
     deploy(&cli, &dir);
-    let tasks = ["worker-1", "worker-2", "worker-3"].map(|worker| wait_value(&cli, worker, &value));
+    let tasks = ["worker-1", &tunnelled].map(|worker| wait_value(&cli, worker, &value));
     cli.text(&["secret", "key", "save", &key]);
     cli.text(&["snapshot", "save", &snapshot]);
     assert_eq!(fs::metadata(&key).unwrap().permissions().mode() & 0o777, 0o600);
     assert_nowhere(&dir, b"hidden-path");
 
+    // A damaged copy is sent again.
+    fs::write(dir.join("worker-1/tasks").join(&tasks[0]).join("secrets.json"), "{").unwrap();
+    reboot(&mut cluster, &tasks[0], &value);
     cluster.controls.iter_mut().for_each(Process::kill);
     reboot(&mut cluster, &tasks[0], &value);
 
@@ -199,7 +229,7 @@ fn a_secret_survives_an_offline_boot_and_a_restore_names_what_lacks_its_key() {
     assert!(stderr(&cli.run(&["webhook", "test", "ops"])).contains("secret key load"));
     // A worker restarts a task from its own copy. Without that, the task waits.
     cli.text(&["task", "restart", &tasks[0]]);
-    wait_logs(&cli, &[&tasks[0], "--run", "3"], &hash(&value));
+    wait_logs(&cli, &[&tasks[0], "--run", "4"], &hash(&value));
     cli.text(&["flow", "start", "shop", "--name", "new", "--where", "name=worker-1"]);
     wait_task(&cli, "new", "worker-1", |task| task["reason"].to_string().contains("secret key load"));
 
