@@ -1,5 +1,6 @@
 //! A QUIC session survives what ends a TCP session. Needs root, iproute2 and nftables.
 
+use crate::harness::dice::Dice;
 use crate::harness::netns::Net;
 use crate::harness::netns_cluster::{Plan, Shore};
 use crate::harness::process::wait_for;
@@ -17,7 +18,9 @@ const TIMERS: &str = "[timers]\nping_every = \"1s\"\nsession_lost_after = \"6s\"
 
 /// An app whose archive is large.
 fn large_app(folder: &Path) {
-    let body: Vec<u8> = (0..ARCHIVE).map(|at| (at.wrapping_mul(0x9e37_79b1) >> 13) as u8).collect();
+    // Random, since downloads are compressed.
+    let mut dice = Dice(1);
+    let body: Vec<u8> = (0..ARCHIVE).map(|_| dice.next().to_le_bytes()[0]).collect();
     std::fs::create_dir(folder).unwrap();
     std::fs::write(folder.join("body"), body).unwrap();
     let script = "#!/bin/sh\nexec sleep 3600\n";
