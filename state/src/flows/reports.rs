@@ -130,6 +130,10 @@ impl Flows {
         let is_ahead = |status: &TaskStatus, task: &Task| {
             (status.revision, status.update) > (task.revision, task.update) && status.revision <= self.stamp
         };
+        // A scheduled task that asks to be sent again still reports its results.
+        let counts = |status: &TaskStatus, task: &Task| {
+            task.may_run(status.revision) || (status.revision == 0 && status.schedule.is_some())
+        };
         let change = |task: &Task| match by_id.get(&task.id) {
             _ if task.is_done() => None,
             None if gone.is_some_and(|gone| !gone.contains(&task.id)) => None,
@@ -138,7 +142,7 @@ impl Flows {
             }
             None => task.status.is_some().then_some(Change::Status(None)),
             Some(status) if task.is_wanted() && is_ahead(status, task) => Some(Change::Ahead),
-            Some(status) if !task.may_run(status.revision) || task.status.as_ref() == Some(status) => None,
+            Some(status) if !counts(status, task) || task.status.as_ref() == Some(status) => None,
             Some(status) => Some(Change::Status(Some((*status).clone()))),
         };
         self.tasks_on(worker).filter_map(|task| Some((task, change(task)?))).collect()

@@ -103,7 +103,10 @@ fn reason(task: &Task) -> Option<String> {
         (Some(status), _) => status.message.as_ref().map(ToString::to_string),
         _ if !task.assigned => None,
         (None, Some(problem)) => Some(problem.to_string()),
-        (None, None) if task.status.is_some() => Some("its old process is being replaced".to_owned()),
-        (None, None) => Some("it is being sent to its worker".to_owned()),
+        (None, None) => match &task.status {
+            Some(status) if status.revision == 0 => status.message.as_ref().map(ToString::to_string),
+            Some(_) => Some("its old process is being replaced".to_owned()),
+            None => Some("it is being sent to its worker".to_owned()),
+        },
     }
 }

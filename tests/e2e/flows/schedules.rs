@@ -1,7 +1,11 @@
 //! Scheduled flows with real programs. The rules for clocks are tested with the worker's machine.
 
 use super::site::Site;
+use crate::harness::process::wait_for;
+use crate::harness::secrets::put;
 use serde_json::{Value, json};
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt as _;
 
 const JOB: &str = "#!/bin/sh\ncode=$(cat $DIR/code)\necho \"$LONGSHORE_NODE $code\" >>$DIR/runs\nexit $code\n";
 const LEAP_DAY: &str = "schedule = { cron = '0 3 29 2 *', time_zone = 'Europe/Berlin' }";
@@ -57,6 +61,35 @@ fn a_pinned_schedule_runs_offline_and_reports_later() {
     site.run("flow pause site --wait", 0);
     let ends = site.events("task.ended");
     assert!(ends.iter().filter(|event| event["failed"] == true).count() >= 2, "{ends:?}");
+    site.run("flow stop site --wait", 0);
+}
+
+#[test]
+fn a_damaged_copy_delays_a_run_and_loses_no_result() {
+    let mut site = Site::start(1);
+    site.write("code", "0");
+    put(&site.cli, &["site/db"], "value");
+    site.deploy(JOB, "schedule.cron = '* * * * * *'\nsecrets = ['db']\ndata = 'pinned'");
+    site.run("flow start site --on one --wait", 0);
+    let (task, data) = (site.task("its name", |task| task["task"].is_string()), site.single.dir.path().join("w1"));
+    let secrets = data.join("tasks").join(task["task"].as_str().unwrap()).join("secrets.json");
+    let mut archives = fs::read_dir(data.join("archives")).unwrap().flatten();
+    let program = archives.find_map(|entry| Some(entry.path().join("run.sh")).filter(|path| path.exists())).unwrap();
+    for file in [secrets, program] {
+        site.single.control.kill();
+        site.wait_lines("runs", site.lines("runs").len() + 2);
+        fs::set_permissions(file.parent().unwrap(), Permissions::from_mode(0o750)).unwrap();
+        fs::remove_file(&file).unwrap();
+        site.single.control.start(&[]);
+        wait_for("a new copy", || if file.exists() { Ok(()) } else { Err(file.display().to_string()) });
+        let made = site.wait_lines("runs", site.lines("runs").len() + 1).len() as u64;
+        site.task("new results", |task| task["schedule"]["runs"].as_u64() >= Some(made));
+        site.run("flow pause site --wait", 0);
+        let runs = site.task("its pause", |task| task["state"] == "paused")["schedule"]["runs"].as_u64().unwrap();
+        assert!(runs + 1 >= site.lines("runs").len() as u64, "no result is lost");
+        assert!(site.events("task.ended").len() as u64 <= runs, "no run is reported twice");
+        site.run("flow resume site --wait", 0);
+    }
     site.run("flow stop site --wait", 0);
 }
 

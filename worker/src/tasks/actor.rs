@@ -105,14 +105,16 @@ impl Actor {
                 // After a change of the short id, the task with the old name must leave the data first.
                 Some(Action::Start) if writers.contains(&owner(task.machine.spec())) => {}
                 Some(Action::Start) => match task.archive_is_intact() {
-                    // The owner misses the task in the report, and sends it again with its secrets.
-                    Some(true) if task.lacks_secrets().await => forgotten.push(id.clone()),
-                    Some(true) => {
+                    Some(true) if !task.lacks_secrets().await => {
                         task.start(&mut self.runs).await;
                         writers.extend(task.machine.run().map(|run| owner(run.spec())));
                     }
-                    // Without its archive the owner misses the task in the report, and sends both again.
-                    Some(false) => forgotten.push(id.clone()),
+                    // The owner misses the task's revision in the report, and sends it again with its archive and secrets.
+                    Some(has_archive) => {
+                        let what = if has_archive { "the file of its secrets" } else { "its archive" };
+                        let is_kept = task.machine.keep_for_resend(what);
+                        forgotten.extend((!is_kept).then(|| id.clone()));
+                    }
                     None => {}
                 },
                 Some(Action::Forget) => forgotten.push(id.clone()),

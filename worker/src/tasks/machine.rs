@@ -85,6 +85,8 @@ struct History {
     /// The pause before the next start, and its end.
     pause: u64,
     next_start: u64,
+    /// It cannot start until the owner sends it again. See [`Machine::keep_for_resend`].
+    awaits_resend: bool,
 }
 
 impl Machine {
@@ -139,6 +141,9 @@ impl Machine {
     /// The owner orders a start. A higher revision replaces what runs; a repeat or a late order changes nothing.
     pub(super) fn order(&mut self, spec: TaskSpec, now: u64) {
         self.adopt(&spec);
+        if spec.revision == self.spec.revision && std::mem::take(&mut self.history.awaits_resend) {
+            self.history.message = None;
+        }
         if spec.revision > self.spec.revision {
             let (mut calendar, phase) = (self.calendar.take(), self.phase());
             if spec.schedule != self.spec.schedule {
@@ -193,7 +198,7 @@ impl Machine {
             None if self.leaves || is_orphan => Some(Action::Forget),
             None => {
                 let waits = self.spec.paused || self.lacks_lease(now) || now < self.history.next_start;
-                let waits = waits || self.awaits_tick() || self.open_claim().is_some();
+                let waits = waits || self.history.awaits_resend || self.awaits_tick() || self.open_claim().is_some();
                 (!waits && !self.is_over()).then_some(Action::Start)
             }
         }
@@ -291,7 +296,7 @@ impl Machine {
             self.run.iter().flat_map(|run| run.held().keys()).chain(wanted).copied().collect();
         TaskStatus {
             task: spec.task.clone(),
-            revision: spec.revision,
+            revision: if self.history.awaits_resend { 0 } else { spec.revision },
             update: self.history.last_update.unwrap_or(spec.update),
             state,
             restarts: self.history.restarts,
@@ -324,6 +329,7 @@ impl Machine {
                 (state, before.map(|how| format!("its last run: {how}")).or(why.map(str::to_owned)))
             }
             (None, Some(result)) => (result, message),
+            (None, None) if self.history.awaits_resend => (TaskState::Pending, message),
             (None, None) if self.spec.paused => (TaskState::Paused, None),
             (None, None) if self.awaits_tick() => (TaskState::Scheduled, None),
             (None, None) if self.lacks_lease(now) => {

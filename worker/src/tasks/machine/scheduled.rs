@@ -40,7 +40,18 @@ impl Machine {
 
     /// The claim to send now. Only a task that could start sends one, since a granted tick is lost if the task moves.
     pub(in crate::tasks) fn claim(&self, now: u64) -> Option<TickClaim> {
-        self.open_claim().filter(|_| self.run.is_none() && !self.is_over() && !self.lacks_lease(now))
+        let could_start = self.run.is_none() && !self.is_over() && !self.history.awaits_resend;
+        self.open_claim().filter(|_| could_start && !self.lacks_lease(now))
+    }
+
+    /// A file that it needs is damaged. With a schedule it keeps its due run and its results, and reports revision 0, so the
+    /// owner sends it again. Returns false without one.
+    pub(in crate::tasks) fn keep_for_resend(&mut self, what: &str) -> bool {
+        if self.spec.schedule.is_some() {
+            self.history.awaits_resend = true;
+            self.history.message = Some(format!("{what} is damaged on its worker; its run waits for a new copy"));
+        }
+        self.history.awaits_resend
     }
 
     /// The cluster has answered the open claim, or could not be asked.

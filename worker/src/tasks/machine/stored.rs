@@ -89,6 +89,7 @@ impl From<Machine> for StoredTask {
             losses,
             pause: _,
             next_start: _,
+            awaits_resend: _,
         } = history;
         let history =
             StoredHistory { result, last_update, restarts, is_restart, failures, exit_code, message, health, losses };
