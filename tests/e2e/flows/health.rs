@@ -2,6 +2,7 @@
 
 use super::site::Site;
 use crate::harness::process::wait_for;
+use crate::harness::secrets::put;
 use rustix::process::{Pid, Signal, kill_process};
 use std::path::Path;
 
@@ -65,6 +66,24 @@ fn an_http_check_decides_readiness_and_restarts_a_hung_task_also_offline() {
     site.single.control.start(&[]);
     site.task("the report", |task| task["restarts"] == 2 && task["health"] == "healthy");
     assert_eq!(site.events("task.unhealthy").len(), 2);
+    site.run("flow stop site --wait", 0);
+}
+
+#[test]
+fn a_new_worker_checks_a_task_whose_variables_cannot_be_rendered() {
+    let mut site = Site::start(1);
+    site.write("status", "200");
+    put(&site.cli, &["site/db"], "value");
+    let health = "health = { http = 'http://$IP:8080/', interval = '100ms', failures = 1 }";
+    site.deploy(SERVER, &format!("{health}\nsecrets = ['db']\nenv.DB = '{{{{ secrets.db }}}}'"));
+    site.run("flow start site --wait", 0);
+    let task = site.task("its health", |task| task["health"] == "healthy");
+    site.workers[0].kill();
+    let folder = site.single.dir.path().join("w1/tasks").join(task["task"].as_str().unwrap());
+    std::fs::write(folder.join("secrets.json"), "{").unwrap();
+    site.write("status", "500");
+    site.workers[0].start(&[]);
+    site.wait_lines("starts", 2);
     site.run("flow stop site --wait", 0);
 }
 

@@ -10,6 +10,7 @@ use hyper::header::{CONNECTION, HOST, USER_AGENT};
 use hyper_util::rt::TokioIo;
 use longshore_archive::template::Rendered;
 use longshore_archive::{check_address, http_target};
+use longshore_wire::app::is_template;
 use longshore_wire::health::{HealthCheck, Probe};
 use longshore_wire::task::TaskSpec;
 use rustix::io::Errno;
@@ -31,7 +32,18 @@ pub(super) enum Prepared {
 impl Prepared {
     /// Blocks.
     pub(super) fn new(check: &HealthCheck, spec: &TaskSpec, context: &Context) -> io::Result<Self> {
-        let Rendered { probe, env, .. } = rendered(spec, context).map_err(io::Error::other)?;
+        // Only what the check needs, so that a lost label or secret of another template does not end the checks.
+        let mut needed = spec.clone();
+        needed.entry.clear();
+        needed.files.clear();
+        let is_command = matches!(check.probe, Probe::Command(_));
+        if !is_command || needed.env.is_empty() {
+            needed.env.clear();
+            needed.secrets.clear();
+        }
+        let is_plain = needed.env.is_empty() && !check.probe.texts().iter().any(|text| is_template(text));
+        let Rendered { probe, env, .. } =
+            if is_plain { Rendered::default() } else { rendered(&needed, context).map_err(io::Error::other)? };
         let fill = |text: &String| probe.get(text).unwrap_or(text).clone();
         Ok(match &check.probe {
             Probe::Http(url) => Self::Http(fill(url)),
