@@ -73,7 +73,7 @@ fn a_damaged_copy_delays_a_run_and_loses_no_result() {
     site.run("flow start site --on one --wait", 0);
     let (task, data) = (site.task("its name", |task| task["task"].is_string()), site.single.dir.path().join("w1"));
     let secrets = data.join("tasks").join(task["task"].as_str().unwrap()).join("secrets.json");
-    let mut archives = fs::read_dir(data.join("archives")).unwrap().flatten();
+    let mut archives = fs::read_dir(data.join("cache")).unwrap().flatten();
     let program = archives.find_map(|entry| Some(entry.path().join("run.sh")).filter(|path| path.exists())).unwrap();
     for file in [secrets, program] {
         site.single.control.kill();
