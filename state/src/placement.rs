@@ -67,7 +67,7 @@ impl Needs {
         Some(Self {
             selector: Selector::parse_for_flow(&instance.selector).ok()?,
             runtime: app.manifest.runtime.clone(),
-            level: app.manifest.level().max(instance.lease.level()),
+            level: app.manifest.level().max(instance.lease_level(instance.when_lost)),
             others: (instance.specifications())
                 .filter(|(_, spec)| instance.unfinished().is_some() && spec.selector != instance.selector)
                 .filter_map(|(number, spec)| Some((number, Selector::parse_for_flow(&spec.selector).ok()?)))

@@ -159,3 +159,8 @@ fn coverage() {
 fn restore() {
     check("restore");
 }
+
+#[test]
+fn update_limits() {
+    check("update_limits");
+}

@@ -9,12 +9,14 @@
 //! shrink with the length of a task's lease, and each task is freed at its own. docs/decisions/0030 has the proof.
 
 use crate::flows::Flows;
+use crate::flows::record::Instance;
 use crate::flows::spec::{InstanceSpec, WhenLost};
 use crate::flows::tasks::Task;
 use crate::nodes::record::{Closing, Node};
 use crate::outcome::{At, Outcome, Reply};
 use longshore_wire::heartbeat::Grant;
 use longshore_wire::lease::LeaseLength;
+use longshore_wire::level::FIRST;
 use longshore_wire::task::TaskStatus;
 use longshore_wire::worker::{Fence, LEASE_WAIT_MS};
 use longshore_wire::{Code, Failure, NodeId, TaskId};
@@ -42,6 +44,13 @@ pub(crate) fn lease_length(spec: &InstanceSpec, when_lost: WhenLost) -> Result<L
         return Err(Failure::new(Code::Invalid, why));
     }
     Ok(spec.lease.unwrap_or_default())
+}
+
+impl Instance {
+    /// The feature level that a worker needs for its leases. An update can take the leases away, and the length stays.
+    pub(crate) fn lease_level(&self, when_lost: WhenLost) -> u32 {
+        if when_lost == WhenLost::Replace { self.lease.level() } else { FIRST }
+    }
 }
 
 impl Flows {

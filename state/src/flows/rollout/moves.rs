@@ -33,7 +33,7 @@ impl<'a> Places<'a> {
         Some(Self {
             selector,
             runtime: &manifest.runtime,
-            level: manifest.level(),
+            level: manifest.level().max(instance.lease_level(spec.when_lost)),
             on: spec.on,
             when_lost: spec.when_lost,
         })
@@ -148,7 +148,8 @@ impl Flows {
             |task: &Task, node: &Node| (task.state() == TaskState::Running || task.is_on_schedule()) && !node.is_away();
         staying.sort_by_key(|(task, node)| (!is_finished(task), !works(task, node), task.oldest, node.short_id));
         let count = places.on.count().map_or(usize::MAX, |count| count.saturating_sub(instance.completed));
-        leaving.extend(staying.into_iter().skip(count).filter(|(task, _)| !is_finished(task)));
+        // Also finished ones: the next rollout would run them all again, above the count.
+        leaving.extend(staying.into_iter().skip(count));
         leaving.sort_by_key(|(task, node)| (works(task, node), task.spec() == instance.spec(), Reverse(node.short_id)));
         leaving.into_iter().map(|(_, node)| node.id).collect()
     }
