@@ -9,7 +9,7 @@ use crate::output;
 use longshore_api::Client;
 use longshore_api::apps::DataPolicy;
 use longshore_api::instances::{
-    self, Instance, InstanceState, Placement, RolloutState, Specification, StartFlow, UpdateInstance, WhenLost,
+    self, Instance, InstanceState, Placement, RolloutState, Specification, StartFlow, UpdateInstance,
 };
 use longshore_api::secrets;
 use longshore_api::topics::{self, NewTopic, TopicSummary};
@@ -266,7 +266,8 @@ impl Entry<'_> {
             _ if is_pinned != (instance.data == Some(DataPolicy::Pinned)) && !is_everywhere => {
                 (flow.app.span().start, "cannot add or remove data = \"pinned\" while it runs".to_owned())
             }
-            _ if wanted.when_lost == WhenLost::Replace && lease.term_ms() != has_lease_ms => {
+            // Also towards `wait`: the instance would keep its length, and use it again after a change back.
+            _ if lease.term_ms() != has_lease_ms => {
                 let at = flow.lease.as_ref().map_or(flow.at, |lease| lease.span().start);
                 (at, "cannot get another lease while it runs".to_owned())
             }
