@@ -1,6 +1,6 @@
 //! Links and the tokens that they yield, without a browser.
 
-use super::{link, link_with_scope};
+use super::{link, link_with_scope, link_with_token};
 use crate::harness::cluster::{Cluster, Reach};
 use crate::harness::http::{Answer, Connection};
 use crate::harness::process::wait_for;
@@ -56,6 +56,7 @@ fn a_session_has_its_parents_rights_on_every_node_and_ends_with_it() {
     assert_eq!(status(("POST", "/v1/dashboard/links"), &[]), 401);
     assert_eq!(status(("PUT", "/v1/kv/a"), &[&bearer(&admin).replace("lsd_", "lsd_AAAA")]), 401);
 
+    a_site_session_stays_in_its_site(&cluster);
     revoking_ends_the_stream(&cluster, &reader);
     (1..=3).for_each(|node| wait_status(&cluster, node, &reader, 401));
     let unused = link_with_scope(&cluster, "operate");
@@ -68,6 +69,19 @@ fn a_session_has_its_parents_rights_on_every_node_and_ends_with_it() {
     let without_quorum = sign_in(&cluster, 1, &link(&cluster)).good().unwrap();
     wait_status(&cluster, 1, &without_quorum, 200);
     assert!(!cluster.controls[0].log().contains("lsd_"));
+}
+
+fn a_site_session_stays_in_its_site(cluster: &Cluster) {
+    let made = link_with_token(cluster, &["shop", "--scope", "admin", "--where", "shop"]);
+    let session = bearer(&sign_in(cluster, 1, &made).good().unwrap());
+    let nodes = call(cluster, 1, ("GET", "/v1/nodes"), &[&session], "").unwrap();
+    assert_eq!(nodes.good().unwrap(), json!([]));
+    let is_guarded = |access| matches!(access, Access::Metrics | Access::Read | Access::Operate | Access::Admin);
+    for route in routes().filter(|route| is_guarded(route.access) && !route.site) {
+        let path = route.path.replace(['{', '*', '}'], "");
+        let answer = call(cluster, 1, (route.method.as_str(), &path), &[&session], "").unwrap();
+        assert_eq!(answer.status, 403, "{} {path}", route.method);
+    }
 }
 
 fn revoking_ends_the_stream(cluster: &Cluster, session: &Value) {
