@@ -24,6 +24,9 @@ pub(crate) async fn secret(remote: &Remote, args: Args) -> anyhow::Result<()> {
         Args::Put { target, .. } => {
             let (path, scope) = parse(&target)?;
             let value = read_value().await?;
+            if !value.contains('\n') && longshore_input::trim(&value) != value {
+                output::say("the value begins or ends with white space, which is kept");
+            }
             remote.print(&remote.api.call(secrets::PUT, path).query(&scope).bytes(value).await?, print_stored)
         }
         Args::List { app, reading } => {
@@ -77,8 +80,8 @@ pub(crate) fn read_file(path: &Path) -> anyhow::Result<String> {
 /// Drops what editors and `echo` add. Text of several lines keeps its last line end, which PEM and SSH keys need.
 fn normalize(bytes: &[u8]) -> Result<String, &'static str> {
     let text = longshore_input::decode(bytes).map(|text| text.replace("\r\n", "\n"));
-    let line = text.as_ref().ok().map(|text| text.trim_end_matches('\n')).filter(|line| !line.contains('\n'));
-    let value = line.or(text.as_deref().ok());
+    let first = text.as_ref().ok().and_then(|text| text.split_once(['\r', '\n']));
+    let value = first.filter(|(_, rest)| rest.trim().is_empty()).map(|(line, _)| line).or(text.as_deref().ok());
     check_value(value.map_or(bytes, str::as_bytes))?;
     Ok(value.unwrap_or_default().to_owned())
 }
@@ -174,7 +177,7 @@ mod tests {
 
     #[test]
     fn a_value_is_the_same_however_it_was_saved() {
-        for saved in ["pw 1 ", "pw 1 \n", "\u{feff}pw 1 \r\n\r\n"] {
+        for saved in ["pw 1 ", "pw 1 \n", "pw 1 \r", "pw 1 \n  \n", "\u{feff}pw 1 \r\n\r\n"] {
             assert_eq!(normalize(saved.as_bytes()).unwrap(), "pw 1 ");
         }
         assert_eq!(normalize(b"-----BEGIN\r\nabc\r\n").unwrap(), "-----BEGIN\nabc\n");
