@@ -28,7 +28,7 @@ export function Instances({ query: { where, after } }) {
 function version({ version, upgrade, wanted }) {
   if (!upgrade || upgrade.state === "complete" || wanted === "stopped") return version;
   const text = upgrade.state === "failed" ? "failed" : `${number(upgrade.ready)} of ${number(upgrade.tasks)}`;
-  return html`<${State} tone=${upgrade.state === "failed" ? "bad" : "busy"}>to ${upgrade.to}<//>${detail(text)}`;
+  return html`<${State} tone=${upgrade.state === "failed" ? "bad" : "busy"}>${upgrade.to === version ? `${version}, update` : `to ${upgrade.to}`}<//>${detail(text)}`;
 }
 
 /**

@@ -57,8 +57,8 @@ const describe = (task) => `${task.instance} on ${task.node_name ?? task.node}`;
 function status({ state, health, health_reason: sickness, reason, message, schedule, data_note: note }) {
   const isSick = health === "unhealthy";
   const text = isSick || health === "healthy" ? `${state}, ${health}` : state;
-  const why = new Set([reason ?? message, isSick ? sickness : null, note, schedule?.next_run ? `next run ${dateTime(schedule.next_run)}` : null]);
-  return html`<${State} state=${state} tone=${isSick ? "bad" : undefined}>${text}<//>${[...why].map(detail)}`;
+  const why = [reason ?? (isSick ? sickness : message), note, schedule?.next_run ? `next run ${dateTime(schedule.next_run)}` : null];
+  return html`<${State} state=${state} tone=${isSick ? "bad" : undefined}>${text}<//>${why.map(detail)}`;
 }
 
 /**
