@@ -53,9 +53,7 @@ impl Worker {
     /// When the data folder, a listener or the resolver cannot be used.
     pub async fn start(mut options: Options) -> Result<Self, StartError> {
         let listeners = Listeners::bind(std::mem::take(&mut options.listen)).await?;
-        let keyring = Keyring::new(options.secret.clone(), options.credential.clone());
-        let opened = open(options.data_dir.clone(), options.cluster.clone(), keyring).await?;
-        let Opened { folder, node, fence, sockets, users, secrets } = opened;
+        let Opened { folder, node, fence, sockets, users, secrets } = open(&options).await?;
         let runtimes = Runtimes::find(&options.runtimes, options.upgrades.clone());
         tracing::info!(%node, name = options.name, runtimes = runtimes.names().join(","), "the worker starts");
 
@@ -66,14 +64,8 @@ impl Worker {
         let (index, status) = (LogIndex::default(), StatusKeeper::new());
         let uplink = Uplink::new(session.clone(), index.clone());
         let labels = NodeLabels::open(folder.root(), options.labels.clone()).await;
-        let sockets = Sockets::new(
-            sockets,
-            uplink,
-            status.watch(),
-            (node, options.name.clone()),
-            folder.root(),
-            background.tracker.clone(),
-        );
+        let me = (node, options.name.clone());
+        let sockets = Sockets::new(sockets, uplink, status.watch(), me, folder.root(), background.tracker.clone());
         let context = Context {
             data: DataStore::new(folder.clone(), users.clone()),
             folder: folder.clone(),
@@ -216,8 +208,9 @@ struct Opened {
 }
 
 /// Reads the data folder.
-async fn open(data_dir: PathBuf, cluster: String, keyring: Keyring) -> Result<Opened, StartError> {
-    let path = data_dir.clone();
+async fn open(options: &Options) -> Result<Opened, StartError> {
+    let keyring = Keyring::new(options.secret.clone(), options.credential.clone());
+    let (path, data_dir, cluster) = (options.data_dir.clone(), options.data_dir.clone(), options.cluster.clone());
     let reading = tokio::task::spawn_blocking(move || read(&data_dir, &cluster, keyring));
     reading.await.unwrap_or_else(|error| Err(StartError::Folder { path, source: io::Error::other(error) }))
 }

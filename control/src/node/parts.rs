@@ -137,16 +137,7 @@ impl FirstParts {
     ) -> Result<Drain, GroupError> {
         let (later, dashboard) = (self.later_parts(), sockets.dashboard(self.me.node));
         let acceptor = self.acceptor(&later);
-        self.peers.serve_others(Arc::new(ControlService {
-            router: later.router.clone(),
-            requests: later.requests.clone(),
-            replication: Arc::clone(&later.replication),
-            files: later.files.clone(),
-            secret_keys: later.secret_keys.clone(),
-            programs: later.programs.clone(),
-            acceptor: Arc::clone(&acceptor),
-            credentials: later.credentials.clone(),
-        }));
+        self.serve_peers(&later, &acceptor);
         for listener in sockets.listeners {
             self.lifecycle.spawn("listener", sessions::listen(Arc::clone(&acceptor), listener));
         }
@@ -205,6 +196,19 @@ impl FirstParts {
         };
         serve_api(&lifecycle, sockets.api, context);
         Ok(drain)
+    }
+
+    fn serve_peers(&self, later: &LaterParts, acceptor: &Arc<Acceptor>) {
+        self.peers.serve_others(Arc::new(ControlService {
+            router: later.router.clone(),
+            requests: later.requests.clone(),
+            replication: Arc::clone(&later.replication),
+            files: later.files.clone(),
+            secret_keys: later.secret_keys.clone(),
+            programs: later.programs.clone(),
+            acceptor: Arc::clone(acceptor),
+            credentials: later.credentials.clone(),
+        }));
     }
 
     /// The metrics of all rooms below the API.
