@@ -3,7 +3,7 @@
 set -eu
 cd "$LONGSHORE_DATA"
 # A missed run starts right after a boot, before PostgreSQL is up. The schedule's timeout ends the wait.
-until pg_isready --quiet; do sleep 1; done
+until pg_isready --quiet --dbname=postgres; do sleep 1; done
 pg_dump --file=new.sql postgres
 file=day-$(date +%u).sql
 mv new.sql "$file"
