@@ -246,7 +246,7 @@ mod tests {
         let file = parse(text).unwrap();
         let web = &file.flows["web"];
         assert_eq!(web.app.get_ref(), Path::new("fleet/web"));
-        assert_eq!([web.on.get_ref(), web.selector.get_ref(), web.flow.get_ref()], ["3", "a=b && c", "main"]);
+        assert_eq!([web.on.get_ref(), web.selector.get_ref(), web.flow.get_ref()], ["3", "a=b&&c", "main"]);
         assert!(web.args["deep"].get_ref().is_table());
         assert_eq!(file.topics["t"].keep.as_deref(), Some("2d"));
     }
