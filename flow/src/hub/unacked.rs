@@ -37,6 +37,9 @@ pub(crate) struct Unacked<'a> {
     batches: RefCell<VecDeque<(Batch, u64, usize, usize)>>,
     written: Cell<u64>,
     acknowledged: Cell<u64>,
+    /// The gauge's last reading, and when it has last fallen.
+    outstanding: Cell<u64>,
+    fallen: Cell<Instant>,
     events: Cell<usize>,
     memory: Cell<usize>,
     changed: Notify,
@@ -73,6 +76,8 @@ impl<'a> Unacked<'a> {
             batches: RefCell::default(),
             written: Cell::new(0),
             acknowledged: Cell::new(0),
+            outstanding: Cell::new(0),
+            fallen: Cell::new(Instant::now()),
             events: Cell::new(0),
             memory: Cell::new(0),
             changed: Notify::new(),
@@ -127,7 +132,7 @@ impl<'a> Unacked<'a> {
             self.until(|| !self.is_empty()).await;
             let (start, before, mut pause) = (Instant::now(), self.acknowledged.get(), FIRST_PAUSE);
             while !self.is_empty() && self.acknowledged.get() == before {
-                ensure!(start.elapsed() < self.deadline, "the peer takes no more bytes");
+                ensure!(start.max(self.fallen.get()).elapsed() < self.deadline, "the peer takes no more bytes");
                 sleep(pause).await;
                 pause = LONGEST_PAUSE.min(2 * pause);
                 self.check()?;
@@ -142,6 +147,11 @@ impl<'a> Unacked<'a> {
     /// Fails if the rest will never be acknowledged.
     fn check(&self) -> Result<()> {
         let (outstanding, error) = self.gauge.as_ref().map_or((Some(0), None), Gauge::read);
+        // A Unix socket counts memory, far more than the bytes of small writes. Its peer reads long before any is acknowledged.
+        if outstanding.is_some_and(|bytes| bytes < self.outstanding.replace(bytes)) {
+            self.fallen.set(Instant::now());
+            self.hub.activity.advance();
+        }
         if let Some(position) = outstanding.and_then(|bytes| self.written.get().checked_sub(bytes)) {
             self.acknowledge(position);
         }
