@@ -40,13 +40,13 @@ def wait_for(what, probe):
         time.sleep(0.2)
 
 
-def call(path, request, body=None):
+def call(path, request, body=None, headers=None):
     """Sends `METHOD /path` to a Unix socket. The caller closes the response."""
     connection = http.client.HTTPConnection("localhost")
     with socket.socket(socket.AF_UNIX) as connection.sock:
         connection.sock.settimeout(TIMEOUT)
         connection.sock.connect(str(path))
-        connection.request(*request.split(), json.dumps(body) if isinstance(body, dict) else body)
+        connection.request(*request.split(), json.dumps(body) if isinstance(body, dict) else body, headers or {})
         return connection.getresponse()
 
 

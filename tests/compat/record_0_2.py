@@ -2,7 +2,7 @@
 
 import shutil
 
-from harness import FIXTURES_0_2, Cluster, wait_for
+from harness import FIXTURES_0_2, Cluster, call, wait_for
 from record import FOLDER, OLD, archive_folders, do, save, wait_logged
 from tour import usage
 
@@ -42,7 +42,11 @@ def run_flows(cluster):
     (app / "release").write_text("2\n")
     do(cluster, "app deploy apps/pinned", "flow upgrade parts", "flow rollback parts", "flow upgrade parts")
     cluster.deploy(1, "purged")
-    do(cluster, "flow start purged --on one --wait", "flow stop purged --wait", "app remove purged --purge")
+    do(cluster, "flow start purged --on one --wait", "flow stop purged --wait", "data remove purged w1")
+    request_id = {"X-Longshore-Request-Id": "01ARZ3NDEKTSV4RRFFQ69G5FAV"}
+    call(cluster.nodes["c1"].socket, "DELETE /v1/topics/brief", headers=request_id).close()
+    wait_logged(cluster, "set_data_location", "response")
+    do(cluster, "app remove purged --purge")
 
 
 def record(cluster):
