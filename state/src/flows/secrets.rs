@@ -4,6 +4,7 @@ use crate::auth::credentials::Holder;
 use crate::flows::Flows;
 use crate::flows::record::{Instance, Wanted};
 use crate::flows::spec::UpgradeOptions;
+use crate::flows::specification::Specification;
 use crate::flows::tasks::Task;
 use crate::nodes::record::Node;
 use crate::outcome::{At, Outcome, Reply};
@@ -168,19 +169,31 @@ impl Flows {
 
     /// Each secret that a task declares, with its value under the task's pin.
     fn resolve_secrets(&self, task: &Task) -> Vec<(&str, Option<&SecretVersion>)> {
-        self.secrets_pin(task).map(|pin| self.resolve_at(task, pin)).unwrap_or_default()
+        self.stored_spec(task).map(|spec| self.resolve_at(task, spec)).unwrap_or_default()
     }
 
-    fn resolve_at(&self, task: &Task, pin: u64) -> Vec<(&str, Option<&SecretVersion>)> {
+    fn resolve_at(&self, task: &Task, spec: &Specification) -> Vec<(&str, Option<&SecretVersion>)> {
         let flow = self.instance(&task.instance).and_then(|instance| self.flow_of(instance, task.version));
         let Some(((_, flow), node)) = flow.zip(self.node(task.node)) else { return Vec::new() };
-        flow.secrets.iter().map(|name| (name.as_str(), self.secrets.resolve(&task.app, name, node, pin))).collect()
+        flow.secrets
+            .iter()
+            .map(|name| (name.as_str(), self.secrets.resolve(&task.app, name, node, spec.pin(name))))
+            .collect()
     }
 
-    /// Whether a task gets other secret values under pin `to` than under pin `from`. Its version is the same under both.
-    pub(super) fn secrets_differ(&self, task: &Task, from: u64, to: u64) -> bool {
-        let versions = |pin| self.resolve_at(task, pin).into_iter().map(|(_, found)| found.map(|each| each.version));
-        from != to && versions(from).ne(versions(to))
+    /// Whether a task gets other secret values under the pins of `to` than under those of `from`. Its version is the same under both.
+    pub(super) fn secrets_differ(&self, task: &Task, from: &Specification, to: &Specification) -> bool {
+        let versions = |spec: &Specification| {
+            self.resolve_at(task, spec).into_iter().map(|(_, found)| found.map(|each| each.version))
+        };
+        (from.secrets != to.secrets || from.added_secrets != to.added_secrets) && versions(from).ne(versions(to))
+    }
+
+    /// Pins, as of now, for the secrets that a version declares and the one that a change builds on does not.
+    pub(super) fn added_secrets(&self, instance: &Instance, version: u32) -> BTreeMap<String, u64> {
+        let base = instance.base().version;
+        let declared = self.flow_of(instance, version).into_iter().flat_map(|(_, flow)| flow.secrets.iter());
+        declared.filter(|name| !self.declares(instance, base, name)).map(|name| (name.clone(), self.stamp)).collect()
     }
 
     fn declares(&self, instance: &Instance, version: u32, name: &str) -> bool {
@@ -201,13 +214,14 @@ impl Flows {
         let mut pins = Vec::new();
         for instance in self.live_instances_of(app) {
             let specs = self.specs_in_use(instance).into_iter().map(|number| instance.specification(number));
-            pins.extend(specs.filter(|spec| self.declares(instance, spec.version, name)).map(|spec| spec.secrets));
+            pins.extend(specs.filter(|spec| self.declares(instance, spec.version, name)).map(|spec| spec.pin(name)));
         }
         pins
     }
 
     fn roll_out_secret(&mut self, at: At, secret: &SecretName, version: u64) {
-        let behind = self.declaring(&secret.app, &secret.name).filter(|instance| instance.base().secrets < version);
+        let behind =
+            self.declaring(&secret.app, &secret.name).filter(|instance| instance.base().pin(&secret.name) < version);
         for name in behind.map(|instance| instance.name.clone()).collect::<Vec<_>>() {
             // Refused only for a stopped instance.
             let _ = self.roll_secrets(at, &name, UpgradeOptions::default());

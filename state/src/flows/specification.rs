@@ -34,15 +34,23 @@ pub struct Specification {
     pub when_lost: WhenLost,
     /// The secrets pin: a task gets the newest value of each secret at or below it. A stamp, since one log entry may hold several puts.
     pub secrets: u64,
+    /// Later pins of the secrets that a new version has added since: those have no value to keep.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub added_secrets: BTreeMap<String, u64>,
 }
 
 impl Specification {
+    /// The pin of one secret.
+    pub(crate) fn pin(&self, secret: &str) -> u64 {
+        self.added_secrets.get(secret).copied().unwrap_or(self.secrets)
+    }
+
     /// Whether both put the same kind of task on the same workers.
     pub(crate) fn places_like(&self, other: &Self) -> bool {
         (self.on, &self.selector, self.when_lost) == (other.on, &other.selector, other.when_lost)
     }
 
-    /// Whether both are equal but for the secrets pin.
+    /// Whether both are equal but for the secrets pins.
     pub(crate) fn is_like(&self, other: &Self) -> bool {
         self.places_like(other) && self.version == other.version && self.args == other.args
     }
@@ -81,6 +89,7 @@ impl Instance {
             selector: self.selector.clone(),
             when_lost: self.when_lost,
             secrets: 0,
+            added_secrets: BTreeMap::new(),
         };
         self.specs.get(&number).map_or_else(|| Cow::Owned(implied()), Cow::Borrowed)
     }
@@ -105,7 +114,7 @@ impl Instance {
 
     /// Makes a specification the current one.
     pub(crate) fn set_spec(&mut self, number: u32) {
-        let Specification { version, args, on, selector, when_lost, secrets: _ } =
+        let Specification { version, args, on, selector, when_lost, secrets: _, added_secrets: _ } =
             self.specification(number).into_owned();
         (self.version, self.args, self.on, self.selector, self.when_lost) = (version, args, on, selector, when_lost);
         self.spec = self.specs.contains_key(&number).then_some(number);
@@ -113,10 +122,10 @@ impl Instance {
 }
 
 impl Flows {
-    /// The secrets pin of a task that shall run.
-    pub fn secrets_pin(&self, task: &Task) -> Option<u64> {
+    /// The stored specification of a task that shall run.
+    pub(super) fn stored_spec(&self, task: &Task) -> Option<&Specification> {
         let instance = self.instance(&task.instance).filter(|_| task.assigned)?;
-        Some(instance.specs.get(&task.spec())?.secrets)
+        instance.specs.get(&task.spec())
     }
 
     /// Whether a task's process must be replaced to get from its specification to `to`.
@@ -126,9 +135,7 @@ impl Flows {
         // to replace, and would fail every wave.
         let is_withheld = || task.current().is_none() && self.secret_problem(task).is_some();
         self.work_differs(instance, &from, to)
-            || (task.state() != TaskState::Complete
-                && self.secrets_differ(task, from.secrets, to.secrets)
-                && !is_withheld())
+            || (task.state() != TaskState::Complete && self.secrets_differ(task, &from, to) && !is_withheld())
     }
 
     /// Whether the version differs, or an argument once the defaults are filled in.

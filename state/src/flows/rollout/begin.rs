@@ -51,19 +51,23 @@ impl Instance {
         self.unfinished().map(back).or(self.previous_spec())
     }
 
-    /// The number for what an operator wants. A new specification pins the secrets as they are now.
-    fn number_for(&mut self, pin: u64, wanted: Specification) -> u32 {
+    /// The number for what an operator wants. It keeps the secrets pins, so a value that was rolled back does not return.
+    fn number_for(&mut self, added_secrets: BTreeMap<String, u64>, wanted: Specification) -> u32 {
         if self.specs.is_empty() {
             return wanted.version;
         }
         let is_wanted = |number: &u32| self.specification(*number).is_like(&wanted);
-        let known = match self.unfinished().filter(|last| is_wanted(&last.spec())) {
+        let mut next = match self.unfinished().filter(|last| is_wanted(&last.spec())) {
             // Another attempt, also if only the secrets had changed: a return would pass for their success.
-            Some(last) if last.state == RolloutState::Failed && last.spec() != self.spec() => None,
-            Some(last) => Some(last.spec()),
-            None => Some(self.spec()).filter(is_wanted),
+            Some(last) if last.state == RolloutState::Failed && last.spec() != self.spec() => {
+                self.specification(last.spec()).into_owned()
+            }
+            Some(last) => return last.spec(),
+            None if is_wanted(&self.spec()) => return self.spec(),
+            None => wanted,
         };
-        known.unwrap_or_else(|| self.add_spec(Specification { secrets: pin, ..wanted }))
+        next.added_secrets.extend(added_secrets);
+        self.add_spec(next)
     }
 }
 
@@ -81,8 +85,10 @@ impl Flows {
         let mut instance = self.numbered(self.live_instance(name)?);
         let to = match target {
             Target::Back => instance.way_back(),
-            _ => (self.version_for(&instance, target))
-                .map(|version| instance.number_for(self.stamp, Specification { version, ..instance.base() })),
+            _ => (self.version_for(&instance, target)).map(|version| {
+                let added = self.added_secrets(&instance, version);
+                instance.number_for(added, Specification { version, ..instance.base() })
+            }),
         };
         let to = to.ok_or_else(|| {
             let why = format!("the instance '{name}' has had no other version; choose one with `longshore flow upgrade {name} --to VERSION`");
@@ -99,7 +105,8 @@ impl Flows {
             return Err(Failure::new(Code::Conflict, why));
         }
         let wanted = self.updated(&instance, update)?;
-        let to = instance.number_for(self.stamp, wanted);
+        let added = self.added_secrets(&instance, wanted.version);
+        let to = instance.number_for(added, wanted);
         instance.owner = update.owner.clone().or(instance.owner);
         self.roll(at, instance, to, update.options, false)
     }
@@ -112,7 +119,7 @@ impl Flows {
     /// - If there is neither and no task's values differ, the pin moves without a rollout.
     pub(crate) fn roll_secrets(&mut self, at: At, name: &str, options: UpgradeOptions) -> Outcome {
         let mut instance = self.numbered(self.live_instance(name)?);
-        let wanted = Specification { secrets: self.stamp, ..instance.base() };
+        let wanted = Specification { secrets: self.stamp, added_secrets: BTreeMap::new(), ..instance.base() };
         let current = instance.spec();
         let is_affected = (self.tasks_of_instance(name))
             .any(|task| task.is_wanted() && task.spec() == current && self.inputs_differ(&instance, task, &wanted));

@@ -48,7 +48,7 @@ impl Flows {
             if keeps_kind && update.when_lost.is_none() { base.when_lost } else { when_lost(&start, flow)? };
         let selector = update.selector.clone().unwrap_or(base.selector);
         Selector::parse_for_flow(&selector)?;
-        Ok(Specification { version, args, on: start.on, selector, when_lost, secrets: base.secrets })
+        Ok(Specification { version, args, on: start.on, selector, when_lost, ..instance.base() })
     }
 
     pub(super) fn check_target(&self, instance: &Instance, number: u32) -> Result<(), Failure> {
