@@ -1,14 +1,17 @@
 //! `longshore secret`: values that only tasks can read, and the key that seals them.
 
 use super::Remote;
+use super::flow::warn;
 use crate::args::secret::{Key, Secret as Args, Target};
 use crate::error::Failed;
 use crate::output::{self, OutputFile, Table, cell, plain};
 use anyhow::Context as _;
+use longshore_api::apps;
 use longshore_api::secrets::{self, Secret, SecretScope, SecretStored, SecretsQuery};
 use longshore_wire::secret::{MAX_VALUE, check_value};
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 use serde_json::json;
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, IsTerminal as _, Read, Write as _};
 use std::path::Path;
@@ -27,7 +30,9 @@ pub(crate) async fn secret(remote: &Remote, args: Args) -> anyhow::Result<()> {
             if !value.contains('\n') && longshore_input::trim(&value) != value {
                 output::say("the value begins or ends with white space, which is kept");
             }
-            remote.print(&remote.api.call(secrets::PUT, path).query(&scope).bytes(value).await?, print_stored)
+            remote.print(&remote.api.call(secrets::PUT, path).query(&scope).bytes(value).await?, print_stored)?;
+            warn(undeclared(remote, path).await.as_deref());
+            Ok(())
         }
         Args::List { app, reading } => {
             let query = SecretsQuery { app, consistency: reading.into(), ..SecretsQuery::default() };
@@ -54,6 +59,17 @@ pub(crate) async fn secret(remote: &Remote, args: Args) -> anyhow::Result<()> {
             })
         }
     }
+}
+
+/// A warning for what is probably a typing error. The value is stored by now, so a failed look-up is no failure.
+async fn undeclared(remote: &Remote, [app, name]: [&str; 2]) -> Option<String> {
+    let newest = remote.api.call(apps::SHOW, [app]).await.ok()?;
+    let declared: BTreeSet<&str> = newest.flows.values().flat_map(|flow| &flow.secrets).map(String::as_str).collect();
+    if declared.contains(name) {
+        return None;
+    }
+    let names = if declared.is_empty() { "none".to_owned() } else { Vec::from_iter(declared).join(", ") };
+    Some(format!("version {} of the app '{app}' declares no secret '{name}'; it declares {names}", newest.version))
 }
 
 fn parse(target: &Target) -> Result<([&str; 2], SecretScope), Failed> {

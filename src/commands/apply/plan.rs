@@ -132,6 +132,10 @@ impl Plan {
             match keep.filter(|keep| *keep != found.keep) {
                 Some(keep) => {
                     self.note("update", "topic", name, vec![field("keep", &found.keep, &keep)]);
+                    self.warnings.push(format!(
+                        "changing the retention of topic '{name}' from {} to {keep} may drop records for good; it has {}",
+                        found.keep, found.records
+                    ));
                     self.topics.push(TopicStep::Keep(name.clone(), keep));
                 }
                 None => self.report.unchanged += 1,
