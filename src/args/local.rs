@@ -29,7 +29,7 @@ pub(crate) struct Dev {
     /// An argument for the app; can be repeated
     #[arg(long = "arg", value_name = "KEY=VALUE", value_parser = super::pair)]
     pub(crate) args: Vec<(String, String)>,
-    /// A label for all workers, in which {n} is the worker's number; can be repeated
+    /// A label for all workers, in which an n in curly braces is the worker's number; can be repeated
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = super::pair)]
     pub(crate) labels: Vec<(String, String)>,
     /// The file with the value of a declared secret; can be repeated [default: a random value]
