@@ -88,6 +88,32 @@ fn a_new_worker_checks_a_task_whose_variables_cannot_be_rendered() {
 }
 
 #[test]
+fn health_is_unknown_while_the_check_cannot_be_rendered() {
+    let mut site = Site::start(1);
+    site.write("status", "200");
+    site.deploy(SERVER, "health = { http = 'http://$IP:{{ labels.port }}/', interval = '100ms' }");
+    site.run("node label w1 port=8080", 0);
+    site.run("flow start site --wait", 0);
+    site.run("node label w1 port-", 0);
+    let file = site.single.dir.path().join("w1/labels");
+    wait_for("the stored labels", || match std::fs::read_to_string(&file) {
+        Ok(labels) if !labels.contains("port") => Ok(()),
+        other => Err(format!("{other:?}")),
+    });
+    site.workers[0].kill();
+    site.workers[0].start(&[]);
+    let says = |task: &serde_json::Value| task["reason"].as_str().is_some_and(|why| why.contains("check cannot run"));
+    let task = site.task("the reason", says);
+    assert_eq!(task["health"], "unknown");
+    assert!(task["reason"].as_str().unwrap().contains("labels.port"), "{task}");
+
+    site.run("node label w1 port=8080", 0);
+    site.task("its health", |task| task["health"] == "healthy");
+    assert_eq!(site.lines("starts").len(), 1);
+    site.run("flow stop site --wait", 0);
+}
+
+#[test]
 fn a_version_that_never_listens_stops_its_rollout() {
     let site = Site::start(1);
     site.write("status", "200");

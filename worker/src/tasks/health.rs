@@ -3,16 +3,17 @@
 mod probe;
 
 use super::clock::boot_ms;
-use super::machine::Verdict;
+use super::machine::{Run, Verdict};
 use super::{Context, blocking};
 use longshore_wire::health::HealthCheck;
 use longshore_wire::task::TaskSpec;
 use probe::Prepared;
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 /// Time for a run to pass its first check, unless its flow sets `start_timeout`.
 const START_TIMEOUT: u64 = 60_000;
@@ -29,20 +30,39 @@ pub(super) struct Monitor {
 
 impl Monitor {
     /// For a run that has just started or resumed, or that a new worker has found.
-    pub(super) fn start(spec: TaskSpec, context: Arc<Context>, has_passed: bool) -> Option<Self> {
-        let mut tally = Tally { check: spec.health.clone()?, begun: boot_ms(), has_passed, failures: 0 };
+    pub(super) fn start(run: &Run, context: Arc<Context>) -> Option<Self> {
+        let (spec, has_passed, is_unknown) = (run.spec().clone(), run.has_passed(), run.is_unchecked());
+        let mut tally = Tally { check: spec.health.clone()?, begun: 0, has_passed, is_unknown, failures: 0, missed: 0 };
         let ((sender, verdicts), mut checks) = (watch::channel(None), JoinSet::new());
         checks.spawn(async move {
-            let probe = prepare(&tally.check, &spec, &context).await;
+            let tell = |verdict: Verdict| {
+                sender.send_replace(Some(verdict));
+                context.sockets.news().notify_one();
+            };
+            let mut labels = context.sockets.labels().changes();
+            // Retries while a template fails, as after the removal of a label. The task could not be restarted then anyway.
+            let probe = loop {
+                match prepare(&tally.check, &spec, &context).await {
+                    Ok(probe) => break probe,
+                    Err(error) => {
+                        tracing::warn!(task = %spec.task, %error, "a health check cannot be prepared");
+                        tell(tally.unknown(&error));
+                    }
+                }
+                let _ = timeout(RETRY, labels.changed()).await;
+            };
+            tally.begun = boot_ms();
             loop {
                 sleep(tally.pause()).await;
-                let attempt = probe.run(tally.check.timeout_ms).await;
-                let warn =
-                    |error: &std::io::Error| tracing::warn!(task = %spec.task, %error, "a health check cannot be made");
-                let Ok(result) = attempt.inspect_err(warn) else { continue };
-                if let Some(verdict) = tally.count(result, boot_ms()) {
-                    sender.send_replace(Some(verdict));
-                    context.sockets.news().notify_one();
+                let verdict = match probe.run(tally.check.timeout_ms).await {
+                    Ok(result) => tally.count(result, boot_ms()),
+                    Err(error) => {
+                        tracing::warn!(task = %spec.task, %error, "a health check cannot be made");
+                        tally.miss(&error)
+                    }
+                };
+                if let Some(verdict) = verdict {
+                    tell(verdict);
                 }
             }
         });
@@ -61,16 +81,9 @@ impl Monitor {
     }
 }
 
-/// Retries while a template fails, as after the removal of a label. The task could not be restarted then anyway.
-async fn prepare(check: &HealthCheck, spec: &TaskSpec, context: &Arc<Context>) -> Prepared {
-    loop {
-        let (check, own, context) = (check.clone(), spec.clone(), Arc::clone(context));
-        match blocking(move || Prepared::new(&check, &own, &context)).await {
-            Ok(prepared) => return prepared,
-            Err(error) => tracing::warn!(task = %spec.task, %error, "a health check cannot be prepared"),
-        }
-        sleep(RETRY).await;
-    }
+async fn prepare(check: &HealthCheck, spec: &TaskSpec, context: &Arc<Context>) -> io::Result<Prepared> {
+    let (check, spec, context) = (check.clone(), spec.clone(), Arc::clone(context));
+    blocking(move || Prepared::new(&check, &spec, &context)).await
 }
 
 /// Turns results into verdicts.
@@ -78,8 +91,12 @@ struct Tally {
     check: HealthCheck,
     begun: u64,
     has_passed: bool,
+    /// No check has passed since one could not run.
+    is_unknown: bool,
     /// In a row.
     failures: u32,
+    /// Attempts in a row that the worker could not make.
+    missed: u32,
 }
 
 impl Tally {
@@ -88,10 +105,23 @@ impl Tally {
         Duration::from_millis(if self.has_passed { interval } else { interval.min(START_INTERVAL) }.max(1))
     }
 
+    fn unknown(&mut self, error: &io::Error) -> Verdict {
+        self.is_unknown = true;
+        Verdict::Unknown(error.to_string())
+    }
+
+    /// A short lack of descriptors or memory is tolerated like a short failure.
+    fn miss(&mut self, error: &io::Error) -> Option<Verdict> {
+        self.missed = self.missed.saturating_add(1);
+        (self.missed == self.check.failures).then(|| self.unknown(error))
+    }
+
     fn count(&mut self, result: Result<(), String>, now: u64) -> Option<Verdict> {
+        self.missed = 0;
         let Err(why) = result else {
-            self.failures = 0;
-            return (!std::mem::replace(&mut self.has_passed, true)).then_some(Verdict::Healthy);
+            let is_news = self.is_unknown || !self.has_passed;
+            (self.failures, self.has_passed, self.is_unknown) = (0, true, false);
+            return is_news.then_some(Verdict::Healthy);
         };
         self.failures = self.failures.saturating_add(1);
         if self.has_passed {
@@ -119,7 +149,7 @@ mod tests {
     fn verdicts(results: &str) -> String {
         let probe = Probe::Tcp(String::new());
         let check = HealthCheck { probe, interval_ms: 1, timeout_ms: 1, failures: 3, start_timeout_ms: Some(7000) };
-        let mut tally = Tally { check, begun: 0, has_passed: false, failures: 0 };
+        let mut tally = Tally { check, begun: 0, has_passed: false, is_unknown: false, failures: 0, missed: 0 };
         let judge = |(result, second): (char, u64)| match tally
             .count(if result == '+' { Ok(()) } else { Err("x".into()) }, second * 1000)
         {
@@ -127,6 +157,7 @@ mod tests {
             Some(Verdict::Starting(_)) => 's',
             Some(Verdict::Healthy) => 'H',
             Some(Verdict::Unhealthy(_)) => 'U',
+            Some(Verdict::Unknown(_)) => '?',
         };
         results.chars().zip(1..).map(judge).collect()
     }

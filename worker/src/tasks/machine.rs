@@ -324,6 +324,10 @@ impl Machine {
         match (&self.run, self.history.result) {
             (Some(run), _) => {
                 let (state, why) = run.state();
+                // Control nodes show a running task as healthy. Only the report changes: it still gets requests.
+                if run.is_unchecked() && matches!(state, TaskState::Starting | TaskState::Running) {
+                    return (TaskState::Unknown, run.unchecked.clone());
+                }
                 // Until it is ready, the end of its last run says more.
                 let before = message.filter(|_| state == TaskState::Starting && self.history.restarts > 0);
                 (state, before.map(|how| format!("its last run: {how}")).or(why.map(str::to_owned)))

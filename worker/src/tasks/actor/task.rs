@@ -5,7 +5,7 @@ use crate::socket::{AppSocket, Intake, Reachable};
 use crate::tasks::clock::{boot_ms, millis};
 use crate::tasks::guard::{End, News, Wish};
 use crate::tasks::health::Monitor;
-use crate::tasks::machine::{Action, Activity, Losses, Machine, Run};
+use crate::tasks::machine::{Action, Activity, Losses, Machine};
 use crate::tasks::spawn::{SpawnError, plan, rendered};
 use crate::tasks::{Context, blocking, descriptors, record, render, secrets};
 use longshore_wire::task::{NodeState, TaskState};
@@ -144,9 +144,8 @@ impl Task {
         }
         let checked = self.machine.checked();
         self.monitor.take_if(|monitor| checked.is_none() || monitor.has_ended());
-        if let Some(spec) = checked.filter(|_| self.monitor.is_none()) {
-            let has_passed = self.machine.run().is_some_and(Run::has_passed);
-            self.monitor = Monitor::start(spec.clone(), Arc::clone(&self.context), has_passed);
+        if let Some(run) = self.machine.run().filter(|_| checked.is_some() && self.monitor.is_none()) {
+            self.monitor = Monitor::start(run, Arc::clone(&self.context));
         }
     }
 

@@ -10,12 +10,19 @@ pub(crate) enum Verdict {
     Starting(String),
     Healthy,
     Unhealthy(String),
+    /// The check cannot run, for this reason.
+    Unknown(String),
 }
 
 impl Run {
     /// Whether it has passed a check, or has none.
     pub(crate) const fn has_passed(&self) -> bool {
         self.passed || self.spec.health.is_none()
+    }
+
+    /// Whether it has had no verdict since its check could not run.
+    pub(crate) const fn is_unchecked(&self) -> bool {
+        self.unchecked.is_some()
     }
 }
 
@@ -30,7 +37,9 @@ impl Machine {
     pub(in crate::tasks) fn judged(&mut self, verdict: Verdict, now: u64) {
         let is_checked = self.checked().is_some();
         let (Some(run), health) = (self.run.as_mut().filter(|_| is_checked), &mut self.history.health) else { return };
+        run.unchecked = None;
         match verdict {
+            Verdict::Unknown(why) => run.unchecked = Some(format!("its health check cannot run: {why}")),
             Verdict::Starting(why) => run.not_passed = Some(format!("waiting for its health check: {why}")),
             Verdict::Healthy => (run.passed, health.reason) = (true, None),
             Verdict::Unhealthy(why) => {

@@ -71,6 +71,8 @@ pub(crate) struct Run {
     /// Whether it has passed a health check; until then, why not.
     pub(super) passed: bool,
     pub(super) not_passed: Option<String>,
+    /// Why its health check cannot run.
+    pub(super) unchecked: Option<String>,
     /// Why the worker ends it as failed, whatever its exit code.
     pub(super) failure: Option<String>,
     /// The partitions that it was told of and has not let go of, with their fencing numbers.
@@ -97,6 +99,7 @@ impl Run {
             is_confirmed: false,
             passed: false,
             not_passed: None,
+            unchecked: None,
             failure: None,
             changing: BTreeMap::new(),
             has_followed: false,

@@ -136,6 +136,7 @@ impl From<Run> for StoredRun {
             render_error: _,
             is_confirmed: _,
             not_passed: _,
+            unchecked: _,
         }: Run,
     ) -> Self {
         let ending = ending.map(|Ending { reason, deadlines, grace }| StoredEnding { reason, deadlines, grace });
@@ -165,6 +166,7 @@ impl From<StoredRun> for Run {
             render_error: None,
             is_confirmed: false,
             not_passed: None,
+            unchecked: None,
         }
     }
 }
