@@ -63,7 +63,7 @@ impl Worker {
         let (downloader, archives) = start_downloads(&folder, &options, session.clone(), &background).await?;
         let (index, status) = (LogIndex::default(), StatusKeeper::new());
         let uplink = Uplink::new(session.clone(), index.clone());
-        let labels = NodeLabels::open(folder.root(), options.labels.clone()).await;
+        let labels = NodeLabels::open(folder.root(), options.labels.clone(), &background).await;
         let me = (node, options.name.clone());
         let sockets = Sockets::new(sockets, uplink, status.watch(), me, folder.root(), background.tracker.clone());
         let context = Context {

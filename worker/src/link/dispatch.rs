@@ -91,7 +91,7 @@ impl Service for ControlService {
         if head.class == class::LABELS
             && let Ok(labels) = decode(&body)
         {
-            return self.dispatch.labels.set(labels, &self.dispatch.background.tracker);
+            return self.dispatch.labels.set(labels);
         }
         if head.class == class::NEW_SECRET
             && let Ok(asked) = decode(&body)
