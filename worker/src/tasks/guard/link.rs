@@ -99,6 +99,10 @@ impl GuardLink {
         let _ = std::fs::remove_file(&self.socket);
         loop {
             if let Some(end) = end {
+                let link = self.clone();
+                if let Err(error) = blocking(move || link.forget_fingerprint()).await {
+                    tracing::warn!(folder = %self.folder.display(), %error, "cannot remove the fingerprint of a run");
+                }
                 return end;
             }
             let link = self.clone();
@@ -110,6 +114,12 @@ impl GuardLink {
                 }
             }
         }
+    }
+
+    /// A guess at a secret could be tested against it, so it does not outlive the run. Blocks.
+    fn forget_fingerprint(&self) -> io::Result<()> {
+        let Some(plan) = self.plan().filter(|plan| plan.rendered.is_some()) else { return Ok(()) };
+        replace(&self.folder.join(PLAN), &serde_json::to_vec(&Plan { rendered: None, ..plan })?)
     }
 
     /// How a run has ended whose guard is gone. If that was killed, its cleaner may have been too: so this cleans again. Blocks.
