@@ -23,8 +23,11 @@ pub(super) enum Transition {
 pub(super) fn events(flows: &Flows, before: Option<&Task>, now: Option<&Task>) -> Vec<NewEvent> {
     let Some(task) = now.or(before) else { return Vec::new() };
     let [was, is] = [before, now].map(|task| task.and_then(|task| task.status.as_ref()));
-    let transitions = match (was, is) {
-        (_, Some(is)) => with_health(was, is),
+    // While its health check cannot run, a task is `unknown`: its process lives, but does not count as ready.
+    let unchecked = was.filter(|was| was.state == TaskState::Unknown && was.health.is_some());
+    let unchecked = unchecked.map(|was| TaskStatus { state: Starting, ..was.clone() });
+    let transitions = match (unchecked.as_ref().or(was), is) {
+        (was, Some(is)) => with_health(was, is),
         (Some(was), None) if is_live(was.state) || was.state == Paused => {
             let (reason, failed) = match before {
                 _ if flows.node(task.node).is_none_or(|node| node.is_away()) => ("its worker was lost", true),

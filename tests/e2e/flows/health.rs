@@ -109,7 +109,7 @@ fn health_is_unknown_while_the_check_cannot_be_rendered() {
 
     site.run("node label w1 port=8080", 0);
     site.task("its health", |task| task["health"] == "healthy");
-    assert_eq!(site.lines("starts").len(), 1);
+    assert_eq!((site.lines("starts").len(), site.events("task.started").len()), (1, 1));
 
     let plan = file.with_file_name("tasks").join(task["task"].as_str().unwrap()).join("run.json");
     let has_fingerprint = || std::fs::read_to_string(&plan).unwrap().contains("\"rendered\"");
