@@ -7,7 +7,7 @@ use serde_json::json;
 
 #[test]
 fn an_unknown_state_spoils_one_item_of_a_report() {
-    let task = |state| json!({"task": "a-1", "revision": 1, "state": state, "restarts": 0, "since_ms": 0, "health": 1});
+    let task = |state| json!({"task": "a-1", "revision": 1, "state": state, "restarts": 0, "since_ms": 0, "later": 1});
     let sent = json!({"state": "hibernating", "tasks": [task("unhealthy"), task("running")], "archives": []});
     let report: Report = decode(&encode(&sent)).expect("the report is readable");
     let states: Vec<_> = report.tasks.iter().map(|task| task.state).collect();

@@ -236,7 +236,7 @@ async fn an_order_that_cannot_be_carried_out_is_refused() {
     assert_eq!(refused(TaskSpec { task: TaskId("../x".into()), ..rig.spec.clone() }).await, Code::Invalid);
     assert_eq!(refused(TaskSpec { digest: Digest([1; 32]), ..rig.spec.clone() }).await, Code::NotFound);
     for (revision, entry, runtime) in
-        [(1, "/bin/sh", "exec"), (2, "./absent", "exec"), (3, "./app.json", "exec"), (4, "./run.sh", "troy")]
+        [(1, "../sh", "exec"), (2, "./absent", "exec"), (3, "./app.json", "exec"), (4, "./run.sh", "troy")]
     {
         let spec = TaskSpec { revision, entry: vec![entry.into()], runtime: runtime.into(), ..rig.spec.clone() };
         rig.run(&spec).await.unwrap();
