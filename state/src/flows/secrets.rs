@@ -46,7 +46,7 @@ impl Flows {
         found.map(|stored| self.check_recipient(stored, worker, credential).map(|()| stored)).collect()
     }
 
-    /// The instances that declare a secret and have a rollout under way.
+    /// The instances that declare a secret and have a rollout in progress.
     pub fn secret_rollouts(&self, app: &str, name: &str) -> Vec<String> {
         let rolling = self.declaring(app, name).filter(|instance| instance.rolling().is_some());
         rolling.map(|instance| instance.name.clone()).collect()
