@@ -1,5 +1,6 @@
 //! The rules of the house as tests: who may import whom, and what no source file may hold.
 
+mod builds;
 mod links;
 
 use serde_json::Value;
@@ -17,6 +18,7 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
             "longshore-config",
             "longshore-control",
             "longshore-discovery",
+            "longshore-features",
             "longshore-http",
             "longshore-input",
             "longshore-migrate",
@@ -64,6 +66,8 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     ("longshore-bench", &["longshore-api", "longshore-input", "longshore-transport", "longshore-wire"]),
     ("longshore-config", &["longshore-input", "longshore-wire"]),
     ("longshore-discovery", &["longshore-wire"]),
+    // Holds no code.
+    ("longshore-features", &["longshore-transport"]),
     // A program of its own, which talks to the worker like any task. No crate imports it.
     ("longshore-flow", &["longshore-input"]),
     ("longshore-http", &["longshore-api", "longshore-input", "longshore-transport", "longshore-wire"]),

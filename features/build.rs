@@ -1,0 +1,3 @@
+//! Cargo ignores the build dependencies of a crate without this file.
+
+fn main() {}
