@@ -13,6 +13,7 @@ use anyhow::Context as _;
 use longshore_api::Outcome;
 use longshore_api::nodes::{self, Node, NodeQuery};
 use longshore_api::requests::NodeResult;
+use longshore_wire::heartbeat::HEARTBEAT;
 use longshore_wire::{NodeId, Role};
 use std::collections::HashMap;
 use std::process::Output;
@@ -35,7 +36,7 @@ const ATTACH: Duration = Duration::from_secs(180);
 const POLL: Duration = Duration::from_millis(20);
 
 /// What is measured; the figures of [`round`] have the same order.
-const CASES: [(&str, &str); 7] = [
+const CASES: [(&str, &str); 8] = [
     ("`node list`", "s"),
     ("a question to all", "s"),
     ("a question to all that takes them 1 s, the leader is killed: until the last answer", "s"),
@@ -43,6 +44,7 @@ const CASES: [(&str, &str); 7] = [
     ("answers `unknown` then", "answers"),
     ("answers that are missing or not true", "answers"),
     ("leader killed: until all workers are driven again", "s"),
+    ("handshakes until then, for each worker of the killed node", "handshakes"),
 ];
 
 pub(crate) async fn fanout(args: &Fanout, pace: Pace, builds: &[Build]) -> anyhow::Result<Vec<Case>> {
@@ -67,7 +69,7 @@ pub(crate) async fn fanout(args: &Fanout, pace: Pace, builds: &[Build]) -> anyho
     Ok(cases)
 }
 
-async fn measure(args: &Fanout, pace: Pace, build: &Build, count: u32) -> anyhow::Result<Vec<[f64; 7]>> {
+async fn measure(args: &Fanout, pace: Pace, build: &Build, count: u32) -> anyhow::Result<Vec<[f64; 8]>> {
     let mut cluster = Cluster::start(build, None, CONTROL, &[args.transport]).await?;
     let addresses = (0..CONTROL).map(|node| cluster.address(node, args.transport)).collect::<anyhow::Result<_>>()?;
     let mut fleet = Fleet::new(args.transport, addresses, cluster.keyring(Role::Worker)?)?;
@@ -78,12 +80,16 @@ async fn measure(args: &Fanout, pace: Pace, build: &Build, count: u32) -> anyhow
         until(&fleet, |spread| spread.iter().sum::<u32>() == count && spread.iter().all(|workers| *workers > 0))
             .await?;
         until_driven(&cluster, 0).await?;
+        if !pace.quick {
+            // A fleet at rest: every worker has had a heartbeat since the ring last changed.
+            sleep(HEARTBEAT).await;
+        }
         rounds.push(round(&mut cluster, &fleet, count).await?);
     }
     Ok(rounds)
 }
 
-async fn round(cluster: &mut Cluster, fleet: &Fleet, count: u32) -> anyhow::Result<[f64; 7]> {
+async fn round(cluster: &mut Cluster, fleet: &Fleet, count: u32) -> anyhow::Result<[f64; 8]> {
     let start = Instant::now();
     let output = cluster.command(0, &["node", "list"]).output().await?;
     let listed = start.elapsed();
@@ -100,6 +106,7 @@ async fn round(cluster: &mut Cluster, fleet: &Fleet, count: u32) -> anyhow::Resu
     anyhow::ensure!(answers.done == count && answers.wrong == 0, "not all workers have answered: {}", said(&output));
 
     let mut question = cluster.command(asked, &["request", "--all", "echo", WORK]);
+    let (orphans, connections) = (fleet.spread()[leader], fleet.connections());
     let start = Instant::now();
     let answering = async {
         let output = question.output().await?;
@@ -115,6 +122,7 @@ async fn round(cluster: &mut Cluster, fleet: &Fleet, count: u32) -> anyhow::Resu
     };
     let ((output, answered), driven) = tokio::try_join!(answering, failing)?;
     let answers = Answers::read(&output, &fleet.take_carried_out(), count)?;
+    let handshakes = f64::from(fleet.connections() - connections) / f64::from(orphans);
     cluster.control[leader].start()?;
     Ok([
         listed.as_secs_f64(),
@@ -124,6 +132,7 @@ async fn round(cluster: &mut Cluster, fleet: &Fleet, count: u32) -> anyhow::Resu
         answers.unknown.into(),
         answers.wrong.into(),
         driven.as_secs_f64(),
+        handshakes,
     ])
 }
 

@@ -1,5 +1,5 @@
-//! Simulated workers: each finds its owner, attaches, reports and answers questions, and looks for its next owner when its
-//! session ends. They run no tasks.
+//! Simulated workers: each finds its owner, attaches, reports, sends heartbeats and answers questions, and looks for its next
+//! owner when its session ends. They run no tasks.
 //!
 //! They are in this process, but each has an address, a TLS state and a session of its own.
 
@@ -11,9 +11,10 @@ use crate::session::RELEASE;
 use anyhow::Context as _;
 use jobs::Jobs;
 use longshore_transport::{Backoff, DialOptions, Identity, Keyring, Session, SessionOptions, client_handshake, dial};
+use longshore_wire::heartbeat::{HEARTBEAT, Heartbeat, HeartbeatReply};
 use longshore_wire::task::NodeState;
 use longshore_wire::worker::{Attach, AttachReply, Report};
-use longshore_wire::{Endpoint, Epoch, Labels, NodeId, RequestId, Role, Transport, class, decode, encode};
+use longshore_wire::{ClusterUri, Endpoint, Epoch, Labels, NodeId, RequestId, Role, Transport, class, decode, encode};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::collections::HashMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -25,8 +26,8 @@ use ulid::Ulid;
 
 /// Time for the answer to an attach or a report, as in a worker.
 const ANSWER: Duration = Duration::from_secs(10);
-/// Time between two reports, as in a worker.
-const REPORT_EVERY: Duration = Duration::from_secs(10);
+/// Pause before a report, as in a worker.
+const GATHER: Duration = Duration::from_millis(50);
 /// Redirects that one attempt follows, as in a worker.
 const MAX_REDIRECTS: u32 = 4;
 /// The first worker's address. Each has its own, since a control node limits the handshakes of one address.
@@ -47,6 +48,7 @@ struct Shared {
     attached: Vec<AtomicU32>,
     lost: AtomicU32,
     failed: AtomicU32,
+    connections: AtomicU32,
     last_error: Mutex<String>,
     /// How many questions each worker has carried out.
     carried_out: Mutex<HashMap<NodeId, u32>>,
@@ -64,6 +66,7 @@ impl Fleet {
             keyring,
             lost: AtomicU32::new(0),
             failed: AtomicU32::new(0),
+            connections: AtomicU32::new(0),
             last_error: Mutex::default(),
             carried_out: Mutex::default(),
         };
@@ -113,6 +116,11 @@ impl Fleet {
         self.shared.failed.load(Relaxed)
     }
 
+    /// How many connections were opened so far. Each costs a handshake.
+    pub(crate) fn connections(&self) -> u32 {
+        self.shared.connections.load(Relaxed)
+    }
+
     /// Why the last attempt failed.
     pub(crate) fn last_error(&self) -> String {
         self.shared.last_error.lock().unwrap_or_else(PoisonError::into_inner).clone()
@@ -125,6 +133,12 @@ impl Fleet {
 }
 
 impl Shared {
+    /// Which control node has one of these addresses.
+    fn node_at(&self, addresses: &[ClusterUri]) -> Option<usize> {
+        let has = |endpoint: &Endpoint| addresses.iter().any(|uri| uri.port == Some(endpoint.address.port()));
+        self.endpoints.iter().position(has)
+    }
+
     fn note_failure(&self, error: &anyhow::Error) {
         self.failed.fetch_add(1, Relaxed);
         *self.last_error.lock().unwrap_or_else(PoisonError::into_inner) = format!("{error:#}");
@@ -143,15 +157,19 @@ struct Worker {
 
 impl Worker {
     async fn run(self) {
-        let mut pauses = Backoff::default();
+        let (mut pauses, mut successor) = (Backoff::default(), None);
         loop {
             // What a busy control node asks for.
             let mut wait = Duration::ZERO;
-            if let Some((owner, session)) = self.find_owner(&mut wait).await {
+            if let Some((owner, session)) = self.find_owner(successor.take(), &mut wait).await {
                 pauses.reset();
                 let attached = &self.shared.attached[owner];
                 attached.fetch_add(1, Relaxed);
-                self.serve(&session).await;
+                tokio::select! {
+                    _ = session.closed() => (),
+                    () = self.jobs.moved() => successor = None,
+                    () = self.serve(&session, &mut successor) => (),
+                }
                 attached.fetch_sub(1, Relaxed);
                 self.shared.lost.fetch_add(1, Relaxed);
                 wait = Duration::ZERO;
@@ -160,11 +178,11 @@ impl Worker {
         }
     }
 
-    /// Asks one control node after the other, until one leads to the owner.
-    async fn find_owner(&self, wait: &mut Duration) -> Option<(usize, Session)> {
+    /// Asks one control node after the other, until one leads to the owner. The last owner's successor comes first.
+    async fn find_owner(&self, successor: Option<usize>, wait: &mut Duration) -> Option<(usize, Session)> {
         let nodes = self.shared.endpoints.len();
         for turn in 0..nodes {
-            match self.attach((self.number + turn) % nodes, wait).await {
+            match self.attach((successor.unwrap_or(self.number) + turn) % nodes, wait).await {
                 Ok(attached) => return Some(attached),
                 Err(error) => self.shared.note_failure(&error),
             }
@@ -176,6 +194,7 @@ impl Worker {
     async fn attach(&self, mut node: usize, wait: &mut Duration) -> anyhow::Result<(usize, Session)> {
         for _ in 0..=MAX_REDIRECTS {
             let link = dial(&self.shared.endpoints[node], &self.dial).await?;
+            self.shared.connections.fetch_add(1, Relaxed);
             let proven = client_handshake(link, &self.identity, &self.shared.keyring).await;
             let proven = proven.inspect_err(|error| *wait = error.retry_after().unwrap_or_default())?;
             let session = Session::start(proven, SessionOptions::default(), Arc::<Jobs>::clone(&self.jobs));
@@ -206,23 +225,27 @@ impl Worker {
             epoch: Epoch(0),
             published: Vec::new(),
             ephemeral: false,
-            level: longshore_wire::level::FLEET,
+            level: longshore_wire::level::CURRENT,
             report: report(),
         }
     }
 
-    /// Reports until the session ends, or the worker gets another owner.
-    async fn serve(&self, session: &Session) {
-        let mut pause = Duration::ZERO;
+    /// Sends heartbeats, and a report when the owner needs one, as it does at first. Runs until it is dropped.
+    async fn serve(&self, session: &Session, successor: &mut Option<usize>) {
+        session.expect_heartbeats(HEARTBEAT);
+        // What fails is followed by the session's end or by the next heartbeat.
+        drop(session.notify(class::PACE, encode(&(HEARTBEAT.as_millis() as u64))).await);
         loop {
-            tokio::select! {
-                _ = session.closed() => return,
-                () = self.jobs.moved() => return,
-                () = tokio::time::sleep(pause) => (),
+            let next = tokio::time::Instant::now() + HEARTBEAT;
+            let reply = session.request(class::HEARTBEAT, encode(&Heartbeat { leases: None }), ANSWER).await;
+            if let Some(reply) = reply.ok().and_then(|reply| decode::<HeartbeatReply>(&reply).ok()) {
+                *successor = self.shared.node_at(&reply.successor).or(*successor);
+                if reply.report {
+                    tokio::time::sleep(GATHER).await;
+                    drop(session.request(class::REPORT, encode(&report()), ANSWER).await);
+                }
             }
-            // A report that fails is followed by the session's end or by the next report.
-            drop(session.request(class::REPORT, encode(&report()), ANSWER).await);
-            pause = REPORT_EVERY;
+            tokio::time::sleep_until(next).await;
         }
     }
 }

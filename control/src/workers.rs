@@ -3,7 +3,7 @@
 //! ```text
 //! attach ─▶ decides who owns a worker that has come ─▶ proxy: its session, orders and reports (one actor per worker)
 //! fanout ─▶ requests ─▶ route ─▶ the worker's session, here or at its owner
-//! redirect, drain: send workers to other control nodes
+//! redirect, drain, successors: send workers to other control nodes
 //! logs: merges the output of tasks
 //! machines: what the workers say of their machines
 //! ```
@@ -20,6 +20,7 @@ mod proxy;
 pub(crate) mod redirect;
 mod requests;
 mod route;
+mod successors;
 
 pub(crate) use attach::Attaching;
 pub(crate) use drain::Drain;
@@ -30,3 +31,4 @@ pub(crate) use ownership::follow;
 pub(crate) use proxy::{Attached, Proxies, ProxyOptions, WorkerConnection};
 pub(crate) use requests::WorkerRequests;
 pub(crate) use route::{Hop, WorkerRouter};
+pub(crate) use successors::Successors;

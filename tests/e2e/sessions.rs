@@ -4,3 +4,4 @@ mod lost_workers;
 mod owner_changes;
 mod python_worker;
 mod request_outcomes;
+mod successors;

@@ -4,7 +4,7 @@ use crate::data::is_default;
 use crate::lease::LeaseLength;
 use crate::task::{NodeState, TaskStatus};
 use crate::worker::Report;
-use crate::{Digest, ShortId, TaskId};
+use crate::{ClusterUri, Digest, ShortId, TaskId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -39,6 +39,9 @@ pub struct HeartbeatReply {
     /// Other workers with the name of this one, by their short ids; some of them, if there are many.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub same_name: Vec<ShortId>,
+    /// The addresses of the control node that will own this worker if its owner fails. Sent when that node changes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub successor: Vec<ClusterUri>,
 }
 
 /// The exclusive tasks that a worker may run.

@@ -233,7 +233,8 @@ fn the_fields_of_schedules() {
 fn the_fields_of_heartbeats_and_changes() {
     use longshore_wire::heartbeat::{Heartbeat, HeartbeatReply, Leases, ReportChanges};
     check("### Heartbeat", &Heartbeat { leases: Some(1) });
-    let reply = HeartbeatReply { index: 1, leases: Some(Leases::default()), report: true, same_name: vec![ShortId(1)] };
+    let (same_name, successor) = (vec![ShortId(1)], vec!["longshore://c2.example".parse().unwrap()]);
+    let reply = HeartbeatReply { index: 1, leases: Some(Leases::default()), report: true, same_name, successor };
     check("### HeartbeatReply", &reply);
     let status = serde_json::json!({"task": "", "revision": 1, "state": "running", "restarts": 0, "since_ms": 0});
     let (tasks, gone) = (vec![serde_json::from_value(status).unwrap()], vec![TaskId(String::new())]);

@@ -71,10 +71,10 @@ impl Link {
     pub(crate) async fn run(mut self) {
         self.background.spawn("secret", Arc::clone(&self.connector.secrets).follow_file());
         let mut secrets = self.connector.secrets.changed();
-        let (mut accepted, mut redirect) = (None, None);
+        let (mut accepted, mut redirect, mut successor) = (None, None, None);
         loop {
             secrets.mark_unchanged();
-            let error = match self.find_owner(accepted.take(), redirect.take()).await {
+            let error = match self.find_owner(accepted.take(), redirect.take(), successor.take()).await {
                 Ok(attached) => {
                     let since = Instant::now();
                     let error = self.serve(attached, &mut secrets).await;
@@ -88,7 +88,7 @@ impl Link {
             // Jitter on top of the requested wait: workers that were all sent away must not come back together.
             let pause = error.retry_after.unwrap_or_default() + self.backoff.next();
             self.disconnected(error.message);
-            redirect = error.redirect;
+            (redirect, successor) = (error.redirect, error.successor);
             tokio::select! {
                 biased;
                 // Perhaps the secret was wrong.
@@ -105,12 +105,13 @@ impl Link {
         &mut self,
         accepted: Option<Connection>,
         redirect: Option<Redirect>,
+        successor: Option<Redirect>,
     ) -> Result<Attached, ConnectError> {
         let connector = &self.connector;
         let dialling = async {
             match redirect {
                 Some(redirect) => connector.follow(&redirect, Wanted::Owner).await,
-                None => connector.connect(Wanted::Owner).await,
+                None => connector.connect(Wanted::Owner, successor.as_ref()).await,
             }
         };
         let connection = match accepted {
@@ -157,7 +158,7 @@ impl Link {
 
     /// Makes a session the current one, and sends reports and heartbeats over it until the guard is dropped.
     fn enter(&self, attached: &Attached) -> DropGuard {
-        let Attached { connection, accepted } = attached;
+        let Attached { connection, accepted, .. } = attached;
         let session = &connection.session;
         let reporting = CancellationToken::new();
         let reporter = self.connector.reporter.clone().run(session.clone(), accepted.level);
@@ -187,7 +188,8 @@ impl Link {
             tokio::select! {
                 biased;
                 ending = connection.session.closed() => {
-                    return Err(ConnectError::lost(ending, connection.carrier()));
+                    let successor = Some(Redirect::new(&present.successor.borrow(), connection.carrier()));
+                    return Err(ConnectError { successor, ..ConnectError::lost(ending, connection.carrier()) });
                 }
                 Ok(()) = directions.changed() => {
                     pause = None;
@@ -207,7 +209,7 @@ impl Link {
             let told = directions.borrow().clone();
             let result = match &told {
                 // From the first dial on: a session that carries a tunnel was authenticated with the old secret, too.
-                _ if new_secret => self.connector.connect(Wanted::Owner).await,
+                _ if new_secret => self.connector.connect(Wanted::Owner, None).await,
                 Directions::Stay => continue,
                 Directions::Moved(owner) => self.connector.move_to(owner, connection).await,
                 Directions::Search(addresses) => {

@@ -65,6 +65,7 @@ impl Service for Jobs {
         let answer = match request.class.as_str() {
             class::ASK => read(&request.body).and_then(|ask| self.begin(request.id, ask)),
             class::MORE => read(&request.body).map(|more| self.find(more)),
+            class::FETCH => Err(Failure::new(Code::NotFound, "a simulated worker takes no archives")),
             // Orders are answered without being carried out.
             _ => return request.reply(Ok(Bytes::new())),
         };

@@ -22,7 +22,7 @@ use crate::services::blobs::Part;
 use crate::services::files::Files;
 use crate::services::kv::Kv;
 use crate::services::topics::Topics;
-use crate::workers::{Attached, Attaching, WorkerConnection, redirect};
+use crate::workers::{Attached, Attaching, Successors, WorkerConnection, redirect};
 use bytes::Bytes;
 use longshore_state::Command;
 use longshore_transport::{
@@ -37,7 +37,7 @@ use longshore_wire::level::DURABLE_WORKERS;
 use longshore_wire::peer::Tunnel;
 use longshore_wire::schedule::TickClaim;
 use longshore_wire::worker::{Attach, AttachReply, TaskKv};
-use longshore_wire::{Code, Digest, Failure, NodeId, class, decode, encode};
+use longshore_wire::{Code, Digest, Failure, NodeId, ShortId, class, decode, encode};
 use serde::de::DeserializeOwned;
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -66,13 +66,15 @@ pub(crate) struct WorkerContext {
     files: Files,
     lifecycle: Lifecycle,
     members: events::MemberReaders,
+    successors: Successors,
     /// Number of the next session.
     next: AtomicU64,
 }
 
 impl WorkerContext {
     pub(crate) fn new(attaching: Attaching, kv: Kv, topics: Topics, files: Files, lifecycle: Lifecycle) -> Self {
-        Self { attaching, kv, topics, files, lifecycle, members: events::MemberReaders::new(), next: AtomicU64::new(0) }
+        let (members, successors) = (events::MemberReaders::new(), Successors::default());
+        Self { attaching, kv, topics, files, lifecycle, members, successors, next: AtomicU64::new(0) }
     }
 
     async fn serve_download(&self, content: FileContent, part: Part, stream: Stream) {
@@ -99,6 +101,8 @@ struct WorkerSession {
     ticket: TicketSender,
     /// The last list that was granted in a heartbeat.
     leases: Mutex<Leases>,
+    /// The last successor that was named in a heartbeat.
+    successor: Mutex<Option<ShortId>>,
     /// [`FETCHES`]
     fetches: Semaphore,
 }
@@ -120,6 +124,7 @@ pub(super) fn start(
         has_asked: false.into(),
         ticket: TicketSender::default(),
         leases: Mutex::default(),
+        successor: Mutex::default(),
         fetches: Semaphore::new(FETCHES),
     });
     let session = Session::start(proven, options, Arc::new(WorkerService(Arc::clone(&worker))));

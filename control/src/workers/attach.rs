@@ -17,6 +17,9 @@ use tokio::time::Instant;
 /// How long an answer waits while the owner may be about to change: when a control node has failed, its workers are accepted as
 /// soon as they have a new owner, instead of at their next attempt.
 const HOLD: Duration = Duration::from_secs(3);
+/// The same while the owner is not connected. Its slots move after 2 s, and later if an election has to share the CPUs with
+/// thousands of handshakes. An answer before that would make each of these workers connect once more.
+const FAILOVER: Duration = Duration::from_secs(6);
 /// The answer leaves this long before the worker's own deadline.
 const MARGIN: Duration = Duration::from_millis(500);
 /// A worker that no node can accept now comes back after this many milliseconds.
@@ -42,6 +45,8 @@ enum Found {
     Answer(AttachReply),
     /// The answer, unless something changes soon.
     MayChange(AttachReply),
+    /// The answer, unless the owner is replaced or returns.
+    OwnerAway(AttachReply),
 }
 
 impl Attaching {
@@ -59,7 +64,7 @@ impl Attaching {
     }
 
     async fn find_owner(&self, peer: &Peer, attach: &Attach, deadline: Instant) -> Result<AttachReply, Failure> {
-        let end = (deadline - MARGIN).min(Instant::now() + HOLD);
+        let begun = Instant::now();
         // Only its owner registers a known worker again: a clone must not replace a worker's record.
         if self.group.state().node(peer.node).is_none() {
             self.register(peer, attach).await?;
@@ -72,14 +77,15 @@ impl Attaching {
         loop {
             changed.borrow_and_update();
             sessions.borrow_and_update();
-            let last = match self.look_up(&self.group.state(), peer.node, attach.epoch) {
+            let (last, hold) = match self.look_up(&self.group.state(), peer.node, attach.epoch) {
                 Found::Mine => return self.accept(peer, attach).await,
                 Found::Answer(answer) => return Ok(answer),
-                Found::MayChange(answer) => answer,
+                Found::MayChange(answer) => (answer, HOLD),
+                Found::OwnerAway(answer) => (answer, FAILOVER),
             };
             tokio::select! {
                 biased;
-                () = tokio::time::sleep_until(end) => return Ok(last),
+                () = tokio::time::sleep_until((deadline - MARGIN).min(begun + hold)) => return Ok(last),
                 Ok(()) = changed.changed() => (),
                 Ok(()) = sessions.changed() => (),
                 () = tokio::time::sleep(CHECK) => (),
@@ -108,8 +114,8 @@ impl Attaching {
                 };
                 match (self.peers.session(owner.id).is_some(), owner.alive) {
                     (true, _) => Found::Answer(elsewhere),
-                    (false, true) => Found::MayChange(elsewhere),
-                    (false, false) => Found::MayChange(wait(format!("its owner '{}' is not connected", owner.name))),
+                    (false, true) => Found::OwnerAway(elsewhere),
+                    (false, false) => Found::OwnerAway(wait(format!("its owner '{}' is not connected", owner.name))),
                 }
             }
             Owner::None => Found::MayChange(wait("no control node owns workers yet".to_owned())),

@@ -59,6 +59,14 @@ impl Ring {
         self.slots.iter().filter(|slot| slot.owner == Some(owner)).map(|slot| slot.workers).sum()
     }
 
+    /// The ring as it will be if this owner fails and nothing else changes. The only owner keeps its slots.
+    pub fn without(&self, failed: NodeId) -> Self {
+        let others: Vec<NodeId> = self.owners.iter().copied().filter(|owner| *owner != failed).collect();
+        let mut ring = self.clone();
+        ring.set_owners(&others);
+        ring
+    }
+
     /// Whether both share their memory, and so are equal.
     pub(crate) fn is_same(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.owners, &other.owners) && Arc::ptr_eq(&self.slots, &other.slots)

@@ -28,6 +28,8 @@ const ATTACH_TIMEOUT: Duration = Duration::from_secs(10);
 const OWNER_CONNECT: Duration = Duration::from_secs(2);
 /// Time for all of the owner's addresses together.
 const OWNER_TOTAL: Duration = Duration::from_secs(8);
+/// Time to resolve the addresses of the likely owner. A redirect is faster than a name server that does not answer.
+const HINT_LOOKUP: Duration = Duration::from_millis(250);
 /// Redirects that one attempt follows. The owner may change meanwhile, but not this often.
 const MAX_REDIRECTS: u32 = 4;
 /// Time for a session that has ended to say why.
@@ -71,17 +73,22 @@ pub(crate) struct Connector {
 }
 
 impl Connector {
-    /// Finds the owner through the configured URIs.
-    pub(super) async fn connect(&self, wanted: Wanted) -> Result<Attached, ConnectError> {
+    /// Finds the owner through the configured URIs. Those of their endpoints that lead to `likely` come first. No other address
+    /// is dialled for it, so a hint costs nothing where it cannot be reached.
+    pub(super) async fn connect(&self, wanted: Wanted, likely: Option<&Redirect>) -> Result<Attached, ConnectError> {
         if self.uris.is_empty() {
             let text = "cluster.discovery is empty; this worker waits for a control node to dial it (`longshore node connect URI` there)";
             return Err(ConnectError::new(text));
         }
-        let resolution = self.discovery.resolve_all(&self.uris).await.map_err(ConnectError::new)?;
+        let hinted = async {
+            let Redirect { addresses, carrier } = likely?;
+            Some(timeout(HINT_LOOKUP, self.safe_endpoints(addresses, *carrier)).await.ok()?.0)
+        };
+        let (resolution, hinted) = tokio::join!(self.discovery.resolve_all(&self.uris), hinted);
+        let mut endpoints = resolution.map_err(ConnectError::new)?.endpoints;
+        endpoints.sort_by_key(|endpoint| !hinted.iter().flatten().any(|hint| is_same_listener(hint, endpoint)));
         let none = "the cluster's URIs lead to no endpoint";
-        self.attach_through(resolution.endpoints, &self.dial, wanted)
-            .await
-            .map_err(|errors| ConnectError::all(errors, none))
+        self.attach_through(endpoints, &self.dial, wanted).await.map_err(|errors| ConnectError::all(errors, none))
     }
 
     /// Goes where a control node has sent this worker, and tries the configured URIs when nobody answers there. Any control node
@@ -98,7 +105,7 @@ impl Connector {
         }
         let reason = error.message;
         tracing::info!(reason, "the other control nodes cannot be reached; trying the configured addresses");
-        self.connect(wanted).await
+        self.connect(wanted, None).await
     }
 
     /// Tries endpoints until one leads to the owner.
@@ -208,7 +215,7 @@ impl Connector {
             let _ = self.identity.cluster_id.set(id);
         }
         self.index.note(accepted.index);
-        Ok(Attached { connection, accepted })
+        Ok(Attached { connection, accepted, successor: watch::Sender::default() })
     }
 
     /// Dials the owner. If that fails, opens a tunnel to it through the control node at the other end of `present`.
@@ -316,6 +323,11 @@ fn as_safe_as(present: Carrier, endpoint: Endpoint) -> Option<Endpoint> {
     let tls_verify = endpoint.tls_verify.filter(|verify| *verify != TlsVerify::Binding);
     let uses_quic = endpoint.transport != Transport::Quic || present == Carrier::Quic;
     (uses_quic && (endpoint.transport.is_encrypted() || !encrypted)).then_some(Endpoint { tls_verify, ..endpoint })
+}
+
+/// Whether both lead to one listener, perhaps under different names.
+fn is_same_listener(one: &Endpoint, other: &Endpoint) -> bool {
+    (one.transport, one.address) == (other.transport, other.address) && (!one.is_unresolved() || one.host == other.host)
 }
 
 #[cfg(test)]

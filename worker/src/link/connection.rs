@@ -50,4 +50,6 @@ impl Connection {
 pub(super) struct Attached {
     pub(super) connection: Connection,
     pub(super) accepted: Accepted,
+    /// The addresses of the control node that will own this worker if this one fails, as its heartbeats have named them.
+    pub(super) successor: watch::Sender<Vec<ClusterUri>>,
 }

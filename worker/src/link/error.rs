@@ -21,6 +21,8 @@ pub(super) struct ConnectError {
     pub(super) retry_after: Option<Duration>,
     /// Where the cluster sends this worker.
     pub(super) redirect: Option<Redirect>,
+    /// Who owns this worker next, if the session was lost because its owner has failed.
+    pub(super) successor: Option<Redirect>,
     /// Whether every control node would refuse in the same way.
     pub(super) is_final: bool,
 }
@@ -42,7 +44,7 @@ impl Redirect {
 
 impl ConnectError {
     pub(super) fn new(message: impl ToString) -> Self {
-        Self { message: message.to_string(), retry_after: None, redirect: None, is_final: false }
+        Self { message: message.to_string(), retry_after: None, redirect: None, successor: None, is_final: false }
     }
 
     /// The cluster asks this worker to wait.

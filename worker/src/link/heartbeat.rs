@@ -8,9 +8,10 @@ use longshore_wire::heartbeat::{HEARTBEAT, Heartbeat, HeartbeatReply, Leases, ME
 use longshore_wire::lease::LeaseLength;
 use longshore_wire::level::HEARTBEATS;
 use longshore_wire::worker::Lease;
-use longshore_wire::{Code, Failure, class, decode, encode};
+use longshore_wire::{ClusterUri, Code, Failure, class, decode, encode};
 use serde::de::DeserializeOwned;
 use std::time::Duration;
+use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
 /// Longest pause after a failure, or when the answer lacks a task.
@@ -30,6 +31,7 @@ pub(super) struct Heartbeats {
     reporter: Reporter,
     /// The last list that the owner has sent.
     leases: Leases,
+    successor: watch::Sender<Vec<ClusterUri>>,
 }
 
 impl Heartbeats {
@@ -43,6 +45,7 @@ impl Heartbeats {
             tasks,
             reporter,
             leases: Leases::default(),
+            successor: attached.successor.clone(),
         }
     }
 
@@ -98,6 +101,13 @@ impl Heartbeats {
             self.reporter.note_answer(reply.index, reply.same_name);
             if reply.report {
                 self.reporter.report_soon();
+            }
+            if !reply.successor.is_empty() {
+                let before = self.successor.send_replace(reply.successor);
+                // Only the first: it may change whenever a worker joins the cluster.
+                if before.is_empty() {
+                    tracing::info!(address = %self.successor.borrow()[0], "the owner has named its successor");
+                }
             }
             self.leases = reply.leases.unwrap_or_else(|| std::mem::take(&mut self.leases));
         } else if needs_leases {

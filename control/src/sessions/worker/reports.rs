@@ -7,7 +7,7 @@ use longshore_transport::{Request, Session};
 use longshore_wire::heartbeat::{Grant, Heartbeat, HeartbeatReply, Leases, ReportChanges};
 use longshore_wire::lease::LeaseLength;
 use longshore_wire::worker::{Lease, Report, ReportReply};
-use longshore_wire::{Code, Failure, ShortId, class, encode};
+use longshore_wire::{ClusterUri, Code, Failure, ShortId, class, encode};
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
@@ -64,7 +64,17 @@ impl WorkerSession {
             None => None,
         };
         let (index, report) = (attaching.group.index(), connection.needs_report());
-        Ok(encode(&HeartbeatReply { index, leases, report, same_name: self.same_name() }).into())
+        let (same_name, successor) = (self.same_name(), self.new_successor());
+        Ok(encode(&HeartbeatReply { index, leases, report, same_name, successor }).into())
+    }
+
+    /// The addresses of the worker's next owner, unless it was told of that node already.
+    fn new_successor(&self) -> Vec<ClusterUri> {
+        let attaching = &self.shared.attaching;
+        let state = attaching.group.state();
+        let Some(next) = self.shared.successors.of(&state, attaching.me, self.worker.node) else { return Vec::new() };
+        let told = self.successor.lock().unwrap_or_else(PoisonError::into_inner).replace(next.short_id);
+        if told == Some(next.short_id) { Vec::new() } else { next.addresses.to_vec() }
     }
 
     /// The answer to a worker that knows no heartbeats. It would run every task for the default length.
