@@ -12,7 +12,7 @@ mod send;
 mod verify;
 
 pub(crate) use replication::Replication;
-pub(crate) use send::{Part, push_file, send_file, send_part};
+pub(crate) use send::{COMPRESSORS, Part, push_file, send_file, send_part};
 
 use super::incoming::{CHUNK, Incoming, Upload, failed};
 use longshore_archive::{ArchiveError, Inspection, Limits, inspect};

@@ -7,9 +7,12 @@
 //!
 //! They are not part of the replicated state. This node removes a file [`KEEP`] after its last use, and all of them when it starts.
 
+mod compressed;
+
 use super::blobs::{Part, send_part};
 use super::incoming::{Incoming, Upload};
 use crate::peers::Peers;
+use compressed::Compressed;
 use longshore_storage::DiskSpace;
 use longshore_transport::Stream;
 use longshore_wire::file::{FileContent, FileGet};
@@ -45,6 +48,7 @@ struct Inner {
     disk: DiskSpace,
     next: AtomicU64,
     places: Semaphore,
+    compressing: Semaphore,
     table: Mutex<HashMap<Digest, Arc<Kept>>>,
 }
 
@@ -53,12 +57,14 @@ struct Inner {
 pub(crate) struct Kept {
     /// Empty until it has arrived.
     file: OnceCell<Incoming>,
+    /// Empty until a worker asks for all of it.
+    compressed: OnceCell<Option<Compressed>>,
     used: Mutex<Instant>,
 }
 
 impl Kept {
     fn new(file: Option<Incoming>) -> Arc<Self> {
-        Arc::new(Self { file: OnceCell::new_with(file), used: Mutex::new(Instant::now()) })
+        Arc::new(Self { file: OnceCell::new_with(file), compressed: OnceCell::new(), used: Mutex::new(Instant::now()) })
     }
 
     /// Where it is, once it has arrived.
@@ -79,7 +85,7 @@ impl Files {
             tracing::warn!(folder = %folder.display(), %error, "`longshore file send` will not work over this control node");
         }
         let (next, places, table) = (AtomicU64::new(0), Semaphore::new(PLACES), Mutex::default());
-        Self(Arc::new(Inner { me, peers, folder, disk, next, places, table }))
+        Self(Arc::new(Inner { me, peers, folder, disk, next, places, compressing: Semaphore::new(1), table }))
     }
 
     fn table(&self) -> MutexGuard<'_, HashMap<Digest, Arc<Kept>>> {
@@ -159,6 +165,12 @@ impl Files {
             let kept = self.get(content).await?;
             let gone = || Failure::new(Code::NotFound, "the file is gone");
             let path = kept.path().ok_or_else(gone)?;
+            // A frame cannot be resumed, so the rest of a program is sent like any other file.
+            let compressed = match part {
+                Part { zstd: true, offset: 0, .. } => kept.compressed.get_or_init(|| self.compress(path)).await,
+                _ => &None,
+            };
+            let (path, part) = compressed.as_ref().map_or((path, part), |compressed| compressed.whole(part.rate));
             let sent = send_part(path, &part, &mut stream).await;
             *kept.used() = Instant::now();
             sent
@@ -168,6 +180,15 @@ impl Files {
             tracing::debug!(digest = %content.digest, %failure, "a file was not sent");
             stream.reset(failure);
         }
+    }
+
+    async fn compress(&self, path: &Path) -> Option<Compressed> {
+        // Each needs about 50 MiB.
+        let _alone = self.0.compressing.acquire().await;
+        Compressed::of(path, &self.0.disk).await.unwrap_or_else(|error| {
+            tracing::warn!(path = %path.display(), %error, "a program cannot be compressed in advance; workers download more");
+            None
+        })
     }
 
     /// Removes files that nobody uses any more.

@@ -89,6 +89,11 @@ pub(crate) struct Incoming {
 }
 
 impl Incoming {
+    /// Takes charge of a file that is about to be written.
+    pub(super) const fn at(path: PathBuf) -> Self {
+        Self { path }
+    }
+
     pub(crate) fn path(&self) -> &Path {
         &self.path
     }

@@ -1,6 +1,7 @@
 //! Files for workers and back: `longshore file`.
 
 use crate::harness::cluster::{Cluster, Reach};
+use crate::harness::http;
 use crate::harness::process::{Process, stderr, wait_for};
 use crate::harness::workers::scene;
 use rustix::process::{Pid, Signal, kill_process};
@@ -81,6 +82,29 @@ fn a_file_reaches_all_workers_though_a_control_node_is_killed() {
     fetching.stdout.take().unwrap().read_exact(&mut head).unwrap();
     let fetched = fetching.wait_with_output().unwrap();
     assert!(fetched.status.success() && bytes.starts_with(&head), "{}", stderr(&fetched));
+}
+
+#[test]
+fn a_program_is_compressed_better_than_other_files() {
+    let dir = tempfile::tempdir().unwrap();
+    let (allowed, local) = (dir.path().join("allowed"), dir.path().join("sent"));
+    fs::create_dir(&allowed).unwrap();
+    let (single, _workers) = scene((FILES, allowed.to_str().unwrap()));
+    let bulk_sent = || -> usize {
+        let metrics = String::from_utf8(http::call(single.socket(), "GET", "/metrics", b"").unwrap().body).unwrap();
+        let name = "longshore_session_bytes_total{direction=\"sent\",kind=\"bulk\"} ";
+        metrics.lines().find_map(|line| line.strip_prefix(name)?.parse().ok()).unwrap()
+    };
+    let cost = |bytes: &[u8]| {
+        let before = bulk_sent();
+        fs::write(&local, bytes).unwrap();
+        single.cli().text(&["file", "send", local.to_str().unwrap(), "w1", "--limit-rate", "1MiB"]);
+        assert!(fs::read(allowed.join("sent")).unwrap() == bytes);
+        bulk_sent() - before
+    };
+    let program = fs::read("/bin/ls").unwrap();
+    let (compressed, other) = (cost(&program), cost(&program[1..]));
+    assert!(compressed < other * 19 / 20, "{compressed} bytes for the program, {other} for the other file");
 }
 
 #[test]

@@ -17,7 +17,7 @@ const BLOCK: usize = 64 * 1024;
 /// Bytes in a Zstandard frame. Each frame is compressed alone, so a waiting transfer holds no compressor.
 const FRAME: usize = 256 * 1024;
 /// A transfer to a thousand workers must leave CPUs for Raft.
-static COMPRESSORS: Semaphore = Semaphore::const_new(1);
+pub(crate) static COMPRESSORS: Semaphore = Semaphore::const_new(1);
 /// A receiver that takes nothing for this long has gone. On a slow line, its window opens only every few minutes.
 const IDLE: Duration = Duration::from_secs(600);
 /// Time for the last window to arrive, and for the receiver to unpack and sync the archive.
