@@ -109,6 +109,8 @@ pub(crate) enum Command {
     },
     /// Time to start, memory, idle traffic and failover of two workers, beside Nomad. Needs root and `ip`
     Edge(Edge),
+    /// Bytes of log for a task's restart, and bytes of the program on its way to a worker
+    Sizes,
     /// The other end of a bare connection; started by the benchmarks
     #[command(hide = true)]
     OtherEnd(OtherEnd),

@@ -19,6 +19,7 @@ mod push;
 mod rpc;
 mod session;
 mod simulated;
+mod sizes;
 mod topic;
 mod troy;
 mod workers;
@@ -63,6 +64,7 @@ async fn run(args: Args) -> anyhow::Result<()> {
         Command::Topic(args) => topic::topic(args, pace, &builds).await?,
         Command::Apply { instances } => apply::apply(*instances, pace, &builds).await?,
         Command::Edge(args) => edge::edge(args, pace, &builds).await?,
+        Command::Sizes => sizes::sizes(pace, &builds).await?,
         Command::Troy => troy::troy(pace, &builds).await?,
         Command::OtherEnd(_) => Vec::new(),
     };

@@ -75,6 +75,13 @@ fn the_costs_of_a_worker_are_measured() {
 }
 
 #[test]
+fn a_restart_is_measured_in_the_log_and_a_program_on_the_line() {
+    let cases = cases(&["sizes"]);
+    assert!(cases[0]["ours"]["rate"].as_f64() > Some(0.0) && cases[0]["floor"]["name"] == "alone", "{cases:?}");
+    assert!(cases[1]["ratio"].as_f64().is_some_and(|ratio| ratio < 0.7), "it is compressed: {cases:?}");
+}
+
+#[test]
 fn a_program_that_is_missing_is_named() {
     let output = bench(&["rpc", "--longshore", "/nonexistent"]);
     let said = String::from_utf8_lossy(&output.stderr);

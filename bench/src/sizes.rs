@@ -1,0 +1,85 @@
+//! `sizes`: what a task's restart writes to the Raft log, and what a worker downloads of a new program. Both are read from the
+//! control node's metrics.
+
+use crate::args::{Build, Pace};
+use crate::cluster::Cluster;
+use crate::figures::{Case, Figures, Main, Other};
+use anyhow::Context as _;
+use longshore_api::health;
+use longshore_api::instances::{self, StartFlow};
+use longshore_api::tasks::{self, Task, TaskState};
+use longshore_wire::Transport;
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+
+/// Paused tasks beside the one that restarts.
+const BESIDE: usize = 100;
+const LOG_BYTES: &str = "longshore_raft_log_bytes";
+const BULK_SENT: &str = "longshore_session_bytes_total{direction=\"sent\",kind=\"bulk\"}";
+
+pub(crate) async fn sizes(pace: Pace, builds: &[Build]) -> anyhow::Result<Vec<Case>> {
+    let [build] = builds else { anyhow::bail!("this benchmark measures one build; leave out --against") };
+    let mut cluster = Cluster::start(build, None, 1, &[Transport::Wss]).await?;
+    cluster.add_fleet(1, Transport::Wss).await?;
+    let program = if pace.quick { Path::new("/bin/sh") } else { &build.program };
+    Ok(vec![restart(&mut cluster, pace).await?, download(&cluster, program).await?])
+}
+
+async fn restart(cluster: &mut Cluster, pace: Pace) -> anyhow::Result<Case> {
+    let app = cluster.folder().join("idle");
+    fs::create_dir(&app)?;
+    fs::write(app.join("app.toml"), "name = \"idle\"\nruntime = \"exec\"\n[flows.main]\nentry = [\"./run.sh\"]\n")?;
+    fs::write(app.join("run.sh"), "#!/bin/sh\nexec sleep 900\n")?;
+    fs::set_permissions(app.join("run.sh"), Permissions::from_mode(0o755))?;
+    cluster.run(&["app", "deploy", "idle"]).await?;
+    cluster.run(&["flow", "start", "idle", "--name", "restarted", "--wait"]).await?;
+    let task = cluster.api(0)?.call(tasks::LIST, []).await?.pop().context("the flow has a task")?.task;
+    let alone = restart_bytes(cluster, &task, pace).await?;
+    let count = if pace.quick { 2 } else { BESIDE };
+    for number in 0..count {
+        let flow = StartFlow { instance: Some(format!("held-{number}")), paused: true, ..StartFlow::default() };
+        cluster.api(0)?.call(instances::START, ["idle", "main"]).body(&flow).await?;
+    }
+    cluster.wait(tasks::LIST, |tasks| count_of(tasks, TaskState::Paused) == count).await?;
+    let beside = restart_bytes(cluster, &task, pace).await?;
+    // A killed worker would leave its task behind.
+    cluster.run(&["flow", "stop", "restarted", "--wait"]).await?;
+    let name = format!("log written for one `task restart` beside {count} tasks");
+    let mut case = Case::new(name, "bytes", Main::Rate, &[Other::Floor("alone")]);
+    beside.into_iter().zip(alone).for_each(|(beside, alone)| case.add(vec![beside, alone]));
+    Ok(case)
+}
+
+/// One figure for each round.
+async fn restart_bytes(cluster: &mut Cluster, task: &str, pace: Pace) -> anyhow::Result<Vec<Figures>> {
+    let mut rounds = Vec::new();
+    for _ in 0..pace.rounds {
+        let before = metric(cluster, LOG_BYTES).await?;
+        cluster.run(&["task", "restart", task]).await?;
+        cluster.wait(tasks::LIST, |tasks| count_of(tasks, TaskState::Running) == 1).await?;
+        rounds.push(Figures::value(metric(cluster, LOG_BYTES).await? - before));
+    }
+    Ok(rounds)
+}
+
+fn count_of(tasks: &[Task], state: TaskState) -> usize {
+    tasks.iter().filter(|task| task.state == state).count()
+}
+
+/// `file send` takes the same way as `node upgrade`, and leaves the worker's own program alone.
+async fn download(cluster: &Cluster, program: &Path) -> anyhow::Result<Case> {
+    let before = metric(cluster, BULK_SENT).await?;
+    cluster.run(&["file", "send", &program.to_string_lossy(), "--all"]).await?;
+    let bytes = [metric(cluster, BULK_SENT).await? - before, fs::metadata(program)?.len() as f64];
+    let name = "download of the program, without the headers of TCP and TLS";
+    let mut case = Case::new(name, "MB", Main::Rate, &[Other::Peer("the file".to_owned())]);
+    case.add(bytes.map(|bytes| Figures::value(bytes / 1e6)).to_vec());
+    Ok(case)
+}
+
+async fn metric(cluster: &Cluster, name: &str) -> anyhow::Result<f64> {
+    let text = cluster.api(0)?.call(health::METRICS, []).send().await?.bytes().await?;
+    let value = std::str::from_utf8(&text)?.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok());
+    value.with_context(|| format!("the control node has no metric {name}"))
+}
