@@ -38,7 +38,8 @@ impl<const N: usize, Q: DeserializeOwned + 'static, B> Input<N, Q, B> {
         let uri = if TypeId::of::<Q>() == TypeId::of::<()>() { &Uri::default() } else { &parts.uri };
         let Query(query) = Query::try_from_uri(uri).map_err(|error| Problem::invalid(error.body_text()))?;
         // All reads share the type of this parameter.
-        if spec.path != kv::GET.spec().path
+        if uri.query().is_some()
+            && spec.path != kv::GET.spec().path
             && Query::<ReadQuery>::try_from_uri(uri).is_ok_and(|it| it.consistency == Consistency::Cached)
         {
             return Err(crate::kv::not_cached().into());

@@ -58,6 +58,8 @@ impl Server {
         let Self { socket, router, budget, connections, caller_name } = self;
         let cost = COST.max(budget.limit() / connections.max(1));
         let tls = if let Socket::Tls(_, tls) = &socket { Some(tls.clone()) } else { None };
+        // Builds the routes once. Otherwise axum does it for every request.
+        let router = router.with_state(());
         let responder = Responder { tls, router, stop: stop.clone() };
         let mut running = JoinSet::new();
         loop {
