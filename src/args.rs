@@ -179,6 +179,8 @@ pub(crate) enum Command {
     Version,
     /// Print a completion script for your shell
     Completions(local::Completions),
+    /// Write the man pages of all commands
+    Man(local::Man),
 }
 
 impl Command {

@@ -25,10 +25,12 @@ pub(crate) use snapshot::snapshot;
 
 use crate::args::Args;
 use crate::output::{self, Format};
+use anyhow::Context as _;
 use clap::CommandFactory as _;
 use longshore_control::FEATURE_LEVEL;
 use longshore_wire::handshake::VERSION;
 use serde::Serialize;
+use std::path::Path;
 
 #[derive(Serialize)]
 struct Version {
@@ -55,4 +57,19 @@ pub(crate) fn completions(shell: clap_complete::Shell) -> anyhow::Result<()> {
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut Args::command(), "longshore", &mut script);
     output::raw(&script)
+}
+
+/// `longshore man`
+pub(crate) fn man(dir: &Path) -> anyhow::Result<()> {
+    let mut root = Args::command().disable_help_subcommand(true);
+    root.build();
+    let written = std::fs::create_dir_all(dir).and_then(|()| write_pages(&root, dir));
+    written.with_context(|| format!("cannot write to {}", dir.display()))
+}
+
+fn write_pages(command: &clap::Command, dir: &Path) -> std::io::Result<()> {
+    // By default the footer would have only the last word of the command.
+    let page = clap_mangen::Man::new(command.clone()).source(concat!("Longshore ", env!("CARGO_PKG_VERSION")));
+    page.generate_to(dir)?;
+    command.get_subcommands().filter(|below| !below.is_hide_set()).try_for_each(|below| write_pages(below, dir))
 }

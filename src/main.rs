@@ -87,6 +87,7 @@ async fn dispatch(args: Args) -> anyhow::Result<()> {
         Command::Bench { arguments } => local::bench(&arguments, globals.format()),
         Command::Version => local::version(globals.format()),
         Command::Completions(args) => local::completions(args.shell),
+        Command::Man(args) => local::man(&args.dir),
     }
 }
 

@@ -132,6 +132,13 @@ pub(crate) struct Completions {
     pub(crate) shell: clap_complete::Shell,
 }
 
+/// `longshore man`
+#[derive(Debug, Args)]
+pub(crate) struct Man {
+    /// The folder to write to, for example /usr/local/share/man/man1; created if it does not exist
+    pub(crate) dir: PathBuf,
+}
+
 /// An address of a DNS server; the port may be left out.
 fn nameserver(text: &str) -> Result<SocketAddr, String> {
     const DNS: u16 = 53;

@@ -5,7 +5,7 @@ use super::{Reading, duration};
 use clap::{Args, Subcommand};
 use longshore_control::Batch;
 use longshore_wire::ClusterUri;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// `longshore node`
@@ -111,10 +111,11 @@ not connect within 2 minutes goes back to the old one by itself. Nodes that are 
 )]
 pub(crate) struct Upgrade {
     /// The new program: `longshore` or `longshore-flow`, built for the machines of the nodes
-    pub(crate) file: PathBuf,
-    /// Names, node ids or short ids [default: all nodes]
-    #[arg(value_name = "NODE", conflicts_with = "selector")]
-    pub(crate) nodes: Vec<String>,
+    file: PathBuf,
+    /// With a `/`: the same program for another architecture; each node gets the file for its own. Otherwise a name, node id or
+    /// short id [default: all nodes]
+    #[arg(value_name = "FILE|NODE")]
+    words: Vec<String>,
     /// All nodes that this picks, for example `dc=eu && !gpu`
     #[arg(long = "where", value_parser = super::selector, value_name = "SELECTOR")]
     pub(crate) selector: Option<String>,
@@ -124,6 +125,18 @@ pub(crate) struct Upgrade {
     /// Begin no further wave when more nodes than this have failed
     #[arg(long, value_name = "N", default_value_t = 0)]
     pub(crate) max_failures: usize,
+}
+
+impl Upgrade {
+    /// The files and the nodes. No node has a `/` in its name.
+    pub(crate) fn files_and_nodes(&self) -> Result<(Vec<&Path>, Vec<&str>), &'static str> {
+        let (more, nodes): (Vec<&str>, Vec<&str>) =
+            self.words.iter().map(String::as_str).partition(|word| word.contains('/'));
+        if self.selector.is_some() && !nodes.is_empty() {
+            return Err("give either nodes or --where; a further file needs a `/` in its path");
+        }
+        Ok(([self.file.as_path()].into_iter().chain(more.into_iter().map(Path::new)).collect(), nodes))
+    }
 }
 
 /// `longshore node drain`

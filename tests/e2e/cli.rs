@@ -5,3 +5,4 @@ mod conventions;
 mod cut_off;
 mod dev;
 mod guides;
+mod man;

@@ -1,5 +1,6 @@
 //! Packages, upgrades, feature levels and migration.
 
+mod architectures;
 mod debian_package;
 mod feature_levels;
 mod migration;

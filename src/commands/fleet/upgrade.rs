@@ -4,8 +4,13 @@
 //! all nodes get the program ─▶ control nodes, one by one, the leader last ─▶ workers, wave after wave
 //! ```
 //!
+//! With several files, each node gets the one for its architecture, in the same order.
+//!
 //! Only this command knows how far it is. When it ends early, no further node begins, and those that have begun finish by themselves.
 //! The same command goes on later: a node that runs the program already says so.
+
+mod binaries;
+mod choice;
 
 use super::summary::{Summary, some};
 use super::{Answers, Received, labelled, name};
@@ -13,7 +18,9 @@ use crate::args::node::Upgrade;
 use crate::commands::Remote;
 use crate::error::{Exit, Failed};
 use crate::output::{self, Format, Progress};
-use anyhow::Context as _;
+use binaries::Binary;
+use futures_util::future::{join_all, try_join_all};
+use futures_util::{TryStreamExt as _, stream};
 use longshore_api::cluster::{self, Member, MemberRole};
 use longshore_api::files::UploadedFile;
 use longshore_api::nodes::{self, Node, NodeQuery};
@@ -21,7 +28,7 @@ use longshore_api::requests::{NodeError, NodeResult};
 use longshore_api::upgrades::{self, NodeUpgrade, UpgradeLine, UpgradePhase};
 use longshore_api::{Code, Outcome};
 use std::collections::HashMap;
-use std::fs::File;
+use std::path::Path;
 use std::time::Duration;
 use tokio::signal::ctrl_c;
 use tokio::time::{Instant, sleep};
@@ -40,13 +47,17 @@ struct Target {
     id: String,
     name: String,
     is_control: bool,
+    /// As it has reported it, or named it when asked.
+    arch: Option<String>,
+    /// Its index in [`Rollout::programs`], once that is chosen.
+    program: usize,
 }
 
 /// How far the upgrade is.
 struct Rollout<'a> {
     remote: &'a Remote,
-    /// The program, as the API knows it.
-    program: UploadedFile,
+    /// The files that some node needs, as the API knows them.
+    programs: Vec<UploadedFile>,
     summary: Summary,
     /// Nodes that have failed. Those that are away do not count.
     failures: usize,
@@ -56,19 +67,24 @@ struct Rollout<'a> {
 }
 
 pub(crate) async fn upgrade(remote: &Remote, args: &Upgrade) -> anyhow::Result<()> {
-    let targets = targets(remote, args).await?;
-    let program = upload(remote, args).await?;
-    if targets.values().any(|node| node.is_control) {
-        output::say("the installed CLI is not replaced: install the new one wherever `snapshot save` runs");
-    }
+    let (files, names) = args.files_and_nodes().map_err(Failed::usage)?;
+    let mut targets = targets(remote, &names, args.selector.as_deref()).await?;
+    let binaries = Binary::open_all(&files)?;
     let mut rollout = Rollout {
         remote,
-        program,
+        programs: Vec::new(),
         summary: Summary::of("nodes", targets.len()),
         failures: 0,
         max_failures: args.max_failures,
         waiting: Vec::new(),
     };
+    if binaries.len() > 1 {
+        rollout.ask_architectures(&mut targets).await?;
+    }
+    let targets = rollout.upload(binaries, targets).await?;
+    if targets.values().any(|node| node.is_control) {
+        output::say("the installed CLI is not replaced: install the new one wherever `snapshot save` runs");
+    }
     let stopped = tokio::select! {
         biased;
         _ = ctrl_c() => Err("stopped by Ctrl-C; nodes that have begun finish by themselves".to_owned()),
@@ -84,40 +100,39 @@ pub(crate) async fn upgrade(remote: &Remote, args: &Upgrade) -> anyhow::Result<(
 }
 
 /// The nodes that are meant, by their ids.
-async fn targets(remote: &Remote, args: &Upgrade) -> anyhow::Result<HashMap<String, Target>> {
+async fn targets(remote: &Remote, names: &[&str], selector: Option<&str>) -> anyhow::Result<HashMap<String, Target>> {
     let mut nodes = Vec::new();
-    if args.nodes.is_empty() {
-        let query = NodeQuery { selector: args.selector.clone(), ..NodeQuery::default() };
+    if names.is_empty() {
+        let query = NodeQuery { selector: selector.map(str::to_owned), ..NodeQuery::default() };
         nodes = remote.api.call(nodes::LIST, []).query(&query).await?;
     }
-    for node in &args.nodes {
-        let found = remote.api.call(nodes::SHOW, [node]).await?;
+    for node in names {
+        let found = match remote.api.call(nodes::SHOW, [node]).await {
+            Err(error) if Path::new(node).is_file() => {
+                return Err(Failed::from(error).with_advice(&format!("for the file, write ./{node}")).into());
+            }
+            found => found?,
+        };
         // A name means both roles of a machine, so that its control node gets the quorum check.
         if let Some(other) = found.other_role.as_ref().filter(|_| found.name.eq_ignore_ascii_case(node)) {
             nodes.push(remote.api.call(nodes::SHOW, [&other.id]).await?);
         }
         nodes.push(found);
     }
-    let target =
-        |node: &Node| Target { id: node.id.clone(), name: output::plain(&node.name), is_control: node.is_control() };
+    let target = |node: &Node| Target {
+        id: node.id.clone(),
+        name: output::plain(&node.name),
+        is_control: node.is_control(),
+        arch: binaries::reported_arch(node),
+        program: 0,
+    };
     match nodes.as_slice() {
         [] => {
-            let selector = output::plain(args.selector.as_deref().unwrap_or_default());
+            let selector = output::plain(selector.unwrap_or_default());
             Err(Failed::new(Exit::NotFound, format!("no node matches `{selector}`")).into())
         }
         nodes => Ok(nodes.iter().map(target).map(|node| (node.id.clone(), node)).collect()),
     }
-}
-
-/// Gives the program to a control node.
-async fn upload(remote: &Remote, args: &Upgrade) -> anyhow::Result<UploadedFile> {
-    let shown = args.file.display();
-    let local = File::open(&args.file).with_context(|| format!("cannot read {shown}"))?;
-    let about = local.metadata().with_context(|| format!("cannot read {shown}"))?;
-    if !about.is_file() {
-        return Err(Failed::usage(format!("{shown} is not a file")).into());
-    }
-    super::upload(remote, local, about.len(), shown).await
 }
 
 impl<'a> Rollout<'a> {
@@ -152,14 +167,26 @@ impl<'a> Rollout<'a> {
 
     /// Has all nodes get the program and look whether it runs there.
     async fn send(&mut self, mut targets: HashMap<String, Target>) -> anyhow::Result<()> {
-        let size = self.program.size;
-        output::say(&format!("sending the program ({}); each node checks that it runs there", output::size(size)));
-        let total = size.saturating_mul(targets.len() as u64);
-        let (mut progress, mut received) = (Progress::new("sending the program", total), Received::new(size));
-        let mut answers = self.ask(targets.keys(), false).await?;
-        answers.idle = SILENCE;
-        while let Some(line) = answers.next().await? {
-            progress.set(received.add(&line.result, line.received));
+        if targets.is_empty() {
+            return Ok(());
+        }
+        let sizes: Vec<String> = self.programs.iter().map(|program| output::size(program.size)).collect();
+        output::say(&format!("sending the program ({}); each node checks that it runs there", sizes.join(", ")));
+        let total = targets.values().map(|node| self.programs[node.program].size).sum();
+        let mut progress = Progress::new("sending the program", total);
+        let mut received: Vec<Received> = self.programs.iter().map(|program| Received::new(program.size)).collect();
+        // All at once: a control node drops an upload that is unused for 10 minutes.
+        let requests = self.by_program(targets.values()).map(|(program, nodes)| self.ask(program, nodes, false));
+        let mut lines = stream::select_all(try_join_all(requests).await?.into_iter().map(|answers| {
+            let next = async |mut answers: Answers<'a, UpgradeLine>| {
+                anyhow::Ok(answers.next().await?.map(|line| (line, answers)))
+            };
+            Box::pin(stream::try_unfold(answers, next))
+        }));
+        while let Some(line) = lines.try_next().await? {
+            let Some(target) = targets.get(&line.result.node) else { continue };
+            received[target.program].add(&line.result, line.received);
+            progress.set(received.iter().map(|program| program.sum).sum());
             if line.result.outcome.is_none() {
                 continue;
             }
@@ -222,32 +249,45 @@ impl<'a> Rollout<'a> {
         }
         for node in nodes {
             let detail = format!("it is not back after {} minutes; its log says more", BACK.as_secs() / 60);
-            let error = Some(NodeError { code: Code::Timeout, detail, outcome: None });
-            let result =
-                NodeResult { node: node.id, node_name: Some(node.name), outcome: Some(Outcome::Unknown), error };
-            let _ = self.end(&UpgradeLine { result, ..UpgradeLine::default() }, false);
+            let _ = self.end(&failure(node, Outcome::Unknown, Code::Timeout, detail), false);
         }
     }
 
     /// How far nodes are. Those that say nothing now are left out: the control node that is asked may be away itself.
     async fn states(&self, nodes: &[Target]) -> Vec<UpgradeLine> {
-        let mut lines = Vec::new();
-        if let Ok(mut answers) = self.ask(nodes.iter().map(|node| &node.id), true).await {
-            while let Ok(Some(line)) = answers.next().await {
-                lines.push(line);
+        let requests = self.by_program(nodes.iter()).map(|(program, nodes)| async move {
+            let mut lines = Vec::new();
+            if let Ok(mut answers) = self.ask(program, nodes, true).await {
+                while let Ok(Some(line)) = answers.next().await {
+                    lines.push(line);
+                }
             }
-        }
-        lines
+            lines
+        });
+        join_all(requests).await.into_iter().flatten().collect()
     }
 
-    async fn ask<'b>(
+    /// Groups nodes by the program that they get.
+    fn by_program<'b>(
+        &'b self,
+        nodes: impl Iterator<Item = &'b Target>,
+    ) -> impl Iterator<Item = (&'b UploadedFile, Vec<&'b Target>)> {
+        let mut groups = vec![Vec::new(); self.programs.len()];
+        nodes.for_each(|node| groups[node.program].push(node));
+        self.programs.iter().zip(groups).filter(|(_, nodes)| !nodes.is_empty())
+    }
+
+    async fn ask(
         &self,
-        nodes: impl Iterator<Item = &'b String>,
+        program: &UploadedFile,
+        nodes: Vec<&Target>,
         start: bool,
     ) -> anyhow::Result<Answers<'a, UpgradeLine>> {
-        let UploadedFile { sha256, size, holder } = self.program.clone();
-        let request = NodeUpgrade { nodes: nodes.cloned().collect(), sha256, size, holder: Some(holder), start };
-        Answers::open(self.remote, self.remote.api.call(upgrades::UPGRADE, []).body(&request)).await
+        let UploadedFile { sha256, size, holder } = program.clone();
+        let nodes = nodes.into_iter().map(|node| node.id.clone()).collect();
+        let request = NodeUpgrade { nodes, sha256, size, holder: Some(holder), start };
+        let answers = Answers::open(self.remote, self.remote.api.call(upgrades::UPGRADE, []).body(&request)).await?;
+        Ok(if start { answers } else { Answers { idle: SILENCE, ..answers } })
     }
 
     /// Notes and prints what became of a node.
@@ -264,6 +304,13 @@ impl<'a> Rollout<'a> {
             (_, None) => Ok(()),
         }
     }
+}
+
+/// The line for a node that has not sent one itself.
+fn failure(node: Target, outcome: Outcome, code: Code, detail: String) -> UpgradeLine {
+    let error = Some(NodeError { code, detail, outcome: None });
+    let result = NodeResult { node: node.id, node_name: Some(node.name), outcome: Some(outcome), error };
+    UpgradeLine { result, ..UpgradeLine::default() }
 }
 
 /// Whether a node could not be asked now.

@@ -1,0 +1,135 @@
+//! The files of `node upgrade`, and the architectures of files and nodes, named as in the label `arch`.
+
+use crate::commands::Remote;
+use crate::error::Failed;
+use anyhow::Context as _;
+use longshore_api::files::{self, UploadedFile};
+use longshore_api::nodes::Node;
+use longshore_api::requests::NodeError;
+use std::fs::File;
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
+
+/// Control nodes report no architecture, nor do workers before 0.3. But every release names its own when it refuses a file. So
+/// they get this one, which spares a metered line the download of a wrong binary.
+const PROBE: &[u8] = b"#!/bin/sh\nexit 1\n";
+
+/// An ELF header up to and including `e_machine`.
+type Header = [u8; 20];
+
+/// A local file.
+pub(super) struct Binary {
+    pub(super) path: PathBuf,
+    /// `None` for a single file: it goes to every node, and may be a script.
+    pub(super) arch: Option<&'static str>,
+    file: File,
+    size: u64,
+}
+
+impl Binary {
+    /// Opens one file, or several for different architectures.
+    pub(super) fn open_all(paths: &[&Path]) -> anyhow::Result<Vec<Self>> {
+        let mut binaries: Vec<Self> = Vec::new();
+        for path in paths {
+            let mut binary = Self::open(path)?;
+            if paths.len() > 1 {
+                let arch = binary.read_arch()?;
+                if let Some(other) = binaries.iter().find(|other| other.arch == Some(arch)) {
+                    let (other, path) = (other.path.display(), path.display());
+                    let why = format!("{other} and {path} are both for {arch}; give one file for each architecture");
+                    return Err(Failed::usage(why).into());
+                }
+                binary.arch = Some(arch);
+            }
+            binaries.push(binary);
+        }
+        Ok(binaries)
+    }
+
+    /// Whether it is the file for a node of this architecture.
+    pub(super) fn fits(&self, arch: Option<&str>) -> bool {
+        self.arch.is_none() || self.arch == arch
+    }
+
+    /// Gives it to a control node.
+    pub(super) async fn upload(self, remote: &Remote) -> anyhow::Result<UploadedFile> {
+        super::super::upload(remote, self.file, self.size, self.path.display()).await
+    }
+
+    fn open(path: &Path) -> anyhow::Result<Self> {
+        let shown = path.display();
+        let file = File::open(path).with_context(|| format!("cannot read {shown}"))?;
+        let about = file.metadata().with_context(|| format!("cannot read {shown}"))?;
+        if !about.is_file() {
+            return Err(Failed::usage(format!("{shown} is not a file")).into());
+        }
+        Ok(Self { path: path.to_owned(), arch: None, file, size: about.len() })
+    }
+
+    fn read_arch(&self) -> anyhow::Result<&'static str> {
+        let (mut header, shown) = (Header::default(), self.path.display());
+        self.file.read_at(&mut header, 0).with_context(|| format!("cannot read {shown}"))?;
+        let why =
+            || format!("{shown} is not an ELF binary of a known architecture, so it cannot be one of several files");
+        Ok(elf_arch(&header).ok_or_else(|| Failed::usage(why()))?)
+    }
+}
+
+/// The architecture that a node has reported. Not its label `arch`, which an operator may have set to anything.
+pub(super) fn reported_arch(node: &Node) -> Option<String> {
+    node.platform.split(',').find_map(|label| label.trim().strip_prefix("arch=")).map(str::to_owned)
+}
+
+/// Uploads a file that every node refuses. See [`refused_arch`].
+pub(super) async fn upload_probe(remote: &Remote) -> anyhow::Result<UploadedFile> {
+    Ok(remote.api.call(files::UPLOAD, []).upload(PROBE, PROBE.len() as u64).await?)
+}
+
+/// The architecture that a node names when it refuses a file.
+pub(super) fn refused_arch(error: &NodeError) -> Option<String> {
+    let (_, rest) = error.detail.split_once("the file is not Longshore for this machine (")?;
+    rest.split_once(')').map(|(arch, _)| arch.to_owned())
+}
+
+fn elf_arch(header: &Header) -> Option<&'static str> {
+    let (is_64_bit, machine) = match *header {
+        [0x7f, b'E', b'L', b'F', class, 1, .., low, high] | [0x7f, b'E', b'L', b'F', class, 2, .., high, low] => {
+            (class == 2, u16::from_le_bytes([low, high]))
+        }
+        _ => return None,
+    };
+    Some(match (machine, is_64_bit) {
+        (3, false) => "x86",
+        (8, false) => "mips",
+        (8, true) => "mips64",
+        (20, false) => "powerpc",
+        (21, true) => "powerpc64",
+        (22, true) => "s390x",
+        (40, false) => "arm",
+        (62, true) => "x86_64",
+        (183, true) => "aarch64",
+        (243, true) => "riscv64",
+        (258, true) => "loongarch64",
+        _ => return None,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_elf_header_gives_the_name_that_a_node_reports() {
+        let own = Binary::open(&std::env::current_exe().unwrap()).unwrap();
+        assert_eq!(own.read_arch().unwrap(), std::env::consts::ARCH);
+        for (header, expected) in [
+            (b"\x7fELF\x02\x01\x01\0\0\0\0\0\0\0\0\0\x03\0\xb7\0", Some("aarch64")),
+            (b"\x7fELF\x01\x01\x01\0\0\0\0\0\0\0\0\0\x03\0\x28\0", Some("arm")),
+            (b"\x7fELF\x02\x02\x01\0\0\0\0\0\0\0\0\0\0\x03\0\x16", Some("s390x")),
+            (b"\x7fELF\x02\x01\x01\0\0\0\0\0\0\0\0\0\x03\0\xff\xff", None),
+            (b"#!/bin/sh\necho 1234\n", None),
+        ] {
+            assert_eq!(elf_arch(header), expected);
+        }
+    }
+}

@@ -1,0 +1,140 @@
+//! `node upgrade` with a file for each architecture. `just test-arm64` does the same with a real arm64 worker.
+
+use crate::harness::binaries::{GOOD, program, script};
+use crate::harness::process::{Cli, PATIENCE, Process, stderr, wait_for};
+use crate::harness::raw_client::{connect, run};
+use crate::harness::single::Single;
+use crate::harness::workers::{worker, works};
+use bytes::Bytes;
+use longshore_transport::{Identity, Keyring, Request, Secret, Service, Session, SessionOptions, client_handshake};
+use longshore_wire::task::NodeState;
+use longshore_wire::worker::{Attach, Report};
+use longshore_wire::{Epoch, NodeId, RequestId, Role, Transport, class, encode};
+use std::env::consts::ARCH;
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+use std::sync::Arc;
+
+const S390X: u8 = 22;
+const POWERPC64: u8 = 21;
+
+/// An ELF binary for this machine that runs `script`. It is much smaller than the real one.
+fn native(script: &str) -> String {
+    let (source, binary) = (format!("{script}.c"), format!("{script}.elf"));
+    let main = format!("#include <unistd.h>\nint main(int argc, char **argv) {{ return execv({script:?}, argv); }}\n");
+    fs::write(&source, main).unwrap();
+    assert!(Command::new("cc").args(["-o", &binary, &source]).status().unwrap().success());
+    binary
+}
+
+/// The ELF header of a binary for another machine.
+fn foreign(folder: &Path, machine: u8) -> String {
+    let path = folder.join(format!("machine-{machine}"));
+    fs::write(&path, [&b"\x7fELF\x02\x02\x01\0\0\0\0\0\0\0\0\0\0\0\0"[..], &[machine]].concat()).unwrap();
+    path.to_str().unwrap().to_owned()
+}
+
+fn start_worker(single: &Single) -> Process {
+    let mut process = worker(single, "w1", &single.wss(), "");
+    process.start(&[]);
+    works(single, "w1");
+    process
+}
+
+struct Agreeable;
+
+impl Service for Agreeable {
+    fn request(&self, _: &Session, request: Request) {
+        request.reply(Ok(Bytes::new()));
+    }
+}
+
+/// Registers the worker `board`, which reports `riscv64`.
+async fn attach_board(single: &Single) -> Session {
+    let me = Identity::new(NodeId::from_u128(7), Role::Worker, "test", "0");
+    let secret = Secret::from_bytes(single.secret("worker.secret").as_bytes()).unwrap();
+    let link = connect(single, Transport::Tcp).await;
+    let proven = client_handshake(link, &me, &Keyring::new(secret, "worker".to_owned())).await.unwrap();
+    let session = Session::start(proven, SessionOptions::default(), Arc::new(Agreeable));
+    let attach = Attach {
+        name: "board".to_owned(),
+        boot: RequestId::from_u128(1),
+        labels: Default::default(),
+        platform: "arch=riscv64, os=linux".parse().unwrap(),
+        release: "0".to_owned(),
+        runtimes: Vec::new(),
+        epoch: Epoch(0),
+        published: Vec::new(),
+        ephemeral: false,
+        level: 8,
+        report: Report { state: NodeState::Ready, tasks: Vec::new(), archives: Vec::new() },
+    };
+    session.request(class::ATTACH, encode(&attach), PATIENCE).await.unwrap();
+    session
+}
+
+fn wait_platform(cli: &Cli, name: &str) {
+    wait_for("the worker's platform", || {
+        let node = cli.try_json(&["node", "show", name])?;
+        if node["platform"].is_string() { Ok(()) } else { Err(node.to_string()) }
+    });
+}
+
+/// The exit code, standard output and standard error.
+fn upgrade(cli: &Cli, words: &[&str]) -> (Option<i32>, String, String) {
+    let output = cli.run(&[&["node", "upgrade"], words].concat());
+    (output.status.code(), String::from_utf8_lossy(&output.stdout).into_owned(), stderr(&output))
+}
+
+#[test]
+fn each_node_gets_the_file_for_its_architecture() {
+    let single = Single::start();
+    let (cli, folder, worker) = (single.cli(), single.dir.path(), start_worker(&single));
+    let (good, other) = (native(&program(folder, "good", 99, GOOD)), foreign(folder, S390X));
+    wait_platform(&cli, "w1");
+    // The label is the operator's, and says nothing about the binary.
+    cli.text(&["node", "label", "w1", "arch=s390x"]);
+
+    for (words, code, why) in [
+        (&[&*good, &*other, &*good][..], 2, &*format!("are both for {ARCH}")),
+        (&[&good, &script(folder, "script", "true")], 2, "script is not an ELF binary"),
+        (&[&good, &other, "w1", "--where", "role=worker"], 2, "either nodes or --where"),
+        (&[&good, "Cargo.toml"], 3, "./Cargo.toml"),
+        (&[&other, &foreign(folder, POWERPC64)], 1, &format!("no file is for its architecture, {ARCH}")),
+    ] {
+        let (exit, _, said) = upgrade(&cli, words);
+        assert!(exit == Some(code) && said.contains(why), "{words:?}: {exit:?}: {said}");
+    }
+
+    run(async {
+        let _board = attach_board(&single).await;
+        wait_platform(&cli, "board");
+    });
+    let (exit, _, said) = upgrade(&cli, &[&other, &good]);
+    assert!(said.contains("board: no file is for its architecture, riscv64"), "{said}");
+    assert!(exit == Some(1) && said.contains("nothing was stopped anywhere"), "{said}");
+    assert!(![&worker, &single.control].iter().any(|node| node.log().contains("goes on with a new program")));
+
+    let (exit, upgraded, said) = upgrade(&cli, &[&other, &good, "--max-failures", "1"]);
+    assert_eq!(upgraded, "control-1 | runs release 9.0.0\nw1 | runs release 9.0.0\n", "{said}");
+    assert!(exit == Some(1) && said.contains("3 nodes: 2 done, 1 not done"), "{said}");
+
+    works(&single, "w1");
+    let runtime = native(&script(folder, "runtime", "echo longshore-flow 9"));
+    let upgraded = cli.text(&["node", "upgrade", &runtime, &other, "--where", "name=w1"]);
+    assert_eq!(upgraded, "w1 | runs release 9 of longshore-flow in new tasks\n");
+}
+
+#[test]
+fn a_worker_without_a_known_architecture_is_asked_for_it() {
+    // Below level 6 the cluster stores no platform, as for a worker of 0.1 or 0.2.
+    let single = Single::start_with(|_, _| "[control]\nfeature_level = 5\n".to_owned());
+    let (cli, folder, _worker) = (single.cli(), single.dir.path(), start_worker(&single));
+    assert!(cli.json(&["node", "show", "w1"])["platform"].is_null());
+    let (good, other) = (native(&program(folder, "good", 99, GOOD)), foreign(folder, S390X));
+    for _ in 0..2 {
+        assert_eq!(cli.text(&["node", "upgrade", &other, "w1", &good]), "w1 | runs release 9.0.0\n");
+        works(&single, "w1");
+    }
+}
