@@ -38,6 +38,8 @@ const SERVICE: &str = "longshore-worker";
 /// The secret of the worker, and the one that a join has not finished with.
 const SECRET: &str = "worker.secret";
 const PENDING: &str = "worker.secret.new";
+/// Where the shared secret that `init` wrote is kept.
+const SHARED: &str = "worker.secret.old";
 /// Time between two looks at the new worker.
 const POLL: Duration = Duration::from_millis(200);
 /// More than any token has, in bytes.
@@ -100,8 +102,12 @@ async fn configure(args: &Join, token: &JoinToken, file: &Path) -> anyhow::Resul
     };
     let mut draft = Draft::new(file, text)?;
     let config = draft.apply(args)?;
-    if existing.is_some() && cluster::is_member(&config).await? {
-        output::say("this machine has joined already, and keeps its credential");
+    // The cluster accepts the shared secret that `init` leaves, but a worker that has never run has not joined with it.
+    let is_template = config.auth.credential == Role::Worker.name() && stored_node_id(&config.node.data_dir).is_none();
+    if existing.is_some() && !is_template && cluster::is_member(&config).await? {
+        output::say(
+            "this machine has joined already, and keeps its credential. The token was not used: if the worker lacks its labels, set them with `longshore node label`",
+        );
         drop(fs::remove_file(&pending));
         return Ok(Joined { name, credential: config.auth.credential, is_changed: draft.install(file)? });
     }
@@ -114,6 +120,11 @@ async fn configure(args: &Join, token: &JoinToken, file: &Path) -> anyhow::Resul
         make_folder(data)?;
         let stored = Tickets::open(data).put(Keyring::new(secret, credential.clone()).fingerprint(), &ticket);
         stored.with_context(|| format!("cannot write to {}", data.display()))?;
+    }
+    // It may be the only copy of a secret that other workers share.
+    if is_template && let Some(shared) = fs::read_to_string(args.dir.join(SECRET)).ok().filter(|old| *old != line) {
+        write(&args.dir.join(SHARED), &shared)?;
+        output::say(&format!("this machine gets a credential of its own; the shared secret is now in {SHARED}"));
     }
     write(&args.dir.join(SECRET), &line)?;
     draft.set("auth", "credential", &credential)?;
