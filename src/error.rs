@@ -1,5 +1,7 @@
 //! How a command fails: one sentence on standard error, and an exit code that scripts can rely on.
 
+mod certificate;
+
 use longshore_api::{self as api, ErrorKind};
 use longshore_wire::{Code, Failure, Outcome};
 use std::fmt;
@@ -155,7 +157,13 @@ pub(crate) fn explain(error: &api::Error) -> String {
     let hint =
         "start a control node (`longshore run` or `longshore dev`), or name a running one with --api or LONGSHORE_API";
     match error.kind() {
-        ErrorKind::Connect if let Some(advice) = certificate_advice(error.message()) => format!("{error}; {advice}"),
+        ErrorKind::Connect if let Some(text) = certificate::explain(error.message()) => text,
+        // A TLS alert is no HTTP response.
+        ErrorKind::Connect | ErrorKind::Transport if error.message().contains("invalid HTTP version") => {
+            let text = error.to_string().replace("; its port is normally 8138", "");
+            let text = text.replace("this is not the address of an API", "the answer is not HTTP");
+            format!("{text}; if the API uses TLS, write https:// instead of http://. Its port is normally 8138")
+        }
         ErrorKind::Connect if let Some(name) = CONTEXT.get() => {
             format!("{error}; no control node of the context '{name}' can be reached")
         }
@@ -168,31 +176,6 @@ pub(crate) fn explain(error: &api::Error) -> String {
         }
         _ => error.to_string(),
     }
-}
-
-/// What to do about a certificate that rustls has refused.
-fn certificate_advice(message: &str) -> Option<String> {
-    let says = |parts: &[&str]| parts.iter().any(|part| message.contains(part));
-    // A CA with the same name and another key, such as another node's own certificate, leads to a bad signature.
-    if says(&["UnknownIssuer", "BadSignature", "no valid CA certificate"]) {
-        let how = match CONTEXT.get() {
-            Some(name) => format!("save it with `longshore context add {name} --replace … --ca-file FILE`"),
-            None => "set SSL_CERT_FILE=FILE, or save it with `longshore context add … --ca-file FILE`".to_owned(),
-        };
-        return Some(format!(
-            "the certificate is not trusted. Get the certificate of its CA, or a copy of tls.crt from that control node's data directory, and {how}"
-        ));
-    }
-    let advice = if says(&["not valid for name", "NotValidForName"]) {
-        "use a name that the certificate contains; a node's own certificate has the hosts of its listen.advertise and listen.uri"
-    } else if says(&["CaUsedAsEndEntity"]) {
-        "the control node shows a CA certificate; give it a server certificate (basicConstraints CA:FALSE) in tls.cert_file"
-    } else if says(&["invalid peer certificate"]) {
-        "check this machine's clock, or renew the control node's certificate (tls.cert_file)"
-    } else {
-        return None;
-    };
-    Some(advice.to_owned())
 }
 
 #[cfg(test)]

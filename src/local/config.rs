@@ -3,6 +3,7 @@
 use crate::args::local::{Config, ConfigFile};
 use crate::output::{self, Format};
 use crate::run;
+use longshore_transport::ServerTls;
 use serde::Serialize;
 use std::path::Path;
 
@@ -22,9 +23,19 @@ pub(crate) fn config(args: &Config, format: Format) -> anyhow::Result<()> {
     }
 }
 
+/// Only a warning: workers that bind or pin the connection accept such a certificate.
+pub(super) fn warn_of_ca(shown: Option<&ServerTls>) {
+    if shown.is_some_and(ServerTls::is_ca) {
+        output::say(
+            "warning: tls.cert_file is a CA certificate, which the CLI and nodes with tls.verify = \"ca\" or \"system\" refuse. \
+             Make a server certificate: add `-addext basicConstraints=critical,CA:FALSE` to `openssl req -x509`",
+        );
+    }
+}
+
 fn check(file: &ConfigFile, format: Format) -> anyhow::Result<()> {
     let config = run::load(file)?;
-    run::check_certificates(&config)?;
+    warn_of_ca(run::check_certificates(&config)?.as_ref());
     for secret in [Some(&config.auth.secret_file), config.auth.worker_secret_file.as_ref()].into_iter().flatten() {
         longshore_transport::Secret::from_file(secret)?;
     }

@@ -60,8 +60,11 @@ impl Problem {
 
 pub(crate) async fn doctor(args: &ConfigFile, format: Format) -> anyhow::Result<()> {
     let config = run::load(args)?;
-    if let Err(error) = run::check_certificates(&config) {
-        output::say(&format!("certificates: {error}; a running node keeps the old ones, but a new start fails"));
+    match run::check_certificates(&config) {
+        Ok(shown) => super::config::warn_of_ca(shown.as_ref()),
+        Err(error) => {
+            output::say(&format!("certificates: {error}; a running node keeps the old ones, but a new start fails"));
+        }
     }
     let discovery = Discovery::new(run::resolver(&config));
     let probe = Probe::new(&config)?;

@@ -176,16 +176,16 @@ fn listeners(config: &Config, data_dir: &Path) -> anyhow::Result<Vec<Listen>> {
 }
 
 /// Reads the files of `[tls]` as a start does, and a node's own certificate, if it has made one.
-pub(crate) fn check_certificates(config: &Config) -> Result<(), TlsError> {
+pub(crate) fn check_certificates(config: &Config) -> Result<Option<ServerTls>, TlsError> {
     let tls = &config.tls;
     ClientTls::new(trust(config))?;
     let data = &config.node.data_dir;
     let folder = if config.node.roles.len() > 1 { data.join(Role::Control.name()) } else { data.clone() };
     let own = (folder.join("tls.crt"), folder.join("tls.key"));
     match (&tls.cert_file, &tls.key_file) {
-        (Some(cert), Some(key)) => ServerTls::with_password(cert, key, tls.key_password_file.as_deref()).map(drop),
-        _ if own.0.exists() => ServerTls::from_files(own.0, own.1).map(drop),
-        _ => Ok(()),
+        (Some(cert), Some(key)) => ServerTls::with_password(cert, key, tls.key_password_file.as_deref()).map(Some),
+        _ if own.0.exists() => ServerTls::from_files(own.0, own.1).map(Some),
+        _ => Ok(None),
     }
 }
 

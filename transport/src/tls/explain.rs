@@ -65,6 +65,10 @@ impl Check {
             CertificateError::ApplicationVerificationFailure => format!(
                 "its certificate is none of those in tls.pin_file {file}; if it was renewed, add the new one to the file; if not, there is a man in the middle"
             ),
+            // rustls does not export this error's type.
+            CertificateError::Other(other) if format!("{other:?}").contains("CaUsedAsEndEntity") => {
+                "its certificate is a CA certificate; make one with basicConstraints CA:FALSE, or use tls.verify = \"pin\" or \"binding\"".to_owned()
+            }
             other => format!("its certificate cannot be accepted ({other}); make a new one, or use tls.verify = \"pin\" or \"binding\""),
         }
     }

@@ -138,6 +138,12 @@ impl ServerTls {
         not_after(self.current.get().cert.first()?).map(|end| end.timestamp())
     }
 
+    /// Whether the certificate is a CA's (`CA:TRUE`), which rustls does not accept from a server.
+    pub fn is_ca(&self) -> bool {
+        let current = self.current.get();
+        current.cert.first().is_some_and(|der| x509_parser::parse_x509_certificate(der).is_ok_and(|(_, it)| it.is_ca()))
+    }
+
     /// Opens TLS on a connection that is not for a session, such as HTTP.
     ///
     /// # Errors
