@@ -5,7 +5,7 @@ import { asApiError, may } from "./api.js";
 import { sentence } from "./format.js";
 import { html } from "./html.js";
 import { refresh, useEvent } from "./live.js";
-import { submitted } from "./parts.js";
+import { prose, submitted } from "./parts.js";
 
 /** @import { Content } from "./html.js" */
 /**
@@ -46,7 +46,7 @@ export function Questions() {
   };
   return html`
     ${question && html`<${Dialog} question=${question} tell=${tell} onClose=${() => setQuestion(null)} />`}
-    <div class="toast" role="status">${result}</div>`;
+    <div class="toast" role="status">${result && prose(result)}</div>`;
 }
 
 /** @param {{question: Question, tell: (text: string) => void, onClose: () => void}} props */
@@ -70,7 +70,7 @@ function Dialog({ question, tell, onClose }) {
       <form onSubmit=${run}>
         <h2 id="question">${question.title}</h2>
         ${question.children}
-        ${error && html`<p class="error" role="alert">${error}</p>`}
+        ${error && html`<p class="error" role="alert">${prose(error)}</p>`}
         <div class="tools">
           <button type="button" autofocus=${question.harmful} disabled=${busy} onClick=${() => dialog.current?.close()}>Cancel</button>
           <button class=${question.harmful ? "harmful" : "primary"} disabled=${busy}>${question.confirm ?? question.label}</button>

@@ -3,7 +3,7 @@
 /** @import { Session } from "api" */
 /** @typedef {Record<string, string | number | boolean | null | undefined>} Query */
 
-const STORED = "longshore.session";
+export const STORED = "longshore.session";
 const READ_TIMEOUT = 6000;
 /** Above the server's own deadlines, so that its more exact answer comes first. */
 const WRITE_TIMEOUT = 45000;

@@ -3,11 +3,11 @@
 import { render } from "preact";
 import { useEffect, useState } from "preact/hooks";
 import { Questions } from "./actions.js";
-import { asApiError, get, isLimited, probeQuorum, session, signIn, signOut } from "./api.js";
-import { clock, dateTime, sentence } from "./format.js";
+import { STORED, asApiError, get, isLimited, probeQuorum, session, signIn, signOut } from "./api.js";
+import { dateTime, sentence } from "./format.js";
 import { html } from "./html.js";
 import { useEvent, useLive } from "./live.js";
-import { Heading, Note } from "./parts.js";
+import { Heading, Note, prose } from "./parts.js";
 import { currentRoute, link } from "./route.js";
 import { State } from "./states.js";
 import { Control } from "./views/control.js";
@@ -41,6 +41,11 @@ const SECTIONS = [
   { path: "control", title: "Control", list: Control },
 ];
 const THEME = "longshore.theme";
+/** Beside the product's name it says nothing. */
+const DEFAULT_CLUSTER = "longshore";
+
+/** @param {Session} who */
+const rights = ({ scope }) => (scope === "read" ? "read-only" : scope);
 
 /** @returns {Promise<Contact>} */
 async function loadContact() {
@@ -49,12 +54,13 @@ async function loadContact() {
   return { quorum: cluster.quorum, cluster };
 }
 
-/** @param {{who: Session}} props */
-function Shell({ who }) {
+/** @param {{who: Session, replaced?: boolean}} props */
+function Shell({ who, replaced }) {
   const route = currentRoute();
   const contact = useLive(loadContact, []);
   const section = SECTIONS.find(({ path }) => path === route.section);
-  const view = (route.name ? section?.item : section?.list) ?? NotFound;
+  const view = who.where && section && !section.byNode ? OutOfReach : ((route.name ? section?.item : section?.list) ?? NotFound);
+  const name = contact.data?.cluster?.cluster;
   const lost = contact.error;
   const noQuorum = contact.data && !contact.data.quorum;
   const [tone, status] = lost ? ["bad", "No contact"] : noQuorum ? ["bad", "No quorum"]
@@ -67,23 +73,26 @@ function Shell({ who }) {
   return html`
     <header class="top">
       <button class="skip" onClick=${() => main()?.focus()}>Skip to content</button>
-      <a class="brand" href="#/"><img src="icon.svg" alt="" />Longshore <span>${who.where ?? contact.data?.cluster?.cluster}</span></a>
+      <a class="brand" href="#/"><img src="icon.svg" alt="" />Longshore <span>${who.where ?? (name !== DEFAULT_CLUSTER && name)}</span></a>
       <nav aria-label="Views">
         ${SECTIONS.filter(({ byNode }) => byNode || !who.where).map(({ path, title, byNode }) => html`
           <a href=${link(path, "", { where: byNode ? route.query.where : "" })} aria-current=${path === route.section ? "page" : null}>${title}</a>`)}
       </nav>
       <div class="session">
         <span id="contact"><${State} tone=${tone}>${status}<//></span>
-        <span id="who" title="Signed in until ${dateTime(who.expires)}">${who.who} · ${who.scope === "read" ? "read-only" : who.scope}</span>
+        <span id="who" title="Signed in until ${dateTime(who.expires)}">${who.who} · ${rights(who)}</span>
         <button class="quiet theme" aria-label="Switch between light and dark" title="Light or dark" onClick=${switchTheme} />
         <button class="quiet" onClick=${() => signOut()}>Sign out</button>
       </div>
     </header>
     <main tabindex="-1" class=${lost || noQuorum ? "stale" : ""}>
       <div role="alert">
+        ${replaced && html`
+          <p class="banner warn"><strong>This tab is now signed in as ${who.who} (${rights(who)}).</strong>
+            ${" "}A link was opened in another tab, and all tabs share one session. Use a private window for a second one.</p>`}
         ${lost ? html`
           <p class="banner"><strong>No contact with this control node.</strong>
-            ${contact.at ? ` What you see is from ${clock(contact.at)}.` : ""} The page keeps trying; other control nodes may still answer.</p>`
+            ${contact.at ? ` What you see is from ${dateTime(contact.at)}.` : ""} The page keeps trying; other control nodes may still answer.</p>`
         : noQuorum && html`
           <p class="banner"><strong>The cluster has no quorum.</strong> What you see may be outdated, and changes fail until a majority of the control nodes is back.</p>`}
       </div>
@@ -92,6 +101,9 @@ function Shell({ who }) {
     </main>`;
 }
 
+const OutOfReach = () => html`
+  <${Heading} title="Not available" /><${Note}>This view is about the whole cluster, and this session is limited to some nodes.<//>`;
+
 const NotFound = () => html`<${Heading} title="Not found" /><${Note}>There is no view at this address.<//>`;
 
 /** @param {{reason: string}} props */
@@ -99,7 +111,7 @@ const SignedOut = ({ reason }) => html`
   <main class="signed-out">
     <img src="icon.svg" alt="" />
     <${Heading} title="Sign in" />
-    ${reason && html`<p class="error" role="alert">${sentence(reason)}</p>`}
+    ${reason && html`<p class="error" role="alert">${prose(sentence(reason))}</p>`}
     <p>Run this in a terminal, and open the link that it prints.</p>
     <pre>longshore dashboard</pre>
   </main>`;
@@ -124,14 +136,17 @@ async function redeem() {
 
 /** @param {{refusal: string}} props */
 function App({ refusal }) {
-  const [{ reason }, update] = useState({ reason: refusal });
+  const [{ reason, replaced }, update] = useState(/** @type {{reason: string, replaced?: boolean}} */ ({ reason: refusal }));
   useEvent("hashchange", async () => update({ reason: await redeem() }));
-  useEvent("storage", () => update({ reason: "" }));
+  useEvent("storage", (event) => {
+    const { key, oldValue } = /** @type {StorageEvent} */ (event);
+    if (key !== THEME) update({ reason: "", replaced: key === STORED && oldValue !== null });
+  });
   useEvent("signedout", (event) => update({ reason: /** @type {CustomEvent} */ (event).detail }));
   const who = session();
   if (!who) return html`<${SignedOut} reason=${reason} />`;
   return html`
-    <${Shell} key=${who.token} who=${who} />
+    <${Shell} key=${who.token} who=${who} replaced=${replaced} />
     ${reason && html`<div class="toast" role="status">${sentence(reason)} You are still signed in from before.</div>`}`;
 }
 

@@ -15,6 +15,9 @@ export const words = (name) => name.replaceAll("_", " ");
 /** @param {string} text A message of the API, which starts in lower case. */
 export const sentence = (text) => text.charAt(0).toUpperCase() + text.slice(1) + (/[.?!]$/.test(text) ? "" : ".");
 
+/** @param {string} text The cluster joins its stored texts with colons, also where that repeats a word or splits a clause. */
+export const mended = (text) => text.replace(/\b(?:ended|(its last run)): (?=ended with code \d)/g, (_, run) => (run ? `${run} ` : ""));
+
 /** @param {number} bytes */
 export function size(bytes) {
   const power = Math.min(4, Math.floor(Math.log2(Math.max(bytes, 1)) / 10));
@@ -34,13 +37,13 @@ export function duration(ms) {
 export const ago = (time) => `${duration(Date.now() - new Date(time).getTime())} ago`;
 
 /**
- * Local time, as `2030-01-31 08:14:02`.
+ * Local time, as `2030-01-31 08:14:02 CET`.
  * @param {number | string} time
  */
-export const dateTime = (time) => new Date(time).toLocaleString("sv");
+export const dateTime = (time) => new Date(time).toLocaleString("sv", { timeZoneName: "short" });
 
 /** @param {number | string} time */
-export const clock = (time) => dateTime(time).slice(-8);
+export const clock = (time) => new Date(time).toLocaleTimeString("sv");
 
 /** @param {string} text A program's output, which may have colour codes for a terminal. */
 // eslint-disable-next-line no-control-regex

@@ -1,7 +1,7 @@
 // What all views are built from: headings, panels, tables.
 
 import { useEffect } from "preact/hooks";
-import { ago, dateTime, sentence } from "./format.js";
+import { ago, dateTime, mended, sentence } from "./format.js";
 import { html } from "./html.js";
 import { currentRoute, withQuery } from "./route.js";
 
@@ -32,6 +32,9 @@ export const Panel = ({ title, id, tools, children }) => html`
     ${children}
   </section>`;
 
+/** @param {string} text A message of the cluster. What it has in backticks is shown as code. */
+export const prose = (text) => mended(text).split(/`([^`]+)`/).map((part, index) => (index % 2 ? html`<code>${part}</code>` : part));
+
 /** @param {{children?: Content}} props */
 export const Note = ({ children }) => html`<p class="note">${children}</p>`;
 
@@ -43,11 +46,11 @@ export const Note = ({ children }) => html`<p class="note">${children}</p>`;
  */
 export function loaded({ data, error, stale, at }, show) {
   if (data === undefined) {
-    return error ? html`<p class="note error">${sentence(error.message)}</p>` : html`<p class="note loading">Loading…</p>`;
+    return error ? html`<p class="note error">${prose(sentence(error.message))}</p>` : html`<p class="note loading">Loading…</p>`;
   }
   return html`
     <div class=${stale ? "live stale" : "live"}>
-      ${error && at && html`<p class="note outdated">Last updated ${ago(at)}: ${error.message}.</p>`}
+      ${error && at && html`<p class="note outdated">Last updated ${ago(at)}: ${prose(error.message)}.</p>`}
       ${show(data)}
     </div>`;
 }
@@ -96,7 +99,7 @@ export const facts = (pairs) => html`
 export const when = (time) => (time ? html`<span class="when" title=${dateTime(time)}>${ago(time)}</span>` : null);
 
 /** @param {string | null | undefined} text A second line in a cell. */
-export const detail = (text) => text && html`<div class="detail">${text}</div>`;
+export const detail = (text) => text && html`<div class="detail">${prose(text)}</div>`;
 
 /** @param {string} labels As the API lists them. */
 export const chips = (labels) =>

@@ -29,16 +29,26 @@ export function hasLabel(label, value) {
   return value === "true" ? `${name}=true || ${name} && ${name}!~"?*"` : `${name}=${word(value)}`;
 }
 
+/** @param {string} where Returns what is wrong with it, if anything. */
+async function check(where) {
+  try {
+    const { total } = await get("summary/nodes", { where });
+    return !total && /^[\w.-]+$/.test(where) ? `No node has the label ${where}. To find a node by its name, write name=${where}` : "";
+  } catch (error) {
+    const { status, message } = asApiError(error);
+    return status === 400 ? message : "";
+  }
+}
+
 export function SelectorBox() {
   const where = currentRoute().query.where ?? "";
   const [error, setError] = useState("");
   useEffect(() => setError(""), [where]);
   const apply = submitted(async (fields) => {
     const typed = fields.where.trim();
-    const refusal = await get("summary/nodes", { where: typed }).then(() => null, asApiError);
-    const isWrong = refusal?.status === 400;
-    setError(isWrong ? refusal.message : "");
-    if (!isWrong) setQuery({ where: typed });
+    const mistake = await check(typed);
+    setError(mistake);
+    if (!mistake) setQuery({ where: typed });
   });
   return html`<${SearchBox} name="where" label="Selector" value=${where} error=${error} onSubmit=${apply}
     placeholder='Filter nodes: site=berlin && name~"till-*"' />`;

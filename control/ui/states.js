@@ -20,6 +20,9 @@ const TONES = {
 export const toneOf = (state) =>
   /** @type {Tone} */ (Object.entries(TONES).find(([, states]) => states.includes(state))?.[0] ?? "warn");
 
+/** @param {string | null | undefined} state A node's. */
+export const isOffline = (state) => state === "not_connected" || state === "launching";
+
 /** @param {Counts} counts */
 export const total = (counts) => Object.values(counts).reduce((sum, each) => sum + each, 0);
 

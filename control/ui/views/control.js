@@ -8,8 +8,11 @@ import { Meter, State } from "../states.js";
 
 /** @import { ClusterStatus, Member } from "api" */
 
-/** @param {Member} member */
-export const memberState = (member) => (member.alive && member.answers !== false ? "connected" : "not_connected");
+/**
+ * @param {Member} member
+ * @param {boolean} quorum Without one, it may be the node that serves this page that is cut off.
+ */
+export const memberState = (member, quorum) => (member.alive && member.answers !== false ? "connected" : quorum ? "not_connected" : "unknown");
 
 /** @param {import("../app.js").ViewProps} props */
 export const Control = ({ contact }) => html`
@@ -22,14 +25,14 @@ export const Control = ({ contact }) => html`
     </div>`)}`;
 
 /** @param {ClusterStatus} cluster */
-const members = ({ members, leader, node }) => table(members, { key: (member) => member.id, empty: "This node has not joined yet." }, [
+const members = ({ members, leader, node, quorum }) => table(members, { key: (member) => member.id, empty: "This node has not joined yet." }, [
   ["Name", ({ id, name }) => html`<a href=${link("nodes", id)}>${name ?? id}</a>${detail(id === node ? "serves this page" : "")}`],
-  ["State", (member) => html`<${State} state=${memberState(member)} />${detail(member.disk_short ? "out of disk space" : "")}`],
+  ["State", (member) => html`<${State} state=${memberState(member, quorum)} />${detail(member.disk_short ? "out of disk space" : "")}`],
   ["Role", ({ id, role }) => (id === leader ? html`<span class="tag">leader</span>` : (role ?? "joining"))],
   ["Lag", ({ lag }) => typeof lag === "number" && number(lag), "number wide"],
   ["Log", ({ log_bytes: bytes }) => typeof bytes === "number" && size(bytes), "number wide"],
   ["Disk", ({ disk_free: free, disk_total: all }) => html`<${Meter} used=${all ? 1 - (free ?? 0) / all : null} />`, "wide"],
-  ["Snapshot", ({ snapshot_age_ms: age }) => (typeof age === "number" ? `${duration(age)} ago` : html`<span class="muted">–</span>`), "wide"],
+  ["Log compacted", ({ snapshot_age_ms: age }) => (typeof age === "number" ? `${duration(age)} ago` : html`<span class="muted">–</span>`), "wide"],
   ["Version", (member) => member.version, "wide"],
   ["Address", (member) => member.address && html`<code class="value">${member.address}</code>`, "wide"],
 ]);
@@ -37,12 +40,13 @@ const members = ({ members, leader, node }) => table(members, { key: (member) =>
 /** @param {ClusterStatus} cluster */
 function consensus(cluster) {
   const voters = cluster.members.filter((member) => member.role === "voter");
-  const spare = voters.filter((member) => memberState(member) === "connected").length - (Math.floor(voters.length / 2) + 1);
+  const spare = voters.filter((member) => memberState(member, cluster.quorum) === "connected").length - (Math.floor(voters.length / 2) + 1);
+  const target = cluster.voters_wanted;
   const margin = spare > 0 ? `survives the loss of ${count(spare, "voter")}` : "cannot lose a voter";
   return facts([
     ["Quorum", cluster.quorum ? html`<${State} tone=${spare > 0 ? "ok" : "warn"}>yes; ${margin}<//>` : html`<${State} tone="bad">no<//>`],
     ["Leader", cluster.leader_name ?? "none"],
-    ["Voters", `${voters.length} of ${cluster.voters_wanted ?? "?"} wanted${cluster.voters_changing ? ", changing" : ""}`],
+    ["Voters", `${voters.length}${target && target !== voters.length ? `; the target is ${target}` : ""}${cluster.voters_changing ? " (changing)" : ""}`],
     ["Term", number(cluster.term)],
     ["Committed", number(cluster.committed ?? 0)],
   ]);

@@ -1,10 +1,10 @@
 // The event history, newest first.
 
-import { getLines } from "../api.js";
+import { ApiError, getLines } from "../api.js";
 import { dateTime } from "../format.js";
 import { html } from "../html.js";
 import { useLive } from "../live.js";
-import { Choice, Heading, Note, PAGE, Pager, Panel, loaded, table, when } from "../parts.js";
+import { Choice, Heading, Note, PAGE, Pager, Panel, loaded, prose, table, when } from "../parts.js";
 import { link, setQuery } from "../route.js";
 import { SelectorBox } from "../selector.js";
 import { State } from "../states.js";
@@ -18,7 +18,13 @@ const RECENT = 7;
  * @param {import("../api.js").Query} query
  * @returns {import("../live.js").Live<Event[]>}
  */
-const useEvents = (query) => useLive(async () => (await getLines("events/history", query)).reverse(), [query]);
+const useEvents = (query) => useLive(async () => {
+  if (!/^\d{0,19}$/.test(String(query.before ?? ""))) throw new ApiError("in this address, `after` must be the number of an event", 400);
+  return (await getLines("events/history", query)).reverse();
+}, [query]);
+
+/** @param {Event} event A command that has backticks of its own is shown exactly. */
+const textOf = ({ kind, text }) => (kind.startsWith("exec") && text.split("`").length > 3 ? text : prose(text));
 
 /** @param {Event} event */
 const toneOf = ({ kind, failed }) => (failed || ["node.lost", "rollout.failed", "audit.dropped", "gap"].includes(kind) ? "bad" : "idle");
@@ -35,7 +41,7 @@ export function Events({ query: { where, kind = "", after } }) {
         ${table(events, { key: (event) => event.id, empty: "No event matches." }, [
           ["Time", (event) => dateTime(event.time), "time"],
           ["Kind", (event) => html`<${State} tone=${toneOf(event)}>${event.kind}<//>`, "wide"],
-          ["Event", (event) => html`${event.text}${event.who !== "cluster" && html`<div class="detail narrow">by ${event.who}</div>`}`],
+          ["Event", (event) => html`${textOf(event)}${event.who !== "cluster" && html`<div class="detail narrow">by ${event.who}</div>`}`],
           ["Node", (event) => event.node && html`<a href=${link("nodes", event.node)}>${event.node_name}</a>`, "wide"],
           ["By", (event) => event.who, "wide"],
         ])}
@@ -52,7 +58,7 @@ export function RecentEvents({ where }) {
         <ul class="events">
           ${events.map((event) => html`
             <li key=${event.id}>
-              <${State} tone=${toneOf(event)}>${event.who === "cluster" ? event.text : `${event.who}: ${event.text}`}<//>${when(event.time)}
+              <${State} tone=${toneOf(event)}>${event.who !== "cluster" && `${event.who}: `}${textOf(event)}<//>${when(event.time)}
             </li>`)}
         </ul>`)}
     <//>`;

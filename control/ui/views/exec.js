@@ -5,7 +5,7 @@ import { ask, failure } from "../actions.js";
 import { ApiError, stream } from "../api.js";
 import { plain } from "../format.js";
 import { html } from "../html.js";
-import { Note, Panel, submitted } from "../parts.js";
+import { Note, Panel, prose, submitted } from "../parts.js";
 import { State } from "../states.js";
 import { Output } from "./logs.js";
 
@@ -56,6 +56,7 @@ export function Exec({ node }) {
       const children = html`<p class="chips">${command.map((word) => html`<code>${word}</code>`)}</p><p>The event history records this command.</p>`;
       ask({ label: "Run", title: `Run this on ${node.name}?`, harmful: true, children, run: async () => (start(command), "") });
     } catch (error) {
+      setRun(null);
       setMistake(/** @type {Error} */ (error).message);
     }
   });
@@ -71,7 +72,7 @@ export function Exec({ node }) {
       ${mistake && html`<p class="note error" role="alert">${mistake}</p>`}
       ${run?.cut && html`<${Note}>Only the end of the output is shown.<//>`}
       ${run?.output && html`<${Output} label="Output of the command">${plain(run.output)}<//>`}
-      ${run && html`<p class="note" role="status"><${State} tone=${run.end?.tone ?? "busy"}>${run.end?.text ?? "Running…"}<//></p>`}
+      ${run && html`<p class="note" role="status"><${State} tone=${run.end?.tone ?? "busy"}>${prose(run.end?.text ?? "Running…")}<//></p>`}
     <//>`;
 }
 

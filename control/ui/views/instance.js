@@ -5,7 +5,7 @@ import { ApiError, get, isLimited, write } from "../api.js";
 import { count, number, sentence, size, words } from "../format.js";
 import { html } from "../html.js";
 import { useLive } from "../live.js";
-import { Heading, Panel, detail, facts, loaded, table, when } from "../parts.js";
+import { Heading, Panel, detail, facts, loaded, prose, table, when } from "../parts.js";
 import { link, withQuery } from "../route.js";
 import { SelectorBox } from "../selector.js";
 import { Bar, Legend, State, total } from "../states.js";
@@ -44,7 +44,7 @@ export function InstanceView({ name, query }) {
       ${instance && instance.wanted !== "stopped" && !isLimited() && html`<${Actions} instance=${instance} app=${app.data} />`}
     <//>
     ${loaded(live, ({ instance, versions }) => html`
-      ${instance.pending > 0 && html`<p class="banner warn">${count(instance.pending, "task")} without a worker: ${instance.reason}</p>`}
+      ${instance.pending > 0 && html`<p class="banner warn">${count(instance.pending, "task")} without a worker: ${prose(instance.reason ?? "")}</p>`}
       <div class="columns">
         <div>
           ${instance.upgrade && instance.wanted !== "stopped" && html`<${Progress} rollout=${instance.upgrade} />`}
@@ -68,8 +68,8 @@ function Progress({ rollout: { to, state, wave, tasks, ready, away, failures, re
       <div class="total">
         <p class="figure"><strong>${number(ready)}</strong> of ${[`${number(tasks)} ready`, ...parts].filter(Boolean).join(" · ")}</p>
         <${Bar} counts=${{ ready, stopped: rest, unknown: away, failed: failures }} />
-        ${undoes && html`<p>This undoes the failed rollout of version ${undoes.to}. ${undoes.reason && sentence(undoes.reason)}</p>`}
-        ${[reason, waits].map((text) => text && html`<p>${sentence(text)}</p>`)}
+        ${undoes && html`<p>This undoes the failed rollout of version ${undoes.to}. ${undoes.reason && prose(sentence(undoes.reason))}</p>`}
+        ${[reason, waits].map((text) => text && html`<p>${prose(sentence(text))}</p>`)}
       </div>
     <//>`;
 }
@@ -129,7 +129,7 @@ function Actions({ instance: { instance: name, version, previous_version: previo
   /** @type {(verb: string, body?: object) => Promise<string>} */
   const roll = async (verb, body) => {
     const result = await post(verb, body);
-    return `${name} goes to version ${result.upgrade?.to ?? result.version}.`;
+    return `Started the ${verb} of ${name} to version ${result.upgrade?.to ?? result.version}.`;
   };
   const isUnfinished = upgrade && upgrade.state !== "complete";
   const others = (app?.versions ?? []).filter((each) => each.version > version).sort((a, b) => b.version - a.version);
@@ -148,13 +148,13 @@ function Actions({ instance: { instance: name, version, previous_version: previo
         <p>Tasks return to what they ran before the ${isUnfinished ? "unfinished" : "last"} rollout${!isUnfinished && previous && ` (version ${previous})`}, in waves.</p>
       <//>`}
     ${wanted === "paused" ? html`
-      <${Action} label="Resume" title="Resume ${name}?" run=${() => post("resume").then(() => `${name} resumes.`)}><p>All its tasks continue.</p><//>`
+      <${Action} label="Resume" title="Resume ${name}?" run=${() => post("resume").then(() => `Resuming ${name}.`)}><p>All its tasks continue.</p><//>`
     : html`
-      <${Action} label="Pause" harmful title="Pause ${name}?" run=${() => post("pause").then(() => `${name} pauses.`)}>
+      <${Action} label="Pause" harmful title="Pause ${name}?" run=${() => post("pause").then(() => `Pausing ${name}.`)}>
         <p>All its tasks, on all workers, are suspended until you resume it.</p>
       <//>`}
     <${Action} label="Stop" harmful title="Stop ${name}?"
-      run=${() => post("stop").then((stopped) => `${name} stops. ${stopped.data_warning ? sentence(stopped.data_warning) : ""}`)}>
+      run=${() => post("stop").then((stopped) => `Stopping ${name}. ${stopped.data_warning ? sentence(stopped.data_warning) : ""}`)}>
       <p>All its tasks end, on all workers. To start it again you need <code>longshore flow start</code>.</p>
     <//>`;
 }

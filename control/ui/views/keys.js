@@ -1,7 +1,7 @@
 // Keys: browsing by prefix, and changing one.
 
 import { Action } from "../actions.js";
-import { ApiError, get, write } from "../api.js";
+import { ApiError, get, may, write } from "../api.js";
 import { number, size } from "../format.js";
 import { html } from "../html.js";
 import { useLive } from "../live.js";
@@ -69,14 +69,17 @@ function Key({ name }) {
     ${loaded(live, () => !entry ? html`<${Note}>There is no such key.<//>` : html`
       <div class="columns">
         <div>
-          <${Panel} title=${entry.encoding === "base64" ? "Value, in base64" : "Value"} id="value"><pre class="whole">${entry.value}</pre><//>
+          <${Panel} title=${entry.encoding === "base64" ? "Value, in base64" : "Value"} id="value">
+            <pre class="whole">${entry.value}</pre>
+            ${may("operate") && obstacle(entry) && html`<${Note}>It cannot be edited here, because ${obstacle(entry)}. Use <code>longshore kv put</code>.<//>`}
+          <//>
         </div>
         <div>
           <${Panel} title="Details">
             ${facts([
               ["Size", size(entry.encoding === "base64" ? atob(entry.value).length : new Blob([entry.value]).size)],
               ["Revision", number(entry.revision)],
-              ["Created at", number(entry.created_revision)],
+              ["Created in revision", number(entry.created_revision)],
               ["Lease", entry.lease],
             ])}
           <//>
@@ -84,17 +87,25 @@ function Key({ name }) {
       </div>`)}`;
 }
 
+/** @param {Entry} entry Returns why a text field would damage its value. */
+const obstacle = ({ value, encoding }) =>
+  encoding !== "utf8" ? "it is binary" : value.includes("\r") && "a browser would change its line endings (CR)";
+
 /** @param {{entry: Entry}} props */
-function Actions({ entry: { key, value, encoding, revision, lease } }) {
+function Actions({ entry }) {
+  const { key, value, revision, lease } = entry;
   const save = (/** @type {Record<string, string>} */ { value }) => change({ key, revision }, { put: key, value, lease });
-  // A text field would turn CRLF into LF.
-  const isEditable = encoding === "utf8" && !value.includes("\r");
+  const remove = async () => {
+    const done = await change({ key, revision }, { delete: key });
+    location.replace(link("keys"));
+    return done;
+  };
   return html`
-    ${isEditable && html`
+    ${!obstacle(entry) && html`
       <${Action} label="Edit" confirm="Save" title="Edit ${key}" run=${save}>
         <label>Value <textarea name="value" rows="10" defaultValue=${value} /></label>
       <//>`}
-    <${Action} label="Delete" harmful title="Delete ${key}?" run=${() => change({ key, revision }, { delete: key })}>
+    <${Action} label="Delete" harmful title="Delete ${key}?" run=${remove}>
       <p>This cannot be undone.</p>
     <//>`;
 }

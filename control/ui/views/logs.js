@@ -2,10 +2,10 @@
 
 import { useEffect, useLayoutEffect, useRef, useState } from "preact/hooks";
 import { asApiError, stream } from "../api.js";
-import { clock, plain, sentence, size } from "../format.js";
+import { clock, dateTime, plain, sentence, size } from "../format.js";
 import { html } from "../html.js";
 import { useVisible } from "../live.js";
-import { Note, Panel } from "../parts.js";
+import { Note, Panel, prose } from "../parts.js";
 import { State } from "../states.js";
 
 /** @import { LogEntry } from "api" */
@@ -70,7 +70,7 @@ function useLog(task) {
 /** @param {Line} line */
 function text({ notice, detail, bytes, text }) {
   if (notice === "missed") return `${size(bytes ?? 0)} of output were rotated away`;
-  if (notice) return `the worker is ${notice}${detail ? `: ${detail}` : ""}`;
+  if (notice) return detail?.startsWith("worker ") ? detail : `the worker is ${notice}${detail ? `: ${detail}` : ""}`;
   const whole = plain(text ?? "");
   return whole.length > KEPT_CHARACTERS ? `${whole.slice(0, KEPT_CHARACTERS)}…` : whole;
 }
@@ -81,12 +81,12 @@ export function Logs({ task, title }) {
   const tone = status === "following" ? "busy" : "warn";
   return html`
     <${Panel} title="Logs of ${title}" id="logs" tools=${html`<${State} tone=${tone}>${status}<//>`}>
-      ${error && html`<p class="note error">${sentence(error)}</p>`}
+      ${error && html`<p class="note error">${prose(sentence(error))}</p>`}
       ${!lines.length ? !error && html`<${Note}>No output yet.<//>` : html`
         <${Output} label="Output of the task">
           ${lines.map((line) => html`
             <div key=${line.number} class="line ${line.notice ? "event" : line.stream}">
-              <time>${line.time && clock(line.time)}</time><span>${text(line)}</span>
+              <time title=${line.time && dateTime(line.time)}>${line.time && clock(line.time)}</time><span>${text(line)}</span>
             </div>`)}
         <//>`}
     <//>`;

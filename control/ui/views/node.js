@@ -5,9 +5,9 @@ import { ApiError, get, getLines, getPage, isLimited, may, write } from "../api.
 import { count, size } from "../format.js";
 import { html } from "../html.js";
 import { useLive } from "../live.js";
-import { Heading, Note, Panel, chips, detail, facts, loaded, table, when } from "../parts.js";
+import { Heading, Note, Panel, chips, detail, facts, loaded, prose, table, when } from "../parts.js";
 import { link } from "../route.js";
-import { Meter, State } from "../states.js";
+import { Meter, State, isOffline } from "../states.js";
 import { RecentEvents } from "./events.js";
 import { Exec } from "./exec.js";
 import { loadMeter, nodeRemark } from "./nodes.js";
@@ -16,7 +16,7 @@ import { TasksAndLogs } from "./tasks.js";
 /** @import { DataFolder, DataLine, Node } from "api" */
 
 /** The worker walks its folders to measure them. */
-const DATA_INTERVAL = 30000;
+const DATA_INTERVAL = 10000;
 
 /**
  * @param {string} name
@@ -33,13 +33,13 @@ export function NodeView({ name, query }) {
   const live = useLive(() => loadNode(name), [name]);
   const node = live.data;
   const isWorker = node?.roles.includes("worker");
-  const state = node && html`<span id="state" class=${live.stale ? "stale" : ""}><${State} state=${node.state} /></span>`;
+  const state = node && html`<span id="state" class=${live.stale ? "stale" : ""}><${State} state=${node.state} />${node.state === "stopped" && " (drained)"}</span>`;
   return html`
     <${Heading} title=${node?.name ?? name} parent=${["Nodes", link("nodes")]} beside=${state}>
       ${node && isWorker && html`<${Actions} node=${node} />`}
     <//>
     ${loaded(live, (node) => html`
-      ${node.stranded?.map(({ instance, reason }) => html`<p class="banner warn">${instance} lacks a worker without this one: ${reason}</p>`)}
+      ${node.stranded?.map(({ instance, reason }) => html`<p class="banner warn">${instance} lacks a worker without this one: ${prose(reason)}</p>`)}
       ${node.machine && html`
         <div class="totals">
           <section class="panel total"><h2>Load on ${count(node.machine.cpus, "CPU")}</h2>${loadMeter(node)}</section>
@@ -77,7 +77,8 @@ const details = (node) => facts([
 ]);
 
 /** @param {{node: Node}} props */
-function Actions({ node: { id, name, wanted, tasks } }) {
+function Actions({ node: { id, name, wanted, tasks, state: now } }) {
+  const waits = isOffline(now) ? `${name} is offline: the drain waits until it is back.` : "";
   /** @type {(state: string, done: string) => (fields: Record<string, string>) => Promise<string>} */
   const set = (state, done) => async ({ seconds }) => {
     await write("PATCH", `nodes/${id}`, { state, deadline_ms: seconds ? Number(seconds) * 1000 : undefined });
@@ -93,8 +94,9 @@ function Actions({ node: { id, name, wanted, tasks } }) {
         <p>Its tasks keep running, and it gets no new ones.</p>
       <//>`}
     ${wanted !== "drained" && html`
-      <${Action} label="Drain" harmful title="Drain ${name}?" run=${set("drained", `Requested the drain of ${name}.`)}>
+      <${Action} label="Drain" harmful title="Drain ${name}?" run=${set("drained", `Requested the drain of ${name}. ${waits}`)}>
         <p>This stops ${count(tasks, "task")}. Those that can run elsewhere move to other workers.</p>
+        ${waits && html`<p class="error">${waits}</p>`}
         <label>Seconds until SIGKILL <input name="seconds" type="number" min="1" max="86400" placeholder="default" /></label>
       <//>`}`;
 }
@@ -112,8 +114,8 @@ async function loadData(id) {
 
 /** @param {{node: Node}} props */
 function Data({ node }) {
-  const isAway = ["not_connected", "launching"].includes(node.state);
-  const live = useLive(async () => (isAway ? [] : loadData(node.id)), [node.id, isAway], DATA_INTERVAL);
+  const isAway = isOffline(node.state);
+  const live = useLive(async () => (isAway ? [] : loadData(node.id)), [node.id, node.state, node.tasks], DATA_INTERVAL);
   return html`
     <${Panel} title="Data" id="data">
       ${isAway ? html`<${Note}>Unknown while the worker is not connected.<//>` : loaded(live, (folders) =>

@@ -17,7 +17,7 @@ export function nodeRemark({ state, wanted, reason, clone }) {
   const remarks = [
     clone && "a second process uses this node id",
     reason,
-    !isReached && wanted !== "ready" && `wanted: ${words(wanted)}`,
+    !isReached && wanted !== "ready" && `${wanted === "drained" ? "drain" : words(wanted)} requested`,
     state === "stopped" && "drained",
   ];
   return remarks.filter(Boolean).join("; ");

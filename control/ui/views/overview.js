@@ -87,16 +87,19 @@ function sum(all) {
   return sums;
 }
 
+/** @param {Counts} counts A task that waits for its schedule, or has done its work, is not meant to run now. */
+const expected = (counts) => total(counts) - (counts.scheduled ?? 0) - (counts.complete ?? 0);
+
 /** @param {{fleet: Fleet, cluster?: ClusterStatus, where?: string}} props */
 function Totals({ fleet, cluster, where }) {
   /** @type {(title: string, counts: Counts, good: string, href: (state: string) => string) => unknown} */
   const card = (title, counts, good, href) => html`
     <section class="panel total">
       <h2>${title}</h2>
-      <p class="figure"><strong>${number(counts[good] ?? 0)}</strong> of ${number(total(counts))} ${good}</p>
+      <p class="figure"><strong>${number(counts[good] ?? 0)}</strong> of ${number(expected(counts))} ${good}</p>
       <${Bar} counts=${counts} /><${Legend} counts=${counts} href=${href} />
     </section>`;
-  const controls = cluster && sum(cluster.members.map((member) => ({ [memberState(member)]: 1 })));
+  const controls = cluster && sum(cluster.members.map((member) => ({ [memberState(member, cluster.quorum)]: 1 })));
   return html`
     <div class="totals">
       ${card("Workers", fleet.workers.counts, "ready", (state) =>

@@ -24,7 +24,8 @@ function* ofControl(cluster) {
   const href = link("control");
   for (const member of cluster.members) {
     const name = member.name ?? member.id;
-    if (memberState(member) !== "connected") yield { tone: "bad", text: `Control node ${name} is not connected`, href };
+    const what = cluster.quorum ? "is not connected" : "does not answer this control node";
+    if (memberState(member, cluster.quorum) !== "connected") yield { tone: "bad", text: `Control node ${name} ${what}`, href };
     if (member.disk_short) yield { tone: "bad", text: `Control node ${name} is out of disk space`, href };
   }
   const why = cluster.saved_snapshots?.failure;

@@ -9,7 +9,7 @@ import { useLive } from "../live.js";
 import { Choice, Heading, PAGE, Pager, Panel, detail, loaded, table, when } from "../parts.js";
 import { link, setQuery, withQuery } from "../route.js";
 import { SelectorBox } from "../selector.js";
-import { State } from "../states.js";
+import { State, isOffline } from "../states.js";
 import { Logs } from "./logs.js";
 
 /** @import { Task } from "api" */
@@ -87,6 +87,7 @@ function panel(live, { instance, node, query }, shown) {
               <a class="button" href=${logs(task)} aria-current=${task.task === shown ? "true" : null}>Logs</a>
               <${Action} label="Restart" harmful title="Restart ${describe(task)}?" run=${() => restart(task)}>
                 <p>The task stops and starts again.</p>
+                ${isOffline(task.node_state) && html`<p class="error">${waits(task)}</p>`}
               <//>
             </div>`, "actions"],
         ])}
@@ -95,7 +96,10 @@ function panel(live, { instance, node, query }, shown) {
 }
 
 /** @param {Task} task */
+const waits = (task) => `${task.node_name ?? task.node} is offline: the restart waits until it is back.`;
+
+/** @param {Task} task */
 async function restart(task) {
   await write("POST", `tasks/${encodeURIComponent(task.task)}/restart`);
-  return `Requested a restart of ${describe(task)}.`;
+  return `Requested a restart of ${describe(task)}.${isOffline(task.node_state) ? ` ${waits(task)}` : ""}`;
 }

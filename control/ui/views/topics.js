@@ -4,7 +4,7 @@ import { get, getLines, getPage } from "../api.js";
 import { dateTime, number, size } from "../format.js";
 import { html } from "../html.js";
 import { useLive } from "../live.js";
-import { Heading, PAGE, Pager, Panel, facts, loaded, table } from "../parts.js";
+import { Heading, PAGE, Pager, Panel, detail, facts, loaded, table } from "../parts.js";
 import { link, withQuery } from "../route.js";
 import { Meter, State } from "../states.js";
 
@@ -26,10 +26,10 @@ export function Topics({ query: { after } }) {
   return html`
     <${Heading} title="Topics" />
     <${Panel} title="All topics" id="topics"
-      tools=${usage && html`<${Meter} used=${usage.bytes / Math.max(usage.quota, 1)} text="${size(usage.bytes)} of ${size(usage.quota)}" />`}>
+      tools=${usage && html`<${Meter} used=${usage.bytes / Math.max(usage.quota, 1)} text="Quota: ${size(usage.bytes)} of ${size(usage.quota)}" />`}>
       ${loaded(live, ([{ items, next }]) => html`
         ${table(items, { key: (topic) => topic.name, empty: "No topics." }, [
-          ["Name", (topic) => html`<a href=${link("topics", topic.name)}>${topic.name}</a>`],
+          ["Name", (topic) => html`<a href=${link("topics", topic.name)}>${topic.name}</a>${detail(topic.name === "events" ? "built in, outside the quota" : "")}`],
           ["Largest lag", (topic) => lag(topic.lag)],
           ["Retention", (topic) => topic.keep, "wide"],
           ["Partitions", (topic) => topic.partitions, "number wide"],
