@@ -65,8 +65,17 @@ function Dialog({ question, tell, onClose }) {
     }
     refresh();
   });
+  const closed = () => {
+    // After a click in the dialog, Chromium gives a field its focus back but not its caret, and ignores typing.
+    const field = document.activeElement;
+    if (field instanceof HTMLInputElement) {
+      field.blur();
+      field.focus();
+    }
+    onClose();
+  };
   return html`
-    <dialog ref=${dialog} aria-labelledby="question" onClose=${onClose}>
+    <dialog ref=${dialog} aria-labelledby="question" onClose=${closed}>
       <form onSubmit=${run}>
         <h2 id="question">${question.title}</h2>
         ${question.children}
