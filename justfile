@@ -11,6 +11,10 @@ verify:
 test-systemd *scenarios:
     python3 -B tests/systemd/run.py {{scenarios}}
 
+# An arm64 worker under QEMU in an x86-64 cluster, by default with the binaries of `just dist`. Not part of CI.
+test-arm64 x86="target/x86_64-unknown-linux-gnu/dist" arm64="target/aarch64-unknown-linux-gnu/dist":
+    tests/arm64/run "{{x86}}" "{{arm64}}"
+
 # Each release beside today's binary.
 compat *options: (compat-with "a29bf41" options) (compat-with "5349b65" options)
 
@@ -53,11 +57,14 @@ dev:
 deny:
     cargo deny check
 
-# The Debian package, in target/.
+# The release files for amd64 and arm64, in target/packages. docs/install.md lists the tools.
+dist *architectures:
+    packaging/dist {{architectures}}
+
+# Only the Debian package, for this machine and its glibc, in target/.
 package:
-    cargo build --release --locked
-    cargo build --release --locked -p longshore-flow
-    packaging/build-deb
+    cargo build --profile dist --locked --no-default-features -p longshore -p longshore-flow
+    DEB_COMPRESSION=-Zxz packaging/build-deb "${CARGO_TARGET_DIR:-target}/dist/longshore" "${CARGO_TARGET_DIR:-target}"
 
 alias package-flow := package
 

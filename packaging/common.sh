@@ -1,0 +1,91 @@
+# What the scripts beside this file share. They set `here` to this folder.
+# shellcheck shell=sh disable=SC2154,SC2034
+
+# The oldest glibc that the release files run on: that of Debian 10 and RHEL 8.
+GLIBC=2.28
+
+fail() {
+    echo "$(basename "$0"): $*" >&2
+    exit 1
+}
+
+need() {
+    for tool; do
+        command -v "$tool" >/dev/null || fail "$tool is missing; docs/install.md lists what the release files need"
+    done
+}
+
+# Debian's name for the architecture of a binary.
+architecture() {
+    case $(LC_ALL=C readelf -h "$1" | sed -n 's/^ *Machine: *//p') in
+        *X86-64) echo amd64 ;;
+        AArch64) echo arm64 ;;
+        *) "$1" version >/dev/null && dpkg --print-architecture || fail "$1 is not a binary for amd64, arm64 or this machine" ;;
+    esac
+}
+
+# The oldest glibc that runs all of these binaries.
+glibc() {
+    readelf -W --version-info "$@" | grep -o 'GLIBC_2\.[0-9]*' | sort -V | tail -n 1 | cut -d_ -f2
+}
+
+# The Debian packages of the other libraries that they use. The build compiles in those that it does not find on the system.
+libraries() {
+    readelf -W --dynamic "$@" | sed -n 's/.*(NEEDED).*\[\(.*\)\.so.*/\1/p' | sort -u | while read -r library; do
+        case $library in
+            ld-linux* | libc | libdl | libm | libpthread | librt | libutil) ;;
+            libgcc_s) echo libgcc-s1 ;;
+            liblzma) echo liblzma5 ;;
+            libbz2) echo libbz2-1.0 ;;
+            *) fail "no package is known for the library $library" ;;
+        esac
+    done
+}
+
+# Runs a longshore that works on this machine: $NATIVE_LONGSHORE, or else $program.
+native() {
+    "${NATIVE_LONGSHORE:-$program}" "$@"
+}
+
+version() {
+    line=$(native version) || fail "set NATIVE_LONGSHORE to the same release, built for this machine"
+    echo "$line" | cut -d' ' -f2
+}
+
+# Installs $program and $runtime below the prefix $1.
+install_binaries() {
+    install -D "$program" "$1/bin/longshore"
+    install "$runtime" "$1/bin/longshore-flow"
+    for binary in "$1/bin/longshore" "$1/bin/longshore-flow"; do
+        # Those of the dist profile are stripped already, and `strip` knows only this machine's architecture.
+        if readelf -W --sections "$binary" | grep -q '\.symtab'; then strip "$binary"; fi
+    done
+    install -D -m 644 -t "$1/share/doc/longshore" "$here"/../LICENSE-*
+}
+
+# Installs man pages, completions and documents below the prefix $1. zsh looks in another folder, $2, for each prefix.
+install_documents() {
+    native man "$1/share/man/man1"
+    gzip -9n "$1"/share/man/man1/*.1
+    install -d "$1/share/bash-completion/completions" "$1/share/zsh/$2" "$1/share/fish/vendor_completions.d"
+    native completions bash >"$1/share/bash-completion/completions/longshore"
+    native completions zsh >"$1/share/zsh/$2/_longshore"
+    native completions fish >"$1/share/fish/vendor_completions.d/longshore.fish"
+    install -D -m 644 -t "$1/share/doc/longshore" "$here/../README.md" "$here/../CHANGELOG.md" "$here"/../docs/troy*.md
+    install -D -m 644 -t "$1/share/longshore/prometheus" "$here/prometheus/alerts.yml"
+}
+
+# Reads the arguments PROGRAM and FOLDER, and makes the empty folder $tree.
+begin() {
+    program=${1:-$here/../target/release/longshore}
+    runtime=$(dirname "$program")/longshore-flow
+    folder=${2:-$here/../target}
+    [ -x "$program" ] || fail "$program is missing"
+    [ -x "$runtime" ] || fail "$runtime is missing; build it with \`cargo build --release -p longshore-flow\`"
+    version=$(version)
+    architecture=$(architecture "$program")
+    umask 022
+    tree=$(mktemp -d)
+    trap 'rm -rf "$tree"' EXIT
+    chmod 755 "$tree"
+}
