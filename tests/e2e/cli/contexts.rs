@@ -55,6 +55,7 @@ fn a_context_fails_over_between_control_nodes() {
 
     let direct = format!("--api {} --token-file token node list", api[0]);
     user.fails(&direct, 6, "SSL_CERT_FILE");
+    user.fails(&direct, 6, ":8138: the certificate is not trusted; get");
     assert!(user.command(&direct).env("SSL_CERT_FILE", "control-1/tls.crt").output().unwrap().status.success());
     let add = format!("context add prod --api {} --token-file token", api.join(" "));
     user.ok(&format!("{add} --ca-file control-1/tls.crt"));

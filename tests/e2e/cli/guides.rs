@@ -1,7 +1,7 @@
 //! The guides' commands as they are written there, on a machine without other nodes; and what a web page can do to it.
 //!
-//! A block of `sh` is run. A block of `console` is meant for other machines, so only its commands and flags are checked. Another
-//! block is a file if its first line is a comment with the path.
+//! A block of `sh` is run. A block of `console` is meant for other machines, so its commands and flags are checked, and a test
+//! may pick commands from it. Another block is a file if its first line is a comment with the path.
 
 use crate::harness::process::{BINARY, TaskReaper, stderr, wait_for};
 use longshore_testkit::{has_programs, has_root, or_skip};
@@ -161,13 +161,77 @@ fn the_database_guide_works_as_written() {
     machine.until("find prod/data/worker-1 -name '???.rdb' -size +0 | grep rdb");
 }
 
+/// On one machine, without systemd and DNS records. The control node also becomes a worker, beside the files that `init` left.
 #[test]
-fn the_production_guide_has_a_valid_configuration() {
+fn the_production_guide_leads_to_a_worker_and_a_context() {
+    if !has_programs(&["openssl"]) {
+        return;
+    }
     let Some(mut machine) = Machine::new() else { return };
+    std::fs::write(machine.dir.path().join("hosts"), "127.0.0.1 localhost control-1.example.com\n").unwrap();
+    machine.until("mount --bind hosts /etc/hosts");
+    machine.until("mount -t tmpfs tmpfs /var/lib");
     machine.until("longshore init etc/longshore --cluster prod");
     machine.follow("production.md");
-    machine.until("longshore config check -c etc/longshore/control.toml");
     machine.until("longshore config show -c etc/longshore/control.toml | grep control-1.example.com:443");
+
+    let with_certificate = |name: &str, command: &str| {
+        let discovery = "LONGSHORE_CLUSTER__DISCOVERY='longshore://127.0.0.1:443;transport=wss'";
+        let tls = format!("LONGSHORE_TLS__CERT_FILE=$PWD/{name}.crt LONGSHORE_TLS__KEY_FILE=$PWD/{name}.key");
+        format!("env {discovery} {tls} longshore {command} -c etc/longshore/control.toml")
+    };
+    machine.until("openssl req -x509 -newkey ed25519 -nodes -subj /CN=ca -keyout ca.key -out ca.crt");
+    for (name, command, is_ca) in [("api", "config check", false), ("ca", "config check", true), ("ca", "doctor", true)]
+    {
+        let said = stderr(&machine.run(&with_certificate(name, command)));
+        assert_eq!(said.contains("CA:FALSE"), is_ca, "{name}, {command}: {said}");
+    }
+    machine.start(&format!("{} --bootstrap", with_certificate("api", "run")));
+
+    let shared = machine.until("cat etc/longshore/worker.secret");
+    let join = machine.until(&typed("production.md", "longshore token create berlin"));
+    let join = format!("{join} --dir etc/longshore");
+    let run = machine.until(&join);
+    assert!(stderr(&machine.run(&join)).contains("has joined already"));
+    assert_eq!(machine.until("cat etc/longshore/worker.secret.old"), shared);
+    machine.start(&run);
+
+    machine.until(&typed("production.md", "longshore token create ada"));
+    machine.until(&typed("production.md", "longshore context add"));
+    machine.until("longshore --context prod node list --where 'site=berlin && state=ready' | grep worker-1");
+    let plain = stderr(&machine.run("longshore --api http://127.0.0.1:8138 node list"));
+    assert!(plain.contains("write https://"), "{plain}");
+}
+
+/// The command of a guide that starts like this, without its prompt and `sudo`.
+fn typed(guide: &str, start: &str) -> String {
+    let lines = blocks(guide).into_iter().flat_map(|(_, lines)| lines);
+    let mut commands = lines.map(|line| line.trim_start_matches("$ ").trim_start_matches("sudo ").to_owned());
+    commands.find(|command| command.starts_with(start)).unwrap()
+}
+
+#[test]
+fn the_readme_works_as_written() {
+    let readme = "../../README.md";
+    if !has_programs(&["uptime"]) {
+        return;
+    }
+    let Some(mut machine) = Machine::new() else { return };
+    machine.start(&typed(readme, "cargo run -- dev").replace("cargo run --", "longshore"));
+    machine.until("grep 'worker-2: nothing is shared yet' log");
+    let lines = blocks(readme).into_iter().flat_map(|(_, lines)| lines);
+    let commands: Vec<_> = lines.filter_map(|line| line.strip_prefix("target/debug/").map(str::to_owned)).collect();
+    assert!(commands.len() >= 3, "{commands:?}");
+    commands.iter().for_each(|command| machine.enter(command));
+    machine.until("grep 'shared is .good morning' log");
+
+    let Some(mut machine) = Machine::new() else { return };
+    let troy = typed(readme, "cargo build -p longshore-flow");
+    machine.start(&format!("longshore {}", troy.split_once("cargo run -- ").unwrap().1));
+    machine.until("longshore kv put apps/lookup/price 42");
+    for worker in ["worker-1", "worker-2"] {
+        machine.until(&format!("grep '{worker} .*the price is 42' log"));
+    }
 }
 
 #[test]

@@ -33,7 +33,12 @@ fn the_page_commands_the_cluster_and_shows_failures_live() {
     page.type_into("main", "/");
     page.type_into(":focus", "name=(\n");
     page.wait_script("return document.querySelector('[aria-invalid=true]') !== null");
-    page.type_into(":focus", "\u{e003}worker-1\n");
+    page.type_into(":focus", &format!("{}worker-1\n", "\u{e003}".repeat(6)));
+    page.wait_texts(
+        ".search .error",
+        &["No node has the label worker-1. To find a node by its name, write name=worker-1"],
+    );
+    page.type_into(":focus", "\u{e011}name=\n");
     page.wait_texts("#fleet .legend", &["1 ready"]);
     page.click("#fleet .tile strong", "edge");
     page.wait_texts("td a", &["worker-1"]);
@@ -43,6 +48,9 @@ fn the_page_commands_the_cluster_and_shows_failures_live() {
     page.type_into("#exec input", "sh -c 'echo $((6 * 7)); exit 3'\n");
     page.click("dialog[open] button", "Run");
     page.wait_texts("#exec .output, #exec .bad", &["42\n", "Exit code 3"]);
+    page.wait_texts("dialog", &[]);
+    page.type_into("#exec input", " \"open\n");
+    page.wait_texts("#exec :is(.output, .note)", &["A quote is not closed."]);
 
     deploy(&cluster, "second", "version two");
     page.click("#tasks a", "shop");
@@ -59,17 +67,27 @@ fn the_page_commands_the_cluster_and_shows_failures_live() {
     page.wait_texts("dialog", &[]);
     assert_eq!(cluster.cli(0).json(&["node", "show", "worker-1"])["wanted"], "ready");
     act(&page, "Drain");
-    page.wait_texts("#state", &["stopped"]);
+    page.wait_texts("#state", &["stopped (drained)"]);
+    page.wait_script("return /^(?!.*in use).*(shop|No app)/s.test(document.querySelector('#data').textContent)");
 
     page.go("#/");
     page.wait_texts("#fleet .legend .state", &["1 ready", "1 stopped"]);
     cluster.workers[1].kill();
     page.wait_texts("#fleet .legend .state", &["1 stopped", "1 not connected"]);
     page.wait_texts("#problems li:first-child .state", &["worker-2 is not connected"]);
+    page.go("#/nodes/worker-2");
+    for (button, action) in [("Restart", "restart"), ("Drain", "drain")] {
+        page.click("main button", button);
+        page.wait_texts("dialog .error", &[&format!("worker-2 is offline: the {action} waits until it is back.")]);
+        page.click("dialog[open] button", "Cancel");
+        page.wait_texts("dialog", &[]);
+    }
+    page.go("#/");
 
     cluster.controls[1].kill();
     cluster.controls[2].kill();
     page.wait_texts("#contact, .banner strong", &["No quorum", "The cluster has no quorum."]);
+    page.wait_texts(".total:last-child .legend .state", &["1 connected", "2 unknown"]);
     wait_no_green(&page);
     cluster.controls[0].kill();
     page.wait_texts("#contact", &["No contact"]);

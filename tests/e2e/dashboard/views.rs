@@ -63,6 +63,11 @@ fn markup_stays_text_and_the_page_follows_the_token() {
     }
     page.go("#/topics");
     page.wait_texts("#topics .state", &["1 behind"]);
+    page.go("#/events?after=abc");
+    page.wait_texts("#events .error code", &["after"]);
+    let mended = "return import('./format.js').then(({mended}) =>
+        ['a ended: ended with code 7', 'b: its last run: ended with code 7'].map(mended))";
+    assert_eq!(page.run(mended), json!(["a ended with code 7", "b: its last run ended with code 7"]));
     page.go("#/?by=note");
     page.click("#fleet .tile strong", MARKUP);
     page.wait_texts("td a", &["worker-1"]);
@@ -72,11 +77,14 @@ fn markup_stays_text_and_the_page_follows_the_token() {
     let ended = "This dashboard session has ended, because its token was revoked or has expired.";
     page.wait_texts("h1, [role=alert]", &["Sign in", ended]);
 
-    edit_a_key(&browser, &cluster);
+    let earlier = edit_a_key(&browser, &cluster);
 
     let page = browser.open(&link_with_token(&cluster, &["shop", "--scope", "admin", "--where", "note"]));
     page.wait_texts("#contact, .figure", &["Live", "1 of 1 ready", "1 of 1 running"]);
     page.wait_texts("nav a", &["Overview", "Nodes", "Instances", "Tasks", "Events"]);
+    earlier.wait_texts(".banner strong", &["This tab is now signed in as shop (admin)."]);
+    page.go("#/keys");
+    page.wait_texts("main :is(h1, button)", &["Not available"]);
     for view in &VIEWS[..7] {
         show(&page, *view);
         assert_eq!(page.run("return document.querySelector('main').textContent.includes('worker-2')"), false);
@@ -86,7 +94,7 @@ fn markup_stays_text_and_the_page_follows_the_token() {
 }
 
 /// A key is saved only if it is still as the operator saw it.
-fn edit_a_key(browser: &Browser, cluster: &Cluster) {
+fn edit_a_key<'a>(browser: &'a Browser, cluster: &Cluster) -> Page<'a> {
     let page = browser.open(&link_with_scope(cluster, "operate"));
     page.wait_texts("#who", &["operate · operate"]);
     page.go("#/keys?key=plain");
@@ -99,6 +107,14 @@ fn edit_a_key(browser: &Browser, cluster: &Cluster) {
     page.type_into("dialog textarea", "\u{e010} still");
     page.click("dialog[open] button", "Save");
     page.wait_texts("#value pre", &["newer still"]);
+
+    cluster.cli(0).text(&["kv", "put", "dos", "a\r\nb"]);
+    page.go("#/keys?key=dos");
+    page.wait_texts(".heading button, #value .note code", &["Delete", "longshore kv put"]);
+    page.click(".heading button", "Delete");
+    page.click("dialog[open] button", "Delete");
+    page.wait_texts("h1, #keys a", &["Keys", MARKUP, "plain"]);
+    page
 }
 
 /// With `LONGSHORE_SCREENSHOTS=DIR` it also saves pictures, in both themes at both widths.
