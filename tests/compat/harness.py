@@ -18,6 +18,9 @@ from pathlib import Path
 HERE = Path(__file__).resolve().parent
 FIXTURES = HERE / "a29bf41"
 FIXTURES_0_2 = HERE / "5349b65"
+FIXTURES_0_3 = HERE / "8d48eca"
+# The fixtures of each release, by its feature level.
+RELEASES = {2: FIXTURES, 5: FIXTURES_0_2, 8: FIXTURES_0_3}
 # Seconds. Generous: no test depends on speed.
 TIMEOUT = 120
 
@@ -25,6 +28,10 @@ TIMEOUT = 120
 def binary(which):
     """The binary that LONGSHORE_OLD or LONGSHORE_NEW names."""
     return Path(os.environ[f"LONGSHORE_{which}"]).resolve(strict=True)
+
+
+def feature_level(program):
+    return json.loads(subprocess.check_output([program, "version", "-o", "json"]))["feature_level"]
 
 
 def wait_for(what, probe):
@@ -133,6 +140,11 @@ class Cluster:
 
     def add(self, name, program, *flags, settings=None):
         """Configures a node, starts it, and waits until it is ready."""
+        node = self.launch(name, program, *flags, settings=settings)
+        node.wait_up()
+        return node
+
+    def launch(self, name, program, *flags, settings=None):
         role = "control" if name.startswith("c") else "worker"
         keys = {
             "node.name": name,
@@ -155,7 +167,6 @@ class Cluster:
         (self.dir / f"{name}.toml").write_text(text)
         node = self.nodes[name] = Node(self, name, program)
         node.start(*flags)
-        node.wait_up()
         return node
 
     def start(self, controls, workers=(), settings=None):
@@ -176,12 +187,13 @@ class Cluster:
 
         return wait_for(f"{count} live voters", settled)
 
-    def run(self, line, at="c1", cli=None):
+    def run(self, line, at="c1", cli=None, stdin=""):
+        """With `at=None` the CLI uses its current context."""
         return subprocess.run(
             [cli or self.cli, f"--timeout={TIMEOUT}s", *shlex.split(line)],
-            env=self.env | {"LONGSHORE_API": f"unix://{self.dir}/{at}/api.sock"},
+            env=self.env | ({"LONGSHORE_API": f"unix://{self.dir}/{at}/api.sock"} if at else {}),
             cwd=self.dir,
-            stdin=subprocess.DEVNULL,
+            input=stdin,
             capture_output=True,
             encoding="utf-8",
             timeout=10 * TIMEOUT,

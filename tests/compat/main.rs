@@ -54,8 +54,14 @@ fn no_route_json_field_or_exit_code_is_gone() {
 }
 
 #[test]
-fn the_comparison_allows_only_additions() {
+fn the_openapi_document_keeps_what_each_release_described() {
+    run("openapi");
+}
+
+#[test]
+fn the_comparisons_allow_only_additions() {
     run("comparison");
+    run("openapi_comparison");
 }
 
 #[test]
@@ -77,6 +83,8 @@ fn a_snapshot_of_0_2_restores() {
 }
 
 #[test]
-fn no_command_flag_or_default_of_0_2_is_gone() {
-    run_in("test_fixtures_0_2", "usage");
+fn folders_and_a_snapshot_of_0_3_open_with_their_secrets_schedules_and_tokens() {
+    // In turn, since both receive the webhook at its stored address.
+    run_in("test_fixtures_0_3", "folders");
+    run_in("test_fixtures_0_3", "snapshot");
 }

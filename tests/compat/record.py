@@ -1,5 +1,6 @@
 """Has the binary in LONGSHORE_OLD write the fixtures. `just fixtures [PART…]` runs this."""
 
+import gzip
 import json
 import os
 import re
@@ -9,10 +10,12 @@ import sys
 import tarfile
 from pathlib import Path
 
-from harness import FIXTURES, HERE, Cluster, binary, wait_for
-from tour import TXN, Tour, usage
+from harness import FIXTURES, HERE, RELEASES, Cluster, binary, feature_level, wait_for
+from tour import TXN, Tour, recorded, usage
 
 OLD = binary("OLD")
+LEVEL = feature_level(OLD)
+OUT = RELEASES[LEVEL]
 # Task records hold absolute paths and the PATH, so both are the same on every machine.
 FOLDER = Path("/tmp/longshore-fixtures")
 os.environ["PATH"] = "/usr/bin:/bin"
@@ -30,8 +33,8 @@ def save(path, value):
 def pack(cluster, *apps):
     for app in apps:
         cluster.text(f"app pack apps/{app} -o {app}.tar")
-        save(FIXTURES / f"{app}.json", cluster.json(f"app inspect {app}.tar"))
-        shutil.copyfile(cluster.dir / f"{app}.tar", FIXTURES / f"{app}.tar")
+        save(OUT / f"{app}.json", cluster.json(f"app inspect {app}.tar"))
+        shutil.copyfile(cluster.dir / f"{app}.tar", OUT / f"{app}.tar")
 
 
 def archives(cluster):
@@ -43,11 +46,15 @@ def troy(cluster):
 
 
 def interface(cluster):
-    save(FIXTURES / "usage.json", usage(cluster))
+    save(OUT / "usage.json", usage(cluster))
     cluster.start([OLD], [OLD])
-    seen = Tour(cluster).run()
+    seen, earlier = Tour(cluster, LEVEL).run(), recorded(LEVEL - 1)
     # Progress lines appear only if a transfer is slow.
-    save(FIXTURES / "shapes.json", {step: words - {".received:number"} for step, words in seen.items()})
+    added = {step: words - {".received:number"} - earlier.get(step, set()) for step, words in seen.items()}
+    save(OUT / "shapes.json", {step: words for step, words in added.items() if words})
+    if OUT != FIXTURES:
+        document = json.dumps(cluster.api("GET /v1/openapi.json"))
+        (OUT / "openapi.json.gz").write_bytes(gzip.compress(document.encode(), mtime=0))
 
 
 def wait_logged(cluster, *commands):
@@ -175,10 +182,15 @@ def archive_folders(cluster, fixtures, names):
         archive.add(cluster.compact(), "compacted.snap", filter=anonymous)
 
 
-if __name__ == "__main__":
-    parts = {part.__name__: part for part in (archives, troy, folders, interface)}
-    FIXTURES.mkdir(exist_ok=True)
+def main(fixtures, *parts):
+    assert fixtures == OUT, f"{OLD} is not release {fixtures.name}"
+    parts = {part.__name__: part for part in parts}
+    OUT.mkdir(exist_ok=True)
     for part in [parts[name] for name in sys.argv[1:] or parts]:
         FOLDER.mkdir()
         with Cluster(OLD, FOLDER) as cluster:
             part(cluster)
+
+
+if __name__ == "__main__":
+    main(FIXTURES, archives, troy, folders, interface)

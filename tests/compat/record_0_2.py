@@ -1,10 +1,9 @@
-"""Has release 0.2.0 write what it added to the stored formats. `just fixtures-0-2` runs this."""
+"""Has release 0.2.0 write what it added to the stored formats. `just fixtures-0-2 [PART…]` runs this."""
 
 import shutil
 
-from harness import FIXTURES_0_2, Cluster, call, wait_for
-from record import FOLDER, OLD, archive_folders, do, save, wait_logged
-from tour import usage
+from harness import FIXTURES_0_2, call, wait_for
+from record import OLD, archive_folders, do, interface, main, save, wait_logged
 
 # Nothing listens here during the recording, so the webhook's events stay pending.
 WEBHOOK = "http://127.229.0.1:18139/hook?token=of-the-fixture"
@@ -49,8 +48,7 @@ def run_flows(cluster):
     do(cluster, "app remove purged --purge")
 
 
-def record(cluster):
-    save(FIXTURES_0_2 / "usage.json", usage(cluster))
+def folders(cluster):
     cluster.start([OLD], [OLD], {"control.voters": 1})
     wait_for("feature level 5", lambda: cluster.json("cluster level")["level"] == 5)
     key = cluster.text(f"webhook add ops '{WEBHOOK}' --kind app").strip()
@@ -68,7 +66,4 @@ def record(cluster):
 
 
 if __name__ == "__main__":
-    FIXTURES_0_2.mkdir(exist_ok=True)
-    FOLDER.mkdir()
-    with Cluster(OLD, FOLDER) as started:
-        record(started)
+    main(FIXTURES_0_2, folders, interface)

@@ -1,13 +1,15 @@
-"""The binary in LONGSHORE_NEW with what a29bf41 wrote and printed. main.rs runs these tests."""
+"""The binary in LONGSHORE_NEW with what a29bf41 wrote, and what all releases printed. main.rs runs these tests."""
 
+import gzip
 import http.client
 import json
 import subprocess
 import unittest
 
-from harness import FIXTURES, Cluster, binary, wait_for
+from harness import FIXTURES, HERE, RELEASES, Cluster, binary, wait_for
+from openapi import broken
 from shapes import changed, missing, shape
-from tour import Tour, load, usage
+from tour import Tour, load, recorded, usage
 
 NEW = binary("NEW")
 # What a restart changes, or what is not stored.
@@ -31,14 +33,12 @@ def assert_same(what, old, new, ignore=()):
     assert not differences, f"{what}: " + "\n".join(differences)
 
 
-def lost_flags(fixtures):
-    with Cluster(NEW) as cluster:
-        now = usage(cluster)
-    lost = {command: flags - now.get(command, set()) for command, flags in load("usage.json", fixtures).items()}
-    # Since 0.3 a drain grants each task its stop timeout, which is these 10 s unless its app asks for another.
-    for command in ("drain", "node drain"):
-        lost[command].remove("default:10s")
-    return {command: flags for command, flags in lost.items() if flags}
+def deploy(cluster, app, fixtures=FIXTURES):
+    (cluster.dir / f"{app}.tar").symlink_to(fixtures / f"{app}.tar")
+    old = json.loads((fixtures / f"{app}.json").read_text(encoding="utf-8"))
+    assert_same(app, old, cluster.json(f"app inspect {app}.tar"))
+    assert_same(app, old["sha256"], cluster.json(f"app deploy {app}.tar")["sha256"])
+    return old
 
 
 class Fixtures(unittest.TestCase):
@@ -104,18 +104,12 @@ class Fixtures(unittest.TestCase):
                 cluster.text(f"config check -c {file}")
                 assert_same(file, old, cluster.json(f"config show -c {file}"))
 
-    def deploy(self, cluster, app):
-        (cluster.dir / f"{app}.tar").symlink_to(FIXTURES / f"{app}.tar")
-        old = json.loads((FIXTURES / f"{app}.json").read_text(encoding="utf-8"))
-        assert_same(app, old, cluster.json(f"app inspect {app}.tar"))
-        self.assertEqual(cluster.json(f"app deploy {app}.tar")["sha256"], old["sha256"])
-        return old
-
     def test_archives(self):
         with Cluster(NEW) as cluster:
             cluster.start([NEW], [NEW])
-            for app in ("ledger", "boxed"):
-                old = self.deploy(cluster, app)
+            for app, level in (("ledger", 2), ("boxed", 2), ("till", 8), ("private", 8)):
+                wait_for(f"level {level}", lambda level=level: cluster.json("cluster level")["level"] >= level)
+                old = deploy(cluster, app, RELEASES[level])
                 packed = cluster.json(f"app deploy apps/{app}")
                 self.assertEqual(packed["sha256"], old["sha256"], "the same folder gives the same archive")
             cluster.text("flow start ledger --wait")
@@ -123,17 +117,33 @@ class Fixtures(unittest.TestCase):
     def test_troy(self):
         with Cluster(NEW) as cluster:
             cluster.start([NEW], [NEW])
-            self.deploy(cluster, "ticker")
+            deploy(cluster, "ticker")
             cluster.text("flow start ticker --name ticker --arg word=tock --wait")
             wait_for("an event", lambda: "TOCK" in cluster.text("task logs ticker"))
 
     def test_usage(self):
-        self.assertEqual(lost_flags(FIXTURES), {})
+        with Cluster(NEW) as cluster:
+            now = usage(cluster)
+        for level, fixtures in RELEASES.items():
+            lost = {command: flags - now.get(command, set()) for command, flags in load("usage.json", fixtures).items()}
+            gone = lost.keys() - now.keys()
+            # Since 0.3 a drain grants each task its stop timeout, which is these 10 s unless its app asks for another.
+            for command in ("drain", "node drain") if level < 8 else ():
+                lost[command].remove("default:10s")
+            self.assertEqual({name: flags for name, flags in lost.items() if flags or name in gone}, {}, fixtures.name)
+
+    def test_openapi(self):
+        now = json.loads((HERE / "../../docs/openapi.json").read_bytes())
+        # 0.1.0 had no such document.
+        for fixtures in list(RELEASES.values())[1:]:
+            old = json.loads(gzip.decompress((fixtures / "openapi.json.gz").read_bytes()))
+            lines = broken(old, now)
+            assert not lines, f"since {fixtures.name}:\n" + "\n".join(lines)
 
     def test_shapes(self):
         with Cluster(NEW) as cluster:
             cluster.start([NEW], [NEW])
-            Tour(cluster, load("shapes.json")).run()
+            Tour(cluster, max(RELEASES), recorded(max(RELEASES))).run()
 
     def test_comparison(self):
         old = shape({"a": [{"b": 1}], "c": None})
@@ -142,3 +152,22 @@ class Fixtures(unittest.TestCase):
         self.assertEqual(missing(old, shape({"a": [], "c": None}), settled=False), [])
         self.assertEqual(missing(old, shape({"a": [], "c": None})), [".a[].b:number", ".a[]:object"])
         self.assertEqual(changed({"a": [1], "b": 2}, {"a": [3], "b": 2, "new": 1}), [".a.0: 1 is now 3"])
+
+    def test_openapi_comparison(self):
+        def document(fields, required=(), scope="operate"):
+            body = {"content": {"json": {"schema": {"$ref": "#/body"}}}}
+            operation = {"tags": [], "security": [{"token": [scope]}], "requestBody": body, "responses": {"200": body}}
+            schema = {"type": "object", "properties": fields, "required": required}
+            return {"paths": {"/p": {"put": operation}}, "body": schema}
+
+        def assert_broken(new, *lines):
+            self.assertEqual(broken(document({"a": text}, ["a"]), new), [f"PUT /p: {line}" for line in lines])
+
+        text = {"type": "string", "enum": ["x"]}
+        optional = {"type": "object", "properties": {"c": text}, "required": ["c"]}
+        assert_broken(document({"a": text | {"enum": ["x", "y"]}, "b": optional}, ["a"], "read"))
+        assert_broken(document({"a": text, "b": text}, ["a", "b"]), "requires request.b")
+        assert_broken(document({"a": text}), "lacks response 200 json.a!")
+        assert_broken(document({"a": text}, ["a"], "admin"), "lacks scope=operate")
+        assert_broken(document({"a": {"type": "string"}}, ["a"]), "lacks request.a=x", "lacks response 200 json.a=x")
+        assert_broken({"paths": {}}, "is gone")

@@ -1,4 +1,4 @@
-"""The binary in LONGSHORE_NEW with what release 0.2.0 wrote and printed. main.rs runs these tests."""
+"""The binary in LONGSHORE_NEW with what release 0.2.0 wrote. main.rs runs these tests."""
 
 import base64
 import hmac
@@ -8,7 +8,7 @@ import unittest
 from urllib.parse import urlsplit
 
 from harness import FIXTURES_0_2, TIMEOUT, Cluster
-from test_fixtures import NEW, VOLATILE, assert_same, lost_flags, unpack
+from test_fixtures import NEW, VOLATILE, assert_same, unpack
 
 
 def receive(url):
@@ -28,6 +28,17 @@ def receive(url):
     return received
 
 
+def assert_webhook_delivers(answers):
+    url = urlsplit(answers["webhook"]["url"])
+    path, headers, body = receive(url)
+    assert_same("path", f"{url.path}?{url.query}", path)
+    key = base64.b64decode(answers["webhook"]["key"].removeprefix("whsec_"))
+    signed = f"{headers['webhook-id']}.{headers['webhook-timestamp']}.".encode() + body
+    signature = base64.b64encode(hmac.digest(key, signed, "sha256")).decode()
+    assert_same("signature", f"v1,{signature}", headers["webhook-signature"])
+    assert_same("pending events", answers["streams"]["events --kind app"], json.loads(body)["events"])
+
+
 class Fixtures(unittest.TestCase):
     def test_folders(self):
         with Cluster(NEW) as cluster:
@@ -37,7 +48,7 @@ class Fixtures(unittest.TestCase):
                 assert_same(line, old, cluster.json(line), VOLATILE.get(line, ()))
             for line, old in answers["streams"].items():
                 assert_same(line, old, cluster.lines(line))
-            self.assert_webhook_delivers(answers)
+            assert_webhook_delivers(answers)
 
             before = {name: cluster.report(name, app="pinned") for name in ("db", "parts")}
             cluster.add("w1", NEW)
@@ -46,17 +57,6 @@ class Fixtures(unittest.TestCase):
                 for kept in ("FIRST_RUN", "LONGSHORE_ARGS", "LONGSHORE_TASK"):
                     self.assertEqual(now[kept], old[kept], f"{kept} of {name}")
             self.assertEqual(cluster.json("flow rollback parts")["version"], 1)
-
-    def assert_webhook_delivers(self, answers):
-        url = urlsplit(answers["webhook"]["url"])
-        path, headers, body = receive(url)
-        self.assertEqual(path, f"{url.path}?{url.query}")
-        key = base64.b64decode(answers["webhook"]["key"].removeprefix("whsec_"))
-        signed = f"{headers['webhook-id']}.{headers['webhook-timestamp']}.".encode() + body
-        self.assertEqual(
-            headers["webhook-signature"], "v1," + base64.b64encode(hmac.digest(key, signed, "sha256")).decode()
-        )
-        assert_same("pending events", answers["streams"]["events --kind app"], json.loads(body)["events"])
 
     def test_snapshot(self):
         with Cluster(NEW) as cluster:
@@ -68,6 +68,3 @@ class Fixtures(unittest.TestCase):
                 # A restore adds a gap to each partition.
                 assert_same(line, old, [each for each in cluster.lines(line) if "gap" not in each])
             self.assertEqual([each["name"] for each in cluster.json("webhook list")], ["ops"])
-
-    def test_usage(self):
-        self.assertEqual(lost_flags(FIXTURES_0_2), {})

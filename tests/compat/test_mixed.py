@@ -4,18 +4,18 @@ import contextlib
 import filecmp
 import http.client
 import itertools
-import json
 import signal
-import subprocess
 import threading
 import unittest
 from pathlib import Path
 
-from harness import TIMEOUT, Cluster, binary, wait_for
-from tour import Tour, load
+from harness import TIMEOUT, Cluster, binary, feature_level, wait_for
+from tour import TOURED, Tour, recorded
 
 OLD, NEW = binary("OLD"), binary("NEW")
-OLD_LEVEL = json.loads(subprocess.check_output([OLD, "version", "-o", "json"]))["feature_level"]
+OLD_LEVEL, NEW_LEVEL = feature_level(OLD), feature_level(NEW)
+TOUR_LEVEL = max(level for level in TOURED if level <= OLD_LEVEL)
+SHAPES = recorded(TOUR_LEVEL)
 PLACEMENTS = {"agent": "all", "solo": "one", "parts": "partitions:4"}
 
 
@@ -80,8 +80,7 @@ def level(cluster, at="c1"):
 
 
 def wait_new_level(cluster):
-    newest = cluster.json("version", cli=NEW)["feature_level"]
-    wait_for(f"feature level {newest}", lambda: level(cluster) == newest)
+    wait_for(f"feature level {NEW_LEVEL}", lambda: level(cluster) == NEW_LEVEL)
 
 
 def elect(cluster, program):
@@ -128,7 +127,7 @@ class Interfaces(unittest.TestCase):
     def tour(self, cli, control, worker):
         with Cluster(cli) as cluster:
             cluster.start([control], [worker])
-            Tour(cluster, load("shapes.json")).run()
+            Tour(cluster, TOUR_LEVEL, SHAPES).run()
 
     def test_old_worker_with_new_control_node(self):
         self.tour(NEW, NEW, OLD)
@@ -141,10 +140,10 @@ class Interfaces(unittest.TestCase):
             cluster.start([NEW], [NEW])
             wait_new_level(cluster)
             if OLD_LEVEL > 2:
-                Tour(cluster, load("shapes.json")).run()
+                Tour(cluster, TOUR_LEVEL, SHAPES).run()
                 return
             # The one exception: the CLI of a29bf41 verifies the snapshot that it saves, and cannot read the new level.
-            Tour(cluster, load("shapes.json") | {"snapshot save tour.snap": {"exit=1"}}).run()
+            Tour(cluster, TOUR_LEVEL, SHAPES | {"snapshot save tour.snap": {"exit=1"}}).run()
             self.assertIn("install release", cluster.run("snapshot save tour.snap").stderr)
             self.assertFalse((cluster.dir / "tour.snap").exists())
 
@@ -220,7 +219,7 @@ class Upgrades(unittest.TestCase):
             wait_all_run(cluster, NEW)
             assert_undisturbed(cluster, tasks)
             # The new release writes all it can. The tour drains w1, so these tasks get new guards.
-            Tour(cluster, load("shapes.json")).run()
+            Tour(cluster, TOUR_LEVEL, SHAPES).run()
             del cluster.nodes["w6"], cluster.nodes["w7"]
             for name, before in tasks.items():
                 tasks[name] = cluster.report(name, after=before)
@@ -260,6 +259,9 @@ class Upgrades(unittest.TestCase):
             control.stop()
             control.program = OLD
             control.start()
-            self.assertNotEqual(control.process.wait(TIMEOUT), 0, "the old binary refuses the new level")
+            if NEW_LEVEL > OLD_LEVEL:
+                self.assertNotEqual(control.process.wait(TIMEOUT), 0, "the old binary refuses the new level")
+            else:
+                control.wait_up()
             control.restart(NEW)
             cluster.wait_voters(3)

@@ -1,10 +1,10 @@
-"""Uses the commands and routes of a29bf41 as a script would, and records or compares the shape of each answer."""
+"""Uses the commands and routes of the releases as a script would, and records or compares the shape of each answer."""
 
 import contextlib
 import json
 import re
 
-from harness import FIXTURES, call, wait_for
+from harness import FIXTURES, RELEASES, call, wait_for
 from shapes import missing, shape
 
 TXN = {
@@ -12,6 +12,9 @@ TXN = {
     "then": [{"put": "t/b", "value": "2"}, {"get": "t/a"}, {"delete": "t/b"}],
     "else": [{"get": "t/a"}],
 }
+
+# The releases that have recorded the tour. The steps of any other are checked as a later one has answered them.
+TOURED = {level: fixtures for level, fixtures in RELEASES.items() if (fixtures / "shapes.json").exists()}
 
 
 def usage(cluster, command=""):
@@ -30,8 +33,17 @@ def usage(cluster, command=""):
     return found
 
 
-def load(name, fixtures=FIXTURES):
+def load(name, fixtures):
     return {key: set(words.split()) for key, words in json.loads((fixtures / name).read_text()).items()}
+
+
+def recorded(level):
+    """The shapes of the releases up to this feature level. Each has stored only what it added."""
+    shapes = {}
+    for fixtures in (fixtures for since, fixtures in TOURED.items() if since <= level):
+        for step, words in load("shapes.json", fixtures).items():
+            shapes[step] = shapes.get(step, set()) | words
+    return shapes
 
 
 def parse(text):
@@ -42,22 +54,26 @@ def parse(text):
 
 
 class Tour:
-    """Needs the nodes c1 and w1. Steps may name earlier results as `{name}`."""
+    """Needs the nodes c1 and w1. Steps may name earlier results as `{name}`, and ` # TEXT` tells equal ones apart."""
 
-    def __init__(self, cluster, expected=None):
-        self.cluster, self.expected = cluster, expected
+    def __init__(self, cluster, level, expected=None):
+        self.cluster, self.level, self.expected = cluster, level, expected
         self.names = {"dir": cluster.dir, "uri": cluster.uri()}
         self.seen, self.broken = {}, []
 
     def run(self):
         for part in (self.keys, self.access, self.flows, self.flow_routes, self.fleet, self.nodes, self.local):
             part()
+        # Later releases only append steps, so that the earlier ones see the same cluster.
+        for since, part in ((5, self.topics), (5, self.operations), (8, self.services), (8, self.contexts)):
+            if since <= self.level:
+                part()
         assert not self.broken, "\n".join(self.broken)
         assert self.expected is None or self.expected.keys() == self.seen.keys(), "record the interface again"
         return self.seen
 
     def attempt(self, line, body, settled):
-        step = line.format(**self.names)
+        step = line.partition(" # ")[0].format(**self.names)
         if step[0].isupper():
             socket = self.names["socket"] if step.startswith("APP ") else self.cluster.nodes["c1"].socket
             with call(socket, step.removeprefix("APP "), body) as response:
@@ -70,7 +86,7 @@ class Tour:
             facts |= set(re.findall(r"^# TYPE (\w+)", text, re.MULTILINE))
         else:
             command, dashes, rest = step.partition(" -- ")
-            done = self.cluster.run(f"{command} -o json{dashes}{rest}")
+            done = self.cluster.run(f"{command} -o json{dashes}{rest}", stdin=body if isinstance(body, str) else "")
             facts, text, said = {f"exit={done.returncode}"}, done.stdout, done.stderr + done.stdout
         values = parse(text)
         self.last = values[0] if values else None
@@ -204,3 +220,53 @@ class Tour:
         self.names["snapshot"] = FIXTURES / "saved.snap"
         do("snapshot verify {snapshot}", "snapshot restore {snapshot} --data restored")
         do("recover --data restored --accept-lost-writes", "snapshot save tour.snap")
+
+    def topics(self):
+        do, read = self.do, self.read
+        do("topic quota 256MiB", "topic create jobs --partitions 2 --keep consumed", "topic create jobs")
+        do("topic append jobs --key a 1", "topic commit jobs billing start", "topic update jobs --keep 9")
+        # The control node refuses these messages, which is an answer too.
+        self.names["api"] = f"http://{self.cluster.subnet}.1:8138"
+        do("webhook add ops {api}/hook --kind app", "webhook test ops")
+        read("topic list", "topic show jobs", "topic show none", "topic quota", "topic read jobs --group billing")
+        read("webhook list", "events --kind app")
+        do("webhook remove ops", "topic delete-group jobs billing", "topic delete jobs")
+
+    def operations(self):
+        do, read, cluster = self.do, self.read, self.cluster
+        cluster.deploy("kept", "kept")
+        cluster.text("flow start kept --name kept --on one --where name=w1 --wait")
+        self.names["request"] = do("request w1 kept hello")["id"]
+        read("outcome w1 {request}", "data list", "cluster level", "node waiting")
+        do("exec -i w1 -- cat", body="typed")
+        do("flow release kept", "flow stop kept --wait", "app remove kept")
+        wait_for(
+            "the data to be set aside",
+            lambda: all(each["copy"] for each in cluster.json("data list") if each["app"] == "kept"),
+        )
+        cluster.deploy("kept", "kept")
+        do("data restore kept w1", "data remove kept w1", "app remove kept --purge", "node admit --all")
+        do("credential rekey", "snapshot save bare.snap --no-archives", "snapshot verify tour.snap")
+
+    def services(self):
+        do, read, cluster = self.do, self.read, self.cluster
+        cluster.text("kv put apps/till/price 1")
+        do("secret put till/db", "secret put till/pin", "secret put till/db --where shop=none", body="hidden")
+        do("secret key save tour.key", "secret key load tour.key")
+        flow = '[flows.{}]\napp = "apps/till"\nflow = "{}"\nwhere = "name=w1"\n'
+        fleet = 'name = "tour"\n' + flow.format("till", "main") + flow.format("dump", "dump") + "[topics.sales]\n"
+        (cluster.dir / "fleet.toml").write_text(fleet)
+        do("apply -f fleet.toml", "flow run dump --node w1 --wait")
+        do("flow update till --arg banner=Sale --dry-run", "flow update till --where edge --auto-rollback --detach")
+        read("apply -f fleet.toml --dry-run", "secret list", "app show till", "flow show till", "flow show dump")
+        do("secret remove till/db --where shop=none", "flow start till --name fast --on one --lease 6s --dry-run")
+        (cluster.dir / "fleet.toml").write_text('name = "tour"\n[topics.sales]\n')
+        do("apply -f fleet.toml --prune")
+
+    def contexts(self):
+        do, read = self.do, self.read
+        do("token create shop --scope join --label shop=7", "token create scraper --scope metrics", "dashboard")
+        (self.cluster.dir / "north.token").write_text(do("token create north --scope read --where rack=7")["token"])
+        do("context add north --api {api} --token-file north.token", "context use north")
+        read("context list", "token list # with labels and a selector")
+        do("context use --none", "context remove north")
