@@ -10,12 +10,11 @@ import unittest
 from pathlib import Path
 
 from harness import TIMEOUT, Cluster, binary, feature_level, wait_for
-from tour import TOURED, Tour, recorded
+from tour import Tour, recorded
 
 OLD, NEW = binary("OLD"), binary("NEW")
 OLD_LEVEL, NEW_LEVEL = feature_level(OLD), feature_level(NEW)
-TOUR_LEVEL = max(level for level in TOURED if level <= OLD_LEVEL)
-SHAPES = recorded(TOUR_LEVEL)
+SHAPES = recorded(OLD_LEVEL)
 PLACEMENTS = {"agent": "all", "solo": "one", "parts": "partitions:4"}
 
 
@@ -127,7 +126,7 @@ class Interfaces(unittest.TestCase):
     def tour(self, cli, control, worker):
         with Cluster(cli) as cluster:
             cluster.start([control], [worker])
-            Tour(cluster, TOUR_LEVEL, SHAPES).run()
+            Tour(cluster, OLD_LEVEL, SHAPES).run()
 
     def test_old_worker_with_new_control_node(self):
         self.tour(NEW, NEW, OLD)
@@ -140,10 +139,10 @@ class Interfaces(unittest.TestCase):
             cluster.start([NEW], [NEW])
             wait_new_level(cluster)
             if OLD_LEVEL > 2:
-                Tour(cluster, TOUR_LEVEL, SHAPES).run()
+                Tour(cluster, OLD_LEVEL, SHAPES).run()
                 return
             # The one exception: the CLI of a29bf41 verifies the snapshot that it saves, and cannot read the new level.
-            Tour(cluster, TOUR_LEVEL, SHAPES | {"snapshot save tour.snap": {"exit=1"}}).run()
+            Tour(cluster, OLD_LEVEL, SHAPES | {"snapshot save tour.snap": {"exit=1"}}).run()
             self.assertIn("install release", cluster.run("snapshot save tour.snap").stderr)
             self.assertFalse((cluster.dir / "tour.snap").exists())
 
@@ -219,7 +218,7 @@ class Upgrades(unittest.TestCase):
             wait_all_run(cluster, NEW)
             assert_undisturbed(cluster, tasks)
             # The new release writes all it can. The tour drains w1, so these tasks get new guards.
-            Tour(cluster, TOUR_LEVEL, SHAPES).run()
+            Tour(cluster, OLD_LEVEL, SHAPES).run()
             del cluster.nodes["w6"], cluster.nodes["w7"]
             for name, before in tasks.items():
                 tasks[name] = cluster.report(name, after=before)

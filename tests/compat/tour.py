@@ -13,9 +13,6 @@ TXN = {
     "else": [{"get": "t/a"}],
 }
 
-# The releases that have recorded the tour. The steps of any other are checked as a later one has answered them.
-TOURED = {level: fixtures for level, fixtures in RELEASES.items() if (fixtures / "shapes.json").exists()}
-
 
 def usage(cluster, command=""):
     """Each command with its flags, their values, defaults and variables, from `-h`."""
@@ -40,7 +37,7 @@ def load(name, fixtures):
 def recorded(level):
     """The shapes of the releases up to this feature level. Each has stored only what it added."""
     shapes = {}
-    for fixtures in (fixtures for since, fixtures in TOURED.items() if since <= level):
+    for fixtures in (fixtures for since, fixtures in RELEASES.items() if since <= level):
         for step, words in load("shapes.json", fixtures).items():
             shapes[step] = shapes.get(step, set()) | words
     return shapes
