@@ -29,14 +29,12 @@ glibc() {
     readelf -W --version-info "$@" | grep -o 'GLIBC_2\.[0-9]*' | sort -V | tail -n 1 | cut -d_ -f2
 }
 
-# The Debian packages of the other libraries that they use. The build compiles in those that it does not find on the system.
+# The Debian packages of the other libraries that they use.
 libraries() {
     readelf -W --dynamic "$@" | sed -n 's/.*(NEEDED).*\[\(.*\)\.so.*/\1/p' | sort -u | while read -r library; do
         case $library in
             ld-linux* | libc | libdl | libm | libpthread | librt | libutil) ;;
             libgcc_s) echo libgcc-s1 ;;
-            liblzma) echo liblzma5 ;;
-            libbz2) echo libbz2-1.0 ;;
             *) fail "no package is known for the library $library" ;;
         esac
     done
