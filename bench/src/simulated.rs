@@ -157,17 +157,18 @@ struct Worker {
 
 impl Worker {
     async fn run(self) {
-        let (mut pauses, mut successor) = (Backoff::default(), None);
+        let (mut pauses, mut last, mut successor) = (Backoff::default(), None, None);
         loop {
             // What a busy control node asks for.
             let mut wait = Duration::ZERO;
-            if let Some((owner, session)) = self.find_owner(successor.take(), &mut wait).await {
+            if let Some((owner, session)) = self.find_owner(last.take(), successor.take(), &mut wait).await {
+                last = Some(owner);
                 pauses.reset();
                 let attached = &self.shared.attached[owner];
                 attached.fetch_add(1, Relaxed);
                 tokio::select! {
                     _ = session.closed() => (),
-                    () = self.jobs.moved() => successor = None,
+                    () = self.jobs.moved() => (last, successor) = (None, None),
                     () = self.serve(&session, &mut successor) => (),
                 }
                 attached.fetch_sub(1, Relaxed);
@@ -178,11 +179,18 @@ impl Worker {
         }
     }
 
-    /// Asks one control node after the other, until one leads to the owner. The last owner's successor comes first.
-    async fn find_owner(&self, successor: Option<usize>, wait: &mut Duration) -> Option<(usize, Session)> {
-        let nodes = self.shared.endpoints.len();
-        for turn in 0..nodes {
-            match self.attach((successor.unwrap_or(self.number) + turn) % nodes, wait).await {
+    /// Asks one control node after the other, until one leads to the owner. The last owner and its successor come first.
+    async fn find_owner(
+        &self,
+        last: Option<usize>,
+        successor: Option<usize>,
+        wait: &mut Duration,
+    ) -> Option<(usize, Session)> {
+        let count = self.shared.endpoints.len();
+        let mut nodes: Vec<usize> = (0..count).map(|turn| (self.number + turn) % count).collect();
+        nodes.sort_by_key(|node| (last != Some(*node), successor != Some(*node)));
+        for node in nodes {
+            match self.attach(node, wait).await {
                 Ok(attached) => return Some(attached),
                 Err(error) => self.shared.note_failure(&error),
             }

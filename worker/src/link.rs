@@ -31,7 +31,7 @@ use crate::background::Background;
 use crate::socket::CurrentSession;
 use connect::Wanted;
 use connection::{Attached, Connection, Directions};
-use error::{ConnectError, Redirect};
+use error::{ConnectError, Likely, Redirect};
 use heartbeat::Heartbeats;
 use longshore_transport::Backoff;
 use std::sync::Arc;
@@ -71,10 +71,10 @@ impl Link {
     pub(crate) async fn run(mut self) {
         self.background.spawn("secret", Arc::clone(&self.connector.secrets).follow_file());
         let mut secrets = self.connector.secrets.changed();
-        let (mut accepted, mut redirect, mut successor) = (None, None, None);
+        let (mut accepted, mut redirect, mut likely) = (None, None, None);
         loop {
             secrets.mark_unchanged();
-            let error = match self.find_owner(accepted.take(), redirect.take(), successor.take()).await {
+            let error = match self.find_owner(accepted.take(), redirect.take(), likely.take()).await {
                 Ok(attached) => {
                     let since = Instant::now();
                     let error = self.serve(attached, &mut secrets).await;
@@ -88,7 +88,7 @@ impl Link {
             // Jitter on top of the requested wait: workers that were all sent away must not come back together.
             let pause = error.retry_after.unwrap_or_default() + self.backoff.next();
             self.disconnected(error.message);
-            (redirect, successor) = (error.redirect, error.successor);
+            (redirect, likely) = (error.redirect, error.likely);
             tokio::select! {
                 biased;
                 // Perhaps the secret was wrong.
@@ -105,13 +105,13 @@ impl Link {
         &mut self,
         accepted: Option<Connection>,
         redirect: Option<Redirect>,
-        successor: Option<Redirect>,
+        likely: Option<Box<Likely>>,
     ) -> Result<Attached, ConnectError> {
         let connector = &self.connector;
         let dialling = async {
             match redirect {
                 Some(redirect) => connector.follow(&redirect, Wanted::Owner).await,
-                None => connector.connect(Wanted::Owner, successor.as_ref()).await,
+                None => connector.connect(Wanted::Owner, likely.as_deref()).await,
             }
         };
         let connection = match accepted {
@@ -188,8 +188,9 @@ impl Link {
             tokio::select! {
                 biased;
                 ending = connection.session.closed() => {
-                    let successor = Some(Redirect::new(&present.successor.borrow(), connection.carrier()));
-                    return Err(ConnectError { successor, ..ConnectError::lost(ending, connection.carrier()) });
+                    let successor = Redirect::new(&present.successor.borrow(), connection.carrier());
+                    let likely = Some(Box::new(Likely { last: connection.dialled().peer().remote, successor }));
+                    return Err(ConnectError { likely, ..ConnectError::lost(ending, connection.carrier()) });
                 }
                 Ok(()) = directions.changed() => {
                     pause = None;

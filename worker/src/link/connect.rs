@@ -4,7 +4,7 @@
 
 use super::connection::{Attached, Connection, Directions, Owner};
 use super::dispatch::{ControlService, Dispatch};
-use super::error::{ConnectError, Redirect};
+use super::error::{ConnectError, Likely, Redirect};
 use super::report::Reporter;
 use super::secrets::{Secrets, UsedSecret};
 use crate::fence::Fence;
@@ -73,20 +73,23 @@ pub(crate) struct Connector {
 }
 
 impl Connector {
-    /// Finds the owner through the configured URIs. Those of their endpoints that lead to `likely` come first. No other address
-    /// is dialled for it, so a hint costs nothing where it cannot be reached.
-    pub(super) async fn connect(&self, wanted: Wanted, likely: Option<&Redirect>) -> Result<Attached, ConnectError> {
+    /// Finds the owner through the configured URIs. Those of their endpoints that lead to `likely` come first; no other address is
+    /// dialled for it. A dead owner costs a refusal, or the race's delay.
+    pub(super) async fn connect(&self, wanted: Wanted, likely: Option<&Likely>) -> Result<Attached, ConnectError> {
         if self.uris.is_empty() {
             let text = "cluster.discovery is empty; this worker waits for a control node to dial it (`longshore node connect URI` there)";
             return Err(ConnectError::new(text));
         }
         let hinted = async {
-            let Redirect { addresses, carrier } = likely?;
+            let Redirect { addresses, carrier } = &likely?.successor;
             Some(timeout(HINT_LOOKUP, self.safe_endpoints(addresses, *carrier)).await.ok()?.0)
         };
         let (resolution, hinted) = tokio::join!(self.discovery.resolve_all(&self.uris), hinted);
         let mut endpoints = resolution.map_err(ConnectError::new)?.endpoints;
-        endpoints.sort_by_key(|endpoint| !hinted.iter().flatten().any(|hint| is_same_listener(hint, endpoint)));
+        endpoints.sort_by_key(|endpoint| {
+            let is_last = likely.is_some_and(|likely| likely.last == Some(endpoint.address));
+            (!is_last, !hinted.iter().flatten().any(|hint| is_same_listener(hint, endpoint)))
+        });
         let none = "the cluster's URIs lead to no endpoint";
         self.attach_through(endpoints, &self.dial, wanted).await.map_err(|errors| ConnectError::all(errors, none))
     }

@@ -4,6 +4,7 @@ use longshore_transport::{Carrier, Ending, HandshakeError};
 use longshore_wire::ClusterUri;
 use longshore_wire::handshake::RejectCode;
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 /// Longest time that the cluster can tell a worker to stay away.
@@ -21,8 +22,8 @@ pub(super) struct ConnectError {
     pub(super) retry_after: Option<Duration>,
     /// Where the cluster sends this worker.
     pub(super) redirect: Option<Redirect>,
-    /// Who owns this worker next, if the session was lost because its owner has failed.
-    pub(super) successor: Option<Redirect>,
+    /// After a lost session: where the owner is likely to be.
+    pub(super) likely: Option<Box<Likely>>,
     /// Whether every control node would refuse in the same way.
     pub(super) is_final: bool,
 }
@@ -35,6 +36,13 @@ pub(super) struct Redirect {
     pub(super) carrier: Carrier,
 }
 
+/// The last owner, in case only the line has failed, and then the control node that takes over from it.
+#[derive(Debug)]
+pub(super) struct Likely {
+    pub(super) last: Option<SocketAddr>,
+    pub(super) successor: Redirect,
+}
+
 impl Redirect {
     /// Takes the first addresses only.
     pub(super) fn new(addresses: &[ClusterUri], carrier: Carrier) -> Self {
@@ -44,7 +52,7 @@ impl Redirect {
 
 impl ConnectError {
     pub(super) fn new(message: impl ToString) -> Self {
-        Self { message: message.to_string(), retry_after: None, redirect: None, successor: None, is_final: false }
+        Self { message: message.to_string(), retry_after: None, redirect: None, likely: None, is_final: false }
     }
 
     /// The cluster asks this worker to wait.
