@@ -38,8 +38,8 @@ const SERVICE: &str = "longshore-worker";
 /// The secret of the worker, and the one that a join has not finished with.
 const SECRET: &str = "worker.secret";
 const PENDING: &str = "worker.secret.new";
-/// Where the shared secret that `init` wrote is kept.
-const SHARED: &str = "worker.secret.old";
+/// The secret beside the shared one that `init` wrote, which other nodes may be using.
+const OWN_SECRET: &str = "worker-own.secret";
 /// Time between two looks at the new worker.
 const POLL: Duration = Duration::from_millis(200);
 /// More than any token has, in bytes.
@@ -121,14 +121,11 @@ async fn configure(args: &Join, token: &JoinToken, file: &Path) -> anyhow::Resul
         let stored = Tickets::open(data).put(Keyring::new(secret, credential.clone()).fingerprint(), &ticket);
         stored.with_context(|| format!("cannot write to {}", data.display()))?;
     }
-    // It may be the only copy of a secret that other workers share.
-    if is_template && let Some(shared) = fs::read_to_string(args.dir.join(SECRET)).ok().filter(|old| *old != line) {
-        write(&args.dir.join(SHARED), &shared)?;
-        output::say(&format!("this machine gets a credential of its own; the shared secret is now in {SHARED}"));
-    }
-    write(&args.dir.join(SECRET), &line)?;
+    let is_beside_shared = is_template || config.auth.secret_file.ends_with(OWN_SECRET);
+    let secret_file = if is_beside_shared { OWN_SECRET } else { SECRET };
+    write(&args.dir.join(secret_file), &line)?;
     draft.set("auth", "credential", &credential)?;
-    draft.set("auth", "secret_file", SECRET)?;
+    draft.set("auth", "secret_file", secret_file)?;
     let is_changed = draft.install(file)?;
     drop(fs::remove_file(&pending));
     if let Some(node) = stored_node_id(data) {

@@ -193,7 +193,7 @@ fn the_production_guide_leads_to_a_worker_and_a_context() {
     let join = format!("{join} --dir etc/longshore");
     let run = machine.until(&join);
     assert!(stderr(&machine.run(&join)).contains("has joined already"));
-    assert_eq!(machine.until("cat etc/longshore/worker.secret.old"), shared);
+    assert_eq!(machine.until("cat etc/longshore/worker.secret"), shared);
     machine.start(&run);
 
     machine.until(&typed("production.md", "longshore token create ada"));
