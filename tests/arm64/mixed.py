@@ -49,6 +49,8 @@ def upgrade(cluster, program, stored):
 
 def is_upgraded_while_its_task_runs_on(cluster):
     before = cluster.report("before", "w2")
+    mixed_up = cluster.run(f"node upgrade '{X86 / 'longshore'}' '{ARM / 'longshore-flow'}'")
+    assert mixed_up.returncode == 1 and "differ in their release" in mixed_up.stderr, mixed_up.stderr
     upgrade(cluster, "longshore", "program")
     for node in cluster.nodes.values():
         cmdline = Path(f"/proc/{node.process.pid}/cmdline")

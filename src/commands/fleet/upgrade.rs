@@ -27,7 +27,7 @@ use longshore_api::nodes::{self, Node, NodeQuery};
 use longshore_api::requests::{NodeError, NodeResult};
 use longshore_api::upgrades::{self, NodeUpgrade, UpgradeLine, UpgradePhase};
 use longshore_api::{Code, Outcome};
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::path::Path;
 use std::time::Duration;
 use tokio::signal::ctrl_c;
@@ -183,8 +183,10 @@ impl<'a> Rollout<'a> {
             };
             Box::pin(stream::try_unfold(answers, next))
         }));
+        let mut releases = BTreeMap::new();
         while let Some(line) = lines.try_next().await? {
             let Some(target) = targets.get(&line.result.node) else { continue };
+            releases.extend(line.release.as_deref().map(|release| (target.program, output::plain(release))));
             received[target.program].add(&line.result, line.received);
             progress.set(received.iter().map(|program| program.sum).sum());
             if line.result.outcome.is_none() {
@@ -198,6 +200,13 @@ impl<'a> Rollout<'a> {
             }
         }
         self.waiting.sort_by(|a, b| a.name.cmp(&b.name));
+        let releases: Vec<String> = releases.into_values().collect();
+        let are_alike = releases.iter().all(|release| *release == releases[0]);
+        anyhow::ensure!(
+            are_alike,
+            "the files differ in their release: {}; nothing was stopped anywhere",
+            releases.join(", ")
+        );
         Ok(())
     }
 
