@@ -80,7 +80,11 @@ impl ShownToken {
 
     /// Resolves when the token is revoked or has expired. What it has begun must end then.
     pub(super) async fn ended(self, group: Group) -> Failure {
+        let key = group.state().ticket_key();
         while let Some(session) = self.session {
+            if group.state().ticket_key() != key {
+                return Failure::new(Code::Unauthenticated, "`credential rekey` has ended the dashboard session");
+            }
             if let Err(failure) = session.check(&group.state(), now_ms()) {
                 return failure;
             }

@@ -29,7 +29,8 @@ fn selection(
         Some(LogFollow::ToEnd) => Follow::ToEnd,
         Some(LogFollow::Forever) => Follow::Forever,
     };
-    let selector = query.selector.as_deref().map(|text| super::read::selector(text, &api.group.state())).transpose()?;
+    let selector =
+        query.selector.as_deref().map(|text| super::read::selector(text, &site.view(api.group.state()))).transpose()?;
     let site = site.selector().cloned();
     Ok(LogSelection { instance: instance.to_owned(), worker, selector, site, tail: query.tail, run: query.run, follow })
 }

@@ -57,11 +57,15 @@ fn a_session_has_its_parents_rights_on_every_node_and_ends_with_it() {
     assert_eq!(status(("PUT", "/v1/kv/a"), &[&bearer(&admin).replace("lsd_", "lsd_AAAA")]), 401);
 
     a_site_session_stays_in_its_site(&cluster);
-    revoking_ends_the_stream(&cluster, &reader);
+    command_ends_the_stream(&cluster, &reader, &["token", "revoke", "read"]);
     (1..=3).for_each(|node| wait_status(&cluster, node, &reader, 401));
     let unused = link_with_scope(&cluster, "operate");
     cluster.cli(0).text(&["token", "revoke", "operate"]);
     assert_eq!(sign_in(&cluster, 1, &unused).status, 401);
+
+    command_ends_the_stream(&cluster, &admin, &["credential", "rekey"]);
+    wait_status(&cluster, 1, &admin, 401);
+    let admin = sign_in(&cluster, 1, &link(&cluster)).good().unwrap();
 
     cluster.controls.iter_mut().for_each(|control| control.kill());
     cluster.controls[0].start(&[]);
@@ -84,13 +88,13 @@ fn a_site_session_stays_in_its_site(cluster: &Cluster) {
     }
 }
 
-fn revoking_ends_the_stream(cluster: &Cluster, session: &Value) {
+fn command_ends_the_stream(cluster: &Cluster, session: &Value, command: &[&str]) {
     let client = Client::new(&format!("http://{}:8138", cluster.subnet.host(1))).unwrap();
     let client = client.with_token(session["token"].as_str().unwrap()).unwrap();
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let query = events::HistoryQuery { follow: true, ..Default::default() };
         let stream = client.call(events::HISTORY, []).query(&query).send().await.unwrap();
-        cluster.cli(0).text(&["token", "revoke", "read"]);
+        cluster.cli(0).text(command);
         let rest = tokio::time::timeout(crate::harness::process::PATIENCE, read_all(stream)).await;
         assert!(rest.expect("the stream ends").is_err());
     });

@@ -172,6 +172,11 @@ fn every_route_keeps_limited_tokens_within_their_limits() {
     for path in ["/v1/nodes/ours", "/v1/nodes?where=site"] {
         assert_eq!(scene.call(&site, ("patch", path), r#"{"labels":{"gpu":true}}"#).0, 403, "{path}");
     }
+    for (method, path) in [("patch", "/v1/nodes"), ("get", "/v1/instances/web/logs")] {
+        let about =
+            |node| scene.call(&site, (method, &format!("{path}?where=node%3D{node}")), r#"{"state":"ready"}"#).1;
+        assert!(about("theirs").contains("`node=theirs`"), "the old selector must not tell that the node exists");
+    }
     let (_, web) = scene.call(&site, ("get", "/v1/instances/web/logs"), "");
     assert!(web.contains("ours") && !web.contains("theirs"), "{web}");
     let (_, exec) = scene.call(&site, ("get", "/v1/events/history?kind=exec"), "");

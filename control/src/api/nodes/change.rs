@@ -34,7 +34,7 @@ pub(super) async fn update_all(
     input: Input<0, NodeSelector, NodeUpdate>,
 ) -> Result<Vec<nodes::Node>, Problem> {
     let site = site(&input)?;
-    let (selector, change) = (selector(&input.query.selector, &api.group.state())?, input.body);
+    let (selector, change) = (selector(&input.query.selector, &site.view(api.group.state()))?, input.body);
     let state = site.view(api.read(Consistency::Linearizable).await?);
     let fits = |node: &&Node| change.state.is_none() || node.is_worker();
     let nodes: Vec<NodeId> = state.select(&selector).into_iter().filter(fits).map(|node| node.id).collect();
