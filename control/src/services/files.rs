@@ -167,7 +167,9 @@ impl Files {
             let path = kept.path().ok_or_else(gone)?;
             // A frame cannot be resumed, so the rest of a program is sent like any other file.
             let compressed = match part {
-                Part { zstd: true, offset: 0, .. } => kept.compressed.get_or_init(|| self.compress(path)).await,
+                Part { zstd: true, offset: 0, rate } if rate.is_none_or(|rate| rate >= compressed::MIN_RATE) => {
+                    kept.compressed.get_or_init(|| self.compress(path)).await
+                }
                 _ => &None,
             };
             let (path, part) = compressed.as_ref().map_or((path, part), |compressed| compressed.whole(part.rate));
@@ -183,9 +185,7 @@ impl Files {
     }
 
     async fn compress(&self, path: &Path) -> Option<Compressed> {
-        // Each needs about 50 MiB.
-        let _alone = self.0.compressing.acquire().await;
-        Compressed::of(path, &self.0.disk).await.unwrap_or_else(|error| {
+        Compressed::of(path, &self.0.disk, &self.0.compressing).await.unwrap_or_else(|error| {
             tracing::warn!(path = %path.display(), %error, "a program cannot be compressed in advance; workers download more");
             None
         })

@@ -9,6 +9,7 @@ use std::fs::File;
 use std::io::{self, Read as _};
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
+use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 use zstd::Encoder;
 
@@ -20,6 +21,8 @@ const WINDOW_LOG: u32 = 22;
 const MAX_SIZE: u64 = 64 * 1024 * 1024;
 /// Bytes that are compressed before other transfers get their turn.
 const TURN: u64 = 128 * 1024;
+/// Bytes a second. A worker can decode only whole blocks of 128 KiB, and gives up on a download that brings none.
+pub(super) const MIN_RATE: u64 = 4096;
 const ELF: [u8; 4] = *b"\x7fELF";
 
 /// A program as one Zstandard frame, in a file that is removed when this is dropped.
@@ -32,11 +35,13 @@ pub(super) struct Compressed {
 
 impl Compressed {
     /// `None` for a file that is no program, is too large, or has no room beside it.
-    pub(super) async fn of(path: &Path, disk: &DiskSpace) -> io::Result<Option<Self>> {
+    pub(super) async fn of(path: &Path, disk: &DiskSpace, places: &Semaphore) -> io::Result<Option<Self>> {
         let (source, disk) = (path.to_owned(), disk.clone());
         let Some((mut source, size, file, mut encoder)) = spawn_blocking(move || begin(&source, &disk)).await?? else {
             return Ok(None);
         };
+        // Each needs about 50 MiB from its first bytes on.
+        let _place = places.acquire().await;
         for _ in 0..size.div_ceil(TURN) {
             let _turn = COMPRESSORS.acquire().await;
             let step = move || io::copy(&mut (&source).take(TURN), &mut encoder).map(|_| (source, encoder));
