@@ -22,7 +22,7 @@ const COMMANDS: &str = "init_cluster register_control register_worker set_connec
     create_token revoke_token";
 
 /// Each release's folder in tests/compat, and its feature level.
-const RELEASES: [(&str, u32); 2] = [("a29bf41", 2), ("5349b65", 5)];
+const RELEASES: [(&str, u32); 3] = [("a29bf41", 2), ("5349b65", 5), ("8d48eca", 8)];
 
 struct Fixture {
     /// The proposals of each log entry, by its index.
