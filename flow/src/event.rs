@@ -10,11 +10,12 @@ use std::rc::Rc;
 
 pub(crate) type Port = tremor_common::ports::Port<'static>;
 
+/// Pipelines pass it in a `Box`, since it is moved at each step.
 #[derive(Clone)]
 pub(crate) struct Event {
     pub(crate) id: EventId,
-    /// The value and its metadata, `$`. Boxed, since an event is moved at each step.
-    pub(crate) data: Box<EventPayload>,
+    /// The value and its metadata, `$`.
+    pub(crate) data: EventPayload,
     pub(crate) ingest_ns: u64,
     pub(crate) origin: Option<Rc<EventOriginUri>>,
     /// For a batch: the watchers of each event in it. Its value is a list of `{"data": {"value", "meta", …}}`.
@@ -24,7 +25,7 @@ pub(crate) struct Event {
 
 impl Event {
     pub(crate) fn new(id: EventId, data: EventPayload, ingest_ns: u64) -> Self {
-        Self { id, data: Box::new(data), ingest_ns, origin: None, batch: None, watchers: Watchers::default() }
+        Self { id, data, ingest_ns, origin: None, batch: None, watchers: Watchers::default() }
     }
 
     /// Value and metadata of this event, or of each event in a batch.
@@ -61,15 +62,25 @@ fn unwrap<'a>(element: &'a Value<'a>) -> Option<(&'a Value<'a>, &'a Value<'a>)> 
     data.get("value").zip(data.get("meta"))
 }
 
+/// Inlined, so that only lists and records cost a call.
+#[inline(always)]
 fn size(value: &Value) -> usize {
     let content = match value {
         Value::Static(_) => 0,
         Value::String(text) => text.len(),
         Value::Bytes(bytes) => bytes.len(),
-        Value::Array(items) => items.iter().map(size).sum(),
-        Value::Object(fields) => fields.iter().map(|(key, value)| key.len() + size(value)).sum(),
+        Value::Array(items) => size_of_items(items),
+        Value::Object(fields) => size_of_fields(fields),
     };
     size_of::<Value>() + content
+}
+
+fn size_of_items(items: &[Value]) -> usize {
+    items.iter().map(size).sum()
+}
+
+fn size_of_fields(fields: &tremor_value::Object) -> usize {
+    fields.iter().map(|(key, value)| key.len() + size(value)).sum()
 }
 
 /// A file, connection or request of one connector.

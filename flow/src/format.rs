@@ -210,7 +210,7 @@ impl Decoder {
         message: Vec<u8>,
         meta: Value<'static>,
         mut now: u64,
-    ) -> Result<Option<Box<EventPayload>>> {
+    ) -> Result<Option<EventPayload>> {
         self.limits.check(&message).await?;
         let failed = |_| anyhow!("the codec has failed on a message");
         if let Some(json) = &mut self.json {
@@ -218,7 +218,7 @@ impl Decoder {
         }
         let decoding = AssertUnwindSafe(EventPayload::from_codec(message, meta, &mut now, &mut self.codec));
         let decoded = decoding.catch_unwind().await.map_err(failed)?;
-        Ok(decoded.map_err(|error| anyhow!("{error}"))?.map(Box::new))
+        decoded.map_err(|error| anyhow!("{error}"))
     }
 }
 

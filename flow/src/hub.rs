@@ -250,7 +250,7 @@ impl Hub {
         each.max().unwrap_or(0)
     }
 
-    fn send(&self, links: &[Link], vnode: Option<VnodeId>, event: Event) {
+    fn send(&self, links: &[Link], vnode: Option<VnodeId>, event: Box<Event>) {
         if vnode.is_some_and(|vnode| !self.vnodes.borrow().contains_key(&vnode)) {
             // A late reply. The partition's next holder asks again.
             return event.watchers.report(Outcome::Unfinished);

@@ -20,7 +20,7 @@ use tremor_script::Result;
 use tremor_script::ast::{Helper, OperatorDefinition};
 
 /// Events with the ports through which they leave a node.
-pub(crate) type Emitted = Vec<(Port, Event)>;
+pub(crate) type Emitted = Vec<(Port, Box<Event>)>;
 
 /// Nanoseconds for which a window or batch that time does not close may hold back a tracked source. Without a limit,
 /// one idle key would do so for good.
@@ -39,7 +39,7 @@ pub(crate) enum Drain {
 
 pub(crate) trait Operator {
     /// With an error it may hand the event back, as the last one in `out`, at the port `err`.
-    fn on_event(&mut self, port: &Port, event: Event, out: &mut Emitted) -> Result<()>;
+    fn on_event(&mut self, port: &Port, event: Box<Event>, out: &mut Emitted) -> Result<()>;
 
     /// Time has passed.
     fn on_tick(&mut self, _now: u64, _out: &mut Emitted) -> Result<()> {

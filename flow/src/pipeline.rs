@@ -15,7 +15,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use tremor_script::Result;
 
 /// Events with the number of the output through which they have left.
-pub(crate) type Results = Vec<(usize, Event)>;
+pub(crate) type Results = Vec<(usize, Box<Event>)>;
 
 pub(crate) struct Pipeline {
     pub(crate) name: String,
@@ -29,7 +29,7 @@ pub(crate) struct Pipeline {
     entries: Vec<Vec<Target>>,
     /// Each node sends only to nodes before it in this list.
     nodes: Vec<Node>,
-    waiting: Vec<(Target, Event)>,
+    waiting: Vec<(Target, Box<Event>)>,
     emitted: Emitted,
 }
 
@@ -60,7 +60,7 @@ enum Target {
 
 impl Pipeline {
     /// Runs an event through the graph. An error ends only this event, and goes to the log.
-    pub(crate) fn push(&mut self, input: usize, event: Event, results: &mut Results) {
+    pub(crate) fn push(&mut self, input: usize, event: Box<Event>, results: &mut Results) {
         self.inputs[input].events += 1;
         fan_out(&self.entries[input], event, |target, event| self.waiting.push((target.clone(), event)));
         self.run(results);
@@ -187,7 +187,7 @@ impl Pipeline {
 }
 
 /// Gives each target the event. The last one gets it without a copy.
-pub(crate) fn fan_out<T>(targets: &[T], event: Event, mut send: impl FnMut(&T, Event)) {
+pub(crate) fn fan_out<T>(targets: &[T], event: Box<Event>, mut send: impl FnMut(&T, Box<Event>)) {
     if let [others @ .., last] = targets {
         others.iter().for_each(|target| send(target, event.clone()));
         send(last, event);

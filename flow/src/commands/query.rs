@@ -83,9 +83,9 @@ impl Query {
             match decoded {
                 Ok(Some(data)) => {
                     let mut event =
-                        Event::new(EventId { event: number, pull: number, ..EventId::default() }, *data, now);
+                        Event::new(EventId { event: number, pull: number, ..EventId::default() }, data, now);
                     event.origin = Some(self.origin.clone());
-                    self.pipeline.push(self.input, event, &mut self.results);
+                    self.pipeline.push(self.input, Box::new(event), &mut self.results);
                     self.print()?;
                 }
                 Ok(None) => {}

@@ -5,8 +5,13 @@ use super::{Connector, Inputs, Settings};
 use crate::format::Format;
 use crate::hub::{Context, Outlet, READ_SIZE, Unacked, measure};
 use anyhow::{Result, ensure};
+use std::os::fd::AsFd;
 use std::sync::atomic::{AtomicBool, Ordering};
-use tokio::io::{stderr, stdin, stdout};
+use tokio::fs::File;
+use tokio::io::{stderr, stdin};
+
+/// Each read passes another thread, so a file is read in large parts.
+const INPUT_SIZE: usize = 4 * READ_SIZE;
 
 static HAS_READER: AtomicBool = AtomicBool::new(false);
 
@@ -27,12 +32,14 @@ impl Connector for Stdio {
         context.ready();
         let read = async {
             if context.has_output() {
-                Outlet::new(context, local_origin("tremor-stdin", None)).read(stdin(), &self.0, READ_SIZE).await?;
+                Outlet::new(context, local_origin("tremor-stdin", None)).read(stdin(), &self.0, INPUT_SIZE).await?;
             }
             Ok(())
         };
         let queues = &context.own().queues;
-        let ((output, of_output), (errors, of_errors)) = (measure(stdout()), measure(stderr()));
+        // Tokio's own standard output passes another thread once more for each flush.
+        let stdout = File::from_std(std::io::stdout().as_fd().try_clone_to_owned()?.into());
+        let ((output, of_output), (errors, of_errors)) = (measure(stdout), measure(stderr()));
         let output = queues[0].write(context, output, &self.0, Unacked::of_output(context.hub, of_output));
         let errors = queues[1].write(context, errors, &self.0, Unacked::of_output(context.hub, of_errors));
         tokio::try_join!(read, output, errors).map(drop)

@@ -11,13 +11,13 @@ const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 pub(super) struct Reader(simd_json::Buffers);
 
 impl Reader {
-    pub(super) fn read(&mut self, message: Vec<u8>, meta: Value<'static>) -> Result<Box<EventPayload>> {
+    pub(super) fn read(&mut self, message: Vec<u8>, meta: Value<'static>) -> Result<EventPayload> {
         let mut result = Ok(());
-        let data = Box::new(EventPayload::new(message, |text| {
+        let data = EventPayload::new(message, |text| {
             let start = if text.starts_with(BYTE_ORDER_MARK) { BYTE_ORDER_MARK.len() } else { 0 };
             let parsed = tremor_value::parse_to_value_with_buffers(&mut text[start..], &mut self.0);
             (parsed.map_err(|error| result = Err(anyhow!("{error}"))).unwrap_or_default(), meta).into()
-        }));
+        });
         result.map(|()| data)
     }
 }

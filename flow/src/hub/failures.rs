@@ -39,7 +39,7 @@ type DueRepeat = (Instant, (usize, usize), Delivery);
 pub(super) struct Failures {
     new: RefCell<Vec<Failure>>,
     /// For the `err` of the connector with this index.
-    dead_letters: RefCell<Vec<(usize, Event, Busy)>>,
+    dead_letters: RefCell<Vec<(usize, Box<Event>, Busy)>>,
     repeats: RefCell<Vec<DueRepeat>>,
     arrived: Notify,
     /// Events that their sources must read again.
@@ -151,7 +151,7 @@ impl Hub {
         let (name, mut meta) = (self.connectors[source].name(), meta.clone_static());
         meta.try_insert("error", error.to_owned());
         let value = literal!({"error": error.to_owned(), "event": value.clone_static(), "source": name});
-        let mut event = Event::new(EventId::default(), (value, meta).into(), nanotime());
+        let mut event = Box::new(Event::new(EventId::default(), (value, meta).into(), nanotime()));
         event.watchers = watchers.of_sources();
         event.watchers.is_dead_letter = true;
         self.activity.failures.dead_letters.borrow_mut().push((source, event, self.busy()));

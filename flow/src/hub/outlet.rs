@@ -87,7 +87,7 @@ impl<'a> Outlet<'a> {
     /// Emits one value through `out` or `err`.
     pub(crate) async fn emit(&mut self, port: Port, value: Value<'static>, meta: Value<'static>) {
         self.context.admit().await;
-        self.send(&port, Box::new((value, meta).into()), nanotime());
+        self.send(&port, (value, meta).into(), nanotime());
         self.next.pull += 1;
     }
 
@@ -104,7 +104,7 @@ impl<'a> Outlet<'a> {
         if let Some(event) = event {
             value.try_insert("event", event);
         }
-        self.send(&Port::Err, Box::new((value, meta).into()), nanotime());
+        self.send(&Port::Err, (value, meta).into(), nanotime());
     }
 
     /// Emits the events in a whole body, or null for an empty one. Says whether all of it could be decoded.
@@ -192,14 +192,14 @@ impl<'a> Outlet<'a> {
         is_good
     }
 
-    fn send(&mut self, port: &Port, data: Box<EventPayload>, ingest_ns: u64) {
+    fn send(&mut self, port: &Port, data: EventPayload, ingest_ns: u64) {
         let (origin, mut watchers) = (Some(self.origin.clone()), self.watchers.clone());
         if let Some(tracker) = &self.tracker {
             watchers.add(tracker.hold());
             watchers.is_dead_letter = *port == Port::Err;
         }
         let ingest_ns = self.ingest_ns.unwrap_or(ingest_ns);
-        let event = Event { id: self.next, data, ingest_ns, origin, batch: None, watchers };
+        let event = Box::new(Event { id: self.next, data, ingest_ns, origin, batch: None, watchers });
         self.next.event += 1;
         let own = self.context.own();
         let output = if *port == Port::Err { &own.err } else { &own.out };

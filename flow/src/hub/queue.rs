@@ -126,11 +126,11 @@ impl Queue {
             anyhow::Ok(timeout(unacked.deadline, written).await.context("the peer takes no more bytes")??)
         };
         let (mut encoder, mut bytes) = (format.encoder()?, Vec::new());
-        let mut is_used = false;
+        let (mut is_used, mut events) = (false, 0);
         self.is_interrupted.set(false);
         while let Some(first) = self.next().await {
             is_used = true;
-            let (mut next, batch) = (Some(first), Batch::default());
+            let (mut next, batch) = (Some(first), Batch::with_capacity(events));
             // A stop must see the progress of a slow reader.
             let size = if context.hub.phase() >= Phase::Draining { WRITE_SIZE / 32 } else { WRITE_SIZE };
             while let Some(delivery) = next {
@@ -149,6 +149,7 @@ impl Queue {
                 }
                 next = if bytes.len() + batch.len() < size { self.pop() } else { None };
             }
+            events = batch.len();
             encoder.flush(&mut bytes)?;
             write(&bytes).await.with_context(|| format!("cannot write {} events", batch.len()))?;
             unacked.push(batch, bytes.len()).await?;

@@ -34,9 +34,9 @@ pub(super) struct Attempt {
 }
 
 impl Delivery {
-    pub(super) fn new(event: Event, sink: usize, queue: usize, busy: Busy) -> Self {
+    pub(super) fn new(event: Box<Event>, sink: usize, queue: usize, busy: Busy) -> Self {
         let events = if event.batch.is_some() { event.elements().count() as u64 } else { 1 };
-        let (watchers, event) = (event.watchers.clone(), Rc::new(event));
+        let (watchers, event) = (event.watchers.clone(), Rc::<Event>::from(event));
         let kept = watchers.is_tracked().then(|| event.clone());
         Self::of(event, Attempt { sink, queue, watchers, event: kept, events, repeats: 0, taken: None, busy })
     }

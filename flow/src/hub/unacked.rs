@@ -50,6 +50,10 @@ pub(crate) struct Unacked<'a> {
 pub(crate) struct Batch(Rc<RefCell<(Vec<Ticket>, usize)>>);
 
 impl Batch {
+    pub(crate) fn with_capacity(events: usize) -> Self {
+        Self(Rc::new(RefCell::new((Vec::with_capacity(events), 0))))
+    }
+
     pub(crate) fn add(&self, delivery: Delivery) {
         let (tickets, memory) = &mut *self.0.borrow_mut();
         tickets.push(delivery.ticket);

@@ -22,10 +22,10 @@ pub(super) struct Batch {
 }
 
 impl Operator for Batch {
-    fn on_event(&mut self, _: &Port, event: Event, out: &mut Emitted) -> Result<()> {
+    fn on_event(&mut self, _: &Port, event: Box<Event>, out: &mut Emitted) -> Result<()> {
         let now = event.ingest_ns;
         self.expires |= event.watchers.expires();
-        self.events.push(event);
+        self.events.push(*event);
         if self.events.len() >= self.count.get() {
             self.on_drain(Drain::Flush, out)?;
         }
@@ -47,7 +47,7 @@ impl Operator for Batch {
         let mut batch =
             Event { batch: Some(each), ..Event::new(first.id, Value::from(elements).into(), first.ingest_ns) };
         self.events.drain(..).for_each(|event| batch.watchers.merge(&event.watchers));
-        out.push((Port::Out, batch));
+        out.push((Port::Out, Box::new(batch)));
         self.expires = false;
         Ok(())
     }

@@ -22,7 +22,7 @@ pub(super) struct Buckets {
 }
 
 impl Operator for Buckets {
-    fn on_event(&mut self, _: &Port, event: Event, out: &mut Emitted) -> Result<()> {
+    fn on_event(&mut self, _: &Port, event: Box<Event>, out: &mut Emitted) -> Result<()> {
         let port = self.bucket(event.data.parts().1).map_or(Port::Err, |bucket| bucket.count(event.ingest_ns));
         out.push((port, event));
         Ok(())

@@ -15,7 +15,7 @@ pub(super) struct Counter {
 }
 
 impl Operator for Counter {
-    fn on_event(&mut self, _: &Port, mut event: Event, out: &mut Emitted) -> Result<()> {
+    fn on_event(&mut self, _: &Port, mut event: Box<Event>, out: &mut Emitted) -> Result<()> {
         self.count += 1;
         event.data.rent_mut(|data| {
             let value = data.value_mut();
@@ -35,7 +35,7 @@ pub(super) struct History {
 }
 
 impl Operator for History {
-    fn on_event(&mut self, _: &Port, mut event: Event, out: &mut Emitted) -> Result<()> {
+    fn on_event(&mut self, _: &Port, mut event: Box<Event>, out: &mut Emitted) -> Result<()> {
         let step = format!("evt: {}({})", self.op, event.id);
         event.data.rent_mut(|data| {
             let meta = data.parts_mut().1;

@@ -38,7 +38,7 @@ impl RoundRobin {
 }
 
 impl Operator for RoundRobin {
-    fn on_event(&mut self, _: &Port, event: Event, out: &mut Emitted) -> Result<()> {
+    fn on_event(&mut self, _: &Port, event: Box<Event>, out: &mut Emitted) -> Result<()> {
         let (port, turn) = self.next().unwrap_or((Port::Overflow, self.turn));
         self.turn = turn;
         out.push((port, event));
@@ -97,7 +97,7 @@ impl Watcher for Backoff {
 }
 
 impl Operator for Backpressure {
-    fn on_event(&mut self, _: &Port, mut event: Event, out: &mut Emitted) -> Result<()> {
+    fn on_event(&mut self, _: &Port, mut event: Box<Event>, out: &mut Emitted) -> Result<()> {
         // Not the ingest time, which may be a stored one.
         let (backoff, now) = (&self.0, nanotime());
         if backoff.method == Method::Discard && (backoff.is_down.get() || now < backoff.until.get()) {
@@ -150,7 +150,7 @@ impl Watcher for Share {
 }
 
 impl Operator for Percentile {
-    fn on_event(&mut self, _: &Port, mut event: Event, out: &mut Emitted) -> Result<()> {
+    fn on_event(&mut self, _: &Port, mut event: Box<Event>, out: &mut Emitted) -> Result<()> {
         let due = self.0.due.get() + self.0.held_back.get();
         self.0.due.set(due.fract());
         if due >= 1.0 {

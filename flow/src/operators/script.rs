@@ -34,7 +34,7 @@ impl Script {
 }
 
 impl Operator for Script {
-    fn on_event(&mut self, port: &Port, mut event: Event, out: &mut Emitted) -> Result<()> {
+    fn on_event(&mut self, port: &Port, mut event: Box<Event>, out: &mut Emitted) -> Result<()> {
         let script = if *port == Port::In { Some(&self.definition.script) } else { self.definition.named.get(port) };
         let context = EventContext::new(event.ingest_ns, event.origin.as_deref());
         let exit = event.data.rent_mut(|data| {

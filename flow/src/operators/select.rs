@@ -55,7 +55,7 @@ struct Plain {
 }
 
 impl Operator for Plain {
-    fn on_event(&mut self, _: &Port, mut event: Event, out: &mut Emitted) -> Result<()> {
+    fn on_event(&mut self, _: &Port, mut event: Box<Event>, out: &mut Emitted) -> Result<()> {
         let Self { statement, group } = self;
         let select = &statement.tree.stmt;
         let context = EventContext::new(event.ingest_ns, event.origin.as_deref());
@@ -152,7 +152,7 @@ impl Grouped {
 }
 
 impl Operator for Grouped {
-    fn on_event(&mut self, _: &Port, mut event: Event, out: &mut Emitted) -> Result<()> {
+    fn on_event(&mut self, _: &Port, mut event: Box<Event>, out: &mut Emitted) -> Result<()> {
         self.add(&mut event, out).inspect_err(|_| out.push((Port::Err, event)))
     }
 
@@ -282,7 +282,7 @@ impl Step<'_> {
             let id = frame.and_then(|frame| frame.last).unwrap_or(event.id);
             let watchers = frame.map_or(&event.watchers, |frame| &frame.watchers).clone();
             let new = Event::new(id, (result.into_static(), meta.clone_static()).into(), event.ingest_ns);
-            self.out.push((Port::Out, Event { origin: event.origin.clone(), watchers, ..new }));
+            self.out.push((Port::Out, Box::new(Event { origin: event.origin.clone(), watchers, ..new })));
         }
         Ok(())
     }
