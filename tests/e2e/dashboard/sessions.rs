@@ -63,15 +63,16 @@ fn a_session_has_its_parents_rights_on_every_node_and_ends_with_it() {
     cluster.cli(0).text(&["token", "revoke", "operate"]);
     assert_eq!(sign_in(&cluster, 1, &unused).status, 401);
 
-    command_ends_the_stream(&cluster, &admin, &["credential", "rekey"]);
-    wait_status(&cluster, 1, &admin, 401);
-    let admin = sign_in(&cluster, 1, &link(&cluster)).good().unwrap();
-
     cluster.controls.iter_mut().for_each(|control| control.kill());
     cluster.controls[0].start(&[]);
     wait_status(&cluster, 1, &admin, 200);
     let without_quorum = sign_in(&cluster, 1, &link(&cluster)).good().unwrap();
     wait_status(&cluster, 1, &without_quorum, 200);
+
+    cluster.controls[1].start(&[]);
+    wait_for("a quorum", || cluster.cli(0).try_json(&["kv", "put", "a", "b"]));
+    command_ends_the_stream(&cluster, &admin, &["credential", "rekey"]);
+    wait_status(&cluster, 1, &admin, 401);
     assert!(!cluster.controls[0].log().contains("lsd_"));
 }
 
