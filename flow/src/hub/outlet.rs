@@ -18,7 +18,7 @@ use tremor_common::time::nanotime;
 /// Bytes in one read: what a pipe holds.
 pub(crate) const READ_SIZE: usize = 64 << 10;
 /// After so many events the sinks get their turn, while these are still in the processor's cache.
-const TURN: usize = 64;
+const TURN: usize = 160;
 /// At a stop, a connection is read until it has been silent for this long in sum.
 const LAST_WAIT: Duration = Duration::from_millis(200);
 /// And at most for so many bytes: more than the buffers of both sides hold.
