@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
-/// Changes within this time are handled together.
+/// Pause after a plan. Changes within it are handled together; a single one does not wait.
 const COALESCE: Duration = Duration::from_millis(10);
 
 pub(super) async fn run(mut leader: Leader) {
@@ -22,12 +22,12 @@ pub(super) async fn run(mut leader: Leader) {
             placer = Placer::default();
             continue;
         };
-        sleep(COALESCE).await;
         let state = leader.group.state();
         placer.set_time(now_ms());
         // A new leader's first plan looks at every task.
         let Ok((commands, used)) = spawn_blocking(move || (placer.plan(&state), placer)).await else { return };
         placer = used;
         leading.propose_plan(&leader.group, &commands).await;
+        sleep(COALESCE).await;
     }
 }

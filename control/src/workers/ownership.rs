@@ -12,6 +12,8 @@ use tokio::time::sleep;
 
 /// Changes within this time are handled together: a flow that starts on 1,000 workers wakes the proxies once.
 const COALESCE: Duration = Duration::from_millis(20);
+/// Waking fewer proxies twice takes less time than that.
+const MANY: usize = 100;
 /// How often the age of the state is checked: nothing wakes this loop when a state gets old.
 const CHECK: Duration = Duration::from_millis(250);
 
@@ -60,7 +62,9 @@ pub(crate) async fn follow(group: Group, proxies: Proxies) {
         if state.same_but_for_kv(&seen) {
             continue;
         }
-        sleep(COALESCE).await;
+        if proxies.count() >= MANY {
+            sleep(COALESCE).await;
+        }
         let newer = group.state();
         proxies.refresh(newer.touched(&seen).as_ref());
         seen = newer;

@@ -119,6 +119,11 @@ impl Proxies {
         self.read().values().filter_map(|connection| connection.summary()).collect()
     }
 
+    /// How many there are.
+    pub(super) fn count(&self) -> usize {
+        self.read().len()
+    }
+
     /// The state as this node has it.
     pub(super) fn state(&self) -> Arc<State> {
         self.shared.group.state()
