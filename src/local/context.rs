@@ -70,13 +70,21 @@ fn describe(name: &str) -> anyhow::Result<Listed> {
     Ok(Listed { name: name.to_owned(), current: current.as_deref() == Some(name), api, ca: ca.is_some() })
 }
 
+/// A damaged file fails the command, but does not hide the others.
 fn list(format: Format) -> anyhow::Result<()> {
-    let all = contexts::names()?.iter().map(|name| describe(name)).collect::<Result<Vec<_>, _>>()?;
+    let (mut all, mut result) = (Vec::new(), Ok(()));
+    for name in contexts::names()? {
+        result = result.and(describe(&name).map(|listed| all.push(listed)));
+    }
+    print(&all, format).and(result)
+}
+
+fn print(all: &[Listed], format: Format) -> anyhow::Result<()> {
     if format == Format::Json {
         return output::json(&all);
     }
     let mut table = Table::new(&["NAME", "CURRENT", "TRUSTS", "API"], format == Format::Wide);
-    for Listed { name, current, api, ca } in &all {
+    for Listed { name, current, api, ca } in all {
         let [current, trusts] = [if *current { "yes" } else { "no" }, if *ca { "saved CA" } else { "system" }];
         table.row(vec![cell(name), current.to_owned(), trusts.to_owned(), cell(api)]);
     }

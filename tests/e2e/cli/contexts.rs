@@ -114,6 +114,11 @@ fn flags_variables_and_dev_win_over_the_current_context() {
     drop(dev);
     assert_eq!(user.ok("kv get place"), "prod");
 
+    std::fs::write(home.join(".longshore/contexts/cut.toml"), "api = [").unwrap();
+    user.fails("context list", 1, "cut.toml, line 1");
+    assert!(String::from_utf8_lossy(&user.run("context list").stdout).contains(&api));
+    user.ok("context remove cut");
+
     user.ok("context remove prod");
     assert_eq!(user.ok("context list -o json").trim(), "[]");
     assert!(!home.join(".longshore/contexts/current").exists());
