@@ -12,14 +12,17 @@ use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 use tempfile::TempDir;
 
+fn text(guide: &str) -> String {
+    std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/guides").join(guide)).unwrap()
+}
+
 /// The language and the lines of each code block of a guide.
 fn blocks(guide: &str) -> Vec<(String, Vec<String>)> {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/guides").join(guide);
     let block = |text: &str| {
         let mut lines = text.lines().map(str::to_owned);
         (lines.next().unwrap(), lines.collect())
     };
-    std::fs::read_to_string(path).unwrap().split("```").skip(1).step_by(2).map(block).collect()
+    text(guide).split("```").skip(1).step_by(2).map(block).collect()
 }
 
 /// Ports and a `/run` of its own, and a folder to work in.
@@ -201,6 +204,33 @@ fn the_production_guide_leads_to_a_worker_and_a_context() {
     machine.until("longshore --context prod node list --where 'site=berlin && state=ready' | grep worker-1");
     let plain = stderr(&machine.run("longshore --api http://127.0.0.1:8138 node list"));
     assert!(plain.contains("write https://"), "{plain}");
+}
+
+#[test]
+fn the_first_guide_adds_a_second_machine() {
+    let (Some(mut first), Some(mut second)) = (Machine::with_cluster(), Machine::new()) else { return };
+    first.until(&format!("ip link add line type veth peer name line netns {}", second.keeper.id()));
+    for (machine, address) in [(&first, "10.0.0.1"), (&second, "10.0.0.2")] {
+        machine.until(&format!("ip address add {address}/24 dev line"));
+        machine.until("ip link set line up");
+    }
+    let quoted =
+        |start: &str| text("first-cluster.md").split('`').find(|span| span.starts_with(start)).unwrap().to_owned();
+    let edit = |script: &str, files: &str| first.until(&format!("sed -i '{script}' {files}"));
+    edit(&format!("s|^discovery = .*|{}|", quoted("discovery = ")), "prod/control.toml prod/worker.toml");
+    let listen = format!(r#"s|127.0.0.1:8143"|0.0.0.0:8143"\n{}|"#, quoted("advertise = "));
+    edit(&listen, "prod/control.toml");
+    first.kill(0);
+    first.kill(0);
+    blocks("first-cluster.md")[0].1[1..].iter().for_each(|line| first.enter(line));
+
+    let join = first.until(&quoted("longshore token create"));
+    second.until("mount -t tmpfs tmpfs /var/lib");
+    let run = second.until(&format!("{join} --dir etc/longshore --name second"));
+    second.start(&run);
+    for worker in ["worker-1", "second"] {
+        first.until(&format!("longshore node list --where state=ready | grep {worker}"));
+    }
 }
 
 /// The command of a guide that starts like this, without its prompt and `sudo`.
