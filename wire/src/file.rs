@@ -60,6 +60,9 @@ pub struct FileGet {
     pub content: FileContent,
     /// Bytes that the receiver has already.
     pub offset: u64,
+    /// Whether it can read an xz stream in place of Zstandard frames.
+    #[serde(default)]
+    pub xz: bool,
 }
 
 /// Opens a stream with a file of a worker.

@@ -271,7 +271,8 @@ fn the_fields_of_what_a_worker_gets() {
     check("### Forward", &Forward { caller: String::new(), port: 1, only_check: true });
     check("### Files", &FileRead { caller: String::new(), path: String::new(), offset: 1 });
     let content = FileContent { digest, holder: id(), rate: None };
-    let others = [fields(&FileGet { content, offset: 1 }), fields(&content), fields(&FileHead { size: 1, mode: 1 })];
+    let others =
+        [fields(&FileGet { content, offset: 1, xz: true }), fields(&content), fields(&FileHead { size: 1, mode: 1 })];
     let section = DOCUMENT.split("\n### Files\n").nth(1).and_then(|rest| rest.split("\n### ").next()).unwrap();
     for field in others.into_iter().flatten() {
         assert!(section.contains(&format!("`{field}`")), "{field}");

@@ -8,6 +8,7 @@
 //!
 //! The local file is the only state, so a download may be dropped at any point. It has no overall time limit.
 
+mod decompress;
 mod locks;
 mod spool;
 
@@ -15,7 +16,7 @@ pub(crate) use locks::Locks;
 pub(crate) use spool::{Partial, Spool};
 
 use crate::socket::CurrentSession;
-use async_compression::tokio::bufread::ZstdDecoder;
+use decompress::decompress;
 use longshore_archive::{Hashing, Limits};
 use longshore_transport::{Session, failure_of};
 use longshore_wire::file::{FileContent, FileGet};
@@ -27,6 +28,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncSeekExt as _, AsyncWriteExt as _};
 use tokio::sync::watch;
+use tokio::time::error::Elapsed;
 use tokio::time::{sleep, timeout};
 
 /// Pause before another attempt.
@@ -133,11 +135,12 @@ impl Downloader {
             Source::Archive(digest, _) => FileContent { digest, holder: session.peer().node, rate: None },
         };
         content.rate = content.rate.into_iter().chain(self.rate).min();
-        let request = encode(&FileGet { content, offset });
-        let frames = session.open(class::FILE_GET_ZSTD, request.clone()).await?;
-        let mut stream = ZstdDecoder::new(tokio::io::BufReader::new(frames));
-        stream.multiple_members(true);
-        let mut result = write(stream, file, offset, source.size()).await;
+        let request = encode(&FileGet { content, offset, xz: true });
+        let compressed = session.open(class::FILE_GET_ZSTD, request.clone()).await?;
+        let mut result = match timeout(STALLED, decompress(compressed)).await.map_err(stalled)? {
+            Ok(stream) => write(stream, file, offset, source.size()).await,
+            Err(error) => Err(broken(error)),
+        };
         // Owners before 0.3.0 do not compress.
         if result.as_ref().is_err_and(|failure| failure.code == Code::Unsupported) {
             result = write(session.open(class::FILE_GET, request).await?, file, offset, source.size()).await;
@@ -171,7 +174,6 @@ async fn write(
     let (mut block, most) = (vec![0; BLOCK], size.unwrap_or(Limits::default().max_bytes));
     let copying = async {
         loop {
-            let stalled = |_| Failure::new(Code::Timeout, "the control node sends no data");
             let count = timeout(STALLED, stream.read(&mut block)).await.map_err(stalled)?.map_err(broken)?;
             offset += count as u64;
             if offset > most || (count == 0 && size.is_some_and(|size| offset < size)) {
@@ -225,6 +227,10 @@ fn length(file: &File) -> Result<u64, Failure> {
 
 const fn is_temporary(code: Code) -> bool {
     matches!(code, Code::Unavailable | Code::NotConnected | Code::NotOwner | Code::Busy | Code::Timeout)
+}
+
+fn stalled(_: Elapsed) -> Failure {
+    Failure::new(Code::Timeout, "the control node sends no data")
 }
 
 fn broken(error: io::Error) -> Failure {

@@ -132,7 +132,7 @@ impl Files {
             let message = "this control node no longer has the file; send it again";
             return Err(Failure::new(Code::NotFound, message));
         }
-        let wish = FileGet { content: FileContent { rate: None, ..content }, offset: 0 };
+        let wish = FileGet { content: FileContent { rate: None, ..content }, offset: 0, xz: false };
         let stream = self.0.peers.open(content.holder, class::FILE_GET, encode(&wish)).await?;
         let (file, _, digest) = self.receive(stream).await?;
         match digest == content.digest {
@@ -156,8 +156,8 @@ impl Files {
     }
 
     /// Sends a file to another control node.
-    pub(crate) async fn serve(&self, FileGet { content, offset }: FileGet, stream: Stream) {
-        self.send(content, Part { offset, rate: content.rate, zstd: false }, stream).await;
+    pub(crate) async fn serve(&self, FileGet { content, offset, .. }: FileGet, stream: Stream) {
+        self.send(content, Part { offset, rate: content.rate, ..Part::default() }, stream).await;
     }
 
     async fn send(&self, content: FileContent, part: Part, mut stream: Stream) {
@@ -165,9 +165,9 @@ impl Files {
             let kept = self.get(content).await?;
             let gone = || Failure::new(Code::NotFound, "the file is gone");
             let path = kept.path().ok_or_else(gone)?;
-            // A frame cannot be resumed, so the rest of a program is sent like any other file.
+            // An xz stream cannot be resumed, so the rest of a program is sent like any other file.
             let compressed = match part {
-                Part { zstd: true, offset: 0, rate } if rate.is_none_or(|rate| rate >= compressed::MIN_RATE) => {
+                Part { zstd: true, xz: true, offset: 0, .. } => {
                     kept.compressed.get_or_init(|| self.compress(path)).await
                 }
                 _ => &None,

@@ -219,8 +219,8 @@ impl Service for WorkerService {
                 Err(failure) => stream.reset(failure),
             },
             class::FILE_GET | class::FILE_GET_ZSTD => match read(&body) {
-                Ok(FileGet { content, offset }) => {
-                    let part = Part { offset, rate: content.rate, zstd: head.class == class::FILE_GET_ZSTD };
+                Ok(FileGet { content, offset, xz }) => {
+                    let part = Part { offset, rate: content.rate, zstd: head.class == class::FILE_GET_ZSTD, xz };
                     lifecycle.spawn_work(async move {
                         let _turn = worker.fetches.acquire().await;
                         worker.shared.serve_download(content, part, stream).await;

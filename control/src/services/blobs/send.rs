@@ -54,6 +54,8 @@ pub(crate) struct Part {
     pub(crate) rate: Option<u64>,
     /// Whether it is sent as Zstandard frames.
     pub(crate) zstd: bool,
+    /// Whether the receiver takes an xz stream instead.
+    pub(crate) xz: bool,
 }
 
 /// Sends a part of a file and finishes.

@@ -1,31 +1,32 @@
-//! Compresses a program once, at a high level, for all workers that download it.
+//! Compresses a program once, with xz, for all workers that download it.
 //!
 //! Other files are compressed quickly while they are sent: for a large one on a fast line this would take longer than it saves.
 
 use crate::services::blobs::{COMPRESSORS, Part};
 use crate::services::incoming::Incoming;
 use longshore_storage::DiskSpace;
+use lzma_rust2::{FilterType, XzOptions, XzWriter};
 use std::fs::File;
 use std::io::{self, Read as _};
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
-use zstd::Encoder;
 
-/// About 3 MB a second.
-const LEVEL: i32 = 19;
-/// A worker needs a window of 4 MiB to decompress it.
-const WINDOW_LOG: u32 = 22;
+/// About 1.5 MB a second. A worker needs 8 MiB to decompress it.
+const PRESET: u32 = 6;
 /// Largest program in bytes: the first worker waits until all of it is compressed.
 const MAX_SIZE: u64 = 64 * 1024 * 1024;
 /// Bytes that are compressed before other transfers get their turn.
 const TURN: u64 = 128 * 1024;
-/// Bytes a second. A worker can decode only whole blocks of 128 KiB, and gives up on a download that brings none.
-pub(super) const MIN_RATE: u64 = 4096;
-const ELF: [u8; 4] = *b"\x7fELF";
+const ELF: &[u8] = b"\x7fELF";
+/// `EM_AARCH64`, as the last bytes of [`Header`].
+const ARM64: &[u8] = &[183, 0];
 
-/// A program as one Zstandard frame, in a file that is removed when this is dropped.
+/// An ELF header up to `e_machine`.
+type Header = [u8; 20];
+
+/// A program as one xz stream, in a file that is removed when this is dropped.
 #[derive(Debug)]
 pub(super) struct Compressed {
     file: Incoming,
@@ -40,7 +41,7 @@ impl Compressed {
         let Some((mut source, size, file, mut encoder)) = spawn_blocking(move || begin(&source, &disk)).await?? else {
             return Ok(None);
         };
-        // Each needs about 50 MiB from its first bytes on.
+        // Each needs about 100 MiB from its first bytes on.
         let _place = places.acquire().await;
         for _ in 0..size.div_ceil(TURN) {
             let _turn = COMPRESSORS.acquire().await;
@@ -58,19 +59,31 @@ impl Compressed {
 }
 
 /// The program with its size, and the new file with what writes to it.
-type Begun = (File, u64, Incoming, Encoder<'static, File>);
+type Begun = (File, u64, Incoming, XzWriter<File>);
 
 /// Blocks.
 fn begin(path: &Path, disk: &DiskSpace) -> io::Result<Option<Begun>> {
-    let (source, mut magic) = (File::open(path)?, [0; ELF.len()]);
+    let (source, mut header) = (File::open(path)?, Header::default());
     let size = source.metadata()?.len();
-    source.read_at(&mut magic, 0)?;
-    if magic != ELF || size > MAX_SIZE || !disk.fits(size) {
+    source.read_at(&mut header, 0)?;
+    if !header.starts_with(ELF) || size > MAX_SIZE || !disk.fits(size) {
         return Ok(None);
     }
-    let file = Incoming::at(path.with_extension("zst"));
-    let mut encoder = Encoder::new(File::create(file.path())?, LEVEL)?;
-    encoder.window_log(WINDOW_LOG)?;
-    encoder.set_pledged_src_size(Some(size))?;
+    let file = Incoming::at(path.with_extension("xz"));
+    let encoder = XzWriter::new(File::create(file.path())?, options(&header))?;
     Ok(Some((source, size, file, encoder)))
+}
+
+/// The filter makes the targets of calls absolute, so that they repeat. The wrong one only saves less.
+fn options(header: &Header) -> XzOptions {
+    let mut options = XzOptions::with_preset(PRESET);
+    if header.ends_with(ARM64) {
+        options.prepend_pre_filter(FilterType::BcjArm64, 0);
+        // Its instructions are aligned to four bytes; those of x86 are not.
+        (options.lzma_options.lp, options.lzma_options.lc) = (2, 2);
+    } else {
+        options.prepend_pre_filter(FilterType::BcjX86, 0);
+        options.lzma_options.pb = 0;
+    }
+    options
 }

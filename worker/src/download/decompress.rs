@@ -1,0 +1,98 @@
+//! Decompresses a download: Zstandard frames, or a program as one xz stream.
+
+use async_compression::tokio::bufread::ZstdDecoder;
+use lzma_rust2::{Action, Status, XzStream};
+use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use tokio::io::{AsyncBufRead, AsyncBufReadExt as _, AsyncRead, BufReader, ReadBuf};
+use tokio_util::either::Either;
+
+/// The first byte of an xz stream. No Zstandard frame begins with it.
+const XZ: u8 = 0xfd;
+/// Control nodes use a dictionary of 8 MiB.
+const MAX_MEMORY_KIB: u32 = 16 * 1024;
+
+/// Waits for the first byte, which tells the format.
+pub(super) async fn decompress(stream: impl AsyncRead + Unpin) -> io::Result<impl AsyncRead + Unpin> {
+    let mut input = BufReader::new(stream);
+    if input.fill_buf().await?.first() == Some(&XZ) {
+        let decoder = Box::new(XzStream::new_mem_limit(true, MAX_MEMORY_KIB));
+        return Ok(Either::Left(XzDecoder { input, decoder }));
+    }
+    let mut frames = ZstdDecoder::new(input);
+    frames.multiple_members(true);
+    Ok(Either::Right(frames))
+}
+
+struct XzDecoder<R> {
+    input: R,
+    decoder: Box<XzStream>,
+}
+
+impl<R: AsyncBufRead + Unpin> AsyncRead for XzDecoder<R> {
+    fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let Self { input, decoder } = self.get_mut();
+        // What is decoded already comes first: the line may be broken by now.
+        let mut step = decoder.process(&[], out.initialize_unfilled(), Action::Run)?;
+        while step.bytes_produced == 0 && step.status != Status::StreamEnd && out.remaining() > 0 {
+            let bytes = ready!(Pin::new(&mut *input).poll_fill_buf(context))?;
+            let action = if bytes.is_empty() { Action::Finish } else { Action::Run };
+            step = decoder.process(bytes, out.initialize_unfilled(), action)?;
+            Pin::new(&mut *input).consume(step.bytes_consumed);
+            if step.bytes_consumed + step.bytes_produced == 0 && step.status != Status::StreamEnd {
+                return Poll::Ready(Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the xz stream is incomplete")));
+            }
+        }
+        out.advance(step.bytes_produced);
+        Poll::Ready(Ok(()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use lzma_rust2::{FilterType, XzOptions, XzWriter};
+    use std::io::Write as _;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+    fn packed(program: &[u8], dict_size: u32) -> Vec<u8> {
+        let mut options = XzOptions::with_preset(0);
+        options.lzma_options.dict_size = dict_size;
+        options.prepend_pre_filter(FilterType::BcjX86, 0);
+        let mut writer = XzWriter::new(Vec::new(), options).unwrap();
+        writer.write_all(program).unwrap();
+        writer.finish().unwrap()
+    }
+
+    /// What comes out when the bytes arrive in pieces of this size.
+    async fn unpacked(bytes: &[u8], piece: usize) -> (Vec<u8>, io::Result<usize>) {
+        let ((mut near, far), mut out) = (tokio::io::duplex(piece), Vec::new());
+        let send = async move { drop(near.write_all(bytes).await) };
+        let ((), result) = tokio::join!(send, async { decompress(far).await?.read_to_end(&mut out).await });
+        (out, result)
+    }
+
+    #[tokio::test]
+    async fn a_program_arrives_in_pieces_of_any_size() {
+        let program = std::fs::read("/bin/ls").unwrap();
+        for piece in [1, 1000, 1 << 20] {
+            let (out, result) = unpacked(&packed(&program, 8 << 20), piece).await;
+            assert!(result.unwrap() == program.len() && out == program);
+        }
+    }
+
+    /// Else a download on a slow line that breaks often would never get on.
+    #[tokio::test]
+    async fn a_cut_stream_fails_after_the_bytes_that_have_arrived() {
+        let program = std::fs::read("/bin/ls").unwrap();
+        let (out, result) = unpacked(&packed(&program, 8 << 20)[..4096], 1000).await;
+        assert!(result.is_err() && out.len() >= 4096 && program.starts_with(&out), "{} bytes", out.len());
+    }
+
+    #[tokio::test]
+    async fn a_dictionary_beyond_the_limit_is_refused() {
+        let (out, result) = unpacked(&packed(b"small", 32 << 20), 1000).await;
+        assert!(result.is_err() && out.is_empty());
+    }
+}
