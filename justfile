@@ -16,7 +16,7 @@ test-arm64 x86="target/x86_64-unknown-linux-gnu/dist" arm64="target/aarch64-unkn
     tests/arm64/run "{{x86}}" "{{arm64}}"
 
 # Each release beside today's binary.
-compat *options: (compat-with "a29bf41" options) (compat-with "5349b65" options) (compat-with "8d48eca" options)
+compat *options: (compat-with "a29bf41" options) (compat-with "5349b65" options) (compat-with "8d48eca" options) (compat-with "18cb03b1" options)
 
 # One release beside today's binary. LONGSHORE_OLD and LONGSHORE_NEW may name prebuilt ones.
 compat-with release *options:
@@ -35,6 +35,10 @@ fixtures-0-2 *parts:
 # Has release 0.3.0 write tests/compat/8d48eca again. Parts: archives, folders, interface.
 fixtures-0-3 *parts:
     old=$(tests/compat/build-old 8d48eca) && LONGSHORE_OLD=$old python3 -B tests/compat/record_0_3.py {{parts}}
+
+# Has release 0.4.0 write tests/compat/18cb03b1 again.
+fixtures-0-4:
+    old=$(tests/compat/build-old 18cb03b1) && LONGSHORE_OLD=$old python3 -B tests/compat/record_0_4.py
 
 # The release build, and the README's first example with it.
 release:

@@ -33,7 +33,7 @@ pub(crate) enum Node {
     },
     /// Show what the machines of workers are, and how much of them is in use now
     Info(Info),
-    /// Replace the program of nodes while tasks run on
+    /// Replace the program of nodes while their tasks keep running
     Upgrade(Upgrade),
     /// Set and remove labels
     Label(Label),

@@ -19,6 +19,8 @@ HERE = Path(__file__).resolve().parent
 FIXTURES = HERE / "a29bf41"
 FIXTURES_0_2 = HERE / "5349b65"
 FIXTURES_0_3 = HERE / "8d48eca"
+# It has the level, stored formats and API of 0.3.0.
+FIXTURES_0_4 = HERE / "18cb03b1"
 # The fixtures of each release, by its feature level.
 RELEASES = {2: FIXTURES, 5: FIXTURES_0_2, 8: FIXTURES_0_3}
 # Seconds. Generous: no test depends on speed.

@@ -6,7 +6,7 @@ import json
 import subprocess
 import unittest
 
-from harness import FIXTURES, HERE, RELEASES, Cluster, binary, wait_for
+from harness import FIXTURES, FIXTURES_0_4, HERE, RELEASES, Cluster, binary, wait_for
 from openapi import broken
 from shapes import changed, missing, shape
 from tour import Tour, load, recorded, usage
@@ -124,7 +124,7 @@ class Fixtures(unittest.TestCase):
     def test_usage(self):
         with Cluster(NEW) as cluster:
             now = usage(cluster)
-        for level, fixtures in RELEASES.items():
+        for level, fixtures in [*RELEASES.items(), (8, FIXTURES_0_4)]:
             lost = {command: flags - now.get(command, set()) for command, flags in load("usage.json", fixtures).items()}
             gone = lost.keys() - now.keys()
             # Since 0.3 a drain grants each task its stop timeout, which is these 10 s unless its app asks for another.
