@@ -1,13 +1,14 @@
 //! `stdio`: standard input, output and error. In a task, the output is the task's log.
 
+mod stdout;
+
 use super::shared::local_origin;
 use super::{Connector, Inputs, Settings};
 use crate::format::Format;
 use crate::hub::{Context, Outlet, READ_SIZE, Unacked, measure};
 use anyhow::{Result, ensure};
-use std::os::fd::AsFd;
 use std::sync::atomic::{AtomicBool, Ordering};
-use tokio::fs::File;
+use stdout::Stdout;
 use tokio::io::{stderr, stdin};
 
 /// Each read passes another thread, so a file is read in large parts.
@@ -37,9 +38,7 @@ impl Connector for Stdio {
             Ok(())
         };
         let queues = &context.own().queues;
-        // Tokio's own standard output passes another thread once more for each flush.
-        let stdout = File::from_std(std::io::stdout().as_fd().try_clone_to_owned()?.into());
-        let ((output, of_output), (errors, of_errors)) = (measure(stdout), measure(stderr()));
+        let ((output, of_output), (errors, of_errors)) = (measure(Stdout::new()?), measure(stderr()));
         let output = queues[0].write(context, output, &self.0, Unacked::of_output(context.hub, of_output));
         let errors = queues[1].write(context, errors, &self.0, Unacked::of_output(context.hub, of_errors));
         tokio::try_join!(read, output, errors).map(drop)

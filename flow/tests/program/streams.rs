@@ -135,3 +135,24 @@ fn what_the_reader_of_a_pipe_leaves_behind_is_counted_but_the_end_does_not_wait_
     let log = read_to_string(leaving.stderr.take().unwrap()).unwrap();
     assert!(!leaving.wait().unwrap().success() && log.contains("3 events dropped"), "{log}");
 }
+
+#[test]
+fn two_connectors_write_whole_lines_to_one_pipe() {
+    let dir = tempfile::tempdir().unwrap();
+    let statements = [
+        numbers(dir.path()),
+        connector("second", "stdio", JSON_LINES),
+        through("numbers", "a", PADDED, "io"),
+        through("numbers", "b", PADDED, "second"),
+    ];
+    fs::write(dir.path().join("main.troy"), main_flow(&statements.join("\n"))).unwrap();
+    let mut command = Command::new(env!("CARGO_BIN_EXE_longshore-flow"));
+    let mut child = command.args(["run", "main.troy"]).current_dir(&dir).stdout(Stdio::piped()).spawn().unwrap();
+    // Single bytes keep the pipe full.
+    let (mut output, mut byte, mut all) = (child.stdout.take().unwrap(), [0], Vec::new());
+    while output.read(&mut byte).unwrap() == 1 {
+        all.extend(byte);
+    }
+    assert!(child.wait().unwrap().success());
+    assert_eq!(received(&*all).len(), 2 * EVENTS);
+}
