@@ -66,6 +66,29 @@ async fn a_worker_is_held_drained_and_made_ready_again() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn labels_and_a_state_change_together_or_not_at_all() {
+    let node = rig::start("c1", &[]).await;
+    let worker = TestWorker::new(1);
+    let _owned = worker.find_owner(&node.uri, "worker").await;
+    deploy(&node).await;
+    let flow = br#"{"instance":"first","where":"gpu"}"#;
+    node.ask("PATCH /v1/nodes/w1", "", br#"{"labels":{"gpu":true}}"#).await;
+    node.until("/v1/nodes/w1", |worker| worker["state"] == "ready").await;
+    assert_eq!(node.ask("POST /v1/apps/hello/flows/main", "", flow).await.status, 201);
+    node.until("/v1/instances/first", |instance| states(instance) == ["running"]).await;
+    node.ask("PATCH /v1/nodes/w1", "", br#"{"labels":{"gpu":null}}"#).await;
+    node.until("/v1/instances/first", |instance| states(instance).is_empty()).await;
+
+    let refused = node.ask("PATCH /v1/nodes/w1", "", br#"{"labels":{"gpu":"a;b=c"},"state":"standby"}"#).await;
+    assert_eq!(refused.status, 400);
+    assert_eq!(node.ask("GET /v1/nodes/w1", "", b"").await.json()["wanted"], "ready");
+    node.ask("PATCH /v1/nodes/w1", "", br#"{"labels":{"gpu":true},"state":"standby"}"#).await;
+    let held = node.until("/v1/nodes/w1", |worker| worker["state"] == "standby").await;
+    assert_eq!((&held["tasks"], worker.starts()), (&json!(0), 1));
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn labels_come_from_both_sides() {
     let node = rig::start("c1", &[]).await;
     let worker = TestWorker::new(1);

@@ -32,6 +32,24 @@ impl Nodes {
 
     /// Nodes that are gone are passed over.
     pub(crate) fn set_labels(&mut self, nodes: &[NodeId], set: &Labels, removed: &[String]) -> Outcome {
+        for (id, labels) in self.relabelled(nodes, set, removed)? {
+            if let Some(node) = self.nodes.get_mut(&id) {
+                Arc::make_mut(node).set_labels = Arc::new(labels);
+            }
+        }
+        Ok(Reply::Done)
+    }
+
+    /// The labels that these nodes would have after a change.
+    ///
+    /// # Errors
+    /// When any of them cannot take it: either all nodes get the labels, or none.
+    pub fn relabelled(
+        &self,
+        nodes: &[NodeId],
+        set: &Labels,
+        removed: &[String],
+    ) -> Result<Vec<(NodeId, Labels)>, Failure> {
         check_set_labels(set)?;
         let known = nodes.iter().filter_map(|id| self.node(*id));
         let changed = known.map(|node| {
@@ -39,14 +57,7 @@ impl Nodes {
             let too_long = |error| Failure::new(Code::TooLarge, format!("node '{}': {error}", node.name));
             changed.map(|labels| (node.id, labels)).map_err(too_long)
         });
-        // Either all nodes get them, or none.
-        let changed: Vec<(NodeId, Labels)> = changed.collect::<Result<_, _>>()?;
-        for (id, labels) in changed {
-            if let Some(node) = self.nodes.get_mut(&id) {
-                Arc::make_mut(node).set_labels = Arc::new(labels);
-            }
-        }
-        Ok(Reply::Done)
+        changed.collect()
     }
 
     /// Workers on other machines with the name of this node. Names are for people, who cannot tell such workers apart.

@@ -67,13 +67,20 @@ async fn apply(api: &Context, change: &NodeUpdate, nodes: Vec<NodeId>) -> Result
     };
     let (set, removed) = parse_labels(change)?;
     for nodes in nodes.chunks(MAX_NODES) {
+        let mut commands = Vec::new();
         if !change.labels.is_empty() {
-            let (set, removed) = (set.clone(), removed.clone());
-            api.group.propose_one(Command::SetLabels { nodes: nodes.to_vec(), set, removed }).await?;
+            if wanted.is_some() {
+                // The state must not change when the labels are refused.
+                api.group.state().relabelled(nodes, &set, &removed)?;
+            }
+            commands.push(Command::SetLabels { nodes: nodes.to_vec(), set: set.clone(), removed: removed.clone() });
         }
         if let Some(wanted) = wanted {
-            let (nodes, grace_ms) = (nodes.to_vec(), change.deadline_ms);
-            api.group.propose_one(Command::SetWanted { nodes, wanted, grace_ms }).await?;
+            commands.push(Command::SetWanted { nodes: nodes.to_vec(), wanted, grace_ms: change.deadline_ms });
+        }
+        // In one entry, or the placer could give a task to a node that has its labels but is not yet on standby.
+        if !commands.is_empty() {
+            api.group.propose(commands).await?.into_iter().try_for_each(|outcome| outcome.map(drop))?;
         }
     }
     Ok(())
