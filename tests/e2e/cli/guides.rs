@@ -226,7 +226,10 @@ fn the_first_guide_adds_a_second_machine() {
 
     let join = first.until(&quoted("longshore token create"));
     second.until("mount -t tmpfs tmpfs /var/lib");
+    // As `init` leaves it, once its unused worker.toml is deleted.
+    second.until("sh -c 'mkdir -p etc/longshore && echo shared > etc/longshore/worker.secret'");
     let run = second.until(&format!("{join} --dir etc/longshore --name second"));
+    assert_eq!(second.until("cat etc/longshore/worker.secret"), "shared");
     second.start(&run);
     for worker in ["worker-1", "second"] {
         first.until(&format!("longshore node list --where state=ready | grep {worker}"));
