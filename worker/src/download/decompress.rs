@@ -10,8 +10,8 @@ use tokio_util::either::Either;
 
 /// The first byte of an xz stream. No Zstandard frame begins with it.
 const XZ: u8 = 0xfd;
-/// Control nodes use a dictionary of 8 MiB.
-const MAX_MEMORY_KIB: u32 = 16 * 1024;
+/// Control nodes use a dictionary of 16 MiB.
+const MAX_MEMORY_KIB: u32 = 24 * 1024;
 
 /// Waits for the first byte, which tells the format.
 pub(super) async fn decompress(stream: impl AsyncRead + Unpin) -> io::Result<impl AsyncRead + Unpin> {
@@ -77,7 +77,7 @@ mod tests {
     async fn a_program_arrives_in_pieces_of_any_size() {
         let program = std::fs::read("/bin/ls").unwrap();
         for piece in [1, 1000, 1 << 20] {
-            let (out, result) = unpacked(&packed(&program, 8 << 20), piece).await;
+            let (out, result) = unpacked(&packed(&program, 16 << 20), piece).await;
             assert!(result.unwrap() == program.len() && out == program);
         }
     }
@@ -86,7 +86,7 @@ mod tests {
     #[tokio::test]
     async fn a_cut_stream_fails_after_the_bytes_that_have_arrived() {
         let program = std::fs::read("/bin/ls").unwrap();
-        let (out, result) = unpacked(&packed(&program, 8 << 20)[..4096], 1000).await;
+        let (out, result) = unpacked(&packed(&program, 16 << 20)[..4096], 1000).await;
         assert!(result.is_err() && out.len() >= 4096 && program.starts_with(&out), "{} bytes", out.len());
     }
 

@@ -13,8 +13,8 @@ use std::path::Path;
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 
-/// About 1.5 MB a second. A worker needs 8 MiB to decompress it.
-const PRESET: u32 = 6;
+/// About 1 MB a second. A worker needs its dictionary of 16 MiB to decompress it.
+const PRESET: u32 = 7;
 /// Largest program in bytes: the first worker waits until all of it is compressed.
 const MAX_SIZE: u64 = 64 * 1024 * 1024;
 /// Bytes that are compressed before other transfers get their turn.
@@ -41,7 +41,7 @@ impl Compressed {
         let Some((mut source, size, file, mut encoder)) = spawn_blocking(move || begin(&source, &disk)).await?? else {
             return Ok(None);
         };
-        // Each needs about 100 MiB from its first bytes on.
+        // Each needs about 190 MiB from its first bytes on.
         let _place = places.acquire().await;
         for _ in 0..size.div_ceil(TURN) {
             let _turn = COMPRESSORS.acquire().await;
@@ -83,7 +83,7 @@ fn options(header: &Header) -> XzOptions {
         (options.lzma_options.lp, options.lzma_options.lc) = (2, 2);
     } else {
         options.prepend_pre_filter(FilterType::BcjX86, 0);
-        options.lzma_options.pb = 0;
+        (options.lzma_options.pb, options.lzma_options.lc) = (0, 4);
     }
     options
 }
