@@ -121,7 +121,7 @@ async fn configure(args: &Join, token: &JoinToken, file: &Path) -> anyhow::Resul
         let stored = Tickets::open(data).put(Keyring::new(secret, credential.clone()).fingerprint(), &ticket);
         stored.with_context(|| format!("cannot write to {}", data.display()))?;
     }
-    let is_unknown = existing.is_none() && args.dir.join(SECRET).exists();
+    let is_unknown = existing.is_none() && args.dir.join(SECRET).is_file();
     let is_beside_shared = is_template || is_unknown || config.auth.secret_file.ends_with(OWN_SECRET);
     let secret_file = if is_beside_shared { OWN_SECRET } else { SECRET };
     write(&args.dir.join(secret_file), &line)?;
