@@ -207,6 +207,16 @@ fn the_production_guide_leads_to_a_worker_and_a_context() {
 }
 
 #[test]
+fn a_command_waits_for_a_control_node_that_is_starting() {
+    let Some(mut machine) = Machine::new() else { return };
+    blocks("first-cluster.md")[0].1[..2].iter().for_each(|line| machine.enter(line));
+    // Port 8138 is open while the node looks for an existing cluster.
+    machine.until("grep :1FCA /proc/net/tcp");
+    let output = machine.run("longshore token create site --scope join");
+    assert!(output.status.success(), "{}", stderr(&output));
+}
+
+#[test]
 fn the_first_guide_adds_a_second_machine() {
     let (Some(mut first), Some(mut second)) = (Machine::with_cluster(), Machine::new()) else { return };
     first.until(&format!("ip link add line type veth peer name line netns {}", second.keeper.id()));
