@@ -67,6 +67,8 @@ def runs_troy_with_an_upgraded_runtime(cluster):
     cluster.text("kv put apps/lookup/price 42")
     cluster.text(f"app deploy '{HERE.parent.parent / 'examples/lookup'}'")
     cluster.text("flow start lookup --name troy --on all --wait")
+    # A worker that had no runtime offers it a few seconds later.
+    cluster.wait_tasks("troy", "running", "running")
     task = task_on(cluster, "troy", "w2")
     wait_for("the flow's output", lambda: "the price is 42" in cluster.text(f"task logs {task}"))
 
