@@ -7,15 +7,12 @@ use crate::args::Globals;
 use crate::error::Failed;
 use crate::output::{self, Progress};
 use anyhow::Context as _;
-use longshore_api::{Client, health};
+use longshore_api::Client;
 use std::io::IsTerminal as _;
 use std::path::Path;
-use std::time::Duration;
 
 /// The default of `api.listen`.
 const DEFAULT_ADDRESS: &str = "http://127.0.0.1:8138";
-/// How long a command waits for a control node of this machine that is starting.
-const STARTING: Duration = Duration::from_secs(15);
 
 /// A client of the control node that the operator means.
 pub(crate) async fn control(globals: &Globals) -> anyhow::Result<Client> {
@@ -64,11 +61,8 @@ async fn target(globals: &Globals) -> anyhow::Result<(Client, Option<String>)> {
         return saved(&name, None);
     }
     let mut address = find::local_node().await?;
-    if address.is_none() {
-        // A node that is starting has its port, but can be found only once it answers there.
-        let _ =
-            Client::new(DEFAULT_ADDRESS)?.call(health::LIVE, []).timeout(globals.timeout.min(STARTING)).send().await;
-        address = find::local_node().await?;
+    if address.is_none() && globals.token_file.is_none() && std::env::var_os("LONGSHORE_TOKEN").is_none() {
+        address = find::starting_node(&Client::new(DEFAULT_ADDRESS)?, globals.timeout).await?;
     }
     if address.is_none() {
         crate::error::SEARCHED.get_or_init(find::places);

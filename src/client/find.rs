@@ -4,14 +4,18 @@ use crate::error::{Exit, Failed};
 use crate::output::plain;
 use crate::running;
 use futures_util::future::join_all;
-use longshore_api::{Client, cluster};
+use longshore_api::{Client, cluster, health};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 use tokio::net::UnixStream;
+use tokio::time::{Instant, sleep};
 
 /// Time for a control node of this machine to say which cluster it belongs to.
 const ANSWER: Duration = Duration::from_secs(2);
+/// Time for one that is starting to answer, and then to write the link to its socket.
+const STARTING: Duration = Duration::from_secs(15);
+const LINKING: Duration = Duration::from_secs(2);
 
 /// The address of a control node that runs on this machine; `None` if there is none that this user may command.
 ///
@@ -19,6 +23,19 @@ const ANSWER: Duration = Duration::from_secs(2);
 /// When there are nodes of several clusters.
 pub(super) async fn local_node() -> anyhow::Result<Option<String>> {
     one_cluster(running::sockets()).await
+}
+
+/// The same for a node that is starting: it has the port of `api` before it can be found.
+pub(super) async fn starting_node(api: &Client, timeout: Duration) -> anyhow::Result<Option<String>> {
+    let answers = api.call(health::LIVE, []).timeout(timeout.min(STARTING)).send().await.is_ok();
+    let deadline = Instant::now() + LINKING;
+    loop {
+        let found = local_node().await?;
+        if found.is_some() || !answers || Instant::now() >= deadline {
+            return Ok(found);
+        }
+        sleep(LINKING / 40).await;
+    }
 }
 
 /// The same among the clusters of this user's `longshore dev`.

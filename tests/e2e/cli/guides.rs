@@ -228,7 +228,7 @@ fn the_first_guide_adds_a_second_machine() {
         |start: &str| text("first-cluster.md").split('`').find(|span| span.starts_with(start)).unwrap().to_owned();
     let edit = |script: &str, files: &str| first.until(&format!("sed -i '{script}' {files}"));
     edit(&format!("s|^discovery = .*|{}|", quoted("discovery = ")), "prod/control.toml prod/worker.toml");
-    let listen = format!(r#"s|127.0.0.1:8143"|0.0.0.0:8143"\n{}|"#, quoted("advertise = "));
+    let listen = format!(r"/^uri = .*8143/ s|127.0.0.1\(.*\)|0.0.0.0\1\n{}|", quoted("advertise = "));
     edit(&listen, "prod/control.toml");
     first.kill(0);
     first.kill(0);
