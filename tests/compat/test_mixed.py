@@ -89,6 +89,9 @@ def elect(cluster, program):
         leader = next(cluster.nodes[each["name"]] for each in status["members"] if each["id"] == status["leader"])
         if leader.program == program:
             return
+        # A node that never restarts can lose every election to the other two.
+        next(node for name, node in cluster.nodes.items() if name[0] == "c" and node.program == program).restart()
+        cluster.wait_voters(3)
         leader.stop(signal.SIGKILL)
         other = "c2" if leader.name == "c1" else "c1"
         wait_for("another leader", lambda other=other: cluster.json("kv put elected yes", at=other))
