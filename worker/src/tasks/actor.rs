@@ -208,6 +208,7 @@ impl Actor {
         if before.is_orphan() {
             task.reopen_socket();
         }
+        task.stamp(boot_ms());
         // A change counts only when it is on disk: a worker that starts again must not take back a partition that it gave up.
         task.save().await.map_err(|error| {
             task.machine = before;

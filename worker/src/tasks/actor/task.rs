@@ -182,9 +182,14 @@ impl Task {
         Some(is_intact)
     }
 
+    /// Notes the time of a change of state. Before a save, this spares the file a second write.
+    pub(super) fn stamp(&mut self, now: u64) {
+        self.machine.stamp(now, unix_ms());
+    }
+
     /// Tells the disk what the machine has decided; then the guard, the socket and the mailbox.
     pub(super) async fn apply(&mut self, now: u64) {
-        self.machine.stamp(now, unix_ms());
+        self.stamp(now);
         // A full disk must not keep a task from being stopped.
         if self.save().await.is_ok() {
             self.prune_secrets().await;
@@ -254,6 +259,7 @@ impl Task {
         descriptors::provide(running + 1)?;
         let (context, own) = (Arc::clone(&self.context), spec.clone());
         blocking(move || context.data.prepare(&own)).await?;
+        self.stamp(boot_ms());
         // The file has the run before there is a guard, so that a worker that is killed now looks for one.
         self.save().await?;
         self.open_socket()?;

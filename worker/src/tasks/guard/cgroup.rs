@@ -16,6 +16,8 @@ const WITHOUT_SYSTEMD: &str = "/sys/fs/cgroup/longshore";
 /// Processor time is counted in periods of this length, in microseconds: the kernel's default. It takes no quota below 1 ms.
 const PERIOD: u64 = 100_000;
 const LEAST_QUOTA: u64 = 1000;
+/// In a list of members, this id stands for the writer.
+const THIS_THREAD: u32 = 0;
 
 /// Where the cgroup is, if the guard may make it.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -49,25 +51,26 @@ impl Cgroup {
     }
 
     /// The folders for processes, memory and processor time.
-    pub(super) fn folders(&self) -> [&Path; 3] {
+    pub(crate) fn folders(&self) -> [&Path; 3] {
         match self {
             Self::V1 { freezer, memory, cpu } => [freezer, memory, cpu],
             Self::V2(all) => [all; 3],
         }
     }
 
-    /// Makes it and moves a process there, as far as this user may.
-    pub(super) fn enter(&self, pid: u32, limits: &Limits) -> Enforced {
+    /// Makes it for a process, as far as this user may. That process must then call [`Cgroup::join`].
+    pub(super) fn make(&self, pid: u32, limits: &Limits) -> Enforced {
         let quota = limits.cpu.map(|thousandths| (u64::from(thousandths) * PERIOD / 1000).max(LEAST_QUOTA));
         match self {
             Self::V1 { freezer, memory, cpu } => {
-                join(freezer, pid);
+                let make = |folder| fs::create_dir(folder).is_ok();
+                make(freezer);
                 let limit = |bytes| {
-                    let is_set = join(memory, pid) && set(memory, "memory.limit_in_bytes", bytes);
+                    let is_set = make(memory) && set(memory, "memory.limit_in_bytes", bytes);
                     set(memory, "memory.memsw.limit_in_bytes", bytes);
                     is_set
                 };
-                let cpu = quota.is_some_and(|quota| join(cpu, pid) && set(cpu, "cpu.cfs_quota_us", quota));
+                let cpu = quota.is_some_and(|quota| make(cpu) && set(cpu, "cpu.cfs_quota_us", quota));
                 Enforced { memory: limits.memory.is_some_and(limit), cpu }
             }
             Self::V2(all) => {
@@ -82,7 +85,8 @@ impl Cgroup {
                         set(parent, "cgroup.subtree_control", "+cpu");
                     }
                 }
-                join(all, pid);
+                let _ = fs::create_dir(all);
+                move_or_remove(all, "cgroup.procs", pid);
                 let limit = |bytes| {
                     set(all, "memory.swap.max", 0);
                     set(all, "memory.max", bytes)
@@ -91,6 +95,16 @@ impl Cgroup {
                 Enforced { memory: limits.memory.is_some_and(limit), cpu }
             }
         }
+    }
+
+    /// Moves the calling process there, which must have one thread. Returns which of the limits that were `made` hold.
+    ///
+    /// With version 1 a thread can move itself at once. Any other move waits for an RCU grace period, 10 ms or more.
+    pub(super) fn join(&self, made: Enforced) -> Enforced {
+        let Self::V1 { freezer, memory, cpu } = self else { return made };
+        let join = |folder| move_or_remove(folder, "tasks", THIS_THREAD);
+        join(freezer);
+        Enforced { memory: made.memory && join(memory), cpu: made.cpu && join(cpu) }
     }
 
     /// Takes a cleaner out of the worker's cgroup where the task has left it too, so that `systemctl kill` does not end it.
@@ -113,13 +127,13 @@ impl Cgroup {
     }
 }
 
-/// Makes a cgroup with this process in it, or none.
-fn join(folder: &Path, pid: u32) -> bool {
-    let has_joined = fs::create_dir(folder).is_ok() && set(folder, "cgroup.procs", pid);
-    if !has_joined {
+/// An empty cgroup must not stay: the cleaner would take it for proof that no process is left.
+fn move_or_remove(folder: &Path, members: &str, id: u32) -> bool {
+    let has_moved = set(folder, members, id);
+    if !has_moved {
         let _ = fs::remove_dir(folder);
     }
-    has_joined
+    has_moved
 }
 
 fn set(folder: &Path, name: &str, value: impl ToString) -> bool {

@@ -1,4 +1,4 @@
-//! The launcher: a child of the guard that takes the task's mounts, limits and user, and then becomes the task's program.
+//! The launcher: a child of the guard that takes the task's cgroup, mounts, limits and user, and then becomes the task's program.
 //!
 //! Its input is a socket to the guard. It waits there until the guard is able to end it, and says there why it has failed.
 //! For a container it stays, and says there too when the container has started.
@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::ffi::OsString;
 use std::fmt;
-use std::io::{self, ErrorKind};
+use std::io::{self, ErrorKind, Write as _};
 use std::os::fd::AsFd as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
@@ -140,10 +140,14 @@ fn become_task(folder: &Path) -> Result<Infallible, End> {
     Err(End::NotStarted { why: plan.launch.explain(&error), permanent: permanent && !plan.launch.is_installed })
 }
 
-fn confine(Plan { launch, limits, soft_open_files, .. }: &Plan) -> io::Result<()> {
+fn confine(Plan { launch, limits, cgroup, soft_open_files, .. }: &Plan) -> io::Result<()> {
     let mut line = String::new();
     io::stdin().read_line(&mut line)?;
-    let (guard, enforced): (i32, Enforced) = serde_json::from_str(&line)?;
+    let (guard, made): (i32, Enforced) = serde_json::from_str(&line)?;
+    let enforced = cgroup.join(made);
+    if made.cpu && !enforced.cpu {
+        writeln!(io::stderr(), "limits.cpu has no effect here: the kernel does not let the task into its cgroup")?;
+    }
     launch.mount()?;
     if soft_open_files.is_some() {
         // Fails only if the hard limit was lowered below it since.

@@ -121,7 +121,7 @@ impl Guard<'_> {
         let pid = command.process_group(0).spawn()?.id();
         let task = pid.cast_signed();
         self.start_cleaner(task)?;
-        self.enforced = self.plan.cgroup.enter(pid, &self.plan.limits);
+        self.enforced = self.plan.cgroup.make(pid, &self.plan.limits);
         if self.plan.limits.cpu.is_some() && !self.enforced.cpu {
             self.event("limits.cpu has no effect here: the worker may not make a cgroup for it");
         }

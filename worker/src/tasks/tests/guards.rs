@@ -107,6 +107,28 @@ async fn limits_hold_and_out_of_memory_is_said() {
 }
 
 #[tokio::test]
+async fn a_task_and_its_children_are_in_each_cgroup_of_its_run() {
+    let dir = tempfile::tempdir().unwrap();
+    let rig = Rig::start(dir.path(), FAMILY).await;
+    let limits = Limits { memory: Some(64 << 20), cpu: Some(500), open_files: None };
+    rig.run(&TaskSpec { limits, ..rig.spec.clone() }).await.unwrap();
+    let (guard, all) = family(&rig).await;
+    let plan: guard::Plan =
+        serde_json::from_slice(&fs::read(rig.folder.task(&rig.spec.task).join("run.json")).unwrap()).unwrap();
+    for folder in plan.cgroup.folders() {
+        if rustix::fs::access(folder.parent().unwrap(), rustix::fs::Access::WRITE_OK).is_err() {
+            longshore_testkit::skip("the right to make cgroups");
+            break;
+        }
+        let members = fs::read_to_string(folder.join("cgroup.procs")).unwrap();
+        let is_member = |pid: i32| members.lines().any(|line| line == pid.to_string());
+        assert!(all.into_iter().all(is_member) && !is_member(guard), "{}: {members}", folder.display());
+    }
+    rig.supervisor.stop_all(Duration::ZERO).await;
+    assert!(!plan.cgroup.folders().into_iter().any(Path::exists));
+}
+
+#[tokio::test]
 async fn a_task_says_that_it_is_ready_and_lets_go_of_a_partition() {
     let dir = tempfile::tempdir().unwrap();
     let script = r#"ask() { curl -sN --unix-socket "$LONGSHORE_SOCKET" -X "$1" "http://app/v1/$2" -H "$3" -w "$2 %{http_code}\n"; }
