@@ -16,7 +16,7 @@ test-arm64 x86="target/x86_64-unknown-linux-gnu/dist" arm64="target/aarch64-unkn
     tests/arm64/run "{{x86}}" "{{arm64}}"
 
 # Each release beside today's binary.
-compat *options: (compat-with "a29bf41" options) (compat-with "5349b65" options) (compat-with "8d48eca" options) (compat-with "18cb03b1" options)
+compat *options: (compat-with "a29bf41" options) (compat-with "5349b65" options) (compat-with "8d48eca" options) (compat-with "18cb03b1" options) (compat-with "82acd390" options)
 
 # One release beside today's binary. LONGSHORE_OLD and LONGSHORE_NEW may name prebuilt ones.
 compat-with release *options:
