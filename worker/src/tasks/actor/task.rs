@@ -259,7 +259,6 @@ impl Task {
         descriptors::provide(running + 1)?;
         let (context, own) = (Arc::clone(&self.context), spec.clone());
         blocking(move || context.data.prepare(&own)).await?;
-        self.stamp(boot_ms());
         // The file has the run before there is a guard, so that a worker that is killed now looks for one.
         self.save().await?;
         self.open_socket()?;

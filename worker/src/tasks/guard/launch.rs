@@ -146,7 +146,7 @@ fn confine(Plan { launch, limits, cgroup, soft_open_files, .. }: &Plan) -> io::R
     let (guard, made): (i32, Enforced) = serde_json::from_str(&line)?;
     let enforced = cgroup.join(made);
     if made.cpu && !enforced.cpu {
-        writeln!(io::stderr(), "limits.cpu has no effect here: the kernel does not let the task into its cgroup")?;
+        let _ = writeln!(io::stderr(), "limits.cpu has no effect here: the task cannot join its cgroup");
     }
     launch.mount()?;
     if soft_open_files.is_some() {

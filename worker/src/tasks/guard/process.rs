@@ -301,6 +301,9 @@ impl Guard<'_> {
             _ => format!("ended with code {code}"),
         };
         let limit = self.plan.limits.memory.map(|bytes| format!("its limit is {} MiB", bytes.div_ceil(1 << 20)));
+        // The launcher removes a cgroup that it cannot join.
+        let [_, memory, _] = self.plan.cgroup.folders();
+        let has_cgroup = self.enforced.memory && memory.exists();
         let how = match (self.status.cause, limit) {
             (Some(Cause::Lease), _) => {
                 format!("stopped because its lease was not renewed for {}; {ended}", self.wish.lease_length)
@@ -311,7 +314,7 @@ impl Guard<'_> {
                 format!("out of memory ({}); {ended}", limit.as_deref().unwrap_or("the machine has none left"))
             }
             // Without a cgroup the program is only refused more memory, and ends in its own way.
-            (_, Some(limit)) if code != 0 && !self.enforced.memory => {
+            (_, Some(limit)) if code != 0 && !has_cgroup => {
                 format!("{ended}, perhaps out of memory ({limit})")
             }
             _ => ended,
