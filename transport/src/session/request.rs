@@ -10,6 +10,7 @@ use super::shared::{Shared, TASKS};
 use super::state::State;
 use super::{Head, Session};
 use bytes::Bytes;
+use futures_util::FutureExt as _;
 use longshore_wire::frame::{Kind, MAX_MESSAGE};
 use longshore_wire::{Code, Failure, NodeId, Outcome, RequestId, encode};
 use std::fmt;
@@ -244,7 +245,8 @@ impl Request {
     /// Outside of a tokio runtime.
     pub fn spawn(mut self, work: impl Future<Output = Result<Bytes, Failure>> + Send + 'static) {
         let step = self.answer.next_step();
-        let task = TASKS.spawn(async move { self.reply(work.await) });
+        // An async block would hold `work` twice, and a task is copied several times before it runs.
+        let task = TASKS.spawn(work.map(move |reply| self.reply(reply)));
         step.worked_on_by(Work::Task(task.abort_handle()));
     }
 
