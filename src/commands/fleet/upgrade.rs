@@ -172,6 +172,9 @@ impl<'a> Rollout<'a> {
         }
         let sizes: Vec<String> = self.programs.iter().map(|program| output::size(program.size)).collect();
         output::say(&format!("sending the program ({}); each node checks that it runs there", sizes.join(", ")));
+        if targets.values().any(|node| !node.is_control) {
+            output::say("the first downloads may wait until a control node has compressed it, about 1 s per MB");
+        }
         let total = targets.values().map(|node| self.programs[node.program].size).sum();
         let mut progress = Progress::new("sending the program", total);
         let mut received: Vec<Received> = self.programs.iter().map(|program| Received::new(program.size)).collect();
