@@ -24,10 +24,11 @@ impl Net {
             let own = net.namespace(host);
             ip(&format!("netns add {own}")).context("cannot make a network namespace (that needs root and `ip`)")?;
             if host == SERVER {
-                ip(&format!("-n {own} link add eth0 type bridge"))?;
+                // An unplugged port must take no packets. So the bridge borrows no port's address, and ports answer no ARP.
+                ip(&format!("-n {own} link add eth0 address 02:00:00:00:00:01 type bridge"))?;
             } else {
                 ip(&format!("-n {own} link add eth0 type veth peer name {host} netns {server}"))?;
-                ip(&format!("-n {server} link set {host} master eth0 up"))?;
+                ip(&format!("-n {server} link set {host} master eth0 arp off up"))?;
             }
             ip(&format!("-n {own} addr add {}/24 dev eth0", Self::address(host)))?;
             ip(&format!("-n {own} link set eth0 up"))?;
