@@ -40,6 +40,9 @@ fn an_http_check_decides_readiness_and_restarts_a_hung_task_also_offline() {
     site.write("status", "200");
     site.task("its health", |task| task["health"] == "healthy");
 
+    // The key of tickets enters the log seconds later, if the worker connected before the feature level rose.
+    let tickets = site.single.dir.path().join("w1/tickets");
+    wait_for("the worker's ticket", || std::fs::metadata(&tickets).map_err(|error| error.to_string()));
     let committed = || site.cli.json(&["cluster", "status"])["committed"].as_u64().unwrap();
     let (index, checks) = (committed(), site.lines("checks").len());
     assert_eq!(site.wait_lines("checks", checks + 1000)[0], "/up?x=1");
