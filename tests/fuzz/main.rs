@@ -44,7 +44,7 @@ impl Dice {
 #[test]
 fn every_target_holds_over_its_corpus_and_its_changes() {
     for (name, run) in targets::ALL {
-        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus").join(name);
+        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("crates/fuzz/corpus").join(name);
         let mut files: Vec<_> = std::fs::read_dir(&folder).unwrap().map(|file| file.unwrap().path()).collect();
         files.sort();
         assert!(!files.is_empty(), "{name} has no corpus");
@@ -71,7 +71,7 @@ fn the_seeds_are_those_of_todays_messages() {
         assert!(seeds.iter().any(|(target, seeds)| target == name && !seeds.is_empty()), "no seeds for {name}");
     }
     for (target, seeds) in seeds {
-        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus").join(target);
+        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("crates/fuzz/corpus").join(target);
         for (number, bytes) in seeds.iter().enumerate() {
             let file = folder.join(format!("seed-{number:02}"));
             if std::env::var_os("WRITE_SEEDS").is_some() {
@@ -86,7 +86,7 @@ fn the_seeds_are_those_of_todays_messages() {
 
 #[test]
 fn the_corpora_stay_small() {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus");
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("crates/fuzz/corpus");
     let mut bytes = 0;
     for target in std::fs::read_dir(&folder).unwrap() {
         let target = target.unwrap();
@@ -101,6 +101,6 @@ fn the_corpora_stay_small() {
 fn every_target_has_its_fuzzer() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     for (name, _) in targets::ALL {
-        assert!(root.join(format!("fuzz/fuzz_targets/{name}.rs")).exists(), "{name}");
+        assert!(root.join(format!("crates/fuzz/fuzz_targets/{name}.rs")).exists(), "{name}");
     }
 }

@@ -19,5 +19,8 @@ fn the_tests_compile_no_crate_of_the_program_again() {
     assert!(program.iter().any(|package| package.starts_with("tokio v")), "{program:?}");
     assert!(!program.iter().any(|package| package.starts_with("tremor")), "`cargo run` must not build Tremor");
     let differing: Vec<_> = program.difference(&tests).collect();
-    assert!(differing.is_empty(), "the workspace has more features; add them to features/Cargo.toml: {differing:#?}");
+    assert!(
+        differing.is_empty(),
+        "the workspace has more features; add them to crates/features/Cargo.toml: {differing:#?}"
+    );
 }

@@ -88,10 +88,10 @@ const ROOMS: &[(&str, &str)] = &[
         "control/src",
         "lib node api sessions workers services leader webhooks secret_keys consensus peers lifecycle options clock metrics",
     ),
-    ("flow/src", "main commands engine connectors hub pipeline operators format troy socket event log prelude"),
+    ("troy/src", "main commands engine connectors hub pipeline operators format troy socket event log prelude"),
     ("src", "main local commands run client running args output logging error"),
     (
-        "state/src",
+        "crates/state/src",
         "lib proposals snapshot placement deadlines machine events command webhooks responses dedup topics kv flows secrets auth nodes outcome event history",
     ),
     (
@@ -135,7 +135,7 @@ fn imports_go_down() {
             let import = dependency["name"].as_str().expect("a name");
             assert!(
                 !import.starts_with("tremor") || name == "longshore-flow",
-                "only flow/ may build Tremor, not {name}"
+                "only troy/ may build Tremor, not {name}"
             );
             if import.starts_with("longshore") && dependency["kind"].is_null() {
                 assert!(

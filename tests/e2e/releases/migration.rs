@@ -21,7 +21,7 @@ struct Fixture {
 impl Fixture {
     fn unpack() -> Self {
         let dir = TempDir::new().unwrap();
-        let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/migrate/fixtures/650837d.tar.gz");
+        let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/crates/data-migrate/fixtures/650837d.tar.gz");
         assert!(Command::new("tar").args(["-xmzf", archive, "-C"]).arg(dir.path()).status().unwrap().success());
         let expected = serde_json::from_slice(&fs::read(dir.path().join("expected.json")).unwrap()).unwrap();
         Self { _tasks: TaskReaper(dir.path().to_owned()), dir, subnet: Subnet::take(), expected }

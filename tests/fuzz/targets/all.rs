@@ -1,4 +1,4 @@
-//! Everything that reads bytes of a peer that is not authenticated, and selectors. Called by the fuzzer (`fuzz/`) and by the test.
+//! Everything that reads bytes of a peer that is not authenticated, and selectors. Called by the fuzzer (`crates/fuzz/`) and by the test.
 
 pub(crate) mod client;
 pub(crate) mod common;

@@ -29,7 +29,7 @@ use longshore_wire::{
 use serde::Serialize;
 use std::collections::BTreeSet;
 
-const DOCUMENT: &str = include_str!("../../docs/protocol.md");
+const DOCUMENT: &str = include_str!("../../../docs/protocol.md");
 
 /// The tables below a heading, up to the next heading, each with its title row; cells without their marks.
 fn tables(heading: &str) -> Vec<Vec<Vec<String>>> {

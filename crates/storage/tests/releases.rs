@@ -35,7 +35,7 @@ struct Fixture {
 
 fn fixture(release: &str) -> Fixture {
     let dir = tempfile::tempdir().unwrap();
-    let archive = format!("{}/../tests/compat/{release}/folders.tar.gz", env!("CARGO_MANIFEST_DIR"));
+    let archive = format!("{}/../../tests/compat/{release}/folders.tar.gz", env!("CARGO_MANIFEST_DIR"));
     let unpacked =
         Command::new("tar").args(["-xzf", &archive, "c1/log", "states", "compacted.snap"]).current_dir(&dir).status();
     assert!(unpacked.unwrap().success());

@@ -150,7 +150,7 @@ fn a_restore_keeps_the_history_and_reuses_no_id() {
 #[test]
 fn every_kind_is_documented_and_typos_are_refused() {
     for kind in EVENT_KINDS.split(' ') {
-        assert!(include_str!("../../docs/events.md").contains(&format!("`{kind}`")), "{kind}");
+        assert!(include_str!("../../../docs/events.md").contains(&format!("`{kind}`")), "{kind}");
     }
     assert!(["node", "node.*", "exec", "custom.shop.sale"].into_iter().all(|kind| check_kind(kind).is_ok()));
     assert!(["", "nod", "node.", "exec.done"].into_iter().all(|kind| check_kind(kind).is_err()));

@@ -1,7 +1,7 @@
-//! The fuzzer's entry to `flow/tests/fuzz/target.rs`.
+//! The fuzzer's entry to `troy/tests/fuzz/target.rs`.
 #![no_main]
 
-#[path = "../../flow/tests/fuzz/target.rs"]
+#[path = "../../../troy/tests/fuzz/target.rs"]
 mod target;
 
 // The included sources look for these at the crate's root.

@@ -125,7 +125,7 @@ fn only_a_path_beyond_a_tar_header_needs_format_2() {
 
 #[test]
 fn the_examples_can_be_packed() {
-    let examples = Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples");
+    let examples = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../examples");
     for name in ["greeter", "counter"] {
         let (report, bytes) = packed(&examples.join(name)).unwrap();
         assert_eq!(report.manifest.name, name);
