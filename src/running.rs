@@ -1,12 +1,12 @@
 //! The nodes that run on this machine, and how commands find them.
 //!
-//! Each control node puts a link to its API's socket into a folder that commands know:
+//! Each control node puts a link to its API's socket into a directory that commands know:
 //!
 //! ```text
 //! /run/longshore/01J8ZJ3V5T0000000000000000 → /var/lib/longshore/api.sock
 //! ```
 //!
-//! Workers do the same in the folder `workers` there, for `longshore drain`.
+//! Workers do the same in the directory `workers` there, for `longshore drain`.
 //!
 //! A link does not mean that the node lives: a killed node leaves its link behind. So commands try them all, and the next node
 //! that starts removes links that lead nowhere.
@@ -24,10 +24,10 @@ const SYSTEM: &str = "/run/longshore";
 /// For all others, in the home of their user. `XDG_RUNTIME_DIR` is not there in containers, in cron jobs and after `su`.
 const USER: &str = ".longshore";
 
-/// Where workers put their links, in each of the folders.
+/// Where workers put their links, in each of the directories.
 const WORKERS: &str = "workers";
 
-/// Where `longshore dev` puts a second link, in the user's folder: it takes precedence over that user's current context.
+/// Where `longshore dev` puts a second link, in the user's directory: it takes precedence over that user's current context.
 const DEV: &str = "dev";
 
 /// `~/.longshore`
@@ -35,7 +35,7 @@ pub(crate) fn user_folder() -> Option<PathBuf> {
     std::env::var_os("HOME").filter(|home| !home.is_empty()).map(|home| Path::new(&home).join(USER))
 }
 
-/// The folders, in the order in which a node tries them.
+/// The directories, in the order in which a node tries them.
 pub(crate) fn folders() -> Vec<PathBuf> {
     [PathBuf::from(SYSTEM)].into_iter().chain(user_folder()).collect()
 }

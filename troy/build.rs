@@ -6,12 +6,13 @@ use std::{env, fs, io};
 
 /// The version in Cargo.toml.
 const CRATE: &str = "tremor-script-0.13.0-rc.33";
-/// Names the folder in builds with vendored sources.
+/// Names the directory in builds with vendored sources.
 const VARIABLE: &str = "TREMOR_SCRIPT_LIB";
 
 fn main() -> io::Result<()> {
     println!("cargo::rerun-if-env-changed={VARIABLE}");
-    let missing = || io::Error::other(format!("cannot find {CRATE}; set {VARIABLE} to the folder lib/ of that crate"));
+    let missing =
+        || io::Error::other(format!("cannot find {CRATE}; set {VARIABLE} to the directory lib/ of that crate"));
     let library = env::var_os(VARIABLE).map(PathBuf::from).or_else(unpacked).ok_or_else(missing)?;
     let mut files = Vec::new();
     collect(&library, Path::new(""), &mut files)?;

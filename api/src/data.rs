@@ -1,9 +1,9 @@
-//! The data folders of apps on workers.
+//! The data directories of apps on workers.
 
 use crate::requests::{Batch, FAN_OUT_HEADERS, NodeResult, Timeout};
 
 routes! {
-    /// Lists the data folders on workers.
+    /// Lists the data directories on workers.
     LIST: GET "/v1/data", Read, (DataQuery, ()) -> Lines<DataLine>, site(), reply_headers(FAN_OUT_HEADERS);
     /// Deletes an instance's data on workers.
     REMOVE: POST "/v1/data/remove", Operate, ((), Json<DataSelection>) -> Lines<DataLine>, site(), reply_headers(FAN_OUT_HEADERS);
@@ -56,11 +56,11 @@ responses! {
         pub placement_updated: Option<bool>,
     }
 
-    /// A data folder on a worker.
+    /// A data directory on a worker.
     pub struct DataFolder {
         /// The app.
         pub app: String,
-        /// The instance, or `APP/requests` for the folder that an app's requests share.
+        /// The instance, or `APP/requests` for the directory that an app's requests share.
         pub instance: String,
         /// `keep`, `scratch` or `pinned`.
         pub policy: String,

@@ -18,7 +18,7 @@ pub(crate) fn check(path: &Path, config: &mut Config) -> Result<(), ConfigError>
     check.fits(config)
 }
 
-/// Fills in the defaults that depend on other keys, and makes relative paths relative to the file's folder.
+/// Fills in the defaults that depend on other keys, and makes relative paths relative to the file's directory.
 fn fill(config: &mut Config, folder: &Path) {
     let Config { node, auth, api, tls, snapshots, listen, .. } = config;
     let control = node.roles.contains(&Role::Control);

@@ -65,7 +65,7 @@ pub struct Node {
     /// Control, worker or both; never empty.
     #[serde(deserialize_with = "list")]
     pub roles: Vec<Role>,
-    /// Folder of everything that this node keeps.
+    /// Directory of everything that this node keeps.
     pub data_dir: PathBuf,
     /// What selectors choose by.
     pub labels: Labels,
@@ -148,7 +148,7 @@ pub struct Api {
     /// Addresses whose callers need a token; empty for the Unix socket only.
     #[serde(deserialize_with = "list")]
     pub listen: Vec<SocketAddr>,
-    /// The Unix socket of the local command line; default: `api.sock` in the data folder.
+    /// The Unix socket of the local command line; default: `api.sock` in the data directory.
     pub socket: PathBuf,
     /// Whether the addresses speak HTTPS, with the listeners' certificate.
     pub tls: ApiTls,
@@ -239,7 +239,7 @@ pub struct Worker {
     /// The TCP ports of this machine to which `longshore forward` may connect.
     #[serde(deserialize_with = "ports")]
     pub forward: Vec<u16>,
-    /// The folders in which `longshore file` may read and write.
+    /// The directories in which `longshore file` may read and write.
     #[serde(deserialize_with = "list")]
     pub files: Vec<PathBuf>,
     /// Most bytes a second for each download of an archive, a file or a binary.
@@ -305,7 +305,7 @@ pub struct Limits {
     pub pending_per_address: u32,
     /// Sessions of workers and clients.
     pub sessions: u32,
-    /// With fewer MiB free in the data folder, a control node takes no writes and does not lead.
+    /// With fewer MiB free in the data directory, a control node takes no writes and does not lead.
     pub disk_low_mib: u32,
 }
 

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 /// Why a configuration is refused.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
-    /// A file or folder cannot be read.
+    /// A file or directory cannot be read.
     #[error("{path}: cannot be read: {source}")]
     Read {
         /// Which one.

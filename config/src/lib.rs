@@ -3,7 +3,7 @@
 //!
 //! A later source replaces single keys of an earlier one; a list is replaced whole. `node.name` is `LONGSHORE_NODE__NAME` in
 //! the environment, with two underscores between section and key; lists have commas there. Durations have units (`"250ms"`,
-//! `"1m 30s"`). Relative paths are relative to the main file's folder.
+//! `"1m 30s"`). Relative paths are relative to the main file's directory.
 //!
 //! Owns the keys and their valid values. Knows no component: `src/` turns the values into each component's options. Never
 //! reads a secret, only its path, and never prints the password in a proxy's URL.

@@ -95,7 +95,7 @@ fn merge(
     Ok(config)
 }
 
-/// The files of `conf.d`, sorted; none if there is no such folder.
+/// The files of `conf.d`, sorted; none if there is no such directory.
 fn drop_ins(folder: &Path) -> Result<Vec<PathBuf>, ConfigError> {
     let unreadable = |source| ConfigError::Read { path: folder.to_owned(), source };
     if !folder.is_dir() {

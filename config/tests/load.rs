@@ -33,7 +33,7 @@ name = "prod"
 secret_file = "/etc/longshore/control.secret"
 "#;
 
-/// A folder with the file `node.toml`.
+/// A directory with the file `node.toml`.
 fn folder(text: &str) -> TempDir {
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("node.toml"), text).unwrap();
@@ -49,7 +49,7 @@ fn loaded(text: &str) -> Result<Config, ConfigError> {
     load_in(folder(text).path(), &[])
 }
 
-/// What is said, without the folder's random name.
+/// What is said, without the directory's random name.
 fn complaint(text: &str) -> String {
     let dir = folder(text);
     let error = load_in(dir.path(), &[]).unwrap_err().to_string();

@@ -1,4 +1,4 @@
-//! The Raft group. The rest of the crate uses [`Group`]; every type of openraft stays in this folder.
+//! The Raft group. The rest of the crate uses [`Group`]; every type of openraft stays in this directory.
 //!
 //! ```text
 //! propose ────▶ proposals ─┬─ on the leader: one log entry for all that wait ─▶ openraft ─▶ machine ─▶ outcomes

@@ -1,7 +1,7 @@
 //! A whole control node: starts and stops its parts in order, and leaves the cluster.
 //!
 //! ```text
-//! start:  data folder → archives → sockets → peers → Raft group → services, workers, sessions → listeners
+//! start:  data directory → archives → sockets → peers → Raft group → services, workers, sessions → listeners
 //!         → a new cluster, if asked for → loops, API
 //! leave:  workers and leadership move to other nodes → vote and record are removed → stop
 //! stop:   workers and leadership move to other nodes → listeners, API, loops, sessions → peers → Raft group
@@ -46,11 +46,11 @@ const POLL: Duration = Duration::from_millis(100);
 /// Why a control node cannot start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The data folder cannot be used.
+    /// The data directory cannot be used.
     #[error(transparent)]
     Folder(#[from] FolderError),
-    /// The folder of archives cannot be used.
-    #[error("the folder of archives cannot be opened: {0}")]
+    /// The directory of archives cannot be used.
+    #[error("the directory of archives cannot be opened: {0}")]
     Blobs(std::io::Error),
     /// A listening address cannot be bound.
     #[error(transparent)]
@@ -73,7 +73,7 @@ pub enum StartError {
     },
     /// Log or snapshot are damaged, and no other member is known.
     #[error(
-        "{error}; this node knows of no other control node, so nothing is touched: restore a saved snapshot into a new folder with `longshore snapshot restore`, or, if there are other control nodes, empty this folder and let it join anew"
+        "{error}; this node knows of no other control node, so nothing is touched: restore a saved snapshot into a new directory with `longshore snapshot restore`, or, if there are other control nodes, empty this directory and let it join anew"
     )]
     Alone {
         /// The damage.
@@ -104,7 +104,7 @@ pub struct ControlNode {
 }
 
 impl ControlNode {
-    /// Starts a node: locks its data folder, restores what is stored, and starts a new cluster or joins an existing one. Returns
+    /// Starts a node: locks its data directory, restores what is stored, and starts a new cluster or joins an existing one. Returns
     /// when all parts run; there may be no leader yet.
     ///
     /// # Errors
@@ -215,7 +215,7 @@ impl ControlNode {
     }
 
     /// Leaves the cluster for good, within about 30 seconds: its short id and its vote are free then. [`ControlNode::stop`]
-    /// should follow. A later start on the same folder joins again.
+    /// should follow. A later start on the same directory joins again.
     ///
     /// # Errors
     /// When the cluster needs this node, or cannot remove it now.

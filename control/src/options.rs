@@ -16,7 +16,7 @@ use std::time::Duration;
 pub struct Options {
     /// The node's name, for people.
     pub node_name: String,
-    /// Folder of its identity, log, snapshots and archives; made when absent.
+    /// Directory of its identity, log, snapshots and archives; made when absent.
     pub data_dir: PathBuf,
     /// Name of the cluster.
     pub cluster: String,
@@ -47,7 +47,7 @@ pub struct Options {
     /// The highest feature level that the node says it knows; `None` for all that the program knows. Less for a program
     /// on trial, and for tests, which need an old control node.
     pub feature_level: Option<u32>,
-    /// With fewer free bytes on the disk of the data folder the node takes no writes and does not lead; 0 = no limit.
+    /// With fewer free bytes on the disk of the data directory the node takes no writes and does not lead; 0 = no limit.
     pub disk_low: u64,
     /// Snapshots that are saved at regular times.
     pub snapshots: Option<Scheduled>,
@@ -138,7 +138,7 @@ impl Default for Timers {
 /// When and where snapshots are saved.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Scheduled {
-    /// The folder, made when absent.
+    /// The directory, made when absent.
     pub folder: PathBuf,
     /// Time between two snapshots.
     pub every: Duration,

@@ -49,7 +49,7 @@ impl SecretKeys {
     /// Reads the file. A node that cannot runs on without keys, and says so. Blocks.
     pub(crate) fn open(me: NodeId, group: Group, peers: Peers, folder: PathBuf) -> Self {
         let keys = SecretKey::read_all(&folder)
-            .inspect_err(|error| tracing::error!(%error, "secret.key in the data folder cannot be read"));
+            .inspect_err(|error| tracing::error!(%error, "secret.key in the data directory cannot be read"));
         let synced = RwLock::new(keys.into_iter().flatten().map(|key| (key.id(), key)).collect());
         let (writing, spare) = (Arc::default(), SecretKey(rand::random()));
         Self(Arc::new(Inner { me, group, peers, folder, synced, writing, spare, has_warned: AtomicBool::new(false) }))

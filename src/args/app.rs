@@ -10,7 +10,7 @@ use std::path::PathBuf;
 pub(crate) enum App {
     /// Write a working app to start from
     New(New),
-    /// Pack an app's folder into an archive
+    /// Pack an app's directory into an archive
     Pack(Pack),
     /// Check an archive and print its content
     Inspect {
@@ -51,7 +51,7 @@ pub(crate) enum App {
 /// `longshore app new`
 #[derive(Debug, Args)]
 pub(crate) struct New {
-    /// A new or empty folder; the app is named after it
+    /// A new or empty directory; the app is named after it
     pub(crate) dir: PathBuf,
     /// The app's language
     #[arg(long, value_enum, default_value_t = Template::Shell)]
@@ -74,7 +74,7 @@ pub(crate) enum Template {
 /// `longshore app pack`
 #[derive(Debug, Args)]
 pub(crate) struct Pack {
-    /// The folder with the app.toml or main.troy
+    /// The directory with the app.toml or main.troy
     pub(crate) dir: PathBuf,
     /// The archive to write [default: NAME.tar]
     // Hides the global `-o`; see there.
@@ -88,9 +88,9 @@ pub(crate) struct Pack {
 /// `longshore app deploy`
 #[derive(Debug, Args)]
 pub(crate) struct Deploy {
-    /// An app's folder, or an archive
+    /// An app's directory, or an archive
     pub(crate) path: PathBuf,
-    /// Name of the app [default: the name in app.toml]; only for a folder
+    /// Name of the app [default: the name in app.toml]; only for a directory
     #[arg(long)]
     pub(crate) name: Option<String>,
 }

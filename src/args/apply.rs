@@ -7,7 +7,7 @@ use std::path::PathBuf;
 /// `longshore apply`
 #[derive(Debug, Default, Args)]
 pub(crate) struct Apply {
-    /// The file, or a folder that holds it
+    /// The file, or a directory that holds it
     #[arg(short, long, value_name = "FILE")]
     pub(crate) file: PathBuf,
     /// Print the difference, and change nothing

@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 /// `longshore data`
 #[derive(Debug, Subcommand)]
 pub(crate) enum Data {
-    /// List the data folders on workers: size, last use, and whether a task uses them
+    /// List the data directories on workers: size, last use, and whether a task uses them
     List {
         /// Only on the workers that this picks, for example `dc=eu`
         #[arg(long = "where", value_name = "SELECTOR", value_parser = crate::args::selector)]

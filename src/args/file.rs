@@ -26,7 +26,7 @@ pub(crate) struct SendFile {
     /// Names, node ids or short ids of workers
     #[arg(value_name = "NODE", required_unless_present_any = ["selector", "all"], conflicts_with_all = ["selector", "all"])]
     pub(crate) nodes: Vec<String>,
-    /// Where it goes: a file or a folder [default: the first folder that the worker allows]
+    /// Where it goes: a file or a directory [default: the first directory that the worker allows]
     #[arg(long, value_name = "PATH")]
     pub(crate) to: Option<String>,
     /// Permissions in octal, for example 640 [default: those of the replaced file, or else of the local one]
@@ -52,7 +52,7 @@ pub(crate) struct FetchFile {
     pub(crate) node: String,
     /// The file there
     pub(crate) path: String,
-    /// Where it goes: a file or a folder [default: the current folder]
+    /// Where it goes: a file or a directory [default: the current folder]
     pub(crate) local: Option<PathBuf>,
 }
 

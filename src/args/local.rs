@@ -9,7 +9,7 @@ use std::path::PathBuf;
 /// `longshore dev`
 #[derive(Debug, Args)]
 pub(crate) struct Dev {
-    /// Folder of an app to run on all workers, or a file of `apply` or its folder; the output is printed
+    /// Directory of an app to run on all workers, or a file of `apply` or its directory; the output is printed
     pub(crate) app_dir: Option<PathBuf>,
     /// Number of control nodes
     #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=9))]
@@ -20,7 +20,7 @@ pub(crate) struct Dev {
     /// How nodes connect: tcp, tls, ws, wss or quic
     #[arg(long, default_value = "wss")]
     pub(crate) transport: Transport,
-    /// Keep the data in this folder for the next start [default: deleted at the end]
+    /// Keep the data in this directory for the next start [default: deleted at the end]
     #[arg(long, value_name = "DIR")]
     pub(crate) data: Option<PathBuf>,
     /// Keep the data in memory (/dev/shm) instead of on disk
@@ -43,7 +43,7 @@ pub(crate) struct Dev {
 /// `longshore init`
 #[derive(Debug, Args)]
 pub(crate) struct Init {
-    /// The folder to write to; created if it does not exist
+    /// The directory to write to; created if it does not exist
     pub(crate) dir: PathBuf,
     /// Name of the cluster
     #[arg(long, default_value = "longshore")]
@@ -135,7 +135,7 @@ pub(crate) struct Completions {
 /// `longshore man`
 #[derive(Debug, Args)]
 pub(crate) struct Man {
-    /// The folder to write to, for example /usr/local/share/man/man1; created if it does not exist
+    /// The directory to write to, for example /usr/local/share/man/man1; created if it does not exist
     pub(crate) dir: PathBuf,
 }
 

@@ -19,7 +19,7 @@ pub(crate) enum Snapshot {
         /// The snapshot
         file: PathBuf,
     },
-    /// Create the data folder of a new cluster's first control node from a snapshot and its archives
+    /// Create the data directory of a new cluster's first control node from a snapshot and its archives
     Restore(Restore),
 }
 
@@ -28,7 +28,7 @@ pub(crate) enum Snapshot {
 pub(crate) struct Restore {
     /// The snapshot
     pub(crate) file: PathBuf,
-    /// The control node's new data folder (`node.data_dir`; on a node with both roles, its subfolder `control`)
+    /// The control node's new data directory (`node.data_dir`; on a node with both roles, its subfolder `control`)
     #[arg(long, value_name = "FOLDER")]
     pub(crate) data: PathBuf,
 }
@@ -36,7 +36,7 @@ pub(crate) struct Restore {
 /// `longshore recover`
 #[derive(Debug, Args)]
 pub(crate) struct Recover {
-    /// Data folder of the stopped control node (`node.data_dir`; on a node with both roles, its subfolder `control`)
+    /// Data directory of the stopped control node (`node.data_dir`; on a node with both roles, its subfolder `control`)
     #[arg(long, value_name = "FOLDER")]
     pub(crate) data: PathBuf,
     /// Do it, and lose the writes that only the lost nodes had. Without this option, nothing is changed

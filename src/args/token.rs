@@ -77,13 +77,13 @@ pub(crate) struct Join {
     /// Port to which `longshore forward` may connect, for example 22 for ssh; can be repeated
     #[arg(long, value_name = "PORT")]
     pub(crate) forward: Vec<u16>,
-    /// Folder in which `longshore file` may read and write; can be repeated
+    /// Directory in which `longshore file` may read and write; can be repeated
     #[arg(long, value_name = "DIR")]
     pub(crate) files: Vec<PathBuf>,
     /// HTTP or SOCKS5 proxy; it is saved in the configuration [default: HTTPS_PROXY, which is the place for one with a password]
     #[arg(long, value_name = "URL")]
     pub(crate) proxy: Option<String>,
-    /// Folder for the configuration and the secret
+    /// Directory for the configuration and the secret
     #[arg(long, value_name = "DIR", default_value = crate::args::token::FOLDER)]
     pub(crate) dir: PathBuf,
 }

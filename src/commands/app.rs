@@ -81,7 +81,7 @@ fn pack(args: Pack) -> anyhow::Result<()> {
     let name = args.file.unwrap_or_else(|| own.clone());
     let (into, from) = (out.temporary().with_file_name("").canonicalize()?, args.dir.canonicalize()?);
     if into.starts_with(&from) && (into != from || Path::new(&name).file_name() != Some(own.as_ref())) {
-        let why = "is inside the folder that is packed, so the next archive would contain it; choose another place";
+        let why = "is inside the directory that is packed, so the next archive would contain it; choose another place";
         return Err(Failed::usage(format!("{name} {why}")).into());
     }
     let (mode, is_stdout) = (out.existing_mode().unwrap_or(0o644), out.is_stdout());
@@ -152,7 +152,7 @@ fn print_manifest(manifest: &Manifest, digest: Digest, bytes: u64) -> anyhow::Re
     files.print()
 }
 
-/// Uploads an archive, or a folder after packing it.
+/// Uploads an archive, or a directory after packing it.
 pub(crate) async fn deploy(client: &Client, args: &Deploy) -> anyhow::Result<Deployed> {
     let shown = args.path.display();
     let is_folder = std::fs::metadata(&args.path).with_context(|| format!("cannot read {shown}"))?.is_dir();
@@ -166,7 +166,7 @@ pub(crate) async fn deploy(client: &Client, args: &Deploy) -> anyhow::Result<Dep
         });
         packing.await??
     } else if args.name.is_some() {
-        return Err(Failed::usage("--name works only with a folder; an archive already has a name").into());
+        return Err(Failed::usage("--name works only with a directory; an archive already has a name").into());
     } else {
         File::open(&args.path).with_context(|| format!("cannot read {shown}"))?
     };

@@ -32,7 +32,7 @@ pub(crate) async fn file(remote: &Remote, args: File) -> anyhow::Result<()> {
 
 /// Gets a file. It has its name only when it is complete.
 async fn fetch(remote: &Remote, args: &FetchFile) -> anyhow::Result<()> {
-    let name = Path::new(&args.path).file_name().ok_or_else(|| Failed::usage("name a file, not a folder"))?;
+    let name = Path::new(&args.path).file_name().ok_or_else(|| Failed::usage("name a file, not a directory"))?;
     let target = match &args.local {
         Some(local) if local.is_dir() => local.join(name),
         Some(local) => local.clone(),

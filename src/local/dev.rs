@@ -27,7 +27,7 @@ use std::time::{Duration, Instant};
 const POLL: Duration = Duration::from_millis(50);
 
 pub(crate) async fn dev(args: Dev, timeout: Duration) -> anyhow::Result<()> {
-    // Before anything starts: a wrong folder is the most common mistake.
+    // Before anything starts: a wrong directory is the most common mistake.
     let fleet = check(&args).await?;
     let mut signals = Signals::new()?;
     let nodes = tokio::select! {
@@ -60,7 +60,7 @@ async fn check(args: &Dev) -> anyhow::Result<Option<(File, Apps)>> {
         return Ok(None);
     };
     if !args.args.is_empty() {
-        return Err(Failed::usage(format!("--arg is for an app's folder; set `args` in {}", file.display())).into());
+        return Err(Failed::usage(format!("--arg is for an app's directory; set `args` in {}", file.display())).into());
     }
     apply::load(file).await.map(Some)
 }

@@ -32,12 +32,12 @@ fn write_all(args: &Init) -> anyhow::Result<()> {
     let present: Vec<&str> = files.iter().map(|file| file.name).filter(|name| dir.join(name).exists()).collect();
     if !present.is_empty() {
         let (dir, present) = (dir.display(), present.join(", "));
-        let why = format!("{dir} already contains {present}; nothing was changed. Choose another folder");
+        let why = format!("{dir} already contains {present}; nothing was changed. Choose another directory");
         return Err(Failed::new(Exit::Conflict, why).into());
     }
-    // Others can read nothing here, but apps can pass to the worker's data folder.
+    // Others can read nothing here, but apps can pass to the worker's data directory.
     let made = DirBuilder::new().recursive(true).mode(0o711).create(dir);
-    made.with_context(|| format!("cannot make the folder {}", dir.display()))?;
+    made.with_context(|| format!("cannot make the directory {}", dir.display()))?;
     files.iter().try_for_each(|file| write(dir, file))
 }
 
@@ -62,7 +62,7 @@ fn files(args: &Init) -> anyhow::Result<Vec<NewFile>> {
     }
     let verifiers = serde_json::to_string_pretty(&verifiers)? + "\n";
     files.push(NewFile { name: "verifiers.json", content: verifiers });
-    // Services read their configuration there, and may write only to this folder.
+    // Services read their configuration there, and may write only to this directory.
     let data = if args.dir == Path::new(FOLDER) { "/var/lib/longshore" } else { "data" };
     files.push(NewFile { name: "control.toml", content: control_toml(&args.cluster, data) });
     files.push(NewFile { name: "worker.toml", content: worker_toml(&args.cluster, data) });
@@ -81,7 +81,7 @@ fn write(dir: &Path, file: &NewFile) -> anyhow::Result<()> {
 
 fn control_toml(cluster: &str, data: &str) -> String {
     format!(
-        r#"# A control node. Paths are relative to this file's folder.
+        r#"# A control node. Paths are relative to this file's directory.
 [node]
 name = "control-1"                  # a different name on each machine
 roles = ["control"]
@@ -112,7 +112,7 @@ listen = "127.0.0.1:8138"           # for programs with a token (longshore token
 
 fn worker_toml(cluster: &str, data: &str) -> String {
     format!(
-        r#"# A worker. It needs no open port. Paths are relative to this file's folder.
+        r#"# A worker. It needs no open port. Paths are relative to this file's directory.
 [node]
 name = "worker-1"                   # a different name on each machine
 roles = ["worker"]
@@ -129,7 +129,7 @@ secret_file = "worker.secret"
 [worker]
 exec = []                           # programs that `longshore exec` may run here, or "any"
 forward = []                        # ports to which `longshore forward` may connect, for example [22]
-files = []                          # folders for `longshore file`, for example ["/srv/data"]
+files = []                          # directories for `longshore file`, for example ["/srv/data"]
 "#
     )
 }

@@ -150,7 +150,8 @@ fn existing_config(args: &Join, token: &JoinToken, file: &Path) -> anyhow::Resul
         _ => return Ok(config),
     };
     let (file, data) = (file.display(), data.display());
-    let why = format!("this machine {what}. To join as a new worker, stop it, and remove {file} and the folder {data}");
+    let why =
+        format!("this machine {what}. To join as a new worker, stop it, and remove {file} and the directory {data}");
     Err(Failed::new(Exit::Conflict, why).into())
 }
 
@@ -165,7 +166,9 @@ fn verifier(secret: &Secret, name: &str) -> Verifier {
 /// Others can read nothing there, but apps can pass to their data.
 fn make_folder(path: &Path) -> anyhow::Result<()> {
     let made = DirBuilder::new().recursive(true).mode(0o711).create(path);
-    made.with_context(|| format!("cannot make the folder {}; be root, or name another one with --dir", path.display()))
+    made.with_context(|| {
+        format!("cannot make the directory {}; be root, or name another one with --dir", path.display())
+    })
 }
 
 /// Strings and lists in JSON are valid TOML, too. A path that is not UTF-8 gives nothing, which the check of the file reports.
@@ -188,7 +191,7 @@ fn token(text: &str) -> anyhow::Result<JoinToken> {
     Ok(longshore_input::trim(&text).parse().map_err(Failed::usage)?)
 }
 
-/// The worker's data folder, beside the configuration unless that is where the package has it.
+/// The worker's data directory, beside the configuration unless that is where the package has it.
 fn data_dir(folder: &Path) -> &'static str {
     if folder == Path::new(FOLDER) { "/var/lib/longshore/worker" } else { "data" }
 }
@@ -213,7 +216,7 @@ secret_file = "worker.secret"
 [worker]
 exec = {exec}                           # programs that `longshore exec` may run here, or "any"
 forward = {forward}                        # ports to which `longshore forward` may connect, for example [22]
-files = {files}                          # folders for `longshore file`, for example ["/srv/data"]
+files = {files}                          # directories for `longshore file`, for example ["/srv/data"]
 "#,
         name = literal(name),
         data_dir = literal(data_dir(&args.dir)),
@@ -240,7 +243,7 @@ fn write(path: &Path, text: &str) -> anyhow::Result<()> {
     writing().with_context(|| format!("cannot write {}", path.display()))
 }
 
-/// Whether systemd runs here and has the service, which reads its configuration from this folder.
+/// Whether systemd runs here and has the service, which reads its configuration from this directory.
 fn has_service(folder: &Path) -> bool {
     let has_unit = |folder: &&str| Path::new(folder).join(format!("{SERVICE}.service")).exists();
     folder == Path::new(FOLDER)

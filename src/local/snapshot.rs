@@ -124,7 +124,7 @@ async fn restore(args: &Restore, format: Format) -> anyhow::Result<()> {
     if !backup.missing.is_empty() {
         output::line(
             "\nThese archives are missing or damaged. Workers keep those that they have. For other workers, copy the files\n\
-             to the subfolder `blobs` of the data folder, or deploy the apps again:",
+             to the subfolder `blobs` of the data directory, or deploy the apps again:",
         )?;
     }
     let mut missing = backup.summary.archives.iter().filter(|(digest, _)| backup.missing.contains(digest));
@@ -151,7 +151,7 @@ fn print(backup: &Backup, file: &Path, format: Format, what: &str) -> anyhow::Re
         saved => format!("{saved} of {needed}, in {}", archives_of(file).0.display()),
     };
     let taken = summary.taken_ms.map_or_else(
-        || "unknown (this file is from a data folder)".to_owned(),
+        || "unknown (this file is from a data directory)".to_owned(),
         |taken| format!("{}, {} ago", output::time(taken), output::age(taken)),
     );
     let rows = [

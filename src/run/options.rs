@@ -60,7 +60,7 @@ fn session(config: &Config) -> SessionOptions {
     }
 }
 
-/// The data folder of a role. On a node with both roles each has a subfolder, because each has its own identity.
+/// The data directory of a role. On a node with both roles each has a subfolder, because each has its own identity.
 fn folder(config: &Config, role: Role) -> anyhow::Result<PathBuf> {
     let data = &config.node.data_dir;
     let folder = if config.node.roles.len() > 1 {
@@ -76,12 +76,12 @@ fn folder(config: &Config, role: Role) -> anyhow::Result<PathBuf> {
     Ok(folder)
 }
 
-/// Creates a folder that only its owner can open. Through new folders above it others can pass: a worker's apps may be other
+/// Creates a directory that only its owner can open. Through new directories above it others can pass: a worker's apps may be other
 /// users, and need the way to their files.
 pub(crate) fn make_folder(folder: &Path) -> anyhow::Result<()> {
     let create = |folder: &Path, mode| std::fs::DirBuilder::new().recursive(true).mode(mode).create(folder);
     let made = folder.parent().map_or(Ok(()), |above| create(above, 0o711)).and_then(|()| create(folder, 0o700));
-    made.with_context(|| format!("cannot create the folder {} (node.data_dir)", folder.display()))
+    made.with_context(|| format!("cannot create the directory {} (node.data_dir)", folder.display()))
 }
 
 /// The options of the control role.
@@ -125,7 +125,7 @@ pub(crate) fn control_options(
     })
 }
 
-/// Scheduled snapshots, if a folder is configured.
+/// Scheduled snapshots, if a directory is configured.
 fn scheduled(config: &Config) -> Option<Scheduled> {
     let snapshots = &config.snapshots;
     let keep = usize::try_from(snapshots.keep).unwrap_or(usize::MAX);

@@ -20,7 +20,7 @@ use crate::harness::process::{Cli, stderr, wait_for};
 use serde_json::Value;
 use std::fs;
 
-/// The start of an app in Python. It ends when the test's folder is gone.
+/// The start of an app in Python. It ends when the test's directory is gone.
 const PYTHON: &str = r#"#!/usr/bin/env python3
 import http.client, json, os, signal, socket, threading, time
 def call(method, path, body=None, headers={}):
@@ -41,7 +41,7 @@ const UNTIL_DRAINED: &str = r#"trap 'exit 0' USR1
 curl -sN --unix-socket "$LONGSHORE_SOCKET" http://app/v1/status | { grep -q stopping; kill -USR1 $$; } &
 wait"#;
 
-/// Writes an app with more lines for its flow, in place of its last version. Returns its folder.
+/// Writes an app with more lines for its flow, in place of its last version. Returns its directory.
 fn write(cluster: &Cluster, app: &str, script: &str, more: &str) -> String {
     let folder = cluster.dir.path().join(format!("app-{app}"));
     drop(fs::remove_dir_all(&folder));

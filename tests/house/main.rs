@@ -81,7 +81,7 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     ("longshore-wire", &[]),
 ];
 
-/// Source folder of a crate → its rooms, from top to bottom. A room is a folder with its `.rs` file, or one file. A file may
+/// Source directory of a crate → its rooms, from top to bottom. A room is a directory with its `.rs` file, or one file. A file may
 /// import its own room and the rooms below it. So no circle of imports crosses rooms. Tests may import everything.
 const ROOMS: &[(&str, &str)] = &[
     (
@@ -103,7 +103,7 @@ const ROOMS: &[(&str, &str)] = &[
         "lib worker link services tasks download socket status users fence data_folder reserve log_index background options error",
     ),
 ];
-/// Source folder, a room, and the only room that may import it.
+/// Source directory, a room, and the only room that may import it.
 const IMPORTED_ONLY_BY: &[(&str, &str, &str)] = &[("control/src", "leader", "node")];
 
 /// Longest source file, in lines. Beyond it, look for the missing concept.
@@ -154,7 +154,7 @@ fn rooms_import_only_the_rooms_below_them() {
         let source = root().join(folder);
         let level = |room: &str| rooms.split(' ').position(|known| known == room);
         for file in sources(&source) {
-            let shown = file.strip_prefix(&source).expect("below the folder").with_extension("");
+            let shown = file.strip_prefix(&source).expect("below the directory").with_extension("");
             let names: Vec<String> = shown.iter().map(|name| name.to_string_lossy().into_owned()).collect();
             if names.iter().any(|name| name == "tests" || name == "testing") {
                 continue;
@@ -207,7 +207,7 @@ fn sources(folder: &Path) -> Vec<PathBuf> {
 
 fn files(folder: &Path, wanted: &str) -> Vec<PathBuf> {
     let mut found = Vec::new();
-    for entry in std::fs::read_dir(folder).expect("a folder is readable").flatten() {
+    for entry in std::fs::read_dir(folder).expect("a directory is readable").flatten() {
         let path = entry.path();
         let name = entry.file_name();
         if path.is_dir() && name != "target" && name != "node_modules" && !name.to_string_lossy().starts_with('.') {

@@ -18,7 +18,7 @@ const OLD_STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Runs flows and pipelines in Troy, the language of Tremor.
 ///
-/// `use` finds modules in the file's folder, then in the folders of TREMOR_PATH, then in Tremor's standard library,
+/// `use` finds modules in the file's directory, then in the directories of TREMOR_PATH, then in Tremor's standard library,
 /// which is part of this program.
 #[derive(Parser)]
 #[command(name = "longshore-flow", version)]
@@ -52,7 +52,7 @@ pub(crate) enum Command {
         /// The app's main.troy
         file: PathBuf,
     },
-    /// Run a task in the current folder; a worker calls this
+    /// Run a task in the current directory; a worker calls this
     Task,
     /// Time patterns of the extractor `grok`; a running flow calls this
     #[command(hide = true)]

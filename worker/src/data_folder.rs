@@ -1,4 +1,4 @@
-//! The worker's data folder: who uses it, what lies where, and how a file in it is replaced.
+//! The worker's data directory: who uses it, what lies where, and how a file in it is replaced.
 //!
 //! ```text
 //! worker.lock  node-id  cluster.json  secrets  tickets  cache/<digest>/…  downloads/<digest>  arriving/<id>  trash/  s/<short>/app.sock  s/<short>.guard
@@ -7,7 +7,7 @@
 //! ```
 //!
 //! Nothing is written outside of it. Names that come from the cluster are checked before they become paths. Apps may run as
-//! users of their own. So folders on the way to an app's files let others pass, and every other file is for the worker only.
+//! users of their own. So directories on the way to an app's files let others pass, and every other file is for the worker only.
 
 pub(crate) mod identity;
 
@@ -30,10 +30,10 @@ pub(crate) use crate::reserve::replace;
 const LOCK_WAIT: Duration = Duration::from_secs(2);
 /// Pause between two tries.
 const LOCK_POLL: Duration = Duration::from_millis(10);
-/// Longest task id that becomes a folder's name: an instance's 64 characters, a dash, a short id.
+/// Longest task id that becomes a directory's name: an instance's 64 characters, a dash, a short id.
 const MAX_TASK_ID: usize = 80;
 
-/// A data folder that is locked for this process while any clone lives.
+/// A data directory that is locked for this process while any clone lives.
 #[derive(Debug, Clone)]
 pub(crate) struct DataFolder {
     root: PathBuf,
@@ -41,7 +41,7 @@ pub(crate) struct DataFolder {
 }
 
 impl DataFolder {
-    /// Makes the folder when it does not exist, and locks it.
+    /// Makes the directory when it does not exist, and locks it.
     pub(crate) fn open(path: &Path) -> Result<Self, StartError> {
         let failed = |source| StartError::Folder { path: path.to_owned(), source };
         make_private(path).map_err(failed)?;
@@ -53,7 +53,7 @@ impl DataFolder {
         Ok(folder)
     }
 
-    /// The data folder itself.
+    /// The data directory itself.
     pub(crate) fn root(&self) -> &Path {
         &self.root
     }
@@ -78,17 +78,17 @@ impl DataFolder {
         self.root.join("downloads")
     }
 
-    /// Notes of files that arrive in other folders.
+    /// Notes of files that arrive in other directories.
     pub(crate) fn arriving(&self) -> PathBuf {
         self.root.join("arriving")
     }
 
-    /// The folders of all tasks.
+    /// The directories of all tasks.
     pub(crate) fn tasks(&self) -> PathBuf {
         self.root.join("tasks")
     }
 
-    /// One task's folder. The id must have passed [`check_task_id`].
+    /// One task's directory. The id must have passed [`check_task_id`].
     pub(crate) fn task(&self, task: &TaskId) -> PathBuf {
         self.tasks().join(task.as_str())
     }
@@ -98,24 +98,24 @@ impl DataFolder {
         self.root.join("aside")
     }
 
-    /// Folders that are being removed.
+    /// Directories that are being removed.
     pub(crate) fn trash(&self) -> PathBuf {
         self.root.join("trash")
     }
 
-    /// Moves a folder there, which takes no time whatever its size.
+    /// Moves a directory there, which takes no time whatever its size.
     pub(crate) fn throw_away(&self, path: &Path) -> io::Result<()> {
         let trash = self.trash();
         reserve::with_room(&trash, || fs::rename(path, trash.join(Ulid::generate().to_string())))
     }
 
-    /// The folder that a task may write to. Both names must have been checked.
+    /// The directory that a task may write to. Both names must have been checked.
     pub(crate) fn task_data(&self, spec: &TaskSpec) -> PathBuf {
         self.task(&spec.task).join("data").join(&spec.app)
     }
 }
 
-/// Locks the folder. Waits a little: a process that is being started holds a copy of its parent's lock until it executes its
+/// Locks the directory. Waits a little: a process that is being started holds a copy of its parent's lock until it executes its
 /// own program.
 fn lock(root: &Path) -> Result<File, StartError> {
     let path = root.join("worker.lock");
@@ -132,19 +132,19 @@ fn lock(root: &Path) -> Result<File, StartError> {
     }
 }
 
-/// Whether a task id can be a folder's name: no separator, no leading dot, nothing that a shell treats specially.
+/// Whether a task id can be a directory's name: no separator, no leading dot, nothing that a shell treats specially.
 pub(crate) fn check_task_id(task: &TaskId) -> bool {
     let text = task.as_str();
     let fine = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"-_.".contains(&byte);
     (1..=MAX_TASK_ID).contains(&text.len()) && text.bytes().all(fine) && !text.starts_with(['.', '-', '_'])
 }
 
-/// Makes a folder and its parents, for this user only.
+/// Makes a directory and its parents, for this user only.
 pub(crate) fn make_private(path: &Path) -> io::Result<()> {
     reserve::with_room(path, || fs::DirBuilder::new().recursive(true).mode(0o700).create(path))
 }
 
-/// Makes a folder through which other users can pass. They cannot list it.
+/// Makes a directory through which other users can pass. They cannot list it.
 pub(crate) fn make_passable(path: &Path) -> io::Result<()> {
     make_private(path)?;
     fs::set_permissions(path, Permissions::from_mode(0o711))

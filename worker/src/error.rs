@@ -6,7 +6,7 @@ use std::path::PathBuf;
 /// Why a worker cannot start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The data folder cannot be used.
+    /// The data directory cannot be used.
     #[error("{path}: {source}")]
     Folder {
         /// What was touched.
@@ -14,8 +14,8 @@ pub enum StartError {
         /// What the system says.
         source: io::Error,
     },
-    /// Another process uses the data folder.
-    #[error("{0}: another worker is using this data folder; stop it, or set another node.data_dir")]
+    /// Another process uses the data directory.
+    #[error("{0}: another worker is using this data directory; stop it, or set another node.data_dir")]
     InUse(PathBuf),
     /// A listener cannot be opened.
     #[error(transparent)]

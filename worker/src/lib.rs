@@ -7,7 +7,7 @@
 //!            └── socket/uplink ◀── app sockets ◀── processes ─────────────┘
 //! ```
 //!
-//! It owns the worker's data folder, its processes and its session. It listens only where the configuration says so. It never
+//! It owns the worker's data directory, its processes and its session. It listens only where the configuration says so. It never
 //! obeys an owner with a lower epoch than it has seen. Tasks run on when the worker is killed, and the next start finds them.
 //!
 //! The rooms, from top to bottom: `worker`, `link`, `services`, `tasks`, `socket`; then `status`, `users`, `fence`, `data_folder`,

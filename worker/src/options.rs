@@ -10,7 +10,7 @@ use std::path::PathBuf;
 pub struct Options {
     /// Its name, for people.
     pub name: String,
-    /// Its data folder, created when it does not exist. Never the one of a control node.
+    /// Its data directory, created when it does not exist. Never the one of a control node.
     pub data_dir: PathBuf,
     /// Name of the cluster.
     pub cluster: String,
@@ -38,7 +38,7 @@ pub struct Options {
     pub exec: Vec<String>,
     /// TCP ports of this machine to which `longshore forward` may connect.
     pub forward: Vec<u16>,
-    /// Folders in which `longshore file` may read and write.
+    /// Directories in which `longshore file` may read and write.
     pub files: Vec<PathBuf>,
     /// Most bytes a second for each download.
     pub download_rate: Option<u64>,

@@ -1,7 +1,7 @@
 //! Disk space that the worker keeps for itself, so that it can connect and restart tasks on a full disk.
 //!
-//! The reserve is a folder of spare files. Space that is freed goes to whoever fills the disk, so a JSON file is written into a
-//! spare, padded with blanks, and becomes a spare again when it is replaced. Guards share the folder: a rename claims a spare.
+//! The reserve is a directory of spare files. Space that is freed goes to whoever fills the disk, so a JSON file is written into a
+//! spare, padded with blanks, and becomes a spare again when it is replaced. Guards share the directory: a rename claims a spare.
 //! All functions block.
 
 use rustix::fs::{CWD, RenameFlags, renameat_with};
@@ -22,7 +22,7 @@ const FOR_WORKER: usize = 8;
 /// Deleted spares do not come back while the disk is full, so tasks delete none of the last ones.
 const FOR_RESTARTS: usize = 24;
 
-/// Adds spares to the data folder at `root` until there are enough for so many tasks.
+/// Adds spares to the data directory at `root` until there are enough for so many tasks.
 pub(crate) fn fill(root: &Path, tasks: usize) -> io::Result<()> {
     let (pool, new) = (root.join(FOLDER), root.join("reserve.new"));
     fs::DirBuilder::new().recursive(true).mode(0o700).create(&pool)?;
@@ -96,7 +96,7 @@ fn is_spare(path: &Path) -> bool {
     is_json(path) && path.metadata().is_ok_and(|file| file.len() == SPARE as u64)
 }
 
-/// The reserve of the data folder that holds `path`.
+/// The reserve of the data directory that holds `path`.
 fn pool(path: &Path) -> Option<PathBuf> {
     Some(path.ancestors().skip(1).find(|folder| folder.join("worker.lock").is_file())?.join(FOLDER))
 }

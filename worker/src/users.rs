@@ -1,6 +1,6 @@
 //! The Unix user of each app. Where the worker is root, every app has a user of its own; elsewhere all run as the worker's user.
 //!
-//! A user is a number without an entry in `/etc/passwd`. The owner of an app's data folders, `tasks/TASK/data/APP`, is the
+//! A user is a number without an entry in `/etc/passwd`. The owner of an app's data directories, `tasks/TASK/data/APP`, is the
 //! record of its number. So the number stays as long as anything of the app is left, and no list can contradict the disk.
 
 use crate::data_folder::{DataFolder, make_passable, make_private};
@@ -80,7 +80,7 @@ pub(crate) struct Answering {
 }
 
 impl Users {
-    /// Finds out whether this worker can run programs as other users. If so, those can pass through its data folder, but
+    /// Finds out whether this worker can run programs as other users. If so, those can pass through its data directory, but
     /// not list it. Blocks.
     pub(crate) fn open(folder: DataFolder) -> io::Result<Self> {
         let ids = if rustix::process::geteuid().is_root() { available() } else { None };
@@ -95,7 +95,7 @@ impl Users {
         Ok(Self { folder, ids, answering: Arc::default() })
     }
 
-    /// Makes a task's data folder, which only its app can open. Returns the app's user; none if it is the worker's. Blocks.
+    /// Makes a task's data directory, which only its app can open. Returns the app's user; none if it is the worker's. Blocks.
     pub(crate) fn make_data(&self, spec: &TaskSpec) -> io::Result<Option<User>> {
         let data = self.folder.task_data(spec);
         let Some(ids) = &self.ids else { return make_private(&data).map(|()| None) };
@@ -192,7 +192,7 @@ impl Drop for Answering {
     }
 }
 
-/// Gives an app what its tasks have written when they ran as root. Enters only folders of root, and changes each after its content,
+/// Gives an app what its tasks have written when they ran as root. Enters only directories of root, and changes each after its content,
 /// so the app cannot redirect the walk.
 fn take_from_root(path: &Path, user: User) -> io::Result<()> {
     let found = path.symlink_metadata()?;

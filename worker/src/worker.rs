@@ -46,11 +46,11 @@ pub struct Worker {
 }
 
 impl Worker {
-    /// Takes the data folder, finds the tasks of an earlier run, and begins to search for the cluster. Returns before it is
+    /// Takes the data directory, finds the tasks of an earlier run, and begins to search for the cluster. Returns before it is
     /// connected.
     ///
     /// # Errors
-    /// When the data folder, a listener or the resolver cannot be used.
+    /// When the data directory, a listener or the resolver cannot be used.
     pub async fn start(mut options: Options) -> Result<Self, StartError> {
         let listeners = Listeners::bind(std::mem::take(&mut options.listen)).await?;
         let Opened { folder, node, fence, sockets, users, secrets } = open(&options).await?;
@@ -197,7 +197,7 @@ impl Worker {
     }
 }
 
-/// What the data folder holds.
+/// What the data directory holds.
 struct Opened {
     folder: DataFolder,
     node: NodeId,
@@ -207,7 +207,7 @@ struct Opened {
     secrets: Arc<Secrets>,
 }
 
-/// Reads the data folder.
+/// Reads the data directory.
 async fn open(options: &Options) -> Result<Opened, StartError> {
     let keyring = Keyring::new(options.secret.clone(), options.credential.clone());
     let (path, data_dir, cluster) = (options.data_dir.clone(), options.data_dir.clone(), options.cluster.clone());

@@ -81,14 +81,14 @@ impl Group {
         let cluster = &engine.peers.me().cluster;
         let members = status::members(&engine.raft.server_metrics().borrow_watched());
         if self.state().cluster().is_some() || members.len() > 1 {
-            tracing::info!(cluster, "this data folder already belongs to this cluster; --bootstrap is not needed");
+            tracing::info!(cluster, "this data directory already belongs to this cluster; --bootstrap is not needed");
             return Ok(());
         }
         let own = OwnAddresses { listening, advertised: &me.addresses };
         if !new.force && !self.may_found(&own).await? {
             engine.peers.me().set_membership(Membership::Empty);
             if !members.is_empty() {
-                let why = "there is one already, and this data folder holds an unfinished one: delete the folder, then start again";
+                let why = "there is one already, and this data directory holds an unfinished one: delete the directory, then start again";
                 return Err(GroupError::Bootstrap(Failure::new(Code::Conflict, why)));
             }
             self.spawn_loop(join::ask_until_member(self.clone(), me.clone()));

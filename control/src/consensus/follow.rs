@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
 
-/// Keeps the list of members in the data folder up to date. A failure is logged only: the list matters
+/// Keeps the list of members in the data directory up to date. A failure is logged only: the list matters
 /// after damage of the log.
 pub(crate) async fn note_members(folder: PathBuf, group: Group) {
     let mut changed = group.changed();

@@ -4,7 +4,7 @@
 //! entries ─▶ Machine (owned by the Raft engine, one writer) ─▶ View (all readers get the newest applied state)
 //!               │ image (a clone, cheap)
 //!               ▼
-//!           Snapshots: <index>-<term>.snap.tmp ─ fsync ─ rename ─ fsync folder; the two newest are kept
+//!           Snapshots: <index>-<term>.snap.tmp ─ fsync ─ rename ─ fsync directory; the two newest are kept
 //! ```
 //!
 //! The machine itself is not on disk: after a start it is the newest snapshot plus the log after it. It must never publish
@@ -45,10 +45,10 @@ pub(crate) struct Image {
 }
 
 impl Machine {
-    /// Starts from the newest snapshot in the folder, or empty. Reads files: not for a runtime's thread.
+    /// Starts from the newest snapshot in the directory, or empty. Reads files: not for a runtime's thread.
     ///
     /// # Errors
-    /// When the folder cannot be read, or the newest snapshot is damaged.
+    /// When the directory cannot be read, or the newest snapshot is damaged.
     pub(crate) fn restore(folder: &Path) -> Result<Self, SnapshotFileError> {
         let snapshots = Snapshots::open(folder)?;
         let (state, meta) = snapshots.restore()?.unwrap_or_default();

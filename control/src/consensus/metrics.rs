@@ -138,8 +138,8 @@ impl Collector for Group {
                 "Age of the newest snapshot.",
                 health.snapshot_age_ms.map(|age| age / 1000),
             ),
-            ("longshore_disk_free_bytes", "Bytes free below the data folder.", health.disk_free),
-            ("longshore_disk_size_bytes", "Bytes of the file system below the data folder.", health.disk_total),
+            ("longshore_disk_free_bytes", "Bytes free below the data directory.", health.disk_free),
+            ("longshore_disk_size_bytes", "Bytes of the file system below the data directory.", health.disk_total),
             (
                 "longshore_disk_short",
                 "Whether so little is free there that this node takes no writes and does not lead.",

@@ -36,7 +36,7 @@ const STOP_EMPTY: Duration = Duration::from_secs(1);
 /// What the group starts with.
 #[derive(Debug)]
 pub(crate) struct GroupOptions {
-    /// Folder of log and snapshots; belongs to this process.
+    /// Directory of log and snapshots; belongs to this process.
     pub(crate) folder: PathBuf,
     /// This node, as it registers.
     pub(crate) me: Join,
@@ -65,20 +65,20 @@ pub enum GroupError {
     /// Log or snapshot are not what was written.
     #[error("{0}")]
     Damaged(String),
-    /// The data folder belongs to another cluster.
-    #[error("{}: this data folder holds a node of cluster '{found}', not of '{wanted}'; correct cluster.name, or give this node a new data folder", folder.display())]
+    /// The data directory belongs to another cluster.
+    #[error("{}: this data directory holds a node of cluster '{found}', not of '{wanted}'; correct cluster.name, or give this node a new data directory", folder.display())]
     OtherCluster {
-        /// The folder.
+        /// The directory.
         folder: PathBuf,
         /// The cluster in it.
         found: String,
         /// The cluster configured.
         wanted: String,
     },
-    /// A newer release wrote the data folder.
+    /// A newer release wrote the data directory.
     #[error("{}: {error}", folder.display())]
     TooOld {
-        /// The folder.
+        /// The directory.
         folder: PathBuf,
         /// Which release is needed.
         error: TooOld,
@@ -86,7 +86,7 @@ pub enum GroupError {
     /// Entries are missing between snapshot and log.
     #[error("{}: the log begins after entry {purged}, but the newest snapshot ends at {snapshot}", folder.display())]
     Incomplete {
-        /// The folder.
+        /// The directory.
         folder: PathBuf,
         /// Last purged entry.
         purged: u64,

@@ -1,6 +1,6 @@
 //! Makes a restored cluster accept the control secret that its first node is configured with, which may be newer than the snapshot.
 //!
-//! This happens once. Whoever could restore the data folder controls the cluster anyway.
+//! This happens once. Whoever could restore the data directory controls the cluster anyway.
 
 use crate::consensus::Group;
 use longshore_state::{Command, Credential, Holder, MAX_VALID};

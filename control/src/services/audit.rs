@@ -16,7 +16,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-/// In the data folder: the records and the number of dropped ones, as MessagePack.
+/// In the data directory: the records and the number of dropped ones, as MessagePack.
 const FILE: &str = "audit-queue";
 /// Records that are proposed at once.
 const BATCH: usize = 64;

@@ -43,14 +43,14 @@ struct Inner {
     limits: Limits,
     next: AtomicU64,
     disk: DiskSpace,
-    /// Held while names in the folder change, so that an archive that has just arrived again is not removed as old.
+    /// Held while names in the directory change, so that an archive that has just arrived again is not removed as old.
     naming: Mutex<()>,
     arrivals: watch::Sender<u64>,
     verified: verify::Verified,
 }
 
 impl Blobs {
-    /// Opens the store, makes its folders, and removes unfinished files of an earlier run.
+    /// Opens the store, makes its directories, and removes unfinished files of an earlier run.
     pub(crate) fn open(data_dir: &Path, disk: DiskSpace) -> io::Result<Self> {
         let dir = data_dir.join("blobs");
         let incoming = dir.join("incoming");

@@ -1,4 +1,4 @@
-//! Saves a snapshot and its archives into a folder at fixed intervals, and keeps the newest ones.
+//! Saves a snapshot and its archives into a directory at fixed intervals, and keeps the newest ones.
 //!
 //! Older files are removed only after the new one is complete and synced, so a failure never costs the last good one. Each
 //! failure is logged as an error, and `/v1/cluster` shows it until the next success. Only files that this schedule has named are
@@ -32,7 +32,7 @@ pub(crate) struct Schedule(Arc<Inner>);
 #[derive(Debug)]
 struct Inner {
     wanted: Option<Scheduled>,
-    /// Prefix of the files, so that several clusters may share a folder.
+    /// Prefix of the files, so that several clusters may share a directory.
     cluster: String,
     last: Mutex<Last>,
 }

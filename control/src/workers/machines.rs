@@ -23,7 +23,7 @@ const SERIES: [Series; 3] = [
         machine.load / f64::from(machine.cpus.max(1))
     }),
     ("longshore_worker_memory_used", "Used part of the main memory.", |machine| machine.memory),
-    ("longshore_worker_disk_used", "Used part of the disk with the data folder.", |machine| machine.disk),
+    ("longshore_worker_disk_used", "Used part of the disk with the data directory.", |machine| machine.disk),
 ];
 
 /// The machines of all workers that are connected to any control node.

@@ -31,7 +31,7 @@ pub(crate) struct AppToml {
     pub(crate) runtime: String,
     /// A command that makes the app's files; may be empty.
     pub(crate) build: Vec<String>,
-    /// The files and folders to pack; empty for all.
+    /// The files and directories to pack; empty for all.
     pub(crate) include: Vec<String>,
     pub(crate) flows: BTreeMap<String, Flow>,
     pub(crate) requests: BTreeMap<String, RequestEntry>,

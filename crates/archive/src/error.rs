@@ -1,4 +1,4 @@
-//! Why a folder cannot be packed, or an archive is refused.
+//! Why a directory cannot be packed, or an archive is refused.
 
 use longshore_wire::Digest;
 use std::io;
@@ -64,7 +64,7 @@ pub enum ArchiveError {
     #[error("file '{0}': whether it is executable differs between archive and manifest")]
     ModeMismatch(String),
     /// A path with `..`.
-    #[error("entry '{0}' leaves its folder with '..'")]
+    #[error("entry '{0}' leaves its directory with '..'")]
     PathTraversal(String),
     /// A path that begins with `/`.
     #[error("entry '{0}' has an absolute path")]
@@ -101,7 +101,7 @@ pub enum ArchiveError {
         /// What it is.
         kind: &'static str,
     },
-    /// A tar entry that archives do not use: a folder, a pax or GNU extension, a sparse file.
+    /// A tar entry that archives do not use: a directory, a pax or GNU extension, a sparse file.
     #[error("entry '{path}' is of tar type {kind:?}, which archives do not use; make it with `longshore app pack`")]
     UnsupportedEntry {
         /// The entry.
@@ -112,8 +112,8 @@ pub enum ArchiveError {
     /// The same path twice.
     #[error("'{0}' is in the archive twice")]
     Duplicate(String),
-    /// One path is a file and also the folder of another.
-    #[error("'{0}' is both a file and a folder")]
+    /// One path is a file and also the directory of another.
+    #[error("'{0}' is both a file and a directory")]
     FileAndFolder(String),
     /// An entry that is not in the manifest.
     #[error("'{0}' is in the archive but not in its manifest")]
@@ -138,7 +138,7 @@ pub enum ArchiveError {
     /// `app.json` is not a manifest.
     #[error("app.json: {0}")]
     ManifestInvalid(String),
-    /// The folder has no `app.toml`.
+    /// The directory has no `app.toml`.
     #[error("{0} has no app.toml and no main.troy; every app needs one of them")]
     NoAppToml(PathBuf),
     /// `main.troy` is wrong, or the program that reads it is missing.
@@ -199,7 +199,7 @@ pub enum ArchiveError {
     /// A file changed while it was packed.
     #[error("'{0}' changed while it was being packed; try again")]
     Changed(String),
-    /// The folder to unpack to exists already.
+    /// The directory to unpack to exists already.
     #[error("{0} exists already")]
     Exists(PathBuf),
 }

@@ -1,4 +1,4 @@
-//! Unpacks an archive into a folder: all of it or nothing.
+//! Unpacks an archive into a directory: all of it or nothing.
 
 mod verify;
 
@@ -15,9 +15,9 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Unpacks the archive with the SHA-256 `expected` into the new folder `parent`/`name`. Its files and folders are
-/// read-only. They are first written into a hidden folder beside it, checked and synced to disk. Only then the folder gets
-/// its name, so a folder with that name is complete, even after a power cut. On an error nothing is left.
+/// Unpacks the archive with the SHA-256 `expected` into the new directory `parent`/`name`. Its files and directories are
+/// read-only. They are first written into a hidden directory beside it, checked and synced to disk. Only then the directory gets
+/// its name, so a directory with that name is complete, even after a power cut. On an error nothing is left.
 ///
 /// # Errors
 /// The first rule that is broken, [`ArchiveError::DigestMismatch`], [`ArchiveError::Exists`], or a failed read or write.
@@ -30,7 +30,7 @@ pub fn unpack(
 ) -> Result<Manifest, ArchiveError> {
     path::check(name.as_bytes())?;
     if name.contains('/') || name.starts_with('.') {
-        let why = "a folder's name has no '/' and does not begin with '.'";
+        let why = "a directory's name has no '/' and does not begin with '.'";
         return Err(ArchiveError::BadPath { path: name.to_owned(), why });
     }
     let target = parent.join(name);
@@ -43,7 +43,7 @@ pub fn unpack(
     Ok(manifest)
 }
 
-/// Removes a folder that [`unpack`] has made, if it exists. Its folders are read-only, so only root could simply delete it.
+/// Removes a directory that [`unpack`] has made, if it exists. Its directories are read-only, so only root could simply delete it.
 ///
 /// # Errors
 /// When something cannot be removed.
@@ -63,7 +63,7 @@ fn make_writable(folder: &Path) -> io::Result<()> {
     fs::set_permissions(folder, Permissions::from_mode(0o700))?;
     for entry in fs::read_dir(folder)? {
         let entry = entry?;
-        // The type of the entry itself: a link to a folder is not followed.
+        // The type of the entry itself: a link to a directory is not followed.
         if entry.file_type()?.is_dir() {
             make_writable(&entry.path())?;
         }
@@ -71,7 +71,7 @@ fn make_writable(folder: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// The hidden folder that is being filled. Removed when dropped.
+/// The hidden directory that is being filled. Removed when dropped.
 struct Unfinished(PathBuf);
 
 impl Unfinished {
@@ -153,7 +153,7 @@ impl Drop for Unfinished {
     }
 }
 
-/// Makes the folders read-only, and syncs files and folders to disk.
+/// Makes the directories read-only, and syncs files and directories to disk.
 fn seal(folder: &Path) -> io::Result<()> {
     for entry in fs::read_dir(folder)? {
         let entry = entry?;

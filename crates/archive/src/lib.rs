@@ -1,11 +1,11 @@
 //! Application archives: pack, verify, unpack safely.
 //!
 //! An archive is a plain tar: `app.json` first (the manifest), then every file of the manifest in its order, then the
-//! end mark, and nothing else. Packing the same folder gives the same bytes on every machine. Format 2 adds symbolic links
+//! end mark, and nothing else. Packing the same directory gives the same bytes on every machine. Format 2 adds symbolic links
 //! and GNU long names, and is used only by archives that have them.
 //!
 //! Owns the format and its limits. It trusts nothing that an archive says about itself: manifest, headers and lengths are
-//! compared with the bytes, [`Limits`] bound the memory, and nothing is written outside the folder that the caller names.
+//! compared with the bytes, [`Limits`] bound the memory, and nothing is written outside the directory that the caller names.
 //! All IO blocks: call it on a blocking thread.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

@@ -1,4 +1,4 @@
-//! From a folder to an archive.
+//! From a directory to an archive.
 
 mod collect;
 mod warnings;
@@ -15,7 +15,7 @@ use std::path::Path;
 use std::process::Command;
 use tar::{Builder, EntryType, Header};
 
-/// Prefix of an archive that is still being written. Left out, since the archive may be written into the folder
+/// Prefix of an archive that is still being written. Left out, since the archive may be written into the directory
 /// that is packed.
 pub const UNFINISHED: &str = ".longshore-pack-";
 
@@ -39,14 +39,14 @@ pub struct PackReport {
     pub warnings: Vec<String>,
 }
 
-/// Runs the app's build command, if it has one, and packs the folder `dir` into `out`: what `include` names, or else
+/// Runs the app's build command, if it has one, and packs the directory `dir` into `out`: what `include` names, or else
 /// all files below it, hidden ones too. Left out are `.git` at any depth
 /// and, at the top, what packing itself writes: `app.json`, the archive `NAME.tar`, and names that begin with
 /// [`UNFINISHED`]. An app in Troy also gets the libraries that it uses. The result depends on
 /// names, contents and executable bits only.
 ///
 /// # Errors
-/// When the folder is not an app, holds anything but files, folders and links among them, exceeds the default [`Limits`], or cannot
+/// When the directory is not an app, holds anything but files, directories and links among them, exceeds the default [`Limits`], or cannot
 /// be read.
 pub fn pack(dir: &Path, options: &PackOptions, out: &mut impl Write) -> Result<PackReport, ArchiveError> {
     let mut app = read_app_toml(dir)?;

@@ -30,7 +30,7 @@ pub(crate) fn check(bytes: &[u8]) -> Result<&str, ArchiveError> {
     Ok(path)
 }
 
-/// The folders above a path, nearest first.
+/// The directories above a path, nearest first.
 pub(crate) fn parents(path: &str) -> impl Iterator<Item = &str> {
     std::iter::successors(path.rsplit_once('/'), |(parent, _)| parent.rsplit_once('/')).map(|(parent, _)| parent)
 }

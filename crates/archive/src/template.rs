@@ -33,7 +33,7 @@ const MAX_FILES: usize = 4 << 20;
 /// The templates of one flow.
 #[derive(Debug, Clone, Copy)]
 pub struct Templates<'a> {
-    /// The app's folder.
+    /// The app's directory.
     pub dir: &'a Path,
     /// The flow's name.
     pub flow: &'a str,
@@ -58,7 +58,7 @@ pub struct Inputs {
     pub args: BTreeMap<String, serde_json::Value>,
     /// The values of the secrets that the flow declares.
     pub secrets: BTreeMap<String, String>,
-    /// The task's folders.
+    /// The task's directories.
     pub dirs: Dirs,
 }
 
@@ -84,7 +84,7 @@ pub struct Dirs {
     pub app: PathBuf,
     /// The rendered files.
     pub config: PathBuf,
-    /// The data folder.
+    /// The data directory.
     pub data: PathBuf,
 }
 

@@ -15,7 +15,7 @@ pub(crate) const TROY: &str = "troy";
 pub(crate) const MAIN_TROY: &str = "main.troy";
 const PROGRAM: &str = "longshore-flow";
 
-/// Modules from outside the app's folder, and its own sources without their BOM or CRLF: path in the archive, and text.
+/// Modules from outside the app's directory, and its own sources without their BOM or CRLF: path in the archive, and text.
 pub(crate) type Libraries = BTreeMap<String, String>;
 
 /// What `longshore-flow describe` prints.

@@ -1,5 +1,5 @@
 //! Hostile archives. Each is refused with its own error by `inspect` and by `unpack`, leaves nothing on the disk, and writes
-//! nothing outside its folder.
+//! nothing outside its directory.
 #![allow(clippy::unwrap_used)]
 
 use longshore_archive::{ArchiveError, Limits, inspect, unpack};
@@ -104,7 +104,7 @@ fn sound() -> Tar {
     )
 }
 
-/// Everything below a folder.
+/// Everything below a directory.
 fn tree(folder: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in fs::read_dir(folder).unwrap() {
@@ -218,7 +218,7 @@ fn bad_path() {
 fn symlink_escape() {
     let outside = tempfile::tempdir().unwrap();
     let target = outside.path().to_str().unwrap();
-    // The classic: a link to a folder outside, then a file through it.
+    // The classic: a link to a directory outside, then a file through it.
     let files = [listed("data/a.txt", DATA, false), listed("run.sh", SCRIPT, true)];
     let bytes = Tar::default()
         .file("app.json", &manifest(&files))

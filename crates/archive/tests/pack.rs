@@ -1,4 +1,4 @@
-//! Packs folders and unpacks archives.
+//! Packs directories and unpacks archives.
 #![allow(clippy::unwrap_used)]
 
 use longshore_archive::{ArchiveError, Limits, PackOptions, PackReport, inspect, pack, remove, unpack};

@@ -14,7 +14,7 @@ pub(crate) struct Args {
     /// How results are printed
     #[arg(short, long, global = true, value_parser = ["table", "json", "wide"], default_value = "table")]
     pub(crate) output: String,
-    /// The program to measure [default: `longshore` in the folder of this program]
+    /// The program to measure [default: `longshore` in the directory of this program]
     #[arg(long, global = true, env = "LONGSHORE", value_name = "PATH")]
     longshore: Option<PathBuf>,
     /// Another build of longshore to measure in the same run; with another session protocol only `push` and `kv --over http`

@@ -1,4 +1,4 @@
-//! A cluster of the longshore that is measured: child processes in a temporary folder, commanded as an operator would.
+//! A cluster of the longshore that is measured: child processes in a temporary directory, commanded as an operator would.
 
 use crate::args::Build;
 use crate::node::{Node, free_address};
@@ -36,7 +36,7 @@ pub(crate) struct Cluster {
     /// For the APIs.
     pub(crate) token: Arc<str>,
     program: PathBuf,
-    // The last field: the nodes must have ended before their folder is removed.
+    // The last field: the nodes must have ended before their directory is removed.
     folder: TempDir,
 }
 
@@ -214,7 +214,7 @@ impl Cluster {
         Ok(Keyring::new(secret, role.name().to_owned()))
     }
 
-    /// The cluster's temporary folder.
+    /// The cluster's temporary directory.
     pub(crate) fn folder(&self) -> &Path {
         self.folder.path()
     }
@@ -228,7 +228,7 @@ impl Cluster {
         Ok(Client::new(&self.socket(index))?.with_timeout(DEADLINE))
     }
 
-    /// A `longshore` command in the cluster's folder that asks control node `index`, and prints JSON.
+    /// A `longshore` command in the cluster's directory that asks control node `index`, and prints JSON.
     pub(crate) fn command(&self, index: usize, arguments: &[&str]) -> Command {
         let mut command = Command::new(&self.program);
         command.args(["--api", &self.socket(index), "-o", "json"]).args(arguments);
@@ -281,7 +281,7 @@ fn is_ready_worker(node: &nodes::Node) -> bool {
     node.roles.contains(&nodes::Role::Worker) && node.state == NodeState::Ready
 }
 
-/// A folder that is removed when it is dropped.
+/// A directory that is removed when it is dropped.
 pub(crate) fn temporary_folder(place: Option<&Path>) -> anyhow::Result<TempDir> {
     let place = place.map_or_else(std::env::temp_dir, Path::to_owned);
     let made = tempfile::Builder::new().prefix("longshore-bench-").tempdir_in(&place);

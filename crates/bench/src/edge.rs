@@ -36,7 +36,7 @@ enum Placement {
     Exclusive(Option<u64>),
 }
 
-/// A running cluster. Each task makes a file `JOB.WORKER.PID` in the folder of marks, and becomes `sleep`.
+/// A running cluster. Each task makes a file `JOB.WORKER.PID` in the directory of marks, and becomes `sleep`.
 trait Scheduler {
     async fn start(&mut self, job: &str, placement: Placement) -> anyhow::Result<()>;
     /// Returns when the tasks have ended.

@@ -1,4 +1,4 @@
-//! The programs in a node's data folder. A new one is received and looked at here; `src/run` tries it and starts it.
+//! The programs in a node's data directory. A new one is received and looked at here; `src/run` tries it and starts it.
 //!
 //! ```text
 //! DATA/program/arriving-ID      a new program that arrives
@@ -8,7 +8,7 @@
 //! ```
 //!
 //! The installed program is never touched: it may belong to a package, lie on a read-only disk, or run other nodes of the machine.
-//! It hands over to the one in the data folder when it starts. When another program is installed later, KEY no longer fits, and
+//! It hands over to the one in the data directory when it starts. When another program is installed later, KEY no longer fits, and
 //! that one runs.
 //!
 //! Every file gets its name when it is complete and on the disk. So after a power cut at any moment there is a program that starts.

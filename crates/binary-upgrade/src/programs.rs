@@ -18,7 +18,7 @@ const STARTS: &str = "starts";
 /// After so many the installed program gets a turn.
 const MAX_STARTS: u64 = 5;
 
-/// The programs in a data folder.
+/// The programs in a data directory.
 #[derive(Debug, Clone)]
 pub struct Programs {
     folder: PathBuf,
@@ -32,7 +32,7 @@ struct Last {
 }
 
 impl Programs {
-    /// Those of the node with this data folder. Nothing is created before the first upgrade.
+    /// Those of the node with this data directory. Nothing is created before the first upgrade.
     pub fn new(data_dir: &Path) -> Self {
         // The kernel names programs without symbolic links.
         let data_dir = data_dir.canonicalize().unwrap_or_else(|_| data_dir.to_owned());
@@ -160,7 +160,7 @@ impl Programs {
         self.folder.join(format!("new-{sha256}"))
     }
 
-    /// Makes the folder.
+    /// Makes the directory.
     pub(crate) fn create(&self) -> io::Result<&Path> {
         make_folder(&self.folder)?;
         Ok(&self.folder)
@@ -226,7 +226,7 @@ mod tests {
 
     const NEW: Digest = Digest([7; 32]);
 
-    /// A data folder with a program that is being tried, and an installed program.
+    /// A data directory with a program that is being tried, and an installed program.
     fn trying() -> (tempfile::TempDir, Programs, PathBuf) {
         let dir = tempfile::tempdir().unwrap();
         let (programs, installed) = (Programs::new(dir.path()), dir.path().join("installed"));

@@ -17,7 +17,7 @@ const OLD_SEGMENT: &[u8] = b"lshr-log\x02\0\0\0";
 const NEW_SEGMENT: &[u8] = b"lshr-log\x01\0\0\0";
 /// Bytes of a segment's header before its checksum.
 const HEADER: usize = 40;
-/// An empty folder with which 650837d locked out still older builds.
+/// An empty directory with which 650837d locked out still older builds.
 const PLACEHOLDER: &str = "log.redb";
 /// What an interrupted `recover` or `snapshot restore` leaves.
 const FOUNDING: &str = "founding";
@@ -57,7 +57,7 @@ fn lock_if_old(folder: &Path) -> io::Result<Option<DataFolder>> {
     if !is_old() {
         return Ok(None);
     }
-    // Opening the folder completes the founding, which does not expect this entry.
+    // Opening the directory completes the founding, which does not expect this entry.
     durable::remove(&folder.join(FOUNDING).join(PLACEHOLDER))?;
     let lock = DataFolder::open(folder).map_err(io::Error::other)?;
     Ok(is_old().then_some(lock))

@@ -1,4 +1,4 @@
-//! Converts what build 650837d stored: data folders, saved snapshots, environment variables, selectors.
+//! Converts what build 650837d stored: data directories, saved snapshots, environment variables, selectors.
 //!
 //! No other crate knows those formats. The output has the formats of release 0.1.0, which every later release reads, so this
 //! crate need not change when they grow. All functions block, and do nothing to data that needs no conversion.
@@ -33,7 +33,7 @@ fn at(path: &Path) -> impl FnOnce(io::Error) -> MigrateError {
     move |cause| MigrateError { path: path.to_owned(), cause }
 }
 
-/// Migrates the data folder of a stopped node with one role or both, or completes an interrupted migration.
+/// Migrates the data directory of a stopped node with one role or both, or completes an interrupted migration.
 ///
 /// # Errors
 /// When the node still runs, its files are damaged, or the disk fails. The call can be repeated.
@@ -52,7 +52,7 @@ pub fn control_folder(folder: &Path) -> Result<(), MigrateError> {
     control::migrate(folder).map_err(at(folder))
 }
 
-/// A temporary converted copy of a control node's folder, for commands that must leave the original as it is.
+/// A temporary converted copy of a control node's directory, for commands that must leave the original as it is.
 ///
 /// # Errors
 /// As [`data_folder`].
@@ -84,7 +84,7 @@ pub fn snapshot_block(payload: &[u8]) -> io::Result<longshore_state::State> {
     snapshot::restore_block(&mut replay, payload, &mut 0).map(|_| replay.state)
 }
 
-/// The paths in a folder, sorted. A missing folder is empty.
+/// The paths in a directory, sorted. A missing directory is empty.
 fn list(folder: &Path) -> io::Result<Vec<PathBuf>> {
     if !folder.is_dir() {
         return Ok(Vec::new());

@@ -1,4 +1,4 @@
-//! Replaces several entries of a folder so that a crash at any step loses nothing.
+//! Replaces several entries of a directory so that a crash at any step loses nothing.
 //!
 //! ```text
 //! migrated.tmp/       being written; the originals are untouched, and the next start begins again
@@ -45,7 +45,7 @@ pub(crate) fn rename(from: &Path, to: &Path) -> io::Result<()> {
     [to, from].iter().filter_map(|path| path.parent()).try_for_each(durable::sync)
 }
 
-/// Lets `write` fill an empty folder with synced files, unless an earlier start has done so.
+/// Lets `write` fill an empty directory with synced files, unless an earlier start has done so.
 pub(crate) fn stage(folder: &Path, write: impl FnOnce(&Path) -> io::Result<()>) -> io::Result<()> {
     if is_staged(folder) {
         return Ok(());

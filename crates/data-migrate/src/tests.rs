@@ -33,7 +33,7 @@ fn dump(state: &State) -> String {
     bytes.escape_ascii().to_string()
 }
 
-/// All files below a folder.
+/// All files below a directory.
 fn tree(root: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let (mut files, mut paths) = (BTreeMap::new(), vec![root.to_owned()]);
     while let Some(path) = paths.pop() {

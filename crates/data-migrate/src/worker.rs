@@ -1,4 +1,4 @@
-//! Migrates a worker's task folders, one by one. Its id, `cluster.json` and unpacked archives need no change.
+//! Migrates a worker's task directories, one by one. Its id, `cluster.json` and unpacked archives need no change.
 //!
 //! ```text
 //! task.json    →  task.json, with the result of a task that has ended
@@ -22,7 +22,7 @@ use std::path::Path;
 
 const RECORD: &str = "task.json";
 const DATA: &str = "data";
-/// Stands for the app of a stopped task, which has left no record. The next task of the instance takes the folder.
+/// Stands for the app of a stopped task, which has left no record. The next task of the instance takes the directory.
 const UNKNOWN_APP: &str = "unknown.app";
 
 /// The old `task.json`.
@@ -65,7 +65,7 @@ pub(crate) fn migrate(folder: &Path) -> io::Result<()> {
     }
     let lock = File::options().create(true).append(true).open(folder.join("worker.lock"))?;
     let _lock = FileLock::acquire(lock)
-        .map_err(|_| io::Error::other("another process uses this data folder; stop it first"))?;
+        .map_err(|_| io::Error::other("another process uses this data directory; stop it first"))?;
     let tasks = old_tasks();
     tracing::info!(folder = %folder.display(), tasks = tasks.len(), "migrating a worker's data from build 650837d");
     // Tasks outlive their worker. They have no guard and know the old path of their data, so they must start again.
@@ -88,7 +88,7 @@ fn migrate_task(task: &Path) -> io::Result<()> {
         let Some(record) = read(task).map(convert) else { return Ok(()) };
         durable::replace(to, RECORD, |out| Ok(serde_json::to_writer_pretty(out, &record)?))
     })?;
-    // `data` is committed first, so the old record is in place while this folder exists.
+    // `data` is committed first, so the old record is in place while this directory exists.
     let staged = task.join(staging::STAGED).join(DATA);
     if staged.exists() && task.join(DATA).symlink_metadata().is_ok() {
         let spec = read(task).map(|record| record.spec).unwrap_or_default();

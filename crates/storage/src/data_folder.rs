@@ -1,7 +1,7 @@
-//! The data folder: the node's id, and a lock against a second process.
+//! The data directory: the node's id, and a lock against a second process.
 //!
-//! A node is who its folder says: the id is made once and kept. A copied folder would be a second voter with the first
-//! one's name, so a folder is locked while a process uses it. Must never replace an id that is there but unreadable.
+//! A node is who its directory says: the id is made once and kept. A copied directory would be a second voter with the first
+//! one's name, so a directory is locked while a process uses it. Must never replace an id that is there but unreadable.
 
 use crate::durable;
 use crate::file_lock::FileLock;
@@ -14,17 +14,17 @@ use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use ulid::Ulid;
 
-/// Why a data folder cannot be used.
+/// Why a data directory cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum FolderError {
     /// Another process uses it.
-    #[error("{}: another process uses this data folder; stop it, or give this node a folder of its own", path.display())]
+    #[error("{}: another process uses this data directory; stop it, or give this node a directory of its own", path.display())]
     Taken {
-        /// The folder.
+        /// The directory.
         path: PathBuf,
     },
     /// The node id cannot be read.
-    #[error("{}: this file should hold the node id, but {why}; restore it, or remove the whole data folder to start as a new node", path.display())]
+    #[error("{}: this file should hold the node id, but {why}; restore it, or remove the whole data directory to start as a new node", path.display())]
     Damaged {
         /// The file.
         path: PathBuf,
@@ -34,10 +34,10 @@ pub enum FolderError {
     /// A new group in it is not complete.
     #[error(transparent)]
     Founding(#[from] FoundingError),
-    /// The folder cannot be used at all.
+    /// The directory cannot be used at all.
     #[error("{}: {doing} failed: {cause}; check the path and its permissions", path.display())]
     Io {
-        /// The folder or file.
+        /// The directory or file.
         path: PathBuf,
         /// What was tried.
         doing: &'static str,
@@ -46,7 +46,7 @@ pub enum FolderError {
     },
 }
 
-/// A data folder that belongs to this process until this is dropped.
+/// A data directory that belongs to this process until this is dropped.
 #[derive(Debug)]
 pub struct DataFolder {
     path: PathBuf,
@@ -55,7 +55,7 @@ pub struct DataFolder {
 }
 
 impl DataFolder {
-    /// Takes the folder, made when absent, and the node id in it, made when absent. Blocks for a few syncs.
+    /// Takes the directory, made when absent, and the node id in it, made when absent. Blocks for a few syncs.
     ///
     /// # Errors
     /// See [`FolderError`].
@@ -76,29 +76,29 @@ impl DataFolder {
         Ok(Self { path: path.to_owned(), node, _lock: lock })
     }
 
-    /// Whose folder it is.
+    /// Whose directory it is.
     pub fn node(&self) -> NodeId {
         self.node
     }
 
-    /// The folder.
+    /// The directory.
     pub fn path(&self) -> &Path {
         &self.path
     }
 }
 
-/// Makes the folder when it is absent, and takes it for this process until the lock is dropped. Blocks.
+/// Makes the directory when it is absent, and takes it for this process until the lock is dropped. Blocks.
 ///
 /// # Errors
 /// See [`FolderError`].
 pub(crate) fn lock(path: &Path) -> Result<FileLock, FolderError> {
-    DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(io(path, "creating the data folder"))?;
+    DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(io(path, "creating the data directory"))?;
     let lock = OpenOptions::new().write(true).mode(0o600).create(true).truncate(false).open(path.join(LOCK));
-    let lock = lock.map_err(io(path, "locking the data folder"))?;
+    let lock = lock.map_err(io(path, "locking the data directory"))?;
     match FileLock::acquire(lock) {
         Ok(lock) => Ok(lock),
         Err(TryLockError::WouldBlock) => Err(FolderError::Taken { path: path.to_owned() }),
-        Err(TryLockError::Error(cause)) => Err(io(path, "locking the data folder")(cause)),
+        Err(TryLockError::Error(cause)) => Err(io(path, "locking the data directory")(cause)),
     }
 }
 

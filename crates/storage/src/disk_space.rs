@@ -1,4 +1,4 @@
-//! How much space is free on the disk of the data folder.
+//! How much space is free on the disk of the data directory.
 //!
 //! ```text
 //!            below `low`            below half of it
@@ -39,7 +39,7 @@ pub enum Level {
     Enough,
 }
 
-/// The disk below a folder. Cheap to clone.
+/// The disk below a directory. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct DiskSpace(Arc<Inner>);
 
@@ -55,7 +55,7 @@ struct Inner {
 }
 
 impl DiskSpace {
-    /// Judges the disk of this folder; `low` in bytes, 0 for one that is never judged short. What waits for room gives up
+    /// Judges the disk of this directory; `low` in bytes, 0 for one that is never judged short. What waits for room gives up
     /// when `stop` is cancelled.
     pub fn new(folder: &Path, low: u64, stop: CancellationToken) -> Self {
         let level = watch::Sender::new(Level::Enough);
@@ -86,7 +86,7 @@ impl DiskSpace {
         self.0.level.subscribe()
     }
 
-    /// Bytes free below the folder, and bytes of the whole file system, as it says now.
+    /// Bytes free below the directory, and bytes of the whole file system, as it says now.
     pub fn space(&self) -> Option<(u64, u64)> {
         let disk = rustix::fs::statvfs(&self.0.folder).ok()?;
         Some((disk.f_bavail.saturating_mul(disk.f_frsize), disk.f_blocks.saturating_mul(disk.f_frsize)))
@@ -177,7 +177,7 @@ impl fmt::Display for DiskSpace {
         let folder = folder.display();
         write!(
             f,
-            "{free} MiB are free below the data folder {folder}; below {low} MiB (limits.disk_low_mib) this control node takes no writes and \
+            "{free} MiB are free below the data directory {folder}; below {low} MiB (limits.disk_low_mib) this control node takes no writes and \
              does not lead: make room there, from {enough} MiB on it goes on by itself"
         )
     }

@@ -1,4 +1,4 @@
-//! Files and folders that survive a power cut.
+//! Files and directories that survive a power cut.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufWriter, Write as _};
@@ -8,12 +8,12 @@ use std::path::Path;
 /// Buffer of a file.
 const BUFFER: usize = 256 * 1024;
 
-/// Makes everything that was created, renamed or removed in this folder permanent.
+/// Makes everything that was created, renamed or removed in this directory permanent.
 pub fn sync(folder: &Path) -> io::Result<()> {
     File::open(folder)?.sync_all()
 }
 
-/// Removes a folder with all that is in it, if it is there.
+/// Removes a directory with all that is in it, if it is there.
 pub fn remove(folder: &Path) -> io::Result<()> {
     match fs::remove_dir_all(folder) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),

@@ -1,4 +1,4 @@
-//! Makes the data folder of a new control group, from a saved snapshot or after a lost quorum.
+//! Makes the data directory of a new control group, from a saved snapshot or after a lost quorum.
 //!
 //! ```text
 //! FOLDER/founding.tmp/{node-id, log, snapshots}   written and synced
@@ -6,7 +6,7 @@
 //! FOLDER/…                                        moved into place; old files go to FOLDER/before-ID/
 //! ```
 //!
-//! If the last step is interrupted, the next process that opens the folder finishes it. So a crash leaves the old group or
+//! If the last step is interrupted, the next process that opens the directory finishes it. So a crash leaves the old group or
 //! the new one. The founder gets a new node id: nodes of the old group do not know it and cannot outvote it. Old files are
 //! never deleted.
 
@@ -31,10 +31,10 @@ const MAX_MS: u64 = (1 << 52) / 1000;
 const UNFINISHED: &str = "founding.tmp";
 /// What is complete, and being moved into place.
 const FINISHED: &str = "founding";
-/// What is moved, in this order: the node id, which names the folder of what was there, comes last.
+/// What is moved, in this order: the node id, which names the directory of what was there, comes last.
 const PARTS: [&str; 3] = [LOG_FOLDER, SNAPSHOT_FOLDER, NODE_ID];
 
-/// Why the folder cannot be made.
+/// Why the directory cannot be made.
 #[derive(Debug, thiserror::Error)]
 #[error("{}: {doing} failed: {cause}; no file was lost; correct this and run the command again", path.display())]
 pub struct FoundingError {
@@ -60,7 +60,7 @@ fn fault<E: ToString>(path: &Path, doing: &'static str) -> impl FnOnce(E) -> Fou
     move |cause| FoundingError { path: path.to_owned(), doing, cause: cause.to_string() }
 }
 
-/// Founds a group of one node with this state. The caller holds the folder's lock. `old` is the node whose folder it was.
+/// Founds a group of one node with this state. The caller holds the directory's lock. `old` is the node whose directory it was.
 ///
 /// # Errors
 /// When the disk refuses.
@@ -87,7 +87,7 @@ pub(crate) async fn found(
 
     let unfinished = folder.join(UNFINISHED);
     durable::remove(&unfinished).map_err(fault(&unfinished, "removing unfinished files"))?;
-    let io = fault(&unfinished, "making the folder");
+    let io = fault(&unfinished, "making the directory");
     DirBuilder::new().recursive(true).mode(0o700).create(&unfinished).map_err(io)?;
     let snapshots = Snapshots::open(&unfinished.join(SNAPSHOT_FOLDER));
     let saved = snapshots.and_then(|snapshots| snapshots.save(&state, &meta));
@@ -99,7 +99,7 @@ pub(crate) async fn found(
     restored::mark(folder, node).map_err(fault(folder, "writing the marker"))?;
     let finished = folder.join(FINISHED);
     let renamed = fs::rename(&unfinished, &finished).and_then(|()| durable::sync(folder));
-    renamed.map_err(fault(&finished, "renaming the folder"))?;
+    renamed.map_err(fault(&finished, "renaming the directory"))?;
     let kept = finish(folder)?;
     Ok(Founded { node, index, kept, review: Review::of(&state, folder, now_ms) })
 }
@@ -119,7 +119,7 @@ async fn write_log(path: &Path, position: Position) -> Result<(), FoundingError>
     written
 }
 
-/// Moves a new group's files into place; returns the folder of the old ones. Does nothing when there is no new group.
+/// Moves a new group's files into place; returns the directory of the old ones. Does nothing when there is no new group.
 ///
 /// # Errors
 /// When the disk refuses; the next call continues.
@@ -159,7 +159,7 @@ mod tests {
     use super::*;
     use crate::data_folder::DataFolder;
 
-    /// Interrupted after any move, it ends with the same folder.
+    /// Interrupted after any move, it ends with the same directory.
     #[tokio::test]
     async fn a_crash_leaves_the_old_group_or_the_new_one() {
         for moved in 0..=2 * PARTS.len() {

@@ -1,12 +1,12 @@
-//! The names in a control node's data folder.
+//! The names in a control node's data directory.
 
 /// File that holds the node id as text.
 pub(crate) const NODE_ID: &str = "node-id";
-/// File that is locked while a process uses the folder.
+/// File that is locked while a process uses the directory.
 pub(crate) const LOCK: &str = "lock";
 /// The members of the group as this node last knew them, one id a line: readable when nothing else is.
 pub(crate) const MEMBERS: &str = "members";
-/// Folder of the Raft log.
+/// Directory of the Raft log.
 pub const LOG_FOLDER: &str = "log";
-/// Folder of the snapshots.
+/// Directory of the snapshots.
 pub const SNAPSHOT_FOLDER: &str = "snapshots";

@@ -7,7 +7,7 @@
 //!            /secret.key                  secret_keys
 //! ```
 //!
-//! It also makes the data folder of a new group, from a saved snapshot or from the data of a stopped node.
+//! It also makes the data directory of a new group, from a saved snapshot or from the data of a stopped node.
 //! It knows nothing of openraft or the network. It never reports as stored what a power cut could take away, and never
 //! deletes what it cannot read.
 

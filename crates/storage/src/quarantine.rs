@@ -28,7 +28,7 @@ pub fn write_members(folder: &Path, members: &BTreeSet<NodeId>) -> io::Result<()
     durable::replace(folder, MEMBERS, |file| file.write_all(text.as_bytes()))
 }
 
-/// Moves the damaged files away, if other members are known; returns the folder.
+/// Moves the damaged files away, if other members are known; returns the directory.
 ///
 /// # Errors
 /// When the disk refuses. Files that were moved by then stay there.
@@ -59,7 +59,7 @@ pub fn after_damage(folder: &DataFolder) {
             "the damaged log was moved away; start this node again, it joins under a new node id; then run `longshore node remove` for the old id"
         ),
         Ok(None) => tracing::error!(
-            "the log is damaged and this node knows no other control node, so nothing was changed; restore a saved snapshot into a new folder with `longshore snapshot restore`"
+            "the log is damaged and this node knows no other control node, so nothing was changed; restore a saved snapshot into a new directory with `longshore snapshot restore`"
         ),
         Err(error) => {
             tracing::error!(%error, "the damaged log cannot be moved away; check the disk, then start the node again")

@@ -2,7 +2,7 @@
 //!
 //! All entries of its log are applied, committed or not. So every acknowledged write that this node stored is kept; writes
 //! that only lost nodes had are lost. Damaged data is an error, never skipped. The node must not run meanwhile: the data
-//! folder's lock makes sure of that.
+//! directory's lock makes sure of that.
 
 use crate::data_folder::{DataFolder, FolderError};
 use crate::entry::{Entry, Payload};
@@ -14,22 +14,22 @@ use longshore_state::{Counts, EntryError, LEVEL, State};
 use longshore_wire::{ClusterId, NodeId};
 use std::path::{Path, PathBuf};
 
-/// Why a data folder cannot be recovered.
+/// Why a data directory cannot be recovered.
 #[derive(Debug, thiserror::Error)]
 pub enum RecoverError {
-    /// No control node's folder.
-    #[error("{}: there is no Raft log in this folder; give the data folder of a control node (on a node with both roles its subfolder `control`)", path.display())]
+    /// No control node's directory.
+    #[error("{}: there is no Raft log in this directory; give the data directory of a control node (on a node with both roles its subfolder `control`)", path.display())]
     NoNode {
-        /// The folder.
+        /// The directory.
         path: PathBuf,
     },
     /// The node never was in a cluster.
     #[error("{}: this node never joined a cluster; recover on another node", path.display())]
     Empty {
-        /// The folder.
+        /// The directory.
         path: PathBuf,
     },
-    /// The folder cannot be used.
+    /// The directory cannot be used.
     #[error(transparent)]
     Folder(#[from] FolderError),
     /// Log or snapshot cannot be read.
@@ -89,7 +89,7 @@ pub struct Remains {
     pub kv_revision: u64,
 }
 
-/// Everything that the folder holds.
+/// Everything that the directory holds.
 struct Everything {
     folder: DataFolder,
     state: State,

@@ -25,7 +25,7 @@ pub struct Review {
     pub protects_exclusive_tasks: bool,
     /// Whether workers with newer secrets can be admitted.
     pub has_ticket_key: bool,
-    /// The secrets whose key is not in the data folder, as `secret put` names them.
+    /// The secrets whose key is not in the data directory, as `secret put` names them.
     pub secrets_without_key: Vec<String>,
     /// The same for webhooks.
     pub webhooks_without_key: Vec<String>,

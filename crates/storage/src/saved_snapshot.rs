@@ -1,6 +1,6 @@
 //! Saved snapshots: the whole state as one file, for backups.
 //!
-//! The format is that of the snapshots in a data folder, plus the time at which it was taken. The file contains the
+//! The format is that of the snapshots in a data directory, plus the time at which it was taken. The file contains the
 //! verifiers of all credentials and every value of the key-value store, but no archives of apps. A file is called intact only
 //! after all of it was read.
 
@@ -54,16 +54,16 @@ pub enum SavedError {
         /// The file.
         path: PathBuf,
     },
-    /// The data folder is in use.
-    #[error("{}: this folder is not empty; choose an empty one, since this may be the only copy of its files", path.display())]
+    /// The data directory is in use.
+    #[error("{}: this directory is not empty; choose an empty one, since this may be the only copy of its files", path.display())]
     Occupied {
-        /// The folder.
+        /// The directory.
         path: PathBuf,
     },
-    /// The data folder cannot be used.
+    /// The data directory cannot be used.
     #[error(transparent)]
     Folder(#[from] FolderError),
-    /// The data folder cannot be filled.
+    /// The data directory cannot be filled.
     #[error(transparent)]
     Founding(#[from] FoundingError),
 }
@@ -129,7 +129,7 @@ pub struct Summary {
     pub index: u64,
     /// The term of that.
     pub term: u64,
-    /// When it was taken, in Unix milliseconds; `None` for a file out of a data folder.
+    /// When it was taken, in Unix milliseconds; `None` for a file out of a data directory.
     pub taken_ms: Option<u64>,
     /// How much there is in it.
     pub counts: Counts,
@@ -179,10 +179,10 @@ pub fn verify(path: &Path) -> Result<Summary, SavedError> {
     }
 }
 
-/// Founds a new group of one node from a saved snapshot, in a folder that is empty or not there yet.
+/// Founds a new group of one node from a saved snapshot, in a directory that is empty or not there yet.
 ///
 /// # Errors
-/// See [`SavedError`]; a folder that has something in it is not touched.
+/// See [`SavedError`]; a directory that has something in it is not touched.
 pub async fn restore(path: &Path, data: &Path) -> Result<(Summary, Founded), SavedError> {
     let (state, meta, summary) = load(path)?;
     match fs::read_dir(data).map(|mut items| items.next().is_some()) {

@@ -9,7 +9,7 @@ use std::io::{self, Write as _};
 use std::path::Path;
 use std::{fmt, fs};
 
-/// Its name in the data folder.
+/// Its name in the data directory.
 const FILE: &str = "secret.key";
 /// What every key begins with, so that scanners find one that got lost.
 const PREFIX: &str = "lsk_";
@@ -36,7 +36,7 @@ impl SecretKey {
         format!("{PREFIX}{}\n", Digest(self.0))
     }
 
-    /// The keys in a data folder. Blocks.
+    /// The keys in a data directory. Blocks.
     ///
     /// # Errors
     /// When the file is there and cannot be read.

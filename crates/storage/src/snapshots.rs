@@ -1,4 +1,4 @@
-//! The folder of snapshot files.
+//! The directory of snapshot files.
 
 mod error;
 mod partial;
@@ -126,7 +126,7 @@ impl Read for ReadAt {
     }
 }
 
-/// The folder. Cheap to clone.
+/// The directory. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Snapshots {
     folder: Arc<PathBuf>,
@@ -136,9 +136,9 @@ pub struct Snapshots {
 }
 
 impl Snapshots {
-    /// Takes the folder, made when absent, and clears away what a crash left unfinished.
+    /// Takes the directory, made when absent, and clears away what a crash left unfinished.
     pub fn open(folder: &Path) -> Result<Self, SnapshotFileError> {
-        fs::create_dir_all(folder).map_err(SnapshotFileError::io(folder, "creating the snapshot folder"))?;
+        fs::create_dir_all(folder).map_err(SnapshotFileError::io(folder, "creating the snapshot directory"))?;
         for name in names(folder)?.iter().filter(|name| name.ends_with(UNFINISHED)) {
             let path = folder.join(name);
             fs::remove_file(&path).map_err(SnapshotFileError::io(&path, "removing an unfinished snapshot"))?;
@@ -248,7 +248,7 @@ impl Snapshots {
 }
 
 fn names(folder: &Path) -> Result<Vec<String>, SnapshotFileError> {
-    let io = |cause| SnapshotFileError::io(folder, "listing the snapshot folder")(cause);
+    let io = |cause| SnapshotFileError::io(folder, "listing the snapshot directory")(cause);
     let items = fs::read_dir(folder).map_err(io)?;
     let names = items.map(|item| item.map(|item| item.file_name().to_string_lossy().into_owned()));
     names.collect::<Result<_, _>>().map_err(io)
@@ -286,7 +286,7 @@ fn load(input: impl Read, path: &Path) -> Result<(State, Meta), SnapshotFileErro
 }
 
 fn sync_folder(folder: &Path) -> Result<(), SnapshotFileError> {
-    durable::sync(folder).map_err(SnapshotFileError::io(folder, "syncing the snapshot folder"))
+    durable::sync(folder).map_err(SnapshotFileError::io(folder, "syncing the snapshot directory"))
 }
 
 #[cfg(test)]

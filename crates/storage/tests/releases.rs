@@ -21,7 +21,7 @@ const COMMANDS: &str = "init_cluster register_control register_worker set_connec
     report_tasks create_credential add_secret retire_secret revoke_credential bind_credential add_own_secret join
     create_token revoke_token";
 
-/// Each release's folder in tests/compat, and its feature level.
+/// Each release's directory in tests/compat, and its feature level.
 const RELEASES: [(&str, u32); 3] = [("a29bf41", 2), ("5349b65", 5), ("8d48eca", 8)];
 
 struct Fixture {
@@ -29,7 +29,7 @@ struct Fixture {
     entries: Vec<(u64, Bytes)>,
     /// Snapshots that were saved while the log was written, oldest first.
     snapshots: Vec<Vec<u8>>,
-    /// A later snapshot out of the data folder. Unlike saved ones it has the outcomes of requests.
+    /// A later snapshot out of the data directory. Unlike saved ones it has the outcomes of requests.
     compacted: Vec<u8>,
 }
 

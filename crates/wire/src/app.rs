@@ -101,7 +101,7 @@ pub struct Flow {
     /// Rendered files: name, and the path of the template in the archive.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub files: BTreeMap<String, String>,
-    /// What happens to its data folder while no task uses it.
+    /// What happens to its data directory while no task uses it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub data: DataPolicy,
     /// The topics that its tasks may use.

@@ -35,7 +35,7 @@ pub mod service {
     /// Replaces the worker's program: [`UpgradeStep`](crate::upgrade::UpgradeStep) → many
     /// [`UpgradeState`](crate::upgrade::UpgradeState).
     pub const UPGRADE: &str = "upgrade";
-    /// The data folders of apps: [`DataRequest`](crate::data::DataRequest) → `Vec` of [`DataCopy`](crate::data::DataCopy).
+    /// The data directories of apps: [`DataRequest`](crate::data::DataRequest) → `Vec` of [`DataCopy`](crate::data::DataCopy).
     pub const DATA: &str = "data";
 }
 

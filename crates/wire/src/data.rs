@@ -1,11 +1,11 @@
-//! The data folders of apps on workers: how long they are kept, and what operators do with them.
+//! The data directories of apps on workers: how long they are kept, and what operators do with them.
 
 use serde::{Deserialize, Serialize};
 
 /// How long `app remove` keeps an app's data, in days.
 pub const RETENTION_DAYS: u64 = 7;
 
-/// What happens to a flow's data folder while no task uses it.
+/// What happens to a flow's data directory while no task uses it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum DataPolicy {
@@ -18,7 +18,7 @@ pub enum DataPolicy {
     Pinned,
 }
 
-/// What a task's worker must know of its data folder.
+/// What a task's worker must know of its data directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DataSpec {
@@ -84,12 +84,12 @@ pub struct DataFilter {
     pub copy: Option<u64>,
 }
 
-/// One data folder on a worker.
+/// One data directory on a worker.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DataCopy {
     /// The app.
     pub app: String,
-    /// The instance; `APP/requests` for the folder that an app's requests share.
+    /// The instance; `APP/requests` for the directory that an app's requests share.
     pub instance: String,
     /// The policy of its last task.
     pub policy: DataPolicy,

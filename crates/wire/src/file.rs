@@ -11,12 +11,12 @@ use serde::{Deserialize, Serialize};
 /// Bytes of the SHA-256 that ends the stream of a [`FileRead`].
 pub const DIGEST: usize = 32;
 
-/// Writes a file at a worker, into a folder that its configuration allows.
+/// Writes a file at a worker, into a directory that its configuration allows.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileWrite {
-    /// Where. A relative path begins in the first allowed folder.
+    /// Where. A relative path begins in the first allowed directory.
     pub path: String,
-    /// The file's name, for a path that is a folder.
+    /// The file's name, for a path that is a directory.
     pub name: String,
     /// Bytes.
     pub size: u64,
@@ -73,7 +73,7 @@ pub struct FileGet {
 pub struct FileRead {
     /// Who reads it, for the logs. The control node fills it in.
     pub caller: String,
-    /// Where it is. A relative path begins in the first allowed folder.
+    /// Where it is. A relative path begins in the first allowed directory.
     pub path: String,
     /// Bytes that the receiver has already.
     pub offset: u64,

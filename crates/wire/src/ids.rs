@@ -101,7 +101,7 @@ macro_rules! ulid_id {
 }
 
 ulid_id! {
-    /// A node's persistent identity: a ULID made at its first start and kept in its data folder.
+    /// A node's persistent identity: a ULID made at its first start and kept in its data directory.
     NodeId, "node id (26 letters and digits)"
 }
 ulid_id! {

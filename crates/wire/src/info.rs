@@ -21,7 +21,7 @@ pub struct NodeInfo {
     pub load: [f64; 3],
     /// Main memory.
     pub memory: Space,
-    /// The file systems, that of the worker's data folder first.
+    /// The file systems, that of the worker's data directory first.
     pub disks: Vec<Disk>,
     /// Addresses of its network interfaces, loopback left out.
     pub addresses: Vec<IpAddr>,
@@ -67,7 +67,7 @@ pub struct NodeSummary {
     pub load: f64,
     /// Used part of the main memory, from 0 to 1.
     pub memory: f64,
-    /// Used part of the disk with the data folder, from 0 to 1.
+    /// Used part of the disk with the data directory, from 0 to 1.
     pub disk: f64,
 }
 

@@ -35,7 +35,7 @@ pub struct NodeHealth {
     pub snapshot: Option<u64>,
     /// Milliseconds since that was written.
     pub snapshot_age_ms: Option<u64>,
-    /// Bytes free below its data folder.
+    /// Bytes free below its data directory.
     pub disk_free: Option<u64>,
     /// Bytes of the file system there.
     pub disk_total: Option<u64>,

@@ -299,7 +299,7 @@ pub struct TaskSpec {
     /// Rendered files: name, and the path of the template in the archive.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub files: BTreeMap<String, String>,
-    /// Its data folder.
+    /// Its data directory.
     #[serde(default, skip_serializing_if = "is_default")]
     pub data: DataSpec,
     /// Whether it is held. A task that has not started yet waits.

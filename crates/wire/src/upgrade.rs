@@ -19,7 +19,7 @@ pub enum UpgradeStep {
     Start(Digest),
 }
 
-/// How far a node is. It also keeps this in its data folder, where a program of another release reads it.
+/// How far a node is. It also keeps this in its data directory, where a program of another release reads it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum UpgradeState {

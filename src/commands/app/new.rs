@@ -12,7 +12,7 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
-/// A folder of `examples`, built into the program.
+/// A directory of `examples`, built into the program.
 struct Example {
     name: &'static str,
     /// Paths and contents.
@@ -44,7 +44,7 @@ fn example(template: Template) -> Example {
 pub(super) fn new(args: &New, format: Format) -> anyhow::Result<()> {
     let (example, app, dir) = (example(args.template), app_name(&args.dir)?, args.dir.display());
     if fs::read_dir(&args.dir).is_ok_and(|entries| entries.flatten().any(|entry| entry.file_name() != ".git")) {
-        return Err(Failed::new(Exit::Conflict, format!("{dir} is not empty; name a new folder")).into());
+        return Err(Failed::new(Exit::Conflict, format!("{dir} is not empty; name a new directory")).into());
     }
     for (file, text) in example.files {
         let path = args.dir.join(file);
@@ -61,12 +61,12 @@ pub(super) fn new(args: &New, format: Format) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The folder's name, with only the characters that an app's name may have.
+/// The directory's name, with only the characters that an app's name may have.
 fn app_name(dir: &Path) -> anyhow::Result<String> {
     let name = std::path::absolute(dir)?.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
     let name = name.replace(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_', "-");
     let name = name.trim_matches(['-', '_']);
-    check_name("app", name).map_err(|why| Failed::usage(format!("{why}; name another folder")))?;
+    check_name("app", name).map_err(|why| Failed::usage(format!("{why}; name another directory")))?;
     // These are taken by the workers' built-in services.
     Ok(if [service::ECHO, service::NODE].contains(&name) { format!("{name}-app") } else { name.to_owned() })
 }

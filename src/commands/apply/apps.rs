@@ -18,7 +18,7 @@ use tempfile::TempDir;
 
 /// The archives, and what each instance wants of its own.
 pub(crate) struct Apps {
-    /// Holds the archives of folders.
+    /// Holds the archives of directories.
     folder: TempDir,
     pub(super) archives: Vec<Archive>,
     pub(super) wanted: BTreeMap<String, Wanted>,
@@ -45,7 +45,7 @@ pub(super) struct Wanted {
 impl Apps {
     /// Blocks.
     pub(super) fn pack(file: &File) -> anyhow::Result<Self> {
-        let folder = tempfile::tempdir().context("cannot make a temporary folder")?;
+        let folder = tempfile::tempdir().context("cannot make a temporary directory")?;
         let (mut apps, mut known) = (Self { folder, archives: Vec::new(), wanted: BTreeMap::new() }, BTreeMap::new());
         for (name, flow) in &file.flows {
             let (source, at) = (flow.app.get_ref(), flow.app.span().start);
@@ -98,7 +98,7 @@ impl Apps {
 }
 
 impl Archive {
-    /// A folder is packed into `spare`.
+    /// A directory is packed into `spare`.
     fn read(source: &Path, spare: PathBuf) -> anyhow::Result<Self> {
         let (path, manifest, digest) = if source.is_dir() {
             let report = pack_into(source, None, &mut fs::File::create(&spare).context("cannot write the archive")?)?;

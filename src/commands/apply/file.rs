@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use toml::{Spanned, Value};
 
-/// Among several TOML files in a folder, this is the one.
+/// Among several TOML files in a directory, this is the one.
 const USUAL_NAME: &str = "apply.toml";
 
 /// The checked content. Values keep their places, for messages.
@@ -82,7 +82,7 @@ struct RawTopic {
 }
 
 impl File {
-    /// The file that a path names: itself, or the one in a folder that is no app.
+    /// The file that a path names: itself, or the one in a directory that is no app.
     pub(crate) fn find(path: &Path) -> Option<PathBuf> {
         if !path.is_dir() {
             return Some(path.to_owned());
@@ -97,7 +97,8 @@ impl File {
     }
 
     pub(super) fn read(path: &Path) -> Result<Self, Failed> {
-        let missing = || Failed::usage(format!("{} is a folder without {USUAL_NAME}; name the file", path.display()));
+        let missing =
+            || Failed::usage(format!("{} is a directory without {USUAL_NAME}; name the file", path.display()));
         let path = Self::find(path).ok_or_else(missing)?;
         let text = longshore_input::read_text(&path)
             .map_err(|error| Failed::usage(format!("cannot read {}: {error}", path.display())))?;
@@ -161,7 +162,7 @@ impl File {
         let default = |text: &str| Spanned::new(at..at, text.to_owned());
         let app = raw.app.ok_or_else(|| self.wrong(at, "app is missing; write for example app = \"./web\""))?;
         let app = self.check(app, |app| match app.as_str() {
-            "" => Err("it is empty; name a folder or an archive".to_owned()),
+            "" => Err("it is empty; name a directory or an archive".to_owned()),
             _ => Ok(self.path.with_file_name("").join(app)),
         })?;
         let when_lost = |text: String| match text.as_str() {

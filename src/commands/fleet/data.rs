@@ -1,4 +1,4 @@
-//! `longshore data`: the data folders of apps on workers.
+//! `longshore data`: the data directories of apps on workers.
 
 use super::{Answers, Targets, name};
 use crate::args::data::{Change, Data};

@@ -16,8 +16,8 @@ pub(crate) async fn send(remote: &Remote, args: &SendFile) -> anyhow::Result<()>
     let local = File::open(&args.local).with_context(|| format!("cannot read {shown}"))?;
     let about = local.metadata().with_context(|| format!("cannot read {shown}"))?;
     let name = args.local.file_name().and_then(|name| name.to_str()).filter(|_| about.is_file());
-    let name =
-        name.ok_or_else(|| Failed::usage(format!("{shown} is not a file; pack a folder first, for example with tar")))?;
+    let name = name
+        .ok_or_else(|| Failed::usage(format!("{shown} is not a file; pack a directory first, for example with tar")))?;
     let size = about.len();
     let targets = Targets::new(remote, &args.picked, &args.nodes);
     let Targets { selector, nodes, batch, timeout } = targets.clone();

@@ -55,7 +55,7 @@ impl Nodes {
             (Some(dir), _) => std::path::absolute(dir)?,
             (None, temporary) => temporary.as_ref().expect("made above").path().to_owned(),
         };
-        // With it comes the folder above, through which apps can pass to the workers' folders.
+        // With it comes the directory above, through which apps can pass to the workers' directories.
         make_folder(&folder.join("control-1"))?;
         let controls = (1..=args.control).map(|number| format!("control-{number}"));
         for node in controls.chain((1..=args.workers).map(|number| format!("worker-{number}"))) {
@@ -131,11 +131,11 @@ impl Nodes {
     }
 }
 
-/// A folder that goes with the cluster.
+/// A directory that goes with the cluster.
 fn temporary(args: &Dev) -> anyhow::Result<TempDir> {
     let parent = if args.memory { PathBuf::from(MEMORY) } else { std::env::temp_dir() };
     let made = tempfile::Builder::new().prefix("longshore-dev-").tempdir_in(&parent);
-    made.with_context(|| format!("no folder can be made in {}", parent.display()))
+    made.with_context(|| format!("no directory can be made in {}", parent.display()))
 }
 
 fn uri(transport: Transport, address: SocketAddr) -> ClusterUri {
@@ -254,7 +254,7 @@ impl Plan {
 /// All nodes are one process, which is not a service.
 const UPGRADES: Upgrades = Upgrades::refused("it is part of `longshore dev`");
 
-/// An empty file: the cluster in this folder exists.
+/// An empty file: the cluster in this directory exists.
 const FOUNDED: &str = "founded";
 
 fn dial_options() -> anyhow::Result<DialOptions> {

@@ -16,7 +16,7 @@ pub(super) async fn save(client: &Client, dir: &ArchiveDir, needed: &[Digest]) -
         let Err(error) = fetch(client, dir, digest).await else { continue };
         if Failed::of(&error).is_some_and(|failed| failed.exit() == Exit::NotFound as u8) {
             output::say(
-                "this control node is too old to send archives: back up the folder `blobs` of its data folder too",
+                "this control node is too old to send archives: back up the directory `blobs` of its data directory too",
             );
             return (lacking, Ok(()));
         }
@@ -37,7 +37,7 @@ pub(super) fn missing(dir: &ArchiveDir, needed: &[Digest]) -> Vec<Digest> {
     needed.iter().copied().filter(|digest| !dir.has(*digest)).collect()
 }
 
-/// Copies the intact archives into a data folder. Returns the others.
+/// Copies the intact archives into a data directory. Returns the others.
 pub(super) fn restore(dir: &ArchiveDir, needed: &[Digest], data: &Path) -> anyhow::Result<Vec<Digest>> {
     let (store, missing) = (ArchiveDir(data.join("blobs")), missing(dir, needed));
     for digest in needed.iter().filter(|digest| !missing.contains(digest)) {

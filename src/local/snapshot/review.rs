@@ -13,10 +13,10 @@ pub(in crate::local) fn next_steps(founded: &Founded, data: &Path, cluster: &str
         line(&format!("The old data is in {}; delete it when everything works.", kept.display()))?;
     }
     line(
-        "Next: 1. Make sure that no other control node of the old cluster runs, or ever starts with its old data folder.",
+        "Next: 1. Make sure that no other control node of the old cluster runs, or ever starts with its old data directory.",
     )?;
     line("      2. Start this node with `longshore run -c FILE`, without --bootstrap.")?;
-    line("      3. Empty the data folders of the other control nodes, then start them: they join as new members.")?;
+    line("      3. Empty the data directories of the other control nodes, then start them: they join as new members.")?;
     line(if review.has_ticket_key {
         "      4. Workers reconnect. Those that joined or got a new secret later wait for `longshore node admit`."
     } else {

@@ -137,12 +137,12 @@ fn a5_a_node_keeps_its_ids_after_a_restart() {
         }
     }
 
-    // With an empty folder it is a new node.
+    // With an empty directory it is a new node.
     let before = fleet.itself(2, 0).unwrap();
     fleet.nodes[2].kill();
     std::fs::remove_dir_all(fleet.data(2)).unwrap();
     fleet.nodes[2].start(&[]);
-    let fresh = within(seconds(5), "a new member with an empty folder", || {
+    let fresh = within(seconds(5), "a new member with an empty directory", || {
         let status = fleet.get(2, "/v1/cluster")?;
         let members = fleet.members(0)?;
         let own = members.iter().find(|member| member["id"] == status["node"] && member["alive"] == true);

@@ -64,7 +64,7 @@ fn a10_a_leave_and_a_crash_are_reported() {
         let voters = members.iter().filter(|member| member["role"] == "voter").count();
         assert!(voters >= 3 - round, "{members:#?}");
         drop(observers);
-        // With its folder it comes back, as a member under a number of its own.
+        // With its directory it comes back, as a member under a number of its own.
         fleet.nodes[leaver].start(&[]);
         let back = fleet.joined(leaver, 4, seconds(15));
         assert_eq!(back["id"], before["id"]);

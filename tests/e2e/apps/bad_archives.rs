@@ -26,7 +26,7 @@ fn upload(node: &Single, bytes: &[u8], announced: usize) -> String {
     String::from_utf8_lossy(&answer).into_owned()
 }
 
-/// Every file below the folder where archives are stored and uploads begin.
+/// Every file below the directory where archives are stored and uploads begin.
 fn blobs(node: &Single) -> Vec<String> {
     let mut found = Vec::new();
     collect(&node.dir.path().join("data/blobs"), &mut found);

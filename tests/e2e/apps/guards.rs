@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// As hard to end as a task can be: it ignores SIGTERM, and works in a child with a session of its own. Ends with its folder.
+/// As hard to end as a task can be: it ignores SIGTERM, and works in a child with a session of its own. Ends with its directory.
 const TICKER: &str = r#"#!/bin/sh
 trap '' TERM
 export RUN="$LONGSHORE_INSTANCE $LONGSHORE_NODE $LONGSHORE_LEASE $PPID $$"
@@ -234,7 +234,7 @@ fn after_everything_was_killed_all_is_as_wanted_and_a_removed_app_leaves_nothing
     for app in ["ticker", "greedy"] {
         cli.text(&["app", "remove", app]);
     }
-    wait_for("only the archive and the folder of the job to be left", || {
+    wait_for("only the archive and the directory of the job to be left", || {
         let folders =
             |worker| ["tasks", "cache", "trash"].map(|part| entries(&cluster.dir.path().join(worker).join(part)));
         let left = ["worker-1", "worker-2"].map(folders).concat().concat();

@@ -103,7 +103,7 @@ fn an_app_reaches_nothing_of_another_app_or_of_the_worker() {
         return;
     }
     let single = Single::start();
-    // As in /root: the apps' users may not enter the folder that holds all of this.
+    // As in /root: the apps' users may not enter the directory that holds all of this.
     fs::set_permissions(single.dir.path(), Permissions::from_mode(0o700)).unwrap();
     let secret = single.dir.path().join("made/worker.secret");
     let claim = Claim { role: "worker", credential: "worker", secret: &secret, cluster: "test" };

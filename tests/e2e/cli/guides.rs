@@ -25,7 +25,7 @@ fn blocks(guide: &str) -> Vec<(String, Vec<String>)> {
     text(guide).split("```").skip(1).step_by(2).map(block).collect()
 }
 
-/// Ports and a `/run` of its own, and a folder to work in.
+/// Ports and a `/run` of its own, and a directory to work in.
 struct Machine {
     keeper: Child,
     started: Vec<Child>,

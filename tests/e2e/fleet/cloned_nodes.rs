@@ -1,4 +1,4 @@
-//! A copied data folder: two processes with one node id.
+//! A copied data directory: two processes with one node id.
 
 use crate::harness::cluster::{Cluster, Reach};
 use crate::harness::process::{Process, wait_for};

@@ -10,7 +10,7 @@ use std::io::Read as _;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
-/// Allows a folder.
+/// Allows a directory.
 const FILES: &str = "LONGSHORE_WORKER__FILES";
 
 /// Bytes that differ everywhere.
@@ -18,7 +18,7 @@ fn content(length: u32) -> Vec<u8> {
     (0..length / 4).flat_map(|number| number.wrapping_mul(0x9e37_79b1).to_be_bytes()).collect()
 }
 
-/// The names and sizes of what is in a folder.
+/// The names and sizes of what is in a directory.
 fn list(folder: &Path) -> Vec<(String, u64)> {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
     let about = |entry: fs::DirEntry| {
@@ -37,7 +37,7 @@ fn wait_part(folder: &Path, bytes: u64) {
 }
 
 fn wait_empty(folder: &Path) {
-    wait_for("an empty folder", || match list(folder) {
+    wait_for("an empty directory", || match list(folder) {
         found if found.is_empty() => Ok(()),
         found => Err(format!("{found:?}")),
     });

@@ -127,7 +127,7 @@ impl Ssh {
             "ListenAddress 127.0.0.1:{port}\nHostKey {shown}/host\nAuthorizedKeysFile {shown}/key.pub\nStrictModes no\nUsePAM no\nPidFile none\nSubsystem sftp internal-sftp\n"
         );
         fs::write(dir.join("sshd_config"), config).unwrap();
-        // Its package makes this folder only when the machine starts.
+        // Its package makes this directory only when the machine starts.
         fs::create_dir_all("/run/sshd").unwrap();
         let mut server = Command::new(sshd);
         server.args(["-D", "-E"]).arg(dir.join("sshd.log")).arg("-f").arg(dir.join("sshd_config"));

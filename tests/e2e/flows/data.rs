@@ -1,4 +1,4 @@
-//! Data folders as an operator sees them, and a worker that is short of disk space or file descriptors.
+//! Data directories as an operator sees them, and a worker that is short of disk space or file descriptors.
 
 use super::{run, shown, tasks, write};
 use crate::harness::cluster::{Cluster, Reach};
@@ -96,7 +96,7 @@ fn a_worker_without_disk_space_or_spare_descriptors_stays_usable() {
     let free = || rustix::fs::statvfs(&folder).unwrap().f_bavail;
     wait_for("a full disk", || if free() == 0 { Ok(()) } else { Err(format!("{} blocks free", free())) });
 
-    // A new short id must be written down, and gives the task a new folder.
+    // A new short id must be written down, and gives the task a new directory.
     worker.kill();
     wait_for("the worker's removal", || cli.try_json(&["node", "remove", "full", "--force"]));
     worker.start(&[]);

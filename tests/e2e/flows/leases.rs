@@ -36,7 +36,7 @@ impl Scene {
         cluster.start_controls();
         cluster.workers.iter_mut().for_each(|worker| worker.start(&[]));
         cluster.wait_driven();
-        // Apps may be users of their own, which cannot enter the test's folder.
+        // Apps may be users of their own, which cannot enter the test's directory.
         let ledger = NamedTempFile::new_in("/tmp").unwrap();
         fs::set_permissions(&ledger, Permissions::from_mode(0o666)).unwrap();
         let script = format!("{PYTHON}LEDGER = {:?}{HOLDER}", ledger.path());

@@ -87,7 +87,7 @@ fn no_partition_is_held_by_two() {
     cluster.start_controls();
     cluster.workers.iter_mut().for_each(|worker| worker.start(&[]));
     cluster.wait_driven();
-    // Apps may be users of their own, which cannot enter the test's folder.
+    // Apps may be users of their own, which cannot enter the test's directory.
     let (cli, file) = (cluster.cli(0), tempfile::NamedTempFile::new_in("/tmp").unwrap());
     fs::set_permissions(&file, Permissions::from_mode(0o666)).unwrap();
     let ledger = || fs::read_to_string(&file).unwrap();

@@ -14,7 +14,7 @@ pub(crate) fn write(folder: &Path, app: &str, script: &str) {
     fs::set_permissions(folder.join("run.sh"), Permissions::from_mode(0o755)).unwrap();
 }
 
-/// The folder of an example.
+/// The directory of an example.
 pub(crate) fn example(name: &str) -> String {
     format!("{}/examples/{name}", env!("CARGO_MANIFEST_DIR"))
 }

@@ -14,7 +14,7 @@ const PORT: u16 = 8140;
 
 /// The control nodes. Node `index` has the address `subnet.host(index + 1)`.
 pub(crate) struct Fleet {
-    // Before their folder, which holds the logs that they show when a test fails.
+    // Before their directory, which holds the logs that they show when a test fails.
     pub(crate) nodes: Vec<Process>,
     pub(crate) subnet: Subnet,
     pub(crate) dir: TempDir,
@@ -103,7 +103,7 @@ listen = "{ip}:8138"
         format!("longshore://{}:{PORT};transport=tcp", self.subnet.host(index + 1))
     }
 
-    /// A node's data folder.
+    /// A node's data directory.
     pub(crate) fn data(&self, index: usize) -> PathBuf {
         self.dir.path().join(format!("data-{}", index + 1))
     }

@@ -5,7 +5,7 @@ use crate::harness::process::{BINARY, Process, stderr, wait_for};
 use std::path::Path;
 use std::process::{Command, Output};
 
-/// Runs the printed line on another machine: its own folder, and a DNS server that knows the cluster.
+/// Runs the printed line on another machine: its own directory, and a DNS server that knows the cluster.
 pub(crate) fn join(cluster: &Cluster, line: &str, name: &str) -> Output {
     let path = format!("{}:{}", Path::new(BINARY).parent().unwrap().display(), std::env::var("PATH").unwrap());
     let line =

@@ -1,4 +1,4 @@
-//! Proxies and balancers between a worker and its cluster: real ones, run from folders of their own, and one small
+//! Proxies and balancers between a worker and its cluster: real ones, run from directories of their own, and one small
 //! forward proxy of the tests, for what only it can show.
 
 use crate::harness::process::wait_for;

@@ -193,7 +193,7 @@ impl Drop for Process {
     }
 }
 
-/// When dropped, kills the guards whose folders are below this one, and with them their tasks. Tasks outlive a killed
+/// When dropped, kills the guards whose directories are below this one, and with them their tasks. Tasks outlive a killed
 /// worker by design, so they would outlive the test too.
 pub(crate) struct TaskReaper(pub(crate) PathBuf);
 

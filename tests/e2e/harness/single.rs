@@ -9,7 +9,7 @@ use tempfile::TempDir;
 
 /// One control node that listens on plain TCP and on WSS.
 pub(crate) struct Single {
-    // Before its folder, which holds the log that it shows when a test fails.
+    // Before its directory, which holds the log that it shows when a test fails.
     pub(crate) control: Process,
     _tasks: TaskReaper,
     pub(crate) dir: TempDir,
@@ -39,14 +39,14 @@ impl Single {
         Self::start_in(dir, &data, |_, _| String::new())
     }
 
-    /// As [`Self::start`], with more lines of configuration, which may speak of its folder and its address.
+    /// As [`Self::start`], with more lines of configuration, which may speak of its directory and its address.
     pub(crate) fn start_with(extra: impl FnOnce(&Path, IpAddr) -> String) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let data = dir.path().join("data");
         Self::start_in(dir, &data, extra)
     }
 
-    /// As [`Self::start`], with the data folder somewhere else.
+    /// As [`Self::start`], with the data directory somewhere else.
     pub(crate) fn start_on(data: &Path) -> Self {
         Self::start_in(tempfile::tempdir().unwrap(), data, |_, _| String::new())
     }
@@ -69,7 +69,7 @@ impl Single {
         single
     }
 
-    /// Kills it, and starts it again on another data folder.
+    /// Kills it, and starts it again on another data directory.
     pub(crate) fn restart_on(&mut self, data: &Path) {
         self.control.kill();
         data.clone_into(&mut self.data);

@@ -5,7 +5,7 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// Size under a folder that is in use already.
+/// Size under a directory that is in use already.
 const SIZE: &str = "256m";
 /// What takes up the room.
 const BALLAST: &str = "ballast";
@@ -17,7 +17,7 @@ pub(crate) struct SmallDisk {
 }
 
 impl SmallDisk {
-    /// A disk of this size (as `mount` takes it) at a folder, made when absent.
+    /// A disk of this size (as `mount` takes it) at a directory, made when absent.
     ///
     /// # Errors
     /// In words, when this machine lets the test have none.
@@ -30,7 +30,7 @@ impl SmallDisk {
         Ok(Self { folder: folder.to_owned(), mounted: true })
     }
 
-    /// Replaces a folder by a small disk with the same files.
+    /// Replaces a directory by a small disk with the same files.
     pub(crate) fn under(folder: &Path) -> Self {
         let aside = folder.with_extension("aside");
         std::fs::rename(folder, &aside).unwrap();
@@ -60,7 +60,7 @@ impl SmallDisk {
         std::fs::remove_file(self.folder.join(BALLAST)).unwrap();
     }
 
-    /// Moves the files back to where the folder was.
+    /// Moves the files back to where the directory was.
     pub(crate) fn move_out(mut self) {
         let aside = self.folder.with_extension("aside");
         copy(&self.folder, &aside);

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 
 const IDLE: &str = "#!/bin/sh\necho \"socket $LONGSHORE_SOCKET\"\nexec sleep 600\n";
 
-/// A worker with this data folder.
+/// A worker with this data directory.
 fn site(single: &Single, data: &Path) -> Process {
     let (mut site, config) = (worker(single, "site", &single.wss(), ""), single.dir.path().join("site.toml"));
     let (text, usual) = (fs::read_to_string(&config).unwrap(), single.dir.path().join("site").display().to_string());
@@ -23,7 +23,7 @@ fn site(single: &Single, data: &Path) -> Process {
     site
 }
 
-/// Starts an app, and gives the path of its socket within the data folder.
+/// Starts an app, and gives the path of its socket within the data directory.
 fn start(single: &Single, data: &Path, app: &str) -> PathBuf {
     let (cli, folder) = (single.cli(), single.dir.path().join(app));
     apps::write(&folder, app, IDLE);

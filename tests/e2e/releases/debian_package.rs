@@ -5,11 +5,11 @@ use longshore_testkit::{has_programs, has_root, skip};
 use std::path::Path;
 use std::process::{Command, Output};
 
-/// Makes an overlay of the whole file system in the folder `$1`, which disappears with the process, and runs the script `$2` in it.
+/// Makes an overlay of the whole file system in the directory `$1`, which disappears with the process, and runs the script `$2` in it.
 const INSIDE: &str = r#"
 mount --make-rprivate / && mount -t tmpfs tmpfs "$1" && mkdir "$1/upper" "$1/work" "$1/root" &&
 mount -t overlay overlay -o "lowerdir=/,upperdir=$1/upper,workdir=$1/work" "$1/root" || exit 99
-for folder in proc dev; do mount --rbind /$folder "$1/root/$folder"; done
+for directory in proc dev; do mount --rbind /$folder "$1/root/$folder"; done
 mount -t tmpfs tmpfs "$1/root/run"
 cp "$3" "$1/root/run/longshore.deb" && exec chroot "$1/root" /bin/sh -exc "$2"
 "#;

@@ -1,4 +1,4 @@
-//! Today's binary on the folders, configuration and snapshots that the real 650837d wrote.
+//! Today's binary on the directories, configuration and snapshots that the real 650837d wrote.
 
 use crate::harness::cluster::Subnet;
 use crate::harness::process::{BINARY, Cli, Process, TaskReaper, stderr, wait_for};

@@ -164,7 +164,7 @@ fn add_tunnelled_worker(cluster: &mut Cluster) -> String {
     }
 }
 
-/// A folder in place of its temporary file keeps a control node from storing the key.
+/// A directory in place of its temporary file keeps a control node from storing the key.
 fn put_when_a_majority_has_the_key(cluster: &Cluster, value: &str) {
     let blockers = [2, 3].map(|number| cluster.dir.path().join(format!("control-{number}/secret.key.tmp")));
     blockers.iter().for_each(|path| fs::create_dir(path).unwrap());

@@ -60,7 +60,7 @@ fn a_node_that_finds_damage_while_running_joins_again() {
     cluster.wait_voters();
 }
 
-/// Flips a bit after `mark` in the log of this data folder; the name of the file.
+/// Flips a bit after `mark` in the log of this data directory; the name of the file.
 fn spoil(folder: &Path, mark: &[u8]) -> String {
     let mut segments: Vec<PathBuf> =
         std::fs::read_dir(folder.join("log")).unwrap().map(|item| item.unwrap().path()).collect();

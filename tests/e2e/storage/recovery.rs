@@ -32,7 +32,7 @@ fn worker_ids(cluster: &Cluster) -> Vec<String> {
     ids
 }
 
-/// Starts all control nodes on their data folders, and waits until the cluster is as before.
+/// Starts all control nodes on their data directories, and waits until the cluster is as before.
 fn come_back(cluster: &mut Cluster, ids: &[String]) {
     for control in &mut cluster.controls {
         control.start(&[]);
@@ -100,7 +100,7 @@ fn a_lost_quorum_is_recovered() {
     let kept = cluster.cli(0).json(&["kv", "get", "keep/7"]);
     let folder = data(&cluster, 1);
     let running = offline(&["recover", "--data", text(&folder)]);
-    assert!(stderr(&running).contains("another process uses this data folder"), "{}", stderr(&running));
+    assert!(stderr(&running).contains("another process uses this data directory"), "{}", stderr(&running));
 
     // A read index first, so that the one that stays has applied all of it.
     cluster.cli(0).text(&["kv", "get", "keep/19"]);
@@ -123,7 +123,7 @@ fn a_lost_quorum_is_recovered() {
 
     // The two others come back with their old data, and must not outvote the recovered node.
     cluster.controls.iter_mut().for_each(|control| control.start(&[]));
-    cluster.controls[1].wait_log(&["from before the cluster was recovered", "empty its data folder"]);
+    cluster.controls[1].wait_log(&["from before the cluster was recovered", "empty its data directory"]);
     assert_eq!(cluster.cli(0).json(&["cluster", "status"])["members"].as_array().unwrap().len(), 1);
     cluster.controls.iter_mut().for_each(|control| control.kill());
     for number in [2, 3] {
@@ -161,10 +161,10 @@ fn snapshots_are_saved_regularly() {
     let first = files()[0].clone();
     wait_for("the first one to be pruned", || if first.exists() { Err(format!("{:?}", files())) } else { Ok(()) });
 
-    // The folder becomes a file: nothing can be saved, and everybody is told.
+    // The directory becomes a file: nothing can be saved, and everybody is told.
     let aside = cluster.dir.path().join("aside");
     std::fs::rename(&folder, &aside).unwrap();
-    wait_for("the folder to be a file", || {
+    wait_for("the directory to be a file", || {
         std::fs::write(&folder, "in the way").map_err(|error| {
             drop(std::fs::remove_dir_all(&folder));
             error.to_string()

@@ -1,4 +1,4 @@
-//! Apps in Troy, from the folder to the cluster. `cargo test --workspace` builds `longshore-flow` beside `longshore`.
+//! Apps in Troy, from the directory to the cluster. `cargo test --workspace` builds `longshore-flow` beside `longshore`.
 
 use crate::harness::cluster::{Cluster, Reach};
 use crate::harness::process::{BINARY, Cli, PATIENCE, stderr, wait_for};

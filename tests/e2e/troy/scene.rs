@@ -81,7 +81,7 @@ pub(super) fn wait_tasks(cli: &Cli, instance: &str, wanted: impl Fn(&[Value]) ->
     })
 }
 
-/// Kills the tasks of the worker with this data folder.
+/// Kills the tasks of the worker with this data directory.
 pub(super) fn kill_tasks(data: &Path) {
     let mut killed = 0;
     for process in fs::read_dir("/proc").unwrap().flatten() {

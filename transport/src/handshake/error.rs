@@ -86,7 +86,7 @@ pub enum HandshakeError {
     #[error("the other side belongs to another cluster with the same name '{0}' (the cluster ids differ)")]
     ClusterId(String),
     /// The server has this node's id.
-    #[error("the other side has this node's own id {0}: the address leads back here, or a data folder was copied")]
+    #[error("the other side has this node's own id {0}: the address leads back here, or a data directory was copied")]
     OwnNode(NodeId),
     /// The server asks for a key derivation that is too weak or too expensive.
     #[error(

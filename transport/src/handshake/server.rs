@@ -132,7 +132,7 @@ fn check_hello(me: &Identity, hello: &Hello, info: &LinkInfo) -> Result<(), Hand
     }
     if hello.node == me.node {
         let message = format!(
-            "node id {} is this control node's own: the address leads back to it, or its data folder was copied",
+            "node id {} is this control node's own: the address leads back to it, or its data directory was copied",
             hello.node
         );
         return refused(RejectCode::SelfDialled, message);

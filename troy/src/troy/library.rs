@@ -15,14 +15,14 @@ use tremor_script::path::ModulePath;
 const STANDARD: &[(&str, &str)] = include!(concat!(env!("OUT_DIR"), "/library.rs"));
 const CLUSTER: &str = "## The worker's short id; 0 outside a cluster.\nintrinsic fn node_id() as cluster::node_id;\n";
 
-/// The main file, and the user's folders with modules.
+/// The main file, and the user's directories with modules.
 static LOADED: OnceLock<(PathBuf, Vec<PathBuf>)> = OnceLock::new();
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Modules {
-    /// Only the file's folder.
+    /// Only the file's directory.
     Archive,
-    /// The file's folder, then `TREMOR_PATH`, then the standard library in this program.
+    /// The file's directory, then `TREMOR_PATH`, then the standard library in this program.
     Machine,
 }
 
@@ -45,7 +45,8 @@ impl Source {
         let (mut copies, mut standard) = (None, None);
         if modules == Modules::Machine {
             folders.extend(env::split_paths(&env::var_os("TREMOR_PATH").unwrap_or_default()).filter(|it| it.is_dir()));
-            standard = Some(unpack().context("cannot unpack the standard library; set TMPDIR to a writable folder")?);
+            standard =
+                Some(unpack().context("cannot unpack the standard library; set TMPDIR to a writable directory")?);
             copies = Some(clean_copies(&text, &folders).context("cannot copy modules into TMPDIR")?);
         }
         let all = copies
@@ -61,7 +62,7 @@ impl Source {
         Ok(Self { text, path: ModulePath { mounts }, own: own.to_owned(), cleaned, _temporary: [copies, standard] })
     }
 
-    /// The sources that an archive cannot take from the file's own folder as they are: path in an archive, and text.
+    /// The sources that an archive cannot take from the file's own directory as they are: path in an archive, and text.
     pub(crate) fn libraries(&self) -> Result<BTreeMap<PathBuf, &str>> {
         let mut libraries = BTreeMap::from_iter(self.cleaned.clone().map(|name| (name, self.text.as_str())));
         for module in MODULES.read().unwrap_or_else(PoisonError::into_inner).modules() {
@@ -77,7 +78,7 @@ impl Source {
     }
 }
 
-/// The parser reads modules itself, so those that need cleaning are copied into a folder that it searches first.
+/// The parser reads modules itself, so those that need cleaning are copied into a directory that it searches first.
 fn clean_copies(main: &str, folders: &[PathBuf]) -> io::Result<TempDir> {
     let folder = TempDir::with_prefix("longshore-modules-")?;
     for (name, text) in text::modules(main, folders).into_iter().filter(|(_, text)| text.differs) {
@@ -111,7 +112,7 @@ pub(super) fn file_of(index: Index) -> Option<PathBuf> {
     folders.iter().find_map(|folder| find(folder, text, &loaded, MAX_DEPTH)).or_else(standard)
 }
 
-/// Looks only at files and folders whose names occur in the `loaded` sources.
+/// Looks only at files and directories whose names occur in the `loaded` sources.
 fn find(folder: &Path, text: &str, loaded: &str, depth: usize) -> Option<PathBuf> {
     let is_named = |path: &PathBuf| path.file_stem().is_some_and(|stem| loaded.contains(&*stem.to_string_lossy()));
     fs::read_dir(folder).ok()?.flatten().map(|entry| entry.path()).filter(is_named).find_map(|path| {

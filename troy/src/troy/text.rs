@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 const EXTENSIONS: [&str; 3] = ["tremor", "trickle", "troy"];
-/// Ends the search for modules in folders that link to themselves.
+/// Ends the search for modules in directories that link to themselves.
 pub(super) const MAX_DEPTH: usize = 8;
 
 /// The content of a source file, as the parser needs it.
@@ -29,7 +29,7 @@ pub(super) fn read(file: &Path) -> io::Result<Text> {
     Ok(Text { differs: clean.as_bytes() != bytes, clean })
 }
 
-/// The modules in `folders` that `main` may use, directly or not, by their relative paths. The first folder wins.
+/// The modules in `folders` that `main` may use, directly or not, by their relative paths. The first directory wins.
 pub(super) fn modules(main: &str, folders: &[PathBuf]) -> BTreeMap<PathBuf, Text> {
     let (mut found, mut users) = (BTreeMap::new(), vec![main.to_owned()]);
     while let Some(user) = users.pop() {

@@ -1,4 +1,4 @@
-//! The program under test, in a folder of its own.
+//! The program under test, in a directory of its own.
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;

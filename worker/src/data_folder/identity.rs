@@ -31,7 +31,7 @@ impl DataFolder {
     }
 }
 
-/// The id of the worker that uses this data folder, if it has one.
+/// The id of the worker that uses this data directory, if it has one.
 pub fn stored_node_id(data_dir: &Path) -> Option<NodeId> {
     // Operators delete the file to make a cloned machine a new worker, so the copy only replaces a damaged one.
     let path = Some(data_dir.join(NODE_ID)).filter(|path| !matches!(path.try_exists(), Ok(false)))?;

@@ -203,7 +203,7 @@ impl Secrets {
     }
 }
 
-/// The secrets that the worker of this data folder has made for its credential, newest first.
+/// The secrets that the worker of this data directory has made for its credential, newest first.
 pub fn own_secrets(data_dir: &Path, credential: &str) -> Vec<Secret> {
     read(&data_dir.join("secrets"), credential).into_iter().map(|(_, secret)| secret).collect()
 }

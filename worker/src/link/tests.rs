@@ -253,7 +253,7 @@ async fn a_replaced_owner_is_refused_also_after_a_restart() {
     stop(&worker).await;
 }
 
-/// Starts a worker in the folder of one that was just dropped.
+/// Starts a worker in the directory of one that was just dropped.
 async fn eventually_started(dir: &std::path::Path, control: &Fake) -> Worker {
     for _ in 0..200 {
         match Worker::start(options(dir, &[control])).await {
@@ -262,7 +262,7 @@ async fn eventually_started(dir: &std::path::Path, control: &Fake) -> Worker {
             Err(error) => panic!("{error}"),
         }
     }
-    panic!("the data folder is never let go of");
+    panic!("the data directory is never let go of");
 }
 
 #[tokio::test]

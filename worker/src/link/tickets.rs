@@ -18,7 +18,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 /// Enough for the configured secret and those that the worker has made.
 const KEPT: usize = 4;
 
-/// The tickets in a worker's data folder, by the fingerprints of their secrets.
+/// The tickets in a worker's data directory, by the fingerprints of their secrets.
 #[derive(Debug)]
 pub struct Tickets {
     file: PathBuf,

@@ -1,4 +1,4 @@
-//! Writes files for callers, and sends them files, within the folders that the configuration allows.
+//! Writes files for callers, and sends them files, within the directories that the configuration allows.
 //!
 //! ```text
 //! FOLDER/.longshore-ID   arrives; removed when anything fails
@@ -148,7 +148,7 @@ impl Files {
 struct Unfinished {
     place: Place,
     name: String,
-    /// The link in the data folder.
+    /// The link in the data directory.
     link: PathBuf,
     /// None while another job writes the same file.
     partial: Option<Partial>,
@@ -202,7 +202,7 @@ impl Unfinished {
         renameat(folder, &self.name, folder, name).map_err(|error| folders.failed(path, error))?;
         let opened = openat(folder, ".", OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty());
         match opened.and_then(rustix::fs::fsync) {
-            // A folder that may not be read cannot be synced.
+            // A directory that may not be read cannot be synced.
             Ok(()) | Err(Errno::ACCESS) => Ok(()),
             Err(error) => {
                 let message = format!("{} is written, but may not survive a power cut: {error}", path.display());

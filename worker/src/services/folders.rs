@@ -1,6 +1,6 @@
-//! The folders in which callers may read and write files: `worker.files`. No path leads out of them.
+//! The directories in which callers may read and write files: `worker.files`. No path leads out of them.
 //!
-//! A path is followed name by name, each from the folder before it, and never through a symbolic link. So nobody can change the way
+//! A path is followed name by name, each from the directory before it, and never through a symbolic link. So nobody can change the way
 //! between a check and its use.
 
 use longshore_wire::{Code, Failure};
@@ -10,7 +10,7 @@ use rustix::io::Errno;
 use std::ffi::{OsStr, OsString};
 use std::path::{Component, Path, PathBuf};
 
-/// Opens a folder as a place, which needs no permission to read it.
+/// Opens a directory as a place, which needs no permission to read it.
 const FOLDER: OFlags = OFlags::PATH.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
 
 /// What the configuration allows.
@@ -31,17 +31,17 @@ pub(super) struct Place {
 }
 
 impl Folders {
-    /// Finds the place of a file. A relative path begins in the first allowed folder; in a path that is a folder, the file is called
+    /// Finds the place of a file. A relative path begins in the first allowed directory; in a path that is a directory, the file is called
     /// `name`. Blocks.
     ///
     /// # Errors
-    /// [`Code::Forbidden`] outside of the allowed folders, [`Code::NotFound`] when a folder does not exist, [`Code::Invalid`] when the
+    /// [`Code::Forbidden`] outside of the allowed directories, [`Code::NotFound`] when a directory does not exist, [`Code::Invalid`] when the
     /// path is that of something else.
     pub(super) fn place(&self, path: &str, name: &str) -> Result<Place, Failure> {
         let first = self.allowed.first().ok_or_else(|| self.forbidden(Path::new(path)))?;
         let whole = first.join(path);
         let around = self.allowed.iter().filter(|folder| whole.starts_with(folder));
-        // One allowed folder may lie in another.
+        // One allowed directory may lie in another.
         let root = around.max_by_key(|folder| folder.components().count()).ok_or_else(|| self.forbidden(&whole))?;
         let mut at = root.clone();
         let mut folder =
@@ -60,7 +60,7 @@ impl Folders {
             }
         }
         if name.is_empty() || name.contains('/') || [".", ".."].contains(&name) {
-            return Err(Failure::new(Code::Invalid, format!("{} is a folder; name a file", at.display())));
+            return Err(Failure::new(Code::Invalid, format!("{} is a directory; name a file", at.display())));
         }
         at.push(name);
         self.file(folder, OsStr::new(name), at)
@@ -76,8 +76,8 @@ impl Folders {
         let what = match kind {
             FileType::RegularFile => return Ok(Place { folder, name: name.to_owned(), path }),
             FileType::Symlink => "a symbolic link, which is not followed; name the file itself",
-            FileType::Directory => "a folder",
-            _ => "neither a file nor a folder",
+            FileType::Directory => "a directory",
+            _ => "neither a file nor a directory",
         };
         Err(Failure::new(Code::Invalid, format!("{} on worker '{}' is {what}", path.display(), self.worker)))
     }
@@ -85,7 +85,8 @@ impl Folders {
     fn forbidden(&self, path: &Path) -> Failure {
         let folder = path.parent().filter(|parent| parent.is_absolute()).unwrap_or_else(|| Path::new("/srv/data"));
         let mut folders: Vec<String> = self.allowed.iter().map(|folder| folder.display().to_string()).collect();
-        let allowed = if folders.is_empty() { "no folder".to_owned() } else { format!("only {}", folders.join(", ")) };
+        let allowed =
+            if folders.is_empty() { "no directory".to_owned() } else { format!("only {}", folders.join(", ")) };
         folders.push(folder.display().to_string());
         let message = format!(
             "worker '{}' allows {allowed} for files; in the configuration file on that machine, set `files = {folders:?}` below [worker], and restart the worker",
@@ -99,7 +100,7 @@ impl Folders {
         let (code, why) = match error {
             Errno::NOENT => (Code::NotFound, "it does not exist".to_owned()),
             Errno::NOTDIR | Errno::LOOP => {
-                (Code::Invalid, "it is not a folder, or a symbolic link, which is not followed".to_owned())
+                (Code::Invalid, "it is not a directory, or a symbolic link, which is not followed".to_owned())
             }
             Errno::ACCESS | Errno::PERM => {
                 let user = rustix::process::geteuid().as_raw();

@@ -33,7 +33,7 @@ pub(crate) struct Machine {
 }
 
 impl Machine {
-    /// A worker of this release, with its data folder.
+    /// A worker of this release, with its data directory.
     pub(crate) fn new(data: PathBuf, release: String) -> Self {
         Self { data, release, asking: Arc::default() }
     }

@@ -1,4 +1,4 @@
-//! The folder of the app sockets: in the data folder, unless that makes their paths too long.
+//! The directory of the app sockets: in the data directory, unless that makes their paths too long.
 
 use crate::data_folder::{make_passable, make_private};
 use longshore_wire::TaskId;
@@ -14,15 +14,15 @@ const MAX_PATH: usize = 107;
 /// Hexadecimal digits of a socket's name: enough that no two tasks of a worker get the same.
 const NAME_DIGITS: usize = 12;
 
-/// The folder of all app sockets of a worker.
+/// The directory of all app sockets of a worker.
 #[derive(Debug, Clone)]
 pub(crate) struct SocketFolder {
     folder: PathBuf,
 }
 
 impl SocketFolder {
-    /// `s` in the data folder; if that is too long for a socket's path, a folder for this worker in `/run` or the temporary
-    /// folder. The same at every start, since running tasks know their socket's path.
+    /// `s` in the data directory; if that is too long for a socket's path, a directory for this worker in `/run` or the temporary
+    /// directory. The same at every start, since running tasks know their socket's path.
     pub(crate) fn choose(data: &Path) -> io::Result<Self> {
         let near = data.join("s");
         if fits(&near) {
@@ -31,7 +31,7 @@ impl SocketFolder {
         }
         let name = format!("longshore-{}", short(data.as_os_str().as_bytes()));
         let candidates = [PathBuf::from("/run"), std::env::temp_dir(), PathBuf::from("/tmp")];
-        let mut refused = io::Error::other("every folder for the app sockets is too long for a socket's path");
+        let mut refused = io::Error::other("every directory for the app sockets is too long for a socket's path");
         for folder in candidates.into_iter().map(|parent| parent.join(&name)).filter(|folder| fits(folder)) {
             match make_private(&folder).and_then(|()| check_ours(&folder)) {
                 Ok(()) => return Ok(Self { folder }),
@@ -41,7 +41,7 @@ impl SocketFolder {
         Err(refused)
     }
 
-    /// A task's socket. It has a folder of its own, which a container can mount: each start of the worker makes a new socket.
+    /// A task's socket. It has a directory of its own, which a container can mount: each start of the worker makes a new socket.
     pub(crate) fn path_of(&self, task: &TaskId) -> PathBuf {
         self.folder_of(task).join("app.sock")
     }
@@ -70,7 +70,7 @@ fn fits(folder: &Path) -> bool {
     folder.as_os_str().len() + "/".len() + NAME_DIGITS + "/app.sock".len() <= MAX_PATH
 }
 
-/// Refuses a folder of another user, who could listen to the tasks.
+/// Refuses a directory of another user, who could listen to the tasks.
 fn check_ours(folder: &Path) -> io::Result<()> {
     let found = fs::symlink_metadata(folder)?;
     if !found.is_dir() || found.uid() != rustix::process::getuid().as_raw() {

@@ -1,6 +1,6 @@
-//! The archives that this worker holds, unpacked, each in a folder named by its digest.
+//! The archives that this worker holds, unpacked, each in a directory named by its digest.
 //!
-//! No folder gets a digest's name before all of the archive is verified, and it is checked again before a program starts from it.
+//! No directory gets a digest's name before all of the archive is verified, and it is checked again before a program starts from it.
 //! A damaged one no longer counts as held, so the owner orders it again. The janitor removes those that are not used.
 
 mod fetch;
@@ -40,13 +40,13 @@ struct Notes {
     used: BTreeMap<Digest, Instant>,
     /// When each was last hashed.
     verified: BTreeMap<Digest, (Fingerprint, Instant)>,
-    /// Those in whose folders tasks run.
+    /// Those in whose directories tasks run.
     running: BTreeSet<Digest>,
     fetches: BTreeMap<Digest, fetch::Outcome>,
 }
 
 impl Archives {
-    /// Lists the folder, and removes what an earlier run has left unfinished there.
+    /// Lists the directory, and removes what an earlier run has left unfinished there.
     pub(crate) async fn start(
         folder: PathBuf,
         downloader: Downloader,

@@ -1,4 +1,4 @@
-//! The data folders of apps. One belongs to an app and an instance, and follows the instance when its task gets another name.
+//! The data directories of apps. One belongs to an app and an instance, and follows the instance when its task gets another name.
 //!
 //! ```text
 //! tasks/db-3/data/APP ── new short id ──▶ tasks/db-7/data/APP ◀── data restore ── aside/db-ID/data/APP
@@ -37,13 +37,13 @@ pub(super) fn owner(spec: &TaskSpec) -> Owner {
     (spec.app.clone(), instance_of(spec.task.as_str()).to_owned())
 }
 
-/// All data folders of a worker.
+/// All data directories of a worker.
 pub(crate) struct DataStore {
     folder: DataFolder,
     users: Users,
     /// The owners that have a task. The actor adds one before it calls [`DataStore::prepare`].
     pub(super) in_use: watch::Sender<BTreeSet<Owner>>,
-    /// Held from looking at folders until they are renamed.
+    /// Held from looking at directories until they are renamed.
     lock: Mutex<()>,
 }
 
@@ -52,7 +52,7 @@ impl DataStore {
         Self { folder, users, in_use: watch::Sender::default(), lock: Mutex::default() }
     }
 
-    /// Puts the instance's data into the task's folder, or creates an empty one. No other task of the instance may be running.
+    /// Puts the instance's data into the task's directory, or creates an empty one. No other task of the instance may be running.
     /// Returns the app's user.
     pub(super) fn prepare(&self, spec: &TaskSpec) -> io::Result<Option<User>> {
         let _lock = self.lock();
@@ -80,7 +80,7 @@ impl DataStore {
         Ok(user)
     }
 
-    /// Which of an instance's folders its task gets. Sets aside those of a removed app, and those that release 0.1.0 has left
+    /// Which of an instance's directories its task gets. Sets aside those of a removed app, and those that release 0.1.0 has left
     /// under other short ids.
     fn select(&self, own: &Entry, found: Vec<Entry>, app_removed: u64) -> io::Result<Option<Entry>> {
         let (mut current, mut fallbacks) = (Vec::new(), Vec::new());
@@ -113,7 +113,7 @@ impl DataStore {
         Ok(self.scan(None)?.into_iter().filter(|entry| !self.is_used(entry)).map(|entry| entry.app).collect())
     }
 
-    /// Sets aside or deletes the data of removed apps. Returns the task folders that it was in.
+    /// Sets aside or deletes the data of removed apps. Returns the task directories that it was in.
     pub(super) fn apply(&self, removals: &[Removal]) -> io::Result<BTreeSet<PathBuf>> {
         let _lock = self.lock();
         let (mut emptied, mut result) = (BTreeSet::new(), Ok(()));
@@ -162,7 +162,7 @@ impl DataStore {
         Ok(())
     }
 
-    /// What a timer may delete of a stopped task's folder: all of it, or else its log and the data that is not kept.
+    /// What a timer may delete of a stopped task's directory: all of it, or else its log and the data that is not kept.
     pub(super) fn disposable(&self, holder: &Path) -> io::Result<Vec<PathBuf>> {
         let (mut parts, mut is_needed) = (Vec::new(), name(holder) == request::FOLDER);
         for entry in Entry::all_in(holder)? {
@@ -211,7 +211,7 @@ impl DataStore {
         Ok(())
     }
 
-    /// The folders of one instance, or of all.
+    /// The directories of one instance, or of all.
     fn scan(&self, instance: Option<&str>) -> io::Result<Vec<Entry>> {
         let mut holders = [children(&self.folder.tasks())?, children(&self.folder.aside())?].concat();
         holders.retain(|holder| instance.is_none_or(|instance| instance_of(name(holder)) == instance));

@@ -50,7 +50,7 @@ impl Engine {
     /// The engine, if this user can connect to it.
     pub(super) fn find() -> Option<Self> {
         let named = std::env::var("DOCKER_HOST").ok().filter(|host| !host.is_empty());
-        // An engine on another machine could not mount the task's folders.
+        // An engine on another machine could not mount the task's directories.
         let socket = named.as_deref().map_or(Some(SOCKET), |host| host.strip_prefix("unix://"))?;
         Some(Self { socket: socket.to_owned() }).filter(Self::is_there)
     }
@@ -77,7 +77,7 @@ impl Engine {
         }
     }
 
-    /// Removes what the worker with this folder of archives has left: ended containers, and images whose archives are gone.
+    /// Removes what the worker with this directory of archives has left: ended containers, and images whose archives are gone.
     pub(super) async fn sweep(&self, archives: &Path) -> Result<(), Error> {
         let docker = self.client()?;
         let filters = HashMap::from([

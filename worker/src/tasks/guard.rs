@@ -48,7 +48,7 @@ const EXEC: &str = "guard-exec";
 const LAUNCH: &str = "guard-launch";
 const RENDER: &str = "guard-render";
 pub(super) const REMOVE_CONTAINER: &str = "guard-remove-container";
-/// Files in the task's folder.
+/// Files in the task's directory.
 const PLAN: &str = "run.json";
 const STATUS: &str = "guard.json";
 /// The variable that marks all processes of one run with [`Plan::id`].

@@ -27,7 +27,7 @@ const ARCHIVE_BYTES: u64 = 1 << 30;
 const ASK_EVERY: Duration = Duration::from_secs(40);
 /// The same on a metered line.
 const ASK_METERED: Duration = Duration::from_secs(600);
-/// How often ages and sizes are checked, which reads many folders.
+/// How often ages and sizes are checked, which reads many directories.
 const MEASURE_EVERY: Duration = Duration::from_secs(600);
 /// A container engine that hangs must not keep files from being removed.
 const ENGINE_WAIT: Duration = Duration::from_secs(15);
@@ -122,11 +122,11 @@ fn entries(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
 
 fn measure(context: &Context) -> Garbage {
     if let Err(error) = context.data.refresh() {
-        tracing::warn!(%error, "the times of kept data folders cannot be updated");
+        tracing::warn!(%error, "the times of kept data directories cannot be updated");
     }
     let age = |path: &Path| path.symlink_metadata().ok()?.modified().ok()?.elapsed().ok();
     let stopped = entries(&context.folder.tasks()).filter(|path| path.is_dir() && !path.join(record::NAME).exists());
-    // The folder's own time says nothing once it was refreshed.
+    // The directory's own time says nothing once it was refreshed.
     let idle = |path: &Path| ["stopped.json", "guard.json"].iter().filter_map(|file| age(&path.join(file))).min();
     let folders = stopped.filter_map(|path| Some((idle(&path).or_else(|| age(&path))?, path))).collect();
     let disposable = |path: &PathBuf| context.data.disposable(path).iter().flatten().map(|part| size(part)).sum();
@@ -166,7 +166,7 @@ fn remove(path: &Path) -> io::Result<()> {
         return fs::remove_file(path);
     }
     if rustix::process::geteuid().is_root() {
-        // Changes no modes on its way, so the app's user cannot lead it out of the folder with a link.
+        // Changes no modes on its way, so the app's user cannot lead it out of the directory with a link.
         // In a process of its own: a very deep tree would use up this one's open files.
         let output = std::process::Command::new("rm").arg("-rf").arg(path).output()?;
         return output
@@ -175,7 +175,7 @@ fn remove(path: &Path) -> io::Result<()> {
             .then_some(())
             .ok_or_else(|| io::Error::other(String::from_utf8_lossy(&output.stderr)));
     }
-    // Plain removal fails in folders that the task has made read-only.
+    // Plain removal fails in directories that the task has made read-only.
     longshore_archive::remove(path)
 }
 

@@ -10,7 +10,7 @@ use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-/// Name of the log's folder in the task's.
+/// Name of the log's directory in the task's.
 pub(super) const FOLDER: &str = "log";
 /// Most bytes of a file, and the files that are kept: 16 MiB for each task.
 const MAX_FILE: u64 = 4 * 1024 * 1024;
@@ -36,7 +36,7 @@ pub(super) struct LogWriter {
 }
 
 impl LogWriter {
-    /// For the task with this folder.
+    /// For the task with this directory.
     pub(super) fn new(task: &Path, run: u32) -> Self {
         Self { folder: task.join(FOLDER), run, file: None, lost: None }
     }

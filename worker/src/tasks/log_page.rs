@@ -14,7 +14,7 @@ struct Part {
     file: File,
 }
 
-/// The page out of the log in this folder; `None` when there is no log.
+/// The page out of the log in this directory; `None` when there is no log.
 pub(super) fn read(folder: &Path, request: &LogRequest) -> io::Result<Option<LogPage>> {
     let parts = open(folder)?;
     let (Some(first), Some(last)) = (parts.first(), parts.last()) else { return Ok(None) };

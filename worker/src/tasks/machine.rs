@@ -42,7 +42,7 @@ const STEADY: u64 = 60_000;
 pub(super) enum Action {
     /// Call [`Machine::begin`], and start a guard.
     Start,
-    /// Remove the task. Its log and its data folder stay for a while.
+    /// Remove the task. Its log and its data directory stay for a while.
     Forget,
 }
 

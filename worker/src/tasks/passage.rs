@@ -1,7 +1,7 @@
-//! A way for an app through folders that only root may enter, such as `/root`: to the data folder, and to the interpreter that
+//! A way for an app through directories that only root may enter, such as `/root`: to the data directory, and to the interpreter that
 //! its entry names.
 //!
-//! The app gets mounts of its own. There, an empty folder that all may enter covers the closed one, and holds only the way.
+//! The app gets mounts of its own. There, an empty directory that all may enter covers the closed one, and holds only the way.
 //! Nothing changes for the rest of the machine, and the mounts end with the app's last process.
 
 use rustix::fs::Mode;
@@ -16,17 +16,17 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-/// What an app needs below closed folders.
+/// What an app needs below closed directories.
 #[derive(Debug, Default, PartialEq, Eq, Clone, Serialize, Deserialize)]
 pub(crate) struct Passage {
-    /// The closed folders; of several above each other the uppermost.
+    /// The closed directories; of several above each other the uppermost.
     closed: BTreeSet<PathBuf>,
-    /// The folders and files below them that the app needs.
+    /// The directories and files below them that the app needs.
     needed: BTreeSet<PathBuf>,
 }
 
 impl Passage {
-    /// For the data folder and a program; `None` where the app can go by itself.
+    /// For the data directory and a program; `None` where the app can go by itself.
     pub(super) fn find(data: &Path, program: &Path) -> Option<Self> {
         let mut passage = Self::default();
         let runtime = (!program.starts_with(data)).then(|| program.to_owned());
@@ -84,7 +84,7 @@ pub(super) fn own_mounts() -> io::Result<()> {
     Ok(mount_change("/", MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC)?)
 }
 
-/// Whether users without special rights may not enter a folder.
+/// Whether users without special rights may not enter a directory.
 fn is_closed(folder: &Path) -> bool {
     fs::metadata(folder).is_ok_and(|folder| folder.permissions().mode() & 0o001 == 0)
 }
@@ -98,7 +98,7 @@ fn installations(program: &Path) -> Vec<PathBuf> {
     [named, real].into_iter().flatten().filter_map(installation).filter(|folder| is_of_root(folder)).collect()
 }
 
-/// Whether a path leads only through folders of root. An app chooses it, and must not be able to change where it leads.
+/// Whether a path leads only through directories of root. An app chooses it, and must not be able to change where it leads.
 fn is_of_root(folder: &Path) -> bool {
     let is_own = |path: &Path| {
         path.symlink_metadata().is_ok_and(|found| found.is_dir() && [0, geteuid().as_raw()].contains(&found.uid()))

@@ -29,13 +29,13 @@ pub(super) fn content(task: &Machine) -> io::Result<Vec<u8>> {
     Ok(serde_json::to_vec_pretty(&Record { format, task: task.clone().into() })?)
 }
 
-/// Writes the file in a task's folder. It is on disk when this returns.
+/// Writes the file in a task's directory. It is on disk when this returns.
 pub(super) fn write(folder: &Path, content: &[u8]) -> io::Result<()> {
     make_private(folder)?;
     replace(&folder.join(NAME), content)
 }
 
-/// All tasks that have a folder, and their files. A damaged one is renamed and reported: it must not keep the other tasks from running.
+/// All tasks that have a directory, and their files. A damaged one is renamed and reported: it must not keep the other tasks from running.
 pub(super) fn read_all(folder: &DataFolder) -> io::Result<Vec<(TaskId, Option<Machine>)>> {
     let mut tasks = Vec::new();
     for entry in fs::read_dir(folder.tasks())? {
@@ -60,12 +60,12 @@ fn read(path: &Path, expected: &TaskId) -> io::Result<Machine> {
     let machine = Machine::from(record.task);
     let task = &machine.spec().task;
     if task != expected || !check_task_id(task) {
-        return Err(io::Error::other(format!("it belongs to task '{task}', not to its folder")));
+        return Err(io::Error::other(format!("it belongs to task '{task}', not to its directory")));
     }
     Ok(machine)
 }
 
-/// Removes the file in a task's folder, and its rendered files. The janitor removes the rest.
+/// Removes the file in a task's directory, and its rendered files. The janitor removes the rest.
 pub(super) fn forget(folder: &Path) -> io::Result<()> {
     // They may hold secrets.
     let rendered = super::render::remove(&folder.join(super::render::FOLDER));

@@ -1,6 +1,6 @@
-//! A task's templates on this worker: their inputs, and the folder of the rendered files.
+//! A task's templates on this worker: their inputs, and the directory of the rendered files.
 //!
-//! Results may hold secrets. They go to the task's environment and to that folder, and nowhere else. All functions block.
+//! Results may hold secrets. They go to the task's environment and to that directory, and nowhere else. All functions block.
 
 use super::guard::RenderJob;
 use super::spawn::SpawnError;
@@ -20,7 +20,7 @@ use std::os::unix::fs::{
 };
 use std::path::{Path, PathBuf};
 
-/// The rendered files, in the task's folder.
+/// The rendered files, in the task's directory.
 pub(super) const FOLDER: &str = "config";
 /// Only the owner reads a file: libpq and ssh refuse one that a group can read.
 const FILE_MODE: u32 = 0o400;
@@ -57,7 +57,7 @@ pub(super) fn folder(spec: &TaskSpec, context: &Context) -> PathBuf {
     context.folder.task(&spec.task).join(FOLDER)
 }
 
-/// Who gets the files, where apps have users of their own. The folders stay the worker's, so an app cannot redirect a write.
+/// Who gets the files, where apps have users of their own. The directories stay the worker's, so an app cannot redirect a write.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Reader {
     pub(super) uid: u32,

@@ -1,6 +1,6 @@
 //! Starts the programs of apps that answer one request each.
 //!
-//! They run as the app's user and find the same as its tasks, but no socket. All requests of an app share a data folder.
+//! They run as the app's user and find the same as its tasks, but no socket. All requests of an app share a data directory.
 
 use super::spawn::spawn_request;
 use super::{Message, Supervisor};
@@ -16,7 +16,7 @@ use std::time::SystemTime;
 use tokio::process::Child;
 use tokio::sync::mpsc;
 
-/// The folder of all requests beside those of the tasks. Every task has a number at the end of its name.
+/// The directory of all requests beside those of the tasks. Every task has a number at the end of its name.
 pub(super) const FOLDER: &str = "requests";
 
 /// Keeps what the app's user runs, until this is dropped. Then the supervisor ends what is left.
@@ -82,7 +82,7 @@ impl Supervisor {
                 File::open(context.folder.task_data(&spec))?.set_modified(SystemTime::now())?;
                 Ok(user)
             });
-            let user = made.map_err(|error| failed(&format!("its data folder cannot be made: {error}")))?;
+            let user = made.map_err(|error| failed(&format!("its data directory cannot be made: {error}")))?;
             let child = spawn_request(&spec, &context, user).map_err(|error| failed(&error.to_string()))?;
             Ok((child, running))
         });

@@ -115,7 +115,7 @@ impl Runtimes {
         Ok(())
     }
 
-    /// Removes what runtimes keep outside of the data folder and no longer need.
+    /// Removes what runtimes keep outside of the data directory and no longer need.
     pub(super) async fn sweep(&self, archives: &Path) {
         if let Ok(Runtime::Docker(engine, _)) = self.get("docker")
             && let Err(error) = engine.sweep(archives).await

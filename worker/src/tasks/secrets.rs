@@ -1,6 +1,6 @@
 //! The worker's copy of a task's secrets, so that the task can start while the line is down.
 //!
-//! One file in the task's folder, which only the worker's user can read. It holds the versions that the task runs or shall run with,
+//! One file in the task's directory, which only the worker's user can read. It holds the versions that the task runs or shall run with,
 //! and no others. All functions block.
 
 use crate::data_folder::{make_private, replace};

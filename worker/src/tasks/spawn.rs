@@ -67,7 +67,7 @@ pub(super) fn rendered(spec: &TaskSpec, context: &Context) -> Result<Rendered, S
     render::render(spec, context, secrets::values(&context.folder.task(&spec.task), spec)?)
 }
 
-/// The user, folder and whole environment of a task, without a program. [`Launch::prepare`] gives them to a command. Blocks.
+/// The user, directory and whole environment of a task, without a program. [`Launch::prepare`] gives them to a command. Blocks.
 pub(super) fn task_launch(spec: &TaskSpec, context: &Context, rendered: &Rendered) -> Result<Launch, SpawnError> {
     let user = context.users.find(&spec.app)?;
     let mut launch = launch(spec, context, user)?;
@@ -198,7 +198,7 @@ pub(super) fn use_entry(launch: &mut Launch, entry: &[String]) -> Result<(), Spa
 }
 
 fn passage(launch: &Launch, context: &Context) -> Option<Passage> {
-    // An installed program in a closed folder stays out of reach.
+    // An installed program in a closed directory stays out of reach.
     let program = if launch.is_installed { &launch.folder } else { &launch.program };
     launch.user.as_ref().and_then(|_| Passage::find(context.folder.root(), program))
 }

@@ -1,4 +1,4 @@
-//! `/v1/data`: the data folders on workers.
+//! `/v1/data`: the data directories on workers.
 
 use super::lines::{Streamed, done, failed, pending, stream_lines};
 use super::targets::{self, Targets};
@@ -133,7 +133,7 @@ fn location_updates(state: &State, node: NodeId, request: &DataRequest, copies: 
         present,
     };
     match request {
-        // Also if the worker had nothing: a pin outlasts an empty folder.
+        // Also if the worker had nothing: a pin outlasts an empty directory.
         DataRequest::Remove(filter) if filter.copy.is_none() => {
             let apps = state.apps_with_data(&filter.instance, node);
             let apps = apps.filter(|app| filter.app.as_ref().is_none_or(|wanted| wanted == app));

@@ -1,4 +1,4 @@
-//! `/v1/files`: PUT takes the bytes of a file, POST has workers write it into a folder.
+//! `/v1/files`: PUT takes the bytes of a file, POST has workers write it into a directory.
 
 use super::lines::{Streamed, done, failed, pending, stream_lines};
 use super::parse;

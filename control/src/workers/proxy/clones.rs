@@ -1,4 +1,4 @@
-//! The clone alarm: two processes with one node id, as when a data folder was copied.
+//! The clone alarm: two processes with one node id, as when a data directory was copied.
 //!
 //! The owner of a worker sees both. The process that is connected stays, if it answers; the other one is asked to wait, and the
 //! alarm stands until it has not come back for a while. A worker that was restarted is no clone: its older session has ended, or
@@ -41,7 +41,7 @@ impl Proxies {
             );
         }
         let reason = format!(
-            "clone: another live process at {connected} has this node id {}; if this one's data folder was copied, empty its node.data_dir, so that it becomes a node of its own",
+            "clone: another live process at {connected} has this node id {}; if this one's data directory was copied, empty its node.data_dir, so that it becomes a node of its own",
             peer.node
         );
         Some(AttachReply::Wait { retry_after_ms: RETRY_MS, reason })

@@ -215,7 +215,7 @@ impl WorkerConnection {
         state.free_space = info.disks.first().filter(|disk| disk.total > 0).map(|disk| disk.available);
     }
 
-    /// Free bytes in the worker's data folder, as it last reported.
+    /// Free bytes in the worker's data directory, as it last reported.
     pub(super) fn free_space(&self) -> Option<u64> {
         self.state().free_space
     }

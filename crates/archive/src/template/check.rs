@@ -40,7 +40,7 @@ pub(crate) fn check_names(env: &BTreeMap<String, String>, files: &BTreeMap<Strin
     env.keys().try_for_each(|name| check_variable_name(name))?;
     files.keys().chain(files.values()).try_for_each(|name| check_file_name(name))?;
     match files.keys().flat_map(|name| path::parents(name)).find(|parent| files.contains_key(*parent)) {
-        Some(parent) => Err(format!("in `files`, '{parent}' is both a file and a folder")),
+        Some(parent) => Err(format!("in `files`, '{parent}' is both a file and a directory")),
         None => Ok(()),
     }
 }

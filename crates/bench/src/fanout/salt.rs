@@ -1,6 +1,6 @@
 //! `fanout --peer salt`: real workers run a program and get a file, beside as many minions of Salt.
 //!
-//! Both run as they are installed, with one control node and one master. All minions are on this machine, so each has a folder of
+//! Both run as they are installed, with one control node and one master. All minions are on this machine, so each has a directory of
 //! its own.
 
 use super::said;
@@ -100,7 +100,7 @@ async fn timed(command: &mut Command) -> anyhow::Result<(f64, Vec<u8>)> {
 struct Salt {
     master: Node,
     minions: Vec<Node>,
-    // The last field: the processes must have ended before their folder is removed.
+    // The last field: the processes must have ended before their directory is removed.
     folder: TempDir,
 }
 
@@ -164,7 +164,7 @@ impl Salt {
     }
 }
 
-/// A master or minion with a folder of its own. It starts processes that outlive it, so it gets a process namespace, which ends
+/// A master or minion with a directory of its own. It starts processes that outlive it, so it gets a process namespace, which ends
 /// with all of them.
 fn node(folder: &Path, name: &str, config: &str, address: SocketAddr) -> anyhow::Result<Node> {
     let (program, file) = if name == "master" { ("salt-master", "master") } else { ("salt-minion", "minion") };

@@ -30,7 +30,7 @@ pub(super) struct Store {
 
 enum Nodes {
     Longshore(Box<Cluster>),
-    // The nodes must have ended before their folder is removed.
+    // The nodes must have ended before their directory is removed.
     Peer(Peer, Vec<Node>, #[expect(dead_code, reason = "removed when dropped")] TempDir),
 }
 

@@ -1,4 +1,4 @@
-//! Control folders and snapshots.
+//! Control directories and snapshots.
 
 use super::{dump, fixture, interrupt_everywhere, json_file, tree};
 use crate::control::open_old_log;

@@ -1,4 +1,4 @@
-//! Worker folders.
+//! Worker directories.
 
 use super::{fixture, interrupt_everywhere, json_file};
 use crate::{data_folder, list};

@@ -99,7 +99,7 @@ impl Auth {
     /// Control nodes that must not be talked to, with what to tell them.
     pub fn banned(&self) -> BTreeMap<NodeId, &'static str> {
         const REVOKED: &str = "this control node's own credential was revoked; create another one with `longshore credential create control --node`";
-        const REPLACED: &str = "this control node's data is from before the cluster was recovered; stop it, empty its data folder and start it again";
+        const REPLACED: &str = "this control node's data is from before the cluster was recovered; stop it, empty its data directory and start it again";
         let own = |each: &Credential| match each.holder {
             Some(Holder::Node(node)) if each.role == Role::Control => Some((node, each.revoked_ms.is_some())),
             _ => None,

@@ -32,7 +32,7 @@ impl Nodes {
                 return Ok(Reply::Done);
             }
             let message = format!(
-                "the cluster '{}' ({}) is founded already; a second one needs its own data folders",
+                "the cluster '{}' ({}) is founded already; a second one needs its own data directories",
                 cluster.name, cluster.id
             );
             return Err(Failure::new(Code::Conflict, message));

@@ -1,4 +1,4 @@
-//! The folder of segment files, as the log sees it: what a test puts a disk that fails in the place of.
+//! The directory of segment files, as the log sees it: what a test puts a disk that fails in the place of.
 
 use crate::durable;
 use std::fmt;
@@ -7,7 +7,7 @@ use std::io;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
-/// A folder.
+/// A directory.
 pub(super) trait Disk: fmt::Debug + Send + Sync {
     /// The names of its files.
     fn names(&self) -> io::Result<Vec<String>>;
@@ -35,7 +35,7 @@ pub(super) trait DiskFile: fmt::Debug + Send + Sync {
     fn sync(&self) -> io::Result<()>;
 }
 
-/// A folder of the file system.
+/// A directory of the file system.
 #[derive(Debug)]
 pub(super) struct Folder(PathBuf);
 

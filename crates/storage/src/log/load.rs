@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-/// What the folder holds.
+/// What the directory holds.
 pub(super) struct Loaded {
     pub(super) index: Index,
     /// Those that hold frames, and the one that is written.
@@ -34,7 +34,7 @@ struct End {
     torn: Option<usize>,
 }
 
-/// Reads the folder. Cuts off a torn frame, and removes prepared segments that are not needed.
+/// Reads the directory. Cuts off a torn frame, and removes prepared segments that are not needed.
 ///
 /// # Errors
 /// What cannot be read, is damaged, or was written by another release.

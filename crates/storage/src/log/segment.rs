@@ -84,7 +84,7 @@ pub(super) fn name(number: u64) -> String {
     format!("{number:020}{END}")
 }
 
-/// The numbers of the segments in the folder, lowest first. Removes what was never finished.
+/// The numbers of the segments in the directory, lowest first. Removes what was never finished.
 pub(super) fn list(disk: &dyn Disk, folder: &Path) -> Result<Vec<u64>, LogError> {
     let mut numbers = Vec::new();
     for found in disk.names().map_err(|error| io_fault(folder, "reading", &error))? {

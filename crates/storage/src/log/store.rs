@@ -74,7 +74,7 @@ impl Shared {
     }
 }
 
-/// Makes the folder with its first segment, unless it is there. A crash leaves no folder or a whole one.
+/// Makes the directory with its first segment, unless it is there. A crash leaves no directory or a whole one.
 fn create(path: &Path) -> Result<(), LogError> {
     if path.exists() {
         return Ok(());
@@ -89,7 +89,7 @@ fn create(path: &Path) -> Result<(), LogError> {
 }
 
 impl Log {
-    /// Opens the log in this folder, made when absent, and reads all of it once: damage shows now, not in an election.
+    /// Opens the log in this directory, made when absent, and reads all of it once: damage shows now, not in an election.
     ///
     /// # Errors
     /// When the files cannot be opened or something stored is damaged; says which.

@@ -56,7 +56,7 @@ fn open(disk: &TestDisk) -> Result<Log, LogError> {
     Log::over(Path::new("log"), disk, SMALL)
 }
 
-/// Copies the folder as it is now, while the log is open: what a killed process leaves.
+/// Copies the directory as it is now, while the log is open: what a killed process leaves.
 fn crashed_copy(path: &Path) -> PathBuf {
     let copy = path.with_extension("copy");
     std::fs::create_dir(&copy).unwrap();

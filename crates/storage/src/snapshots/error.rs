@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 /// A fault of a snapshot's file.
 #[derive(Debug, thiserror::Error)]
 pub enum SnapshotFileError {
-    /// A file or folder cannot be read or written.
+    /// A file or directory cannot be read or written.
     #[error("{}: {doing} failed: {cause}; check the disk, then start the node again", path.display())]
     Io {
         /// Which.

@@ -22,7 +22,7 @@ fn save(folder: &Path, index: u64, value: &str) -> SnapshotFile {
     Snapshots::open(folder).unwrap().save(&state, &meta).unwrap()
 }
 
-/// The value in what a start makes of a folder with these files.
+/// The value in what a start makes of a directory with these files.
 fn value_after_a_crash(files: &[(&str, &[u8])]) -> Vec<u8> {
     let folder = tempfile::tempdir().unwrap();
     for (name, bytes) in files {

@@ -38,7 +38,7 @@ pub(crate) enum Fault {
     DeafFollower,
     /// So many voters are wanted.
     Voters(usize),
-    /// A follower loses its data folder, and comes back as somebody new; who it was is removed.
+    /// A follower loses its data directory, and comes back as somebody new; who it was is removed.
     Replace,
     /// SIGKILL of all nodes.
     KillAll,

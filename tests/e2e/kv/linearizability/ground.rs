@@ -64,7 +64,7 @@ impl Ground {
         self.processes()[node].name.clone()
     }
 
-    /// A node's data folder.
+    /// A node's data directory.
     pub(crate) fn folder(&self, node: usize) -> PathBuf {
         match self {
             Self::Apart(shore) => shore.dir.path().join(self.name(node)),

@@ -78,7 +78,7 @@ impl Scene {
         Self { allowed, arriving, files, current, _dir: dir }
     }
 
-    /// What is in the allowed folder, and the notes of what arrives.
+    /// What is in the allowed directory, and the notes of what arrives.
     fn left(&self) -> usize {
         let count = |folder: &Path| fs::read_dir(folder).map_or(0, Iterator::count);
         count(&self.allowed) + count(&self.arriving)

@@ -129,5 +129,5 @@ fn in_use(filter: &DataFilter) -> Failure {
 }
 
 fn failed(error: io::Error) -> Failure {
-    Failure::unknown(Code::Internal, format!("the worker's data folders: {error}"))
+    Failure::unknown(Code::Internal, format!("the worker's data directories: {error}"))
 }

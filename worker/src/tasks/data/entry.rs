@@ -1,6 +1,6 @@
-//! One data folder on disk, `HOLDER/data/APP`, with its record `HOLDER/data-APP.json`.
+//! One data directory on disk, `HOLDER/data/APP`, with its record `HOLDER/data-APP.json`.
 //!
-//! The holder is a task's folder or one in `aside/`; both are named `INSTANCE-NUMBER`. What cannot be read is an error, never
+//! The holder is a task's directory or one in `aside/`; both are named `INSTANCE-NUMBER`. What cannot be read is an error, never
 //! "no data". All functions block.
 
 use crate::data_folder::{make_passable, replace};
@@ -13,7 +13,7 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// What is stored beside a data folder. Release 0.1.0 neither writes nor reads it.
+/// What is stored beside a data directory. Release 0.1.0 neither writes nor reads it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Record {
@@ -97,7 +97,7 @@ impl Entry {
         let damaged = Record { revision: u64::MAX, ..Record::default() };
         let stored = read(&self.record_path())?.map(|bytes| serde_json::from_slice(&bytes).unwrap_or(damaged));
         let mut record = stored.unwrap_or_default();
-        // Release 0.1.0 may have used the folder since. The plan of the last run tells.
+        // Release 0.1.0 may have used the directory since. The plan of the last run tells.
         if let Some(revision) = read(&self.holder.join("run.json"))?.and_then(|plan| self.revision_in(&plan))
             && revision > record.revision
         {
@@ -138,7 +138,7 @@ impl Entry {
         self.record().ok().and_then(|record| record.used_ms).or_else(newest).unwrap_or(0)
     }
 
-    /// Renames the folder. Its record is written first, so a crash leaves both together in one of the two places.
+    /// Renames the directory. Its record is written first, so a crash leaves both together in one of the two places.
     pub(super) fn move_to(&self, to: &Self, record: Record) -> io::Result<()> {
         let parent = to.holder.join("data");
         make_passable(&to.holder)?;
@@ -153,7 +153,7 @@ impl Entry {
         Ok(())
     }
 
-    /// After the folder has gone. A record without a folder does no harm.
+    /// After the directory has gone. A record without a directory does no harm.
     pub(super) fn remove_record(&self) {
         let _ = reserve::remove(&self.record_path());
         if self.copy().is_some() {
@@ -175,7 +175,7 @@ pub(super) fn name(path: &Path) -> &str {
     path.file_name().and_then(|name| name.to_str()).unwrap_or_default()
 }
 
-/// What a folder holds; nothing if there is no such folder.
+/// What a directory holds; nothing if there is no such directory.
 pub(super) fn children(folder: &Path) -> io::Result<Vec<PathBuf>> {
     match fs::read_dir(folder) {
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Ok(Vec::new()),

@@ -1,4 +1,4 @@
-//! The life of data folders, without processes.
+//! The life of data directories, without processes.
 
 use super::*;
 use crate::testing;

@@ -31,7 +31,7 @@ const CPU_PERIOD: i64 = 100_000;
 
 type Output = BoxStream<'static, Result<LogOutput, Error>>;
 
-/// A task's folders inside its container.
+/// A task's directories inside its container.
 pub(in crate::tasks) fn dirs() -> Dirs {
     Dirs { app: APP.into(), config: CONFIG.into(), data: DATA.into() }
 }
@@ -180,7 +180,7 @@ impl Container {
 
     fn host_config(&self, launch: &Launch) -> HostConfig {
         let path = |variable| launch.env.iter().find(|(name, _)| name == variable).map(|(_, value)| Path::new(value));
-        // The socket's folder, since a worker that starts again makes a new socket.
+        // The socket's directory, since a worker that starts again makes a new socket.
         let sockets = path("LONGSHORE_SOCKET").and_then(Path::parent);
         let mounts = [(Some(launch.folder.as_path()), APP), (path("LONGSHORE_DATA"), DATA), (sockets, SOCKETS)];
         let config = path("LONGSHORE_CONFIG").map(|config| (Some(config), CONFIG));

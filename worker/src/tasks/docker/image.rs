@@ -117,7 +117,7 @@ fn header(kind: tar::EntryType, size: u64) -> tar::Header {
     header
 }
 
-/// Removes the images that came from archives which are no longer in this folder.
+/// Removes the images that came from archives which are no longer in this directory.
 pub(super) async fn remove_unused(docker: &Docker, archives: &Path) -> Result<(), Error> {
     let (images, prefix) = (docker.list_images(None::<ListImagesOptions>).await?, prefix(archives));
     let mut result = Ok(());

@@ -2,7 +2,7 @@
 //!
 //! With version 2 it lies in the subtree that systemd delegates to the [`TasksUnit`]; without systemd, below
 //! `/sys/fs/cgroup/longshore`. Below the worker's own cgroup it would keep systemd from starting the worker again: a cgroup whose
-//! children have limits takes no process. Version 1 has no such rule, and a folder for each controller.
+//! children have limits takes no process. Version 1 has no such rule, and a directory for each controller.
 
 use super::TasksUnit;
 use longshore_wire::task::Limits;
@@ -50,7 +50,7 @@ impl Cgroup {
         Self::V1 { freezer, memory, cpu }
     }
 
-    /// The folders for processes, memory and processor time.
+    /// The directories for processes, memory and processor time.
     pub(crate) fn folders(&self) -> [&Path; 3] {
         match self {
             Self::V1 { freezer, memory, cpu } => [freezer, memory, cpu],

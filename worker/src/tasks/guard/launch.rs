@@ -82,7 +82,7 @@ impl Launch {
         self.passage.as_ref().map_or(Ok(()), Passage::open)
     }
 
-    /// Gives a command the arguments, the folder and the environment.
+    /// Gives a command the arguments, the directory and the environment.
     pub(crate) fn prepare(&self, command: &mut Command) {
         command.args(&self.args).current_dir(&self.folder).env_clear().envs(self.env.iter().cloned());
         command.envs(&self.variables.0);

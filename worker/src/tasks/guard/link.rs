@@ -30,7 +30,7 @@ const RETRY: Duration = Duration::from_millis(200);
 /// Where a task's guard is found.
 #[derive(Debug, Clone)]
 pub(crate) struct GuardLink {
-    /// The task's folder.
+    /// The task's directory.
     pub(crate) folder: PathBuf,
     pub(crate) socket: PathBuf,
 }

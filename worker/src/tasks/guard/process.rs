@@ -36,7 +36,7 @@ const LAST_OUTPUT: Duration = Duration::from_secs(2);
 /// How often a pause looks for processes that were started meanwhile.
 const PAUSE_ROUNDS: usize = 10;
 
-/// Guards the run that is planned in a task's folder. Its standard input is the socket at which it listens for the worker.
+/// Guards the run that is planned in a task's directory. Its standard input is the socket at which it listens for the worker.
 pub(super) fn run(folder: &Path) -> io::Result<()> {
     // Away from the worker's terminal: its Ctrl-C is not for tasks, and an app must not type there.
     setsid()?;

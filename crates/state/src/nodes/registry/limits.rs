@@ -57,7 +57,7 @@ impl Nodes {
             return Ok(());
         }
         let message = format!(
-            "{count} workers are registered with the credential '{credential}', and the limit is {limit}. Remove old ones with `longshore node remove`, create another credential, or raise the limit with `longshore cluster worker-limit`. Workers that start with an empty data folder each time, as containers do, should set node.ephemeral = true"
+            "{count} workers are registered with the credential '{credential}', and the limit is {limit}. Remove old ones with `longshore node remove`, create another credential, or raise the limit with `longshore cluster worker-limit`. Workers that start with an empty data directory each time, as containers do, should set node.ephemeral = true"
         );
         Err(Failure::new(Code::TooLarge, message))
     }

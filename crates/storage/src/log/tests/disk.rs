@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 const SECTOR: usize = 512;
 
-/// A folder. Clones are the same folder.
+/// A directory. Clones are the same directory.
 #[derive(Debug, Clone, Default)]
 pub(super) struct TestDisk(Arc<Mutex<Content>>);
 
