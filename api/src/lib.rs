@@ -5,6 +5,8 @@
 //!
 //! Later releases add fields and variants, so the types are `#[non_exhaustive]`: start a request from `default()` and set its fields.
 
+#![warn(missing_docs)]
+
 #[macro_use]
 pub mod route;
 #[macro_use]
