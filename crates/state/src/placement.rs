@@ -13,9 +13,9 @@ pub use unplaced::Unplaced;
 
 use crate::command::Command;
 use crate::flows::assign::{Assignment, Move};
+use crate::flows::options::{InstanceSpec, On};
 use crate::flows::record::{Instance, Wanted};
 use crate::flows::rollout::Update;
-use crate::flows::spec::{InstanceSpec, On};
 use crate::flows::tasks::Task;
 use crate::machine::State;
 use crate::nodes::key;

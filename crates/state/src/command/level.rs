@@ -3,8 +3,8 @@
 use crate::auth::tokens::{Scope, Token};
 use crate::command::Command;
 use crate::flows::assign::Assignment;
+use crate::flows::options::{InstanceSpec, UpgradeOptions};
 use crate::flows::rollout::WaveResult;
-use crate::flows::spec::{InstanceSpec, UpgradeOptions};
 use crate::nodes::record::{ControlNode, WorkerNode};
 use crate::nodes::selector::Selector;
 use longshore_wire::level::{

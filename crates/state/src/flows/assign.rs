@@ -1,8 +1,8 @@
 //! Checks and applies the placer's decisions. A plan may be old or repeated, so the rule "never twice" is kept here.
 
 use crate::flows::Flows;
+use crate::flows::options::On;
 use crate::flows::record::{Instance, Wanted};
-use crate::flows::spec::On;
 use crate::flows::tasks::{Leaving, Task};
 use crate::outcome::{At, Outcome, Reply};
 use longshore_wire::task::WantedState;

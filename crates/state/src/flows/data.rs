@@ -6,8 +6,8 @@ mod removals;
 pub(crate) use locations::{Location, Locations};
 
 use crate::flows::Flows;
+use crate::flows::options::{InstanceSpec, On, WhenLost};
 use crate::flows::record::Instance;
-use crate::flows::spec::{InstanceSpec, On, WhenLost};
 use longshore_wire::app::Flow;
 use longshore_wire::data::DataPolicy;
 use longshore_wire::level::DURABLE_WORKERS;

@@ -9,8 +9,8 @@
 //! shrink with the length of a task's lease, and each task is freed at its own. docs/decisions/0030 has the proof.
 
 use crate::flows::Flows;
+use crate::flows::options::{InstanceSpec, WhenLost};
 use crate::flows::record::Instance;
-use crate::flows::spec::{InstanceSpec, WhenLost};
 use crate::flows::tasks::Task;
 use crate::nodes::record::{Closing, Node};
 use crate::outcome::{At, Outcome, Reply};

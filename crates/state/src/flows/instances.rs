@@ -2,9 +2,9 @@
 
 use crate::flows::Flows;
 use crate::flows::apps::app_not_found;
+use crate::flows::numbered_specs::Specification;
+use crate::flows::options::{InstanceSpec, On, WhenLost};
 use crate::flows::record::{AppVersion, Instance, Wanted};
-use crate::flows::spec::{InstanceSpec, On, WhenLost};
-use crate::flows::specification::Specification;
 use crate::flows::tasks::Task;
 use crate::nodes::selector::Selector;
 use crate::outcome::{At, Outcome, Reply};

@@ -1,9 +1,9 @@
 //! The records of apps and instances.
 
+use crate::flows::numbered_specs::Specification;
+use crate::flows::options::{On, WhenLost};
 use crate::flows::rollout::{Rollout, VersionWarning};
 use crate::flows::schedules::Claims;
-use crate::flows::spec::{On, WhenLost};
-use crate::flows::specification::Specification;
 use longshore_wire::Digest;
 use longshore_wire::app::Manifest;
 use longshore_wire::lease::LeaseLength;

@@ -1,8 +1,8 @@
 //! What workers report of their tasks.
 
 use crate::flows::Flows;
+use crate::flows::options::MAX_PARTITIONS;
 use crate::flows::restore::instance_of;
-use crate::flows::spec::MAX_PARTITIONS;
 use crate::flows::tasks::Task;
 use crate::nodes::registry::stale;
 use crate::outcome::{Outcome, Reply};

@@ -9,8 +9,8 @@ mod lost_history;
 pub(crate) use adoption::instance_of;
 
 use crate::flows::Flows;
+use crate::flows::options::{On, WhenLost};
 use crate::flows::record::Wanted;
-use crate::flows::spec::{On, WhenLost};
 use crate::flows::tasks::Task;
 use crate::outcome::{Outcome, Reply};
 use longshore_wire::level::DURABLE_WORKERS;

@@ -14,8 +14,8 @@ pub use begin::Update;
 pub use verdict::VersionWarning;
 
 use crate::flows::Flows;
+use crate::flows::options::UpgradeOptions;
 use crate::flows::record::{Instance, Wanted};
-use crate::flows::spec::UpgradeOptions;
 use crate::flows::tasks::Task;
 use crate::nodes::record::Node;
 use serde::{Deserialize, Serialize};

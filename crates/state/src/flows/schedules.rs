@@ -1,8 +1,8 @@
 //! Scheduled tasks: runs that an operator asks for, and the claims that keep a tick from running twice when a task moves.
 
 use crate::flows::Flows;
+use crate::flows::options::On;
 use crate::flows::record::Wanted;
-use crate::flows::spec::On;
 use crate::flows::tasks::Task;
 use crate::outcome::{At, Outcome, Reply};
 use longshore_wire::schedule::{RunResult, Schedule, ScheduleStatus, TickClaim};

@@ -2,9 +2,9 @@
 
 use crate::auth::credentials::Holder;
 use crate::flows::Flows;
+use crate::flows::numbered_specs::Specification;
+use crate::flows::options::UpgradeOptions;
 use crate::flows::record::{Instance, Wanted};
-use crate::flows::spec::UpgradeOptions;
-use crate::flows::specification::Specification;
 use crate::flows::tasks::Task;
 use crate::nodes::record::Node;
 use crate::outcome::{At, Outcome, Reply};

@@ -3,8 +3,8 @@
 //! **Invariant:** a record keeps its place and its partitions until the process is known to have ended.
 
 use crate::flows::Flows;
+use crate::flows::options::{On, WhenLost};
 use crate::flows::record::Instance;
-use crate::flows::spec::{On, WhenLost};
 use crate::nodes::record::Node;
 use crate::outcome::{At, Outcome, Reply};
 use longshore_wire::lease::LeaseLength;

@@ -1,7 +1,7 @@
 //! Commands that tie instances and tasks to the partitions of a topic.
 
 use crate::command::Command;
-use crate::flows::spec::{InstanceSpec, On};
+use crate::flows::options::{InstanceSpec, On};
 use crate::machine::State;
 use crate::outcome::{At, Outcome};
 use crate::topics::TopicCommand;

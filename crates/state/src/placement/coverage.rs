@@ -1,7 +1,7 @@
 //! Where flows do not run: the matching workers that an instance skips, and the instances that a drain leaves short.
 
+use crate::flows::options::On;
 use crate::flows::record::{Instance, Wanted};
-use crate::flows::spec::On;
 use crate::flows::tasks::Task;
 use crate::machine::State;
 use crate::nodes::record::Node;

@@ -1,9 +1,9 @@
 //! Says why work of an instance has no task.
 
 use super::Needs;
+use crate::flows::options::On;
 use crate::flows::record::Instance;
 use crate::flows::restore::adoption_reason;
-use crate::flows::spec::On;
 use crate::flows::tasks::Task;
 use crate::machine::State;
 use crate::nodes::record::Node;

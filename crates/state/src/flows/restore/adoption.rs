@@ -4,8 +4,8 @@
 //! when confirmed tasks cover all work of the instance, or when an operator releases it.
 
 use crate::flows::Flows;
+use crate::flows::options::On;
 use crate::flows::record::{Instance, Wanted};
-use crate::flows::spec::On;
 use crate::flows::tasks::Task;
 use crate::outcome::{At, Outcome, Reply};
 use longshore_wire::task::{TaskState, TaskStatus};

@@ -2,8 +2,8 @@
 
 use super::instance_of;
 use crate::flows::Flows;
+use crate::flows::options::On;
 use crate::flows::record::Wanted;
-use crate::flows::spec::On;
 use crate::flows::tasks::Task;
 use crate::nodes::cluster::{LastRun, LostHistory};
 use longshore_wire::NodeId;

@@ -5,9 +5,9 @@
 
 use super::{Rollout, RolloutState, WaveResult};
 use crate::flows::Flows;
+use crate::flows::numbered_specs::Specification;
+use crate::flows::options::{Target, UpgradeOptions, WhenLost};
 use crate::flows::record::{App, Instance};
-use crate::flows::spec::{Target, UpgradeOptions, WhenLost};
-use crate::flows::specification::Specification;
 use crate::outcome::{At, Outcome, Reply};
 use longshore_wire::{Code, Failure};
 use serde::{Deserialize, Serialize};

@@ -5,8 +5,8 @@
 
 use super::Rollout;
 use crate::flows::Flows;
+use crate::flows::options::{On, WhenLost};
 use crate::flows::record::Instance;
-use crate::flows::spec::{On, WhenLost};
 use crate::flows::tasks::Task;
 use crate::nodes::record::Node;
 use crate::nodes::selector::Selector;

@@ -3,8 +3,8 @@
 use super::moves::Places;
 use super::{Rollout, RolloutState, WaveResult};
 use crate::flows::Flows;
+use crate::flows::options::On;
 use crate::flows::record::Instance;
-use crate::flows::spec::On;
 use crate::flows::tasks::Task;
 use crate::outcome::{At, Outcome, Reply};
 use longshore_wire::task::TaskState;

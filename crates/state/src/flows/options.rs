@@ -1,4 +1,4 @@
-//! What operators say when they start or upgrade a flow.
+//! The options with which an operator starts or upgrades an instance.
 
 use longshore_wire::lease::LeaseLength;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};

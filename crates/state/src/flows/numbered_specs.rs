@@ -5,9 +5,9 @@
 
 use crate::flows::Flows;
 use crate::flows::instances::fill_args;
+use crate::flows::options::{On, WhenLost};
 use crate::flows::record::Instance;
 use crate::flows::rollout::Rollout;
-use crate::flows::spec::{On, WhenLost};
 use crate::flows::tasks::Task;
 use longshore_wire::level::SERVICES;
 use longshore_wire::task::TaskState;
