@@ -1,4 +1,4 @@
-//! What the tests share: processes, clusters, networks, disks and clients.
+//! Shared test harness: processes, clusters, networks, disks and clients.
 
 pub(crate) mod apps;
 pub(crate) mod binaries;

@@ -1,4 +1,4 @@
-//! End to end: real processes of the built program, on loopback, with a DNS server of the test's own.
+//! End-to-end tests: real processes of the built binary on loopback addresses, with a DNS server run by the test.
 
 #![allow(clippy::unwrap_used, clippy::print_stdout, clippy::print_stderr)]
 

@@ -1,4 +1,4 @@
-//! One control node with workers `w1`, `w2`, … and an app `site`, for the tests of health checks and schedules.
+//! A fixture for health check and schedule tests: one control node, workers `w1`, `w2`, … and an app `site`.
 
 use super::{run, shown};
 use crate::harness::process::{Cli, Process, wait_for};
@@ -13,7 +13,7 @@ pub(super) struct Site {
     pub(super) workers: Vec<Process>,
     pub(super) single: Single,
     pub(super) cli: Cli,
-    /// The test and the app's user can write here. `$DIR` in scripts and manifests stands for it.
+    /// Writable by both the test and the app's user. `$DIR` in scripts and manifests expands to this directory.
     shared: TempDir,
 }
 
@@ -24,28 +24,33 @@ impl Site {
         let names = (1..=count).map(|number| format!("w{number}"));
         let mut workers: Vec<_> =
             names.clone().map(|name| workers::worker(&single, &name, &single.wss(), "")).collect();
-        workers.iter_mut().for_each(|worker| worker.start(&[]));
-        names.for_each(|name| workers::works(&single, &name));
+        for worker in &mut workers {
+            worker.start(&[]);
+        }
+        for name in names {
+            workers::works(&single, &name);
+        }
         Self { workers, cli: single.cli(), single, shared }
     }
 
-    /// Deploys a version with more lines for its flow. `$IP` stands for an address of this test.
-    pub(super) fn deploy(&self, script: &str, more: &str) {
-        let (dir, ip) = (self.shared.path().to_str().unwrap(), self.single.subnet.host(70).to_string());
-        let fill = |text: &str| text.replace("$DIR", dir).replace("$IP", &ip);
-        let folder = self.single.dir.path().join("app");
-        drop(fs::remove_dir_all(&folder));
-        apps::write(&folder, "site", &fill(script));
-        let manifest = folder.join("app.toml");
-        fs::write(&manifest, fs::read_to_string(&manifest).unwrap() + &fill(more)).unwrap();
-        self.cli.text(&["app", "deploy", folder.to_str().unwrap()]);
+    /// Deploys a version with `more` appended to its flow's section. `$IP` expands to an address in this test's subnet.
+    pub(super) fn deploy(&self, script: &str, extra_manifest: &str) {
+        let shared_path = self.shared.path().to_str().unwrap();
+        let ip = self.single.subnet.host(70).to_string();
+        let expand = |text: &str| text.replace("$DIR", shared_path).replace("$IP", &ip);
+        let app_dir = self.single.dir.path().join("app");
+        drop(fs::remove_dir_all(&app_dir));
+        apps::write(&app_dir, "site", &expand(script));
+        let manifest = app_dir.join("app.toml");
+        fs::write(&manifest, fs::read_to_string(&manifest).unwrap() + &expand(extra_manifest)).unwrap();
+        self.cli.text(&["app", "deploy", app_dir.to_str().unwrap()]);
     }
 
     pub(super) fn run(&self, line: &str, code: i32) -> String {
         run(&self.cli, line, code)
     }
 
-    /// Waits until the instance `site` has one task, which passes the test.
+    /// Waits until the instance `site` has exactly one task and that task satisfies `predicate`.
     pub(super) fn task(&self, what: &str, test: impl Fn(&Value) -> bool) -> Value {
         let passes = |flow: &Value| flow["tasks"][1].is_null() && test(&flow["tasks"][0]);
         wait_for(what, || shown(&self.cli, "site", passes))["tasks"][0].clone()

@@ -1,11 +1,11 @@
-//! `flow update` changes a running instance, and the cluster rolls a bad change back by itself.
+//! `flow update` changes a running instance, and the cluster rolls back a bad change automatically.
 
 use super::{run, shown, tasks, write};
 use crate::harness::cluster::{Cluster, Reach};
 use crate::harness::process::wait_for;
 use serde_json::Value;
 
-/// Fails if an argument says so.
+/// A long-running script that exits with code 7 if its arguments contain "bad".
 pub(super) const SERVICE: &str = r#"#!/bin/sh
 echo "started with $LONGSHORE_ARGS"
 case "$LONGSHORE_ARGS" in *bad*) exit 7;; esac
@@ -13,7 +13,7 @@ while [ -d "$LONGSHORE_DATA" ]; do sleep 1; done
 "#;
 
 #[test]
-fn count_and_arguments_change_and_a_failure_is_rolled_back_without_the_command() {
+fn update_changes_count_and_arguments_and_rolls_back_a_detached_failure() {
     let cluster = Cluster::start(2, Reach::All);
     let cli = cluster.cli(0);
     wait_for("the feature level", || match cli.try_json(&["cluster", "status"])? {

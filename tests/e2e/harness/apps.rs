@@ -1,11 +1,11 @@
-//! Apps for tests: writing one, finding an example, and waiting for its results.
+//! Helpers to write a test app, locate an example app, and wait for an app's results.
 
 use crate::harness::process::{Cli, wait_for};
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
-/// Makes an app that is one script.
+/// Creates an app that consists of a single script.
 pub(crate) fn write(folder: &Path, app: &str, script: &str) {
     fs::create_dir(folder).unwrap();
     let manifest = format!("name = \"{app}\"\nruntime = \"exec\"\n[flows.main]\nentry = [\"./run.sh\"]\n");
@@ -14,7 +14,7 @@ pub(crate) fn write(folder: &Path, app: &str, script: &str) {
     fs::set_permissions(folder.join("run.sh"), Permissions::from_mode(0o755)).unwrap();
 }
 
-/// The directory of an example.
+/// Returns the directory of an example app.
 pub(crate) fn example(name: &str) -> String {
     format!("{}/examples/{name}", env!("CARGO_MANIFEST_DIR"))
 }
@@ -26,7 +26,7 @@ pub(crate) fn wait_key(cli: &Cli, key: &str, value: &str) {
     });
 }
 
-/// What `task logs` prints, once it contains `part`.
+/// Waits until the output of `task logs` contains `part`, and returns the output.
 pub(crate) fn wait_logs(cli: &Cli, arguments: &[&str], part: &str) -> String {
     wait_for(&format!("'{part}' in the logs"), || {
         let output = cli.run(&[&["task", "logs"], arguments].concat());

@@ -5,14 +5,15 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
-/// Works like the present program.
+/// A script body that behaves like the binary under test.
 pub(crate) const GOOD: &str = "exec PROGRAM \"$@\"";
 
-/// A program that says it is release 9 of Longshore. `run` is what it does as a node.
-pub(crate) fn program(folder: &Path, name: &str, level: u32, run: &str) -> String {
+/// Writes a script that identifies as Longshore 9.0.0 and returns its path. For any command but `version` the script
+/// executes `body`, in which `PROGRAM` expands to the binary under test.
+pub(crate) fn program(folder: &Path, name: &str, level: u32, body: &str) -> String {
     let version = format!("{{\"release\":\"9.0.0\",\"protocol\":1,\"feature_level\":{level}}}");
-    let run = run.replace("PROGRAM", BINARY);
-    script(folder, name, &format!("[ \"$1\" = version ] && echo '{version}' && exit\n{run}"))
+    let body = body.replace("PROGRAM", BINARY);
+    script(folder, name, &format!("[ \"$1\" = version ] && echo '{version}' && exit\n{body}"))
 }
 
 pub(crate) fn script(folder: &Path, name: &str, text: &str) -> String {

@@ -10,7 +10,7 @@ use std::os::unix::process::CommandExt as _;
 use std::process::{Child, Command};
 use tempfile::TempDir;
 
-/// With these, Chromium contacts nothing but loopback addresses.
+/// These flags restrict Chromium to loopback addresses.
 const FLAGS: [&str; 9] = [
     "--headless",
     "--disable-gpu",
@@ -35,7 +35,7 @@ pub(crate) struct Page<'a> {
 }
 
 impl Browser {
-    /// `None` skips the test.
+    /// Returns `None` if Chromium or ChromeDriver is not installed, in which case the test is skipped.
     pub(crate) fn start() -> Option<Self> {
         let (chromium, mut driver) = (program("chromium")?, Command::new(program("chromedriver")?));
         let dir = tempfile::tempdir().unwrap();
@@ -49,7 +49,9 @@ impl Browser {
         });
         let profile = format!("--user-data-dir={}/profile", browser.dir.path().display());
         let mut args = [&FLAGS[..], &[profile.as_str()]].concat();
-        args.extend(geteuid().is_root().then_some("--no-sandbox"));
+        if geteuid().is_root() {
+            args.push("--no-sandbox");
+        }
         let options = json!({"goog:chromeOptions": {"binary": chromium, "args": args}});
         let session = browser.post("session", &json!({"capabilities": {"alwaysMatch": options}}));
         browser.url += &format!("/session/{}", session["sessionId"].as_str().unwrap());
@@ -67,7 +69,7 @@ impl Browser {
     }
 
     fn try_post(&self, path: &str, body: &Value) -> Result<Value, String> {
-        // In a file, since a script can be too long for an argument.
+        // The body is passed in a file because a script can exceed the size limit of an argument.
         let (url, file) = (format!("{}/{path}", self.url), self.dir.path().join("request"));
         fs::write(&file, body.to_string()).unwrap();
         let mut curl = Command::new("curl");
@@ -86,14 +88,14 @@ impl Drop for Browser {
 }
 
 impl Page<'_> {
-    /// Types into a field. A newline is the Enter key.
+    /// Types `text` into a field. A newline presses the Enter key.
     pub(crate) fn type_into(&self, selector: &str, text: &str) {
         let found = self.post("element", &json!({"using": "css selector", "value": selector}));
         let element = found.as_object().unwrap().values().next().unwrap().as_str().unwrap();
         self.post(&format!("element/{element}/value"), &json!({"text": text}));
     }
 
-    /// Waits until the elements that match have exactly these texts.
+    /// Waits until the elements that match `selector` have exactly the expected texts.
     pub(crate) fn wait_texts(&self, selector: &str, expected: &[&str]) {
         let script = "return [...document.querySelectorAll(arguments[0])].map((each) => each.textContent)";
         wait_for(&format!("{expected:?} in {selector}"), || {
@@ -102,7 +104,7 @@ impl Page<'_> {
         });
     }
 
-    /// Waits for the element that matches and has this text, and clicks it with the mouse.
+    /// Waits for an element that matches `selector` and has the given text, then clicks it.
     pub(crate) fn click(&self, selector: &str, text: &str) {
         let script = "return [...document.querySelectorAll(arguments[0])].find((e) => e.textContent === arguments[1])";
         wait_for(&format!("'{text}' in {selector}"), || {
@@ -112,23 +114,23 @@ impl Page<'_> {
         });
     }
 
-    /// Goes to another fragment, and waits until the page has reacted.
+    /// Navigates to a URL fragment and waits until the page has rendered.
     pub(crate) fn go(&self, fragment: &str) {
         let frame = "new Promise((done) => requestAnimationFrame(() => setTimeout(done)))";
         self.run(&format!("location.hash = {}; return {frame}.then(() => {frame})", json!(fragment)));
     }
 
-    /// Runs the body of a function, and awaits its result.
+    /// Runs `script` as the body of a JavaScript function and awaits its result.
     pub(crate) fn run(&self, script: &str) -> Value {
         self.post("execute/sync", &json!({"script": script, "args": []}))
     }
 
-    /// Waits until it returns `true`.
+    /// Waits until `script` returns `true`.
     pub(crate) fn wait_script(&self, script: &str) {
         wait_for(script, || if self.run(script) == true { Ok(()) } else { Err(self.text()) });
     }
 
-    /// Sets the system's theme and the width in pixels.
+    /// Emulates a system colour scheme and a viewport width in pixels.
     pub(crate) fn emulate(&self, theme: &str, width: u32) {
         let media = json!({"features": [{"name": "prefers-color-scheme", "value": theme}]});
         let screen = json!({"width": width, "height": 1000, "deviceScaleFactor": 1, "mobile": false});
@@ -137,7 +139,7 @@ impl Page<'_> {
         }
     }
 
-    /// The whole page as PNG.
+    /// Captures the whole page as a PNG image.
     pub(crate) fn screenshot(&self) -> Vec<u8> {
         let command = json!({"cmd": "Page.captureScreenshot", "params": {"captureBeyondViewport": true}});
         BASE64_STANDARD.decode(self.post("goog/cdp/execute", &command)["data"].as_str().unwrap()).unwrap()

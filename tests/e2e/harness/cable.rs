@@ -1,4 +1,4 @@
-//! A worker's line to a cluster, which a test can cut.
+//! An HTTP proxy between a worker and its cluster that a test can turn into a black hole.
 
 use crate::harness::cluster::{Subnet, WSS_PORT};
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};

@@ -1,19 +1,17 @@
-//! A TCP proxy that keeps a copy of every byte, in both directions.
+//! A TCP proxy that records all traffic in both directions.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::{Arc, Mutex};
 
-/// What one connection carried.
+/// The bytes sent over one connection.
 #[derive(Default, Clone)]
 pub(crate) struct Recording {
-    /// From the dialler.
     pub(crate) from_dialler: Vec<u8>,
-    /// From the acceptor.
     pub(crate) from_acceptor: Vec<u8>,
 }
 
-/// The proxy; it lives as long as the test process.
+/// A recording proxy that runs until the test process exits.
 #[derive(Clone)]
 pub(crate) struct Capture {
     recordings: Arc<Mutex<Vec<Recording>>>,
@@ -22,7 +20,7 @@ pub(crate) struct Capture {
 impl Capture {
     /// Forwards connections from `listen` to `to`.
     pub(crate) fn start(listen: SocketAddr, to: SocketAddr) -> Self {
-        let listener = TcpListener::bind(listen).expect("the address is free");
+        let listener = TcpListener::bind(listen).expect("failed to bind the capture proxy");
         let capture = Self { recordings: Arc::default() };
         let shared = capture.clone();
         std::thread::spawn(move || {
@@ -55,7 +53,7 @@ impl Capture {
         });
     }
 
-    /// All recordings so far.
+    /// Returns one recording for each connection accepted so far.
     pub(crate) fn recordings(&self) -> Vec<Recording> {
         self.recordings.lock().unwrap().clone()
     }

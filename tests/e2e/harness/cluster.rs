@@ -1,4 +1,4 @@
-//! A cluster of real processes on loopback addresses of its own, with its own DNS.
+//! A cluster of real processes on dedicated loopback addresses, with its own DNS servers.
 
 use crate::harness::dns::Dns;
 use crate::harness::process::{BINARY, Cli, Process, TaskReaper, wait_for};
@@ -11,40 +11,40 @@ use std::process::Command;
 use std::sync::atomic::{AtomicU8, Ordering};
 use tempfile::TempDir;
 
-/// Port of every control node's WSS listener; each has an address of its own.
+/// The port of every control node's WSS listener. Each node has its own IP address.
 pub(crate) const WSS_PORT: u16 = 8143;
 const API_PORT: u16 = 8138;
 
-/// A slice of 127.0.0.0/8 that no other cluster of this or another test process uses.
+/// A /24 within 127.0.0.0/8, derived from the process id and a counter so that concurrent tests do not collide.
 #[derive(Clone, Copy)]
 pub(crate) struct Subnet(u8, u8);
 
 impl Subnet {
-    /// Takes the next free slice.
+    /// Allocates the next unused subnet.
     pub(crate) fn take() -> Self {
         static NEXT: AtomicU8 = AtomicU8::new(1);
-        let process = u8::try_from(std::process::id() % 200).expect("below 200") + 20;
+        let process = u8::try_from(std::process::id() % 200).expect("a value below 200 fits in u8") + 20;
         Self(process, NEXT.fetch_add(1, Ordering::Relaxed))
     }
 
-    /// Host `number` of it.
+    /// Returns the address of host `number` in this subnet.
     pub(crate) fn host(self, number: u8) -> IpAddr {
         IpAddr::V4(Ipv4Addr::new(127, self.0, self.1, number))
     }
 }
 
-/// Host numbers: control nodes are 1, 2, 3; other hosts have higher numbers.
+// Control nodes are hosts 1 to 3. All other hosts have higher numbers.
 const DNS_HOST: u8 = 53;
 const EDGE_DNS_HOST: u8 = 54;
 
-/// What workers see of the control nodes.
+/// Which control nodes the workers can discover and reach.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Reach {
-    /// Every control node is found and can be dialled.
+    /// Every control node is discoverable and reachable.
     All,
-    /// Only the first one is found; the others can be dialled by their names.
+    /// Only the first control node has an SRV record. The others are reachable by name.
     FirstFound,
-    /// Only the first one can; the others' names lead to a closed port.
+    /// Only the first control node is reachable. The names of the others resolve to addresses without a listener.
     FirstOnly,
 }
 
@@ -60,7 +60,7 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// Writes the configuration of three control nodes and `workers` workers; starts nothing.
+    /// Writes the configuration of three control nodes and `workers` workers without starting them.
     pub(crate) fn prepare(workers: usize, reach: Reach) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let subnet = Subnet::take();
@@ -80,7 +80,7 @@ impl Cluster {
         cluster
     }
 
-    /// Prepares, starts everything, and waits until every worker is driven.
+    /// Prepares and starts all nodes, and waits until every worker is ready.
     pub(crate) fn start(workers: usize, reach: Reach) -> Self {
         let mut cluster = Self::prepare(workers, reach);
         cluster.start_controls();
@@ -99,7 +99,7 @@ impl Cluster {
         self.wait_voters();
     }
 
-    /// Waits until three voters live and agree on a leader.
+    /// Waits until three voters are alive and a leader is elected.
     pub(crate) fn wait_voters(&self) {
         wait_for("three live voters", || {
             let status = self.cli(0).try_json(&["cluster", "status"])?;
@@ -139,8 +139,8 @@ listen = "{ip}:{API_PORT}"
         self.process(&name, &config)
     }
 
-    /// A worker that knows only `longshore://cluster.test`, with the secret in file `secret`; `cluster` replaces the
-    /// `[cluster]` section when it is not empty.
+    /// Configures a worker that discovers the cluster through `longshore://cluster.test` and uses the secret file
+    /// `secret`. A non-empty `cluster` replaces the contents of the `[cluster]` section.
     pub(crate) fn worker(&self, name: &str, secret: &str, cluster: &str) -> Process {
         let cluster =
             if cluster.is_empty() { "name = \"test\"\ndiscovery = [\"longshore://cluster.test\"]" } else { cluster };
@@ -164,7 +164,7 @@ secret_file = "{made}/{secret}"
         self.process(name, &config)
     }
 
-    /// Gives every control node, all of them stopped, another address; their names stay.
+    /// Moves every control node to a new IP address under the same DNS name. The nodes must be stopped.
     pub(crate) fn move_controls(&mut self) {
         let mut records = zone(self.subnet, Reach::All);
         for number in 1..=u8::try_from(self.controls.len()).unwrap() {
@@ -182,12 +182,12 @@ secret_file = "{made}/{secret}"
         }
     }
 
-    /// The DNS server of the workers.
+    /// Returns the address of the workers' DNS server.
     pub(crate) fn nameserver(&self) -> String {
         self.edge_dns.address().to_string()
     }
 
-    /// Where `init` put the secrets.
+    /// Returns the directory to which `init` wrote the secrets.
     pub(crate) fn secrets(&self) -> PathBuf {
         self.dir.path().join("made")
     }
@@ -198,34 +198,34 @@ secret_file = "{made}/{secret}"
         Process::new(name, file)
     }
 
-    /// The command line on control node `index`'s API.
+    /// Returns a CLI that targets the API of control node `index`.
     pub(crate) fn cli(&self, index: usize) -> Cli {
         Cli::on(&self.socket(index))
     }
 
-    /// The socket of control node `index`'s API.
+    /// Returns the API socket of control node `index`.
     pub(crate) fn socket(&self, index: usize) -> PathBuf {
         self.dir.path().join(format!("control-{}/api.sock", index + 1))
     }
 
-    /// Waits until every worker is ready and has a live owner, as control node 0 sees it.
+    /// Waits until control node 0 reports every worker as ready.
     pub(crate) fn wait_driven(&self) {
         self.wait_driven_by_others(0, "");
     }
 
-    /// Waits until every worker is ready, as control node `index` sees it, and none is owned by node `dead`.
+    /// Waits until control node `index` reports every worker as ready and none as owned by the node named `dead`.
     pub(crate) fn wait_driven_by_others(&self, index: usize, dead: &str) {
-        wait_for("every worker to be driven by another node", || {
+        wait_for("every worker to be ready with a live owner", || {
             let workers = self.worker_records(index)?;
             let driven = workers.iter().filter(|node| node["state"] == "ready" && node["owner"] != dead).count();
             if driven == self.workers.len() { Ok(()) } else { Err(format!("{workers:#?}")) }
         });
     }
 
-    /// Waits until every worker is ready and their owners are `owners` different control nodes: the ring evens out a
-    /// moment after the last control node has come.
+    /// Waits until every worker is ready and the workers are spread over `owners` distinct control nodes. The ring is
+    /// rebalanced shortly after the last control node joins.
     pub(crate) fn wait_spread(&self, owners: usize) -> Vec<Value> {
-        wait_for("the proxies to be spread", || {
+        wait_for("the workers to be spread over the control nodes", || {
             let workers = self.worker_records(0)?;
             let found: BTreeSet<&str> = workers.iter().filter_map(|node| node["owner"].as_str()).collect();
             let driven = workers.iter().filter(|node| node["state"] == "ready").count();
@@ -234,12 +234,12 @@ secret_file = "{made}/{secret}"
         })
     }
 
-    /// What `node list` says of the workers.
+    /// Returns the workers' entries in `node list` on control node `index`.
     pub(crate) fn worker_records(&self, index: usize) -> Result<Vec<Value>, String> {
         let nodes = self.cli(index).try_json(&["node", "list"])?;
         let is_worker =
             |node: &&Value| node["roles"].as_array().is_some_and(|roles| roles.iter().any(|role| role == "worker"));
-        Ok(nodes.as_array().ok_or("node list is no list")?.iter().filter(is_worker).cloned().collect())
+        Ok(nodes.as_array().ok_or("`node list` did not print an array")?.iter().filter(is_worker).cloned().collect())
     }
 
     /// Deploys `examples/APP` and starts its flow `main` with `arguments`.
@@ -249,7 +249,7 @@ secret_file = "{made}/{secret}"
         self.cli(0).text(&[&["flow", "start", app, "--name", app], arguments].concat());
     }
 
-    /// Index of the control node that leads, as node `index` sees it.
+    /// Returns the index of the leader according to control node `index`.
     pub(crate) fn leader_seen_by(&self, index: usize) -> Result<usize, String> {
         let status = self.cli(index).try_json(&["cluster", "status"])?;
         let leader = &status["leader"];
@@ -263,7 +263,7 @@ secret_file = "{made}/{secret}"
     }
 }
 
-/// The records: `cluster.test` leads by NAPTR and SRV to the control nodes' WSS listeners.
+/// Builds the zone in which `cluster.test` resolves through NAPTR and SRV records to the control nodes' WSS listeners.
 fn zone(subnet: Subnet, reach: Reach) -> String {
     let mut records = String::from("@ IN NAPTR 10 10 \"s\" \"LSS+D2W\" \"\" _longshore._wss.cluster.test.\n");
     for number in 1..=3 {

@@ -1,4 +1,4 @@
-//! Any number of control nodes on loopback addresses, over plain TCP, that find each other by address.
+//! A group of control nodes on loopback addresses that discover each other by IP address and connect over plain TCP.
 
 use crate::harness::cluster::Subnet;
 use crate::harness::http::{self, Answer};
@@ -12,18 +12,18 @@ use tempfile::TempDir;
 
 const PORT: u16 = 8140;
 
-/// The control nodes. Node `index` has the address `subnet.host(index + 1)`.
+/// A group of control nodes. Node `index` has the address `subnet.host(index + 1)`.
 pub(crate) struct Fleet {
-    // Before their directory, which holds the logs that they show when a test fails.
+    // Declared before `dir` so that the nodes are dropped first: they print their logs from `dir` if the test fails.
     pub(crate) nodes: Vec<Process>,
     pub(crate) subnet: Subnet,
     pub(crate) dir: TempDir,
-    /// More lines of every configuration.
+    /// Text appended to every node's configuration.
     extra: String,
 }
 
 impl Fleet {
-    /// Makes the secrets; starts nothing.
+    /// Generates the cluster's secrets without starting a node.
     pub(crate) fn new(extra: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let made = dir.path().join("made");
@@ -33,8 +33,8 @@ impl Fleet {
         Self { nodes: Vec::new(), subnet: Subnet::take(), dir, extra: extra.to_owned() }
     }
 
-    /// Starts `count` nodes, the first of which founds the cluster and is where the others ask, and waits until all are
-    /// members.
+    /// Starts `count` nodes and waits until all are members. The first node bootstraps the cluster and is the seed for
+    /// the others.
     pub(crate) fn start(count: usize, extra: &str) -> Self {
         let mut fleet = Self::new(extra);
         for index in 0..count {
@@ -48,9 +48,9 @@ impl Fleet {
         fleet
     }
 
-    /// Waits until a node knows that the voters are as wanted, and that the old ones are not needed any more.
+    /// Waits until node `index` reports the desired number of voters and no membership change in progress.
     fn wait_settled(&self, index: usize) {
-        wait_for("the voters to be as wanted", || {
+        wait_for("the desired number of voters", || {
             let status = self.get(index, "/v1/cluster")?;
             let members = status["members"].as_array().ok_or("no members")?;
             let voters = members.iter().filter(|member| member["role"] == "voter").count() as u64;
@@ -60,13 +60,13 @@ impl Fleet {
         });
     }
 
-    /// Configures another node, which asks at the nodes with these indexes, there or not. Gives its index.
+    /// Configures another node and returns its index. `seeds` holds the indexes of its seed nodes, which need not exist.
     pub(crate) fn add(&mut self, seeds: &[u8]) -> usize {
         let seeds: Vec<String> = seeds.iter().map(|seed| format!("{:?}", self.uri(*seed))).collect();
         self.configure(&format!("discovery = [{}]", seeds.join(", ")))
     }
 
-    /// Configures another node with this line in its section `[cluster]`. Gives its index.
+    /// Configures another node with the line `discovery` in its `[cluster]` section, and returns its index.
     pub(crate) fn configure(&mut self, discovery: &str) -> usize {
         let index = self.nodes.len();
         let name = format!("control-{}", index + 1);
@@ -103,47 +103,45 @@ listen = "{ip}:8138"
         format!("longshore://{}:{PORT};transport=tcp", self.subnet.host(index + 1))
     }
 
-    /// A node's data directory.
     pub(crate) fn data(&self, index: usize) -> PathBuf {
         self.dir.path().join(format!("data-{}", index + 1))
     }
 
-    /// The socket of a node's API.
     pub(crate) fn api(&self, index: usize) -> PathBuf {
         self.data(index).join("api.sock")
     }
 
-    /// The command line on a node's API.
+    /// Returns a CLI that targets the API of node `index`.
     pub(crate) fn cli(&self, index: usize) -> Cli {
         Cli::on(&self.api(index))
     }
 
-    /// One call of a node's API.
+    /// Sends one request to the API of node `index`.
     pub(crate) fn call(&self, index: usize, method: &str, path: &str, body: &[u8]) -> Result<Answer, String> {
         http::call(self.api(index), method, path, body)
     }
 
-    /// What `GET path` answers at a node.
+    /// Sends `GET path` to node `index` and returns the JSON body of a successful response.
     pub(crate) fn get(&self, index: usize, path: &str) -> Result<Value, String> {
         self.call(index, "GET", path, b"")?.good()
     }
 
-    /// The members as node `index` sees them, those that do not belong to the group left out.
+    /// Returns the members according to node `index`, omitting nodes that have no role in the Raft group.
     pub(crate) fn members(&self, index: usize) -> Result<Vec<Value>, String> {
         let status = self.get(index, "/v1/cluster")?;
         let members = status["members"].as_array().ok_or("no members")?.iter();
         Ok(members.filter(|member| member["role"].is_string()).cloned().collect())
     }
 
-    /// What a node knows of itself as a member that lives, if it is one.
+    /// Returns the member record of node `index` according to node `seen_by`, or an error unless it is a live member.
     pub(crate) fn itself(&self, index: usize, seen_by: usize) -> Result<Value, String> {
         let members = self.members(seen_by)?;
         let name = &self.nodes[index].name;
         let found = members.iter().find(|member| member["name"] == **name && member["alive"] == true);
-        found.cloned().ok_or_else(|| format!("{name} is none of {members:#?}"))
+        found.cloned().ok_or_else(|| format!("{name} is not a live member of {members:#?}"))
     }
 
-    /// Waits until node 0 sees `count` live members, as many voters as are wanted, and a leader.
+    /// Waits until node 0 reports `count` live members, the desired number of voters, and a leader.
     pub(crate) fn wait_members(&self, count: usize) {
         wait_for(&format!("{count} members"), || {
             let wanted = self.get(0, "/v1/cluster/voters")?["voters"].as_u64().ok_or("no cluster yet")?;
@@ -156,14 +154,14 @@ listen = "{ip}:8138"
         });
     }
 
-    /// Index of the node that leads, as node `index` sees it.
+    /// Returns the index of the leader according to node `index`.
     pub(crate) fn leader(&self, index: usize) -> Result<usize, String> {
         let status = self.get(index, "/v1/cluster")?;
         let name = status["leader_name"].as_str().ok_or_else(|| format!("no leader in {status}"))?;
         self.nodes.iter().position(|node| node.name == name).ok_or_else(|| format!("{name} is unknown"))
     }
 
-    /// Waits until a node that has been started is a member in its own eyes and in those of `seen_by`; gives its record.
+    /// Waits until both node `index` and node `seen_by` list node `index` as a live member, and returns its record.
     pub(crate) fn joined(&self, index: usize, seen_by: usize, mark: Duration) -> Value {
         within(mark, format!("{} joins", self.nodes[index].name), || {
             self.itself(index, index)?;

@@ -1,6 +1,6 @@
 //! Seeded random numbers.
 
-/// Numbers that look random, the same ones for a seed (SplitMix64).
+/// A deterministic pseudo-random number generator (SplitMix64).
 #[derive(Debug, Clone)]
 pub(crate) struct Dice(pub(crate) u64);
 

@@ -1,4 +1,4 @@
-//! An authoritative DNS server for test zones, on a loopback address of its own.
+//! An authoritative DNS server for test zones, on a dedicated loopback address.
 
 use hickory_server::Server;
 use hickory_server::proto::rr::Name;
@@ -13,7 +13,7 @@ use std::time::Duration;
 use tokio::net::{TcpListener, UdpSocket};
 use tokio_util::sync::CancellationToken;
 
-/// A running DNS server; stops when dropped.
+/// A running DNS server that stops when dropped.
 pub(crate) struct Dns {
     address: SocketAddr,
     stop: CancellationToken,
@@ -34,18 +34,17 @@ impl Dns {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
             runtime.block_on(run(address, &zone, ready, token));
         });
-        started.recv_timeout(Duration::from_secs(10)).expect("the DNS server starts");
+        started.recv_timeout(Duration::from_secs(10)).expect("the DNS server did not start within 10 s");
         Self { address, stop, thread: Some(thread) }
     }
 
-    /// Where it listens.
     pub(crate) fn address(&self) -> SocketAddr {
         self.address
     }
 }
 
 impl Drop for Dns {
-    /// Its port is free afterwards.
+    /// Joins the server thread, so the port is free when this returns.
     fn drop(&mut self) {
         self.stop.cancel();
         drop(self.thread.take().map(JoinHandle::join));
@@ -54,22 +53,22 @@ impl Drop for Dns {
 
 async fn run(address: SocketAddr, zone: &str, ready: std::sync::mpsc::SyncSender<()>, stop: CancellationToken) {
     let origin = Name::from_str("cluster.test.").unwrap();
-    let (_, records) = Parser::new(zone, None, Some(origin.clone())).parse().expect("the zone is well-formed");
+    let (_, records) = Parser::new(zone, None, Some(origin.clone())).parse().expect("failed to parse the zone");
     let handler: InMemoryZoneHandler =
         InMemoryZoneHandler::new(origin.clone(), records, ZoneType::Primary, AxfrPolicy::Deny)
-            .expect("the zone is valid");
+            .expect("failed to load the zone");
     let mut catalog = Catalog::new();
     catalog.upsert(origin.into(), vec![Arc::new(handler)]);
     let mut server = Server::new(catalog);
-    server.register_socket(UdpSocket::bind(address).await.expect("the DNS port is free"));
+    server.register_socket(UdpSocket::bind(address).await.expect("failed to bind the UDP DNS port"));
     server.register_listener(
-        TcpListener::bind(address).await.expect("the DNS port is free"),
+        TcpListener::bind(address).await.expect("failed to bind the TCP DNS port"),
         Duration::from_secs(5),
         4096,
     );
     ready.send(()).unwrap();
     tokio::select! {
         () = stop.cancelled() => {}
-        result = server.block_until_done() => panic!("the DNS server ended: {result:?}"),
+        result = server.block_until_done() => panic!("the DNS server stopped unexpectedly: {result:?}"),
     }
 }

@@ -1,4 +1,4 @@
-//! A running `longshore cluster events`, and what it has printed.
+//! Runs `longshore cluster events` in the background and collects its output.
 
 use crate::harness::process::{Cli, wait_for};
 use serde_json::Value;
@@ -7,7 +7,7 @@ use std::process::Child;
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 
-/// A `longshore cluster events` that runs.
+/// A running `longshore cluster events` process, which is killed when dropped.
 pub(crate) struct Follower {
     child: Child,
     told: Arc<Mutex<Vec<Value>>>,
@@ -31,7 +31,7 @@ impl Follower {
         self.told.lock().unwrap().clone()
     }
 
-    /// Waits for an event about a node.
+    /// Waits for an event of kind `event` about `node` that satisfies `predicate`.
     pub(crate) fn wait(&self, event: &str, node: &str, fits: impl Fn(&Value) -> bool) -> Value {
         wait_for(&format!("'{event}' of {node}"), || {
             let told = self.told();

@@ -1,4 +1,4 @@
-//! Plain calls of a control node's API. Every one has a deadline.
+//! A minimal HTTP client for a control node's API. Every request has a timeout.
 
 use serde_json::Value;
 use std::io::{BufRead as _, BufReader, Read, Write};
@@ -7,10 +7,9 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::Duration;
 
-/// Longest time for one call: longer than anything that the API waits for itself.
+/// The default socket timeout, which exceeds all of the API's own timeouts.
 const DEADLINE: Duration = Duration::from_secs(20);
 
-/// What the API answers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Answer {
     pub(crate) status: u16,
@@ -20,12 +19,12 @@ pub(crate) struct Answer {
 }
 
 impl Answer {
-    /// The body as JSON.
+    /// Parses the body as JSON.
     pub(crate) fn json(&self) -> Result<Value, String> {
         serde_json::from_slice(&self.body).map_err(|error| format!("{error} in {self:?}"))
     }
 
-    /// The body of an answer that says yes.
+    /// Parses the body as JSON if the status is 2xx, and returns an error otherwise.
     pub(crate) fn good(self) -> Result<Value, String> {
         if (200..300).contains(&self.status) {
             return self.json();
@@ -34,7 +33,7 @@ impl Answer {
     }
 }
 
-/// A connection to an API that is kept open.
+/// A keep-alive connection to an API.
 #[derive(Debug)]
 pub(crate) struct Connection<S = UnixStream>(BufReader<S>);
 
@@ -44,7 +43,7 @@ impl Connection {
         Self::patient(socket, DEADLINE)
     }
 
-    /// The same, with so much time for each step.
+    /// Like [`Self::open`], with a custom timeout for each read and write.
     pub(crate) fn patient(socket: impl AsRef<Path>, deadline: Duration) -> Result<Self, String> {
         let stream = UnixStream::connect(socket).map_err(|error| error.to_string())?;
         for set in [stream.set_read_timeout(Some(deadline)), stream.set_write_timeout(Some(deadline))] {
@@ -55,12 +54,12 @@ impl Connection {
 }
 
 impl Connection<TcpStream> {
-    /// Connects to a TCP address of the API, which asks for a token.
+    /// Connects to the API over TCP, which requires a token.
     pub(crate) fn tcp(api: impl ToSocketAddrs) -> Self {
         Self::try_tcp(api).unwrap()
     }
 
-    /// The same for a server that may be down.
+    /// Like [`Self::tcp`], but returns an error if the server is down.
     pub(crate) fn try_tcp(address: impl ToSocketAddrs) -> Result<Self, String> {
         let stream = TcpStream::connect(address).map_err(|error| error.to_string())?;
         stream.set_read_timeout(Some(DEADLINE)).unwrap();
@@ -69,7 +68,7 @@ impl Connection<TcpStream> {
 }
 
 impl<S: Read + Write> Connection<S> {
-    /// Asks, with more lines of the head, and waits for the answer.
+    /// Sends a request with additional header lines and waits for the response.
     pub(crate) fn call(&mut self, method: &str, path: &str, more: &[&str], body: &[u8]) -> Result<Answer, String> {
         let more: String = more.iter().map(|line| format!("{line}\r\n")).collect();
         let head = format!("{method} {path} HTTP/1.1\r\nhost: x\r\n{more}content-length: {}\r\n\r\n", body.len());
@@ -81,7 +80,7 @@ impl<S: Read + Write> Connection<S> {
         let (mut line, mut head, mut length) = (String::new(), String::new(), 0);
         self.0.read_line(&mut line)?;
         let status = line.split(' ').nth(1).and_then(|code| code.parse().ok());
-        let status = status.ok_or_else(|| std::io::Error::other(format!("no answer but '{line}'")))?;
+        let status = status.ok_or_else(|| std::io::Error::other(format!("invalid status line '{line}'")))?;
         loop {
             line.clear();
             self.0.read_line(&mut line)?;
@@ -98,7 +97,7 @@ impl<S: Read + Write> Connection<S> {
     }
 }
 
-/// One call over a connection of its own.
+/// Sends one request over a new connection.
 pub(crate) fn call(socket: impl AsRef<Path>, method: &str, path: &str, body: &[u8]) -> Result<Answer, String> {
     Connection::open(socket)?.call(method, path, &["connection: close"], body)
 }

@@ -5,7 +5,7 @@ use crate::harness::process::{BINARY, Process, stderr, wait_for};
 use std::path::Path;
 use std::process::{Command, Output};
 
-/// Runs the printed line on another machine: its own directory, and a DNS server that knows the cluster.
+/// Runs a printed join command as if on another machine: with its own directory and the cluster's DNS server.
 pub(crate) fn join(cluster: &Cluster, line: &str, name: &str) -> Output {
     let path = format!("{}:{}", Path::new(BINARY).parent().unwrap().display(), std::env::var("PATH").unwrap());
     let line =
@@ -15,7 +15,7 @@ pub(crate) fn join(cluster: &Cluster, line: &str, name: &str) -> Output {
     command.output().unwrap()
 }
 
-/// Starts what has joined, with the command that was printed.
+/// Starts a joined worker with the command that `join` printed.
 pub(crate) fn start(cluster: &Cluster, joined: &Output, name: &str) -> Process {
     assert!(joined.status.success(), "{}", stderr(joined));
     let file = cluster.dir.path().join(name).join("worker.toml");

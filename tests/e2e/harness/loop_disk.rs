@@ -1,14 +1,16 @@
-//! A small disk of its own whose power can be cut: ext4 on a loop device. It is always unmounted again.
+//! A small disk for simulating power cuts: ext4 on a loop device. The disk is unmounted when dropped.
 //!
 //! ```text
 //! file on the host ─ loop ─ outer ext4 ─ file "disk" ─ loop ─ inner ext4 ─ the data under test
 //! ```
 //!
-//! A cut copies the file "disk". It holds what the inner file system has handed to its block device, no more: pages that
-//! wait in the inner file system's cache are not in it. Reading the loop device would not do: a direct read makes the
-//! kernel write the device's dirty pages first, a buffered one shows metadata that was never written.
-//! The outer file system is there to be frozen meanwhile: a write to the device then waits between two blocks, so the copy
-//! is of one moment, even while writes go on.
+//! A power cut is simulated by copying the file "disk". That file holds only what the inner file system has submitted to
+//! its block device, so dirty pages in the inner file system's cache are lost. Reading the loop device would not work: a
+//! direct read makes the kernel flush the device's dirty pages first, and a buffered read shows metadata that was never
+//! written.
+//!
+//! The outer file system exists so that it can be frozen during the copy. Writes to the device then block between two
+//! blocks, which makes the copy a point-in-time image even while the node keeps writing.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -17,19 +19,19 @@ use tempfile::TempDir;
 const OUTER_SIZE: &str = "256M";
 const INNER_SIZE: &str = "128M";
 
-/// A mounted disk. It is gone with this value.
+/// A mounted disk that is unmounted and deleted when dropped.
 pub(crate) struct Disk {
-    // The order matters: the inner one is unmounted first.
+    // Field order matters: the inner file system must be unmounted first.
     inner: Mount,
     outer: Mount,
     _dir: TempDir,
 }
 
 impl Disk {
-    /// A new, empty disk.
+    /// Creates and mounts an empty disk.
     ///
     /// # Errors
-    /// In words, when this machine lets the test have none.
+    /// Returns the reason if this machine does not allow the test to mount a loop device.
     pub(crate) fn new() -> Result<Self, String> {
         if !rustix::process::geteuid().is_root() {
             return Err("mounting a file needs root".to_owned());
@@ -40,18 +42,19 @@ impl Disk {
         })
     }
 
-    /// Where its files are.
+    /// Returns the mount point.
     pub(crate) fn path(&self) -> &Path {
         &self.inner.0
     }
 
-    /// A second disk with what is on this one's block device now. Whatever writes to this one goes on.
+    /// Simulates a power cut: returns a new disk with the current contents of this disk's block device. Processes that
+    /// write to this disk keep running.
     pub(crate) fn cut(&self) -> Self {
         let cut = Self::make(|copy| {
             let _frozen = Frozen::new(&self.outer.0)?;
             run("cp", &["--sparse=always"], &[&image(&self.outer), copy])
         });
-        cut.unwrap_or_else(|why| panic!("the disk cannot be cut: {why}"))
+        cut.unwrap_or_else(|why| panic!("failed to copy the disk: {why}"))
     }
 
     fn make(fill: impl FnOnce(&Path) -> Result<(), String>) -> Result<Self, String> {
@@ -59,7 +62,8 @@ impl Disk {
         let file = dir.path().join("outer.img");
         run("truncate", &["-s", OUTER_SIZE], &[&file])?;
         format(&file)?;
-        // The host need not sync for a cut that is not its own: many times faster, and what the inner one sees is the same.
+        // The simulated power cut does not affect the host, so the host need not sync. `nobarrier` is many times faster
+        // and invisible to the inner file system.
         let outer = Mount::new(&file, dir.path().join("outer"), "loop,noatime,nobarrier")?;
         fill(&image(&outer))?;
         let inner = Mount::new(&image(&outer), dir.path().join("inner"), "loop,noatime")?;
@@ -75,7 +79,7 @@ fn format(image: &Path) -> Result<(), String> {
     run("mkfs.ext4", &["-q", "-b", "4096"], &[image])
 }
 
-/// A mounted image. The kernel lets go of the loop device when it is unmounted.
+/// A mounted image. The kernel releases the loop device on unmount.
 struct Mount(PathBuf);
 
 impl Mount {
@@ -89,13 +93,13 @@ impl Mount {
 impl Drop for Mount {
     fn drop(&mut self) {
         if let Err(why) = run("umount", &[], &[&self.0]) {
-            eprintln!("{why}; it is unmounted as soon as nothing uses it");
+            eprintln!("{why}; falling back to a lazy unmount");
             drop(run("umount", &["--lazy"], &[&self.0]));
         }
     }
 }
 
-/// A file system that takes no writes; they wait.
+/// Freezes a file system until dropped. Writes block in the meantime.
 struct Frozen<'a>(&'a Path);
 
 impl<'a> Frozen<'a> {
@@ -116,8 +120,9 @@ fn run(program: &str, options: &[&str], paths: &[&Path]) -> Result<(), String> {
     let mut command = Command::new(program);
     command.args(options).args(paths);
     let output = command.output().map_err(|error| format!("{program}: {error}"))?;
-    match output.status.success() {
-        true => Ok(()),
-        false => Err(format!("{program} {options:?} {paths:?}: {}", String::from_utf8_lossy(&output.stderr).trim())),
+    if output.status.success() {
+        Ok(())
+    } else {
+        Err(format!("{program} {options:?} {paths:?}: {}", String::from_utf8_lossy(&output.stderr).trim()))
     }
 }

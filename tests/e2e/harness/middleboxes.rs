@@ -1,5 +1,5 @@
-//! Proxies and balancers between a worker and its cluster: real ones, run from directories of their own, and one small
-//! forward proxy of the tests, for what only it can show.
+//! Proxies and load balancers between a worker and its cluster: real ones, each run from its own directory, and small
+//! in-process ones for behaviour that the real ones cannot reproduce.
 
 use crate::harness::process::wait_for;
 use std::fs::File;
@@ -10,7 +10,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-/// A program that listens somewhere; ends when dropped.
+/// An external proxy or load balancer process, which is killed when dropped.
 pub(crate) struct Middlebox {
     program: PathBuf,
     arguments: Vec<String>,
@@ -20,7 +20,7 @@ pub(crate) struct Middlebox {
 }
 
 impl Middlebox {
-    /// Starts a program and waits until all `doors` are open.
+    /// Starts the process and waits until all of `listen_addresses` accept connections.
     pub(crate) fn start(program: PathBuf, arguments: &[&str], log: PathBuf, doors: &[SocketAddr]) -> Self {
         let arguments = arguments.iter().map(|&argument| argument.to_owned()).collect();
         let mut started = Self { program, arguments, log, doors: doors.to_vec(), child: None };
@@ -28,7 +28,7 @@ impl Middlebox {
         started
     }
 
-    /// Kills it, if it runs, and starts it again.
+    /// Starts the process, killing it first if it is running.
     pub(crate) fn restart(&mut self) {
         self.kill();
         let log = File::options().create(true).append(true).open(&self.log).unwrap();
@@ -38,21 +38,20 @@ impl Middlebox {
             .stdout(log.try_clone().unwrap())
             .stderr(log)
             .spawn()
-            .expect("an installed program starts");
+            .expect("failed to start the middlebox");
         self.child = Some(child);
         for door in &self.doors {
             wait_for(&format!("{} at {door}", self.program.display()), || {
                 let log = || std::fs::read_to_string(&self.log).unwrap_or_default();
-                TcpStream::connect(door).map(drop).map_err(|error| format!("{error}; it says: {}", log()))
+                TcpStream::connect(door).map(drop).map_err(|error| format!("{error}; log: {}", log()))
             });
         }
     }
 
-    /// Kills it.
     pub(crate) fn kill(&mut self) {
         if let Some(mut child) = self.child.take() {
             drop(child.kill());
-            child.wait().expect("a killed program ends");
+            child.wait().expect("failed to wait for the killed middlebox");
         }
     }
 }
@@ -63,20 +62,20 @@ impl Drop for Middlebox {
     }
 }
 
-/// Waits until a connection to `door`, over which nothing is said, is cut: so long does the box between suffer silence.
+/// Opens an idle connection to `address` and waits until the middlebox closes it, that is, for its idle timeout.
 pub(crate) fn wait_silence_cut(door: SocketAddr) {
     let mut idle = TcpStream::connect(door).unwrap();
     idle.set_read_timeout(Some(Duration::from_secs(90))).unwrap();
     let mut nothing = Vec::new();
-    // A reset is an end as well; patience that ran out is not.
+    // A reset counts as a close. A read timeout does not.
     let cut = idle.read_to_end(&mut nothing);
     assert!(
         !matches!(&cut, Err(error) if error.kind() == std::io::ErrorKind::WouldBlock),
-        "silence is not cut: {cut:?}"
+        "the idle connection was not closed: {cut:?}"
     );
 }
 
-/// A forward proxy that resolves one name that DNS does not know, and no other. Serves until the tests end.
+/// Starts a forward proxy that resolves only `name`, a name unknown to DNS, to `target`. It runs until the tests exit.
 pub(crate) fn knowing(at: SocketAddr, name: &str, meaning: SocketAddr) {
     let listener = TcpListener::bind(at).unwrap();
     let wanted = format!("CONNECT {name} HTTP/1.1\r\n");
@@ -88,7 +87,7 @@ pub(crate) fn knowing(at: SocketAddr, name: &str, meaning: SocketAddr) {
     });
 }
 
-/// A firewall that forgets a connection over which nothing is said for so long, and cuts it. Serves until the tests end.
+/// Starts a firewall that closes connections after `idle_timeout` without traffic. It runs until the tests exit.
 pub(crate) fn forgetful(at: SocketAddr, to: SocketAddr, patience: Duration) {
     let listener = TcpListener::bind(at).unwrap();
     std::thread::spawn(move || {
@@ -120,7 +119,7 @@ fn pump(mut from: TcpStream, mut into: TcpStream, said: &Mutex<Instant>, patienc
         }
     }
     for end in [from, into] {
-        let _gone = end.shutdown(std::net::Shutdown::Both);
+        let _shutdown = end.shutdown(std::net::Shutdown::Both);
     }
 }
 
@@ -138,16 +137,16 @@ fn pass(mut client: TcpStream, wanted: &str, meaning: SocketAddr) -> Option<()> 
     client.write_all(b"HTTP/1.1 200 OK\r\n\r\n").ok()?;
     let (mut back_from, mut back_to) = (server.try_clone().ok()?, client.try_clone().ok()?);
     let back = std::thread::spawn(move || {
-        let _end = std::io::copy(&mut back_from, &mut back_to);
-        let _gone = back_to.shutdown(std::net::Shutdown::Both);
+        let _copied = std::io::copy(&mut back_from, &mut back_to);
+        let _shutdown = back_to.shutdown(std::net::Shutdown::Both);
     });
     let mut server = server;
-    let _end = std::io::copy(&mut client, &mut server);
-    let _gone = server.shutdown(std::net::Shutdown::Both);
+    let _copied = std::io::copy(&mut client, &mut server);
+    let _shutdown = server.shutdown(std::net::Shutdown::Both);
     back.join().ok()
 }
 
-/// A CA of a test, and certificates of it.
+/// A certificate authority for tests.
 pub(crate) struct Authority {
     issuer: rcgen::CertifiedIssuer<'static, rcgen::KeyPair>,
 }
@@ -156,11 +155,11 @@ impl Authority {
     pub(crate) fn new() -> Self {
         let mut params = rcgen::CertificateParams::new(Vec::new()).unwrap();
         params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
-        params.distinguished_name.push(rcgen::DnType::CommonName, "CA of a test");
+        params.distinguished_name.push(rcgen::DnType::CommonName, "Test CA");
         Self { issuer: rcgen::CertifiedIssuer::self_signed(params, rcgen::KeyPair::generate().unwrap()).unwrap() }
     }
 
-    /// Writes its own certificate.
+    /// Writes the CA certificate to `file`.
     pub(crate) fn write(&self, file: &Path) {
         std::fs::write(file, self.issuer.pem()).unwrap();
     }

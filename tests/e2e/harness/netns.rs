@@ -1,5 +1,5 @@
-//! Networks of their own for processes under test: one network namespace for each host, and a router between them that can
-//! drop, delay and shape what passes. Everything is removed again, also after a failure.
+//! Isolated networks for processes under test: one network namespace per host, and a router between them that can drop,
+//! delay and shape traffic. All namespaces are removed afterwards, even if the test fails.
 //!
 //! ```text
 //! host 1  10.9.1.2 ─┐
@@ -14,17 +14,17 @@ use std::net::Ipv4Addr;
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// What every name of a namespace begins with; then come the test process and a number.
+/// The prefix of every namespace name. It is followed by the test's process id and a counter.
 const PREFIX: &str = "lsnet";
 
-/// Some hosts and their router. The namespaces go with this value.
+/// A set of hosts and their router. The namespaces are deleted when this is dropped.
 pub(crate) struct Net {
     name: String,
     hosts: u8,
 }
 
 impl Net {
-    /// Hosts 1 to `hosts`; `None`, said loudly, when this machine lets the test have none.
+    /// Creates hosts 1 to `hosts`. Reports the test as skipped and returns `None` if namespaces are unavailable.
     pub(crate) fn new(hosts: u8) -> Option<Self> {
         or_skip(Self::try_new(hosts))
     }
@@ -39,7 +39,7 @@ impl Net {
         }
         sweep();
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
-        // From here on a failure takes everything away again.
+        // From here on, dropping `net` cleans up after a failure.
         let net = Self { name: format!("{PREFIX}-{}-{number}", std::process::id()), hosts };
         let router = net.router();
         run(&["ip", "netns", "add", &router])?;
@@ -54,7 +54,7 @@ impl Net {
         let (router, host, port) = (self.router(), self.host(number), format!("port{number}"));
         let (gateway, address) = (format!("10.9.{number}.1"), format!("10.9.{number}.2/24"));
         run(&["ip", "netns", "add", &host])?;
-        // Else the first address of a network takes the others with it.
+        // Without this, deleting a subnet's primary address also deletes its secondary addresses.
         let promote = "echo 1 > /proc/sys/net/ipv4/conf/all/promote_secondaries";
         run(&["ip", "netns", "exec", &host, "sh", "-c", promote])?;
         run(&["ip", "link", "add", "eth0", "netns", &host, "type", "veth", "peer", "name", &port, "netns", &router])?;
@@ -70,18 +70,18 @@ impl Net {
         format!("{}-r", self.name)
     }
 
-    /// The namespace of a host.
+    /// Returns the name of a host's namespace.
     pub(crate) fn host(&self, number: u8) -> String {
         format!("{}-h{number}", self.name)
     }
 
-    /// The first address of a host.
+    /// Returns the initial address of a host.
     pub(crate) fn address(number: u8) -> Ipv4Addr {
         Ipv4Addr::new(10, 9, number, 2)
     }
 
-    /// What the router does with packets from now on: nftables rules, one a line, in place of those before. It says
-    /// nothing of what it drops.
+    /// Replaces the router's forwarding rules with `rules` (nftables syntax, one per line). The router drops packets
+    /// silently, without ICMP errors.
     pub(crate) fn rules(&self, rules: &str) {
         let text = format!(
             "flush ruleset\ntable inet test {{\nchain forward {{\ntype filter hook forward priority 0;\n{rules}\n}}\n\
@@ -93,15 +93,15 @@ impl Net {
             .spawn()
             .unwrap();
         child.stdin.take().unwrap().write_all(text.as_bytes()).unwrap();
-        assert!(child.wait().unwrap().success(), "nft refuses {rules:?}");
+        assert!(child.wait().unwrap().success(), "nft rejected {rules:?}");
     }
 
-    /// Lets everything pass again.
+    /// Removes all rules, so that all traffic passes again.
     pub(crate) fn heal(&self) {
         self.rules("");
     }
 
-    /// Limits what reaches a host, for example to `20mbit`.
+    /// Limits the bandwidth towards a host, for example to `20mbit`.
     pub(crate) fn shape(&self, number: u8, rate: &str) {
         let (router, port) = (self.router(), format!("port{number}"));
         must(&[
@@ -110,13 +110,13 @@ impl Net {
         ]);
     }
 
-    /// The way to a host takes no larger packets from now on, and the router does not report it.
+    /// Lowers the MTU of the path to a host. The router does not report oversized packets (an MTU black hole).
     pub(crate) fn narrow(&self, number: u8, mtu: u16) {
         self.rules("");
         must(&["ip", "-n", &self.router(), "link", "set", &format!("port{number}"), "mtu", &mtu.to_string()]);
     }
 
-    /// Gives a host another address of its network, and takes the one it had.
+    /// Changes the last octet of a host's address.
     pub(crate) fn renumber(&self, number: u8, from: u8, to: u8) {
         let host = self.host(number);
         must(&["ip", "-n", &host, "addr", "add", &format!("10.9.{number}.{to}/24"), "dev", "eth0"]);
@@ -128,17 +128,19 @@ impl Drop for Net {
     fn drop(&mut self) {
         let hosts = (1..=self.hosts).map(|number| self.host(number));
         for namespace in hosts.chain([self.router()]) {
-            // Tasks outlive their worker, but not their network.
+            // Tasks outlive their worker, so kill whatever still runs in the namespace.
             for process in run(&["ip", "netns", "pids", &namespace]).unwrap_or_default().split_whitespace() {
-                let _ = process.parse().ok().and_then(Pid::from_raw).map(|pid| kill_process(pid, Signal::KILL));
+                if let Some(pid) = process.parse().ok().and_then(Pid::from_raw) {
+                    let _ = kill_process(pid, Signal::KILL);
+                }
             }
-            // One that was never made is none to take away.
+            // This fails harmlessly if the namespace was never created.
             drop(run(&["ip", "netns", "del", &namespace]));
         }
     }
 }
 
-/// Removes what killed test processes have left.
+/// Removes namespaces left behind by killed test processes.
 fn sweep() {
     let names = std::fs::read_dir("/run/netns").into_iter().flatten().flatten();
     for name in names.filter_map(|entry| entry.file_name().into_string().ok()) {
@@ -158,8 +160,9 @@ fn must(command: &[&str]) {
 fn run(command: &[&str]) -> Result<String, String> {
     let output = Command::new(command[0]).args(&command[1..]).output();
     let output = output.map_err(|error| format!("{}: {error}", command[0]))?;
-    match output.status.success() {
-        true => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
-        false => Err(format!("{}: {}", command.join(" "), String::from_utf8_lossy(&output.stderr).trim())),
+    if output.status.success() {
+        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+    } else {
+        Err(format!("{}: {}", command.join(" "), String::from_utf8_lossy(&output.stderr).trim()))
     }
 }

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::process::Command;
 use tempfile::TempDir;
 
-/// All of them, running.
+/// A running cluster in network namespaces.
 pub(crate) struct Shore {
     pub(crate) workers: Vec<Process>,
     pub(crate) controls: Vec<Process>,
@@ -17,17 +17,17 @@ pub(crate) struct Shore {
     pub(crate) net: Net,
 }
 
-/// What is to run.
+/// The size and configuration of a [`Shore`].
 #[derive(Clone, Copy)]
 pub(crate) struct Plan<'a> {
     pub(crate) controls: u8,
     pub(crate) workers: u8,
     pub(crate) transport: &'a str,
-    /// Sections that every configuration has.
+    /// Configuration sections for all nodes.
     pub(crate) common: &'a str,
-    /// Where workers find the cluster; empty for the addresses of the control nodes.
+    /// The workers' discovery URI. If it is empty, they use the addresses of the control nodes.
     pub(crate) uri: &'a str,
-    /// Sections that workers have.
+    /// Configuration sections for workers only.
     pub(crate) more: &'a str,
 }
 
@@ -37,7 +37,7 @@ impl<'a> Plan<'a> {
         Self { controls: 1, workers: 1, transport, common: "", uri: "", more: "" }
     }
 
-    /// The host of the workers.
+    /// Returns the number of the host that runs the workers.
     pub(crate) fn shore(self) -> u8 {
         self.controls + 1
     }
@@ -57,13 +57,13 @@ impl<'a> Plan<'a> {
 }
 
 impl Shore {
-    /// Starts one control node, and one worker on host 2, and waits until the worker is driven; `None` when this machine
-    /// has no namespaces.
+    /// Starts one control node and, on host 2, one worker, and waits until the worker is ready. Returns `None` if
+    /// network namespaces are unavailable.
     pub(crate) fn start(transport: &str) -> Option<Self> {
         Some(Self::start_in(Net::new(2)?, Plan::pair(transport)))
     }
 
-    /// Starts what `plan` says, and waits until every worker is driven.
+    /// Starts the nodes that `plan` describes and waits until every worker is ready.
     pub(crate) fn start_in(net: Net, plan: Plan<'_>) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let init = Command::new(BINARY)
@@ -102,17 +102,19 @@ impl Shore {
             control.start(if index == 0 { &["--bootstrap"] } else { &[] });
         }
         shore.wait_voters();
-        shore.workers.iter_mut().for_each(|worker| worker.start(&[]));
+        for worker in &mut shore.workers {
+            worker.start(&[]);
+        }
         shore.wait_state(0, "ready");
         shore
     }
 
-    /// The command line: the API's socket is a file, which no namespace hides.
+    /// Returns a CLI for a control node. The API socket is a file, so it is reachable from outside the namespace.
     pub(crate) fn cli(&self, control: usize) -> Cli {
         Cli::on(&self.dir.path().join(&self.controls[control].name).join("api.sock"))
     }
 
-    /// Waits until every control node is a live voter, as the first one says.
+    /// Waits until the first control node reports every control node as a live voter.
     pub(crate) fn wait_voters(&self) {
         wait_for("the control nodes", || {
             let status = self.cli(0).try_json(&["cluster", "status"])?;
@@ -122,38 +124,38 @@ impl Shore {
         });
     }
 
-    /// What a control node says of the workers.
+    /// Returns the workers' entries in `node list` on a control node.
     pub(crate) fn nodes(&self, control: usize) -> Result<Vec<Value>, String> {
         let nodes = self.cli(control).try_json(&["node", "list"])?;
         let worker = |node: &&Value| node["name"].as_str().is_some_and(|name| name.starts_with("worker"));
-        Ok(nodes.as_array().ok_or("no list")?.iter().filter(worker).cloned().collect())
+        Ok(nodes.as_array().ok_or("`node list` did not print an array")?.iter().filter(worker).cloned().collect())
     }
 
-    /// Whether every worker is in this state, as a control node says.
+    /// Checks that a control node reports every worker in `state`.
     pub(crate) fn in_state(&self, control: usize, state: &str) -> Result<(), String> {
         let nodes = self.nodes(control)?;
         let there = nodes.iter().filter(|node| node["state"] == state).count();
         if there == self.workers.len() { Ok(()) } else { Err(format!("{nodes:?}")) }
     }
 
-    /// Waits until every worker is in this state.
+    /// Waits until a control node reports every worker in `state`.
     pub(crate) fn wait_state(&self, control: usize, state: &str) {
         wait_for(&format!("the workers to be {state}"), || self.in_state(control, state));
     }
 
-    /// How often the first worker has been attached.
+    /// Returns how many sessions the first worker has established.
     pub(crate) fn sessions(&self) -> usize {
         self.workers[0].log().matches("connected to a control node").count()
     }
 
-    /// Waits for so many sessions.
+    /// Waits until the first worker has established at least `expected` sessions.
     pub(crate) fn wait_sessions(&self, wanted: usize) {
         wait_for(&format!("session {wanted}"), || {
             if self.sessions() >= wanted { Ok(()) } else { Err(self.workers[0].log()) }
         });
     }
 
-    /// How often the first worker has noticed the loss of a session.
+    /// Returns how many lost sessions the first worker has logged.
     pub(crate) fn losses(&self) -> usize {
         self.workers[0].log().matches("the session was lost").count()
     }
@@ -164,17 +166,17 @@ impl Shore {
         self.run(&folder, "greeter");
     }
 
-    /// Deploys the app in `folder`, and starts its flow on every worker.
+    /// Deploys an app from a directory and starts its flow on every worker.
     pub(crate) fn run(&self, folder: &Path, app: &str) {
         self.cli(0).text(&["app", "deploy", folder.to_str().unwrap()]);
         self.cli(0).text(&["flow", "start", app, "--name", app]);
     }
 
-    /// Waits until one task runs on each worker, none of which was ever restarted: their names, and since when they run.
+    /// Waits until each worker runs one task and none has restarted. Returns the tasks' names and start times.
     pub(crate) fn tasks(&self, control: usize) -> Vec<(String, u64)> {
         wait_for("a running task on each worker", || {
             let tasks = self.cli(control).try_json(&["task", "list"])?;
-            let list = tasks.as_array().ok_or("no list")?;
+            let list = tasks.as_array().ok_or("`task list` did not print an array")?;
             let running = list.iter().filter(|task| task["state"] == "running" && task["restarts"] == 0);
             let mut running: Vec<(String, u64)> = running
                 .filter_map(|task| task["task"].as_str().map(str::to_owned).zip(task["since"].as_u64()))
@@ -188,7 +190,7 @@ impl Shore {
         })
     }
 
-    /// The port that the only TCP connection of the workers' host leaves from.
+    /// Returns the source port of the only established TCP connection on the workers' host.
     pub(crate) fn local_port(&self) -> u16 {
         const ESTABLISHED: &str = "01";
         wait_for("the worker's connection", || {
@@ -196,7 +198,7 @@ impl Shore {
             let ports = table.lines().skip(1).filter_map(|line| {
                 let fields: Vec<&str> = line.split_whitespace().collect();
                 let (_, port) = fields.get(1)?.split_once(':')?;
-                (fields.get(3) == Some(&ESTABLISHED)).then(|| u16::from_str_radix(port, 16).ok())?
+                if fields.get(3) == Some(&ESTABLISHED) { u16::from_str_radix(port, 16).ok() } else { None }
             });
             let ports: Vec<u16> = ports.collect();
             let [port] = ports.as_slice() else { return Err(table) };
@@ -204,7 +206,7 @@ impl Shore {
         })
     }
 
-    /// Bytes that the workers' host has received.
+    /// Returns the number of bytes that the workers' host has received.
     pub(crate) fn received(&self) -> Result<u64, String> {
         let table = self.table("dev")?;
         let line = table.lines().find_map(|line| line.trim().strip_prefix("eth0:")).ok_or("no eth0")?;
@@ -217,7 +219,7 @@ impl Shore {
     }
 }
 
-/// Rules that cut a host off.
+/// Returns nftables rules that drop all traffic from and to `address`.
 pub(crate) fn cut_off(address: Ipv4Addr) -> String {
     format!("ip saddr {address} drop\nip daddr {address} drop")
 }

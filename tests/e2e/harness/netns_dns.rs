@@ -1,17 +1,18 @@
-//! A DNS server in a network namespace: this test program once more, since a thread cannot move there without unsafe code.
+//! A DNS server in a network namespace. It re-executes the test binary, because moving a thread into a namespace needs
+//! unsafe code.
 
 use crate::harness::dns::Dns;
 use std::net::Ipv4Addr;
 use std::process::{Child, Command, Stdio};
 
-/// Holds the address and the records for the copy that serves.
+/// The environment variable that passes the address and the records to the child process.
 const TOLD: &str = "LONGSHORE_TEST_DNS";
 
-/// The other process; ends with this value.
+/// The DNS server's process, which is killed when dropped.
 pub(crate) struct DnsProcess(Child);
 
 impl DnsProcess {
-    /// Starts to serve `records` (see [`Dns::serve`]) on port 5353 of `ip`.
+    /// Starts serving `records` (see [`Dns::serve`]) on port 5353 of `ip`.
     pub(crate) fn start(namespace: &str, ip: Ipv4Addr, records: &str) -> Self {
         let child = Command::new("ip")
             .args(["netns", "exec", namespace])

@@ -1,4 +1,4 @@
-//! A `longshore` process under test, and calls of its command line.
+//! Runs `longshore` nodes and CLI commands under test.
 
 use serde_json::Value;
 use std::fs::File;
@@ -6,42 +6,42 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::time::{Duration, Instant};
 
-/// The built program.
+/// The path of the binary under test.
 pub(crate) const BINARY: &str = env!("CARGO_BIN_EXE_longshore");
-/// How long anything may take before a test fails. Generous: tests must not depend on speed.
+/// The timeout for every wait. It is generous because tests must not depend on the machine's speed.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(90);
 
-/// Waits until `probe` gives a value.
+/// Polls `probe` until it returns `Ok`.
 ///
 /// # Panics
-/// When that takes longer than [`PATIENCE`]; the message holds the last complaint.
+/// Panics with the probe's last error after [`PATIENCE`].
 pub(crate) fn wait_for<T>(what: &str, mut probe: impl FnMut() -> Result<T, String>) -> T {
     let start = Instant::now();
     loop {
         match probe() {
             Ok(value) => return value,
-            Err(why) if start.elapsed() > PATIENCE => panic!("waited {PATIENCE:?} for {what}: {why}"),
+            Err(why) if start.elapsed() > PATIENCE => panic!("timed out after {PATIENCE:?} waiting for {what}: {why}"),
             Err(_) => std::thread::sleep(Duration::from_millis(50)),
         }
     }
 }
 
-/// A process that runs a configuration file.
+/// A `longshore run` process for one configuration file. It is killed when dropped.
 pub(crate) struct Process {
     pub(crate) name: String,
     config: PathBuf,
     log: PathBuf,
     child: Option<Child>,
-    /// The network namespace that it runs in.
+    /// The network namespace to run in.
     namespace: Option<String>,
-    /// Environment variables of its own.
+    /// Additional environment variables.
     variables: Vec<(String, String)>,
-    /// File descriptors that it may have.
+    /// The limit on open file descriptors.
     open_files: Option<u32>,
 }
 
 impl Process {
-    /// Prepares a process for `config`; its log goes beside the file.
+    /// Prepares a process without starting it. The log is written next to `config`.
     pub(crate) fn new(name: &str, config: PathBuf) -> Self {
         let log = config.with_extension("log");
         Self {
@@ -55,32 +55,30 @@ impl Process {
         }
     }
 
-    /// The same, in a network namespace.
     pub(crate) fn inside(mut self, namespace: &str) -> Self {
         self.namespace = Some(namespace.to_owned());
         self
     }
 
-    /// The same, with an environment variable.
     pub(crate) fn with(mut self, name: &str, value: &str) -> Self {
         self.variables.push((name.to_owned(), value.to_owned()));
         self
     }
 
-    /// Gives it few file descriptors from its next start on.
+    /// Limits the number of open file descriptors, starting with the next start.
     pub(crate) fn limit_open_files(&mut self, limit: u32) {
         self.open_files = Some(limit);
     }
 
-    /// Runs another command of the program on its configuration.
+    /// Runs another subcommand with this node's configuration file.
     pub(crate) fn command(&self, arguments: &[&str]) -> Output {
         let mut command = Command::new(BINARY);
         command.args(arguments).arg("-c").arg(&self.config).stdin(Stdio::null());
         self.environment(&mut command);
-        command.output().expect("the built program runs")
+        command.output().expect("failed to run longshore")
     }
 
-    /// Sets its variables, and takes away what would send it through a proxy of the machine that runs the tests.
+    /// Sets the node's environment variables and removes the proxy settings of the machine that runs the tests.
     fn environment(&self, command: &mut Command) {
         for name in ["HTTPS_PROXY", "https_proxy", "NO_PROXY", "no_proxy"] {
             command.env_remove(name);
@@ -88,12 +86,11 @@ impl Process {
         command.envs(self.variables.iter().map(|(name, value)| (name, value)));
     }
 
-    /// Starts it.
     pub(crate) fn start(&mut self, arguments: &[&str]) {
-        assert!(self.child.is_none(), "{} runs already", self.name);
+        assert!(self.child.is_none(), "{} is already running", self.name);
         let log = File::options().create(true).append(true).open(&self.log).unwrap();
         let limit = self.open_files.map(|limit| format!("ulimit -n {limit} && exec \"$@\""));
-        // These become the program, so the process id is the same.
+        // Both wrappers exec the binary, so the child's pid is the node's pid.
         let words = match (&self.namespace, &limit) {
             (Some(namespace), _) => vec!["ip", "netns", "exec", namespace, BINARY],
             (None, Some(limit)) => vec!["sh", "-c", limit, "sh", BINARY],
@@ -111,72 +108,72 @@ impl Process {
             .stdout(log.try_clone().unwrap())
             .stderr(log)
             .spawn()
-            .expect("the built program starts");
+            .expect("failed to start longshore");
         self.child = Some(child);
     }
 
-    /// The process id.
     pub(crate) fn pid(&self) -> u32 {
-        self.child.as_ref().expect("it runs").id()
+        self.child.as_ref().expect("the process is not running").id()
     }
 
-    /// Halts it with SIGSTOP, and waits until none of its threads runs any more.
+    /// Sends SIGSTOP and waits until all threads have stopped.
     pub(crate) fn halt(&self) {
         self.signal(rustix::process::Signal::STOP);
-        wait_for(&format!("{} to halt", self.name), || {
+        wait_for(&format!("{} to be suspended", self.name), || {
             let threads = std::fs::read_dir(format!("/proc/{}/task", self.pid())).map_err(|error| error.to_string())?;
             for thread in threads.flatten() {
                 let stat = std::fs::read_to_string(thread.path().join("stat")).unwrap_or_default();
-                // The state is the first field after the name, which is in brackets.
-                let halted = stat.rsplit_once(") ").is_some_and(|(_, rest)| rest.starts_with('T'));
-                halted.then_some(()).ok_or_else(|| stat.clone())?;
+                // The state is the first field after the command name, which is in parentheses.
+                let is_stopped = stat.rsplit_once(") ").is_some_and(|(_, rest)| rest.starts_with('T'));
+                if !is_stopped {
+                    return Err(stat);
+                }
             }
             Ok(())
         });
     }
 
-    /// Sends it a signal.
     pub(crate) fn signal(&self, signal: rustix::process::Signal) {
         let pid = rustix::process::Pid::from_raw(i32::try_from(self.pid()).unwrap()).unwrap();
         rustix::process::kill_process(pid, signal).unwrap();
     }
 
-    /// Cuts it with SIGKILL and waits for its end.
+    /// Sends SIGKILL and waits for the process to exit.
     pub(crate) fn kill(&mut self) {
         if let Some(mut child) = self.child.take() {
             drop(child.kill());
-            child.wait().expect("a killed process ends");
+            child.wait().expect("failed to wait for the killed process");
         }
     }
 
-    /// Asks it to end with SIGTERM, and waits.
+    /// Sends SIGTERM and waits for the process to exit.
     pub(crate) fn terminate(&mut self) -> ExitStatus {
         let pid = rustix::process::Pid::from_raw(i32::try_from(self.pid()).unwrap()).unwrap();
         rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();
         self.end()
     }
 
-    /// Waits for it to end by itself.
+    /// Waits for the process to exit without sending a signal.
     pub(crate) fn end(&mut self) -> ExitStatus {
-        let child = self.child.as_mut().expect("it runs");
-        let status = wait_for(&format!("the end of {}", self.name), || {
-            child.try_wait().unwrap().ok_or_else(|| "it still runs".to_owned())
+        let child = self.child.as_mut().expect("the process is not running");
+        let status = wait_for(&format!("{} to exit", self.name), || {
+            child.try_wait().unwrap().ok_or_else(|| "still running".to_owned())
         });
         self.child = None;
         status
     }
 
-    /// What it has written so far.
+    /// Returns everything that the process has written to stdout and stderr so far.
     pub(crate) fn log(&self) -> String {
         std::fs::read_to_string(&self.log).unwrap_or_default()
     }
 
-    /// Waits for a line of its log that holds all of `parts`.
+    /// Waits for a log line that contains all of `parts`.
     pub(crate) fn wait_log(&self, parts: &[&str]) -> String {
-        wait_for(&format!("a line of {} with {parts:?}", self.name), || {
+        wait_for(&format!("a log line of {} with {parts:?}", self.name), || {
             let log = self.log();
             let line = log.lines().find(|line| parts.iter().all(|part| line.contains(part)));
-            line.map(str::to_owned).ok_or_else(|| format!("its log so far:\n{log}"))
+            line.map(str::to_owned).ok_or_else(|| format!("log so far:\n{log}"))
         })
     }
 }
@@ -188,13 +185,15 @@ impl Drop for Process {
             let log = self.log();
             let tail: Vec<&str> = log.lines().rev().take(40).collect();
             eprintln!("--- last lines of {}:", self.name);
-            tail.iter().rev().for_each(|line| eprintln!("{line}"));
+            for line in tail.iter().rev() {
+                eprintln!("{line}");
+            }
         }
     }
 }
 
-/// When dropped, kills the guards whose directories are below this one, and with them their tasks. Tasks outlive a killed
-/// worker by design, so they would outlive the test too.
+/// When dropped, kills every guard whose directory is under the given path, and thereby its task. Tasks outlive a
+/// killed worker by design, so they would otherwise outlive the test.
 pub(crate) struct TaskReaper(pub(crate) PathBuf);
 
 impl Drop for TaskReaper {
@@ -210,29 +209,28 @@ impl Drop for TaskReaper {
     }
 }
 
-/// The command line, pointed at one API.
+/// Runs CLI commands against one API endpoint.
 #[derive(Clone)]
 pub(crate) struct Cli {
     pub(crate) api: String,
 }
 
 impl Cli {
-    /// Commands go to this API.
     pub(crate) fn new(api: &str) -> Self {
         Self { api: api.to_owned() }
     }
 
-    /// Commands go to this socket of an API, which needs no token.
+    /// Targets an API's Unix socket, which needs no token.
     pub(crate) fn on(socket: &Path) -> Self {
         Self { api: format!("unix://{}", socket.display()) }
     }
 
-    /// Runs a command.
+    /// Runs a command to completion.
     pub(crate) fn run(&self, arguments: &[&str]) -> Output {
-        self.spawn(arguments).wait_with_output().expect("its output can be read")
+        self.spawn(arguments).wait_with_output().expect("failed to read the command's output")
     }
 
-    /// Starts a command; its output is piped.
+    /// Starts a command with stdout and stderr piped.
     pub(crate) fn spawn(&self, arguments: &[&str]) -> Child {
         Command::new(BINARY)
             .args(arguments)
@@ -241,24 +239,24 @@ impl Cli {
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn()
-            .expect("the built program starts")
+            .expect("failed to start longshore")
     }
 
-    /// Runs a command that must succeed, and gives what it prints.
+    /// Runs a command that must succeed, and returns its stdout.
     pub(crate) fn text(&self, arguments: &[&str]) -> String {
         let output = self.run(arguments);
         assert!(output.status.success(), "longshore {arguments:?}: {}", stderr(&output));
-        String::from_utf8(output.stdout).expect("output is UTF-8")
+        String::from_utf8(output.stdout).expect("stdout is not valid UTF-8")
     }
 
-    /// Runs a command with `-o json`; an `Err` holds what it says on standard error.
+    /// Runs a command with `-o json`. If the command fails, the error holds its stderr.
     pub(crate) fn try_json(&self, arguments: &[&str]) -> Result<Value, String> {
         let output = self.run(&[arguments, &["-o", "json"]].concat());
         if !output.status.success() {
             return Err(stderr(&output));
         }
         serde_json::from_slice(&output.stdout)
-            .map_err(|error| format!("longshore {arguments:?} prints no JSON: {error}"))
+            .map_err(|error| format!("longshore {arguments:?} printed invalid JSON: {error}"))
     }
 
     /// Runs a command with `-o json` that must succeed.
@@ -267,15 +265,15 @@ impl Cli {
     }
 }
 
-/// What a command wrote on standard error.
+/// Returns a command's stderr, trimmed.
 pub(crate) fn stderr(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).trim().to_owned()
 }
 
-/// The local TCP addresses on which process `pid` listens, out of /proc/net.
+/// Returns the local TCP addresses on which process `pid` listens, as listed in /proc/net.
 pub(crate) fn listening(pid: u32) -> Vec<String> {
     let inodes: Vec<String> = std::fs::read_dir(format!("/proc/{pid}/fd"))
-        .expect("the process lives")
+        .expect("failed to list the process's file descriptors")
         .flatten()
         .filter_map(|entry| std::fs::read_link(entry.path()).ok())
         .filter_map(|target| target.to_str()?.strip_prefix("socket:[")?.strip_suffix(']').map(str::to_owned))
@@ -294,7 +292,7 @@ pub(crate) fn listening(pid: u32) -> Vec<String> {
     found
 }
 
-/// A kilobyte count of /proc/PID/status.
+/// Reads a memory field of /proc/PID/status, in KiB.
 pub(crate) fn memory(pid: u32, field: &str) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
     let line = status.lines().find_map(|line| line.strip_prefix(field)).unwrap();

@@ -1,4 +1,4 @@
-//! A client that speaks the protocol by hand to a real control node, over TCP and WSS.
+//! A low-level client that sends raw protocol messages to a real control node over TCP and WSS.
 
 use crate::harness::cluster::WSS_PORT;
 use crate::harness::process::PATIENCE;
@@ -15,16 +15,16 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-/// Both kinds of carrier: with and without TLS.
+/// One transport without TLS and one with it.
 pub(crate) const CARRIERS: [Transport; 2] = [Transport::Tcp, Transport::Wss];
 
-/// Runs a conversation; one that hangs has failed.
+/// Runs a future to completion, and panics if it times out.
 pub(crate) fn run<T>(conversation: impl Future<Output = T>) -> T {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    runtime.block_on(async { tokio::time::timeout(PATIENCE, conversation).await.expect("it ends in time") })
+    runtime.block_on(async { tokio::time::timeout(PATIENCE, conversation).await.expect("the exchange timed out") })
 }
 
-/// A connection on which nothing has been said.
+/// Opens a connection without starting the handshake.
 pub(crate) async fn connect(single: &Single, transport: Transport) -> Link {
     let port = if transport == Transport::Tcp { TCP_PORT } else { WSS_PORT };
     let address = SocketAddr::new(single.subnet.host(1), port);
@@ -34,7 +34,7 @@ pub(crate) async fn connect(single: &Single, transport: Transport) -> Link {
     dial(&endpoint, &options).await.unwrap()
 }
 
-/// A valid hello; only the proof after it would be wrong.
+/// Returns a well-formed hello from a peer that cannot produce a valid proof.
 pub(crate) fn hello() -> Hello {
     Hello {
         version: VERSION,
@@ -50,26 +50,26 @@ pub(crate) fn hello() -> Hello {
     }
 }
 
-/// A message as it crosses the line.
+/// Encodes a message with its length prefix, as on the wire.
 pub(crate) fn framed(message: &Message) -> Vec<u8> {
     let body = longshore_wire::encode(message);
     [&u32::try_from(body.len()).unwrap().to_be_bytes(), body.as_slice()].concat()
 }
 
 pub(crate) async fn send(link: &mut Link, bytes: &[u8]) {
-    // The other side may have closed already: what it said stays to be read.
+    // Write errors are ignored: the peer may have closed already, and its response can still be read.
     let _ = link.io.write_all(bytes).await;
     let _ = link.io.flush().await;
 }
 
-/// Everything until the other side closes.
+/// Reads until the peer closes the connection.
 pub(crate) async fn rest(link: &mut Link) -> Vec<u8> {
     let mut bytes = Vec::new();
     let _ = link.io.read_to_end(&mut bytes).await;
     bytes
 }
 
-/// All whole messages among these bytes.
+/// Decodes all complete frames in `bytes`.
 pub(crate) fn messages(mut bytes: &[u8]) -> Vec<Message> {
     let mut found = Vec::new();
     while let Some((length, after)) = bytes.split_first_chunk::<4>() {
@@ -80,24 +80,27 @@ pub(crate) fn messages(mut bytes: &[u8]) -> Vec<Message> {
     found
 }
 
-/// What comes of saying this and waiting for the end: never a welcome.
+/// Sends `bytes` on a new connection and returns all messages received until it closes. Asserts that none is a welcome.
 pub(crate) async fn told(single: &Single, transport: Transport, bytes: &[u8]) -> Vec<Message> {
     let mut link = connect(single, transport).await;
     send(&mut link, bytes).await;
     let heard = messages(&rest(&mut link).await);
-    assert!(!heard.iter().any(|message| matches!(message, Message::Welcome(_))), "a stranger was let in");
+    assert!(
+        !heard.iter().any(|message| matches!(message, Message::Welcome(_))),
+        "an unauthenticated peer was accepted"
+    );
     heard
 }
 
-/// The refusal that ends the conversation.
+/// Returns the last message, which must be a rejection.
 pub(crate) fn reject(heard: &[Message]) -> &Reject {
     match heard.last() {
         Some(Message::Reject(reject)) => reject,
-        other => panic!("no refusal but {other:?}"),
+        other => panic!("expected a rejection, got {other:?}"),
     }
 }
 
-/// Says hello and gives the challenge, with the connection and the raw answer.
+/// Sends `hello` and returns the connection, the challenge, and the challenge's raw bytes.
 pub(crate) async fn challenged(single: &Single, transport: Transport, hello: Hello) -> (Link, Challenge, Vec<u8>) {
     let mut link = connect(single, transport).await;
     send(&mut link, &framed(&Message::Hello(hello))).await;
@@ -105,11 +108,11 @@ pub(crate) async fn challenged(single: &Single, transport: Transport, hello: Hel
     link.io.read_exact(&mut body).await.unwrap();
     match longshore_wire::decode(&body).unwrap() {
         Message::Challenge(challenge) => (link, challenge, body),
-        other => panic!("no challenge but {other:?}"),
+        other => panic!("expected a challenge, got {other:?}"),
     }
 }
 
-/// Proves a role with the secret of a credential of this cluster.
+/// Runs the client handshake for a role and a credential, using one of the cluster's secret files.
 pub(crate) async fn proven(
     single: &Single,
     link: Link,
@@ -120,12 +123,12 @@ pub(crate) async fn proven(
     client_handshake(link, &me, &Keyring::new(secret, credential.to_owned())).await
 }
 
-/// A session of a worker or a client that answers nothing.
+/// Starts a worker or client session that rejects all incoming requests.
 pub(crate) fn session(proven: AuthenticatedLink) -> Session {
     Session::start(proven, SessionOptions::default(), Arc::new(RefuseAll))
 }
 
-/// Uses the store as an operator's program does.
+/// Runs a key-value operation over a session with the client role.
 pub(crate) fn kv_as_client(single: &Single, operation: &ClientKv) -> Result<Vec<u8>, Failure> {
     run(async {
         let link = connect(single, Transport::Tcp).await;

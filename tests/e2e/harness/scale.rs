@@ -3,30 +3,29 @@
 use std::fmt::Display;
 use std::time::{Duration, Instant};
 
-/// How much longer everything may take in the ordinary suite.
+/// The factor by which time limits are relaxed unless `LONGSHORE_FULL=1`.
 const SLACK: u32 = 8;
-/// The ordinary suite shares the CPU between tests, so it only waits for conditions. Full runs check the times.
+/// The minimum timeout in the ordinary suite, where tests share the CPU. Only full runs enforce the time limits.
 const MIN_WAIT: Duration = Duration::from_secs(90);
 
-/// What the switch says.
 fn switch() -> String {
     std::env::var("LONGSHORE_FULL").unwrap_or_default()
 }
 
-/// Whether counts are the full ones.
+/// Returns whether tests should use their full counts.
 pub(crate) fn full() -> bool {
     ["1", "slow"].contains(&switch().as_str())
 }
 
-/// A count: a small one in the ordinary suite.
+/// Selects a count: `reduced` in the ordinary suite, `full_size` in a full run.
 pub(crate) fn scaled<T>(small: T, all: T) -> T {
     if full() { all } else { small }
 }
 
-/// Waits until `probe` gives a value, and tells how long that took.
+/// Polls `probe` until it returns `Ok`, and prints the elapsed time.
 ///
 /// # Panics
-/// When it takes longer than [`limit`] of `mark`; the message holds the last complaint.
+/// Panics with the probe's last error after the [`limit`] for `target`.
 pub(crate) fn within<T>(mark: Duration, what: impl Display, mut probe: impl FnMut() -> Result<T, String>) -> T {
     let (start, limit) = (Instant::now(), limit(mark).max(scaled(MIN_WAIT, Duration::ZERO)));
     loop {
@@ -37,17 +36,16 @@ pub(crate) fn within<T>(mark: Duration, what: impl Display, mut probe: impl FnMu
             }
             Err(complaint) => complaint,
         };
-        assert!(start.elapsed() <= limit, "{what}: not within {limit:?}: {complaint}");
+        assert!(start.elapsed() <= limit, "{what}: timed out after {limit:?}: {complaint}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
 
-/// A time of the pass marks, as it holds in this run.
+/// Returns the time limit that this run enforces for a target time.
 pub(crate) fn limit(mark: Duration) -> Duration {
     if switch() == "1" { mark } else { mark * SLACK }
 }
 
-/// So many seconds.
 pub(crate) const fn seconds(count: u64) -> Duration {
     Duration::from_secs(count)
 }

@@ -1,4 +1,4 @@
-//! Putting secrets, and searching files for them.
+//! Helpers to store secrets and to search files for their values.
 
 use crate::harness::process::{BINARY, Cli, stderr, wait_for};
 use serde_json::Value;
@@ -12,19 +12,19 @@ pub(crate) fn try_put(cli: &Cli, arguments: &[&str], value: &str) -> Output {
     let mut command = Command::new(BINARY);
     command.args(["secret", "put", "-o", "json"]).args(arguments).env("LONGSHORE_API", &cli.api);
     let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    // It may refuse its arguments without reading.
+    // The command may reject its arguments without reading stdin, so a write error is ignored.
     let _ = writeln!(child.stdin.take().unwrap(), "{value}");
     child.wait_with_output().unwrap()
 }
 
-/// The same, which must succeed.
+/// Like [`try_put`], but the command must succeed.
 pub(crate) fn put(cli: &Cli, arguments: &[&str], value: &str) -> Value {
     let output = try_put(cli, arguments, value);
     assert!(output.status.success(), "{}", stderr(&output));
     serde_json::from_slice(&output.stdout).unwrap()
 }
 
-/// The task of an instance on a worker, once it passes the test.
+/// Waits until the task of `instance` on `worker` satisfies `predicate`, and returns it.
 pub(crate) fn wait_task(cli: &Cli, instance: &str, worker: &str, test: impl Fn(&Value) -> bool) -> Value {
     wait_for(&format!("the task of {instance} on {worker}"), || {
         let tasks = cli.try_json(&["task", "list", "--instance", instance])?;
@@ -37,7 +37,7 @@ pub(crate) fn contains(bytes: &[u8], part: &[u8]) -> bool {
     bytes.windows(part.len()).any(|window| window == part)
 }
 
-/// The files at or below `path` that hold these bytes.
+/// Returns the files at or under `path` that contain `part`.
 pub(crate) fn files_with(path: &Path, part: &[u8]) -> Vec<PathBuf> {
     match path.symlink_metadata() {
         Ok(found) if found.is_dir() => {
@@ -48,10 +48,10 @@ pub(crate) fn files_with(path: &Path, part: &[u8]) -> Vec<PathBuf> {
     }
 }
 
-/// Waits until no file at or below `path` holds these bytes.
+/// Waits until no file at or under `path` contains `part`.
 pub(crate) fn assert_nowhere(path: &Path, part: &[u8]) {
     assert!(path.exists(), "{}", path.display());
-    wait_for("no file with the secret", || match files_with(path, part) {
+    wait_for("the secret to be removed from all files", || match files_with(path, part) {
         found if found.is_empty() => Ok(()),
         found => Err(format!("{found:?}")),
     });

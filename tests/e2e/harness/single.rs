@@ -1,4 +1,4 @@
-//! One control node as a process, and peers that dial it.
+//! A single-node cluster, and peers that connect to it.
 
 use crate::harness::cluster::{Subnet, WSS_PORT};
 use crate::harness::process::{BINARY, Cli, Process, TaskReaper, wait_for};
@@ -9,17 +9,17 @@ use tempfile::TempDir;
 
 /// One control node that listens on plain TCP and on WSS.
 pub(crate) struct Single {
-    // Before its directory, which holds the log that it shows when a test fails.
+    // Declared before `dir` so that it is dropped first: it prints its log from `dir` if the test fails.
     pub(crate) control: Process,
     _tasks: TaskReaper,
     pub(crate) dir: TempDir,
     pub(crate) subnet: Subnet,
     data: PathBuf,
-    /// More of its configuration.
+    /// Text appended to the node's configuration.
     extra: String,
 }
 
-/// Who a peer says it is, and what it holds.
+/// The identity that a peer claims, and its secret file.
 #[derive(Clone, Copy)]
 pub(crate) struct Claim<'a> {
     pub(crate) role: &'a str,
@@ -28,25 +28,25 @@ pub(crate) struct Claim<'a> {
     pub(crate) cluster: &'a str,
 }
 
-/// Port of its plain TCP listener.
+/// The port of the control node's plain TCP listener.
 pub(crate) const TCP_PORT: u16 = 8140;
 
 impl Single {
-    /// Starts it and waits for its API.
+    /// Starts the control node and waits for its API.
     pub(crate) fn start() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let data = dir.path().join("data");
         Self::start_in(dir, &data, |_, _| String::new())
     }
 
-    /// As [`Self::start`], with more lines of configuration, which may speak of its directory and its address.
+    /// Like [`Self::start`], with additional configuration built from the test's directory and the node's address.
     pub(crate) fn start_with(extra: impl FnOnce(&Path, IpAddr) -> String) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let data = dir.path().join("data");
         Self::start_in(dir, &data, extra)
     }
 
-    /// As [`Self::start`], with the data directory somewhere else.
+    /// Like [`Self::start`], with a custom data directory.
     pub(crate) fn start_on(data: &Path) -> Self {
         Self::start_in(tempfile::tempdir().unwrap(), data, |_, _| String::new())
     }
@@ -69,7 +69,7 @@ impl Single {
         single
     }
 
-    /// Kills it, and starts it again on another data directory.
+    /// Kills the control node and restarts it on another data directory.
     pub(crate) fn restart_on(&mut self, data: &Path) {
         self.control.kill();
         data.clone_into(&mut self.data);
@@ -110,17 +110,17 @@ listen = "{ip}:8138"
         std::fs::write(self.dir.path().join("control-1.toml"), config).unwrap();
     }
 
-    /// The command line on its API.
+    /// Returns a CLI that targets the node's API.
     pub(crate) fn cli(&self) -> Cli {
         Cli::on(&self.socket())
     }
 
-    /// The socket of its API.
+    /// Returns the node's API socket.
     pub(crate) fn socket(&self) -> PathBuf {
         self.data.join("api.sock")
     }
 
-    /// The text of one of the secrets that `init` made.
+    /// Reads one of the secret files that `init` generated.
     pub(crate) fn secret(&self, name: &str) -> String {
         std::fs::read_to_string(self.dir.path().join("made").join(name)).unwrap().trim().to_owned()
     }
@@ -155,14 +155,14 @@ listen = "{api}:8138"
         Process::new(name, file)
     }
 
-    /// Its WSS listener.
+    /// Returns the URI of the node's WSS listener.
     pub(crate) fn wss(&self) -> String {
         format!("longshore://{}:{WSS_PORT};transport=wss", self.subnet.host(1))
     }
 
-    /// Whether a node of that name is registered.
+    /// Returns whether a node named `name` is registered.
     pub(crate) fn known(&self, name: &str) -> bool {
         let nodes = self.cli().json(&["node", "list"]);
-        nodes.as_array().expect("a list").iter().any(|node| node["name"] == name)
+        nodes.as_array().expect("`node list` did not print an array").iter().any(|node| node["name"] == name)
     }
 }

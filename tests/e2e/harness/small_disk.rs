@@ -1,26 +1,26 @@
-//! A small file system in memory that can be filled up; mounting needs root. It is always unmounted again.
+//! A small tmpfs that a test can fill up. Mounting needs root. The file system is unmounted when dropped.
 
 use std::fs::File;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// Size under a directory that is in use already.
+/// The size of a disk that replaces an existing directory.
 const SIZE: &str = "256m";
-/// What takes up the room.
+/// The name of the file that fills the disk.
 const BALLAST: &str = "ballast";
 
-/// The disk; its files are lost with it, unless they were moved out.
+/// A mounted tmpfs. Its files are lost on drop unless [`Self::move_out`] is called.
 pub(crate) struct SmallDisk {
     folder: PathBuf,
     mounted: bool,
 }
 
 impl SmallDisk {
-    /// A disk of this size (as `mount` takes it) at a directory, made when absent.
+    /// Mounts a disk of `size` (in `mount` syntax) on a directory, which is created if missing.
     ///
     /// # Errors
-    /// In words, when this machine lets the test have none.
+    /// Returns the reason if this machine does not allow the test to mount a file system.
     pub(crate) fn at(folder: &Path, size: &str) -> Result<Self, String> {
         if !rustix::process::geteuid().is_root() {
             return Err("mounting a file system needs root".to_owned());
@@ -30,7 +30,7 @@ impl SmallDisk {
         Ok(Self { folder: folder.to_owned(), mounted: true })
     }
 
-    /// Replaces a directory by a small disk with the same files.
+    /// Replaces a directory with a small disk that holds the same files.
     pub(crate) fn under(folder: &Path) -> Self {
         let aside = folder.with_extension("aside");
         std::fs::rename(folder, &aside).unwrap();
@@ -40,14 +40,14 @@ impl SmallDisk {
         disk
     }
 
-    /// Leaves so many bytes of it free.
+    /// Fills the disk until only `free_bytes` remain.
     pub(crate) fn fill_but(&self, left: u64) {
         let space = rustix::fs::statvfs(&self.folder).unwrap();
         let mut room = (space.f_bavail * space.f_frsize).saturating_sub(left);
         let mut ballast = File::options().append(true).create(true).open(self.folder.join(BALLAST)).unwrap();
         while room > 0 {
             let piece = room.min(1 << 16);
-            // Others write, too: it may be full sooner.
+            // Other processes write too, so the disk may fill up sooner.
             if ballast.write_all(&vec![0; usize::try_from(piece).unwrap()]).is_err() {
                 return;
             }
@@ -55,12 +55,12 @@ impl SmallDisk {
         }
     }
 
-    /// Gives the room back.
+    /// Frees the space that [`Self::fill_but`] used.
     pub(crate) fn empty(&self) {
         std::fs::remove_file(self.folder.join(BALLAST)).unwrap();
     }
 
-    /// Moves the files back to where the directory was.
+    /// Unmounts the disk and leaves its files in a regular directory at the same path.
     pub(crate) fn move_out(mut self) {
         let aside = self.folder.with_extension("aside");
         copy(&self.folder, &aside);
@@ -82,7 +82,7 @@ impl Drop for SmallDisk {
     }
 }
 
-/// All files but sockets.
+/// Copies a directory's contents after deleting its API socket.
 fn copy(from: &Path, to: &Path) {
     drop(std::fs::remove_file(from.join("api.sock")));
     std::fs::create_dir_all(to).unwrap();
