@@ -1,20 +1,21 @@
-//! The Debian package: installed, used and removed on a copy of this machine's files.
+//! Installs, uses and removes the Debian package in an overlay of this machine's file system.
 
 use crate::harness::process::{BINARY, stderr};
 use longshore_testkit::{has_programs, has_root, skip};
 use std::path::Path;
 use std::process::{Command, Output};
 
-/// Makes an overlay of the whole file system in the directory `$1`, which disappears with the process, and runs the script `$2` in it.
+/// Mounts an overlay of the whole file system under `$1`, copies the package `$3` into it, and runs the script `$2`
+/// there. The overlay disappears with the process.
 const INSIDE: &str = r#"
 mount --make-rprivate / && mount -t tmpfs tmpfs "$1" && mkdir "$1/upper" "$1/work" "$1/root" &&
 mount -t overlay overlay -o "lowerdir=/,upperdir=$1/upper,workdir=$1/work" "$1/root" || exit 99
-for directory in proc dev; do mount --rbind /$folder "$1/root/$folder"; done
+for dir in proc dev; do mount --rbind /$dir "$1/root/$dir"; done
 mount -t tmpfs tmpfs "$1/root/run"
 cp "$3" "$1/root/run/longshore.deb" && exec chroot "$1/root" /bin/sh -exc "$2"
 "#;
 
-/// What an administrator does with the package; any failure ends it.
+/// An administrator's use of the package, from installation to purge. The first failing command aborts the script.
 const USE: &str = r#"
 # Release 0.1.0 had the Troy runtime in a package of its own.
 mkdir -p -m 755 /run/old/DEBIAN && install -D /bin/false /run/old/usr/bin/longshore-flow
