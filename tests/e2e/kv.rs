@@ -1,4 +1,4 @@
-//! The key-value store.
+//! End-to-end tests of the key-value store.
 
 mod commands;
 mod counter_failover;

@@ -1,4 +1,4 @@
-//! Others try to fill a node, each in another way, while an honest client writes. What a node may hold is in docs/limits.md.
+//! Abusive clients try to exhaust a node's resources while a well-behaved client writes. See docs/limits.md.
 
 mod idle_connections;
 mod sessions;
@@ -17,20 +17,19 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::task::JoinSet;
 
-/// How long an attack lasts.
 const ATTACK: Duration = Duration::from_secs(4);
-/// Most memory of an attacked control node, in MiB.
+/// The limit on the peak memory of a control node under attack.
 const MOST: u64 = 400;
 const MIB: usize = 1024 * 1024;
 
-/// MiB that a process has had in memory at most.
+/// Returns the peak resident memory of a process.
 fn peak(pid: u32) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
-    let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).expect("the process lives");
+    let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).expect("the process should be running");
     line.trim().trim_end_matches(" kB").parse::<u64>().unwrap() / 1024
 }
 
-/// Writes small values one after the other, each over a connection of its own.
+/// A well-behaved client that writes small values sequentially, each on a new connection.
 struct Honest {
     stop: Arc<AtomicBool>,
     writing: JoinHandle<(usize, Duration)>,
@@ -38,30 +37,33 @@ struct Honest {
 
 impl Honest {
     fn start(api: SocketAddr, token: &str) -> Self {
-        let (stop, bearer) = (Arc::new(AtomicBool::new(false)), format!("authorization: Bearer {token}"));
+        let stop = Arc::new(AtomicBool::new(false));
+        let bearer = format!("authorization: Bearer {token}");
         let stopped = Arc::clone(&stop);
         let writing = std::thread::spawn(move || {
-            let (mut writes, mut longest) = (0, Duration::ZERO);
+            let mut writes = 0;
+            let mut longest = Duration::ZERO;
             while !stopped.load(Ordering::Relaxed) {
                 let begun = Instant::now();
                 let lines = [bearer.as_str(), "connection: close"];
                 let answer = http::Connection::tcp(api).call("PUT", "/v1/kv/honest", &lines, b"value");
-                answer.and_then(http::Answer::good).unwrap_or_else(|why| panic!("an honest write: {why}"));
-                (writes, longest) = (writes + 1, longest.max(begun.elapsed()));
+                answer.and_then(http::Answer::good).unwrap_or_else(|why| panic!("an honest write failed: {why}"));
+                writes += 1;
+                longest = longest.max(begun.elapsed());
             }
             (writes, longest)
         });
         Self { stop, writing }
     }
 
-    /// Writes and the longest time of one.
+    /// Stops writing. Returns the number of writes and their maximum latency.
     fn end(self) -> (usize, Duration) {
         self.stop.store(true, Ordering::Relaxed);
-        self.writing.join().expect("all honest writes succeed")
+        self.writing.join().expect("all honest writes should succeed")
     }
 }
 
-/// Opens so many connections that send these bytes, and then neither read nor end.
+/// Opens `count` connections that send `bytes` and then stall, neither reading nor closing.
 async fn hang<S, F>(connect: impl Fn() -> F, many: usize, bytes: &Arc<[u8]>) -> JoinSet<()>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -69,10 +71,11 @@ where
 {
     let mut hanging = JoinSet::new();
     for _ in 0..many {
-        let (connecting, bytes) = (connect(), Arc::clone(bytes));
+        let connecting = connect();
+        let bytes = Arc::clone(bytes);
         hanging.spawn(async move {
             let Ok(mut stream) = connecting.await else { return };
-            // The node may end the connection at any time.
+            // The node may close the connection at any time.
             let _ = stream.write_all(&bytes).await;
             std::future::pending::<()>().await;
         });
@@ -98,20 +101,22 @@ impl Target {
         Self { single, api, token }
     }
 
-    /// The head of a request with the token.
+    /// Builds an HTTP request head that carries the token.
     fn head(&self, line: &str, length: usize) -> String {
         let token = &self.token;
         format!("{line} HTTP/1.1\r\nhost: x\r\nauthorization: Bearer {token}\r\ncontent-length: {length}\r\n\r\n")
     }
 
-    /// So many connections send these bytes and then hang. Meanwhile honest writes go on, and the node stays small.
+    /// Stalls `count` connections after they send `bytes`. Asserts that honest writes continue and memory stays bounded.
     fn withstands(&self, what: &str, many: usize, bytes: impl Into<Arc<[u8]>>) {
         self.withstands_while(what, many, bytes, || ());
     }
 
-    /// The same, with something that happens meanwhile.
+    /// Like [`Self::withstands`], but also runs `during_attack`.
     fn withstands_while(&self, what: &str, many: usize, bytes: impl Into<Arc<[u8]>>, meanwhile: impl FnOnce()) {
-        let (api, bytes, begun) = (self.api, bytes.into(), Instant::now());
+        let api = self.api;
+        let bytes = bytes.into();
+        let begun = Instant::now();
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let attackers = runtime.block_on(hang(move || TcpStream::connect(api), many, &bytes));
         let honest = Honest::start(self.api, &self.token);
@@ -120,37 +125,35 @@ impl Target {
         let (writes, longest) = honest.end();
         drop(attackers);
         let most = peak(self.single.control.pid());
-        println!(
-            "{what}: {many} connections; the node had {most} MiB at most; {writes} honest writes, the longest {longest:?}"
-        );
-        assert!(most < MOST, "{what}: the node had {most} MiB");
+        println!("{what}: {many} connections; peak memory {most} MiB; {writes} honest writes, max latency {longest:?}");
+        assert!(most < MOST, "{what}: the node's memory peaked at {most} MiB");
         assert!(writes > 0, "{what}: no honest write in {longest:?}");
     }
 }
 
 #[test]
-fn heads_that_never_end() {
+fn node_withstands_unterminated_request_heads() {
     let lines: String = (0..95).map(|number| format!("x-{number}: {}\r\n", "a".repeat(4000))).collect();
     let head = format!("GET /v1/nodes HTTP/1.1\r\nhost: x\r\n{lines}");
-    Target::start().withstands("heads that never end, without a token", 2000, head.into_bytes());
+    Target::start().withstands("unterminated request heads, without a token", 2000, head.into_bytes());
 }
 
 #[test]
-fn bodies_without_their_last_byte() {
+fn node_withstands_incomplete_request_bodies() {
     let target = Target::start();
     let body = [target.head("PUT /v1/kv/large", MIB).into_bytes(), vec![b'a'; MIB - 1]].concat();
-    target.withstands("bodies without their last byte", 800, body);
+    target.withstands("incomplete request bodies", 800, body);
 }
 
 #[test]
-fn many_large_writes_at_once() {
+fn node_withstands_many_concurrent_large_writes() {
     let target = Target::start();
     let one = [target.head("PUT /v1/kv/large", MIB).into_bytes(), vec![b'a'; MIB]].concat();
-    target.withstands("writes of 1 MiB at once", 800, one.repeat(2));
+    target.withstands("concurrent writes of 1 MiB", 800, one.repeat(2));
 }
 
 #[test]
-fn answers_and_changes_that_nobody_reads() {
+fn node_withstands_unread_responses_and_watches() {
     let target = Target::start();
     let large = vec![b'a'; MIB];
     let write = || {
@@ -158,18 +161,14 @@ fn answers_and_changes_that_nobody_reads() {
         answer.and_then(http::Answer::good).unwrap();
     };
     write();
-    target.withstands(
-        "answers of 1 MiB that nobody reads",
-        800,
-        target.head("GET /v1/kv/large", 0).repeat(4).into_bytes(),
-    );
+    target.withstands("unread responses of 1 MiB", 800, target.head("GET /v1/kv/large", 0).repeat(4).into_bytes());
     let watch = target.head("GET /v1/kv/watch?prefix=large", 0).into_bytes();
-    target.withstands_while("watches that nobody reads", 800, watch, || (0..8).for_each(|_| write()));
+    target.withstands_while("unread watches", 800, watch, || (0..8).for_each(|_| write()));
 }
 
-/// The node has few file descriptors; connections to its API leave it enough for its own work.
+/// With a low file descriptor limit, API connections still leave the node enough descriptors for its own work.
 #[test]
-fn idle_connections_leave_file_descriptors() {
+fn idle_connections_do_not_exhaust_file_descriptors() {
     let mut single = Single::start();
     single.control.kill();
     single.control.limit_open_files(1200);
@@ -178,14 +177,15 @@ fn idle_connections_leave_file_descriptors() {
     Target::on(single).withstands("idle connections, without a token", 1500, Vec::<u8>::new());
 }
 
-/// Callers that connect and say nothing delay nobody, also not before TLS.
+/// Clients that connect and never start the TLS handshake do not delay other clients.
 #[test]
-fn silent_callers_do_not_hold_up_https() {
+fn silent_clients_do_not_delay_https() {
     let target = Target::on(Single::start_with(|_, _| "tls = \"on\"".to_owned()));
     let token = target.single.dir.path().join("token");
     std::fs::write(&token, &target.token).unwrap();
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-    let (api, nothing) = (target.api, Arc::from(Vec::<u8>::new()));
+    let api = target.api;
+    let nothing = Arc::from(Vec::<u8>::new());
     let _silent = runtime.block_on(hang(move || TcpStream::connect(api), 1000, &nothing));
     let begun = Instant::now();
     let answer = Command::new(BINARY)
@@ -194,7 +194,7 @@ fn silent_callers_do_not_hold_up_https() {
         .env("LONGSHORE_TOKEN_FILE", token)
         .output()
         .unwrap();
-    println!("answered after {:?} beside 1000 silent callers", begun.elapsed());
+    println!("responded after {:?} with 1000 silent clients connected", begun.elapsed());
     assert!(answer.status.success(), "{}", String::from_utf8_lossy(&answer.stderr));
 }
 
@@ -203,17 +203,17 @@ fn greeter() -> String {
 }
 
 #[test]
-fn crawling_uploads_do_not_keep_others_from_deploying() {
+fn stalled_uploads_do_not_block_other_deployments() {
     let target = Target::start();
     let upload = [target.head("PUT /v1/apps", 100 * MIB).into_bytes(), vec![0; 1000]].concat();
-    target.withstands_while("uploads that crawl", 20, upload, || {
+    target.withstands_while("stalled uploads", 20, upload, || {
         target.single.cli().text(&["app", "deploy", &greeter()]);
     });
 }
 
-/// A task sends bodies without their last byte to its own socket.
+/// A task sends incomplete request bodies to its app socket.
 #[test]
-fn a_task_cannot_fill_its_worker() {
+fn task_cannot_exhaust_its_workers_memory() {
     let single = Single::start();
     let secret = single.dir.path().join("made/worker.secret");
     let claim = Claim { role: "worker", credential: "worker", secret: &secret, cluster: "test" };
@@ -231,12 +231,12 @@ fn a_task_cannot_fill_its_worker() {
     let body = [head.into_bytes(), vec![b'a'; MIB - 1]].concat().into();
     let before = peak(worker.pid());
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-    let _hanging = runtime.block_on(hang(|| UnixStream::connect(socket.clone()), 400, &body));
+    let _stalled = runtime.block_on(hang(|| UnixStream::connect(socket.clone()), 400, &body));
     std::thread::sleep(ATTACK / 2);
     let most = peak(worker.pid());
     let answer = http::call(&socket, "PUT", "/v1/kv/small", b"value");
-    println!("bodies without their last byte on an app socket: the worker had {before} MiB, then {most} MiB at most");
-    assert!(answer.is_ok_and(|answer| answer.status == 200), "the task's own small write");
-    assert!(most < before + 64, "the worker had {most} MiB");
+    println!("incomplete bodies on an app socket: the worker's peak memory went from {before} to {most} MiB");
+    assert!(answer.is_ok_and(|answer| answer.status == 200), "the task's own small write should succeed");
+    assert!(most < before + 64, "the worker's memory peaked at {most} MiB");
     single.cli().text(&["flow", "stop", "greeter", "--wait"]);
 }

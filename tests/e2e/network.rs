@@ -1,4 +1,4 @@
-//! Finding and reaching the cluster through DNS, proxies and bad lines.
+//! Discovering and reaching the cluster through DNS, proxies and unreliable networks.
 
 mod dialback;
 mod discovery;

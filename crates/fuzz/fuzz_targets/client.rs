@@ -1,8 +1,8 @@
-//! The fuzzer's entry to `tests/fuzz/targets/client.rs`.
+//! libFuzzer entry point for `tests/fuzz/targets/client.rs`.
 #![no_main]
 
 #[path = "../../../tests/fuzz/targets/all.rs"]
-#[allow(dead_code)] // each program runs one of them
+#[allow(dead_code)] // Each fuzz binary uses only one of the targets.
 mod targets;
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| targets::client::run(data));

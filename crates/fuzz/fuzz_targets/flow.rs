@@ -1,10 +1,10 @@
-//! The fuzzer's entry to `troy/tests/fuzz/target.rs`.
+//! libFuzzer entry point for `troy/tests/fuzz/target.rs`.
 #![no_main]
 
 #[path = "../../../troy/tests/fuzz/target.rs"]
 mod target;
 
-// The included sources look for these at the crate's root.
+// The included sources import these modules from the crate root.
 use target::{format, troy};
 
 libfuzzer_sys::fuzz_target!(

@@ -18,19 +18,23 @@ pub fn skip(missing: impl Display) {
     drop(io::stderr().write_all(format!("SKIPPED {test}: {missing}\n").as_bytes()));
 }
 
-/// The result of a setup step that not every machine allows. Skips if it has failed.
+/// Unwraps the result of a setup step that not every machine supports. Skips the test if the step failed.
 #[must_use]
 pub fn or_skip<T>(setup: Result<T, impl Display>) -> Option<T> {
     setup.map_err(skip).ok()
 }
 
-/// Whether the test runs as root. Skips if not.
+/// Returns whether the test runs as root, and skips it if not.
 #[must_use]
 pub fn has_root() -> bool {
-    or_skip(rustix::process::geteuid().is_root().then_some(()).ok_or("it needs root")).is_some()
+    let is_root = rustix::process::geteuid().is_root();
+    if !is_root {
+        skip("it needs root");
+    }
+    is_root
 }
 
-/// The path of a program on the `PATH`. Skips if there is none.
+/// Looks up an executable on the `PATH`. Skips the test if it is not found.
 #[must_use]
 pub fn program(name: &str) -> Option<PathBuf> {
     let is_executable =
@@ -40,7 +44,7 @@ pub fn program(name: &str) -> Option<PathBuf> {
     or_skip(found.ok_or_else(|| format!("{name} is not on the PATH")))
 }
 
-/// Whether all these programs are on the `PATH`. Skips if not, and names each missing one.
+/// Returns whether all these executables are on the `PATH`. Otherwise skips the test, naming each missing one.
 #[must_use]
 pub fn has_programs(names: &[&str]) -> bool {
     names.iter().filter_map(|name| program(name)).count() == names.len()
@@ -51,10 +55,10 @@ mod tests {
     use super::*;
     use std::process::Command;
 
-    const NEEDS_SHELL: &str = "tests::the_shell_is_found";
+    const NEEDS_SHELL: &str = "tests::finds_sh_on_the_path";
 
     #[test]
-    fn the_shell_is_found() {
+    fn finds_sh_on_the_path() {
         let Some(shell) = program("sh") else { return };
         assert!(Command::new(shell).args(["-c", ":"]).status().unwrap().success());
     }

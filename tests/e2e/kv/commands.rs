@@ -18,20 +18,20 @@ fn code(cli: &Cli, arguments: &[&str]) -> i32 {
     output.status.code().unwrap_or_else(|| panic!("{arguments:?} was killed: {}", stderr(&output)))
 }
 
-/// Which control node leads.
+/// Returns the index of the leader in `cluster.controls`.
 fn leader(cluster: &Cluster) -> usize {
     let status = cluster.cli(0).json(&["cluster", "status"]);
     cluster.controls.iter().position(|control| status["leader_name"] == *control.name).unwrap()
 }
 
-/// `kv watch` as it runs; its lines come one by one.
+/// A running `kv watch` command whose output can be read line by line.
 struct Watching {
     child: Child,
     lines: Receiver<String>,
 }
 
 impl Watching {
-    /// Starts it, and waits for its first line.
+    /// Starts the command and waits until it reports that the watch is established.
     fn start(cli: &Cli, arguments: &[&str]) -> Self {
         let mut child = cli.spawn(&[&["kv", "watch"], arguments].concat());
         let (sender, lines) = sync_channel(1024);
@@ -44,7 +44,7 @@ impl Watching {
     }
 
     fn line(&self) -> String {
-        self.lines.recv_timeout(PATIENCE).expect("a line of `kv watch`")
+        self.lines.recv_timeout(PATIENCE).expect("`kv watch` should print another line")
     }
 }
 
@@ -93,26 +93,30 @@ fn watches_transactions_leases_and_limits() {
     assert_eq!(cli.json(&["cluster", "quota", "3MiB"])["quota"], 3 << 20);
     assert_eq!(cli.json(&["cluster", "write-limit", "1"])["write_limit"], 1);
     let refused = (0..9).map(|_| cli.run(&["kv", "put", "k", "v"])).find(|output| !output.status.success());
-    assert!(stderr(&refused.expect("nine writes in less than eight seconds")).contains("limited writes to 1 a second"));
+    assert!(
+        stderr(&refused.expect("one of nine quick writes should be rate limited"))
+            .contains("limited writes to 1 a second")
+    );
     assert_eq!(cli.json(&["cluster", "write-limit", "off"])["write_limit"], Value::Null);
     assert!(cli.text(&["cluster", "quota", "default"]).contains("1.0 GiB"));
 }
 
-/// Writers and a watcher go on over the death of the leader: every write is done once, and seen once, in order.
+/// A writer and a watcher continue after the leader is killed. Every write is applied once and observed once, in order.
 #[test]
-fn a_failover_repeats_and_loses_no_write() {
+fn failover_neither_duplicates_nor_loses_writes() {
     const WRITES: usize = 40;
     let mut cluster = Cluster::prepare(0, Reach::All);
     cluster.start_controls();
     let leader = leader(&cluster);
-    let (writer, observer) = (cluster.cli((leader + 1) % 3), cluster.cli((leader + 2) % 3));
+    let writer = cluster.cli((leader + 1) % 3);
+    let observer = cluster.cli((leader + 2) % 3);
     let lease = writer.text(&["kv", "lease", "grant", "1h"]);
     let watching = Watching::start(&observer, &["f/"]);
     for number in 0..WRITES {
         if number == WRITES / 2 {
             cluster.controls[leader].kill();
         }
-        // Each needs the one before, so a write that was done twice, or not at all, would show.
+        // Each transaction requires its key to be absent, so a duplicated or lost write would be detected.
         let swap = format!(
             r#"{{"if": [{{"key": "f/{number}", "absent": true}}], "then": [{{"put": "f/{number}", "value": "{number}"}}, {{"put": "f/n", "value": "{number}", "lease": {}}}]}}"#,
             lease.trim()
@@ -129,27 +133,29 @@ fn a_failover_repeats_and_loses_no_write() {
             let (revision, change) = line.split_once(' ').unwrap();
             assert_eq!(change, format!("put f/{key} {number}"));
             let revision: u64 = revision.parse().unwrap();
-            assert!(last == 0 || revision == last + 1, "{line} behind {last}");
+            assert!(last == 0 || revision == last + 1, "{line} does not directly follow revision {last}");
             last = revision;
         }
     }
-    // The new leader starts the lease's time again, and ends it with its keys.
+    // The new leader has taken over the lease, so revoking it deletes its keys.
     assert_eq!(code(&writer, &["kv", "lease", "revoke", lease.trim()]), 0);
-    wait_for("the end of the key", || match code(&observer, &["kv", "get", "f/n"]) {
+    wait_for("the key to be deleted", || match code(&observer, &["kv", "get", "f/n"]) {
         3 => Ok(()),
         other => Err(other.to_string()),
     });
     assert_eq!(watching.line(), format!("{} delete f/n", last + 1));
 }
 
-/// The leader that granted two leases dies: the one that is kept lives on, the other ends under the next leader, not early.
+/// The leader that granted two leases is killed. The renewed lease survives; the other one expires under the new
+/// leader, and not before its TTL.
 #[test]
 fn leases_survive_a_failover() {
     const TTL: Duration = Duration::from_secs(4);
     let mut cluster = Cluster::prepare(0, Reach::All);
     cluster.start_controls();
     let leader = leader(&cluster);
-    let (writer, observer) = (cluster.cli((leader + 1) % 3), cluster.cli((leader + 2) % 3));
+    let writer = cluster.cli((leader + 1) % 3);
+    let observer = cluster.cli((leader + 2) % 3);
     let watching = Watching::start(&observer, &["l/"]);
     let [kept, left] = ["kept", "left"].map(|key| {
         let lease = writer.text(&["kv", "lease", "grant", "4s"]);
@@ -158,15 +164,15 @@ fn leases_survive_a_failover() {
     });
     let granted = Instant::now();
     cluster.controls[leader].kill();
-    wait_for("the end of the lease that is not kept alive", || {
-        // While there is no leader this fails, and nothing ends.
+    wait_for("the abandoned lease to expire", || {
+        // While there is no leader, renewal fails and no lease expires.
         let _ = writer.run(&["kv", "lease", "keep", &kept]);
         match code(&observer, &["kv", "get", "l/left", "--local"]) {
             3 => Ok(()),
             other => Err(other.to_string()),
         }
     });
-    assert!(granted.elapsed() >= TTL, "it has ended after {:?}", granted.elapsed());
+    assert!(granted.elapsed() >= TTL, "the lease expired after only {:?}", granted.elapsed());
     assert_eq!(code(&writer, &["kv", "lease", "keep", &left]), 3);
     assert_eq!(code(&writer, &["kv", "lease", "keep", &kept]), 0);
     assert_eq!(code(&writer, &["kv", "get", "l/kept"]), 0);
@@ -174,12 +180,12 @@ fn leases_survive_a_failover() {
     assert_eq!(seen, ["put l/kept held", "put l/left held", "delete l/left"]);
 }
 
-/// No lease can be renewed while the cluster is halted, so each gets its whole time again.
+/// No lease can be renewed while the cluster is suspended, so each lease gets its full TTL again afterwards.
 #[test]
-fn a_lease_survives_a_halt_that_is_longer_than_its_time() {
+fn lease_survives_a_suspension_longer_than_its_ttl() {
     let single = Single::start();
     let lease = single.cli().text(&["kv", "lease", "grant", "4s"]);
-    // The leader begins to measure, and after the halt looks for leases to end.
+    // Let the leader start timing the lease. The last sleep lets it check for expired leases after it resumes.
     std::thread::sleep(Duration::from_secs(1));
     single.control.halt();
     std::thread::sleep(Duration::from_secs(5));
@@ -196,11 +202,12 @@ fn a_client_session_can_use_the_key_value_store() {
         let reply = kv_as_client(&single, &ClientKv { write, request })?;
         Ok(decode::<KvAnswer>(&reply).unwrap().reply)
     };
-    let (key, value) = ("plain".to_owned(), b"1".to_vec());
+    let key = "plain".to_owned();
+    let value = b"1".to_vec();
     let put = || KvRequest::put(key.clone(), value.clone());
     let written = ask(Some(7), put()).unwrap();
     let KvReply::Written { revision, created: true } = written else { panic!("{written:?}") };
-    assert_eq!(ask(Some(7), put()).unwrap(), written, "a repeat gets the first outcome");
+    assert_eq!(ask(Some(7), put()).unwrap(), written, "a retry should return the original outcome");
     for consistency in [Consistency::Linearizable, Consistency::Local] {
         let read = ask(None, KvRequest::Get { key: key.clone(), consistency }).unwrap();
         let KvReply::Entry(Some(entry)) = read else { panic!("{read:?}") };
@@ -209,8 +216,7 @@ fn a_client_session_can_use_the_key_value_store() {
         assert_eq!(empty.code, Code::Invalid, "{consistency:?}: {empty}");
     }
     assert_eq!(single.cli().text(&["kv", "get", "plain"]).trim(), "1");
-    let (lease, expect) = (None, Some(Condition::Absent));
-    let cas = KvRequest::Put { key: key.clone(), value: value.clone(), lease, expect };
+    let cas = KvRequest::Put { key: key.clone(), value: value.clone(), lease: None, expect: Some(Condition::Absent) };
     assert_eq!(ask(None, cas).unwrap_err().code, Code::Conflict);
     let long = KvRequest::put("k".repeat(MAX_KEY + 1), "");
     assert_eq!(ask(None, long).unwrap_err().code, Code::TooLarge);

@@ -1,4 +1,5 @@
-//! Six processes that find each other through DNS; workers increment a counter while the leader is killed.
+//! Three control nodes and three workers discover each other through DNS. The workers increment a counter while the
+//! leader is killed.
 
 use crate::harness::cluster::{Cluster, Reach};
 use crate::harness::process::{PATIENCE, listening, wait_for};
@@ -6,7 +7,7 @@ use serde_json::Value;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-/// The counter's shared key as operators see it.
+/// The counter's full key, including the app's prefix.
 const KEY: &str = "apps/counter/counter";
 
 #[test]
@@ -18,14 +19,14 @@ fn three_workers_increment_one_counter() {
     let workers = cluster.wait_spread(3);
     assert!(workers.iter().all(|node| node["transport"] == "wss"), "{workers:#?}");
     let short_ids: BTreeSet<u64> = workers.iter().filter_map(|node| node["short_id"].as_u64()).collect();
-    assert_eq!(short_ids.len(), 3, "short ids are unique: {workers:#?}");
+    assert_eq!(short_ids.len(), 3, "short ids should be unique: {workers:#?}");
 
     cluster.run_app("counter", &["--arg", "increments=50"]);
     assert_eq!(wait_count(&cluster, 0, 150), 150);
     wait_ended(&cluster, 0);
     for node in ["worker-1", "worker-2", "worker-3"] {
         let tasks = cluster.cli(1).json(&["task", "list", "--node", node]);
-        let task = tasks[0]["task"].as_str().expect("a task").to_owned();
+        let task = tasks[0]["task"].as_str().expect("the worker should have a task").to_owned();
         let logs = cluster.cli(2).text(&["task", "logs", &task]);
         assert!(logs.contains("done 50"), "{node}'s log through another control node: {logs}");
     }
@@ -35,17 +36,17 @@ fn three_workers_increment_one_counter() {
 fn a_worker_is_redirected_to_its_owner() {
     let cluster = Cluster::start(3, Reach::FirstFound);
     let workers = cluster.wait_spread(3);
-    assert!(workers.iter().all(|node| node["transport"] == "wss"), "nobody needs a tunnel: {workers:#?}");
+    assert!(workers.iter().all(|node| node["transport"] == "wss"), "no worker should need a tunnel: {workers:#?}");
     let redirected =
         cluster.workers.iter().filter(|worker| worker.log().contains("redirected to another control node")).count();
-    assert!(redirected >= 2, "the workers of the two nodes that DNS does not name came by redirect, not {redirected}");
+    assert!(redirected >= 2, "two owners are not in DNS, but only {redirected} workers were redirected");
 }
 
 #[test]
 fn no_increment_is_lost_when_the_leader_is_killed() {
     let mut cluster = Cluster::start(3, Reach::All);
     cluster.run_app("counter", &["--arg", "increments=150"]);
-    wait_for("the counting to begin", || match count(&cluster, 0) {
+    wait_for("the counter to reach 60", || match count(&cluster, 0) {
         Ok(value) if value >= 60 => Ok(()),
         other => Err(format!("{other:?}")),
     });
@@ -57,11 +58,11 @@ fn no_increment_is_lost_when_the_leader_is_killed() {
     let cut = Instant::now();
 
     let write_gap = wait_write(&cluster, witness, cut);
-    let dead = before["id"].as_str().expect("an id");
+    let dead = before["id"].as_str().expect("the member should have an id");
     cluster.wait_driven_by_others(witness, dead);
     let driven = cut.elapsed();
-    assert!(count(&cluster, witness).unwrap() >= acknowledged, "an acknowledged increment is lost");
-    println!("leader killed: {write_gap:?} without writes; every worker driven again after {driven:?}");
+    assert!(count(&cluster, witness).unwrap() >= acknowledged, "an acknowledged increment was lost");
+    println!("leader killed: {write_gap:?} without writes; every worker managed again after {driven:?}");
 
     assert_eq!(wait_count(&cluster, witness, 450), 450);
     wait_ended(&cluster, witness);
@@ -77,11 +78,11 @@ fn no_increment_is_lost_when_the_leader_is_killed() {
             Err(format!("{status} behind {other}"))
         }
     });
-    assert_eq!(after["id"], before["id"], "the node keeps its identity");
-    assert_eq!(after["short_id"], before["short_id"], "the node keeps its short id");
-    assert!(after["generation"].as_u64() > before["generation"].as_u64(), "a boot raises the generation");
+    assert_eq!(after["id"], before["id"], "the node should keep its id");
+    assert_eq!(after["short_id"], before["short_id"], "the node should keep its short id");
+    assert!(after["generation"].as_u64() > before["generation"].as_u64(), "a restart should raise the generation");
     let local = cluster.cli(leader).text(&["kv", "get", KEY, "--local"]);
-    assert_eq!(value_of(&local), 450, "the killed node has caught up");
+    assert_eq!(value_of(&local), 450, "the killed node should have caught up");
 }
 
 fn status_of(cluster: &Cluster, index: usize) -> Value {
@@ -90,10 +91,10 @@ fn status_of(cluster: &Cluster, index: usize) -> Value {
 
 fn own_record(status: &Value, name: &str) -> Value {
     let members = status["members"].as_array().expect("members");
-    members.iter().find(|member| member["name"] == name).expect("a member of that name").clone()
+    members.iter().find(|member| member["name"] == name).expect("the member should be listed").clone()
 }
 
-/// The time from `cut` until a write through control node `index` is acknowledged.
+/// Returns the time from the leader's death until a write through control node `index` is acknowledged.
 fn wait_write(cluster: &Cluster, index: usize, cut: Instant) -> Duration {
     let cli = cluster.cli(index);
     while cut.elapsed() < PATIENCE {
@@ -105,8 +106,8 @@ fn wait_write(cluster: &Cluster, index: usize, cut: Instant) -> Duration {
 }
 
 fn value_of(text: &str) -> u64 {
-    let value: Value = serde_json::from_str(text).expect("the counter holds JSON");
-    value["value"].as_u64().expect("a number")
+    let value: Value = serde_json::from_str(text).expect("the counter should be JSON");
+    value["value"].as_u64().expect("the counter's value should be a number")
 }
 
 fn count(cluster: &Cluster, index: usize) -> Result<u64, String> {
@@ -118,7 +119,7 @@ fn count(cluster: &Cluster, index: usize) -> Result<u64, String> {
     }
 }
 
-/// Waits until the counter has reached `wanted`, and gives what it then holds.
+/// Waits until the counter reaches `target`, and returns its value at that point.
 fn wait_count(cluster: &Cluster, index: usize, wanted: u64) -> u64 {
     wait_for(&format!("the counter to reach {wanted}"), || match count(cluster, index) {
         Ok(value) if value >= wanted => Ok(value),
@@ -126,11 +127,11 @@ fn wait_count(cluster: &Cluster, index: usize, wanted: u64) -> u64 {
     })
 }
 
-/// Waits until all tasks of `counter` have ended with code 0.
+/// Waits until all tasks of `counter` have exited with code 0.
 fn wait_ended(cluster: &Cluster, index: usize) {
-    wait_for("the tasks to end", || {
+    wait_for("the tasks to complete", || {
         let tasks = cluster.cli(index).try_json(&["task", "list", "--instance", "counter"])?;
-        let list = tasks.as_array().ok_or("no list")?;
+        let list = tasks.as_array().ok_or("the task list is not an array")?;
         let ended = |task: &&Value| task["state"] == "complete" && task["exit_code"] == 0;
         if list.len() == 3 && list.iter().filter(ended).count() == 3 { Ok(()) } else { Err(tasks.to_string()) }
     });

@@ -1,4 +1,4 @@
-//! Reads with `consistency=cached` on a site that loses its line, its power and its disk space.
+//! Reads with `consistency=cached` at a site that loses its network link, its power or its free disk space.
 
 use crate::harness::apps;
 use crate::harness::http::{Answer, call};
@@ -14,18 +14,21 @@ use std::path::{Path, PathBuf};
 
 const IDLE: &str = "#!/bin/sh\necho \"socket $LONGSHORE_SOCKET\"\nexec sleep 600\n";
 
-/// A worker with this data directory.
+/// Starts a worker named `site` that uses `data` as its data directory.
 fn site(single: &Single, data: &Path) -> Process {
-    let (mut site, config) = (worker(single, "site", &single.wss(), ""), single.dir.path().join("site.toml"));
-    let (text, usual) = (fs::read_to_string(&config).unwrap(), single.dir.path().join("site").display().to_string());
-    fs::write(&config, text.replace(&usual, data.to_str().unwrap())).unwrap();
-    site.start(&[]);
-    site
+    let mut process = worker(single, "site", &single.wss(), "");
+    let config = single.dir.path().join("site.toml");
+    let text = fs::read_to_string(&config).unwrap();
+    let default_dir = single.dir.path().join("site").display().to_string();
+    fs::write(&config, text.replace(&default_dir, data.to_str().unwrap())).unwrap();
+    process.start(&[]);
+    process
 }
 
-/// Starts an app, and gives the path of its socket within the data directory.
+/// Starts an app and returns the path of its socket, relative to the data directory.
 fn start(single: &Single, data: &Path, app: &str) -> PathBuf {
-    let (cli, folder) = (single.cli(), single.dir.path().join(app));
+    let cli = single.cli();
+    let folder = single.dir.path().join(app);
     apps::write(&folder, app, IDLE);
     cli.text(&["app", "deploy", folder.to_str().unwrap()]);
     cli.text(&["flow", "start", app, "--wait"]);
@@ -37,16 +40,16 @@ fn cached(socket: &Path, key: &str) -> Answer {
     wait_for("the socket", || call(socket, "GET", &format!("/v1/kv/{key}?consistency=cached"), b""))
 }
 
-/// Its status and value, and whether it is stale.
+/// Reads a key with `consistency=cached`. Returns the HTTP status, the value, and whether the value is marked stale.
 fn read(socket: &Path, key: &str) -> (u16, String, bool) {
     let answer = cached(socket, key);
     let value = if answer.status == 200 { String::from_utf8_lossy(&answer.body).into_owned() } else { String::new() };
     (answer.status, value, answer.head.contains("x-longshore-stale: "))
 }
 
-/// A busy machine may miss the short deadline.
+/// Retries until the read returns `value` and is not stale, since a busy machine may miss the read's short deadline.
 fn wait_fresh(socket: &Path, key: &str, value: &str) {
-    wait_for("the cluster's answer", || match read(socket, key) {
+    wait_for("a fresh read", || match read(socket, key) {
         (200, found, false) if found == value => Ok(()),
         (status, _, stale) => Err(format!("{status}, stale: {stale}")),
     });
@@ -57,20 +60,25 @@ fn write(socket: &Path, method: &str, key: &str, value: &str) {
 }
 
 #[test]
-fn keys_outlast_a_silent_line_and_a_power_cut() {
+fn cached_keys_survive_an_unresponsive_cluster_and_a_power_cut() {
     let Some(disk) = or_skip(Disk::new()) else { return };
-    // Declared before the worker, so that it is unmounted after the worker's end.
+    // Declared before the worker, so that it is unmounted after the worker has exited.
     let after_cut;
-    let (mut single, mut data) = (control(), disk.path().join("site"));
-    let (tasks, mut worker) = (TaskReaper(data.clone()), site(&single, &data));
+    let mut single = control();
+    let mut data = disk.path().join("site");
+    let tasks = TaskReaper(data.clone());
+    let mut worker = site(&single, &data);
     works(&single, "site");
-    let ([till, other], large) = (["till", "other"].map(|app| start(&single, &data, app)), "x".repeat(500_000));
+    let [till, other] = ["till", "other"].map(|app| start(&single, &data, app));
+    let large = "x".repeat(500_000);
     let socket = data.join(&till);
     for key in ["price", "large", "gone"] {
         write(&socket, "PUT", key, "old");
     }
     assert!(!data.join("known-keys").exists());
-    ["price", "large", "gone"].iter().for_each(|key| wait_fresh(&socket, key, "old"));
+    for key in ["price", "large", "gone"] {
+        wait_fresh(&socket, key, "old");
+    }
     write(&socket, "PUT", "large", &large);
     write(&socket, "PUT", "price", "new");
     write(&socket, "DELETE", "gone", "");
@@ -96,7 +104,8 @@ fn keys_outlast_a_silent_line_and_a_power_cut() {
     worker.kill();
     drop(tasks);
     data = after_cut.path().join("site");
-    let (_tasks, _worker) = (TaskReaper(data.clone()), site(&single, &data));
+    let _tasks = TaskReaper(data.clone());
+    let _worker = site(&single, &data);
     check(&data);
 
     single.control.start(&[]);
@@ -106,13 +115,15 @@ fn keys_outlast_a_silent_line_and_a_power_cut() {
 }
 
 #[test]
-fn a_full_disk_fails_no_read_and_brings_back_no_old_value() {
+fn full_disk_neither_fails_reads_nor_resurrects_old_values() {
     let mut single = control();
     let data = single.dir.path().join("small");
     let Some(disk) = or_skip(SmallDisk::at(&data, "32m")) else { return };
-    let (_tasks, mut worker) = (TaskReaper(data.clone()), site(&single, &data));
+    let _tasks = TaskReaper(data.clone());
+    let mut worker = site(&single, &data);
     works(&single, "site");
-    let (socket, large) = (data.join(start(&single, &data, "till")), "x".repeat(500_000));
+    let socket = data.join(start(&single, &data, "till"));
+    let large = "x".repeat(500_000);
     write(&socket, "PUT", "price", "old");
     wait_fresh(&socket, "price", "old");
     let restart = |worker: &mut Process| {

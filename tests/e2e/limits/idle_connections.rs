@@ -1,4 +1,4 @@
-//! Ten thousand silent connections: their cost, and the delay for others.
+//! Measures how much memory 10,000 silent connections use, and how much they delay other peers.
 
 use crate::harness::process::{PATIENCE, memory, wait_for};
 use crate::harness::single::{Claim, Single, TCP_PORT};
@@ -11,19 +11,19 @@ use std::time::{Duration, Instant};
 use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpSocket;
 
-/// Strangers.
+/// The number of unauthenticated connections.
 const MANY: usize = 10_000;
-/// Addresses that they come from; each has 500, far more than its share.
+/// Each source address opens 500 connections, far more than its share.
 const ADDRESSES: u8 = 20;
-/// What the node may grow by, in KiB: 10 KiB for each stranger, in a debug build.
+/// The allowed growth of the node's memory: 10 KiB per connection, in a debug build.
 const MAY_GROW: u64 = 100 * 1024;
-/// A silent connection is closed after 5 s; the rest is for a machine that does other things, too.
+/// A silent connection is closed after 5 s. The rest is slack for a busy machine.
 const CLOSED_BY: Duration = Duration::from_secs(20);
-/// "Within seconds". Behind the strangers, each of whom keeps a place for 5 s, it would take most of a minute.
+/// A worker that had to queue behind the flood, where each connection holds a permit for 5 s, would need almost a minute.
 const HONEST_WITHIN: Duration = Duration::from_secs(25);
 
-/// Open file descriptors: what the node holds of the strangers. A client also takes a connection for made that the system
-/// has dropped on the other side, so its own count says less.
+/// Counts the node's open file descriptors. A count on the client side would be too high, because a client also
+/// considers a connection established when the server's kernel has dropped it.
 fn descriptors(pid: u32) -> usize {
     std::fs::read_dir(format!("/proc/{pid}/fd")).unwrap().count()
 }
@@ -35,11 +35,11 @@ struct Flood {
     enough: AtomicBool,
 }
 
-/// Connects, says nothing, and comes back when it is thrown out, until it is enough.
+/// Connects, sends nothing, and reconnects whenever the node closes the connection, until the flood is stopped.
 async fn stranger(flood: Arc<Flood>, from: IpAddr, to: SocketAddr) {
     while !flood.enough.load(Relaxed) {
         let socket = TcpSocket::new_v4().unwrap();
-        // Without it each connection would keep a port of the range for a minute.
+        // Without zero linger, each connection would hold an ephemeral port for a minute.
         socket.set_zero_linger().unwrap();
         socket.bind(SocketAddr::new(from, 0)).unwrap();
         let Ok(mut stream) = socket.connect(to).await else { continue };
@@ -49,14 +49,14 @@ async fn stranger(flood: Arc<Flood>, from: IpAddr, to: SocketAddr) {
         flood.closed.fetch_add(1, Relaxed);
         let age = u64::try_from(start.elapsed().as_millis()).unwrap();
         flood.oldest_ms.fetch_max(age, Relaxed);
-        // Whoever is told to come back later does; a flood that does not would only measure this machine.
+        // Back off after a quick rejection. A flood without backoff would only measure this machine's speed.
         if age < 1000 {
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
     }
 }
 
-/// Room for so many sockets; what the machine gives at most otherwise.
+/// Raises the file descriptor limit, and returns how many of the flood's connections it allows.
 fn strangers() -> usize {
     let limit = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }).unwrap();
@@ -73,7 +73,8 @@ fn ten_thousand_silent_connections_delay_no_worker() {
     let single = Single::start();
     let pid = single.control.pid();
     let to = SocketAddr::new(single.subnet.host(1), TCP_PORT);
-    let (before, idle) = (memory(pid, "VmRSS:"), descriptors(pid));
+    let before = memory(pid, "VmRSS:");
+    let idle = descriptors(pid);
 
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let flood = Arc::new(Flood::default());
@@ -81,7 +82,7 @@ fn ten_thousand_silent_connections_delay_no_worker() {
         let from = single.subnet.host(100 + u8::try_from(number % usize::from(ADDRESSES)).unwrap());
         runtime.spawn(stranger(Arc::clone(&flood), from, to));
     }
-    wait_for("all strangers", || {
+    wait_for("the flood to connect", || {
         let held = descriptors(pid) - idle;
         if held * 10 >= many * 9 { Ok(()) } else { Err(format!("the node holds {held} of {many}")) }
     });
@@ -97,23 +98,24 @@ fn ten_thousand_silent_connections_delay_no_worker() {
     let peak = memory(pid, "VmHWM:");
 
     flood.enough.store(true, Relaxed);
-    wait_for("the strangers' end", || match descriptors(pid).saturating_sub(idle) {
-        // The honest worker, and callers of the API.
+    wait_for("the flood's connections to close", || match descriptors(pid).saturating_sub(idle) {
+        // The worker's session and API connections remain.
         0..20 => Ok(()),
         held => Err(format!("the node still holds {held}")),
     });
-    let (closed, oldest) = (flood.closed.load(Relaxed), Duration::from_millis(flood.oldest_ms.load(Relaxed)));
+    let closed = flood.closed.load(Relaxed);
+    let oldest = Duration::from_millis(flood.oldest_ms.load(Relaxed));
     println!(
-        "{many} silent strangers from {ADDRESSES} addresses ({open} held when an honest worker was in after {honest:?}): \
+        "{many} silent peers from {ADDRESSES} addresses ({open} open when the worker connected after {honest:?}): \
          control node {before} KiB before, {peak} KiB at its peak; {closed} closed, the oldest after {oldest:?}"
     );
-    assert!(honest < HONEST_WITHIN, "an honest worker is delayed by strangers: {honest:?}");
-    assert!(peak - before < MAY_GROW, "{} KiB for {many} strangers", peak - before);
-    assert!(oldest < CLOSED_BY.min(PATIENCE), "a silent connection lived {oldest:?}");
+    assert!(honest < HONEST_WITHIN, "the flood delayed the worker by {honest:?}");
+    assert!(peak - before < MAY_GROW, "{} KiB for {many} connections", peak - before);
+    assert!(oldest < CLOSED_BY.min(PATIENCE), "a silent connection stayed open for {oldest:?}");
     assert!(single.known("worker-1"));
 }
 
-/// One address opens as many connections as it can: it is refused, and others are not affected.
+/// An address that opens too many connections is rejected, and other addresses are not affected.
 #[test]
 fn one_address_cannot_use_all_connections() {
     let single = Single::start();
@@ -132,19 +134,19 @@ fn one_address_cannot_use_all_connections() {
         let mut worker = single.peer("worker-1", claim, &format!("longshore://{to};transport=tcp"));
         worker.start(&[]);
         worker.wait_log(&["connected to a control node"]);
-        // Those beyond the address's share waited for their turn in vain, and are told when to come back.
+        // Connections beyond the address's share time out in the queue, and are rejected with a retry delay.
         let mut busy = 0;
         for mut one in crowd {
             let mut answer = Vec::new();
             let read = tokio::time::timeout(PATIENCE, one.read_to_end(&mut answer)).await;
-            assert!(read.is_ok(), "a silent connection is not closed");
+            assert!(read.is_ok(), "a silent connection was not closed");
             if let Some(body) = answer.get(4..) {
                 let text = String::from_utf8_lossy(body);
                 assert!(text.contains("reject") && text.contains("retry_after_ms"), "{text}");
                 busy += 1;
             }
         }
-        println!("{busy} of 400 were told to come back later");
+        println!("{busy} of 400 were rejected with a retry delay");
         assert!(busy > 200, "{busy} of 400");
     });
 }

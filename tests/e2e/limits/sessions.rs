@@ -1,4 +1,4 @@
-//! Workers and clients with valid secrets try to fill a node through sessions.
+//! Authenticated workers and clients try to exhaust a node's memory through their sessions.
 
 use super::{ATTACK, MIB, MOST, peak};
 use crate::harness::cluster::{Cluster, Reach, WSS_PORT};
@@ -16,16 +16,15 @@ use std::time::{Duration, Instant};
 use tokio::io::AsyncWriteExt as _;
 use tokio::task::JoinSet;
 
-/// Sessions of the attacker.
 const SESSIONS: u128 = 12;
 
-/// What fills a tunnel.
 static DATA: [u8; MIB] = [0; MIB];
 
-/// A session with the first control node.
+/// Opens a session with the first control node.
 async fn dialled(cluster: &Cluster, role: Role, number: u128) -> Session {
     let address = SocketAddr::new(cluster.subnet.host(1), WSS_PORT);
-    let (host, path) = (address.ip().to_string(), longshore_wire::uri::DEFAULT_WS_PATH.to_owned());
+    let host = address.ip().to_string();
+    let path = longshore_wire::uri::DEFAULT_WS_PATH.to_owned();
     let endpoint = Endpoint { transport: Transport::Wss, address, host, path, tls_verify: None };
     let link = dial(&endpoint, &DialOptions::new(ClientTls::new(ClientTlsOptions::default()).unwrap())).await.unwrap();
     let secret = std::fs::read_to_string(cluster.secrets().join(format!("{role}.secret"))).unwrap();
@@ -34,20 +33,21 @@ async fn dialled(cluster: &Cluster, role: Role, number: u128) -> Session {
     session(client_handshake(link, &me, &keyring).await.unwrap())
 }
 
-/// Fills tunnels to a control node that is halted, and queues large writes as a client. The others go on.
+/// Fills tunnels to a suspended control node and queues large writes. Another client's writes must still succeed.
 #[test]
-fn tunnels_to_a_halted_node_and_large_writes() {
+fn node_withstands_stalled_tunnels_and_queued_large_writes() {
     let mut cluster = Cluster::prepare(0, Reach::All);
     cluster.start_controls();
     let leader = cluster.leader_seen_by(0).unwrap();
     let halted = if leader == 2 { 1 } else { 2 };
     let name = cluster.controls[halted].name.clone();
     let nodes = cluster.cli(0).json(&["node", "list"]);
-    let found = nodes.as_array().unwrap().iter().find(|node| node["name"] == *name).expect("it is listed");
+    let found = nodes.as_array().unwrap().iter().find(|node| node["name"] == *name).expect("the node should be listed");
     let id: NodeId = found["id"].as_str().unwrap().parse().unwrap();
 
     run(async {
-        let (mut sessions, mut filling) = (Vec::new(), JoinSet::new());
+        let mut sessions = Vec::new();
+        let mut filling = JoinSet::new();
         for number in 0..SESSIONS {
             sessions.push(dialled(&cluster, Role::Worker, number).await);
         }
@@ -64,21 +64,24 @@ fn tunnels_to_a_halted_node_and_large_writes() {
         let request = KvRequest::put("large", &DATA[..MIB - 1000]);
         let large = Bytes::from(encode(&ClientKv { write: None, request }));
         for _ in 0..400 {
-            let (client, body) = (client.clone(), large.clone());
+            let client = client.clone();
+            let body = large.clone();
             filling.spawn(async move { drop(client.request(class::KV, body, PATIENCE).await) });
         }
         let begun = Instant::now();
-        let (mut writes, mut longest) = (0, Duration::ZERO);
+        let mut writes = 0;
+        let mut longest = Duration::ZERO;
         let honest = dialled(&cluster, Role::Client, 1001).await;
         while begun.elapsed() < ATTACK {
             let before = Instant::now();
             let request = KvRequest::put("honest", "value");
             let written = honest.request(class::KV, encode(&ClientKv { write: None, request }), PATIENCE).await;
-            written.expect("an honest write succeeds");
-            (writes, longest) = (writes + 1, longest.max(before.elapsed()));
+            written.expect("an honest write should succeed");
+            writes += 1;
+            longest = longest.max(before.elapsed());
         }
         let most = peak(cluster.controls[0].pid());
-        println!("tunnels and queued writes: {most} MiB at most; {writes} honest writes, the longest {longest:?}");
-        assert!(most < MOST, "the node had {most} MiB");
+        println!("tunnels and queued writes: peak memory {most} MiB; {writes} honest writes, max latency {longest:?}");
+        assert!(most < MOST, "the node's memory peaked at {most} MiB");
     });
 }

@@ -11,12 +11,12 @@ use std::time::{Duration, Instant};
 const WORKER_HOST: u8 = 21;
 const WORKER_PORT: u16 = 8139;
 
-/// A worker of `single` that listens and dials nobody.
+/// Configures a listen-only worker for `single`. Returns the process, not yet started, and its URI.
 fn worker(single: &Single, secret: &Path, transport: &str) -> (Process, String) {
     listener(single.dir.path(), single.subnet, (secret, "worker"), transport)
 }
 
-/// A worker that listens and dials nobody, with the secret of a credential.
+/// Configures a worker that only listens and uses the given credential. Returns the process and its URI.
 fn listener(folder: &Path, subnet: Subnet, (secret, credential): (&Path, &str), transport: &str) -> (Process, String) {
     let uri = format!("longshore://{}:{WORKER_PORT};transport={transport}", subnet.host(WORKER_HOST));
     let config = format!(
@@ -47,23 +47,23 @@ fn ready(single: &Single) -> Result<Value, String> {
 }
 
 #[test]
-fn a_listening_worker_is_dialled_again_after_a_loss() {
+fn listening_worker_is_redialed_after_a_disconnect() {
     let mut single = Single::start();
     let (mut worker, uri) = worker(&single, &single.dir.path().join("made/worker.secret"), "wss");
     worker.start(&[]);
     worker.wait_log(&["waits for a control node to dial it"]);
     assert!(!single.known("worker-1"));
     let answer = single.cli().json(&["node", "connect", &uri]);
-    let node = wait_for("the worker to be driven", || ready(&single));
+    let node = wait_for("the worker to be ready", || ready(&single));
     assert_eq!(answer["node"], node["id"]);
     assert_eq!(node["addresses"][0], Value::from(uri.clone()));
     let reply = single.cli().json(&["request", "worker-1", "echo", r#"{"hello": 1}"#]);
     assert_eq!(reply["reply"]["hello"], 1, "{reply}");
     let twice = single.cli().run(&["node", "connect", &uri]);
-    assert!(twice.status.success(), "it is proven, and told that the worker is connected: {}", stderr(&twice));
+    assert!(twice.status.success(), "connecting an already connected worker should succeed: {}", stderr(&twice));
     assert_eq!(single.cli().json(&["request", "worker-1", "echo", "2"])["reply"], 2);
 
-    // The worker dials nobody: only its owner can bring it back, from what the cluster remembers.
+    // The worker never dials, so only its owner can reconnect, using the address stored in the cluster.
     single.control.kill();
     single.control.start(&[]);
     wait_for("the owner to dial the worker again", || {
@@ -71,17 +71,17 @@ fn a_listening_worker_is_dialled_again_after_a_loss() {
         let reply = single.cli().try_json(&["request", "worker-1", "echo", "3"])?;
         if reply["reply"] == 3 { Ok(()) } else { Err(reply.to_string()) }
     });
-    // And so after a restart of the worker.
+    // The owner also redials after the worker restarts.
     assert!(worker.terminate().success());
     worker.start(&[]);
-    wait_for("the worker to be driven again", || {
+    wait_for("the worker to respond again", || {
         let reply = single.cli().try_json(&["request", "worker-1", "echo", "4"])?;
         if reply["reply"] == 4 { Ok(()) } else { Err(reply.to_string()) }
     });
 }
 
 #[test]
-fn revoking_a_credential_ends_a_dialled_workers_session() {
+fn revoking_a_credential_closes_a_dialed_workers_session() {
     let single = Single::start();
     let create = ["credential", "create", "worker", "--name", "edge", "--iterations", "4096"];
     let secret = single.dir.path().join("edge.secret");
@@ -90,16 +90,16 @@ fn revoking_a_credential_ends_a_dialled_workers_session() {
     worker.start(&[]);
     worker.wait_log(&["waits for a control node to dial it"]);
     single.cli().json(&["node", "connect", &uri]);
-    wait_for("the worker to be driven", || ready(&single));
+    wait_for("the worker to be ready", || ready(&single));
 
     let start = Instant::now();
     let revoked = single.cli().json(&["credential", "revoke", "edge"]);
     worker.wait_log(&["'edge' was revoked"]);
     let cut = start.elapsed();
-    println!("revoked: the worker that was dialled knew after {cut:?}");
+    println!("revoked: the dialed worker was notified after {cut:?}");
     assert!(revoked["sessions_cut"].as_u64() >= Some(1), "{revoked}");
-    assert!(cut < Duration::from_secs(5), "it took {cut:?}");
-    wait_for("the worker to be seen as gone", || {
+    assert!(cut < Duration::from_secs(5), "closing the session took {cut:?}");
+    wait_for("the worker to be reported as not connected", || {
         let gone = single.cli().try_json(&["node", "show", "worker-1"])?;
         if gone["state"] == "not_connected" { Ok(()) } else { Err(gone.to_string()) }
     });
@@ -108,7 +108,7 @@ fn revoking_a_credential_ends_a_dialled_workers_session() {
     assert!(stderr(&again).contains("revoked"), "{}", stderr(&again));
 }
 
-/// Of several control nodes the worker's owner dials; when it dies, the next one does.
+/// With several control nodes, the worker's owner dials it. When the owner dies, the next owner does.
 #[test]
 fn the_new_owner_dials_a_listening_worker() {
     let mut cluster = Cluster::prepare(0, Reach::All);
@@ -119,7 +119,7 @@ fn the_new_owner_dials_a_listening_worker() {
     worker.wait_log(&["waits for a control node to dial it"]);
     cluster.cli(1).json(&["node", "connect", &uri]);
     let answers = |cluster: &Cluster, index: usize, dead: &str| {
-        wait_for("the worker to answer through a live owner", || {
+        wait_for("the worker to respond through a live owner", || {
             let node = cluster.cli(index).try_json(&["node", "show", "worker-1"])?;
             let owner = node["owner"].as_str().filter(|owner| *owner != dead).ok_or_else(|| node.to_string())?;
             let reply = cluster.cli(index).try_json(&["request", "worker-1", "echo", "1"])?;
@@ -136,7 +136,7 @@ fn the_new_owner_dials_a_listening_worker() {
 }
 
 #[test]
-fn a_dialled_worker_with_a_wrong_secret_is_refused() {
+fn dialed_worker_with_a_wrong_secret_is_rejected() {
     let single = Single::start();
     let wrong = single.dir.path().join("wrong.secret");
     std::fs::write(&wrong, "a secret that is not the cluster's").unwrap();
@@ -172,5 +172,5 @@ fn a_listening_worker_accepts_control_nodes_only() {
     }
     assert!(ready(&single).is_err());
     single.cli().json(&["node", "connect", &uri]);
-    wait_for("the worker to be driven by a control node", || ready(&single));
+    wait_for("the worker to be ready", || ready(&single));
 }

@@ -12,7 +12,7 @@ use std::process::Command;
 const DNS_HOST: u8 = 53;
 const DEAD_HOST: u8 = 66;
 
-/// A worker that asks the name server `dns` for `longshore://cluster.test`, and waits very long for each candidate.
+/// Configures a worker that resolves `uri` through the name server `dns`, with a connect timeout of 60 s.
 fn worker(single: &Single, dns: IpAddr, uri: &str) -> Process {
     let config = format!(
         r#"[node]
@@ -39,16 +39,16 @@ connect_timeout = "60s"
 }
 
 fn wait_driven(single: &Single) {
-    wait_for("the worker to be driven", || {
+    wait_for("the worker to be ready", || {
         let nodes = single.cli().try_json(&["node", "list"])?;
         let ready = nodes
             .as_array()
             .is_some_and(|nodes| nodes.iter().any(|node| node["name"] == "worker-1" && node["state"] == "ready"));
-        ready.then_some(()).ok_or_else(|| nodes.to_string())
+        if ready { Ok(()) } else { Err(nodes.to_string()) }
     });
 }
 
-/// Takes connections and never answers: to a dialler of TLS it is as dead as a host behind a firewall that drops.
+/// Binds a listener that never responds. To a TLS client it looks like a host behind a firewall that drops packets.
 fn dead(single: &Single) -> TcpListener {
     TcpListener::bind((single.subnet.host(DEAD_HOST), WSS_PORT)).unwrap()
 }
@@ -56,7 +56,9 @@ fn dead(single: &Single) -> TcpListener {
 #[test]
 fn dead_addresses_delay_a_worker_only_briefly() {
     let single = Single::start();
-    let (live, dead_ip, dns) = (single.subnet.host(1), single.subnet.host(DEAD_HOST), single.subnet.host(DNS_HOST));
+    let live = single.subnet.host(1);
+    let dead_ip = single.subnet.host(DEAD_HOST);
+    let dns = single.subnet.host(DNS_HOST);
     let _dead = dead(&single);
     let mut zone = format!("@ IN NAPTR 1 1 \"s\" \"LSS+D2W\" \"\" _longshore._wss.cluster.test.\nlive IN A {live}\n");
     for number in 0..8 {
@@ -67,18 +69,19 @@ fn dead_addresses_delay_a_worker_only_briefly() {
     let _dns = Dns::serve(dns, &zone);
     let mut worker = worker(&single, dns, "longshore://cluster.test");
     worker.start(&[]);
-    // One after the other they would take eight minutes.
+    // Trying the dead addresses sequentially would take eight minutes.
     wait_driven(&single);
 }
 
 #[test]
 fn a_worker_survives_dns_failures_and_changes() {
     let single = Single::start();
-    let (live, dns_ip) = (single.subnet.host(1), single.subnet.host(DNS_HOST));
+    let live = single.subnet.host(1);
+    let dns_ip = single.subnet.host(DNS_HOST);
     let mut worker = worker(&single, dns_ip, "longshore://cluster.test;transport=wss");
     worker.start(&[]);
     worker.wait_log(&["not connected to the cluster", "DNS does not answer"]);
-    // It comes up, and has an address without a listener.
+    // The DNS server starts, but returns an address on which nothing listens.
     let dns = Dns::serve(dns_ip, &format!("@ IN A {}\n", single.subnet.host(77)));
     worker.wait_log(&["not connected to the cluster", "cannot connect to wss://"]);
     drop(dns);
@@ -120,34 +123,40 @@ c 10 IN A 127.0.0.2
     println!("{text}");
     let lines: Vec<&str> = text.lines().collect();
     for (wanted, why) in [
-        (&["NAPTR cluster.test", "LSS+D2W", "60 s", "wss, by SRV"][..], "what is used, and for what"),
-        (&["SIP+D2U", "skipped: not a Longshore service"], "what is skipped, and why"),
+        (&["NAPTR cluster.test", "LSS+D2W", "60 s", "wss, by SRV"][..], "a used record and its transport"),
+        (&["SIP+D2U", "skipped: not a Longshore service"], "a skipped record and the reason"),
         (
             &["SRV _longshore._wss.cluster.test", "10 10 8143 a.cluster.test", "30 s", "lowest priority first"],
-            "the rule",
+            "the ordering rule",
         ),
         (&["30 0 0 .", "the service is not available"], "a target of ."),
         (&["A b.cluster.test", "alias of c.cluster.test"], "aliases"),
-        (&["none: no such record", "1 s"], "what is not there, and for how long"),
-        (&["1 ", "wss://[::1]:8143/longshore (a.cluster.test)", "NAPTR 10 10 > SRV 10 10 > AAAA"], "the first"),
-        (&["3 ", "wss://127.0.0.2:8143/longshore (b.cluster.test)", "SRV 20 0 > A"], "the last"),
+        (&["none: no such record", "1 s"], "a missing record and its TTL"),
+        (
+            &["1 ", "wss://[::1]:8143/longshore (a.cluster.test)", "NAPTR 10 10 > SRV 10 10 > AAAA"],
+            "the first endpoint",
+        ),
+        (&["3 ", "wss://127.0.0.2:8143/longshore (b.cluster.test)", "SRV 20 0 > A"], "the last endpoint"),
         (&["3 endpoints; nodes try them in this order"], "the advice"),
     ] {
         assert!(lines.iter().any(|line| wanted.iter().all(|part| line.contains(part))), "{why}: {wanted:?}\n{text}");
     }
-    assert!(!text.contains("Some(") && !text.contains('{'), "no debug formats: {text}");
+    assert!(!text.contains("Some(") && !text.contains('{'), "the output should contain no debug formatting: {text}");
     let json = cli.json(&arguments);
     assert_eq!(json["endpoints"].as_array().unwrap().len(), 3);
     assert_eq!(
         (&json["steps"][0]["ttl_s"], &json["ttl_s"]),
         (&Value::from(60), &Value::from(1)),
-        "what is absent limits the whole too"
+        "a missing record's TTL should also limit the overall TTL"
     );
     assert_eq!(json["steps"][0]["records"][1]["skipped"], true);
 
     let nowhere = cli.run(&["discover", "longshore://nowhere.cluster.test", "--dns", &dns]);
     assert_eq!(nowhere.status.code(), Some(3));
-    assert!(String::from_utf8_lossy(&nowhere.stdout).contains("no such name"), "the steps are shown nevertheless");
+    assert!(
+        String::from_utf8_lossy(&nowhere.stdout).contains("no such name"),
+        "the steps should be printed on failure too"
+    );
     assert!(stderr(&nowhere).contains("no address found"), "{}", stderr(&nowhere));
     let silent = cli.run(&["discover", "longshore://cluster.test", "--dns", "127.0.0.1:9"]);
     assert_eq!(silent.status.code(), Some(6));
@@ -159,7 +168,7 @@ fn doctor(config: &std::path::Path, more: &[&str]) -> (i32, String) {
 }
 
 #[test]
-fn doctor_shows_the_answer_of_every_address() {
+fn doctor_reports_the_result_of_every_address() {
     let single = Single::start();
     let ip = single.subnet.host(1);
     let secret = single.dir.path().join("made/worker.secret");
@@ -209,8 +218,8 @@ fn doctor_shows_the_answer_of_every_address() {
     println!("{text}");
     assert_eq!(code, 6);
     assert!(text.contains("This node cannot join. The secret is wrong: compare auth.secret_file"), "{text}");
-    assert!(text.contains("opens their TLS"), "a box that opens TLS looks the same: {text}");
-    assert!(!text.contains("a secret that is not"), "the secret is not shown: {text}");
-    // The node was not registered by all that.
+    assert!(text.contains("opens their TLS"), "the advice should mention TLS interception: {text}");
+    assert!(!text.contains("a secret that is not"), "the secret must not be printed: {text}");
+    // Running `doctor` does not register the node.
     assert!(!single.known("w"));
 }

@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 const PASSWORD: &str = "s3cr%2Dt";
-/// As the proxy knows it.
+/// The same password without percent-encoding, as configured in the proxy.
 const PLAIN: &str = "s3cr-t";
 const PORT: u16 = 3128;
 
@@ -17,7 +17,7 @@ fn at(single: &Single, host: u8, port: u16) -> SocketAddr {
     SocketAddr::new(single.subnet.host(host), port)
 }
 
-/// All transports of the control node, as `cluster.discovery` takes them.
+/// Returns the control node's URIs for all four transports, joined for use inside the `cluster.discovery` array.
 fn all(single: &Single) -> String {
     let ip = single.subnet.host(1);
     let uris = [("tcp", 8140), ("tls", 8139), ("ws", 8180), ("wss", 8143)];
@@ -28,12 +28,13 @@ fn no_password_in(text: &str, place: &str) {
     assert!(!text.contains("s3cr"), "the password is in {place}: {text}");
 }
 
-/// `doctor` gets through to all four transports; a whole worker works, and nothing tells the password.
+/// Asserts that `doctor` reaches all four transports through the proxy, that a worker runs through it, and that no
+/// output reveals the password.
 fn carries_everything(single: &Single, name: &str, url: &str) {
     let proxy = format!("[proxy]\nurl = \"{url}\"\n");
     let (let_in, text) = doctor(&worker(single, "examined", &all(single), &proxy));
     let reached = text.matches("\"lets_in\": true").count();
-    assert!(let_in && reached == 4, "every transport: {text}");
+    assert!(let_in && reached == 4, "every transport should be reachable: {text}");
 
     let uri = format!("longshore://{}:8143;transport=wss", single.subnet.host(1));
     let mut proxied = worker(single, name, &uri, &proxy);
@@ -41,21 +42,20 @@ fn carries_everything(single: &Single, name: &str, url: &str) {
     works(single, name);
     proxied.wait_log(&["connected to a control node"]);
     assert_eq!(arrivals(&proxied), 1);
-    for (text, place) in [(proxied.log(), "its log"), (single.control.log(), "the control node's log")] {
+    for (text, place) in [(proxied.log(), "the worker's log"), (single.control.log(), "the control node's log")] {
         no_password_in(&text, place);
     }
-    let shown = proxied.command(&["config", "show"]).stdout;
-    let shown = String::from_utf8(shown).unwrap();
-    assert!(shown.contains("REDACTED"), "{shown}");
-    no_password_in(&shown, "config show");
+    let config = String::from_utf8(proxied.command(&["config", "show"]).stdout).unwrap();
+    assert!(config.contains("REDACTED"), "{config}");
+    no_password_in(&config, "config show");
 }
 
-/// `doctor` of a worker that dials WSS through `url`.
+/// Runs `doctor` for a worker that dials WSS through `url`, asserts that it fails, and returns its output.
 fn said(single: &Single, url: &str) -> String {
     let uri = format!("longshore://{}:8143;transport=wss", single.subnet.host(1));
     let (let_in, text) = doctor(&worker(single, "refused", &uri, &format!("[proxy]\nurl = \"{url}\"\n")));
     assert!(!let_in, "{text}");
-    no_password_in(&text, "what doctor says");
+    no_password_in(&text, "the output of doctor");
     text
 }
 
@@ -83,7 +83,7 @@ fn a_worker_connects_through_an_http_proxy() {
     let text = said(&single, &format!("http://me:s3cr@{door}"));
     assert!(text.contains("refuses the user or the password"), "{text}");
 
-    // The environment names the proxy as well; exceptions are dialled without it.
+    // The proxy can also be set in the environment. Hosts in NO_PROXY are dialed directly.
     let uri = format!("longshore://{}:8143;transport=wss", single.subnet.host(1));
     let named = format!("http://me:{PASSWORD}@{door}");
     let by_environment = |name: &str| worker(&single, name, &uri, "").with("HTTPS_PROXY", &named);
@@ -94,19 +94,19 @@ fn a_worker_connects_through_an_http_proxy() {
     proxy.kill();
     let (let_in, text) = doctor(&by_environment("cut-off"));
     assert!(!let_in && text.contains(&door.to_string()) && text.contains("HTTPS_PROXY"), "{text}");
-    no_password_in(&text, "what doctor says");
+    no_password_in(&text, "the output of doctor");
     let (let_in, text) = doctor(&excepted);
     assert!(let_in, "{text}");
 
     proxy.restart();
-    wait_for("the worker to come back with the proxy", || {
+    wait_for("the worker to reconnect through the restarted proxy", || {
         if arrivals(&proxied) > 1 { Ok(()) } else { Err(proxied.log()) }
     });
     works(&single, "by-environment");
 }
 
 #[test]
-fn a_proxy_that_refuses_the_port_is_reported() {
+fn proxy_that_forbids_the_port_is_reported() {
     let single = control();
     let Some(_proxy) = tinyproxy(&single, "ConnectPort 443\n") else { return };
     let text = said(&single, &format!("http://me:{PASSWORD}@{}", at(&single, 20, PORT)));
@@ -133,7 +133,8 @@ fn a_worker_connects_through_a_socks_proxy() {
 #[test]
 fn the_proxy_resolves_names_that_dns_does_not_know() {
     let single = control();
-    let (proxy, node) = (at(&single, 22, PORT), at(&single, 1, 8143));
+    let proxy = at(&single, 22, PORT);
+    let node = at(&single, 1, 8143);
     knowing(proxy, "inside.example:443", node);
     // There is no DNS server.
     let dns = format!("[dns]\nnameservers = [\"{}\"]\ntimeout = \"500ms\"\n", at(&single, 53, 53));
@@ -142,7 +143,7 @@ fn the_proxy_resolves_names_that_dns_does_not_know() {
     inside.start(&[]);
     works(&single, "inside");
     let (let_in, text) = doctor(&worker(&single, "lost", "longshore://inside.example:443;transport=wss", &dns));
-    assert!(!let_in && text.contains("inside.example"), "without the proxy there is no way: {text}");
+    assert!(!let_in && text.contains("inside.example"), "the name should not resolve without the proxy: {text}");
     let (let_in, text) = doctor(&worker(&single, "wrong", "longshore://other.example:443;transport=wss", &extra));
     assert!(!let_in && text.contains("cannot reach other.example:443 itself (HTTP 502)"), "{text}");
 }

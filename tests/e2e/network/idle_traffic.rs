@@ -1,4 +1,4 @@
-//! What an idle worker costs its line beside many tasks.
+//! Measures the network traffic of an idle worker that runs many tasks.
 
 use crate::harness::apps;
 use crate::harness::netns::Net;
@@ -8,7 +8,7 @@ use crate::harness::scale::full;
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// Bytes of IPv4 packets that the workers' host has sent and received. ARP stays on the local network.
+/// Returns the IPv4 bytes that the worker's host has sent and received. ARP is excluded, as it stays on the LAN.
 fn used(shore: &Shore) -> u64 {
     let table = std::fs::read_to_string(format!("/proc/{}/net/netstat", shore.workers[0].pid())).unwrap();
     let mut rows = table.lines().filter_map(|line| line.strip_prefix("IpExt: ")).map(str::split_whitespace);
@@ -16,9 +16,10 @@ fn used(shore: &Shore) -> u64 {
     counts.filter(|(name, _)| ["InOctets", "OutOctets"].contains(name)).map(|(_, n)| n.parse::<u64>().unwrap()).sum()
 }
 
-/// Starts so many instances, and waits until their tasks run.
+/// Starts `count` instances and waits until their tasks are running.
 fn crowd(shore: &Shore, count: usize, on: &str) {
-    let (cli, folder) = (shore.cli(0), shore.dir.path().join("idle"));
+    let cli = shore.cli(0);
+    let folder = shore.dir.path().join("idle");
     apps::write(&folder, "idle", "#!/bin/sh\nexec sleep 900\n");
     cli.text(&["app", "deploy", folder.to_str().unwrap()]);
     for number in 0..count {
@@ -31,17 +32,18 @@ fn crowd(shore: &Shore, count: usize, on: &str) {
     });
 }
 
-/// The megabytes a day of a worker with 20 tasks. The window is a whole number of heartbeats.
+/// Measures the traffic of a worker with 20 tasks, in MB per day. The window must be a whole number of heartbeats.
 fn daily_mb(more: &str, on: &str, window_s: u64) -> Option<f64> {
     let shore = Shore::start_in(Net::new(2)?, Plan { more, ..Plan::pair("wss") });
     let _tasks = TaskReaper(shore.dir.path().to_owned());
     crowd(&shore, 20, on);
     thread::sleep(Duration::from_secs(6));
-    let (before, begun) = (used(&shore), Instant::now());
+    let before = used(&shore);
+    let started = Instant::now();
     thread::sleep(Duration::from_secs(if full() { 600 } else { window_s }));
     let bytes = f64::from(u32::try_from(used(&shore) - before).unwrap());
     assert_eq!(shore.sessions(), 1, "{}", shore.workers[0].log());
-    let daily = bytes / begun.elapsed().as_secs_f64() * 86_400.0 / 1e6;
+    let daily = bytes / started.elapsed().as_secs_f64() * 86_400.0 / 1e6;
     println!("{daily:.2} MB a day");
     Some(daily)
 }

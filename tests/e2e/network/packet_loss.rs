@@ -1,5 +1,5 @@
-//! Lost packets, forgotten connections, changed addresses, unreachable DNS and control nodes: sessions recover. Needs root,
-//! iproute2 and nftables.
+//! Sessions recover from packet loss, dropped NAT entries, address changes, and unreachable DNS servers or control
+//! nodes. Needs root, iproute2 and nftables.
 
 use crate::harness::netns::Net;
 use crate::harness::netns_cluster::{Plan, Shore, cut_off};
@@ -7,32 +7,35 @@ use crate::harness::netns_dns::DnsProcess;
 use crate::harness::process::wait_for;
 use std::time::{Duration, Instant};
 
-/// Host of the control node, and of the worker, where there is one of each.
+/// Host numbers in a cluster of one control node and one worker.
 const CONTROL: u8 = 1;
 const WORKER: u8 = 2;
-/// Three pings of the default timers, and time for a busy machine to look.
+/// Three default ping intervals, plus slack for a busy machine.
 const NOTICED_WITHIN: Duration = Duration::from_secs(18);
 
-/// Packets are dropped silently: both ways, and each way alone. Both sides notice within three pings; the worker is back as
-/// soon as packets pass again, and its task has never stopped.
+/// Silently drops packets in both directions, then in each direction alone. Both sides must detect the loss within three
+/// pings, the worker must reconnect once packets pass again, and its task must keep running.
 fn silence(transport: &str) {
     let Some(shore) = Shore::start(transport) else { return };
     shore.greet();
     let tasks = shore.tasks(0);
-    let (control, worker) = (Net::address(CONTROL), Net::address(WORKER));
+    let control = Net::address(CONTROL);
+    let worker = Net::address(WORKER);
     let up = format!("ip saddr {worker} ip daddr {control} drop");
     let down = format!("ip saddr {control} ip daddr {worker} drop");
     for (which, rules) in [("both ways", &format!("{up}\n{down}")), ("up", &up), ("down", &down)] {
-        let (sessions, losses) = (shore.sessions(), shore.losses());
+        let sessions = shore.sessions();
+        let losses = shore.losses();
         shore.net.rules(rules);
-        let cut = Instant::now();
-        let (mut control, mut worker) = (None, None);
+        let dropped_at = Instant::now();
+        let mut control = None;
+        let mut worker = None;
         wait_for("both sides to notice", || {
             if control.is_none() && shore.in_state(0, "not_connected").is_ok() {
-                control = Some(cut.elapsed());
+                control = Some(dropped_at.elapsed());
             }
             if worker.is_none() && shore.losses() > losses {
-                worker = Some(cut.elapsed());
+                worker = Some(dropped_at.elapsed());
             }
             control.zip(worker).ok_or_else(|| format!("{control:?} {worker:?}"))
         });
@@ -43,43 +46,44 @@ fn silence(transport: &str) {
         shore.net.heal();
         shore.wait_sessions(sessions + 1);
         shore.wait_state(0, "ready");
-        assert_eq!(shore.tasks(0), tasks, "{transport}, {which}: another task runs");
+        assert_eq!(shore.tasks(0), tasks, "{transport}, {which}: the task was restarted");
     }
 }
 
 #[test]
-fn lost_packets_are_noticed_on_tcp() {
+fn packet_loss_is_detected_on_tcp() {
     silence("tcp");
 }
 
 #[test]
-fn lost_packets_are_noticed_on_wss() {
+fn packet_loss_is_detected_on_wss() {
     silence("wss");
 }
 
 #[test]
-fn lost_packets_are_noticed_on_quic() {
+fn packet_loss_is_detected_on_quic() {
     silence("quic");
 }
 
-/// A firewall forgets the connection and drops what belongs to it, without a reset; new connections pass.
+/// A firewall loses the connection's state and drops its packets without a reset. New connections still pass.
 #[test]
-fn a_connection_that_nat_forgot_is_replaced() {
+fn connection_dropped_by_nat_is_replaced() {
     for transport in ["tcp", "wss"] {
         let Some(shore) = Shore::start(transport) else { return };
         shore.greet();
-        let (tasks, port) = (shore.tasks(0), shore.local_port());
+        let tasks = shore.tasks(0);
+        let port = shore.local_port();
         shore.net.rules(&format!("tcp sport {port} drop\ntcp dport {port} drop"));
-        let cut = Instant::now();
+        let dropped_at = Instant::now();
         shore.wait_sessions(2);
-        println!("{transport}, connection forgotten: a new session after {:?}", cut.elapsed());
+        println!("{transport}, NAT entry dropped: a new session after {:?}", dropped_at.elapsed());
         shore.wait_state(0, "ready");
         assert_ne!(shore.local_port(), port);
-        assert_eq!(shore.tasks(0), tasks, "another task runs");
+        assert_eq!(shore.tasks(0), tasks, "the task was restarted");
     }
 }
 
-/// The worker's only address is replaced: it is back by itself.
+/// The worker's only address is replaced, and it reconnects without intervention.
 #[test]
 fn a_worker_reconnects_after_its_address_changes() {
     for transport in ["tcp", "wss"] {
@@ -87,15 +91,15 @@ fn a_worker_reconnects_after_its_address_changes() {
         shore.greet();
         let tasks = shore.tasks(0);
         shore.net.renumber(WORKER, 2, 77);
-        let cut = Instant::now();
+        let changed_at = Instant::now();
         shore.wait_sessions(2);
-        println!("{transport}, other address: a new session after {:?}", cut.elapsed());
+        println!("{transport}, address changed: a new session after {:?}", changed_at.elapsed());
         shore.wait_state(0, "ready");
-        assert_eq!(shore.tasks(0), tasks, "another task runs");
+        assert_eq!(shore.tasks(0), tasks, "the task was restarted");
     }
 }
 
-/// The name server is out of reach when the session breaks: the worker goes where it was sent before.
+/// The name server is unreachable when the session breaks, so the worker dials the addresses that it last resolved.
 #[test]
 fn the_last_dns_answer_is_used_while_dns_is_down() {
     const DNS: u8 = 3;
@@ -115,16 +119,16 @@ fn the_last_dns_answer_is_used_while_dns_is_down() {
     shore.workers[0].wait_log(&["using the last known addresses"]);
 }
 
-/// Rules that part control nodes from each other; workers still reach all of them.
+/// Builds nftables rules that cut the given links between control nodes. Workers still reach all of them.
 fn part(controls: &[(u8, u8)]) -> String {
     let drop = |from, to| format!("ip saddr {} ip daddr {} drop\n", Net::address(from), Net::address(to));
     controls.iter().map(|(one, other)| drop(*one, *other) + &drop(*other, *one)).collect()
 }
 
-/// An owner that loses the other control nodes, but not its workers, lets go of them, and nothing is started twice. When no
-/// control node has a majority, workers stay where they are, and requests still reach them.
+/// An owner that is partitioned from the other control nodes, but not from its workers, releases them, and no task is
+/// started twice. When no control node has a quorum, workers keep their sessions and still receive requests.
 #[test]
-fn workers_leave_an_owner_that_is_cut_off_and_stay_when_all_are() {
+fn workers_leave_a_partitioned_owner_unless_no_node_has_a_quorum() {
     let Some(net) = Net::new(4) else { return };
     let shore = Shore::start_in(net, Plan { controls: 3, workers: 3, ..Plan::pair("tcp") });
     shore.greet();
@@ -134,19 +138,21 @@ fn workers_leave_an_owner_that_is_cut_off_and_stay_when_all_are() {
     };
     let owner = wait_for("an owner", || owner_of(&shore.nodes(0)?[0]));
     let hosts = [1, 2, 3].map(|host| (host, host % 3 + 1));
-    let (cut, witness) = (u8::try_from(owner).unwrap() + 1, (owner + 1) % 3);
-    let links: Vec<(u8, u8)> = hosts.into_iter().filter(|(one, other)| *one == cut || *other == cut).collect();
+    let isolated = u8::try_from(owner).unwrap() + 1;
+    let witness = (owner + 1) % 3;
+    let links: Vec<(u8, u8)> =
+        hosts.into_iter().filter(|(one, other)| *one == isolated || *other == isolated).collect();
     shore.net.rules(&part(&links));
     let start = Instant::now();
-    wait_for("the others to drive all workers", || {
+    wait_for("the other nodes to manage all workers", || {
         let nodes = shore.nodes(witness)?;
         let driven = nodes.iter().filter(|node| node["state"] == "ready" && owner_of(node) != Ok(owner)).count();
         if driven == 3 { Ok(()) } else { Err(format!("{nodes:?}")) }
     });
     let took = start.elapsed();
-    println!("{} cut off: the others drive all workers after {took:?}", shore.controls[owner].name);
+    println!("{} partitioned: the other nodes manage all workers after {took:?}", shore.controls[owner].name);
     assert!(took < Duration::from_secs(15), "{took:?}");
-    assert_eq!(shore.tasks(witness), tasks, "another task runs");
+    assert_eq!(shore.tasks(witness), tasks, "a task was restarted");
 
     let owner = owner_of(&shore.nodes(witness).unwrap()[0]).unwrap();
     shore.net.rules(&part(&hosts));
@@ -156,9 +162,9 @@ fn workers_leave_an_owner_that_is_cut_off_and_stay_when_all_are() {
         if since.contains("cannot replace the present session yet") { Ok(()) } else { Err(log.clone()) }
     });
     let reply = shore.cli(owner).json(&["request", "worker-1", "echo", r#"{"hello": 1}"#]);
-    assert_eq!(reply["reply"]["hello"], 1, "its session stays: {reply}");
+    assert_eq!(reply["reply"]["hello"], 1, "the worker should keep its session: {reply}");
     shore.net.heal();
     shore.wait_voters();
     shore.wait_state(0, "ready");
-    assert_eq!(shore.tasks(0), tasks, "another task runs");
+    assert_eq!(shore.tasks(0), tasks, "a task was restarted");
 }

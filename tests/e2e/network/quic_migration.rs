@@ -1,4 +1,4 @@
-//! A QUIC session survives what ends a TCP session. Needs root, iproute2 and nftables.
+//! A QUIC session survives network changes that break a TCP session. Needs root, iproute2 and nftables.
 
 use crate::harness::dice::Dice;
 use crate::harness::netns::Net;
@@ -8,15 +8,15 @@ use std::path::Path;
 use std::time::Instant;
 
 const WORKER: u8 = 2;
-/// Rate of the way to the worker: the archive takes some four seconds.
+/// The bandwidth of the link to the worker. The archive takes about four seconds to transfer.
 const RATE: &str = "20mbit";
 const ARCHIVE: usize = 10 * 1024 * 1024;
-/// Bytes after which the network changes.
+/// The network changes after the worker has received this many bytes.
 const CHANGE_AT: u64 = 2 * 1024 * 1024;
-/// A session that does not live is noticed within a few seconds.
+/// Short timers, so that a dead session is detected within a few seconds.
 const TIMERS: &str = "[timers]\nping_every = \"1s\"\nsession_lost_after = \"6s\"\n";
 
-/// An app whose archive is large.
+/// Writes an app with a large archive.
 fn large_app(folder: &Path) {
     // Random, since downloads are compressed.
     let mut dice = Dice(1);
@@ -34,8 +34,8 @@ fn large_app(folder: &Path) {
     .unwrap();
 }
 
-/// Something happens to the network while an archive is on its way to the worker: the same session carries it to its end,
-/// and goes on.
+/// Applies `change` to the network during an archive download, and asserts that the same session completes the download
+/// and stays up. Returns `None` if the test is skipped.
 fn outlives(change: fn(&Net)) -> Option<Shore> {
     let net = Net::new(2)?;
     net.shape(WORKER, RATE);
@@ -44,22 +44,28 @@ fn outlives(change: fn(&Net)) -> Option<Shore> {
     large_app(&folder);
     let before = shore.received().unwrap();
     shore.run(&folder, "large");
-    wait_for("the transfer to begin", || match shore.received()? - before {
+    wait_for("the transfer to start", || match shore.received()? - before {
         received if received > CHANGE_AT => Ok(()),
         received => Err(format!("{received} bytes so far")),
     });
-    assert!(!shore.workers[0].log().contains("an archive was received"), "the transfer is over too soon");
+    assert!(
+        !shore.workers[0].log().contains("an archive was received"),
+        "the transfer finished before the network changed"
+    );
     change(&shore.net);
     let changed = Instant::now();
     shore.workers[0].wait_log(&["an archive was received"]);
     println!("the transfer ended {:?} after the change", changed.elapsed());
     shore.tasks(0);
     // Long enough for either side to miss the pings of a dead session.
-    wait_for("the timers to have their say", || {
-        if changed.elapsed().as_secs() > 14 { Ok(()) } else { Err(String::new()) }
-    });
+    wait_for(
+        "the session timeout to pass",
+        || {
+            if changed.elapsed().as_secs() > 14 { Ok(()) } else { Err(String::new()) }
+        },
+    );
     assert_eq!(shore.in_state(0, "ready"), Ok(()));
-    assert_eq!((shore.sessions(), shore.losses()), (1, 0), "another session: {}", shore.workers[0].log());
+    assert_eq!((shore.sessions(), shore.losses()), (1, 0), "the session was replaced: {}", shore.workers[0].log());
     Some(shore)
 }
 
@@ -67,13 +73,13 @@ fn outlives(change: fn(&Net)) -> Option<Shore> {
 #[test]
 fn a_quic_session_survives_an_address_change() {
     let shore = outlives(|net| net.renumber(WORKER, 2, 77));
-    // It did not wait for something to send.
+    // The worker detects the change itself, without waiting until it has data to send.
     if let Some(shore) = shore {
         shore.workers[0].wait_log(&["the QUIC connection continues from it", "10.9.2.77"]);
     }
 }
 
-/// A part of the way takes only small packets from now on, and drops the larger ones without a word.
+/// The path MTU shrinks, and larger packets are dropped silently.
 #[test]
 fn a_quic_session_works_with_a_small_mtu() {
     drop(outlives(|net| net.narrow(WORKER, 1300)));

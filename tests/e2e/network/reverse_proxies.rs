@@ -10,20 +10,22 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Where TLS ends in the middle. The documents say 443, which not everybody may bind.
+/// The port on which the proxy terminates TLS. The docs use 443, which needs privileges.
 const EDGE: u16 = 4443;
-/// The balancer, on the control node's subnet.
+/// The host number of the load balancer, on the control node's subnet.
 const BOX: u8 = 10;
-/// How long the boxes suffer silence; 60s in the documents.
+/// The proxies' idle timeout. The docs use 60s.
 const SILENCE: &str = "3s";
-/// The code block of this language in the documents, with the test's addresses and files in the place of the examples.
+
+/// Returns the code block in `language` from the docs, with the test's addresses and files replacing the examples.
 fn documented(language: &str, single: &Single) -> String {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/configuration.md");
     let text = std::fs::read_to_string(path).unwrap();
     let block = text.split(&format!("```{language}\n")).nth(1).and_then(|rest| rest.split("```").next());
-    let mut block = block.expect("the documents show a configuration").to_owned();
+    let mut block = block.expect("the docs should contain a configuration").to_owned();
     let folder = single.dir.path().display().to_string();
-    let (node, edge) = (single.subnet.host(1).to_string(), single.subnet.host(BOX).to_string());
+    let node = single.subnet.host(1).to_string();
+    let edge = single.subnet.host(BOX).to_string();
     for (example, ours) in [
         ("192.0.2.10:443", format!("{edge}:{EDGE}")),
         ("192.0.2.10", edge),
@@ -70,13 +72,13 @@ impl Between {
         worker(&self.single, name, &uri, &format!("[tls]\nca_file = \"{}\"\n", ca.display()))
     }
 
-    /// What must hold behind every proxy.
+    /// Runs the checks that must pass behind every proxy.
     fn check(&self, mut middlebox: Middlebox) {
         let single = &self.single;
         let mut workers = vec![
-            // TLS ends in the box: its certificate vouches, and plain WebSocket goes on to the control node.
+            // The proxy terminates TLS: the worker verifies its certificate, and it forwards plain WebSocket.
             self.worker("ended", EDGE, "transport=wss;tls_verify=ca"),
-            // TLS passes through: the worker is bound to the control node itself.
+            // TLS passes through, so channel binding authenticates the control node itself.
             self.worker("passed-wss", WSS, "transport=wss"),
             self.worker("passed-tls", 8139, "transport=tls"),
         ];
@@ -88,7 +90,10 @@ impl Between {
         }
 
         let (let_in, text) = doctor(&self.worker("unbound", EDGE, "transport=wss;tls_verify=binding"));
-        assert!(!let_in && text.contains("balancer"), "without a certificate nothing vouches: {text}");
+        assert!(
+            !let_in && text.contains("balancer"),
+            "channel binding should fail through a TLS-terminating proxy: {text}"
+        );
         let (let_in, text) = doctor(&self.worker("astray", EDGE, "transport=wss;path=/other;tls_verify=ca"));
         assert!(!let_in && text.contains("HTTP 404") && text.contains("path"), "{text}");
 
@@ -96,12 +101,12 @@ impl Between {
             wait_silence_cut(SocketAddr::new(self.edge, 8139));
         }
         for worker in &workers {
-            assert_eq!(arrivals(worker), 1, "pings keep the session of {} through silence", worker.name);
+            assert_eq!(arrivals(worker), 1, "pings should keep the idle session of {} open", worker.name);
         }
 
         middlebox.restart();
         for worker in &workers {
-            wait_for(&format!("{} to come back", worker.name), || {
+            wait_for(&format!("{} to reconnect", worker.name), || {
                 if arrivals(worker) > 1 { Ok(()) } else { Err(worker.log()) }
             });
             works(single, &worker.name);
@@ -109,7 +114,7 @@ impl Between {
     }
 }
 
-/// Without pings a firewall that forgets idle connections cuts the session again and again; with them it stays.
+/// A firewall that drops idle connections repeatedly breaks a session with rare pings, but not one with frequent pings.
 #[test]
 fn pings_keep_a_session_alive_through_a_firewall() {
     const FORGETS: Duration = Duration::from_secs(2);
@@ -128,9 +133,9 @@ fn pings_keep_a_session_alive_through_a_firewall() {
         works(&single, "worker-1");
         (worker, single)
     };
-    let (silent, _one) = start(RARE);
-    let (lively, _other) = start(TIMERS);
-    wait_for("the firewall to cut the silent worker twice", || {
+    let (silent, _first_cluster) = start(RARE);
+    let (lively, _second_cluster) = start(TIMERS);
+    wait_for("the firewall to disconnect the silent worker twice", || {
         if arrivals(&silent) > 2 { Ok(()) } else { Err(silent.log()) }
     });
     assert_eq!(arrivals(&lively), 1, "{}", lively.log());
@@ -144,13 +149,13 @@ fn a_worker_connects_through_nginx() {
     }
     let between = Between::new();
     let folder = between.single.dir.path();
-    let shown = documented("nginx", &between.single);
-    let temporary: String = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
+    let config = documented("nginx", &between.single);
+    let temp_paths: String = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
         .map(|kind| format!("{kind}_temp_path {}/nginx-{kind};\n", folder.display()))
         .concat();
-    let shown = shown.replace("http {", &format!("http {{\naccess_log off;\n{temporary}"));
-    let own = format!("daemon off;\nmaster_process off;\npid {}/nginx.pid;\n", folder.display());
-    let file = between.file("nginx.conf", &format!("{own}{shown}"));
+    let config = config.replace("http {", &format!("http {{\naccess_log off;\n{temp_paths}"));
+    let preamble = format!("daemon off;\nmaster_process off;\npid {}/nginx.pid;\n", folder.display());
+    let file = between.file("nginx.conf", &format!("{preamble}{config}"));
     let errors = folder.join("nginx.err");
     let arguments = ["-e", errors.to_str().unwrap(), "-c", file.to_str().unwrap()];
     between.check(between.start(program, &arguments));
@@ -168,9 +173,10 @@ fn a_worker_connects_through_haproxy() {
 fn a_tls_terminating_proxy_is_detected() {
     let Some(program) = program("haproxy") else { return };
     let between = Between::new();
-    let (edge, node) = (between.edge, between.single.subnet.host(1));
+    let edge = between.edge;
+    let node = between.single.subnet.host(1);
     let both = between.single.dir.path().join("edge.both.pem");
-    // It shows a certificate of its own CA, and makes a TLS connection of its own to the control node.
+    // The proxy presents a certificate from its own CA, and opens a separate TLS connection to the control node.
     let config = format!(
         "defaults\n  mode tcp\n  timeout connect 5s\n  timeout client 60s\n  timeout server 60s\nlisten tls\n  bind {edge}:{EDGE} ssl crt {both}\n  server s {node}:8139 ssl verify none\n",
         both = both.display()
@@ -178,7 +184,7 @@ fn a_tls_terminating_proxy_is_detected() {
     let file = between.file("haproxy.cfg", &config);
     let doors = [SocketAddr::new(edge, EDGE)];
     let log = between.single.dir.path().join("box.log");
-    let _box = Middlebox::start(program, &["-db", "-f", file.to_str().unwrap()], log, &doors);
+    let _proxy = Middlebox::start(program, &["-db", "-f", file.to_str().unwrap()], log, &doors);
     let (let_in, text) = doctor(&between.worker("bound", EDGE, "transport=tls"));
     assert!(!let_in && text.contains("opens their TLS"), "{text}");
     let mut trusting = between.worker("trusting", EDGE, "transport=tls;tls_verify=ca");

@@ -14,7 +14,7 @@ fn workers_connect_through_a_tunnel() {
     });
 
     cluster.run_app("counter", &["--arg", "increments=20"]);
-    wait_for("the counter to add up through the tunnels", || {
+    wait_for("the counter to reach 60 through the tunnels", || {
         let value = cluster.cli(1).try_json(&["kv", "get", "apps/counter/counter"])?;
         if value.to_string().contains("60") { Ok(()) } else { Err(value.to_string()) }
     });

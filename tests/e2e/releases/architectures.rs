@@ -19,16 +19,17 @@ use std::sync::Arc;
 const S390X: u8 = 22;
 const POWERPC64: u8 = 21;
 
-/// An ELF binary for this machine that runs `script`. It is much smaller than the real one.
+/// Compiles an ELF binary for this machine that executes `script`. It is much smaller than the real binary.
 fn native(script: &str) -> String {
-    let (source, binary) = (format!("{script}.c"), format!("{script}.elf"));
+    let source = format!("{script}.c");
+    let binary = format!("{script}.elf");
     let main = format!("#include <unistd.h>\nint main(int argc, char **argv) {{ return execv({script:?}, argv); }}\n");
     fs::write(&source, main).unwrap();
     assert!(Command::new("cc").args(["-o", &binary, &source]).status().unwrap().success());
     binary
 }
 
-/// The ELF header of a binary for another machine.
+/// Writes the ELF header of a binary for another architecture, and returns its path.
 fn foreign(folder: &Path, machine: u8) -> String {
     let path = folder.join(format!("machine-{machine}"));
     fs::write(&path, [&b"\x7fELF\x02\x02\x01\0\0\0\0\0\0\0\0\0\0\0\0"[..], &[machine]].concat()).unwrap();
@@ -42,6 +43,7 @@ fn start_worker(single: &Single) -> Process {
     process
 }
 
+/// Responds to every request with an empty success.
 struct Agreeable;
 
 impl Service for Agreeable {
@@ -81,7 +83,7 @@ fn wait_platform(cli: &Cli, name: &str) {
     });
 }
 
-/// The exit code, standard output and standard error.
+/// Runs `node upgrade`, and returns its exit code, standard output and standard error.
 fn upgrade(cli: &Cli, words: &[&str]) -> (Option<i32>, String, String) {
     let output = cli.run(&[&["node", "upgrade"], words].concat());
     (output.status.code(), String::from_utf8_lossy(&output.stdout).into_owned(), stderr(&output))
@@ -90,10 +92,13 @@ fn upgrade(cli: &Cli, words: &[&str]) -> (Option<i32>, String, String) {
 #[test]
 fn each_node_gets_the_file_for_its_architecture() {
     let single = Single::start();
-    let (cli, folder, worker) = (single.cli(), single.dir.path(), start_worker(&single));
-    let (good, other) = (native(&program(folder, "good", 99, GOOD)), foreign(folder, S390X));
+    let cli = single.cli();
+    let folder = single.dir.path();
+    let worker = start_worker(&single);
+    let good = native(&program(folder, "good", 99, GOOD));
+    let other = foreign(folder, S390X);
     wait_platform(&cli, "w1");
-    // The label is the operator's, and says nothing about the binary.
+    // An operator's `arch` label does not affect the choice of binary.
     cli.text(&["node", "label", "w1", "arch=s390x"]);
 
     for (words, code, why) in [
@@ -127,12 +132,15 @@ fn each_node_gets_the_file_for_its_architecture() {
 }
 
 #[test]
-fn a_worker_without_a_known_architecture_is_asked_for_it() {
+fn upgrade_queries_a_worker_whose_architecture_is_unknown() {
     // Below level 6 the cluster stores no platform, as for a worker of 0.1 or 0.2.
     let single = Single::start_with(|_, _| "[control]\nfeature_level = 5\n".to_owned());
-    let (cli, folder, _worker) = (single.cli(), single.dir.path(), start_worker(&single));
+    let cli = single.cli();
+    let folder = single.dir.path();
+    let _worker = start_worker(&single);
     assert!(cli.json(&["node", "show", "w1"])["platform"].is_null());
-    let (good, other) = (native(&program(folder, "good", 99, GOOD)), foreign(folder, S390X));
+    let good = native(&program(folder, "good", 99, GOOD));
+    let other = foreign(folder, S390X);
     for _ in 0..2 {
         assert_eq!(cli.text(&["node", "upgrade", &other, "w1", &good]), "w1 | runs release 9.0.0\n");
         works(&single, "w1");

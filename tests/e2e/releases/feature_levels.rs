@@ -5,7 +5,7 @@ use crate::harness::process::{Process, stderr, wait_for};
 use longshore_wire::level::CURRENT;
 use serde_json::json;
 
-/// A control node of the prepared cluster; `old`: its release knows feature level 1 only.
+/// Configures a control node of the prepared cluster. If `old`, it supports only feature level 1.
 fn control(cluster: &Cluster, number: usize, old: bool) -> Process {
     let name = format!("control-{number}");
     let config = cluster.dir.path().join(format!("{name}.toml"));
@@ -13,16 +13,16 @@ fn control(cluster: &Cluster, number: usize, old: bool) -> Process {
     if old { process.with("LONGSHORE_CONTROL__FEATURE_LEVEL", "1") } else { process }
 }
 
-/// Waits until control node 1 shows this.
+/// Waits until `control-2` reports this feature level, held back by exactly these nodes.
 fn wait_level(cluster: &Cluster, level: u64, held_back_by: &[&str]) {
     wait_for(&format!("feature level {level}"), || {
         let status = cluster.cli(1).try_json(&["cluster", "status"])?;
-        let is_so = status["feature_level"] == level && status["held_back_by"] == json!(held_back_by);
-        is_so.then_some(()).ok_or_else(|| status.to_string())
+        let matches = status["feature_level"] == level && status["held_back_by"] == json!(held_back_by);
+        if matches { Ok(()) } else { Err(status.to_string()) }
     });
 }
 
-/// Waits until control node 1 lists the worker in this state; `None` = not at all.
+/// Waits until `control-2` lists the worker in this state, or for `None` no longer lists it.
 fn wait_worker(cluster: &Cluster, state: Option<&str>) {
     wait_for(&format!("the worker to be {state:?}"), || {
         let workers = cluster.worker_records(1)?;
@@ -44,14 +44,14 @@ fn an_old_control_node_holds_back_new_commands_until_it_is_upgraded() {
     let status = cluster.cli(1).text(&["cluster", "status"]);
     assert!(status.lines().any(|line| line.starts_with("level") && line.contains("control-1")), "{status}");
 
-    // An ephemeral worker is lost, but cannot be forgotten yet.
+    // An ephemeral worker disconnects, but this feature level has no command to remove it.
     let mut worker = cluster.workers.remove(0).with("LONGSHORE_NODE__EPHEMERAL", "true");
     worker.start(&[]);
     wait_worker(&cluster, Some("ready"));
     worker.kill();
     wait_worker(&cluster, Some("not_connected"));
 
-    // The old release may come back, so it counts while it is away, too.
+    // The old node may come back, so it holds back the level even while it is down.
     cluster.controls[0].kill();
     wait_for("another leader", || cluster.cli(1).try_json(&["kv", "put", "a", "1"]));
     let refused = stderr(&set_limit(&cluster));
@@ -66,7 +66,7 @@ fn an_old_control_node_holds_back_new_commands_until_it_is_upgraded() {
     assert_eq!(cluster.cli(1).json(&["cluster", "worker-limit"])["worker_limit"], 5000);
     wait_worker(&cluster, None);
 
-    // The old release cannot go on with this data, and says which one can.
+    // The old release cannot open this data, and its error names the release to install.
     cluster.controls[0].kill();
     cluster.controls[0] = control(&cluster, 1, true);
     cluster.controls[0].start(&[]);
@@ -77,7 +77,7 @@ fn an_old_control_node_holds_back_new_commands_until_it_is_upgraded() {
 }
 
 #[test]
-fn a_held_level_lets_an_upgraded_control_node_go_back() {
+fn held_level_allows_downgrading_a_control_node() {
     let mut cluster = Cluster::prepare(0, Reach::All);
     let cli = cluster.cli(0);
     let mut restart = |old: bool| {

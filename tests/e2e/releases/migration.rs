@@ -1,4 +1,4 @@
-//! Today's binary on the directories, configuration and snapshots that the real 650837d wrote.
+//! Runs the current binary on the data directories, configuration and snapshots that build 650837d wrote.
 
 use crate::harness::cluster::Subnet;
 use crate::harness::process::{BINARY, Cli, Process, TaskReaper, stderr, wait_for};
@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use tempfile::TempDir;
 
-/// Queries whose answers must have their old values. Of the others only the fields must be there.
+/// Queries whose responses must have their old values. Other responses only need to keep their fields.
 const UNCHANGED: [&str; 7] = ["app ", "token ", "kv get", "kv lease", "cluster voters", "snapshot ", "config "];
 
 struct Fixture {
@@ -31,9 +31,10 @@ impl Fixture {
         self.dir.path().join(name)
     }
 
-    /// Starts a node with its old configuration, on this test's addresses. The variables have their old names.
+    /// Starts a node with its old configuration, on this test's addresses. The environment variables use their old names.
     fn start(&self, name: &str, data: &str) -> Process {
-        let (config, zero) = (self.path(&format!("{name}.toml")), self.subnet.host(0).to_string());
+        let config = self.path(&format!("{name}.toml"));
+        let zero = self.subnet.host(0).to_string();
         let text = fs::read_to_string(&config).unwrap().replace("127.6.50.", zero.trim_end_matches('0'));
         fs::write(&config, text).unwrap();
         let node = Process::new(name, config).with("LONGSHORE_NODE_DATA_DIR", self.path(data).to_str().unwrap());
@@ -46,7 +47,7 @@ impl Fixture {
         Cli::on(&self.path(data).join("api.sock"))
     }
 
-    /// What a command prints, whatever its exit code.
+    /// Runs a command and parses its JSON output, whatever its exit code.
     fn json(&self, line: &str) -> Value {
         let mut command = Command::new(BINARY);
         command.current_dir(self.dir.path()).env("LONGSHORE_API", self.cli("control-1").api);
@@ -90,7 +91,7 @@ fn covers(new: &Value, old: &Value, same: &dyn Fn(&Value, &Value) -> bool) -> bo
 }
 
 #[test]
-fn a_cluster_that_was_killed_under_writes_goes_on_with_its_keys_workers_and_data() {
+fn cluster_killed_during_writes_migrates_with_its_keys_workers_and_data() {
     let old = Fixture::unpack();
     let mut names = ["control-1", "control-2", "control-3"];
     names.sort_by_key(|name| old.expected["lagging"] != *name);
@@ -132,7 +133,7 @@ fn tasks_go_on(old: &Fixture) {
     });
     old.wait_for_output("notes", "start 1 of version 1");
     old.wait_for_output("notes", r#"start 2 of version 1 with {"word":"kept"}"#);
-    // No worker has version 2 yet, and this instance has left only its data.
+    // No worker has version 2 yet, and only this instance's data remains.
     old.json("flow start notes --name stopped --where node=worker-1");
     old.wait_for_output("stopped", "start 2 of version 2");
     assert!(!old.cli("control-1").text(&["task", "logs", "job"]).contains("start 2"));
@@ -146,10 +147,10 @@ fn answers_keep_their_fields(old: &Fixture) {
         };
         let mut now = old.json(line);
         if line == "version" {
-            // A list in 650837d and a number in release 0.1.0, which wins.
+            // This was a list in 650837d and a number in release 0.1.0, whose format takes precedence.
             now["protocol"] = json!([now["protocol"]]);
         }
-        assert!(covers(&now, answer, &same), "{line}:\n{now}\nlacks something of\n{answer}");
+        assert!(covers(&now, answer, &same), "{line}:\n{now}\ndoes not cover the old response\n{answer}");
     }
     let metrics = ["control-1", "control-2", "control-3"].map(|name| {
         let mut curl = Command::new("curl");
@@ -171,7 +172,7 @@ fn old_requests_work(old: &Fixture) {
         let headers = [format!("X-Longshore-Request-Id: {id}"), format!("X-Longshore-Repeat: {repeat}")];
         old.http("PUT", "/v1/kv/new", &json!(1), &[&headers[0], &headers[1]])
     };
-    assert_eq!(put("01K00000000000000000000001", "yes")["outcome"], "unknown", "it ran before the migration");
+    assert_eq!(put("01K00000000000000000000001", "yes")["outcome"], "unknown", "this request ran before the migration");
     let first = put(ID, "no");
     assert_eq!((&first["created"], &put(ID, "yes")), (&json!(true), &first));
 
@@ -186,7 +187,7 @@ fn old_requests_work(old: &Fixture) {
 }
 
 #[test]
-fn old_snapshots_restore_and_old_folders_recover() {
+fn old_snapshots_restore_and_old_data_dirs_recover() {
     let old = Fixture::unpack();
     let report = &old.expected["logs"]["control-2"];
     assert!(covers(&old.json("recover --data control-2"), report, &Value::eq));
@@ -216,7 +217,7 @@ fn old_commands_flags_and_configuration_keys_are_accepted() {
 }
 
 #[test]
-fn bench_passes_its_arguments_to_the_binary_beside_it() {
+fn bench_passes_its_arguments_to_the_sibling_binary() {
     let dir = TempDir::new_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let binary = dir.path().join("longshore");
     fs::hard_link(BINARY, &binary).unwrap();

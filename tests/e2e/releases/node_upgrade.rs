@@ -1,4 +1,4 @@
-//! `node upgrade`: a node goes on with a new program, or with the old one if that fails. Tasks run on.
+//! `node upgrade` restarts a node with a new binary, and rolls back if that fails. Tasks keep running.
 
 use crate::harness::binaries::{GOOD, program, script};
 use crate::harness::cluster::{Cluster, Reach};
@@ -8,7 +8,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use std::fs;
 use std::path::Path;
 
-/// Starts a task that runs for long, and prints its process id first.
+/// Starts a long-running task that prints its process id, and returns that id.
 fn start_task(cli: &Cli, folder: &Path, options: &[&str]) -> Pid {
     let app = folder.join("app");
     fs::create_dir(&app).unwrap();
@@ -33,22 +33,24 @@ fn task_log(cli: &Cli) -> Result<String, String> {
     }
 }
 
-/// Waits until the worker's process runs the program of an upgrade.
+/// Waits until the node's process runs the upgraded binary.
 fn wait_upgraded(worker: &Process) {
-    wait_for("the program of the upgrade to run", || {
+    wait_for("the upgraded binary to run", || {
         let line = fs::read_to_string(format!("/proc/{}/cmdline", worker.pid())).unwrap_or_default();
         if line.contains("--upgrade=run") { Ok(()) } else { Err(line) }
     });
 }
 
 #[test]
-fn a_program_that_fails_gives_way_to_the_old_one_and_tasks_run_on() {
+fn failed_upgrade_rolls_back_and_tasks_keep_running() {
     let single = Single::start();
-    let (cli, folder) = (single.cli(), single.dir.path());
+    let cli = single.cli();
+    let folder = single.dir.path();
     let secret = folder.join("made/worker.secret");
     let claim = Claim { role: "worker", credential: "worker", secret: &secret, cluster: "test" };
     let peer = |name| single.peer(name, claim, &single.wss()).with("LONGSHORE_TIMERS__UPGRADE_GRACE", "2s");
-    let (mut worker, mut closed) = (peer("w1"), peer("w2").with("LONGSHORE_NODE__UPGRADE", "false"));
+    let mut worker = peer("w1");
+    let mut closed = peer("w2").with("LONGSHORE_NODE__UPGRADE", "false");
     worker.start(&[]);
     closed.start(&[]);
     wait_for("two workers", || match cli.try_json(&["node", "list", "--where", "state=ready && role=worker"])? {
@@ -58,7 +60,7 @@ fn a_program_that_fails_gives_way_to_the_old_one_and_tasks_run_on() {
     let task = start_task(&cli, folder, &[]);
     let task_runs_on = || {
         let log = wait_for("the task's output", || task_log(&cli));
-        assert_eq!(log.trim(), task.as_raw_nonzero().to_string(), "it was started once");
+        assert_eq!(log.trim(), task.as_raw_nonzero().to_string(), "the task should have started only once");
     };
 
     let no_program = script(folder, "none", "echo 'it is no Longshore' >&2; exit 1");
@@ -89,24 +91,24 @@ fn a_program_that_fails_gives_way_to_the_old_one_and_tasks_run_on() {
     }
     wait_upgraded(&worker);
     task_runs_on();
-    // The process id is the same, so the task is still a child, and its end is fully known.
+    // The worker keeps its process id, so the task is still its child and the exit code is known.
     kill_process(task, Signal::KILL).unwrap();
-    wait_for("the task's end", || match cli.try_json(&["task", "list"])? {
+    wait_for("the task to exit", || match cli.try_json(&["task", "list"])? {
         tasks if tasks[0]["exit_code"] == 137 => Ok(()),
         tasks => Err(tasks.to_string()),
     });
 
-    // It runs after the next start of the installed program, too.
+    // Starting the installed binary again also hands over to the upgraded one.
     worker.kill();
     worker.start(&[]);
     wait_upgraded(&worker);
 
-    // If it breaks later, the installed one keeps the machine within reach.
-    let answers = || wait_for("an answer", || cli.try_json(&["request", "w1", "echo", "1"]));
+    // If the upgraded binary breaks later, the installed one takes over and keeps the machine reachable.
+    let answers = || wait_for("a response", || cli.try_json(&["request", "w1", "echo", "1"]));
     answers();
     worker.terminate();
     fs::write(broken, "").unwrap();
-    // Neither the hand-over nor the fallback may fail on a key of the newer release.
+    // Neither the handover nor the fallback may fail on a configuration key of the newer release.
     let config = folder.join("w1.toml");
     fs::write(&config, fs::read_to_string(&config).unwrap() + "key_of_release_9 = true\n").unwrap();
     for _ in 0..5 {
@@ -119,7 +121,8 @@ fn a_program_that_fails_gives_way_to_the_old_one_and_tasks_run_on() {
 #[test]
 fn control_nodes_are_upgraded_one_by_one_before_the_workers() {
     let cluster = Cluster::start(1, Reach::All);
-    let (cli, folder) = (cluster.cli(0), cluster.dir.path());
+    let cli = cluster.cli(0);
+    let folder = cluster.dir.path();
     wait_for("the newest feature level", || match cli.try_json(&["cluster", "status"])? {
         status if status["feature_level"].as_u64() > Some(1) => Ok(()),
         status => Err(status.to_string()),
@@ -132,7 +135,7 @@ fn control_nodes_are_upgraded_one_by_one_before_the_workers() {
     let upgraded = cli.text(&["node", "upgrade", &program(folder, "good", 99, GOOD)]);
     let order: Vec<&str> = upgraded.lines().filter_map(|line| line.strip_suffix(" | runs release 9.0.0")).collect();
     assert_eq!((order.len(), order[3]), (4, "worker-1"), "{upgraded}");
-    assert_ne!(order[0], cluster.controls[leader].name, "the leader comes last");
+    assert_ne!(order[0], cluster.controls[leader].name, "the leader should not be upgraded first");
     cluster.controls.iter().chain(&cluster.workers).for_each(wait_upgraded);
     cluster.wait_voters();
     cli.text(&["kv", "put", "a", "1"]);
@@ -141,7 +144,8 @@ fn control_nodes_are_upgraded_one_by_one_before_the_workers() {
 #[test]
 fn an_upgrade_keeps_the_troy_runtime_and_a_failed_one_keeps_leases() {
     let single = Single::start();
-    let (cli, folder) = (single.cli(), single.dir.path());
+    let cli = single.cli();
+    let folder = single.dir.path();
     let secret = folder.join("made/worker.secret");
     let claim = Claim { role: "worker", credential: "worker", secret: &secret, cluster: "test" };
     let mut worker = single.peer("w1", claim, &single.wss()).with("LONGSHORE_WORKER__RUNTIMES", "exec,troy");
@@ -168,24 +172,26 @@ fn an_upgrade_keeps_the_troy_runtime_and_a_failed_one_keeps_leases() {
 }
 
 #[test]
-fn a_short_lease_shortens_the_trial_and_outlasts_it() {
+fn short_lease_shortens_the_upgrade_trial_and_survives_it() {
     let (single, _workers) = crate::harness::workers::scene(("LONGSHORE_WORKER__RUNTIMES", "exec"));
-    let (cli, folder) = (single.cli(), single.dir.path());
+    let cli = single.cli();
+    let folder = single.dir.path();
     let task = start_task(&cli, folder, &["--on", "one", "--lease", "15s"]);
     let failed = cli.run(&["node", "upgrade", &program(folder, "is-silent", 9, "exec cat"), "w1"]);
     assert!(stderr(&failed).contains("not connected after 6s"), "{}", stderr(&failed));
-    // By now the last lease from before the trial has ended.
+    // After this sleep, the last lease granted before the trial has expired.
     std::thread::sleep(std::time::Duration::from_secs(9));
     assert_eq!(rustix::process::test_kill_process(task), Ok(()));
 }
 
 #[test]
-fn the_troy_runtime_is_replaced_for_new_tasks_and_can_be_put_back() {
+fn the_troy_runtime_is_replaced_for_new_tasks_and_can_be_rolled_back() {
     if !Path::new(BINARY).with_file_name("longshore-flow").exists() {
         return longshore_testkit::skip("longshore-flow, which `cargo test --workspace` builds");
     }
     let single = Single::start();
-    let (cli, folder) = (single.cli(), single.dir.path());
+    let cli = single.cli();
+    let folder = single.dir.path();
     let secret = folder.join("made/worker.secret");
     let claim = Claim { role: "worker", credential: "worker", secret: &secret, cluster: "test" };
     let mut worker = single.peer("w1", claim, &single.wss()).with("LONGSHORE_WORKER__RUNTIMES", "exec,troy");

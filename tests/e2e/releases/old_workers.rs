@@ -1,4 +1,4 @@
-//! Workers of earlier releases would ignore the keys of services, so they get no task that has one.
+//! Workers of earlier releases would ignore newer keys in `app.toml`, so they get no task that uses one.
 
 use crate::harness::apps::write;
 use crate::harness::process::{Cli, PATIENCE, wait_for};
@@ -13,7 +13,7 @@ use longshore_wire::{Digest, Epoch, NodeId, RequestId, Role, Transport, class, d
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 
-/// An app for each key, with the lines of its flow.
+/// One app per configuration key: its name and the TOML of its flow.
 const APPS: [(&str, &str); 9] = [
     ("env", "entry = ['./run.sh']\nenv.A = 'b'"),
     ("files", "entry = ['./run.sh']\nfiles.a = 'run.sh'"),
@@ -26,7 +26,7 @@ const APPS: [(&str, &str); 9] = [
     ("plain", "entry = ['./run.sh']"),
 ];
 
-/// Notes the apps whose tasks it is told to start.
+/// Records the apps for which it receives a start command.
 #[derive(Default)]
 struct Ordered(Mutex<BTreeSet<String>>);
 
@@ -39,7 +39,7 @@ impl Service for Ordered {
     }
 }
 
-/// A worker of this level that has all archives already.
+/// Attaches a fake worker with this feature level that already has all archives.
 async fn attach(single: &Single, level: u32, archives: &[Digest]) -> (Session, Arc<Ordered>) {
     let me = Identity::new(NodeId::from_u128(level.into()), Role::Worker, "test", "0");
     let secret = Secret::from_bytes(single.secret("worker.secret").as_bytes()).unwrap();
@@ -65,7 +65,7 @@ async fn attach(single: &Single, level: u32, archives: &[Digest]) -> (Session, A
 }
 
 fn check(cli: &Cli, workers: &[Arc<Ordered>]) {
-    wait_for("each task to say why it waits", || {
+    wait_for("each task to report why it is pending", || {
         let tasks = cli.try_json(&["task", "list"])?.to_string();
         let waiting = tasks.matches("upgrade this worker").count();
         if waiting == workers.len() * (APPS.len() - 1) { Ok(()) } else { Err(tasks) }
@@ -92,7 +92,7 @@ fn workers_of_earlier_releases_get_only_the_tasks_that_they_understand() {
     run(async {
         let workers = [attach(&single, level::FLEET, &archives).await, attach(&single, level::TOPICS, &archives).await];
         let orders = workers.each_ref().map(|(_, ordered)| Arc::clone(ordered));
-        // The sessions need this thread.
+        // The check blocks, and the sessions need this thread.
         tokio::task::spawn_blocking(move || check(&cli, &orders)).await.unwrap();
     });
 }

@@ -1,4 +1,4 @@
-//! API tokens: what each scope allows, over HTTPS.
+//! API tokens over HTTPS, and the permissions of each scope.
 
 use crate::harness::cluster::{Cluster, Reach};
 use crate::harness::http::Connection;
@@ -8,7 +8,7 @@ use std::io::{BufRead as _, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
-/// A caller that knows the API's address and certificate, perhaps with a token.
+/// An API client that trusts the node's certificate and optionally has a token.
 struct Caller<'a> {
     api: String,
     certificate: &'a Path,
@@ -29,13 +29,13 @@ impl Caller<'_> {
         command
     }
 
-    /// Does what it is allowed to.
+    /// Asserts that the command succeeds.
     fn may(&self, arguments: &[&str]) {
         let output = self.run(arguments);
         assert!(output.status.success(), "{arguments:?}: {}", stderr(&output));
     }
 
-    /// Is refused with exit code 7, and told why.
+    /// Asserts that the command is rejected with exit code 7 and an error that contains `reason`.
     fn may_not(&self, arguments: &[&str], why: &str) {
         let output = self.run(arguments);
         assert_eq!(output.status.code(), Some(7), "{arguments:?}: {}", stderr(&output));
@@ -44,7 +44,7 @@ impl Caller<'_> {
 }
 
 #[test]
-fn a_token_allows_what_its_scope_says() {
+fn token_permissions_follow_its_scope() {
     let mut cluster = Cluster::prepare(0, Reach::All);
     let home = cluster.dir.path().join("control-1");
     let mut control = cluster.controls.remove(0).with("LONGSHORE_API__TLS", "on");
@@ -55,7 +55,8 @@ fn a_token_allows_what_its_scope_says() {
         if status["leader"].is_string() { Ok(()) } else { Err(status.to_string()) }
     });
 
-    let (api, certificate) = (format!("https://{}:8138", cluster.subnet.host(1)), home.join("tls.crt"));
+    let api = format!("https://{}:8138", cluster.subnet.host(1));
+    let certificate = home.join("tls.crt");
     let mut secrets = Vec::new();
     let mut caller = |name: &str, more: &[&str]| {
         let secret = local.text(&[&["token", "create", name], more].concat()).trim().to_owned();
@@ -84,20 +85,20 @@ fn a_token_allows_what_its_scope_says() {
     BufReader::new(watch.stderr.as_mut().unwrap()).read_line(&mut first).unwrap();
     assert!(first.starts_with("watching"), "{first}");
     admin.may(&["token", "revoke", "operator"]);
-    let ended = wait_for("the end of what the token has begun", || {
-        watch.try_wait().unwrap().ok_or_else(|| "it still watches".to_owned())
+    let ended = wait_for("the revoked token's watch to exit", || {
+        watch.try_wait().unwrap().ok_or_else(|| "the watch is still running".to_owned())
     });
     assert_eq!(ended.code(), Some(7));
     operator.may_not(&["kv", "put", "a", "2"], "is not known, or is revoked");
 
-    // A token is never sent where others could read it, and plain HTTP gets nothing.
+    // The HTTPS port does not serve plain HTTP, and tokens appear neither in listings nor in the log.
     let plain = Caller { api: api.replace("https", "http"), certificate: &certificate, token: None };
     assert!(!plain.run(&["node", "list"]).status.success());
     let listed = local.text(&["token", "list", "-o", "json"]);
     control.wait_log(&["audit: a change", "operator", "PUT", "/v1/kv/a", "200"]);
     control.wait_log(&["audit: refused", "reader", "403"]);
     for secret in &secrets {
-        assert!(!control.log().contains(secret) && !listed.contains(secret), "a token is shown twice");
+        assert!(!control.log().contains(secret) && !listed.contains(secret), "a token's secret was leaked");
     }
 }
 
@@ -109,7 +110,7 @@ fn routes_need_exactly_their_scope() {
         format!("authorization: Bearer {}", token["token"].as_str().unwrap())
     };
     let callers = ["accept: */*".to_owned(), bearer("read"), bearer("operate"), bearer("admin")];
-    // The routes that each caller is the first to be allowed.
+    // For each caller, the routes that it may use and the previous caller may not.
     let routes = [
         "GET /livez, GET /readyz",
         "GET /v1/nodes, GET /v1/kv/a, GET /metrics, GET /v1/events, GET /v1/credentials, GET /v1/kvx",

@@ -11,12 +11,13 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-/// A control node with a certificate of a CA, for its address.
+/// Starts a control node with a certificate that `authority` issued for its address.
 fn certified(authority: &Authority) -> Single {
     Single::start_with(|folder, ip| {
         authority.issue(&ip.to_string(), &folder.join("node"));
         authority.write(&folder.join("ca.pem"));
-        let (cert, key) = (folder.join("node.pem"), folder.join("node.key"));
+        let cert = folder.join("node.pem");
+        let key = folder.join("node.key");
         format!("[tls]\ncert_file = \"{}\"\nkey_file = \"{}\"\n", cert.display(), key.display())
     })
 }
@@ -31,9 +32,12 @@ fn trusting(single: &Single, name: &str, authority: &Path) -> Process {
 
 #[test]
 fn a_running_node_reloads_its_certificate() {
-    let (first, second, third) = (Authority::new(), Authority::new(), Authority::new());
+    let first = Authority::new();
+    let second = Authority::new();
+    let third = Authority::new();
     let single = certified(&first);
-    let (folder, ip) = (single.dir.path(), single.subnet.host(1).to_string());
+    let folder = single.dir.path();
+    let ip = single.subnet.host(1).to_string();
     let file = |name: &str| folder.join(name);
     second.write(&file("second.pem"));
     third.write(&file("third.pem"));
@@ -41,16 +45,16 @@ fn a_running_node_reloads_its_certificate() {
     standing.start(&[]);
     works(&single, "standing");
 
-    // A broken file changes nothing but the log.
+    // An invalid certificate file is logged and otherwise ignored.
     std::fs::write(file("node.pem"), "no certificate\n").unwrap();
     single.control.signal(Signal::HUP);
     let line = single.control.wait_log(&["NOT reloaded", "node.pem"]);
     assert!(line.contains("ERROR"), "{line}");
     let (let_in, text) = doctor(&trusting(&single, "meanwhile", &file("ca.pem")));
-    assert!(let_in, "the old certificate is still shown: {text}");
+    assert!(let_in, "the old certificate should still be served: {text}");
     let ill = single.control.command(&["doctor", "-o", "json"]);
     let told = [ill.stdout, ill.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned()).concat();
-    assert!(told.contains("node.pem"), "doctor tells as well: {told}");
+    assert!(told.contains("node.pem"), "doctor should also name the file: {told}");
 
     second.issue(&ip, &file("node"));
     single.control.signal(Signal::HUP);
@@ -62,7 +66,7 @@ fn a_running_node_reloads_its_certificate() {
     let (let_in, text) = doctor(&trusting(&single, "late", &file("ca.pem")));
     assert!(!let_in && text.contains("no CA in tls.ca_file"), "{text}");
 
-    // Without a signal the change of the file is enough.
+    // A changed file is also reloaded without a signal.
     third.issue(&ip, &file("node"));
     let newest = trusting(&single, "newest", &file("third.pem"));
     wait_for("the newest certificate", || {
@@ -70,9 +74,9 @@ fn a_running_node_reloads_its_certificate() {
         if let_in { Ok(()) } else { Err(text) }
     });
     works(&single, "standing");
-    assert_eq!(arrivals(&standing), 1, "the session has gone on through all that");
+    assert_eq!(arrivals(&standing), 1, "the session should survive all reloads");
 
-    // The worker takes the new CA just so, and comes back when its session is cut.
+    // A worker reloads its trusted CAs in the same way.
     std::fs::copy(file("third.pem"), file("ca.pem")).unwrap();
     standing.signal(Signal::HUP);
     standing.wait_log(&["trusted certificates", "reloaded"]);
@@ -92,7 +96,7 @@ fn a_certificate_is_verified_by_the_system_store() {
     assert!(!let_in && text.contains("system's trust store") && text.contains("tls.ca_file"), "{text}");
 }
 
-/// A TLS server or client that speaks as it is told, by OpenSSL's own configuration.
+/// Writes an OpenSSL configuration that applies `settings` to a TLS server or client, and returns its path.
 fn openssl_conf(folder: &Path, settings: &str) -> PathBuf {
     let path = folder.join(format!("{:x}.cnf", settings.len()));
     let text = format!(
@@ -102,10 +106,11 @@ fn openssl_conf(folder: &Path, settings: &str) -> PathBuf {
     path
 }
 
+/// OpenSSL settings for TLS 1.2 without the extended master secret.
 const NO_EMS: &str = "MaxProtocol = TLSv1.2\nOptions = -ExtendedMasterSecret";
 
 #[test]
-fn a_dialler_refuses_old_tls() {
+fn dialer_rejects_old_tls_versions() {
     let Some(openssl) = program("openssl") else { return };
     let authority = Authority::new();
     let single = certified(&authority);
@@ -117,7 +122,8 @@ fn a_dialler_refuses_old_tls() {
     for (name, host, settings, part) in cases {
         let door = SocketAddr::new(single.subnet.host(host), 8139);
         let conf = openssl_conf(folder, settings);
-        let (pem, key) = (folder.join("node.pem"), folder.join("node.key"));
+        let pem = folder.join("node.pem");
+        let key = folder.join("node.key");
         let accept = door.to_string();
         let environment = format!("OPENSSL_CONF={}", conf.display());
         let server = [
@@ -139,7 +145,7 @@ fn a_dialler_refuses_old_tls() {
 }
 
 #[test]
-fn a_listener_refuses_old_tls() {
+fn listener_rejects_old_tls_versions() {
     let Some(openssl) = program("openssl") else { return };
     let single = certified(&Authority::new());
     let door = SocketAddr::new(single.subnet.host(1), 8143);
@@ -155,7 +161,7 @@ fn a_listener_refuses_old_tls() {
         drop(client.stdin.take().unwrap().write_all(b"Q\n"));
         let output = client.wait_with_output().unwrap();
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
-        // `New, (NONE)` is what it prints after a handshake that failed.
+        // After a failed handshake, OpenSSL prints `New, (NONE)`.
         let done = text.lines().any(|line| line.starts_with("New, TLSv1"));
         (done, text)
     };

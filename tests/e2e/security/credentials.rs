@@ -1,4 +1,4 @@
-//! Credentials: created, rotated under load, revoked, bound to a node, and kept over a failover.
+//! Credentials: creation, rotation under load, revocation, binding to a node, and survival of a failover.
 
 use crate::harness::cluster::{Cluster, Reach};
 use crate::harness::process::{Process, stderr, wait_for};
@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-/// Ends a loop in another thread.
+/// Sets a flag when dropped, to stop a loop in another thread.
 struct SetOnDrop<'a>(&'a AtomicBool);
 
 impl Drop for SetOnDrop<'_> {
@@ -16,17 +16,17 @@ impl Drop for SetOnDrop<'_> {
     }
 }
 
-/// A new secret of a credential, as the command line prints it.
+/// Runs a command that creates or rotates a credential, and returns the secret that it prints.
 fn secret_of(cluster: &Cluster, arguments: &[&str]) -> String {
     let output = cluster.cli(0).run(arguments);
     assert!(output.status.success(), "{arguments:?}: {}", stderr(&output));
     let secret = String::from_utf8(output.stdout.clone()).unwrap();
-    assert_eq!(secret.trim().len(), 64, "standard output contains only the secret: {secret}");
-    assert!(!stderr(&output).contains(secret.trim()), "standard error does not contain it");
+    assert_eq!(secret.trim().len(), 64, "standard output should contain only the secret: {secret}");
+    assert!(!stderr(&output).contains(secret.trim()), "standard error must not contain the secret");
     secret
 }
 
-/// A worker that proves this credential with the secret of this file.
+/// Configures a worker that authenticates as `credential` with the secret in `file`.
 fn worker(cluster: &Cluster, name: &str, credential: &str, file: &str) -> Process {
     let process = cluster.worker(name, file, "");
     let config = cluster.dir.path().join(format!("{name}.toml"));
@@ -36,9 +36,10 @@ fn worker(cluster: &Cluster, name: &str, credential: &str, file: &str) -> Proces
 }
 
 fn write_secret(cluster: &Cluster, file: &str, secret: &str) -> PathBuf {
-    let (path, unfinished) = (cluster.secrets().join(file), cluster.secrets().join("unfinished"));
-    std::fs::write(&unfinished, secret).unwrap();
-    std::fs::rename(unfinished, &path).unwrap();
+    let path = cluster.secrets().join(file);
+    let temp_path = cluster.secrets().join("unfinished");
+    std::fs::write(&temp_path, secret).unwrap();
+    std::fs::rename(temp_path, &path).unwrap();
     path
 }
 
@@ -46,7 +47,7 @@ fn show(cluster: &Cluster, index: usize, credential: &str) -> Result<Value, Stri
     cluster.cli(index).try_json(&["credential", "show", credential])
 }
 
-/// Waits until this secret is not used any more.
+/// Waits until no node uses secret `number` and `node_count` nodes use its successor.
 fn wait_unused(cluster: &Cluster, credential: &str, number: u64, by: usize) {
     wait_for(&format!("secret {number} of {credential} to be out of use"), || {
         let shown = show(cluster, 0, credential)?;
@@ -64,12 +65,12 @@ fn lost(process: &Process) -> usize {
 }
 
 #[test]
-fn revoking_a_credential_ends_only_its_sessions() {
+fn revoking_a_credential_closes_only_its_sessions() {
     let mut cluster = Cluster::prepare(2, Reach::All);
     cluster.start_controls();
     let create = ["credential", "create", "worker", "--name", "edge", "--iterations", "4096"];
     write_secret(&cluster, "edge.secret", &secret_of(&cluster, &create));
-    assert_eq!(cluster.cli(1).run(&create).status.code(), Some(4), "a name is given once");
+    assert_eq!(cluster.cli(1).run(&create).status.code(), Some(4), "a duplicate name should be rejected");
     let edge = worker(&cluster, "worker-3", "edge", "edge.secret");
     cluster.workers.push(edge);
     for worker in &mut cluster.workers {
@@ -84,27 +85,27 @@ fn revoking_a_credential_ends_only_its_sessions() {
     assert!(revoked["sessions_cut"].as_u64() >= Some(1), "{revoked}");
     let line = cluster.workers[2].wait_log(&["the session was lost", "'edge' was revoked"]);
     let cut = start.elapsed();
-    println!("revoked: answered after {answered:?}, the worker knew after {cut:?}\n  {line}");
-    assert!(cut < Duration::from_secs(5), "it took {cut:?}");
+    println!("revoked: responded after {answered:?}, the worker was notified after {cut:?}\n  {line}");
+    assert!(cut < Duration::from_secs(5), "closing the session took {cut:?}");
     let line = cluster.workers[2].wait_log(&["not connected", "refused by the other side", "revoked", "create"]);
     println!("  {line}");
-    wait_for("the worker to be seen as gone", || {
+    wait_for("the worker to be reported as not connected", || {
         let gone = cluster.cli(2).try_json(&["node", "show", "worker-3"])?;
         if gone["state"] == "not_connected" { Ok(()) } else { Err(gone.to_string()) }
     });
 
-    // The name of a revoked credential can be given again; the worker finds the new secret in its file by itself.
+    // The name of a revoked credential can be reused. The worker picks up the new secret from its file.
     write_secret(&cluster, "edge.secret", &secret_of(&cluster, &create));
     cluster.wait_driven();
     let refusals: usize =
         cluster.controls.iter().map(|control| control.log().matches("'edge' was revoked; give").count()).sum();
     let knocks: usize = cluster.controls.iter().map(|control| knocked(control, "Revoked")).sum();
-    assert!(knocks <= 3, "a revoked worker does not knock all the time: {knocks} of {refusals}");
+    assert!(knocks <= 3, "a revoked worker should back off: {knocks} attempts, {refusals} rejections");
     for index in [0, 1] {
-        assert_eq!(lost(&cluster.workers[index]), before[index], "worker {index} is none of this");
+        assert_eq!(lost(&cluster.workers[index]), before[index], "worker {index} should be unaffected");
     }
 
-    // All of it survives the end of the leader.
+    // The credential survives a leader failover.
     let leader = wait_for("a leader", || cluster.leader_seen_by(0));
     let other = (leader + 1) % 3;
     let dead = cluster.cli(leader).json(&["cluster", "status"])["node"].as_str().unwrap().to_owned();
@@ -117,7 +118,7 @@ fn revoking_a_credential_ends_only_its_sessions() {
     );
 }
 
-/// The number of handshakes refused with this code.
+/// Counts the handshakes that the node rejected with this code.
 fn knocked(control: &Process, code: &str) -> usize {
     control.log().lines().filter(|line| line.contains("handshake refused") && line.contains(code)).count()
 }
@@ -125,13 +126,14 @@ fn knocked(control: &Process, code: &str) -> usize {
 #[test]
 fn secrets_rotate_without_losing_a_session() {
     let cluster = Cluster::start(3, Reach::All);
-    // What moves a worker to another owner has nothing to do with this.
+    // Wait for rebalancing first, since moving to another owner also closes a session.
     cluster.wait_spread(3);
     let before: Vec<usize> = cluster.workers.iter().map(lost).collect();
-    let (done, asked) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let done = AtomicBool::new(false);
+    let asked = AtomicUsize::new(0);
     std::thread::scope(|scope| {
-        // Also when an assertion fails: the scope waits for its threads.
-        let _end = SetOnDrop(&done);
+        // Stop the thread even if an assertion fails, because the scope waits for it.
+        let _stop_guard = SetOnDrop(&done);
         let asking = scope.spawn(|| {
             while !done.load(Ordering::Relaxed) {
                 let number = asked.fetch_add(1, Ordering::Relaxed);
@@ -145,10 +147,19 @@ fn secrets_rotate_without_losing_a_session() {
             let file = format!("{credential}.secret");
             let old = std::fs::read_to_string(cluster.secrets().join(&file)).unwrap();
             let secret = secret_of(&cluster, &["credential", "rotate", credential]);
-            assert_eq!(cluster.cli(1).run(&["credential", "rotate", credential]).status.code(), Some(4), "never three");
+            assert_eq!(
+                cluster.cli(1).run(&["credential", "rotate", credential]).status.code(),
+                Some(4),
+                "a credential must not have three secrets"
+            );
             if credential == "control" {
                 let early = cluster.cli(1).run(&["credential", "rotate", "control", "--finish"]);
-                assert_eq!(early.status.code(), Some(4), "not before a majority has it: {}", stderr(&early));
+                assert_eq!(
+                    early.status.code(),
+                    Some(4),
+                    "finishing needs a majority with the new secret: {}",
+                    stderr(&early)
+                );
                 assert!(stderr(&early).contains("control-1"), "{}", stderr(&early));
             }
             write_secret(&cluster, &file, &secret);
@@ -162,11 +173,11 @@ fn secrets_rotate_without_losing_a_session() {
             write_secret(&cluster, "old.secret", &old);
         }
         done.store(true, Ordering::Relaxed);
-        asking.join().expect("every request was answered");
+        asking.join().expect("every request should succeed");
     });
     println!("{} requests during two rotations", asked.load(Ordering::Relaxed));
     let after: Vec<usize> = cluster.workers.iter().map(lost).collect();
-    assert_eq!(after, before, "no session was lost");
+    assert_eq!(after, before, "no session should be lost");
     for process in cluster.workers.iter().chain(&cluster.controls) {
         assert!(!process.log().contains("session closed: "), "{}", process.log());
     }
@@ -184,13 +195,13 @@ fn workers_get_new_secrets_over_their_sessions() {
     let again = stderr(&cluster.cli(1).run(&rotate));
     assert!(again.contains("is being rotated already") && again.contains("worker-3"), "{again}");
 
-    // One is killed just when it has stored its new secret, which the cluster may not know yet.
+    // Kill a worker right after it has stored its new secret, which the cluster may not know yet.
     let stored = cluster.dir.path().join("worker-1/secrets");
-    wait_for("a new secret on disk", || stored.exists().then_some(()).ok_or_else(|| "not yet".to_owned()));
+    wait_for("a new secret on disk", || if stored.exists() { Ok(()) } else { Err("not yet".to_owned()) });
     cluster.workers[0].kill();
     cluster.workers[0].start(&[]);
     let proven = |cluster: &Cluster, by: &[&str]| {
-        wait_for(&format!("the new secret to be proven by {by:?}"), || {
+        wait_for(&format!("the new secret to be used by {by:?}"), || {
             let shown = show(cluster, 0, "worker")?;
             let users = shown["in_use"].as_array().into_iter().flatten().find(|each| each["secret"] == 2);
             if users.is_some_and(|users| users["nodes"] == serde_json::json!(by)) {
@@ -208,7 +219,7 @@ fn workers_get_new_secrets_over_their_sessions() {
     let finished = cluster.cli(2).json(&["credential", "rotate", "worker", "--finish"]);
     assert_eq!(finished["nodes_cut"], serde_json::json!([]), "{finished}");
 
-    // Their configuration still has the old secret, which ends here. The one that was printed is for others.
+    // The workers' configured secret is now retired, so they must use the stored one. The printed secret is for new nodes.
     for worker in &mut cluster.workers {
         worker.kill();
         worker.start(&[]);
@@ -234,7 +245,7 @@ fn a_credential_bound_to_a_node_works_only_there() {
     cluster.workers[0].start(&[]);
     cluster.wait_driven();
     let id = cluster.cli(0).json(&["node", "show", "worker-1"])["id"].as_str().unwrap().to_owned();
-    wait_for("the credential to have its holder", || {
+    wait_for("the credential to be bound to the worker", || {
         let shown = show(&cluster, 2, "own")?;
         if shown["node"] == id.as_str() && shown["awaits"].is_null() { Ok(()) } else { Err(shown.to_string()) }
     });
@@ -242,13 +253,16 @@ fn a_credential_bound_to_a_node_works_only_there() {
     let mut thief = worker(&cluster, "thief", "own", "own.secret");
     thief.start(&[]);
     let theirs = thief.wait_log(&["refused by the other side", &id]);
-    let ours = wait_for("the refusal in a control node's log", || {
+    let ours = wait_for("the rejection in a control node's log", || {
         let logs = cluster.controls.iter().map(Process::log).collect::<String>();
         let line = logs.lines().find(|line| line.contains("handshake refused") && line.contains(&id));
         line.map(str::to_owned).ok_or_else(|| "not yet".to_owned())
     });
     println!("dialler:  {theirs}\nacceptor: {ours}");
-    assert!(cluster.cli(0).run(&["node", "show", "thief"]).status.code() == Some(3), "a thief is not registered");
+    assert!(
+        cluster.cli(0).run(&["node", "show", "thief"]).status.code() == Some(3),
+        "the second node must not be registered"
+    );
     let unknown = cluster.cli(0).run(&["credential", "revoke", "nobody"]);
     assert_eq!(unknown.status.code(), Some(3), "{}", stderr(&unknown));
     let last = cluster.cli(0).run(&["credential", "revoke", "control"]);

@@ -47,7 +47,7 @@ fn a_node_serves_and_reloads_an_encrypted_key() {
 }
 
 #[test]
-fn usual_encryptions_are_read_and_others_are_explained() {
+fn common_key_encryptions_load_and_others_fail_with_advice() {
     if !has_programs(&["openssl"]) {
         return;
     }

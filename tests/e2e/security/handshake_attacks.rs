@@ -1,4 +1,4 @@
-//! Ten weaknesses of the predecessor's protocol, tried on a real control node.
+//! Checks a real control node against ten weaknesses in the protocol of NkCLUSTER, Longshore's predecessor.
 
 use crate::harness::capture::Capture;
 use crate::harness::dns::Dns;
@@ -26,9 +26,9 @@ fn contains(haystack: &[u8], needle: &[u8]) -> bool {
     haystack.windows(needle.len()).any(|window| window == needle)
 }
 
-/// It sent the password to any TLS server.
+/// NkCLUSTER sent its password to any TLS server.
 #[test]
-fn attack_01_a_stranger_learns_no_secret() {
+fn attack_01_an_unauthenticated_peer_learns_no_secret() {
     let single = Single::start();
     let verifiers = std::fs::read(single.dir.path().join("made/verifiers.json")).unwrap();
     let verifiers: Vec<longshore_wire::credential::Verifier> = serde_json::from_slice(&verifiers).unwrap();
@@ -39,18 +39,18 @@ fn attack_01_a_stranger_learns_no_secret() {
             let secret = single.secret(&format!("{}.secret", verifier.credential));
             run(async {
                 let (mut link, challenge, raw) = challenged(&single, transport, claim).await;
-                assert_eq!(challenge.salt, verifier.salt, "it is the real credential");
+                assert_eq!(challenge.salt, verifier.salt, "the challenge should be for the real credential");
                 send(&mut link, &framed(&Message::Proof(Proof { proof: [1; 32] }))).await;
                 let heard = [raw, rest(&mut link).await].concat();
-                for told in [secret.as_bytes(), &verifier.stored_key, &verifier.server_key] {
-                    assert!(!contains(&heard, told), "{transport}: a secret of {}", verifier.credential);
+                for sensitive in [secret.as_bytes(), &verifier.stored_key, &verifier.server_key] {
+                    assert!(!contains(&heard, sensitive), "{transport}: leaked a secret of {}", verifier.credential);
                 }
             });
         }
     }
 }
 
-/// It took whichever stage came, so that the proof could be left out.
+/// NkCLUSTER accepted handshake stages in any order, so the proof could be skipped.
 #[test]
 fn attack_02_no_handshake_step_can_be_skipped() {
     let single = Single::start();
@@ -66,9 +66,9 @@ fn attack_02_no_handshake_step_can_be_skipped() {
         ("the proof first", proof.clone(), RejectCode::Protocol),
         ("two hellos", [&hello[..], &hello].concat(), RejectCode::Protocol),
         ("the acceptor's own message", [&hello[..], &welcome].concat(), RejectCode::Protocol),
-        ("the session at once", session.clone(), RejectCode::Protocol),
-        ("the session after the hello", [&hello[..], &session].concat(), RejectCode::Protocol),
-        ("the session after a wrong proof", [&hello[..], &proof, &session].concat(), RejectCode::Credential),
+        ("a session frame first", session.clone(), RejectCode::Protocol),
+        ("a session frame after the hello", [&hello[..], &session].concat(), RejectCode::Protocol),
+        ("a session frame after a wrong proof", [&hello[..], &proof, &session].concat(), RejectCode::Credential),
     ];
     for (what, bytes, code) in cases {
         for transport in CARRIERS {
@@ -78,9 +78,9 @@ fn attack_02_no_handshake_step_can_be_skipped() {
     }
 }
 
-/// Its listener answered with the proof that it would take itself.
+/// NkCLUSTER's listener responded with the same proof that it would accept.
 #[test]
-fn attack_03_a_reflected_handshake_is_refused() {
+fn attack_03_a_reflected_handshake_is_rejected() {
     let single = Single::start();
     for transport in CARRIERS {
         run(async {
@@ -88,8 +88,8 @@ fn attack_03_a_reflected_handshake_is_refused() {
             let own = framed(&Message::Hello(Hello { node: theirs.node, ..hello() }));
             let heard = told(&single, transport, &own).await;
             assert_eq!(reject(&heard).code, RejectCode::SelfDialled);
-            assert_eq!(heard.len(), 1, "no challenge for its own id");
-            // Its own nonce comes back to it: what it answers is fresh all the same, and proves nothing.
+            assert_eq!(heard.len(), 1, "the node must not send a challenge to its own id");
+            // When its nonce is reflected, the node still responds with a fresh one, which is not a valid proof.
             let mirrored = Hello { nonce: theirs.nonce, ..hello() };
             let (mut link, again, _) = challenged(&single, transport, mirrored).await;
             assert_ne!(again.nonce, theirs.nonce);
@@ -99,9 +99,9 @@ fn attack_03_a_reflected_handshake_is_refused() {
     }
 }
 
-/// It signed for anybody, and challenges never changed, so that proofs could be played back.
+/// NkCLUSTER signed for any peer and its challenges never changed, so proofs could be replayed.
 #[test]
-fn attack_04_a_replayed_handshake_is_refused() {
+fn attack_04_a_replayed_handshake_is_rejected() {
     let single = Single::start();
     let to = SocketAddr::new(single.subnet.host(1), TCP_PORT);
     let door = SocketAddr::new(single.subnet.host(7), TCP_PORT);
@@ -120,21 +120,21 @@ fn attack_04_a_replayed_handshake_is_refused() {
         let mut nonces = std::collections::HashSet::new();
         for _ in 0..20 {
             let (_, challenge, raw) = run(challenged(&single, transport, hello()));
-            assert!(nonces.insert(challenge.nonce), "a challenge came twice");
+            assert!(nonces.insert(challenge.nonce), "a nonce was reused");
             assert!(!contains(&raw, b"proof"));
         }
     }
 }
 
-/// Its proof covered neither role, nor cluster, nor version, nor the channel. Every field of the first two messages is
-/// changed under way in `transport/tests/contract/middle.rs`; here the proof of one connection is used on another.
+/// NkCLUSTER's proof did not cover the role, cluster, version or channel. `transport/tests/contract/middle.rs` tampers
+/// with every field of the first two messages; this test uses the proof of one connection on another.
 #[test]
 fn attack_05_a_proof_is_valid_on_one_connection_only() {
     let single = Single::start();
     for transport in CARRIERS {
         run(async {
-            // The honest worker dials the thief, who passes the hello on, and the challenge back, over his own connection,
-            // but changes the release, which is not compared.
+            // The honest worker dials the attacker, who relays the handshake over a separate connection but changes the
+            // release, a field that the node does not otherwise check.
             let (mut victim, thief) = longshore_transport::memory_pair();
             let honest = proven(&single, thief, (Role::Worker, "worker", "worker.secret"));
             let attack = async {
@@ -146,13 +146,13 @@ fn attack_05_a_proof_is_valid_on_one_connection_only() {
                 let _ = tokio::io::copy_bidirectional(&mut victim.io, &mut onward.io).await;
             };
             let (honest, ()) = tokio::join!(honest, attack);
-            assert!(honest.is_err(), "{transport}: both must notice");
+            assert!(honest.is_err(), "{transport}: the tampered handshake must fail");
         });
     }
     single.control.wait_log(&["refused", "secret"]);
 }
 
-/// Whoever had the one password could be anything, and run anything anywhere.
+/// In NkCLUSTER, the single password allowed any role, and running anything on any node.
 #[test]
 fn attack_06_a_secret_is_valid_for_one_role_only() {
     let single = Single::start();
@@ -167,7 +167,7 @@ fn attack_06_a_secret_is_valid_for_one_role_only() {
         let refused = run(async { proven(&single, connect(&single, Transport::Wss).await, claim).await });
         assert_eq!(refused.err().and_then(|error| error.code()), Some(RejectCode::Role), "{claim:?}");
     }
-    // And once inside, a worker has a worker's words only.
+    // An authenticated worker can use only the request classes meant for workers.
     run(async {
         let link = connect(&single, Transport::Tcp).await;
         let worker = proven(&single, link, (Role::Worker, "worker", "worker.secret")).await.unwrap();
@@ -204,20 +204,20 @@ fn attack_06_a_secret_is_valid_for_one_role_only() {
     assert!(!single.known("evil"));
 }
 
-/// Strangers made it hold and compute what they liked.
+/// Unauthenticated peers could make NkCLUSTER use unbounded memory and CPU.
 #[test]
-fn attack_07_strangers_use_little_cpu_time() {
+fn attack_07_unauthenticated_peers_use_little_cpu_time() {
     let single = Single::start();
     let hello = framed(&Message::Hello(hello()));
     let nested = |depth: usize| [&(depth as u32).to_be_bytes()[..], &vec![0x91; depth]].concat();
     let cases = [
         ("four gigabytes announced", u32::MAX.to_be_bytes().to_vec()),
         ("one byte too many", 4097_u32.to_be_bytes().to_vec()),
-        ("arrays in arrays", nested(4096)),
+        ("nested arrays", nested(4096)),
         ("a map of 2^32", [&[0, 0, 0, 5, 0xdf][..], &[0xff; 4]].concat()),
         ("a string of 2^32", [&[0, 0, 0, 5, 0xdb][..], &[0xff; 4]].concat()),
-        ("another language", b"GET / HTTP/1.1\r\n\r\n".to_vec()),
-        ("nothing", vec![0; 4]),
+        ("another protocol", b"GET / HTTP/1.1\r\n\r\n".to_vec()),
+        ("an empty message", vec![0; 4]),
     ];
     for (what, bytes) in &cases {
         for transport in CARRIERS {
@@ -236,9 +236,9 @@ fn attack_07_strangers_use_little_cpu_time() {
         }
     });
     let spent = cpu(single.control.pid()) - before;
-    println!("200 hellos cost the control node {spent:?} of computing");
+    println!("200 hellos cost the control node {spent:?} of CPU time");
     assert!(spent < Duration::from_secs(10), "{spent:?}");
-    // One byte at a time buys no more time than silence.
+    // Sending one byte at a time does not extend the handshake timeout.
     let start = Instant::now();
     run(async {
         let mut link = connect(&single, Transport::Tcp).await;
@@ -246,16 +246,16 @@ fn attack_07_strangers_use_little_cpu_time() {
             send(&mut link, &[*byte]).await;
             let mut answer = [0; 1];
             if let Ok(ended) = tokio::time::timeout(Duration::from_millis(200), link.io.read(&mut answer)).await {
-                assert!(matches!(ended, Ok(0) | Err(_)) || answer == [0], "an answer to half a hello");
+                assert!(matches!(ended, Ok(0) | Err(_)) || answer == [0], "the node responded to a partial hello");
                 break;
             }
         }
     });
-    assert!(start.elapsed() < WAIT, "a slow hello was waited for {:?}", start.elapsed());
+    assert!(start.elapsed() < WAIT, "a slow hello kept its connection for {:?}", start.elapsed());
     assert!(single.cli().try_json(&["cluster", "status"]).is_ok());
 }
 
-/// Time that a process has computed.
+/// Returns the CPU time that a process has used.
 fn cpu(pid: u32) -> Duration {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap();
     let fields: Vec<&str> = stat.rsplit_once(") ").unwrap().1.split(' ').collect();
@@ -263,7 +263,7 @@ fn cpu(pid: u32) -> Duration {
     Duration::from_millis(ticks * 10)
 }
 
-/// A worker could drive the control side: call functions there, join nodes, redirect others.
+/// An NkCLUSTER worker could command the control side: call functions, join nodes and redirect other workers.
 #[test]
 fn attack_08_a_worker_cannot_command_others() {
     let single = Single::start();
@@ -280,7 +280,7 @@ fn attack_08_a_worker_cannot_command_others() {
             tasks: Vec::new(),
             archives: vec![longshore_wire::Digest([7; 32])],
         };
-        // Before it is driven it has no say at all.
+        // A worker's requests are rejected until it attaches.
         for (class, body) in [(class::KV, kv("a-1")), (class::REPORT, encode(&report))] {
             assert_eq!(session.request(class, body, WAIT).await.unwrap_err().code, Code::NotOwner);
         }
@@ -299,13 +299,13 @@ fn attack_08_a_worker_cannot_command_others() {
         };
         let reply = session.request(class::ATTACH, encode(&attach), WAIT).await.unwrap();
         assert!(matches!(longshore_wire::decode(&reply).unwrap(), worker::AttachReply::Accepted(_)));
-        // Driven, it still speaks for its own tasks alone.
+        // After attaching, it can act only for its own tasks.
         let failure = session.request(class::KV, kv("somebody-elses-1"), WAIT).await.unwrap_err();
         assert!(matches!(failure.code, Code::NotFound | Code::Forbidden), "{failure:?}");
         let moved = Moved { owner: NodeId::from_u128(5), name: "x".to_owned(), addresses: vec![] };
         session.notify(class::MOVED, encode(&moved)).await.unwrap();
         let mut stream = session.open(class::TUNNEL, encode(&NodeId::from_u128(0xdead))).await.unwrap();
-        assert!(stream.read(&mut [0; 1]).await.is_err(), "a tunnel to nowhere");
+        assert!(stream.read(&mut [0; 1]).await.is_err(), "a tunnel to an unknown node should fail");
     });
     let status = single.cli().json(&["cluster", "status"]);
     assert!(status.to_string().contains("control-1"), "{status}");
@@ -313,18 +313,20 @@ fn attack_08_a_worker_cannot_command_others() {
     assert!(!kv.status.success());
 }
 
-/// A default password, a default key for TLS, TLS 1.0.
+/// NkCLUSTER had a default password and a default TLS key, and accepted TLS 1.0.
 #[test]
 fn attack_09_no_secret_is_built_in() {
-    let (one, other) = (Single::start(), Single::start());
+    let one = Single::start();
+    let other = Single::start();
     for file in ["control.secret", "worker.secret", "client.secret"] {
         assert_ne!(one.secret(file), other.secret(file));
         assert!(one.secret(file).len() >= 32);
     }
     let certificate = |single: &Single| std::fs::read(single.dir.path().join("data/tls.crt")).unwrap();
     assert_ne!(certificate(&one), certificate(&other));
-    // Without a secret, or with one that anybody would guess, no node starts.
-    let (weak, empty) = (one.dir.path().join("weak"), one.dir.path().join("empty"));
+    // A node does not start with an empty or guessable secret.
+    let weak = one.dir.path().join("weak");
+    let empty = one.dir.path().join("empty");
     std::fs::write(&weak, "nkcluster\n").unwrap();
     std::fs::write(&empty, "").unwrap();
     for secret in [&weak, &empty] {
@@ -334,7 +336,7 @@ fn attack_09_no_secret_is_built_in() {
         let output = Command::new(BINARY).args(["run", "-c"]).arg(&config).output().unwrap();
         assert!(!output.status.success() && stderr(&output).contains("secret"), "{}", stderr(&output));
     }
-    // A ClientHello of TLS 1.1 (RFC 4346) with a suite of that time.
+    // A TLS 1.1 ClientHello (RFC 4346) with cipher suites of that era.
     let mut hello = vec![1, 0, 0, 43, 3, 2];
     hello.extend([7; 32]);
     hello.extend([0, 0, 4, 0, 0x2f, 0, 0x35, 1, 0]);
@@ -346,15 +348,15 @@ fn attack_09_no_secret_is_built_in() {
     stream.write_all(&record).unwrap();
     let mut answer = Vec::new();
     drop(stream.read_to_end(&mut answer));
-    assert_eq!(answer.first(), Some(&21), "an alert and no more: {answer:02x?}");
+    assert_eq!(answer.first(), Some(&21), "expected a TLS alert: {answer:02x?}");
 }
 
-/// DNS steered security: without NAPTR it stepped down to plain TCP.
+/// In NkCLUSTER, DNS controlled security: without a NAPTR record it fell back to plain TCP.
 #[test]
 fn attack_10_dns_cannot_downgrade_to_plaintext() {
     let single = Single::start();
     let ip = single.subnet.host(1);
-    // Whoever answers for the zone offers plaintext under every name that he can think of, and nothing else.
+    // The attacker controls the zone, and offers only plaintext transports under every plausible name.
     let records = format!(
         "@ IN A {ip}\n_longshore._tcp IN SRV 1 1 {TCP_PORT} c1\n_longshore._ws IN SRV 1 1 {TCP_PORT} c1\n\
          _nkcluster._tcp IN SRV 1 1 {TCP_PORT} c1\nc1 IN A {ip}\n\
@@ -363,7 +365,7 @@ fn attack_10_dns_cannot_downgrade_to_plaintext() {
     let dns = Dns::serve(single.subnet.host(53), &records);
     let secret = single.dir.path().join("made/worker.secret");
     let claim = Claim { role: "worker", credential: "worker", secret: &secret, cluster: "test" };
-    // Nothing said; TLS said where NAPTR offers plaintext; WSS likewise.
+    // No explicit transport; explicit TLS where NAPTR offers plaintext; and explicit WSS likewise.
     let uris = [
         "longshore://cluster.test",
         "longshore://steered.cluster.test;transport=tls",
@@ -376,13 +378,13 @@ fn attack_10_dns_cannot_downgrade_to_plaintext() {
         let text = std::fs::read_to_string(&config).unwrap();
         std::fs::write(&config, format!("{text}[dns]\nnameservers = [\"{}\"]\n", dns.address())).unwrap();
         worker.start(&[]);
-        // WSS finds the control node on its default port; TLS finds no listener. Neither takes what the zone offers.
+        // WSS finds the control node on its default port, and TLS finds no listener. Neither uses the plaintext records.
         if uri.ends_with("wss") {
             worker.wait_log(&["connected to a control node", "carrier=wss"]);
         } else {
             worker.wait_log(&["8139"]);
         }
-        assert!(!worker.log().contains("carrier=tcp"), "led to plaintext:\n{}", worker.log());
+        assert!(!worker.log().contains("carrier=tcp"), "downgraded to plaintext:\n{}", worker.log());
         assert!(!worker.log().contains(&format!(":{TCP_PORT}")), "plaintext was dialled:\n{}", worker.log());
         worker.kill();
     }

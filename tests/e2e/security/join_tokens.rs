@@ -1,4 +1,4 @@
-//! A new machine joins with the line that `longshore token create` prints, and with nothing else of the token.
+//! A new machine joins with the command that `longshore token create` prints. The token grants nothing else.
 
 use crate::harness::cluster::{Cluster, Reach, WSS_PORT};
 use crate::harness::join::{join, start, wait_state};
@@ -19,10 +19,11 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
 use std::time::Duration;
 
-/// Shows the token as a peer of this role.
+/// Opens a session in `role`, authenticating with the join token.
 async fn dialled(cluster: &Cluster, token: &JoinToken, role: Role) -> Result<Session, HandshakeError> {
     let address = SocketAddr::new(cluster.subnet.host(1), WSS_PORT);
-    let (host, path) = (address.ip().to_string(), longshore_wire::uri::DEFAULT_WS_PATH.to_owned());
+    let host = address.ip().to_string();
+    let path = longshore_wire::uri::DEFAULT_WS_PATH.to_owned();
     let endpoint = Endpoint { transport: Transport::Wss, address, host, path, tls_verify: None };
     let link = dial(&endpoint, &DialOptions::new(ClientTls::new(ClientTlsOptions::default()).unwrap())).await.unwrap();
     let keyring = Keyring::new(Secret::from_bytes(token.secret.as_bytes()).unwrap(), token.credential());
@@ -30,7 +31,7 @@ async fn dialled(cluster: &Cluster, token: &JoinToken, role: Role) -> Result<Ses
 }
 
 #[test]
-fn one_line_makes_a_machine_a_worker_and_its_token_is_good_for_nothing_else() {
+fn join_command_enrolls_a_worker_and_its_token_grants_nothing_else() {
     let mut cluster = Cluster::prepare(0, Reach::All);
     cluster.controls[0].start(&["--bootstrap"]);
     let create = ["token", "create", "site", "--scope", "join", "--uses", "2", "--expires", "1d"];
@@ -40,7 +41,8 @@ fn one_line_makes_a_machine_a_worker_and_its_token_is_good_for_nothing_else() {
     });
     assert!(line.starts_with("longshore join 'longshore://cluster.test' --token lsj_test:site:"), "{line}");
     assert_eq!(line.lines().count(), 1);
-    let (line, text) = (line.trim(), line.trim().rsplit(' ').next().unwrap());
+    let line = line.trim();
+    let text = line.rsplit(' ').next().unwrap();
 
     let first = start(&cluster, &join(&cluster, line, "edge-1"), "edge-1");
     let _second = start(&cluster, &join(&cluster, line, "edge-2"), "edge-2");
@@ -49,7 +51,7 @@ fn one_line_makes_a_machine_a_worker_and_its_token_is_good_for_nothing_else() {
     }
     assert!(
         cluster.cli(0).text(&["exec", "edge-2", "--", "echo", "joined"]).contains("joined"),
-        "nobody had to visit it"
+        "a joined worker should run commands without further setup"
     );
     let secret = std::fs::metadata(cluster.dir.path().join("edge-1/worker.secret")).unwrap();
     assert_eq!(secret.permissions().mode() & 0o777, 0o600);
@@ -63,7 +65,7 @@ fn one_line_makes_a_machine_a_worker_and_its_token_is_good_for_nothing_else() {
     let wrong = join(&cluster, &format!("{line}x"), "edge-3");
     assert!(wrong.status.code() == Some(6) && stderr(&wrong).contains("does not know the token"), "{}", stderr(&wrong));
 
-    // The token opens neither the API nor a session that can do anything else.
+    // The token is rejected by the API, and its session can do nothing but join.
     let mut api = Command::new(BINARY);
     api.args(["node", "list"]).env("LONGSHORE_API", format!("http://{}:8138", cluster.subnet.host(1)));
     let refused = api.env("LONGSHORE_TOKEN", text).output().unwrap();
@@ -71,7 +73,7 @@ fn one_line_makes_a_machine_a_worker_and_its_token_is_good_for_nothing_else() {
     let token: JoinToken = text.parse().unwrap();
     run(async {
         for role in [Role::Worker, Role::Client, Role::Control] {
-            let error = dialled(&cluster, &token, role).await.expect_err("it is only for joining");
+            let error = dialled(&cluster, &token, role).await.expect_err("a join token is valid only for joining");
             assert_eq!(error.code(), Some(RejectCode::Role), "{role}: {error}");
         }
         let session = dialled(&cluster, &token, Role::Joiner).await.unwrap();
@@ -84,10 +86,10 @@ fn one_line_makes_a_machine_a_worker_and_its_token_is_good_for_nothing_else() {
         }
     });
 
-    // One machine is locked out, the other one is not.
+    // Revoking one machine's credential does not affect the other.
     let credentials = cluster.cli(0).json(&["credential", "list"]);
     let own = |each: &&serde_json::Value| each["node_name"] == "edge-1";
-    let own = credentials.as_array().unwrap().iter().find(own).expect("a credential of its own");
+    let own = credentials.as_array().unwrap().iter().find(own).expect("the machine should have its own credential");
     cluster.cli(0).text(&["credential", "revoke", own["credential"].as_str().unwrap()]);
     first.wait_log(&["the session was lost", "was revoked"]);
     wait_state(&cluster, "edge-1", "not_connected");
@@ -97,7 +99,8 @@ fn one_line_makes_a_machine_a_worker_and_its_token_is_good_for_nothing_else() {
 
 /// An HTTP proxy that connects every client to the first control node. Returns its address.
 fn proxy(cluster: &Cluster) -> SocketAddr {
-    let (listener, control) = (TcpListener::bind("127.0.0.1:0").unwrap(), (cluster.subnet.host(1), WSS_PORT));
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let control = (cluster.subnet.host(1), WSS_PORT);
     let address = listener.local_addr().unwrap();
     std::thread::spawn(move || {
         for mut client in listener.incoming().flatten() {
@@ -122,11 +125,13 @@ fn join_saves_its_proxy_and_can_be_repeated_with_a_used_token() {
     });
     // Nothing listens at this address, so only the proxy leads to the cluster.
     let line = line.trim().replace("cluster.test", &format!("{}:{WSS_PORT};transport=wss", cluster.subnet.host(2)));
-    let (first, second, dir) = (proxy(&cluster), proxy(&cluster), cluster.dir.path().join("edge"));
+    let first = proxy(&cluster);
+    let second = proxy(&cluster);
+    let dir = cluster.dir.path().join("edge");
     let config = || std::fs::read_to_string(dir.join("worker.toml")).unwrap();
     let from_environment = format!("https_proxy=http://me:word@{first} no_proxy=lan.test {line} --labels gpu");
 
-    // Interrupted after the cluster has made the credential.
+    // Make the join fail after the cluster has created the credential.
     std::fs::create_dir_all(dir.join("worker.secret")).unwrap();
     assert!(stderr(&join(&cluster, &from_environment, "edge")).contains("cannot write"));
     std::fs::remove_dir(dir.join("worker.secret")).unwrap();

@@ -1,4 +1,4 @@
-//! Refused nodes: both sides log the reason, and no secret is leaked.
+//! When a node is rejected, both sides log the reason and no secret is leaked.
 
 use crate::harness::capture::Capture;
 use crate::harness::process::wait_for;
@@ -8,12 +8,13 @@ use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
 #[test]
-fn both_sides_log_why_a_node_is_refused() {
+fn both_sides_log_why_a_node_is_rejected() {
     let single = Single::start();
     let made = single.dir.path().join("made");
     let wrong = single.dir.path().join("wrong.secret");
     std::fs::write(&wrong, "0123456789abcdef0123456789abcdef\n").unwrap();
-    let (of_worker, of_control) = (made.join("worker.secret"), made.join("control.secret"));
+    let of_worker = made.join("worker.secret");
+    let of_control = made.join("control.secret");
     let worker = Claim { role: "worker", credential: "worker", secret: &of_worker, cluster: "test" };
     let cases = [
         ("wrong-secret", Claim { secret: &wrong, ..worker }, "secret"),
@@ -53,7 +54,7 @@ fn a_recorded_handshake_cannot_be_replayed() {
     let claim = Claim { role: "worker", credential: "worker", secret: &secret, cluster: "test" };
     let mut worker = single.peer("worker-1", claim, &format!("longshore://{door};transport=tcp"));
     worker.start(&[]);
-    wait_for("the worker to be driven", || {
+    wait_for("the worker to be ready", || {
         let nodes = single.cli().try_json(&["node", "list"])?;
         let driven = nodes
             .as_array()
@@ -67,7 +68,10 @@ fn a_recorded_handshake_cannot_be_replayed() {
     worker.kill();
 
     let recordings = capture.recordings();
-    assert!(recordings.iter().any(|recording| recording.from_dialler.len() > 100), "the proxy saw the handshake");
+    assert!(
+        recordings.iter().any(|recording| recording.from_dialler.len() > 100),
+        "the proxy should have recorded the handshake"
+    );
     for recording in &recordings {
         for file in ["control.secret", "worker.secret", "client.secret"] {
             let secret = single.secret(file);
@@ -81,10 +85,10 @@ fn a_recorded_handshake_cannot_be_replayed() {
     stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
     stream.write_all(replayed).unwrap();
     let mut answer = Vec::new();
-    // The acceptor closes; whether it does so in peace or with a reset is no matter.
+    // The acceptor closes the connection, either cleanly or with a reset.
     drop(stream.read_to_end(&mut answer));
-    assert!(contains(&answer, b"challenge"), "the acceptor answers a hello");
-    assert!(!contains(&answer, b"welcome"), "a replay must not be welcomed");
+    assert!(contains(&answer, b"challenge"), "the acceptor should respond to the hello");
+    assert!(!contains(&answer, b"welcome"), "a replay must not be accepted");
     single.control.wait_log(&["refused", "secret"]);
 }
 

@@ -1,4 +1,4 @@
-//! What observers were told, beside what clients were told, beside what the keys hold in the end.
+//! Cross-checks the observers' watch events, the clients' results and the final state of the keys.
 
 use super::history::{Answer, Record, Wish};
 use super::load::PREFIX;
@@ -6,13 +6,12 @@ use super::observers::{Listed, Seen, Told};
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// A change: key, and the value unless it was deleted.
+/// Changes by revision: the key and its new value, or `None` for a deletion.
 type Changes = BTreeMap<u64, (String, Option<String>)>;
 
-/// What came of it.
 #[derive(Debug)]
 pub(crate) struct Account {
-    /// Changes that each observer was told one by one.
+    /// The number of individual changes that each observer received.
     pub(crate) changes: Vec<usize>,
     pub(crate) gaps: Vec<usize>,
     pub(crate) resumed: Vec<usize>,
@@ -21,21 +20,25 @@ pub(crate) struct Account {
 impl fmt::Display for Account {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { changes, gaps, resumed } = self;
-        write!(f, "observers were told {changes:?} changes, {gaps:?} gaps, and went on elsewhere {resumed:?} times")
+        write!(f, "observers received {changes:?} changes and {gaps:?} gaps, and resumed {resumed:?} times")
     }
 }
 
-/// Compares everything with everything; the keys begin as none.
+/// Checks that the history, every observer and the final state agree. Assumes that no key existed at the start.
 ///
 /// # Panics
-/// When anything does not fit.
+/// On any inconsistency.
 pub(crate) fn audit(records: &[Record], observers: &[Seen], last: &Listed) -> Account {
     let told: Vec<(Changes, Vec<(u64, u64)>)> = observers.iter().map(in_order).collect();
     for seen in observers {
         assert!(seen.faults.is_empty(), "{:#?}", seen.faults);
     }
     for (seen, (changes, gaps)) in observers.iter().zip(&told) {
-        assert_eq!(replayed(seen, last.revision), last.keys, "what an observer was told is not what the keys hold");
+        assert_eq!(
+            replayed(seen, last.revision),
+            last.keys,
+            "replaying an observer's events does not give the final state"
+        );
         assert_values_are_written_once(changes);
         for record in records {
             assert_told(record, changes, gaps);
@@ -46,7 +49,7 @@ pub(crate) fn audit(records: &[Record], observers: &[Seen], last: &Listed) -> Ac
             let missed = mine.iter().find(|(revision, change)| {
                 !within(my_gaps, **revision) && !within(their_gaps, **revision) && theirs.get(revision) != Some(change)
             });
-            assert_eq!(missed, None, "an observer was told otherwise than another one");
+            assert_eq!(missed, None, "two observers received different changes");
         }
     }
     Account {
@@ -56,11 +59,13 @@ pub(crate) fn audit(records: &[Record], observers: &[Seen], last: &Listed) -> Ac
     }
 }
 
-/// The changes, each once and each behind the one before; and where some may be missing.
+/// Asserts that revisions strictly increase. Returns the changes, and the revision ranges in which some may be missing.
 fn in_order(seen: &Seen) -> (Changes, Vec<(u64, u64)>) {
-    let (mut changes, mut gaps, mut position) = (Changes::new(), Vec::new(), 0);
-    for told in &seen.told {
-        let (revision, change) = match told {
+    let mut changes = Changes::new();
+    let mut gaps = Vec::new();
+    let mut position = 0;
+    for event in &seen.told {
+        let (revision, change) = match event {
             Told::Put { revision, key, value } => (*revision, Some((key.clone(), Some(value.clone())))),
             Told::Delete { revision, key } => (*revision, Some((key.clone(), None))),
             Told::Gap { from, to, .. } => {
@@ -68,7 +73,7 @@ fn in_order(seen: &Seen) -> (Changes, Vec<(u64, u64)>) {
                 (*to, None)
             }
         };
-        assert!(revision > position || change.is_none(), "revision {revision} was told behind {position}");
+        assert!(revision > position || change.is_none(), "revision {revision} was delivered after {position}");
         position = revision;
         if let Some(change) = change {
             changes.insert(revision, change);
@@ -77,22 +82,22 @@ fn in_order(seen: &Seen) -> (Changes, Vec<(u64, u64)>) {
     (changes, gaps)
 }
 
-/// What the keys hold at a revision for somebody who has only read what was told.
+/// Reconstructs the keys at revision `end` from an observer's events alone.
 fn replayed(seen: &Seen, end: u64) -> BTreeMap<String, (u64, String)> {
     let mut state = Listed::default();
-    let until = |told: &&Told| match told {
+    let is_in_range = |event: &&Told| match event {
         Told::Put { revision, .. } | Told::Delete { revision, .. } => *revision <= end,
         Told::Gap { .. } => true,
     };
-    // What nobody waited for any more may still have been carried out behind the end.
-    for told in seen.told.iter().filter(until) {
-        match told {
+    // A write that its client had given up on may still have been applied after `end`.
+    for event in seen.told.iter().filter(is_in_range) {
+        match event {
             Told::Put { revision, key, value } if *revision > state.revision => {
                 state.keys.insert(key.clone(), (*revision, value.clone()));
             }
             Told::Delete { revision, key } if *revision > state.revision => {
                 let former = state.keys.remove(key);
-                assert!(former.is_some(), "revision {revision} deletes {key}, which was not there");
+                assert!(former.is_some(), "revision {revision} deletes {key}, which did not exist");
             }
             Told::Put { .. } | Told::Delete { .. } => (),
             Told::Gap { listed, .. } => state = listed.clone(),
@@ -111,25 +116,28 @@ fn assert_values_are_written_once(changes: &Changes) {
     }
 }
 
-/// What a client knows for certain must have been told, or never be told.
+/// Asserts that the watch delivered a change that a client knows was applied, and none that it knows was not.
 fn assert_told(record: &Record, changes: &Changes, gaps: &[(u64, u64)]) {
     let key = format!("{PREFIX}{}", record.key);
     let written = record.wish.value().map(|value| value.to_string());
     match (record.answer, record.revision) {
         (Answer::Written { .. } | Answer::Deleted { existed: true }, revision) => {
             let revision = revision.expect("an acknowledged change has a revision");
-            let told = changes.get(&revision);
-            let missing = told.is_none() && within(gaps, revision);
-            assert!(missing || told == Some(&(key, written)), "{record:?} was told as {told:?}");
+            let event = changes.get(&revision);
+            let is_in_gap = event.is_none() && within(gaps, revision);
+            assert!(is_in_gap || event == Some(&(key, written)), "{record:?} was delivered as {event:?}");
         }
         (Answer::Read(Some(value)), Some(revision)) => {
-            let told = changes.get(&revision);
-            let missing = told.is_none() && within(gaps, revision);
-            assert!(missing || told == Some(&(key, Some(value.to_string()))), "{record:?} was told as {told:?}");
+            let event = changes.get(&revision);
+            let is_in_gap = event.is_none() && within(gaps, revision);
+            assert!(
+                is_in_gap || event == Some(&(key, Some(value.to_string()))),
+                "{record:?} was delivered as {event:?}"
+            );
         }
         (Answer::NotDone | Answer::Conflict, _) if record.wish != Wish::Get && written.is_some() => {
-            let told = changes.iter().find(|(_, (_, value))| *value == written);
-            assert_eq!(told, None, "{record:?} was told nevertheless");
+            let event = changes.iter().find(|(_, (_, value))| *value == written);
+            assert_eq!(event, None, "{record:?} failed, but the watch delivered it");
         }
         _ => (),
     }
@@ -140,8 +148,8 @@ fn within(gaps: &[(u64, u64)], revision: u64) -> bool {
 }
 
 #[test]
-#[should_panic(expected = "was told as None")]
-fn a_missing_change_is_seen() {
+#[should_panic(expected = "was delivered as None")]
+fn audit_detects_a_missing_change() {
     let record = Record {
         client: 0,
         node: 0,
@@ -157,8 +165,8 @@ fn a_missing_change_is_seen() {
 }
 
 #[test]
-#[should_panic(expected = "was told otherwise")]
-fn two_observers_that_differ_are_seen() {
+#[should_panic(expected = "received different changes")]
+fn audit_detects_observers_that_disagree() {
     let put = |key: &str| Told::Put { revision: 1, key: format!("{PREFIX}{key}"), value: "1".to_owned() };
     let delete = |key: &str| Told::Delete { revision: 2, key: format!("{PREFIX}{key}") };
     let seen = |told: Vec<Told>| Seen { told, ..Seen::default() };
@@ -167,8 +175,8 @@ fn two_observers_that_differ_are_seen() {
 }
 
 #[test]
-#[should_panic(expected = "was told behind")]
-fn a_change_that_is_told_twice_is_seen() {
+#[should_panic(expected = "was delivered after")]
+fn audit_detects_a_duplicate_change() {
     let put = Told::Put { revision: 1, key: format!("{PREFIX}a"), value: "1".to_owned() };
     audit(&[], &[Seen { told: vec![put.clone(), put], ..Seen::default() }], &Listed::default());
 }

@@ -1,4 +1,5 @@
-//! The HTTP API of one control node, over its Unix socket: no network namespace hides that, and no partition.
+//! An HTTP client for one control node. It uses the node's Unix socket, which network namespaces and partitions do not
+//! affect.
 
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full};
@@ -13,16 +14,16 @@ use tokio::net::UnixStream;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-/// Why there is no answer.
+/// Why a request got no response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Lost {
-    /// Nobody took the request.
+    /// The node did not accept the request.
     Unsent,
-    /// It may have been carried out.
+    /// The request was sent and may have been applied.
     Unanswered,
 }
 
-/// An answer, whole.
+/// A complete HTTP response.
 #[derive(Debug)]
 pub(crate) struct Reply {
     pub(crate) status: u16,
@@ -30,25 +31,24 @@ pub(crate) struct Reply {
     /// A committed log index.
     pub(crate) index: Option<u64>,
     pub(crate) body: Bytes,
-    /// Whether the answer itself says that it may be stale.
+    /// Whether the response is marked as a local, possibly stale read.
     pub(crate) stale: bool,
 }
 
 impl Reply {
-    /// The body as JSON.
+    /// Parses the body as JSON; null if it is not JSON.
     pub(crate) fn json(&self) -> Value {
         serde_json::from_slice(&self.body).unwrap_or_default()
     }
 }
 
-/// Headers of a request.
 pub(crate) type Headers<'a> = &'a [(&'a str, String)];
 
-/// A kept connection to one node.
+/// An HTTP client that reuses its connection to one node.
 pub(crate) struct Door {
     socket: PathBuf,
     sender: Option<SendRequest<Full<Bytes>>>,
-    /// What moves the bytes of the connections.
+    /// The tasks that drive hyper's connections.
     drivers: JoinSet<()>,
 }
 
@@ -57,12 +57,12 @@ impl Door {
         Self { socket: socket.to_owned(), sender: None, drivers: JoinSet::new() }
     }
 
-    /// Another connection to the same node.
+    /// Returns a client with a separate connection to the same node.
     pub(crate) fn another(&self) -> Self {
         Self::new(&self.socket)
     }
 
-    /// Asks, and waits for the whole answer at most so long.
+    /// Sends a request and reads the whole response. `max_wait` applies to connecting and to the response separately.
     pub(crate) async fn ask(
         &mut self,
         patience: Duration,
@@ -70,7 +70,7 @@ impl Door {
         headers: Headers<'_>,
         body: impl Into<Bytes>,
     ) -> Result<Reply, Lost> {
-        // Taken out: a connection whose answer did not come whole is of no use any more.
+        // The connection is taken out of `self`, because it cannot be reused after an incomplete response.
         let mut sender = self.connected(patience).await?;
         let request = request(line, headers, body.into());
         let answering = async {
@@ -87,7 +87,7 @@ impl Door {
         Ok(reply)
     }
 
-    /// Asks on a connection of its own for an answer that goes on.
+    /// Sends a GET request on a new connection and returns the streaming response.
     pub(crate) async fn open(
         &mut self,
         patience: Duration,
@@ -99,7 +99,7 @@ impl Door {
         let answering = sender.send_request(request(("GET", path), headers, Bytes::new()));
         let response = timeout(patience, answering).await.map_err(|_| Lost::Unanswered)?;
         let response = response.map_err(|_| Lost::Unanswered)?;
-        // The connection lives as long as this does.
+        // The connection stays open as long as its sender exists.
         self.sender = Some(sender);
         if response.status().is_success() { Ok(response) } else { Err(Lost::Unsent) }
     }
@@ -114,7 +114,7 @@ impl Door {
         let connecting = async {
             let stream = UnixStream::connect(&self.socket).await.map_err(|_| Lost::Unsent)?;
             let (sender, driver) = handshake(TokioIo::new(stream)).await.map_err(|_| Lost::Unsent)?;
-            // It ends with the sender, or with the node; both show in the requests.
+            // The driver exits when the sender is dropped or the node dies. Requests report those errors.
             self.drivers.spawn(async move { drop(driver.await) });
             Ok(sender)
         };
@@ -127,5 +127,5 @@ fn request((method, path): (&str, &str), headers: Headers<'_>, body: Bytes) -> R
     for (name, value) in headers {
         request = request.header(*name, value);
     }
-    request.body(Full::new(body)).expect("the test writes a request as it should be")
+    request.body(Full::new(body)).expect("the test's request should be well-formed")
 }

@@ -1,5 +1,5 @@
-//! What is done to the cluster while clients work. Each fault lasts until the clients have got so much done in spite of it,
-//! and ends with a cluster that is whole again.
+//! Faults that are injected while the clients run. Each fault lasts until the clients have completed a given number of
+//! operations despite it, and is then healed.
 
 use super::ground::Ground;
 use super::history::{Answer, Wish};
@@ -14,60 +14,60 @@ use std::sync::Arc;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-/// After this time without a sign of the others, a node repeats what it has sent them.
+/// After this long without hearing from its peers, a node resends its pending requests.
 const SILENCE: Duration = Duration::from_secs(4);
 
-/// One of them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Fault {
-    /// SIGKILL of the leader, and its return.
+    /// Kills the leader with SIGKILL, then restarts it.
     Kill,
-    /// SIGSTOP of the leader until another one leads, then SIGCONT.
+    /// Suspends the leader with SIGSTOP until another node leads, then resumes it.
     Stop,
-    /// Nothing reaches the leader and nothing comes from it.
+    /// Drops all packets to and from the leader.
     Cut,
-    /// What the leader sends is lost; it hears the others.
+    /// Drops the packets that the leader sends.
     Mute,
-    /// What is sent to the leader is lost; the others hear it.
+    /// Drops the packets sent to the leader.
     Deaf,
-    /// The leader and one more on one side, the majority on the other.
+    /// Partitions the leader and one follower from the majority.
     Split,
-    /// The leader and one follower do not hear each other; all others hear both.
+    /// Cuts the link between the leader and one follower. All other nodes still reach both.
     Bridge,
-    /// A follower hears nobody, the others hear it: it sends writes again that were carried out long ago.
+    /// Drops the packets sent to one follower, so that it resends writes that were applied long ago.
     DeafFollower,
-    /// So many voters are wanted.
+    /// Changes the desired number of voters.
     Voters(usize),
-    /// A follower loses its data directory, and comes back as somebody new; who it was is removed.
+    /// Wipes a follower's data directory, restarts it under a new id, and removes the old id.
     Replace,
-    /// SIGKILL of all nodes.
+    /// Kills all nodes with SIGKILL, then restarts them.
     KillAll,
-    /// The leader's disk fills up, first nearly and then wholly, and is emptied again.
+    /// Fills the leader's disk, first almost and then completely, and frees the space again.
     FullDisk,
 }
 
 impl Fault {
-    /// Whether it needs networks or disks of the nodes' own.
+    /// Returns whether the fault needs a network namespace or a file system per node.
     pub(crate) const fn needs_root(self) -> bool {
         !matches!(self, Self::Kill | Self::Stop | Self::Voters(_) | Self::Replace | Self::KillAll)
     }
 }
 
-/// Does it all, one fault after the other.
+/// Injects faults, one at a time.
 pub(crate) struct Nemesis<'a> {
     pub(crate) ground: &'a mut Ground,
     pub(crate) book: &'a Arc<Book>,
-    /// Voters that are wanted now.
+    /// The current desired number of voters.
     pub(crate) voters: usize,
-    /// Operations that the clients must get done during each fault, and behind it.
+    /// The number of operations that the clients must complete during each fault, and again after it.
     pub(crate) progress: usize,
     pub(crate) dice: Dice,
 }
 
 impl Nemesis<'_> {
-    /// Carries a fault out, and heals it.
+    /// Injects a fault and heals it.
     pub(crate) fn carry_out(&mut self, fault: Fault) {
-        let (at, done) = (self.book.at(), self.book.done());
+        let at = self.book.at();
+        let done = self.book.done();
         let all: Vec<usize> = (0..self.ground.len()).collect();
         let leader = self.ground.leader(&all, None);
         println!("{at:>10.1?} {done:>6} operations: {fault:?} (control-{} leads)", leader + 1);
@@ -79,7 +79,7 @@ impl Nemesis<'_> {
                 self.ground.controls()[leader].signal(Signal::CONT);
             }
             Fault::Voters(voters) => {
-                wait_for("the wanted number of voters", || {
+                wait_for("the number of voters to be set", || {
                     self.ground.cli(leader).try_json(&["cluster", "voters", &voters.to_string()]).map(drop)
                 });
                 self.voters = voters;
@@ -87,8 +87,12 @@ impl Nemesis<'_> {
             }
             Fault::Replace => self.replace(leader),
             Fault::KillAll => {
-                self.ground.controls().iter_mut().for_each(|control| control.kill());
-                self.ground.controls().iter_mut().for_each(|control| control.start(&[]));
+                for control in self.ground.controls() {
+                    control.kill();
+                }
+                for control in self.ground.controls() {
+                    control.start(&[]);
+                }
             }
             Fault::FullDisk => self.fill_disk(),
             Fault::Cut | Fault::Mute | Fault::Deaf | Fault::DeafFollower | Fault::Split | Fault::Bridge => {
@@ -99,7 +103,7 @@ impl Nemesis<'_> {
         self.book.wait_more(self.progress);
     }
 
-    /// Waits for another leader, and for operations under it.
+    /// Waits until another node leads and the clients have made progress.
     fn outlast(&self, leader: usize) {
         self.ground.leader(&self.ground.others(leader), Some(leader));
         self.book.wait_more(self.progress);
@@ -114,7 +118,8 @@ impl Nemesis<'_> {
     fn cut(&mut self, leader: usize, fault: Fault) {
         let friend = self.other(leader);
         let address = |node: usize| Net::address(u8::try_from(node + 1).unwrap());
-        let (one, two) = (address(leader), address(friend));
+        let one = address(leader);
+        let two = address(friend);
         let rules = match fault {
             Fault::Mute => format!("ip saddr {one} drop"),
             Fault::Deaf => format!("ip daddr {one} drop"),
@@ -126,12 +131,12 @@ impl Nemesis<'_> {
             }
             _ => format!("ip saddr {one} drop\nip daddr {one} drop"),
         };
-        self.ground.net().expect("networks of their own").rules(&rules);
+        self.ground.net().expect("the nodes should run in network namespaces").rules(&rules);
         if fault == Fault::DeafFollower {
             return self.write_through_deaf(leader, friend);
         }
         match fault {
-            // Whoever leads then, the majority goes on.
+            // The majority makes progress, whichever node leads.
             Fault::Bridge => self.book.wait_more(self.progress),
             Fault::Split => {
                 let rest: Vec<usize> = self.ground.others(leader).into_iter().filter(|node| *node != friend).collect();
@@ -140,16 +145,22 @@ impl Nemesis<'_> {
             }
             _ => self.outlast(leader),
         }
-        self.ground.net().expect("networks of their own").heal();
+        self.ground.net().expect("the nodes should run in network namespaces").heal();
     }
 
-    /// A write goes through a follower that hears nobody: the leader applies it, and the follower does not know. Another client
-    /// overwrites the value, and the outcome is forgotten. Then the follower hears the others again, and repeats the write.
+    /// Sends a write through a follower that receives no packets, so the leader applies it without the follower knowing.
+    /// Another client overwrites the value, and the cached outcome is evicted. After the network heals, the follower
+    /// retries the write, which must not be applied again.
     fn write_through_deaf(&mut self, leader: usize, follower: usize) {
-        let (runtime, sockets, since) = (runtime(), self.ground.sockets(), Instant::now());
-        let (key, old, new) = (self.book.new_key(), self.book.value(), self.book.value());
+        let runtime = runtime();
+        let sockets = self.ground.sockets();
+        let since = Instant::now();
+        let key = self.book.new_key();
+        let old = self.book.value();
+        let new = self.book.value();
         let client = |number: usize| Client::new(Arc::clone(self.book), 1000 * number + key as usize, &sockets);
-        let (mut writer, mut other) = (client(1).without_ids(), client(2));
+        let mut writer = client(1).without_ids();
+        let mut other = client(2);
         let writing = runtime.spawn(async move { writer.act(follower, key, Wish::Put(old)).await });
         runtime.block_on(async {
             while other.act(leader, key, Wish::Get).await != Answer::Read(Some(old)) && since.elapsed() < SILENCE {
@@ -159,15 +170,16 @@ impl Nemesis<'_> {
         });
         self.forget(leader);
         sleep(SILENCE.saturating_sub(since.elapsed()));
-        println!("           the follower hears the others again after {:.1?}", since.elapsed());
-        self.ground.net().expect("networks of their own").heal();
+        println!("           the follower receives packets again after {:.1?}", since.elapsed());
+        self.ground.net().expect("the nodes should run in network namespaces").heal();
         runtime.block_on(writing).unwrap();
         self.ground.settle(self.voters);
         self.book.wait_more(self.progress);
         runtime.block_on(other.act(leader, key, Wish::Get));
     }
 
-    /// Writes until all earlier outcomes are forgotten, and reads so much that large answers would fill any memory for them.
+    /// Writes until all earlier outcomes are evicted, then runs transactions whose large results would exhaust the cache's
+    /// byte budget.
     fn forget(&mut self, leader: usize) {
         let mut door = Door::new(&self.ground.sockets()[leader]);
         runtime().block_on(async {
@@ -191,10 +203,12 @@ impl Nemesis<'_> {
         std::fs::remove_dir_all(&folder).unwrap();
         self.ground.controls()[node].start(&[]);
         self.ground.settle(self.voters);
-        wait_for("the former node to go", || self.ground.cli(leader).try_json(&["node", "remove", &former]).map(drop));
+        wait_for("the old node to be removed", || {
+            self.ground.cli(leader).try_json(&["node", "remove", &former]).map(drop)
+        });
     }
 
-    /// All nodes get small disks, so that whoever leads then has one.
+    /// Gives every node a small disk, since the restarts may change the leader, and then fills the leader's.
     fn fill_disk(&mut self) {
         let disks: Vec<SmallDisk> = (0..self.ground.len()).map(|node| self.move_in(node)).collect();
         let all: Vec<usize> = (0..self.ground.len()).collect();
@@ -223,7 +237,7 @@ impl Nemesis<'_> {
         disk
     }
 
-    /// A node that does not lead.
+    /// Picks a random node other than the leader.
     fn other(&mut self, leader: usize) -> usize {
         let others = self.ground.others(leader);
         others[self.dice.below(others.len())]

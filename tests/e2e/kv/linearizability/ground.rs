@@ -1,4 +1,4 @@
-//! Where a run takes place: control nodes, each with a network of its own if this machine lets the test have that.
+//! The cluster under test: control nodes, each in its own network namespace if the machine allows that.
 
 use crate::harness::control_group::Fleet;
 use crate::harness::netns::Net;
@@ -7,9 +7,8 @@ use crate::harness::process::{Cli, Process, wait_for};
 use serde_json::Value;
 use std::path::PathBuf;
 
-/// The control nodes of a run.
 pub(crate) enum Ground {
-    /// In namespaces: their networks can be cut.
+    /// The nodes run in network namespaces, so they can be partitioned.
     Apart(Shore),
     /// On loopback addresses.
     Together(Fleet),
@@ -28,7 +27,7 @@ impl Ground {
         }
     }
 
-    /// The same on loopback addresses.
+    /// Starts `controls` voters on loopback addresses.
     pub(crate) fn together(controls: u8) -> Self {
         let ground = Self::Together(Fleet::start(usize::from(controls), &common(controls)));
         ground.settle(usize::from(controls));
@@ -64,7 +63,7 @@ impl Ground {
         self.processes()[node].name.clone()
     }
 
-    /// A node's data directory.
+    /// Returns a node's data directory.
     pub(crate) fn folder(&self, node: usize) -> PathBuf {
         match self {
             Self::Apart(shore) => shore.dir.path().join(self.name(node)),
@@ -72,7 +71,7 @@ impl Ground {
         }
     }
 
-    /// The APIs of all nodes.
+    /// Returns the API socket of each node.
     pub(crate) fn sockets(&self) -> Vec<PathBuf> {
         (0..self.len()).map(|node| self.folder(node).join("api.sock")).collect()
     }
@@ -81,28 +80,28 @@ impl Ground {
         Cli::on(&self.folder(node).join("api.sock"))
     }
 
-    /// The status as each of `nodes` tells it; those that tell nothing are left out.
+    /// Returns the cluster status as reported by each of `nodes`, omitting nodes that do not respond.
     fn statuses(&self, nodes: &[usize]) -> Vec<Value> {
         let ask = |node: &usize| self.cli(*node).try_json(&["cluster", "status", "--timeout", "3s"]).ok();
         nodes.iter().filter_map(ask).collect()
     }
 
-    /// Who leads in the newest term that any of `nodes` knows of, but not `former`.
+    /// Waits until the leader of the highest term known to `nodes` is not `previous`, and returns its index.
     pub(crate) fn leader(&self, nodes: &[usize], former: Option<usize>) -> usize {
         wait_for("a leader", || {
             let statuses = self.statuses(nodes);
-            let newest = statuses.iter().max_by_key(|status| status["term"].as_u64()).ok_or("nobody answers")?;
+            let newest = statuses.iter().max_by_key(|status| status["term"].as_u64()).ok_or("no node responds")?;
             let index = (0..self.len()).find(|node| newest["leader_name"] == *self.name(*node));
             index.filter(|node| Some(*node) != former).ok_or_else(|| newest.to_string())
         })
     }
 
-    /// All nodes but one.
+    /// Returns the indexes of all nodes except `node`.
     pub(crate) fn others(&self, node: usize) -> Vec<usize> {
         (0..self.len()).filter(|other| *other != node).collect()
     }
 
-    /// Waits until every node knows the same leader, which sees all of them alive, `voters` of them with a vote.
+    /// Waits until all nodes report the same leader, all members alive, and exactly `voters` voters.
     pub(crate) fn settle(&self, voters: usize) {
         let all: Vec<usize> = (0..self.len()).collect();
         wait_for("all nodes to agree", || {
@@ -124,7 +123,7 @@ impl Ground {
     }
 }
 
-/// Lines of every configuration.
+/// Returns the configuration shared by all nodes.
 fn common(voters: u8) -> String {
     format!("[control]\nvoters = {voters}\n[timers]\nvoter_grace = \"5s\"\n[limits]\ndisk_low_mib = 4\n")
 }

@@ -1,23 +1,23 @@
-//! A history of operations, and whether it is linearizable: key by key, since keys do not know of each other. The search
-//! is the library's; here stands what a key is, and how a fault is shown.
+//! Checks a history of operations for linearizability, key by key, since keys are independent. The library does the
+//! search; this module defines the model of a key and reports violations.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
 use std::time::{Duration, Instant};
 use todc_utils::{Action, History, Specification, WGLChecker};
 
-/// What a client wanted of a key. Each value is written by one operation only.
+/// A client's operation on a key. Each value is written by only one operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Wish {
     Get,
     Put(u64),
-    /// Writes if the key has this value; `None`: if there is no such key.
+    /// Compare-and-set: writes if the key has the expected value. `None` expects the key to be absent.
     Cas(Option<u64>, u64),
     Delete,
 }
 
 impl Wish {
-    /// The value that is to be written.
+    /// Returns the value that the operation writes, if any.
     pub(crate) const fn value(self) -> Option<u64> {
         match self {
             Self::Put(value) | Self::Cas(_, value) => Some(value),
@@ -26,7 +26,7 @@ impl Wish {
     }
 }
 
-/// What it was told.
+/// The result of an operation, as the client saw it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Answer {
     Read(Option<u64>),
@@ -36,32 +36,32 @@ pub(crate) enum Answer {
     Deleted {
         existed: bool,
     },
-    /// A compare-and-set whose comparison did not hold.
+    /// The comparison of a compare-and-set failed.
     Conflict,
-    /// It has not been done, and will not be.
+    /// The operation was not applied and never will be.
     NotDone,
-    /// Nobody knows, or nobody has said.
+    /// The operation may or may not have been applied.
     Unknown,
 }
 
-/// One operation. `invoked` and `returned` are places in the one order of all beginnings and ends.
+/// One operation in the history. `invoked` and `returned` are logical timestamps from a clock that all clients share.
 #[derive(Debug, Clone)]
 pub(crate) struct Record {
     pub(crate) client: usize,
-    /// The node that was asked last.
+    /// The node that received the last attempt.
     pub(crate) node: usize,
     pub(crate) key: u32,
     pub(crate) wish: Wish,
     pub(crate) answer: Answer,
-    /// Of the entry that was read or written.
+    /// The revision of the entry that was read or written.
     pub(crate) revision: Option<u64>,
     pub(crate) invoked: u64,
     pub(crate) returned: u64,
-    /// Since the start of the run.
+    /// The time of the invocation, relative to the start of the run.
     pub(crate) at: Duration,
 }
 
-/// A key by itself.
+/// The sequential model of a single key.
 struct Register;
 
 impl Specification for Register {
@@ -91,7 +91,7 @@ impl Specification for Register {
     }
 }
 
-/// What came of a check.
+/// Statistics of a successful check.
 #[derive(Debug)]
 pub(crate) struct Verdict {
     pub(crate) keys: usize,
@@ -105,15 +105,15 @@ impl fmt::Display for Verdict {
         let Self { keys, checked, unknown, took } = self;
         write!(
             f,
-            "{checked} on {keys} keys are linearizable, {unknown} of them with unknown outcome; checked in {took:.1?}"
+            "{checked} operations on {keys} keys are linearizable, {unknown} of them with unknown outcome; checked in {took:.1?}"
         )
     }
 }
 
-/// Checks every key.
+/// Checks that the history of every key is linearizable.
 ///
 /// # Errors
-/// The smallest history of a key that is not linearizable, a line for each operation.
+/// Returns the smallest non-linearizable history of any key, with one line per operation.
 pub(crate) fn check(records: &[Record]) -> Result<Verdict, String> {
     let start = Instant::now();
     let mut keys: BTreeMap<u32, Vec<Record>> = BTreeMap::new();
@@ -129,7 +129,7 @@ pub(crate) fn check(records: &[Record]) -> Result<Verdict, String> {
     Ok(Verdict { keys: keys.len(), checked: all().count(), unknown, took: start.elapsed() })
 }
 
-/// What was not done, and a read without an answer, tell nothing.
+/// Operations that were not applied, and reads without a response, do not constrain the history.
 fn says_something(record: &Record) -> bool {
     match record.answer {
         Answer::NotDone => false,
@@ -141,26 +141,27 @@ fn says_something(record: &Record) -> bool {
 fn is_linearizable(records: &[Record]) -> bool {
     let mut actions = Vec::new();
     for (number, record) in records.iter().enumerate() {
-        let operation = (record.wish, record.answer);
-        // What nobody knows may happen at any time after its beginning: last of all is the same as never.
+        let call = (record.wish, record.answer);
+        // An unknown operation may take effect at any time after its invocation. Taking effect last equals never.
         let end = if record.answer == Answer::Unknown { u64::MAX } else { record.returned };
-        actions.push((record.invoked, (number, Action::Call(operation))));
-        actions.push((end, (number, Action::Response(operation))));
+        actions.push((record.invoked, (number, Action::Call(call))));
+        actions.push((end, (number, Action::Response(call))));
     }
-    actions.sort_by_key(|(place, _)| *place);
-    actions.is_empty() || {
-        let actions = actions.into_iter().map(|(_, action)| action).collect();
-        WGLChecker::<Register>::is_linearizable(History::from_actions(actions))
+    if actions.is_empty() {
+        return true;
     }
+    actions.sort_by_key(|(timestamp, _)| *timestamp);
+    let actions = actions.into_iter().map(|(_, action)| action).collect();
+    WGLChecker::<Register>::is_linearizable(History::from_actions(actions))
 }
 
-/// The shortest beginning that is wrong already, and of that only what it is wrong by.
+/// Shrinks a violation to its shortest non-linearizable prefix, without the reads and conflicts that do not matter.
 fn shrunk(records: &[Record]) -> Vec<Record> {
     let mut ends: Vec<u64> = records.iter().map(|record| record.returned).collect();
     ends.sort_unstable();
     let first = ends.partition_point(|end| is_linearizable(&until(records, *end)));
     let mut wrong = until(records, ends[first.min(ends.len() - 1)]);
-    // Whatever changes nothing can be left out; leaving out a write would blame reads of it.
+    // Only operations without an effect can be removed. Removing a write would make its reads look wrong.
     for index in (0..wrong.len()).rev() {
         if matches!(wrong[index].answer, Answer::Read(_) | Answer::Conflict) {
             let mut rest = wrong.clone();
@@ -173,7 +174,7 @@ fn shrunk(records: &[Record]) -> Vec<Record> {
     wrong
 }
 
-/// The history as it was at a place: what had not ended then is unknown.
+/// Returns the history as of `timestamp`. Operations that were still in flight have an unknown outcome.
 fn until(records: &[Record], place: u64) -> Vec<Record> {
     let begun = records.iter().filter(|record| record.invoked < place);
     let seen = begun.map(|record| match record.returned > place {
@@ -199,9 +200,9 @@ fn shown(records: &[Record]) -> String {
     text
 }
 
-/// Operations of one key as (beginning, end, wish, answer).
+/// Builds the history of one key from `(invoked, returned, operation, outcome)` tuples.
 fn made(operations: &[(u64, u64, Wish, Answer)]) -> Vec<Record> {
-    let made = operations.iter().map(|(invoked, returned, wish, answer)| Record {
+    let records = operations.iter().map(|(invoked, returned, wish, answer)| Record {
         client: 0,
         node: 0,
         key: 0,
@@ -212,11 +213,11 @@ fn made(operations: &[(u64, u64, Wish, Answer)]) -> Vec<Record> {
         returned: *returned,
         at: Duration::ZERO,
     });
-    made.collect()
+    records.collect()
 }
 
 #[test]
-fn the_checker_knows_right_from_wrong() {
+fn checker_accepts_valid_and_rejects_invalid_histories() {
     use Answer::{Conflict, Deleted, NotDone, Read, Unknown, Written};
     use Wish::{Cas, Delete, Get, Put};
     let new = Written { created: true };
@@ -224,7 +225,7 @@ fn the_checker_knows_right_from_wrong() {
     for right in [
         &[(1, 2, Put(1), new), (3, 4, Get, Read(Some(1))), (5, 6, Delete, Deleted { existed: true })][..],
         &[(1, 4, Put(1), new), (2, 3, Get, Read(None)), (5, 6, Get, Read(Some(1)))],
-        // Unknown: at any time later, or never.
+        // An unknown write may take effect at any later time, or never.
         &[(1, 2, Put(1), Unknown), (3, 4, Get, Read(None)), (5, 6, Get, Read(Some(1)))],
         &[(1, 2, Put(1), Unknown), (3, 4, Get, Read(None)), (5, 6, Cas(None, 2), new)],
         &[(1, 2, Put(1), new), (3, 4, Cas(Some(1), 2), Unknown), (5, 6, Cas(Some(1), 3), Conflict)],
@@ -233,7 +234,7 @@ fn the_checker_knows_right_from_wrong() {
         assert!(check(&made(right)).is_ok(), "{right:?}");
     }
     for wrong in [
-        // A stale read, a lost write, one that was done twice, a refusal without a reason.
+        // A stale read, a lost write, a write applied twice, a spurious conflict, and more.
         &[(1, 2, Put(1), new), (3, 4, Put(2), over), (5, 6, Get, Read(Some(1)))][..],
         &[(1, 2, Put(1), new), (3, 4, Get, Read(None))],
         &[(1, 2, Put(1), new), (3, 4, Put(2), over), (5, 6, Get, Read(Some(2))), (7, 8, Get, Read(Some(1)))],
@@ -248,7 +249,7 @@ fn the_checker_knows_right_from_wrong() {
 }
 
 #[test]
-fn a_fault_is_shown_small() {
+fn violation_is_reported_as_a_minimal_history() {
     use Answer::{Read, Written};
     let mut long = vec![(1, 2, Wish::Put(1), Written { created: true })];
     long.extend((2..50).map(|number| (2 * number, 2 * number + 1, Wish::Get, Answer::Read(Some(1)))));

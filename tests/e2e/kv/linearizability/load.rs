@@ -1,4 +1,4 @@
-//! Clients that read and write a few keys through all nodes, and write down what they asked and what they were told.
+//! Clients that read and write a few keys through all nodes, and record each operation with its outcome.
 
 use super::door::{Door, Headers, Lost, Reply};
 use super::history::{Answer, Record, Wish};
@@ -12,32 +12,32 @@ use std::time::{Duration, Instant};
 use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 
-/// What every key begins with.
+/// The prefix of every key in the test.
 pub(crate) const PREFIX: &str = "lin/";
-/// How long a client waits for one answer: less than the cluster would think about it, so that it also leaves questions
-/// behind that are answered later.
+/// How long a client waits for one response. This is shorter than the cluster's own timeout, so that some abandoned
+/// requests are applied later.
 const ATTEMPT: Duration = Duration::from_millis(1500);
-/// How long a client repeats a write.
+/// How long a client keeps retrying a write.
 const REPEATS: Duration = Duration::from_secs(8);
-/// Every so manieth write is not repeated, so that its outcome may stay unknown.
+/// One in this many writes is not retried, so that its outcome may stay unknown.
 const LEFT: u64 = 4;
 
-/// How the clients go about it.
+/// The parameters of the client load.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Plan {
     pub(crate) clients: usize,
-    /// Keys in use at a time.
+    /// The number of keys in use at a time.
     pub(crate) keys: usize,
-    /// Operations after which another key takes the place of one, so that no search gets long.
+    /// A key is replaced by a new one after this many operations, which bounds the checker's search.
     pub(crate) per_key: usize,
-    /// Unknown outcomes after which one does.
+    /// A key is also replaced after this many unknown outcomes.
     pub(crate) unknown_per_key: usize,
-    /// Pause of a client between two operations.
+    /// The delay between two operations of a client.
     pub(crate) pause: Duration,
     pub(crate) seed: u64,
 }
 
-/// A key in use.
+/// A key in use, with its counts of operations and unknown outcomes.
 #[derive(Debug, Clone, Copy, Default)]
 struct Slot {
     key: u32,
@@ -45,11 +45,11 @@ struct Slot {
     unknown: usize,
 }
 
-/// What all clients share.
+/// The state that all clients share: the history, its logical clock, and the keys in use.
 pub(crate) struct Book {
     plan: Plan,
     start: Instant,
-    /// The next place in the order of all beginnings and ends.
+    /// The logical clock that orders all invocations and returns.
     place: AtomicU64,
     value: AtomicU64,
     slots: Mutex<Vec<Slot>>,
@@ -79,12 +79,12 @@ impl Book {
         self.place.fetch_add(1, Ordering::SeqCst)
     }
 
-    /// A value that nobody else writes.
+    /// Returns a value that no other operation writes.
     pub(crate) fn value(&self) -> u64 {
         self.value.fetch_add(1, Ordering::SeqCst)
     }
 
-    /// A key that nobody uses yet.
+    /// Returns an unused key.
     pub(crate) fn new_key(&self) -> u32 {
         u32::try_from(self.next_key.fetch_add(1, Ordering::SeqCst)).unwrap()
     }
@@ -95,7 +95,7 @@ impl Book {
     }
 
     pub(crate) fn write_down(&self, record: Record) {
-        // What was answered well counts as progress.
+        // Only successful responses and conflicts count as progress.
         if !matches!(record.answer, Answer::NotDone | Answer::Unknown) {
             self.done.fetch_add(1, Ordering::SeqCst);
         }
@@ -104,28 +104,28 @@ impl Book {
 
     fn count(&self, slot: usize, key: u32, unknown: bool) {
         let mut slots = self.slots.lock().unwrap();
-        let place = &mut slots[slot];
-        if place.key != key {
+        let entry = &mut slots[slot];
+        if entry.key != key {
             return;
         }
-        place.used += 1;
-        place.unknown += usize::from(unknown);
-        if place.used >= self.plan.per_key || place.unknown >= self.plan.unknown_per_key {
-            *place = Slot { key: self.new_key(), ..Slot::default() };
+        entry.used += 1;
+        entry.unknown += usize::from(unknown);
+        if entry.used >= self.plan.per_key || entry.unknown >= self.plan.unknown_per_key {
+            *entry = Slot { key: self.new_key(), ..Slot::default() };
         }
     }
 
-    /// Operations that were answered well so far.
+    /// Returns the number of operations that have completed with a result.
     pub(crate) fn done(&self) -> usize {
         self.done.load(Ordering::SeqCst)
     }
 
-    /// Since the start.
+    /// Returns the time since the start of the run.
     pub(crate) fn at(&self) -> Duration {
         self.start.elapsed()
     }
 
-    /// Waits until so many more operations were answered well.
+    /// Waits until `count` more operations have completed.
     pub(crate) fn wait_more(&self, wanted: usize) {
         let from = self.done();
         wait_for(&format!("{wanted} more operations"), || match self.done() - from {
@@ -139,7 +139,7 @@ impl Book {
     }
 }
 
-/// The clients, running.
+/// The running clients.
 pub(crate) struct Load {
     pub(crate) book: Arc<Book>,
     clients: Vec<JoinHandle<()>>,
@@ -156,29 +156,32 @@ impl Load {
         Self { book, clients }
     }
 
-    /// Lets the clients finish what they are at.
+    /// Stops the clients after their current operations.
     pub(crate) fn stop(self, runtime: &Runtime) -> Arc<Book> {
         self.book.stop.store(true, Ordering::SeqCst);
         runtime.block_on(async {
             for client in self.clients {
-                tokio::time::timeout(PATIENCE, client).await.expect("a client ends").expect("a client does not panic");
+                tokio::time::timeout(PATIENCE, client)
+                    .await
+                    .expect("the client should stop")
+                    .expect("the client should not panic");
             }
         });
         self.book
     }
 }
 
-/// Somebody who does one thing after the other.
+/// A sequential client, with at most one operation in flight.
 pub(crate) struct Client {
     book: Arc<Book>,
     number: usize,
     doors: Vec<Door>,
     dice: Dice,
-    /// What it saw of a key last: value and revision.
+    /// The value and revision that the client last observed for each key.
     seen: HashMap<u32, Option<(u64, u64)>>,
-    /// The log index of its last answer.
+    /// The log index in the client's last response.
     index: u64,
-    /// Whether it names its writes, so that it can repeat them.
+    /// Whether the client attaches request ids to its writes, so that it can retry them.
     names_writes: bool,
 }
 
@@ -189,7 +192,7 @@ impl Client {
         Self { book, number, doors, dice, seen: HashMap::new(), index: 0, names_writes: true }
     }
 
-    /// Sends every write only once, and without an id: the control node names it and repeats it.
+    /// Makes the client send every write once, without a request id. The control node then assigns the id and retries.
     pub(crate) fn without_ids(self) -> Self {
         Self { names_writes: false, ..self }
     }
@@ -212,27 +215,28 @@ impl Client {
         }
     }
 
-    /// Does something, and writes it down.
+    /// Executes an operation through `node` and records it.
     pub(crate) async fn act(&mut self, node: usize, key: u32, wish: Wish) -> Answer {
         let path = format!("/v1/kv/{PREFIX}{key}");
         self.act_on(node, key, wish, &path).await
     }
 
-    /// Reads what a node holds, and writes it down as if it were what the cluster holds: the fault that the check must see.
+    /// Reads a node's local state but records it as a linearizable read. The checker must detect this deliberate bug.
     pub(crate) async fn read_stale(&mut self, node: usize, key: u32) -> Answer {
         let path = format!("/v1/kv/{PREFIX}{key}?consistency=local");
         self.act_on(node, key, Wish::Get, &path).await
     }
 
     async fn act_on(&mut self, node: usize, key: u32, wish: Wish, path: &str) -> Answer {
-        let (invoked, at) = (self.book.place(), self.book.at());
+        let invoked = self.book.place();
+        let at = self.book.at();
         let known = self.seen.get(&key).copied().flatten();
         let (method, condition, body) = match wish {
             Wish::Get => ("GET", None, String::new()),
             Wish::Put(value) => ("PUT", None, value.to_string()),
             Wish::Cas(None, value) => ("PUT", Some(("if-none-match", "*".to_owned())), value.to_string()),
             Wish::Cas(Some(_), value) => {
-                let (_, revision) = known.expect("a value to compare with has been seen");
+                let (_, revision) = known.expect("the expected value was observed earlier");
                 ("PUT", Some(("if-match", revision.to_string())), value.to_string())
             }
             Wish::Delete => ("DELETE", None, String::new()),
@@ -261,7 +265,7 @@ impl Client {
         answer
     }
 
-    /// Writes; most writes are repeated at other nodes until somebody knows what came of them.
+    /// Sends a write. Most writes are retried on random nodes until their outcome is known.
     async fn write(
         &mut self,
         mut node: usize,
@@ -286,7 +290,7 @@ impl Client {
                 Err(lost) => *lost == Lost::Unanswered,
             };
             if !repeats || Instant::now() >= deadline {
-                // One attempt that was surely not made takes the doubt about another away from nobody.
+                // An attempt that certainly failed does not resolve an earlier attempt's unknown outcome.
                 return (node, if doubt { Err(Lost::Unanswered) } else { Err(Lost::Unsent) });
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -295,14 +299,14 @@ impl Client {
     }
 }
 
-/// What an answer says.
+/// Converts a response into an outcome, and the revision that the operation read or wrote.
 fn told(wish: Wish, reply: Result<Reply, Lost>) -> (Answer, Option<u64>) {
     let reply = match reply {
         Ok(reply) => reply,
         Err(Lost::Unsent) => return (Answer::NotDone, None),
         Err(Lost::Unanswered) => return (Answer::Unknown, None),
     };
-    let value = || std::str::from_utf8(&reply.body).unwrap().parse::<u64>().expect("the value is one of ours");
+    let value = || std::str::from_utf8(&reply.body).unwrap().parse::<u64>().expect("the test writes only numbers");
     let body = if wish == Wish::Get { serde_json::Value::Null } else { reply.json() };
     let answer = match (wish, reply.status) {
         (Wish::Get, 200) => Answer::Read(Some(value())),
@@ -314,8 +318,7 @@ fn told(wish: Wish, reply: Result<Reply, Lost>) -> (Answer, Option<u64>) {
         _ => Answer::Unknown,
     };
     let changed = matches!(answer, Answer::Read(Some(_)) | Answer::Written { .. } | Answer::Deleted { existed: true });
-    (answer, reply.revision.filter(|_| changed))
+    (answer, if changed { reply.revision } else { None })
 }
 
-/// Headers of nobody.
 pub(crate) const NONE: Headers<'static> = &[];

@@ -1,4 +1,4 @@
-//! Those who follow all changes by a watch, each beginning at another node, and go on at the next one whenever it ends.
+//! Observers watch all changes. Each starts at a different node and resumes at the next one whenever its watch closes.
 
 use super::door::Door;
 use super::load::{NONE, PREFIX};
@@ -13,11 +13,10 @@ use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-/// A sign of life comes every 10 s; a node that is silent for longer is paused.
+/// A watch sends a progress event every 10 s, so a node that is silent for longer is suspended.
 const SILENCE: Duration = Duration::from_secs(12);
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// One thing that was told.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Told {
     Put {
@@ -29,7 +28,7 @@ pub(crate) enum Told {
         revision: u64,
         key: String,
     },
-    /// Up to there changes may be missing; what the keys hold, as listed then.
+    /// Changes after `from` and up to `to` may be missing. `listing` is the state that the observer then fetched.
     Gap {
         from: u64,
         to: u64,
@@ -37,36 +36,37 @@ pub(crate) enum Told {
     },
 }
 
-/// Keys with their values, and the revision at which they had them.
+/// All keys with their revisions and values, as of `revision`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Listed {
     pub(crate) revision: u64,
     pub(crate) keys: BTreeMap<String, (u64, String)>,
 }
 
-/// What one observer knows.
+/// Everything that one observer has received.
 #[derive(Debug, Default)]
 pub(crate) struct Seen {
     pub(crate) told: Vec<Told>,
-    /// Up to where all has been told.
+    /// The revision up to which all events have been received.
     pub(crate) position: u64,
-    /// How often it went on at another node.
+    /// How often the watch was resumed at another node.
     pub(crate) resumed: usize,
-    /// What should never be.
+    /// Violations of the watch protocol. Must stay empty.
     pub(crate) faults: Vec<String>,
 }
 
-/// An observer, following.
+/// A background task that follows a watch.
 pub(crate) struct Observer {
     pub(crate) seen: Arc<Mutex<Seen>>,
     task: JoinHandle<()>,
 }
 
 impl Observer {
-    /// Follows all that comes behind `revision`, first at node `first`.
+    /// Starts watching the changes after `revision`, at node `first`.
     pub(crate) fn start(runtime: &Runtime, sockets: &[PathBuf], first: usize, revision: u64) -> Self {
         let seen = Arc::new(Mutex::new(Seen { position: revision, ..Seen::default() }));
-        let (sockets, shared) = (sockets.to_vec(), Arc::clone(&seen));
+        let sockets = sockets.to_vec();
+        let shared = Arc::clone(&seen);
         let task = runtime.spawn(async move {
             for node in (0..sockets.len()).cycle().skip(first) {
                 let mut door = Door::new(&sockets[node]);
@@ -79,24 +79,25 @@ impl Observer {
         Self { seen, task }
     }
 
-    /// Waits until it has seen everything up to a revision, and gives what it has seen.
+    /// Waits until the observer has reached `revision`, then stops it and returns its observations.
     pub(crate) fn stop(self, revision: u64) -> Seen {
         wait_for("an observer to see the last change", || {
-            assert!(!self.task.is_finished(), "the observer has ended");
+            assert!(!self.task.is_finished(), "the observer exited early");
             let position = self.seen.lock().unwrap().position;
-            if position >= revision { Ok(()) } else { Err(format!("it has come to {position}, not yet {revision}")) }
+            if position >= revision { Ok(()) } else { Err(format!("at revision {position} of {revision}")) }
         });
         self.task.abort();
         std::mem::take(&mut *self.seen.lock().unwrap())
     }
 }
 
-/// Follows at one node until that ends; whether it had begun.
+/// Follows a watch at one node until it closes. Returns whether the watch was established.
 async fn follow(door: &mut Door, seen: &Mutex<Seen>) -> bool {
     let position = seen.lock().unwrap().position;
     let last = [("last-event-id", position.to_string())];
     let Ok(response) = door.open(PATIENCE, &format!("/v1/kv/watch?prefix={PREFIX}"), &last).await else { return false };
-    let (mut body, mut rest) = (response.into_body(), Vec::new());
+    let mut body = response.into_body();
+    let mut rest = Vec::new();
     while let Ok(Some(Ok(frame))) = timeout(SILENCE, body.frame()).await {
         rest.extend_from_slice(&frame.into_data().unwrap_or_default());
         while let Some(end) = rest.windows(2).position(|pair| pair == b"\n\n") {
@@ -110,7 +111,7 @@ async fn follow(door: &mut Door, seen: &Mutex<Seen>) -> bool {
     true
 }
 
-/// Takes one event in; `false` when it cannot go on here.
+/// Handles one server-sent event. Returns `false` if the watch cannot continue at this node.
 async fn take(door: &mut Door, text: &str, seen: &Mutex<Seen>) -> bool {
     let field = |name: &str| text.lines().find_map(|line| line.strip_prefix(name));
     let (Some(name), Some(data)) = (field("event: "), field("data: ")) else { return true };
@@ -123,7 +124,7 @@ async fn take(door: &mut Door, text: &str, seen: &Mutex<Seen>) -> bool {
         "gap" => {
             let from = seen.lock().unwrap().position;
             if revision < from {
-                seen.lock().unwrap().faults.push(format!("a gap up to {revision} was told behind {from}"));
+                seen.lock().unwrap().faults.push(format!("a gap up to {revision} was delivered after {from}"));
                 return false;
             }
             let mut lister = door.another();
@@ -133,13 +134,16 @@ async fn take(door: &mut Door, text: &str, seen: &Mutex<Seen>) -> bool {
         "start" | "progress" => {
             let mut seen = seen.lock().unwrap();
             if name == "start" && revision != seen.position {
-                let fault = format!("it asked for what is behind {}, and got what is behind {revision}", seen.position);
+                let fault = format!(
+                    "requested changes after revision {}, but the watch started after {revision}",
+                    seen.position
+                );
                 seen.faults.push(fault);
             }
             seen.position = seen.position.max(revision);
             return true;
         }
-        other => panic!("an event that nobody has written down: {other}"),
+        other => panic!("undocumented watch event: {other}"),
     };
     let mut seen = seen.lock().unwrap();
     seen.told.push(told);
@@ -147,7 +151,7 @@ async fn take(door: &mut Door, text: &str, seen: &Mutex<Seen>) -> bool {
     true
 }
 
-/// All keys, as the cluster holds them; `None` when the node cannot say.
+/// Lists all keys with a linearizable read. Returns `None` if the node cannot serve it.
 pub(crate) async fn list(door: &mut Door, patience: Duration) -> Option<Listed> {
     let mut listed = Listed::default();
     let mut after = String::new();
@@ -155,7 +159,7 @@ pub(crate) async fn list(door: &mut Door, patience: Duration) -> Option<Listed> 
         let path = format!("/v1/kv?prefix={PREFIX}&limit=1000{after}");
         let reply = door.ask(patience, ("GET", &path), NONE, "").await.ok().filter(|reply| reply.status == 200)?;
         let body = reply.json();
-        // Of several pages the first one's revision counts: later changes are told by the watch.
+        // The listing takes the first page's revision, because the watch delivers all later changes.
         if listed.revision == 0 {
             listed.revision = body["revision"].as_u64()?;
         }
