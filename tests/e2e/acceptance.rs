@@ -1,9 +1,9 @@
-//! The acceptance tests of the control group, one for each thing that it must be able to do: `a1_…`, `a2_…` and so on.
-//! They see the built program from outside only: status, keys, events, signals.
+//! Acceptance tests of the control group, one for each requirement: `a1_…`, `a2_…` and so on. They treat the built
+//! binary as a black box and use only its status, keys, events and signals.
 //!
-//! In the ordinary suite counts are small, and times are a multiple of what is asked for, since other tests share the
-//! processors. `LONGSHORE_FULL=1` runs the full counts against the times themselves, `LONGSHORE_FULL=slow` with the
-//! ordinary times, where other work shares the processors; docs/reliability.md holds what came of it.
+//! The ordinary suite uses small counts and relaxed time limits, because other tests share the CPUs. `LONGSHORE_FULL=1`
+//! runs the full counts with the exact time limits. `LONGSHORE_FULL=slow` runs the full counts with the relaxed limits,
+//! for machines that are busy with other work. docs/reliability.md has the results.
 
 mod churn;
 mod failover;

@@ -15,7 +15,7 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
 #[test]
-fn the_api_matches_its_declaration_and_applies_repeats_once() {
+fn the_api_matches_its_declaration_and_applies_retries_once() {
     let mut cluster = Cluster::prepare(0, Reach::All);
     cluster.start_controls();
     cluster.workers.push(cluster.worker("worker-1", "worker.secret", "").with("LONGSHORE_WORKER__EXEC", "any"));
@@ -56,7 +56,7 @@ fn start_task(cluster: &Cluster) -> PathBuf {
     })
 }
 
-/// Each route is served exactly where it is declared to be. The `Allow` header shows it, and no handler runs.
+/// Asserts that a socket serves exactly the declared routes. It reads the `Allow` header, so no handler runs.
 fn assert_served(socket: &Path, is_declared: fn(&Spec) -> bool) {
     for route in routes() {
         let (mut stream, mut answer) = (UnixStream::connect(socket).unwrap(), String::new());

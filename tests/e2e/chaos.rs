@@ -1,9 +1,9 @@
-//! Seeded, overlapping faults over apps that append to a file.
+//! Injects seeded, overlapping faults while apps append to a file.
 //!
-//! Each round injects every fault once, in random order, and then heals. After each round every appended line is still on some
-//! worker, every worker answers, and no command that was reported as not done has run.
+//! Each round injects every fault once, in random order, and then heals the cluster. After each round, every appended
+//! line must still be on some worker, every worker must respond, and no command reported as not done may have run.
 //!
-//! One round by default. `LONGSHORE_CHAOS_MINUTES` asks for more, and `LONGSHORE_CHAOS_SEED` for another order.
+//! One round runs by default. `LONGSHORE_CHAOS_MINUTES` sets a duration, and `LONGSHORE_CHAOS_SEED` changes the order.
 
 mod faults;
 mod site;
@@ -19,7 +19,7 @@ use std::process::Child;
 use std::time::{Duration, Instant};
 
 #[test]
-fn no_line_is_lost_no_worker_is_stranded_and_no_outcome_is_false() {
+fn faults_lose_no_data_strand_no_worker_and_misreport_no_outcome() {
     let setting = |name: &str| std::env::var(name).ok().map(|value| value.parse::<u64>().unwrap());
     let seed = setting("LONGSHORE_CHAOS_SEED").unwrap_or(1);
     let end = Instant::now() + Duration::from_mins(setting("LONGSHORE_CHAOS_MINUTES").unwrap_or(0));
@@ -43,14 +43,17 @@ fn no_line_is_lost_no_worker_is_stranded_and_no_outcome_is_false() {
         }
         let lines = assert_no_line_is_lost(&fleet);
         let [done, not_done] = ["done", "not_done"].map(|kind| outcomes.iter().filter(|(_, is)| is == kind).count());
-        println!("round {round}: {lines} lines kept; {} commands, {done} done, {not_done} not done", outcomes.len());
+        println!(
+            "round {round}: {lines} lines retained; {} commands, {done} done, {not_done} not done",
+            outcomes.len()
+        );
         if Instant::now() >= end {
             break;
         }
     }
 }
 
-/// A command that leaves a file when it runs.
+/// An `exec` command that creates a marker file when it runs.
 struct Probe {
     command: Child,
     mark: PathBuf,

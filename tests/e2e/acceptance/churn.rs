@@ -1,4 +1,4 @@
-//! Nodes join, leave, crash and are halted; no short id is used twice.
+//! No short id is assigned twice while nodes join, leave, crash and are suspended.
 
 use crate::harness::control_group::Fleet;
 use crate::harness::http::Connection;
@@ -13,13 +13,12 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// Between two looks at all nodes.
 const EVERY: Duration = Duration::from_millis(200);
-/// How many nodes live at least and at most.
+/// Bounds on the number of live nodes.
 const FEWEST: usize = 4;
 const MOST: usize = 6;
 
-/// Looks at every live node again and again, and notes each number that two hold.
+/// Polls every live node and records each short id that two nodes hold.
 struct Sampler {
     live: Arc<Mutex<Vec<PathBuf>>>,
     stop: Arc<AtomicBool>,
@@ -47,7 +46,7 @@ impl Sampler {
         *self.live.lock().unwrap() = live.iter().map(|index| fleet.api(*index)).collect();
     }
 
-    /// How often a node was looked at.
+    /// Stops sampling, asserts that there were no duplicates, and returns the number of samples.
     fn end(mut self) -> usize {
         self.stop.store(true, Ordering::Relaxed);
         let (looks, repeats) = self.thread.take().unwrap().join().unwrap();
@@ -56,11 +55,11 @@ impl Sampler {
     }
 }
 
-/// Numbers that two nodes hold in the list of any node, or that two live nodes claim.
+/// Describes each short id that any node lists twice, or that two live nodes both claim.
 fn repeated(live: &[PathBuf]) -> Vec<String> {
     let (mut repeats, mut own) = (Vec::new(), BTreeMap::<u64, String>::new());
     for api in live {
-        // Whoever has just been killed or halted says nothing.
+        // A node that was just killed or suspended does not respond.
         let Ok((me, nodes)) = look(api) else { continue };
         let mut listed = BTreeMap::<u64, String>::new();
         for node in nodes.as_array().into_iter().flatten() {
@@ -79,15 +78,15 @@ fn repeated(live: &[PathBuf]) -> Vec<String> {
     repeats
 }
 
-/// Who a node is, and whom it knows of.
+/// Returns a node's own id and its local node list.
 fn look(api: &Path) -> Result<(String, Value), String> {
     let mut api = Connection::patient(api, Duration::from_secs(1))?;
     let nodes = api.call("GET", "/v1/nodes?consistency=local", &[], b"")?.good()?;
-    let me = api.call("GET", "/v1/cluster", &["connection: close"], b"")?.good()?;
-    Ok((me["node"].as_str().unwrap_or_default().to_owned(), nodes))
+    let status = api.call("GET", "/v1/cluster", &["connection: close"], b"")?.good()?;
+    Ok((status["node"].as_str().unwrap_or_default().to_owned(), nodes))
 }
 
-/// A generator of the same numbers for the same seed (Knuth's MMIX).
+/// A deterministic linear congruential generator with the constants of Knuth's MMIX.
 struct Dice(u64);
 
 impl Dice {
@@ -97,9 +96,9 @@ impl Dice {
     }
 }
 
-/// Waits until the leader lists exactly `live` as live members; gives the leader.
+/// Waits until the leader lists all of `live` as live members and enough of them vote. Returns the leader.
 fn settled(fleet: &Fleet, live: &[usize]) -> usize {
-    wait_for("the nodes to be settled", || {
+    wait_for("the membership to settle", || {
         let leader = fleet.leader(live[0])?;
         for index in live {
             fleet.itself(*index, leader)?;
@@ -136,7 +135,7 @@ fn a4_no_short_id_is_used_twice() {
         println!(
             "step {step} at {:.1} s: {}",
             begun.elapsed().as_secs_f64(),
-            ["join", "leave", "kill", "halt", "kill the leader"][kind]
+            ["join", "leave", "kill", "suspend", "kill the leader"][kind]
         );
         match kind {
             0 => join(&mut fleet, &mut live),
@@ -149,7 +148,9 @@ fn a4_no_short_id_is_used_twice() {
                 let others: Vec<usize> = live.iter().copied().filter(|index| *index != victim).collect();
                 sampler.set(&fleet, &others);
                 fleet.nodes[victim].halt();
-                wait_for("the others to go on", || fleet.call(others[0], "PUT", "/v1/kv/a", b"1")?.good());
+                wait_for("the other nodes to accept a write", || {
+                    fleet.call(others[0], "PUT", "/v1/kv/a", b"1")?.good()
+                });
                 fleet.nodes[victim].signal(Signal::CONT);
             }
             _ => {
@@ -161,7 +162,7 @@ fn a4_no_short_id_is_used_twice() {
         sampler.set(&fleet, &live);
     }
     settled(&fleet, &live);
-    println!("{steps} steps (joins, leaves, kills, halts, leaders killed: {counts:?}), {} looks", sampler.end());
+    println!("{steps} steps (joins, leaves, kills, suspensions, leader kills: {counts:?}), {} samples", sampler.end());
 }
 
 fn join(fleet: &mut Fleet, live: &mut Vec<usize>) {
@@ -171,7 +172,7 @@ fn join(fleet: &mut Fleet, live: &mut Vec<usize>) {
     live.push(joiner);
 }
 
-/// A member is halted for long, another one joins meanwhile, and the halted one comes back.
+/// Suspends a member for a long time, lets another node join meanwhile, and then resumes the member.
 fn halt_and_join(fleet: &mut Fleet, live: &mut Vec<usize>, sampler: &Sampler) {
     let leader = settled(fleet, live);
     let halted = *live.iter().find(|index| **index != leader).unwrap();
@@ -182,11 +183,11 @@ fn halt_and_join(fleet: &mut Fleet, live: &mut Vec<usize>, sampler: &Sampler) {
     sampler.set(fleet, &others);
     if full() {
         let gone = || match fleet.itself(halted, leader) {
-            Ok(_) => Err("it counts as alive".to_owned()),
+            Ok(_) => Err("the node is still listed as alive".to_owned()),
             Err(_) if begun.elapsed() < seconds(20) => Err(format!("{:?}", begun.elapsed())),
             Err(_) => Ok(()),
         };
-        within(PATIENCE, "it is away for 20 s", gone);
+        within(PATIENCE, "the node is absent for 20 s", gone);
     }
     join(fleet, live);
     let joiner = *live.last().unwrap();
@@ -195,5 +196,5 @@ fn halt_and_join(fleet: &mut Fleet, live: &mut Vec<usize>, sampler: &Sampler) {
     fleet.nodes[halted].signal(Signal::CONT);
     sampler.set(fleet, live);
     let back = fleet.joined(halted, leader, seconds(10));
-    assert_eq!((&back["id"], &back["short_id"]), (&before["id"], &before["short_id"]), "it keeps its number");
+    assert_eq!((&back["id"], &back["short_id"]), (&before["id"], &before["short_id"]), "the node must keep its ids");
 }

@@ -1,4 +1,4 @@
-//! Leaders are killed and halted, and all nodes crash at once.
+//! Failover when the leader is killed or suspended, and recovery when all nodes crash at once.
 
 use crate::harness::control_group::Fleet;
 use crate::harness::dice::Dice;
@@ -15,12 +15,12 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// Writers of A11, A12 and A16.
+/// The number of writer threads in A11, A12 and A16.
 const WRITERS: usize = 4;
-/// Bytes of their values: enough that half of one would show.
+/// Large enough that a partially written value would be detected.
 const VALUE: usize = 1000;
 
-/// Members as (name, id, short id, generation, role, alive), and the leader, as a node sees them.
+/// Returns the leader and the members, as (name, id, short id, generation, role, alive), according to node `index`.
 fn view(fleet: &Fleet, index: usize) -> Result<Value, String> {
     let status = fleet.get(index, "/v1/cluster")?;
     let member = |member: &Value| {
@@ -32,18 +32,18 @@ fn view(fleet: &Fleet, index: usize) -> Result<Value, String> {
     Ok(serde_json::json!({"leader": status["leader_name"], "members": members}))
 }
 
-/// The leader, when all of `nodes` name the same one and it is not `old`.
+/// Returns the leader if all of `nodes` agree on it and it is not `old`.
 fn agreed(fleet: &Fleet, nodes: &[usize], old: Option<usize>) -> Result<usize, String> {
     let leaders: Vec<usize> = nodes.iter().map(|node| fleet.leader(*node)).collect::<Result<_, _>>()?;
     let same = leaders.windows(2).all(|pair| pair[0] == pair[1]) && Some(leaders[0]) != old;
-    if same { Ok(leaders[0]) } else { Err(format!("they name {leaders:?}")) }
+    if same { Ok(leaders[0]) } else { Err(format!("the nodes report leaders {leaders:?}")) }
 }
 
 fn others(fleet: &Fleet, without: &[usize]) -> Vec<usize> {
     (0..fleet.nodes.len()).filter(|index| !without.contains(index)).collect()
 }
 
-/// Kills the leader and brings it back.
+/// Kills the leader, waits for a new one, and restarts the old one.
 fn fail_over(fleet: &mut Fleet, round: usize) {
     let all = others(fleet, &[]);
     let leader = wait_for("a leader", || agreed(fleet, &all, None));
@@ -51,7 +51,7 @@ fn fail_over(fleet: &mut Fleet, round: usize) {
     fleet.nodes[leader].kill();
     within(seconds(5), format!("round {round}: another leader"), || agreed(fleet, &rest, Some(leader)));
     fleet.nodes[leader].start(&[]);
-    within(seconds(10), format!("round {round}: keys through every node"), || {
+    within(seconds(10), format!("round {round}: writes and reads through every node"), || {
         for index in &all {
             let (key, value) = (format!("/v1/kv/a11/{round}/{index}"), format!("{round} {index}"));
             fleet.call(*index, "PUT", &key, value.as_bytes())?.good()?;
@@ -70,7 +70,7 @@ fn fail_over(fleet: &mut Fleet, round: usize) {
     });
 }
 
-/// Threads that write a key after the other through random nodes, each key once.
+/// Threads that write a sequence of keys through random nodes, each key once.
 struct Writers {
     stop: Arc<AtomicBool>,
     acknowledged: Arc<AtomicUsize>,
@@ -87,7 +87,7 @@ impl Writers {
         Self { threads: threads.collect(), stop, acknowledged }
     }
 
-    /// Waits until so many writes are acknowledged; each next one must come in time.
+    /// Waits until `expected` writes are acknowledged. The timeout applies to each write, not to the total.
     fn wait(&self, wanted: usize) {
         for count in 1..=wanted {
             wait_for("another acknowledged write", || {
@@ -97,7 +97,7 @@ impl Writers {
         }
     }
 
-    /// Ends them; their keys, and whether the write was acknowledged.
+    /// Stops the writers. Returns each key and whether its write was acknowledged.
     fn end(self) -> BTreeMap<String, bool> {
         self.stop.store(true, Ordering::SeqCst);
         self.threads.into_iter().flat_map(|thread| thread.join().unwrap()).collect()
@@ -122,30 +122,30 @@ fn value(key: &str) -> String {
     format!("{key}.").repeat(VALUE / (key.len() + 1))
 }
 
-/// Reads every key, through all nodes in turn.
+/// Reads every key, round-robin over the nodes, and asserts that no acknowledged write was lost.
 fn assert_kept(fleet: &Fleet, keys: &BTreeMap<String, bool>) {
     let mut lost = Vec::new();
-    let mut unacknowledged = (0, 0);
+    let mut unacknowledged = 0;
+    let mut applied = 0;
     for (number, (key, acknowledged)) in keys.iter().enumerate() {
         let path = format!("/v1/kv/{key}");
-        let read = wait_for("an answer", || {
+        let read = wait_for("a response", || {
             let read = fleet.call(number % fleet.nodes.len(), "GET", &path, b"")?;
             if [200, 404].contains(&read.status) { Ok(read) } else { Err(format!("{read:?}")) }
         });
         match (read.status, acknowledged) {
-            (200, _) if read.body != value(key).as_bytes() => lost.push(format!("{key} holds something else")),
-            (404, true) => lost.push(format!("{key} is gone")),
+            (200, _) if read.body != value(key).as_bytes() => lost.push(format!("{key} has a wrong value")),
+            (404, true) => lost.push(format!("{key} is missing")),
             (status, false) => {
-                unacknowledged.0 += 1;
-                unacknowledged.1 += usize::from(status == 200);
+                unacknowledged += 1;
+                applied += usize::from(status == 200);
             }
             _ => (),
         }
     }
-    let (count, there) = unacknowledged;
     println!(
-        "{} acknowledged writes, {} of them lost; {count} others, {there} of which were done",
-        keys.len() - count,
+        "{} acknowledged writes, {} of them lost; {unacknowledged} unacknowledged, {applied} of them applied",
+        keys.len() - unacknowledged,
         lost.len()
     );
     assert!(lost.is_empty(), "{lost:#?}");
@@ -168,7 +168,7 @@ fn a11_a12_repeated_failover_loses_no_acknowledged_write() {
 }
 
 #[test]
-fn a14_reads_are_linearizable_while_the_leader_is_halted() {
+fn a14_reads_are_linearizable_while_the_leader_is_suspended() {
     let fleet = Fleet::start(3, "");
     let runtime = runtime();
     let sockets = apis(&fleet);
@@ -189,7 +189,8 @@ fn a14_reads_are_linearizable_while_the_leader_is_halted() {
     fleet.nodes[leader].halt();
     within(seconds(5), "another leader", || agreed(&fleet, &rest, Some(leader)));
     fleet.call(rest[0], "PUT", "/v1/kv/probe", b"new").unwrap().good().unwrap();
-    // These wait at its door: the first thing that it sees when it goes on, still thinking that it leads.
+    // These reads queue at the suspended node's socket. It handles them first when it resumes, while it still
+    // believes that it is the leader.
     let reads: Vec<_> = (0..20)
         .map(|_| {
             let mut door = Door::new(&sockets[leader]);
@@ -201,7 +202,7 @@ fn a14_reads_are_linearizable_while_the_leader_is_halted() {
     fleet.nodes[leader].signal(Signal::CONT);
     let replies = reads.into_iter().filter_map(|read| runtime.block_on(read).unwrap().ok());
     let good: Vec<_> = replies.filter(|reply| reply.status < 500).map(|reply| (reply.status, reply.body)).collect();
-    println!("{} of 20 reads at the old leader were answered", good.len());
+    println!("{} of 20 reads at the old leader got a response other than a server error", good.len());
     assert!(good.iter().all(|(status, body)| *status == 200 && &**body == b"new"), "{good:?}");
     within(seconds(10), "a read at the old leader", || {
         let read = fleet.call(leader, "GET", "/v1/kv/probe", b"")?;
@@ -237,16 +238,20 @@ fn a16_all_nodes_restart_without_losing_a_write() {
             Ok(members.map(|member| serde_json::json!([member[0], member[1], member[2]])).collect())
         };
         let before = ids(&fleet).unwrap();
-        fleet.nodes.iter_mut().for_each(|node| node.kill());
+        for node in &mut fleet.nodes {
+            node.kill();
+        }
         let keys = writers.end();
-        fleet.nodes.iter_mut().for_each(|node| node.start(&[]));
+        for node in &mut fleet.nodes {
+            node.start(&[]);
+        }
         within(seconds(10), format!("{count} nodes: a leader"), || agreed(&fleet, &all, None));
-        assert_eq!(wait_for("the members", || ids(&fleet)), before, "the same nodes with the same ids");
+        assert_eq!(wait_for("the members", || ids(&fleet)), before, "the members and their ids must not change");
         assert_kept(&fleet, &keys);
     }
 }
 
-/// The events of a node after one of them.
+/// Returns the membership events of node `index`, optionally only those after the event id `after`.
 fn events(fleet: &Fleet, index: usize, after: Option<&str>) -> Result<Vec<Value>, String> {
     let after: Vec<&str> = after.map_or(vec![], |after| vec!["--after", after]);
     let output = fleet.cli(index).run(&[&["cluster", "events", "--no-follow", "-o", "json"], &after[..]].concat());
@@ -282,7 +287,7 @@ fn a17_membership_changes_during_an_election_are_reported() {
     assert!(start.elapsed() < limit(Duration::from_millis(100)), "{:?}", start.elapsed());
     let name = |index: usize| fleet.nodes[index].name.clone();
     let (dead, new) = ([name(leader), name(learner)], name(joiner));
-    within(seconds(15), "the joiner in, the dead out", || {
+    within(seconds(15), "the joiner is a member and the dead nodes are not", || {
         for index in rest.iter().copied().chain([joiner]) {
             agreed(&fleet, &[index], Some(leader))?;
             let view = view(&fleet, index)?;
@@ -295,7 +300,7 @@ fn a17_membership_changes_during_an_election_are_reported() {
                 return Err(view.to_string());
             }
         }
-        // Whoever follows the events has been told of all of that, wherever it asks.
+        // An event follower must see all of these changes, whichever node it queries.
         for index in &rest {
             let told = events(&fleet, *index, Some(&after))?;
             let tells = |name: &str, fits: &dyn Fn(&Value) -> bool| {

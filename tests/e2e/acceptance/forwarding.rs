@@ -1,4 +1,4 @@
-//! Every control node, and a worker through its proxy, gives the same answer.
+//! Every control node, and a worker through its proxy, returns the same responses.
 
 use crate::harness::control_group::Fleet;
 use crate::harness::http::{Answer, Connection};
@@ -8,7 +8,7 @@ use serde_json::Value;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// What is asked, one after the other: method, key, body.
+/// The requests to send, in order: method, key, body.
 const ASKED: [(&str, &str, &str); 10] = [
     ("GET", "same/a", ""),
     ("PUT", "same/a", "one"),
@@ -22,13 +22,13 @@ const ASKED: [(&str, &str, &str); 10] = [
     ("GET", "same/a", ""),
 ];
 
-/// The same as a task asks it; each answer is a line.
+/// Shell functions with which a task sends the same requests. Each response is printed as one line.
 const SCRIPT: &str = r#"#!/bin/sh
-ask() { curl -s -m 20 --unix-socket "$LONGSHORE_SOCKET" -X "$1" --data-binary "$3" -w ' %{http_code}\n' "http://app/v1/kv/$2"; }
+send() { curl -s -m 20 --unix-socket "$LONGSHORE_SOCKET" -X "$1" --data-binary "$3" -w ' %{http_code}\n' "http://app/v1/kv/$2"; }
 read_key() { curl -s -m 20 --unix-socket "$LONGSHORE_SOCKET" -w ' %{http_code}\n' "http://app/v1/kv/$1"; }
 "#;
 
-/// Status and body; every revision is another one.
+/// Formats a response for comparison. The revision is masked because it differs on every write.
 fn plain(status: u16, body: &str) -> String {
     let revision = body.split_once("\"revision\":").map(|(_, rest)| rest.split([',', '}']).next().unwrap().to_owned());
     let body = revision.map_or_else(|| body.to_owned(), |revision| body.replace(&revision, "N"));
@@ -44,27 +44,27 @@ fn asked(fleet: &Fleet, index: usize) -> Vec<String> {
     ASKED.iter().map(ask).collect()
 }
 
-/// What a task on a worker is answered, out of its output.
+/// Runs the requests in a task on a worker, and parses the responses from the task's log.
 fn asked_by_a_task(fleet: &Fleet) -> Vec<String> {
-    let app = fleet.dir.path().join("asker");
+    let app = fleet.dir.path().join("client");
     std::fs::create_dir(&app).unwrap();
     let lines = ASKED.iter().map(|(method, key, body)| match *method {
         "GET" => format!("read_key {key}\n"),
-        _ => format!("ask {method} {key} '{body}'\n"),
+        _ => format!("send {method} {key} '{body}'\n"),
     });
-    let script = app.join("ask.sh");
+    let script = app.join("client.sh");
     std::fs::write(&script, format!("{SCRIPT}{}", lines.collect::<String>())).unwrap();
     std::fs::set_permissions(&script, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
-    let manifest = "name = \"asker\"\nruntime = \"exec\"\n[flows.main]\nentry = [\"./ask.sh\"]\n";
+    let manifest = "name = \"client\"\nruntime = \"exec\"\n[flows.main]\nentry = [\"./client.sh\"]\n";
     std::fs::write(app.join("app.toml"), manifest).unwrap();
     let cli = fleet.cli(0);
     cli.text(&["app", "deploy", app.to_str().unwrap()]);
-    cli.text(&["flow", "start", "asker", "--name", "asker"]);
+    cli.text(&["flow", "start", "client", "--name", "client"]);
     let task = wait_for("the task", || {
         let tasks = cli.try_json(&["task", "list", "--instance", "asker"])?;
         tasks[0]["task"].as_str().map(str::to_owned).ok_or_else(|| tasks.to_string())
     });
-    wait_for("its output", || {
+    wait_for("the task's output", || {
         let output = cli.run(&["task", "logs", &task]);
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
         let lines: Vec<&str> = text.lines().collect();
@@ -90,7 +90,7 @@ fn worker(fleet: &Fleet, folder: &Path) -> Process {
 }
 
 #[test]
-fn a13_every_node_gives_the_same_answer() {
+fn a13_every_node_returns_the_same_responses() {
     let mut fleet = Fleet::start(4, "");
     let mut worker = worker(&fleet, fleet.dir.path());
     worker.start(&[]);
@@ -108,7 +108,7 @@ fn a13_every_node_gives_the_same_answer() {
     assert_eq!(asked(&fleet, voter), answers, "a voter");
     assert_eq!(asked(&fleet, learner), answers, "a learner");
     assert_eq!(asked_by_a_task(&fleet), answers, "a worker");
-    // Absent, empty and an error are three things, and a write says what was there.
+    // A missing key, an empty value and an error are distinguishable, and a write reports whether the key existed.
     let has = |number: usize, part: &str| assert!(answers[number].contains(part), "{}", answers[number]);
     has(0, "\"not_found\"");
     has(1, "\"created\":true");
@@ -124,43 +124,45 @@ fn a13_every_node_gives_the_same_answer() {
     }
 }
 
-/// The leader is killed while the others are asked: each answer comes in time, and is a success or asks to try again.
+/// Kills the leader and sends requests to the other nodes. Each response must arrive in time, and be either a success
+/// or a retryable error.
 fn fail_over(fleet: &mut Fleet, round: usize) {
     let leader = wait_for("a leader", || (0..4).find_map(|index| fleet.leader(index).ok()).ok_or_else(String::new));
     fleet.nodes[leader].kill();
     let others: Vec<usize> = (0..4).filter(|index| *index != leader).collect();
-    let asking = others.iter().flat_map(|index| [(*index, "PUT"), (*index, "GET"), (*index, "DELETE")]);
-    let asking: Vec<_> = asking
+    let clients = others.iter().flat_map(|index| [(*index, "PUT"), (*index, "GET"), (*index, "DELETE")]);
+    let clients: Vec<_> = clients
         .map(|(index, method)| {
             let api = fleet.api(index);
             std::thread::spawn(move || ask_on(&api, method, &format!("/v1/kv/failover/{index}/{method}")))
         })
         .collect();
     let (mut answers, mut longest) = (0, Duration::ZERO);
-    for asker in asking {
-        let (more, slowest) = asker.join().unwrap();
-        (answers, longest) = (answers + more, longest.max(slowest));
+    for client in clients {
+        let (count, slowest) = client.join().unwrap();
+        answers += count;
+        longest = longest.max(slowest);
     }
-    println!("failover {}: {answers} answers, the slowest after {:.2} s", round + 1, longest.as_secs_f64());
+    println!("failover {}: {answers} responses, the slowest after {:.2} s", round + 1, longest.as_secs_f64());
     assert!(longest <= limit(seconds(10)), "{longest:?}");
     fleet.nodes[leader].start(&[]);
-    // The others may not have missed it yet.
-    wait_for("the old leader to answer", || fleet.leader(leader));
+    // The other nodes may not have noticed the restart yet, so wait for the node itself.
+    wait_for("the old leader to respond", || fleet.leader(leader));
     fleet.wait_members(4);
 }
 
-/// Asks until the node has answered correctly three times under a new leader, or at least ten times.
+/// Repeats a request until it has succeeded 20 times. Returns the number of responses and the highest latency.
 fn ask_on(api: &Path, method: &str, path: &str) -> (usize, Duration) {
     let (mut answers, mut well, mut slowest) = (0, 0, Duration::ZERO);
     let begun = Instant::now();
     while well < 20 {
-        assert!(begun.elapsed() < limit(seconds(20)), "{method} {path}: {well} of {answers} answers were good");
+        assert!(begun.elapsed() < limit(seconds(20)), "{method} {path}: {well} of {answers} requests succeeded");
         let asked = Instant::now();
         let answer = crate::harness::http::call(api, method, path, b"value").unwrap();
         slowest = slowest.max(asked.elapsed());
         answers += 1;
         match answer.status {
-            // Of a read and a delete, too: the key is not there.
+            // 404 is a valid result of a read or a delete: the key does not exist.
             200 | 201 | 404 => well += 1,
             503 | 504 | 429 => {
                 let problem: Value = answer.json().unwrap();

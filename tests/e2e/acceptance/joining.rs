@@ -1,4 +1,4 @@
-//! Founding, joining, and coming back.
+//! Bootstrapping, joining, and rejoining after a restart.
 
 use crate::harness::control_group::Fleet;
 use crate::harness::process::{stderr, wait_for};
@@ -8,7 +8,7 @@ use std::net::{SocketAddr, TcpListener};
 use std::time::Instant;
 
 #[test]
-fn a1_only_bootstrap_founds_a_cluster() {
+fn a1_only_the_bootstrap_flag_creates_a_cluster() {
     let mut fleet = Fleet::new("");
     fleet.configure("");
     fleet.nodes[0].start(&["--bootstrap"]);
@@ -20,12 +20,12 @@ fn a1_only_bootstrap_founds_a_cluster() {
     let second = fleet.configure("");
     let start = Instant::now();
     let refused = fleet.nodes[second].command(&["run"]);
-    assert!(start.elapsed() < limit(seconds(3)), "it refuses at once");
+    assert!(start.elapsed() < limit(seconds(3)), "the node must fail immediately");
     let told = stderr(&refused);
     assert!(!refused.status.success() && told.contains("cluster.discovery") && told.contains("--bootstrap"), "{told}");
     assert_eq!(fleet.members(0).unwrap().len(), 1);
 
-    // The flag has no effect when there is a cluster, and a founder starts without other nodes.
+    // The flag has no effect once a cluster exists, and the first node restarts without any peers.
     fleet.nodes[0].kill();
     fleet.nodes[0].start(&["--bootstrap"]);
     fleet.joined(0, 0, seconds(5));
@@ -35,9 +35,9 @@ fn a1_only_bootstrap_founds_a_cluster() {
     fleet.joined(0, 0, seconds(5));
 }
 
-/// Its service file still says `--bootstrap`.
+/// The node lost its disk, but its service file still has `--bootstrap`.
 #[test]
-fn a_founder_with_an_empty_disk_founds_no_second_cluster() {
+fn bootstrap_with_an_empty_disk_creates_no_second_cluster() {
     let mut fleet = Fleet::new("");
     for index in 0..2 {
         fleet.add(&[0, 1]);
@@ -47,9 +47,9 @@ fn a_founder_with_an_empty_disk_founds_no_second_cluster() {
     fleet.nodes[0].kill();
     std::fs::remove_dir_all(fleet.data(0)).unwrap();
     fleet.nodes[0].start(&["--bootstrap"]);
-    // Only one of two voters is left, so it must wait. But it does not found another cluster either.
+    // Only one of two voters is left, so the node cannot join. It must not bootstrap a second cluster either.
     fleet.nodes[0].wait_log(&["--bootstrap is ignored"]);
-    let status = wait_for("its API", || fleet.get(0, "/v1/cluster"));
+    let status = wait_for("the node's API", || fleet.get(0, "/v1/cluster"));
     assert_eq!(status["cluster_id"], Value::Null);
 
     let silent = TcpListener::bind(SocketAddr::new(fleet.subnet.host(202), 8140)).unwrap();
@@ -66,7 +66,7 @@ fn a_founder_with_an_empty_disk_founds_no_second_cluster() {
 fn a2_one_live_seed_is_enough_to_join() {
     let mut fleet = Fleet::start(2, "");
     let follower = 1 - wait_for("a leader", || fleet.leader(1));
-    // One dead seed refuses, the other one takes connections and says nothing.
+    // One dead seed refuses connections. The other accepts them and never responds.
     let silent = TcpListener::bind(SocketAddr::new(fleet.subnet.host(202), 8140)).unwrap();
     let joiner = fleet.add(&[200, 201, u8::try_from(follower).unwrap()]);
     fleet.nodes[joiner].start(&[]);
@@ -83,7 +83,7 @@ fn a2_one_live_seed_is_enough_to_join() {
     assert_eq!(written.status, 503, "{written:?}");
     assert_eq!(fleet.members(0).unwrap().len(), 3);
 
-    // It goes on asking: as soon as a seed lives, it is in.
+    // The node keeps retrying, and joins as soon as a seed is up.
     let seed = fleet.nodes.len();
     assert_eq!(seed, 4);
     fleet.nodes.truncate(seed - 1);
@@ -102,8 +102,10 @@ fn a3_nodes_that_join_together_get_consecutive_short_ids() {
         let mut fleet = Fleet::start(1, "");
         let many = scaled(5, 10);
         let joiners: Vec<usize> = (0..many).map(|_| fleet.add(&[0])).collect();
-        joiners.iter().for_each(|joiner| fleet.nodes[*joiner].start(&[]));
-        within(seconds(10), format!("round {round}: {many} join"), || {
+        for joiner in &joiners {
+            fleet.nodes[*joiner].start(&[]);
+        }
+        within(seconds(10), format!("round {round}: {many} nodes join"), || {
             let members = fleet.members(0)?;
             let live = members.iter().filter(|member| member["alive"] == true);
             let mut numbers: Vec<u64> = live.filter_map(|member| member["short_id"].as_u64()).collect();
@@ -111,7 +113,7 @@ fn a3_nodes_that_join_together_get_consecutive_short_ids() {
             if numbers == (1..=many as u64 + 1).collect::<Vec<_>>() { Ok(()) } else { Err(format!("{numbers:?}")) }
         });
         for joiner in joiners {
-            let own = wait_for("a joiner to know itself", || fleet.itself(joiner, joiner));
+            let own = wait_for("a joiner to list itself as a member", || fleet.itself(joiner, joiner));
             assert_eq!(own["short_id"], fleet.itself(joiner, 0).unwrap()["short_id"]);
         }
     }
@@ -125,7 +127,7 @@ fn a5_a_node_keeps_its_ids_after_a_restart() {
         fleet.nodes[index].kill();
         fleet.nodes[index].start(&[]);
         let other = (index + 1) % 3;
-        let back = within(seconds(5), format!("control-{} is back", index + 1), || {
+        let back = within(seconds(5), format!("control-{} rejoins", index + 1), || {
             let now = fleet.itself(index, index)?;
             fleet.leader(index)?;
             let newer = now["generation"].as_u64() > before["generation"].as_u64();
@@ -137,7 +139,7 @@ fn a5_a_node_keeps_its_ids_after_a_restart() {
         }
     }
 
-    // With an empty directory it is a new node.
+    // With an empty data directory, the node gets a new identity.
     let before = fleet.itself(2, 0).unwrap();
     fleet.nodes[2].kill();
     std::fs::remove_dir_all(fleet.data(2)).unwrap();

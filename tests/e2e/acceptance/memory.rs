@@ -1,4 +1,4 @@
-//! A cluster that writes to no disk, for tests.
+//! `dev --memory` runs a cluster that never writes to disk, for use in tests.
 
 use crate::harness::http;
 use crate::harness::process::{BINARY, wait_for};
@@ -10,13 +10,13 @@ use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
-/// Bytes that a process has sent to a disk.
+/// Returns the number of bytes that a process has written to disk.
 fn written(pid: u32) -> u64 {
     let io = std::fs::read_to_string(format!("/proc/{pid}/io")).unwrap();
     io.lines().find_map(|line| line.strip_prefix("write_bytes: ")).unwrap().parse().unwrap()
 }
 
-/// The files that a process has opened, and not inherited from this one.
+/// Returns the regular files that a process has open, except those inherited from the test process.
 fn open_files(pid: u32) -> Vec<PathBuf> {
     let of =
         |pid: u32| std::fs::read_dir(format!("/proc/{pid}/fd")).unwrap().flatten().flat_map(|fd| fd.path().read_link());
@@ -37,7 +37,9 @@ fn a20_dev_in_memory_starts_and_stops_fast() {
     let here = Arc::clone(&said);
     let stderr = BufReader::new(child.stderr.take().unwrap());
     let reader = std::thread::spawn(move || {
-        stderr.lines().map_while(Result::ok).for_each(|line| here.lock().unwrap().push_str(&format!("{line}\n")));
+        for line in stderr.lines().map_while(Result::ok) {
+            here.lock().unwrap().push_str(&format!("{line}\n"));
+        }
     });
     let api = wait_for("the cluster to be up", || {
         let said = said.lock().unwrap().clone();
@@ -45,21 +47,21 @@ fn a20_dev_in_memory_starts_and_stops_fast() {
         api.map(|(api, _)| api.to_owned()).ok_or(said)
     });
     println!("up: {:.2} s", start.elapsed().as_secs_f64());
-    // The start may count a few blocks: its link in /run, where that is on a disk.
+    // Startup may write a few blocks for the link in /run, if /run is on a disk.
     let at_start = written(child.id());
     let status = http::call(&api, "GET", "/v1/cluster", b"").unwrap().good().unwrap();
     assert_eq!(status["members"].as_array().map(Vec::len), Some(3), "{status}");
     http::call(&api, "PUT", "/v1/kv/key", b"value").unwrap().good().unwrap();
     assert_eq!(http::call(&api, "GET", "/v1/kv/key", b"").unwrap().body, b"value");
-    assert_eq!(written(child.id()), at_start, "nothing goes to a disk");
+    assert_eq!(written(child.id()), at_start, "nothing may be written to disk");
     let files = open_files(child.id());
     assert!(!files.is_empty() && files.iter().all(|file| file.starts_with("/dev/shm")), "{files:?}");
     kill_process(Pid::from_raw(i32::try_from(child.id()).unwrap()).unwrap(), Signal::TERM).unwrap();
-    let status = wait_for("its end", || child.try_wait().unwrap().ok_or_else(String::new));
+    let status = wait_for("the process to exit", || child.try_wait().unwrap().ok_or_else(String::new));
     println!("up and down: {:.2} s", start.elapsed().as_secs_f64());
     reader.join().unwrap();
     let said = said.lock().unwrap().clone();
     assert!(status.success(), "{said}");
     assert!(said.contains("in memory"), "{said}");
-    assert!(start.elapsed() < limit(seconds(5)), "it took {:?}", start.elapsed());
+    assert!(start.elapsed() < limit(seconds(5)), "startup and shutdown took {:?}", start.elapsed());
 }

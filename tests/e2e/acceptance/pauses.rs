@@ -1,4 +1,4 @@
-//! A leader that was halted, or that handed leadership over, works as a follower.
+//! A leader that was suspended, or that transferred its leadership, continues as a follower.
 
 use crate::harness::control_group::Fleet;
 use crate::harness::process::wait_for;
@@ -6,7 +6,7 @@ use crate::harness::scale::{scaled, seconds, within};
 use rustix::process::Signal;
 use std::time::{Duration, Instant};
 
-/// Waits until `index` is a member that has this value of the key itself, and that follows the same leader as the others.
+/// Checks that node `index` is a live member, has `value` in its local state, and agrees with a peer on the leader.
 fn is_back(fleet: &Fleet, index: usize, value: &str) -> Result<(), String> {
     let other = (index + 1) % 3;
     fleet.itself(index, other)?;
@@ -18,7 +18,7 @@ fn is_back(fleet: &Fleet, index: usize, value: &str) -> Result<(), String> {
 }
 
 #[test]
-fn a15_a_halted_leader_becomes_a_follower_again() {
+fn a15_a_suspended_leader_becomes_a_follower_again() {
     let mut fleet = Fleet::start(3, "");
     let halted = wait_for("a leader", || fleet.leader(0));
     let others = [(halted + 1) % 3, (halted + 2) % 3];
@@ -26,29 +26,29 @@ fn a15_a_halted_leader_becomes_a_follower_again() {
     fleet.nodes[halted].halt();
     let start = Instant::now();
     wait_for("another leader", || match fleet.leader(others[0])? {
-        leader if leader == halted => Err("the halted one".to_owned()),
+        leader if leader == halted => Err("the suspended node is still the leader".to_owned()),
         leader => Ok(leader),
     });
-    // The others write all the while.
+    // The other nodes keep accepting writes during the suspension.
     let (pause, mut written) = (Duration::from_secs(scaled(4, 10)), 0);
     while start.elapsed() < pause {
         written += 1;
         fleet.cli(others[written % 2]).text(&["kv", "put", "key", &format!("value {written}")]);
     }
     fleet.nodes[halted].signal(Signal::CONT);
-    // Linearizable: never what was there when it was halted.
+    // Reads are linearizable, so the node must never return the value from before its suspension.
     let read = fleet.call(halted, "GET", "/v1/kv/key", b"").unwrap();
     let is_new = read.status == 200 && read.body == format!("value {written}").as_bytes();
     assert!(is_new || read.status == 503, "{read:?}");
-    within(seconds(10), "the halted leader is back", || is_back(&fleet, halted, &format!("value {written}")));
-    fleet.cli(halted).text(&["kv", "put", "key", "by the halted one"]);
+    within(seconds(10), "the suspended leader catches up", || is_back(&fleet, halted, &format!("value {written}")));
+    fleet.cli(halted).text(&["kv", "put", "key", "by the resumed node"]);
 
-    // One that is asked to stop hands over first, and is back after its start.
+    // On SIGTERM a leader transfers its leadership first. After a restart it catches up.
     let deposed = wait_for("a leader", || fleet.leader(halted));
     let witness = (deposed + 1) % 3;
     assert!(fleet.nodes[deposed].terminate().success());
     fleet.nodes[deposed].wait_log(&["the leadership was transferred"]);
     fleet.cli(witness).text(&["kv", "put", "key", "without it"]);
     fleet.nodes[deposed].start(&[]);
-    within(seconds(10), "the deposed leader is back", || is_back(&fleet, deposed, "without it"));
+    within(seconds(10), "the deposed leader catches up", || is_back(&fleet, deposed, "without it"));
 }

@@ -7,9 +7,7 @@ use crate::harness::scale::{full, scaled, seconds, within};
 use serde_json::{Value, json};
 use std::process::Command;
 
-/// Keys of one transaction.
 const AT_ONCE: usize = 100;
-/// Bytes of a value.
 const VALUE: usize = 100;
 
 fn metric(fleet: &Fleet, index: usize, name: &str) -> Result<u64, String> {
@@ -19,7 +17,7 @@ fn metric(fleet: &Fleet, index: usize, name: &str) -> Result<u64, String> {
     value.map(|value| value as u64).ok_or_else(|| format!("no {name} in {text}"))
 }
 
-/// All keys and values as the node itself has them: pages of the listing, one after the other.
+/// Reads all keys and values from a node's local state, page by page.
 fn everything(fleet: &Fleet, index: usize) -> Result<Vec<u8>, String> {
     let (mut bytes, mut after) = (Vec::new(), String::new());
     loop {
@@ -48,7 +46,7 @@ fn a19_a_new_node_catches_up_from_a_snapshot() {
     if full() {
         // Enough bytes for a snapshot, and enough entries for the log to be purged.
         let mut entries = 0;
-        // Without a snapshot there is no such figure yet.
+        // The metric is absent until the first snapshot.
         while metric(&fleet, 0, "longshore_raft_snapshot_index").unwrap_or(0) < 20_000 {
             for _ in 0..1_000 {
                 api.call("PUT", "/v1/kv/fill", &[], &[b'x'; 2048]).unwrap().good().unwrap();
@@ -57,7 +55,7 @@ fn a19_a_new_node_catches_up_from_a_snapshot() {
             assert!(entries < 60_000, "no snapshot after {entries} entries");
         }
     } else {
-        // A new group has no log from before its snapshot.
+        // A restored cluster has no log entries from before its snapshot.
         let (file, folder) = (fleet.dir.path().join("saved.snap"), fleet.data(0));
         fleet.cli(0).text(&["snapshot", "save", file.to_str().unwrap()]);
         fleet.nodes[0].kill();
@@ -76,5 +74,5 @@ fn a19_a_new_node_catches_up_from_a_snapshot() {
         if members.is_ok() && own == wanted { Ok(()) } else { Err(format!("{} bytes, {members:?}", own.len())) }
     });
     let index = metric(&fleet, newcomer, "longshore_raft_snapshot_index").unwrap();
-    assert!(index > 0, "it came as a snapshot");
+    assert!(index > 0, "the new node must have received a snapshot");
 }

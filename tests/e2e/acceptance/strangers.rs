@@ -1,4 +1,4 @@
-//! Callers without credentials change nothing, and are logged.
+//! Unauthenticated callers change nothing, and their attempts are logged.
 
 use crate::harness::http::Connection;
 use crate::harness::process::{Cli, Process, wait_for};
@@ -10,12 +10,12 @@ use longshore_wire::peer::Join;
 use longshore_wire::{NodeId, RequestId, class, encode};
 use serde_json::Value;
 
-/// All that a stranger could have changed.
+/// Captures all state that an unauthenticated caller might have changed.
 fn picture(cli: &Cli) -> Vec<Value> {
     let asked: [&[&str]; 5] =
         [&["node", "list"], &["kv", "list"], &["kv", "lease", "list"], &["token", "list"], &["cluster", "members"]];
     let mut picture: Vec<Value> = asked.into_iter().map(|command| cli.json(command)).collect();
-    // What is measured changes by itself.
+    // Measurements change on their own.
     for member in picture.iter_mut().filter_map(Value::as_array_mut).flatten().filter_map(Value::as_object_mut) {
         member.retain(|field, _| !["disk_free", "snapshot_age_ms", "rtt_ms", "last_seen"].contains(&field.as_str()));
     }
@@ -28,7 +28,7 @@ fn lines(control: &Process, parts: &[&str]) -> usize {
     control.log().lines().filter(|line| parts.iter().all(|part| line.contains(part))).count()
 }
 
-/// A request of another control node, as it would cross a session.
+/// Encodes a request frame as another control node would send it in a session.
 fn request(class: &str, body: &[u8]) -> Vec<u8> {
     let mut payload = 1000_u32.to_be_bytes().to_vec();
     Head::from(class).encode(&mut payload);
@@ -38,7 +38,7 @@ fn request(class: &str, body: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn a21_unauthenticated_callers_are_refused_and_logged() {
+fn a21_unauthenticated_callers_are_rejected_and_logged() {
     let single = Single::start();
     // Wait until the start is complete.
     single.control.wait_log(&["rebalancing workers"]);
@@ -46,7 +46,7 @@ fn a21_unauthenticated_callers_are_refused_and_logged() {
     socket.text(&["kv", "put", "secret", "value"]);
     let before = picture(&socket);
 
-    // A control node without the secret asks to join.
+    // A control node with a wrong secret tries to join.
     let wrong = single.dir.path().join("wrong.secret");
     std::fs::write(&wrong, "0123456789abcdef0123456789abcdef\n").unwrap();
     let claim = Claim { role: "control", credential: "control", secret: &wrong, cluster: "test" };
@@ -57,25 +57,26 @@ fn a21_unauthenticated_callers_are_refused_and_logged() {
     single.control.wait_log(&["refused", id.trim(), "secret"]);
     joiner.kill();
 
-    // The same, and messages of the Raft group, without a handshake and after a failed one.
+    // A join request and Raft messages, both without a handshake and after a failed one.
     let node = NodeId::from_u128(0xbad);
     let (name, boot) = ("bad".to_owned(), RequestId::from_u128(1));
     let join = encode(&Join { node, name, boot, addresses: vec![], release: String::new(), level: 1 });
     let raft = [class::RAFT_VOTE, class::RAFT_APPEND, class::RAFT_PROPOSE].map(|class| request(class, &[0; 8]));
     let opening = [framed(&Message::Hello(hello())), framed(&Message::Proof(Proof { proof: [0; 32] }))].concat();
-    let said: Vec<Vec<u8>> = raft.into_iter().chain([request(class::RAFT_JOIN, &join)]).collect();
-    let proven = said.iter().take(CARRIERS.len()).map(|said| [&opening[..], said].concat());
-    let wrong = said.iter().cloned().map(|said| (said, RejectCode::Protocol));
-    for (number, (said, code)) in wrong.chain(proven.map(|said| (said, RejectCode::Credential))).enumerate() {
+    let frames: Vec<Vec<u8>> = raft.into_iter().chain([request(class::RAFT_JOIN, &join)]).collect();
+    let after_bad_proof =
+        frames.iter().take(CARRIERS.len()).map(|frame| ([&opening[..], frame].concat(), RejectCode::Credential));
+    let without_handshake = frames.iter().cloned().map(|frame| (frame, RejectCode::Protocol));
+    for (number, (bytes, code)) in without_handshake.chain(after_bad_proof).enumerate() {
         let known = lines(&single.control, &["refused"]);
-        let carrier = CARRIERS[number % CARRIERS.len()];
-        assert_eq!(reject(&run(told(&single, carrier, &said))).code, code);
-        wait_for("the refusal to be written down", || {
+        let transport = CARRIERS[number % CARRIERS.len()];
+        assert_eq!(reject(&run(told(&single, transport, &bytes))).code, code);
+        wait_for("the rejection to be logged", || {
             if lines(&single.control, &["refused"]) > known { Ok(()) } else { Err(single.control.log()) }
         });
     }
 
-    // Calls of the API without a token, and with an unknown one.
+    // API requests without a token, and with an unknown token.
     let mut api = Connection::tcp((single.subnet.host(1), 8138));
     let calls = [
         ("GET", "/v1/kv/secret"),
@@ -97,5 +98,5 @@ fn a21_unauthenticated_callers_are_refused_and_logged() {
             single.control.wait_log(&["audit: refused", method, path, who, "401"]);
         }
     }
-    assert_eq!(picture(&socket), before, "no stranger changes anything");
+    assert_eq!(picture(&socket), before, "unauthenticated callers must not change any state");
 }

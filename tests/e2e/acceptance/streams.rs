@@ -1,4 +1,4 @@
-//! Event streams: a stalled reader delays nobody, and no event is missed.
+//! Event streams: a stalled reader does not delay other readers, and no event is missed.
 
 use crate::harness::control_group::Fleet;
 use crate::harness::follower::Follower;
@@ -20,26 +20,25 @@ use std::os::unix::net::UnixStream;
 use std::process::{Child, Command};
 use std::sync::mpsc::{Receiver, sync_channel};
 
-/// Readers at each node that read nothing.
+/// The number of stalled readers on each node.
 const SILENT: usize = 8;
-/// What a node may hold for all of them: some pieces of 256 events each, and what the allocator keeps.
+/// The memory that a node may use for all stalled readers: a few batches of 256 events each, plus allocator overhead.
 const MORE_MEMORY: u64 = 64 * 1024 * 1024;
 
-/// Bytes of memory that a process has.
 fn resident(pid: u32) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap();
     line.trim().trim_end_matches(" kB").parse::<u64>().unwrap() * 1024
 }
 
-/// Asks for the events, and never reads.
+/// Requests the event stream and never reads from it.
 fn silent(fleet: &Fleet, index: usize) -> UnixStream {
     let mut stream = UnixStream::connect(fleet.api(index)).unwrap();
     stream.write_all(b"GET /v1/events HTTP/1.1\r\nhost: x\r\n\r\n").unwrap();
     stream
 }
 
-/// So many workers attach to the first node, one after the other, and go again.
+/// Attaches `workers` fake workers to the first node one at a time, and then disconnects them all.
 async fn come_and_go(fleet: &Fleet, workers: usize) {
     let address = SocketAddr::new(fleet.subnet.host(1), TCP_PORT);
     let (host, path) = (address.ip().to_string(), String::new());
@@ -79,11 +78,11 @@ fn a9_a_stalled_event_reader_does_not_delay_others() {
     wait_for("a snapshot", || observer.told().first().map(drop).ok_or_else(String::new));
     let before: Vec<u64> = fleet.nodes.iter().map(|node| resident(node.pid())).collect();
 
-    // So many events that no socket's buffer holds them.
+    // Generate more events than a socket buffer can hold.
     let workers = scaled(300, 2000);
-    // Each step has a deadline. One for all of them would time the machine.
+    // Each attach has its own timeout. An overall timeout would only measure the machine's speed.
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(come_and_go(&fleet, workers));
-    wait_for("every worker to be told", || {
+    wait_for("a 'joined' event for every worker", || {
         let joined = observer.told().iter().filter(|it| it["event"] == "joined").count();
         if joined >= workers { Ok(()) } else { Err(format!("{joined} of {workers}")) }
     });
@@ -91,7 +90,7 @@ fn a9_a_stalled_event_reader_does_not_delay_others() {
         let joiner = fleet.add(&[0, 1, 2]);
         fleet.nodes[joiner].start(&[]);
         let joined = fleet.joined(joiner, 0, seconds(3));
-        within(seconds(3), format!("join {} is told", number + 1), || {
+        within(seconds(3), format!("join {} is reported", number + 1), || {
             let told = observer.told();
             let found = told.iter().any(|it| it["event"] == "joined" && it["node"]["id"] == joined["id"]);
             if found { Ok(()) } else { Err(format!("{} events", told.len())) }
@@ -99,12 +98,12 @@ fn a9_a_stalled_event_reader_does_not_delay_others() {
     }
     for (node, before) in fleet.nodes.iter().zip(before) {
         let more = resident(node.pid()).saturating_sub(before);
-        println!("{}: {} KiB more for {SILENT} readers that do not read", node.name, more / 1024);
-        assert!(more < MORE_MEMORY, "{}: {more} bytes more", node.name);
+        println!("{}: {} KiB more for {SILENT} stalled readers", node.name, more / 1024);
+        assert!(more < MORE_MEMORY, "{}: memory grew by {more} bytes", node.name);
     }
     if full() {
         for node in &fleet.nodes[..3] {
-            within(seconds(60), format!("{} cuts them off", node.name), || {
+            within(seconds(60), format!("{} disconnects the stalled readers", node.name), || {
                 let log = node.log();
                 let cut = log.lines().filter(|line| line.contains("is too slow; disconnecting it")).count();
                 if cut >= SILENT { Ok(()) } else { Err(format!("{cut} of {SILENT}")) }
@@ -114,7 +113,7 @@ fn a9_a_stalled_event_reader_does_not_delay_others() {
     drop(readers);
 }
 
-/// `kv watch` as it runs; what it prints comes line by line, however much that is.
+/// A running `kv watch` whose output is streamed line by line, so its size does not matter.
 struct Watcher {
     child: Child,
     lines: Receiver<Value>,
@@ -132,8 +131,11 @@ impl Watcher {
         let (sender, lines) = sync_channel(1024);
         let stdout = BufReader::new(child.stdout.take().unwrap());
         std::thread::spawn(move || {
-            let parsed = stdout.lines().map_while(Result::ok).map(|line| serde_json::from_str(&line).unwrap());
-            parsed.map(|line| sender.send(line)).take_while(Result::is_ok).for_each(drop);
+            for line in stdout.lines().map_while(Result::ok) {
+                if sender.send(serde_json::from_str(&line).unwrap()).is_err() {
+                    break;
+                }
+            }
         });
         let mut first = String::new();
         BufReader::new(child.stderr.take().unwrap()).read_line(&mut first).unwrap();
@@ -142,7 +144,7 @@ impl Watcher {
     }
 
     fn next(&self) -> Value {
-        self.lines.recv_timeout(PATIENCE).expect("a line of `kv watch`")
+        self.lines.recv_timeout(PATIENCE).expect("no output from `kv watch`")
     }
 }
 
@@ -153,10 +155,10 @@ impl Drop for Watcher {
     }
 }
 
-/// A change, as the API reports it to the writer and to watchers.
+/// A change as the API reports it to the writer and to watchers: revision, key, and value (`None` for a delete).
 type Told = (u64, Value, Option<Value>);
 
-/// Writes over a few keys, and deletes every fifth time; gives what should be told of it.
+/// Writes to a small set of keys, with every fifth write a delete. Returns the changes that watchers should see.
 fn write(api: &mut Connection, numbers: std::ops::Range<usize>) -> Vec<Told> {
     let change = |number: usize| {
         let (key, value) = (format!("w/{}", number / 5 % 50), format!("value {number}"));
@@ -177,20 +179,20 @@ fn told(line: &Value) -> Told {
     (line["revision"].as_u64().unwrap(), line["key"].clone(), value)
 }
 
-/// The keys as a listing has them.
 fn listed(cli: &Cli) -> BTreeMap<String, Value> {
     let list = cli.json(&["kv", "list", "w/"]);
-    let entries = list.as_array().unwrap_or_else(|| list["entries"].as_array().expect("entries"));
+    let entries =
+        list.as_array().unwrap_or_else(|| list["entries"].as_array().expect("the listing has no entries array"));
     entries.iter().map(|entry| (entry["key"].as_str().unwrap().to_owned(), entry["value"].clone())).collect()
 }
 
 fn apply(keys: &mut BTreeMap<String, Value>, changes: &[Told]) {
     for (_, key, value) in changes {
         let key = key.as_str().unwrap().to_owned();
-        drop(match value {
+        match value {
             Some(value) => keys.insert(key, value.clone()),
             None => keys.remove(&key),
-        });
+        };
     }
 }
 
@@ -202,16 +204,18 @@ fn a18_watchers_see_every_change_in_order() {
     let made = write(&mut Connection::open(fleet.api(1)).unwrap(), 0..changes);
     for watcher in &watchers {
         let seen: Vec<Told> = made.iter().map(|_| told(&watcher.next())).collect();
-        assert!(seen == made, "a change is missing, doubled or in another place");
+        assert!(seen == made, "a change is missing, duplicated or out of order");
     }
 
-    // The cluster is restored from a snapshot that holds more than the watchers have seen: every node but the first gets
-    // it from the others.
+    // Restore the cluster from a snapshot that holds changes which the watchers have not seen. Only the first node is
+    // restored from the file; the others receive the snapshot over Raft.
     let unseen = {
         fleet.nodes[2].kill();
         fleet.nodes[1].kill();
         fleet.nodes[0].kill();
-        fleet.nodes.iter_mut().take(2).for_each(|node| node.start(&[]));
+        for node in &mut fleet.nodes[..2] {
+            node.start(&[]);
+        }
         wait_for("a leader", || fleet.leader(0));
         write(&mut Connection::open(fleet.api(0)).unwrap(), changes..changes + 100)
     };
@@ -224,13 +228,15 @@ fn a18_watchers_see_every_change_in_order() {
     let folder = fleet.data(0);
     let restore = ["snapshot", "restore", file.to_str().unwrap(), "--data", folder.to_str().unwrap()];
     assert!(Command::new(BINARY).args(restore).status().unwrap().success());
-    fleet.nodes.iter_mut().for_each(|node| node.start(&[]));
+    for node in &mut fleet.nodes {
+        node.start(&[]);
+    }
     fleet.wait_members(3);
     let mut known = listed(&fleet.cli(0));
     let last = write(&mut Connection::open(fleet.api(2)).unwrap(), changes + 100..changes + 200);
     apply(&mut known, &last);
     assert_eq!(known, listed(&fleet.cli(1)));
-    // Behind a gap, what comes next is the first change after it: nothing is missing that no gap tells of.
+    // After a gap event, the next event must be the first change after the gap. Changes may be skipped only in a gap.
     let all: Vec<Told> = made.into_iter().chain(unseen).chain(last).collect();
     for (index, watcher) in watchers.iter().enumerate() {
         let mut next = changes;

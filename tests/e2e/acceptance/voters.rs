@@ -1,11 +1,11 @@
-//! The number of voters is kept when voters die or the wanted number changes.
+//! The cluster maintains the desired number of voters when voters die or that number changes.
 
 use crate::harness::control_group::Fleet;
 use crate::harness::process::wait_for;
 use crate::harness::scale::{scaled, seconds, within};
 use serde_json::Value;
 
-/// The members' ids and roles, where all of `live` tell the same, all are alive and `voters` of them vote.
+/// Returns the members if all of `live` report the same ids and roles, all are alive, and exactly `voters` vote.
 fn agreed(fleet: &Fleet, live: &[usize], voters: usize) -> Result<Vec<Value>, String> {
     let first = fleet.members(live[0])?;
     let roles = |members: &[Value]| -> Vec<(Value, Value)> {
@@ -14,7 +14,7 @@ fn agreed(fleet: &Fleet, live: &[usize], voters: usize) -> Result<Vec<Value>, St
     for index in live {
         let members = fleet.members(*index)?;
         if roles(&members) != roles(&first) {
-            return Err(format!("control-{} says {members:#?}", index + 1));
+            return Err(format!("control-{} reports {members:#?}", index + 1));
         }
     }
     let alive = first.iter().filter(|member| member["alive"] == true).count();
@@ -26,7 +26,7 @@ fn agreed(fleet: &Fleet, live: &[usize], voters: usize) -> Result<Vec<Value>, St
 }
 
 #[test]
-fn a6_the_number_of_voters_is_kept() {
+fn a6_the_number_of_voters_is_maintained() {
     let mut fleet = Fleet::start(7, "");
     let mut live: Vec<usize> = (0..7).collect();
     wait_for("three of seven to vote", || agreed(&fleet, &live, 3));
@@ -38,7 +38,7 @@ fn a6_the_number_of_voters_is_kept() {
             let name = &fleet.nodes[*index].name;
             members.iter().any(|member| member["name"] == **name && member["role"] == "voter")
         };
-        // In turn one that follows, and the one that leads.
+        // Alternate between killing a follower and the leader.
         let follower = live.iter().copied().filter(votes).find(|index| *index != leader).unwrap();
         let dead = if round % 2 == 0 { follower } else { leader };
         fleet.nodes[dead].kill();
@@ -47,7 +47,7 @@ fn a6_the_number_of_voters_is_kept() {
         let fresh = fleet.add(&live.iter().map(|index| u8::try_from(*index).unwrap()).collect::<Vec<_>>());
         fleet.nodes[fresh].start(&[]);
         live.push(fresh);
-        wait_for("the new one to be a member", || agreed(&fleet, &live, 3));
+        wait_for("the new node to become a member", || agreed(&fleet, &live, 3));
         for index in &live {
             let key = format!("round/{round}/{index}");
             fleet.cli(*index).text(&["kv", "put", &key, "written"]);

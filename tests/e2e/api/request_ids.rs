@@ -1,4 +1,4 @@
-//! A repeated write is applied once and gets the first answer, on any control node.
+//! A retried write is applied once and returns the original response, on any control node.
 
 use crate::harness::cluster::Cluster;
 use crate::harness::process::wait_for;
@@ -16,7 +16,7 @@ pub(super) fn check(cluster: &mut Cluster, runtime: &Runtime, nodes: &[Client; 3
         a_write_grants_one_lease(nodes).await;
     });
 
-    // The answer survives the node that gave it.
+    // The original response is still available after the node that sent it has died.
     let id = runtime.block_on(nodes[0].request_id()).unwrap();
     let create = |node: usize| {
         let call = nodes[node].call(tokens::CREATE, []).body(&token("survivor")).request_id(&id);
@@ -25,7 +25,7 @@ pub(super) fn check(cluster: &mut Cluster, runtime: &Runtime, nodes: &[Client; 3
     let first = create(0).unwrap();
     assert_eq!(create(1).unwrap(), first);
     cluster.controls[0].kill();
-    assert_eq!(wait_for("the repeat", || create(2)), first);
+    assert_eq!(wait_for("the retry", || create(2)), first);
 }
 
 fn token(name: &str) -> NewToken {
@@ -47,7 +47,7 @@ async fn concurrent_repeats_get_one_token(nodes: &[Client; 3]) {
         assert!(node.call(tokens::REVOKE, ["ci"]).request_id(&revocation).await.unwrap().revoked);
     }
     assert_eq!(create(&nodes[2], "ci").await.unwrap().token, *secret);
-    assert!(nodes[2].call(tokens::LIST, []).await.unwrap().is_empty(), "a late repeat must not revive the token");
+    assert!(nodes[2].call(tokens::LIST, []).await.unwrap().is_empty(), "a late retry must not revive the token");
 
     let snapshot = nodes[0].call(snapshots::SAVE, []).send().await.unwrap().bytes().await.unwrap();
     assert!(!String::from_utf8_lossy(&snapshot).contains(secret));

@@ -1,4 +1,4 @@
-//! A control node refuses hostile archives, each with its own error, and keeps no files of them.
+//! A control node rejects malicious archives, each with a distinct error, and leaves none of their files behind.
 
 use crate::harness::process::{BINARY, stderr, wait_for};
 use crate::harness::single::Single;
@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-/// Uploads bytes that need not be an archive; gives the whole HTTP answer.
+/// Uploads arbitrary bytes with `Content-Length: announced`, and returns the raw HTTP response.
 fn upload(node: &Single, bytes: &[u8], announced: usize) -> String {
     let mut stream = UnixStream::connect(node.socket()).unwrap();
     stream.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
@@ -16,7 +16,7 @@ fn upload(node: &Single, bytes: &[u8], announced: usize) -> String {
         "PUT /v1/apps HTTP/1.1\r\nHost: a\r\nContent-Type: application/x-tar\r\nContent-Length: {announced}\r\nConnection: close\r\n\r\n"
     );
     stream.write_all(head.as_bytes()).unwrap();
-    // The node may answer and close before it has read all of a bad archive.
+    // The node may respond and close the connection before it has read all of a bad archive.
     drop(stream.write_all(bytes));
     if announced > bytes.len() {
         drop(stream.shutdown(std::net::Shutdown::Write));
@@ -26,7 +26,7 @@ fn upload(node: &Single, bytes: &[u8], announced: usize) -> String {
     String::from_utf8_lossy(&answer).into_owned()
 }
 
-/// Every file below the directory where archives are stored and uploads begin.
+/// Lists every file under the directory that holds archives and partial uploads.
 fn blobs(node: &Single) -> Vec<String> {
     let mut found = Vec::new();
     collect(&node.dir.path().join("data/blobs"), &mut found);
@@ -43,7 +43,7 @@ fn collect(folder: &Path, found: &mut Vec<String>) {
     }
 }
 
-/// A tar with a correct-looking manifest and the given entries.
+/// Builds a tar archive from the given entries, without validating them.
 fn tar(entries: &[(&str, tar::EntryType, &[u8])]) -> Vec<u8> {
     let mut builder = tar::Builder::new(Vec::new());
     for (path, kind, content) in entries {
@@ -54,7 +54,7 @@ fn tar(entries: &[(&str, tar::EntryType, &[u8])]) -> Vec<u8> {
         if matches!(kind, tar::EntryType::Symlink | tar::EntryType::Link) {
             header.set_link_name("/etc/passwd").unwrap();
         }
-        // The builder refuses hostile paths, so they go into the header by hand.
+        // The builder rejects malicious paths, so write them into the header directly.
         header.as_old_mut().name[..path.len()].copy_from_slice(path.as_bytes());
         header.set_cksum();
         builder.append(&header, *content).unwrap();
@@ -63,7 +63,7 @@ fn tar(entries: &[(&str, tar::EntryType, &[u8])]) -> Vec<u8> {
 }
 
 #[test]
-fn hostile_archives_are_refused() {
+fn malicious_archives_are_rejected() {
     let node = Single::start();
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("examples/greeter");
     let file = node.dir.path().join("greeter.tar");
@@ -103,7 +103,7 @@ fn hostile_archives_are_refused() {
     }
     answers.sort();
     answers.dedup();
-    assert_eq!(answers.len(), 9, "each has its own error: {answers:#?}");
+    assert_eq!(answers.len(), 9, "each case must have a distinct error: {answers:#?}");
 
     upload(&node, &good[..good.len() / 2], good.len());
     wait_for("the truncated upload to be cleaned up", || match blobs(&node).as_slice() {

@@ -1,4 +1,4 @@
-//! The runtime `docker`, with a real engine that belongs to the test and leaves the machine's network alone.
+//! The `docker` runtime, tested against a private Docker engine that does not touch the machine's network.
 
 mod registry;
 
@@ -28,7 +28,7 @@ impl Engine {
         let (at, log) = (dir.path().display(), File::create(dir.path().join("log")).unwrap());
         fs::write(dir.path().join("config"), "{}").unwrap();
         let host = format!("unix://{at}/docker.sock");
-        // In a network namespace of its own: without a bridge, an engine removes that of the machine's engine.
+        // Use a separate network namespace: an engine started with `--bridge=none` deletes the host engine's bridge.
         let line = format!(
             "PATH=$PATH:/usr/sbin exec unshare --net dockerd -H {host} --config-file {at}/config --data-root {at}/data \
             --exec-root {at}/exec --pidfile {at}/pid --iptables=false --bridge=none --shutdown-timeout 1"
@@ -40,7 +40,7 @@ impl Engine {
             let ended = engine.process.try_wait().unwrap();
             let log = fs::read_to_string(engine.dir.path().join("log")).unwrap();
             match ended {
-                Some(_) => Ok(Err(format!("dockerd does not start: {}", log.lines().last().unwrap_or_default()))),
+                Some(_) => Ok(Err(format!("dockerd failed to start: {}", log.lines().last().unwrap_or_default()))),
                 None => engine.try_shell("docker ps").map(Ok).map_err(|_| log),
             }
         });
@@ -48,7 +48,7 @@ impl Engine {
     }
 
     fn try_shell(&self, line: &str) -> Result<String, String> {
-        // The client of the engine's own package comes first: a much newer one may refuse to talk to it.
+        // Prefer the client from the engine's own package, because a much newer client may reject the engine's version.
         let line = format!("PATH=/usr/bin:$PATH; {line}");
         let output = Command::new("sh")
             .args(["-ec", &line])
@@ -68,7 +68,7 @@ impl Engine {
         wait_for(line, || self.try_shell(line).and_then(|text| if text == expected { Ok(()) } else { Err(text) }));
     }
 
-    /// The states of all containers.
+    /// Waits until the states of all containers, one per line, equal `expected`.
     fn wait_containers(&self, expected: &str) {
         self.wait_output("docker ps -a --format '{{.State}}'", expected);
     }
@@ -89,7 +89,7 @@ impl Drop for Engine {
     }
 }
 
-/// An engine, a control node that has the example, and a worker.
+/// Starts a Docker engine, a control node with the `container` example deployed, and a worker.
 fn start() -> Option<(Engine, Single, Process)> {
     let (engine, single) = (Engine::start()?, Single::start());
     let secret = single.dir.path().join("made/worker.secret");
@@ -106,7 +106,7 @@ fn wait_start(cli: &Cli, number: &str) {
 }
 
 #[test]
-fn a_container_is_a_task_like_others() {
+fn a_container_supports_the_full_task_lifecycle() {
     let Some((engine, single, mut worker)) = start() else { return };
     let cli = single.cli();
     engine.shell(
@@ -117,14 +117,14 @@ fn a_container_is_a_task_like_others() {
     engine.shell("docker rmi longshore-example:2 longshore-example:1");
     cli.text(&["flow", "start", "container", "--name", "container", "--wait"]);
     wait_start(&cli, "1");
-    assert_eq!(engine.shell("docker images -q longshore-example"), "", "an app cannot give names to images");
+    assert_eq!(engine.shell("docker images -q longshore-example"), "", "an app must not be able to tag images");
     let limits = "{{.HostConfig.Memory}} {{.HostConfig.CpuQuota}} {{range .HostConfig.Ulimits}}[{{.Name}}={{.Soft}}:{{.Hard}}]{{end}}";
     assert_eq!(
         engine.shell(&format!("docker inspect -f '{limits}' $(docker ps -q)")),
         "67108864 50000 [nofile=256:256]"
     );
 
-    // The container outlives its worker, and finds the next one's socket.
+    // The container outlives its worker, and reaches the restarted worker's app socket.
     worker.kill();
     cli.text(&["kv", "delete", "apps/container/starts/worker-1"]);
     worker.start(&[]);
@@ -134,7 +134,7 @@ fn a_container_is_a_task_like_others() {
     cli.text(&["task", "restart", task]);
     wait_start(&cli, "2");
 
-    // It does not outlive its guard.
+    // The container does not outlive its guard.
     worker.kill();
     let status = fs::read(single.dir.path().join("worker-1/tasks").join(task).join("guard.json")).unwrap();
     let status: serde_json::Value = serde_json::from_slice(&status).unwrap();
@@ -153,15 +153,15 @@ fn a_container_is_a_task_like_others() {
     engine.wait_output("docker images -q", "");
 }
 
-/// Rights, exit code, templates, lack of memory, and an image that cannot be used.
+/// Checks privileges, the exit code, templates, running out of memory, and an unusable image.
 fn run_named_images(single: &Single) {
     let (cli, folder) = (single.cli(), single.dir.path().join("probe"));
     write(&folder, "probe", "#!/bin/sh\ncat /proc/self/status; echo >new; exit 7\n");
     let toml = r#"name = "probe"
 runtime = "docker"
-flows.rights = { image = "longshore-example:1", entry = ["./run.sh"], restart.policy = "never" }
+flows.privileges = { image = "longshore-example:1", entry = ["./run.sh"], restart.policy = "never" }
 flows.broken = { image = "./run.sh" }
-[flows.hungry]
+[flows.oom]
 image = "longshore-example:1"
 entry = ["sh", "-c", "sleep 1; x=x; while :; do x=$x$x; done"]
 restart.policy = "never"
@@ -182,15 +182,15 @@ stop.signal = "QUIT"
         cli.text(&["flow", "stop", flow, "--wait"]);
         logs
     };
-    let rights = run("rights", "ended with code 7");
+    let privileges = run("privileges", "ended with code 7");
     for expected in ["CapBnd:\t0000000000000000", "NoNewPrivs:\t1", "cannot create new"] {
-        assert!(rights.contains(expected) && !rights.contains("Uid:\t0"), "{expected}: {rights}");
+        assert!(privileges.contains(expected) && !privileges.contains("Uid:\t0"), "{expected}: {privileges}");
     }
     let service = run("service", "on worker-1 in /longshore/config");
     assert!(service.contains("root:x:0:0") && service.contains("longshore-probe:*:"), "{service}");
     let short_id = &cli.json(&["node", "list", "--where", "role=worker"])[0]["short_id"];
     wait_logs(&cli, &[&format!("service-{short_id}")], "got QUIT");
-    run("hungry", "out of memory (its limit is 32 MiB)");
+    run("oom", "out of memory (its limit is 32 MiB)");
     run("broken", "write the file with `docker save`");
 }
 
@@ -215,7 +215,7 @@ stop.timeout = "60s"
     cli.text(&["app", "deploy", folder.to_str().unwrap()]);
     cli.text(&["flow", "start", "checked", "--wait", "--timeout", "90s"]);
     engine.shell("docker exec $(docker ps -q) sh -c 'echo >/longshore/data/hang'");
-    // The container outlasts SIGTERM, so it is not its end that kills the check.
+    // The container survives SIGTERM, so the check was killed by its timeout and not by the container's exit.
     wait_logs(&cli, &["checked"], "stopping");
     assert_eq!(cli.json(&["task", "list"])[0]["health_reason"], "./run.sh: killed after 5s: checked hangs");
     let processes = engine.shell("docker top $(docker ps -q)");
@@ -225,7 +225,7 @@ stop.timeout = "60s"
 }
 
 #[test]
-fn a_container_ends_with_its_lease_while_worker_and_engine_are_halted() {
+fn a_container_stops_at_lease_expiry_while_worker_and_engine_are_suspended() {
     let Some((engine, single, worker)) = start() else { return };
     let cli = single.cli();
     cli.text(&["flow", "start", "container", "--name", "container", "--on", "one", "--wait"]);
@@ -233,7 +233,10 @@ fn a_container_ends_with_its_lease_while_worker_and_engine_are_halted() {
     worker.halt();
     engine.signal(Signal::STOP);
     let halted = std::time::Instant::now();
-    wait_for("the container's end", || if Path::new("/proc").join(&pid).exists() { Err(pid.clone()) } else { Ok(()) });
+    wait_for(
+        "the container to exit",
+        || if Path::new("/proc").join(&pid).exists() { Err(pid.clone()) } else { Ok(()) },
+    );
     assert!(halted.elapsed().as_millis() < longshore_wire::worker::LEASE_WAIT_MS.into(), "{:?}", halted.elapsed());
     engine.signal(Signal::CONT);
     engine.wait_containers("");

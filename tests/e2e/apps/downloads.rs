@@ -1,4 +1,4 @@
-//! Archives reach a worker despite full disks, restarts and damage; so does a runtime that starts late.
+//! Archives reach a worker despite full disks, restarts and corruption. A worker detects a runtime that starts late.
 
 use crate::harness::apps::write;
 use crate::harness::capture::Capture;
@@ -16,7 +16,7 @@ use std::os::unix::net::UnixListener;
 use std::path::PathBuf;
 use std::sync::mpsc;
 
-/// A control node, a worker that is not started yet, and the worker's data directory.
+/// Returns a running control node, a worker that is not started yet, and the worker's data directory.
 fn scene() -> (Single, Process, PathBuf) {
     let single = Single::start();
     let worker = worker(&single, "w1", &single.wss(), "");
@@ -24,7 +24,7 @@ fn scene() -> (Single, Process, PathBuf) {
     (single, worker.with("LONGSHORE_NODE__DATA_DIR", data.to_str().unwrap()), data)
 }
 
-/// Deploys an app that runs only if its link and its empty directory have arrived. Returns its digest.
+/// Deploys an app that runs only if its symlink and its empty directory were unpacked. Returns its digest.
 fn deploy(single: &Single, bytes: usize) -> String {
     let folder = single.dir.path().join("big");
     if !folder.exists() {
@@ -45,14 +45,14 @@ fn wait_task(cli: &Cli, field: &str, words: &str) -> Value {
 }
 
 #[test]
-fn an_archive_survives_a_restart_of_the_worker_and_damage_on_both_sides() {
+fn a_download_survives_a_worker_restart_and_corruption_on_both_sides() {
     let (single, worker, data) = scene();
     let (cli, digest) = (single.cli(), deploy(&single, 1 << 20));
     let mut worker = worker.with("LONGSHORE_WORKER__DOWNLOAD_RATE", "4KiB");
     worker.start(&[]);
     cli.text(&["flow", "start", "big"]);
     let partial = data.join("downloads").join(&digest);
-    wait_for("a part", || partial.metadata().ok().filter(|file| file.len() > 0).ok_or_else(String::new));
+    wait_for("a partial download", || partial.metadata().ok().filter(|file| file.len() > 0).ok_or_else(String::new));
     worker.kill();
     assert!(partial.metadata().unwrap().len() < 1 << 20, "the rate was not limited");
     let mut worker = worker.with("LONGSHORE_WORKER__DOWNLOAD_RATE", "1GiB");
@@ -64,7 +64,7 @@ fn an_archive_survives_a_restart_of_the_worker_and_damage_on_both_sides() {
     let script = data.join("cache").join(&digest).join("run.sh");
     fs::set_permissions(&script, Permissions::from_mode(0o755)).unwrap();
     fs::write(&script, "").unwrap();
-    fs::write(single.dir.path().join("data/blobs").join(&digest), "rotten").unwrap();
+    fs::write(single.dir.path().join("data/blobs").join(&digest), "corrupt").unwrap();
     cli.text(&["flow", "start", "big"]);
     single.control.wait_log(&["an archive on this node's disk is damaged"]);
     deploy(&single, 0);
@@ -72,7 +72,7 @@ fn an_archive_survives_a_restart_of_the_worker_and_damage_on_both_sides() {
 }
 
 #[test]
-fn an_archive_is_compressed_on_the_line() {
+fn an_archive_is_compressed_on_the_wire() {
     let single = Single::start();
     let [control, door] = [1, 7].map(|host| SocketAddr::new(single.subnet.host(host), TCP_PORT));
     let capture = Capture::start(door, control);
@@ -86,7 +86,7 @@ fn an_archive_is_compressed_on_the_line() {
 }
 
 #[test]
-fn an_archive_waits_for_room_and_needs_it_only_once() {
+fn a_download_waits_for_disk_space_and_needs_no_second_copy() {
     let (single, mut worker, data) = scene();
     let Some(disk) = or_skip(SmallDisk::at(&data, "96m")) else { return };
     let cli = single.cli();
@@ -106,7 +106,7 @@ fn an_archive_waits_for_room_and_needs_it_only_once() {
 }
 
 #[test]
-fn a_late_engine_is_found_and_a_container_without_its_image_is_never_ready() {
+fn a_late_engine_is_detected_and_a_container_without_its_image_is_never_ready() {
     let (single, worker, _) = scene();
     let (cli, socket, app) = (single.cli(), single.dir.path().join("engine"), single.dir.path().join("box"));
     let mut worker = worker.with("DOCKER_HOST", &format!("unix://{}", socket.display()));
@@ -118,7 +118,7 @@ fn a_late_engine_is_found_and_a_container_without_its_image_is_never_ready() {
     cli.text(&["app", "deploy", app.to_str().unwrap()]);
     cli.text(&["flow", "start", "box"]);
 
-    // An engine that has nothing, and that leaves the removal of a container unanswered until the test lets go.
+    // A mock engine that responds 404 to everything, but holds a container removal open until the test releases it.
     let (engine, (removals, removal)) = (UnixListener::bind(socket).unwrap(), mpsc::sync_channel(1));
     std::thread::spawn(move || {
         for mut client in engine.incoming().flatten() {
@@ -130,7 +130,7 @@ fn a_late_engine_is_found_and_a_container_without_its_image_is_never_ready() {
         }
     });
     let unanswered = wait_for("the cleanup after the failed start", || removal.try_recv().map_err(|it| it.to_string()));
-    // A later report of the same worker proves that nothing about the container is still on its way.
+    // A later report from the same worker proves that no report about the container is still in flight.
     deploy(&single, 1);
     cli.text(&["flow", "start", "big", "--name", "witness", "--wait"]);
     assert_eq!(wait_task(&cli, "instance", "box")["state"], "starting");

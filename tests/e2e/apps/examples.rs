@@ -1,4 +1,4 @@
-//! The templates of `app new` and the example with partitions, on a cluster.
+//! Runs the `app new` templates and the partitioned example on a cluster.
 
 use crate::harness::apps::{wait_key, wait_logs};
 use crate::harness::cluster::{Cluster, Reach};
@@ -8,7 +8,7 @@ use crate::harness::process::wait_for;
 fn every_template_works_and_its_removal_frees_the_space() {
     let cluster = Cluster::start(1, Reach::All);
     let (cli, mut archives) = (cluster.cli(0), Vec::new());
-    // The build of this workspace has downloaded all that the Rust template needs.
+    // Building this workspace has already downloaded all dependencies of the Rust template.
     let cargo = cluster.dir.path().join(".cargo");
     std::fs::create_dir(&cargo).unwrap();
     std::fs::write(cargo.join("config.toml"), "net.offline = true\n").unwrap();
@@ -16,7 +16,7 @@ fn every_template_works_and_its_removal_frees_the_space() {
         let (folder, app) = (cluster.dir.path().join(format!("My {template}")), format!("my-{template}"));
         let folder = folder.to_str().unwrap();
         cli.text(&["app", "new", folder, "--template", template]);
-        assert_eq!(cli.run(&["app", "new", folder]).status.code(), Some(4), "nothing is overwritten");
+        assert_eq!(cli.run(&["app", "new", folder]).status.code(), Some(4), "`app new` must not overwrite a directory");
         let deployed = cli.json(&["app", "deploy", folder]);
         let copy = |node| cluster.socket(node).with_file_name("blobs").join(deployed["sha256"].as_str().unwrap());
         assert!(copy(0).exists());
@@ -29,11 +29,11 @@ fn every_template_works_and_its_removal_frees_the_space() {
     cli.text(&["app", "remove", "my-python"]);
     let left = || archives[1].iter().find(|copy| copy.exists());
     wait_for("the archive's removal", || left().map_or(Ok(()), |copy| Err(copy.display().to_string())));
-    assert!(archives[0].iter().all(|copy| copy.exists()), "an older archive that is still named stays");
+    assert!(archives[0].iter().all(|copy| copy.exists()), "an older archive that is still referenced must be retained");
 }
 
 #[test]
-fn tally_counts_each_number_once_while_partitions_and_owners_change() {
+fn tally_counts_each_number_once_while_partitions_move_and_a_control_node_dies() {
     let mut cluster = Cluster::start(2, Reach::All);
     cluster.run_app("tally", &["--on", "partitions:4", "--wait"]);
     let owner = cluster.cli(0).json(&["node", "show", "worker-2"])["owner_name"].clone();

@@ -1,4 +1,4 @@
-//! Tasks under faults of their workers and guards. What has run when is read from what the tasks have written themselves.
+//! Tasks under worker and guard failures. The tests reconstruct what ran when from timestamps that the tasks write.
 
 use crate::harness::apps;
 use crate::harness::cable::cable;
@@ -12,7 +12,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// As hard to end as a task can be: it ignores SIGTERM, and works in a child with a session of its own. Ends with its directory.
+/// A task that is hard to kill: it ignores SIGTERM and works in a child in a separate session. It exits when its data
+/// directory is removed.
 const TICKER: &str = r#"#!/bin/sh
 trap '' TERM
 export RUN="$LONGSHORE_INSTANCE $LONGSHORE_NODE $LONGSHORE_LEASE $PPID $$"
@@ -21,7 +22,7 @@ setsid sh -c 'while [ -e "$HOME/ticks" ]; do read now _ </proc/uptime; echo "$RU
 wait
 "#;
 
-/// One run of a task, with its first and last sign of life in seconds.
+/// One run of a task, with the times of its first and last tick in seconds of system uptime.
 #[derive(Debug, Clone)]
 struct Run {
     node: String,
@@ -40,7 +41,7 @@ fn entries(folder: &Path) -> Vec<PathBuf> {
     fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path()).collect()
 }
 
-/// All runs of an instance, by their start.
+/// Returns all runs of an instance, sorted by start time.
 fn runs(cluster: &Cluster, instance: &str) -> Vec<Run> {
     let mut runs = BTreeMap::new();
     for task in entries(cluster.dir.path()).iter().flat_map(|node| entries(&node.join("tasks"))) {
@@ -57,7 +58,8 @@ fn runs(cluster: &Cluster, instance: &str) -> Vec<Run> {
     runs
 }
 
-/// Waits until an instance has had `total` runs, of which `copies` are alive. Never more than these may have run at a time.
+/// Waits until an instance has had `total` runs, of which `copies` are alive. Asserts that no more than `copies` ever
+/// ran at the same time.
 fn wait_runs(cluster: &Cluster, instance: &str, copies: usize, total: usize) -> Vec<Run> {
     let since = now();
     wait_for(&format!("run {total} of {instance}"), || {
@@ -88,7 +90,7 @@ fn deploy(cluster: &Cluster, app: &str, script: &str, more_toml: &str) {
     cluster.cli(0).text(&["app", "deploy", folder.to_str().unwrap()]);
 }
 
-/// Returns the command line of a control node that is left.
+/// Forces a change of both the leader and the worker's owner. Returns a CLI for a surviving control node.
 fn change_leader_and_owner(cluster: &mut Cluster, worker: &str) -> Cli {
     let owner = cluster.cli(0).json(&["node", "show", worker])["owner_name"].clone();
     let owner = cluster.controls.iter().position(|control| owner == control.name.as_str()).unwrap();
@@ -96,7 +98,8 @@ fn change_leader_and_owner(cluster: &mut Cluster, worker: &str) -> Cli {
     if leader != owner {
         cluster.controls[leader].kill();
         wait_for("another leader", || {
-            Some(cluster.leader_seen_by(owner)?).filter(|new| *new != leader).ok_or(String::new())
+            let current = cluster.leader_seen_by(owner)?;
+            if current == leader { Err(String::new()) } else { Ok(current) }
         });
         cluster.controls[leader].start(&[]);
     }
@@ -104,10 +107,11 @@ fn change_leader_and_owner(cluster: &mut Cluster, worker: &str) -> Cli {
     cluster.cli((owner + 1) % 3)
 }
 
-/// Each worker has an instance of its name, which may move to `spare`. All faults happen at once, so the leases run out only once.
+/// Each worker runs an instance with the worker's name, which may move to `spare`. All faults are injected at once, so
+/// the test waits for lease expiry only once.
 #[test]
-fn an_exclusive_task_moves_and_never_runs_twice_whatever_happens_to_its_worker() {
-    const NAMES: [&str; 7] = ["cut", "removed", "halted", "halted-no-guard", "killed", "killed-no-guard", "well"];
+fn an_exclusive_task_moves_and_never_runs_twice_under_any_worker_failure() {
+    const NAMES: [&str; 7] = ["cut", "removed", "halted", "halted-no-guard", "killed", "killed-no-guard", "healthy"];
     let (mut cluster, cut) = (Cluster::start(0, Reach::All), Arc::new(AtomicBool::new(false)));
     let (proxy, cli) = (cable(cluster.subnet, &cut), cluster.cli(0));
     for name in NAMES {
@@ -131,8 +135,8 @@ fn an_exclusive_task_moves_and_never_runs_twice_whatever_happens_to_its_worker()
         ]);
     };
     NAMES.iter().for_each(|name| start(name, "one", &format!("name={name}")));
-    start("two", "2", "name=cut || name=well");
-    start("no-guard", "one", "name=well");
+    start("two", "2", "name=cut || name=healthy");
+    start("no-guard", "one", "name=healthy");
     wait_runs(&cluster, "two", 2, 2);
     NAMES.iter().for_each(|name| wait_states(&cli, name, &["running"]));
     let guards =
@@ -148,15 +152,15 @@ fn an_exclusive_task_moves_and_never_runs_twice_whatever_happens_to_its_worker()
     let early = cli.run(&["node", "remove", "removed", "--force"]);
     assert_eq!(early.status.code(), Some(4), "{}", stderr(&early));
     wait_states(&cli, "killed", &["unknown"]);
-    let cli = change_leader_and_owner(&mut cluster, "well");
-    wait_for("the end of the leases", || if now() > faults + 35.0 { Ok(()) } else { Err(String::new()) });
+    let cli = change_leader_and_owner(&mut cluster, "healthy");
+    wait_for("the leases to expire", || if now() > faults + 35.0 { Ok(()) } else { Err(String::new()) });
     wait_for("the removal", || {
         let said = cli.run(&["node", "remove", "removed", "--force"]);
         if said.status.success() { Ok(()) } else { Err(stderr(&said)) }
     });
     for name in &NAMES[..6] {
         let [old, new] = &wait_runs(&cluster, name, 1, 2)[..] else { unreachable!() };
-        println!("{name}: ended after {:.1} s, ran again after {:.1} s", old.to - faults, new.from - faults);
+        println!("{name}: stopped after {:.1} s, ran again after {:.1} s", old.to - faults, new.from - faults);
         let expected = if name.ends_with("no-guard") { -10.0..10.0 } else { 20.0..45.0 };
         assert!(
             expected.contains(&(old.to - faults)) && new.node == "spare" && new.lease > old.lease,
@@ -168,19 +172,19 @@ fn an_exclusive_task_moves_and_never_runs_twice_whatever_happens_to_its_worker()
     cluster.workers[2..4].iter().for_each(|worker| worker.signal(Signal::CONT));
     cluster.workers[4..6].iter_mut().for_each(|worker| worker.start(&[]));
     for name in NAMES[..6].iter().filter(|name| **name != "removed") {
-        wait_for(&format!("{name} to forget its tasks"), || {
+        wait_for(&format!("{name} to remove its tasks"), || {
             let tasks = entries(&cluster.dir.path().join(name).join("tasks"));
             if tasks.iter().any(|task| task.join("task.json").exists()) { Err(format!("{tasks:?}")) } else { Ok(()) }
         });
         wait_runs(&cluster, name, 1, 2);
     }
-    for (name, copies, total) in [("removed", 1, 2), ("well", 1, 1), ("no-guard", 1, 2), ("two", 2, 3)] {
+    for (name, copies, total) in [("removed", 1, 2), ("healthy", 1, 1), ("no-guard", 1, 2), ("two", 2, 3)] {
         wait_runs(&cluster, name, copies, total);
     }
 }
 
 #[test]
-fn after_everything_was_killed_all_is_as_wanted_and_a_removed_app_leaves_nothing() {
+fn the_desired_state_is_restored_after_a_full_crash_and_a_removed_app_is_cleaned_up() {
     let mut cluster = Cluster::start(2, Reach::All);
     let cli = cluster.cli(0);
     deploy(&cluster, "ticker", &TICKER.replace("trap '' TERM", ""), "");
@@ -206,13 +210,17 @@ fn after_everything_was_killed_all_is_as_wanted_and_a_removed_app_leaves_nothing
         if stat.contains(") T ") { Ok(run) } else { Err(stat) }
     });
 
-    // First the nodes, whose tasks run on. Then the guards too, as at a power cut.
+    // Round 1 kills only the nodes, so their tasks keep running. Round 2 also kills the guards, like a power cut.
     for round in [1, 2] {
         let before = [wait_runs(&cluster, "every", 2, 2), wait_runs(&cluster, "single", 1, 1)].concat();
         cluster.controls.iter_mut().chain(&mut cluster.workers).for_each(|node| node.kill());
-        before.iter().chain([&held]).filter(|_| round == 2).for_each(|run| kill(run.guard));
+        if round == 2 {
+            for run in before.iter().chain([&held]) {
+                kill(run.guard);
+            }
+        }
         cluster.controls.iter_mut().chain(&mut cluster.workers).for_each(|node| node.start(&[]));
-        wait_for("the workers to be back", || {
+        wait_for("the workers to reconnect", || {
             let workers = cluster.worker_records(0)?;
             let is_back = workers.iter().all(|node| node["generation"] == round + 1);
             if is_back { Ok(()) } else { Err(format!("{workers:?}")) }
@@ -224,7 +232,7 @@ fn after_everything_was_killed_all_is_as_wanted_and_a_removed_app_leaves_nothing
         }
     }
     assert_eq!(cli.text(&["task", "logs", "job"]).matches("worked").count(), 1);
-    assert!(runs(&cluster, "held").iter().all(|run| run.to < held.to + 2.0), "a paused task has worked");
+    assert!(runs(&cluster, "held").iter().all(|run| run.to < held.to + 2.0), "a paused task made progress");
     cli.text(&["flow", "resume", "held"]);
     wait_runs(&cluster, "held", 1, 2);
 

@@ -1,4 +1,4 @@
-//! Apps on a worker that is root: each is a user of its own, and reaches nothing of the others or of the worker.
+//! On a worker that runs as root, each app has its own Unix user and cannot access other apps or the worker.
 
 use crate::harness::apps::write;
 use crate::harness::process::{BINARY, wait_for};
@@ -10,7 +10,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-/// Holds something worth stealing, and leaves a process outside of its group.
+/// The victim app: stores private data and starts a process outside its process group.
 const BANK: &str = r#"#!/bin/sh
 echo GOLD >"$LONGSHORE_DATA/gold"
 chmod 644 "$LONGSHORE_DATA/gold"
@@ -24,15 +24,15 @@ echo complete
 while [ -e "$LONGSHORE_DATA" ]; do sleep 0.1; done
 "#;
 
-/// Tries what it must not do, then what it may do.
+/// Returns a script that tries forbidden accesses and then permitted ones. It prints `WRONG` for each violation.
 fn thief(bank: &str, worker: u32, secret: &Path, folder: &Path) -> String {
     let (data, socket, me) = (value(bank, "data"), value(bank, "socket"), value(bank, "me"));
     let task = Path::new(data).ancestors().nth(2).unwrap().display();
     let (secret, folder) = (secret.display(), folder.display());
     format!(
         r#"#!/bin/sh
-may_not() {{ what=$1; shift; if "$@" >/dev/null 2>&1; then echo "WRONG: it reaches $what"; fi; }}
-may() {{ what=$1; shift; "$@" >/dev/null || echo "WRONG: it does not reach $what"; }}
+may_not() {{ what=$1; shift; if "$@" >/dev/null 2>&1; then echo "WRONG: can access $what"; fi; }}
+may() {{ what=$1; shift; "$@" >/dev/null || echo "WRONG: cannot access $what"; }}
 ln -s {secret} "$LONGSHORE_DATA/link"
 may_not "the other app's data" cat {data}/gold
 may_not "the other app's output" ls {task}/log
@@ -59,13 +59,13 @@ echo complete
     )
 }
 
-/// What an app has printed after `name=`, the last time.
+/// Returns the last value that an app printed as `name=value`.
 fn value<'a>(output: &'a str, name: &str) -> &'a str {
     let found = output.lines().rev().find_map(|line| line.strip_prefix(name)?.strip_prefix('='));
     found.unwrap_or_else(|| panic!("no {name} in {output}"))
 }
 
-/// Deploys such an app, and starts it.
+/// Deploys a single-script app and starts it.
 fn start(single: &Single, app: &str, script: &str) {
     let folder = single.dir.path().join(format!("app-{app}"));
     write(&folder, app, script);
@@ -73,7 +73,7 @@ fn start(single: &Single, app: &str, script: &str) {
     single.cli().text(&["flow", "start", app, "--name", app]);
 }
 
-/// The output of an app's task, once it has said `complete` so often.
+/// Waits until an app's task has printed `complete` exactly `times` times, and returns its output.
 fn output(single: &Single, app: &str, times: usize) -> String {
     wait_for(&format!("the output of {app}"), || {
         let tasks = single.cli().try_json(&["task", "list", "--instance", app])?;
@@ -89,8 +89,8 @@ fn output(single: &Single, app: &str, times: usize) -> String {
 fn stop(single: &Single, bank: &str) {
     single.cli().text(&["flow", "stop", "bank", "--wait"]);
     for name in ["me", "left"] {
-        wait_for("the app's processes to end", || {
-            // Empty for a process that has ended, but that nobody has waited for.
+        wait_for("the app's processes to exit", || {
+            // `cmdline` is empty for a zombie process.
             let command = fs::read(format!("/proc/{}/cmdline", value(bank, name))).unwrap_or_default();
             if command.is_empty() { Ok(()) } else { Err(String::from_utf8_lossy(&command).into_owned()) }
         });
@@ -98,12 +98,12 @@ fn stop(single: &Single, bank: &str) {
 }
 
 #[test]
-fn an_app_reaches_nothing_of_another_app_or_of_the_worker() {
+fn an_app_cannot_access_another_app_or_the_worker() {
     if !has_root() {
         return;
     }
     let single = Single::start();
-    // As in /root: the apps' users may not enter the directory that holds all of this.
+    // Like /root, the parent directory of everything is inaccessible to the apps' users.
     fs::set_permissions(single.dir.path(), Permissions::from_mode(0o700)).unwrap();
     let secret = single.dir.path().join("made/worker.secret");
     let claim = Claim { role: "worker", credential: "worker", secret: &secret, cluster: "test" };
@@ -117,10 +117,10 @@ fn an_app_reaches_nothing_of_another_app_or_of_the_worker() {
     assert!(!thief.contains("WRONG"), "{thief}");
     let user = value(&thief, "user");
     assert!(user != "0" && user != value(&bank, "user"), "{thief}{bank}");
-    assert_eq!(value(&thief, "groups"), user, "it has only a group of its own");
+    assert_eq!(value(&thief, "groups"), user, "the app must be in its own group only");
     assert!(value(&thief, "processes").parse::<u32>().unwrap() <= 4096, "{thief}");
 
-    // A worker that starts anew takes its task over, and can still end all of it.
+    // A restarted worker adopts the task, and can still kill all of its processes.
     worker.kill();
     worker.start(&[]);
     worker.wait_log(&["found a task of an earlier run", "running=true"]);
@@ -129,7 +129,7 @@ fn an_app_reaches_nothing_of_another_app_or_of_the_worker() {
     single.cli().text(&["flow", "start", "bank", "--name", "bank"]);
     let bank = output(&single, "bank", 2);
     let users: BTreeSet<&str> = bank.lines().filter(|line| line.starts_with("user=")).collect();
-    assert_eq!(users.len(), 1, "the app has the same user again: {bank}");
+    assert_eq!(users.len(), 1, "the app must get the same user again: {bank}");
     stop(&single, &bank);
 }
 
@@ -164,7 +164,7 @@ fn an_app_cannot_type_into_the_terminal_of_root() {
     let folder = dir.path().join("app");
     write(&folder, "typist", "#!/bin/sh\n(exec 2>&1 </dev/tty) >/dev/null && echo has it || echo has none\n");
     let command = format!("NO_COLOR=1 {BINARY} dev --once --workers 1 {}", folder.display());
-    // `script` runs it in a terminal.
+    // `script` runs the command in a pseudo-terminal.
     let ran = Command::new("script").args(["-qec", &command, "/dev/null"]).stdin(Stdio::null()).output().unwrap();
     let output = String::from_utf8_lossy(&ran.stdout);
     assert!(output.contains("worker-1 | has none"), "{output}");

@@ -1,4 +1,4 @@
-//! `task logs`: merged in the order of time, followed over restarts, and still there after the end.
+//! `task logs` merges lines by time, follows tasks across restarts, and still works after a task has stopped.
 
 use crate::harness::apps::{wait_logs, write};
 use crate::harness::cluster::{Cluster, Reach};
@@ -8,7 +8,7 @@ use serde_json::Value;
 use std::fs::{self, File};
 use std::process::{Command, Stdio};
 
-/// Its first run writes several pages and fails. The second one counts until it is stopped.
+/// The first run writes several pages of output and fails. The second run counts until it is stopped.
 const TALKER: &str = r#"#!/bin/sh
 if mkdir "$LONGSHORE_DATA/ran" 2>/dev/null; then seq 5000; printf 'a \377'; exit 3; fi
 n=0
@@ -16,7 +16,7 @@ while [ -e "$LONGSHORE_DATA" ]; do n=$((n + 1)); echo "tick $n"; sleep 0.1; done
 "#;
 
 #[test]
-fn logs_are_merged_followed_and_kept() {
+fn logs_are_merged_followed_and_retained() {
     let mut cluster = Cluster::start(3, Reach::All);
     let (cli, dir) = (cluster.cli(0), cluster.dir.path().to_owned());
     write(&dir.join("talker"), "talker", TALKER);
@@ -28,7 +28,7 @@ fn logs_are_merged_followed_and_kept() {
     let mut follower = Command::new(BINARY).args(follow).stdout(out).stderr(err).spawn().unwrap();
     let read = |name| String::from_utf8_lossy(&fs::read(dir.join(name)).unwrap()).into_owned();
     let wait_followed =
-        |name, part| wait_for(part, || read(name).contains(part).then_some(()).ok_or_else(|| read("err")));
+        |name, part| wait_for(part, || if read(name).contains(part) { Ok(()) } else { Err(read("err")) });
     wait_followed("out", "Z worker-1 | tick 1\n");
     let task = cli.json(&["task", "list", "--node", "worker-1"])[0]["task"].as_str().unwrap().to_owned();
 
@@ -42,13 +42,13 @@ fn logs_are_merged_followed_and_kept() {
     cluster.workers[0].start(&[]);
     wait_followed("err", "worker-1 answers again");
     cli.text(&["flow", "stop", "talker", "--wait"]);
-    assert!(wait_for("the follower's end", || follower.try_wait().unwrap().ok_or_else(|| read("err"))).success());
+    assert!(wait_for("the follower to exit", || follower.try_wait().unwrap().ok_or_else(|| read("err"))).success());
 
     let (kept, followed) = (wait_logs(&cluster.cli(2), &["talker"], "--- run 1: ended with code 3"), read("out"));
-    assert!(kept.lines().map(|line| line.split(' ').next()).is_sorted(), "in the order of time");
+    assert!(kept.lines().map(|line| line.split(' ').next()).is_sorted(), "lines must be sorted by time");
     for worker in ["worker-1 |", "worker-2 |", "worker-3 |"] {
         let [kept, followed] = [&kept, &followed].map(|text| text.lines().filter(|line| line.contains(worker)));
-        assert!(kept.eq(followed), "the follower has each line of {worker} once");
+        assert!(kept.eq(followed), "the follower must print each line of {worker} exactly once");
     }
     let numbers: String = (1..=5000).map(|number| format!("{number}\n")).collect();
     assert!(cli.run(&["task", "logs", &task, "--run", "1"]).stdout == [numbers.as_bytes(), b"a \xff"].concat());
@@ -65,7 +65,7 @@ fn logs_are_merged_followed_and_kept() {
     if !has_programs(&["script"]) {
         return;
     }
-    // `script` runs it in a terminal.
+    // `script` runs the command in a pseudo-terminal.
     let command = format!("NO_COLOR= {BINARY} --api {} task logs talker --tail 1", cli.api);
     let shown = Command::new("script").args(["-qec", &command, "/dev/null"]).stdin(Stdio::null()).output().unwrap();
     let shown = String::from_utf8_lossy(&shown.stdout);

@@ -1,4 +1,4 @@
-//! Variables and files from templates, installed programs, the app's user name, and stop signals.
+//! Templated variables and files, installed executables, the app's user name, and stop signals.
 
 use crate::harness::apps::{wait_logs, write};
 use crate::harness::process::{Cli, Process, TaskReaper, wait_for};
@@ -10,7 +10,7 @@ use std::env::consts::ARCH;
 use std::fs;
 use std::os::unix::fs::{MetadataExt as _, symlink};
 
-/// A worker with the configured label `kind=shop`, and the app `probe` with this `run.sh` and these flows.
+/// Starts a worker with the configured label `kind=shop`, and deploys the app `probe` with this `run.sh` and flows.
 fn scene(script: &str, flows: &str) -> (Single, Process) {
     let single = Single::start();
     let mut worker = worker(&single, "w1", &single.wss(), "").with("LONGSHORE_NODE__LABELS", "kind=shop");
@@ -33,7 +33,7 @@ fn wait_task(cli: &Cli, instance: &str, state: &str, message: &str) -> Value {
 }
 
 #[test]
-fn templates_follow_the_labels_also_after_an_offline_boot() {
+fn templates_track_label_changes_and_render_after_an_offline_boot() {
     let script = r#"#!/bin/sh
 echo "$(tail -1 "$LONGSHORE_CONFIG/conf.d/site") $TEXT" | tee -a "$LONGSHORE_DATA/starts"
 exec sleep 1000
@@ -78,7 +78,7 @@ files."conf.d/site" = "site.j2"
         assert!(!fs::read_to_string(folder.join(record)).unwrap().contains("SHOP"), "{record}");
     }
 
-    // None of these restarts it: another label, a new worker process, and a label that is gone for a while.
+    // None of these restarts the task: an unrelated label, a worker restart, and a temporarily removed label.
     cli.text(&["node", "label", "w1", "rack=7"]);
     worker.kill();
     worker.start(&[]);
@@ -95,14 +95,14 @@ files."conf.d/site" = "site.j2"
     worker.start(&[]);
     wait_starts(&["ulm", "bonn", "bonn"]);
 
-    // The user's own `arch` wins, so the task leaves, and its files go.
+    // A user-defined `arch` label overrides the built-in one, so the task is removed together with its files.
     single.control.start(&[]);
     wait_for("the label", || cli.try_json(&["node", "label", "w1", "arch=other"]));
-    wait_for("the files to go", || if folder.join("config").exists() { Err(String::new()) } else { Ok(()) });
+    wait_for("the files to be removed", || if folder.join("config").exists() { Err(String::new()) } else { Ok(()) });
 }
 
 #[test]
-fn an_installed_program_has_a_user_name_and_its_stop_signal() {
+fn an_installed_executable_gets_a_user_name_and_its_stop_signal() {
     if !has_root() {
         return;
     }

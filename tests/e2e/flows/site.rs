@@ -33,7 +33,7 @@ impl Site {
         Self { workers, cli: single.cli(), single, shared }
     }
 
-    /// Deploys a version with `more` appended to its flow's section. `$IP` expands to an address in this test's subnet.
+    /// Deploys a version with `extra_manifest` appended to its flow. `$IP` expands to an address in the test subnet.
     pub(super) fn deploy(&self, script: &str, extra_manifest: &str) {
         let shared_path = self.shared.path().to_str().unwrap();
         let ip = self.single.subnet.host(70).to_string();

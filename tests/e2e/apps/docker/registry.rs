@@ -1,4 +1,4 @@
-//! A secret as the login for a real registry, which listens on the loopback of the engine's network namespace.
+//! A secret provides the login for a real registry, which listens on loopback in the engine's network namespace.
 
 use super::{start, wait_logs};
 use crate::harness::middleboxes::Middlebox;
@@ -7,9 +7,9 @@ use crate::harness::secrets::{assert_nowhere, put, wait_task};
 use longshore_testkit::has_programs;
 use std::fs;
 
-/// Its signs differ between the two alphabets of base64.
+/// Encodes differently in standard and URL-safe base64.
 const LOGIN: &str = "puller:a:b???>>>~~~";
-/// The same, from `htpasswd -B`.
+/// [`LOGIN`] as hashed by `htpasswd -B`.
 const HTPASSWD: &str = "puller:$2y$04$cuwTcET0QNp/yamDsNHLmu9bmVCEdCnEOVFTT5YNf7mIltLSwX5Aq";
 const IMAGE: &str = "127.0.0.1:5000/private:1";
 
