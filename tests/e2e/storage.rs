@@ -1,4 +1,4 @@
-//! Control nodes' data under crashes, full disks and corruption, and its recovery.
+//! Durability and recovery of control nodes' data after crashes, full disks and corruption.
 
 mod cluster_restart;
 mod corruption;

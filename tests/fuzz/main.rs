@@ -1,4 +1,5 @@
-//! The fuzz targets over their corpora and over some changes of those: bounded, the same in every run, on any toolchain.
+//! Runs the fuzz targets on their corpora and on mutations of them. The run is bounded and deterministic, and works on
+//! any toolchain.
 
 #![allow(clippy::unwrap_used, clippy::print_stdout)]
 
@@ -8,10 +9,9 @@ mod targets;
 
 use std::path::Path;
 
-/// Changed copies of each input.
 const CHANGES: u64 = 40;
 
-/// xorshift64*: the same numbers in every run.
+/// A deterministic random number generator (xorshift64*).
 struct Dice(u64);
 
 impl Dice {
@@ -23,7 +23,7 @@ impl Dice {
         usize::try_from(number).unwrap() % limit.max(1)
     }
 
-    /// The input with a few bytes flipped, cut out, doubled or put in.
+    /// Returns a copy of `input` after a few random truncations, insertions, duplications or byte changes.
     fn change(&mut self, input: &[u8]) -> Vec<u8> {
         let mut bytes = input.to_vec();
         for _ in 0..=self.below(3) {
@@ -42,7 +42,7 @@ impl Dice {
 }
 
 #[test]
-fn every_target_holds_over_its_corpus_and_its_changes() {
+fn every_target_passes_on_its_corpus_and_mutations() {
     for (name, run) in targets::ALL {
         let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("crates/fuzz/corpus").join(name);
         let mut files: Vec<_> = std::fs::read_dir(&folder).unwrap().map(|file| file.unwrap().path()).collect();
@@ -63,9 +63,9 @@ fn every_target_holds_over_its_corpus_and_its_changes() {
     }
 }
 
-/// With `WRITE_SEEDS=1` it writes them instead. Inputs that the fuzzer has found stay.
+/// With `WRITE_SEEDS=1`, rewrites the seed files first. Inputs that the fuzzer has found are not touched.
 #[test]
-fn the_seeds_are_those_of_todays_messages() {
+fn seeds_match_the_current_messages() {
     let seeds = seeds::seeds();
     for (name, _) in targets::ALL {
         assert!(seeds.iter().any(|(target, seeds)| target == name && !seeds.is_empty()), "no seeds for {name}");
@@ -79,7 +79,11 @@ fn the_seeds_are_those_of_todays_messages() {
                 std::fs::write(&file, bytes).unwrap();
             }
             let is = std::fs::read(&file).unwrap_or_default();
-            assert!(is == *bytes, "{} is old; run `WRITE_SEEDS=1 cargo test --test fuzz seeds`", file.display());
+            assert!(
+                is == *bytes,
+                "{} is out of date; run `WRITE_SEEDS=1 cargo test --test fuzz seeds`",
+                file.display()
+            );
         }
     }
 }
@@ -90,7 +94,7 @@ fn the_corpora_stay_small() {
     let mut bytes = 0;
     for target in std::fs::read_dir(&folder).unwrap() {
         let target = target.unwrap();
-        assert!(targets::ALL.iter().any(|(name, _)| target.file_name() == *name), "{target:?} is no target");
+        assert!(targets::ALL.iter().any(|(name, _)| target.file_name() == *name), "{target:?} is not a fuzz target");
         bytes +=
             std::fs::read_dir(target.path()).unwrap().map(|file| file.unwrap().metadata().unwrap().len()).sum::<u64>();
     }

@@ -1,4 +1,4 @@
-//! First inputs for the fuzzer, made of real messages.
+//! Seed inputs for the fuzzer, built from real messages.
 
 use longshore_wire::ask::Part;
 use longshore_wire::frame::{Goodbye, Head, Header, Kind};
@@ -41,7 +41,7 @@ fn reject() -> Message {
     Message::Reject(Reject { code: RejectCode::Busy, message, retry_after_ms: Some(5000) })
 }
 
-/// With its length in front.
+/// Prefixes `body` with its length.
 fn framed(body: &[u8]) -> Vec<u8> {
     [&u32::try_from(body.len()).unwrap().to_be_bytes(), body].concat()
 }
@@ -51,7 +51,7 @@ fn frame(kind: Kind, id: u32, payload: &[u8]) -> Vec<u8> {
     [&header.encode()[..], payload].concat()
 }
 
-/// A message for an app of a worker.
+/// Encodes a message addressed to an app on a worker.
 fn message(body: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::new();
     Head { class: "echo", worker: Some(NodeId::from_u128(2)), id: RequestId::from_u128(8) }.encode(&mut bytes);
@@ -66,7 +66,7 @@ fn failure() -> Failure {
     Failure::new(Code::Busy, "later")
 }
 
-/// A peer that does everything once.
+/// Encodes a peer's session traffic: a ping, a request, a notification, two streams and a goodbye.
 fn conversation(odd: u32) -> Vec<u8> {
     let goodbye = encode(&Goodbye { reason: failure(), retry_after_ms: Some(100), go_to: Vec::new() });
     [
@@ -146,7 +146,7 @@ fn websockets() -> Vec<Vec<u8>> {
     ]
 }
 
-/// The first inputs of each target.
+/// Returns the seed inputs of each target.
 pub(crate) fn seeds() -> Vec<(&'static str, Vec<Vec<u8>>)> {
     let proof = framed(&encode(&Message::Proof(Proof { proof: [1; 32] })));
     let hello = framed(&encode(&hello()));

@@ -26,12 +26,12 @@ discovery = ["{uri}"]
 nameservers = ["{dns}:5353"]
 timeout = "1s"
 [auth]
-secret_file = "{made}/worker.secret"
+secret_file = "{secrets}/worker.secret"
 [timers]
 connect_timeout = "60s"
 "#,
         data = single.dir.path().join("worker-1").display(),
-        made = single.dir.path().join("made").display(),
+        secrets = single.dir.path().join("made").display(),
     );
     let file = single.dir.path().join("worker-1.toml");
     std::fs::write(&file, config).unwrap();

@@ -17,7 +17,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::Command;
 
-/// Shows which values it has without printing them.
+/// Logs the SHA-256 of the secret that it receives, never the secret itself.
 const SCRIPT: &str = r#"#!/bin/sh
 [ "$DB" = "$(cat "$LONGSHORE_CONFIG/db.conf")" ] || exit 1
 seen=$(printf %s "$DB" | sha256sum)
@@ -44,7 +44,7 @@ fn hash(value: &str) -> String {
     Digest(Sha256::digest(value).into()).to_string()
 }
 
-/// Waits until the task on a worker runs with this value. Returns its name.
+/// Waits until the task on `worker` runs with this secret value, and returns the task's name.
 fn wait_value(cli: &Cli, worker: &str, value: &str) -> String {
     let task = wait_task(cli, "shop", worker, |task| task["state"] == "running")["task"].as_str().unwrap().to_owned();
     wait_logs(cli, &[&task], &hash(value));
@@ -55,7 +55,7 @@ fn wait_reason(cli: &Cli, worker: &str, part: &str) {
     wait_task(cli, "shop", worker, |task| task["state"] == "pending" && task["reason"].to_string().contains(part));
 }
 
-/// A worker that joins with a token for `site`, and says of itself that it is of site a.
+/// Joins and starts a worker whose token assigns it to `site`, while its own configuration claims `site=a`.
 fn join(single: &Single, uri: &str, name: &str, site: &str) -> Process {
     let made = single.cli().json(&["token", "create", name, "--scope", "join", "--label", &format!("site={site}")]);
     let dir = single.dir.path().join(name);
@@ -68,15 +68,17 @@ fn join(single: &Single, uri: &str, name: &str, site: &str) -> Process {
     process
 }
 
-/// The bytes of the only key in a key file.
+/// Returns the bytes of the only key in a key file.
 fn key_bytes(file: &Path) -> [u8; 32] {
     fs::read_to_string(file).unwrap().trim().strip_prefix("lsk_").unwrap().parse::<Digest>().unwrap().0
 }
 
 #[test]
-fn a_secret_is_only_on_its_own_site_whatever_a_worker_says_of_itself() {
+fn site_secret_stays_on_its_site_whatever_labels_a_worker_claims() {
     let single = Single::start();
-    let (cli, dir, [of_a, of_all, next]) = (single.cli(), single.dir.path(), [(); 3].map(|()| new_value()));
+    let cli = single.cli();
+    let dir = single.dir.path();
+    let [of_a, of_all, next] = [(); 3].map(|()| new_value());
     let tap = SocketAddr::new(single.subnet.host(2), TCP_PORT);
     let capture = Capture::start(tap, SocketAddr::new(single.subnet.host(1), TCP_PORT));
     let uri = format!("longshore://{tap};transport=tcp");
@@ -91,7 +93,9 @@ fn a_secret_is_only_on_its_own_site_whatever_a_worker_says_of_itself() {
     let stored = put(&cli, &["shop/db", "--where", "site=a"], &of_a);
     assert!(stored["workers"] == 1 && stored["new_key"] == true, "{stored}");
     wait_value(&cli, "a", &of_a);
-    ["liar", "shared"].iter().for_each(|name| wait_reason(&cli, name, "own configuration do not count"));
+    for name in ["liar", "shared"] {
+        wait_reason(&cli, name, "own configuration do not count");
+    }
     // Anyone with the shared credential could be this node.
     cli.text(&["node", "label", "shared", "site=a"]);
     wait_reason(&cli, "shared", "credential of its own");
@@ -99,12 +103,18 @@ fn a_secret_is_only_on_its_own_site_whatever_a_worker_says_of_itself() {
     let mut api = Connection::open(single.socket()).unwrap();
     let id = format!("X-Longshore-Request-Id: {}", ulid::Ulid::generate());
     let mut put_once = |value: &str| api.call("PUT", "/v1/secrets/shop/db", &[&id], value.as_bytes()).unwrap().json();
-    let (first, repeat, other) = (put_once(&of_all).unwrap(), put_once(&of_all).unwrap(), put_once(&next).unwrap());
+    let first = put_once(&of_all).unwrap();
+    let repeat = put_once(&of_all).unwrap();
+    let other = put_once(&next).unwrap();
     assert!(first == repeat && first["changed"] == true && other["code"] == "conflict", "{first} {other}");
     let liar = wait_value(&cli, "liar", &of_all);
     put(&cli, &["shop/db", "--where", "site = a"], &next);
     wait_value(&cli, "a", &next);
-    assert_eq!(cli.text(&["task", "logs", &liar]).matches(&hash(&of_all)).count(), 1, "its value has not changed");
+    assert_eq!(
+        cli.text(&["task", "logs", &liar]).matches(&hash(&of_all)).count(),
+        1,
+        "an unchanged value should not restart the task"
+    );
     assert_nowhere(&dir.join("a"), of_a.as_bytes());
 
     let secret = dir.join("made/control.secret");
@@ -119,18 +129,20 @@ fn a_secret_is_only_on_its_own_site_whatever_a_worker_says_of_itself() {
     let mut seen = answers.concat().into_bytes();
     seen.extend(other.to_string().bytes());
     seen.extend(capture.recordings().into_iter().flat_map(|each| [each.from_dialler, each.from_acceptor]).flatten());
-    assert!(contains(&seen, b"secret_key.get"), "the capture has the key's way");
+    assert!(contains(&seen, b"secret_key.get"), "the capture should include the key transfer");
     seen.extend(fs::read_dir("/proc").unwrap().flatten().flat_map(|it| fs::read(it.path().join("cmdline"))).flatten());
     assert_only_where_needed(dir, &seen, [(&of_a, "a"), (&next, "a"), (&of_all, "liar")]);
 
-    assert_eq!(cli.run(&["secret", "remove", "shop/db"]).status.code(), Some(4), "a task needs it");
+    assert_eq!(cli.run(&["secret", "remove", "shop/db"]).status.code(), Some(4), "a secret in use cannot be removed");
     cli.text(&["flow", "stop", "shop"]);
-    [&next, &of_all].iter().for_each(|value| assert_nowhere(dir, value.as_bytes()));
+    for value in [&next, &of_all] {
+        assert_nowhere(dir, value.as_bytes());
+    }
     cli.text(&["secret", "remove", "shop/db"]);
     assert_eq!(cli.json(&["secret", "list"]).as_array().unwrap().len(), 1);
 }
 
-/// Each value is at most in private files of its worker. The key is only in `secret.key`.
+/// Asserts that each value appears only in private files of its worker, and the sealing key only in `secret.key`.
 fn assert_only_where_needed(dir: &Path, seen: &[u8], values: [(&String, &str); 3]) {
     for (value, worker) in values {
         assert!(!contains(seen, value.as_bytes()) && !contains(seen, &Sha256::digest(value)));
@@ -164,10 +176,13 @@ fn add_tunnelled_worker(cluster: &mut Cluster) -> String {
     }
 }
 
-/// A directory in place of its temporary file keeps a control node from storing the key.
+/// Asserts that a secret can be stored only once a majority has the sealing key. A directory in place of the key's
+/// temporary file prevents a control node from storing it.
 fn put_when_a_majority_has_the_key(cluster: &Cluster, value: &str) {
     let blockers = [2, 3].map(|number| cluster.dir.path().join(format!("control-{number}/secret.key.tmp")));
-    blockers.iter().for_each(|path| fs::create_dir(path).unwrap());
+    for path in &blockers {
+        fs::create_dir(path).unwrap();
+    }
     let refused = try_put(&cluster.cli(0), &["shop/db"], value);
     assert!(!refused.status.success() && stderr(&refused).contains("on 1 of the 2"), "{refused:?}");
     assert_eq!(cluster.cli(0).json(&["secret", "list"]), json!([]));
@@ -186,17 +201,19 @@ fn reboot(cluster: &mut Cluster, task: &str, value: &str) {
     let starts = dir.join("tasks").join(task).join("data/shop/starts");
     fs::remove_file(&starts).unwrap();
     cluster.workers[0].start(&[]);
-    wait_for("a start", || {
+    wait_for("the task to start", || {
         let text = fs::read_to_string(&starts).unwrap_or_default();
         if text.contains(&hash(value)) { Ok(()) } else { Err(text) }
     });
 }
 
 #[test]
-fn a_secret_survives_an_offline_boot_and_a_restore_names_what_lacks_its_key() {
+fn secret_survives_an_offline_boot_and_restore_lists_secrets_without_a_key() {
     let mut cluster = Cluster::start(1, Reach::FirstOnly);
     let tunnelled = add_tunnelled_worker(&mut cluster);
-    let (cli, dir, value) = (cluster.cli(0), cluster.dir.path().to_owned(), new_value());
+    let cli = cluster.cli(0);
+    let dir = cluster.dir.path().to_owned();
+    let value = new_value();
     let [snapshot, key] = ["saved.snap", "saved.key"].map(|name| dir.join(name).to_str().unwrap().to_owned());
     put_when_a_majority_has_the_key(&cluster, &value);
     assert_eq!(put(&cluster.cli(2), &["shop/db"], &value)["changed"], false);
@@ -209,7 +226,7 @@ fn a_secret_survives_an_offline_boot_and_a_restore_names_what_lacks_its_key() {
     assert_eq!(fs::metadata(&key).unwrap().permissions().mode() & 0o777, 0o600);
     assert_nowhere(&dir, b"hidden-path");
 
-    // A damaged copy is sent again.
+    // If the worker's copy is corrupt, the secret is sent again.
     fs::write(dir.join("worker-1/tasks").join(&tasks[0]).join("secrets.json"), "{").unwrap();
     reboot(&mut cluster, &tasks[0], &value);
     cluster.controls.iter_mut().for_each(Process::kill);
@@ -227,7 +244,7 @@ fn a_secret_survives_an_offline_boot_and_a_restore_names_what_lacks_its_key() {
     };
     assert_eq!(wait_for("the list", missing), json!([true, true]));
     assert!(stderr(&cli.run(&["webhook", "test", "ops"])).contains("secret key load"));
-    // A worker restarts a task from its own copy. Without that, the task waits.
+    // A worker restarts a task from its local copy of the secret. A task without a copy stays pending.
     cli.text(&["task", "restart", &tasks[0]]);
     wait_logs(&cli, &[&tasks[0], "--run", "4"], &hash(&value));
     cli.text(&["flow", "start", "shop", "--name", "new", "--where", "name=worker-1"]);
@@ -241,9 +258,10 @@ fn a_secret_survives_an_offline_boot_and_a_restore_names_what_lacks_its_key() {
 }
 
 #[test]
-fn the_leader_seals_a_webhook_of_level_5() {
+fn leader_encrypts_a_webhook_stored_at_feature_level_5() {
     let mut cluster = Cluster::prepare(0, Reach::All);
-    let (cli, file) = (cluster.cli(0), cluster.dir.path().join("saved.snap"));
+    let cli = cluster.cli(0);
+    let file = cluster.dir.path().join("saved.snap");
     let config = cluster.dir.path().join("control-1.toml");
     let mut old = Process::new("control-1", config).with("LONGSHORE_CONTROL__FEATURE_LEVEL", "5");
     old.start(&["--bootstrap=force"]);
@@ -262,7 +280,7 @@ fn the_leader_seals_a_webhook_of_level_5() {
     assert!(!is_plain());
     let testing = cli.spawn(&["webhook", "test", "ops"]);
     receiver.set_nonblocking(true).unwrap();
-    let (stream, _) = wait_for("a message", || receiver.accept().map_err(|error| error.to_string()));
+    let (stream, _) = wait_for("the webhook request", || receiver.accept().map_err(|error| error.to_string()));
     let line = std::io::BufRead::lines(std::io::BufReader::new(stream)).next().unwrap().unwrap();
     assert_eq!(line, "POST /hidden-path HTTP/1.1");
     testing.wait_with_output().unwrap();

@@ -1,4 +1,4 @@
-//! Tokens with a selector, and the scope `metrics`.
+//! Site tokens, which are restricted by a selector, and tokens with the `metrics` scope.
 
 use crate::harness::apps::{self, wait_logs};
 use crate::harness::process::{BINARY, Process, stderr, wait_for};
@@ -10,9 +10,9 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpListener;
 use std::process::{Child, Command, Stdio};
 
-/// An instance's argument, which no limited token may see.
+/// The value of an instance argument, which no restricted token may see.
 const ARGUMENT: &str = "hunter2";
-/// Every operation that serves site tokens, with a request. `$NODE` is a worker.
+/// A sample request for every operation that accepts site tokens. `$NODE` is replaced by a worker's name.
 const CASES: &str = r#"
 get /v1/openapi.json
 put /v1/files
@@ -44,25 +44,32 @@ post /v1/data/restore {"nodes":["$NODE"],"instance":"none"}
 post /v1/tasks/{task}/stop
 post /v1/tasks/{task}/restart"#;
 
-/// The worker `ours` at site `north`, and `theirs`, which only claims to be there. Both run `web`, and an instance `NAME-only`.
+/// Two workers: `ours` is at site `north`, and `theirs` only claims to be. Each runs `web` and an instance `NAME-only`.
 struct Scene {
     _workers: [Process; 2],
     single: Single,
-    /// The workers let `forward` connect to it.
+    /// The listener to which the workers allow `forward` to connect.
     port: TcpListener,
 }
 
 impl Scene {
     fn start() -> Self {
-        let (single, port) = (Single::start(), TcpListener::bind("127.0.0.1:0").unwrap());
-        let (cli, dir) = (single.cli(), single.dir.path());
+        let single = Single::start();
+        let port = TcpListener::bind("127.0.0.1:0").unwrap();
+        let cli = single.cli();
+        let dir = single.dir.path();
         fs::create_dir(dir.join("files")).unwrap();
-        let (number, files) = (port.local_addr().unwrap().port(), dir.join("files"));
+        let number = port.local_addr().unwrap().port();
+        let files = dir.join("files");
         let allowed = format!("[worker]\nexec = \"any\"\nforward = [{number}]\nfiles = [{files:?}]\n");
         let mut workers = ["ours", "theirs"]
             .map(|name| worker(&single, name, &single.wss(), &allowed).with("LONGSHORE_NODE__LABELS", "site=north"));
-        workers.iter_mut().for_each(|worker| worker.start(&[]));
-        workers.iter().for_each(|worker| works(&single, &worker.name));
+        for worker in &mut workers {
+            worker.start(&[]);
+        }
+        for worker in &workers {
+            works(&single, &worker.name);
+        }
         cli.text(&["node", "label", "ours", "site=north"]);
         for (app, selector) in [("web", "role=worker"), ("ours-only", "name=ours"), ("theirs-only", "name=theirs")] {
             apps::write(&dir.join(app), app, "#!/bin/sh\nwhile :; do echo tick; sleep 1; done\n");
@@ -88,7 +95,7 @@ impl Scene {
         format!("web-{}", self.single.cli().json(&["node", "show", node])["short_id"])
     }
 
-    /// Status and body.
+    /// Sends an API request with `token`, and returns the status and body.
     fn call(&self, token: &str, (method, path): (&str, &str), body: &str) -> (u16, String) {
         let mut curl = Command::new("curl");
         curl.args([
@@ -116,12 +123,13 @@ impl Scene {
         command
     }
 
-    /// Sends a case for both workers.
+    /// Sends one case for each worker, and checks that only `ours` is visible.
     fn check_case(&self, token: &str, (method, path): (&str, &str), words: &[&str]) {
         let word = |first| words.iter().copied().find(|word| word.starts_with(first)).unwrap_or_default();
         let is_aimed = path.contains('{') || words.concat().contains("$NODE");
         for node in ["theirs", "ours"] {
-            let (task, files) = (self.task(node), self.single.dir.path().join("files"));
+            let task = self.task(node);
+            let files = self.single.dir.path().join("files");
             let fill = |text: &str| text.replace("$NODE", node).replace("$FILES", files.to_str().unwrap());
             let target = path.replace("{node}", node).replace("{task}", &task);
             let target = target.replace("{instance}", &format!("{node}-only")).replace("{id}", &"1".repeat(26));
@@ -131,7 +139,7 @@ impl Scene {
                 assert_eq!(status, 404, "{shown}");
                 continue;
             }
-            // curl does not ask for an upgrade.
+            // curl does not request the protocol upgrade that `/streams` needs.
             assert_eq!(status, if path.ends_with("/streams") { 400 } else { 200 }, "{shown}");
             assert!(["theirs", ARGUMENT].iter().all(|hidden| !body.contains(hidden)), "{shown}");
             let is_list = method == "get" && !is_aimed;
@@ -144,7 +152,7 @@ impl Scene {
 }
 
 #[test]
-fn every_route_keeps_limited_tokens_within_their_limits() {
+fn every_route_enforces_token_restrictions() {
     let scene = Scene::start();
     let site = scene.token("north", &["--scope", "admin", "--where", "site=north"]);
     let reader = scene.token("reader", &["--scope", "read", "--where", "site=north"]);
@@ -160,14 +168,17 @@ fn every_route_keeps_limited_tokens_within_their_limits() {
             assert_eq!(status, if path == "/metrics" { 200 } else { 403 }, "{method} {path}");
             assert!(!body.contains(ARGUMENT), "{method} {path}");
             assert!(scope == "read" || call(&reader).0 == 403, "{method} {path}");
-            match cases.iter().any(|case| case[..2] == [method, path]) {
-                true => served += 1,
-                false => assert_eq!(call(&site).0, 403, "{method} {path} serves site tokens: add it to CASES"),
+            if cases.iter().any(|case| case[..2] == [method, path]) {
+                served += 1;
+            } else {
+                assert_eq!(call(&site).0, 403, "{method} {path} serves site tokens: add it to CASES");
             }
         }
     }
     assert_eq!(served, cases.len());
-    cases.iter().for_each(|case| scene.check_case(&site, (case[0], case[1]), &case[2..]));
+    for case in &cases {
+        scene.check_case(&site, (case[0], case[1]), &case[2..]);
+    }
 
     for path in ["/v1/nodes/ours", "/v1/nodes?where=site"] {
         assert_eq!(scene.call(&site, ("patch", path), r#"{"labels":{"gpu":true}}"#).0, 403, "{path}");
@@ -175,12 +186,16 @@ fn every_route_keeps_limited_tokens_within_their_limits() {
     for (method, path) in [("patch", "/v1/nodes"), ("get", "/v1/instances/web/logs")] {
         let about =
             |node| scene.call(&site, (method, &format!("{path}?where=node%3D{node}")), r#"{"state":"ready"}"#).1;
-        assert!(about("theirs").contains("`node=theirs`"), "the old selector must not tell that the node exists");
+        assert!(about("theirs").contains("`node=theirs`"), "the old selector must not reveal that the node exists");
     }
     let (_, web) = scene.call(&site, ("get", "/v1/instances/web/logs"), "");
     assert!(web.contains("ours") && !web.contains("theirs"), "{web}");
     let (_, exec) = scene.call(&site, ("get", "/v1/events/history?kind=exec"), "");
-    assert_eq!(exec.matches("asked to run `true` on ours\"").count(), 2, "the fleet's and the site's: {exec}");
+    assert_eq!(
+        exec.matches("asked to run `true` on ours\"").count(),
+        2,
+        "expected one fleet-wide and one site exec: {exec}"
+    );
     assert_eq!(scene.call(&site, ("post", "/v1/nodes/ours/request"), r#"{"class":"theirs-only"}"#).0, 404);
     assert_eq!(scene.single.cli().json(&["task", "show", &scene.task("theirs")])["state"], "running");
     for wrong in ["read --where name=ours", "read --where !site", "metrics --where site", "join --where site"] {
@@ -202,7 +217,8 @@ impl Drop for Running {
 #[test]
 fn commands_work_with_a_site_token_until_the_worker_leaves_the_site() {
     let scene = Scene::start();
-    let (site, dir) = (scene.token("north", &["--scope", "admin", "--where", "site=north"]), scene.single.dir.path());
+    let site = scene.token("north", &["--scope", "admin", "--where", "site=north"]);
+    let dir = scene.single.dir.path();
     fs::write(dir.join("note"), "hello").unwrap();
     let send = format!("file send note --all --to {}/files/", dir.display());
     let fetch = format!("file fetch ours {}/files/note copy", dir.display());
@@ -238,8 +254,10 @@ fn commands_work_with_a_site_token_until_the_worker_leaves_the_site() {
     }
 
     scene.single.cli().text(&["node", "label", "ours", "site=south"]);
-    for mut ended in [logs, forward] {
-        assert!(!wait_for("the end", || ended.0.try_wait().unwrap().ok_or_else(|| "it runs".to_owned())).success());
+    for mut command in [logs, forward] {
+        let status =
+            wait_for("the command to exit", || command.0.try_wait().unwrap().ok_or_else(|| "still running".to_owned()));
+        assert!(!status.success());
     }
     assert!(!connection.read(&mut [0]).is_ok_and(|read| read > 0));
     wait_text("members", r#""nodes":[]"#);

@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-/// Requests without a pause, from several sides.
+/// Threads that send requests back to back, through several control nodes.
 struct Load {
     stop: Arc<AtomicBool>,
     done: Arc<AtomicUsize>,
@@ -20,13 +20,15 @@ struct Load {
 }
 
 impl Load {
-    /// Asks every worker in turn through every one of these control nodes.
+    /// Starts two threads per control node, each sending requests to the workers in turn.
     fn start(apis: &[PathBuf], workers: &[String]) -> Self {
-        let (stop, done, failed) = (Arc::default(), Arc::default(), Arc::default());
-        let mut load = Self { stop, done, failed, threads: Vec::new() };
+        let mut load = Self { stop: Arc::default(), done: Arc::default(), failed: Arc::default(), threads: Vec::new() };
         for api in apis.iter().flat_map(|api| [api; 2]) {
-            let (stop, done, failed) = (Arc::clone(&load.stop), Arc::clone(&load.done), Arc::clone(&load.failed));
-            let (api, workers) = (api.clone(), workers.to_vec());
+            let stop = Arc::clone(&load.stop);
+            let done = Arc::clone(&load.done);
+            let failed = Arc::clone(&load.failed);
+            let api = api.clone();
+            let workers = workers.to_vec();
             load.threads.push(thread::spawn(move || {
                 for (number, worker) in workers.iter().cycle().enumerate() {
                     if stop.load(SeqCst) {
@@ -42,18 +44,21 @@ impl Load {
         load
     }
 
-    /// Waits for so many more answers.
+    /// Waits until `count` more requests have succeeded.
     fn more(&self, count: usize) {
         let wanted = self.done.load(SeqCst) + count;
-        wait_for("more answers", || {
+        wait_for("more responses", || {
             let done = self.done.load(SeqCst);
             if done >= wanted { Ok(()) } else { Err(format!("{done} of {wanted}; {:?}", self.failed.lock().unwrap())) }
         });
     }
 
+    /// Stops the load and asserts that no request failed.
     fn end(self) {
         self.stop.store(true, SeqCst);
-        self.threads.into_iter().for_each(|thread| thread.join().unwrap());
+        for thread in self.threads {
+            thread.join().unwrap();
+        }
         let failed = self.failed.lock().unwrap();
         let done = self.done.load(SeqCst);
         assert!(failed.is_empty(), "{} of {} requests failed: {failed:#?}", failed.len(), failed.len() + done);
@@ -73,13 +78,11 @@ fn ask(api: &Path, worker: &str, number: usize) -> Result<(), String> {
         Ok(answer)
     };
     let answer = asking().map_err(|error| error.to_string())?;
-    match answer.starts_with("HTTP/1.1 200") && answer.contains(&format!("number-{number}.")) {
-        true => Ok(()),
-        false => Err(answer),
-    }
+    let is_echoed = answer.starts_with("HTTP/1.1 200") && answer.contains(&format!("number-{number}."));
+    if is_echoed { Ok(()) } else { Err(answer) }
 }
 
-/// Stops one control node under load, and starts it again: its workers move away and back.
+/// Stops one control node under load and starts it again, so that its workers move away and back.
 fn a_control_node_goes_and_comes(choose: impl Fn(&Cluster) -> usize) {
     let mut cluster = Cluster::start(6, Reach::All);
     cluster.wait_spread(3);
@@ -95,7 +98,10 @@ fn a_control_node_goes_and_comes(choose: impl Fn(&Cluster) -> usize) {
         let records = cluster.worker_records(others[0])?;
         Ok(records.iter().filter_map(|node| node["owner_name"].as_str().map(str::to_owned)).collect())
     };
-    assert!(!owners().unwrap().contains(&cluster.controls[victim].name), "it left in order, before it stopped");
+    assert!(
+        !owners().unwrap().contains(&cluster.controls[victim].name),
+        "the node should hand over its workers before it stops"
+    );
     cluster.controls[victim].start(&[]);
     cluster.wait_spread(3);
     load.more(200);
@@ -103,7 +109,7 @@ fn a_control_node_goes_and_comes(choose: impl Fn(&Cluster) -> usize) {
 }
 
 #[test]
-fn no_request_fails_when_a_follower_is_stopped_and_comes_back() {
+fn no_request_fails_when_a_follower_restarts() {
     a_control_node_goes_and_comes(|cluster| {
         let leader = wait_for("a leader", || cluster.leader_seen_by(0));
         (0..3).find(|index| *index != leader).unwrap()
@@ -111,6 +117,6 @@ fn no_request_fails_when_a_follower_is_stopped_and_comes_back() {
 }
 
 #[test]
-fn no_request_fails_when_the_leader_is_stopped_and_comes_back() {
+fn no_request_fails_when_the_leader_restarts() {
     a_control_node_goes_and_comes(|cluster| wait_for("a leader", || cluster.leader_seen_by(0)));
 }

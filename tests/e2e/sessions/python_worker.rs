@@ -1,4 +1,4 @@
-//! The worker in Python, written from docs/protocol.md, with a real control node.
+//! Runs the example Python worker, which is written from docs/protocol.md, against a real control node.
 
 use crate::harness::middleboxes::Authority;
 use crate::harness::process::{stderr, wait_for};
@@ -14,8 +14,8 @@ fn folder() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("examples/python-worker")
 }
 
-/// A Python that has the packages of requirements.txt: the system's, or one that the tests make under target/. The lock
-/// lets one test make it while the others wait.
+/// Returns a Python interpreter that has the packages in requirements.txt: the system's, or a virtual environment under
+/// target/. A file lock lets one test create the environment while the others wait.
 fn python() -> Result<PathBuf, String> {
     let runs = |program: &Path| {
         let mut command = Command::new(program);
@@ -34,7 +34,7 @@ fn python() -> Result<PathBuf, String> {
         return Ok(program);
     }
     let requirements = folder().join("requirements.txt");
-    // `--clear`: an earlier run may have been killed in the middle.
+    // `--clear` discards an environment that an interrupted run left incomplete.
     let run = |command: &mut Command| match command.output() {
         Ok(output) if output.status.success() => Ok(()),
         Ok(output) => Err(stderr(&output).lines().last().unwrap_or("python3-venv is missing").to_owned()),
@@ -46,7 +46,7 @@ fn python() -> Result<PathBuf, String> {
     Ok(program)
 }
 
-/// The worker in Python; ends when dropped.
+/// A running Python worker, killed on drop.
 struct PythonWorker {
     child: Child,
     log: PathBuf,
@@ -67,7 +67,7 @@ impl PythonWorker {
             .stdout(log.try_clone().unwrap())
             .stderr(log)
             .spawn()
-            .expect("python starts");
+            .expect("python should start");
         Self { child, log: file("log") }
     }
 }
@@ -82,9 +82,9 @@ impl Drop for PythonWorker {
     }
 }
 
-/// Waits until `name` is ready and answers; gives its node id.
+/// Waits until worker `name` is ready and responds to requests. Returns its node id.
 fn works(single: &Single, name: &str) -> String {
-    wait_for(&format!("{name} to be ready and to answer"), || {
+    wait_for(&format!("{name} to be ready and to respond"), || {
         let nodes = single.cli().try_json(&["node", "list"])?;
         let node = nodes.as_array().and_then(|nodes| nodes.iter().find(|node| node["name"] == name));
         let node = node.filter(|node| node["state"] == "ready").ok_or_else(|| nodes.to_string())?;
@@ -96,7 +96,7 @@ fn works(single: &Single, name: &str) -> String {
     })
 }
 
-/// Its identity stays, and it is back when the control node is.
+/// Restarts the control node, and asserts that the worker reconnects with the same id.
 fn comes_back(single: &mut Single, name: &str) {
     let before = works(single, name);
     single.control.kill();
@@ -116,7 +116,7 @@ fn the_python_worker_works_over_tcp() {
     let large = "x".repeat(100_000);
     assert_eq!(single.cli().text(&["request", "python", "echo", &large]).trim(), large);
 
-    // More than the credit at the start of a stream.
+    // The archive is larger than a stream's initial flow-control credit.
     let app = single.dir.path().join("app");
     std::fs::create_dir(&app).unwrap();
     let flow = "[flows.main]\nentry = [\"./load\"]\n";
@@ -125,14 +125,18 @@ fn the_python_worker_works_over_tcp() {
     std::fs::set_permissions(app.join("load"), std::fs::Permissions::from_mode(0o755)).unwrap();
     single.cli().text(&["app", "deploy", app.to_str().unwrap()]);
     single.cli().text(&["flow", "start", "load", "--name", "load"]);
-    wait_for("the task to be refused", || {
+    wait_for("the task to be rejected", || {
         let tasks = single.cli().try_json(&["task", "list"])?;
-        let refused = |task: &Value| task["state"] == "failed" && task["message"] == "this worker runs no tasks";
-        tasks.as_array().is_some_and(|tasks| tasks.iter().any(refused)).then_some(()).ok_or_else(|| tasks.to_string())
+        let is_rejected = |task: &Value| task["state"] == "failed" && task["message"] == "this worker runs no tasks";
+        if tasks.as_array().is_some_and(|tasks| tasks.iter().any(is_rejected)) {
+            Ok(())
+        } else {
+            Err(tasks.to_string())
+        }
     });
     let held = std::fs::read_dir(single.dir.path().join("python.state.archives")).unwrap().flatten();
     let sizes: Vec<u64> = held.map(|entry| entry.metadata().unwrap().len()).collect();
-    assert!(sizes.len() == 1 && sizes[0] > 2_000_000, "one archive, whole: {sizes:?}");
+    assert!(sizes.len() == 1 && sizes[0] > 2_000_000, "expected one complete archive: {sizes:?}");
     single.cli().text(&["flow", "stop", "load"]);
     comes_back(&mut single, "python");
 }
@@ -145,19 +149,21 @@ fn the_python_worker_works_over_wss() {
         authority.issue(&ip.to_string(), &folder.join("node"));
         authority.write(&folder.join("ca.pem"));
         Authority::new().write(&folder.join("other.pem"));
-        let (cert, key) = (folder.join("node.pem"), folder.join("node.key"));
+        let cert = folder.join("node.pem");
+        let key = folder.join("node.key");
         format!("[tls]\ncert_file = \"{}\"\nkey_file = \"{}\"\n", cert.display(), key.display())
     });
     let uri = format!("longshore://{};transport=wss", single.subnet.host(1));
     let file = |name: &str| single.dir.path().join(name).display().to_string();
-    let (ca, other) = (file("ca.pem"), file("other.pem"));
-    let stranger = PythonWorker::start(&python, &single, "stranger", &uri, &["--ca-file", &other]);
+    let ca = file("ca.pem");
+    let other = file("other.pem");
+    let wrong_ca_worker = PythonWorker::start(&python, &single, "wrong-ca", &uri, &["--ca-file", &other]);
     let _worker = PythonWorker::start(&python, &single, "python", &uri, &["--ca-file", &ca]);
     comes_back(&mut single, "python");
-    wait_for("the certificate to be refused", || {
-        let log = std::fs::read_to_string(&stranger.log).unwrap_or_default();
+    wait_for("the certificate to be rejected", || {
+        let log = std::fs::read_to_string(&wrong_ca_worker.log).unwrap_or_default();
         if log.contains("CERTIFICATE_VERIFY_FAILED") { Ok(()) } else { Err(log) }
     });
     let nodes = single.cli().json(&["node", "list"]).to_string();
-    assert!(!nodes.contains("stranger"), "{nodes}");
+    assert!(!nodes.contains("wrong-ca"), "{nodes}");
 }

@@ -1,4 +1,4 @@
-//! A session ends between a request and its reply. The control node asks the worker over the next session what became of it.
+//! When a session closes between a request and its reply, the control node queries the outcome over the next session.
 
 use crate::harness::process::{Cli, Process, stderr, wait_for};
 use crate::harness::single::{Claim, Single, TCP_PORT};
@@ -10,11 +10,11 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, Mutex};
 use std::thread;
 
-/// What the requests carry, so that the gate sees them pass.
+/// A marker in the request body, which the proxy can recognize in the traffic.
 const MARK: &[u8] = b"the-mark-of-the-request";
 const BODY: &str = r#""the-mark-of-the-request""#;
 
-/// Stands between the worker and the control node, and swallows what it is told to.
+/// A TCP proxy between the worker and the control node that can drop the traffic in either direction.
 #[derive(Clone, Default)]
 struct Gate(Arc<Inner>);
 
@@ -22,7 +22,6 @@ struct Gate(Arc<Inner>);
 struct Inner {
     swallow_requests: AtomicBool,
     swallow_replies: AtomicBool,
-    /// What was swallowed.
     swallowed: Mutex<Vec<u8>>,
     open: Mutex<Vec<TcpStream>>,
 }
@@ -61,20 +60,23 @@ impl Gate {
         });
     }
 
+    /// Waits until the proxy has dropped bytes that contain the marker.
     fn wait_mark(&self) {
-        wait_for("the request at the gate", || {
-            let swallowed = self.0.swallowed.lock().unwrap();
-            let found = swallowed.windows(MARK.len()).any(|window| window == MARK);
-            found.then_some(()).ok_or_else(|| format!("{} bytes swallowed", swallowed.len()))
+        wait_for("the proxy to drop the marker", || {
+            let dropped = self.0.swallowed.lock().unwrap();
+            let found = dropped.windows(MARK.len()).any(|window| window == MARK);
+            if found { Ok(()) } else { Err(format!("{} bytes dropped", dropped.len())) }
         });
     }
 
-    /// Cuts all connections; new ones pass.
+    /// Closes all connections, and stops dropping traffic on new ones.
     fn cut(&self) {
         let open = std::mem::take(&mut *self.0.open.lock().unwrap());
         self.0.swallow_requests.store(false, SeqCst);
         self.0.swallow_replies.store(false, SeqCst);
-        open.iter().for_each(|stream| drop(stream.shutdown(Shutdown::Both)));
+        for stream in &open {
+            let _ = stream.shutdown(Shutdown::Both);
+        }
     }
 }
 
@@ -87,11 +89,12 @@ struct Scene {
 impl Scene {
     fn set() -> Self {
         let single = Single::start();
-        let (control, behind): (IpAddr, IpAddr) = (single.subnet.host(1), single.subnet.host(2));
-        let gate = Gate::between((behind, TCP_PORT).into(), (control, TCP_PORT).into());
+        let control: IpAddr = single.subnet.host(1);
+        let proxy_ip: IpAddr = single.subnet.host(2);
+        let gate = Gate::between((proxy_ip, TCP_PORT).into(), (control, TCP_PORT).into());
         let secret = single.dir.path().join("made/worker.secret");
         let claim = Claim { role: "worker", credential: "worker", secret: &secret, cluster: "test" };
-        let mut worker = single.peer("w1", claim, &format!("longshore://{behind}:{TCP_PORT};transport=tcp"));
+        let mut worker = single.peer("w1", claim, &format!("longshore://{proxy_ip}:{TCP_PORT};transport=tcp"));
         worker.start(&[]);
         let scene = Self { single, worker, gate };
         scene.wait_ready();
@@ -103,9 +106,9 @@ impl Scene {
     }
 
     fn wait_ready(&self) {
-        wait_for("the worker to be driven", || {
+        wait_for("the worker to be ready", || {
             let node = self.cli().try_json(&["node", "show", "w1"])?;
-            (node["state"] == "ready").then_some(()).ok_or_else(|| node.to_string())
+            if node["state"] == "ready" { Ok(()) } else { Err(node.to_string()) }
         });
     }
 
@@ -132,7 +135,7 @@ fn a_lost_reply_is_fetched_over_the_next_session() {
 }
 
 #[test]
-fn a_question_that_never_arrived_is_asked_again() {
+fn request_that_never_arrived_is_resent() {
     let scene = Scene::set();
     scene.gate.0.swallow_requests.store(true, SeqCst);
     let asking = scene.ask();
@@ -143,7 +146,7 @@ fn a_question_that_never_arrived_is_asked_again() {
 }
 
 #[test]
-fn what_a_restarted_worker_has_done_is_unknown() {
+fn outcome_is_unknown_after_a_worker_restart() {
     let mut scene = Scene::set();
     scene.gate.0.swallow_replies.store(true, SeqCst);
     let asking = scene.ask();

@@ -1,20 +1,20 @@
-//! Workers know who owns them next.
+//! Heartbeats name a worker's next owner, so after a failure the worker dials that node directly.
 
 use crate::harness::cluster::{Cluster, Reach};
 use crate::harness::http;
 use crate::harness::process::{Process, wait_for};
 
-/// Without a hint, each worker of the killed node would need a second handshake in one of two runs.
+/// Without the successor hint, each worker of the killed node would need a second handshake half of the time.
 const WORKERS: usize = 15;
 
-/// The sum of the metrics that begin with this name.
+/// Returns the sum of the metrics whose line starts with `name`.
 fn metric(cluster: &Cluster, node: usize, name: &str) -> usize {
     let metrics = String::from_utf8(http::call(cluster.socket(node), "GET", "/metrics", b"").unwrap().body).unwrap();
     let lines = metrics.lines().filter(|line| line.starts_with(name));
     lines.map(|line| line.rsplit_once(' ').unwrap().1.parse::<usize>().unwrap()).sum()
 }
 
-/// Sessions that these nodes have accepted since their start.
+/// Counts the sessions that these nodes have accepted since they started.
 fn handshakes(cluster: &Cluster, nodes: &[usize]) -> usize {
     let of = |node, name| metric(cluster, node, name);
     nodes.iter().map(|node| of(*node, "longshore_sessions ") + of(*node, "longshore_sessions_ended_total{")).sum()
@@ -25,10 +25,11 @@ fn the_workers_of_a_killed_node_need_one_handshake_each() {
     let mut cluster = Cluster::start(WORKERS, Reach::All);
     let records = cluster.wait_spread(3);
     let leader = wait_for("a leader", || cluster.leader_seen_by(0));
-    let (victim, others) = ((leader + 1) % 3, [leader, (leader + 2) % 3]);
+    let victim = (leader + 1) % 3;
+    let others = [leader, (leader + 2) % 3];
     let dead = cluster.controls[victim].name.clone();
     let orphans: Vec<_> = records.iter().filter(|node| node["owner_name"] == *dead).map(|node| &node["name"]).collect();
-    // The ring has changed with each new worker. A worker that starts again is told the final successor in its first heartbeat.
+    // The ring changed with each new worker. A restarted worker learns its final successor from its first heartbeat.
     for worker in cluster.workers.iter_mut().filter(|worker| orphans.iter().any(|name| **name == *worker.name)) {
         worker.kill();
         let told = |worker: &Process| worker.log().matches("has named its successor").count();
@@ -36,9 +37,9 @@ fn the_workers_of_a_killed_node_need_one_handshake_each() {
         worker.start(&[]);
         wait_for("a successor", || if told(worker) > before { Ok(()) } else { Err(worker.log()) });
     }
-    // Sessions that were only redirected have ended, so that none is counted while it ends.
+    // Count only after redirected sessions have closed, so that none is miscounted while it closes.
     let settled = |cluster: &Cluster| {
-        wait_for("unused sessions to end", || {
+        wait_for("unused sessions to close", || {
             let unused = |node| {
                 metric(cluster, node, "longshore_sessions ") != metric(cluster, node, "longshore_proxies_connected ")
             };

@@ -1,4 +1,4 @@
-//! All processes are killed at once, and come back with every acknowledged write.
+//! After all processes are killed at once and restarted, every acknowledged write is still there.
 
 use crate::harness::cluster::{Cluster, Reach};
 use crate::harness::middleboxes::Middlebox;
@@ -33,7 +33,7 @@ fn nothing_is_lost_when_all_processes_are_killed() {
     assert_eq!(cluster.cli(0).json(&["app", "list"])[0]["app"], "greeter");
     assert_eq!(cluster.cli(1).json(&["flow", "show", "greeter"])["wanted"], "running");
     wait_running(&cluster);
-    assert_eq!(identities(&cluster), nodes, "nodes keep their ids and short ids");
+    assert_eq!(identities(&cluster), nodes, "nodes should keep their ids and short ids");
 
     stop_greeter(&cluster);
 }
@@ -43,14 +43,14 @@ fn stop_greeter(cluster: &Cluster) {
     wait_for("the tasks to be stopped", || {
         let tasks = cluster.cli(0).try_json(&["task", "list", "--instance", "greeter"])?;
         let live = |task: &&Value| task["state"] != "stopped";
-        match tasks.as_array().ok_or("no list")?.iter().filter(live).count() {
+        match tasks.as_array().ok_or("the task list is not an array")?.iter().filter(live).count() {
             0 => Ok(()),
             _ => Err(tasks.to_string()),
         }
     });
 }
 
-/// Names lead to control nodes, whatever their addresses, even when all change at once.
+/// Nodes find the control nodes by DNS name, even when all addresses change at once.
 #[test]
 fn workers_find_control_nodes_at_new_addresses() {
     let mut cluster = Cluster::start(1, Reach::All);
@@ -59,7 +59,9 @@ fn workers_find_control_nodes_at_new_addresses() {
     let old = cluster.subnet.host(1).to_string();
     cluster.controls.iter_mut().for_each(Process::kill);
     cluster.move_controls();
-    cluster.controls.iter_mut().for_each(|control| control.start(&[]));
+    for control in &mut cluster.controls {
+        control.start(&[]);
+    }
     cluster.wait_voters();
     cluster.wait_driven();
     for index in 0..3 {
@@ -67,16 +69,16 @@ fn workers_find_control_nodes_at_new_addresses() {
         let door = format!("wss://{}", cluster.subnet.host(u8::try_from(index).unwrap() + 101));
         cluster.controls[index].wait_log(&["control node runs", &door]);
     }
-    assert_eq!(identities(&cluster), nodes, "nodes keep their ids and short ids");
+    assert_eq!(identities(&cluster), nodes, "nodes should keep their ids and short ids");
     let status = cluster.cli(0).json(&["cluster", "status"]);
     assert!(!status["members"].to_string().contains(&old), "{status}");
 }
 
 #[test]
-fn sigterm_stops_a_node_in_order() {
+fn sigterm_shuts_a_node_down_gracefully() {
     let mut cluster = Cluster::start(1, Reach::All);
     assert!(cluster.workers[0].terminate().success(), "{}", cluster.workers[0].log());
-    wait_for("the worker to be seen as gone", || {
+    wait_for("the worker to be reported as disconnected", || {
         let workers = cluster.worker_records(0)?;
         let gone = ["stopped", "not_connected"].iter().any(|state| workers[0]["state"] == *state);
         if gone { Ok(()) } else { Err(workers[0].to_string()) }
@@ -90,7 +92,7 @@ fn wait_running(cluster: &Cluster) {
     wait_for("three running tasks", || {
         let tasks = cluster.cli(0).try_json(&["task", "list", "--instance", "greeter"])?;
         let running = |task: &&Value| task["state"] == "running";
-        match tasks.as_array().ok_or("no list")?.iter().filter(running).count() {
+        match tasks.as_array().ok_or("the task list is not an array")?.iter().filter(running).count() {
             3 => Ok(()),
             _ => Err(tasks.to_string()),
         }
@@ -101,18 +103,18 @@ fn identities(cluster: &Cluster) -> Vec<(String, String, u64)> {
     let nodes = cluster.cli(0).json(&["node", "list"]);
     let mut list: Vec<_> = nodes
         .as_array()
-        .expect("a list")
+        .expect("the node list should be an array")
         .iter()
         .map(|node| {
-            let text = |field: &str| node[field].as_str().expect("a text").to_owned();
-            (text("name"), text("id"), node["short_id"].as_u64().expect("a number"))
+            let text = |field: &str| node[field].as_str().expect("the field should be a string").to_owned();
+            (text("name"), text("id"), node["short_id"].as_u64().expect("short_id should be a number"))
         })
         .collect();
     list.sort();
     list
 }
 
-/// The soft limit becomes the hard one; when that is low, the log says what to do.
+/// A node raises its soft limit to the hard limit, and logs advice if that is still low.
 #[test]
 fn a_low_limit_of_open_files_is_logged() {
     let mut single = Single::start();

@@ -13,33 +13,33 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread::JoinHandle;
 use std::time::Instant;
 
-/// Half of them with the process halted, half while it runs.
+/// The number of power cuts: half with the process suspended, half while it runs.
 const CUTS: usize = 6;
 const WRITERS: usize = 4;
-/// Acknowledged writes before a cut.
+/// The number of acknowledged writes before each power cut.
 const WRITES: usize = 400;
-/// Records of the plain files.
+/// The number of records in each plain file that verifies the simulation itself.
 const RECORDS: usize = 2000;
 const RECORD: usize = 256;
 
-/// How the power goes.
+/// The state of the process when the power is cut.
 #[derive(Debug, Clone, Copy)]
 enum Cut {
-    /// The process is halted first, between two system calls.
+    /// The process is suspended first, between two system calls.
     Halted,
-    /// The process goes on, so the disk may hold half of what it is told to sync.
+    /// The process keeps running, so the disk may hold a partially synced write.
     Running,
 }
 
 impl Cut {
-    /// Cuts; the node is dead then. What is on the disk, and what was acknowledged before.
+    /// Cuts the power and kills the node. Returns the disk as of the cut, and each writer's acknowledged count.
     fn now(self, single: &mut Single, disk: &Disk, load: Load) -> (Disk, Vec<usize>) {
         match self {
             Self::Halted => {
                 single.control.halt();
                 let after = disk.cut();
                 single.control.kill();
-                // Answers that were on their way count: they were sent before the halt.
+                // Responses in flight count as acknowledged, because they were sent before the suspension.
                 (after, load.ended())
             }
             Self::Running => {
@@ -69,14 +69,15 @@ fn a_power_cut_loses_no_acknowledged_key() {
         single.restart_on(&disk.path().join("data"));
         let lost = lost(&single.socket(), &acknowledged);
         let total: usize = acknowledged.iter().flatten().sum();
-        let (gone, time) = (lost.len(), start.elapsed());
+        let gone = lost.len();
+        let time = start.elapsed();
         println!("cut {round} ({cut:?}): {gone} of {total} acknowledged keys lost; restarted and read in {time:?}");
-        assert!(lost.is_empty(), "acknowledged keys are lost: {lost:?}");
+        assert!(lost.is_empty(), "acknowledged keys were lost: {lost:?}");
     }
 }
 
 #[test]
-fn the_power_cut_loses_data_that_was_not_synced() {
+fn simulated_power_cut_loses_data_that_was_not_synced() {
     let Some(disk) = or_skip(Disk::new()) else { return };
     for (name, sync) in [("synced", File::sync_data as fn(&File) -> io::Result<()>), ("unsynced", |_| Ok(()))] {
         let mut file = File::create(disk.path().join(name)).unwrap();
@@ -88,9 +89,9 @@ fn the_power_cut_loses_data_that_was_not_synced() {
     let after = disk.cut();
     let synced = kept(&after.path().join("synced"));
     let unsynced = kept(&after.path().join("unsynced"));
-    println!("of {RECORDS} acknowledged records are left: {synced} of a synced file, {unsynced} of an unsynced one");
-    assert_eq!(synced, RECORDS, "what was synced outlives the cut");
-    assert!(unsynced < RECORDS, "the cut shows nothing: it keeps what was never synced");
+    println!("of {RECORDS} records, {synced} survived in the synced file and {unsynced} in the unsynced one");
+    assert_eq!(synced, RECORDS, "synced data should survive the power cut");
+    assert!(unsynced < RECORDS, "the simulation is ineffective: unsynced data survived");
 }
 
 fn record(number: usize) -> Vec<u8> {
@@ -99,13 +100,13 @@ fn record(number: usize) -> Vec<u8> {
     record
 }
 
-/// Whole records from the start of a file; none when there is no file.
+/// Counts the intact records at the start of a file; 0 if the file does not exist.
 fn kept(file: &Path) -> usize {
     let bytes = std::fs::read(file).unwrap_or_default();
     bytes.chunks(RECORD).enumerate().take_while(|(number, chunk)| *chunk == record(*number)).count()
 }
 
-/// Threads that write keys, each as soon as the one before is acknowledged.
+/// Threads that each write their next key as soon as the previous one is acknowledged.
 struct Load {
     counts: Arc<[AtomicUsize; WRITERS]>,
     writers: Vec<JoinHandle<()>>,
@@ -115,27 +116,28 @@ impl Load {
     fn start(api: &Path, round: usize) -> Self {
         let counts: Arc<[AtomicUsize; WRITERS]> = Arc::default();
         let writers = (0..WRITERS).map(|writer| {
-            let (api, counts) = (api.to_owned(), counts.clone());
+            let api = api.to_owned();
+            let counts = counts.clone();
             std::thread::spawn(move || write(&api, round, writer, &counts[writer]))
         });
         Self { writers: writers.collect(), counts }
     }
 
-    /// How many keys of each writer are acknowledged.
+    /// Returns the number of acknowledged keys of each writer.
     fn counts(&self) -> Vec<usize> {
         self.counts.iter().map(|count| count.load(Ordering::SeqCst)).collect()
     }
 
     fn reached(&self, wanted: usize) -> Result<(), String> {
-        assert!(!self.writers.iter().any(JoinHandle::is_finished), "a writer ended early");
+        assert!(!self.writers.iter().any(JoinHandle::is_finished), "a writer exited early");
         let sum: usize = self.counts().iter().sum();
         if sum >= wanted { Ok(()) } else { Err(format!("{sum} of {wanted}")) }
     }
 
-    /// Waits until the writers have seen the end of the node; what was acknowledged by then.
+    /// Waits until the writers have lost their connections, and returns their final counts.
     fn ended(mut self) -> Vec<usize> {
         for writer in self.writers.drain(..) {
-            writer.join().expect("a writer ends with its connection");
+            writer.join().expect("a writer should exit cleanly when its connection closes");
         }
         self.counts()
     }
@@ -143,7 +145,7 @@ impl Load {
 
 /// Writes until the connection breaks.
 fn write(api: &Path, round: usize, writer: usize, count: &AtomicUsize) {
-    let mut http = Http::connect(api).expect("the node listens");
+    let mut http = Http::connect(api).expect("the node should be listening");
     for number in 0.. {
         let (key, value) = pair(round, writer, number);
         match http.call("PUT", &key, &value) {
@@ -160,9 +162,9 @@ fn pair(round: usize, writer: usize, number: usize) -> (String, Vec<u8>) {
     (key, value)
 }
 
-/// The acknowledged keys that are not there with their values.
+/// Returns the acknowledged keys that are missing or have the wrong value.
 fn lost(api: &Path, acknowledged: &[Vec<usize>]) -> Vec<String> {
-    let mut http = Http::connect(api).expect("the node listens");
+    let mut http = Http::connect(api).expect("the node should be listening");
     wait_for("a leader", || match http.call("GET", "nothing", &[]) {
         Ok((404, _)) => Ok(()),
         Ok((status, body)) => Err(format!("{status} {}", String::from_utf8_lossy(&body))),
@@ -172,7 +174,7 @@ fn lost(api: &Path, acknowledged: &[Vec<usize>]) -> Vec<String> {
     for (round, counts) in acknowledged.iter().enumerate() {
         for (writer, count) in counts.iter().enumerate() {
             for (key, value) in (0..*count).map(|number| pair(round, writer, number)) {
-                let (status, body) = http.call("GET", &key, &[]).expect("the node answers");
+                let (status, body) = http.call("GET", &key, &[]).expect("the node should respond");
                 if (status, &body) != (200, &value) {
                     lost.push(format!("{key}: {status}"));
                 }
@@ -182,7 +184,7 @@ fn lost(api: &Path, acknowledged: &[Vec<usize>]) -> Vec<String> {
     lost
 }
 
-/// One kept-alive connection to the API.
+/// A keep-alive connection to the API.
 struct Http {
     stream: BufReader<UnixStream>,
 }
@@ -194,7 +196,7 @@ impl Http {
         Ok(Self { stream: BufReader::new(stream) })
     }
 
-    /// Status and body of the answer.
+    /// Sends a request for `key`, and returns the response's status and body.
     fn call(&mut self, method: &str, key: &str, body: &[u8]) -> io::Result<(u16, Vec<u8>)> {
         let length = body.len();
         let head = format!("{method} /v1/kv/{key} HTTP/1.1\r\nHost: x\r\nContent-Length: {length}\r\n\r\n");

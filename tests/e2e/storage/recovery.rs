@@ -6,7 +6,7 @@ use serde_json::Value;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-/// A command that needs no cluster.
+/// Runs a command that needs no cluster.
 fn offline(arguments: &[&str]) -> Output {
     Command::new(BINARY).args(arguments).env_remove("LONGSHORE_API").output().unwrap()
 }
@@ -32,14 +32,14 @@ fn worker_ids(cluster: &Cluster) -> Vec<String> {
     ids
 }
 
-/// Starts all control nodes on their data directories, and waits until the cluster is as before.
+/// Starts all control nodes, and waits until the cluster has the same workers as before and accepts writes.
 fn come_back(cluster: &mut Cluster, ids: &[String]) {
     for control in &mut cluster.controls {
         control.start(&[]);
     }
     cluster.wait_voters();
     cluster.wait_driven();
-    assert_eq!(worker_ids(cluster), ids, "the same workers come back, and no others");
+    assert_eq!(worker_ids(cluster), ids, "exactly the same workers should reconnect");
     for number in 0..3 {
         cluster.cli(number).text(&["kv", "put", "after", "written again"]);
     }
@@ -53,7 +53,7 @@ fn a_cluster_is_restored_from_a_saved_snapshot() {
     }
     let ids = worker_ids(&cluster);
     let file = cluster.dir.path().join("cluster.snap");
-    // A node that does not lead has it all, too: the read index sees to that.
+    // A follower's snapshot is also complete, because it waits for the read index.
     let follower = (wait_for("a leader", || cluster.leader_seen_by(0)) + 1) % 3;
     let kept = cluster.cli(follower).json(&["kv", "get", "keep/7"]);
     let saved = cluster.cli(follower).json(&["snapshot", "save", text(&file)]);
@@ -82,29 +82,32 @@ fn a_cluster_is_restored_from_a_saved_snapshot() {
     assert!(restored.status.success(), "{}", stderr(&restored));
     come_back(&mut cluster, &ids);
 
-    assert_eq!(cluster.cli(2).json(&["kv", "get", "keep/7"]), kept, "value and revision");
+    assert_eq!(cluster.cli(2).json(&["kv", "get", "keep/7"]), kept, "value and revision should be restored");
     let lost = cluster.cli(1).run(&["kv", "get", "lost"]);
     assert_eq!(lost.status.code(), Some(3), "{}", stderr(&lost));
     let status = cluster.cli(0).json(&["cluster", "status"]);
     assert_eq!(status["cluster_id"], saved["cluster_id"]);
 }
 
-/// The rehearsal: two of three control nodes are destroyed.
+/// A disaster recovery drill in which two of three control nodes are destroyed.
 #[test]
 fn a_lost_quorum_is_recovered() {
     let mut cluster = Cluster::start(2, Reach::All);
     for number in 0..20 {
         cluster.cli(0).text(&["kv", "put", &format!("keep/{number}"), &format!("value {number}")]);
     }
-    let (ids, before) = (worker_ids(&cluster), cluster.cli(0).json(&["cluster", "status"]));
+    let ids = worker_ids(&cluster);
+    let before = cluster.cli(0).json(&["cluster", "status"]);
     let kept = cluster.cli(0).json(&["kv", "get", "keep/7"]);
     let folder = data(&cluster, 1);
     let running = offline(&["recover", "--data", text(&folder)]);
     assert!(stderr(&running).contains("another process uses this data directory"), "{}", stderr(&running));
 
-    // A read index first, so that the one that stays has applied all of it.
+    // A linearizable read ensures that the surviving node has applied all writes.
     cluster.cli(0).text(&["kv", "get", "keep/19"]);
-    cluster.controls[1..].iter_mut().for_each(|control| control.kill());
+    for control in &mut cluster.controls[1..] {
+        control.kill();
+    }
     for list in ["node", "task"] {
         let listed = cluster.cli(0).run(&[list, "list", "--local"]);
         assert!(listed.status.success() && stderr(&listed).contains("may be old"), "{listed:?}");
@@ -116,22 +119,26 @@ fn a_lost_quorum_is_recovered() {
     assert!(told.contains("keys: 20") && told.contains("control-3"), "{told}");
     assert!(stderr(&shown).contains("--accept-lost-writes"), "{}", stderr(&shown));
     let again = offline(&["recover", "--data", text(&folder)]);
-    assert_eq!(String::from_utf8_lossy(&again.stdout), told, "looking changes nothing");
+    assert_eq!(String::from_utf8_lossy(&again.stdout), told, "a dry run should change nothing");
 
     let recovered = offline_json(&["recover", "--data", text(&folder), "--accept-lost-writes"]);
     assert!(Path::new(recovered["founded"]["kept"].as_str().unwrap()).join("log").exists(), "{recovered}");
 
-    // The two others come back with their old data, and must not outvote the recovered node.
-    cluster.controls.iter_mut().for_each(|control| control.start(&[]));
+    // The other two nodes restart with their old data, and must not outvote the recovered node.
+    for control in &mut cluster.controls {
+        control.start(&[]);
+    }
     cluster.controls[1].wait_log(&["from before the cluster was recovered", "empty its data directory"]);
     assert_eq!(cluster.cli(0).json(&["cluster", "status"])["members"].as_array().unwrap().len(), 1);
-    cluster.controls.iter_mut().for_each(|control| control.kill());
+    for control in &mut cluster.controls {
+        control.kill();
+    }
     for number in [2, 3] {
         std::fs::remove_dir_all(data(&cluster, number)).unwrap();
     }
     come_back(&mut cluster, &ids);
 
-    assert_eq!(cluster.cli(2).json(&["kv", "get", "keep/7"]), kept, "value and revision");
+    assert_eq!(cluster.cli(2).json(&["kv", "get", "keep/7"]), kept, "value and revision should be recovered");
     let after = cluster.cli(0).json(&["cluster", "status"]);
     assert_eq!(after["cluster_id"], before["cluster_id"]);
     assert_eq!(after["members"].as_array().unwrap().len(), 3, "{after}");
@@ -140,17 +147,18 @@ fn a_lost_quorum_is_recovered() {
 #[test]
 fn snapshots_are_saved_regularly() {
     let mut cluster = Cluster::prepare(0, Reach::All);
-    let (folder, config) = (cluster.dir.path().join("backup"), cluster.dir.path().join("control-1.toml"));
+    let folder = cluster.dir.path().join("backup");
+    let config = cluster.dir.path().join("control-1.toml");
     let section = format!("[snapshots]\nfolder = \"{}\"\nevery = \"100ms\"\nkeep = 2\n", folder.display());
     std::fs::write(&config, std::fs::read_to_string(&config).unwrap() + &section).unwrap();
     cluster.controls[0].start(&["--bootstrap=force"]);
-    let told = |what: &str, fits: fn(&Value) -> bool| {
+    let wait_status = |what: &str, fits: fn(&Value) -> bool| {
         wait_for(what, || {
             let saved = cluster.cli(0).try_json(&["cluster", "status"])?["saved_snapshots"].clone();
             if fits(&saved) { Ok(saved) } else { Err(saved.to_string()) }
         })
     };
-    let saved = told("a saved snapshot", |saved| saved["file"].is_string());
+    let saved = wait_status("a saved snapshot", |saved| saved["file"].is_string());
     assert!(saved["age_ms"].is_u64() && saved["failure"].is_null(), "{saved}");
     let files = || -> Vec<PathBuf> {
         let items = std::fs::read_dir(&folder).unwrap().map(|item| item.unwrap().path());
@@ -159,9 +167,9 @@ fn snapshots_are_saved_regularly() {
         files
     };
     let first = files()[0].clone();
-    wait_for("the first one to be pruned", || if first.exists() { Err(format!("{:?}", files())) } else { Ok(()) });
+    wait_for("the first snapshot to be pruned", || if first.exists() { Err(format!("{:?}", files())) } else { Ok(()) });
 
-    // The directory becomes a file: nothing can be saved, and everybody is told.
+    // Replace the directory with a file. Saving then fails, and both the status and the log report it.
     let aside = cluster.dir.path().join("aside");
     std::fs::rename(&folder, &aside).unwrap();
     wait_for("the directory to be a file", || {
@@ -170,21 +178,21 @@ fn snapshots_are_saved_regularly() {
             error.to_string()
         })
     });
-    let failed = told("the failure to be told", |saved| saved["failure"].is_string());
+    let failed = wait_status("the failure to be reported", |saved| saved["failure"].is_string());
     assert!(failed["failure"].as_str().unwrap().contains("backup"), "{failed}");
-    assert!(failed["file"].is_string(), "the last good one is still known: {failed}");
+    assert!(failed["file"].is_string(), "the last good snapshot should still be reported: {failed}");
     cluster.controls[0].wait_log(&["ERROR", "no snapshot could be saved", "backup"]);
     std::fs::remove_file(&folder).unwrap();
-    told("a success after the failure", |saved| saved["failure"].is_null());
+    wait_status("a success after the failure", |saved| saved["failure"].is_null());
     cluster.controls[0].kill();
     let last = files().pop().unwrap();
     assert_eq!(offline_json(&["snapshot", "verify", text(&last)])["cluster"], "test");
-    assert!(files().len() <= 3, "two, and one that was written when the node was killed: {:?}", files());
+    assert!(files().len() <= 3, "expected two, plus at most one being saved when the node was killed: {:?}", files());
 }
 
-/// Damage of a follower's log or snapshot is named, put aside, and mended from the peers; a lone node touches nothing.
+/// A follower with a corrupt log or snapshot logs the file, moves its data aside, and recovers from its peers.
 #[test]
-fn a_damaged_node_joins_again_from_its_peers() {
+fn corrupt_node_rejoins_from_its_peers() {
     let mut cluster = Cluster::prepare(0, Reach::All);
     for number in 1..=3 {
         let config = cluster.dir.path().join(format!("control-{number}.toml"));
@@ -196,7 +204,7 @@ fn a_damaged_node_joins_again_from_its_peers() {
         output if output.status.success() => Ok(()),
         output => Err(stderr(&output)),
     });
-    // A new group has a snapshot on every node.
+    // Recovery creates a new Raft group, in which every node has a snapshot.
     cluster.controls[0].kill();
     offline_json(&["recover", "--data", text(&data(&cluster, 1)), "--accept-lost-writes"]);
     cluster.start_controls();
@@ -220,7 +228,7 @@ fn a_damaged_node_joins_again_from_its_peers() {
         let key = format!("after/{round}");
         cluster.cli(follower).text(&["kv", "put", &key, damage]);
         assert_eq!(cluster.cli(follower).text(&["kv", "get", "keep"]).trim_end(), "this", "{damage}");
-        wait_for("the old node to be seen as gone", || match cluster.cli(0).run(&["node", "remove", &old]) {
+        wait_for("the old node to be removed", || match cluster.cli(0).run(&["node", "remove", &old]) {
             output if output.status.success() => Ok(()),
             output => Err(stderr(&output)),
         });
@@ -228,12 +236,13 @@ fn a_damaged_node_joins_again_from_its_peers() {
 }
 
 #[test]
-fn a_damaged_single_node_changes_nothing() {
+fn corrupt_single_node_exits_without_changing_its_data() {
     let mut cluster = Cluster::prepare(0, Reach::All);
     cluster.controls[0].start(&["--bootstrap=force"]);
     wait_for("a leader", || cluster.leader_seen_by(0));
     cluster.controls[0].kill();
-    let (folder, file) = (data(&cluster, 1), first_segment(&data(&cluster, 1)));
+    let folder = data(&cluster, 1);
+    let file = first_segment(&folder);
     spoil(&file, true);
     let before = std::fs::read(&file).unwrap();
     let output = cluster.controls[0].command(&["run"]);
@@ -246,22 +255,24 @@ fn a_damaged_single_node_changes_nothing() {
 
 fn first_segment(folder: &Path) -> PathBuf {
     let items = std::fs::read_dir(folder.join("log")).unwrap().map(|item| item.unwrap().path());
-    items.min().expect("a segment")
+    items.min().expect("the log should have a segment")
 }
 
 fn newest_snapshot(folder: &Path) -> PathBuf {
     let items = std::fs::read_dir(folder.join("snapshots")).unwrap().map(|item| item.unwrap().path());
-    items.max().expect("a snapshot")
+    items.max().expect("the node should have a snapshot")
 }
 
-/// Flips bits all over the file, or cuts off its second half.
+/// Flips bits throughout the file, or truncates it to half its length.
 fn spoil(file: &Path, cut: bool) {
     let mut bytes = std::fs::read(file).unwrap();
     if cut {
         bytes.truncate(bytes.len() / 2);
     } else {
-        // Past the head of the file, one byte in each 512.
-        bytes.iter_mut().skip(4096).step_by(512).for_each(|byte| *byte ^= 0x55);
+        // Leave the header intact, and corrupt one byte in every 512.
+        for byte in bytes.iter_mut().skip(4096).step_by(512) {
+            *byte ^= 0x55;
+        }
     }
     std::fs::write(file, bytes).unwrap();
 }

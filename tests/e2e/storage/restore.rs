@@ -1,4 +1,4 @@
-//! A restored cluster is behind its workers, and keeps its promises all the same.
+//! A restored cluster has older state than its workers, and must still uphold its guarantees.
 
 use crate::harness::apps;
 use crate::harness::cluster::{Cluster, Reach};
@@ -10,7 +10,7 @@ use std::path::Path;
 
 const SOLO: &str = "#!/bin/sh\necho fence=$LONGSHORE_LEASE\nwhile [ -e \"$LONGSHORE_DATA\" ]; do sleep 0.2; done\n";
 
-/// One control node and one worker, which retries quickly.
+/// Starts one control node and one worker with a short reconnect backoff.
 fn small_cluster() -> Cluster {
     let mut cluster = Cluster::prepare(0, Reach::All);
     cluster.controls[0].start(&["--bootstrap=force"]);
@@ -28,7 +28,7 @@ fn wait_json(cli: &Cli, arguments: &[&str], holds: impl Fn(&Value) -> bool) -> V
     })
 }
 
-/// Waits until the instance has one task, which runs on this worker with a fencing number above `least`. Returns that number.
+/// Waits until the instance's only task runs on `worker` with a fencing number above `previous`. Returns that number.
 fn wait_holder(cli: &Cli, instance: &str, worker: &str, least: u64) -> u64 {
     let shown = wait_json(cli, &["flow", "show", instance], |shown| {
         let tasks = &shown["tasks"];
@@ -41,7 +41,7 @@ fn wait_holder(cli: &Cli, instance: &str, worker: &str, least: u64) -> u64 {
     })
 }
 
-/// Destroys the control node's data, restores it, and starts the node. Returns what the command printed.
+/// Deletes the control node's data, restores the snapshot, and starts the node. Returns the restore command's output.
 fn restore(cluster: &mut Cluster, file: &str) -> String {
     let data = cluster.dir.path().join("control-1");
     cluster.controls[0].kill();
@@ -54,7 +54,9 @@ fn restore(cluster: &mut Cluster, file: &str) -> String {
 #[test]
 fn a_restore_locks_nobody_out_runs_nothing_twice_and_reuses_no_revision() {
     let mut cluster = small_cluster();
-    let (cli, app, file) = (cluster.cli(0), cluster.dir.path().join("solo"), cluster.dir.path().join("backup.snap"));
+    let cli = cluster.cli(0);
+    let app = cluster.dir.path().join("solo");
+    let file = cluster.dir.path().join("backup.snap");
     let file = file.to_str().unwrap();
     apps::write(&app, "solo", SOLO);
     cli.text(&["app", "deploy", app.to_str().unwrap()]);
@@ -64,7 +66,7 @@ fn a_restore_locks_nobody_out_runs_nothing_twice_and_reuses_no_revision() {
     let line = cli.text(&["token", "create", "site", "--scope", "join"]);
     let digest = cli.json(&["snapshot", "save", file])["archives"][0]["digest"].as_str().unwrap().to_owned();
 
-    // The history that will be lost.
+    // The restore will lose the following changes.
     fs::write(cluster.secrets().join("control.secret"), cli.text(&["credential", "rotate", "control"])).unwrap();
     let lost = cli.json(&["kv", "put", "lock", "lost"])["revision"].as_u64().unwrap();
     let edge = start(&cluster, &join(&cluster, line.trim(), "edge"), "edge");
@@ -100,7 +102,7 @@ fn a_restore_locks_nobody_out_runs_nothing_twice_and_reuses_no_revision() {
 }
 
 #[test]
-fn a_worker_with_its_own_secret_survives_damaged_files_and_its_removal() {
+fn a_worker_with_its_own_secret_survives_corrupt_files_and_its_removal() {
     let mut cluster = small_cluster();
     let cli = cluster.cli(0);
     cli.text(&["credential", "rotate", "worker"]);
@@ -113,7 +115,11 @@ fn a_worker_with_its_own_secret_survives_damaged_files_and_its_removal() {
     }
     cluster.workers[0].start(&[]);
     wait_json(&cli, &["node", "waiting"], |waiting| waiting[0]["id"] == id && waiting[0]["reason"] == "removed");
-    assert_eq!(cli.run(&["node", "show", "worker-1"]).status.code(), Some(3), "it is not let in unasked");
+    assert_eq!(
+        cli.run(&["node", "show", "worker-1"]).status.code(),
+        Some(3),
+        "a removed worker must wait for admission"
+    );
     cli.text(&["node", "admit", "--all"]);
     wait_state(&cluster, "worker-1", "ready");
     assert!(cli.json(&["node", "waiting"])[0].is_null());

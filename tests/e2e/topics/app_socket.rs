@@ -1,4 +1,4 @@
-//! Topics as a task sees them: permissions, fences, and a follower that outlives its worker's session.
+//! Topics as a task sees them: permissions, fencing, and a streaming read that outlives its worker's session.
 
 use crate::harness::apps::{wait_logs, write};
 use crate::harness::http::Connection;
@@ -72,7 +72,8 @@ fn refused(cli: &Cli, line: &str, reason: &str) {
 #[test]
 fn a_task_uses_its_declared_topics_under_its_fence() {
     let (mut single, _workers) = scene(("LONGSHORE_LOG", "info"));
-    let (cli, folder) = (single.cli(), single.dir.path().join("app"));
+    let cli = single.cli();
+    let folder = single.dir.path().join("app");
     let run = |line: &str| cli.text(&Vec::from_iter(line.split(' ')));
     write(&folder, "app", FOLLOWER);
     let plain = fs::read_to_string(folder.join("app.toml")).unwrap();
@@ -86,7 +87,7 @@ fn a_task_uses_its_declared_topics_under_its_fence() {
     refused(&cli, "flow start app --on partitions:missing", "no topic 'missing'");
     refused(&cli, "flow start app --on partitions:private", "does not declare");
     refused(&cli, "flow start app --on partitions:private --dry-run", "does not declare");
-    // Without a lease, whose end in the outage below would restart the follower.
+    // Start without a lease, because its expiry during the outage below would restart the task.
     let start = "flow start app --on partitions:in --when-lost wait --wait --timeout 90s";
     let started = cli.run(&Vec::from_iter(start.split(' ')));
     assert!(started.status.success() && stderr(&started).contains("topic 'missing' does not exist"), "{started:?}");
@@ -108,7 +109,7 @@ fn a_task_uses_its_declared_topics_under_its_fence() {
     wait_logs(&cli, &[name], r#""offset":1"#);
 
     single.control.kill();
-    // This waits out the worker's timeout for a session, which must not end the follower.
+    // This request lasts until the worker's timeout for a session expires, which must not close the streaming read.
     task.expect(503, "GET /v1/topics/out", &[], &Value::Null);
     single.control.start(&[]);
     wait_for("the control node", || cli.try_json(&["topic", "show", "out"]));

@@ -20,29 +20,35 @@ use std::{fs, thread};
 
 struct Chat {
     cluster: Cluster,
-    /// By worker.
+    /// The chat server of each worker, in the same order.
     servers: Vec<Server>,
-    /// The line of the third worker.
+    /// Setting this flag cuts the third worker's network link.
     cut: Arc<AtomicBool>,
     acknowledged: Vec<Message>,
 }
 
 impl Chat {
     fn start() -> Self {
-        let (mut cluster, cut) = (Cluster::prepare(2, Reach::All), Arc::default());
+        let mut cluster = Cluster::prepare(2, Reach::All);
+        let link_cut = Arc::default();
         let last = cluster.worker("worker-3", "worker.secret", "");
-        cluster.workers.push(last.with("LONGSHORE_PROXY__URL", &cable(cluster.subnet, &cut)));
-        cluster.workers[..2].iter_mut().for_each(|worker| worker.start(&[]));
+        cluster.workers.push(last.with("LONGSHORE_PROXY__URL", &cable(cluster.subnet, &link_cut)));
+        for worker in &mut cluster.workers[..2] {
+            worker.start(&[]);
+        }
         cluster.start_controls();
         wait_for("the topic", || cluster.cli(0).try_json(&["topic", "create", "chat"]));
         cluster.run_app("chat", &["--arg", &format!("host={}", cluster.subnet.host(80))]);
-        let mut chat = Self { cluster, servers: Vec::new(), cut, acknowledged: Vec::new() };
-        (0..2).for_each(|_| chat.find_next_server());
+        let mut chat = Self { cluster, servers: Vec::new(), cut: link_cut, acknowledged: Vec::new() };
+        for _ in 0..2 {
+            chat.find_next_server();
+        }
         chat
     }
 
     fn find_next_server(&mut self) {
-        let (cli, worker) = (self.cluster.cli(0), &self.cluster.workers[self.servers.len()].name);
+        let cli = self.cluster.cli(0);
+        let worker = &self.cluster.workers[self.servers.len()].name;
         let task = wait_for("a task", || {
             let tasks = cli.try_json(&["task", "list"])?;
             tasks.as_array().unwrap().iter().find(|task| task["node_name"] == *worker).cloned().ok_or(tasks.to_string())
@@ -53,7 +59,7 @@ impl Chat {
         self.servers.push(server);
     }
 
-    /// The default channel as the topic has it.
+    /// Reads the default channel's messages directly from the topic.
     fn log(&self) -> Result<Vec<Message>, String> {
         let output = self.cluster.cli(0).run(&["topic", "read", "chat", "-o", "json"]);
         let records = serde_json::Deserializer::from_slice(&output.stdout).into_iter::<Value>().map(Result::unwrap);
@@ -64,7 +70,8 @@ impl Chat {
         if output.status.success() { Ok(messages.collect()) } else { Err(format!("{output:?}")) }
     }
 
-    /// Every server comes to list exactly the topic, which has each acknowledged message once.
+    /// Asserts that every server eventually lists exactly the topic's messages, and that the topic has each acknowledged
+    /// message once. Returns the messages.
     fn assert_converges(&self) -> Vec<Message> {
         within(seconds(15), "all servers are ready", || {
             self.servers.iter().try_for_each(|it| it.get("/ready").map(drop))
@@ -74,12 +81,12 @@ impl Chat {
             let behind = self.servers.iter().find(|server| server.list("general").as_ref() != Ok(&log));
             behind.map_or(Ok(log), |server| Err(format!("{server:?} differs")))
         });
-        assert_eq!(BTreeSet::from_iter(log.iter().map(|(_, text)| text)).len(), log.len(), "a message is doubled");
-        assert_eq!(self.acknowledged.iter().find(|sent| log.binary_search(sent).is_err()), None, "it is lost");
+        assert_eq!(BTreeSet::from_iter(log.iter().map(|(_, text)| text)).len(), log.len(), "a message is duplicated");
+        assert_eq!(self.acknowledged.iter().find(|sent| log.binary_search(sent).is_err()), None, "a message was lost");
         log
     }
 
-    /// Sends through all servers during an action, and until each has acknowledged `least` messages.
+    /// Sends messages through all servers while `action` runs, and then `min_messages` more through each.
     fn under_traffic(&mut self, least: usize, action: impl FnOnce(&mut Self)) {
         let senders = self.servers.clone().into_iter().map(|server| {
             let (stop, stopped) = mpsc::sync_channel::<()>(0);
@@ -106,8 +113,8 @@ impl Chat {
     fn a_new_worker_is_ready_only_with_the_whole_history(&mut self) {
         let line = |number| format!(r#"{{"key":"general","value":{{"name":"","text":"old {number}"}}}}"#) + "\n";
         let batch: String = (0..scaled(1100, 10_000)).map(line).collect();
-        let (mut api, ndjson) =
-            (Connection::open(self.cluster.socket(0)).unwrap(), "content-type: application/x-ndjson");
+        let mut api = Connection::open(self.cluster.socket(0)).unwrap();
+        let ndjson = "content-type: application/x-ndjson";
         api.call("POST", "/v1/topics/chat/records", &[ndjson], batch.as_bytes()).unwrap().good().unwrap();
         self.cluster.workers[2].start(&[]);
         self.find_next_server();
@@ -115,7 +122,9 @@ impl Chat {
     }
 
     fn odd_input_and_channels(&self) {
-        let (sender, reader, channel) = (self.servers[0], self.servers[1], "a%2Fb%20%C3%BC");
+        let sender = self.servers[0];
+        let reader = self.servers[1];
+        let channel = "a%2Fb%20%C3%BC";
         for (body, status) in
             [(&b""[..], 400), (br#"{"text":""}"#, 400), (b"\"\xff\"", 400), (&vec![b'x'; 1 << 20], 413)]
         {
@@ -129,7 +138,9 @@ impl Chat {
         let change =
             |method| reader.call(method, &format!("/channels?channel={channel}"), b"").unwrap().good().unwrap();
         assert_eq!([&change("PUT")["already"], &change("PUT")["already"]], [false, true]);
-        wait_for("the channel's history", || reader.list(channel)?.contains(&sent).then_some(()).ok_or(String::new()));
+        wait_for("the channel's history", || {
+            if reader.list(channel)?.contains(&sent) { Ok(()) } else { Err(String::new()) }
+        });
         assert_eq!(reader.list(channel).unwrap()[0].1, "\u{fffd}");
         change("DELETE");
         assert_eq!(reader.list(channel), Ok(vec![]));
@@ -150,33 +161,43 @@ impl Chat {
         });
         let log = self.assert_converges();
         seen.extend(self.servers[2].live(seen.last().unwrap().0).take(log.len() - seen.len()));
-        assert!(seen == log, "the client saw a gap or a repeat");
+        assert!(seen == log, "the client saw a gap or a duplicate");
     }
 
     fn upgrade(&mut self) {
-        let (cli, copy) = (self.cluster.cli(0), self.cluster.dir.path().join("v2"));
+        let cli = self.cluster.cli(0);
+        let copy = self.cluster.dir.path().join("v2");
         assert!(Command::new("cp").args(["-r", &example("chat")]).arg(&copy).status().unwrap().success());
         fs::write(copy.join("web/chat.css"), "v2").unwrap();
         cli.text(&["app", "deploy", copy.to_str().unwrap()]);
         let mut upgrade = cli.spawn(&["flow", "upgrade", "chat", "--batch", "1", "--timeout", "180s"]);
         while upgrade.try_wait().unwrap().is_none() {
-            assert!(self.servers.iter().any(|server| server.get("/messages?limit=1").is_ok()), "all are down at once");
+            assert!(
+                self.servers.iter().any(|server| server.get("/messages?limit=1").is_ok()),
+                "all servers are down at once"
+            );
             thread::sleep(Duration::from_millis(scaled(100, 20)));
         }
         let output = upgrade.wait_with_output().unwrap();
         assert!(output.status.success(), "{output:?}");
-        self.servers.iter().for_each(|server| assert_eq!(server.call("GET", "/chat.css", b"").unwrap().body, b"v2"));
+        for server in &self.servers {
+            assert_eq!(server.call("GET", "/chat.css", b"").unwrap().body, b"v2");
+        }
     }
 
     fn without_control_nodes_reads_are_stale_and_sends_fail(&mut self) {
-        self.cluster.controls.iter_mut().for_each(|control| control.kill());
+        for control in &mut self.cluster.controls {
+            control.kill();
+        }
         for server in &self.servers {
             assert!(server.send("general", &format!("{server:?}")).unwrap_err().starts_with("503"));
             server.wait_stale();
             assert_eq!(server.get("/messages?limit=1").unwrap()["stale"], true);
             assert!(server.list("general").unwrap().contains(&self.acknowledged[0]) && server.get("/health").is_ok());
         }
-        self.cluster.controls.iter_mut().for_each(|control| control.start(&[]));
+        for control in &mut self.cluster.controls {
+            control.start(&[]);
+        }
     }
 
     fn long_faults(&mut self) {
@@ -186,16 +207,20 @@ impl Chat {
             self.cluster.controls[leader].start(&[]);
             self.cluster.wait_voters();
         }
-        self.servers.iter().for_each(|server| server.wait_ready());
+        for server in &self.servers {
+            server.wait_ready();
+        }
         self.cluster.workers[1].halt();
         self.cut.store(true, Relaxed);
-        self.servers[1..].iter().for_each(|server| server.wait_stale());
+        for server in &self.servers[1..] {
+            server.wait_stale();
+        }
         thread::sleep(seconds(30));
         self.cut.store(false, Relaxed);
-        within(seconds(10), "ready after a cut", || self.servers[2].get("/ready"));
+        within(seconds(10), "ready after a network cut", || self.servers[2].get("/ready"));
         thread::sleep(seconds(30));
         self.cluster.workers[1].signal(Signal::CONT);
-        within(seconds(10), "ready after a halt", || self.servers[1].get("/ready"));
+        within(seconds(10), "ready after a suspension", || self.servers[1].get("/ready"));
     }
 
     fn a_recreated_topic_replaces_the_copies(&mut self) {
@@ -204,7 +229,7 @@ impl Chat {
         self.cluster.cli(0).text(&["topic", "create", "chat"]);
         self.acknowledged.clear();
         self.under_traffic(1, |_| ());
-        assert_eq!(self.servers[0].live(last).next().unwrap().0, 1, "a client with an old position starts over");
+        assert_eq!(self.servers[0].live(last).next().unwrap().0, 1, "a client with an old position should start over");
     }
 }
 

@@ -21,8 +21,11 @@ impl Drop for Dev {
 fn two_pages_on_two_workers_chat_and_markup_stays_text() {
     let Some(browser) = Browser::start() else { return };
     let dir = tempfile::tempdir().unwrap();
-    let (log, data, _tasks) = (dir.path().join("log"), dir.path().join("data"), TaskReaper(dir.path().into()));
-    let (mut command, output) = (Command::new(BINARY), File::create(&log).unwrap());
+    let log = dir.path().join("log");
+    let data = dir.path().join("data");
+    let _tasks = TaskReaper(dir.path().into());
+    let mut command = Command::new(BINARY);
+    let output = File::create(&log).unwrap();
     command.args(["dev", &example("chat"), "--data"]).arg(&data).stdin(Stdio::null());
     let _dev = Dev(command.stdout(output.try_clone().unwrap()).stderr(output).spawn().unwrap());
     let [first, second] = ["worker-1", "worker-2"].map(|worker| {
@@ -41,7 +44,7 @@ fn two_pages_on_two_workers_chat_and_markup_stays_text() {
     second.type_into("#text", "hello\n");
     first.wait_texts("#messages span", &[MARKUP, "hello"]);
 
-    // The page resumes without a gap or a repeat when its server comes back.
+    // The page resumes without gaps or duplicates after its server restarts.
     let cli = Cli::on(&data.join("api-1.sock"));
     let tasks = cli.json(&["task", "list"]);
     let task = tasks.as_array().unwrap().iter().find(|task| task["node_name"] == "worker-2").unwrap();

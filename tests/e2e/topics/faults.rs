@@ -1,4 +1,5 @@
-//! Appends, and `examples/wordcount` on five workers, under kills, cuts and full disks. `just topic-faults` runs the full size.
+//! Appends records and runs `examples/wordcount` on five workers, with killed nodes, network cuts and full disks.
+//! `just topic-faults` runs the full size.
 
 use crate::harness::apps::example;
 use crate::harness::cable::cable;
@@ -24,17 +25,18 @@ const PARTITIONS: usize = 10;
 enum Fault {
     KillLeader,
     KillOwner,
-    /// With its tasks.
+    /// Kills a worker together with its tasks.
     KillWorker,
     Cut,
-    /// The leader's and a worker's.
+    /// Fills the disks of the leader and of one worker.
     FullDisks,
 }
 
 struct Rig {
     cluster: Cluster,
+    /// Setting this flag cuts the last worker's network link.
     cut: Arc<AtomicBool>,
-    /// Those of the control nodes, then that of the first worker.
+    /// The disks of the control nodes, followed by that of the first worker.
     disks: Option<Vec<SmallDisk>>,
 }
 
@@ -43,18 +45,21 @@ type Ledger = BTreeMap<(u64, u64), String>;
 
 impl Rig {
     fn start() -> Self {
-        let (mut cluster, cut) = (Cluster::prepare(4, Reach::All), Arc::default());
+        let mut cluster = Cluster::prepare(4, Reach::All);
+        let link_cut = Arc::default();
         let last = cluster.worker("worker-5", "worker.secret", "");
-        cluster.workers.push(last.with("LONGSHORE_PROXY__URL", &cable(cluster.subnet, &cut)));
+        cluster.workers.push(last.with("LONGSHORE_PROXY__URL", &cable(cluster.subnet, &link_cut)));
         let nodes = cluster.controls.iter().chain(&cluster.workers[..1]);
         let disks = nodes.map(|node| SmallDisk::at(&cluster.dir.path().join(&node.name), "256m"));
         let disks = or_skip(disks.collect::<Result<_, _>>());
         cluster.controls =
             cluster.controls.drain(..).map(|node| node.with("LONGSHORE_LIMITS__DISK_LOW_MIB", "16")).collect();
         cluster.start_controls();
-        cluster.workers.iter_mut().for_each(|worker| worker.start(&[]));
+        for worker in &mut cluster.workers {
+            worker.start(&[]);
+        }
         cluster.wait_driven();
-        let rig = Self { cluster, cut, disks };
+        let rig = Self { cluster, cut: link_cut, disks };
         rig.run(&format!("topic create lines --partitions {PARTITIONS}"));
         rig.run(&format!("topic create words --partitions {PARTITIONS} --keep consumed"));
         rig.cluster.cli(0).text(&["app", "deploy", &example("wordcount")]);
@@ -83,7 +88,7 @@ impl Rig {
         });
     }
 
-    /// The control node that the fault hits, if it hits one.
+    /// Picks the control node to target. Faults that affect only workers ignore it.
     fn victim(&self, fault: Fault) -> usize {
         wait_for("a leader and owners", || {
             let leader = self.cluster.leader_seen_by(0)?;
@@ -107,10 +112,11 @@ impl Rig {
             Fault::Cut => self.cut.store(true, Relaxed),
             Fault::FullDisks => {
                 let Some(disks) = &self.disks else { return };
-                [victim, 3].iter().for_each(|disk| disks[*disk].fill_but(0));
+                disks[victim].fill_but(0);
+                disks[3].fill_but(0);
                 wait_for("the node to notice its full disk", || {
                     let ready = call(self.cluster.socket(victim), "GET", "/readyz", b"")?;
-                    if ready.status == 503 { Ok(()) } else { Err("it is ready".into()) }
+                    if ready.status == 503 { Ok(()) } else { Err("the node is still ready".into()) }
                 });
             }
         }
@@ -121,7 +127,12 @@ impl Rig {
             Fault::KillLeader | Fault::KillOwner => self.cluster.controls[victim].start(&[]),
             Fault::KillWorker => self.cluster.workers[1].start(&[]),
             Fault::Cut => self.cut.store(false, Relaxed),
-            Fault::FullDisks => self.disks.iter().flat_map(|all| [&all[victim], &all[3]]).for_each(SmallDisk::empty),
+            Fault::FullDisks => {
+                if let Some(disks) = &self.disks {
+                    disks[victim].empty();
+                    disks[3].empty();
+                }
+            }
         }
         self.cluster.wait_voters();
     }
@@ -159,7 +170,8 @@ impl Rig {
     }
 }
 
-/// Appends a batch of random lines to one partition. It retries with the same request id at any node, until one acknowledges.
+/// Appends a batch of random lines to one partition, retrying with the same request id on random nodes until it is
+/// acknowledged.
 fn append(sockets: &[PathBuf], dice: &mut Dice, ledger: &Mutex<Ledger>) {
     let line = |_| [(); 5].map(|()| format!("w{}", dice.below(60))).join(" ");
     let lines: Vec<String> = (0..BATCH).map(line).collect();
@@ -175,16 +187,17 @@ fn append(sockets: &[PathBuf], dice: &mut Dice, ledger: &Mutex<Ledger>) {
     });
     assert!(appended["offset"].as_u64() > last, "{appended} precedes a record that was acknowledged earlier");
     for (offset, line) in (appended["offset"].as_u64().unwrap()..).zip(lines) {
-        assert_eq!(ledger.lock().unwrap().insert((partition, offset), line), None, "an offset was given out twice");
+        assert_eq!(ledger.lock().unwrap().insert((partition, offset), line), None, "an offset was assigned twice");
     }
 }
 
 #[test]
-fn no_record_is_lost_doubled_or_reordered_and_the_word_count_is_exact() {
+fn no_record_is_lost_duplicated_or_reordered_and_the_word_count_is_exact() {
     let faults = [Fault::Cut, Fault::KillWorker, Fault::KillLeader, Fault::KillOwner, Fault::FullDisks];
     let (records, rounds) = scaled((4000, 5), (100_000, 10));
     let batches = records / rounds / PRODUCERS / BATCH;
-    let (mut rig, ledger) = (Rig::start(), Mutex::default());
+    let mut rig = Rig::start();
+    let ledger = Mutex::default();
     let sockets = [0, 1, 2].map(|node| rig.cluster.socket(node));
     for (round, fault) in (0..rounds).zip(faults.into_iter().cycle()) {
         let victim = rig.victim(fault);
@@ -193,7 +206,9 @@ fn no_record_is_lost_doubled_or_reordered_and_the_word_count_is_exact() {
             // Producers wait for this thread after each batch, so they cannot finish before the fault.
             let (acknowledged, progress) = mpsc::sync_channel(PRODUCERS as usize);
             for producer in 0..PRODUCERS {
-                let (acknowledged, sockets, ledger) = (acknowledged.clone(), &sockets, &ledger);
+                let acknowledged = acknowledged.clone();
+                let sockets = &sockets;
+                let ledger = &ledger;
                 let mut dice = Dice(round * PRODUCERS + producer);
                 scope.spawn(move || {
                     for _ in 0..batches {
@@ -208,7 +223,7 @@ fn no_record_is_lost_doubled_or_reordered_and_the_word_count_is_exact() {
             progress.iter().for_each(drop);
         });
         if full() && round < 2 {
-            // The lease ends, and the others take over.
+            // The lease expires, and the other workers take over the partitions.
             rig.wait_consumers(4);
         }
         rig.heal(fault, victim);

@@ -22,7 +22,7 @@ fn pipe(node: &Single, topic: &str, input: &[u8]) -> Output {
         .stderr(Stdio::piped())
         .spawn()
         .unwrap();
-    // The command may refuse before it has read everything.
+    // The command may reject the input before it has read all of it.
     let _ = child.stdin.take().unwrap().write_all(input);
     child.wait_with_output().unwrap()
 }
@@ -78,7 +78,7 @@ fn retention_leaves_a_gap(node: &Single) {
     let gap = [json!({"gap": {"partition": 0, "from": 0, "to": 3, "reason": "retention"}})];
     wait_for("records to expire", || {
         let found = lines(cli, &["short", "--from", "0"]);
-        (found == gap).then_some(()).ok_or(format!("{found:?}"))
+        if found == gap { Ok(()) } else { Err(format!("{found:?}")) }
     });
 }
 
@@ -137,7 +137,8 @@ async fn a_follower_gets_each_record_once_across_a_kill_of_its_node() {
     let writer = client((leader + 1) % 3);
     let mut reader = client(leader).read_topic("t", RecordsQuery { follow: true, ..RecordsQuery::default() });
     assert!(reader.next_page().await.unwrap().unwrap().is_empty());
-    let (sent, mut seen): (Vec<_>, _) = ((0..30).map(|number| number.to_string()).collect(), Vec::new());
+    let sent: Vec<_> = (0..30).map(|number| number.to_string()).collect();
+    let mut seen = Vec::new();
     for (round, values) in sent.chunks(10).enumerate() {
         if round == 1 {
             cluster.controls[leader].kill();

@@ -1,4 +1,4 @@
-//! Apps in Troy, from the directory to the cluster. `cargo test --workspace` builds `longshore-flow` beside `longshore`.
+//! Packs, deploys and runs Troy apps. `cargo test --workspace` builds `longshore-flow` next to `longshore`.
 
 use crate::harness::cluster::{Cluster, Reach};
 use crate::harness::process::{BINARY, Cli, PATIENCE, stderr, wait_for};
@@ -12,7 +12,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-/// Each task connects to the test, takes `[command, value]` from there, and sends back the replies of `cluster_kv`.
+/// Each task connects to the test, reads `[command, value]` pairs, and sends back the replies of `cluster_kv`.
 const APP: &str = r#"
 define flow main
 args url, label = "none"
@@ -45,6 +45,7 @@ end;
 deploy flow main with url = "nowhere:1" end;
 "#;
 
+/// Returns whether `longshore-flow` is built, and skips the test if not.
 pub(super) fn is_built() -> bool {
     let is_built = Path::new(BINARY).with_file_name("longshore-flow").exists();
     if !is_built {
@@ -53,7 +54,7 @@ pub(super) fn is_built() -> bool {
     is_built
 }
 
-/// Packs with a library that is gone afterwards, and deploys the archive.
+/// Packs the app with a library that is deleted afterwards, and deploys the archive.
 fn deploy(cli: &Cli, release: &str) {
     let machine = tempfile::tempdir().unwrap();
     let library = format!("use std::string; const NAME = string::uppercase(\"{release}\");");
@@ -68,7 +69,7 @@ fn deploy(cli: &Cli, release: &str) {
     cli.text(&["app", "deploy", machine.path().join("ledger.tar").to_str().unwrap()]);
 }
 
-/// The connection of one task.
+/// The test's connection to one task.
 struct Task(BufReader<TcpStream>);
 
 impl Task {
@@ -87,7 +88,7 @@ impl Task {
 
     fn ask(&mut self, command: Value, value: Value) -> Value {
         self.send(command, value);
-        self.reply(PATIENCE).expect("a reply")
+        self.reply(PATIENCE).expect("the task should reply")
     }
 
     fn get(&mut self, key: &str) -> Value {
@@ -105,7 +106,9 @@ fn wait_tasks(cli: &Cli, instance: &str, states: &[&str]) {
 
 /// Kills the nodes, and then the tasks and their guards.
 fn kill_all(cluster: &mut Cluster) {
-    cluster.workers.iter_mut().chain(&mut cluster.controls).for_each(|node| node.kill());
+    for node in cluster.workers.iter_mut().chain(&mut cluster.controls) {
+        node.kill();
+    }
     let own = cluster.dir.path().to_str().unwrap();
     for process in fs::read_dir("/proc").unwrap().flatten() {
         let is_guard = fs::read_to_string(process.path().join("cmdline")).is_ok_and(|line| line.contains(own));
@@ -119,19 +122,21 @@ fn kill_all(cluster: &mut Cluster) {
 }
 
 #[test]
-fn an_app_shares_keys_and_lives_through_pause_upgrade_rollback_and_a_kill_of_everything() {
+fn an_app_shares_keys_and_survives_pause_upgrade_rollback_and_a_full_restart() {
     if !is_built() {
         return;
     }
     let mut cluster = Cluster::start(2, Reach::All);
-    let (cli, listener) = (cluster.cli(0), TcpListener::bind("127.0.0.1:0").unwrap());
+    let cli = cluster.cli(0);
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     listener.set_nonblocking(true).unwrap();
     deploy(&cli, "one");
     let url = format!("--arg=url={}", listener.local_addr().unwrap());
     assert!(stderr(&cli.run(&["flow", "start", "ledger"])).contains("url"));
     assert!(stderr(&cli.run(&["flow", "start", "ledger", &url, "--arg=colour=red"])).contains("colour"));
     cli.text(&["flow", "start", "ledger", "--name", "books", "--on", "all", &url, "--arg=label=blue"]);
-    let (mut first, mut second) = (Task::accept(&listener), Task::accept(&listener));
+    let mut first = Task::accept(&listener);
+    let mut second = Task::accept(&listener);
     wait_tasks(&cli, "books", &["running"; 2]);
 
     let written = first.ask(json!({"put": "sum"}), json!({"b": 2, "a": 1}));
@@ -157,7 +162,7 @@ fn an_app_shares_keys_and_lives_through_pause_upgrade_rollback_and_a_kill_of_eve
     assert_eq!(second.reply(PATIENCE).unwrap()["value"], written["value"]);
     wait_tasks(&cli, "books", &["running"; 2]);
 
-    // The connections are kept: a task would connect again if its one were closed.
+    // The connections must stay open, because a task would reconnect if its connection were closed.
     let new_tasks = |release: &str| {
         let mut tasks = [Task::accept(&listener), Task::accept(&listener)];
         wait_tasks(&cli, "books", &["running"; 2]);
@@ -176,7 +181,9 @@ fn an_app_shares_keys_and_lives_through_pause_upgrade_rollback_and_a_kill_of_eve
     cli.text(&["flow", "rollback", "books"]);
     let _rolled_back = new_tasks("ONE");
     kill_all(&mut cluster);
-    cluster.controls.iter_mut().chain(&mut cluster.workers).for_each(|node| node.start(&[]));
+    for node in cluster.controls.iter_mut().chain(&mut cluster.workers) {
+        node.start(&[]);
+    }
     cluster.wait_driven();
     let _restarted = new_tasks("ONE");
     cli.text(&["flow", "stop", "books", "--wait"]);
@@ -201,7 +208,7 @@ fn use_all_commands(task: &mut Task) {
     assert_eq!(task.ask(json!({"get": 7}), Value::Null)["meta"]["error"], r#"Invalid command: {"get":7}"#);
 }
 
-/// The template is `examples/thermostat`. Here it also gets an `app.toml`.
+/// Creates and runs an app from the Troy template, which is `examples/thermostat`, with an added `app.toml`.
 fn use_the_template(cli: &Cli, dir: &Path) {
     let app = dir.join("new");
     cli.text(&["app", "new", app.to_str().unwrap(), "--template", "troy"]);
@@ -221,7 +228,8 @@ fn use_the_template(cli: &Cli, dir: &Path) {
 #[test]
 fn packing_without_the_runtime_says_how_to_install_it() {
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    let (alone, app) = (dir.path().join("longshore"), concat!(env!("CARGO_MANIFEST_DIR"), "/examples/thermostat"));
+    let alone = dir.path().join("longshore");
+    let app = concat!(env!("CARGO_MANIFEST_DIR"), "/examples/thermostat");
     fs::hard_link(BINARY, &alone).unwrap();
     let packed =
         Command::new(alone).args(["app", "pack", app]).current_dir(&dir).env("PATH", dir.path()).output().unwrap();

@@ -1,4 +1,4 @@
-//! `cluster_kv` reads last known keys while the cluster is away.
+//! `cluster_kv` serves the last known values while the cluster is unreachable.
 
 use super::deployment::is_built;
 use super::scene::{deploy, script, through};
@@ -13,7 +13,8 @@ fn a_cached_read_gives_the_last_known_value_or_an_error() {
         return;
     }
     let mut single = Single::start();
-    let (cli, mut site) = (single.cli(), worker(&single, "site", &single.wss(), ""));
+    let cli = single.cli();
+    let mut site = worker(&single, "site", &single.wss(), "");
     site.start(&[]);
     works(&single, "site");
     cli.text(&["kv", "put", "apps/till/price", "7"]);

@@ -1,4 +1,4 @@
-//! A site that loses its line, its task and its power; and what the cluster shows when events are lost after all.
+//! A site loses its network link, its task and its power. Also covers what the cluster reports when events are lost.
 
 use super::deployment::is_built;
 use super::scene::{HTTP, deploy, kill_tasks, post, script, through, topic, wait_tasks, wait_values};
@@ -18,27 +18,33 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 const PASS: &str = "select event from in into out;";
-/// Events in one request.
 const STEP: u64 = 100;
-/// An event has at least so many bytes.
+/// Padding that gives each event a minimum size.
 const PADDING: u64 = 200;
 
 #[test]
-fn acknowledged_events_outlast_an_outage_a_kill_a_power_cut_and_an_upgrade() {
-    let Some(disk) = is_built().then(Disk::new).and_then(or_skip) else { return };
-    // Declared before the worker, so that it is unmounted after the worker's end.
+fn acknowledged_events_survive_an_outage_a_kill_a_power_cut_and_an_upgrade() {
+    if !is_built() {
+        return;
+    }
+    let Some(disk) = or_skip(Disk::new()) else { return };
+    // Declared before the worker, so that it is unmounted after the worker has exited.
     let after_cut;
-    let (mut single, total) = (Single::start(), scaled(5000, 100_000));
-    let (cli, address) = (single.cli(), SocketAddr::new(single.subnet.host(70), 8080));
+    let mut single = Single::start();
+    let total = scaled(5000, 100_000);
+    let cli = single.cli();
+    let address = SocketAddr::new(single.subnet.host(70), 8080);
     let mut data = disk.path().join("site");
     let mut tasks = TaskReaper(data.clone());
-    let (mut site, config) = (worker(&single, "site", &single.wss(), ""), single.dir.path().join("site.toml"));
-    let (text, usual) = (fs::read_to_string(&config).unwrap(), single.dir.path().join("site").display().to_string());
-    fs::write(&config, text.replace(&usual, data.to_str().unwrap())).unwrap();
+    let mut site = worker(&single, "site", &single.wss(), "");
+    let config = single.dir.path().join("site.toml");
+    let text = fs::read_to_string(&config).unwrap();
+    let default_dir = single.dir.path().join("site").display().to_string();
+    fs::write(&config, text.replace(&default_dir, data.to_str().unwrap())).unwrap();
     site.start(&[]);
     works(&single, "site");
     cli.text(&["topic", "create", "readings", "--partitions=4"]);
-    // It has no room for more than half of the events.
+    // The write-ahead log can hold at most half of the events.
     let size = format!(r#"{{"path": "wal", "chunk_size": {}, "max_chunks": 10}}"#, total * PADDING / 20);
     let wal = format!("define connector wal from wal with config = {size} end; create connector wal;");
     let store = through("source", &script("let $http_server = null; event"), "wal");
@@ -59,14 +65,14 @@ fn acknowledged_events_outlast_an_outage_a_kill_a_power_cut_and_an_upgrade() {
     after_cut = disk.cut();
     data = after_cut.path().join("site");
     tasks = TaskReaper(data.clone());
-    fs::write(&config, text.replace(&usual, data.to_str().unwrap())).unwrap();
+    fs::write(&config, text.replace(&default_dir, data.to_str().unwrap())).unwrap();
     site.start(&[]);
     client.send_until(total / 4);
     client.allowed.store(total * 4 / 5, Relaxed);
-    let held = wait_for("the full buffer to hold the source back", || {
+    let held = wait_for("the full buffer to block the source", || {
         let before = client.accepted.load(Relaxed);
         std::thread::sleep(Duration::from_secs(1));
-        (client.accepted.load(Relaxed) == before).then_some(before).ok_or_else(String::new)
+        if client.accepted.load(Relaxed) == before { Ok(before) } else { Err(String::new()) }
     });
     assert!(held < total * 3 / 5, "{held} events were accepted");
 
@@ -81,7 +87,7 @@ fn acknowledged_events_outlast_an_outage_a_kill_a_power_cut_and_an_upgrade() {
     drop((site, tasks));
 }
 
-/// Sends numbered events, as far as it is allowed to.
+/// Sends numbered events, up to the number in `allowed`.
 #[derive(Default)]
 struct Client {
     allowed: AtomicU64,
@@ -91,10 +97,13 @@ struct Client {
 impl Client {
     fn start(address: SocketAddr, total: u64) -> Arc<Self> {
         let client = Arc::new(Self::default());
-        let (own, padding) = (client.clone(), "x".repeat(PADDING as usize));
+        let own = client.clone();
+        let padding = "x".repeat(PADDING as usize);
         std::thread::spawn(move || {
             for first in (0..total).step_by(STEP as usize) {
-                wait_for("the test", || (own.allowed.load(Relaxed) > first).then_some(()).ok_or_else(String::new));
+                wait_for("the test to allow more events", || {
+                    if own.allowed.load(Relaxed) > first { Ok(()) } else { Err(String::new()) }
+                });
                 post(address, (first..first + STEP).map(|number| json!({"n": number, "padding": padding})));
                 own.accepted.store(first + STEP, Relaxed);
             }
@@ -102,7 +111,7 @@ impl Client {
         client
     }
 
-    /// It goes on a little, so that the next fault can hit a request.
+    /// Waits until `goal` events are accepted. The client then sends 20 % more, so that the next fault can hit a request.
     fn send_until(&self, goal: u64) {
         self.allowed.store(goal + goal / 5, Relaxed);
         wait_for("acknowledgements", || {
@@ -113,18 +122,19 @@ impl Client {
 }
 
 #[test]
-fn a_loss_shows_in_the_task_and_fails_an_upgrade_and_keys_wait_for_the_cluster() {
+fn lost_events_are_reported_and_fail_an_upgrade_and_kv_writes_are_retried() {
     if !is_built() {
         return;
     }
     let mut single = Single::start();
-    let (cli, mut site) = (single.cli(), worker(&single, "site", &single.wss(), ""));
+    let cli = single.cli();
+    let mut site = worker(&single, "site", &single.wss(), "");
     site.start(&[]);
     works(&single, "site");
     let beat =
         r#"define connector beat from metronome with config = {"interval": 50000000} end; create connector beat;"#;
 
-    // This codec takes only lists.
+    // The CSV codec accepts only lists, so the sink drops every event.
     let sinks = r#"define connector sink from stdio with codec = "csv" end; create connector sink;
                    define connector exit from exit; create connector exit;"#;
     let three = through("beat", "select event from in where event.id < 3 into out;", "sink");
@@ -148,7 +158,7 @@ fn a_loss_shows_in_the_task_and_fails_an_upgrade_and_keys_wait_for_the_cluster()
     let keys = "define connector keys from cluster_kv; create connector keys;";
     let address = SocketAddr::new(single.subnet.host(70), 8080);
     let put = through("source", &script(r#"let $kv = {"put": "k"}; event"#), "keys");
-    // The answer comes at once, so nobody would send the event again.
+    // The source responds immediately, so the client would not resend the event.
     let accept = through("source", &script(r#"let $http_server.response = {"status": 202}; null"#), "source");
     deploy(&cli, "keys", &[HTTP, keys, &put, &accept], "");
     cli.text(&["flow", "start", "keys", &format!("--arg=url={address}"), "--wait"]);

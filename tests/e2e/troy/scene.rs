@@ -1,4 +1,4 @@
-//! What the tests of delivery share: small apps, a client that repeats until it is acknowledged, and faults.
+//! Helpers for the delivery tests: small apps, a client that retries until it is acknowledged, and fault injection.
 
 use crate::harness::process::{Cli, PATIENCE, wait_for};
 use rustix::process::{Pid, Signal, kill_process};
@@ -8,18 +8,19 @@ use std::io::{Write, read_to_string};
 use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
 
-/// Takes JSON lines at the flow's argument `url`, and answers 202 when its sinks have them.
+/// A source that accepts JSON lines at the flow's `url` argument, and responds with 202 once its sinks have them.
 pub(super) const HTTP: &str = r#"
   define connector source from http_server args url
   with codec = "json", preprocessors = ["separate"], config = {"url": args.url} end;
   create connector source with url = args.url end;"#;
 
-/// A connector that has the name of its topic.
+/// Returns the Troy source of a `cluster_topic` connector that is named after its topic.
 pub(super) fn topic(name: &str) -> String {
     let settings = format!(r#"codec = "json", config = {{"topic": "{name}"}}"#);
     format!("define connector {name} from cluster_topic with {settings} end; create connector {name};")
 }
 
+/// Returns the Troy source of a pipeline that runs `statements` between the connectors `from` and `to`.
 pub(super) fn through(from: &str, statements: &str, to: &str) -> String {
     format!(
         "define pipeline to_{to} pipeline {statements} end; create pipeline to_{to};
@@ -27,7 +28,7 @@ pub(super) fn through(from: &str, statements: &str, to: &str) -> String {
     )
 }
 
-/// The statements of a pipeline with one script.
+/// Returns the statements of a pipeline that runs one script.
 pub(super) fn script(body: &str) -> String {
     format!(
         "define script s script {body} end; create script s; select event from in into s; select event from s into out;"
@@ -43,7 +44,7 @@ pub(super) fn deploy(cli: &Cli, app: &str, statements: &[&str], settings: &str) 
     cli.text(&["app", "deploy", folder.path().to_str().unwrap()]);
 }
 
-/// Sends events until they are acknowledged.
+/// Posts events, retrying until they are acknowledged.
 pub(super) fn post(address: SocketAddr, events: impl Iterator<Item = Value>) {
     let body: String = events.map(|event| format!("{event}\n")).collect();
     let request = format!("POST / HTTP/1.1\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{body}", body.len());
@@ -60,7 +61,7 @@ pub(super) fn post(address: SocketAddr, events: impl Iterator<Item = Value>) {
     });
 }
 
-/// The values in a topic, once they are as wanted.
+/// Waits until the values in a topic satisfy `predicate`, and returns them.
 pub(super) fn wait_values(cli: &Cli, topic: &str, wanted: impl Fn(&[Value]) -> bool) -> Vec<Value> {
     wait_for(&format!("the records of {topic}"), || {
         let text = cli.text(&["topic", "read", topic]);
@@ -73,7 +74,7 @@ pub(super) fn wait_values(cli: &Cli, topic: &str, wanted: impl Fn(&[Value]) -> b
     })
 }
 
-/// The tasks of an instance, once they are as wanted.
+/// Waits until the tasks of an instance satisfy `predicate`, and returns them.
 pub(super) fn wait_tasks(cli: &Cli, instance: &str, wanted: impl Fn(&[Value]) -> bool) -> Vec<Value> {
     wait_for(&format!("the tasks of {instance}"), || {
         let shown = cli.try_json(&["flow", "show", instance])?;

@@ -14,7 +14,8 @@ fn a_variable_sets_the_argument_of_its_name() {
         return;
     }
     let single = Single::start();
-    let (cli, address) = (single.cli(), SocketAddr::new(single.subnet.host(70), 8080));
+    let cli = single.cli();
+    let address = SocketAddr::new(single.subnet.host(70), 8080);
     let mut site = worker(&single, "site", &single.wss(), "");
     site.start(&[]);
     works(&single, "site");

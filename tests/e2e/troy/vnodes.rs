@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
-/// Of each source. A request has the next event of each.
+/// Each request of a source carries the next event for each of its keys.
 const KEYS: u64 = 100;
 /// The state remembers the first partition that this copy of the pipeline has seen.
 const PROCESS: &str = r#"
@@ -40,7 +40,8 @@ fn every_accepted_event_is_processed_in_order_while_vnodes_move() {
     sources.iter().for_each(Source::wait_more);
     cluster.workers[3].kill();
     kill_tasks(&cluster.dir.path().join("worker-4"));
-    // The records for its vnodes wait in the topic. Only the full run waits out its lease, after which they move.
+    // Records for the killed worker's vnodes stay in the topic. Only the full run waits for the lease to expire and the
+    // vnodes to move.
     sources[..3].iter().for_each(Source::wait_more);
     if full() {
         wait_shares(&cli, "process", &[21, 21, 22]);
@@ -93,15 +94,18 @@ impl Source {
 
     fn wait_more(&self) {
         let goal = self.accepted.load(Relaxed) + scaled(2, 20);
-        wait_for("a source to go on", || (self.accepted.load(Relaxed) >= goal).then_some(()).ok_or_else(String::new));
+        wait_for("a source to make progress", || {
+            if self.accepted.load(Relaxed) >= goal { Ok(()) } else { Err(String::new()) }
+        });
     }
 }
 
-/// Counts the different events. None may come before its predecessor.
+/// Counts the distinct events, and asserts that none was first delivered before its predecessor.
 fn first_deliveries(done: &[Value]) -> u64 {
     let mut next = BTreeMap::new();
     for event in done {
-        let (next, number) = (next.entry(event["key"].as_str()).or_insert(0), event["n"].as_u64().unwrap());
+        let next = next.entry(event["key"].as_str()).or_insert(0);
+        let number = event["n"].as_u64().unwrap();
         assert!(number <= *next, "{event} came before number {next}");
         *next += u64::from(number == *next);
     }
@@ -110,10 +114,13 @@ fn first_deliveries(done: &[Value]) -> u64 {
 
 fn count_by(events: &[Value], field: &str) -> Vec<usize> {
     let mut counts = BTreeMap::new();
-    events.iter().for_each(|event| *counts.entry(event[field].to_string()).or_default() += 1);
+    for event in events {
+        *counts.entry(event[field].to_string()).or_default() += 1;
+    }
     counts.into_values().collect()
 }
 
+/// Waits until the running tasks hold these numbers of partitions, in ascending order.
 fn wait_shares(cli: &Cli, instance: &str, wanted: &[usize]) -> Vec<Value> {
     wait_tasks(cli, instance, |tasks| {
         let running = tasks.iter().filter(|task| task["state"] == "running");

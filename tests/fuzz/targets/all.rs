@@ -1,4 +1,5 @@
-//! Everything that reads bytes of a peer that is not authenticated, and selectors. Called by the fuzzer (`crates/fuzz/`) and by the test.
+//! Fuzz targets for all code that parses input from unauthenticated peers, and for selectors. Both the fuzzer
+//! (`crates/fuzz/`) and the corpus test call them.
 
 pub(crate) mod client;
 pub(crate) mod common;
@@ -13,10 +14,9 @@ pub(crate) mod session;
 pub(crate) mod uri;
 pub(crate) mod websocket;
 
-/// A target: its name, which is that of its corpus, and what it does with an input.
+/// A target's name, which is also the name of its corpus, and its entry point.
 pub(crate) type Target = (&'static str, fn(&[u8]));
 
-/// All of them.
 pub(crate) const ALL: &[Target] = &[
     ("client", client::run),
     ("dns", dns::run),

@@ -1,4 +1,4 @@
-//! The client's side of the handshake, with the messages of a server without the verifier.
+//! Fuzzes the client side of the handshake with messages from a server that lacks the verifier.
 
 use super::common::{drive, fed, with_cluster};
 use std::pin::pin;

@@ -1,4 +1,4 @@
-//! Shared by the targets: a cluster of two nodes, and a way to run a conversation that never waits.
+//! Helpers for the targets: a cluster of two nodes, and a way to run a future without blocking.
 
 use longshore_transport::{
     AuthenticatedLink, HandshakeError, Identity, Keyring, Link, Secret, client_handshake, make_verifier, memory_pair,
@@ -11,7 +11,7 @@ use std::task::{Context, Poll, Waker};
 use tokio::io::AsyncWriteExt as _;
 use tokio::runtime::Runtime;
 
-/// A worker and a control node that know each other, and their runtime.
+/// A worker and a control node that share a credential, and their runtime.
 pub(crate) struct Cluster {
     pub(crate) runtime: Runtime,
     control: Identity,
@@ -27,18 +27,19 @@ thread_local! {
 /// Runs `visit` with this thread's cluster.
 pub(crate) fn with_cluster<T>(visit: impl FnOnce(&Cluster) -> T) -> T {
     CLUSTER.with(|cluster| {
-        // The worker keeps the keys that it has derived last. Earlier inputs may have replaced them, and nothing here can wait
-        // for a derivation.
+        // The keyring caches only the most recently derived keys. Earlier inputs may have evicted them, and the targets
+        // cannot wait for a derivation, so derive them here.
         assert!(cluster.runtime.block_on(cluster.keyring.fits(&cluster.verifier)));
-        let _inside = cluster.runtime.enter();
+        let _runtime_guard = cluster.runtime.enter();
         visit(cluster)
     })
 }
 
 impl Cluster {
     fn new() -> Self {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
-        let secret = Secret::from_bytes(b"a secret for the fuzzer only").expect("long enough");
+        let runtime =
+            tokio::runtime::Builder::new_current_thread().enable_all().build().expect("the runtime should build");
+        let secret = Secret::from_bytes(b"a secret for the fuzzer only").expect("the secret is long enough");
         let identity = |number, role| Identity::new(NodeId::from_u128(number), role, "prod", "1.2.3");
         Self {
             runtime,
@@ -54,12 +55,12 @@ impl Cluster {
     }
 
     pub(crate) async fn serve(&self, link: Link) -> Result<AuthenticatedLink, HandshakeError> {
-        let find = |name: &str| (name == "worker").then(|| self.verifier.clone());
+        let find = |name: &str| if name == "worker" { Some(self.verifier.clone()) } else { None };
         server_handshake(link, &self.control, &find).await
     }
 }
 
-/// A link from which exactly these bytes can be read.
+/// Returns a link that yields `data` (at most 60 KiB) and then EOF, together with its other end.
 pub(crate) fn fed(cluster: &Cluster, data: &[u8]) -> (Link, Link) {
     let (link, mut other) = memory_pair();
     cluster.runtime.block_on(async {
@@ -70,7 +71,7 @@ pub(crate) fn fed(cluster: &Cluster, data: &[u8]) -> (Link, Link) {
     (link, other)
 }
 
-/// Polls until the future is ready, or waits for a timer or for bytes that never come.
+/// Polls the future a few times. Returns `None` if it is still waiting for a timer or for bytes that never arrive.
 pub(crate) fn drive<T>(mut future: Pin<&mut impl Future<Output = T>>) -> Option<T> {
     let mut context = Context::from_waker(Waker::noop());
     for _ in 0..16 {

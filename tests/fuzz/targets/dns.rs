@@ -1,4 +1,5 @@
-//! DNS answers to endpoints: whatever a zone says, the list is bounded, and plaintext is used only where a record names it.
+//! Fuzzes discovery with DNS responses. For any zone, the endpoint list is bounded, and plaintext is used only if a
+//! record asks for it.
 
 use super::common::with_cluster;
 use longshore_discovery::rr::rdata::{NAPTR, SRV};
@@ -8,10 +9,10 @@ use longshore_wire::ClusterUri;
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::sync::{Arc, Mutex};
 
-/// Answers out of the fuzzer's bytes, one after the other.
+/// A resolver that builds its responses from the fuzzer's bytes.
 struct Zone {
     bytes: Mutex<std::vec::IntoIter<u8>>,
-    /// Whether a NAPTR record has named plaintext.
+    /// Whether any NAPTR record has offered a plaintext transport.
     plain: Mutex<bool>,
 }
 
@@ -20,7 +21,7 @@ const SERVICES: &[&str] = &["LSS+D2W", "lss+d2t", "LS+D2W", "NK+D2T", "NKS+D2W",
 
 impl Zone {
     fn byte(&self) -> u8 {
-        self.bytes.lock().expect("no panic holds it").next().unwrap_or(0)
+        self.bytes.lock().expect("the lock is not poisoned").next().unwrap_or(0)
     }
 
     fn short(&self) -> u16 {
@@ -45,7 +46,8 @@ impl Zone {
                 let (order, preference) = (self.short(), self.short());
                 let (flags, services) = (self.text(&["s", "S", "a", "u", ""]), self.text(SERVICES));
                 let named = services.to_ascii_uppercase();
-                *self.plain.lock().expect("no panic holds it") |= named.starts_with("LS+") || named.starts_with("NK+");
+                *self.plain.lock().expect("the lock is not poisoned") |=
+                    named.starts_with("LS+") || named.starts_with("NK+");
                 let rule = NAPTR::new(order, preference, bytes(flags), bytes(services), Box::default(), self.name());
                 RData::NAPTR(rule)
             }
@@ -74,14 +76,14 @@ pub(crate) fn run(data: &[u8]) {
     let Some((choice, bytes)) = data.split_first() else { return };
     let uris =
         ["longshore://c.test", "longshore://c.test;transport=wss", "longshore://c.test:9", "longshore://c.test."];
-    let uri: ClusterUri = uris[usize::from(*choice) % uris.len()].parse().expect("a URI");
+    let uri: ClusterUri = uris[usize::from(*choice) % uris.len()].parse().expect("the URI is valid");
     let zone = Arc::new(Zone { bytes: Mutex::new(Vec::from(bytes).into_iter()), plain: Mutex::new(false) });
     let discovery = Discovery::with_resolver(Arc::clone(&zone) as Arc<dyn Resolve>);
     let found = with_cluster(|cluster| cluster.runtime.block_on(discovery.resolve(&uri)));
     let Ok(found) = found else { return };
-    assert!(found.endpoints.len() <= 256, "a zone can name no more");
+    assert!(found.endpoints.len() <= 256, "the number of endpoints must be bounded");
     assert_eq!(found.endpoints.len(), found.trails.len());
     let plain = found.endpoints.iter().any(|endpoint| !endpoint.transport.is_encrypted());
-    assert!(!plain || *zone.plain.lock().expect("no panic holds it"), "plaintext that no record names");
-    assert!(uri.transport.is_none() || !plain, "the URI's transport counts");
+    assert!(!plain || *zone.plain.lock().expect("the lock is not poisoned"), "no record offered plaintext");
+    assert!(uri.transport.is_none() || !plain, "the URI's transport must take precedence");
 }

@@ -1,4 +1,4 @@
-//! Single messages: those of the handshake, from anybody, and those of a session, from a peer that may have gone bad.
+//! Fuzzes the decoding of handshake messages from any peer, and of session messages from a compromised peer.
 
 use longshore_wire::frame::{Goodbye, Head, Header};
 use longshore_wire::handshake::Message;
@@ -6,11 +6,11 @@ use longshore_wire::{Failure, ask, decode, encode, worker};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// Whatever decodes can be encoded again, and means the same then.
+/// Asserts that a message that decodes is unchanged by encoding and decoding it again.
 fn round<T: DeserializeOwned + Serialize + PartialEq + std::fmt::Debug>(bytes: &[u8]) {
     if let Ok(message) = decode::<T>(bytes) {
-        let again: T = decode(&encode(&message)).expect("what we encode can be decoded");
-        // Not a number is not equal to itself, and JSON values may not hold it.
+        let again: T = decode(&encode(&message)).expect("an encoded message should decode");
+        // NaN would not equal itself, but JSON values cannot hold it.
         assert_eq!(again, message);
     }
 }

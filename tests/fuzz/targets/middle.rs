@@ -1,4 +1,4 @@
-//! A handshake between two honest nodes, and a man in the middle who changes bytes.
+//! Fuzzes a handshake between two honest nodes with a man in the middle who modifies bytes.
 
 use super::common::{Cluster, with_cluster};
 use longshore_transport::{AuthenticatedLink, Link, memory_pair};
@@ -8,10 +8,10 @@ use std::pin::{Pin, pin};
 use std::task::{Context, Poll, Waker};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// What is done to one direction: at this offset of the stream, XOR with this byte.
+/// The modifications to one direction of the stream, as pairs of offset and XOR mask.
 type Edits = Vec<(usize, u8)>;
 
-/// The handshake succeeds exactly when no message has got another meaning.
+/// The handshake must succeed if and only if no message has changed its meaning.
 pub(crate) fn run(data: &[u8]) {
     let mut edits: [Edits; 2] = Default::default();
     for edit in data.chunks_exact(3).take(16) {
@@ -21,22 +21,27 @@ pub(crate) fn run(data: &[u8]) {
     with_cluster(|cluster| {
         let mut changed = [false; 2];
         let (client, server) = meet(cluster, &edits, &mut changed);
-        let (client, server) = (client.is_some(), server.is_some());
+        let client = client.is_some();
+        let server = server.is_some();
         assert!(!changed[0] || !server, "the server accepted a changed message");
         assert!(!(changed[0] || changed[1]) || !client, "the client accepted a changed message");
         assert!(changed[0] || changed[1] || (client && server), "an honest handshake failed");
     });
 }
 
-/// Both sides' success, each with every message changed as the edits say.
+/// Runs the handshake with `edits` applied, and returns the link of each side that succeeded. Records in `changed` which
+/// directions were modified in a way that matters.
 fn meet(
     cluster: &Cluster,
     edits: &[Edits; 2],
     changed: &mut [bool; 2],
 ) -> (Option<AuthenticatedLink>, Option<AuthenticatedLink>) {
-    let ((a, mut left), (mut right, b)) = (memory_pair(), memory_pair());
-    let (mut connecting, mut serving) = (pin!(cluster.connect(a)), pin!(cluster.serve(b)));
-    let (mut client, mut server) = (None, None);
+    let (client_link, mut left) = memory_pair();
+    let (mut right, server_link) = memory_pair();
+    let mut connecting = pin!(cluster.connect(client_link));
+    let mut serving = pin!(cluster.serve(server_link));
+    let mut client = None;
+    let mut server = None;
     let mut offsets = [0; 2];
     let mut context = Context::from_waker(Waker::noop());
     for _ in 0..16 {
@@ -56,8 +61,8 @@ fn poll<T>(done: &mut Option<T>, future: Pin<&mut impl Future<Output = T>>, cont
     }
 }
 
-/// Hands on the message that is there, changed as the edits say. Whether that matters: the first message of a direction is
-/// signed byte by byte; a second one carries nothing but a proof, which may be written in more than one way.
+/// Forwards the pending message with `edits` applied, and returns whether the modification matters. The first message in
+/// each direction is signed byte for byte. The second carries only a proof, which has several valid encodings.
 fn pass(from: &mut Link, to: &mut Link, edits: &Edits, offset: &mut usize) -> bool {
     let mut context = Context::from_waker(Waker::noop());
     let mut space = [0; 8192];
@@ -76,7 +81,7 @@ fn pass(from: &mut Link, to: &mut Link, edits: &Edits, offset: &mut usize) -> bo
     changed
 }
 
-/// Whether two messages, each behind its length, are one message written in two ways.
+/// Returns whether two length-prefixed messages are encodings of the same message.
 fn mean_the_same(one: &[u8], other: &[u8]) -> bool {
     let read = |bytes: &[u8]| {
         let (length, body) = bytes.split_at_checked(4)?;

@@ -1,4 +1,4 @@
-//! A proxy's answers: HTTP CONNECT and SOCKS5, from whatever stands at the proxy's address.
+//! Fuzzes the parsing of HTTP CONNECT and SOCKS5 responses from an untrusted proxy.
 
 use super::common::{drive, fed, with_cluster};
 use longshore_transport::Proxy;
@@ -7,12 +7,12 @@ use longshore_wire::{Endpoint, Transport};
 use std::pin::pin;
 use tokio::io::AsyncReadExt as _;
 
-/// The first byte chooses the kind of proxy, and whether there is a login. What is left belongs to the peer.
+/// The first byte chooses the kind of proxy and whether to log in. Bytes after the proxy's response belong to the peer.
 pub(crate) fn run(data: &[u8]) {
     let Some((choice, bytes)) = data.split_first() else { return };
     let scheme = ["http", "socks5", "socks5h"][usize::from(*choice) % 3];
     let login = if choice & 0x80 != 0 { "user:password@" } else { "" };
-    let proxy = Proxy::new(&format!("{scheme}://{login}proxy.test"), "").expect("a proxy URL");
+    let proxy = Proxy::new(&format!("{scheme}://{login}proxy.test"), "").expect("the proxy URL is valid");
     let endpoint = Endpoint {
         transport: Transport::Wss,
         address: ([10, 0, 0, 1], 443).into(),
@@ -26,7 +26,7 @@ pub(crate) fn run(data: &[u8]) {
             let Ok(mut opened) = ask_proxy(&proxy, &endpoint, link.io).await else { return };
             let mut rest = Vec::new();
             let _ = opened.io.read_to_end(&mut rest).await;
-            assert!(bytes.ends_with(&rest), "the peer's bytes are handed on as they are");
+            assert!(bytes.ends_with(&rest), "the peer's bytes must be passed through unchanged");
         }));
     });
 }

@@ -1,8 +1,8 @@
-//! Selectors: typed by operators, and parsed again by apply on every control node.
+//! Fuzzes selectors, which operators type and every control node parses again during apply.
 
 use longshore_state::Selector;
 
-/// The stored form of a selector means what was typed.
+/// The stored form of a selector must mean the same as the typed one.
 pub(crate) fn run(data: &[u8]) {
     let text = String::from_utf8_lossy(data);
     // An older release may have stored any text.

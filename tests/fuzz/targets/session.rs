@@ -1,4 +1,4 @@
-//! The reader of a session, fed with the bytes of an authenticated peer that has gone bad.
+//! Fuzzes a session's reader with bytes from an authenticated but compromised peer.
 
 use super::common::{fed, with_cluster};
 use bytes::Bytes;
@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::task::JoinSet;
 
-/// Answers everything: requests at once or from a task, streams with the body of their opening.
+/// Echoes a request inline or from a task, or drops it, depending on its length. Echoes each stream's opening body.
 #[derive(Default)]
 struct Answers(Mutex<JoinSet<()>>);
 
@@ -32,7 +32,7 @@ impl Service for Answers {
     }
 }
 
-/// The first byte chooses which side was the client of the handshake. Whatever follows, the session ends in order.
+/// The first byte chooses which side was the handshake's client. The session must close cleanly on any input.
 pub(crate) fn run(data: &[u8]) {
     let Some((client, bytes)) = data.split_first() else { return };
     with_cluster(|cluster| {

@@ -1,4 +1,4 @@
-//! A WebSocket's opening and its messages: the acceptor's side from anybody, the dialler's from whatever answers.
+//! Fuzzes the WebSocket handshake and frames, on both the accepting and the dialing side.
 
 use super::common::{drive, fed, with_cluster};
 use longshore_transport::fuzzing::{accept_websocket, open_websocket};
@@ -6,7 +6,7 @@ use longshore_wire::{Endpoint, Transport};
 use std::pin::pin;
 use tokio::io::AsyncReadExt as _;
 
-/// The first byte chooses the side. Whatever opens is read to its end.
+/// The first byte chooses the side. A connection that opens is read to its end.
 pub(crate) fn run(data: &[u8]) {
     let Some((side, bytes)) = data.split_first() else { return };
     with_cluster(|cluster| {
@@ -26,7 +26,7 @@ pub(crate) fn run(data: &[u8]) {
             let Ok(mut opened) = opened else { return };
             let mut content = Vec::new();
             let _ = opened.io.read_to_end(&mut content).await;
-            assert!(content.len() <= bytes.len(), "no byte comes out that did not go in");
+            assert!(content.len() <= bytes.len(), "the output must not be longer than the input");
         }));
     });
 }

@@ -7,7 +7,7 @@ use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Instant;
 
-/// A sequence number and a text.
+/// A message's sequence number and text.
 pub(super) type Message = (u64, String);
 
 #[derive(Debug, Clone, Copy)]
@@ -32,7 +32,7 @@ impl Server {
         Ok((sent["seq"].as_u64().unwrap(), text.to_owned()))
     }
 
-    /// All pages of a channel.
+    /// Lists all messages of a channel, across all pages.
     pub(super) fn list(self, channel: &str) -> Result<Vec<Message>, String> {
         let mut all: Vec<Message> = Vec::new();
         loop {
@@ -45,9 +45,10 @@ impl Server {
         }
     }
 
-    /// Follows the default channel after a sequence number.
+    /// Streams the default channel's messages after sequence number `after`.
     pub(super) fn live(self, after: u64) -> impl Iterator<Item = Message> {
-        let (mut stream, start) = (TcpStream::connect(self.0).unwrap(), Instant::now());
+        let mut stream = TcpStream::connect(self.0).unwrap();
+        let start = Instant::now();
         stream.set_read_timeout(Some(PATIENCE)).unwrap();
         write!(stream, "GET /live HTTP/1.0\r\nLast-Event-ID: {after}\r\n\r\n").unwrap();
         let lines =
