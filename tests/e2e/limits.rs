@@ -107,7 +107,8 @@ impl Target {
         format!("{line} HTTP/1.1\r\nhost: x\r\nauthorization: Bearer {token}\r\ncontent-length: {length}\r\n\r\n")
     }
 
-    /// Stalls `count` connections after they send `bytes`. Asserts that honest writes continue and memory stays bounded.
+    /// Stalls `count` connections after they send `bytes`. Asserts that honest writes continue and memory
+    /// stays bounded.
     fn withstands(&self, what: &str, many: usize, bytes: impl Into<Arc<[u8]>>) {
         self.withstands_while(what, many, bytes, || ());
     }

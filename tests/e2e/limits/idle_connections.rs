@@ -19,7 +19,8 @@ const ADDRESSES: u8 = 20;
 const MAY_GROW: u64 = 100 * 1024;
 /// A silent connection is closed after 5 s. The rest is slack for a busy machine.
 const CLOSED_BY: Duration = Duration::from_secs(20);
-/// A worker that had to queue behind the flood, where each connection holds a permit for 5 s, would need almost a minute.
+/// A worker that had to queue behind the flood, where each connection holds a permit for 5 s, would need
+/// almost a minute.
 const HONEST_WITHIN: Duration = Duration::from_secs(25);
 
 /// Counts the node's open file descriptors. A count on the client side would be too high, because a client also

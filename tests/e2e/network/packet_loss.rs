@@ -13,8 +13,8 @@ const WORKER: u8 = 2;
 /// Three default ping intervals, plus slack for a busy machine.
 const NOTICED_WITHIN: Duration = Duration::from_secs(18);
 
-/// Silently drops packets in both directions, then in each direction alone. Both sides must detect the loss within three
-/// pings, the worker must reconnect once packets pass again, and its task must keep running.
+/// Silently drops packets in both directions, then in each direction alone. Both sides must detect the loss within
+/// three pings, the worker must reconnect once packets pass again, and its task must keep running.
 fn silence(transport: &str) {
     let Some(shore) = Shore::start(transport) else { return };
     shore.greet();

@@ -31,7 +31,8 @@ impl Fixture {
         self.dir.path().join(name)
     }
 
-    /// Starts a node with its old configuration, on this test's addresses. The environment variables use their old names.
+    /// Starts a node with its old configuration, on this test's addresses. The environment variables use
+    /// their old names.
     fn start(&self, name: &str, data: &str) -> Process {
         let config = self.path(&format!("{name}.toml"));
         let zero = self.subnet.host(0).to_string();

@@ -103,7 +103,12 @@ fn failed_upgrade_rolls_back_and_tasks_keep_running() {
     worker.start(&[]);
     wait_upgraded(&worker);
 
-    // If the upgraded binary breaks later, the installed one takes over and keeps the machine reachable.
+    assert_falls_back_to_installed_binary(&cli, &mut worker, folder, &broken);
+}
+
+/// If the upgraded binary breaks later, the installed one takes over and keeps the machine reachable.
+/// Creating the file `broken` makes the upgraded binary exit.
+fn assert_falls_back_to_installed_binary(cli: &Cli, worker: &mut Process, folder: &Path, broken: &Path) {
     let answers = || wait_for("a response", || cli.try_json(&["request", "w1", "echo", "1"]));
     answers();
     worker.terminate();

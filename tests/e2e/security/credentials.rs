@@ -219,7 +219,8 @@ fn workers_get_new_secrets_over_their_sessions() {
     let finished = cluster.cli(2).json(&["credential", "rotate", "worker", "--finish"]);
     assert_eq!(finished["nodes_cut"], serde_json::json!([]), "{finished}");
 
-    // The workers' configured secret is now retired, so they must use the stored one. The printed secret is for new nodes.
+    // The workers' configured secret is now retired, so they must use the stored one. The printed secret is
+    // for new nodes.
     for worker in &mut cluster.workers {
         worker.kill();
         worker.start(&[]);

@@ -378,7 +378,8 @@ fn attack_10_dns_cannot_downgrade_to_plaintext() {
         let text = std::fs::read_to_string(&config).unwrap();
         std::fs::write(&config, format!("{text}[dns]\nnameservers = [\"{}\"]\n", dns.address())).unwrap();
         worker.start(&[]);
-        // WSS finds the control node on its default port, and TLS finds no listener. Neither uses the plaintext records.
+        // WSS finds the control node on its default port, and TLS finds no listener. Neither uses the
+        // plaintext records.
         if uri.ends_with("wss") {
             worker.wait_log(&["connected to a control node", "carrier=wss"]);
         } else {

@@ -38,7 +38,8 @@ fn node_that_detects_corruption_at_runtime_rejoins() {
     }
     let leader_now = wait_for("a leader", || cluster.leader_seen_by(other));
     assert_eq!(leader_now, leader, "the leader should not have changed");
-    // The leader may already have read the first value for its next message to the lagging node, so corrupt a later one.
+    // The leader may already have read the first value for its next message to the lagging node, so corrupt a
+    // later one.
     let segment = spoil(&folder, b"rot/3");
 
     // The leader reads its log from disk when the lagging node catches up.

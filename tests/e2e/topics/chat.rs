@@ -70,8 +70,8 @@ impl Chat {
         if output.status.success() { Ok(messages.collect()) } else { Err(format!("{output:?}")) }
     }
 
-    /// Asserts that every server eventually lists exactly the topic's messages, and that the topic has each acknowledged
-    /// message once. Returns the messages.
+    /// Asserts that every server eventually lists exactly the topic's messages, and that the topic has each
+    /// acknowledged message once. Returns the messages.
     fn assert_converges(&self) -> Vec<Message> {
         within(seconds(15), "all servers are ready", || {
             self.servers.iter().try_for_each(|it| it.get("/ready").map(drop))

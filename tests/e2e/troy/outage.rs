@@ -111,7 +111,8 @@ impl Client {
         client
     }
 
-    /// Waits until `goal` events are accepted. The client then sends 20 % more, so that the next fault can hit a request.
+    /// Waits until `goal` events are accepted. The client then sends 20 % more, so that the next fault can
+    /// hit a request.
     fn send_until(&self, goal: u64) {
         self.allowed.store(goal + goal / 5, Relaxed);
         wait_for("acknowledgements", || {

@@ -29,8 +29,8 @@ pub(crate) fn run(data: &[u8]) {
     });
 }
 
-/// Runs the handshake with `edits` applied, and returns the link of each side that succeeded. Records in `changed` which
-/// directions were modified in a way that matters.
+/// Runs the handshake with `edits` applied, and returns the link of each side that succeeded. Records in `changed`
+/// which directions were modified in a way that matters.
 fn meet(
     cluster: &Cluster,
     edits: &[Edits; 2],
@@ -61,8 +61,8 @@ fn poll<T>(done: &mut Option<T>, future: Pin<&mut impl Future<Output = T>>, cont
     }
 }
 
-/// Forwards the pending message with `edits` applied, and returns whether the modification matters. The first message in
-/// each direction is signed byte for byte. The second carries only a proof, which has several valid encodings.
+/// Forwards the pending message with `edits` applied, and returns whether the modification matters. The first message
+/// in each direction is signed byte for byte. The second carries only a proof, which has several valid encodings.
 fn pass(from: &mut Link, to: &mut Link, edits: &Edits, offset: &mut usize) -> bool {
     let mut context = Context::from_waker(Waker::noop());
     let mut space = [0; 8192];

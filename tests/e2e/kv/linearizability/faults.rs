@@ -148,9 +148,9 @@ impl Nemesis<'_> {
         self.ground.net().expect("the nodes should run in network namespaces").heal();
     }
 
-    /// Sends a write through a follower that receives no packets, so the leader applies it without the follower knowing.
-    /// Another client overwrites the value, and the cached outcome is evicted. After the network heals, the follower
-    /// retries the write, which must not be applied again.
+    /// Sends a write through a follower that receives no packets, so the leader applies it without the follower
+    /// knowing. Another client overwrites the value, and the cached outcome is evicted. After the network heals, the
+    /// follower retries the write, which must not be applied again.
     fn write_through_deaf(&mut self, leader: usize, follower: usize) {
         let runtime = runtime();
         let sockets = self.ground.sockets();
@@ -178,8 +178,8 @@ impl Nemesis<'_> {
         runtime.block_on(other.act(leader, key, Wish::Get));
     }
 
-    /// Writes until all earlier outcomes are evicted, then runs transactions whose large results would exhaust the cache's
-    /// byte budget.
+    /// Writes until all earlier outcomes are evicted, then runs transactions whose large results would exhaust the
+    /// cache's byte budget.
     fn forget(&mut self, leader: usize) {
         let mut door = Door::new(&self.ground.sockets()[leader]);
         runtime().block_on(async {
