@@ -21,13 +21,14 @@ use anyhow::Context as _;
 use draft::Draft;
 use longshore_config::Config;
 use longshore_transport::{Keyring, Secret, verifier_with};
+use longshore_util::atomic_file::{self, PRIVATE_MODE};
 use longshore_wire::Role;
 use longshore_wire::credential::{JoinToken, MIN_ITERATIONS, Verifier};
 use longshore_worker::{Tickets, stored_node_id};
 use serde::Serialize;
-use std::fs::{self, DirBuilder, File, OpenOptions};
-use std::io::{self, Read as _, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::fs::{self, DirBuilder};
+use std::io::{self, Read as _};
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
 use tokio::process::Command;
@@ -232,15 +233,8 @@ files = {files}                          # directories for `longshore file`, for
 
 /// Writes a file that only its owner can read, whole or not at all.
 fn write(path: &Path, text: &str) -> anyhow::Result<()> {
-    let (unfinished, folder) = (path.with_extension("unfinished"), path.parent().unwrap_or(Path::new(".")));
-    let writing = || {
-        let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&unfinished)?;
-        file.write_all(text.as_bytes())?;
-        file.sync_all()?;
-        fs::rename(&unfinished, path)?;
-        File::open(folder)?.sync_all()
-    };
-    writing().with_context(|| format!("cannot write {}", path.display()))
+    atomic_file::replace(path, &path.with_extension("unfinished"), PRIVATE_MODE, text.as_bytes())
+        .with_context(|| format!("cannot write {}", path.display()))
 }
 
 /// Whether systemd runs here and has the service, which reads its configuration from this directory.

@@ -5,6 +5,7 @@
 
 use anyhow::Context as _;
 use longshore_archive::UNFINISHED;
+use longshore_util::atomic_file::parent_dir;
 use std::fs::{self, File, Metadata, Permissions};
 use std::io::{self, ErrorKind, Seek as _, Write as _};
 use std::os::fd::AsFd as _;
@@ -34,7 +35,7 @@ impl OutputFile {
     pub(crate) fn create(name: &Path) -> anyhow::Result<Self> {
         let destination = Destination::of(name).with_context(|| format!("cannot write {}", name.display()))?;
         let folder = match &destination {
-            Destination::File(path, _) => parent(path).to_owned(),
+            Destination::File(path, _) => parent_dir(path).to_owned(),
             Destination::Stream | Destination::Stdout => std::env::temp_dir(),
         };
         let temporary = tempfile::Builder::new().prefix(UNFINISHED).tempfile_in(&folder);
@@ -98,7 +99,7 @@ impl OutputFile {
                 file.sync_all()?;
                 self.temporary.persist(&path)?;
                 // A directory without read permission cannot be synced.
-                File::open(parent(&path)).map_or(Ok(()), |folder| folder.sync_all())
+                File::open(parent_dir(&path)).map_or(Ok(()), |folder| folder.sync_all())
             }
         }
     }
@@ -117,7 +118,7 @@ impl Destination {
         let mut path = name.to_owned();
         for _ in 0..MAX_LINKS {
             let Ok(target) = fs::read_link(&path) else { break };
-            let folder = parent(&path).canonicalize()?;
+            let folder = parent_dir(&path).canonicalize()?;
             if folder.starts_with("/proc") {
                 return Ok(Self::Stream);
             }
@@ -130,10 +131,6 @@ impl Destination {
 fn is_stdout(file: &Metadata) -> bool {
     let stdout = io::stdout().as_fd().try_clone_to_owned().and_then(|copy| File::from(copy).metadata());
     stdout.is_ok_and(|stdout| (stdout.dev(), stdout.ino()) == (file.dev(), file.ino()))
-}
-
-fn parent(path: &Path) -> &Path {
-    path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or_else(|| Path::new("."))
 }
 
 #[cfg(test)]

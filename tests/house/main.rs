@@ -25,6 +25,7 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
             "longshore-storage",
             "longshore-transport",
             "longshore-upgrade",
+            "longshore-util",
             "longshore-wire",
             "longshore-worker",
         ],
@@ -42,11 +43,12 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
             "longshore-storage",
             "longshore-transport",
             "longshore-upgrade",
+            "longshore-util",
             "longshore-wire",
         ],
     ),
     ("longshore-migrate", &["longshore-state", "longshore-storage", "longshore-wire"]),
-    ("longshore-storage", &["longshore-state", "longshore-wire"]),
+    ("longshore-storage", &["longshore-state", "longshore-util", "longshore-wire"]),
     (
         "longshore-worker",
         &[
@@ -56,12 +58,13 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
             "longshore-http",
             "longshore-transport",
             "longshore-upgrade",
+            "longshore-util",
             "longshore-wire",
         ],
     ),
     // Public: users depend on it without the server.
     ("longshore-api", &[]),
-    ("longshore-archive", &["longshore-input", "longshore-wire"]),
+    ("longshore-archive", &["longshore-input", "longshore-util", "longshore-wire"]),
     // Not shipped: it uses the built program from outside.
     ("longshore-bench", &["longshore-api", "longshore-input", "longshore-transport", "longshore-wire"]),
     ("longshore-config", &["longshore-input", "longshore-wire"]),
@@ -69,15 +72,17 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     // Holds no code.
     ("longshore-features", &["longshore-transport"]),
     // A program of its own, which talks to the worker like any task. No crate imports it.
-    ("longshore-flow", &["longshore-input"]),
+    ("longshore-flow", &["longshore-input", "longshore-util"]),
     ("longshore-http", &["longshore-api", "longshore-input", "longshore-transport", "longshore-wire"]),
     // A leaf, so that both programs parse input alike.
     ("longshore-input", &[]),
     ("longshore-state", &["longshore-wire"]),
     // Only tests import it.
     ("longshore-testkit", &[]),
-    ("longshore-transport", &["longshore-input", "longshore-wire"]),
-    ("longshore-upgrade", &["longshore-wire"]),
+    ("longshore-transport", &["longshore-input", "longshore-util", "longshore-wire"]),
+    ("longshore-upgrade", &["longshore-util", "longshore-wire"]),
+    // A leaf. Its lib.rs says what may be added.
+    ("longshore-util", &[]),
     ("longshore-wire", &[]),
 ];
 

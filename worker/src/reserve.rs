@@ -4,10 +4,11 @@
 //! spare, padded with blanks, and becomes a spare again when it is replaced. Guards share the directory: a rename claims a spare.
 //! All functions block.
 
+use longshore_util::atomic_file::{self, PRIVATE_MODE};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, OpenOptions};
 use std::io::{self, ErrorKind, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use ulid::Ulid;
 
@@ -27,7 +28,7 @@ pub(crate) fn fill(root: &Path, tasks: usize) -> io::Result<()> {
     let (pool, new) = (root.join(FOLDER), root.join("reserve.new"));
     fs::DirBuilder::new().recursive(true).mode(0o700).create(&pool)?;
     for _ in fs::read_dir(&pool)?.count()..BASE + PER_TASK * tasks {
-        create(&new)?.write_all(&[b' '; SPARE])?;
+        atomic_file::create(&new, PRIVATE_MODE)?.write_all(&[b' '; SPARE])?;
         fs::rename(&new, pool.join(Ulid::generate().to_string()))?;
     }
     Ok(())
@@ -46,14 +47,14 @@ pub(crate) fn with_room<T>(path: &Path, mut work: impl FnMut() -> io::Result<T>)
 
 /// Replaces a file atomically and durably.
 pub(crate) fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
-    let (folder, new) = (path.parent().ok_or(ErrorKind::InvalidInput)?, path.with_extension("new"));
-    let write = |mut file: File, content: &[u8]| file.write_all(content).and_then(|()| file.sync_all());
+    let new = path.with_extension("new");
     let fits = content.len() <= SPARE && is_json(path);
-    let attempt = || match create(&new).and_then(|file| write(file, content)) {
+    let attempt = || match atomic_file::write(&new, PRIVATE_MODE, content) {
         Err(error) if is_full(&error) && fits && take(path, [0, FOR_WORKER], |spare| fs::rename(spare, &new)) => {
             let mut padded = content.to_vec();
             padded.resize(SPARE, b' ');
-            write(OpenOptions::new().write(true).open(&new)?, &padded)
+            // Truncating the spare would release its blocks.
+            atomic_file::write_to(OpenOptions::new().write(true).open(&new)?, &padded)
         }
         written => written,
     };
@@ -67,7 +68,7 @@ pub(crate) fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
     if !exchanged {
         with_room(path, || fs::rename(&new, path))?;
     }
-    File::open(folder)?.sync_all()?;
+    atomic_file::sync_parent(path)?;
     // Only now: before the sync, a power cut could bring the old file back.
     if exchanged {
         recycle(&new);
@@ -78,10 +79,6 @@ pub(crate) fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
 /// Removes a file that [`replace`] has written.
 pub(crate) fn remove(path: &Path) -> io::Result<()> {
     if is_spare(path) && recycle(path) { Ok(()) } else { fs::remove_file(path) }
-}
-
-fn create(path: &Path) -> io::Result<File> {
-    OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)
 }
 
 pub(crate) fn is_full(error: &io::Error) -> bool {

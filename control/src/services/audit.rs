@@ -11,7 +11,7 @@ use longshore_wire::{Code, NodeId, decode, encode};
 use std::io::{ErrorKind, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -23,8 +23,8 @@ const BATCH: usize = 64;
 const RETRY: Duration = Duration::from_secs(1);
 /// Time between summaries of busy callers.
 const SUMMARY: Duration = Duration::from_secs(5);
-/// Budgets are refilled once a minute.
-const SUMMARIES_PER_REFILL: usize = 12;
+/// The budgets of idle callers are evicted once a minute.
+const SUMMARIES_PER_EVICTION: usize = 12;
 
 /// Runs until `stop`, and then saves what is left.
 pub(crate) async fn run(group: Group, me: NodeId, folder: PathBuf, stop: CancellationToken) {
@@ -119,11 +119,11 @@ async fn commit_one(group: &Group, Queued { write, who, time_ms, event }: &Queue
 
 async fn summarize(group: &Group) {
     loop {
-        for _ in 0..SUMMARIES_PER_REFILL {
+        for _ in 0..SUMMARIES_PER_EVICTION {
             sleep(SUMMARY).await;
             queue_summaries(group);
         }
-        group.audit().budgets.refill();
+        group.audit().budgets.evict_idle(Instant::now());
     }
 }
 

@@ -1,10 +1,11 @@
 //! A directory of archives that are named by their digests: `FILE.archives` beside a saved snapshot, or a control node's store.
 
 use crate::digest::Hashing;
+use longshore_util::atomic_file::{self, PRIVATE_MODE};
 use longshore_wire::Digest;
 use std::fs::{self, DirBuilder, File};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 /// The archive that is being written.
@@ -38,7 +39,7 @@ impl ArchiveDir {
     /// When it cannot be created.
     pub fn begin(&self) -> io::Result<File> {
         self.create()?;
-        File::options().write(true).create(true).truncate(true).mode(0o600).open(self.0.join(PARTIAL))
+        atomic_file::create(&self.0.join(PARTIAL), PRIVATE_MODE)
     }
 
     /// Verifies what was written, and gives it its name.
@@ -48,8 +49,7 @@ impl ArchiveDir {
     pub fn commit(&self, file: &File, digest: Digest) -> io::Result<()> {
         file.sync_all()?;
         check(&self.0.join(PARTIAL), digest)?;
-        fs::rename(self.0.join(PARTIAL), self.path(digest))?;
-        File::open(&self.0)?.sync_all()
+        atomic_file::rename(&self.0.join(PARTIAL), &self.path(digest))
     }
 
     /// Copies an archive here.
@@ -70,7 +70,7 @@ impl ArchiveDir {
         check(&other.path(digest), digest)?;
         self.create()?;
         fs::hard_link(other.path(digest), self.path(digest))?;
-        File::open(&self.0)?.sync_all()
+        atomic_file::sync(&self.0)
     }
 
     /// Removes all other archives, and the directory if it is empty then. Files with other names stay.

@@ -1,5 +1,6 @@
 //! Which program a node runs: the installed one, or one that an upgrade has brought.
 
+use longshore_util::atomic_file::{self, DEFAULT_MODE};
 use longshore_wire::Digest;
 use longshore_wire::upgrade::UpgradeState;
 use serde::{Deserialize, Serialize};
@@ -129,9 +130,8 @@ impl Programs {
         let folder = self.folder.join(self.key(present)?);
         make_folder(&folder)?;
         let program = folder.join(PROGRAM);
-        fs::rename(self.new_program(sha256), &program)?;
-        sync(&folder)?;
-        sync(&self.folder)?;
+        atomic_file::rename(&self.new_program(sha256), &program)?;
+        atomic_file::sync(&self.folder)?;
         self.note_or_warn(sha256, UpgradeState::Running(release));
         Ok(program)
     }
@@ -169,12 +169,7 @@ impl Programs {
     /// Writes down how far an upgrade is.
     pub(crate) fn note(&self, sha256: Digest, state: UpgradeState) -> io::Result<()> {
         let text = serde_json::to_vec(&Last { sha256, state })?;
-        let new = self.folder.join("upgrade.new");
-        let mut file = File::create(&new)?;
-        file.write_all(&text)?;
-        file.sync_all()?;
-        fs::rename(&new, self.folder.join(LAST))?;
-        sync(&self.folder)
+        atomic_file::replace(&self.folder.join(LAST), &self.folder.join("upgrade.new"), DEFAULT_MODE, &text)
     }
 
     fn note_or_warn(&self, sha256: Digest, state: UpgradeState) {
@@ -206,10 +201,6 @@ impl Programs {
 
 fn make_folder(path: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(path)
-}
-
-fn sync(folder: &Path) -> io::Result<()> {
-    File::open(folder)?.sync_all()
 }
 
 fn remove(path: &Path, removed: io::Result<()>) {

@@ -7,10 +7,11 @@
 //!
 //! Not in `program/`: apps cannot enter that, and 0.1.0 deletes what it does not know there.
 
+use longshore_util::atomic_file::{self, DEFAULT_MODE};
 use longshore_wire::Digest;
 use longshore_wire::upgrade::UpgradeState;
 use serde::{Deserialize, Serialize};
-use std::fs::{self, File, Permissions};
+use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::{env, io};
@@ -60,18 +61,15 @@ impl Troy {
         for path in [&self.directory, &version, binary] {
             fs::set_permissions(path, Permissions::from_mode(0o755))?;
         }
-        fs::write(version.join(RELEASE), release)?;
-        sync(&version.join(RELEASE))?;
+        atomic_file::write(&version.join(RELEASE), DEFAULT_MODE, release.as_bytes())?;
         fs::rename(binary, version.join(BINARY))?;
-        version.join(BINARY).ancestors().take(4).try_for_each(sync)
+        version.join(BINARY).ancestors().take(4).try_for_each(atomic_file::sync)
     }
 
     pub(crate) fn activate(&self, sha256: Digest) -> io::Result<()> {
-        let new = self.directory.join(format!("active-{}", ulid::Ulid::generate()));
-        fs::write(&new, serde_json::to_vec(&Active { sha256, replaces: installed_stamp() })?)?;
-        sync(&new)?;
-        fs::rename(new, self.directory.join(ACTIVE))?;
-        sync(&self.directory)
+        let temp_path = self.directory.join(format!("active-{}", ulid::Ulid::generate()));
+        let json = serde_json::to_vec(&Active { sha256, replaces: installed_stamp() })?;
+        atomic_file::replace(&self.directory.join(ACTIVE), &temp_path, DEFAULT_MODE, &json)
     }
 
     fn active(&self) -> Option<Digest> {
@@ -97,8 +95,4 @@ pub(crate) fn installed() -> Option<PathBuf> {
 
 fn installed_stamp() -> Option<(u64, i64)> {
     installed()?.metadata().ok().map(|file| (file.len(), file.mtime()))
-}
-
-fn sync(path: &Path) -> io::Result<()> {
-    File::open(path)?.sync_all()
 }

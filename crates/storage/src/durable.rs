@@ -1,17 +1,11 @@
 //! Files and directories that survive a power cut.
 
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, BufWriter, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
+pub use longshore_util::atomic_file::sync;
+
+use longshore_util::atomic_file::{self, PRIVATE_MODE};
+use std::fs::{self, File};
+use std::io::{self, BufWriter};
 use std::path::Path;
-
-/// Buffer of a file.
-const BUFFER: usize = 256 * 1024;
-
-/// Makes everything that was created, renamed or removed in this directory permanent.
-pub fn sync(folder: &Path) -> io::Result<()> {
-    File::open(folder)?.sync_all()
-}
 
 /// Removes a directory with all that is in it, if it is there.
 pub fn remove(folder: &Path) -> io::Result<()> {
@@ -27,12 +21,7 @@ pub fn replace(
     name: &str,
     write: impl FnOnce(&mut BufWriter<File>) -> io::Result<()>,
 ) -> io::Result<()> {
-    let unfinished = folder.join(format!("{name}.tmp"));
-    let file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&unfinished)?;
-    let mut out = BufWriter::with_capacity(BUFFER, file);
-    write(&mut out)?;
-    out.flush()?;
-    out.get_ref().sync_all()?;
-    fs::rename(&unfinished, folder.join(name))?;
-    sync(folder)
+    let temp_path = folder.join(format!("{name}.tmp"));
+    atomic_file::write_buffered(&temp_path, PRIVATE_MODE, write)?;
+    atomic_file::rename(&temp_path, &folder.join(name))
 }

@@ -9,10 +9,11 @@ pub use partial::{Partial, PartialId};
 use crate::durable;
 use crate::entry::{Members, Position};
 use longshore_state::{State, snapshot};
+use longshore_util::atomic_file::{self, DEFAULT_MODE};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::fs::{self, File};
-use std::io::{BufReader, BufWriter, Read, Write as _};
+use std::io::{BufReader, Read};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -266,10 +267,7 @@ fn index(path: &Path) -> Option<u64> {
 }
 
 fn write(path: &Path, state: &State, meta: &Meta) -> std::io::Result<()> {
-    let mut out = BufWriter::with_capacity(BUFFER, File::create(path)?);
-    snapshot::write(state, &longshore_wire::encode(meta), &mut out)?;
-    out.flush()?;
-    out.get_ref().sync_all()
+    atomic_file::write_buffered(path, DEFAULT_MODE, |out| snapshot::write(state, &longshore_wire::encode(meta), out))
 }
 
 fn open(path: &Path) -> Result<File, SnapshotFileError> {

@@ -3,13 +3,13 @@
 use super::{TlsError, certificates, explain, exporter, key, not_after, provider};
 use crate::files::{Files, Reload};
 use crate::link::Io;
+use longshore_util::atomic_file;
 use rustls::ServerConfig;
 use rustls::crypto::ring::Ticketer;
 use rustls::pki_types::PrivatePkcs8KeyDer;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use std::fmt;
-use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError, RwLock};
 use tokio_rustls::TlsAcceptor;
@@ -184,10 +184,9 @@ fn write(path: &Path, content: &[u8], mode: u32) -> Result<(), TlsError> {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }
-        let mut file = std::fs::OpenOptions::new().write(true).create_new(true).mode(mode).open(&beside)?;
-        file.write_all(content)?;
-        file.sync_all()?;
-        std::fs::rename(&beside, path)
+        let file = std::fs::OpenOptions::new().write(true).create_new(true).mode(mode).open(&beside)?;
+        atomic_file::write_to(file, content)?;
+        atomic_file::rename(&beside, path)
     };
     written().map_err(|error| TlsError::file(path, error))
 }

@@ -1,11 +1,15 @@
 //! How many data writes of a caller get a record each. The others are only counted, which costs neither log nor history.
 
 use longshore_state::{Category, NewEvent, list_names};
+use longshore_util::token_bucket::{Limit, TokenBucket};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
 
 /// Records for each caller and kind: more than a person or a setup script writes at once.
 const BURST: u32 = 500;
+/// After the burst, a caller gets one record per minute for each kind.
+const RECORD_LIMIT: Limit = Limit { tokens_per_second: 1.0 / 60.0, burst: BURST as f64 };
 /// Distinct objects that a summary names.
 const MAX_OBJECTS: usize = 100;
 
@@ -17,7 +21,7 @@ type ByCaller = BTreeMap<String, BTreeMap<&'static str, Bucket>>;
 
 #[derive(Debug, Default)]
 struct Bucket {
-    used: u32,
+    tokens: TokenBucket,
     count: u64,
     objects: BTreeSet<String>,
 }
@@ -25,11 +29,11 @@ struct Bucket {
 impl Budgets {
     /// Whether this write gets a record of its own.
     pub(crate) fn take(&self, who: &str, kind: &'static str) -> bool {
-        self.change(who, kind, |bucket| {
-            let has_room = bucket.used < BURST;
-            bucket.used += u32::from(has_room);
-            has_room
-        })
+        self.take_at(who, kind, Instant::now())
+    }
+
+    fn take_at(&self, who: &str, kind: &'static str, now: Instant) -> bool {
+        self.change(who, kind, |bucket| bucket.tokens.try_take(RECORD_LIMIT, now))
     }
 
     /// Counts a write that got none, unless it changed nothing.
@@ -57,12 +61,10 @@ impl Budgets {
         events
     }
 
-    /// Returns one record to every bucket, and forgets idle callers.
-    pub(crate) fn refill(&self) {
-        self.lock().retain(|_, kinds| {
-            kinds.values_mut().for_each(|bucket| bucket.used = bucket.used.saturating_sub(1));
-            kinds.values().any(|bucket| bucket.used > 0 || bucket.count > 0)
-        });
+    /// Evicts the callers whose buckets are all full and who have no pending summary.
+    pub(crate) fn evict_idle(&self, now: Instant) {
+        let is_active = |bucket: &Bucket| !bucket.tokens.is_full(RECORD_LIMIT, now) || bucket.count > 0;
+        self.lock().retain(|_, kinds| kinds.values().any(is_active));
     }
 
     fn change<T>(&self, who: &str, kind: &'static str, change: impl FnOnce(&mut Bucket) -> T) -> T {
@@ -82,6 +84,7 @@ impl Budgets {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::time::Duration;
 
     #[test]
     fn a_busy_caller_uses_up_only_its_own_budget_for_that_kind() {
@@ -94,8 +97,9 @@ mod tests {
             (1000, MAX_OBJECTS)
         );
         assert_eq!((budgets.summaries().len(), budgets.summaries().len()), (1, 0));
-        budgets.refill();
-        assert!(budgets.take("busy", "kv.put") && !budgets.take("busy", "kv.put"));
+        let later = Instant::now() + Duration::from_secs(60);
+        budgets.evict_idle(later);
+        assert!(budgets.take_at("busy", "kv.put", later) && !budgets.take_at("busy", "kv.put", later));
         assert_eq!(budgets.lock().len(), 1);
     }
 }

@@ -3,6 +3,7 @@
 //! Each live control node accepts its share, so no node has to ask another for each write.
 
 use longshore_state::{Node, State};
+use longshore_util::token_bucket::{Limit, TokenBucket};
 use longshore_wire::{Code, Failure};
 use std::sync::{Mutex, PoisonError};
 use tokio::time::Instant;
@@ -11,13 +12,7 @@ use tokio::time::Instant;
 const BURST: f64 = 0.25;
 
 #[derive(Debug, Default)]
-pub(super) struct WriteRateLimit(Mutex<Option<Bucket>>);
-
-#[derive(Debug, Clone, Copy)]
-struct Bucket {
-    tokens: f64,
-    at: Instant,
-}
+pub(super) struct WriteRateLimit(Mutex<TokenBucket>);
 
 impl WriteRateLimit {
     /// Counts a write, or refuses it.
@@ -29,7 +24,7 @@ impl WriteRateLimit {
         let nodes = u32::try_from(state.controls().filter(|node: &&Node| node.alive).count()).unwrap_or(u32::MAX);
         let share = f64::from(limit) / f64::from(nodes.max(1));
         let mut bucket = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if take(&mut bucket, share, Instant::now()) {
+        if bucket.try_take(node_limit(share), Instant::now().into_std()) {
             return Ok(());
         }
         let message = format!(
@@ -39,15 +34,9 @@ impl WriteRateLimit {
     }
 }
 
-/// Takes one token, if there is one.
-fn take(bucket: &mut Option<Bucket>, share: f64, now: Instant) -> bool {
-    let most = (share * BURST).max(1.0);
-    let before = bucket.unwrap_or(Bucket { tokens: most, at: now });
-    let grown = now.saturating_duration_since(before.at).as_secs_f64().mul_add(share, before.tokens);
-    let tokens = grown.min(most);
-    let passes = tokens >= 1.0;
-    *bucket = Some(Bucket { tokens: if passes { tokens - 1.0 } else { tokens }, at: now });
-    passes
+/// The limit of a node whose share is `writes_per_second`.
+fn node_limit(writes_per_second: f64) -> Limit {
+    Limit { tokens_per_second: writes_per_second, burst: (writes_per_second * BURST).max(1.0) }
 }
 
 #[cfg(test)]
@@ -57,13 +46,16 @@ mod tests {
 
     #[test]
     fn a_share_passes_and_no_more() {
-        let start = Instant::now();
-        let mut bucket = None;
-        let passed =
-            (0..10_000_u64).filter(|millis| take(&mut bucket, 50.0, start + Duration::from_millis(*millis))).count();
+        let start = Instant::now().into_std();
+        let mut bucket = TokenBucket::default();
+        let passed = (0..10_000_u64)
+            .filter(|millis| bucket.try_take(node_limit(50.0), start + Duration::from_millis(*millis)))
+            .count();
         assert!((500..=513).contains(&passed), "{passed} in ten seconds at 50 a second, and a burst");
-        let mut bucket = None;
-        let slow = (0..10_u64).filter(|second| take(&mut bucket, 0.25, start + Duration::from_secs(*second))).count();
+        let mut bucket = TokenBucket::default();
+        let slow = (0..10_u64)
+            .filter(|second| bucket.try_take(node_limit(0.25), start + Duration::from_secs(*second)))
+            .count();
         assert_eq!(slow, 3, "at once, after 4 s, after 8 s");
     }
 }

@@ -1,6 +1,6 @@
 //! Finds the earlier generations of a log: `app.log.1`, `app.log.2.gz`, `app.log-20260131`.
 
-use crate::connectors::shared::disk::parent;
+use longshore_util::atomic_file::parent_dir;
 use std::cmp::Reverse;
 use std::fs::{self, Metadata};
 use std::os::unix::fs::MetadataExt;
@@ -21,7 +21,7 @@ pub(super) fn modified(file: &Metadata) -> SystemTime {
 /// The rotated files, oldest first. The one with the inode `known` counts whatever its name is.
 pub(super) fn generations(log: &Path, known: u64) -> Vec<Generation> {
     let name = log.file_name().unwrap_or_default().to_string_lossy();
-    let entries = fs::read_dir(parent(log)).into_iter().flatten().flatten();
+    let entries = fs::read_dir(parent_dir(log)).into_iter().flatten().flatten();
     let mut found = Vec::from_iter(entries.filter_map(|entry| {
         let (path, own) = (entry.path(), entry.file_name().into_string().ok().filter(|own| *own != name)?);
         let file = entry.metadata().ok().filter(Metadata::is_file)?;

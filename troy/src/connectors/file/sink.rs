@@ -1,10 +1,11 @@
 //! The modes that write. An event is acknowledged once it is synced.
 
 use super::{File, Mode};
-use crate::connectors::shared::disk::{blocking, replace, state_file, sync_name, writable};
+use crate::connectors::shared::disk::{blocking, replace, state_file, writable};
 use crate::hub::{Context, Unacked, measure};
 use anyhow::Result;
 use futures_util::future::LocalBoxFuture;
+use longshore_util::atomic_file::sync_parent;
 use std::io::{self, SeekFrom};
 use std::os::unix::fs::FileExt;
 use std::pin::Pin;
@@ -31,7 +32,7 @@ impl File {
         let end = if appends { file.seek(SeekFrom::End(0)).await? } else { 0 };
         let last_byte = blocking(move || {
             // A user may be allowed to write the file, but not to read it or its directory.
-            let (_, mut byte) = (sync_name(&path), [0]);
+            let (_, mut byte) = (sync_parent(&path), [0]);
             std::fs::File::open(path).ok()?.read_exact_at(&mut byte, end.checked_sub(1)?).ok().map(|()| byte[0])
         });
         // A line that a crash has cut short must not spoil the next one.

@@ -1,8 +1,8 @@
 //! Files of connectors: where they are, and blocking calls off the flow's thread.
 
 use crate::hub::Context;
+use longshore_util::atomic_file::{self, DEFAULT_MODE};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::{env, io, panic};
@@ -21,25 +21,9 @@ pub(crate) fn state_file(context: Context<'_>, extension: &str) -> Option<PathBu
     env::var_os(DATA).map(|data| Path::new(&data).join(name))
 }
 
-pub(crate) fn parent(path: &Path) -> &Path {
-    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
-}
-
-/// Makes the name of a new file or directory durable.
-pub(crate) fn sync_name(path: &Path) -> io::Result<()> {
-    File::open(parent(path))?.sync_all()
-}
-
 /// Replaces a small file atomically and durably.
 pub(crate) async fn replace(path: PathBuf, content: Vec<u8>) -> io::Result<()> {
-    blocking(move || {
-        let new = path.with_added_extension("new");
-        fs::write(&new, content)?;
-        File::open(&new)?.sync_all()?;
-        fs::rename(new, &path)?;
-        sync_name(&path)
-    })
-    .await
+    blocking(move || atomic_file::replace(&path, &path.with_added_extension("new"), DEFAULT_MODE, &content)).await
 }
 
 pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {

@@ -8,7 +8,7 @@
 //! Freeing space never needs space: `acknowledged` is overwritten in place. If it is stale or torn, records repeat.
 
 use super::record::{self, Record};
-use crate::connectors::shared::disk::sync_name;
+use longshore_util::atomic_file::sync_parent;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
@@ -34,7 +34,7 @@ impl Store {
     pub(super) fn open(directory: &Path, chunk_size: u64) -> io::Result<Self> {
         let missing = Vec::from_iter(directory.ancestors().take_while(|path| !path.exists()));
         fs::create_dir_all(directory)?;
-        missing.into_iter().try_for_each(sync_name)?;
+        missing.into_iter().try_for_each(sync_parent)?;
         let checkpoint = open(&directory.join("acknowledged"))?;
         checkpoint.try_lock().map_err(|error| io::Error::other(format!("another `wal` uses it: {error}")))?;
         let mut chunks = BTreeMap::new();
@@ -73,7 +73,7 @@ impl Store {
         self.chunks.insert(first, intact);
         file.set_len(intact)?;
         file.sync_all()?;
-        sync_name(&self.path(first))
+        sync_parent(&self.path(first))
     }
 
     pub(super) fn bytes(&self) -> u64 {
@@ -90,7 +90,7 @@ impl Store {
         let write = || {
             file.write_all_at(&bytes, length)?;
             file.sync_data()?;
-            if length == 0 { sync_name(&self.path(first)) } else { Ok(()) }
+            if length == 0 { sync_parent(&self.path(first)) } else { Ok(()) }
         };
         if let Err(error) = write() {
             file.set_len(length)?;
