@@ -95,7 +95,7 @@ pub(crate) enum Command {
     Fanout(Fanout),
     /// Time and bytes for the dashboard's first screen. Needs chromium and chromedriver
     Dashboard(Dashboard),
-    /// Writes and reads of three control nodes, beside etcd, ZooKeeper or the disk
+    /// Writes and reads of three control nodes, beside etcd or the disk
     Kv(Kv),
     /// Appends to a topic and delivery to its followers, beside NATS JetStream
     Topic(Topic),
@@ -281,8 +281,6 @@ pub(crate) enum Over {
 pub(crate) enum Peer {
     /// etcd (apt-get install etcd-server)
     Etcd,
-    /// ZooKeeper (apt-get install zookeeperd)
-    Zookeeper,
 }
 
 /// `longshore-bench other-end`

@@ -1,5 +1,5 @@
-//! `kv`: writes and reads on three control nodes, beside etcd or ZooKeeper. Without one of these the floor of a write is a
-//! synced append on the same disk, and that of a read the API's `/livez` over as many connections.
+//! `kv`: writes and reads on three control nodes, beside etcd. Without etcd the floor of a write is a synced
+//! append on the same disk, and that of a read the API's `/livez` over as many connections.
 //!
 //! The clients of every store are spread over its nodes in the same way: the first one is at the leader.
 
@@ -8,7 +8,6 @@ mod etcd;
 mod failover;
 mod keys;
 mod store;
-mod zookeeper;
 
 use crate::args::{Build, Kv, Operation, Pace};
 use crate::cluster::temporary_folder;

@@ -1,6 +1,6 @@
 //! One client of a store, with a connection and a key of its own.
 
-use super::{VALUE, etcd, key, zookeeper};
+use super::{VALUE, etcd, key};
 use crate::session::{self, DEADLINE};
 use bytes::Bytes;
 use longshore_api::{self as api, ReadQuery, health, kv};
@@ -29,7 +29,6 @@ pub(super) enum Protocol {
     Http(Arc<str>),
     Session(Arc<Keyring>),
     Etcd,
-    ZooKeeper,
 }
 
 /// Where clients connect, and how.
@@ -50,7 +49,6 @@ enum Connected {
     Http(api::Client),
     Session(Session),
     Etcd(etcd::Client),
-    ZooKeeper(zookeeper::Client),
 }
 
 impl Client {
@@ -65,7 +63,6 @@ impl Client {
                     Connected::Session(session::open(Transport::Tcp, address, keyring).await?)
                 }
                 Protocol::Etcd => Connected::Etcd(etcd::Client::open(address).await?),
-                Protocol::ZooKeeper => Connected::ZooKeeper(zookeeper::Client::open(address).await?),
             })
         };
         Ok(Self { number, connection: timeout(DEADLINE, connecting).await?? })
@@ -79,7 +76,6 @@ impl Client {
                 Connected::Http(client) => over_http(client, request, &key).await,
                 Connected::Session(client) => over_session(client, request, key).await,
                 Connected::Etcd(client) => client.run(request, &key).await,
-                Connected::ZooKeeper(client) => client.run(request, &key).await,
             }
         });
         let length = read.await??;

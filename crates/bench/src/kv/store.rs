@@ -1,7 +1,7 @@
 //! A running store of three nodes: longshore or a peer.
 
 use super::client::{Client, Protocol, Request, Target};
-use super::{NODES, etcd, zookeeper};
+use super::{NODES, etcd};
 use crate::args::{Build, Over, Peer};
 use crate::cluster::{Cluster, temporary_folder};
 use crate::node::Node;
@@ -57,10 +57,9 @@ impl Store {
         let folder = temporary_folder(data)?;
         let (name, protocol, mut nodes) = match peer {
             Peer::Etcd => ("etcd", Protocol::Etcd, etcd::nodes(folder.path())?),
-            Peer::Zookeeper => ("zookeeper", Protocol::ZooKeeper, zookeeper::nodes(folder.path())?),
         };
         for node in &mut nodes {
-            node.start().with_context(|| format!("is {name} installed? (apt-get install etcd-server, zookeeperd)"))?;
+            node.start().with_context(|| format!("is {name} installed? (apt-get install etcd-server)"))?;
         }
         let targets = nodes.iter().map(|node| Target { protocol: protocol.clone(), address: node.address }).collect();
         let mut store = Self { name: name.to_owned(), targets, nodes: Nodes::Peer(peer, nodes, folder) };
@@ -122,7 +121,6 @@ impl Store {
         match &self.nodes {
             Nodes::Longshore(cluster) => Ok(cluster.leader().await? == node),
             Nodes::Peer(Peer::Etcd, ..) => etcd::leads(address).await,
-            Nodes::Peer(Peer::Zookeeper, ..) => zookeeper::leads(address).await,
         }
     }
 }
