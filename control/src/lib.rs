@@ -35,6 +35,6 @@ pub use api::ApiError;
 pub use consensus::GroupError;
 pub use lifecycle::StopReason;
 /// The highest feature level that this program knows.
-pub use longshore_state::{Batch, LEVEL as FEATURE_LEVEL, On, Selector};
+pub use longshore_state::{Batch, LEVEL as FEATURE_LEVEL, PlacementSpec, Selector};
 pub use node::{ControlNode, StartError};
 pub use options::{ApiListen, Bootstrap, Listen, Options, Scheduled, Timers};

@@ -43,7 +43,7 @@ pub use events::writes::DataWrite;
 pub use flows::Flows;
 pub use flows::assign::{Assignment, Move};
 pub use flows::numbered_specs::Specification;
-pub use flows::options::{Batch, InstanceSpec, MAX_PARTITIONS, On, Target, UpgradeOptions, WhenLost};
+pub use flows::options::{Batch, InstanceSpec, MAX_PARTITIONS, On, PlacementSpec, Target, UpgradeOptions, WhenLost};
 pub use flows::record::{App, AppVersion, Instance, Wanted};
 pub use flows::rollout::{Rollout, RolloutState, Update, VersionWarning, WaveResult};
 pub use flows::tasks::Task;

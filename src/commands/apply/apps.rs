@@ -7,6 +7,7 @@ use anyhow::Context as _;
 use longshore_api::instances::WhenLost;
 use longshore_api::{Client, apps};
 use longshore_archive::{Limits, toml_to_json};
+use longshore_control::PlacementSpec;
 use longshore_wire::app::{self, Manifest};
 use longshore_wire::data::DataPolicy;
 use serde_json::Value;
@@ -152,12 +153,12 @@ fn arguments(file: &File, flow: &Flow, declared: &app::Flow) -> Result<BTreeMap<
 
 fn when_lost(file: &File, flow: &Flow, declared: &app::Flow) -> Result<WhenLost, Failed> {
     let (on, is_pinned) = (flow.on.get_ref(), declared.data == DataPolicy::Pinned);
-    if is_pinned && on.starts_with("partitions") {
+    if is_pinned && on.is_partitioned() {
         return Err(
             file.wrong(flow.on.span().start, "the flow has data = \"pinned\", but partitions move between workers")
         );
     }
-    let cannot_move = is_pinned || on == "all";
+    let cannot_move = is_pinned || *on == PlacementSpec::ALL;
     match &flow.when_lost {
         Some(given) if cannot_move && *given.get_ref() == WhenLost::Replace => {
             Err(file.wrong(given.span().start, "tasks on all workers, or with data = \"pinned\", cannot move"))

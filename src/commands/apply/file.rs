@@ -5,7 +5,7 @@ use crate::error::Failed;
 use crate::output;
 use longshore_api::instances::WhenLost;
 use longshore_archive::{reword_toml_error, toml_key_at};
-use longshore_control::{On, Selector};
+use longshore_control::{PlacementSpec, Selector};
 use longshore_http::topics::{format_keep, parse_keep};
 use longshore_wire::app::check_name;
 use longshore_wire::lease::LeaseLength;
@@ -35,7 +35,7 @@ pub(crate) struct Flow {
     /// Relative to the working directory.
     pub(super) app: Spanned<PathBuf>,
     pub(super) flow: Spanned<String>,
-    pub(super) on: Spanned<String>,
+    pub(super) on: Spanned<PlacementSpec>,
     pub(crate) selector: Spanned<String>,
     pub(super) when_lost: Option<Spanned<WhenLost>>,
     pub(super) lease: Option<Spanned<LeaseLength>>,
@@ -174,7 +174,7 @@ impl File {
             at,
             app,
             flow: raw.flow.unwrap_or_else(|| default("main")),
-            on: raw.on.map_or_else(|| Ok(default("all")), |value| self.check(value, on))?,
+            on: raw.on.map_or_else(|| Ok(Spanned::new(at..at, PlacementSpec::ALL)), |value| self.check(value, on))?,
             selector: raw.selector.map_or_else(|| Ok(default("")), |text| self.check(text, |text| selector(&text)))?,
             when_lost: raw.when_lost.map(|text| self.check(text, when_lost)).transpose()?,
             lease: raw.lease.map(|text| self.check(text, |text| args::flow::lease(&text))).transpose()?,
@@ -204,12 +204,8 @@ impl File {
 impl Flow {
     /// The topic whose partitions its tasks share.
     pub(super) fn topic(&self) -> Option<&str> {
-        topic_of(self.on.get_ref())
+        self.on.get_ref().topic()
     }
-}
-
-fn topic_of(on: &str) -> Option<&str> {
-    on.strip_prefix("partitions:").filter(|name| topic::check_name(name).is_ok())
 }
 
 fn text_or_number(value: Value) -> Result<String, String> {
@@ -220,9 +216,8 @@ fn text_or_number(value: Value) -> Result<String, String> {
     }
 }
 
-fn on(value: Value) -> Result<String, String> {
-    let text = text_or_number(value)?;
-    if topic_of(&text).is_some() { Ok(text) } else { text.parse::<On>().map(|on| on.to_string()) }
+fn on(value: Value) -> Result<PlacementSpec, String> {
+    text_or_number(value)?.parse()
 }
 
 fn selector(text: &str) -> Result<String, String> {
@@ -247,7 +242,10 @@ mod tests {
         let file = parse(text).unwrap();
         let web = &file.flows["web"];
         assert_eq!(web.app.get_ref(), Path::new("fleet/web"));
-        assert_eq!([web.on.get_ref(), web.selector.get_ref(), web.flow.get_ref()], ["3", "a=b&&c", "main"]);
+        assert_eq!(
+            [&web.on.get_ref().to_string(), web.selector.get_ref(), web.flow.get_ref()],
+            ["3", "a=b&&c", "main"]
+        );
         assert!(web.args["deep"].get_ref().is_table());
         assert_eq!(file.topics["t"].keep.as_deref(), Some("2d"));
     }

@@ -13,6 +13,7 @@ use longshore_api::instances::{
 };
 use longshore_api::secrets;
 use longshore_api::topics::{self, NewTopic, TopicSummary};
+use longshore_control::PlacementSpec;
 use longshore_wire::lease::LeaseLength;
 use serde::Serialize;
 use serde_json::value::{RawValue, to_raw_value};
@@ -173,11 +174,12 @@ impl Plan {
 
     fn start(&mut self, entry: &Entry) -> anyhow::Result<()> {
         let Entry { file, apps, name, flow, wanted } = *entry;
-        let (on, selector) = (flow.on.get_ref(), flow.selector.get_ref());
+        let on = flow.on.get_ref().to_string();
+        let selector = flow.selector.get_ref();
         let lease_ms = flow.lease.as_ref().map(|lease| lease.get_ref().term_ms());
         let mut fields = vec![
             field("app", Value::Null, format!("{}/{}", apps.name(wanted.archive), flow.flow.get_ref())),
-            field("on", Value::Null, on),
+            field("on", Value::Null, &on),
             field("where", Value::Null, Some(selector).filter(|text| !text.is_empty())),
             field("lease_ms", Value::Null, lease_ms),
         ];
@@ -186,7 +188,7 @@ impl Plan {
         let request = StartFlow {
             instance: Some(name.clone()),
             args: raw(&wanted.args)?,
-            on: Some(Placement::Text(on.clone())),
+            on: Some(Placement::Text(on)),
             selector: Some(selector.clone()),
             when_lost: Some(wanted.when_lost),
             owner: file.name.clone(),
@@ -254,7 +256,7 @@ impl Entry<'_> {
     fn check_updatable(&self, instance: &Instance) -> Result<(), Failed> {
         let Self { file, apps, name, flow, wanted } = *self;
         let is_pinned = wanted.declared.data == longshore_wire::data::DataPolicy::Pinned;
-        let is_everywhere = instance.on == "all" && flow.on.get_ref() == "all";
+        let is_everywhere = instance.on == "all" && *flow.on.get_ref() == PlacementSpec::ALL;
         let lease = flow.lease.as_ref().map(|lease| *lease.get_ref()).unwrap_or_default();
         let has_lease_ms = instance.lease_ms.unwrap_or(LeaseLength::default().term_ms());
         let (at, why) = match &instance.owner {
@@ -284,10 +286,10 @@ impl Entry<'_> {
     /// `on` and `where` as the cluster would store them. If they change, the cluster checks now that the tasks can move.
     async fn placement(&self, client: &Client, base: &Specification) -> anyhow::Result<(String, String)> {
         let (on, selector) = (&self.flow.on, &self.flow.selector);
-        let is_same_count = [on.get_ref(), &base.on].iter().all(|each| matches!(each.as_str(), "one" | "1"));
-        let count = if is_same_count { &base.on } else { on.get_ref() };
-        if (count, selector.get_ref(), self.wanted.when_lost) == (&base.on, &base.selector, base.when_lost) {
-            return Ok((count.clone(), base.selector.clone()));
+        let is_same_count = on.get_ref().is_single_task() && matches!(base.on.as_str(), "one" | "1");
+        let count = if is_same_count { base.on.clone() } else { on.get_ref().to_string() };
+        if (&count, selector.get_ref(), self.wanted.when_lost) == (&base.on, &base.selector, base.when_lost) {
+            return Ok((count, base.selector.clone()));
         }
         let request = UpdateInstance {
             on: Some(Placement::Text(count.clone())),
@@ -296,10 +298,10 @@ impl Entry<'_> {
             dry_run: true,
             ..UpdateInstance::default()
         };
-        let at = if *count == base.on { selector.span().start } else { on.span().start };
+        let at = if count == base.on { selector.span().start } else { on.span().start };
         let planned = client.call(instances::UPDATE, [self.name]).body(&request).await;
         let planned = planned.map_err(|error| anyhow::Error::from(error).context(self.file.place(at)))?;
-        Ok((count.clone(), planned.base_specification().map_or(selector.get_ref(), |it| &it.selector).clone()))
+        Ok((count, planned.base_specification().map_or(selector.get_ref(), |it| &it.selector).clone()))
     }
 }
 

@@ -44,14 +44,14 @@ pub struct InstanceSpec {
 }
 
 impl InstanceSpec {
-    /// Sets `on` and `topic` from the text of an [`On`], or from `partitions:TOPIC`.
+    /// Sets `on` and `topic` from the text of a [`PlacementSpec`].
     ///
     /// # Errors
     /// What the text may be.
     pub fn with_on(self, text: &str) -> Result<Self, String> {
-        match text.strip_prefix("partitions:").filter(|name| longshore_wire::topic::check_name(name).is_ok()) {
-            Some(topic) => Ok(Self { topic: Some(topic.to_owned()), ..self }),
-            None => Ok(Self { on: text.parse()?, topic: None, ..self }),
+        match text.parse()? {
+            PlacementSpec::TopicPartitions(topic) => Ok(Self { topic: Some(topic), ..self }),
+            PlacementSpec::On(on) => Ok(Self { on, topic: None, ..self }),
         }
     }
 }
@@ -137,6 +137,58 @@ impl<'de> Deserialize<'de> for On {
     }
 }
 
+/// The parsed value of `--on`, or of `on` in a request or an apply file.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum PlacementSpec {
+    /// `all`, `one`, a number, or `partitions:N`.
+    On(On),
+    /// `partitions:TOPIC`: the matching workers share the partitions of this topic.
+    TopicPartitions(String),
+}
+
+impl PlacementSpec {
+    /// A task on every matching worker.
+    pub const ALL: Self = Self::On(On::All);
+
+    /// The topic of `partitions:TOPIC`.
+    pub fn topic(&self) -> Option<&str> {
+        match self {
+            Self::TopicPartitions(topic) => Some(topic),
+            Self::On(_) => None,
+        }
+    }
+
+    /// Whether this is `partitions:N` or `partitions:TOPIC`.
+    pub fn is_partitioned(&self) -> bool {
+        matches!(self, Self::On(On::Partitions(_)) | Self::TopicPartitions(_))
+    }
+
+    /// Whether this is `one` or `1`.
+    pub fn is_single_task(&self) -> bool {
+        matches!(self, Self::On(on) if on.count() == Some(1))
+    }
+}
+
+impl FromStr for PlacementSpec {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        match text.strip_prefix("partitions:") {
+            Some(name) if longshore_wire::topic::check_name(name).is_ok() => Ok(Self::TopicPartitions(name.to_owned())),
+            _ => text.parse().map(Self::On),
+        }
+    }
+}
+
+impl fmt::Display for PlacementSpec {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::On(on) => on.fmt(f),
+            Self::TopicPartitions(topic) => f.pad(&format!("partitions:{topic}")),
+        }
+    }
+}
+
 /// The version that an instance shall get.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -212,6 +264,27 @@ mod tests {
         }
         for wrong in ["", "0", "-1", "some", "vnodes:4", "99999999999", "partitions:0", "partitions:4097"] {
             assert!(wrong.parse::<On>().is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn placement_spec_round_trips_and_rejects_invalid_text() {
+        for (text, topic, is_partitioned, is_single_task) in [
+            ("all", None, false, false),
+            ("one", None, false, true),
+            ("1", None, false, true),
+            ("3", None, false, false),
+            ("partitions:1", None, true, false),
+            ("partitions:orders", Some("orders"), true, false),
+        ] {
+            let spec: PlacementSpec = text.parse().unwrap();
+            assert_eq!(spec.to_string(), text);
+            assert_eq!(spec.topic(), topic, "{text}");
+            assert_eq!(spec.is_partitioned(), is_partitioned, "{text}");
+            assert_eq!(spec.is_single_task(), is_single_task, "{text}");
+        }
+        for text in ["", "0", "some", "partitions:", "partitions:0", "partitions:-x"] {
+            assert!(text.parse::<PlacementSpec>().is_err(), "{text}");
         }
     }
 }
