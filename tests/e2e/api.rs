@@ -45,7 +45,8 @@ fn client(socket: &Path) -> Client {
 
 /// Returns the task's app socket.
 fn start_task(cluster: &Cluster) -> PathBuf {
-    let (folder, cli) = (cluster.dir.path().join("idle"), cluster.cli(0));
+    let folder = cluster.dir.path().join("idle");
+    let cli = cluster.cli(0);
     apps::write(&folder, "idle", "#!/bin/sh\necho \"<$LONGSHORE_SOCKET>\"\nexec sleep 600\n");
     cli.text(&["app", "deploy", folder.to_str().unwrap()]);
     cli.text(&["flow", "start", "idle"]);
@@ -59,7 +60,8 @@ fn start_task(cluster: &Cluster) -> PathBuf {
 /// Asserts that a socket serves exactly the declared routes. It reads the `Allow` header, so no handler runs.
 fn assert_served(socket: &Path, is_declared: fn(&Spec) -> bool) {
     for route in routes() {
-        let (mut stream, mut answer) = (UnixStream::connect(socket).unwrap(), String::new());
+        let mut stream = UnixStream::connect(socket).unwrap();
+        let mut answer = String::new();
         stream.set_read_timeout(Some(PATIENCE)).unwrap();
         let path = route.path.replace(['{', '*', '}'], "");
         write!(stream, "OPTIONS {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").unwrap();

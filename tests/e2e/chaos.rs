@@ -23,11 +23,15 @@ fn faults_lose_no_data_strand_no_worker_and_misreport_no_outcome() {
     let setting = |name: &str| std::env::var(name).ok().map(|value| value.parse::<u64>().unwrap());
     let seed = setting("LONGSHORE_CHAOS_SEED").unwrap_or(1);
     let end = Instant::now() + Duration::from_mins(setting("LONGSHORE_CHAOS_MINUTES").unwrap_or(0));
-    let (mut dice, mut fleet, mut outcomes) = (Dice(seed), Fleet::start(), Vec::new());
+    let mut dice = Dice(seed);
+    let mut fleet = Fleet::start();
+    let mut outcomes = Vec::new();
     for round in 1.. {
-        let (mut faults, mut probes) = (FAULTS.to_vec(), Vec::new());
+        let mut faults = FAULTS.to_vec();
+        let mut probes = Vec::new();
         while !faults.is_empty() {
-            let (fault, site) = (faults.remove(dice.below(faults.len())), dice.below(fleet.sites.len()));
+            let fault = faults.remove(dice.below(faults.len()));
+            let site = dice.below(fleet.sites.len());
             let probe = |when| Probe::start(&fleet.cli, &fleet.sites[site].worker.name, fleet.dir().join(when));
             probes.push(probe(format!("ran-{round}-{fault:?}")));
             // Varies whether the fault comes before, during or after the command.
@@ -78,7 +82,8 @@ impl Probe {
 
 /// Returns how many lines were appended so far.
 fn assert_no_line_is_lost(fleet: &Fleet) -> usize {
-    let (appended, mut kept) = (fleet.appended(), BTreeSet::new());
+    let appended = fleet.appended();
+    let mut kept = BTreeSet::new();
     for site in &fleet.sites {
         collect_lines(&fleet.dir().join(&site.worker.name), &mut kept);
     }

@@ -10,7 +10,8 @@ use crate::harness::cluster::{Cluster, Reach};
 use crate::harness::process::Cli;
 use std::fs;
 
-/// Three control nodes, and two workers that run any command. Both run version 1 of the app `shop`, which prints `greeting`.
+/// Starts three control nodes and two workers that allow any `exec` command. Both workers run version 1 of the app
+/// `shop`, which prints `greeting`.
 fn cluster(greeting: &str) -> Cluster {
     let mut cluster = Cluster::prepare(0, Reach::All);
     cluster.start_controls();
@@ -26,23 +27,23 @@ fn cluster(greeting: &str) -> Cluster {
     cluster
 }
 
-fn deploy(cluster: &Cluster, folder: &str, greeting: &str) {
-    let folder = cluster.dir.path().join(folder);
-    apps::write(&folder, "shop", &format!("#!/bin/sh\necho '{greeting}'\nexec sleep 600\n"));
-    cluster.cli(0).text(&["app", "deploy", folder.to_str().unwrap()]);
+fn deploy(cluster: &Cluster, dir_name: &str, greeting: &str) {
+    let app_dir = cluster.dir.path().join(dir_name);
+    apps::write(&app_dir, "shop", &format!("#!/bin/sh\necho '{greeting}'\nexec sleep 600\n"));
+    cluster.cli(0).text(&["app", "deploy", app_dir.to_str().unwrap()]);
 }
 
-/// A link made on the Unix socket.
+/// Creates a sign-in link over the Unix socket.
 fn link(cluster: &Cluster) -> String {
     cluster.cli(0).text(&["dashboard"]).trim().to_owned()
 }
 
-/// A link made with a new token that is named after its scope.
+/// Creates a sign-in link with a new token that is named after its scope.
 fn link_with_scope(cluster: &Cluster, scope: &str) -> String {
     link_with_token(cluster, &[scope, "--scope", scope])
 }
 
-/// A link made over TCP, with a token from these arguments of `token create`.
+/// Creates a sign-in link over TCP, with a new token. `arguments` are passed to `token create`.
 fn link_with_token(cluster: &Cluster, arguments: &[&str]) -> String {
     let file = cluster.dir.path().join("token");
     fs::write(&file, cluster.cli(0).text(&[&["token", "create"], arguments].concat())).unwrap();

@@ -1,4 +1,5 @@
-//! Flows as an operator sees them: plans, ends, pauses, upgrades, partitions. `LONGSHORE_FULL=1` runs the full sizes.
+//! Flows from an operator's view: plans, completion, pauses, upgrades, partitions. `LONGSHORE_FULL=1` runs the full
+//! sizes.
 
 mod apply;
 mod data;
@@ -20,7 +21,7 @@ use crate::harness::process::{Cli, stderr, wait_for};
 use serde_json::Value;
 use std::fs;
 
-/// The start of an app in Python. It ends when the test's directory is gone.
+/// Helper functions for a test app in Python. The app exits when its data directory is removed.
 const PYTHON: &str = r#"#!/usr/bin/env python3
 import http.client, json, os, signal, socket, threading, time
 def call(method, path, body=None, headers={}):
@@ -36,12 +37,12 @@ def repeat(step):
     os._exit(0)
 "#;
 
-/// Ends with 0 as soon as it hears of a drain. That does not make it complete.
+/// Exits with code 0 as soon as its worker starts draining. That exit must not mark the task as complete.
 const UNTIL_DRAINED: &str = r#"trap 'exit 0' USR1
 curl -sN --unix-socket "$LONGSHORE_SOCKET" http://app/v1/status | { grep -q stopping; kill -USR1 $$; } &
 wait"#;
 
-/// Writes an app with more lines for its flow, in place of its last version. Returns its directory.
+/// Writes an app, replacing its previous version, with `extra_manifest` appended to its flow. Returns its directory.
 fn write(cluster: &Cluster, app: &str, script: &str, more: &str) -> String {
     let folder = cluster.dir.path().join(format!("app-{app}"));
     drop(fs::remove_dir_all(&folder));
@@ -51,7 +52,7 @@ fn write(cluster: &Cluster, app: &str, script: &str, more: &str) -> String {
     folder.to_str().unwrap().to_owned()
 }
 
-/// Runs a command line that must end with `code`. Returns all that it prints.
+/// Runs a command line that must exit with `code`. Returns its stdout followed by its stderr.
 fn run(cli: &Cli, line: &str, code: i32) -> String {
     let output = cli.run(&["--timeout", "90s"].into_iter().chain(line.split(' ')).collect::<Vec<_>>());
     let text = format!("{}{}", String::from_utf8_lossy(&output.stdout), stderr(&output));
@@ -64,14 +65,14 @@ fn tasks(instance: &Value) -> &[Value] {
     instance["tasks"].as_array().unwrap()
 }
 
-/// The instance, if it passes the test.
+/// Returns the instance's JSON if it satisfies `predicate`, and otherwise an error that contains the JSON.
 fn shown(cli: &Cli, name: &str, test: impl Fn(&Value) -> bool) -> Result<Value, String> {
     let instance = cli.try_json(&["flow", "show", name])?;
     if test(&instance) { Ok(instance) } else { Err(format!("{instance:#}")) }
 }
 
 #[test]
-fn flows_are_planned_paused_restarted_and_end() {
+fn flows_are_planned_paused_restarted_and_stopped() {
     let cluster = Cluster::start(2, Reach::All);
     let cli = cluster.cli(1);
     for (app, script) in [("idle", UNTIL_DRAINED), ("job", "true"), ("bad", "exit 3")] {
@@ -100,7 +101,7 @@ fn flows_are_planned_paused_restarted_and_end() {
     run(&cli, &format!("task restart {task}"), 0);
     assert!(reaches("idle", "running")["lease"].as_u64() > first["lease"].as_u64());
 
-    // A drain moves what runs, and leaves finished work alone.
+    // A drain moves running tasks, and does not rerun completed ones.
     let worker = first["node_name"].as_str().unwrap();
     run(&cli, &format!("flow start job --on one --where name={worker} --wait"), 0);
     let done = reaches("job", "complete");

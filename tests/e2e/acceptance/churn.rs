@@ -27,10 +27,13 @@ struct Sampler {
 
 impl Sampler {
     fn start() -> Self {
-        let (live, stop) = (Arc::<Mutex<Vec<PathBuf>>>::default(), Arc::<AtomicBool>::default());
-        let (shared, ends) = (Arc::clone(&live), Arc::clone(&stop));
+        let live = Arc::<Mutex<Vec<PathBuf>>>::default();
+        let stop = Arc::<AtomicBool>::default();
+        let shared = Arc::clone(&live);
+        let ends = Arc::clone(&stop);
         let thread = std::thread::spawn(move || {
-            let (mut looks, mut repeats) = (0, Vec::new());
+            let mut looks = 0;
+            let mut repeats = Vec::new();
             while !ends.load(Ordering::Relaxed) {
                 let now = shared.lock().unwrap().clone();
                 repeats.extend(repeated(&now));

@@ -53,7 +53,8 @@ fn fail_over(fleet: &mut Fleet, round: usize) {
     fleet.nodes[leader].start(&[]);
     within(seconds(10), format!("round {round}: writes and reads through every node"), || {
         for index in &all {
-            let (key, value) = (format!("/v1/kv/a11/{round}/{index}"), format!("{round} {index}"));
+            let key = format!("/v1/kv/a11/{round}/{index}");
+            let value = format!("{round} {index}");
             fleet.call(*index, "PUT", &key, value.as_bytes())?.good()?;
             let read = fleet.call((index + 1) % all.len(), "GET", &key, b"")?;
             if (read.status, &*read.body) != (200, value.as_bytes()) {
@@ -79,9 +80,12 @@ struct Writers {
 
 impl Writers {
     fn start(apis: &[PathBuf]) -> Self {
-        let (stop, acknowledged) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
+        let stop = Arc::new(AtomicBool::new(false));
+        let acknowledged = Arc::new(AtomicUsize::new(0));
         let threads = (0..WRITERS).map(|writer| {
-            let (apis, stop, acknowledged) = (apis.to_vec(), Arc::clone(&stop), Arc::clone(&acknowledged));
+            let apis = apis.to_vec();
+            let stop = Arc::clone(&stop);
+            let acknowledged = Arc::clone(&acknowledged);
             std::thread::spawn(move || write(writer, &apis, &stop, &acknowledged))
         });
         Self { threads: threads.collect(), stop, acknowledged }
@@ -105,7 +109,8 @@ impl Writers {
 }
 
 fn write(writer: usize, apis: &[PathBuf], stop: &AtomicBool, acknowledged: &AtomicUsize) -> BTreeMap<String, bool> {
-    let (mut dice, mut keys) = (Dice(writer as u64), BTreeMap::new());
+    let mut dice = Dice(writer as u64);
+    let mut keys = BTreeMap::new();
     while !stop.load(Ordering::SeqCst) {
         let key = format!("w{writer}/{}", keys.len());
         let path = format!("/v1/kv/{key}");
@@ -265,7 +270,8 @@ fn a17_membership_changes_during_an_election_are_reported() {
     let all = others(&fleet, &[]);
     let is = |member: &Value, name: &str, role: &str| member[0] == name && member[4] == role;
     let (leader, learner) = wait_for("three voters and two learners", || {
-        let (leader, view) = (agreed(&fleet, &all, None)?, view(&fleet, 0)?);
+        let leader = agreed(&fleet, &all, None)?;
+        let view = view(&fleet, 0)?;
         let members = view["members"].as_array().ok_or("no members")?;
         let learners = all
             .iter()
@@ -286,7 +292,8 @@ fn a17_membership_changes_during_an_election_are_reported() {
     fleet.nodes[joiner].start(&[]);
     assert!(start.elapsed() < limit(Duration::from_millis(100)), "{:?}", start.elapsed());
     let name = |index: usize| fleet.nodes[index].name.clone();
-    let (dead, new) = ([name(leader), name(learner)], name(joiner));
+    let dead = [name(leader), name(learner)];
+    let new = name(joiner);
     within(seconds(15), "the joiner is a member and the dead nodes are not", || {
         for index in rest.iter().copied().chain([joiner]) {
             agreed(&fleet, &[index], Some(leader))?;

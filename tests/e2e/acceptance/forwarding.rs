@@ -102,7 +102,8 @@ fn a13_every_node_returns_the_same_responses() {
         };
         (0..4).filter(|index| *index != leader).find(fits).unwrap()
     };
-    let (voter, learner) = (role("voter"), role("learner"));
+    let voter = role("voter");
+    let learner = role("learner");
     let answers = asked(&fleet, leader);
     println!("{answers:#?}");
     assert_eq!(asked(&fleet, voter), answers, "a voter");
@@ -137,7 +138,8 @@ fn fail_over(fleet: &mut Fleet, round: usize) {
             std::thread::spawn(move || ask_on(&api, method, &format!("/v1/kv/failover/{index}/{method}")))
         })
         .collect();
-    let (mut answers, mut longest) = (0, Duration::ZERO);
+    let mut answers = 0;
+    let mut longest = Duration::ZERO;
     for client in clients {
         let (count, slowest) = client.join().unwrap();
         answers += count;
@@ -153,7 +155,9 @@ fn fail_over(fleet: &mut Fleet, round: usize) {
 
 /// Repeats a request until it has succeeded 20 times. Returns the number of responses and the highest latency.
 fn ask_on(api: &Path, method: &str, path: &str) -> (usize, Duration) {
-    let (mut answers, mut well, mut slowest) = (0, 0, Duration::ZERO);
+    let mut answers = 0;
+    let mut well = 0;
+    let mut slowest = Duration::ZERO;
     let begun = Instant::now();
     while well < 20 {
         assert!(begun.elapsed() < limit(seconds(20)), "{method} {path}: {well} of {answers} requests succeeded");

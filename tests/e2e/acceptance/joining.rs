@@ -55,7 +55,8 @@ fn bootstrap_with_an_empty_disk_creates_no_second_cluster() {
     let silent = TcpListener::bind(SocketAddr::new(fleet.subnet.host(202), 8140)).unwrap();
     let alone = fleet.add(&[201]);
     let refused = fleet.nodes[alone].command(&["run", "--bootstrap"]);
-    let (told, address) = (stderr(&refused), silent.local_addr().unwrap().to_string());
+    let told = stderr(&refused);
+    let address = silent.local_addr().unwrap().to_string();
     assert!(
         refused.status.code() == Some(1) && told.contains(&address) && told.contains("--bootstrap=force"),
         "{told}"

@@ -11,7 +11,8 @@ fn is_back(fleet: &Fleet, index: usize, value: &str) -> Result<(), String> {
     let other = (index + 1) % 3;
     fleet.itself(index, other)?;
     fleet.itself(index, index)?;
-    let (own, theirs) = (fleet.leader(index)?, fleet.leader(other)?);
+    let own = fleet.leader(index)?;
+    let theirs = fleet.leader(other)?;
     let seen = fleet.call(index, "GET", "/v1/kv/key?consistency=local", b"")?;
     let same = own == theirs && seen.body == value.as_bytes();
     if same { Ok(()) } else { Err(format!("leader {own} and {theirs}, {seen:?}")) }
@@ -30,7 +31,8 @@ fn a15_a_suspended_leader_becomes_a_follower_again() {
         leader => Ok(leader),
     });
     // The other nodes keep accepting writes during the suspension.
-    let (pause, mut written) = (Duration::from_secs(scaled(4, 10)), 0);
+    let pause = Duration::from_secs(scaled(4, 10));
+    let mut written = 0;
     while start.elapsed() < pause {
         written += 1;
         fleet.cli(others[written % 2]).text(&["kv", "put", "key", &format!("value {written}")]);

@@ -19,7 +19,8 @@ fn metric(fleet: &Fleet, index: usize, name: &str) -> Result<u64, String> {
 
 /// Reads all keys and values from a node's local state, page by page.
 fn everything(fleet: &Fleet, index: usize) -> Result<Vec<u8>, String> {
-    let (mut bytes, mut after) = (Vec::new(), String::new());
+    let mut bytes = Vec::new();
+    let mut after = String::new();
     loop {
         let path = format!("/v1/kv?prefix=keys/&limit=1000&consistency=local{after}");
         let page = fleet.get(index, &path)?;
@@ -56,7 +57,8 @@ fn a19_a_new_node_catches_up_from_a_snapshot() {
         }
     } else {
         // A restored cluster has no log entries from before its snapshot.
-        let (file, folder) = (fleet.dir.path().join("saved.snap"), fleet.data(0));
+        let file = fleet.dir.path().join("saved.snap");
+        let folder = fleet.data(0);
         fleet.cli(0).text(&["snapshot", "save", file.to_str().unwrap()]);
         fleet.nodes[0].kill();
         std::fs::remove_dir_all(&folder).unwrap();
@@ -70,7 +72,8 @@ fn a19_a_new_node_catches_up_from_a_snapshot() {
     let newcomer = fleet.add(&[0]);
     fleet.nodes[newcomer].start(&[]);
     within(seconds(30), format!("a new node has {keys} keys"), || {
-        let (members, own) = (fleet.itself(newcomer, 0), everything(&fleet, newcomer)?);
+        let members = fleet.itself(newcomer, 0);
+        let own = everything(&fleet, newcomer)?;
         if members.is_ok() && own == wanted { Ok(()) } else { Err(format!("{} bytes, {members:?}", own.len())) }
     });
     let index = metric(&fleet, newcomer, "longshore_raft_snapshot_index").unwrap();

@@ -59,7 +59,8 @@ fn a21_unauthenticated_callers_are_rejected_and_logged() {
 
     // A join request and Raft messages, both without a handshake and after a failed one.
     let node = NodeId::from_u128(0xbad);
-    let (name, boot) = ("bad".to_owned(), RequestId::from_u128(1));
+    let name = "bad".to_owned();
+    let boot = RequestId::from_u128(1);
     let join = encode(&Join { node, name, boot, addresses: vec![], release: String::new(), level: 1 });
     let raft = [class::RAFT_VOTE, class::RAFT_APPEND, class::RAFT_PROPOSE].map(|class| request(class, &[0; 8]));
     let opening = [framed(&Message::Hello(hello())), framed(&Message::Proof(Proof { proof: [0; 32] }))].concat();

@@ -41,7 +41,8 @@ fn silent(fleet: &Fleet, index: usize) -> UnixStream {
 /// Attaches `workers` fake workers to the first node one at a time, and then disconnects them all.
 async fn come_and_go(fleet: &Fleet, workers: usize) {
     let address = SocketAddr::new(fleet.subnet.host(1), TCP_PORT);
-    let (host, path) = (address.ip().to_string(), String::new());
+    let host = address.ip().to_string();
+    let path = String::new();
     let endpoint = Endpoint { transport: Transport::Tcp, address, host, path, tls_verify: None };
     let options = DialOptions::new(ClientTls::new(ClientTlsOptions::default()).unwrap());
     let secret = std::fs::read_to_string(fleet.dir.path().join("made/worker.secret")).unwrap();
@@ -161,7 +162,8 @@ type Told = (u64, Value, Option<Value>);
 /// Writes to a small set of keys, with every fifth write a delete. Returns the changes that watchers should see.
 fn write(api: &mut Connection, numbers: std::ops::Range<usize>) -> Vec<Told> {
     let change = |number: usize| {
-        let (key, value) = (format!("w/{}", number / 5 % 50), format!("value {number}"));
+        let key = format!("w/{}", number / 5 % 50);
+        let value = format!("value {number}");
         let deletes = number % 5 == 4;
         let method = if deletes { "DELETE" } else { "PUT" };
         let answer = api.call(method, &format!("/v1/kv/{key}"), &[], value.as_bytes());

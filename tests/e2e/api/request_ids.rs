@@ -75,7 +75,8 @@ async fn an_upload_is_stored_once(nodes: &[Client; 3]) {
 }
 
 async fn a_write_grants_one_lease(nodes: &[Client; 3]) {
-    let (id, query) = (nodes[0].request_id().await.unwrap(), kv::PutQuery { lease: Some("1h".to_owned()) });
+    let id = nodes[0].request_id().await.unwrap();
+    let query = kv::PutQuery { lease: Some("1h".to_owned()) };
     for node in nodes {
         assert!(node.call(kv::PUT, ["leased"]).query(&query).request_id(&id).await.unwrap().created);
     }

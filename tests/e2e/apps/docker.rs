@@ -25,7 +25,8 @@ impl Engine {
             return None;
         }
         let dir = tempfile::tempdir().unwrap();
-        let (at, log) = (dir.path().display(), File::create(dir.path().join("log")).unwrap());
+        let at = dir.path().display();
+        let log = File::create(dir.path().join("log")).unwrap();
         fs::write(dir.path().join("config"), "{}").unwrap();
         let host = format!("unix://{at}/docker.sock");
         // Use a separate network namespace: an engine started with `--bridge=none` deletes the host engine's bridge.
@@ -91,12 +92,14 @@ impl Drop for Engine {
 
 /// Starts a Docker engine, a control node with the `container` example deployed, and a worker.
 fn start() -> Option<(Engine, Single, Process)> {
-    let (engine, single) = (Engine::start()?, Single::start());
+    let engine = Engine::start()?;
+    let single = Single::start();
     let secret = single.dir.path().join("made/worker.secret");
     let claim = Claim { role: "worker", credential: "worker", secret: &secret, cluster: "test" };
     let mut worker = single.peer("worker-1", claim, &single.wss()).with("DOCKER_HOST", &engine.host);
     worker.start(&[]);
-    let (example, api) = (example("container"), single.cli().api);
+    let example = example("container");
+    let api = single.cli().api;
     engine.shell(&format!("cp -r '{example}' app; rm -f app/image.tar; '{BINARY}' --api {api} app deploy app"));
     Some((engine, single, worker))
 }
@@ -155,7 +158,8 @@ fn a_container_supports_the_full_task_lifecycle() {
 
 /// Checks privileges, the exit code, templates, running out of memory, and an unusable image.
 fn run_named_images(single: &Single) {
-    let (cli, folder) = (single.cli(), single.dir.path().join("probe"));
+    let cli = single.cli();
+    let folder = single.dir.path().join("probe");
     write(&folder, "probe", "#!/bin/sh\ncat /proc/self/status; echo >new; exit 7\n");
     let toml = r#"name = "probe"
 runtime = "docker"
@@ -197,7 +201,8 @@ stop.signal = "QUIT"
 #[test]
 fn a_command_check_runs_in_the_container_and_is_killed_at_its_timeout() {
     let Some((engine, single, _worker)) = start() else { return };
-    let (cli, folder) = (single.cli(), single.dir.path().join("checked"));
+    let cli = single.cli();
+    let folder = single.dir.path().join("checked");
     write(
         &folder,
         "checked",

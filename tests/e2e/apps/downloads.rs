@@ -47,7 +47,8 @@ fn wait_task(cli: &Cli, field: &str, words: &str) -> Value {
 #[test]
 fn a_download_survives_a_worker_restart_and_corruption_on_both_sides() {
     let (single, worker, data) = scene();
-    let (cli, digest) = (single.cli(), deploy(&single, 1 << 20));
+    let cli = single.cli();
+    let digest = deploy(&single, 1 << 20);
     let mut worker = worker.with("LONGSHORE_WORKER__DOWNLOAD_RATE", "4KiB");
     worker.start(&[]);
     cli.text(&["flow", "start", "big"]);
@@ -108,7 +109,9 @@ fn a_download_waits_for_disk_space_and_needs_no_second_copy() {
 #[test]
 fn a_late_engine_is_detected_and_a_container_without_its_image_is_never_ready() {
     let (single, worker, _) = scene();
-    let (cli, socket, app) = (single.cli(), single.dir.path().join("engine"), single.dir.path().join("box"));
+    let cli = single.cli();
+    let socket = single.dir.path().join("engine");
+    let app = single.dir.path().join("box");
     let mut worker = worker.with("DOCKER_HOST", &format!("unix://{}", socket.display()));
     worker.start(&[]);
     works(&single, "w1");

@@ -7,13 +7,15 @@ use crate::harness::process::wait_for;
 #[test]
 fn every_template_works_and_its_removal_frees_the_space() {
     let cluster = Cluster::start(1, Reach::All);
-    let (cli, mut archives) = (cluster.cli(0), Vec::new());
+    let cli = cluster.cli(0);
+    let mut archives = Vec::new();
     // Building this workspace has already downloaded all dependencies of the Rust template.
     let cargo = cluster.dir.path().join(".cargo");
     std::fs::create_dir(&cargo).unwrap();
     std::fs::write(cargo.join("config.toml"), "net.offline = true\n").unwrap();
     for template in ["shell", "python", "rust"] {
-        let (folder, app) = (cluster.dir.path().join(format!("My {template}")), format!("my-{template}"));
+        let folder = cluster.dir.path().join(format!("My {template}"));
+        let app = format!("my-{template}");
         let folder = folder.to_str().unwrap();
         cli.text(&["app", "new", folder, "--template", template]);
         assert_eq!(cli.run(&["app", "new", folder]).status.code(), Some(4), "`app new` must not overwrite a directory");

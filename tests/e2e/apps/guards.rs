@@ -48,8 +48,10 @@ fn runs(cluster: &Cluster, instance: &str) -> Vec<Run> {
         let ticks = fs::read_to_string(task.join("data/ticker/ticks")).unwrap_or_default();
         for line in ticks.split_inclusive('\n').filter_map(|line| line.strip_prefix(instance)?.strip_suffix('\n')) {
             let ["", node, lease, guard, pid, at] = line.split(' ').collect::<Vec<_>>()[..] else { continue };
-            let (lease, guard, pid, at) =
-                (lease.parse().unwrap(), guard.parse().unwrap(), pid.parse().unwrap(), at.parse().unwrap());
+            let lease = lease.parse().unwrap();
+            let guard = guard.parse().unwrap();
+            let pid = pid.parse().unwrap();
+            let at = at.parse().unwrap();
             runs.entry(pid).or_insert(Run { node: node.to_owned(), lease, guard, pid, from: at, to: at }).to = at;
         }
     }
@@ -112,13 +114,17 @@ fn change_leader_and_owner(cluster: &mut Cluster, worker: &str) -> Cli {
 #[test]
 fn an_exclusive_task_moves_and_never_runs_twice_under_any_worker_failure() {
     const NAMES: [&str; 7] = ["cut", "removed", "halted", "halted-no-guard", "killed", "killed-no-guard", "healthy"];
-    let (mut cluster, cut) = (Cluster::start(0, Reach::All), Arc::new(AtomicBool::new(false)));
-    let (proxy, cli) = (cable(cluster.subnet, &cut), cluster.cli(0));
+    let mut cluster = Cluster::start(0, Reach::All);
+    let cut = Arc::new(AtomicBool::new(false));
+    let proxy = cable(cluster.subnet, &cut);
+    let cli = cluster.cli(0);
     for name in NAMES {
         let worker = cluster.worker(name, "worker.secret", "");
         cluster.workers.push(if NAMES[..2].contains(&name) { worker.with("HTTPS_PROXY", &proxy) } else { worker });
     }
-    cluster.workers.iter_mut().for_each(|worker| worker.start(&[]));
+    for worker in &mut cluster.workers {
+        worker.start(&[]);
+    }
     cluster.wait_driven();
     deploy(&cluster, "ticker", TICKER, "");
     let start = |name: &str, on: &str, nodes: &str| {
@@ -134,19 +140,27 @@ fn an_exclusive_task_moves_and_never_runs_twice_under_any_worker_failure() {
             &format!("name=spare || {nodes}"),
         ]);
     };
-    NAMES.iter().for_each(|name| start(name, "one", &format!("name={name}")));
+    for name in &NAMES {
+        start(name, "one", &format!("name={name}"));
+    }
     start("two", "2", "name=cut || name=healthy");
     start("no-guard", "one", "name=healthy");
     wait_runs(&cluster, "two", 2, 2);
-    NAMES.iter().for_each(|name| wait_states(&cli, name, &["running"]));
+    for name in &NAMES {
+        wait_states(&cli, name, &["running"]);
+    }
     let guards =
         ["halted-no-guard", "killed-no-guard", "no-guard"].map(|name| wait_runs(&cluster, name, 1, 1)[0].guard);
     let mut spare = cluster.worker("spare", "worker.secret", "");
     spare.start(&[]);
 
     cut.store(true, Ordering::Relaxed);
-    cluster.workers[2..4].iter().for_each(|worker| worker.halt());
-    cluster.workers[4..6].iter_mut().for_each(|worker| worker.kill());
+    for worker in &cluster.workers[2..4] {
+        worker.halt();
+    }
+    for worker in &mut cluster.workers[4..6] {
+        worker.kill();
+    }
     guards.into_iter().for_each(kill);
     let faults = now();
     let early = cli.run(&["node", "remove", "removed", "--force"]);
@@ -169,8 +183,12 @@ fn an_exclusive_task_moves_and_never_runs_twice_under_any_worker_failure() {
     }
 
     cut.store(false, Ordering::Relaxed);
-    cluster.workers[2..4].iter().for_each(|worker| worker.signal(Signal::CONT));
-    cluster.workers[4..6].iter_mut().for_each(|worker| worker.start(&[]));
+    for worker in &cluster.workers[2..4] {
+        worker.signal(Signal::CONT);
+    }
+    for worker in &mut cluster.workers[4..6] {
+        worker.start(&[]);
+    }
     for name in NAMES[..6].iter().filter(|name| **name != "removed") {
         wait_for(&format!("{name} to remove its tasks"), || {
             let tasks = entries(&cluster.dir.path().join(name).join("tasks"));
@@ -213,13 +231,17 @@ fn the_desired_state_is_restored_after_a_full_crash_and_a_removed_app_is_cleaned
     // Round 1 kills only the nodes, so their tasks keep running. Round 2 also kills the guards, like a power cut.
     for round in [1, 2] {
         let before = [wait_runs(&cluster, "every", 2, 2), wait_runs(&cluster, "single", 1, 1)].concat();
-        cluster.controls.iter_mut().chain(&mut cluster.workers).for_each(|node| node.kill());
+        for node in cluster.controls.iter_mut().chain(&mut cluster.workers) {
+            node.kill();
+        }
         if round == 2 {
             for run in before.iter().chain([&held]) {
                 kill(run.guard);
             }
         }
-        cluster.controls.iter_mut().chain(&mut cluster.workers).for_each(|node| node.start(&[]));
+        for node in cluster.controls.iter_mut().chain(&mut cluster.workers) {
+            node.start(&[]);
+        }
         wait_for("the workers to reconnect", || {
             let workers = cluster.worker_records(0)?;
             let is_back = workers.iter().all(|node| node["generation"] == round + 1);

@@ -26,9 +26,12 @@ while [ -e "$LONGSHORE_DATA" ]; do sleep 0.1; done
 
 /// Returns a script that tries forbidden accesses and then permitted ones. It prints `WRONG` for each violation.
 fn thief(bank: &str, worker: u32, secret: &Path, folder: &Path) -> String {
-    let (data, socket, me) = (value(bank, "data"), value(bank, "socket"), value(bank, "me"));
+    let data = value(bank, "data");
+    let socket = value(bank, "socket");
+    let me = value(bank, "me");
     let task = Path::new(data).ancestors().nth(2).unwrap().display();
-    let (secret, folder) = (secret.display(), folder.display());
+    let secret = secret.display();
+    let folder = folder.display();
     format!(
         r#"#!/bin/sh
 may_not() {{ what=$1; shift; if "$@" >/dev/null 2>&1; then echo "WRONG: can access $what"; fi; }}
@@ -143,7 +146,8 @@ fn a_flow_gets_only_a_user_that_the_worker_allows() {
     let claim = Claim { role: "worker", credential: "worker", secret: &secret, cluster: "test" };
     let mut worker = single.peer("worker-1", claim, &single.wss()).with("LONGSHORE_WORKER__USERS", "daemon");
     worker.start(&[]);
-    let (cli, folder) = (single.cli(), single.dir.path().join("app"));
+    let cli = single.cli();
+    let folder = single.dir.path().join("app");
     let socket = "curl -sf -o /dev/null --unix-socket $LONGSHORE_SOCKET http://app/v1/self";
     write(&folder, "who", &format!("#!/bin/sh -e\nid -un\ntouch $LONGSHORE_DATA/mine\n{socket}\necho complete\n"));
     let flows = ["daemon", "root"].map(|user| format!("[flows.{user}]\nentry = ['./run.sh']\nuser = '{user}'\n"));

@@ -18,7 +18,8 @@ while [ -e "$LONGSHORE_DATA" ]; do n=$((n + 1)); echo "tick $n"; sleep 0.1; done
 #[test]
 fn logs_are_merged_followed_and_retained() {
     let mut cluster = Cluster::start(3, Reach::All);
-    let (cli, dir) = (cluster.cli(0), cluster.dir.path().to_owned());
+    let cli = cluster.cli(0);
+    let dir = cluster.dir.path().to_owned();
     write(&dir.join("talker"), "talker", TALKER);
     cli.text(&["app", "deploy", dir.join("talker").to_str().unwrap()]);
     cli.text(&["node", "standby", "worker-3"]);
@@ -44,7 +45,8 @@ fn logs_are_merged_followed_and_retained() {
     cli.text(&["flow", "stop", "talker", "--wait"]);
     assert!(wait_for("the follower to exit", || follower.try_wait().unwrap().ok_or_else(|| read("err"))).success());
 
-    let (kept, followed) = (wait_logs(&cluster.cli(2), &["talker"], "--- run 1: ended with code 3"), read("out"));
+    let kept = wait_logs(&cluster.cli(2), &["talker"], "--- run 1: ended with code 3");
+    let followed = read("out");
     assert!(kept.lines().map(|line| line.split(' ').next()).is_sorted(), "lines must be sorted by time");
     for worker in ["worker-1 |", "worker-2 |", "worker-3 |"] {
         let [kept, followed] = [&kept, &followed].map(|text| text.lines().filter(|line| line.contains(worker)));

@@ -72,7 +72,8 @@ files."conf.d/site" = "site.j2"
     wait_task(&cli, "probe", "running", "");
     let file = folder.join("config/conf.d/site");
     assert_eq!(fs::read_to_string(&file).unwrap(), "# w1\nsite=ulm\n");
-    let (file, data) = (file.metadata().unwrap(), folder.join("data/probe").metadata().unwrap());
+    let file = file.metadata().unwrap();
+    let data = folder.join("data/probe").metadata().unwrap();
     assert_eq!((file.mode() & 0o777, file.uid()), (0o400, data.uid()));
     for record in ["task.json", "run.json", "guard.json"] {
         assert!(!fs::read_to_string(folder.join(record)).unwrap().contains("SHOP"), "{record}");

@@ -1,4 +1,4 @@
-//! The faults, and the healing at the end of a round, which uses only what an operator can do remotely.
+//! Fault injection, and the recovery at the end of a round. Recovery uses only what an operator can do remotely.
 
 use super::site::Site;
 use crate::harness::binaries::{GOOD, program, script};
@@ -43,11 +43,12 @@ pub(super) const FAULTS: [Fault; 13] = [
     Fault::Restore,
 ];
 
-/// Name, placement and data policy.
+/// The name, placement and data policy of each app.
 const APPS: [(&str, &str, &str); 3] =
     [("everywhere", "all", "keep"), ("moving", "one", "keep"), ("pinned", "one", "pinned")];
 
-/// Appends a line to its data, and then to the test's witness file. A full disk may tear a line, so each starts with a newline.
+/// Appends each line to the app's data and then to the test's witness file. A full disk may leave a partial line, so
+/// each write to the data starts with a newline.
 const APPEND: &str = r#"while :; do
   n=$((n + 1)); line="$LONGSHORE_APP@$LONGSHORE_NODE $LONGSHORE_RUN_ID $n"
   printf '\n%s\n' "$line" >> "$LONGSHORE_DATA/lines" && echo "$line" >> WITNESS
@@ -58,7 +59,7 @@ pub(super) struct Fleet {
     pub(super) sites: Vec<Site>,
     pub(super) cli: Cli,
     control: Single,
-    /// Makes each version, binary and backup a new one.
+    /// A counter that makes each app version, binary and backup unique.
     serial: usize,
     backups: Vec<String>,
 }
@@ -68,7 +69,7 @@ impl Fleet {
         let control = Single::start();
         let sites = (0..3).map(|number| Site::start(&control, number)).collect();
         let mut fleet = Self { sites, cli: control.cli(), control, serial: 0, backups: Vec::new() };
-        // Apps run as users of their own.
+        // Each app runs as its own user, which must be able to reach the witness file.
         fs::set_permissions(fleet.dir(), Permissions::from_mode(0o755)).unwrap();
         fs::File::create(fleet.path("witness")).unwrap().set_permissions(Permissions::from_mode(0o666)).unwrap();
         for (app, _, data) in APPS {
@@ -90,15 +91,16 @@ impl Fleet {
         self.dir().join(name).to_str().unwrap().to_owned()
     }
 
-    /// The lines that tasks have appended successfully.
+    /// Returns the lines that tasks have appended successfully.
     pub(super) fn appended(&self) -> Vec<String> {
         let witness = fs::read_to_string(self.path("witness")).unwrap();
         witness.split_inclusive('\n').filter_map(|line| line.strip_suffix('\n')).map(str::to_owned).collect()
     }
 
-    /// Runs a command that earlier faults may make fail, or wait until the end of the round.
+    /// Runs a command for at most 6 s. Earlier faults may make it fail, or block it until the end of the round.
     fn attempt(&self, arguments: &[&str]) {
-        let (mut command, end) = (self.cli.spawn(arguments), Instant::now() + Duration::from_secs(6));
+        let mut command = self.cli.spawn(arguments);
+        let end = Instant::now() + Duration::from_secs(6);
         while command.try_wait().unwrap().is_none() && Instant::now() < end {
             std::thread::sleep(Duration::from_millis(50));
         }
@@ -110,7 +112,8 @@ impl Fleet {
 
     pub(super) fn inject(&mut self, fault: Fault, site: usize, dice: &mut Dice) {
         self.serial += 1;
-        let (name, app) = (&self.sites[site].worker.name.clone(), APPS[dice.below(APPS.len())].0);
+        let name = &self.sites[site].worker.name.clone();
+        let app = APPS[dice.below(APPS.len())].0;
         match fault {
             Fault::Drain => self.attempt(&["node", "drain", name, "--deadline", "2s"]),
             Fault::StopFlow => self.attempt(&["flow", "stop", app]),
@@ -128,8 +131,8 @@ impl Fleet {
             }
             Fault::RemoveNode => {
                 self.sites[site].worker.kill();
-                // Other refusals are legitimate, such as a lease that has not expired.
-                let said = wait_for("the loss to be noticed", || {
+                // Other rejections are legitimate, for example because a lease has not expired.
+                let said = wait_for("the disconnect to be detected", || {
                     let said = stderr(&self.cli.run(&["node", "remove", name, "--force"]));
                     if said.contains("is connected") { Err(said) } else { Ok(said) }
                 });
@@ -158,15 +161,15 @@ impl Fleet {
         }
     }
 
-    /// Waits until every worker answers and every app appends again. Then takes a backup.
+    /// Waits until every worker responds and every app appends again, and then takes a backup.
     pub(super) fn heal(&mut self) {
         self.sites.iter().for_each(Site::reconnect);
-        // Before any disk is freed.
+        // Workers must respond even while their disks are still full.
         for name in self.sites.iter().map(|site| site.worker.name.as_str()) {
-            wait_for(&format!("an answer of {name}"), || {
+            wait_for(&format!("a response from {name}"), || {
                 self.cli.run(&["node", "admit", "--all"]);
                 let output = self.cli.run(&["exec", name, "--timeout", "5s", "--", "true"]);
-                output.status.success().then_some(()).ok_or_else(|| stderr(&output))
+                if output.status.success() { Ok(()) } else { Err(stderr(&output)) }
             });
             self.cli.text(&["node", "ready", name]);
         }
@@ -179,7 +182,7 @@ impl Fleet {
                 let new = self.appended().split_off(before);
                 let appends =
                     |site: &&Site| new.iter().any(|line| line.starts_with(&format!("{app}@{} ", site.worker.name)));
-                (self.sites.iter().filter(appends).count() >= copies).then_some(()).ok_or(shown)
+                if self.sites.iter().filter(appends).count() >= copies { Ok(()) } else { Err(shown) }
             });
         }
         self.attempt(&["credential", "rotate", "worker", "--finish"]);
@@ -188,14 +191,14 @@ impl Fleet {
         self.backups.push(backup);
     }
 
-    /// Starts an app's flow if it is stopped or gone, and describes it.
+    /// Starts an app's flow if it is stopped or missing. Returns the output of `flow show`.
     fn keep_running(&self, app: &str, on: &str) -> Result<String, String> {
         if !self.cli.try_json(&["flow", "show", app]).is_ok_and(|flow| flow["wanted"] == "running") {
             self.cli.try_json(&["app", "deploy", &self.path(app)])?;
             self.cli.try_json(&["flow", "start", app, "--name", app, "--on", on])?;
         }
         let shown = self.cli.text(&["flow", "show", app]);
-        // After a restore. All workers have reported by now.
+        // A restore holds the flow until it is released. That is safe here because all workers have reported.
         if shown.contains("flow release") {
             self.attempt(&["flow", "release", app]);
         }

@@ -1,4 +1,4 @@
-//! A worker whose line can be cut and whose disk can be filled.
+//! A worker whose link can be cut and whose disk can be filled.
 
 use crate::harness::cluster::WSS_PORT;
 use crate::harness::process::Process;
@@ -11,7 +11,7 @@ use std::{io, thread};
 
 pub(super) struct Site {
     pub(super) worker: Process,
-    /// The relayed connections; `None` while the line is down.
+    /// The relayed connections, or `None` while the link is down.
     line: Arc<Mutex<Option<Vec<TcpStream>>>>,
     disk: Option<SmallDisk>,
     is_full: bool,
@@ -19,12 +19,14 @@ pub(super) struct Site {
 
 impl Site {
     pub(super) fn start(control: &Single, number: u8) -> Self {
-        let (name, dir) = (format!("w{number}"), control.dir.path());
+        let name = format!("w{number}");
+        let dir = control.dir.path();
         let disk = or_skip(SmallDisk::at(&dir.join(&name), "96m"));
         let listener = TcpListener::bind((control.subnet.host(20 + number), WSS_PORT)).unwrap();
         let uri = format!("longshore://{};transport=wss", listener.local_addr().unwrap());
         let line = Arc::new(Mutex::new(Some(Vec::new())));
-        let (shared, to) = (Arc::clone(&line), SocketAddr::new(control.subnet.host(1), WSS_PORT));
+        let shared = Arc::clone(&line);
+        let to = SocketAddr::new(control.subnet.host(1), WSS_PORT);
         thread::spawn(move || relay(&listener, to, &shared));
         let secret = dir.join("made/worker.secret");
         let claim = Claim { role: "worker", credential: "worker", secret: &secret, cluster: "test" };
@@ -45,13 +47,17 @@ impl Site {
     }
 
     pub(super) fn fill_disk(&mut self) {
-        self.disk.iter().for_each(|disk| disk.fill_but(0));
+        if let Some(disk) = &self.disk {
+            disk.fill_but(0);
+        }
         self.is_full = true;
     }
 
     pub(super) fn free_disk(&mut self) {
-        if std::mem::take(&mut self.is_full) {
-            self.disk.iter().for_each(SmallDisk::empty);
+        if std::mem::take(&mut self.is_full)
+            && let Some(disk) = &self.disk
+        {
+            disk.empty();
         }
     }
 }
@@ -62,8 +68,12 @@ fn relay(listener: &TcpListener, to: SocketAddr, line: &Mutex<Option<Vec<TcpStre
             && let Ok(control) = TcpStream::connect(to)
         {
             for (from, to) in [(&worker, &control), (&control, &worker)] {
-                let (mut from, mut to) = (from.try_clone().unwrap(), to.try_clone().unwrap());
-                thread::spawn(move || (io::copy(&mut from, &mut to), to.shutdown(Shutdown::Both)));
+                let mut from = from.try_clone().unwrap();
+                let mut to = to.try_clone().unwrap();
+                thread::spawn(move || {
+                    let _ = io::copy(&mut from, &mut to);
+                    let _ = to.shutdown(Shutdown::Both);
+                });
             }
             connections.push(worker);
         }

@@ -1,4 +1,4 @@
-//! Saved contexts: failover over HTTPS, and which address gets a command and a token.
+//! Saved contexts: failover over HTTPS, and the precedence of API addresses and tokens.
 
 use crate::harness::cluster::{Cluster, Reach};
 use crate::harness::process::{BINARY, stderr, wait_for};
@@ -8,7 +8,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 
-/// A user whose home is the working directory.
+/// Runs commands with a clean environment, using this path as both home and working directory.
 struct User<'a>(&'a Path);
 
 impl User<'_> {
@@ -34,7 +34,7 @@ impl User<'_> {
     }
 }
 
-/// Stops the process when the test ends.
+/// Terminates the child process when dropped.
 struct Running(Child);
 
 impl Drop for Running {
@@ -51,7 +51,8 @@ fn a_context_fails_over_between_control_nodes() {
     cluster.start_controls();
     let home = cluster.dir.path().to_owned();
     std::fs::write(home.join("token"), cluster.cli(0).text(&["token", "create", "ada", "--scope", "admin"])).unwrap();
-    let (user, api) = (User(&home), [1, 2, 3].map(|host| format!("https://{}:8138", cluster.subnet.host(host))));
+    let user = User(&home);
+    let api = [1, 2, 3].map(|host| format!("https://{}:8138", cluster.subnet.host(host)));
 
     let direct = format!("--api {} --token-file token node list", api[0]);
     user.fails(&direct, 6, "SSL_CERT_FILE");
@@ -78,11 +79,13 @@ fn a_context_fails_over_between_control_nodes() {
 }
 
 #[test]
-fn flags_variables_and_dev_win_over_the_current_context() {
+fn flags_variables_and_dev_take_precedence_over_the_current_context() {
     let single = Single::start();
-    let (user, home) = (User(single.dir.path()), single.dir.path());
+    let user = User(single.dir.path());
+    let home = single.dir.path();
     let token = wait_for("a token", || single.cli().try_json(&["token", "create", "ada", "--scope", "admin"]));
-    let (token, api) = (token["token"].as_str().unwrap(), format!("http://{}:8138", single.subnet.host(1)));
+    let token = token["token"].as_str().unwrap();
+    let api = format!("http://{}:8138", single.subnet.host(1));
     std::fs::write(home.join("token"), format!("\u{feff}{token}\r\n")).unwrap();
     std::fs::write(home.join("wrong"), "lst_wrong").unwrap();
     let add = format!("context add prod --api {api} --token-file token");

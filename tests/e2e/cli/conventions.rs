@@ -1,4 +1,4 @@
-//! The command line as scripts rely on it: exit codes, data on standard output, a graceful end.
+//! CLI conventions that scripts rely on: exit codes, data on stdout, and graceful shutdown.
 
 use crate::harness::process::{Cli, stderr};
 use crate::harness::single::Single;
@@ -17,7 +17,7 @@ fn exit_codes_and_raw_values() {
     assert_eq!(code(&cli, &["kv", "get", "absent"]), 3);
     assert_eq!(code(&cli, &["kv", "put", "key", "-value"]), 0);
     assert_eq!(cli.text(&["kv", "get", "key"]), "-value");
-    let revision = cli.json(&["kv", "get", "key"])["revision"].as_u64().expect("a revision").to_string();
+    let revision = cli.json(&["kv", "get", "key"])["revision"].as_u64().expect("the entry has no revision").to_string();
     assert_eq!(code(&cli, &["kv", "cas", "key", "second", "--revision", &revision]), 0);
     assert_eq!(code(&cli, &["kv", "cas", "key", "third", "--revision", &revision]), 4);
     assert_eq!(code(&cli, &["kv", "cas", "key", "third", "--revision", "0"]), 4);
@@ -33,7 +33,7 @@ fn exit_codes_and_raw_values() {
     assert_eq!(code(&Cli::new("http://127.0.0.1:9"), &["node", "list"]), 6);
 
     let status = single.control.terminate();
-    assert!(status.success(), "SIGTERM is a graceful end: {status}\n{}", single.control.log());
+    assert!(status.success(), "SIGTERM must shut the node down gracefully: {status}\n{}", single.control.log());
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! An API that closes the connection in the middle of an answer.
+//! CLI behaviour when the API closes the connection in the middle of a response.
 
 use crate::harness::process::{BINARY, stderr};
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -6,7 +6,7 @@ use std::net::TcpListener;
 use std::process::Command;
 
 #[test]
-fn a_truncated_answer_exits_with_1() {
+fn a_truncated_response_exits_with_1() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let api = format!("http://{}", listener.local_addr().unwrap());
     std::thread::spawn(move || {

@@ -1,7 +1,8 @@
-//! The guides' commands as they are written there, on a machine without other nodes; and what a web page can do to it.
+//! Runs the guides' commands verbatim on an isolated machine, and checks that web pages cannot use that machine's API.
 //!
-//! A block of `sh` is run. A block of `console` is meant for other machines, so its commands and flags are checked, and a test
-//! may pick commands from it. Another block is a file if its first line is a comment with the path.
+//! An `sh` block is executed. A `console` block is meant for other machines, so only its commands and flags are checked,
+//! although a test may pick commands from it. Any other block is written to a file if its first line is a comment with
+//! the path.
 
 use crate::harness::process::{BINARY, TaskReaper, stderr, wait_for};
 use longshore_testkit::{has_programs, has_root, or_skip};
@@ -16,7 +17,7 @@ fn text(guide: &str) -> String {
     std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/guides").join(guide)).unwrap()
 }
 
-/// The language and the lines of each code block of a guide.
+/// Returns the language and the lines of each code block in a guide.
 fn blocks(guide: &str) -> Vec<(String, Vec<String>)> {
     let block = |text: &str| {
         let mut lines = text.lines().map(str::to_owned);
@@ -25,7 +26,7 @@ fn blocks(guide: &str) -> Vec<(String, Vec<String>)> {
     text(guide).split("```").skip(1).step_by(2).map(block).collect()
 }
 
-/// Ports and a `/run` of its own, and a directory to work in.
+/// A simulated machine with its own network namespace, `/run` and working directory.
 struct Machine {
     keeper: Child,
     started: Vec<Child>,
@@ -34,7 +35,7 @@ struct Machine {
 }
 
 impl Machine {
-    /// `None`, said loudly, when this machine lets the test have none.
+    /// Reports the test as skipped and returns `None` if namespaces are unavailable.
     fn new() -> Option<Self> {
         if !has_root() || !has_programs(&["ip", "mount", "nsenter", "unshare"]) {
             return None;
@@ -55,10 +56,10 @@ impl Machine {
         let mut machine = Self { keeper, started: Vec::new(), _tasks, dir };
         let mut said = String::new();
         BufReader::new(machine.keeper.stdout.take().unwrap()).read_line(&mut said).unwrap();
-        if said == "ready\n" { Ok(machine) } else { Err("this machine allows no namespaces".to_owned()) }
+        if said == "ready\n" { Ok(machine) } else { Err("this machine does not allow creating namespaces".to_owned()) }
     }
 
-    /// A command as somebody types it there.
+    /// Builds a command that runs `line` in a shell on this machine.
     fn command(&self, line: &str) -> Command {
         let dir = self.dir.path();
         let mut command = Command::new("nsenter");
@@ -73,7 +74,7 @@ impl Machine {
         self.command(line).output().unwrap()
     }
 
-    /// Runs it until it succeeds: nodes need a moment to start.
+    /// Retries a command until it succeeds, since nodes take a moment to start. Returns its stdout.
     fn until(&self, line: &str) -> String {
         let output = wait_for(line, || match self.run(line) {
             output if output.status.success() => Ok(output),
@@ -116,10 +117,12 @@ impl Machine {
         }
     }
 
-    /// The cluster with which the first guide begins, and on which the others build.
+    /// Starts the cluster from the beginning of the first guide, on which the other guides build.
     fn with_cluster() -> Option<Self> {
         let mut machine = Self::new()?;
-        blocks("first-cluster.md")[0].1.iter().for_each(|line| machine.enter(line));
+        for line in &blocks("first-cluster.md")[0].1 {
+            machine.enter(line);
+        }
         machine.until("longshore node info worker-1");
         Some(machine)
     }
@@ -164,9 +167,10 @@ fn the_database_guide_works_as_written() {
     machine.until("find prod/data/worker-1 -name '???.rdb' -size +0 | grep rdb");
 }
 
-/// On one machine, without systemd and DNS records. The control node also becomes a worker, beside the files that `init` left.
+/// Runs on one machine, without systemd or DNS records. The control node's machine also joins as a worker, in the
+/// directory that `init` wrote to.
 #[test]
-fn the_production_guide_leads_to_a_worker_and_a_context() {
+fn the_production_guide_produces_a_worker_and_a_context() {
     if !has_programs(&["openssl"]) {
         return;
     }
@@ -209,8 +213,10 @@ fn the_production_guide_leads_to_a_worker_and_a_context() {
 #[test]
 fn a_command_waits_for_a_control_node_that_is_starting() {
     let Some(mut machine) = Machine::new() else { return };
-    blocks("first-cluster.md")[0].1[..2].iter().for_each(|line| machine.enter(line));
-    // Port 8138 is open while the node looks for an existing cluster.
+    for line in &blocks("first-cluster.md")[0].1[..2] {
+        machine.enter(line);
+    }
+    // Port 8138 (0x1FCA) is already open while the node checks for an existing cluster.
     machine.until("grep :1FCA /proc/net/tcp");
     let output = machine.run("longshore token create site --scope join");
     assert!(output.status.success(), "{}", stderr(&output));
@@ -219,10 +225,10 @@ fn a_command_waits_for_a_control_node_that_is_starting() {
 #[test]
 fn the_first_guide_adds_a_second_machine() {
     let (Some(mut first), Some(mut second)) = (Machine::with_cluster(), Machine::new()) else { return };
-    first.until(&format!("ip link add line type veth peer name line netns {}", second.keeper.id()));
+    first.until(&format!("ip link add veth0 type veth peer name veth0 netns {}", second.keeper.id()));
     for (machine, address) in [(&first, "10.0.0.1"), (&second, "10.0.0.2")] {
-        machine.until(&format!("ip address add {address}/24 dev line"));
-        machine.until("ip link set line up");
+        machine.until(&format!("ip address add {address}/24 dev veth0"));
+        machine.until("ip link set veth0 up");
     }
     let quoted =
         |start: &str| text("first-cluster.md").split('`').find(|span| span.starts_with(start)).unwrap().to_owned();
@@ -232,11 +238,13 @@ fn the_first_guide_adds_a_second_machine() {
     edit(&listen, "prod/control.toml");
     first.kill(0);
     first.kill(0);
-    blocks("first-cluster.md")[0].1[1..].iter().for_each(|line| first.enter(line));
+    for line in &blocks("first-cluster.md")[0].1[1..] {
+        first.enter(line);
+    }
 
     let join = first.until(&quoted("longshore token create"));
     second.until("mount -t tmpfs tmpfs /var/lib");
-    // As `init` leaves it, once its unused worker.toml is deleted.
+    // This is what `init` leaves behind once its unused worker.toml is deleted.
     second.until("sh -c 'mkdir -p etc/longshore && echo shared > etc/longshore/worker.secret'");
     let run = second.until(&format!("{join} --dir etc/longshore --name second"));
     assert_eq!(second.until("cat etc/longshore/worker.secret"), "shared");
@@ -246,7 +254,7 @@ fn the_first_guide_adds_a_second_machine() {
     }
 }
 
-/// The command of a guide that starts like this, without its prompt and `sudo`.
+/// Returns the first command in a guide that starts with `prefix`, without its prompt and `sudo`.
 fn typed(guide: &str, start: &str) -> String {
     let lines = blocks(guide).into_iter().flat_map(|(_, lines)| lines);
     let mut commands = lines.map(|line| line.trim_start_matches("$ ").trim_start_matches("sudo ").to_owned());
@@ -265,7 +273,9 @@ fn the_readme_works_as_written() {
     let lines = blocks(readme).into_iter().flat_map(|(_, lines)| lines);
     let commands: Vec<_> = lines.filter_map(|line| line.strip_prefix("target/debug/").map(str::to_owned)).collect();
     assert!(commands.len() >= 3, "{commands:?}");
-    commands.iter().for_each(|command| machine.enter(command));
+    for command in &commands {
+        machine.enter(command);
+    }
     machine.until("grep 'shared is .good morning' log");
 
     let Some(mut machine) = Machine::new() else { return };
@@ -278,7 +288,7 @@ fn the_readme_works_as_written() {
 }
 
 #[test]
-fn the_first_guide_works_as_written_and_web_pages_can_do_nothing() {
+fn the_first_guide_works_as_written_and_cross_origin_requests_are_rejected() {
     let Some(mut machine) = Machine::new() else { return };
     machine.follow("first-cluster.md");
     web_pages(&machine);
@@ -287,14 +297,15 @@ fn the_first_guide_works_as_written_and_web_pages_can_do_nothing() {
     local_nodes(&mut machine);
 }
 
-/// Sends what browsers send for the pages of others, and what programs send.
+/// Sends the requests that a browser would send for a third-party page, and those that other clients send.
 fn web_pages(machine: &Machine) {
     let token = machine.until("longshore token create ci --scope operate");
     let (api, socket) = ("http://127.0.0.1:8138", "--unix-socket prod/data/control-1/api.sock http://localhost");
     let page = "-H 'Origin: https://evil.example' -H 'Content-Type: text/plain'";
-    // The page's own name leads to this machine.
+    // DNS rebinding: the page's own host name resolves to this machine.
     let rebound = "-H 'Host: evil.example:8138' -H 'Origin: http://evil.example:8138'";
-    let (token, balancer) = (format!("-H 'Authorization: Bearer {token}'"), "-H 'Host: api.example.com'");
+    let token = format!("-H 'Authorization: Bearer {token}'");
+    let balancer = "-H 'Host: api.example.com'";
     let write = r#"/v1/kv/txn -d '{"then":[{"put":"page","value":"x"}]}'"#;
     for (wanted, request) in [
         ("403", format!("{page} {api}{write}")),
@@ -302,7 +313,7 @@ fn web_pages(machine: &Machine) {
         ("401", format!("{rebound} {api}{write}")),
         ("401", format!("-H 'Host: evil.example' {api}/v1/kv")),
         ("403", format!("{token} {page} {api}{write}")),
-        // Somebody may forward the socket to a port.
+        // The socket is protected too, because an operator may forward it to a TCP port.
         ("403", format!("{page} {socket}{write}")),
         ("403", format!("{rebound} {socket}/v1/kv")),
         ("404", format!("{socket}/v1/kv/page")),
@@ -312,13 +323,13 @@ fn web_pages(machine: &Machine) {
         ("200", format!("--http1.0 -H Host: {api}/livez")),
         ("200", format!("{token} {balancer} {api}{write}")),
     ] {
-        let status = machine.until(&format!("curl -s -o answer -w '%{{http_code}}' {request}"));
-        let answer = std::fs::read_to_string(machine.dir.path().join("answer")).unwrap_or_default();
-        assert_eq!(status, wanted, "{request}: {answer}");
+        let status = machine.until(&format!("curl -s -o response -w '%{{http_code}}' {request}"));
+        let response = std::fs::read_to_string(machine.dir.path().join("response")).unwrap_or_default();
+        assert_eq!(status, wanted, "{request}: {response}");
     }
 }
 
-/// Commands find the living control node, and say when they cannot know which one is meant.
+/// Commands find the running local control node, and fail with an explanation if there are several or none.
 fn local_nodes(machine: &mut Machine) {
     let fails = |machine: &Machine, code: i32, why: &str| {
         wait_for(why, || match machine.run("longshore node list") {

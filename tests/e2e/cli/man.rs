@@ -5,7 +5,8 @@ use std::fs;
 
 #[test]
 fn every_command_has_a_man_page_and_completions() {
-    let (cli, dir) = (Cli::new("unix:///nowhere"), tempfile::tempdir().unwrap());
+    let cli = Cli::new("unix:///nowhere");
+    let dir = tempfile::tempdir().unwrap();
     let pages = dir.path().join("man/man1");
     cli.text(&["man", pages.to_str().unwrap()]);
     let commands = include_str!("../../../docs/commands.md").lines().filter(|line| line.starts_with("##"));

@@ -1,4 +1,4 @@
-//! An operator's day in Chromium: commands, rollouts, and things that fail while the page is open.
+//! Operating a cluster from Chromium: commands, rollouts, and failures while the page is open.
 
 use super::{deploy, link};
 use crate::harness::browser::{Browser, Page};
@@ -6,14 +6,14 @@ use crate::harness::process::{BINARY, TaskReaper, wait_for};
 use std::fs::{self, File};
 use std::process::{Command, Stdio};
 
-/// Presses a button, and then the one that confirms it.
+/// Clicks an action button, and then confirms the action in its dialog.
 fn act(page: &Page<'_>, label: &str) {
     page.click(".heading button", label);
     page.click("dialog[open] button", label);
     page.wait_texts("dialog", &[]);
 }
 
-/// Nothing on the page has the colour of a good state.
+/// Waits until nothing on the page has the colour of a healthy state.
 fn wait_no_green(page: &Page<'_>) {
     page.wait_script(
         "const tone = (each, name) => getComputedStyle(each).getPropertyValue(name);
@@ -22,14 +22,14 @@ fn wait_no_green(page: &Page<'_>) {
 }
 
 #[test]
-fn the_page_commands_the_cluster_and_shows_failures_live() {
+fn the_page_operates_the_cluster_and_shows_failures_live() {
     let Some(browser) = Browser::start() else { return };
     let mut cluster = super::cluster("version one");
     let page = browser.open(&link(&cluster));
     page.wait_texts(".all-clear", &["Nothing needs attention."]);
     page.wait_script("return location.hash === '#/'");
 
-    // With the keyboard: `/` goes to the selector box.
+    // Keyboard navigation: `/` focuses the selector box.
     page.type_into("main", "/");
     page.type_into(":focus", "name=(\n");
     page.wait_script("return document.querySelector('[aria-invalid=true]') !== null");
@@ -92,19 +92,24 @@ fn the_page_commands_the_cluster_and_shows_failures_live() {
     cluster.controls[0].kill();
     page.wait_texts("#contact", &["No contact"]);
     wait_no_green(&page);
-    cluster.controls.iter_mut().for_each(|control| control.start(&[]));
+    for control in &mut cluster.controls {
+        control.start(&[]);
+    }
     page.wait_texts("#contact, .banner", &["Live"]);
 }
 
 #[test]
-fn dev_prints_a_link_first_and_it_works_once() {
+fn dev_prints_a_single_use_link_as_its_first_line() {
     let Some(browser) = Browser::start() else { return };
     let dir = tempfile::tempdir().unwrap();
-    let (log, _tasks) = (dir.path().join("log"), TaskReaper(dir.path().into()));
-    let (mut command, output) = (Command::new(BINARY), File::create(&log).unwrap());
+    let log = dir.path().join("log");
+    let _tasks = TaskReaper(dir.path().into());
+    let mut command = Command::new(BINARY);
+    let output = File::create(&log).unwrap();
     command.args(["dev", "--data"]).arg(dir.path().join("data")).stdin(Stdio::null());
     let _dev = Dev(command.stdout(output.try_clone().unwrap()).stderr(output).spawn().unwrap());
-    let first = wait_for("a line", || Ok(fs::read_to_string(&log).unwrap().split_once('\n').ok_or("")?.0.to_owned()));
+    let first =
+        wait_for("the first line", || Ok(fs::read_to_string(&log).unwrap().split_once('\n').ok_or("")?.0.to_owned()));
     let link = first.strip_prefix("Dashboard: ").expect(&first);
     let page = browser.open(link);
     page.wait_texts("#fleet .legend", &["2 ready"]);

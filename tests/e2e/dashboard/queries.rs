@@ -1,4 +1,4 @@
-//! The filters and sums with which the page keeps its answers small.
+//! The server-side filters and summaries that keep the dashboard's responses small.
 
 use crate::harness::cluster::Cluster;
 use crate::harness::http;
@@ -7,7 +7,7 @@ use longshore_api::events::{HISTORY, HistoryQuery};
 use serde_json::json;
 
 #[test]
-fn the_server_filters_sums_and_tails() {
+fn the_server_filters_summarizes_and_tails() {
     let cluster = super::cluster("hello");
     cluster.cli(0).text(&["node", "label", "worker-1", "dc=eu"]);
     let answer = |path: &str| http::call(cluster.socket(0), "GET", &format!("/v1/{path}"), b"").unwrap();
@@ -29,12 +29,13 @@ fn the_server_filters_sums_and_tails() {
 
 async fn tails_match_the_whole_history(cluster: &Cluster) {
     let client = Client::new(&cluster.cli(0).api).unwrap();
-    // More than the first window of the search.
+    // Write more events than fit in the first window of the backward search.
     let writes = (0..300).map(|_| client.call(longshore_api::kv::PUT, ["key"]).bytes("value").into_future());
     futures_util::future::try_join_all(writes).await.unwrap();
     let ids = async |kind: &str, tail, before| {
         let query = HistoryQuery { kind: Some(kind.to_owned()), tail, before, ..HistoryQuery::default() };
-        let (mut lines, mut ids) = (client.call(HISTORY, []).query(&query).send().await.unwrap(), Vec::new());
+        let mut lines = client.call(HISTORY, []).query(&query).send().await.unwrap();
+        let mut ids = Vec::new();
         while let Some(event) = lines.next().await.unwrap() {
             ids.push(event.id);
         }

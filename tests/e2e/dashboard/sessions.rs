@@ -1,4 +1,4 @@
-//! Links and the tokens that they yield, without a browser.
+//! Sign-in links and the session tokens that they yield, tested without a browser.
 
 use super::{link, link_with_scope, link_with_token};
 use crate::harness::cluster::{Cluster, Reach};
@@ -29,15 +29,17 @@ fn wait_status(cluster: &Cluster, node: u8, session: &Value, expected: u16) {
 }
 
 #[test]
-fn a_session_has_its_parents_rights_on_every_node_and_ends_with_it() {
+fn a_session_has_its_parent_tokens_scope_on_every_node_and_is_revoked_with_it() {
     let mut cluster = Cluster::start(0, Reach::All);
     wait_for("the feature level", || cluster.cli(0).try_json(&["topic", "show", "events"]));
     let made = link_with_scope(&cluster, "read");
-    assert_eq!(sign_in(&cluster, 2, &made).status, 503, "only its own node knows a code");
+    assert_eq!(sign_in(&cluster, 2, &made).status, 503, "a code is valid only on the node that issued it");
     let reader = sign_in(&cluster, 1, &made).good().unwrap();
     assert_eq!((&reader["who"], &reader["scope"]), (&json!("read"), &json!("read")));
-    assert_eq!(sign_in(&cluster, 1, &made).status, 401, "a link works once");
-    (1..=3).for_each(|node| wait_status(&cluster, node, &reader, 200));
+    assert_eq!(sign_in(&cluster, 1, &made).status, 401, "a link must be single-use");
+    for node in 1..=3 {
+        wait_status(&cluster, node, &reader, 200);
+    }
 
     let display = sign_in(&cluster, 1, cluster.cli(0).text(&["dashboard", "--read-only"]).trim()).good().unwrap();
     for route in routes().filter(|route| matches!(route.access, Access::Operate | Access::Admin)) {
@@ -52,18 +54,26 @@ fn a_session_has_its_parents_rights_on_every_node_and_ends_with_it() {
     let status = |request, headers: &[&str]| call(&cluster, 1, request, headers, "{}").unwrap().status;
     assert_eq!(status(("PUT", "/v1/kv/a"), &[&bearer(&admin)]) / 100, 2);
     assert_eq!(status(("PUT", "/v1/kv/a"), &[&bearer(&admin), "origin: https://evil.example"]), 403);
-    assert_eq!(status(("POST", "/v1/dashboard/links"), &[&bearer(&admin)]), 403, "a session cannot renew itself");
+    assert_eq!(
+        status(("POST", "/v1/dashboard/links"), &[&bearer(&admin)]),
+        403,
+        "a session must not be able to renew itself"
+    );
     assert_eq!(status(("POST", "/v1/dashboard/links"), &[]), 401);
     assert_eq!(status(("PUT", "/v1/kv/a"), &[&bearer(&admin).replace("lsd_", "lsd_AAAA")]), 401);
 
     a_site_session_stays_in_its_site(&cluster);
     command_ends_the_stream(&cluster, &reader, &["token", "revoke", "read"]);
-    (1..=3).for_each(|node| wait_status(&cluster, node, &reader, 401));
+    for node in 1..=3 {
+        wait_status(&cluster, node, &reader, 401);
+    }
     let unused = link_with_scope(&cluster, "operate");
     cluster.cli(0).text(&["token", "revoke", "operate"]);
     assert_eq!(sign_in(&cluster, 1, &unused).status, 401);
 
-    cluster.controls.iter_mut().for_each(|control| control.kill());
+    for control in &mut cluster.controls {
+        control.kill();
+    }
     cluster.controls[0].start(&[]);
     wait_status(&cluster, 1, &admin, 200);
     let without_quorum = sign_in(&cluster, 1, &link(&cluster)).good().unwrap();
@@ -97,7 +107,7 @@ fn command_ends_the_stream(cluster: &Cluster, session: &Value, command: &[&str])
         let stream = client.call(events::HISTORY, []).query(&query).send().await.unwrap();
         cluster.cli(0).text(command);
         let rest = tokio::time::timeout(crate::harness::process::PATIENCE, read_all(stream)).await;
-        assert!(rest.expect("the stream ends").is_err());
+        assert!(rest.expect("the stream was not closed").is_err());
     });
 }
 
@@ -117,7 +127,7 @@ fn every_file_of_the_page_is_embedded() {
             let name = path.strip_prefix(&root).unwrap().to_str().unwrap().replace("index.html", "");
             if path.is_file() && name != "tsconfig.json" {
                 let mut connection = Connection::tcp((single.subnet.host(1), 8138));
-                // As when a link in a chat tool is clicked.
+                // Browsers send this header when a user clicks a link in a chat tool.
                 let answer = connection.call("GET", &format!("/ui/{name}"), &["sec-fetch-site: cross-site"], b"");
                 assert!(answer.unwrap().body == std::fs::read(&path).unwrap(), "{name}");
             }

@@ -1,4 +1,4 @@
-//! Every view in Chromium, filled with text that looks like markup.
+//! Renders every view in Chromium, with data that looks like HTML markup.
 
 use super::{link, link_with_scope, link_with_token};
 use crate::harness::browser::{Browser, Page};
@@ -11,7 +11,7 @@ use std::path::Path;
 
 const MARKUP: &str = "<b>grüß</b><script>alert(1)</script>&lt";
 
-/// The address of each view, and where in it the markup must appear as text.
+/// Each view's URL fragment, and the selector of the element in which the markup must appear as text.
 const VIEWS: [(&str, Option<&str>); 12] = [
     ("#/?by=note", Some("#fleet")),
     ("#/nodes", Some(".chips")),
@@ -44,7 +44,8 @@ fn show(page: &Page<'_>, (address, place): (&str, Option<&str>)) {
     page.go(address);
     page.wait_script("return document.querySelector('.panel') && !document.querySelector('.loading, .error') && true");
     if let Some(place) = place {
-        let (place, markup) = (json!(place), json!(MARKUP));
+        let place = json!(place);
+        let markup = json!(MARKUP);
         page.wait_script(&format!(
             "return [...document.querySelectorAll({place})].some((each) => each.textContent.includes({markup}))"
         ));
@@ -52,7 +53,7 @@ fn show(page: &Page<'_>, (address, place): (&str, Option<&str>)) {
 }
 
 #[test]
-fn markup_stays_text_and_the_page_follows_the_token() {
+fn markup_is_escaped_and_the_page_reflects_the_tokens_scope() {
     let Some(browser) = Browser::start() else { return };
     let mut cluster = cluster();
     let page = browser.open(&link_with_scope(&cluster, "read"));
@@ -89,11 +90,13 @@ fn markup_stays_text_and_the_page_follows_the_token() {
         show(&page, *view);
         assert_eq!(page.run("return document.querySelector('main').textContent.includes('worker-2')"), false);
     }
-    cluster.controls[1..].iter_mut().for_each(|control| control.kill());
+    for control in &mut cluster.controls[1..] {
+        control.kill();
+    }
     page.wait_texts("#contact", &["No quorum"]);
 }
 
-/// A key is saved only if it is still as the operator saw it.
+/// An edit is saved only if the key has not changed since the operator loaded it.
 fn edit_a_key<'a>(browser: &'a Browser, cluster: &Cluster) -> Page<'a> {
     let page = browser.open(&link_with_scope(cluster, "operate"));
     page.wait_texts("#who", &["operate · operate"]);
@@ -117,7 +120,7 @@ fn edit_a_key<'a>(browser: &'a Browser, cluster: &Cluster) -> Page<'a> {
     page
 }
 
-/// With `LONGSHORE_SCREENSHOTS=DIR` it also saves pictures, in both themes at both widths.
+/// With `LONGSHORE_SCREENSHOTS=DIR`, this test also saves screenshots in both themes at both widths.
 #[test]
 fn every_view_passes_axe_and_fits_the_screen() {
     let axe = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/javascript-tools/node_modules/axe-core/axe.min.js");

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use std::fs;
 
 const ALLOW: (&str, &str) = ("LONGSHORE_WORKER__EXEC", "any");
-/// Prints its socket and the membership stream.
+/// Prints the path of its app socket, followed by the membership event stream.
 const OBSERVER: &str =
     r#"echo "$LONGSHORE_SOCKET"; curl -sN --unix-socket "$LONGSHORE_SOCKET" http://app/v1/events; exec sleep 600"#;
 
@@ -41,7 +41,7 @@ fn deploy(cli: &Cli, app: &str, script: &str) {
 }
 
 #[test]
-fn the_history_says_what_happened_and_who_did_it() {
+fn the_history_records_each_event_with_its_actor() {
     let (single, mut workers) = scene(ALLOW);
     let cli = single.cli();
     actions_have_their_objects(&cli);
@@ -67,7 +67,7 @@ fn actions_have_their_objects(cli: &Cli) {
     assert!(!cli.run(&["app", "remove", "missing"]).status.success());
     assert_eq!(events(cli, &["--kind", "app"]).len(), 0);
 
-    // Only w1 allows it.
+    // Only w1 allows `exec`.
     cli.run(&["exec", "--all", "--", "echo", "\u{1b}[2J"]);
     let exec = wait_event(cli, "exec", &json!({"command": ["echo", "\u{1b}[2J"], "outcome": "requested"}));
     wait_event(cli, "action.finished", &json!({"action": exec["action"], "done": 1, "not_done": 1, "nodes": ["w2"]}));
@@ -161,7 +161,9 @@ fn exec_without_a_quorum_is_recorded_once_after_a_crash() {
     assert_eq!(events(&cli, &["--local", "--kind", "exec"]).len(), 0);
 
     cluster.controls[owner].kill();
-    cluster.controls.iter_mut().for_each(|control| control.start(&[]));
+    for control in &mut cluster.controls {
+        control.start(&[]);
+    }
     wait_event(&cli, "exec", &json!({"command": ["echo", "alone"], "nodes": ["worker-1"]}));
     let after = events(&cli, &[]);
     assert!(after.starts_with(&before));
@@ -169,21 +171,27 @@ fn exec_without_a_quorum_is_recorded_once_after_a_crash() {
     assert!((0..3).all(|index| events(&cluster.cli(index), &[]).starts_with(&after)));
 }
 
-/// Returns the index of the worker's owner. Tries again if the worker was just moving.
+/// Returns the index of the worker's owner. Retries if the worker was moving to another owner at that moment.
 fn kill_all_but_the_owner(cluster: &mut Cluster) -> usize {
-    wait_for("the owner to be alone with its worker", || {
+    wait_for("the owner to be the only live control node", || {
         let owner = cluster.worker_records(0)?[0]["owner_name"].clone();
         let owner = cluster.controls.iter().position(|control| owner == control.name).ok_or("no owner")?;
         let others = (0..3).filter(|index| *index != owner);
-        others.clone().for_each(|index| cluster.controls[index].kill());
+        for index in others.clone() {
+            cluster.controls[index].kill();
+        }
         let echo = http::call(
             cluster.socket(owner),
             "POST",
             "/v1/nodes/worker-1/request",
             br#"{"class":"echo","timeout_ms":5000}"#,
         );
-        echo.and_then(|echo| echo.good())
-            .inspect_err(|_| others.for_each(|index| cluster.controls[index].start(&[])))?;
+        if let Err(error) = echo.and_then(|echo| echo.good()) {
+            for index in others {
+                cluster.controls[index].start(&[]);
+            }
+            return Err(error);
+        }
         Ok(owner)
     })
 }

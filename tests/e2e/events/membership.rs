@@ -1,4 +1,4 @@
-//! The stream of membership events: the same at every control node, each event once.
+//! The membership event stream is the same on every control node, and delivers each event once.
 
 use crate::harness::cluster::{Cluster, Reach};
 use crate::harness::follower::Follower;
@@ -9,7 +9,7 @@ use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 
-/// The nodes as a reader of these events knows them: short id → generation and state.
+/// Replays events into the node table that a reader would build: short id → (generation, state).
 fn replay(told: &[Value]) -> BTreeMap<u64, (u64, String)> {
     let mut nodes = BTreeMap::new();
     for event in told {
@@ -54,7 +54,9 @@ fn a7_every_control_node_reports_the_same_events_once() {
     let mut cluster = Cluster::prepare(2, Reach::All);
     cluster.start_controls();
     let early: Vec<Follower> = (0..3).map(|index| Follower::start(&cluster.cli(index), &[])).collect();
-    early.iter().for_each(|it| wait_for("a snapshot", || it.told().first().map(drop).ok_or_else(String::new)));
+    for it in &early {
+        wait_for("a snapshot", || it.told().first().map(drop).ok_or_else(String::new));
+    }
     for worker in &mut cluster.workers {
         worker.start(&[]);
     }
@@ -72,18 +74,20 @@ fn a7_every_control_node_reports_the_same_events_once() {
     early[0].wait("joined", "worker-1", |it| it["node"]["generation"] == 2);
     cluster.wait_driven();
 
-    // Whoever leads ends; the two others tell the same of it.
+    // Kill the leader. The two other nodes must report the same events about it.
     let leader = cluster.leader_seen_by(0).unwrap();
-    let (one, other) = ((leader + 1) % 3, (leader + 2) % 3);
+    let one = (leader + 1) % 3;
+    let other = (leader + 2) % 3;
     let dead = cluster.controls[leader].name.clone();
     cluster.controls[leader].kill();
     let down = early[one].wait("state", &dead, |it| it["node"]["state"] == "not_connected");
     assert_eq!(down, early[other].wait("state", &dead, |it| it["node"]["state"] == "not_connected"));
     cluster.wait_driven_by_others(one, &dead);
-    wait_for("both to have told the same, and all of it", || {
-        let (mine, theirs) = (changes(&early[one].told()), changes(&early[other].told()));
+    wait_for("both nodes to report the same, complete events", || {
+        let mine = changes(&early[one].told());
+        let theirs = changes(&early[other].told());
         let known = as_status_says(&cluster.cli(one));
-        // Each began with a snapshot of its own moment: what both tell is what came after the later one.
+        // Each follower started from a snapshot taken at a different time, so compare only what follows the later one.
         let from = mine.iter().position(|it| Some(it) == theirs.first()).unwrap_or(0);
         let skip = theirs.iter().position(|it| Some(it) == mine.get(from)).unwrap_or(0);
         let same = mine[from..] == theirs[skip..] && replay(&early[one].told()) == known;
@@ -91,18 +95,18 @@ fn a7_every_control_node_reports_the_same_events_once() {
     });
     assert!(early[one].told().iter().any(|it| it["event"] == "leader"), "{:#?}", early[one].told());
     if leader != 1 {
-        wait_for("the late one to know the same", || {
+        wait_for("the late follower to reach the same state", || {
             let told = replay(&late.told());
             if told == as_status_says(&cluster.cli(one)) { Ok(()) } else { Err(format!("{told:#?}")) }
         });
     }
 
-    // Another node goes on where the first one was left.
+    // A stream that started on one node can be resumed on another.
     let told = changes(&early[one].told());
     let (seen, rest) = told.split_at(told.len() / 2);
     let after = seen.last().unwrap()["id"].as_str().unwrap();
     let resumed = Follower::start(&cluster.cli(other), &["--after", after, "--no-follow"]);
-    wait_for("the rest", || {
+    wait_for("the remaining events", || {
         let told = resumed.told();
         if changes(&told).starts_with(rest) { Ok(()) } else { Err(format!("{told:#?}")) }
     });
@@ -112,13 +116,14 @@ fn a7_every_control_node_reports_the_same_events_once() {
     assert!(first["reason"].as_str().unwrap().contains("another cluster"), "{first}");
 }
 
-/// Writes entries into the log, one after the other.
+/// Appends `entries` entries to the Raft log, one at a time.
 fn fill_log(api: &Path, entries: usize) {
     let mut stream = BufReader::new(UnixStream::connect(api).unwrap());
     for number in 0..entries {
         let text = format!("PUT /v1/kv/fill HTTP/1.1\r\nhost: a\r\ncontent-length: 4\r\n\r\n{number:04}");
         stream.get_mut().write_all(text.as_bytes()).unwrap();
-        let (mut line, mut length) = (String::new(), 0);
+        let mut line = String::new();
+        let mut length = 0;
         stream.read_line(&mut line).unwrap();
         assert!(line.contains(" 200 ") || line.contains(" 201 "), "{line}");
         while line != "\r\n" {
@@ -143,14 +148,15 @@ fn a8_a_reused_short_id_does_not_remove_the_new_node() {
     follower.wait("state", "worker-1", |it| it["node"]["state"] == "not_connected");
     cluster.cli(0).text(&["node", "remove", "worker-1"]);
     let left = follower.wait("left", "worker-1", |it| it["reason"] == "removed");
-    // The short id rests for a thousand entries.
+    // A freed short id is not reused for 1,000 log entries.
     fill_log(&cluster.socket(0), 1_100);
     let mut newcomer = cluster.worker("worker-9", "worker.secret", "");
     newcomer.start(&[]);
     let joined = follower.wait("joined", "worker-9", |_| true);
     assert_eq!(joined["node"]["short_id"], left["node"]["short_id"]);
-    wait_for("what was told to be what is", || {
-        let (told, known) = (replay(&follower.told()), as_status_says(&cluster.cli(1)));
+    wait_for("the replayed events to match `node list`", || {
+        let told = replay(&follower.told());
+        let known = as_status_says(&cluster.cli(1));
         if told == known { Ok(()) } else { Err(format!("{told:#?} {known:#?}")) }
     });
 }

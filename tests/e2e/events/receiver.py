@@ -1,6 +1,6 @@
-"""A webhook receiver: receiver.py DIR [CERTIFICATE]. Prints its port, and ends with its standard input.
+"""A webhook receiver: receiver.py DIR [CERTIFICATE]. Prints its port, and exits when stdin is closed.
 
-A request to /NAME/... is verified with DIR/NAME.key, answered as DIR/NAME.mode says, and appended to DIR/NAME.log.
+A request to /NAME/... is verified with DIR/NAME.key and appended to DIR/NAME.log. DIR/NAME.mode selects the response.
 """
 
 import base64

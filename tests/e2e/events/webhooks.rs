@@ -1,4 +1,4 @@
-//! Webhooks, against `receiver.py`, which accepts only correctly signed messages.
+//! Webhook delivery to `receiver.py`, which accepts only correctly signed messages.
 
 use crate::harness::cluster::{Cluster, Reach};
 use crate::harness::http::Connection;
@@ -12,7 +12,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use tempfile::TempDir;
 
-/// Part of every URL.
+/// A path segment in every webhook URL. It must never appear in logs or output.
 const SECRET: &str = "s3cr3t-path";
 
 struct Receiver {
@@ -43,7 +43,7 @@ impl Receiver {
         fs::write(self.dir.path().join(format!("{name}.mode")), mode).unwrap();
     }
 
-    /// The messages that were answered with `status`, once they pass the test.
+    /// Waits until the messages that received `status` satisfy `predicate`, and returns them.
     fn wait(&self, name: &str, status: &str, test: impl Fn(&[Value]) -> bool) -> Vec<Value> {
         wait_for(&format!("messages to {name}"), || {
             let log = fs::read_to_string(self.dir.path().join(format!("{name}.log"))).unwrap_or_default();
@@ -56,12 +56,12 @@ impl Receiver {
 
 impl Drop for Receiver {
     fn drop(&mut self) {
-        // This closes its standard input.
+        // `wait` closes the receiver's stdin, which makes it exit.
         drop(self.process.wait());
     }
 }
 
-/// One field of the events in these messages, without those that are delivered again.
+/// Returns one field of each event in `messages`, skipping redeliveries.
 fn field(messages: &[Value], name: &str) -> Vec<Value> {
     let mut seen = std::collections::HashSet::new();
     let events = messages.iter().flat_map(|message| message["events"].as_array().unwrap());
@@ -85,7 +85,8 @@ fn wait_level(cli: &Cli) {
 
 #[test]
 fn events_arrive_despite_failing_receivers_and_a_change_of_leader() {
-    let (mut cluster, receiver) = (Cluster::start(0, Reach::All), Receiver::start(None));
+    let mut cluster = Cluster::start(0, Reach::All);
+    let receiver = Receiver::start(None);
     let cli = cluster.cli(0);
     wait_level(&cli);
     let modes = [("absent", "hang"), ("broken", "503"), ("good", "200"), ("small", "small")];
@@ -119,7 +120,7 @@ fn events_arrive_despite_failing_receivers_and_a_change_of_leader() {
     }
     let lost = format!("{} is not connected", cluster.controls[leader].name);
     receiver.wait("outages", "200", |all| all.iter().any(|message| message["text"].as_str().unwrap().contains(&lost)));
-    assert_eq!(receiver.wait("good", "200", |_| true), delivered, "a committed delivery is not repeated");
+    assert_eq!(receiver.wait("good", "200", |_| true), delivered, "a committed delivery must not be repeated");
 
     let history = cli.text(&["events", "-o", "json"]);
     assert!(history.contains("webhook.added"), "{history}");
@@ -137,7 +138,8 @@ fn https_is_verified_and_only_admins_manage_webhooks() {
     });
     let cli = single.cli();
     wait_level(&cli);
-    let (stem, stranger) = (single.dir.path().join("receiver"), Authority::new());
+    let stem = single.dir.path().join("receiver");
+    let stranger = Authority::new();
     for (name, issuer, host) in
         [("good", &authority, "127.0.0.1"), ("name", &authority, "other.test"), ("issuer", &stranger, "127.0.0.1")]
     {
@@ -182,7 +184,8 @@ fn https_is_verified_and_only_admins_manage_webhooks() {
 
 #[test]
 fn a_restored_cluster_delivers_its_backlog_and_reports_a_gap() {
-    let (mut single, receiver) = (Single::start(), Receiver::start(None));
+    let mut single = Single::start();
+    let receiver = Receiver::start(None);
     let cli = single.cli();
     wait_level(&cli);
     receiver.add(&cli, "ops", "token.created", "503");

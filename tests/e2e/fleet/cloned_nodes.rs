@@ -22,7 +22,7 @@ fn wait_record(cluster: &Cluster, index: usize, what: &str, good: impl Fn(&Value
 }
 
 #[test]
-fn a_copied_data_folder_raises_an_alarm() {
+fn a_copied_data_directory_raises_an_alarm() {
     let mut cluster = Cluster::start(1, Reach::All);
     let before = record(&cluster, 0).unwrap();
     let folder = cluster.dir.path().join("worker-1");
@@ -36,34 +36,34 @@ fn a_copied_data_folder_raises_an_alarm() {
         let seen = wait_record(&cluster, index, "the alarm at every control node", |record| !record["clone"].is_null());
         assert!(seen["clone"]["boot"].is_string() && seen["clone"]["address"].is_string(), "{seen}");
         for field in ["id", "name", "generation", "labels", "state"] {
-            assert_eq!(seen[field], before[field], "the copy does not take the worker's place: {seen}");
+            assert_eq!(seen[field], before[field], "the copy must not replace the worker: {seen}");
         }
     }
     let raised = alarms(&cluster);
     println!("{raised:#?}");
-    assert_eq!(raised.len(), 1, "one line");
+    assert_eq!(raised.len(), 1, "the alarm must be logged once");
     for word in ["connected_boot", "connected_address", "clone_boot", "clone_address"] {
         assert!(raised[0].contains(word), "{}", raised[0]);
     }
     assert!(!cluster.workers[0].log().contains("the session was lost"), "{}", cluster.workers[0].log());
 
     copy.kill();
-    wait_record(&cluster, 0, "the alarm to end", |record| record["clone"].is_null());
+    wait_record(&cluster, 0, "the alarm to clear", |record| record["clone"].is_null());
 
-    // A worker that was killed and comes back is no clone.
+    // A worker that restarts after being killed is not a clone.
     cluster.workers[0].kill();
     cluster.workers[0].start(&[]);
     let generation = |record: &Value| record["generation"].as_u64().unwrap();
-    let back = wait_record(&cluster, 0, "the worker to be back", |record| {
+    let back = wait_record(&cluster, 0, "the worker to reconnect", |record| {
         record["state"] == "ready" && generation(record) > generation(&before)
     });
     assert!(back["clone"].is_null(), "{back}");
 
-    // Nor is one whose old process does not answer.
+    // Neither is a worker whose old process no longer responds.
     cluster.workers[0].halt();
     copy.start(&[]);
-    wait_record(&cluster, 0, "the copy to take a silent worker's place", |record| {
+    wait_record(&cluster, 0, "the copy to replace the unresponsive worker", |record| {
         record["state"] == "ready" && record["name"] == "copy" && record["clone"].is_null()
     });
-    assert_eq!(alarms(&cluster).len(), 1, "no alarm but the first");
+    assert_eq!(alarms(&cluster).len(), 1, "there must be no second alarm");
 }

@@ -1,11 +1,11 @@
-//! The time that a drain grants.
+//! How long a drain lets tasks take to stop.
 
 use crate::harness::apps::{self, wait_key, wait_logs};
 use crate::harness::single::Single;
 use crate::harness::workers::{worker, works};
 use std::fs;
 
-/// Needs more than the 10 s of a task that sets no stop timeout.
+/// Takes longer to stop than the default stop timeout of 10 s.
 const SLOW: &str = r#"#!/bin/sh
 finish() { sleep 11; curl -s --unix-socket "$LONGSHORE_SOCKET" -X PUT "http://app/v1/kv/$LONGSHORE_TASK" -d finished; exit; }
 trap finish TERM
@@ -16,7 +16,8 @@ while :; do sleep 1; done
 #[test]
 fn a_drain_without_a_deadline_grants_each_task_its_stop_timeout() {
     let single = Single::start();
-    let (cli, folder) = (single.cli(), single.dir.path().join("slow"));
+    let cli = single.cli();
+    let folder = single.dir.path().join("slow");
     let _workers = ["far", "near"].map(|name| {
         let mut process = worker(&single, name, &single.wss(), "");
         process.start(&[]);

@@ -1,4 +1,5 @@
-//! What `exec`, `request` and `task logs` pass on, and what becomes of a command when its worker or its reader goes away.
+//! How `exec`, `request` and `task logs` pass data through, and what happens to a command when its worker or its reader
+//! exits.
 
 use crate::harness::process::{BINARY, stderr, wait_for};
 use crate::harness::single::Single;
@@ -10,7 +11,7 @@ use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 
 const ALLOW: (&str, &str) = ("LONGSHORE_WORKER__EXEC", "any");
-/// Runs its arguments with both outputs on a terminal, and prints what arrives there.
+/// A shell prefix that runs its arguments with stdout and stderr on a pseudo-terminal, and prints the terminal's output.
 const ON_TERMINAL: &str = r#"python3 -c 'import os, pty, subprocess, sys
 screen, terminal = pty.openpty()
 subprocess.run(sys.argv[1:], stdout=terminal, stderr=terminal)
@@ -33,7 +34,7 @@ fn text(single: &Single, script: &str) -> String {
 }
 
 #[test]
-fn input_and_output_pass_unchanged_but_never_steer_a_terminal() {
+fn input_and_output_pass_unchanged_but_are_sanitized_on_a_terminal() {
     let (single, _workers) = scene(ALLOW);
     input_is_passed_or_a_notice_is_given(&single);
     lines_and_encodings_survive(&single);
@@ -51,7 +52,7 @@ fn input_and_output_pass_unchanged_but_never_steer_a_terminal() {
         assert!(screen.contains("a [2J b") && !screen.contains('\u{1b}'), "{command}: {screen:?}");
     }
 
-    // More output than pipes hold, so that the reader is certainly gone before the end.
+    // The output exceeds the pipe buffers, so the reader is certain to exit before the command does.
     let work = "$L exec w1 --timeout 5m -- sh -c 'seq 50000; exit 9'";
     assert_eq!(text(&single, &format!("({work} || echo $? >code) | head -1; cat code")), "w1 | 1\n9\n");
     let full =
@@ -60,7 +61,7 @@ fn input_and_output_pass_unchanged_but_never_steer_a_terminal() {
 }
 
 fn input_is_passed_or_a_notice_is_given(single: &Single) {
-    // Inside the request, and as an uploaded file.
+    // Small input is sent inside the request, and large input as an uploaded file.
     for size in [0, 512 * 1024, 3_000_000] {
         shell(single, &format!("head -c {size} /dev/urandom | tee sent | $L exec -i w1 -- cmp - $PWD/sent"));
     }
@@ -89,7 +90,7 @@ fn lines_and_encodings_survive(single: &Single) {
     });
     assert!(log.split_inclusive(|byte| *byte == b'\n').any(|line| line.ends_with(&labelled[0])));
     assert!(text(single, "$L task logs lines -o json").contains(&"é".repeat(40_000)));
-    // A follower has no work to finish, so it ends with its reader.
+    // Unlike `exec`, `task logs -f` has no work to finish, so it exits when its reader does.
     shell(single, "$L task logs lines -f | true; $L flow stop lines");
 }
 
@@ -104,7 +105,9 @@ fn start(single: &Single, timeout: &str, script: &str) -> Child {
 }
 
 fn wait_file(path: &Path) {
-    wait_for("a file of the command", || fs::metadata(path).map_err(|error| format!("{}: {error}", path.display())));
+    wait_for("the command to create a file", || {
+        fs::metadata(path).map_err(|error| format!("{}: {error}", path.display()))
+    });
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Files for workers and back: `longshore file`.
+//! `longshore file`: sending files to workers and fetching them.
 
 use crate::harness::cluster::{Cluster, Reach};
 use crate::harness::http;
@@ -10,29 +10,29 @@ use std::io::Read as _;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
-/// Allows a directory.
+/// The environment variable that allows file transfers in a directory.
 const FILES: &str = "LONGSHORE_WORKER__FILES";
 
-/// Bytes that differ everywhere.
+/// Generates bytes that do not repeat.
 fn content(length: u32) -> Vec<u8> {
     (0..length / 4).flat_map(|number| number.wrapping_mul(0x9e37_79b1).to_be_bytes()).collect()
 }
 
-/// The names and sizes of what is in a directory.
+/// Returns the name and size of each entry in a directory.
 fn list(folder: &Path) -> Vec<(String, u64)> {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
-    let about = |entry: fs::DirEntry| {
-        let size = entry.metadata().map_or(0, |about| about.len());
+    let name_and_size = |entry: fs::DirEntry| {
+        let size = entry.metadata().map_or(0, |metadata| metadata.len());
         (entry.file_name().into_string().unwrap(), size)
     };
-    entries.map(about).collect()
+    entries.map(name_and_size).collect()
 }
 
-/// Waits until more than so many bytes have arrived of a file.
+/// Waits until more than `bytes` bytes of a file have arrived.
 fn wait_part(folder: &Path, bytes: u64) {
-    wait_for("a part of the file", || {
+    wait_for("a partial file", || {
         let found = list(folder);
-        found.iter().any(|(_, size)| *size > bytes).then_some(()).ok_or_else(|| format!("{found:?}"))
+        if found.iter().any(|(_, size)| *size > bytes) { Ok(()) } else { Err(format!("{found:?}")) }
     });
 }
 
@@ -44,39 +44,42 @@ fn wait_empty(folder: &Path) {
 }
 
 #[test]
-fn a_file_reaches_all_workers_though_a_control_node_is_killed() {
+fn a_file_reaches_all_workers_even_if_a_control_node_is_killed() {
     let mut cluster = Cluster::prepare(6, Reach::All);
     let dir = cluster.dir.path().to_owned();
-    let folder = |worker: &Process| dir.join(format!("files-{}", worker.name));
+    let files_dir = |worker: &Process| dir.join(format!("files-{}", worker.name));
     let allow = |worker: Process| {
-        let folder = folder(&worker);
-        fs::create_dir(&folder).unwrap();
-        worker.with(FILES, folder.to_str().unwrap())
+        let allowed = files_dir(&worker);
+        fs::create_dir(&allowed).unwrap();
+        worker.with(FILES, allowed.to_str().unwrap())
     };
     cluster.workers = cluster.workers.drain(..).map(allow).collect();
     cluster.start_controls();
-    cluster.workers.iter_mut().for_each(|worker| worker.start(&[]));
+    for worker in &mut cluster.workers {
+        worker.start(&[]);
+    }
     let records = cluster.wait_spread(3);
     let first = cluster.controls[0].name.clone();
     let moved = records.iter().find(|worker| worker["owner_name"] != first.as_str()).unwrap();
     let victim = cluster.controls.iter().position(|control| moved["owner_name"] == control.name.as_str()).unwrap();
     let moved = cluster.workers.iter().find(|worker| moved["name"] == worker.name.as_str()).unwrap();
 
-    let (local, bytes) = (dir.join("data.bin"), content(12 << 20));
+    let local = dir.join("data.bin");
+    let bytes = content(12 << 20);
     fs::write(&local, &bytes).unwrap();
     let sending = cluster.cli(0).spawn(&["file", "send", local.to_str().unwrap(), "--all", "--limit-rate", "4MiB"]);
-    wait_part(&folder(moved), 2 << 20);
+    wait_part(&files_dir(moved), 2 << 20);
     cluster.controls[victim].kill();
     let sent = sending.wait_with_output().unwrap();
     assert!(sent.status.success(), "{}", stderr(&sent));
     assert!(stderr(&sent).contains("6 workers: 6 done"), "{}", stderr(&sent));
     for worker in &cluster.workers {
-        let folder = folder(worker);
-        assert_eq!(list(&folder).len(), 1, "{:?}", list(&folder));
-        assert!(fs::read(folder.join("data.bin")).unwrap() == bytes, "{}", worker.name);
+        let allowed = files_dir(worker);
+        assert_eq!(list(&allowed).len(), 1, "{:?}", list(&allowed));
+        assert!(fs::read(allowed.join("data.bin")).unwrap() == bytes, "{}", worker.name);
     }
 
-    // As in `file fetch … /dev/stdout | head`.
+    // Close the pipe early, as `file fetch … /dev/stdout | head` does.
     let mut fetching = cluster.cli(0).spawn(&["file", "fetch", &moved.name, "data.bin", "/dev/stdout"]);
     let mut head = [0; 16];
     fetching.stdout.take().unwrap().read_exact(&mut head).unwrap();
@@ -85,9 +88,10 @@ fn a_file_reaches_all_workers_though_a_control_node_is_killed() {
 }
 
 #[test]
-fn a_program_is_compressed_better_than_other_files() {
+fn an_executable_is_compressed_better_than_other_files() {
     let dir = tempfile::tempdir().unwrap();
-    let (allowed, local) = (dir.path().join("allowed"), dir.path().join("sent"));
+    let allowed = dir.path().join("allowed");
+    let local = dir.path().join("sent");
     fs::create_dir(&allowed).unwrap();
     let (single, _workers) = scene((FILES, allowed.to_str().unwrap()));
     let bulk_sent = || -> usize {
@@ -103,19 +107,22 @@ fn a_program_is_compressed_better_than_other_files() {
         bulk_sent() - before
     };
     let program = fs::read("/bin/ls").unwrap();
-    let (compressed, other) = (cost(&program), cost(&program[1..]));
-    assert!(compressed < other * 19 / 20, "{compressed} bytes for the program, {other} for the other file");
+    let compressed = cost(&program);
+    let other = cost(&program[1..]);
+    assert!(compressed < other * 19 / 20, "{compressed} bytes for the executable, {other} for the other file");
 }
 
 #[test]
-fn a_refused_or_broken_transfer_says_why_and_leaves_nothing() {
+fn a_rejected_or_interrupted_transfer_reports_why_and_leaves_no_file() {
     let dir = tempfile::tempdir().unwrap();
-    let (allowed, local) = (dir.path().join("allowed"), dir.path().join("a file.sh"));
+    let allowed = dir.path().join("allowed");
+    let local = dir.path().join("a file.sh");
     fs::create_dir(&allowed).unwrap();
     fs::write(&local, "echo hello\n").unwrap();
     fs::set_permissions(&local, Permissions::from_mode(0o750)).unwrap();
     let (single, mut workers) = scene((FILES, allowed.to_str().unwrap()));
-    let (cli, local) = (single.cli(), local.to_str().unwrap());
+    let cli = single.cli();
+    let local = local.to_str().unwrap();
 
     let both = cli.run(&["file", "send", local, "--all"]);
     let said = stderr(&both);
@@ -130,7 +137,7 @@ fn a_refused_or_broken_transfer_says_why_and_leaves_nothing() {
     assert_eq!(fs::metadata(&back).unwrap().permissions().mode() & 0o777, 0o750);
     fs::remove_file(&arrived).unwrap();
 
-    // More than any disk has. Nothing of it is uploaded.
+    // A sparse file that is larger than any disk. It is rejected before the upload starts.
     let huge = dir.path().join("huge");
     File::create(&huge).unwrap().set_len(8 << 40).unwrap();
     for (file, to, reason, code) in [
@@ -147,7 +154,7 @@ fn a_refused_or_broken_transfer_says_why_and_leaves_nothing() {
     assert!(stderr(&missing).contains("does not exist") && missing.status.code() == Some(3), "{}", stderr(&missing));
     assert_eq!(list(&allowed), []);
 
-    // Ctrl-C, and a worker that goes away in the middle.
+    // Interrupt a transfer with Ctrl-C, and another one by killing the worker.
     let slow = dir.path().join("slow");
     fs::write(&slow, content(16 << 20)).unwrap();
     let slow = ["file", "send", slow.to_str().unwrap(), "w1", "--limit-rate", "1MiB", "--timeout", "3s"];

@@ -1,4 +1,4 @@
-//! Connections to ports of workers: `longshore forward`, and OpenSSH over it.
+//! `longshore forward`: connections to workers' ports, and OpenSSH on top of them.
 
 use crate::harness::process::{BINARY, Cli, stderr, wait_for};
 use crate::harness::workers::scene;
@@ -10,10 +10,10 @@ use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 
-/// Allows ports.
+/// The environment variable that allows forwarding to a list of ports.
 const FORWARD: &str = "LONGSHORE_WORKER__FORWARD";
 
-/// A program that may not outlive its test.
+/// Kills the child process when dropped.
 struct Running(Child);
 
 impl Drop for Running {
@@ -23,12 +23,12 @@ impl Drop for Running {
     }
 }
 
-/// A port that nothing uses now.
+/// Returns a port that is currently unused.
 fn free_port() -> u16 {
     TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
 }
 
-/// Reads all, and says how much it was. Serves until the tests end.
+/// Starts a server that reads until EOF and responds with the byte count. It runs until the tests exit.
 fn counting_server() -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
@@ -43,7 +43,7 @@ fn counting_server() -> u16 {
     port
 }
 
-/// Runs `longshore forward`, and gives the local address.
+/// Starts `longshore forward` and returns the process and its local address.
 fn forward(cli: &Cli, port: u16) -> (Running, String) {
     let mut running = Running(cli.spawn(&["forward", "w1", &format!("0:{port}")]));
     let mut line = String::new();
@@ -54,13 +54,14 @@ fn forward(cli: &Cli, port: u16) -> (Running, String) {
 }
 
 #[test]
-fn connections_are_joined_end_by_end() {
-    let (counting, closed) = (counting_server(), free_port());
+fn forwarded_connections_propagate_half_close_and_reset() {
+    let counting = counting_server();
+    let closed = free_port();
     let (single, mut workers) = scene((FORWARD, &format!("{counting}, {closed}")));
     let cli = single.cli();
     let (_running, address) = forward(&cli, counting);
 
-    // Each sends all before it reads: the end of one direction must not be that of the other.
+    // Each client sends everything before it reads, so closing one direction must not close the other.
     let sending = (0..20_usize).map(|number| {
         let address = address.clone();
         std::thread::spawn(move || {
@@ -96,14 +97,14 @@ fn connections_are_joined_end_by_end() {
     assert_broken(&mut connection);
 }
 
-/// The program must see an error, not a quiet end.
+/// The client must see a connection reset, not a clean EOF.
 fn assert_broken(connection: &mut TcpStream) {
     connection.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
     let error = connection.read(&mut [0]).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::ConnectionReset, "{error}");
 }
 
-/// An SSH server on a port of loopback, and what a client needs for it.
+/// An SSH server on a loopback port, and the client options to connect to it.
 struct Ssh {
     _server: Running,
     port: u16,
@@ -111,7 +112,7 @@ struct Ssh {
 }
 
 impl Ssh {
-    /// `None`, with a note, if this machine has not all programs.
+    /// Reports the test as skipped and returns `None` without root or if a required executable is missing.
     fn start(dir: &Path) -> Option<Self> {
         let sshd = program("sshd")?;
         if !has_root() || !has_programs(&["ssh", "ssh-keygen", "scp", "rsync"]) {
@@ -122,12 +123,13 @@ impl Ssh {
             let made = Command::new("ssh-keygen").args(["-q", "-t", "ed25519", "-N", "", "-f"]).arg(&file).status();
             assert!(made.unwrap().success());
         }
-        let (port, shown) = (free_port(), dir.display());
+        let port = free_port();
+        let shown = dir.display();
         let config = format!(
             "ListenAddress 127.0.0.1:{port}\nHostKey {shown}/host\nAuthorizedKeysFile {shown}/key.pub\nStrictModes no\nUsePAM no\nPidFile none\nSubsystem sftp internal-sftp\n"
         );
         fs::write(dir.join("sshd_config"), config).unwrap();
-        // Its package makes this directory only when the machine starts.
+        // The sshd package creates this directory only at boot.
         fs::create_dir_all("/run/sshd").unwrap();
         let mut server = Command::new(sshd);
         server.args(["-D", "-E"]).arg(dir.join("sshd.log")).arg("-f").arg(dir.join("sshd_config"));
@@ -168,7 +170,8 @@ fn ssh_scp_and_rsync_reach_a_worker() {
     let dir = tempfile::tempdir().unwrap();
     let Some(ssh) = Ssh::start(dir.path()) else { return };
     let (single, _workers) = scene((FORWARD, &ssh.port.to_string()));
-    let (cli, there) = (single.cli(), dir.path().join("there"));
+    let cli = single.cli();
+    let there = dir.path().join("there");
     fs::create_dir(&there).unwrap();
     let bytes: Vec<u8> = (0..2_000_000_u32).flat_map(u32::to_be_bytes).collect();
     fs::create_dir(dir.path().join("here")).unwrap();

@@ -7,7 +7,7 @@ use std::io::Write as _;
 use std::os::unix::net::UnixStream;
 
 #[test]
-fn metrics_count_what_happened() {
+fn metrics_count_proposals_readers_sessions_and_rejections() {
     let single = Single::start();
     let api = single.socket();
     let value = |name: &str| -> Result<u64, String> {
@@ -25,7 +25,7 @@ fn metrics_count_what_happened() {
     let before = value(committed).unwrap();
     single.cli().text(&["kv", "put", "a", "b"]);
     assert!(value(committed).unwrap() > before);
-    assert_eq!(value("longshore_raft_leader_changes_total"), Ok(0), "the first leader is no change");
+    assert_eq!(value("longshore_raft_leader_changes_total"), Ok(0), "the first election must not count as a change");
 
     assert_eq!(value("longshore_kv_watches"), Ok(0));
     let mut watch = UnixStream::connect(&api).unwrap();
@@ -51,22 +51,22 @@ fn metrics_count_what_happened() {
     reaches("longshore_sessions", 1);
     for direction in ["received", "sent"] {
         let name = format!("longshore_session_bytes_total{{direction=\"{direction}\",kind=\"control\"}}");
-        wait_for("bytes of the session", || match value(&name)? {
-            0 => Err(format!("none {direction}")),
+        wait_for("session bytes to be counted", || match value(&name)? {
+            0 => Err(format!("no bytes {direction}")),
             _ => Ok(()),
         });
     }
     worker.kill();
-    wait_for("the session's end to be counted", || {
+    wait_for("the closed session to be counted", || {
         value("longshore_sessions_ended_total{role=\"worker\",reason=\"unavailable\"}").map(drop)
     });
 
     let wrong = single.dir.path().join("wrong.secret");
     std::fs::write(&wrong, "0123456789abcdef0123456789abcdef\n").unwrap();
     let claim = Claim { role: "worker", credential: "worker", secret: &wrong, cluster: "test" };
-    let mut stranger = single.peer("stranger", claim, &single.wss());
-    stranger.start(&[]);
-    wait_for("the stranger to be counted", || {
+    let mut impostor = single.peer("impostor", claim, &single.wss());
+    impostor.start(&[]);
+    wait_for("the rejected handshake to be counted", || {
         value("longshore_handshakes_refused_total{reason=\"credential\"}").map(drop)
     });
 }

@@ -1,4 +1,4 @@
-//! Pages and sums of the list of nodes.
+//! Pagination and summaries of the node list.
 
 use crate::harness::http::call;
 use crate::harness::process::wait_for;
@@ -12,8 +12,12 @@ use serde_json::json;
 async fn nodes_are_paged_and_counted_by_the_server() {
     let single = Single::start();
     let mut workers = ["w2", "w10", "w1"].map(|name| worker(&single, name, &single.wss(), ""));
-    workers.iter_mut().for_each(|worker| worker.start(&[]));
-    workers.iter().for_each(|worker| works(&single, &worker.name));
+    for worker in &mut workers {
+        worker.start(&[]);
+    }
+    for worker in &workers {
+        works(&single, &worker.name);
+    }
     single.cli().text(&["node", "label", "w1", "dc=eu", "gpu"]);
     single.cli().text(&["node", "label", "w2", "dc=eu"]);
     workers[2].kill();
@@ -40,7 +44,7 @@ async fn nodes_are_paged_and_counted_by_the_server() {
     };
     let (next, first) = page(None).await;
     assert_eq!(first, ["control-1", "w1"]);
-    // A cursor outlives its node.
+    // A cursor stays valid after the node that it points to is removed.
     single.cli().text(&["node", "remove", "w1"]);
     assert_eq!(page(next).await, (None, vec!["w10".to_owned(), "w2".to_owned()]));
 }

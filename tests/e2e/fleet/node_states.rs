@@ -1,4 +1,4 @@
-//! What an operator sees of machines that are silent, drained or back, and of a cluster without a quorum.
+//! The states that an operator sees for unresponsive, drained and reconnected nodes, and without a quorum.
 
 use crate::harness::apps;
 use crate::harness::cluster::{Cluster, Reach};
@@ -9,15 +9,15 @@ use std::fs::OpenOptions;
 use std::io::Write as _;
 use std::time::{Duration, Instant};
 
-/// Prints what its worker does, and ends when it is asked to.
+/// Prints its worker's status changes, and exits on SIGTERM.
 const WATCHER: &str = r#"#!/bin/sh
 exec 2>/dev/null
-trap 'echo "asked to end"; exit 0' TERM
+trap 'echo "got SIGTERM"; exit 0' TERM
 curl -sN --unix-socket "$LONGSHORE_SOCKET" http://app/v1/status | sed -un 's/^data: //p' &
 while :; do sleep 0.05; done
 "#;
 
-/// Two workers with a task each. Control nodes notice a silent one after 2 s.
+/// Starts two workers with one task each. The control nodes detect an unresponsive worker after 2 s.
 fn watched() -> Cluster {
     let mut cluster = Cluster::prepare(2, Reach::All);
     for number in 1..=3 {
@@ -26,7 +26,9 @@ fn watched() -> Cluster {
         file.write_all(b"[timers]\nping_every = \"500ms\"\nsession_lost_after = \"2s\"\n").unwrap();
     }
     cluster.start_controls();
-    cluster.workers.iter_mut().for_each(|worker| worker.start(&[]));
+    for worker in &mut cluster.workers {
+        worker.start(&[]);
+    }
     cluster.wait_driven();
     let folder = cluster.dir.path().join("app");
     apps::write(&folder, "watcher", WATCHER);
@@ -36,7 +38,7 @@ fn watched() -> Cluster {
     cluster
 }
 
-/// Waits until `flow list` says this.
+/// Waits until a line of `flow list` ends with `expected`.
 fn wait_summary(cluster: &Cluster, expected: &str) {
     wait_for(expected, || {
         let list = cluster.cli(0).text(&["flow", "list"]);
@@ -45,7 +47,7 @@ fn wait_summary(cluster: &Cluster, expected: &str) {
 }
 
 #[test]
-fn machines_are_shown_as_they_are_and_drained() {
+fn node_and_task_states_reflect_disconnects_and_drains() {
     let cluster = watched();
     cluster.workers[0].halt();
     wait_summary(&cluster, "1/2 running, 1 unknown");
@@ -61,14 +63,14 @@ fn machines_are_shown_as_they_are_and_drained() {
     let drained = cluster.cli(1).run(&["node", "drain", "--where", "name~\"*-2\""]);
     assert!(drained.status.success() && stderr(&drained).ends_with("1 of 1 workers drained"), "{drained:?}");
     let output = String::from_utf8(follower.wait_with_output().unwrap().stdout).unwrap();
-    assert!(output.ends_with("{\"state\":\"ready\"}\n{\"state\":\"stopping\"}\nasked to end\n"), "{output}");
+    assert!(output.ends_with("{\"state\":\"ready\"}\n{\"state\":\"stopping\"}\ngot SIGTERM\n"), "{output}");
     wait_summary(&cluster, "1/1 running");
 
-    // On the machine itself.
+    // Drain locally, through the worker's own socket.
     let socket = cluster.dir.path().join("worker-1/s/worker.sock");
     let drained = cluster.cli(0).json(&["drain", "--socket", socket.to_str().unwrap()]);
     assert!(drained["state"] == "stopped" && drained["tasks"][0].is_null(), "{drained}");
-    wait_for("its report to be committed", || {
+    wait_for("the worker's report to be committed", || {
         let node = cluster.cli(2).try_json(&["node", "show", "worker-1"])?;
         if node["state"] == "stopped" && node["tasks"] == 0 { Ok(()) } else { Err(node.to_string()) }
     });
@@ -80,16 +82,17 @@ fn machines_are_shown_as_they_are_and_drained() {
 }
 
 #[test]
-fn without_a_quorum_only_what_is_heard_of_is_ready() {
+fn without_a_quorum_only_locally_connected_workers_are_ready() {
     let mut cluster = Cluster::start(4, Reach::All);
     let before = cluster.wait_spread(3);
     cluster.controls[1].kill();
     cluster.controls[2].kill();
-    wait_for("the status to say that there is no quorum", || {
+    wait_for("the status to report that there is no quorum", || {
         let asked = Instant::now();
         let status = cluster.cli(0).run(&["cluster", "status"]);
-        assert!(asked.elapsed() < Duration::from_secs(5), "it answers at once");
-        let (text, why) = (String::from_utf8_lossy(&status.stdout).into_owned(), stderr(&status));
+        assert!(asked.elapsed() < Duration::from_secs(5), "`cluster status` must respond immediately");
+        let text = String::from_utf8_lossy(&status.stdout).into_owned();
+        let why = stderr(&status);
         let says = status.status.code() == Some(6) && why.contains("no quorum") && text.contains("control-3");
         if says { Ok(()) } else { Err(format!("{text}\n{why}")) }
     });
@@ -97,7 +100,7 @@ fn without_a_quorum_only_what_is_heard_of_is_ready() {
     wait_for("the other workers to be unknown", || {
         let nodes = cluster.cli(0).try_json(&["node", "list", "--local", "--where", "role=worker"])?;
         let right = |worker: &Value| worker["state"] == if here(worker) { "ready" } else { "unknown" };
-        let nodes = nodes.as_array().ok_or("no list")?;
+        let nodes = nodes.as_array().ok_or("`node list` did not print an array")?;
         if nodes.len() == before.len() && nodes.iter().all(right) { Ok(()) } else { Err(format!("{nodes:#?}")) }
     });
 }

@@ -1,4 +1,4 @@
-//! Workers that say odd or long things of themselves and of their tasks.
+//! Workers that send malformed or oversized data about themselves and their tasks.
 
 use crate::harness::process::{PATIENCE, memory, stderr, wait_for};
 use crate::harness::raw_client::{connect, run};
@@ -13,12 +13,12 @@ use std::path::Path;
 use std::sync::Arc;
 use tokio::sync::mpsc;
 
-/// Registrations, each with a field of 1.9 MB. A node that kept them would grow by more than it may.
+/// The number of registrations, each with a 1.9 MB field. A node that retained them would exceed the growth limit.
 const MANY: u128 = 150;
-/// What the control node may grow by, in KiB.
+/// The limit on the growth of the control node's resident memory.
 const MAY_GROW: u64 = 100 * 1024;
 
-/// Notes the tasks that it is told to start, and runs none.
+/// Records the task of each start command without running it.
 struct Ordered(mpsc::Sender<TaskSpec>);
 
 impl Service for Ordered {
@@ -30,7 +30,7 @@ impl Service for Ordered {
     }
 }
 
-/// A session of a worker, and the tasks that it is told to start.
+/// Opens a worker session. Returns it with a receiver for the tasks that the worker is commanded to start.
 async fn worker(single: &Single, number: u128) -> (Session, mpsc::Receiver<TaskSpec>) {
     let me = Identity::new(NodeId::from_u128(0x0dd0_0000 + number), Role::Worker, "test", "0");
     let secret = Secret::from_bytes(single.secret("worker.secret").as_bytes()).unwrap();
@@ -63,7 +63,7 @@ fn registrations_cannot_fill_a_control_node() {
     let before = memory(single.control.pid(), "VmRSS:");
     let attach_one = |number: u128, release: String| {
         run(async {
-            let (session, _orders) = worker(&single, number).await;
+            let (session, _started_tasks) = worker(&single, number).await;
             attach(&session, &format!("odd-{number}"), release, Vec::new()).await
         })
     };
@@ -72,10 +72,10 @@ fn registrations_cannot_fill_a_control_node() {
         assert_eq!(refused.code, Code::TooLarge, "{refused}");
     }
     let grown = memory(single.control.pid(), "VmRSS:").saturating_sub(before);
-    println!("{MANY} refused registrations: the control node has grown by {grown} KiB");
+    println!("{MANY} rejected registrations: the control node grew by {grown} KiB");
     assert!(grown < MAY_GROW, "{grown} KiB");
 
-    // The number of workers is limited, and the refusal says what to do.
+    // The number of workers is limited, and the rejection tells the operator what to do.
     single.cli().text(&["cluster", "worker-limit", "2"]);
     attach_one(1, "1".to_owned()).unwrap();
     attach_one(2, "1".to_owned()).unwrap();
@@ -86,7 +86,7 @@ fn registrations_cannot_fill_a_control_node() {
 }
 
 #[test]
-fn an_odd_report_of_one_worker_harms_nobody() {
+fn a_malformed_task_report_is_truncated_and_sanitized() {
     let single = Single::start();
     let cli = single.cli();
     let app = Path::new(env!("CARGO_MANIFEST_DIR")).join("examples/greeter");
@@ -107,8 +107,8 @@ fn an_odd_report_of_one_worker_harms_nobody() {
         let tasks = [status(spec.task.as_str()), status(""), status(&"x".repeat(70_000))];
         let report = json!({"state": "ready", "tasks": tasks, "archives": []});
         session.request(class::REPORT, encode(&report), PATIENCE).await.unwrap();
-        // Meanwhile the session stays: the report of a worker that has gone does not count.
-        wait_for("the report to be known", || {
+        // The session must stay open while waiting, because a disconnected worker's report is not shown.
+        wait_for("the report to be applied", || {
             let tasks = cli.try_json(&["task", "list"])?;
             if tasks[0]["state"] == "failed" { Ok(tasks) } else { Err(tasks.to_string()) }
         })

@@ -1,4 +1,4 @@
-//! Metrics of the cluster and the packaged alert rules, checked by Prometheus's `promtool`.
+//! Cluster metrics and the packaged alert rules, checked with Prometheus's `promtool`.
 
 use crate::harness::apps::write;
 use crate::harness::http::Connection;
@@ -10,7 +10,7 @@ use std::fs::{self, File};
 use std::process::Command;
 
 const RULES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/packaging/prometheus");
-/// Fails at its first start only.
+/// Fails on its first start only.
 const CRASH_ONCE: &str = "#!/bin/sh\nmkdir \"$LONGSHORE_DATA/ran\" && exit 1\nexec sleep 600\n";
 
 fn scrape(single: &Single, headers: &[&str]) -> String {
@@ -29,9 +29,10 @@ fn wait_samples(single: &Single, samples: &[&str]) -> String {
 }
 
 #[test]
-fn metrics_outlast_a_worker_and_pass_promtool() {
+fn metrics_survive_a_worker_outage_and_pass_promtool() {
     let single = Single::start();
-    let (cli, app) = (single.cli(), single.dir.path().join("web"));
+    let cli = single.cli();
+    let app = single.dir.path().join("web");
     let mut shop = worker(&single, "shop", &single.wss(), "");
     shop.start(&[]);
     works(&single, "shop");
@@ -84,7 +85,7 @@ fn metrics_outlast_a_worker_and_pass_promtool() {
 }
 
 #[test]
-fn each_alert_fires_when_it_is_due() {
+fn each_alert_fires_under_its_condition() {
     let Some(promtool) = program("promtool") else { return };
     let tested = Command::new(promtool).current_dir(RULES).args(["test", "rules", "alerts.test.yml"]).output().unwrap();
     assert!(tested.status.success(), "{}{}", String::from_utf8_lossy(&tested.stdout), stderr(&tested));

@@ -19,24 +19,23 @@ fn stdout(output: &Output) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-/// The lines of a command with `-o json`, by the worker's name.
+/// Parses the output of a command with `-o json`, sorted by worker name.
 fn lines(output: &Output) -> Vec<Value> {
     let mut lines: Vec<Value> = stdout(output).lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     lines.sort_by_key(|line| line["node_name"].as_str().map(str::to_owned));
     lines
 }
 
-/// Waits until a process is gone.
 fn wait_gone(pid: &str) {
-    wait_for("the end of what the command has started", || {
-        // Empty once it has ended, also while nobody has waited for it.
+    wait_for("the command's process to exit", || {
+        // `cmdline` is empty once the process has exited, even while it is a zombie.
         let command = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
         if command.is_empty() { Ok(()) } else { Err(String::from_utf8_lossy(&command).into_owned()) }
     });
 }
 
 #[test]
-fn exec_runs_where_it_is_allowed_and_leaves_nothing() {
+fn exec_runs_only_where_allowed_and_leaves_no_process() {
     let (single, workers) = scene(ALLOW);
     let cli = single.cli();
 
@@ -55,7 +54,7 @@ fn exec_runs_where_it_is_allowed_and_leaves_nothing() {
     assert!(stderr(&missing).contains("'no-such-program' cannot be run on worker 'w1'"), "{}", stderr(&missing));
     assert_eq!(missing.status.code(), Some(3));
 
-    // One that never ends: stopped by its time, by Ctrl-C, and, while it floods its output, when the caller is killed.
+    // A command that never exits is stopped by its timeout, by Ctrl-C, and by killing the caller while output floods in.
     let late = cli.run(&["exec", "w1", "--timeout", "1s", "--", "sh", "-c", "echo $$; sleep 1000"]);
     assert!(stderr(&late).contains("had not ended after 1 s"), "{}", stderr(&late));
     assert_eq!(late.status.code(), Some(5));
@@ -79,7 +78,7 @@ fn exec_runs_where_it_is_allowed_and_leaves_nothing() {
     }
 }
 
-/// Deploys an app that answers by a program, and by its running task.
+/// Deploys an app that handles some requests with an executable and others in its running task.
 fn deploy(single: &Single) {
     let folder = single.dir.path().join("app");
     fs::create_dir(&folder).unwrap();
@@ -88,7 +87,7 @@ runtime = "exec"
 [flows.main]
 entry = ["./task"]
 [requests.main]
-entry = ["./answer", "hello"]
+entry = ["./respond", "hello"]
 [requests.fails]
 entry = ["./fail"]
 [requests.state]
@@ -96,13 +95,13 @@ entry = ["./fail"]
     let answer = "#!/bin/sh\necho \"$1 $(cat), $LONGSHORE_REQUEST of $LONGSHORE_APP, $(id -u)\"\n";
     let fail = "#!/bin/sh\necho half; echo the disk is empty >&2; exit 4\n";
     let task = r#"#!/bin/sh
-ask() { curl -sS --unix-socket "$LONGSHORE_SOCKET" "$@"; }
-while request=$(ask http://app/v1/requests); do
+call() { curl -sS --unix-socket "$LONGSHORE_SOCKET" "$@"; }
+while request=$(call http://app/v1/requests); do
     id=$(echo "$request" | sed -n 's/.*"id":"\([^"]*\)".*/\1/p')
-    [ -z "$id" ] || ask --data-binary "$LONGSHORE_TASK got $request" "http://app/v1/requests/$id/reply"
+    [ -z "$id" ] || call --data-binary "$LONGSHORE_TASK got $request" "http://app/v1/requests/$id/reply"
 done
 "#;
-    for (name, text) in [("app.toml", toml), ("answer", answer), ("fail", fail), ("task", task)] {
+    for (name, text) in [("app.toml", toml), ("respond", answer), ("fail", fail), ("task", task)] {
         fs::write(folder.join(name), text).unwrap();
         fs::set_permissions(folder.join(name), Permissions::from_mode(0o755)).unwrap();
     }
@@ -110,15 +109,15 @@ done
 }
 
 #[test]
-fn an_app_answers_requests_by_a_program_or_a_running_task() {
+fn an_app_handles_requests_with_an_executable_or_a_running_task() {
     let (single, _workers) = scene(ALLOW);
     let cli = single.cli();
     deploy(&single);
 
-    // The first request brings the archive.
+    // The first request makes the worker download the archive.
     let answer = cli.text(&["request", "w1", "greeter", "world"]);
     let user = answer.strip_prefix("hello world, main of greeter, ").unwrap_or_else(|| panic!("{answer}")).trim();
-    assert_ne!(user, "0", "it never runs as root");
+    assert_ne!(user, "0", "a request handler must never run as root");
     let all = lines(&cli.run(&["request", "--all", "greeter", "you", "-o", "json"]));
     assert_eq!(all.len(), 2, "{all:?}");
     for line in &all {
@@ -138,19 +137,22 @@ fn an_app_answers_requests_by_a_program_or_a_running_task() {
 
     let machines = cli.text(&["node", "info", "--all"]);
     assert!(machines.contains("w1") && machines.contains("w2") && machines.contains("GiB"), "{machines}");
-    wait_for("the machines in lists and metrics", || {
+    wait_for("machine details in the node list", || {
         let nodes = cli.try_json(&["node", "list", "--where", "name=w1"])?;
         let is_known = nodes[0]["machine"]["cpus"].as_u64() > Some(0);
         if is_known { Ok(()) } else { Err(nodes.to_string()) }
     });
 }
 
-/// Starts three control nodes and six workers that allow `exec`. Gives a control node that owns workers and is not the first.
+/// Starts three control nodes and six workers that allow `exec`. Also returns the index of a control node, other than
+/// the first, that owns workers.
 fn spread() -> (Cluster, usize) {
     let mut cluster = Cluster::prepare(6, Reach::All);
     cluster.workers = cluster.workers.drain(..).map(|worker| worker.with(ALLOW.0, ALLOW.1)).collect();
     cluster.start_controls();
-    cluster.workers.iter_mut().for_each(|worker| worker.start(&[]));
+    for worker in &mut cluster.workers {
+        worker.start(&[]);
+    }
     let records = cluster.wait_spread(3);
     let first = &cluster.controls[0].name;
     let victim = records.iter().find(|worker| worker["owner_name"] != first.as_str()).unwrap();
@@ -159,15 +161,15 @@ fn spread() -> (Cluster, usize) {
 }
 
 #[test]
-fn a_question_to_all_is_answered_though_a_control_node_is_killed() {
+fn a_request_to_all_workers_completes_even_if_a_control_node_is_killed() {
     let (mut cluster, victim) = spread();
     let cli: Cli = cluster.cli(0);
-    // It runs on while its worker finds another control node, and its answer comes over that one.
-    let script = "echo begun; sleep 3; echo ended";
+    // The command keeps running while its worker fails over, and its output arrives through the new owner.
+    let script = "echo started; sleep 3; echo finished";
     let mut running = cli.spawn(&["exec", "--all", "--", "sh", "-c", script]);
     let mut output = BufReader::new(running.stdout.take().unwrap()).lines();
     let begun: Vec<String> = output.by_ref().take(6).map(Result::unwrap).collect();
-    assert!(begun.iter().all(|line| line.ends_with("| begun")), "{begun:?}");
+    assert!(begun.iter().all(|line| line.ends_with("| started")), "{begun:?}");
     cluster.controls[victim].kill();
     let asked = Instant::now();
     let answers = lines(&cli.run(&["request", "--all", "node", "-o", "json"]));

@@ -1,4 +1,4 @@
-//! `apply` makes the cluster match a file, and `dev` runs one.
+//! `apply` makes the cluster match a file, and `dev` runs such a file.
 
 use super::update::SERVICE;
 use super::{run, shown, tasks, write};
@@ -11,9 +11,10 @@ use std::process::{Command, Stdio};
 const TOPIC: &str = "name = \"shops\"\n[topics.orders]\npartitions = 2\n";
 
 #[test]
-fn a_file_is_applied_once_and_a_mistake_changes_nothing() {
+fn apply_is_idempotent_and_an_invalid_file_changes_nothing() {
     let mut cluster = Cluster::start(2, Reach::All);
-    let (cli, file) = (cluster.cli(0), cluster.dir.path().join("apply.toml"));
+    let cli = cluster.cli(0);
+    let file = cluster.dir.path().join("apply.toml");
     write(&cluster, "web", SERVICE, "args.banner = \"\"\n");
     let apply = |flows: &str, flags: &str, code| {
         fs::write(&file, format!("{TOPIC}{flows}")).unwrap();
@@ -38,7 +39,7 @@ fn a_file_is_applied_once_and_a_mistake_changes_nothing() {
     assert!(apply(&web("bad"), "--auto-rollback", 1).contains("It is rolled back"));
     // An offline site does not fail the command.
     cluster.workers[1].kill();
-    wait_for("its loss", || shown(&cli, "web", |flow| flow.to_string().contains("not_connected")));
+    wait_for("the worker's disconnect", || shown(&cli, "web", |flow| flow.to_string().contains("not_connected")));
     assert!(apply(&web("Sale"), "", 0).contains("1 of 2 tasks are on workers that are not connected"));
     cluster.workers[1].start(&[]);
 
@@ -60,10 +61,11 @@ fn a_file_is_applied_once_and_a_mistake_changes_nothing() {
 }
 
 #[test]
-fn dev_runs_the_file_in_a_folder() {
+fn dev_runs_the_apply_file_in_a_directory() {
     let folder = tempfile::tempdir().unwrap();
     apps::write(&folder.path().join("job"), "job", "#!/bin/sh\necho \"$LONGSHORE_INSTANCE is $WORD\"\n");
-    let (manifest, word) = (folder.path().join("job/app.toml"), folder.path().join("word"));
+    let manifest = folder.path().join("job/app.toml");
+    let word = folder.path().join("word");
     let secrets = "secrets = [\"word\", \"other\"]\nenv.WORD = \"{{ secrets.word }}\"\n";
     fs::write(&manifest, fs::read_to_string(&manifest).unwrap() + secrets).unwrap();
     fs::write(&word, "done\n").unwrap();

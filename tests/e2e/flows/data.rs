@@ -1,4 +1,4 @@
-//! Data directories as an operator sees them, and a worker that is short of disk space or file descriptors.
+//! Data directories from an operator's view, and a worker that is low on disk space or file descriptors.
 
 use super::{run, shown, tasks, write};
 use crate::harness::cluster::{Cluster, Reach};
@@ -9,13 +9,13 @@ use serde_json::Value;
 use std::fs;
 
 const HOUR_MS: u64 = 3_600_000;
-/// Adds an `x` to its file at each start.
+/// Appends an `x` to its file on each start.
 const COUNTER: &str = "#!/bin/sh\nprintf x >>\"$LONGSHORE_DATA/file\"\nexec sleep 600\n";
-/// Takes every block that becomes free.
+/// Fills every disk block that becomes free.
 const HOG: &str =
     "#!/bin/sh\ncd \"$LONGSHORE_DATA\"\nwhile [ -e \"$PWD\" ]; do cat /dev/zero >>big 2>&-; sleep 0.05; done\n";
 
-/// Waits until the files of all copies are these; set-aside ones in brackets.
+/// Waits until the data copies match `expected`, each as `worker:content`. Set-aside copies are in parentheses.
 fn wait_files(cli: &Cli, expected: &[&str]) {
     let describe = |copy: &Value| {
         let text = fs::read_to_string(format!("{}/file", copy["path"].as_str().unwrap())).unwrap_or_default();
@@ -31,14 +31,15 @@ fn wait_files(cli: &Cli, expected: &[&str]) {
 #[test]
 fn data_is_deleted_only_by_a_command() {
     let mut cluster = Cluster::start(2, Reach::All);
-    let (cli, app) = (cluster.cli(0), write(&cluster, "db", COUNTER, "data = \"pinned\"\n"));
+    let cli = cluster.cli(0);
+    let app = write(&cluster, "db", COUNTER, "data = \"pinned\"\n");
     wait_for("the feature level", || cli.try_json(&["app", "deploy", &app]));
     run(&cli, "flow start db --on one --where name=worker-2 --wait", 0);
     wait_files(&cli, &["worker-2:x"]);
     assert!(cli.try_json(&["data", "remove", "db", "worker-2"]).unwrap_err().contains("in use"));
     run(&cli, "data remove typo --all", 3);
 
-    // The worker registers anew while its task runs on.
+    // The worker registers again while its task keeps running.
     cluster.workers[1].kill();
     wait_for("the worker's removal", || cli.try_json(&["node", "remove", "worker-2", "--force"]));
     cluster.workers[1].start(&[]);
@@ -58,7 +59,7 @@ fn data_is_deleted_only_by_a_command() {
     run(&cli, "data restore db --all", 0);
     run(&cli, "flow start db --on one --wait", 0);
     wait_files(&cli, &["worker-2:xxx", "(worker-2:x)"]);
-    assert!(run(&cli, "data list", 0).contains("never"), "a copy that a restore displaced does not expire");
+    assert!(run(&cli, "data list", 0).contains("never"), "a copy that a restore displaced must not expire");
 
     run(&cli, "node drain worker-2", 0);
     wait_for("the pin", || shown(&cli, "db", |flow| flow["reason"].to_string().contains("pinned to 'worker-2'")));
@@ -96,7 +97,7 @@ fn a_worker_without_disk_space_or_spare_descriptors_stays_usable() {
     let free = || rustix::fs::statvfs(&folder).unwrap().f_bavail;
     wait_for("a full disk", || if free() == 0 { Ok(()) } else { Err(format!("{} blocks free", free())) });
 
-    // A new short id must be written down, and gives the task a new directory.
+    // The worker must persist its new short id on the full disk, and the new id gives the task a new directory.
     worker.kill();
     wait_for("the worker's removal", || cli.try_json(&["node", "remove", "full", "--force"]));
     worker.start(&[]);
@@ -105,8 +106,12 @@ fn a_worker_without_disk_space_or_spare_descriptors_stays_usable() {
     wait_task("hog", &|now| runs(now) && now["since"] != task["since"]);
 
     let more = ["a", "b", "c", "d"];
-    more.iter().for_each(|name| drop(cli.text(&["flow", "start", "hog", "--name", name])));
-    more.iter().for_each(|name| drop(wait_task(name, &runs)));
+    for name in &more {
+        drop(cli.text(&["flow", "start", "hog", "--name", name]));
+    }
+    for name in &more {
+        drop(wait_task(name, &runs));
+    }
     run(&cli, "flow start hog --name excess", 0);
     wait_task("excess", &|task| task["reason"].to_string().contains("64 open files"));
     assert!(run(&cli, "exec full -- echo reachable", 0).contains("full | reachable"));

@@ -1,4 +1,4 @@
-//! Health checks with real programs.
+//! Health checks against real processes.
 
 use super::site::Site;
 use crate::harness::process::wait_for;
@@ -6,7 +6,7 @@ use crate::harness::secrets::put;
 use rustix::process::{Pid, Signal, kill_process};
 use std::path::Path;
 
-/// Notes its starts and its checks. It answers with the status in the file `status`.
+/// An HTTP server that logs its starts and its checks, and responds with the status code in the file `status`.
 const SERVER: &str = r#"#!/usr/bin/env python3
 import http.server, os, signal, socketserver
 def note(file, line):
@@ -29,7 +29,7 @@ fn halt(pid: &str) {
 }
 
 #[test]
-fn an_http_check_decides_readiness_and_restarts_a_hung_task_also_offline() {
+fn an_http_check_decides_readiness_and_restarts_a_hung_task_even_offline() {
     let mut site = Site::start(1);
     site.write("status", "503");
     site.deploy(SERVER, "health = { http = 'http://$IP:8080/up?x=1', interval = '1ms', timeout = '2s', failures = 2 }");
@@ -38,17 +38,19 @@ fn an_http_check_decides_readiness_and_restarts_a_hung_task_also_offline() {
     let task = site.task("the reason", says);
     assert_eq!([&task["state"], &task["health"]], ["starting", "starting"]);
     site.write("status", "200");
-    site.task("its health", |task| task["health"] == "healthy");
+    site.task("the task to be healthy", |task| task["health"] == "healthy");
 
-    // The key of tickets enters the log seconds later, if the worker connected before the feature level rose.
+    // If the worker connected before the feature level rose, the ticket key enters the log a few seconds later. Wait for
+    // that, so it is not counted below.
     let tickets = site.single.dir.path().join("w1/tickets");
     wait_for("the worker's ticket", || std::fs::metadata(&tickets).map_err(|error| error.to_string()));
     let committed = || site.cli.json(&["cluster", "status"])["committed"].as_u64().unwrap();
-    let (index, checks) = (committed(), site.lines("checks").len());
+    let index = committed();
+    let checks = site.lines("checks").len();
     assert_eq!(site.wait_lines("checks", checks + 1000)[0], "/up?x=1");
-    assert_eq!(committed(), index, "healthy checks add no log entry");
+    assert_eq!(committed(), index, "healthy checks must not add log entries");
 
-    // It exits with code 0 on SIGTERM, which must not count as complete.
+    // The server exits with code 0 on SIGTERM, which must not count as complete.
     site.write("status", "500");
     let task = site.task("a restart", |task| task["restarts"] == 1);
     assert_eq!(task["health"], "unhealthy");
@@ -56,7 +58,7 @@ fn an_http_check_decides_readiness_and_restarts_a_hung_task_also_offline() {
     assert!(listed.contains("HEALTH") && listed.contains("status 500"));
     assert!(site.has_metric("longshore_tasks_unhealthy{flow_instance=\"site\"} 1"));
     site.write("status", "200");
-    site.task("its health", |task| task["health"] == "healthy");
+    site.task("the task to be healthy", |task| task["health"] == "healthy");
     assert!(site.events("task.unhealthy")[0]["reason"].as_str().unwrap().ends_with("status 500"));
     assert_eq!(site.events("task.ended")[0]["failed"], true);
     assert_eq!(site.events("task.healthy").len(), 1);
@@ -73,14 +75,14 @@ fn an_http_check_decides_readiness_and_restarts_a_hung_task_also_offline() {
 }
 
 #[test]
-fn a_new_worker_checks_a_task_whose_variables_cannot_be_rendered() {
+fn a_restarted_worker_checks_a_task_whose_variables_cannot_be_rendered() {
     let mut site = Site::start(1);
     site.write("status", "200");
     put(&site.cli, &["site/db"], "value");
     let health = "health = { http = 'http://$IP:8080/', interval = '100ms', failures = 1 }";
     site.deploy(SERVER, &format!("{health}\nsecrets = ['db']\nenv.DB = '{{{{ secrets.db }}}}'"));
     site.run("flow start site --wait", 0);
-    let task = site.task("its health", |task| task["health"] == "healthy");
+    let task = site.task("the task to be healthy", |task| task["health"] == "healthy");
     site.workers[0].kill();
     let folder = site.single.dir.path().join("w1/tasks").join(task["task"].as_str().unwrap());
     std::fs::write(folder.join("secrets.json"), "{").unwrap();
@@ -111,7 +113,7 @@ fn health_is_unknown_while_the_check_cannot_be_rendered() {
     assert!(task["reason"].as_str().unwrap().contains("labels.port"), "{task}");
 
     site.run("node label w1 port=8080", 0);
-    site.task("its health", |task| task["health"] == "healthy");
+    site.task("the task to be healthy", |task| task["health"] == "healthy");
     assert_eq!((site.lines("starts").len(), site.events("task.started").len()), (1, 1));
 
     let plan = file.with_file_name("tasks").join(task["task"].as_str().unwrap()).join("run.json");
@@ -153,21 +155,24 @@ sleep 600
     assert!(site.lines("check")[0].ends_with("at w1"));
     let gone = |count: usize| {
         let pid = site.wait_lines("children", count).remove(count - 1);
-        wait_for("the child's end", || if Path::new("/proc").join(&pid).exists() { Err(pid.clone()) } else { Ok(()) });
+        wait_for(
+            "the child to exit",
+            || if Path::new("/proc").join(&pid).exists() { Err(pid.clone()) } else { Ok(()) },
+        );
     };
 
-    // A pause ends the check in progress, which does not count.
+    // A pause cancels the check in progress, and that does not count as a failure.
     site.write("hang", "yes");
     site.wait_lines("children", 1);
     site.run("flow pause site --wait", 0);
     gone(1);
     site.run("flow resume site", 0);
-    let task = site.task("its end", |task| task["state"] == "failed");
+    let task = site.task("the task to fail", |task| task["state"] == "failed");
     assert_eq!(task["reason"], "unhealthy: ./run.sh: killed after 3s: the database is locked");
     gone(2);
 
     site.run(&format!("task restart {}", task["task"].as_str().unwrap()), 0);
     let pid = site.wait_lines("children", 3).remove(2);
     site.workers[0].kill();
-    wait_for("the child's end", || if Path::new("/proc").join(&pid).exists() { Err(pid.clone()) } else { Ok(()) });
+    wait_for("the child to exit", || if Path::new("/proc").join(&pid).exists() { Err(pid.clone()) } else { Ok(()) });
 }

@@ -1,4 +1,4 @@
-//! Short leases under halts, cuts and a change of leader. The tasks ignore SIGTERM, and write down when they run.
+//! Short leases under suspended workers, cut links and a leader change. The tasks ignore SIGTERM and log when they run.
 
 use super::{PYTHON, run, shown, tasks, write};
 use crate::harness::cable::cable;
@@ -21,7 +21,7 @@ def work():
 repeat(work)
 "#;
 
-/// Workers 1 to 3 meet the faults, and worker 4 takes over. The line of worker 1 can be cut.
+/// Workers 1 to 3 suffer the faults, and worker 4 takes over. The link of worker 1 can be cut.
 struct Scene {
     cluster: Cluster,
     cut: Arc<AtomicBool>,
@@ -30,13 +30,16 @@ struct Scene {
 
 impl Scene {
     fn start() -> Self {
-        let (mut cluster, cut) = (Cluster::prepare(4, Reach::All), Arc::new(AtomicBool::new(false)));
+        let mut cluster = Cluster::prepare(4, Reach::All);
+        let cut = Arc::new(AtomicBool::new(false));
         let first = cluster.workers.remove(0).with("LONGSHORE_PROXY__URL", &cable(cluster.subnet, &cut));
         cluster.workers.insert(0, first);
         cluster.start_controls();
-        cluster.workers.iter_mut().for_each(|worker| worker.start(&[]));
+        for worker in &mut cluster.workers {
+            worker.start(&[]);
+        }
         cluster.wait_driven();
-        // Apps may be users of their own, which cannot enter the test's directory.
+        // An app may run as its own user, which cannot enter the test's directory.
         let ledger = NamedTempFile::new_in("/tmp").unwrap();
         fs::set_permissions(&ledger, Permissions::from_mode(0o666)).unwrap();
         let script = format!("{PYTHON}LEDGER = {:?}{HOLDER}", ledger.path());
@@ -51,7 +54,7 @@ impl Scene {
         self.wait_on(name, worker);
     }
 
-    /// The fencing number and the worker of each line of an instance.
+    /// Returns the fencing number and the worker of each ledger line of an instance.
     fn lines(&self, name: &str) -> Vec<(u64, String)> {
         let ledger = fs::read_to_string(&self.ledger).unwrap();
         let line = |line: &str| {
@@ -61,11 +64,11 @@ impl Scene {
         ledger.split_inclusive('\n').filter_map(line).collect()
     }
 
-    /// Waits until a worker has written the last ten lines, and checks that no holder has written after a later one.
+    /// Waits until `worker` has written the last ten lines, and asserts that no holder has written after its successor.
     fn wait_on(&self, name: &str, worker: u8) {
         wait_for(&format!("{name} on worker {worker}"), || {
             let lines = self.lines(name);
-            assert!(lines.is_sorted(), "{name} has run twice: {lines:?}");
+            assert!(lines.is_sorted(), "{name} ran on two workers at once: {lines:?}");
             let own = lines.iter().rev().take_while(|(_, writer)| *writer == format!("worker-{worker}")).count();
             if own >= 10 { Ok(()) } else { Err(format!("{:?}", lines.last())) }
         });
@@ -74,7 +77,7 @@ impl Scene {
 
 fn wait_closing(cli: &Cli, name: &str) {
     let is_closing = |flow: &Value| flow["tasks"][0]["reason"].as_str().is_some_and(|why| why.contains("lease ends"));
-    wait_for("the loss to be noticed", || shown(cli, name, is_closing));
+    wait_for("the disconnect to be detected", || shown(cli, name, is_closing));
 }
 
 #[test]
@@ -88,19 +91,23 @@ fn a_short_lease_moves_its_task_and_never_runs_it_twice() {
         assert!(run(&cli, &format!("flow start holder --lease 6s {unleased}"), 2).contains("have no lease"));
     }
     let short = [("cut", 1), ("halted", 2), ("killed", 3)];
-    short.iter().for_each(|(name, worker)| scene.hold(name, *worker, " --lease 6s"));
+    for (name, worker) in &short {
+        scene.hold(name, *worker, " --lease 6s");
+    }
     scene.hold("default", 1, "");
     let lengths = ["cut", "default"].map(|name| cli.json(&["flow", "show", name])["lease_ms"].clone());
     assert_eq!(lengths, [6000, 30_000]);
     run(&cli, "node ready worker-4", 0);
 
-    // The lease must end it, since it ignores SIGTERM and has ten minutes to stop.
+    // Only lease expiry can stop this task in time: it ignores SIGTERM and has a stop timeout of ten minutes.
     run(&cli, "flow stop halted", 0);
     run(&cli, "flow start holder --name halted --on one --where name=worker-4 --lease 6s", 0);
     scene.cut.store(true, Ordering::Relaxed);
     scene.cluster.workers[1].halt();
     scene.cluster.workers[2].kill();
-    short.iter().for_each(|(name, _)| scene.wait_on(name, 4));
+    for (name, _) in &short {
+        scene.wait_on(name, 4);
+    }
 
     let default = cli.json(&["flow", "show", "default"]);
     assert!(tasks(&default).iter().all(|task| task["node_name"] == "worker-1"), "{default}");
@@ -110,16 +117,18 @@ fn a_short_lease_moves_its_task_and_never_runs_it_twice() {
 
     scene.cut.store(false, Ordering::Relaxed);
     scene.cluster.workers[1].signal(Signal::CONT);
-    wait_for("the workers to be back without their old tasks", || {
+    wait_for("the workers to reconnect without their old tasks", || {
         let nodes = scene.cluster.worker_records(0)?;
         if nodes.iter().all(|node| node["state"] == "ready") { Ok(()) } else { Err(format!("{nodes:?}")) }
     });
-    short.iter().for_each(|(name, _)| scene.wait_on(name, 4));
+    for (name, _) in &short {
+        scene.wait_on(name, 4);
+    }
     assert!(scene.lines("default").is_sorted());
 }
 
 #[test]
-fn a_short_lease_is_waited_out_by_the_next_leader_too() {
+fn a_new_leader_also_waits_for_a_short_lease_to_expire() {
     let scene = Scene::start();
     scene.hold("cut", 1, " --lease 6s");
     run(&scene.cluster.cli(0), "node ready worker-4", 0);
@@ -129,7 +138,7 @@ fn a_short_lease_is_waited_out_by_the_next_leader_too() {
     scene.cluster.controls[leader].halt();
     scene.wait_on("cut", 4);
 
-    // The old leader wakes up with a wait that is long over, and the old holder asks for leases again.
+    // The old leader resumes with an expiry timer that is long overdue, and the old holder requests leases again.
     scene.cluster.controls[leader].signal(Signal::CONT);
     scene.cut.store(false, Ordering::Relaxed);
     scene.cluster.wait_voters();

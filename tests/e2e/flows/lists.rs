@@ -1,4 +1,4 @@
-//! Paged lists and sums of instances and tasks, through the client library.
+//! Paginated lists and summaries of instances and tasks, through the client library.
 
 use crate::harness::cluster::{Cluster, Reach};
 use longshore_api::instances::{self, InstanceQuery, InstanceSummaryQuery};
@@ -7,7 +7,7 @@ use longshore_api::{Client, Code};
 use serde_json::json;
 
 #[test]
-fn instances_and_tasks_are_paged_and_summed() {
+fn instances_and_tasks_are_paginated_and_summarized() {
     let cluster = Cluster::start(2, Reach::All);
     let cli = cluster.cli(0);
     cli.text(&["app", "deploy", &super::write(&cluster, "job", "#!/bin/sh\n", "")]);
@@ -16,7 +16,8 @@ fn instances_and_tasks_are_paged_and_summed() {
     }
     let api = Client::new(&cli.api).unwrap();
     tokio::runtime::Runtime::new().unwrap().block_on(async {
-        let (mut query, mut pages) = (TaskQuery { limit: Some(3), ..TaskQuery::default() }, Vec::new());
+        let mut query = TaskQuery { limit: Some(3), ..TaskQuery::default() };
+        let mut pages = Vec::new();
         for _ in 0..2 {
             let response = api.call(tasks::LIST, []).query(&query).send().await.unwrap();
             query.after = response.next_page();

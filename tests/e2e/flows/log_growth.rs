@@ -1,13 +1,14 @@
-//! What a task's restart writes to the Raft log.
+//! How much a task restart writes to the Raft log.
 
 use crate::harness::apps;
 use crate::harness::process::wait_for;
 use crate::harness::workers::scene;
 
 #[test]
-fn a_restart_writes_as_much_beside_100_tasks_as_alone() {
+fn log_bytes_per_restart_do_not_grow_with_the_task_count() {
     let (single, _workers) = scene(("LONGSHORE_NODE__LABELS", "used"));
-    let (cli, folder) = (single.cli(), single.dir.path().join("idle"));
+    let cli = single.cli();
+    let folder = single.dir.path().join("idle");
     apps::write(&folder, "idle", "#!/bin/sh\nexec sleep 900\n");
     cli.text(&["app", "deploy", folder.to_str().unwrap()]);
     let wait = |count: usize, state: &str| {
@@ -37,7 +38,8 @@ fn a_restart_writes_as_much_beside_100_tasks_as_alone() {
     }
     wait(100, "paused");
     let beside = cost();
-    println!("{alone} bytes alone, {beside} beside 100 tasks");
-    // A report may or may not catch a state between two others. The tasks beside it would cost twenty times as much.
+    println!("{alone} bytes alone, {beside} with 100 other tasks");
+    // The factor of 2 allows for reports that catch an intermediate state. Logging the other tasks too would cost 20
+    // times as much.
     assert!(alone > 0 && beside <= 2 * alone);
 }

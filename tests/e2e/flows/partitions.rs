@@ -1,5 +1,5 @@
-//! 64 partitions on five workers, of which one is killed, one halted and one cut off. The tasks themselves write down what they
-//! hold.
+//! 64 partitions on five workers, of which one is killed, one suspended and one disconnected. The tasks log which
+//! partitions they hold.
 
 use super::{PYTHON, run, shown, tasks, write};
 use crate::harness::cable::cable;
@@ -16,7 +16,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Instant;
 
-/// Appends what it holds to a file. It behaves badly: it ignores SIGTERM, and writes keys also for partitions that it has let go.
+/// Logs the partitions that it holds. It misbehaves on purpose: it ignores SIGTERM, and keeps writing keys for
+/// partitions that it has released.
 const HOLDER: &str = r#"
 signal.signal(signal.SIGTERM, signal.SIG_IGN)
 ledger, lock, held, ever = os.open(LEDGER, os.O_WRONLY | os.O_APPEND), threading.Lock(), {}, set()
@@ -37,64 +38,69 @@ def work():
     time.sleep(0.2)
 def write():
     for partition, fence in list(ever):
-        answer = call("PUT", f"/v1/kv/{partition}", "x", {"X-Longshore-Partition": f"{partition}:{fence}"})
-        if answer.status < 300: note("wrote", partition, fence, answer.getheader("X-Longshore-Revision"))
-        if answer.status == 409: note("refused", partition, fence, 0)
+        response = call("PUT", f"/v1/kv/{partition}", "x", {"X-Longshore-Partition": f"{partition}:{fence}"})
+        if response.status < 300: note("wrote", partition, fence, response.getheader("X-Longshore-Revision"))
+        if response.status == 409: note("rejected", partition, fence, 0)
     time.sleep(2)
 for step in follow, work, write: threading.Thread(target=repeat, args=[step]).start()
 "#;
 
-/// Waits until so many running tasks share all partitions evenly. Returns how many each worker has.
+/// Waits until `workers` running tasks share all partitions evenly. Returns the number of partitions per worker.
 fn spread(cli: &Cli, workers: usize) -> BTreeMap<String, usize> {
     let held = |task: &Value| task["partitions"].as_array().unwrap().len();
     let is_even =
         |task: &Value| task["state"] == "running" && [64 / workers, 64_usize.div_ceil(workers)].contains(&held(task));
     let is_spread =
         |flow: &Value| flow["pending"] == 0 && tasks(flow).len() == workers && tasks(flow).iter().all(is_even);
-    let flow = within(seconds(100), format!("{workers} workers hold all"), || shown(cli, "parts", is_spread));
+    let flow =
+        within(seconds(100), format!("{workers} workers hold all partitions"), || shown(cli, "parts", is_spread));
     tasks(&flow).iter().map(|task| (task["node_name"].as_str().unwrap().to_owned(), held(task))).collect()
 }
 
-/// The ledger's lines of one kind: partition, fencing number, and worker or revision.
+/// Parses the ledger lines of one kind into partition, fencing number, and worker or revision.
 fn lines(ledger: &str, kind: &str) -> Vec<[u64; 3]> {
     let numbers = |line: &str| line.split_whitespace().map(|word| word.parse().unwrap()).collect::<Vec<u64>>();
     let whole = ledger.split_inclusive('\n').filter(|line| line.ends_with('\n'));
     whole.filter_map(|line| line.strip_prefix(kind)).map(|line| numbers(line).try_into().unwrap()).collect()
 }
 
-/// No holder of a partition may act after a later one has. Returns how often partitions have moved.
+/// Asserts that no holder of a partition acted after its successor did. Returns the number of partition moves.
 fn audit(ledger: &str) -> usize {
-    let (holds, mut writes) = (lines(ledger, "holds"), lines(ledger, "wrote"));
+    let holds = lines(ledger, "holds");
+    let mut writes = lines(ledger, "wrote");
     writes.sort_by_key(|[.., revision]| *revision);
     for acts in [&holds, &writes] {
         let mut newest = BTreeMap::new();
         for [partition, fence, _] in acts {
-            assert!(newest.insert(partition, fence) <= Some(fence), "partition {partition} was held by two");
+            assert!(newest.insert(partition, fence) <= Some(fence), "partition {partition} had two holders");
         }
     }
     let fences: BTreeSet<_> = holds.iter().map(|[partition, fence, _]| (partition, fence)).collect();
-    assert_eq!(fences.len(), BTreeSet::from_iter(&holds).len(), "two workers had one fencing number");
+    assert_eq!(fences.len(), BTreeSet::from_iter(&holds).len(), "two workers had the same fencing number");
     fences.len().saturating_sub(64)
 }
 
 #[test]
-fn no_partition_is_held_by_two() {
+fn no_partition_has_two_holders() {
     let mut cluster = Cluster::prepare(4, Reach::All);
     let cut = Arc::new(AtomicBool::new(false));
     cluster.workers.push(
         cluster.worker("worker-5", "worker.secret", "").with("LONGSHORE_PROXY__URL", &cable(cluster.subnet, &cut)),
     );
     cluster.start_controls();
-    cluster.workers.iter_mut().for_each(|worker| worker.start(&[]));
+    for worker in &mut cluster.workers {
+        worker.start(&[]);
+    }
     cluster.wait_driven();
-    // Apps may be users of their own, which cannot enter the test's directory.
-    let (cli, file) = (cluster.cli(0), tempfile::NamedTempFile::new_in("/tmp").unwrap());
+    // An app may run as its own user, which cannot enter the test's directory.
+    let cli = cluster.cli(0);
+    let file = tempfile::NamedTempFile::new_in("/tmp").unwrap();
     fs::set_permissions(&file, Permissions::from_mode(0o666)).unwrap();
     let ledger = || fs::read_to_string(&file).unwrap();
     let all_write = |moves: usize| {
         wait_for("each holder to write its keys", || {
             let writers = BTreeSet::from_iter(lines(&ledger(), "wrote").iter().map(|line| (line[0], line[1]))).len();
-            if writers >= 64 + moves { Ok(()) } else { Err(format!("{writers} have")) }
+            if writers >= 64 + moves { Ok(()) } else { Err(format!("{writers} holders have written")) }
         });
     };
     cli.text(&["app", "deploy", &write(&cluster, "parts", &format!("{PYTHON}LEDGER = {:?}{HOLDER}", file.path()), "")]);
@@ -106,7 +112,7 @@ fn no_partition_is_held_by_two() {
     cluster.workers[3].halt();
     cut.store(true, Ordering::Relaxed);
     let halted = Instant::now();
-    wait_for("the loss to be noticed", || shown(&cli, "parts", |flow| flow["tasks"][2]["state"] == "unknown"));
+    wait_for("the disconnect to be detected", || shown(&cli, "parts", |flow| flow["tasks"][2]["state"] == "unknown"));
     assert!(run(&cli, "node remove worker-3 --force", 4).contains("until their leases end at"));
     assert!(run(&cli, "flow show parts", 0).contains("'worker-3' is not connected"));
     spread(&cli, 2);
@@ -126,10 +132,10 @@ fn no_partition_is_held_by_two() {
         least += 64 / workers;
         all_write(least);
     }
-    wait_for("a write of an old holder to be refused", || lines(&ledger(), "refused").pop().ok_or("none".to_owned()));
+    wait_for("a write of an old holder to be rejected", || lines(&ledger(), "rejected").pop().ok_or("none".to_owned()));
     let moves = audit(&ledger());
-    println!("{moves} moves, {least} are needed; {} late writes refused", lines(&ledger(), "refused").len());
+    println!("{moves} moves, {least} are needed; {} late writes rejected", lines(&ledger(), "rejected").len());
     assert!(moves <= least + least / 10);
-    // The tasks ignore SIGTERM, so a drain ends them sooner than a stop.
+    // The tasks ignore SIGTERM, so a drain with a deadline stops them sooner than `flow stop`.
     run(&cli, "node drain --where role=worker --deadline 1s", 0);
 }

@@ -1,4 +1,4 @@
-//! What commands say about flows and drains, on a machine with both roles and one more worker.
+//! What commands report about flows and drains, on a machine with both roles and a second worker.
 
 use crate::harness::apps;
 use crate::harness::process::{Cli, Process, stderr, wait_for};
@@ -13,7 +13,8 @@ const SERVICE: &str = "#!/bin/sh\necho \"$LONGSHORE_ARGS\"\nexec sleep 600\n";
 fn commands_report_what_runs_and_what_does_not() {
     let single = Single::start();
     let cli = single.cli();
-    // A worker beside the control node, as the package's two services run. Its secret was saved with Notepad.
+    // A worker on the control node's machine, as with the package's two systemd services. Its secret has a BOM and
+    // CRLF, as if saved with Notepad.
     let secret = single.dir.path().join("pasted.secret");
     fs::write(&secret, format!("\u{feff}{} \r\n", single.secret("worker.secret"))).unwrap();
     let claim = Claim { role: "worker", credential: "worker", secret: &secret, cluster: "test" };
@@ -32,7 +33,7 @@ fn commands_report_what_runs_and_what_does_not() {
     beside.kill();
     wait_nodes(&cli, "state=not_connected", 2);
     assert!(said(&cli, &["node", "remove", BOTH], 4).contains("short id"));
-    assert_eq!(nodes(&cli, "name=control-1").len(), 2, "neither role is removed while one is connected");
+    assert_eq!(nodes(&cli, "name=control-1").len(), 2, "neither role may be removed while one is connected");
 }
 
 fn a_machine_with_both_roles_has_one_name(cli: &Cli) {
@@ -50,7 +51,8 @@ fn a_machine_with_both_roles_has_one_name(cli: &Cli) {
 }
 
 fn arguments_arrive_as_typed(single: &Single) {
-    let (cli, folder) = (single.cli(), single.dir.path().join("till"));
+    let cli = single.cli();
+    let folder = single.dir.path().join("till");
     apps::write(&folder, "till", SERVICE);
     let manifest = fs::read_to_string(folder.join("app.toml")).unwrap();
     fs::write(folder.join("app.toml"), manifest + "args = { release = \"\", shop = \"\", count = 1 }\n").unwrap();
@@ -74,9 +76,10 @@ fn arguments_arrive_as_typed(single: &Single) {
 }
 
 fn a_version_that_exits_is_not_rolled_out(single: &Single) {
-    let (cli, folder) = (single.cli(), single.dir.path().join("till"));
+    let cli = single.cli();
+    let folder = single.dir.path().join("till");
     fs::write(folder.join("run.sh"), "#!/bin/sh\n").unwrap();
-    // The second time, the only task is complete already.
+    // On the second attempt, the only task is already complete.
     for _ in 0..2 {
         let failure = said(&cli, &["app", "deploy", folder.to_str().unwrap(), "--upgrade"], 1);
         assert!(failure.contains("exited with code 0"), "{failure}");
@@ -85,13 +88,14 @@ fn a_version_that_exits_is_not_rolled_out(single: &Single) {
 }
 
 fn drains_name_the_stranded_flow(single: &Single) {
-    let (cli, socket) = (single.cli(), single.dir.path().join("beside/s/worker.sock"));
+    let cli = single.cli();
+    let socket = single.dir.path().join("beside/s/worker.sock");
     for drain in [["drain", "--socket", socket.to_str().unwrap()], ["node", "drain", BOTH]] {
         cli.text(&["flow", "resume", "till", "--wait"]);
         let warning = said(&cli, &drain, 0);
         assert!(warning.contains("till now runs nowhere"), "{warning}");
         let node = cli.json(&["node", "show", BOTH]);
-        assert!(node["state"] == "stopped" && node["tasks"] == 0, "the drain is committed: {node}");
+        assert!(node["state"] == "stopped" && node["tasks"] == 0, "the drain must be committed: {node}");
         cli.text(&["node", "ready", BOTH]);
     }
     cli.text(&["flow", "stop", "till", "--wait"]);
@@ -108,7 +112,7 @@ fn a_start_names_offline_workers_and_a_bad_version(cli: &Cli, edge: &mut Process
     cli.text(&["flow", "stop", "till", "--wait"]);
 }
 
-/// Both outputs of a command that must exit with `code`.
+/// Runs a command that must exit with `code`. Returns its stdout followed by its stderr.
 fn said(cli: &Cli, arguments: &[&str], code: i32) -> String {
     let output = cli.run(arguments);
     assert_eq!(output.status.code(), Some(code), "{arguments:?}: {output:?}");

@@ -1,4 +1,4 @@
-//! Versions roll over a fleet that answers requests meanwhile.
+//! Rolling upgrades of an app that keeps serving requests.
 
 use super::{PYTHON, run, shown, tasks, write};
 use crate::harness::cluster::{Cluster, Reach};
@@ -8,7 +8,7 @@ use serde_json::Value;
 use std::sync::mpsc::{RecvTimeoutError, sync_channel};
 use std::time::Duration;
 
-/// Answers with its version. Version 3 never gets ready.
+/// Responds with its version. Version 3 never becomes ready.
 const SERVER: &str = r#"
 print("started", VERSION, flush=True)
 if VERSION == 3: raise SystemExit(7)
@@ -24,7 +24,7 @@ fn version(cluster: &Cluster, number: u32) -> String {
     write(cluster, "shop", &format!("{PYTHON}VERSION = {number}{SERVER}"), "ready = \"socket\"\n")
 }
 
-/// Asks all connected workers again and again during `work`. No request may fail.
+/// Repeatedly sends requests to all connected workers while `work` runs. No request may fail.
 fn under_load(cli: &Cli, work: impl FnOnce()) {
     std::thread::scope(|scope| {
         let (_working, ended) = sync_channel::<()>(0);
@@ -67,7 +67,9 @@ fn a_good_version_rolls_out_and_a_bad_one_is_stopped() {
         running(2, workers);
         under_load(&cli, || drop(run(&cli, "flow rollback shop --batch 50%", 0)));
     }
-    cluster.workers[..2].iter_mut().for_each(|worker| worker.kill());
+    for worker in &mut cluster.workers[..2] {
+        worker.kill();
+    }
     running(1, workers - 2);
     under_load(&cli, || assert!(run(&cli, &upgrade, 0).contains("2 follow when their workers connect")));
 
@@ -77,7 +79,7 @@ fn a_good_version_rolls_out_and_a_bad_one_is_stopped() {
     assert_eq!(with_version(&running(2, workers - 1 - batch), 3).count(), batch);
     assert!(run(&cli, "flow show shop", 0).contains("version 3 stopped"));
 
-    // It needs neither the command nor the leader that began it.
+    // The rollback continues without the CLI process and the leader that started it.
     run(&cli, "flow rollback shop --detach", 0);
     cluster.controls[leader].kill();
     wait_for("the rollback", || shown(&cli, "shop", |flow| flow["upgrade"]["state"] == "complete"));

@@ -1,4 +1,4 @@
-//! Scheduled flows with real programs. The rules for clocks are tested with the worker's machine.
+//! Scheduled flows with real processes. Clock handling is tested in the worker's task state machine.
 
 use super::site::Site;
 use crate::harness::process::wait_for;
@@ -20,12 +20,16 @@ fn a_scheduled_flow_waits_runs_on_request_and_shows_a_failure() {
     site.write("code", "0");
     site.deploy(JOB, LEAP_DAY);
     site.run("flow start site --on one --wait", 0);
-    let task = site.task("its schedule", |task| task["state"] == "scheduled");
-    assert_eq!(task["schedule"]["next_run"].as_u64().unwrap() % 86_400_000, 2 * 3_600_000, "03:00 in Berlin's winter");
+    let task = site.task("the task to be scheduled", |task| task["state"] == "scheduled");
+    assert_eq!(
+        task["schedule"]["next_run"].as_u64().unwrap() % 86_400_000,
+        2 * 3_600_000,
+        "03:00 in Berlin is 02:00 UTC in winter"
+    );
     site.run("flow run site --wait", 0);
     site.write("code", "7");
     assert!(site.run("flow run site --node w1 --wait", 1).contains("code 7"));
-    assert_eq!(site.task("its failure", |task| task["state"] == "failed")["exit_code"], 7);
+    assert_eq!(site.task("the run to fail", |task| task["state"] == "failed")["exit_code"], 7);
     assert!(site.has_metric("longshore_scheduled_run_failures{flow_instance=\"site\"} 1"));
     let ends: Vec<_> = site.events("task.ended").iter().map(|event| event["failed"].clone()).collect();
     assert_eq!(json!(ends), json!([false, true]));
@@ -35,12 +39,12 @@ fn a_scheduled_flow_waits_runs_on_request_and_shows_a_failure() {
     site.run("flow resume site --wait", 0);
     site.deploy(&format!("{JOB}# 2\n"), LEAP_DAY);
     assert!(site.run("flow upgrade site", 0).contains("1 of 1 tasks ready"));
-    site.task("its schedule", |task| task["state"] == "scheduled");
+    site.task("the task to be scheduled", |task| task["state"] == "scheduled");
     let shown = site.run("flow show site", 0);
     for part in ["0 3 29 2 * (Europe/Berlin)", "next run", "succeeded", "failed: ended with code 7"] {
         assert!(shown.contains(part), "{part}");
     }
-    assert_eq!(site.lines("runs"), ["w1 0", "w1 7"], "neither start, resume nor upgrade runs it");
+    assert_eq!(site.lines("runs"), ["w1 0", "w1 7"], "start, resume and upgrade must not trigger a run");
     site.run("flow stop site --wait", 0);
 }
 
@@ -65,13 +69,14 @@ fn a_pinned_schedule_runs_offline_and_reports_later() {
 }
 
 #[test]
-fn a_damaged_copy_delays_a_run_and_loses_no_result() {
+fn a_missing_local_file_delays_a_run_and_loses_no_result() {
     let mut site = Site::start(1);
     site.write("code", "0");
     put(&site.cli, &["site/db"], "value");
     site.deploy(JOB, "schedule.cron = '* * * * * *'\nsecrets = ['db']\ndata = 'pinned'");
     site.run("flow start site --on one --wait", 0);
-    let (task, data) = (site.task("its name", |task| task["task"].is_string()), site.single.dir.path().join("w1"));
+    let task = site.task("the task's name", |task| task["task"].is_string());
+    let data = site.single.dir.path().join("w1");
     let secrets = data.join("tasks").join(task["task"].as_str().unwrap()).join("secrets.json");
     let mut archives = fs::read_dir(data.join("cache")).unwrap().flatten();
     let program = archives.find_map(|entry| Some(entry.path().join("run.sh")).filter(|path| path.exists())).unwrap();
@@ -81,13 +86,14 @@ fn a_damaged_copy_delays_a_run_and_loses_no_result() {
         fs::set_permissions(file.parent().unwrap(), Permissions::from_mode(0o750)).unwrap();
         fs::remove_file(&file).unwrap();
         site.single.control.start(&[]);
-        wait_for("a new copy", || if file.exists() { Ok(()) } else { Err(file.display().to_string()) });
+        wait_for("the file to be restored", || if file.exists() { Ok(()) } else { Err(file.display().to_string()) });
         let made = site.wait_lines("runs", site.lines("runs").len() + 1).len() as u64;
         site.task("new results", |task| task["schedule"]["runs"].as_u64() >= Some(made));
         site.run("flow pause site --wait", 0);
-        let runs = site.task("its pause", |task| task["state"] == "paused")["schedule"]["runs"].as_u64().unwrap();
-        assert!(runs + 1 >= site.lines("runs").len() as u64, "no result is lost");
-        assert!(site.events("task.ended").len() as u64 <= runs, "no run is reported twice");
+        let runs =
+            site.task("the task to be paused", |task| task["state"] == "paused")["schedule"]["runs"].as_u64().unwrap();
+        assert!(runs + 1 >= site.lines("runs").len() as u64, "no result may be lost");
+        assert!(site.events("task.ended").len() as u64 <= runs, "no run may be reported twice");
         site.run("flow resume site --wait", 0);
     }
     site.run("flow stop site --wait", 0);
@@ -99,7 +105,7 @@ fn an_exclusive_schedule_runs_no_tick_twice_when_it_moves() {
     site.write("code", "0");
     site.deploy(JOB, "schedule.cron = '*/5 * * * * *'");
     site.run("flow start site --on one --wait", 0);
-    // Just after a run, so that the next worker finds the same tick to be the last one.
+    // Drain right after a run, so that the most recent tick on the next worker is the one that has already run.
     let first = site.task("a run", |task| task["schedule"]["runs"].as_u64() > Some(0));
     site.run(&format!("node drain {}", first["node_name"].as_str().unwrap()), 0);
     let has_run = |task: &Value| task["node"] != first["node"] && task["schedule"]["runs"].as_u64() > Some(0);

@@ -1,4 +1,4 @@
-//! `examples/shop` on three sites, through changes, faults and an outage.
+//! Runs `examples/shop` on three sites through changes, faults and an outage.
 
 use crate::harness::apps::example;
 use crate::harness::cable::cable;
@@ -26,7 +26,8 @@ struct Site {
 
 impl Site {
     fn join(single: &Single, name: &'static str, host: u8) -> Self {
-        let (address, dir) = (format!("{}:8080", single.subnet.host(host)), single.dir.path().join(name));
+        let address = format!("{}:8080", single.subnet.host(host));
+        let dir = single.dir.path().join(name);
         let labels = ["kind=shop".to_owned(), format!("site={name}"), format!("listen={address}")];
         let mut create = vec!["token", "create", name, "--scope", "join"];
         create.extend(labels.iter().flat_map(|label| ["--label", label]));
@@ -61,7 +62,7 @@ impl Site {
         });
     }
 
-    /// Its tasks' processes whose command line has this part.
+    /// Returns the site's task processes whose command line contains `part`.
     fn processes(&self, part: &str) -> Vec<Pid> {
         let is_meant = |process: &Path| {
             fs::read_link(process.join("cwd")).is_ok_and(|folder| folder.starts_with(&self.dir))
@@ -74,7 +75,7 @@ impl Site {
     fn kill_everything(&mut self) {
         self.worker.kill();
         drop(TaskReaper(self.dir.clone()));
-        wait_for("the end of all tasks", || match self.processes("").as_slice() {
+        wait_for("all tasks to exit", || match self.processes("").as_slice() {
             [] => Ok(()),
             left => Err(format!("{left:?}")),
         });
@@ -84,7 +85,7 @@ impl Site {
         wait_for(&format!("a dump with {item}"), || {
             let mut grep = Command::new("grep");
             let found = grep.args(["-rqs", "--include=day-?.sql", item]).arg(&self.dir).status().unwrap();
-            if found.success() { Ok(()) } else { Err("there is none".to_owned()) }
+            if found.success() { Ok(()) } else { Err("no such dump".to_owned()) }
         });
     }
 }
@@ -101,20 +102,24 @@ fn roll_out_a_version_that_never_listens(cli: &Cli, app: &Path) {
         (app.join("web.py"), "host, port = ", "__import__('time').sleep(1000)\nhost, port = "),
         (app.join("app.toml"), "start_timeout = \"60s\"", "start_timeout = \"3s\""),
     ];
-    changes.iter().for_each(|(file, from, to)| edit(file, from, to));
+    for (file, from, to) in &changes {
+        edit(file, from, to);
+    }
     cli.text(&["app", "deploy", app.to_str().unwrap()]);
-    changes.iter().for_each(|(file, from, to)| edit(file, to, from));
+    for (file, from, to) in &changes {
+        edit(file, to, from);
+    }
     let upgrade = cli.run(&["flow", "upgrade", "web", "--batch", "1", "--auto-rollback"]);
     assert_eq!(upgrade.status.code(), Some(1), "{}", stderr(&upgrade));
     let unhealthy = cli.text(&["events", "--kind", "task.unhealthy", "-o", "json"]);
-    assert_eq!(unhealthy.lines().count(), 2, "the hung till, and one site with the new version: {unhealthy}");
+    assert_eq!(unhealthy.lines().count(), 2, "expected the hung task and one site with the new version: {unhealthy}");
 }
 
 fn unix_ms() -> u64 {
     UNIX_EPOCH.elapsed().unwrap().as_millis().try_into().unwrap()
 }
 
-/// Until the cluster knows of a good dump that ulm has started in this time.
+/// Waits for the event of a successful dump that the site `ulm` started within `time`.
 fn wait_dump_event(cli: &Cli, time: &Range<u64>) {
     let is_meant =
         |event: Value| event["failed"] == false && event["started"].as_u64().is_some_and(|at| time.contains(&at));
@@ -125,14 +130,16 @@ fn wait_dump_event(cli: &Cli, time: &Range<u64>) {
 }
 
 #[test]
-fn shops_are_changed_mended_and_keep_working_offline() {
+fn shops_are_updated_recover_from_faults_and_work_offline() {
     if !has_programs(&["psql", "pg_dump", "pg_isready"]) {
         return;
     }
     let single = Single::start();
-    let (cli, copy) = (single.cli(), single.dir.path().join("example"));
+    let cli = single.cli();
+    let copy = single.dir.path().join("example");
     assert!(Command::new("cp").args(["-r", &example("shop")]).arg(&copy).status().unwrap().success());
-    let (file, app) = (copy.join("apply.toml"), copy.join("shop"));
+    let file = copy.join("apply.toml");
+    let app = copy.join("shop");
     edit(&app.join("app.toml"), "\"0 3 * * *\"", "\"*/10 * * * * *\"");
     let apply =
         |flags: &[&str]| cli.text(&[&["apply", "-f", file.to_str().unwrap(), "--batch", "100%"], flags].concat());
@@ -151,7 +158,9 @@ fn shops_are_changed_mended_and_keep_working_offline() {
 
     edit(&file, "Welcome", "Sale");
     apply(&[]);
-    sites.iter().for_each(|site| site.wait_page("Sale", 1));
+    for site in &sites {
+        site.wait_page("Sale", 1);
+    }
 
     put(&cli, &["shop/till", "--where", "site=ulm"], "second");
     let [aalen, bonn, ulm] = &mut sites;
@@ -159,7 +168,7 @@ fn shops_are_changed_mended_and_keep_working_offline() {
     assert!(ulm.sell("first", "milk").unwrap_err().contains("wrong token"));
     aalen.sell("first", "milk").unwrap();
     bonn.sell("first", "milk").unwrap();
-    wait_for("the end of the rollout", || {
+    wait_for("the rollout to complete", || {
         let shown = cli.try_json(&["flow", "show", "web"])?;
         if shown["upgrade"]["state"] == "complete" { Ok(()) } else { Err(shown.to_string()) }
     });
@@ -168,7 +177,9 @@ fn shops_are_changed_mended_and_keep_working_offline() {
     wait_task(&cli, "web", "bonn", |task| task["restarts"] == 1 && task["health"] == "healthy");
 
     roll_out_a_version_that_never_listens(&cli, &app);
-    [&aalen, &bonn, &ulm].iter().for_each(|site| site.wait_page("Sale", 2));
+    for site in &[&aalen, &bonn, &ulm] {
+        site.wait_page("Sale", 2);
+    }
 
     ulm.is_cut.store(true, Relaxed);
     ulm.kill_everything();

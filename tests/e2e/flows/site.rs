@@ -19,7 +19,8 @@ pub(super) struct Site {
 
 impl Site {
     pub(super) fn start(count: usize) -> Self {
-        let (single, shared) = (Single::start(), tempfile::tempdir().unwrap());
+        let single = Single::start();
+        let shared = tempfile::tempdir().unwrap();
         fs::set_permissions(&shared, Permissions::from_mode(0o777)).unwrap();
         let names = (1..=count).map(|number| format!("w{number}"));
         let mut workers: Vec<_> =

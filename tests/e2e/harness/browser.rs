@@ -37,7 +37,8 @@ pub(crate) struct Page<'a> {
 impl Browser {
     /// Returns `None` if Chromium or ChromeDriver is not installed, in which case the test is skipped.
     pub(crate) fn start() -> Option<Self> {
-        let (chromium, mut driver) = (program("chromium")?, Command::new(program("chromedriver")?));
+        let chromium = program("chromium")?;
+        let mut driver = Command::new(program("chromedriver")?);
         let dir = tempfile::tempdir().unwrap();
         let log = dir.path().join("log");
         driver.arg("--port=0").env("HOME", dir.path()).env("TMPDIR", dir.path()).stdout(File::create(&log).unwrap());
@@ -70,7 +71,8 @@ impl Browser {
 
     fn try_post(&self, path: &str, body: &Value) -> Result<Value, String> {
         // The body is passed in a file because a script can exceed the size limit of an argument.
-        let (url, file) = (format!("{}/{path}", self.url), self.dir.path().join("request"));
+        let url = format!("{}/{path}", self.url);
+        let file = self.dir.path().join("request");
         fs::write(&file, body.to_string()).unwrap();
         let mut curl = Command::new("curl");
         curl.args(["-sS", "--noproxy", "*", "-m", "120", "-H", "Expect:", "--data-binary", "@-", &url]);

@@ -8,7 +8,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Starts an HTTP proxy to the control nodes that drops all bytes while `cut` is set. Returns its URL.
 pub(crate) fn cable(subnet: Subnet, cut: &Arc<AtomicBool>) -> String {
-    let (listener, cut) = (TcpListener::bind((subnet.host(60), 0)).unwrap(), Arc::clone(cut));
+    let listener = TcpListener::bind((subnet.host(60), 0)).unwrap();
+    let cut = Arc::clone(cut);
     let url = format!("http://{}", listener.local_addr().unwrap());
     let connect = move |mut client: TcpStream| {
         let lines = BufReader::new(&client).lines().map_while(Result::ok);
@@ -21,7 +22,8 @@ pub(crate) fn cable(subnet: Subnet, cut: &Arc<AtomicBool>) -> String {
     };
     std::thread::spawn(move || {
         for (mut from, mut into) in listener.incoming().flatten().filter_map(connect).flatten() {
-            let (cut, mut bytes) = (Arc::clone(&cut), [0; 4096]);
+            let cut = Arc::clone(&cut);
+            let mut bytes = [0; 4096];
             std::thread::spawn(move || {
                 while let Ok(count @ 1..) = from.read(&mut bytes)
                     && (cut.load(Ordering::Relaxed) || into.write_all(&bytes[..count]).is_ok())

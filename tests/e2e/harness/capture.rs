@@ -39,8 +39,10 @@ impl Capture {
             recordings.push(Recording::default());
             recordings.len() - 1
         };
-        let (dialler_reader, acceptor_reader) = (dialler.try_clone().unwrap(), acceptor.try_clone().unwrap());
-        let (forth, back) = (self.clone(), self.clone());
+        let dialler_reader = dialler.try_clone().unwrap();
+        let acceptor_reader = acceptor.try_clone().unwrap();
+        let forth = self.clone();
+        let back = self.clone();
         std::thread::spawn(move || {
             copy(dialler_reader, acceptor, |bytes| {
                 forth.recordings.lock().unwrap()[number].from_dialler.extend_from_slice(bytes);

@@ -112,7 +112,8 @@ impl Cluster {
 
     fn control(&self, number: u8) -> Process {
         let name = format!("control-{number}");
-        let (ip, made) = (self.subnet.host(number), self.secrets());
+        let ip = self.subnet.host(number);
+        let made = self.secrets();
         let config = format!(
             r#"[node]
 name = "{name}"
@@ -168,7 +169,8 @@ secret_file = "{made}/{secret}"
     pub(crate) fn move_controls(&mut self) {
         let mut records = zone(self.subnet, Reach::All);
         for number in 1..=u8::try_from(self.controls.len()).unwrap() {
-            let (from, to) = (self.subnet.host(number), self.subnet.host(number + 100));
+            let from = self.subnet.host(number);
+            let to = self.subnet.host(number + 100);
             let file = self.dir.path().join(format!("control-{number}.toml"));
             let text = std::fs::read_to_string(&file).unwrap();
             let text = text.replace(&format!("{from}:{WSS_PORT}"), &format!("{to}:{WSS_PORT}"));

@@ -17,7 +17,8 @@ pub(crate) struct Follower {
 impl Follower {
     pub(crate) fn start(cli: &Cli, more: &[&str]) -> Self {
         let mut child = cli.spawn(&[&["cluster", "events", "-o", "json"], more].concat());
-        let (stdout, told) = (child.stdout.take().unwrap(), Arc::<Mutex<Vec<Value>>>::default());
+        let stdout = child.stdout.take().unwrap();
+        let told = Arc::<Mutex<Vec<Value>>>::default();
         let told_here = Arc::clone(&told);
         let reader = std::thread::spawn(move || {
             for line in BufReader::new(stdout).lines().map_while(Result::ok) {

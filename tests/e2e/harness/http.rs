@@ -77,7 +77,9 @@ impl<S: Read + Write> Connection<S> {
 
     fn talk(&mut self, asked: &[u8]) -> std::io::Result<Answer> {
         self.0.get_mut().write_all(asked)?;
-        let (mut line, mut head, mut length) = (String::new(), String::new(), 0);
+        let mut line = String::new();
+        let mut head = String::new();
+        let mut length = 0;
         self.0.read_line(&mut line)?;
         let status = line.split(' ').nth(1).and_then(|code| code.parse().ok());
         let status = status.ok_or_else(|| std::io::Error::other(format!("invalid status line '{line}'")))?;

@@ -135,7 +135,8 @@ fn pass(mut client: TcpStream, wanted: &str, meaning: SocketAddr) -> Option<()> 
     }
     let server = TcpStream::connect(meaning).ok()?;
     client.write_all(b"HTTP/1.1 200 OK\r\n\r\n").ok()?;
-    let (mut back_from, mut back_to) = (server.try_clone().ok()?, client.try_clone().ok()?);
+    let mut back_from = server.try_clone().ok()?;
+    let mut back_to = client.try_clone().ok()?;
     let back = std::thread::spawn(move || {
         let _copied = std::io::copy(&mut back_from, &mut back_to);
         let _shutdown = back_to.shutdown(std::net::Shutdown::Both);

@@ -51,8 +51,11 @@ impl Net {
     }
 
     fn connect(&self, number: u8) -> Result<(), String> {
-        let (router, host, port) = (self.router(), self.host(number), format!("port{number}"));
-        let (gateway, address) = (format!("10.9.{number}.1"), format!("10.9.{number}.2/24"));
+        let router = self.router();
+        let host = self.host(number);
+        let port = format!("port{number}");
+        let gateway = format!("10.9.{number}.1");
+        let address = format!("10.9.{number}.2/24");
         run(&["ip", "netns", "add", &host])?;
         // Without this, deleting a subnet's primary address also deletes its secondary addresses.
         let promote = "echo 1 > /proc/sys/net/ipv4/conf/all/promote_secondaries";
@@ -103,7 +106,8 @@ impl Net {
 
     /// Limits the bandwidth towards a host, for example to `20mbit`.
     pub(crate) fn shape(&self, number: u8, rate: &str) {
-        let (router, port) = (self.router(), format!("port{number}"));
+        let router = self.router();
+        let port = format!("port{number}");
         must(&[
             "tc", "-n", &router, "qdisc", "add", "dev", &port, "root", "tbf", "rate", rate, "burst", "32kb", "latency",
             "100ms",

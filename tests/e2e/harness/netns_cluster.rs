@@ -96,7 +96,8 @@ impl Shore {
             let found = if plan.uri.is_empty() { uris.clone() } else { format!("\"{}\"", plan.uri) };
             process(&name, plan.shore(), plan.config(&name, "worker", dir.path(), &found) + plan.more)
         });
-        let (controls, workers) = (controls.collect(), workers.collect());
+        let controls = controls.collect();
+        let workers = workers.collect();
         let mut shore = Self { workers, controls, dir, net };
         for (index, control) in shore.controls.iter_mut().enumerate() {
             control.start(if index == 0 { &["--bootstrap"] } else { &[] });

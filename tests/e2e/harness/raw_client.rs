@@ -28,7 +28,8 @@ pub(crate) fn run<T>(conversation: impl Future<Output = T>) -> T {
 pub(crate) async fn connect(single: &Single, transport: Transport) -> Link {
     let port = if transport == Transport::Tcp { TCP_PORT } else { WSS_PORT };
     let address = SocketAddr::new(single.subnet.host(1), port);
-    let (host, path) = (address.ip().to_string(), longshore_wire::uri::DEFAULT_WS_PATH.to_owned());
+    let host = address.ip().to_string();
+    let path = longshore_wire::uri::DEFAULT_WS_PATH.to_owned();
     let endpoint = Endpoint { transport, address, host, path, tls_verify: None };
     let options = DialOptions::new(ClientTls::new(ClientTlsOptions::default()).unwrap());
     dial(&endpoint, &options).await.unwrap()

@@ -27,7 +27,8 @@ pub(crate) fn scaled<T>(small: T, all: T) -> T {
 /// # Panics
 /// Panics with the probe's last error after the [`limit`] for `target`.
 pub(crate) fn within<T>(mark: Duration, what: impl Display, mut probe: impl FnMut() -> Result<T, String>) -> T {
-    let (start, limit) = (Instant::now(), limit(mark).max(scaled(MIN_WAIT, Duration::ZERO)));
+    let start = Instant::now();
+    let limit = limit(mark).max(scaled(MIN_WAIT, Duration::ZERO));
     loop {
         let complaint = match probe() {
             Ok(value) => {

@@ -19,7 +19,9 @@ fn a_secret_is_the_login_for_a_private_image() {
         return;
     }
     let Some((engine, single, _worker)) = start() else { return };
-    let (cli, dir, at) = (single.cli(), engine.dir.path(), engine.dir.path().display());
+    let cli = single.cli();
+    let dir = engine.dir.path();
+    let at = engine.dir.path().display();
     fs::write(dir.join("htpasswd"), HTPASSWD).unwrap();
     let config = format!(
         "version: 0.1\nstorage: {{filesystem: {{rootdirectory: {at}/registry}}}}\nhttp: {{addr: '127.0.0.1:5000'}}\n\
