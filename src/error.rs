@@ -2,7 +2,7 @@
 
 mod certificate;
 
-use longshore_api::{self as api, ErrorKind};
+use longshore_api::{self as api, ConnectErrorKind, ErrorKind};
 use longshore_wire::{Code, Failure, Outcome};
 use std::fmt;
 use std::sync::OnceLock;
@@ -70,12 +70,14 @@ pub(crate) struct Failed {
     message: Option<String>,
     /// Whether the request was carried out, as the API says.
     outcome: Option<Outcome>,
+    /// Whether the API's response body ended early.
+    is_truncated: bool,
 }
 
 impl Failed {
     /// A failure with a sentence for the operator.
     pub(crate) fn new(exit: Exit, message: impl Into<String>) -> Self {
-        Self { exit: exit as u8, message: Some(message.into()), outcome: None }
+        Self { exit: exit as u8, message: Some(message.into()), outcome: None, is_truncated: false }
     }
 
     /// The failure in an error, if it has one or comes from the API.
@@ -85,14 +87,13 @@ impl Failed {
 
     /// Ends with another program's exit code.
     pub(crate) fn with_code(code: u8) -> Self {
-        Self { exit: code, message: None, outcome: None }
+        Self { exit: code, message: None, outcome: None, is_truncated: false }
     }
 
     /// The exit code of the process.
     pub(crate) fn exit(&self) -> u8 {
         // Worth a retry, but scripts know it by exit code 1.
-        let is_cut_off = self.message.as_ref().is_some_and(|text| text.starts_with("the API's answer was cut off"));
-        if is_cut_off { Exit::Failed as u8 } else { self.exit }
+        if self.is_truncated { Exit::Failed as u8 } else { self.exit }
     }
 
     /// Whether there is something to print.
@@ -112,7 +113,7 @@ impl Failed {
 
     /// The same with advice at the end.
     pub(crate) fn with_advice(&self, advice: &str) -> Self {
-        Self { exit: self.exit, message: Some(format!("{self}; {advice}")), outcome: self.outcome }
+        Self { message: Some(format!("{self}; {advice}")), ..*self }
     }
 
     /// The command line is wrong.
@@ -148,7 +149,7 @@ impl From<api::Error> for Failed {
             api::Outcome::NotDone => Outcome::NotDone,
             api::Outcome::Unknown => Outcome::Unknown,
         });
-        Self { outcome, ..Self::new(error.code().into(), explain(&error)) }
+        Self { outcome, is_truncated: error.is_truncated(), ..Self::new(error.code().into(), explain(&error)) }
     }
 }
 
@@ -156,13 +157,15 @@ impl From<api::Error> for Failed {
 pub(crate) fn explain(error: &api::Error) -> String {
     let hint =
         "start a control node (`longshore run` or `longshore dev`), or name a running one with --api or LONGSHORE_API";
+    // A TLS alert is not an HTTP response.
+    let tls_hint = "if the API uses TLS, write https:// instead of http://. Its port is normally 8138";
     match error.kind() {
-        ErrorKind::Connect if let Some(text) = certificate::explain(error.message()) => text,
-        // A TLS alert is no HTTP response.
-        ErrorKind::Connect | ErrorKind::Transport if error.message().contains("invalid HTTP version") => {
-            let text = error.to_string().replace("; its port is normally 8138", "");
-            let text = text.replace("this is not the address of an API", "the answer is not HTTP");
-            format!("{text}; if the API uses TLS, write https:// instead of http://. Its port is normally 8138")
+        ErrorKind::Connect if let Some(text) = certificate::explain(error.connect_errors()) => text,
+        ErrorKind::Connect if error.connect_errors().iter().any(|each| each.kind == ConnectErrorKind::NotHttp) => {
+            format!("{error}; {tls_hint}")
+        }
+        ErrorKind::Transport if error.is_not_http() => {
+            format!("{}; {tls_hint}", error.clone().with_message("the answer is not HTTP"))
         }
         ErrorKind::Connect if let Some(name) = CONTEXT.get() => {
             format!("{error}; no control node of the context '{name}' can be reached")
@@ -171,9 +174,7 @@ pub(crate) fn explain(error: &api::Error) -> String {
             format!("no control node found on this machine: none in {places}, and {error}; {hint}")
         }
         ErrorKind::Connect => format!("{error}; {hint}"),
-        ErrorKind::Timeout => {
-            error.to_string().replacen(error.message(), &format!("{} (see --timeout)", error.message()), 1)
-        }
+        ErrorKind::Timeout => error.clone().with_message(format!("{} (see --timeout)", error.message())).to_string(),
         _ => error.to_string(),
     }
 }

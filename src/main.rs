@@ -7,6 +7,7 @@ mod args;
 mod client;
 mod commands;
 mod error;
+mod legacy;
 mod local;
 mod logging;
 mod output;

@@ -5,12 +5,14 @@
 
 mod address;
 mod call;
+mod connect_error;
 mod connection;
 mod decode;
 mod failover;
 mod response;
 
 pub use call::Call;
+pub use connect_error::{ConnectError, ConnectErrorKind};
 pub use decode::Event;
 pub use response::Response;
 

@@ -1,5 +1,7 @@
 //! Errors: the server's problem document, and the client's error.
 
+use crate::{ConnectError, legacy};
+use http::HeaderMap;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::time::Duration;
@@ -68,6 +70,14 @@ pub enum Outcome {
     Unknown,
 }
 
+enums! {
+    /// Distinguishes failures that have the same code.
+    pub enum ProblemReason {
+        /// The key that was read does not exist.
+        KeyNotFound,
+    }
+}
+
 responses! {
     /// The body of every error response: `application/problem+json` (RFC 9457).
     pub struct Problem {
@@ -82,6 +92,9 @@ responses! {
         pub status: u16,
         /// The kind of failure, for programs.
         pub code: Code,
+        /// A more specific cause than `code`, for programs. Only some failures have one.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub reason: Option<ProblemReason>,
         /// What happened, for people.
         pub detail: String,
         /// Whether the request took effect.
@@ -114,7 +127,23 @@ pub struct Error {
     pub(crate) kind: ErrorKind,
     pub(crate) code: Code,
     pub(crate) outcome: Outcome,
-    pub(crate) message: String,
+    message: String,
+    reason: Option<ProblemReason>,
+    cause: Cause,
+}
+
+/// Details of an [`Error`] beyond its kind.
+#[derive(Debug, Clone)]
+pub(crate) enum Cause {
+    Unspecified,
+    /// No address accepted a connection.
+    Connect(Vec<ConnectError>),
+    /// The peer responded in another protocol than HTTP.
+    NotHttp,
+    /// The response body ended early.
+    Truncated,
+    /// The response has an error status.
+    Status(u16, Box<HeaderMap>),
 }
 
 impl Error {
@@ -138,6 +167,45 @@ impl Error {
         &self.message
     }
 
+    /// A more specific cause than [`Self::code`], if the server named one.
+    pub fn reason(&self) -> Option<ProblemReason> {
+        self.reason
+    }
+
+    /// The HTTP status, if the server responded with an error status.
+    pub fn status(&self) -> Option<u16> {
+        let Cause::Status(status, _) = self.cause else { return None };
+        Some(status)
+    }
+
+    /// A header of the error response, if it is present and is text.
+    pub fn header(&self, name: &str) -> Option<&str> {
+        let Cause::Status(_, headers) = &self.cause else { return None };
+        headers.get(name)?.to_str().ok()
+    }
+
+    /// Why each address failed. Empty unless the kind is [`ErrorKind::Connect`].
+    pub fn connect_errors(&self) -> &[ConnectError] {
+        let Cause::Connect(errors) = &self.cause else { return &[] };
+        errors
+    }
+
+    /// Whether the peer responded to the request in another protocol than HTTP, such as TLS.
+    pub fn is_not_http(&self) -> bool {
+        matches!(self.cause, Cause::NotHttp)
+    }
+
+    /// Whether the response body ended early.
+    pub fn is_truncated(&self) -> bool {
+        matches!(self.cause, Cause::Truncated)
+    }
+
+    /// The same error with another message, for example one with advice added.
+    #[must_use]
+    pub fn with_message(self, message: impl Into<String>) -> Self {
+        Self { message: message.into(), ..self }
+    }
+
     /// Whether a node was unreachable or too slow, so that a retry may succeed.
     pub fn is_temporary(&self) -> bool {
         use Code::{NoQuorum, NotConnected, NotOwner, StaleEpoch, Timeout, Unavailable};
@@ -151,7 +219,13 @@ impl Error {
             ErrorKind::Timeout => Code::Timeout,
             ErrorKind::Protocol | ErrorKind::Api => Code::Other,
         };
-        Self { kind, code, outcome: Outcome::NotDone, message: message.into() }
+        Self { kind, code, outcome: Outcome::NotDone, message: message.into(), reason: None, cause: Cause::Unspecified }
+    }
+
+    pub(crate) fn connect(errors: Vec<ConnectError>) -> Self {
+        let each: Vec<String> = errors.iter().map(ToString::to_string).collect();
+        let message = format!("cannot connect to {}", each.join(", nor to "));
+        Self::new(ErrorKind::Connect, message).with_cause(Cause::Connect(errors))
     }
 
     pub(crate) fn usage(message: impl fmt::Display) -> Self {
@@ -166,6 +240,14 @@ impl Error {
         Self::new(ErrorKind::Timeout, format!("no answer within {}", humantime::format_duration(timeout)))
     }
 
+    pub(crate) fn with_code(self, code: Code) -> Self {
+        Self { code, ..self }
+    }
+
+    pub(crate) fn with_cause(self, cause: Cause) -> Self {
+        Self { cause, ..self }
+    }
+
     pub(crate) fn with_outcome(self, outcome: Outcome) -> Self {
         Self { outcome, ..self }
     }
@@ -173,7 +255,11 @@ impl Error {
 
 impl From<Problem> for Error {
     fn from(problem: Problem) -> Self {
-        Self { kind: ErrorKind::Api, code: problem.code, outcome: problem.outcome, message: problem.detail }
+        let reason = match problem.reason {
+            None if legacy::is_key_not_found(&problem) => Some(ProblemReason::KeyNotFound),
+            reason => reason,
+        };
+        Self { code: problem.code, outcome: problem.outcome, reason, ..Self::new(ErrorKind::Api, problem.detail) }
     }
 }
 

@@ -191,8 +191,10 @@ responses! {
         pub completed: usize,
         /// How many tasks or partitions have no worker.
         pub pending: usize,
-        /// Why they have none.
+        /// Why they have no worker, as a message for people.
         pub reason: Option<String>,
+        /// Why they have no worker, for programs. Releases before 0.5 do not send it.
+        pub reason_code: Option<PendingReason>,
         /// The runtime that its tasks need.
         pub runtime: Option<String>,
         /// Matching workers that cannot take a task.
@@ -333,6 +335,22 @@ enums! {
         Failed,
         /// The instance has the new specification.
         Complete,
+    }
+
+    /// Why tasks or partitions have no worker.
+    pub enum PendingReason {
+        /// An eligible worker exists, and the work is about to be assigned.
+        Placing,
+        /// No worker is eligible.
+        NoWorker,
+        /// The eligible workers run a release that is too old.
+        WorkerTooOld,
+        /// A previous task must first exit or release its partitions.
+        PreviousTask,
+        /// The data is pinned to a worker that is unavailable.
+        PinnedData,
+        /// After a restore, the work may still run on a worker that has not reconnected.
+        Restored,
     }
 
     /// Why a matching worker cannot take a task.

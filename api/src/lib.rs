@@ -24,6 +24,8 @@ pub mod health;
 pub mod instances;
 pub mod kv;
 pub mod leases;
+#[doc(hidden)]
+pub mod legacy;
 pub mod logs;
 pub mod nodes;
 pub mod openapi;
@@ -43,9 +45,9 @@ mod common;
 mod error;
 
 pub use bytes::Bytes;
-pub use client::{Call, Client, Event, RequestId, Response};
+pub use client::{Call, Client, ConnectError, ConnectErrorKind, Event, RequestId, Response};
 pub use common::{Consistency, Empty, ReadQuery, Summary, header};
-pub use error::{Code, Error, ErrorKind, Outcome, Problem};
+pub use error::{Code, Error, ErrorKind, Outcome, Problem, ProblemReason};
 pub use route::{Access, Events, Json, Lines, Raw, Route, Upload};
 
 /// Every route, by subject.

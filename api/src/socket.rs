@@ -31,6 +31,7 @@ routes! {
 
 requests! {
     /// Totals since the process started.
+    #[derive(Copy, PartialEq, Eq)]
     pub struct Losses {
         /// Events that were not delivered. A task that has dropped any ends as `failed`, never as `complete`.
         #[serde(default)]
@@ -96,6 +97,7 @@ responses! {
     }
 
     /// The event `partitions`.
+    #[derive(PartialEq, Eq)]
     pub struct PartitionsEvent {
         /// The partitions that the task keeps, with their fencing numbers.
         #[schema(value_type = BTreeMap<String, u64>)]

@@ -31,7 +31,7 @@ pub fn load_known(path: &Path, environment: impl Iterator<Item = (String, String
     let mut files = read_files(path)?;
     for (file, text) in &mut files {
         while let Err(error) = toml::from_str::<Config>(text)
-            && error.message().starts_with("unknown field")
+            && unknown::is_unknown_key(&error)
             && let Some(rest) = error.span().and_then(|span| unknown::remove_key(text, span.start))
         {
             tracing::warn!(file = %file.display(), error = error.message(), "a configuration key is ignored");

@@ -15,7 +15,11 @@ export const words = (name) => name.replaceAll("_", " ");
 /** @param {string} text A message of the API, which starts in lower case. */
 export const sentence = (text) => text.charAt(0).toUpperCase() + text.slice(1) + (/[.?!]$/.test(text) ? "" : ".");
 
-/** @param {string} text The cluster joins its stored texts with colons, also where that repeats a word or splits a clause. */
+/**
+ * Legacy text: stored events and released workers write "ended: ended with code 7". This only tidies the display, and passes other
+ * text through. Never reword the pattern.
+ * @param {string} text
+ */
 export const mended = (text) => text.replace(/\b(?:ended|(its last run)): (?=ended with code \d)/g, (_, run) => (run ? `${run} ` : ""));
 
 /** @param {number} bytes */

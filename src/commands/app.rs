@@ -7,10 +7,11 @@ use crate::args::app::{App, AppName, Deploy, Pack};
 use crate::args::{Globals, Reading};
 use crate::client::reader;
 use crate::error::Failed;
+use crate::legacy;
 use crate::output::{self, Format, OutputFile, Progress, Table, cell, size};
 use anyhow::Context as _;
-use longshore_api::Client;
 use longshore_api::apps::{self, AppRemoved, Deployed, RemoveAppQuery};
+use longshore_api::{Client, Code, Error};
 use longshore_archive::{Limits, PackOptions, PackReport};
 use longshore_wire::Digest;
 use longshore_wire::app::{LINKS_FORMAT, Manifest};
@@ -183,11 +184,13 @@ pub(super) async fn upload(client: &Client, mut archive: File, source: &Path) ->
     let bytes = archive.metadata()?.len();
     let progress = Progress::new(format!("deploying {shown}"), bytes);
     let call = client.call(apps::DEPLOY, []).upload(reader(archive, progress), bytes);
-    call.await.map_err(anyhow::Error::from).inspect_err(|error| {
-        if has_links && ["app.json", "feature level"].iter().any(|words| error.to_string().contains(words)) {
-            output::say("the app has symbolic links or long paths, which release 0.1.0 cannot unpack");
-        }
-    })
+    let result = call.await;
+    // A cluster that still has 0.1.0 control nodes is below the feature level of this archive format.
+    let is_too_old = |error: &Error| error.code() == Code::Unsupported || legacy::is_manifest_rejected(error);
+    if has_links && result.as_ref().is_err_and(is_too_old) {
+        output::say("the app has symbolic links or long paths, which release 0.1.0 cannot unpack");
+    }
+    Ok(result?)
 }
 
 async fn list(remote: &Remote, reading: Reading) -> anyhow::Result<()> {

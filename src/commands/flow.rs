@@ -11,6 +11,7 @@ pub(super) use rollout::upgrade_all;
 
 use super::{Remote, task};
 use crate::args::flow::{Change, Flow, Instance as InstanceName, Start};
+use crate::legacy::has_no_eligible_worker;
 use crate::output::{self, Table, cell};
 use longshore_api::instances::{self, Instance, InstanceQuery, Placement, RolloutState, StartFlow, WhenLost};
 use longshore_api::{Client, Empty, Json, Route};
@@ -34,7 +35,9 @@ pub(crate) async fn flow(remote: &Remote, args: Flow) -> anyhow::Result<()> {
                     "the declared topic '{topic}' does not exist; run `longshore topic create {topic}`"
                 )));
             }
-            if let Some(pending) = pending(&instance).filter(|pending| pending.contains("no worker")) {
+            if has_no_eligible_worker(&instance)
+                && let Some(pending) = pending(&instance)
+            {
                 output::say(&format!("pending: {pending}"));
             }
             if args.wait {

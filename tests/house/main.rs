@@ -72,7 +72,7 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     // Holds no code.
     ("longshore-features", &["longshore-transport"]),
     // A program of its own, which talks to the worker like any task. No crate imports it.
-    ("longshore-flow", &["longshore-input", "longshore-util"]),
+    ("longshore-flow", &["longshore-api", "longshore-input", "longshore-util"]),
     ("longshore-http", &["longshore-api", "longshore-input", "longshore-transport", "longshore-wire"]),
     // A leaf, so that both programs parse input alike.
     ("longshore-input", &[]),
@@ -93,8 +93,8 @@ const ROOMS: &[(&str, &str)] = &[
         "control/src",
         "lib node api sessions workers services leader webhooks secret_keys consensus peers lifecycle options clock metrics",
     ),
-    ("troy/src", "main commands engine connectors hub pipeline operators format troy socket event log prelude"),
-    ("src", "main local commands run client running args output logging error"),
+    ("troy/src", "main commands engine connectors hub pipeline operators format troy socket event log legacy prelude"),
+    ("src", "main local commands run client running args output logging legacy error"),
     (
         "crates/state/src",
         "lib proposals snapshot placement deadlines machine events command webhooks responses dedup topics kv flows secrets auth nodes outcome event history",

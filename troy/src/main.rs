@@ -10,7 +10,7 @@
 //! | `operators` | its nodes: select, windows, scripts, operators |
 //! | `format` | codecs, pre- and postprocessors |
 //! | `troy` | parsing, modules, arguments, errors with their place |
-//! | `socket`, `event`, `log`, `prelude` | the app socket; events and acknowledgements; messages; Tremor's values |
+//! | `socket`, `event`, `log`, `legacy`, `prelude` | the app socket; events and acknowledgements; messages; pinned error text; Tremor's values |
 
 #![expect(clippy::result_large_err, reason = "the error type is that of tremor-script")]
 
@@ -20,6 +20,7 @@ mod engine;
 mod event;
 mod format;
 mod hub;
+mod legacy;
 mod log;
 mod operators;
 mod pipeline;

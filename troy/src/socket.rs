@@ -1,196 +1,136 @@
-//! The client of the task's app socket (docs/apps.md): keys, readiness, requests.
+//! The task's app socket (docs/apps.md): keys, readiness, requests. Adds this runtime's retry policy to the API client.
 
 mod topics;
 
-pub(crate) use topics::{Assignment, Lines, Offset, is_invalid};
+pub(crate) use longshore_api::Consistency;
+pub(crate) use longshore_api::socket::Losses;
+pub(crate) use topics::{Assignment, Offset, RecordStream, is_invalid};
 
+use crate::legacy::OUTCOME_UNKNOWN;
 use anyhow::{Context as _, Result, ensure};
-use base64::prelude::{BASE64_STANDARD, Engine as _};
-use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use reqwest::header::{IF_MATCH, IF_NONE_MATCH};
-use reqwest::{Client, Method, RequestBuilder, Response, StatusCode};
-use serde::{Deserialize, Serialize};
+use bytes::Bytes;
+use longshore_api::kv::{self, KeyList, KeysQuery};
+use longshore_api::socket::{self, ReplyQuery};
+use longshore_api::{Call, Client, Code, ErrorKind, Json, Outcome, ProblemReason, ReadQuery, Response, header};
+use serde::de::DeserializeOwned;
 use std::cell::Cell;
 use std::fmt;
 use std::hash::{BuildHasher, RandomState};
-use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-/// The worker itself answers within 40 s.
-const DEADLINE: Duration = Duration::from_secs(45);
+/// The worker itself responds within 40 s.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(45);
 /// Tasks outlive their worker. A restarted worker opens the socket again within this time.
-const WORKER_RESTART: Duration = Duration::from_secs(10);
-const RETRY: Duration = Duration::from_millis(200);
-/// Less than the time after which the worker closes an idle connection.
-const IDLE: Duration = Duration::from_secs(2);
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+const RECONNECT_DELAY: Duration = Duration::from_millis(200);
 
 pub(crate) struct AppSocket {
     client: Client,
-    /// The log index in the last answer.
+    /// The log index in the last response.
     index: Cell<Option<u64>>,
 }
 
-/// What the task's state shows.
-#[derive(Clone, Copy, Default, PartialEq, Eq, Serialize)]
-pub(crate) struct Losses {
-    /// Events that were not delivered.
-    pub(crate) dropped: u64,
-    /// Messages that could not be decoded, and events on which a pipeline has failed.
-    pub(crate) invalid: u64,
-}
-
-/// Makes all attempts of a write take effect at most once. It must be made right after a read.
+/// Makes all attempts of a write take effect at most once. Create it right after a read, so that `since` is recent.
 #[derive(Clone, Copy)]
-pub(crate) struct WriteId(u64, Option<u64>);
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Consistency {
-    /// What the worker's control node knows.
-    Local,
-    /// Includes every write that was acknowledged before.
-    Strict,
-    /// The same if the cluster answers, and else what the worker has last known.
-    Cached,
-}
-
-impl Consistency {
-    fn query(self) -> [(&'static str, &'static str); 1] {
-        let name = match self {
-            Self::Local => "local",
-            Self::Strict => "linearizable",
-            Self::Cached => "cached",
-        };
-        [("consistency", name)]
-    }
+pub(crate) struct WriteId {
+    id: u64,
+    since: Option<u64>,
 }
 
 pub(crate) struct Entry {
-    pub(crate) value: Vec<u8>,
+    pub(crate) value: Bytes,
     revision: u64,
 }
 
-#[derive(Deserialize)]
-pub(crate) struct Page {
-    pub(crate) entries: Vec<Listed>,
-    pub(crate) more: bool,
-}
+/// A failed call to the worker.
+#[derive(Debug)]
+struct SocketError(longshore_api::Error);
 
-#[derive(Deserialize)]
-pub(crate) struct Listed {
-    pub(crate) key: String,
-    value: String,
-    encoding: String,
-}
-
-impl Listed {
-    pub(crate) fn value(&self) -> Result<Vec<u8>> {
-        Ok(if self.encoding == "base64" { BASE64_STANDARD.decode(&self.value)? } else { self.value.clone().into() })
-    }
-}
-
-#[derive(Debug, Deserialize)]
-struct Problem {
-    #[serde(skip)]
-    status: StatusCode,
-    #[serde(skip)]
-    stale: Option<u64>,
-    code: String,
-    detail: String,
-    outcome: Option<String>,
-}
-
-impl fmt::Display for Problem {
+impl fmt::Display for SocketError {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let is_unknown = self.outcome.as_deref() == Some("unknown");
-        write!(out, "{}{}", self.detail, if is_unknown { " (outcome unknown)" } else { "" })
+        let prefix = match self.0.kind() {
+            ErrorKind::Api => "",
+            ErrorKind::Connect => "cannot reach the worker: ",
+            _ => "the request to the worker failed: ",
+        };
+        let suffix = if self.0.outcome() == Outcome::Unknown { OUTCOME_UNKNOWN } else { "" };
+        write!(out, "{prefix}{}{suffix}", self.0.message())
     }
 }
 
-impl std::error::Error for Problem {}
+impl std::error::Error for SocketError {}
 
-/// Whether the worker or the cluster is to blame, so that the same request can succeed later.
+/// Whether the failure lies with the worker or the cluster, so that the same request can succeed later.
 pub(crate) fn is_transient(error: &anyhow::Error) -> bool {
-    error.is::<tokio::time::error::Elapsed>()
-        || error.is::<reqwest::Error>()
-        || error.downcast_ref().is_some_and(|it: &Problem| it.status.is_server_error())
+    let Some(SocketError(error)) = error.downcast_ref() else { return false };
+    match error.status() {
+        Some(status) => status >= 500,
+        None => error.kind() != ErrorKind::Usage,
+    }
 }
 
-/// Whether the worker has answered that it does not reach the cluster.
+/// Whether the worker has responded that it is not connected to the cluster.
 pub(crate) fn is_offline(error: &anyhow::Error) -> bool {
-    error.downcast_ref().is_some_and(|it: &Problem| it.code == "not_connected")
-}
-
-/// The age in seconds of an answer that is the worker's last known one.
-fn stale(response: &Response) -> Option<u64> {
-    response.headers().get("x-longshore-stale")?.to_str().ok()?.parse().ok()
-}
-
-#[derive(Deserialize)]
-struct AppRequest {
-    id: String,
-    name: String,
+    error.downcast_ref().is_some_and(|SocketError(error)| error.code() == Code::NotConnected)
 }
 
 impl AppSocket {
     pub(crate) fn open() -> Result<Self> {
         let outside = "this works only in a cluster, and LONGSHORE_SOCKET is not set; try `longshore dev DIR`";
-        let path = PathBuf::from(std::env::var_os("LONGSHORE_SOCKET").context(outside)?);
-        let client = Client::builder().unix_socket(path).no_proxy().tls_built_in_root_certs(false);
-        Ok(Self { client: client.timeout(DEADLINE).pool_idle_timeout(IDLE).build()?, index: Cell::default() })
+        let path = std::env::var_os("LONGSHORE_SOCKET").context(outside)?;
+        Ok(Self { client: Client::unix(path).with_timeout(REQUEST_TIMEOUT), index: Cell::default() })
     }
 
     pub(crate) async fn ready(&self) -> Result<()> {
-        self.send(self.client.post("http://app/v1/ready")).await??;
-        Ok(())
+        Ok(self.execute(|| self.client.call(socket::READY, [])).await?)
     }
 
     pub(crate) async fn report(&self, losses: Losses) -> Result<()> {
-        self.send(self.client.put("http://app/v1/losses").json(&losses)).await??;
-        Ok(())
+        Ok(self.execute(|| self.client.call(socket::LOSSES, []).body(&losses)).await?)
     }
 
     /// The time until SIGKILL, if the worker plans one.
     pub(crate) async fn time_left(&self) -> Result<Option<Duration>> {
-        let answer: serde_json::Value = self.send(self.client.get("http://app/v1/deadline")).await??.json().await?;
-        Ok(answer["kill_in_ms"].as_u64().map(Duration::from_millis))
+        let deadline = self.fetch(|| self.client.call(socket::DEADLINE, [])).await?;
+        Ok(deadline.kill_in_ms.map(Duration::from_millis))
     }
 
     pub(crate) fn write_id(&self) -> WriteId {
-        WriteId(RandomState::new().hash_one(()), self.index.get())
+        WriteId { id: RandomState::new().hash_one(()), since: self.index.get() }
     }
 
-    /// Waits a while for a request to the app, and answers it by its name.
-    pub(crate) async fn answer(&self, answer: impl Fn(&str) -> Result<String, String>) -> Result<()> {
-        let response = self.send(self.client.get("http://app/v1/requests")).await??;
-        if response.status() != StatusCode::NO_CONTENT {
-            let AppRequest { id, name } = response.json().await?;
-            let answer = answer(&name);
-            let url = format!("http://app/v1/requests/{id}/reply?failed={}", answer.is_err());
-            self.send(self.client.post(url).body(answer.unwrap_or_else(|why| why))).await??;
-        }
-        Ok(())
+    /// Polls once for a request to the app, and replies with what `handler` returns for the request's name.
+    pub(crate) async fn answer(&self, handler: impl Fn(&str) -> Result<String, String>) -> Result<()> {
+        let Some(request) = self.fetch(|| self.client.call(socket::NEXT_REQUEST, [])).await? else { return Ok(()) };
+        let result = handler(&request.name);
+        let query = ReplyQuery { failed: result.is_err() };
+        let body = Bytes::from(result.unwrap_or_else(|message| message));
+        Ok(self.execute(|| self.client.call(socket::REPLY, [&request.id]).query(&query).bytes(body.clone())).await?)
     }
 
-    /// The entry, and the answer's age in seconds if it is stale.
+    /// Returns the entry, and the response's age in seconds if it is the worker's last known one.
     pub(crate) async fn get(&self, key: &str, consistency: Consistency) -> Result<(Option<Entry>, Option<u64>)> {
-        let response = match self.send(self.request(Method::GET, key)?.query(&consistency.query())).await? {
-            // A task that the cluster does not know has the same code.
-            Err(problem) if problem.code == "not_found" && problem.detail.contains("no key") => {
-                return Ok((None, problem.stale));
+        check_key(key)?;
+        let response = match self.send(|| self.client.call(kv::GET, [key]).query(&ReadQuery { consistency })).await {
+            // A task that the cluster does not know gets the same code, so the reason decides.
+            Err(SocketError(error)) if error.reason() == Some(ProblemReason::KeyNotFound) => {
+                return Ok((None, parse_header(error.header(kv::STALE))));
             }
-            answer => answer?,
+            result => result?,
         };
-        let revision = response.headers().get("x-longshore-revision").context("the answer has no revision")?;
-        let (revision, stale) = (revision.to_str()?.parse()?, stale(&response));
-        Ok((Some(Entry { revision, value: response.bytes().await?.into() }), stale))
+        let revision = parse_header(response.header(kv::REVISION)).context("the worker's response has no revision")?;
+        let stale_seconds = parse_header(response.header(kv::STALE));
+        let value = response.bytes().await.map_err(SocketError)?;
+        Ok((Some(Entry { value, revision }), stale_seconds))
     }
 
     pub(crate) async fn put(&self, key: &str, value: Vec<u8>) -> Result<()> {
-        self.send(self.request(Method::PUT, key)?.body(value)).await??;
-        Ok(())
+        check_key(key)?;
+        let value = Bytes::from(value);
+        Ok(self.execute(|| self.client.call(kv::PUT, [key]).bytes(value.clone())).await?)
     }
 
-    /// Writes or deletes a key if it is still as it was read. Says whether it was.
+    /// Writes or deletes a key if it has not changed since `old` was read. Returns `false` if it has changed.
     pub(crate) async fn replace(
         &self,
         key: &str,
@@ -198,57 +138,74 @@ impl AppSocket {
         new: Option<Vec<u8>>,
         id: WriteId,
     ) -> Result<bool> {
-        let request = match new {
-            Some(value) => self.request(Method::PUT, key)?.body(value),
+        check_key(key)?;
+        let result = match new.map(Bytes::from) {
+            Some(value) => {
+                self.execute(|| conditional(self.client.call(kv::PUT, [key]).bytes(value.clone()), old, id)).await
+            }
             None if old.is_none() => return Ok(true),
-            None => self.request(Method::DELETE, key)?,
+            None => self.execute(|| conditional(self.client.call(kv::DELETE, [key]), old, id)).await,
         };
-        let request = match old {
-            Some(old) => request.header(IF_MATCH, old.revision),
-            None => request.header(IF_NONE_MATCH, "*"),
-        };
-        let request = match id {
-            WriteId(id, Some(since)) => {
-                // Hexadecimal digits are valid in a ULID.
-                request.header("x-longshore-request-id", format!("{id:026X}")).header("x-longshore-since", since)
-            }
-            WriteId(_, None) => request,
-        };
-        match self.send(request).await? {
-            Ok(_) => Ok(true),
-            Err(problem) if problem.code == "conflict" => Ok(false),
-            Err(problem) => Err(problem.into()),
+        match result {
+            Ok(()) => Ok(true),
+            Err(SocketError(error)) if error.code() == Code::Conflict => Ok(false),
+            Err(error) => Err(error.into()),
         }
     }
 
-    pub(crate) async fn list(&self, prefix: &str, after: &str, consistency: Consistency) -> Result<Page> {
-        let request = self.client.get("http://app/v1/kv").query(&[("prefix", prefix), ("after", after)]);
-        Ok(self.send(request.query(&consistency.query())).await??.json().await?)
+    pub(crate) async fn list(&self, prefix: &str, after: &str, consistency: Consistency) -> Result<KeyList> {
+        let query = KeysQuery { prefix: prefix.to_owned(), after: Some(after.to_owned()), limit: None, consistency };
+        Ok(self.fetch(|| self.client.call(kv::LIST, []).query(&query)).await?)
     }
 
-    fn request(&self, method: Method, key: &str) -> Result<RequestBuilder> {
-        ensure!(!matches!(key, "" | "." | ".."), "'{key}' cannot be a key");
-        Ok(self.client.request(method, format!("http://app/v1/kv/{}", utf8_percent_encode(key, NON_ALPHANUMERIC))))
+    async fn fetch<Q, B, T: DeserializeOwned>(&self, call: impl Fn() -> Call<Q, B, Json<T>>) -> Result<T, SocketError> {
+        self.send(call).await?.json().await.map_err(SocketError)
     }
 
-    /// Repeats only what has surely not reached the worker.
-    async fn send(&self, request: RequestBuilder) -> Result<Result<Response, Problem>> {
+    /// Discards the response body. It must be read nevertheless, or the connection is not reused.
+    async fn execute<Q, B, R>(&self, call: impl Fn() -> Call<Q, B, R>) -> Result<(), SocketError> {
+        self.send(call).await?.bytes().await.map(drop).map_err(SocketError)
+    }
+
+    /// Retries only a request that has certainly not reached the worker. Other retries follow each connector's own settings.
+    async fn send<Q, B, R>(&self, call: impl Fn() -> Call<Q, B, R>) -> Result<Response<R>, SocketError> {
         let start = Instant::now();
-        let response = loop {
-            match request.try_clone().context("the request to the worker is not valid")?.send().await {
-                Ok(response) => break response,
-                Err(error) if error.is_connect() && start.elapsed() < WORKER_RESTART => tokio::time::sleep(RETRY).await,
-                Err(error) if error.is_connect() => return Err(error.without_url()).context("cannot reach the worker"),
-                Err(error) => return Err(error.without_url()).context("no answer from the worker (outcome unknown)"),
+        loop {
+            match call().without_retries().send().await {
+                Ok(response) => {
+                    self.index.set(parse_header(response.header(header::INDEX)));
+                    return Ok(response);
+                }
+                Err(error) if error.kind() == ErrorKind::Connect && start.elapsed() < RECONNECT_TIMEOUT => {
+                    tokio::time::sleep(RECONNECT_DELAY).await;
+                }
+                Err(error) => {
+                    if error.status().is_some() {
+                        self.index.set(parse_header(error.header(header::INDEX)));
+                    }
+                    return Err(SocketError(error));
+                }
             }
-        };
-        self.index.set(response.headers().get("x-longshore-index").and_then(|index| index.to_str().ok()?.parse().ok()));
-        let status = response.status();
-        if status.is_success() {
-            return Ok(Ok(response));
         }
-        let stale = stale(&response);
-        let problem = serde_json::from_slice(&response.bytes().await?);
-        Ok(Err(Problem { status, stale, ..problem.with_context(|| format!("the worker has answered {status}"))? }))
     }
+}
+
+/// Makes a write depend on the key still being `old`, and attaches its id.
+fn conditional<Q, B, R>(call: Call<Q, B, R>, old: Option<&Entry>, write: WriteId) -> Call<Q, B, R> {
+    let call = match old {
+        Some(old) => call.header("if-match", &old.revision.to_string()),
+        None => call.header("if-none-match", "*"),
+    };
+    let Some(since) = write.since else { return call };
+    // Hexadecimal digits are valid in a ULID.
+    call.header(header::REQUEST_ID, &format!("{:026X}", write.id)).header(header::SINCE, &since.to_string())
+}
+
+fn check_key(key: &str) -> Result<()> {
+    ensure!(!matches!(key, "" | "." | ".."), "'{key}' cannot be a key");
+    Ok(())
+}
+
+fn parse_header(value: Option<&str>) -> Option<u64> {
+    value?.parse().ok()
 }

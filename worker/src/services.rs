@@ -193,10 +193,7 @@ impl Services {
             service::EXEC | service::EXEC_WITH_INPUT => self.0.exec.run(&ask, &output).await,
             service::FILE | service::FILE_AS => self.0.files.write(&ask, &output).await,
             service::UPGRADE => self.0.program.upgrade(&ask, &output).await,
-            other => {
-                let message = format!("this worker has no service '{other}'; it may run an older release");
-                Err(Failure::new(Code::NotFound, message))
-            }
+            other => Err(longshore_wire::legacy::unknown_service(other)),
         }
     }
 }

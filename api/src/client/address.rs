@@ -1,5 +1,6 @@
 //! The address of an API, and the byte stream to it.
 
+use super::connect_error::EmptyTrustStoreError;
 use crate::Error;
 use std::sync::{Arc, OnceLock};
 use std::{fmt, io};
@@ -97,7 +98,7 @@ fn trust(certificates: Vec<CertificateDer<'static>>) -> io::Result<Tls> {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(certificates);
     if roots.is_empty() {
-        return Err(io::Error::other("the trust store has no valid CA certificate"));
+        return Err(io::Error::other(EmptyTrustStoreError));
     }
     let builder = ClientConfig::builder_with_provider(Arc::new(crypto::ring::default_provider()));
     let builder = builder.with_safe_default_protocol_versions().map_err(io::Error::other)?;

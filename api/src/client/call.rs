@@ -68,6 +68,12 @@ impl<Q, B, R> Call<Q, B, R> {
         self.edit(|request| request.set_id(id))
     }
 
+    /// Sends a write at most once, and generates no request id for it. For callers that have their own retry policy.
+    pub fn without_retries(mut self) -> Self {
+        self.request = self.request.map(|request| Request { dedup: false, ..request });
+        self
+    }
+
     /// Replaces the client's timeout.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.client.timeout = timeout;

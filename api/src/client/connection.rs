@@ -3,7 +3,8 @@
 use super::address::{Address, Tls};
 use super::call::{Body, Request};
 use super::response::Incoming;
-use super::{Client, failover, lock};
+use super::{Client, ConnectError, failover, lock};
+use crate::error::Cause;
 use crate::{Error, ErrorKind, Outcome};
 use http::header::{AUTHORIZATION, HOST, HeaderValue, USER_AGENT};
 use hyper::client::conn::http1::{self, SendRequest};
@@ -61,18 +62,18 @@ impl Pool {
         }
         // Boxed, since the state of a TLS handshake would make every call's future large.
         let opened = match self.addresses.len() {
-            1 => Box::pin(self.open(0)).await,
+            1 => Box::pin(self.open(0)).await.map_err(|error| vec![error]),
             _ => Box::pin(failover::connect(self)).await,
         };
-        opened.map_err(|why| Error::new(ErrorKind::Connect, format!("cannot connect to {why}")))
+        opened.map_err(Error::connect)
     }
 
-    /// Connects to one address. The error begins with that address.
-    pub(super) async fn open(&self, index: usize) -> Result<Connection, String> {
+    /// Connects to one address.
+    pub(super) async fn open(&self, index: usize) -> Result<Connection, ConnectError> {
         let address = &self.addresses[index];
-        let stream = address.connect(&self.tls).await.map_err(|error| format!("{address}: {error}"))?;
+        let stream = address.connect(&self.tls).await.map_err(|error| ConnectError::from_io(address, &error))?;
         let (sender, connection) =
-            http1::handshake(TokioIo::new(stream)).await.map_err(|error| format!("{address}: {error}"))?;
+            http1::handshake(TokioIo::new(stream)).await.map_err(|error| ConnectError::from_http(address, &error))?;
         let mut driver = JoinSet::new();
         // Its errors reach the requests too.
         driver.spawn(async move { drop(connection.with_upgrades().await) });
@@ -116,5 +117,6 @@ fn no_response(error: &hyper::Error) -> Error {
         _ if error.is_parse() => format!("this is not the address of an API ({error}); its port is normally 8138"),
         _ => format!("the API closed the connection without an answer ({error})"),
     };
-    Error::new(ErrorKind::Transport, message)
+    let cause = if error.is_parse() { Cause::NotHttp } else { Cause::Unspecified };
+    Error::new(ErrorKind::Transport, message).with_cause(cause)
 }

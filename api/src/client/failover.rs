@@ -2,6 +2,7 @@
 //!
 //! An open port proves little: the process may be frozen, or cut off from the quorum. So each candidate is asked for `/readyz`.
 
+use super::ConnectError;
 use super::call::Request;
 use super::connection::{Connection, Pool};
 use futures_util::StreamExt as _;
@@ -20,7 +21,7 @@ const GRACE: Duration = Duration::from_secs(2);
 const MAX_ANSWER: usize = 64 * 1024;
 
 /// A connection to a node that is ready. Else to one that answers: local reads and requests to workers need no quorum.
-pub(super) async fn connect(pool: &Pool) -> Result<Connection, String> {
+pub(super) async fn connect(pool: &Pool) -> Result<Connection, Vec<ConnectError>> {
     let (first, count) = (pool.preferred.load(Ordering::Relaxed), pool.addresses.len());
     let mut waiting = (0..count).map(|step| (first + step) % count);
     let (mut probes, mut errors) = (FuturesUnordered::new(), Vec::new());
@@ -43,14 +44,18 @@ pub(super) async fn connect(pool: &Pool) -> Result<Connection, String> {
         }
     };
     drop(probes);
-    let mut chosen = chosen.ok_or_else(|| errors.join(", nor to "))?;
+    let mut chosen = chosen.ok_or(errors)?;
     pool.preferred.store(chosen.index, Ordering::Relaxed);
     // A proxy may close the connection after each answer.
-    if chosen.sender.ready().await.is_ok() { Ok(chosen) } else { pool.open(chosen.index).await }
+    if chosen.sender.ready().await.is_ok() {
+        Ok(chosen)
+    } else {
+        pool.open(chosen.index).await.map_err(|error| vec![error])
+    }
 }
 
 /// Connects, and says whether the node is ready. The probe carries no token.
-async fn probe(pool: &Pool, index: usize) -> Result<(Connection, bool), String> {
+async fn probe(pool: &Pool, index: usize) -> Result<(Connection, bool), ConnectError> {
     let (address, mut connection) = (&pool.addresses[index], pool.open(index).await?);
     let asking = async {
         let mut request = Request::new(http::Method::GET, crate::health::READY.spec().path.to_owned()).build()?;
@@ -59,6 +64,6 @@ async fn probe(pool: &Pool, index: usize) -> Result<(Connection, bool), String> 
         Limited::new(body, MAX_ANSWER).collect().await?;
         Ok::<_, Box<dyn std::error::Error + Send + Sync>>(head.status.is_success())
     };
-    let is_ready = asking.await.map_err(|error| format!("{address}: {error}"))?;
+    let is_ready = asking.await.map_err(|error| ConnectError::from_http(address, &*error))?;
     Ok((connection, is_ready))
 }

@@ -3,6 +3,7 @@
 use super::Client;
 use super::connection::Connection;
 use super::decode::{self, Buffer, Event};
+use crate::error::Cause;
 use crate::{Code, Error, ErrorKind, Events, Json, Lines, Outcome, Problem, header};
 use bytes::Bytes;
 use http::StatusCode;
@@ -134,8 +135,9 @@ impl Incoming {
         if status.is_success() || status == StatusCode::SWITCHING_PROTOCOLS {
             return Ok(self);
         }
+        let cause = Cause::Status(status.as_u16(), Box::new(std::mem::take(self.response.headers_mut())));
         if let Ok(problem) = self.read_all(MAX_PROBLEM).await.and_then(|()| self.parse::<Problem>(&self.buffer.bytes)) {
-            return Err(problem.into());
+            return Err(Error::from(problem).with_cause(cause));
         }
         // A proxy knows no codes.
         let code = match status.as_u16() {
@@ -147,7 +149,8 @@ impl Incoming {
             _ => Code::Other,
         };
         let outcome = if status.is_server_error() { self.if_lost } else { Outcome::NotDone };
-        Err(Error { code, outcome, ..Error::protocol(format!("the API answered HTTP {status}")) })
+        let error = Error::protocol(format!("the API answered HTTP {status}"));
+        Err(error.with_code(code).with_outcome(outcome).with_cause(cause))
     }
 
     pub(super) fn header(&self, name: &str) -> Option<&str> {
@@ -211,6 +214,8 @@ impl Incoming {
     }
 
     fn cut_off(&self, why: &str) -> Error {
-        Error::new(ErrorKind::Transport, format!("the API's answer was cut off: {why}")).with_outcome(self.if_lost)
+        Error::new(ErrorKind::Transport, format!("the API's answer was cut off: {why}"))
+            .with_cause(Cause::Truncated)
+            .with_outcome(self.if_lost)
     }
 }

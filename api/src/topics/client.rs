@@ -1,7 +1,7 @@
 //! Appends batches, and reads a topic across lost connections.
 
 use super::{APPEND, AppendQuery, Appended, NDJSON, NewRecord, READ, ReadError, RecordLine, RecordsQuery};
-use crate::{Call, Client, Error, ErrorKind, Json, Lines, Outcome, Raw, Response};
+use crate::{Call, Client, Error, ErrorKind, Json, Lines, Raw, Response};
 use std::time::{Duration, Instant};
 
 /// The server reports progress at least every 10 s.
@@ -86,7 +86,7 @@ impl Reader {
                     return Ok(Some(std::mem::take(&mut self.page)));
                 }
                 RecordLine::Error { error: ReadError { code, message, .. } } => {
-                    return Err(Error { kind: ErrorKind::Api, code, outcome: Outcome::NotDone, message });
+                    return Err(Error::new(ErrorKind::Api, message).with_code(code));
                 }
                 line => self.page.push(line),
             }

@@ -2,6 +2,11 @@
 
 use toml::de::{DeTable, DeValue, Deserializer};
 
+/// Whether the error is about an unknown key. serde and toml report that only as text.
+pub(super) fn is_unknown_key(error: &toml::de::Error) -> bool {
+    error.message().starts_with("unknown field")
+}
+
 /// The document without the key whose name starts at byte `at`; `None` if there is no such key.
 pub(super) fn remove_key(text: &str, at: usize) -> Option<String> {
     let mut document = DeTable::parse(text).ok()?;
@@ -21,5 +26,18 @@ fn remove_below(value: &mut DeValue<'_>, at: usize) -> bool {
         DeValue::Table(table) => remove(table, at),
         DeValue::Array(items) => items.iter_mut().any(|item| remove_below(item.get_mut(), at)),
         _ => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unknown_key_is_told_from_other_errors() {
+        let check = |text| is_unknown_key(&toml::from_str::<crate::Config>(text).err().unwrap());
+        assert!(check("[node]\nno_such_key = 1"));
+        assert!(!check("[node]\ndata_dir = 1"));
+        assert!(!check("[node"));
     }
 }

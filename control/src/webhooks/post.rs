@@ -121,10 +121,9 @@ async fn connect(options: &DialOptions, url: &Url) -> Result<Link, String> {
         })
     });
     select_ok(attempts).await.map(|(link, _)| link).map_err(|error| match error {
-        // The transport's advice is about links between nodes.
         DialError::Tls { .. } => {
-            let reason = error.reason().replace(url.host.trim_end_matches('.'), "HOST");
-            format!("TLS failed: {:.200}", reason.split("; ").next().unwrap_or_default())
+            let reason = error.reason_without_advice().replace(url.host.trim_end_matches('.'), "HOST");
+            format!("TLS failed: {reason:.200}")
         }
         DialError::Proxy { .. } => {
             format!("proxy: {:.200}", error.reason().replace(url.host.trim_end_matches('.'), "HOST"))
@@ -144,5 +143,5 @@ async fn connect_to(options: &DialOptions, url: &Url, address: SocketAddr) -> Re
     };
     // If `tls.ca_file` is unset or does not know the issuer, the first error says more.
     let second = dial(&endpoint(TlsVerify::Ca), options).await;
-    second.map_err(|second| if second.reason().contains("ca_file") { first } else { second })
+    second.map_err(|second| if second.is_missing_ca() { first } else { second })
 }

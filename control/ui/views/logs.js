@@ -70,7 +70,7 @@ function useLog(task) {
 /** @param {Line} line */
 function text({ notice, detail, bytes, text }) {
   if (notice === "missed") return `${size(bytes ?? 0)} of output were rotated away`;
-  if (notice) return detail?.startsWith("worker ") ? detail : `the worker is ${notice}${detail ? `: ${detail}` : ""}`;
+  if (notice) return `the worker is ${notice}${detail ? `: ${detail}` : ""}`;
   const whole = plain(text ?? "");
   return whole.length > KEPT_CHARACTERS ? `${whole.slice(0, KEPT_CHARACTERS)}…` : whole;
 }

@@ -4,7 +4,7 @@ use crate::inspect::{About, inspect, troy_release};
 use crate::programs::Programs;
 use crate::troy::{self, Troy};
 use longshore_wire::upgrade::UpgradeState;
-use longshore_wire::{Code, Digest, Failure};
+use longshore_wire::{Code, Digest, Failure, legacy};
 use rustix::fs::statvfs;
 use std::fs;
 use std::future::pending;
@@ -119,10 +119,7 @@ impl Upgrades {
             troy.keep(&arriving.path, arriving.sha256, &release).map_err(|error| failed(&error))?;
             return troy.state(arriving.sha256).ok_or_else(|| failed(&io::ErrorKind::NotFound.into()));
         }
-        let about = about.map_err(|why| {
-            let message = format!("the file is not Longshore for this machine ({}): {why}", std::env::consts::ARCH);
-            Failure::new(Code::Unsupported, message)
-        })?;
+        let about = about.map_err(|cause| legacy::wrong_binary(std::env::consts::ARCH, cause))?;
         check(&about)?;
         let (sha256, state) = (arriving.sha256, UpgradeState::Ready(about.release));
         let kept = fs::rename(&arriving.path, programs.new_program(sha256));

@@ -72,9 +72,7 @@ async fn read<S: Store>(State(store): State<S>, input: Input<1, ReadQuery>) -> R
             .header(header::ETAG, format_args!("\"{}\"", entry.revision))
             .header(REVISION, entry.revision)
             .header(CREATED, entry.created_revision),
-        KvReply::Entry(None) => {
-            Reply::stream(Problem::from(Failure::new(Code::NotFound, format!("there is no key '{key}'"))))
-        }
+        KvReply::Entry(None) => Reply::stream(Problem::key_not_found(&key)),
         other => return Err(unexpected(&other)),
     };
     Ok(match stale {

@@ -3,6 +3,7 @@
 use crate::convert;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use longshore_api::{ProblemReason, legacy};
 use longshore_wire::{Code, Failure};
 
 /// The media type of every error.
@@ -15,6 +16,7 @@ const MAX_TEXT: usize = 4096;
 pub struct Problem {
     failure: Failure,
     status: StatusCode,
+    reason: Option<ProblemReason>,
 }
 
 impl Problem {
@@ -31,7 +33,12 @@ impl Problem {
     /// The path exists, but not with this method.
     pub fn method_not_allowed() -> Self {
         let failure = Failure::new(Code::Unsupported, "this path does not have this method");
-        Self { failure, status: StatusCode::METHOD_NOT_ALLOWED }
+        Self { failure, status: StatusCode::METHOD_NOT_ALLOWED, reason: None }
+    }
+
+    pub(crate) fn key_not_found(key: &str) -> Self {
+        let failure = Failure::new(Code::NotFound, legacy::key_not_found(key));
+        Self { reason: Some(ProblemReason::KeyNotFound), ..failure.into() }
     }
 
     /// The status line of the answer.
@@ -43,7 +50,7 @@ impl Problem {
 impl From<Failure> for Problem {
     fn from(failure: Failure) -> Self {
         let status = StatusCode::from_u16(failure.code.http_status()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-        Self { failure, status }
+        Self { failure, status, reason: None }
     }
 }
 
@@ -54,6 +61,7 @@ impl IntoResponse for Problem {
             title: self.status.canonical_reason().unwrap_or("Error").to_owned(),
             status: self.status.as_u16(),
             code: convert::code(self.failure.code),
+            reason: self.reason,
             detail: self.failure.message,
             outcome: convert::outcome(self.failure.outcome),
         };
@@ -82,7 +90,7 @@ pub async fn problem_from(response: Response) -> Response {
     };
     let text = axum::body::to_bytes(response.into_body(), MAX_TEXT).await.unwrap_or_default();
     let detail = if text.is_empty() { status.to_string() } else { String::from_utf8_lossy(&text).into_owned() };
-    Problem { failure: Failure::new(code, detail), status }.into_response()
+    Problem { failure: Failure::new(code, detail), status, reason: None }.into_response()
 }
 
 #[cfg(test)]

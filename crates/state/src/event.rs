@@ -1,6 +1,6 @@
 //! An event before it has an id. Stored in the Raft log.
 
-use longshore_wire::{NodeId, shorten};
+use longshore_wire::{NodeId, legacy, shorten};
 use serde::{Deserialize, Serialize};
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -70,7 +70,8 @@ impl NewEvent {
 
     /// Names several nodes, in `nodes` and at the end of the text.
     pub fn on_nodes(self, names: &[String]) -> Self {
-        Self { text: format!("{} on {}", self.text, list_names(names)), ..self }.with("nodes", names)
+        let suffix = legacy::event_nodes_suffix(&list_names(names));
+        Self { text: format!("{}{suffix}", self.text), ..self }.with("nodes", names)
     }
 
     /// Its kind.

@@ -9,7 +9,7 @@ pub(crate) mod coverage;
 mod partitions;
 mod unplaced;
 
-pub use unplaced::Unplaced;
+pub use unplaced::{Unplaced, UnplacedCause};
 
 use crate::command::Command;
 use crate::flows::assign::{Assignment, Move};

@@ -24,6 +24,7 @@ pub mod json;
 pub mod kv;
 pub mod labels;
 pub mod lease;
+pub mod legacy;
 pub mod level;
 pub mod log;
 pub mod note;

@@ -5,6 +5,7 @@ use super::{Answers, MARGIN, Received, Targets, labelled, name, upload};
 use crate::args::file::SendFile;
 use crate::commands::Remote;
 use crate::error::Failed;
+use crate::legacy;
 use crate::output::{self, Format, Progress};
 use anyhow::Context as _;
 use longshore_api::files::{self, FileLine};
@@ -51,7 +52,7 @@ async fn open<'a>(remote: &'a Remote, request: &files::SendFile) -> anyhow::Resu
 async fn would_take(remote: &Remote, request: &mut files::SendFile) -> anyhow::Result<bool> {
     let mut answers = match open(remote, request).await {
         // Release 0.1.0 knows neither `keep_mode` nor `owner`.
-        Err(error) if error.to_string().contains("unknown field") => {
+        Err(error) if error.downcast_ref().is_some_and(legacy::is_unknown_field) => {
             anyhow::ensure!(request.owner.is_none(), "this control node does not support --owner; upgrade it");
             output::say(
                 "warning: this control node cannot keep the mode of a replaced file; upgrade it, or use --mode",

@@ -2,6 +2,7 @@
 
 use super::text;
 use crate::error::{Exit, Failed};
+use crate::legacy::has_no_eligible_worker;
 use crate::output;
 use longshore_api::instances::{self, Instance, InstanceState};
 use longshore_api::nodes::NodeState;
@@ -46,7 +47,9 @@ pub(in crate::commands) async fn settled_where_connected(
     let connected = |instance: &Instance| {
         let mut instance = instance.clone();
         instance.tasks.retain(|task| !is_offline(task));
-        instance.reason.take_if(|reason| instance.on == "all" && reason.contains("no worker"));
+        if instance.on == "all" && has_no_eligible_worker(&instance) {
+            instance.reason = None;
+        }
         missing(&instance)
     };
     until(client, instance, deadline, connected).await
@@ -93,8 +96,9 @@ fn missing(instance: &Instance) -> Option<String> {
         let is_settled = if awaits_tick(task) { wanted == TaskState::Running } else { task.state.is_final() };
         counts && task.state != wanted && !is_settled && !has_failed(task)
     };
-    let reason =
-        instance.reason.as_deref().filter(|reason| wanted != TaskState::Paused || !reason.contains("no worker"));
+    // Pausing does not wait for work that no worker can take.
+    let ignores_reason = wanted == TaskState::Paused && has_no_eligible_worker(instance);
+    let reason = if ignores_reason { None } else { instance.reason.as_deref() };
     reason.map(output::plain).or_else(|| instance.tasks.iter().find(is_open).map(describe))
 }
 

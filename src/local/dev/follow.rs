@@ -3,6 +3,7 @@
 use crate::args::local::Dev;
 use crate::commands::task::logs::{Layout, print};
 use crate::error::Failed;
+use crate::legacy::has_no_eligible_worker;
 use crate::output;
 use futures_util::future::try_join_all;
 use longshore_api::Client;
@@ -37,8 +38,10 @@ async fn follow_one(client: &Client, instance: &str, layout: Layout, args: &Dev)
 async fn watch(client: &Client, instance: &str, layout: Layout, args: &Dev) -> anyhow::Result<u8> {
     let mut messages = BTreeMap::new();
     loop {
-        let Instance { tasks, pending, reason, .. } = client.call(instances::SHOW, [instance]).await?;
-        let unplaced = reason.filter(|reason| reason.contains("no worker"));
+        let current = client.call(instances::SHOW, [instance]).await?;
+        let lacks_workers = has_no_eligible_worker(&current);
+        let Instance { tasks, pending, reason, .. } = current;
+        let unplaced = if lacks_workers { reason } else { None };
         if let Some(reason) = unplaced.as_ref().filter(|_| messages.insert(String::new(), String::new()).is_none()) {
             output::say(&format!("{instance} lacks workers: {}; see --workers", output::plain(reason)));
         }

@@ -91,6 +91,24 @@ pub enum DialError {
 }
 
 impl DialError {
+    /// Like [`Self::reason`], but without the TLS advice, which applies only to links between nodes.
+    pub fn reason_without_advice(&self) -> String {
+        self.handshake_error().map_or_else(|| self.reason(), |error| error.problem.to_string())
+    }
+
+    /// Whether the CA that signed the server's certificate is not configured or not trusted.
+    pub fn is_missing_ca(&self) -> bool {
+        match self {
+            Self::TlsSettings { source, .. } => matches!(**source, TlsError::NoCaFile),
+            _ => self.handshake_error().is_some_and(|error| error.is_unknown_issuer),
+        }
+    }
+
+    fn handshake_error(&self) -> Option<&crate::tls::HandshakeError> {
+        let Self::Tls { source, .. } = self else { return None };
+        source.get_ref()?.downcast_ref()
+    }
+
     /// Why, without the endpoint.
     pub fn reason(&self) -> String {
         match self {

@@ -1,12 +1,42 @@
 //! Why TLS failed, and what to do, in one sentence for the operator.
 
 use longshore_wire::uri::TlsVerify;
-use rustls::{AlertDescription, CertificateError, Error, InvalidMessage, PeerIncompatible};
+use rustls::{AlertDescription, CertificateError, Error, InvalidMessage, OtherError, PeerIncompatible};
+use std::borrow::Cow;
 use std::io;
 use std::path::{Path, PathBuf};
 
-const OLD: &str = "it speaks only TLS 1.1 or older, which is broken; let it speak TLS 1.2 or 1.3";
-const NO_EMS: &str = "it speaks TLS 1.2 without the extended master secret (RFC 7627), so that nothing can be bound to the connection; update what ends TLS there, or let it speak TLS 1.3";
+const OLD: HandshakeError =
+    HandshakeError::fixed("it speaks only TLS 1.1 or older, which is broken", "let it speak TLS 1.2 or 1.3");
+const NO_EMS: HandshakeError = HandshakeError::fixed(
+    "it speaks TLS 1.2 without the extended master secret (RFC 7627), so that nothing can be bound to the connection",
+    "update what ends TLS there, or let it speak TLS 1.3",
+);
+
+/// A failed TLS handshake with advice. It is passed on inside an [`io::Error`].
+#[derive(Debug, thiserror::Error)]
+#[error("{problem}; {advice}")]
+pub(crate) struct HandshakeError {
+    pub(crate) problem: Cow<'static, str>,
+    /// Applies to links between nodes.
+    advice: &'static str,
+    /// Whether no trusted CA has signed the server's certificate.
+    pub(crate) is_unknown_issuer: bool,
+}
+
+impl HandshakeError {
+    const fn fixed(problem: &'static str, advice: &'static str) -> Self {
+        Self { problem: Cow::Borrowed(problem), advice, is_unknown_issuer: false }
+    }
+
+    fn new(problem: impl Into<Cow<'static, str>>, advice: &'static str) -> Self {
+        Self { problem: problem.into(), advice, is_unknown_issuer: false }
+    }
+
+    fn unknown_issuer(self) -> Self {
+        Self { is_unknown_issuer: true, ..self }
+    }
+}
 
 /// How a server's certificate is verified.
 pub(super) struct Check {
@@ -31,54 +61,70 @@ impl Check {
             | Error::PeerIncompatible(
                 PeerIncompatible::ServerDoesNotSupportTls12Or13
                 | PeerIncompatible::ServerTlsVersionIsDisabledByOurConfig,
-            ) => Some(OLD.to_owned()),
-            Error::PeerIncompatible(PeerIncompatible::ExtendedMasterSecretExtensionRequired) => Some(NO_EMS.to_owned()),
-            Error::AlertReceived(AlertDescription::UnrecognisedName) => Some(format!(
-                "it knows no name '{}'; dial a name that it serves, or add this one to what ends TLS there",
-                self.host
+            ) => Some(OLD),
+            Error::PeerIncompatible(PeerIncompatible::ExtendedMasterSecretExtensionRequired) => Some(NO_EMS),
+            Error::AlertReceived(AlertDescription::UnrecognisedName) => Some(HandshakeError::new(
+                format!("it knows no name '{}'", self.host),
+                "dial a name that it serves, or add this one to what ends TLS there",
             )),
             Error::InvalidMessage(InvalidMessage::InvalidContentType | InvalidMessage::UnknownProtocolVersion) => {
-                Some("it does not answer with TLS; check the port and the transport".to_owned())
+                Some(HandshakeError::new("it does not answer with TLS", "check the port and the transport"))
             }
             _ => None,
         })
     }
 
-    fn certificate(&self, why: &CertificateError) -> String {
+    fn certificate(&self, why: &CertificateError) -> HandshakeError {
         let file = self.file.as_deref().unwrap_or_else(|| Path::new("")).display();
         match why {
             CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
-                "its certificate has expired; renew it there, or correct this machine's clock".to_owned()
+                HandshakeError::new("its certificate has expired", "renew it there, or correct this machine's clock")
             }
-            CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
-                "its certificate is not valid yet; correct this machine's clock, or the certificate's dates".to_owned()
-            }
+            CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => HandshakeError::new(
+                "its certificate is not valid yet",
+                "correct this machine's clock, or the certificate's dates",
+            ),
             CertificateError::NotValidForName => self.other_name("another name"),
             CertificateError::NotValidForNameContext { presented, .. } => self.other_name(&names(presented)),
             // A CA with the same name and another key leads to a bad signature.
-            CertificateError::UnknownIssuer | CertificateError::BadSignature if self.verify == TlsVerify::Ca => format!(
-                "its certificate comes from no CA in tls.ca_file {file}; add the CA that signed it (behind a firewall that opens TLS: the firewall's own CA)"
-            ),
-            CertificateError::UnknownIssuer | CertificateError::BadSignature => {
-                "its certificate comes from no CA in the system's trust store; install the CA there, or set tls.ca_file and tls.verify = \"ca\"".to_owned()
+            CertificateError::UnknownIssuer | CertificateError::BadSignature if self.verify == TlsVerify::Ca => {
+                HandshakeError::new(
+                    format!("its certificate comes from no CA in tls.ca_file {file}"),
+                    "add the CA that signed it (behind a firewall that opens TLS: the firewall's own CA)",
+                )
+                .unknown_issuer()
             }
-            CertificateError::ApplicationVerificationFailure => format!(
-                "its certificate is none of those in tls.pin_file {file}; if it was renewed, add the new one to the file; if not, there is a man in the middle"
+            CertificateError::UnknownIssuer | CertificateError::BadSignature => HandshakeError::new(
+                "its certificate comes from no CA in the system's trust store",
+                "install the CA there, or set tls.ca_file and tls.verify = \"ca\"",
+            )
+            .unknown_issuer(),
+            CertificateError::ApplicationVerificationFailure => HandshakeError::new(
+                format!("its certificate is none of those in tls.pin_file {file}"),
+                "if it was renewed, add the new one to the file; if not, there is a man in the middle",
             ),
-            // rustls does not export this error's type.
-            CertificateError::Other(other) if format!("{other:?}").contains("CaUsedAsEndEntity") => {
-                "its certificate is a CA certificate; make one with basicConstraints CA:FALSE, or use tls.verify = \"pin\" or \"binding\"".to_owned()
-            }
-            other => format!("its certificate cannot be accepted ({other}); make a new one, or use tls.verify = \"pin\" or \"binding\""),
+            CertificateError::Other(other) if is_ca_used_as_end_entity(other) => HandshakeError::new(
+                "its certificate is a CA certificate",
+                "make one with basicConstraints CA:FALSE, or use tls.verify = \"pin\" or \"binding\"",
+            ),
+            other => HandshakeError::new(
+                format!("its certificate cannot be accepted ({other})"),
+                "make a new one, or use tls.verify = \"pin\" or \"binding\"",
+            ),
         }
     }
 
-    fn other_name(&self, named: &str) -> String {
-        format!(
-            "its certificate is for {named}, not for '{}'; dial a name that it holds, or make one for this name",
-            self.host
+    fn other_name(&self, named: &str) -> HandshakeError {
+        HandshakeError::new(
+            format!("its certificate is for {named}, not for '{}'", self.host),
+            "dial a name that it holds, or make one for this name",
         )
     }
+}
+
+/// Matches the variant's name, because rustls does not export the type of this error.
+fn is_ca_used_as_end_entity(error: &OtherError) -> bool {
+    format!("{error:?}").contains("CaUsedAsEndEntity")
 }
 
 /// The first names of a certificate. Those of large providers have hundreds.
@@ -106,32 +152,58 @@ pub(super) fn accepting(error: io::Error) -> io::Error {
             | PeerIncompatible::SupportedVersionsExtensionRequired
             // TLS 1.1 has no such extension.
             | PeerIncompatible::SignatureAlgorithmsExtensionRequired,
-        ) => Some(OLD.to_owned()),
-        Error::PeerIncompatible(PeerIncompatible::ExtendedMasterSecretExtensionRequired) => Some(NO_EMS.to_owned()),
+        ) => Some(OLD),
+        Error::PeerIncompatible(PeerIncompatible::ExtendedMasterSecretExtensionRequired) => Some(NO_EMS),
         Error::AlertReceived(
             alert @ (AlertDescription::UnknownCA
             | AlertDescription::BadCertificate
             | AlertDescription::CertificateUnknown
             | AlertDescription::CertificateExpired),
-        ) => Some(format!(
-            "it does not accept this node's certificate ({alert:?}); give it the CA or the certificate (its tls.ca_file or tls.pin_file), or renew the certificate here"
-        )),
+        ) => Some(HandshakeError::new(format!("it does not accept this node's certificate ({alert:?})"), "give it the CA or the certificate (its tls.ca_file or tls.pin_file), or renew the certificate here")),
         Error::InvalidMessage(InvalidMessage::InvalidContentType | InvalidMessage::UnknownProtocolVersion) => {
-            Some("it does not speak TLS; check its transport".to_owned())
+            Some(HandshakeError::new("it does not speak TLS", "check its transport"))
         }
         _ => None,
     })
 }
 
-/// The error, with the sentence as its text if there is one.
-fn explained(error: io::Error, sentence: impl FnOnce(&Error) -> Option<String>) -> io::Error {
+/// Replaces the error's source with a [`HandshakeError`], if `classify` recognizes it.
+fn explained(error: io::Error, classify: impl FnOnce(&Error) -> Option<HandshakeError>) -> io::Error {
     if error.kind() == io::ErrorKind::UnexpectedEof {
-        let text = "it closed the connection in the middle of the TLS handshake; a firewall may object, or no TLS is spoken at that port";
-        return io::Error::new(io::ErrorKind::UnexpectedEof, text);
+        let source = HandshakeError::new(
+            "it closed the connection in the middle of the TLS handshake",
+            "a firewall may object, or no TLS is spoken at that port",
+        );
+        return io::Error::new(io::ErrorKind::UnexpectedEof, source);
     }
     let cause = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>());
-    match cause.and_then(sentence) {
-        Some(text) => io::Error::new(error.kind(), text),
+    match cause.and_then(classify) {
+        Some(source) => io::Error::new(error.kind(), source),
         None => error,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rustls::pki_types::UnixTime;
+    use rustls::server::ParsedCertificate;
+
+    #[test]
+    fn ca_certificate_presented_by_a_server_is_recognized() {
+        let mut params = rcgen::CertificateParams::default();
+        params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+        let certificate = params.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap();
+        let mut roots = rustls::RootCertStore::empty();
+        roots.add(certificate.der().clone()).unwrap();
+        let result = rustls::client::verify_server_cert_signed_by_trust_anchor(
+            &ParsedCertificate::try_from(certificate.der()).unwrap(),
+            &roots,
+            &[],
+            UnixTime::now(),
+            crate::tls::provider().signature_verification_algorithms.all,
+        );
+        let Err(Error::InvalidCertificate(CertificateError::Other(error))) = result else { panic!("{result:?}") };
+        assert!(is_ca_used_as_end_entity(&error));
     }
 }

@@ -4,11 +4,13 @@ use super::shared::{local_origin, persist};
 use super::{Connector, Settings};
 use crate::event::Port;
 use crate::hub::{Context, Delivery, Outlet};
+use crate::legacy::CAS_ERROR;
 use crate::prelude::*;
 use crate::socket::{AppSocket, Consistency, is_offline, is_transient};
 use crate::troy::parse_json;
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use serde::Deserialize;
+use std::fmt;
 use tremor_value::utils::sorted_serialize;
 
 const OPERATIONS: [(&str, Operation); 6] = [
@@ -21,7 +23,21 @@ const OPERATIONS: [(&str, Operation); 6] = [
 ];
 /// How often a change begins anew because another writer came between its read and its write.
 const ATTEMPTS: usize = 100;
-const MISMATCH: &str = "CAS error";
+
+/// A `cas` found another value than the expected one.
+#[derive(Debug)]
+struct CasMismatchError {
+    expected: String,
+    found: String,
+}
+
+impl fmt::Display for CasMismatchError {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "{CAS_ERROR}: expected {} but found {}.", self.expected, self.found)
+    }
+}
+
+impl std::error::Error for CasMismatchError {}
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -54,7 +70,7 @@ impl<'a> Command<'a> {
         let fields = meta.get("kv").context("Missing `$kv` field for commands")?;
         let consistency = match ["strict", "cached"].map(|name| fields.get_bool(name) == Some(true)) {
             [false, false] => Consistency::Local,
-            [true, false] => Consistency::Strict,
+            [true, false] => Consistency::Linearizable,
             [false, true] if fields.get_str("get").is_some() => Consistency::Cached,
             _ => bail!("Invalid command: `cached` goes only with `get`, and not with `strict`: {}", fields.encode()),
         };
@@ -137,7 +153,7 @@ impl Store<'_> {
         match result {
             Ok(()) => ticket.ack(),
             // A comparison that fails is an answer, not a loss.
-            Err(error) if self.context.has_error_output() || error.to_string().starts_with(MISMATCH) => {
+            Err(error) if self.context.has_error_output() || error.is::<CasMismatchError>() => {
                 replies.send(Port::Err, Value::null(), literal!({"error": format!("{error:#}"), "kv": about})).await;
                 ticket.divert();
             }
@@ -193,11 +209,12 @@ impl Store<'_> {
             None => Ok("no value".to_owned()),
         };
         for _ in 0..ATTEMPTS {
-            let (entry, _) = persist(self.context, async || self.socket.get(key, Consistency::Strict).await).await?;
+            let (entry, _) =
+                persist(self.context, async || self.socket.get(key, Consistency::Linearizable).await).await?;
             let old = entry.as_ref().map(|entry| decode(&entry.value));
             if command.operation == Operation::Cas {
                 let (expected, found) = (shown(command.fields.get("old"))?, shown(old.as_ref())?);
-                ensure!(expected == found, "{MISMATCH}: expected {expected} but found {found}.");
+                ensure!(expected == found, CasMismatchError { expected, found });
             }
             let (new, id) = (new.map(sorted_serialize).transpose()?, self.socket.write_id());
             if persist(self.context, async || self.socket.replace(key, entry.as_ref(), new.clone(), id).await).await? {
@@ -226,7 +243,8 @@ impl Store<'_> {
                 let Some(key) = entry.key.strip_prefix(&self.prefix).filter(|key| is_inside(key)) else {
                     return Ok(());
                 };
-                replies.ok(command, key, Some(decode(&entry.value()?))).await;
+                let value = entry.encoding.decode(entry.value).context("the worker sent malformed base64")?;
+                replies.ok(command, key, Some(decode(&value))).await;
                 after = entry.key;
             }
             if !page.more {

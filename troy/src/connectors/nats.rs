@@ -12,7 +12,7 @@ use crate::format::Format;
 use crate::hub::{Context, Outlet, Phase};
 use crate::prelude::*;
 use anyhow::{Result, anyhow, ensure};
-use async_nats::{Client, ConnectOptions, Event, Message};
+use async_nats::{Client, ConnectOptions, Event, Message, ServerError};
 use serde::Deserialize;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -138,9 +138,7 @@ impl Nats {
         let options = self.options()?.event_callback(move |event| {
             let text = event.to_string();
             sender.send_modify(|trouble| match event {
-                Event::ServerError(_) if text.to_lowercase().contains("violation for publish") => {
-                    trouble.forbidden_publishes += 1
-                }
+                Event::ServerError(error) if is_publish_denied(&error) => trouble.forbidden_publishes += 1,
                 Event::Disconnected | Event::Closed | Event::ServerError(_) => _ = trouble.fatal.get_or_insert(text),
                 _ => {}
             });
@@ -170,4 +168,22 @@ fn is_valid_subject(subject: &str) -> bool {
     subject.len() <= MAX_LENGTH
         && !subject.split('.').any(str::is_empty)
         && !subject.contains(|it: char| it == ' ' || it.is_control())
+}
+
+/// Whether the server denied a publish. The NATS protocol reports that only as text, in `-ERR`.
+fn is_publish_denied(error: &ServerError) -> bool {
+    matches!(error, ServerError::Other(text) if text.to_lowercase().contains("violation for publish"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn denied_publish_is_told_from_other_server_errors() {
+        let check = |text: &str| is_publish_denied(&ServerError::Other(text.to_owned()));
+        assert!(check(r#"Permissions Violation for Publish to "a""#));
+        assert!(!check(r#"Permissions Violation for Subscription to "a""#));
+        assert!(!is_publish_denied(&ServerError::AuthorizationViolation));
+    }
 }

@@ -1,113 +1,124 @@
 //! Topics and partitions on the app socket.
 
-use super::{AppSocket, DEADLINE, Problem};
+pub(crate) use longshore_api::socket::PartitionsEvent as Assignment;
+
+use super::{AppSocket, REQUEST_TIMEOUT, SocketError};
 use anyhow::{Context as _, Result};
 use bytes::{Bytes, BytesMut};
-use reqwest::header::CONTENT_TYPE;
-use reqwest::{RequestBuilder, Response, StatusCode};
-use serde::{Deserialize, Serialize};
-use serde_json::json;
+use longshore_api::topics::{self, Commit, CommitOffset, NDJSON, RecordLine, RecordsQuery};
+use longshore_api::{Events, Lines, Response, socket};
+use serde::de::IgnoredAny;
 use std::collections::BTreeMap;
-use std::time::Duration;
 
-/// In place of the client's timeout for a whole answer. A stream that ends is opened again.
-const STREAM_LIFE: Duration = Duration::from_secs(24 * 3600);
-
-#[derive(Clone, Copy, Serialize, Deserialize)]
+#[derive(Clone, Copy)]
 pub(crate) struct Offset {
     pub(crate) partition: u32,
     /// The next record to read.
-    #[serde(alias = "start")]
     pub(crate) offset: u64,
 }
 
-#[derive(Clone, Default, PartialEq, Eq, Deserialize)]
-pub(crate) struct Assignment {
-    /// With their fencing numbers.
-    pub(crate) partitions: BTreeMap<u32, u64>,
-    pub(crate) release: Vec<u32>,
-}
-
-/// An answer that never ends.
-pub(crate) struct Lines {
-    response: Response,
+/// An endless stream of records, gaps and progress reports. It decodes lines itself, which is faster than [`Response::next`].
+pub(crate) struct RecordStream {
+    response: Response<Lines<RecordLine>>,
     buffer: BytesMut,
-}
-
-#[derive(Deserialize)]
-struct Offsets {
-    offsets: Vec<Offset>,
 }
 
 impl AppSocket {
     /// The topic of `--on partitions:TOPIC`.
     pub(crate) async fn partitioned_topic(&self) -> Result<Option<String>> {
-        let about: serde_json::Value = self.send(self.client.get("http://app/v1/self")).await??.json().await?;
-        Ok(about["topic"].as_str().map(str::to_owned))
+        Ok(self.fetch(|| self.client.call(socket::SELF, [])).await?.topic)
     }
 
-    /// Server-sent events, each with an [`Assignment`].
-    pub(crate) async fn follow_partitions(&self) -> Result<Lines> {
-        self.lines(self.client.get("http://app/v1/partitions")).await
+    pub(crate) async fn follow_partitions(&self) -> Result<Response<Events<Assignment>>> {
+        Ok(self.send(|| self.client.call(socket::PARTITIONS, [])).await?.idle_timeout(REQUEST_TIMEOUT))
     }
 
     pub(crate) async fn release(&self, partition: u32) -> Result<()> {
-        self.send(self.client.delete(format!("http://app/v1/partitions/{partition}"))).await??;
-        Ok(())
+        Ok(self.execute(|| self.client.call(socket::RELEASE, [&partition.to_string()])).await?)
     }
 
     /// Appends records, given as JSON lines.
     pub(crate) async fn append(&self, topic: &str, lines: Bytes) -> Result<()> {
-        let request = self.client.post(format!("http://app/v1/topics/{topic}/records"));
-        self.send(request.header(CONTENT_TYPE, "application/x-ndjson").body(lines)).await??.bytes().await?;
-        Ok(())
+        let call = || self.client.call(topics::APPEND, [topic]).header("content-type", NDJSON).bytes(lines.clone());
+        Ok(self.execute(call).await?)
     }
 
-    /// Where a group goes on in each partition. It is created if it is new, so that the topic keeps records for it.
+    /// Returns a group's next offset in each partition. Creates the group if it is new, so that the topic retains records for it.
     pub(crate) async fn join_group(&self, topic: &str, group: &str) -> Result<BTreeMap<u32, u64>> {
         self.commit(topic, group, &[]).await?;
-        let mut next = BTreeMap::new();
-        for url in [format!("http://app/v1/topics/{topic}"), format!("http://app/v1/topics/{topic}/groups/{group}")] {
-            let Offsets { offsets } = self.send(self.client.get(url)).await??.json().await?;
-            next.extend(offsets.iter().map(|it| (it.partition, it.offset)));
-        }
+        let stored = self.fetch(|| self.client.call(topics::SHOW, [topic])).await?.offsets;
+        let committed = self.fetch(|| self.client.call(topics::SHOW_GROUP, [topic, group])).await?.offsets;
+        let mut next: BTreeMap<u32, u64> = stored.iter().map(|each| (each.partition, each.start)).collect();
+        next.extend(committed.iter().map(|each| (each.partition, each.offset)));
         Ok(next)
     }
 
     pub(crate) async fn commit(&self, topic: &str, group: &str, offsets: &[Offset]) -> Result<()> {
-        let request = self.client.put(format!("http://app/v1/topics/{topic}/groups/{group}"));
-        self.send(request.json(&json!({"offsets": offsets}))).await??.bytes().await?;
-        Ok(())
+        let offsets =
+            offsets.iter().map(|&Offset { partition, offset }| CommitOffset { partition, offset, expect: None });
+        let commit = Commit { offsets: offsets.collect() };
+        Ok(self.execute(|| self.client.call(topics::COMMIT, [topic, group]).body(&commit)).await?)
     }
 
-    /// Records, gaps and progress, as JSON lines.
-    pub(crate) async fn follow_records(&self, topic: &str, from: &[Offset]) -> Result<Lines> {
-        let from: Vec<_> = from.iter().map(|it| format!("{}:{}", it.partition, it.offset)).collect();
-        let url = format!("http://app/v1/topics/{topic}/records?follow=true&progress=true&from={}", from.join(","));
-        self.lines(self.client.get(url)).await
-    }
-
-    async fn lines(&self, request: RequestBuilder) -> Result<Lines> {
-        let response = tokio::time::timeout(DEADLINE, self.send(request.timeout(STREAM_LIFE))).await???;
-        Ok(Lines { response, buffer: BytesMut::new() })
+    pub(crate) async fn follow_records(&self, topic: &str, from: &[Offset]) -> Result<RecordStream> {
+        let from: Vec<_> = from.iter().map(|each| format!("{}:{}", each.partition, each.offset)).collect();
+        let query =
+            RecordsQuery { from: Some(from.join(",")), follow: true, progress: true, ..RecordsQuery::default() };
+        let response = self.send(|| self.client.call(topics::READ, [topic]).query(&query)).await?;
+        Ok(RecordStream { response: response.idle_timeout(REQUEST_TIMEOUT), buffer: BytesMut::new() })
     }
 }
 
-impl Lines {
-    pub(crate) async fn next(&mut self) -> Result<BytesMut> {
+impl RecordStream {
+    /// Cancel safe.
+    pub(crate) async fn next(&mut self) -> Result<RecordLine> {
         loop {
-            if let Some(end) = memchr::memchr(b'\n', &self.buffer) {
-                return Ok(self.buffer.split_to(end + 1));
+            while let Some(end) = memchr::memchr(b'\n', &self.buffer) {
+                let line = self.buffer.split_to(end + 1);
+                if let Some(line) = parse_line(&line).context("the worker sent a malformed line")? {
+                    return Ok(line);
+                }
             }
-            let chunk = tokio::time::timeout(DEADLINE, self.response.chunk()).await.context("the worker is silent")?;
-            let chunk = chunk.map_err(reqwest::Error::without_url)?.context("the worker has ended the stream")?;
-            self.buffer.extend_from_slice(&chunk);
+            let chunk = self.response.chunk().await.map_err(SocketError)?;
+            self.buffer.extend_from_slice(&chunk.context("the worker closed the stream")?);
         }
     }
 }
 
-/// Whether the content of a request is to blame, so that it will never be taken.
+/// Returns `None` for a keep-alive, and for a kind of line that a later release has added.
+fn parse_line(line: &[u8]) -> serde_json::Result<Option<RecordLine>> {
+    if line.trim_ascii().is_empty() {
+        return Ok(None);
+    }
+    // Nearly all lines are records. Decoding the untagged enum would first buffer all their fields.
+    if let Ok(record) = serde_json::from_slice(line) {
+        return Ok(Some(RecordLine::Record(record)));
+    }
+    serde_json::from_slice(line).map(Some).or_else(|error| {
+        let fields: BTreeMap<String, IgnoredAny> = serde_json::from_slice(line)?;
+        let is_known = ["partition", "gap", "progress", "error"].iter().any(|name| fields.contains_key(*name));
+        if is_known { Err(error) } else { Ok(None) }
+    })
+}
+
+/// Whether a request was rejected for its content, so that a retry cannot succeed.
 pub(crate) fn is_invalid(error: &anyhow::Error) -> bool {
-    let status = error.downcast_ref().map(|problem: &Problem| problem.status);
-    matches!(status, Some(StatusCode::BAD_REQUEST | StatusCode::PAYLOAD_TOO_LARGE))
+    error.downcast_ref().is_some_and(|SocketError(error)| matches!(error.status(), Some(400 | 413)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unknown_lines_are_skipped_and_malformed_records_are_errors() {
+        let record = br#"{"partition":1,"offset":2,"time":"","time_ms":3,"key":null,"value":"{\"a\":1.10}"}"#;
+        assert!(matches!(parse_line(record), Ok(Some(RecordLine::Record(it))) if it.value == r#"{"a":1.10}"#));
+        let gap = br#"{"gap":{"partition":0,"from":1,"to":2,"reason":"restore"}}"#;
+        assert!(matches!(parse_line(gap), Ok(Some(RecordLine::Gap { .. }))));
+        assert!(matches!(parse_line(b"\n"), Ok(None)));
+        assert!(matches!(parse_line(br#"{"later":{}}"#), Ok(None)));
+        assert!(parse_line(br#"{"partition":1}"#).is_err());
+        assert!(parse_line(b"{").is_err());
+    }
 }

@@ -238,7 +238,10 @@ fn a_topic_source_joins_the_group_of_its_instance_or_of_its_task() {
         let request = Running::with_variables(&variables, &[source, through("t", "p", PASS, "io")]).wait(|_| {
             let (mut stream, _) = worker.accept().ok()?;
             let request = BufReader::new(&stream).lines().next()?.ok()?;
-            stream.write_all(b"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 2\r\n\r\n{}").ok()?;
+            let body = serde_json::to_string(&longshore_api::socket::TaskIdentity::default()).unwrap();
+            let response =
+                format!("HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+            stream.write_all(response.as_bytes()).ok()?;
             request.contains("/groups/").then_some(request)
         });
         assert_eq!(request, format!("PUT /v1/topics/t/groups/{group} HTTP/1.1"));

@@ -5,6 +5,7 @@ use crate::api::site::Site;
 use crate::api::{Context, tasks};
 use crate::clock::now_ms;
 use longshore_api::instances as api;
+use longshore_state::placement::UnplacedCause;
 use longshore_state::{Instance, Node, Rollout, RolloutState, SkipReason, State, Wanted, WhenLost};
 use longshore_wire::task::TaskState;
 
@@ -39,6 +40,7 @@ pub(super) fn brief(state: &State, instance: &Instance) -> api::Instance {
         upgrade: instance.rollout.as_ref().map(|rollout| progress(state, instance, rollout)),
         completed: instance.completed,
         pending: unplaced.as_ref().map_or(0, |unplaced| unplaced.count),
+        reason_code: unplaced.as_ref().map(|unplaced| pending_reason(unplaced.cause)),
         reason: unplaced.map(|unplaced| unplaced.reason),
         runtime: state.runtime_of(instance).cloned(),
         skipped: state.skipped(instance).into_iter().map(|(reason, nodes)| skipped(reason, &nodes)).collect(),
@@ -80,6 +82,17 @@ pub(super) fn for_site(site: &Site, all: api::Instance) -> api::Instance {
         started: all.started,
         tasks: all.tasks,
         ..api::Instance::default()
+    }
+}
+
+const fn pending_reason(cause: UnplacedCause) -> api::PendingReason {
+    match cause {
+        UnplacedCause::Placing => api::PendingReason::Placing,
+        UnplacedCause::NoWorker => api::PendingReason::NoWorker,
+        UnplacedCause::WorkerTooOld => api::PendingReason::WorkerTooOld,
+        UnplacedCause::PreviousTask => api::PendingReason::PreviousTask,
+        UnplacedCause::PinnedData => api::PendingReason::PinnedData,
+        UnplacedCause::Restored => api::PendingReason::Restored,
     }
 }
 

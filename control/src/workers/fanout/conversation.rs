@@ -11,7 +11,7 @@ use bytes::{Bytes, BytesMut};
 use futures_util::{Stream, stream};
 use longshore_transport::Account;
 use longshore_wire::ask::{More, Part};
-use longshore_wire::{Code, Failure, NodeId, Outcome, RequestId, class, decode, encode};
+use longshore_wire::{Code, Failure, NodeId, Outcome, RequestId, class, decode, encode, legacy};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
@@ -191,7 +191,7 @@ impl Conversation {
 
 /// Workers refuse an unknown service as `not_found`, which callers would take for a missing file or instance.
 fn or_too_old(failure: Failure) -> Failure {
-    if failure.code == Code::NotFound && failure.message.starts_with("this worker has no service") {
+    if legacy::is_unknown_service(&failure) {
         return Failure::new(
             Code::Unsupported,
             "upgrade this worker: it runs an older release that lacks this feature",

@@ -6,7 +6,7 @@ use crate::services::blobs::{Part, push_file, send_part};
 use longshore_transport::Stream;
 use longshore_wire::level::DURABLE_WORKERS;
 use longshore_wire::worker::ArchiveHead;
-use longshore_wire::{Code, Digest, Epoch, Failure, NodeId, class, decode, encode};
+use longshore_wire::{Code, Digest, Epoch, Failure, NodeId, class, decode, encode, legacy};
 use std::path::PathBuf;
 use std::time::Duration;
 use tokio::time::timeout;
@@ -68,9 +68,7 @@ impl Proxies {
         if failure.code == Code::Corrupt {
             self.shared.blobs.distrust(digest);
         }
-        // A worker of 0.1.0 reports ENOSPC and EDQUOT like a broken connection.
-        let is_full = ["(os error 28)", "(os error 122)"].iter().any(|errno| failure.message.ends_with(errno));
-        if is_full && failure.code == Code::Unavailable { Failure { code: Code::TooLarge, ..failure } } else { failure }
+        if legacy::is_disk_full(&failure) { Failure { code: Code::TooLarge, ..failure } } else { failure }
     }
 
     /// Path and size of this node's intact copy. Waits a little if that must come from another control node.

@@ -28,7 +28,8 @@ fn key_in(table: &DeTable<'_>, at: usize) -> Option<String> {
     })
 }
 
-/// A message of serde, without the words of Rust.
+/// Rewrites a serde error message in TOML's terms. It parses the text, because serde and toml offer no error kinds; a message that
+/// it does not recognize is returned as it is.
 pub fn reword(message: &str) -> String {
     let message = message.trim().replace('\n', ", ");
     if let Some((found, expected)) =
@@ -62,5 +63,32 @@ pub(crate) fn advice(wrong: &str, known: &[&str]) -> String {
     match rated.max_by(|a, b| a.0.total_cmp(&b.0)) {
         Some((likeness, word)) if likeness >= ALIKE => format!("did you mean '{word}'?"),
         _ => format!("possible here: {}", known.join(", ")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[derive(Debug, serde::Deserialize)]
+    #[serde(deny_unknown_fields)]
+    #[expect(dead_code, reason = "only parse errors are tested")]
+    struct Document {
+        entry: Option<Vec<String>>,
+        policy: Option<Policy>,
+    }
+
+    #[derive(Debug, serde::Deserialize)]
+    #[serde(rename_all = "snake_case")]
+    enum Policy {
+        Never,
+    }
+
+    #[test]
+    fn serde_messages_are_recognized() {
+        let reworded = |text| reword(toml::from_str::<Document>(text).unwrap_err().message());
+        assert_eq!(reworded("entry = 1"), "expected a list in [ ], found integer `1`");
+        assert_eq!(reworded("entyr = []"), "unknown key; did you mean 'entry'?");
+        assert_eq!(reworded("policy = 'nevr'"), "unknown value 'nevr'; did you mean 'never'?");
     }
 }

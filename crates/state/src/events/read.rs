@@ -5,6 +5,7 @@ use crate::nodes::Nodes;
 use crate::nodes::record::Node;
 use crate::nodes::selector::Selector;
 use crate::topics::{RecordRef, Topic, Topics};
+use longshore_wire::legacy::event_nodes_suffix;
 use longshore_wire::task::NodeState;
 use longshore_wire::topic::EVENTS;
 use serde::{Deserialize, Serialize};
@@ -89,13 +90,13 @@ impl Event {
         }
         let mut names = Vec::<String>::deserialize(self.details.get("nodes")?).ok()?;
         // Any other text, such as the counts of `action.finished`, is about all of them.
-        let action = self.text.strip_suffix(&format!(" on {}", list_names(&names)))?;
+        let action = self.text.strip_suffix(&event_nodes_suffix(&list_names(&names)))?;
         // A worker chooses its name, so it must not gain the events of a namesake.
         names.retain(|name| {
             let mut workers = nodes.named(name).filter(|node| node.is_worker()).peekable();
             workers.peek().is_some() && workers.all(|node| node.matches_trusted(selector))
         });
-        self.text = format!("{action} on {}", list_names(&names));
+        self.text = format!("{action}{}", event_nodes_suffix(&list_names(&names)));
         self.details.insert("nodes".to_owned(), names.as_slice().into());
         (!names.is_empty()).then_some(self)
     }

@@ -10,7 +10,7 @@ use crate::command::Command;
 use crate::machine::State;
 use crate::nodes::record::Node;
 use longshore_wire::level::{FLEET, HOLD_KEY, WORKER_LEVELS};
-use longshore_wire::{Code, Failure, NodeId, RequestId, Role};
+use longshore_wire::{Code, Failure, NodeId, RequestId, Role, legacy};
 
 impl State {
     /// Whether a command may enter the log.
@@ -22,9 +22,10 @@ impl State {
         if needed <= level {
             return Ok(());
         }
+        let requirement = legacy::needs_feature_level(needed);
         if self.is_level_held() {
             let message = format!(
-                "this needs feature level {needed}, and the cluster is held at level {level}; `longshore cluster level --release` lets it rise"
+                "{requirement}, and the cluster is held at level {level}; `longshore cluster level --release` lets it rise"
             );
             return Err(Failure::new(Code::Unsupported, message));
         }
@@ -32,11 +33,11 @@ impl State {
         let older: Vec<String> =
             self.controls().filter(older).map(|node| format!("'{}' (release {})", node.name, node.release)).collect();
         if older.is_empty() {
-            let message = format!("this needs feature level {needed}, which the cluster is about to get; try again");
+            let message = format!("{requirement}, which the cluster is about to get; try again");
             return Err(Failure::new(Code::Unavailable, message));
         }
         let message = format!(
-            "this needs feature level {needed}, and the cluster has level {level} until these control nodes run a newer release: {}. Upgrade them, or remove those that are gone for good with `longshore node remove`",
+            "{requirement}, and the cluster has level {level} until these control nodes run a newer release: {}. Upgrade them, or remove those that are gone for good with `longshore node remove`",
             older.join(", ")
         );
         Err(Failure::new(Code::Unsupported, message))

@@ -88,7 +88,7 @@ impl State {
         }
         let remaining = active().count();
         let reason = match self.unplaced(instance, now_ms) {
-            Some(unplaced) if unplaced.is_being_placed() => return None,
+            Some(unplaced) if unplaced.cause == super::UnplacedCause::Placing => return None,
             Some(unplaced) => unplaced.reason,
             None if remaining == 0 && self.placed(instance).any(|(task, _)| !task.is_done()) => {
                 "its other tasks have failed, or their workers are not connected".to_owned()

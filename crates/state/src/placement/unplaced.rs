@@ -7,22 +7,43 @@ use crate::flows::restore::adoption_reason;
 use crate::flows::tasks::Task;
 use crate::machine::State;
 use crate::nodes::record::Node;
-
-const BEING_PLACED: &str = "workers are being chosen";
+use longshore_wire::legacy;
 
 /// Work that waits for a task.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Unplaced {
     /// How many tasks are missing; under `partitions:N`, how many partitions have none.
     pub count: usize,
-    /// Why.
+    pub cause: UnplacedCause,
+    /// The cause as a message for the operator.
     pub reason: String,
 }
 
+/// Why work has no task.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum UnplacedCause {
+    /// An eligible worker exists, and the leader is about to assign the work.
+    Placing,
+    /// No worker is eligible.
+    NoWorker,
+    /// The eligible workers run a release that is too old.
+    WorkerTooOld,
+    /// A previous task must first exit or release its partitions.
+    PreviousTask,
+    /// The data is pinned to a worker that is unavailable.
+    PinnedData,
+    /// After a restore, the work may still run on a worker that has not reconnected.
+    Restored,
+}
+
 impl Unplaced {
-    /// Whether the work gets a worker in a moment.
-    pub(crate) fn is_being_placed(&self) -> bool {
-        self.reason == BEING_PLACED
+    fn new(count: usize, cause: UnplacedCause, reason: String) -> Self {
+        debug_assert_eq!(
+            legacy::is_no_worker_reason(&reason),
+            cause == UnplacedCause::NoWorker,
+            "released CLIs would misread this reason: {reason}"
+        );
+        Self { count, cause, reason }
     }
 }
 
@@ -32,7 +53,11 @@ impl State {
         let instance = &*instance.placing();
         let needs = Needs::of(self, instance)?;
         if instance.adopt_after.is_some() {
-            return Some(Unplaced { count: self.unclaimed(instance), reason: adoption_reason(&instance.name) });
+            return Some(Unplaced::new(
+                self.unclaimed(instance),
+                UnplacedCause::Restored,
+                adoption_reason(&instance.name),
+            ));
         }
         let tasks = || self.tasks_of_instance(&instance.name);
         let assigned = || tasks().filter(|task| task.assigned);
@@ -58,20 +83,24 @@ impl State {
                 .is_some_and(|node| node.takes_tasks() && needs.fit(node) && needs.level <= node.known_level())
         };
         if let Some(reason) = self.waits_for_pin(instance, is_available) {
-            return Some(Unplaced { count, reason });
+            return Some(Unplaced::new(count, UnplacedCause::PinnedData, reason));
         }
-        let reason = match tasks().find(is_in_the_way) {
-            Some(task) => self.waits_for(task, now_ms)?,
-            None if free().any(|node| needs.level <= node.known_level()) => BEING_PLACED.to_owned(),
+        let (cause, reason) = match tasks().find(is_in_the_way) {
+            Some(task) => (UnplacedCause::PreviousTask, self.waits_for(task, now_ms)?),
+            None if free().any(|node| needs.level <= node.known_level()) => {
+                (UnplacedCause::Placing, "workers are being chosen".to_owned())
+            }
             None => match free().next() {
                 Some(old) => {
                     let what = if needs.level == instance.lease.level() { "`--lease`" } else { "the app" };
-                    format!("{what} needs feature level {}; upgrade this worker: '{}'", needs.level, old.name)
+                    let reason =
+                        format!("{what} needs feature level {}; upgrade this worker: '{}'", needs.level, old.name);
+                    (UnplacedCause::WorkerTooOld, reason)
                 }
-                None => self.no_worker(&needs, has_task),
+                None => (UnplacedCause::NoWorker, self.no_worker(&needs, has_task)),
             },
         };
-        Some(Unplaced { count, reason })
+        Some(Unplaced::new(count, cause, reason))
     }
 
     fn waits_for(&self, task: &Task, now_ms: u64) -> Option<String> {
@@ -106,9 +135,9 @@ impl State {
         let reasons: Vec<String> =
             reasons.iter().filter(|(count, _)| *count > 0).map(|(count, why)| format!("{count} {why}")).collect();
         if reasons.is_empty() {
-            "the cluster has no worker".to_owned()
+            legacy::CLUSTER_HAS_NO_WORKER.to_owned()
         } else {
-            format!("no worker fits: {}", reasons.join(", "))
+            legacy::no_worker_fits(&reasons.join(", "))
         }
     }
 }

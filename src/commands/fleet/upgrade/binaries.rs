@@ -87,8 +87,7 @@ pub(super) async fn upload_probe(remote: &Remote) -> anyhow::Result<UploadedFile
 
 /// The architecture that a node names when it refuses a file.
 pub(super) fn refused_arch(error: &NodeError) -> Option<String> {
-    let (_, rest) = error.detail.split_once("the file is not Longshore for this machine (")?;
-    rest.split_once(')').map(|(arch, _)| arch.to_owned())
+    longshore_wire::legacy::wrong_binary_arch(&error.detail).map(str::to_owned)
 }
 
 fn elf_arch(header: &Header) -> Option<&'static str> {

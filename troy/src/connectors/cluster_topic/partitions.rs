@@ -71,11 +71,9 @@ impl<'a> Partitions<'a> {
     /// Keeps [`Self::assignment`] up to date, also across restarts of the worker.
     pub(super) async fn follow_assignment(&self) -> Infallible {
         loop {
-            if let Ok(mut lines) = self.socket.follow_partitions().await {
-                while let Ok(line) = lines.next().await {
-                    if let Some(Ok(new)) = line.strip_prefix(b"data:").map(serde_json::from_slice::<Assignment>) {
-                        self.assignment.send_if_modified(|known| known.replace(new) != *known);
-                    }
+            if let Ok(mut events) = self.socket.follow_partitions().await {
+                while let Ok(Some(event)) = events.next().await {
+                    self.assignment.send_if_modified(|known| known.replace(event.data) != *known);
                 }
             }
             sleep(COMMIT_PAUSE).await;

@@ -7,11 +7,9 @@ use crate::event::Port;
 use crate::format::Decoder;
 use crate::hub::{Clock, Context, Outlet, Phase, Retry};
 use crate::prelude::*;
-use crate::socket::{AppSocket, Assignment, Lines, Offset, is_transient};
+use crate::socket::{AppSocket, Assignment, Offset, RecordStream, is_transient};
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use base64::prelude::{BASE64_STANDARD, Engine as _};
-use serde::Deserialize;
-use std::borrow::Cow;
+use longshore_api::topics::{GapReason, Record, RecordGap, RecordLine};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -22,35 +20,6 @@ use tokio::sync::watch;
 thread_local! {
     /// The topics that this process reads.
     static TOPICS: RefCell<BTreeSet<String>> = RefCell::default();
-}
-
-/// A record, or one of the other lines of the stream.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Line<'a> {
-    partition: Option<u32>,
-    offset: u64,
-    time_ms: u64,
-    key: Option<String>,
-    #[serde(borrow)]
-    value: Cow<'a, str>,
-    encoding: Option<&'a str>,
-    gap: Option<Gap>,
-    progress: Option<Progress>,
-    error: Option<serde_json::Value>,
-}
-
-#[derive(Deserialize)]
-struct Gap {
-    partition: u32,
-    from: u64,
-    to: u64,
-    reason: String,
-}
-
-#[derive(Deserialize)]
-struct Progress {
-    caught_up: bool,
 }
 
 pub(super) async fn run(own: &ClusterTopic, context: Context<'_>, socket: &AppSocket) -> Result<()> {
@@ -122,7 +91,7 @@ struct Reader<'a, 'hub> {
 }
 
 impl<'a, 'hub> Reader<'a, 'hub> {
-    async fn open(own: &'a ClusterTopic, partitions: &'a Partitions<'hub>) -> Result<(Self, Lines)> {
+    async fn open(own: &'a ClusterTopic, partitions: &'a Partitions<'hub>) -> Result<(Self, RecordStream)> {
         let (mut outlets, mut from) = (BTreeMap::new(), Vec::new());
         let origin = local_origin("tremor-cluster-topic", Some(own.topic.clone()));
         for (partition, held) in partitions.adjust().await? {
@@ -136,39 +105,31 @@ impl<'a, 'hub> Reader<'a, 'hub> {
         Ok((Self { own, partitions, outlets, decoder: own.format.decoder()? }, lines))
     }
 
-    async fn follow(&mut self, mut lines: Lines, retry: &mut Retry<'_>) -> Result<Infallible> {
+    async fn follow(&mut self, mut lines: RecordStream, retry: &mut Retry<'_>) -> Result<Infallible> {
         loop {
-            let text = lines.next().await?;
-            if text.trim_ascii().is_empty() {
-                continue;
-            }
-            let line: Line = serde_json::from_slice(&text).context("the worker has sent a broken line")?;
-            if let Some(error) = &line.error {
-                bail!("{}", error["message"].as_str().unwrap_or("the stream has failed"));
+            let line = lines.next().await?;
+            if let RecordLine::Error { error } = &line {
+                bail!("{}", error.message);
             }
             retry.succeeded();
             match line {
-                Line { partition: Some(partition), .. } => self.emit(partition, line).await?,
-                Line { gap: Some(gap), .. } => self.skip(&gap),
-                Line { progress: Some(Progress { caught_up: true }), .. } => self.partitions.clock.set(Clock::Live),
+                RecordLine::Record(record) => self.emit(record).await?,
+                RecordLine::Gap { gap } => self.skip(&gap),
+                RecordLine::Progress { progress } if progress.caught_up => self.partitions.clock.set(Clock::Live),
                 _ => {}
             }
         }
     }
 
-    async fn emit(
-        &mut self,
-        partition: u32,
-        Line { offset, time_ms, key, value, encoding, .. }: Line<'_>,
-    ) -> Result<()> {
+    async fn emit(&mut self, mut record: Record) -> Result<()> {
+        let Record { partition, offset, time_ms, .. } = record;
         let (outlet, held) = self.outlets.get_mut(&partition).context("a record is of another partition")?;
-        let bytes: Cow<[u8]> =
-            if encoding == Some("base64") { BASE64_STANDARD.decode(&*value)?.into() } else { value.as_bytes().into() };
+        let key = record.key.take().map_or_else(Value::null, Value::from);
+        let bytes = record.bytes()?;
         let time = time_ms.saturating_mul(1_000_000);
         self.partitions.clock.set(Clock::Replay(time));
         // A pipeline that is no vnode's has the wall clock, which would close the windows of a backlog at once.
         outlet.ingest_ns = held.is_vnode().then_some(time);
-        let key = key.map_or_else(Value::null, Value::from);
         outlet.meta = literal!({"cluster_topic": {"partition": partition, "offset": offset, "key": key}});
         if bytes.is_empty() {
             outlet.emit(Port::Out, Value::null(), outlet.meta.clone()).await;
@@ -181,9 +142,9 @@ impl<'a, 'hub> Reader<'a, 'hub> {
         Ok(())
     }
 
-    fn skip(&self, Gap { partition, from, to, reason }: &Gap) {
+    fn skip(&self, RecordGap { partition, from, to, reason }: &RecordGap) {
         let (context, place) = (self.partitions.context, format!("partition {partition} of '{}'", self.own.topic));
-        if reason == "restore" {
+        if *reason == GapReason::Restore {
             context.report(&anyhow!("{place} goes on at offset {to}: the cluster was restored from a snapshot"));
         } else {
             context.count_dropped(to.saturating_sub(*from), &anyhow!("retention removed them unread from {place}"));
