@@ -60,7 +60,8 @@ impl Sampler {
 
 /// Describes each short id that any node lists twice, or that two live nodes both claim.
 fn repeated(live: &[PathBuf]) -> Vec<String> {
-    let (mut repeats, mut own) = (Vec::new(), BTreeMap::<u64, String>::new());
+    let mut repeats = Vec::new();
+    let mut own = BTreeMap::<u64, String>::new();
     for api in live {
         // A node that was just killed or suspended does not respond.
         let Ok((me, nodes)) = look(api) else { continue };

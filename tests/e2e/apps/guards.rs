@@ -109,24 +109,25 @@ fn change_leader_and_owner(cluster: &mut Cluster, worker: &str) -> Cli {
     cluster.cli((owner + 1) % 3)
 }
 
-/// Each worker runs an instance with the worker's name, which may move to `spare`. All faults are injected at once, so
-/// the test waits for lease expiry only once.
-#[test]
-fn an_exclusive_task_moves_and_never_runs_twice_under_any_worker_failure() {
-    const NAMES: [&str; 7] = ["cut", "removed", "halted", "halted-no-guard", "killed", "killed-no-guard", "healthy"];
-    let mut cluster = Cluster::start(0, Reach::All);
-    let cut = Arc::new(AtomicBool::new(false));
-    let proxy = cable(cluster.subnet, &cut);
+/// The workers of the exclusive task test, each named after the fault that it suffers.
+const WORKER_NAMES: [&str; 7] = ["cut", "removed", "halted", "halted-no-guard", "killed", "killed-no-guard", "healthy"];
+
+/// Starts the workers, the first two behind `proxy`, and their exclusive instances.
+fn start_exclusive_instances(cluster: &mut Cluster, proxy: &str) {
     let cli = cluster.cli(0);
-    for name in NAMES {
+    for name in WORKER_NAMES {
         let worker = cluster.worker(name, "worker.secret", "");
-        cluster.workers.push(if NAMES[..2].contains(&name) { worker.with("HTTPS_PROXY", &proxy) } else { worker });
+        cluster.workers.push(if WORKER_NAMES[..2].contains(&name) {
+            worker.with("HTTPS_PROXY", proxy)
+        } else {
+            worker
+        });
     }
     for worker in &mut cluster.workers {
         worker.start(&[]);
     }
     cluster.wait_driven();
-    deploy(&cluster, "ticker", TICKER, "");
+    deploy(cluster, "ticker", TICKER, "");
     let start = |name: &str, on: &str, nodes: &str| {
         cli.text(&[
             "flow",
@@ -140,15 +141,26 @@ fn an_exclusive_task_moves_and_never_runs_twice_under_any_worker_failure() {
             &format!("name=spare || {nodes}"),
         ]);
     };
-    for name in &NAMES {
+    for name in &WORKER_NAMES {
         start(name, "one", &format!("name={name}"));
     }
     start("two", "2", "name=cut || name=healthy");
     start("no-guard", "one", "name=healthy");
-    wait_runs(&cluster, "two", 2, 2);
-    for name in &NAMES {
+    wait_runs(cluster, "two", 2, 2);
+    for name in &WORKER_NAMES {
         wait_states(&cli, name, &["running"]);
     }
+}
+
+/// Each worker runs an instance with the worker's name, which may move to `spare`. All faults are injected at once, so
+/// the test waits for lease expiry only once.
+#[test]
+fn an_exclusive_task_moves_and_never_runs_twice_under_any_worker_failure() {
+    let mut cluster = Cluster::start(0, Reach::All);
+    let cut = Arc::new(AtomicBool::new(false));
+    let proxy = cable(cluster.subnet, &cut);
+    let cli = cluster.cli(0);
+    start_exclusive_instances(&mut cluster, &proxy);
     let guards =
         ["halted-no-guard", "killed-no-guard", "no-guard"].map(|name| wait_runs(&cluster, name, 1, 1)[0].guard);
     let mut spare = cluster.worker("spare", "worker.secret", "");
@@ -172,7 +184,7 @@ fn an_exclusive_task_moves_and_never_runs_twice_under_any_worker_failure() {
         let said = cli.run(&["node", "remove", "removed", "--force"]);
         if said.status.success() { Ok(()) } else { Err(stderr(&said)) }
     });
-    for name in &NAMES[..6] {
+    for name in &WORKER_NAMES[..6] {
         let [old, new] = &wait_runs(&cluster, name, 1, 2)[..] else { unreachable!() };
         println!("{name}: stopped after {:.1} s, ran again after {:.1} s", old.to - faults, new.from - faults);
         let expected = if name.ends_with("no-guard") { -10.0..10.0 } else { 20.0..45.0 };
@@ -189,7 +201,7 @@ fn an_exclusive_task_moves_and_never_runs_twice_under_any_worker_failure() {
     for worker in &mut cluster.workers[4..6] {
         worker.start(&[]);
     }
-    for name in NAMES[..6].iter().filter(|name| **name != "removed") {
+    for name in WORKER_NAMES[..6].iter().filter(|name| **name != "removed") {
         wait_for(&format!("{name} to remove its tasks"), || {
             let tasks = entries(&cluster.dir.path().join(name).join("tasks"));
             if tasks.iter().any(|task| task.join("task.json").exists()) { Err(format!("{tasks:?}")) } else { Ok(()) }

@@ -1,8 +1,8 @@
 //! Runs the guides' commands verbatim on an isolated machine, and checks that web pages cannot use that machine's API.
 //!
-//! An `sh` block is executed. A `console` block is meant for other machines, so only its commands and flags are checked,
-//! although a test may pick commands from it. Any other block is written to a file if its first line is a comment with
-//! the path.
+//! An `sh` block is executed. A `console` block is meant for other machines, so only its commands and flags are
+//! checked, although a test may pick commands from it. Any other block is written to a file if its first line is a
+//! comment with the path.
 
 use crate::harness::process::{BINARY, TaskReaper, stderr, wait_for};
 use longshore_testkit::{has_programs, has_root, or_skip};
@@ -231,7 +231,7 @@ fn the_first_guide_adds_a_second_machine() {
         machine.until("ip link set veth0 up");
     }
     let quoted =
-        |start: &str| text("first-cluster.md").split('`').find(|span| span.starts_with(start)).unwrap().to_owned();
+        |prefix: &str| text("first-cluster.md").split('`').find(|span| span.starts_with(prefix)).unwrap().to_owned();
     let edit = |script: &str, files: &str| first.until(&format!("sed -i '{script}' {files}"));
     edit(&format!("s|^discovery = .*|{}|", quoted("discovery = ")), "prod/control.toml prod/worker.toml");
     let listen = format!(r"/^uri = .*8143/ s|127.0.0.1\(.*\)|0.0.0.0\1\n{}|", quoted("advertise = "));
@@ -255,10 +255,10 @@ fn the_first_guide_adds_a_second_machine() {
 }
 
 /// Returns the first command in a guide that starts with `prefix`, without its prompt and `sudo`.
-fn typed(guide: &str, start: &str) -> String {
+fn typed(guide: &str, prefix: &str) -> String {
     let lines = blocks(guide).into_iter().flat_map(|(_, lines)| lines);
     let mut commands = lines.map(|line| line.trim_start_matches("$ ").trim_start_matches("sudo ").to_owned());
-    commands.find(|command| command.starts_with(start)).unwrap()
+    commands.find(|command| command.starts_with(prefix)).unwrap()
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 use super::{deploy, link};
 use crate::harness::browser::{Browser, Page};
+use crate::harness::cluster::Cluster;
 use crate::harness::process::{BINARY, TaskReaper, wait_for};
 use std::fs::{self, File};
 use std::process::{Command, Stdio};
@@ -83,15 +84,19 @@ fn the_page_operates_the_cluster_and_shows_failures_live() {
         page.wait_texts("dialog", &[]);
     }
     page.go("#/");
+    check_control_node_failures(&page, &mut cluster);
+}
 
+/// The page reports a lost quorum, then lost contact, and recovers when the control nodes restart.
+fn check_control_node_failures(page: &Page<'_>, cluster: &mut Cluster) {
     cluster.controls[1].kill();
     cluster.controls[2].kill();
     page.wait_texts("#contact, .banner strong", &["No quorum", "The cluster has no quorum."]);
     page.wait_texts(".total:last-child .legend .state", &["1 connected", "2 unknown"]);
-    wait_no_green(&page);
+    wait_no_green(page);
     cluster.controls[0].kill();
     page.wait_texts("#contact", &["No contact"]);
-    wait_no_green(&page);
+    wait_no_green(page);
     for control in &mut cluster.controls {
         control.start(&[]);
     }

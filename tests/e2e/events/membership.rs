@@ -54,8 +54,8 @@ fn a7_every_control_node_reports_the_same_events_once() {
     let mut cluster = Cluster::prepare(2, Reach::All);
     cluster.start_controls();
     let early: Vec<Follower> = (0..3).map(|index| Follower::start(&cluster.cli(index), &[])).collect();
-    for it in &early {
-        wait_for("a snapshot", || it.told().first().map(drop).ok_or_else(String::new));
+    for follower in &early {
+        wait_for("a snapshot", || follower.told().first().map(drop).ok_or_else(String::new));
     }
     for worker in &mut cluster.workers {
         worker.start(&[]);
@@ -63,8 +63,8 @@ fn a7_every_control_node_reports_the_same_events_once() {
     cluster.wait_driven();
     wait_for("every member to report its state", || {
         let status = cluster.cli(0).try_json(&["cluster", "status"])?;
-        let told = |member: &&Value| member["lag"].is_u64() && member["disk_free"].as_u64() > Some(0);
-        let count = status["members"].as_array().map_or(0, |members| members.iter().filter(told).count());
+        let has_reported = |member: &&Value| member["lag"].is_u64() && member["disk_free"].as_u64() > Some(0);
+        let count = status["members"].as_array().map_or(0, |members| members.iter().filter(has_reported).count());
         if count == 3 { Ok(()) } else { Err(status.to_string()) }
     });
     let late = Follower::start(&cluster.cli(1), &[]);

@@ -11,7 +11,7 @@ use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 
 const ALLOW: (&str, &str) = ("LONGSHORE_WORKER__EXEC", "any");
-/// A shell prefix that runs its arguments with stdout and stderr on a pseudo-terminal, and prints the terminal's output.
+/// A shell prefix that runs its arguments with stdout and stderr on a pseudo-terminal, and prints what it shows.
 const ON_TERMINAL: &str = r#"python3 -c 'import os, pty, subprocess, sys
 screen, terminal = pty.openpty()
 subprocess.run(sys.argv[1:], stdout=terminal, stderr=terminal)

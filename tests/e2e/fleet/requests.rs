@@ -54,7 +54,7 @@ fn exec_runs_only_where_allowed_and_leaves_no_process() {
     assert!(stderr(&missing).contains("'no-such-program' cannot be run on worker 'w1'"), "{}", stderr(&missing));
     assert_eq!(missing.status.code(), Some(3));
 
-    // A command that never exits is stopped by its timeout, by Ctrl-C, and by killing the caller while output floods in.
+    // A command that never exits is stopped by its timeout, by Ctrl-C, and by killing the caller mid-output.
     let late = cli.run(&["exec", "w1", "--timeout", "1s", "--", "sh", "-c", "echo $$; sleep 1000"]);
     assert!(stderr(&late).contains("had not ended after 1 s"), "{}", stderr(&late));
     assert_eq!(late.status.code(), Some(5));

@@ -40,8 +40,8 @@ fn an_http_check_decides_readiness_and_restarts_a_hung_task_even_offline() {
     site.write("status", "200");
     site.task("the task to be healthy", |task| task["health"] == "healthy");
 
-    // If the worker connected before the feature level rose, the ticket key enters the log a few seconds later. Wait for
-    // that, so it is not counted below.
+    // If the worker connected before the feature level rose, the ticket key enters the log a few seconds later.
+    // Wait for that, so it is not counted below.
     let tickets = site.single.dir.path().join("w1/tickets");
     wait_for("the worker's ticket", || std::fs::metadata(&tickets).map_err(|error| error.to_string()));
     let committed = || site.cli.json(&["cluster", "status"])["committed"].as_u64().unwrap();

@@ -60,7 +60,7 @@ impl Fleet {
         });
     }
 
-    /// Configures another node and returns its index. `seeds` holds the indexes of its seed nodes, which need not exist.
+    /// Configures another node and returns its index. `seeds` are its seed nodes' indexes, which need not exist.
     pub(crate) fn add(&mut self, seeds: &[u8]) -> usize {
         let seeds: Vec<String> = seeds.iter().map(|seed| format!("{:?}", self.uri(*seed))).collect();
         self.configure(&format!("discovery = [{}]", seeds.join(", ")))

@@ -4,10 +4,10 @@
 //! file on the host ─ loop ─ outer ext4 ─ file "disk" ─ loop ─ inner ext4 ─ the data under test
 //! ```
 //!
-//! A power cut is simulated by copying the file "disk". That file holds only what the inner file system has submitted to
-//! its block device, so dirty pages in the inner file system's cache are lost. Reading the loop device would not work: a
-//! direct read makes the kernel flush the device's dirty pages first, and a buffered read shows metadata that was never
-//! written.
+//! A power cut is simulated by copying the file "disk". That file holds only what the inner file system has submitted
+//! to its block device, so dirty pages in the inner file system's cache are lost. Reading the loop device would not
+//! work: a direct read makes the kernel flush the device's dirty pages first, and a buffered read shows metadata that
+//! was never written.
 //!
 //! The outer file system exists so that it can be frozen during the copy. Writes to the device then block between two
 //! blocks, which makes the copy a point-in-time image even while the node keeps writing.
