@@ -1,23 +1,23 @@
-//! The Raft group. The rest of the crate uses [`Group`]; every type of openraft stays in this directory.
+//! The Raft group. The rest of the crate uses [`Group`]; openraft types never leave this module.
 //!
 //! ```text
-//! propose ────▶ proposals ─┬─ on the leader: one log entry for all that wait ─▶ openraft ─▶ machine ─▶ outcomes
-//!                          └─ elsewhere: one request to the leader
-//! read_index ─▶ reads ─▶ one question to the leader for all that wait ─▶ wait until this node has applied that index
+//! propose ────▶ proposals ─┬─ on the leader: one log entry per batch ─▶ openraft ─▶ machine ─▶ outcomes
+//!                          └─ on a follower: one request to the leader per batch
+//! read_index ─▶ reads ─▶ one request to the leader for all pending reads ─▶ wait until that index is applied locally
 //! ```
 //!
-//! A write takes effect at most once. Its sender names it, and every repeat carries the same bytes; the state machine decides
-//! when it applies them. An outcome is *unknown* when nobody can tell, never guessed. A read is answered only after a majority
-//! has confirmed the leader.
+//! A write takes effect at most once. The sender assigns it an id, every retry carries the same bytes, and the state
+//! machine deduplicates during apply. An outcome that cannot be determined is reported as *unknown*, never guessed. A
+//! read is served only after a majority has confirmed the leader.
 //!
-//! | files | what they are about |
+//! | files | purpose |
 //! |---|---|
-//! | `group`, `engine`, `start`, `follow` | the handle for other rooms, what its files share, its start and its loops |
+//! | `group`, `engine`, `start`, `follow` | the handle for other modules, shared state, startup and background loops |
 //! | `proposals`, `reads`, `forward`, `confirm`, `freshness` | writes and reads |
-//! | `bootstrap`, `join`, `membership`, `leader_transfer`, `disk_guard` | who belongs to the group, and who leads it |
-//! | `machine`, `compaction`, `snapshot_transfer` | the applied state, how the log stays small, how snapshots are sent |
-//! | `rpc`, `messages`, `adapter` | requests of other nodes, and openraft |
-//! | `status`, `health`, `metrics` | what operators see |
+//! | `bootstrap`, `join`, `membership`, `leader_transfer`, `disk_guard` | membership and leadership |
+//! | `machine`, `compaction`, `snapshot_transfer` | the applied state, log compaction and snapshot transfer |
+//! | `rpc`, `messages`, `adapter` | requests from other nodes, and the openraft integration |
+//! | `status`, `health`, `metrics` | observability |
 
 mod adapter;
 pub(crate) mod audit;

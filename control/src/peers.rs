@@ -1,14 +1,14 @@
-//! The sessions with the other control nodes: one is used for each node, no matter which side has dialled.
+//! Sessions with the other control nodes. One session per node is in use, no matter which side dialed it.
 //!
 //! ```text
-//! accept ─ adopt ─┐                         ┌─ classes that begin with `raft.` ─▶ the Raft group
-//!                 ├─▶ table: node → session ─┼─ `leaving`, `superseded` ─────────▶ answered here
-//! redial loops ───┘                         └─ all others ──────────────────────▶ the room of sessions
+//! accept ─ adopt ─┐                          ┌─ classes that start with `raft.` ─▶ the Raft group
+//!                 ├─▶ table: node → session ─┼─ `leaving`, `superseded` ─────────▶ handled here
+//! redial loops ───┘                          └─ all others ──────────────────────▶ the `sessions` module
 //!   (addresses from the state; discovery while no node is connected)
 //! ```
 //!
-//! The newest session with a node is used. When both sides dial at once, only the node with the smaller id closes the older
-//! session, so that one is always left. This room never opens a connection for a single request.
+//! The newest session with a node is the one in use. If both sides dial at once, only the node with the smaller id
+//! closes the older session, so that one always remains. This module never opens a connection for a single request.
 
 mod dial;
 mod presence;
@@ -43,24 +43,23 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-/// Other control nodes are asked to stay away for this long when this one stops.
+/// When this node stops, it asks the other control nodes to wait this long before they redial.
 const STOPPING: Duration = Duration::from_secs(1);
-/// Time for another control node to answer that it knows of this one's stop.
+/// Timeout for another control node to acknowledge that this node is about to stop.
 const LEAVING: Duration = Duration::from_secs(1);
 
-/// What the sessions with control nodes need.
+/// Options for [`Peers::start`].
 pub(crate) struct PeersOptions {
-    /// This node in handshakes. The Raft group sets the cluster's id in it, once known.
+    /// This node's identity in handshakes. The Raft group sets the cluster id in it once that is known.
     pub(crate) me: Identity,
-    /// The control nodes' common secret.
+    /// The control nodes' shared secret.
     pub(crate) keyring: Keyring,
     /// Resolves addresses.
     pub(crate) discovery: Discovery,
-    /// Where control nodes are found when no address is known.
+    /// The discovery URIs, which are used to find control nodes when no address is known.
     pub(crate) uris: Vec<ClusterUri>,
-    /// How others are dialled.
     pub(crate) dial: DialOptions,
-    /// Clocks and limits of the sessions.
+    /// Timeouts and limits of the sessions.
     pub(crate) session: SessionOptions,
 }
 
@@ -72,17 +71,17 @@ struct Shared {
     options: PeersOptions,
     table: Table,
     known: watch::Sender<BTreeMap<NodeId, Vec<ClusterUri>>>,
-    /// Control nodes that must not be talked to, and why.
+    /// Control nodes with which no session is allowed, each with the reason.
     banned: watch::Sender<BTreeMap<NodeId, &'static str>>,
-    /// Answers the classes that begin with `raft.`. `None` before the start is complete and after the stop.
+    /// Handles the classes that start with `raft.`. `None` until startup completes, and after shutdown.
     raft: Mutex<Option<Arc<dyn Service>>>,
-    /// Answers all other classes.
+    /// Handles all other classes.
     others: Mutex<Option<Arc<dyn Service>>>,
-    /// Which node last answered at an endpoint, and when.
+    /// The node that last responded at each endpoint, and when.
     answered: Mutex<HashMap<Endpoint, (NodeId, Instant)>>,
-    /// Endpoints that discovery has found and that are being dialled.
+    /// Discovered endpoints with a dial in progress.
     dialling: Mutex<HashSet<Endpoint>>,
-    /// Set while the own credential is revoked.
+    /// Set while this node's credential is revoked.
     revoked: Mutex<Option<Revoked>>,
     tracker: TaskTracker,
     stop: CancellationToken,
@@ -96,7 +95,7 @@ impl Collector for Peers {
 }
 
 impl Peers {
-    /// Starts the loops that keep sessions. Must be called within a tokio runtime.
+    /// Starts the loops that maintain the sessions. Must be called within a tokio runtime.
     pub(crate) fn start(options: PeersOptions) -> Self {
         let me = options.me.node;
         let peers = Self(Arc::new(Shared {
@@ -112,13 +111,13 @@ impl Peers {
             tracker: TaskTracker::new(),
             stop: CancellationToken::new(),
         }));
-        peers.spawn_loop("dialling", dial::keep_known);
+        peers.spawn_loop("dialing", dial::keep_known);
         peers.spawn_loop("discovery", dial::discover_when_alone);
         peers.spawn_loop("secret", secret_reload::run);
         peers
     }
 
-    /// Runs a loop until this room stops.
+    /// Runs a loop until [`Peers::stop`] is called.
     fn spawn_loop<F>(&self, name: &'static str, run: impl Fn(Self) -> F + Send + 'static)
     where
         F: Future<Output = ()> + Send + 'static,
@@ -128,43 +127,43 @@ impl Peers {
         self.0.tracker.spawn(self.0.stop.clone().run_until_cancelled_owned(running));
     }
 
-    /// This node in handshakes.
+    /// This node's identity in handshakes.
     pub(crate) fn me(&self) -> &Identity {
         &self.0.options.me
     }
 
-    /// Where control nodes are found when no address is known.
+    /// The discovery URIs, which are used to find control nodes when no address is known.
     pub(crate) fn uris(&self) -> &[ClusterUri] {
         &self.0.options.uris
     }
 
-    /// Sets who answers the classes that begin with `raft.`. Until then they are refused as `Unavailable`.
+    /// Sets the handler for the classes that start with `raft.`. Until then, they are rejected as `Unavailable`.
     pub(crate) fn serve_raft(&self, service: Arc<dyn Service>) {
         *lock(&self.0.raft) = Some(service);
     }
 
-    /// Sets who answers all classes that neither the Raft group nor this room answers.
+    /// Sets the handler for all classes that neither the Raft group nor this module handles.
     pub(crate) fn serve_others(&self, service: Arc<dyn Service>) {
         *lock(&self.0.others) = Some(service);
     }
 
-    /// Starts the session with an authenticated control node, and serves it until it ends.
-    pub(crate) fn adopt(&self, proven: AuthenticatedLink) {
-        if let Some(why) = self.why_banned(proven.peer.node) {
-            self.decline(proven, why);
+    /// Starts a session with an authenticated control node, and serves it until it closes.
+    pub(crate) fn adopt(&self, link: AuthenticatedLink) {
+        if let Some(reason) = self.why_banned(link.peer.node) {
+            self.decline(link, reason);
         } else if self.0.stop.is_cancelled() {
-            self.decline(proven, stopping());
+            self.decline(link, stopping());
         } else {
-            serve::start(self, proven);
+            serve::start(self, link);
         }
     }
 
-    /// Tells an authenticated control node why it gets no session.
-    fn decline(&self, proven: AuthenticatedLink, reason: Failure) {
-        Session::start(proven, self.0.options.session.clone(), Arc::new(RefuseAll)).close(reason);
+    /// Closes the link of an authenticated control node, and sends it the reason.
+    fn decline(&self, link: AuthenticatedLink, reason: Failure) {
+        Session::start(link, self.0.options.session.clone(), Arc::new(RefuseAll)).close(reason);
     }
 
-    /// The session with this node, if there is one.
+    /// The session in use with `node`, if there is one.
     pub(crate) fn session(&self, node: NodeId) -> Option<Session> {
         self.0.table.get(node)
     }
@@ -174,22 +173,22 @@ impl Peers {
         self.0.table.nodes()
     }
 
-    /// Sets the control nodes that must not be talked to: their sessions are closed, and they are not dialled.
+    /// Sets the control nodes with which no session is allowed. Their sessions are closed, and they are not dialed.
     pub(crate) fn set_banned(&self, nodes: BTreeMap<NodeId, &'static str>) {
-        self.0.banned.send_if_modified(|known| {
-            let differs = *known != nodes;
-            *known = nodes;
-            differs
+        self.0.banned.send_if_modified(|banned| {
+            let changed = *banned != nodes;
+            *banned = nodes;
+            changed
         });
         for session in self.sessions() {
-            if let Some(why) = self.why_banned(session.peer().node) {
-                session.close(why);
+            if let Some(reason) = self.why_banned(session.peer().node) {
+                session.close(reason);
             }
         }
     }
 
     fn why_banned(&self, node: NodeId) -> Option<Failure> {
-        self.0.banned.borrow().get(&node).map(|why| Failure::new(Code::Unauthenticated, *why))
+        self.0.banned.borrow().get(&node).map(|reason| Failure::new(Code::Unauthenticated, *reason))
     }
 
     /// All sessions with control nodes.
@@ -202,39 +201,39 @@ impl Peers {
         &self.0.options.keyring
     }
 
-    /// Wakes when a session has started or ended.
+    /// Subscribes to sessions starting and closing.
     pub(crate) fn changed(&self) -> watch::Receiver<u64> {
         self.0.table.changed()
     }
 
-    /// Whether a control node is connected, or for how long it has been away. This node itself is always connected.
+    /// Whether a control node is connected, or how long it has been disconnected. This node always counts as connected.
     pub(crate) fn presence(&self, node: NodeId) -> Presence {
         if node == self.me().node { Presence::Connected } else { self.0.table.presence(node) }
     }
 
-    /// Whether a control node, or this one, has said that it is about to stop.
+    /// Whether a control node, possibly this one, has announced that it is about to stop.
     pub(crate) fn is_leaving(&self, node: NodeId) -> bool {
         self.0.table.is_leaving(node)
     }
 
-    /// Tells the other control nodes that this one is about to stop, so that its workers get another owner.
+    /// Announces to the other control nodes that this one is about to stop, so that its workers get another owner.
     pub(crate) async fn announce_leaving(&self) {
         self.0.table.note_leaving(self.me().node);
-        let mut telling = JoinSet::new();
+        let mut requests = JoinSet::new();
         for node in self.connected() {
             let peers = self.clone();
-            telling.spawn(async move { peers.request(node, class::LEAVING, Bytes::new(), LEAVING).await });
+            requests.spawn(async move { peers.request(node, class::LEAVING, Bytes::new(), LEAVING).await });
         }
-        while telling.join_next().await.is_some() {}
+        while requests.join_next().await.is_some() {}
     }
 
-    /// Sets which control nodes there are and where. A session with each of them is kept from now on.
+    /// Sets the known control nodes and their addresses. From then on, a session with each of them is maintained.
     pub(crate) fn set_known(&self, nodes: BTreeMap<NodeId, Vec<ClusterUri>>) {
         self.0.table.set_known(&nodes.keys().copied().collect());
         self.0.known.send_if_modified(|known| {
-            let differs = *known != nodes;
+            let changed = *known != nodes;
             *known = nodes;
-            differs
+            changed
         });
     }
 
@@ -267,21 +266,21 @@ impl Peers {
         session.open(head, body).await
     }
 
-    /// Dials every control node that discovery finds, and returns soon after the first has answered. Returns a sentence that says
-    /// what came of it.
+    /// Dials every control node that discovery finds, and returns soon after the first one responds. Returns a
+    /// human-readable summary of the result.
     pub(crate) async fn discover(&self) -> String {
         dial::discover(self).await
     }
 
-    /// Closes all sessions, and waits at most `deadline` for their end.
-    pub(crate) async fn stop(&self, deadline: Duration) {
+    /// Closes all sessions, and waits at most `grace_period` for them to finish.
+    pub(crate) async fn stop(&self, grace_period: Duration) {
         self.0.stop.cancel();
         for session in self.sessions() {
             session.close(Ending { reason: stopping(), retry_after: Some(STOPPING), go_to: Vec::new() });
         }
         self.0.tracker.close();
-        let _ = tokio::time::timeout(deadline, self.0.tracker.wait()).await;
-        // Both services hold this room in turn.
+        let _ = tokio::time::timeout(grace_period, self.0.tracker.wait()).await;
+        // Break the reference cycles: both handlers hold a `Peers`.
         *lock(&self.0.raft) = None;
         *lock(&self.0.others) = None;
     }
@@ -293,13 +292,13 @@ impl fmt::Debug for Peers {
     }
 }
 
-/// Runs a loop, and starts it anew after a panic: no other control node can be the end of it.
+/// Runs a loop and restarts it after a panic, so that no other control node can stop it for good.
 async fn keep_running<F: Future<Output = ()>>(name: &str, run: impl FnMut() -> F) {
-    restart_on_panic(run, |pause| {
+    restart_on_panic(run, |delay| {
         tracing::error!(
             name,
-            ?pause,
-            "a loop that connects control nodes has panicked; it starts anew after a pause. Standard error holds the message: please report it"
+            ?delay,
+            "a peer connection loop has panicked; restarting it after a delay. See standard error for the message, and please report it"
         );
     })
     .await;

@@ -1,4 +1,4 @@
-//! Our log, state machine and sessions behind openraft's interfaces, and its types.
+//! Implements openraft's log, state machine and network traits, and declares its type configuration.
 
 pub(super) mod convert;
 pub(super) mod linger;

@@ -1,15 +1,16 @@
-//! Founds a new cluster, but only if there is none.
+//! Bootstraps a new cluster, unless one already exists.
 //!
 //! ```text
-//! ask every address in cluster.discovery, again and again
-//!   ├─ one belongs to a cluster, or a node with a smaller id founds one ─▶ join it
-//!   ├─ all are nodes without data ───────────────────────────────────────▶ found
-//!   ├─ the others refuse connections for 5 s ────────────────────────────▶ found
-//!   └─ one stays silent: it may be a cluster that is cut off ────────────▶ error
+//! repeatedly probe every address in cluster.discovery
+//!   ├─ one is in a cluster, or a node with a smaller id is bootstrapping ─▶ join it
+//!   ├─ all are nodes without data ────────────────────────────────────────▶ bootstrap
+//!   ├─ the others refuse connections for 5 s ─────────────────────────────▶ bootstrap
+//!   └─ one does not respond: it may be a partitioned cluster ─────────────▶ error
 //! ```
 //!
-//! Two nodes that found at the same time and reach each other never both succeed. Each is asked while it asks: the one with the
-//! larger id gives up, and the other one waits for that. A node that began to ask later finds the data of the first.
+//! Two nodes that bootstrap concurrently and can reach each other never both succeed. Each responds to probes while it
+//! is probing: the node with the larger id gives up, and the other waits until it has. A node that starts probing later
+//! sees that the first one has data.
 
 use super::start::GroupError;
 use super::{Group, join, status};
@@ -27,53 +28,54 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use ulid::Ulid;
 
-/// Pause before all addresses are asked again.
+/// Delay between rounds of probes.
 const AGAIN: Duration = Duration::from_millis(200);
-/// After a power cut all control nodes start together. For this long one that refuses connections may be starting.
+/// How long a node that refuses connections may still be starting. After a power cut, all control nodes start together.
 const STARTING: Duration = Duration::from_secs(5);
-/// An address that is silent for this long is not asked again. A handshake may take 5 s, and a new node on a slow CPU answers only
-/// after it has derived its key.
+/// How long unresponsive addresses are probed before bootstrap fails. A handshake may take 5 s, and a new node on a
+/// slow CPU responds only after it has derived its key.
 const SILENT: Duration = Duration::from_secs(13);
-/// Most silent addresses that an error names.
+/// Maximum number of unresponsive addresses listed in an error.
 const MAX_NAMED: usize = 5;
 
-/// What follows from the answers of all addresses.
+/// What to do, given the probe results of all addresses.
 #[derive(Debug, PartialEq, Eq)]
 enum Verdict {
-    /// There is a cluster, or this node will found it.
+    /// The given node is in a cluster, or is about to bootstrap one.
     Join(NodeId),
-    /// There is none.
+    /// No cluster exists.
     Found,
-    /// There is none, unless a control node is starting.
+    /// No cluster exists, unless a control node is still starting.
     FoundLater,
-    /// There may be one; the reason names the address.
+    /// A cluster may exist. The message names the addresses in doubt.
     Unclear(String),
 }
 
-fn judge(me: NodeId, answers: &[Answer]) -> Verdict {
-    let (mut unclear, mut others) = (Vec::new(), Verdict::Found);
-    for answer in answers {
-        match answer {
+fn judge(me: NodeId, results: &[Answer]) -> Verdict {
+    let mut doubts = Vec::new();
+    let mut decision = Verdict::Found;
+    for result in results {
+        match result {
             Answer::Member(node) => return Verdict::Join(*node),
             Answer::Founder(node) if *node < me => return Verdict::Join(*node),
-            Answer::Founder(node) => unclear.push(format!("control node {node} is founding a cluster, too")),
-            Answer::Unknown(why) => unclear.push(why.clone()),
-            Answer::NoNode => others = Verdict::FoundLater,
+            Answer::Founder(node) => doubts.push(format!("control node {node} is also bootstrapping a cluster")),
+            Answer::Unknown(reason) => doubts.push(reason.clone()),
+            Answer::NoNode => decision = Verdict::FoundLater,
             Answer::Empty => (),
         }
     }
-    unclear.truncate(MAX_NAMED);
-    if unclear.is_empty() { others } else { Verdict::Unclear(unclear.join("; ")) }
+    doubts.truncate(MAX_NAMED);
+    if doubts.is_empty() { decision } else { Verdict::Unclear(doubts.join("; ")) }
 }
 
 impl Group {
-    /// Founds a new cluster, or joins the one that there is. Does nothing on a node that has data.
+    /// Bootstraps a new cluster, or joins the existing one. Does nothing on a node that already has data.
     ///
     /// # Errors
-    /// When there may be a cluster that does not answer, or the new one cannot be founded.
+    /// Fails if an unresponsive address may belong to a cluster, or if the new cluster cannot be created.
     pub(crate) async fn bootstrap(
         &self,
-        new: Bootstrap,
+        options: Bootstrap,
         me: &Join,
         listening: &[SocketAddr],
     ) -> Result<(), GroupError> {
@@ -85,55 +87,54 @@ impl Group {
             return Ok(());
         }
         let own = OwnAddresses { listening, advertised: &me.addresses };
-        if !new.force && !self.may_found(&own).await? {
+        if !options.force && !self.may_found(&own).await? {
             engine.peers.me().set_membership(Membership::Empty);
             if !members.is_empty() {
-                let why = "there is one already, and this data directory holds an unfinished one: delete the directory, then start again";
-                return Err(GroupError::Bootstrap(Failure::new(Code::Conflict, why)));
+                let message = "a cluster already exists, and this data directory holds an unfinished bootstrap: delete the directory, then start again";
+                return Err(GroupError::Bootstrap(Failure::new(Code::Conflict, message)));
             }
             self.spawn_loop(join::ask_until_member(self.clone(), me.clone()));
             return Ok(());
         }
-        self.found(new, members.is_empty()).await
+        self.found(options, members.is_empty()).await
     }
 
-    /// Whether this node shall found the cluster. Otherwise it shall join one.
+    /// Probes the other nodes. Returns `true` if this node should create the cluster, and `false` if it should join
+    /// one.
     async fn may_found(&self, own: &OwnAddresses<'_>) -> Result<bool, GroupError> {
         let engine = self.engine();
-        let begun = Instant::now();
-        tracing::info!(
-            "--bootstrap: first asking the addresses in cluster.discovery whether there is a cluster already"
-        );
+        let started = Instant::now();
+        tracing::info!("--bootstrap: checking the addresses in cluster.discovery for an existing cluster");
         loop {
-            let waited = begun.elapsed();
+            let waited = started.elapsed();
             match judge(engine.node, &engine.peers.survey(own).await) {
                 Verdict::Join(node) => {
-                    tracing::info!(other = %node, "--bootstrap is ignored: another control node belongs to a cluster, or creates one; joining it");
+                    tracing::info!(other = %node, "--bootstrap is ignored: another control node belongs to a cluster, or is creating one; joining it");
                     return Ok(false);
                 }
                 Verdict::Found => return Ok(true),
                 Verdict::FoundLater if waited >= STARTING => return Ok(true),
-                Verdict::Unclear(why) if begun.elapsed() >= SILENT => return Err(GroupError::MayExist(why)),
+                Verdict::Unclear(reason) if started.elapsed() >= SILENT => return Err(GroupError::MayExist(reason)),
                 Verdict::FoundLater | Verdict::Unclear(_) => sleep(AGAIN).await,
             }
         }
     }
 
-    /// A group of this one node, and its first entry. Continues after a crash.
-    async fn found(&self, new: Bootstrap, first_time: bool) -> Result<(), GroupError> {
+    /// Initializes a single-node Raft group and commits its first entry. Safe to repeat after a crash.
+    async fn found(&self, options: Bootstrap, needs_init: bool) -> Result<(), GroupError> {
         let engine = self.engine();
         let name = engine.peers.me().cluster.clone();
-        if first_time {
-            let first = BTreeMap::from([(engine.node, EmptyNode {})]);
-            engine.raft.initialize(first).await.map_err(|error| GroupError::Engine(error.to_string()))?;
+        if needs_init {
+            let members = BTreeMap::from([(engine.node, EmptyNode {})]);
+            engine.raft.initialize(members).await.map_err(|error| GroupError::Engine(error.to_string()))?;
         }
         self.read_index().await.map_err(GroupError::Bootstrap)?;
         if self.state().cluster().is_some() {
             return Ok(());
         }
         let cluster_id = ClusterId::from(Ulid::generate());
-        let init = Command::InitCluster { cluster_id, name: name.clone(), verifiers: new.verifiers };
-        let voters = Command::SetVoters { wanted: new.voters };
+        let init = Command::InitCluster { cluster_id, name: name.clone(), verifiers: options.verifiers };
+        let voters = Command::SetVoters { wanted: options.voters };
         for outcome in self.propose(vec![init, voters]).await.map_err(GroupError::Bootstrap)? {
             outcome.map_err(GroupError::Bootstrap)?;
         }
@@ -151,9 +152,9 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_is_founded_only_if_no_address_may_belong_to_one() {
+    fn bootstraps_only_if_no_address_may_belong_to_a_cluster() {
         let silent = || Answer::Unknown("10.0.0.3 is silent".to_owned());
-        for (answers, expected) in [
+        for (results, expected) in [
             (vec![], Verdict::Found),
             (vec![Answer::Empty, Answer::Empty], Verdict::Found),
             (vec![Answer::Empty, Answer::NoNode], Verdict::FoundLater),
@@ -161,9 +162,9 @@ mod tests {
             (vec![silent(), Answer::Member(node(9))], Verdict::Join(node(9))),
             (vec![Answer::NoNode, Answer::Founder(node(4))], Verdict::Join(node(4))),
         ] {
-            assert_eq!(judge(node(5), &answers), expected, "{answers:?}");
+            assert_eq!(judge(node(5), &results), expected, "{results:?}");
         }
         let larger = judge(node(5), &[Answer::Founder(node(6))]);
-        assert!(matches!(larger, Verdict::Unclear(_)), "it must give up first: {larger:?}");
+        assert!(matches!(larger, Verdict::Unclear(_)), "the node with the larger id must give up first: {larger:?}");
     }
 }

@@ -1,17 +1,17 @@
-//! Takes snapshots and purges the log by size. openraft only counts entries, which may hold a thousand proposals each, and
-//! does not know which part of the log a node needs that is being sent a snapshot.
+//! Triggers snapshots and log purges by size. openraft only counts entries, which may hold a thousand proposals each,
+//! and does not know which part of the log is still needed by a node that is receiving a snapshot.
 
 use super::engine::{Engine, Limits};
 use std::sync::Arc;
 use tokio::time::sleep;
 
-/// Runs until the group stops.
+/// Periodically compacts the log until the group stops.
 pub(super) async fn run(engine: Arc<Engine>) {
-    let checking = async {
+    let compaction_loop = async {
         loop {
             sleep(engine.limits.pause).await;
             if let Err(fatal) = check(&engine).await {
-                tracing::debug!(%fatal, "log and snapshots are not checked any more");
+                tracing::debug!(%fatal, "log compaction stopped");
                 return;
             }
         }
@@ -19,7 +19,7 @@ pub(super) async fn run(engine: Arc<Engine>) {
     tokio::select! {
         biased;
         () = engine.stop.cancelled() => (),
-        () = checking => (),
+        () = compaction_loop => (),
     }
 }
 
@@ -38,16 +38,17 @@ fn is_due(limits: &Limits, log_bytes: usize, snapshot_bytes: u64) -> bool {
     log_bytes > limits.snapshot_bytes && log_bytes as u64 > snapshot_bytes * limits.snapshot_growth
 }
 
-/// Up to which entry the log can be purged.
+/// Returns the index up to which the log can be purged, or `None` if a purge would remove too little.
 fn purgeable(engine: &Engine, snapshot: u64) -> Option<u64> {
-    let (log, limits) = (&engine.log, engine.limits);
+    let log = &engine.log;
+    let limits = engine.limits;
     let bytes = log.bytes_after(None);
     let excess = if bytes > limits.large { log.purge_point(limits.kept) } else { None };
-    let wanted = excess.max(snapshot.checked_sub(limits.entries))?.min(snapshot);
-    let upto = if bytes > limits.held { wanted } else { engine.held_snapshot.limit(wanted) };
+    let target = excess.max(snapshot.checked_sub(limits.entries))?.min(snapshot);
+    let upto = if bytes > limits.held { target } else { engine.held_snapshot.limit(target) };
     let (purged, _) = log.ends();
-    let step = limits.entries / 10;
-    purged.is_none_or(|purged| purged.index + step < upto).then_some(upto)
+    let min_step = limits.entries / 10;
+    purged.is_none_or(|purged| purged.index + min_step < upto).then_some(upto)
 }
 
 #[cfg(test)]
@@ -55,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_snapshot_is_due_when_the_log_exceeds_both_the_minimum_and_the_last_snapshot() {
+    fn snapshot_is_due_when_the_log_exceeds_both_the_threshold_and_the_last_snapshot() {
         for (log, snapshot, due) in [(64, 0, false), (65, 0, true), (65, 200, false), (201, 200, true)] {
             assert_eq!(is_due(&Limits::default(), log << 20, snapshot << 20), due, "{log} MiB after {snapshot} MiB");
         }

@@ -1,12 +1,14 @@
-//! Asks the voters whether this node still leads (Raft §6.4), without openraft's queue.
+//! Confirms with the voters that this node is still the leader (Raft §6.4), bypassing openraft's queue.
 //!
-//! A voter says yes while the vote in its log is for the asking node. It writes that vote before it promises anything to another
-//! candidate, and never returns to an older one. So when a majority says yes after a read has begun, no other node had led before.
+//! A voter confirms as long as its stored vote is for the requesting node. It persists a vote before it promises
+//! anything to another candidate, and never reverts to an older one. So if a majority confirms after a read has
+//! started, no other node can have become leader before the read.
 //!
-//! The read then waits for an index: the larger of what this node had applied in its own term, and what it had told followers to
-//! be committed. The first covers every acknowledged write: this node acknowledges when it has applied, and entries of former
-//! leaders come before its own. The second covers writes that were seen without being acknowledged: a follower may apply an entry,
-//! and answer reads from it, before the leader does. There are no leases.
+//! The read index is the larger of two values: the last index that this node applied in its own term, and the last
+//! commit index that it sent to followers. The first covers every acknowledged write, because this node acknowledges
+//! only after applying, and entries of former leaders precede its own. The second covers writes that are visible but
+//! not yet acknowledged: a follower may apply an entry, and serve reads from it, before the leader does. Leader leases
+//! are not used.
 
 use super::engine::Engine;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
@@ -21,12 +23,12 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
-/// The voters that answered last time are asked first. When they take longer than this, all are asked.
+/// The voters that responded last time are queried first. After this delay, all voters are queried.
 const HEDGE: Duration = Duration::from_millis(10);
-/// After this time openraft asks the voters in its own way.
+/// After this timeout the caller falls back to openraft's own leadership check.
 const PATIENCE: Duration = Duration::from_millis(300);
 
-/// The voters that answered last time: a majority together with this node.
+/// The voters that confirmed the last read. Together with this node they form a majority.
 pub(super) type Responsive = BTreeSet<NodeId>;
 
 /// The last commit index that was sent to followers. Cheap to clone.
@@ -40,17 +42,17 @@ struct Advertised {
 }
 
 impl AdvertisedCommit {
-    /// To be called before the message leaves.
+    /// Records a commit index. Must be called before the message that carries it is sent.
     pub(super) fn record(&self, committed: u64) {
         self.0.index.fetch_max(committed, Ordering::SeqCst);
     }
 
-    /// A follower waits for the commit index: send it at once.
+    /// Requests that the commit index be sent immediately, because a follower is waiting for it.
     pub(super) fn advertise_now(&self) {
         self.0.wanted.notify_waiters();
     }
 
-    /// Resolves when a follower begins to wait.
+    /// Resolves on the next call of [`Self::advertise_now`].
     pub(super) async fn wanted_now(&self) {
         self.0.wanted.notified().await;
     }
@@ -60,53 +62,58 @@ impl AdvertisedCommit {
     }
 }
 
-/// The index that a read must have seen; `None` when no majority has said yes, or nothing of this term is applied yet.
+/// Returns the index that must be applied before a read is served. Returns `None` if no majority confirmed the
+/// leadership, or if no entry of this term has been applied yet.
 pub(super) async fn read_index(engine: &Engine, responsive: &mut Responsive) -> Option<u64> {
     let me = engine.node;
     let applied = engine.view.image().1.filter(|applied| applied.leader == me)?;
     let index = applied.index.max(engine.advertised.index());
-    let asked = Confirm { leader: me, term: applied.term };
+    let request = Confirm { leader: me, term: applied.term };
     let voters = engine.raft.metrics().borrow_watched().membership_config.membership().get_joint_config().clone();
-    let mut yes = Responsive::new();
-    if has_vote_of(engine, asked) {
-        yes.insert(me);
+    let mut confirmed_by = Responsive::new();
+    if has_vote_of(engine, request) {
+        confirmed_by.insert(me);
     }
-    let first: Responsive = responsive.iter().copied().filter(|node| *node != me).collect();
-    let asking = async {
-        let some =
-            !first.is_empty() && timeout(HEDGE, ask(engine, asked, &voters, &first, &mut yes)).await.unwrap_or(false);
-        let all = || voters.iter().flatten().copied().filter(|node| *node != me).collect::<Responsive>();
-        some || ask(engine, asked, &voters, &all(), &mut yes).await
+    let preferred: Responsive = responsive.iter().copied().filter(|node| *node != me).collect();
+    let confirmation = async {
+        if !preferred.is_empty() {
+            let first_round = ask(engine, request, &voters, &preferred, &mut confirmed_by);
+            if timeout(HEDGE, first_round).await.unwrap_or(false) {
+                return true;
+            }
+        }
+        let others: Responsive = voters.iter().flatten().copied().filter(|node| *node != me).collect();
+        ask(engine, request, &voters, &others, &mut confirmed_by).await
     };
-    let confirmed = timeout(PATIENCE, asking).await.unwrap_or(false);
-    *responsive = yes;
+    let confirmed = timeout(PATIENCE, confirmation).await.unwrap_or(false);
+    *responsive = confirmed_by;
     confirmed.then_some(index)
 }
 
-/// Whether this node's vote is for the asking node.
-pub(super) fn has_vote_of(engine: &Engine, asked: Confirm) -> bool {
-    engine.log.vote().is_some_and(|vote| (vote.node, vote.term) == (asked.leader, asked.term))
+/// Whether this node's stored vote is for the leader and term in `request`.
+pub(super) fn has_vote_of(engine: &Engine, request: Confirm) -> bool {
+    engine.log.vote().is_some_and(|vote| (vote.node, vote.term) == (request.leader, request.term))
 }
 
-/// Asks these nodes until a majority has said yes.
+/// Queries `nodes` until `confirmed_by` is a majority. Returns `false` if all have responded without forming one.
 async fn ask(
     engine: &Engine,
-    asked: Confirm,
+    request: Confirm,
     voters: &[BTreeSet<NodeId>],
     nodes: &Responsive,
-    yes: &mut Responsive,
+    confirmed_by: &mut Responsive,
 ) -> bool {
     let sessions = nodes.iter().filter_map(|node| Some((*node, engine.peers.session(*node)?)));
-    let body = encode(&asked);
-    let mut answers: FuturesUnordered<_> = sessions
+    let body = encode(&request);
+    let mut responses: FuturesUnordered<_> = sessions
         .map(|(node, session)| {
             let body = body.clone();
             async move { (node, says_yes(&session, body).await) }
         })
         .collect();
-    while !is_majority(voters, yes) {
-        match answers.next().await {
-            Some((node, true)) => drop(yes.insert(node)),
+    while !is_majority(voters, confirmed_by) {
+        match responses.next().await {
+            Some((node, true)) => drop(confirmed_by.insert(node)),
             Some((_, false)) => (),
             None => return false,
         }
@@ -119,9 +126,9 @@ async fn says_yes(session: &Session, body: Vec<u8>) -> bool {
     reply.is_ok_and(|reply| decode::<Confirmed>(&reply).is_ok_and(|confirmed| confirmed.holds))
 }
 
-/// Of every set, while the group changes from one to another.
-fn is_majority(voters: &[BTreeSet<NodeId>], yes: &Responsive) -> bool {
-    !voters.is_empty() && voters.iter().all(|set| set.intersection(yes).count() * 2 > set.len())
+/// Whether `confirmed_by` is a majority of every voter set. There are two sets during joint consensus.
+fn is_majority(voters: &[BTreeSet<NodeId>], confirmed_by: &Responsive) -> bool {
+    !voters.is_empty() && voters.iter().all(|set| set.intersection(confirmed_by).count() * 2 > set.len())
 }
 
 #[cfg(test)]
@@ -133,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn a_majority_of_every_set() {
+    fn joint_consensus_needs_a_majority_of_every_voter_set() {
         assert!(is_majority(&[nodes(&[1])], &nodes(&[1])));
         assert!(is_majority(&[nodes(&[1, 2, 3])], &nodes(&[1, 3])));
         assert!(!is_majority(&[nodes(&[1, 2, 3])], &nodes(&[1, 9])));

@@ -1,13 +1,13 @@
-//! Keeps a node with a nearly full disk from leading, and refuses writes when too many disks are full.
+//! Prevents a node with a nearly full disk from leading, and rejects writes when too many disks are full.
 //!
 //! ```text
-//! every 0.5 s, on every node: own disk nearly full, and another voter has space ─▶ no candidate in elections
-//!              on the leader: disks of a majority have space ─┬─ its own too ─▶ accept writes
-//!                                                             └─ not its own ─▶ transfer the leadership
-//!                             too few have space ─▶ refuse writes as `no_space`, and name the nodes
+//! every 0.5 s, on every node: local disk nearly full, and another voter has space ─▶ do not stand for election
+//!              on the leader: a majority has space ─┬─ including the leader ─▶ accept writes
+//!                                                   └─ but not the leader ───▶ transfer leadership
+//!                             too few have space ─▶ reject writes as `no_space`, and name the nodes
 //! ```
 //!
-//! When all disks are full the leader stays, so that linearizable reads go on.
+//! If all disks are full, the leader stays in place so that linearizable reads keep working.
 
 use super::group::Group;
 use bytes::Bytes;
@@ -19,16 +19,14 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-/// How often the disks are checked.
 const INTERVAL: Duration = Duration::from_millis(500);
-/// Time for another voter to answer.
 const ANSWER: Duration = Duration::from_millis(700);
 
-/// Runs until the group stops.
+/// Checks the disks periodically, and whenever the local disk's level changes, until the group stops.
 pub(super) async fn run(group: Group) {
     let mut disk = group.engine().disk.changed();
     let stop = group.engine().stop.clone();
-    let checking = async {
+    let check_loop = async {
         loop {
             check(&group).await;
             tokio::select! {
@@ -40,67 +38,68 @@ pub(super) async fn run(group: Group) {
     tokio::select! {
         biased;
         () = stop.cancelled() => (),
-        () = checking => (),
+        () = check_loop => (),
     }
 }
 
 async fn check(group: &Group) {
     let engine = group.engine();
-    let own = engine.disk.level() < Level::Enough;
+    let is_low = engine.disk.level() < Level::Enough;
     let status = group.status();
-    if !own && !status.is_leader {
+    if !is_low && !status.is_leader {
         engine.raft.runtime_config().elect(true);
         engine.refusal.set(None);
         return;
     }
     let others: BTreeSet<NodeId> = status.voters.iter().copied().filter(|node| *node != engine.node).collect();
-    let answers = ask(group, &others).await;
-    let mut short: BTreeSet<NodeId> = answers.iter().filter(|(_, short)| *short).map(|(node, _)| *node).collect();
-    let better: BTreeSet<NodeId> = answers.iter().filter(|(_, short)| !*short).map(|(node, _)| *node).collect();
-    engine.raft.runtime_config().elect(!own || better.is_empty());
-    if own && status.voters.contains(&engine.node) {
-        short.insert(engine.node);
+    let reports = ask(group, &others).await;
+    let mut low_on_space: BTreeSet<NodeId> = reports.iter().filter(|(_, low)| *low).map(|(node, _)| *node).collect();
+    let with_space: BTreeSet<NodeId> = reports.iter().filter(|(_, low)| !*low).map(|(node, _)| *node).collect();
+    engine.raft.runtime_config().elect(!is_low || with_space.is_empty());
+    if is_low && status.voters.contains(&engine.node) {
+        low_on_space.insert(engine.node);
     }
     let majority = status.voters.len() / 2 + 1;
-    // Voters that do not answer count as having space, unless all that answer have none.
-    let hopeless = status.voters.len().saturating_sub(short.len()) < majority || (own && better.is_empty());
+    // Voters that do not respond count as having space, unless all that respond have none.
+    let majority_lacks_space =
+        status.voters.len().saturating_sub(low_on_space.len()) < majority || (is_low && with_space.is_empty());
     engine.refusal.set(if !status.is_leader {
         None
-    } else if hopeless {
-        Some(too_few(group, &short))
-    } else if own {
-        let why = "the leader's disk is nearly full; another node takes over the leadership";
-        Some(Failure::new(Code::Unavailable, why))
+    } else if majority_lacks_space {
+        Some(too_few(group, &low_on_space))
+    } else if is_low {
+        let message = "the leader's disk is nearly full; transferring leadership to another node";
+        Some(Failure::new(Code::Unavailable, message))
     } else {
         None
     });
-    if own && status.is_leader && !hopeless {
-        group.transfer_leadership_to(&better, ANSWER * 2).await;
+    if is_low && status.is_leader && !majority_lacks_space {
+        group.transfer_leadership_to(&with_space, ANSWER * 2).await;
     }
 }
 
-/// The nodes that answer, and whether their disks are nearly full.
+/// Returns each node that responds, and whether its disk is nearly full.
 async fn ask(group: &Group, nodes: &BTreeSet<NodeId>) -> Vec<(NodeId, bool)> {
-    let mut asking = JoinSet::new();
+    let mut requests = JoinSet::new();
     for node in nodes.iter().copied() {
         let peers = group.engine().peers.clone();
-        asking.spawn(async move {
+        requests.spawn(async move {
             let reply = peers.request(node, class::RAFT_HEALTH, Bytes::new(), ANSWER).await.ok()?;
             Some((node, decode::<NodeHealth>(&reply).ok()?.disk_short))
         });
     }
-    asking.join_all().await.into_iter().flatten().collect()
+    requests.join_all().await.into_iter().flatten().collect()
 }
 
-fn too_few(group: &Group, short: &BTreeSet<NodeId>) -> Failure {
+fn too_few(group: &Group, low_on_space: &BTreeSet<NodeId>) -> Failure {
     let state = group.state();
     let name = |node: &NodeId| state.node_name(*node);
-    let names: Vec<String> = short.iter().map(name).collect();
-    let own = &group.engine().disk;
+    let names: Vec<String> = low_on_space.iter().map(name).collect();
+    let disk = &group.engine().disk;
     let message = format!(
-        "the disks of too many control nodes are nearly full ({}); free some space there, and writes are accepted again{}",
+        "the disks of too many control nodes are nearly full ({}); free some space there to resume writes{}",
         names.join(", "),
-        if short.contains(&group.engine().node) { format!("; at the leader {own}") } else { String::new() },
+        if low_on_space.contains(&group.engine().node) { format!("; at the leader {disk}") } else { String::new() },
     );
     Failure::new(Code::NoSpace, message)
 }

@@ -1,4 +1,4 @@
-//! What the files of this room share: openraft, the log, the applied state, and the way to other nodes.
+//! State shared within this module: the openraft instance, the log, the applied state and the peer sessions.
 
 use super::adapter::machine_store::Raft;
 use super::confirm::AdvertisedCommit;
@@ -16,7 +16,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-/// One node's part in the group.
+/// The local member of the Raft group.
 pub(super) struct Engine {
     pub(super) node: NodeId,
     pub(super) raft: Raft,
@@ -25,16 +25,16 @@ pub(super) struct Engine {
     pub(super) snapshots: Snapshots,
     pub(super) peers: Peers,
     pub(super) leadership: watch::Sender<Leadership>,
-    /// When a message of the leader last came.
+    /// When the last message from the leader arrived.
     pub(super) leader_seen: Mutex<Instant>,
-    /// Wakes when a message of a leader comes while none was known.
+    /// Notified when a message from a leader arrives while no leader is known.
     pub(super) leader_is_back: Notify,
-    /// Why the group has failed on this node; `None` while it runs.
+    /// Why the group failed on this node; `None` while it is running.
     pub(super) fault: watch::Sender<Option<String>>,
     pub(super) stop: CancellationToken,
     /// Receives snapshots, one at a time.
     pub(super) snapshot_receiver: SnapshotReceiver,
-    /// The snapshot that is being sent from here.
+    /// The snapshot that this node is sending.
     pub(super) held_snapshot: HeldSnapshot,
     /// The last commit index that was sent to followers.
     pub(super) advertised: AdvertisedCommit,
@@ -46,15 +46,15 @@ pub(super) struct Engine {
 }
 
 impl Engine {
-    /// Waits for a leader.
+    /// Waits until a leader is known.
     ///
     /// # Errors
-    /// `NoQuorum` when there is none before the deadline; not done.
+    /// `NoQuorum` (not done) if there is no leader by the deadline.
     pub(super) async fn leader(&self, deadline: Instant) -> Result<Leadership, Failure> {
         let mut leadership = self.leadership.subscribe();
-        let known = async { leadership.wait_for(|now| now.leader.is_some()).await.map(|now| *now) };
+        let known = async { leadership.wait_for(|current| current.leader.is_some()).await.map(|current| *current) };
         match timeout_at(deadline, known).await {
-            Ok(Ok(now)) => Ok(now),
+            Ok(Ok(current)) => Ok(current),
             Ok(Err(_)) | Err(_) => Err(no_quorum()),
         }
     }
@@ -62,7 +62,7 @@ impl Engine {
     /// Waits until this node has applied a log index.
     ///
     /// # Errors
-    /// `Timeout` when it is not before the deadline.
+    /// `Timeout` if the index is not applied by the deadline.
     pub(super) async fn applied(&self, index: u64, deadline: Instant) -> Result<(), Failure> {
         let mut changed = self.view.advanced();
         match timeout_at(deadline, changed.wait_for(|next| *next > index)).await {
@@ -75,7 +75,7 @@ impl Engine {
         }
     }
 
-    /// A message of the leader has come.
+    /// Records that a message from the leader has arrived.
     pub(super) fn note_leader_seen(&self) {
         *self.leader_seen.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
         if self.leadership.borrow().leader.is_none() {
@@ -83,26 +83,27 @@ impl Engine {
         }
     }
 
-    /// Time since the last message of the leader.
+    /// Time since the last message from the leader.
     pub(super) fn leader_silence(&self) -> Duration {
         self.leader_seen.lock().unwrap_or_else(PoisonError::into_inner).elapsed()
     }
 
-    /// Why the Raft engine has ended. What the log or the state machine says is clearer than the engine's own error.
+    /// Explains why the Raft engine stopped. Prefers an error from the log or the state machine, which is clearer than
+    /// openraft's own.
     pub(super) fn cause(&self, fatal: String) -> String {
-        self.log.fault().map(|fault| fault.to_string()).or_else(|| self.view.fault()).unwrap_or(fatal)
+        self.log.fault().map(|error| error.to_string()).or_else(|| self.view.fault()).unwrap_or(fatal)
     }
 
-    /// Ends the group on this node. Only the first reason is kept.
+    /// Marks the group as failed on this node. Only the first reason is retained.
     pub(super) fn fail(&self, reason: impl Into<String>) {
         let reason = reason.into();
-        self.fault.send_if_modified(|fault| {
-            let first = fault.is_none() && !self.stop.is_cancelled();
-            if first {
-                tracing::error!(reason, "the control group has ended on this node");
-                *fault = Some(reason);
+        self.fault.send_if_modified(|error| {
+            let is_first = error.is_none() && !self.stop.is_cancelled();
+            if is_first {
+                tracing::error!(reason, "the control group has failed on this node");
+                *error = Some(reason);
             }
-            first
+            is_first
         });
     }
 }
@@ -118,22 +119,23 @@ pub(super) fn stopped() -> Failure {
     Failure::new(Code::Unavailable, "this control node is stopping")
 }
 
-/// How large log and snapshots grow.
+/// Thresholds for snapshots and log compaction.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Limits {
     /// How often the sizes are checked.
     pub(crate) pause: Duration,
-    /// Entries before a snapshot that are kept for followers that lag a little.
+    /// Number of entries before the snapshot that are retained for slightly lagging followers.
     pub(crate) entries: u64,
-    /// A snapshot is taken when the log after the last one has this many bytes …
+    /// A snapshot is taken only when the log has grown by more than this since the last one.
     pub(crate) snapshot_bytes: usize,
-    /// … and this many times the size of that snapshot. So the cost of snapshots per write does not grow with the state.
+    /// The log must also have grown by this multiple of the last snapshot's size, so that the snapshot cost per write
+    /// does not grow with the state.
     pub(crate) snapshot_growth: u64,
-    /// The log is purged up to the snapshot when it has more bytes than this …
+    /// A log larger than this is purged up to the snapshot, even if fewer trailing entries remain.
     pub(crate) large: usize,
-    /// … except for this many bytes, for followers that lag a little.
+    /// How much of the log a purge by size retains for slightly lagging followers.
     pub(crate) kept: usize,
-    /// Most bytes of log that are kept for a node that is being sent a snapshot.
+    /// Maximum size of the log that is retained for a node that is receiving a snapshot.
     pub(crate) held: usize,
 }
 
@@ -153,27 +155,27 @@ impl Default for Limits {
     }
 }
 
-/// Why this node accepts no proposals while it leads; empty while it does.
+/// Holds the failure with which the leader currently rejects proposals, if any.
 #[derive(Debug, Default)]
 pub(super) struct WriteRefusal(Mutex<Option<Failure>>);
 
 impl WriteRefusal {
     /// # Errors
-    /// `Unavailable` while another node takes over the leadership, `NoSpace` when the disks of too many nodes are full.
+    /// `Unavailable` during a leadership transfer, `NoSpace` if the disks of too many nodes are full.
     pub(super) fn check(&self) -> Result<(), Failure> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone().map_or(Ok(()), Err)
     }
 
-    pub(super) fn set(&self, refusal: Option<Failure>) {
-        let mut now = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let kind = |refusal: &Option<Failure>| refusal.as_ref().map(|failure| failure.code);
-        if kind(&now) != kind(&refusal) {
-            match &refusal {
-                Some(failure) if failure.code == Code::NoSpace => tracing::error!(%failure, "writes are refused"),
-                Some(_) => tracing::warn!("this node's disk is nearly full; another node takes over the leadership"),
+    pub(super) fn set(&self, rejection: Option<Failure>) {
+        let mut current = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let code = |rejection: &Option<Failure>| rejection.as_ref().map(|failure| failure.code);
+        if code(&current) != code(&rejection) {
+            match &rejection {
+                Some(failure) if failure.code == Code::NoSpace => tracing::error!(%failure, "rejecting writes"),
+                Some(_) => tracing::warn!("this node's disk is nearly full; transferring leadership to another node"),
                 None => tracing::info!("writes are accepted again"),
             }
         }
-        *now = refusal;
+        *current = rejection;
     }
 }

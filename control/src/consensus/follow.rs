@@ -1,4 +1,4 @@
-//! Loops that follow the group: its leader, its members, its end.
+//! Background loops that track the group's leader and members, and detect fatal errors.
 
 use super::Group;
 use super::engine::Engine;
@@ -12,20 +12,20 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
 
-/// Keeps the list of members in the data directory up to date. A failure is logged only: the list matters
-/// after damage of the log.
+/// Keeps the member list in the data directory up to date. A write failure is only logged, because the list is needed
+/// only to recover from a corrupt log.
 pub(crate) async fn note_members(folder: PathBuf, group: Group) {
     let mut changed = group.changed();
-    let mut noted = BTreeSet::new();
+    let mut persisted = BTreeSet::new();
     loop {
         changed.borrow_and_update();
         let status = group.status();
         let members: BTreeSet<NodeId> = status.voters.union(&status.learners).copied().collect();
-        if members != noted && !members.is_empty() {
+        if members != persisted && !members.is_empty() {
             if let Err(error) = longshore_storage::write_members(&folder, &members) {
-                tracing::warn!(%error, "the list of members cannot be stored; if the log gets damaged, this node cannot join anew by itself");
+                tracing::warn!(%error, "failed to store the member list; if the log becomes corrupt, this node cannot rejoin automatically");
             }
-            noted = members;
+            persisted = members;
         }
         if changed.changed().await.is_err() {
             return;
@@ -33,9 +33,9 @@ pub(crate) async fn note_members(folder: PathBuf, group: Group) {
     }
 }
 
-/// Keeps [`Leadership`](super::status::Leadership) up to date, and notices when the engine or the log has ended.
+/// Keeps [`Leadership`](super::status::Leadership) up to date, and detects when the engine or the log has failed.
 pub(super) async fn follow_leader(engine: Arc<Engine>, patience: Duration) {
-    // The other metrics change with every entry.
+    // Subscribe to the server metrics only: the full metrics change with every entry.
     let mut server = engine.raft.server_metrics();
     let metrics = engine.raft.metrics();
     let failed = engine.log.failed();
@@ -44,37 +44,37 @@ pub(super) async fn follow_leader(engine: Arc<Engine>, patience: Duration) {
             let metrics = metrics.borrow_watched();
             (metrics.last_quorum_acked.as_ref().map(|acked| acked.elapsed()), metrics.running_state.clone())
         };
-        let now = status::leadership(&server.borrow_and_update(), acked, engine.leader_silence(), patience);
+        let current = status::leadership(&server.borrow_and_update(), acked, engine.leader_silence(), patience);
         if let Err(fatal) = running {
             engine.fail(engine.cause(fatal.to_string()));
         }
-        engine.metrics.note_leader(now);
-        let before = engine.leadership.send_replace(now);
-        if before != now {
+        engine.metrics.note_leader(current);
+        let before = engine.leadership.send_replace(current);
+        if before != current {
             let state = engine.view.state();
-            let leader = now.leader.map_or_else(|| "none".to_owned(), |leader| state.node_name(leader));
-            tracing::info!(leader, term = now.term, "the cluster's leader");
+            let leader = current.leader.map_or_else(|| "none".to_owned(), |leader| state.node_name(leader));
+            tracing::info!(leader, term = current.term, "leadership changed");
         }
         tokio::select! {
             biased;
             () = engine.stop.cancelled() => return,
             () = failed.cancelled() => {
-                engine.fail(engine.log.fault().map_or_else(String::new, |fault| fault.to_string()));
+                engine.fail(engine.log.fault().map_or_else(String::new, |error| error.to_string()));
                 return;
             }
             changed = server.changed() => if changed.is_err() {
                 let fatal = metrics.borrow_watched().running_state.as_ref().err().map(ToString::to_string);
-                engine.fail(engine.cause(fatal.unwrap_or_else(|| "the Raft engine has ended".to_owned())));
+                engine.fail(engine.cause(fatal.unwrap_or_else(|| "the Raft engine has stopped".to_owned())));
                 return;
             },
             () = engine.leader_is_back.notified() => (),
-            // Nothing wakes this loop when a leader falls silent.
+            // Poll, because nothing wakes this loop when a leader stops responding.
             () = sleep(patience / 8) => (),
         }
     }
 }
 
-/// Tells the peers which nodes belong to the group and where they are, and the handshake which cluster this is.
+/// Passes the group's members and their addresses to the peer sessions, and the cluster id to the handshake identity.
 pub(super) async fn update_peers(engine: Arc<Engine>) {
     let mut changed = engine.view.changed();
     let mut server = engine.raft.server_metrics();

@@ -1,4 +1,4 @@
-//! Passes proposals and reads on to the leader, on this node or another.
+//! Routes proposals and reads to the leader, which may be this node.
 
 use super::adapter::convert;
 use super::adapter::types::Batch;
@@ -16,20 +16,20 @@ use openraft::impls::ProgressResponder;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-/// Pause before another attempt. Meanwhile this node may hear of a new leader.
+/// Delay between attempts, during which this node may learn of a new leader.
 const PAUSE: Duration = Duration::from_millis(50);
-/// Time for one question about the read index. It has no effect, so it can be asked again.
+/// Timeout for one read index request. The request has no side effects, so it is safe to retry.
 const ASK: Duration = Duration::from_secs(1);
 
-/// Commits a batch. Repeats the same bytes until the deadline: the state machine carries out each request in them only once.
+/// Commits a batch. Retries with the same bytes until the deadline; the state machine applies each request only once.
 pub(super) async fn commit(engine: &Engine, batch: Bytes, deadline: Instant) -> Result<Vec<Outcome>, Failure> {
     let mut is_unknown = false;
     loop {
         let attempt = match engine.leader(deadline).await {
-            Ok(now) => tokio::select! {
+            Ok(leadership) => tokio::select! {
                 biased;
-                outcomes = attempt(engine, now, &batch, deadline) => outcomes,
-                () = until_replaced(engine, now) => Err(replaced()),
+                outcomes = attempt(engine, leadership, &batch, deadline) => outcomes,
+                () = until_replaced(engine, leadership) => Err(replaced()),
             },
             Err(failure) => Err(failure),
         };
@@ -48,29 +48,34 @@ pub(super) async fn commit(engine: &Engine, batch: Bytes, deadline: Instant) -> 
     }
 }
 
-async fn attempt(engine: &Engine, now: Leadership, batch: &Bytes, deadline: Instant) -> Result<Vec<Outcome>, Failure> {
-    match now.leader {
-        Some(leader) if !now.is_leader => forward(engine, leader, batch, deadline).await,
+async fn attempt(
+    engine: &Engine,
+    leadership: Leadership,
+    batch: &Bytes,
+    deadline: Instant,
+) -> Result<Vec<Outcome>, Failure> {
+    match leadership.leader {
+        Some(leader) if !leadership.is_leader => forward(engine, leader, batch, deadline).await,
         _ => write(engine, None, batch.clone(), deadline).await,
     }
 }
 
-/// Resolves when the leader has changed or is gone, so that a silent leader does not use up the deadline.
-async fn until_replaced(engine: &Engine, then: Leadership) {
+/// Resolves when the leader changes or is lost, so that an unresponsive leader does not use up the deadline.
+async fn until_replaced(engine: &Engine, initial: Leadership) {
     let mut leadership = engine.leadership.subscribe();
-    let _ = leadership.wait_for(|now| now.leader != then.leader || now.is_leader != then.is_leader).await;
+    let _ =
+        leadership.wait_for(|current| current.leader != initial.leader || current.is_leader != initial.is_leader).await;
 }
 
 fn replaced() -> Failure {
-    Failure::unknown(Code::NoQuorum, "the control group's leader was replaced while it worked on the request")
+    Failure::unknown(Code::NoQuorum, "the control group's leader was replaced while it was processing the request")
 }
 
-/// Whether another attempt may succeed.
 fn may_pass(failure: &Failure) -> bool {
     matches!(failure.code, Code::NoQuorum | Code::Unavailable | Code::Timeout | Code::Busy)
 }
 
-/// Commits a batch if this node leads; with a `term`, only if it is the leader of that one.
+/// Commits a batch if this node is the leader. If `term` is given, it must be the leader of that term.
 pub(super) async fn write(
     engine: &Engine,
     term: Option<u64>,
@@ -101,12 +106,12 @@ pub(super) async fn write(
 }
 
 async fn forward(engine: &Engine, leader: NodeId, batch: &Bytes, deadline: Instant) -> Result<Vec<Outcome>, Failure> {
-    let left = deadline.saturating_duration_since(Instant::now());
-    let reply = engine.peers.request(leader, class::RAFT_PROPOSE, batch.clone(), left).await?;
+    let remaining = deadline.saturating_duration_since(Instant::now());
+    let reply = engine.peers.request(leader, class::RAFT_PROPOSE, batch.clone(), remaining).await?;
     messages::unpack(&reply).map_err(|failure| Failure::unknown(failure.code, failure.message))
 }
 
-/// A read index (Raft §6.4): a node that has applied it can answer reads that began before now.
+/// Obtains a read index (Raft §6.4). A node that has applied it can serve any read that started before this call.
 pub(super) async fn read_index(
     engine: &Engine,
     responsive: &mut Responsive,
@@ -114,8 +119,8 @@ pub(super) async fn read_index(
 ) -> Result<Option<u64>, Failure> {
     loop {
         let attempt = match engine.leader(deadline).await {
-            Ok(now) if now.is_leader => confirm(engine, responsive).await,
-            Ok(now) => ask(engine, now.leader.unwrap_or(engine.node)).await,
+            Ok(leadership) if leadership.is_leader => confirm(engine, responsive).await,
+            Ok(leadership) => ask(engine, leadership.leader.unwrap_or(engine.node)).await,
             Err(failure) => Err(failure),
         };
         match attempt {
@@ -129,8 +134,8 @@ pub(super) async fn read_index(
     }
 }
 
-/// By asking a majority, never by the lease: openraft 0.10 lets a voter that has just started vote although the leader
-/// still counts on it.
+/// Obtains the read index on the leader by querying a majority. The leader lease is never used: openraft 0.10 lets a
+/// freshly restarted voter vote while the leader still relies on its lease.
 async fn confirm(engine: &Engine, responsive: &mut Responsive) -> Result<Option<u64>, Failure> {
     if let Some(index) = confirm::read_index(engine, responsive).await {
         return Ok(Some(index));
@@ -144,8 +149,8 @@ async fn confirm(engine: &Engine, responsive: &mut Responsive) -> Result<Option<
 }
 
 async fn ask(engine: &Engine, leader: NodeId) -> Result<Option<u64>, Failure> {
-    let question = AskReadIndex { last_read_age_ms: engine.read_age_ms() };
-    let reply = engine.peers.request(leader, class::RAFT_READ_INDEX, encode(&question), ASK).await?;
+    let request = AskReadIndex { last_read_age_ms: engine.read_age_ms() };
+    let reply = engine.peers.request(leader, class::RAFT_READ_INDEX, encode(&request), ASK).await?;
     let read: ReadIndex = decode(&reply).map_err(|error| Failure::new(Code::Unsupported, error.to_string()))?;
     Ok(read.index)
 }

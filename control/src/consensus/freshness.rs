@@ -1,12 +1,12 @@
-//! How fresh the applied state of each control node is: when the newest read index was asked for that the node has applied.
+//! Tracks how fresh each control node's applied state is: the start time of the latest read index it has applied.
 //!
 //! ```text
-//! every node, all the time: ask the leader for a read index ─▶ apply it ─▶ the own state is fresh
-//!                             └ the question says how old the last such read is ─▶ the leader knows it of every node
+//! every node, continuously: request a read index from the leader ─▶ apply it ─▶ the local state is fresh
+//!                             └ the request carries the age of the previous read ─▶ the leader tracks every node
 //! ```
 //!
-//! A node whose state is not fresh may be cut off, and other nodes may own its workers. Ages are measured by the clock of
-//! the node that has read; only their lengths are sent.
+//! A node with stale state may be partitioned, and other nodes may already own its workers. Each node measures ages on
+//! its own clock, and sends only durations.
 
 use super::Group;
 use super::engine::Engine;
@@ -16,21 +16,21 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// A node whose state is older does not drive workers.
+/// A node whose state is older than this does not manage workers.
 pub(crate) const FRESH: Duration = Duration::from_secs(5);
-/// Pause between two reads. One that is lost does not matter.
+/// Delay between reads. It is short enough that one lost read does not matter.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// When the newest read began that each node has applied, as far as this node knows.
+/// The start time of the latest read that each node has applied, as far as this node knows.
 #[derive(Debug, Default)]
 pub(super) struct Freshness(Mutex<HashMap<NodeId, Instant>>);
 
 impl Freshness {
-    /// A node has applied a read index that was asked for at `begun`.
-    pub(super) fn note(&self, node: NodeId, begun: Instant) {
+    /// Records that `node` has applied a read index that was requested at `started`.
+    pub(super) fn note(&self, node: NodeId, started: Instant) {
         let mut reads = self.reads();
-        let newest = reads.entry(node).or_insert(begun);
-        *newest = begun.max(*newest);
+        let newest = reads.entry(node).or_insert(started);
+        *newest = started.max(*newest);
     }
 
     pub(super) fn of(&self, node: NodeId) -> Option<Instant> {
@@ -43,29 +43,30 @@ impl Freshness {
 }
 
 impl Engine {
-    /// Milliseconds since the newest read began that this node has applied.
+    /// Milliseconds since the start of the latest read that this node has applied.
     pub(super) fn read_age_ms(&self) -> Option<u64> {
-        let begun = self.freshness.of(self.node)?;
-        Some(u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX))
+        let started = self.freshness.of(self.node)?;
+        Some(u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX))
     }
 
-    /// Notes what another node says of its own state.
+    /// Records the read age that another node reported.
     pub(super) fn note_read_age(&self, node: NodeId, age_ms: Option<u64>) {
-        if let Some(begun) = age_ms.and_then(|age| Instant::now().checked_sub(Duration::from_millis(age))) {
-            self.freshness.note(node, begun);
+        if let Some(started) = age_ms.and_then(|age| Instant::now().checked_sub(Duration::from_millis(age))) {
+            self.freshness.note(node, started);
         }
     }
 }
 
 impl Group {
-    /// When the newest read began that a control node has applied, as far as this node knows. Only the leader hears of others.
+    /// The start time of the latest read that a control node has applied, as far as this node knows. Only the leader
+    /// receives this from other nodes.
     pub(crate) fn last_read(&self, node: NodeId) -> Option<Instant> {
         self.engine().freshness.of(node)
     }
 
-    /// Whether the state of this node is fresh, so that it may drive workers.
+    /// Whether this node's state is fresh enough to manage workers.
     pub(crate) fn is_fresh(&self) -> bool {
-        self.last_read(self.engine().node).is_some_and(|begun| begun.elapsed() < FRESH)
+        self.last_read(self.engine().node).is_some_and(|started| started.elapsed() < FRESH)
     }
 }
 
@@ -74,7 +75,7 @@ pub(super) async fn keep(group: Group) {
     let stop = group.engine().stop.clone();
     let reading = async {
         loop {
-            // The read itself notes its success.
+            // A successful read updates the freshness as a side effect.
             let _ = group.read_index().await;
             sleep(PAUSE).await;
         }

@@ -1,4 +1,4 @@
-//! The handle of the Raft group.
+//! [`Group`], the handle through which the rest of the crate proposes commands and reads the replicated state.
 
 use super::audit::Audit;
 use super::engine::{Engine, stopped};
@@ -22,14 +22,14 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::task::TaskTracker;
 use ulid::Ulid;
 
-/// Time for one proposal or read: several elections.
+/// Timeout for one proposal or read. It is long enough for several elections.
 const DEADLINE: Duration = Duration::from_secs(10);
-/// How long a command waits for a feature level that is about to rise.
+/// How long a command waits for an imminent increase of the feature level.
 const RISING: Duration = Duration::from_secs(3);
-/// Capacity for new proposals, in bytes: a write of a small value fits.
+/// Initial size of the buffer for encoded proposals: enough for a write of a small value.
 const CAPACITY: usize = 512;
 
-/// This node's part in the Raft group. Cheap to clone.
+/// A handle to the local member of the Raft group. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Group(Arc<Inner>);
 
@@ -37,7 +37,7 @@ struct Inner {
     engine: Arc<Engine>,
     proposals: mpsc::Sender<Submission>,
     reads: mpsc::Sender<WaitingRead>,
-    /// See [`proposals::LONG_BYTES`].
+    /// One permit per byte of queued large submissions. See [`proposals::LONG_BYTES`].
     long: Semaphore,
     tracker: TaskTracker,
     audit: Audit,
@@ -49,8 +49,15 @@ impl Group {
         proposals: mpsc::Sender<Submission>,
         reads: mpsc::Sender<WaitingRead>,
     ) -> Self {
-        let long = Semaphore::new(proposals::LONG_BYTES);
-        Self(Arc::new(Inner { engine, proposals, reads, long, tracker: TaskTracker::new(), audit: Audit::default() }))
+        let budget = Semaphore::new(proposals::LONG_BYTES);
+        Self(Arc::new(Inner {
+            engine,
+            proposals,
+            reads,
+            long: budget,
+            tracker: TaskTracker::new(),
+            audit: Audit::default(),
+        }))
     }
 
     pub(super) fn engine(&self) -> &Engine {
@@ -61,12 +68,12 @@ impl Group {
         &self.0.audit
     }
 
-    /// Runs work that ends with the group.
+    /// Spawns a task that [`Group::stop`] waits for.
     pub(super) fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
         self.0.tracker.spawn(work);
     }
 
-    /// Runs a loop that the group cannot do without: if it panics, the group ends, and the node with it.
+    /// Spawns an essential loop. If it panics, the group fails and the node stops.
     pub(super) fn spawn_loop(&self, work: impl Future<Output = ()> + Send + 'static) {
         let guard = PanicGuard(Arc::clone(&self.0.engine));
         self.spawn(async move {
@@ -75,19 +82,20 @@ impl Group {
         });
     }
 
-    /// Commits commands in one log entry, in order. Each gets an outcome, which may be a refusal.
+    /// Commits commands in one log entry, in order. Each gets an outcome, which may be a rejection.
     ///
     /// # Errors
-    /// `NoQuorum`, `Busy`, `TooLarge`, …; the failure says whether the commands may have been carried out.
+    /// `NoQuorum`, `Busy`, `TooLarge` and others. The failure states whether the commands may have been applied.
     pub(crate) async fn propose(&self, commands: Vec<Command>) -> Result<Vec<Outcome>, Failure> {
         let since = self.recent_index().await?;
         self.propose_all(commands.into_iter().map(|command| (new_write(since), command)).collect()).await
     }
 
-    /// Commits what this node has decided as the leader of `term`. That is never passed on to another leader: each decides anew.
+    /// Commits a decision that this node made as the leader of `term`. The commands are never forwarded to another
+    /// leader, which must make its own decision.
     ///
     /// # Errors
-    /// As [`Group::propose`]; `Unavailable` (not done) when the term is over.
+    /// As [`Group::propose`]; `Unavailable` (not done) if the term is over.
     pub(crate) async fn propose_as_leader(&self, term: u64, commands: Vec<Command>) -> Result<Vec<Outcome>, Failure> {
         let since = self.recent_index().await?;
         self.check(commands.iter())?;
@@ -104,15 +112,16 @@ impl Group {
     /// Commits one command.
     ///
     /// # Errors
-    /// As [`Group::propose`], and the command's own refusal.
+    /// As [`Group::propose`], or the rejection of the command itself.
     pub(crate) async fn propose_one(&self, command: Command) -> Outcome {
         self.propose_as(None, command).await
     }
 
-    /// Commits one command under an id; a repeat gets the first outcome. Without an id it is a new request of this node.
+    /// Commits one command under an idempotency id: a retry gets the original outcome. Generates an id if none is
+    /// given.
     ///
     /// # Errors
-    /// As [`Group::propose`], and the command's own refusal.
+    /// As [`Group::propose`], or the rejection of the command itself.
     pub(crate) async fn propose_as(&self, id: Option<WriteId>, command: Command) -> Outcome {
         let id = match id {
             Some(id) => id,
@@ -121,16 +130,17 @@ impl Group {
         self.propose_all(vec![(id, command)]).await.and_then(only)
     }
 
-    /// Whether a write of a user may be queued now.
+    /// Checks that the proposal queue has capacity for a user's write.
     ///
     /// # Errors
-    /// `Busy` when only the places for this node's own proposals are left.
+    /// `Busy` if only the capacity reserved for this node's internal proposals is left.
     pub(crate) fn admit_user(&self) -> Result<(), Failure> {
         if self.0.proposals.capacity() > proposals::OWN { Ok(()) } else { Err(too_many()) }
     }
 
-    /// A committed log index for a new request. Once outcomes after that index are forgotten, the request is refused (see
-    /// docs/decisions/0009). A node that has just started may be far behind, so it catches up first.
+    /// Returns a recent committed log index for a new write id. Once outcomes after that index have been evicted, the
+    /// write is rejected (see docs/decisions/0009). A node that has just started may be far behind, so it catches up
+    /// first.
     pub(super) async fn recent_index(&self) -> Result<u64, Failure> {
         if self.last_read(self.engine().node).is_none() {
             self.read_index().await?;
@@ -144,12 +154,11 @@ impl Group {
         committed.max(self.view().applied().unwrap_or(0))
     }
 
-    /// Whether this node leads now.
     pub(super) fn is_leader(&self) -> bool {
         self.engine().leadership.borrow().is_leader
     }
 
-    /// Whether the feature level that this node knows of allows these commands.
+    /// Checks that the locally applied feature level allows these commands.
     fn check<'a>(&self, mut commands: impl Iterator<Item = &'a Command>) -> Result<(), Failure> {
         let state = self.state();
         commands.try_for_each(|command| state.check_command(command))
@@ -160,35 +169,36 @@ impl Group {
         if check().is_err() {
             // This node may not have applied the newest feature level yet.
             self.read_index().await?;
-            // A new cluster gets its feature level a moment after it was founded.
-            let (end, mut changed) = (Instant::now() + RISING, self.changed());
+            // A new cluster gets its feature level shortly after bootstrap.
+            let deadline = Instant::now() + RISING;
+            let mut changed = self.changed();
             while check().is_err_and(|failure| failure.code == Code::Unavailable) {
-                if !timeout_at(end, changed.changed()).await.is_ok_and(|changed| changed.is_ok()) {
+                if !timeout_at(deadline, changed.changed()).await.is_ok_and(|changed| changed.is_ok()) {
                     break;
                 }
             }
             check()?;
         }
         let unrecorded = self.attribute(&mut commands).await;
-        let wanted = commands.len();
+        let expected = commands.len();
         let proposals = encoded(commands);
-        let _turn = self.turn(proposals.len()).await?;
-        let outcomes = self.submit(u32::try_from(wanted).unwrap_or(u32::MAX), proposals).await?;
+        let _permit = self.turn(proposals.len()).await?;
+        let outcomes = self.submit(u32::try_from(expected).unwrap_or(u32::MAX), proposals).await?;
         self.count(unrecorded, &outcomes);
-        match outcomes.len() == wanted {
-            true => Ok(outcomes),
-            false => Err(Failure::unknown(Code::Internal, "the leader has answered another number of proposals")),
+        if outcomes.len() != expected {
+            return Err(Failure::unknown(Code::Internal, "the leader returned the wrong number of outcomes"));
         }
+        Ok(outcomes)
     }
 
-    /// Waits until a submission of this size may enter the queue.
+    /// Waits until a submission of `size` bytes may enter the queue. Only large submissions need a permit.
     async fn turn(&self, size: usize) -> Result<Option<SemaphorePermit<'_>>, Failure> {
         if size < proposals::LONG {
             return Ok(None);
         }
-        let size = u32::try_from(size.min(proposals::LONG_BYTES)).expect("it is a few MiB");
-        let turn = timeout(DEADLINE, self.0.long.acquire_many(size)).await.map_err(|_| too_many())?;
-        turn.map(Some).map_err(|_| stopped())
+        let size = u32::try_from(size.min(proposals::LONG_BYTES)).expect("the budget is only a few MiB");
+        let permit = timeout(DEADLINE, self.0.long.acquire_many(size)).await.map_err(|_| too_many())?;
+        permit.map(Some).map_err(|_| stopped())
     }
 
     /// Queues encoded proposals and waits for their outcomes.
@@ -205,17 +215,17 @@ impl Group {
 
     async fn wait_for_outcomes(&self, count: u32, proposals: Bytes) -> Result<Vec<Outcome>, Failure> {
         let deadline = Instant::now() + DEADLINE;
-        // Without a leader nothing is queued, so the failure is certain.
+        // Nothing is queued without a leader, so a failure here is definitely "not done".
         self.engine().leader(deadline).await?;
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         enqueue(&self.0.proposals, Submission { count, proposals, deadline, reply })?;
-        // One more second, since the failure of the batch says more than a timeout here.
-        match timeout_at(deadline + Duration::from_secs(1), answer).await {
+        // Wait one extra second, because the batch's own failure is more informative than a timeout here.
+        match timeout_at(deadline + Duration::from_secs(1), response).await {
             Ok(Ok(result)) => result,
             Ok(Err(_)) => Err(Failure::unknown(Code::Unavailable, "this control node is stopping")),
             Err(_) => Err(Failure::unknown(
                 Code::NoQuorum,
-                "no majority of the control nodes has answered in time; see `longshore cluster status`",
+                "no majority of the control nodes responded in time; see `longshore cluster status`",
             )),
         }
     }
@@ -224,26 +234,27 @@ impl Group {
     /// [`Group::state`] is linearizable.
     ///
     /// # Errors
-    /// `NoQuorum` without a leader that proves to be one, `Timeout` when this node lags behind.
+    /// `NoQuorum` if no leader can confirm its leadership, `Timeout` if this node lags behind.
     pub(crate) async fn read_index(&self) -> Result<(), Failure> {
-        let (engine, begun) = (self.engine(), Instant::now());
+        let engine = self.engine();
+        let started = Instant::now();
         if let Some(index) = self.ask_read_index().await? {
-            engine.applied(index, begun + DEADLINE).await?;
+            engine.applied(index, started + DEADLINE).await?;
         }
-        engine.freshness.note(engine.node, begun);
+        engine.freshness.note(engine.node, started);
         Ok(())
     }
 
     pub(super) async fn ask_read_index(&self) -> Result<Option<u64>, Failure> {
         let deadline = Instant::now() + DEADLINE;
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         enqueue(&self.0.reads, WaitingRead { deadline, reply })?;
-        match timeout_at(deadline + Duration::from_secs(1), answer).await {
+        match timeout_at(deadline + Duration::from_secs(1), response).await {
             Ok(Ok(result)) => result,
             Ok(Err(_)) => Err(stopped()),
             Err(_) => Err(Failure::new(
                 Code::NoQuorum,
-                "no majority of the control nodes has answered in time; see `longshore cluster status`",
+                "no majority of the control nodes responded in time; see `longshore cluster status`",
             )),
         }
     }
@@ -253,23 +264,23 @@ impl Group {
         self.view().state()
     }
 
-    /// The applied state and its last log entry.
+    /// The applied state and the position of the last entry that it includes.
     pub(crate) fn image(&self) -> (Arc<State>, Option<Position>) {
         self.view().image()
     }
 
-    /// Wakes whenever more has been applied. The value is one more than the last applied index, which [`Group::state`] then
-    /// contains.
+    /// Subscribes to apply progress. The value is the last applied index plus one, and [`Group::state`] already
+    /// includes that entry.
     pub(crate) fn advanced(&self) -> watch::Receiver<u64> {
         self.view().advanced()
     }
 
-    /// Wakes when anything but the key-value store has changed.
+    /// Subscribes to changes of anything but the key-value store.
     pub(crate) fn changed(&self) -> watch::Receiver<()> {
         self.view().changed()
     }
 
-    /// Events of the membership.
+    /// The history of membership events.
     pub(crate) fn events(&self) -> &Events {
         self.view().events()
     }
@@ -278,39 +289,39 @@ impl Group {
         &self.engine().view
     }
 
-    /// The state of the group.
+    /// The current Raft status of this node.
     pub(crate) fn status(&self) -> GroupStatus {
         let applied = self.view().applied();
         status::status(&self.engine().raft.metrics().borrow_watched(), &self.engine().log, applied)
     }
 
-    /// Wakes when the leader or the term has changed.
+    /// Subscribes to changes of the leader or the term.
     pub(crate) fn leadership(&self) -> watch::Receiver<Leadership> {
         self.engine().leadership.subscribe()
     }
 
-    /// Resolves with the reason when the group has failed on this node. Never resolves when it was stopped.
+    /// Resolves with the reason when the group fails on this node. Does not resolve after a normal stop.
     pub(crate) async fn stopped(&self) -> String {
-        let mut fault = self.engine().fault.subscribe();
-        let reason = fault.wait_for(Option::is_some).await.map(|reason| reason.clone());
-        reason.ok().flatten().unwrap_or_else(|| "the control group has ended".to_owned())
+        let mut error = self.engine().fault.subscribe();
+        let reason = error.wait_for(Option::is_some).await.map(|reason| reason.clone());
+        reason.ok().flatten().unwrap_or_else(|| "the control group has stopped".to_owned())
     }
 
-    /// Stops this node's part, at most within `deadline`. Proposals under way fail as unknown.
+    /// Stops the local member, waiting at most `deadline`. In-flight proposals fail with an unknown outcome.
     pub(crate) async fn stop(&self, deadline: Duration) {
         self.engine().stop.cancel();
         self.0.tracker.close();
         let stop = async {
             self.0.tracker.wait().await;
             if let Err(error) = self.engine().raft.shutdown().await {
-                tracing::warn!(%error, "the Raft engine ended with an error");
+                tracing::warn!(%error, "the Raft engine stopped with an error");
             }
             let log = self.engine().log.clone();
             // Other handles of the group may still exist, so close the files explicitly.
             let _ = tokio::task::spawn_blocking(move || log.close()).await;
         };
         if timeout(deadline, stop).await.is_err() {
-            tracing::warn!("the Raft engine did not end in time");
+            tracing::warn!("the Raft engine did not stop in time");
         }
     }
 }
@@ -320,7 +331,7 @@ struct PanicGuard(Arc<Engine>);
 impl Drop for PanicGuard {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            self.0.fail("one of its loops panicked; standard error holds the message");
+            self.0.fail("a background loop of the control group panicked; see standard error for the message");
         }
     }
 }
@@ -331,12 +342,11 @@ impl fmt::Debug for Group {
     }
 }
 
-/// Names a new request.
 fn new_write(since: u64) -> WriteId {
     WriteId { id: RequestId::from(Ulid::generate()), since }
 }
 
-/// Encodes commands for the log, one after the other.
+/// Encodes commands as concatenated proposals for the log.
 fn encoded(commands: impl IntoIterator<Item = (WriteId, Command)>) -> Bytes {
     let now_ms = now_ms();
     let mut bytes = Vec::with_capacity(CAPACITY);
@@ -346,23 +356,25 @@ fn encoded(commands: impl IntoIterator<Item = (WriteId, Command)>) -> Bytes {
     bytes.into()
 }
 
-/// The outcome of one command.
 fn only(mut outcomes: Vec<Outcome>) -> Outcome {
-    outcomes.pop().unwrap_or_else(|| Err(Failure::unknown(Code::Internal, "the leader's answer is empty")))
+    outcomes.pop().unwrap_or_else(|| Err(Failure::unknown(Code::Internal, "the leader returned no outcome")))
 }
 
-/// Refuses a submission over the limits.
+/// Rejects a submission that exceeds the count or size limit.
 fn fits(count: u32, proposals: &Bytes) -> Result<(), Failure> {
-    let (size, most) = (proposals.len(), proposals::BATCH_PROPOSALS);
-    if size <= SUBMISSION_BYTES && count <= most {
+    let size = proposals.len();
+    let max_count = proposals::BATCH_PROPOSALS;
+    if size <= SUBMISSION_BYTES && count <= max_count {
         return Ok(());
     }
-    let message = format!("{count} commands of {size} bytes at once; the limits are {most} and {SUBMISSION_BYTES}");
+    let message = format!(
+        "{count} commands of {size} bytes at once; the limits are {max_count} commands and {SUBMISSION_BYTES} bytes"
+    );
     Err(Failure::new(Code::TooLarge, message))
 }
 
 fn too_many() -> Failure {
-    Failure::new(Code::Busy, "too many requests wait for the control group; try again later")
+    Failure::new(Code::Busy, "too many requests are waiting for the control group; try again later")
 }
 
 fn enqueue<T>(queue: &mpsc::Sender<T>, item: T) -> Result<(), Failure> {

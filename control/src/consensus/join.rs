@@ -1,12 +1,12 @@
-//! How this node becomes a member of the control group, and stays registered.
+//! Joins this node to the control group, and keeps its registration current.
 //!
 //! ```text
-//! no group yet           ─▶ discover others, ask each to register this node; the leader adds it to the group
-//! record out of date     ─▶ register again: name, addresses, release, boot
-//! no leader for a while  ─▶ ask others to register this node: it may have been removed while it was away
+//! no group yet           ─▶ discover peers and send each a join request; the leader adds this node to the group
+//! record out of date     ─▶ register again: name, addresses, release, boot id
+//! no leader for a while  ─▶ send join requests: this node may have been removed while it was offline
 //! ```
 //!
-//! It never founds a group, and does nothing for a node that is leaving.
+//! This module never bootstraps a group, and does nothing on a node that is leaving.
 
 use super::{Group, status};
 use bytes::Bytes;
@@ -18,51 +18,51 @@ use openraft::async_runtime::WatchReceiver as _;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
-/// Time for one answer: the group commits two entries, and may elect a leader first.
+/// Timeout for one join request. The group commits two entries, and may have to elect a leader first.
 const ANSWER: Duration = Duration::from_secs(15);
-/// Pause between two rounds of questions.
+/// Delay between rounds of join requests, and between checks of this node's record.
 const ROUND: Duration = Duration::from_secs(1);
-/// Time for a node that founds a cluster to finish.
+/// How long a join request waits for a bootstrap in progress to finish.
 const FOUNDED: Duration = Duration::from_secs(4);
-/// Time for the leader to start sending its log to a node that it has registered.
+/// How long a newly registered node waits for the leader to start replicating to it.
 const FIRST_ENTRIES: Duration = Duration::from_secs(10);
-/// Pause before this node's record is compared or corrected again.
+/// Delay after an attempt to update this node's record, before it is checked again.
 const CORRECT_AGAIN: Duration = Duration::from_millis(500);
-/// After this long without a leader, this node may have been removed from the group. No election takes as long.
+/// After this long without a leader, this node may have been removed from the group. No election takes this long.
 const NO_LEADER: Duration = Duration::from_secs(5);
 
-/// Registers a control node that asks to join. The leader adds every registered node to the group.
+/// Handles a join request by registering the sender. The leader adds every registered node to the group.
 ///
 /// # Errors
-/// `Forbidden` when a node wants to register another one, `Unavailable` when this node belongs to no cluster itself, or what the
-/// group says.
+/// `Forbidden` if a node tries to register another node, `Unavailable` if this node is not in a cluster itself, or the
+/// failure of the proposal.
 pub(super) async fn register(group: &Group, from: NodeId, joiner: Join) -> Result<(), Failure> {
     if joiner.node != from {
-        let message = format!("control node {from} may register itself only, not {}", joiner.node);
+        let message = format!("control node {from} may only register itself, not {}", joiner.node);
         return Err(Failure::new(Code::Forbidden, message));
     }
-    tracing::info!(node = %joiner.node, name = joiner.name, "a control node asks to join");
+    tracing::info!(node = %joiner.node, name = joiner.name, "received a join request from a control node");
     if group.engine().peers.me().membership() == Membership::Empty {
         return Err(Failure::new(
             Code::Unavailable,
-            "the control nodes that it reaches belong to no cluster either; start one of them with --bootstrap",
+            "the reachable control nodes belong to no cluster either; start one of them with --bootstrap",
         ));
     }
     let mut changed = group.changed();
-    let founded = async { while group.state().cluster().is_none() && changed.changed().await.is_ok() {} };
-    // If there is still no cluster then, the group says why.
-    let _ = timeout(FOUNDED, founded).await;
+    let bootstrapped = async { while group.state().cluster().is_none() && changed.changed().await.is_ok() {} };
+    // If there is still no cluster after the timeout, the proposal fails with the reason.
+    let _ = timeout(FOUNDED, bootstrapped).await;
     propose_record(group, joiner).await
 }
 
 async fn propose_record(group: &Group, mut node: Join) -> Result<(), Failure> {
-    // A node that has just started may not have applied the hold yet.
+    // A node that has just started may not have applied the hold on the feature level yet.
     group.read_index().await?;
     node.level = group.state().level_to_register(node.level);
     group.propose_one(Command::RegisterControl(node.into())).await.map(drop)
 }
 
-/// Asks other control nodes to register this one, until it is a member of the group.
+/// Sends join requests to other control nodes until this node is a member of the group.
 pub(super) async fn ask_until_member(group: Group, me: Join) {
     let engine = group.engine();
     let mut metrics = engine.raft.server_metrics();
@@ -84,21 +84,21 @@ async fn ask_again_and_again(group: &Group, me: &Join) {
     tracing::info!(
         cluster,
         uris,
-        "this control node is in no cluster yet; asking the control nodes in cluster.discovery to let it join"
+        "this control node is in no cluster yet; sending join requests to the control nodes in cluster.discovery"
     );
     let mut last_reason = String::new();
     loop {
-        let found = peers.discover().await;
+        let discovery_summary = peers.discover().await;
         let (reason, hint) = match ask_connected(group, me).await {
             Some(Ok(())) => {
                 tracing::info!(cluster, "registered; waiting for the leader's log");
                 sleep(FIRST_ENTRIES).await;
                 continue;
             }
-            Some(Err(failure)) => (failure.message, "it asks again"),
+            Some(Err(failure)) => (failure.message, "retrying"),
             None => {
-                let why = format!("no control node of the cluster is reached: {found}");
-                (why, "if it is the very first one, start it once with --bootstrap")
+                let reason = format!("no control node of the cluster is reachable: {discovery_summary}");
+                (reason, "if it is the very first one, start it once with --bootstrap")
             }
         };
         if reason != last_reason {
@@ -109,21 +109,21 @@ async fn ask_again_and_again(group: &Group, me: &Join) {
     }
 }
 
-/// Asks the connected control nodes in turn until one registers this node; `None` when none is connected.
+/// Sends a join request to each connected control node until one succeeds. Returns `None` if none is connected.
 async fn ask_connected(group: &Group, me: &Join) -> Option<Result<(), Failure>> {
     let peers = &group.engine().peers;
     let request = Bytes::from(encode(me));
-    let mut last = None;
+    let mut last_failure = None;
     for node in peers.connected() {
         match peers.request(node, class::RAFT_JOIN, request.clone(), ANSWER).await {
             Ok(_) => return Some(Ok(())),
-            Err(failure) => last = Some(Err(failure)),
+            Err(failure) => last_failure = Some(Err(failure)),
         }
     }
-    last
+    last_failure
 }
 
-/// Keeps this node registered as it is.
+/// Keeps this node registered, and its record up to date.
 pub(crate) async fn keep_registered(group: Group, me: Join) {
     tokio::select! {
         () = correct_record(&group, &me) => (),
@@ -131,13 +131,13 @@ pub(crate) async fn keep_registered(group: Group, me: Join) {
     }
 }
 
-/// Registers this node again whenever its record differs.
+/// Registers this node again whenever its record is out of date.
 async fn correct_record(group: &Group, me: &Join) {
     let mut changed = group.changed();
     loop {
         changed.borrow_and_update();
         if !is_member(group, me) || is_up_to_date(&group.state(), me) {
-            // The hold on the feature level is a key, and keys do not signal a change.
+            // Poll as well: the hold on the feature level is stored in a key, and key writes do not signal `changed`.
             if let Ok(Err(_)) = timeout(ROUND, changed.changed()).await {
                 return;
             }
@@ -148,17 +148,17 @@ async fn correct_record(group: &Group, me: &Join) {
         {
             tracing::info!(%failure, "this node's record is not up to date yet");
         }
-        // After a success the applied state may lag behind.
+        // Even after a success, the locally applied state may lag behind.
         sleep(CORRECT_AGAIN).await;
     }
 }
 
-/// Asks the other control nodes to register this one whenever it belongs to their cluster and knows no leader. That changes
-/// nothing for a node that is still registered.
+/// Sends join requests whenever this node belongs to a cluster but has known no leader for a while. They have no effect
+/// if the node is still registered.
 async fn return_when_removed(group: &Group, me: &Join) {
     let mut leadership = group.leadership();
-    while leadership.wait_for(|now| now.leader.is_none()).await.is_ok() {
-        let has_leader = timeout(NO_LEADER, leadership.wait_for(|now| now.leader.is_some())).await.is_ok();
+    while leadership.wait_for(|current| current.leader.is_none()).await.is_ok() {
+        let has_leader = timeout(NO_LEADER, leadership.wait_for(|current| current.leader.is_some())).await.is_ok();
         if has_leader || group.engine().peers.is_leaving(me.node) || group.state().cluster().is_none() {
             continue;
         }

@@ -1,4 +1,4 @@
-//! Gives leadership and vote away before this node stops, so that no election timeout passes (Raft's thesis §3.10).
+//! Hands off leadership and the vote before this node stops, which avoids an election timeout (Raft thesis §3.10).
 
 use super::group::Group;
 use longshore_wire::NodeId;
@@ -7,61 +7,62 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// Time for the successor to be elected: a few messages and two syncs, with room for a busy disk.
+/// Timeout for the successor's election: a few messages and two fsyncs, with a margin for a busy disk.
 const LIMIT: Duration = Duration::from_secs(2);
 
 impl Group {
-    /// If this node leads, makes the follower with the most complete log the leader, and waits for it at most `deadline`.
-    /// Without a successor the others elect one when this node is gone.
-    pub(crate) async fn transfer_leadership(&self, deadline: Duration) {
-        self.transfer_leadership_among(|_| true, deadline).await;
+    /// If this node is the leader, transfers leadership to the most up-to-date follower, waiting at most `max_wait`. If
+    /// there is no successor, the other nodes hold an election once this node is gone.
+    pub(crate) async fn transfer_leadership(&self, max_wait: Duration) {
+        self.transfer_leadership_among(|_| true, max_wait).await;
     }
 
-    /// The same, to one of these nodes only.
-    pub(super) async fn transfer_leadership_to(&self, candidates: &BTreeSet<NodeId>, deadline: Duration) {
-        self.transfer_leadership_among(|node| candidates.contains(node), deadline).await;
+    /// Like [`Group::transfer_leadership`], but the successor must be one of `candidates`.
+    pub(super) async fn transfer_leadership_to(&self, candidates: &BTreeSet<NodeId>, max_wait: Duration) {
+        self.transfer_leadership_among(|node| candidates.contains(node), max_wait).await;
     }
 
-    async fn transfer_leadership_among(&self, may: impl Fn(&NodeId) -> bool, deadline: Duration) {
-        let Some(successor) = self.successor(may) else { return };
+    async fn transfer_leadership_among(&self, is_eligible: impl Fn(&NodeId) -> bool, max_wait: Duration) {
+        let Some(successor) = self.successor(is_eligible) else { return };
         let me = self.engine().node;
         let mut leadership = self.leadership();
         if let Err(fatal) = self.engine().raft.trigger().transfer_leader(successor).await {
             tracing::debug!(%fatal, "the leadership was not transferred");
             return;
         }
-        let other = leadership.wait_for(|now| now.leader.is_some_and(|leader| leader != me));
-        match timeout(deadline.min(LIMIT), other).await {
+        let transferred = leadership.wait_for(|current| current.leader.is_some_and(|leader| leader != me));
+        match timeout(max_wait.min(LIMIT), transferred).await {
             Ok(_) => tracing::info!(%successor, "the leadership was transferred"),
             Err(_) => tracing::warn!(%successor, "the new leader did not take over in time; the voters will elect one"),
         }
     }
 
-    /// Waits until this node has no vote, at most `limit`; returns whether it has none. The newest membership counts, committed
-    /// or not: the change before it was confirmed by the old and the new voters.
+    /// Waits at most `limit` until this node is no longer a voter, and returns whether that happened. The latest
+    /// membership counts even if it is uncommitted, because the preceding change was confirmed by both the old and the
+    /// new voters.
     pub(crate) async fn until_voteless(&self, limit: Duration) -> bool {
         let me = self.engine().node;
         let mut metrics = self.engine().raft.metrics();
-        let gone = async {
+        let demoted = async {
             while metrics.borrow_and_update().membership_config.membership().voter_ids().any(|voter| voter == me) {
                 if metrics.changed().await.is_err() {
                     return;
                 }
             }
         };
-        timeout(limit, gone).await.is_ok()
+        timeout(limit, demoted).await.is_ok()
     }
 
-    /// The connected voter with the most complete log, while this node leads.
-    fn successor(&self, may: impl Fn(&NodeId) -> bool) -> Option<NodeId> {
+    /// Picks the eligible, connected voter with the least lag. Returns `None` if this node is not the leader.
+    fn successor(&self, is_eligible: impl Fn(&NodeId) -> bool) -> Option<NodeId> {
         let status = self.status();
         if !status.is_leader {
             return None;
         }
         let connected = self.engine().peers.connected();
         let lag = |node: &NodeId| status.lag.get(node).copied().flatten();
-        let able = |node: &NodeId| *node != status.node && connected.contains(node) && may(node);
-        let candidates = status.voters.iter().copied().filter(able);
+        let is_candidate = |node: &NodeId| *node != status.node && connected.contains(node) && is_eligible(node);
+        let candidates = status.voters.iter().copied().filter(is_candidate);
         candidates.filter_map(|node| Some((lag(&node)?, node))).min().map(|(_, node)| node)
     }
 }

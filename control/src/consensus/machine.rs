@@ -4,11 +4,11 @@
 //! entries ─▶ Machine (owned by the Raft engine, one writer) ─▶ View (all readers get the newest applied state)
 //!               │ image (a clone, cheap)
 //!               ▼
-//!           Snapshots: <index>-<term>.snap.tmp ─ fsync ─ rename ─ fsync directory; the two newest are kept
+//!           Snapshots: <index>-<term>.snap.tmp ─ fsync ─ rename ─ fsync directory; the two newest are retained
 //! ```
 //!
-//! The machine itself is not on disk: after a start it is the newest snapshot plus the log after it. It must never publish
-//! a state that is not committed.
+//! The state machine itself is not persisted: at startup it is rebuilt from the newest snapshot and the log after it.
+//! It must never publish uncommitted state.
 
 mod events;
 mod view;
@@ -20,7 +20,7 @@ use longshore_state::{EntryError, LEVEL, Outcome, State};
 use longshore_storage::{Entry, Meta, Payload, SnapshotFile, SnapshotFileError, Snapshots};
 use std::path::Path;
 
-/// The state machine.
+/// The replicated state machine.
 #[derive(Debug)]
 pub(crate) struct Machine {
     snapshots: Snapshots,
@@ -28,15 +28,15 @@ pub(crate) struct Machine {
     meta: Meta,
     view: View,
     membership: MembershipView,
-    /// Events that readers do not have yet.
+    /// Events that have not been published yet.
     events: Vec<Event>,
     /// Whether the group's members have changed since the last publish.
     members_changed: bool,
-    /// The feature level that this program knows; tests make it lower.
+    /// The highest feature level that this binary supports. Tests lower it.
     pub(super) level: u32,
 }
 
-/// The state at one moment, for a snapshot.
+/// A point-in-time copy of the state, from which a snapshot is written.
 #[derive(Debug, Clone)]
 pub(crate) struct Image {
     snapshots: Snapshots,
@@ -45,10 +45,10 @@ pub(crate) struct Image {
 }
 
 impl Machine {
-    /// Starts from the newest snapshot in the directory, or empty. Reads files: not for a runtime's thread.
+    /// Loads the newest snapshot in the directory, or starts empty. Blocks on file I/O.
     ///
     /// # Errors
-    /// When the directory cannot be read, or the newest snapshot is damaged.
+    /// Fails if the directory cannot be read or the newest snapshot is corrupt.
     pub(crate) fn restore(folder: &Path) -> Result<Self, SnapshotFileError> {
         let snapshots = Snapshots::open(folder)?;
         let (state, meta) = snapshots.restore()?.unwrap_or_default();
@@ -62,20 +62,20 @@ impl Machine {
         &self.meta
     }
 
-    /// What readers get.
+    /// A handle through which readers see the published state.
     pub(crate) fn view(&self) -> View {
         self.view.clone()
     }
 
-    /// Its snapshots.
     pub(crate) fn snapshots(&self) -> &Snapshots {
         &self.snapshots
     }
 
-    /// Applies the next committed entry; the outcome of each of its proposals. Readers see it after [`Machine::publish`].
+    /// Applies the next committed entry and returns one outcome per proposal. Readers see the change after
+    /// [`Machine::publish`].
     ///
     /// # Errors
-    /// When the entry cannot be read: a newer release wrote it. Nothing may be applied after that.
+    /// Fails if a newer release wrote the entry and it cannot be decoded. Nothing may be applied after that.
     pub(crate) fn apply(&mut self, entry: Entry) -> Result<Vec<Outcome>, EntryError> {
         let position = entry.position;
         let outcomes = match entry.payload {
@@ -98,18 +98,18 @@ impl Machine {
         Ok(outcomes)
     }
 
-    /// Lets readers see what has been applied.
+    /// Makes everything applied so far visible to readers.
     pub(crate) fn publish(&mut self) {
         let members_changed = std::mem::take(&mut self.members_changed);
         self.view.publish(&self.state, members_changed, self.membership.clone(), std::mem::take(&mut self.events));
     }
 
-    /// The state as it is now.
+    /// Captures the current state for a snapshot.
     pub(crate) fn image(&self) -> Image {
         Image { snapshots: self.snapshots.clone(), state: self.state.clone(), meta: self.meta.clone() }
     }
 
-    /// Replaces the state by that of a snapshot.
+    /// Replaces the state with that of a snapshot.
     pub(crate) fn replace(&mut self, state: State, meta: Meta) {
         self.state = state;
         self.meta = meta;
@@ -120,10 +120,10 @@ impl Machine {
 }
 
 impl Image {
-    /// Writes the snapshot file. Blocks: not for a runtime's thread.
+    /// Writes the snapshot file. Blocks on file I/O.
     ///
     /// # Errors
-    /// When the disk refuses.
+    /// Fails if the file cannot be written.
     pub(crate) fn save(&self) -> Result<SnapshotFile, SnapshotFileError> {
         self.snapshots.save(&self.state, &self.meta)
     }

@@ -1,4 +1,4 @@
-//! Changes the members of the group. Only the leader can, and only in the term in which it has decided to.
+//! Membership changes. Only the leader can make one, and only in the term in which it made the decision.
 
 use super::adapter::convert;
 use super::adapter::types::{Metrics, Types};
@@ -14,17 +14,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// Time for one change: it commits one or two entries.
+/// Timeout for one membership change, which commits one or two entries.
 const DEADLINE: Duration = Duration::from_secs(10);
 
 type Changed = Result<ClientWriteResponse<Types>, RaftError<Types, ClientWriteError<Types>>>;
 
 impl Group {
-    /// Adds a node without a vote. Returns when that is committed, not when the node has caught up.
+    /// Adds a non-voting member. Returns when the change is committed, not when the node has caught up.
     ///
     /// # Errors
-    /// `Unavailable` when this node does not lead, `Conflict` while another change is under way, `NoQuorum` (unknown)
-    /// when it is not committed in time, or `term` is over.
+    /// `Unavailable` if this node is not the leader, `Conflict` while another change is in progress, `NoQuorum`
+    /// (unknown) if the change is not committed in time or `term` is over.
     pub(crate) async fn add_learner(&self, term: u64, node: NodeId) -> Result<(), Failure> {
         self.change(term, ChangeMembers::AddNodes(BTreeMap::from([(node, EmptyNode {})]))).await
     }
@@ -32,15 +32,15 @@ impl Group {
     /// Makes exactly these members the voters. The others stay as learners.
     ///
     /// # Errors
-    /// As [`Group::add_learner`]; `Conflict` also when one of them is no member.
+    /// As [`Group::add_learner`]; also `Conflict` if one of them is not a member.
     pub(crate) async fn set_voters(&self, term: u64, voters: BTreeSet<NodeId>) -> Result<(), Failure> {
         self.change(term, ChangeMembers::ReplaceAllVoters(voters)).await
     }
 
-    /// Removes a member, voter or learner. Removing a node that is not a member is no error.
+    /// Removes a voter or learner. Removing a node that is not a member succeeds.
     ///
     /// # Errors
-    /// As [`Group::add_learner`]; `Conflict` also when it is the last voter.
+    /// As [`Group::add_learner`]; also `Conflict` if the node is the last voter.
     pub(crate) async fn remove_member(&self, term: u64, node: NodeId) -> Result<(), Failure> {
         let status = self.status();
         if status.voters.contains(&node) {
@@ -55,21 +55,21 @@ impl Group {
         self.change(term, ChangeMembers::RemoveNodes(BTreeSet::from([node]))).await
     }
 
-    /// Waits for a change that is under way.
-    async fn change(&self, term: u64, change: ChangeMembers<NodeId, EmptyNode>) -> Result<(), Failure> {
+    /// Commits a membership change, after waiting for any change in progress.
+    async fn change(&self, term: u64, changes: ChangeMembers<NodeId, EmptyNode>) -> Result<(), Failure> {
         let leader = Precondition::CommittedLeaderId { committed_leader_id: convert::leader(term, self.engine().node) };
-        let carried_out = async {
+        let committed = async {
             loop {
                 self.until_settled().await?;
-                match self.engine().raft.change_membership_if(change.clone(), true, [leader.clone()]).await {
+                match self.engine().raft.change_membership_if(changes.clone(), true, [leader.clone()]).await {
                     Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(
                         ChangeMembershipError::InProgress(_),
                     ))) => tokio::task::yield_now().await,
-                    changed => return outcome(changed),
+                    result => return outcome(result),
                 }
             }
         };
-        timeout(DEADLINE, carried_out).await.unwrap_or_else(|_| {
+        timeout(DEADLINE, committed).await.unwrap_or_else(|_| {
             Err(Failure::unknown(
                 Code::NoQuorum,
                 "the change of the control group's membership was not confirmed by a majority in time",
@@ -77,23 +77,27 @@ impl Group {
         })
     }
 
-    /// Waits until the newest membership is committed.
+    /// Waits until the latest membership is committed.
     async fn until_settled(&self) -> Result<(), Failure> {
         let mut metrics = self.engine().raft.metrics();
-        let settled = |now: &Metrics| now.committed_membership_config.log_id() == now.membership_config.log_id();
-        while !settled(&metrics.borrow_and_update()) {
+        let is_committed =
+            |current: &Metrics| current.committed_membership_config.log_id() == current.membership_config.log_id();
+        while !is_committed(&metrics.borrow_and_update()) {
             metrics.changed().await.map_err(|_| stopped())?;
         }
         Ok(())
     }
 }
 
-fn outcome(changed: Changed) -> Result<(), Failure> {
-    match changed {
+fn outcome(result: Changed) -> Result<(), Failure> {
+    match result {
         Ok(_) => Ok(()),
         Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_))) => Err(not_leader()),
         Err(RaftError::APIError(ClientWriteError::LogEntryDiscarded(_) | ClientWriteError::PreconditionFailed(_))) => {
-            Err(Failure::unknown(Code::NoQuorum, "the leader was replaced while it changed the group's membership"))
+            Err(Failure::unknown(
+                Code::NoQuorum,
+                "the leader was replaced while it was changing the group's membership",
+            ))
         }
         Err(RaftError::APIError(error @ ClientWriteError::ChangeMembershipError(_))) => {
             Err(Failure::new(Code::Conflict, error.to_string()))

@@ -1,13 +1,13 @@
-//! Raft's messages as they travel: a format byte, then MessagePack.
+//! The wire format of Raft messages: a format version byte, then MessagePack.
 
 use longshore_storage::{Entry, Meta, Position, Vote};
 use longshore_wire::{Code, Failure, NodeId};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-/// Format of these messages. A release that cannot speak a peer's format says so instead of guessing.
+/// The format version. A message in any other format is rejected with an explicit error.
 const FORMAT: u8 = 1;
 
-/// Append entries (Raft §5.3); without entries a heartbeat.
+/// An `AppendEntries` request (Raft §5.3). Without entries it is a heartbeat.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Append {
     pub(super) leader: Vote,
@@ -16,13 +16,13 @@ pub(super) struct Append {
     pub(super) committed: Option<Position>,
 }
 
-/// The answer to [`Append`].
+/// The response to [`Append`].
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum AppendReply {
     /// All entries are stored.
     All,
-    /// Stored up to this one.
+    /// The entries up to this position are stored.
     UpTo(Option<Position>),
     /// The receiver does not have `previous`.
     Conflict,
@@ -30,16 +30,16 @@ pub(super) enum AppendReply {
     HigherVote(Vote),
 }
 
-/// Request vote (Raft §5.2), or the question whether it would be granted (Raft's thesis §9.6).
+/// A vote request (Raft §5.2), or a pre-vote request (Raft thesis §9.6).
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct VoteMessage {
     pub(super) candidate: Vote,
     pub(super) last: Option<Position>,
-    /// The leader itself has asked the candidate to take over, so its lease does not count.
+    /// Set if the leader itself asked the candidate to take over, in which case voters ignore the leader's lease.
     pub(super) leader_transfer: bool,
 }
 
-/// The answer to [`VoteMessage`].
+/// The response to [`VoteMessage`].
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct VoteReply {
     pub(super) vote: Vote,
@@ -47,7 +47,7 @@ pub(super) struct VoteReply {
     pub(super) last: Option<Position>,
 }
 
-/// The leader asks a follower to take over (Raft's thesis §3.10): it stands for election at once, and the others accept it.
+/// A leadership transfer (Raft thesis §3.10). The successor starts an election immediately, and the others accept it.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct TransferLeader {
     pub(super) leader: Vote,
@@ -56,14 +56,14 @@ pub(super) struct TransferLeader {
     pub(super) last: Option<Position>,
 }
 
-/// The answer to [`TransferLeader`].
+/// The response to [`TransferLeader`].
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum TransferReply {
     Accepted,
-    /// The receiver follows another vote.
+    /// The receiver has a different vote.
     HigherVote(Vote),
-    /// The receiver lacks entries; this is its last one.
+    /// The receiver is missing entries. Holds the position of its last entry.
     LogTooShort(Option<Position>),
 }
 
@@ -74,10 +74,10 @@ pub(super) struct SnapshotHead {
     pub(super) meta: Meta,
 }
 
-/// The answer to a snapshot: the receiver's vote, or why it could not be installed.
+/// The response to a snapshot: the receiver's vote, or why it could not be installed.
 pub(super) type Installed = Result<Vote, Failure>;
 
-/// Capacity of a new message: an append with a few entries fits.
+/// Initial size of a message buffer: enough for an append with a few entries.
 const CAPACITY: usize = 4096;
 
 pub(super) fn pack<T: Serialize>(message: &T) -> Vec<u8> {
@@ -94,7 +94,7 @@ pub(super) fn unpack<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Failure> {
         }
         _ => Err(Failure::new(
             Code::Unsupported,
-            format!("a Raft message whose format is not {FORMAT}; run the same release on all control nodes"),
+            format!("received a Raft message whose format is not {FORMAT}; run the same release on all control nodes"),
         )),
     }
 }

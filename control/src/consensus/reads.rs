@@ -1,7 +1,7 @@
-//! Read indexes: one question to the leader for all reads that wait.
+//! Batches reads: one read index request to the leader serves all pending reads.
 //!
-//! A read needs an index that was asked for after the read began. So a read that arrives while a question is under way waits for
-//! the next one. Under load hundreds of reads share one question.
+//! A read needs an index that was requested after the read started, so a read that arrives while a request is in flight
+//! waits for the next request. Under load, hundreds of reads share one request.
 
 use super::confirm::Responsive;
 use super::engine::Engine;
@@ -11,38 +11,38 @@ use std::sync::Arc;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
-/// Reads that may wait; more are refused as `Busy`.
+/// Maximum number of queued reads. Further ones are rejected as `Busy`.
 pub(super) const QUEUE: usize = 8192;
 
-/// A read that waits for an index.
+/// A read that is waiting for a read index.
 pub(super) struct WaitingRead {
     /// When the reader stops waiting.
     pub(super) deadline: Instant,
     pub(super) reply: oneshot::Sender<Result<Option<u64>, Failure>>,
 }
 
-/// Runs until the group stops.
+/// Serves queued reads in batches until the group stops.
 pub(super) async fn run(engine: Arc<Engine>, mut queue: mpsc::Receiver<WaitingRead>) {
     let mut responsive = Responsive::new();
     loop {
         let first = tokio::select! {
             biased;
             () = engine.stop.cancelled() => return,
-            ask = queue.recv() => match ask {
-                Some(ask) => ask,
+            read = queue.recv() => match read {
+                Some(read) => read,
                 None => return,
             },
         };
-        let mut asks = vec![first];
-        asks.extend(std::iter::from_fn(|| queue.try_recv().ok()));
-        let deadline = asks.iter().map(|ask| ask.deadline).max().unwrap_or_else(Instant::now);
+        let mut reads = vec![first];
+        reads.extend(std::iter::from_fn(|| queue.try_recv().ok()));
+        let deadline = reads.iter().map(|read| read.deadline).max().unwrap_or_else(Instant::now);
         let index = tokio::select! {
             biased;
             () = engine.stop.cancelled() => return,
             index = forward::read_index(&engine, &mut responsive, deadline) => index,
         };
-        for ask in asks {
-            let _ = ask.reply.send(index.clone());
+        for read in reads {
+            let _ = read.reply.send(index.clone());
         }
     }
 }

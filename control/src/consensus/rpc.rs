@@ -1,4 +1,4 @@
-//! Requests of other control nodes to the group.
+//! Handles Raft requests from other control nodes.
 
 use super::adapter::convert;
 use super::adapter::machine_store::Snapshot;
@@ -26,16 +26,19 @@ impl Service for Group {
     fn request(&self, session: &Session, request: Request) {
         match request.class.as_str() {
             class::RAFT_CONFIRM => {
-                let reply = decode::<Confirm>(&request.body).map(|asked| self.confirmed(asked).into());
+                let reply = decode::<Confirm>(&request.body).map(|query| self.confirmed(query).into());
                 request.reply(reply.map_err(|error| Failure::new(Code::Unsupported, error.to_string())));
             }
             class::RAFT_PROPOSE => {
-                let (group, body) = (self.clone(), request.body.clone());
+                let group = self.clone();
+                let body = request.body.clone();
                 request.spawn(async move { group.lead_proposals(&body).await.map(Bytes::from) });
             }
             _ => {
-                let (group, from) = (self.clone(), session.peer().node);
-                let (class, body) = (request.class.clone(), request.body.clone());
+                let group = self.clone();
+                let from = session.peer().node;
+                let class = request.class.clone();
+                let body = request.body.clone();
                 request.spawn(async move { group.answer(from, &class, &body).await.map(Bytes::from) });
             }
         }
@@ -45,7 +48,8 @@ impl Service for Group {
         if head.class != class::RAFT_SNAPSHOT {
             return stream.reset(unknown(head.class));
         }
-        let (group, from) = (self.clone(), session.peer().node);
+        let group = self.clone();
+        let from = session.peer().node;
         let stop = self.engine().stop.clone();
         self.spawn(async move {
             let receiving = group.receive_snapshot(from, &body, stream);
@@ -55,7 +59,7 @@ impl Service for Group {
 }
 
 fn unknown(class: &str) -> Failure {
-    Failure::new(Code::Unsupported, format!("the Raft group does not know '{class}'; the peer may run a newer release"))
+    Failure::new(Code::Unsupported, format!("unknown Raft request class '{class}'; the peer may run a newer release"))
 }
 
 fn fault(error: impl fmt::Display) -> Failure {
@@ -78,17 +82,17 @@ impl Group {
         }
     }
 
-    async fn append(&self, append: Append) -> Result<Vec<u8>, Failure> {
-        // Entries of the leader itself and membership changes are small, and must be stored even when the disk is full.
-        let proposals = append.entries.iter().filter(|entry| matches!(entry.payload, Payload::Proposals(_)));
+    async fn append(&self, message: Append) -> Result<Vec<u8>, Failure> {
+        // Only proposals count: blank and membership entries are small, and must be stored even when the disk is full.
+        let proposals = message.entries.iter().filter(|entry| matches!(entry.payload, Payload::Proposals(_)));
         self.engine().disk.accept(proposals.map(Entry::size).sum())?;
         let request = AppendEntriesRequest::<Types> {
-            vote: convert::vote(append.leader),
-            prev_log_id: append.previous.map(convert::log_id),
-            entries: append.entries.into_iter().map(convert::raft_entry).collect(),
-            leader_commit: append.committed.map(convert::log_id),
+            vote: convert::vote(message.leader),
+            prev_log_id: message.previous.map(convert::log_id),
+            entries: message.entries.into_iter().map(convert::raft_entry).collect(),
+            leader_commit: message.committed.map(convert::log_id),
         };
-        let answer = match self.engine().raft.append_entries(request).await.map_err(fault)? {
+        let reply = match self.engine().raft.append_entries(request).await.map_err(fault)? {
             AppendEntriesResponse::Success => {
                 self.engine().note_leader_seen();
                 AppendReply::All
@@ -97,26 +101,30 @@ impl Group {
             AppendEntriesResponse::Conflict => AppendReply::Conflict,
             AppendEntriesResponse::HigherVote(vote) => AppendReply::HigherVote(convert::stored_vote(&vote)),
         };
-        Ok(messages::pack(&answer))
+        Ok(messages::pack(&reply))
     }
 
-    async fn vote(&self, class: &str, asked: &VoteMessage) -> Result<Vec<u8>, Failure> {
-        let mut request = VoteRequest::new(convert::vote(asked.candidate), asked.last.map(convert::log_id));
-        request.leadership_transfer = asked.leader_transfer;
+    async fn vote(&self, class: &str, message: &VoteMessage) -> Result<Vec<u8>, Failure> {
+        let mut request = VoteRequest::new(convert::vote(message.candidate), message.last.map(convert::log_id));
+        request.leadership_transfer = message.leader_transfer;
         let raft = &self.engine().raft;
-        let answer = match class {
+        let response = match class {
             class::RAFT_PRE_VOTE => raft.pre_vote(request).await,
             _ => raft.vote(request).await,
         };
-        let answer = answer.map_err(fault)?;
-        let last = answer.last_log_id.as_ref().map(convert::position);
-        Ok(messages::pack(&VoteReply { vote: convert::stored_vote(&answer.vote), granted: answer.vote_granted, last }))
+        let response = response.map_err(fault)?;
+        let last = response.last_log_id.as_ref().map(convert::position);
+        Ok(messages::pack(&VoteReply {
+            vote: convert::stored_vote(&response.vote),
+            granted: response.vote_granted,
+            last,
+        }))
     }
 
-    async fn take_over(&self, asked: &TransferLeader) -> Result<Vec<u8>, Failure> {
-        let leader = convert::vote(asked.leader);
-        let request = TransferLeaderRequest::new(leader, asked.successor, asked.last.map(convert::log_id));
-        let answer = match self.engine().raft.handle_transfer_leader(request).await.map_err(fault)? {
+    async fn take_over(&self, message: &TransferLeader) -> Result<Vec<u8>, Failure> {
+        let leader = convert::vote(message.leader);
+        let request = TransferLeaderRequest::new(leader, message.successor, message.last.map(convert::log_id));
+        let reply = match self.engine().raft.handle_transfer_leader(request).await.map_err(fault)? {
             Ok(()) => TransferReply::Accepted,
             Err(TransferLeaderError::VoteChanged { actual, .. }) => {
                 TransferReply::HigherVote(convert::stored_vote(&actual))
@@ -125,10 +133,11 @@ impl Group {
                 TransferReply::LogTooShort(actual.as_ref().map(convert::position))
             }
         };
-        Ok(messages::pack(&answer))
+        Ok(messages::pack(&reply))
     }
 
-    /// Commits proposals of another node. A node that does not lead refuses them: forwarded again, they could go round for ever.
+    /// Commits proposals forwarded by another node. A non-leader rejects them, because forwarding again could loop
+    /// forever.
     async fn lead_proposals(&self, body: &[u8]) -> Result<Vec<u8>, Failure> {
         if !self.is_leader() {
             return Err(not_leader());
@@ -141,17 +150,17 @@ impl Group {
         if !self.is_leader() {
             return Err(not_leader());
         }
-        let asked: AskReadIndex = decode(body).map_err(|error| Failure::new(Code::Unsupported, error.to_string()))?;
-        self.engine().note_read_age(from, asked.last_read_age_ms);
+        let request: AskReadIndex = decode(body).map_err(|error| Failure::new(Code::Unsupported, error.to_string()))?;
+        self.engine().note_read_age(from, request.last_read_age_ms);
         let index = self.ask_read_index().await?;
-        // The asking node waits until it has applied this index.
+        // The requesting node waits until it has applied this index, so send it the commit index now.
         self.engine().advertised.advertise_now();
         Ok(encode(&ReadIndex { index }))
     }
 
-    /// Tells a leader whether this node's vote is still for it.
-    fn confirmed(&self, asked: Confirm) -> Vec<u8> {
-        encode(&Confirmed { holds: confirm::has_vote_of(self.engine(), asked) })
+    /// Responds to a leader's query whether this node's vote is still for it.
+    fn confirmed(&self, request: Confirm) -> Vec<u8> {
+        encode(&Confirmed { holds: confirm::has_vote_of(self.engine(), request) })
     }
 
     /// Receives and installs a snapshot, and sends the result back.
@@ -168,16 +177,16 @@ impl Group {
 
     async fn take_snapshot(&self, incoming: &IncomingSnapshot, stream: &mut Stream) -> Installed {
         let engine = self.engine();
-        // For a while it takes its size twice: the received file, and the installed one.
+        // The snapshot temporarily needs twice its size: once for the received file and once for the installed one.
         if !engine.disk.fits(incoming.id.size.saturating_mul(2)) {
             return Err(engine.disk.refusal());
         }
-        let turn = engine.snapshot_receiver.enter().await?;
-        let received = turn.receive(&engine.snapshots, incoming, stream).await;
+        let permit = engine.snapshot_receiver.enter().await?;
+        let received = permit.receive(&engine.snapshots, incoming, stream).await;
         if let Err(failure) = &received
             && failure.code == Code::Unsupported
         {
-            // Another attempt cannot help, only another program.
+            // Retrying cannot help: this node needs a different binary.
             engine.fail(failure.message.clone());
         }
         self.install(&incoming.head, received?).await

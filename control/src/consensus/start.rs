@@ -1,4 +1,4 @@
-//! Starts this node's part in the group: from its disk, or by asking to join. `bootstrap` founds new clusters.
+//! Starts the local member of the group, from its stored data or by joining. `bootstrap` creates new clusters.
 
 use super::adapter::log_store::LogStore;
 use super::adapter::machine_store::{MachineStore, Raft};
@@ -30,29 +30,28 @@ use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// Time to stop a group that has no members yet.
+/// Timeout for stopping a group that has no members yet.
 const STOP_EMPTY: Duration = Duration::from_secs(1);
 
-/// What the group starts with.
+/// Options for [`Group::start`].
 #[derive(Debug)]
 pub(crate) struct GroupOptions {
-    /// Directory of log and snapshots; belongs to this process.
+    /// Directory of the log and snapshots, for the exclusive use of this process.
     pub(crate) folder: PathBuf,
-    /// This node, as it registers.
+    /// The record with which this node registers.
     pub(crate) me: Join,
     /// Name of the cluster.
     pub(crate) cluster: String,
-    /// Whether [`Group::bootstrap`] follows. Otherwise a node without data asks to join.
+    /// Whether the caller will call [`Group::bootstrap`]. If not, a node without data tries to join a cluster.
     pub(crate) bootstrap: bool,
-    /// Heartbeat of the leader.
+    /// Interval between the leader's heartbeats.
     pub(crate) heartbeat: Duration,
-    /// Shortest and longest time without the leader after which a follower stands for election.
+    /// Minimum and maximum election timeout.
     pub(crate) election: (Duration, Duration),
     /// Sessions to the other control nodes.
     pub(crate) peers: Peers,
-    /// How large log and snapshots grow.
     pub(crate) limits: Limits,
-    /// The disk that they are on.
+    /// Monitors the disk that holds the log and snapshots.
     pub(crate) disk: DiskSpace,
 }
 
@@ -62,62 +61,59 @@ pub enum GroupError {
     /// The log cannot be used.
     #[error(transparent)]
     Log(#[from] LogFault),
-    /// Log or snapshot are not what was written.
+    /// The log or a snapshot is corrupt.
     #[error("{0}")]
     Damaged(String),
     /// The data directory belongs to another cluster.
-    #[error("{}: this data directory holds a node of cluster '{found}', not of '{wanted}'; correct cluster.name, or give this node a new data directory", folder.display())]
+    #[error("{}: this data directory holds a node of cluster '{found}', not of '{configured}'; correct cluster.name, or give this node a new data directory", folder.display())]
     OtherCluster {
-        /// The directory.
         folder: PathBuf,
-        /// The cluster in it.
+        /// The cluster name stored in the directory.
         found: String,
-        /// The cluster configured.
-        wanted: String,
+        /// The cluster name in the configuration.
+        configured: String,
     },
     /// A newer release wrote the data directory.
     #[error("{}: {error}", folder.display())]
     TooOld {
-        /// The directory.
         folder: PathBuf,
         /// Which release is needed.
         error: TooOld,
     },
-    /// Entries are missing between snapshot and log.
+    /// Entries are missing between the snapshot and the log.
     #[error("{}: the log begins after entry {purged}, but the newest snapshot ends at {snapshot}", folder.display())]
     Incomplete {
-        /// The directory.
         folder: PathBuf,
         /// Last purged entry.
         purged: u64,
-        /// Last entry within the snapshot, in words.
+        /// Describes the last entry in the snapshot, for the message.
         snapshot: String,
     },
-    /// The Raft engine does not start.
-    #[error("the Raft engine does not start: {0}")]
+    /// The Raft engine failed to start.
+    #[error("failed to start the Raft engine: {0}")]
     Engine(String),
-    /// The node belongs to no cluster and has no address to ask.
+    /// The node belongs to no cluster and has no address to join.
     #[error(
         "this control node belongs to no cluster, and cluster.discovery is empty: set it to the addresses of the other control nodes, or start the very first control node once with --bootstrap"
     )]
     NoCluster,
     /// There may be a cluster already.
     #[error(
-        "--bootstrap founds a new cluster, and there may be one already: {0}. Make that address reachable, then start again: if a cluster is there, this node joins it. Only if you are sure that no other control node has data of this cluster, start once with --bootstrap=force"
+        "--bootstrap creates a new cluster, but there may be one already: {0}. Make that address reachable, then start again: if a cluster is there, this node joins it. Only if you are sure that no other control node has data of this cluster, start once with --bootstrap=force"
     )]
     MayExist(String),
-    /// The new cluster could not be founded.
-    #[error("the new cluster could not be founded: {0}")]
+    /// The new cluster could not be created.
+    #[error("the new cluster could not be created: {0}")]
     Bootstrap(Failure),
 }
 
-/// A fault of the stored log or snapshots, in words.
+/// An error from the stored log or snapshots, as a message.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct LogFault(String);
 
 impl GroupError {
-    /// Whether what is stored is damaged or incomplete.
+    /// Whether the stored data is corrupt or incomplete.
     pub(crate) fn is_damage(&self) -> bool {
         matches!(self, Self::Damaged(_) | Self::Incomplete { .. })
     }
@@ -142,7 +138,7 @@ impl From<SnapshotFileError> for GroupError {
 }
 
 impl Group {
-    /// Restores log and state. A node that is no member of a cluster then asks others to let it join, in the background.
+    /// Restores the log and the state. A node that is not in a cluster then tries to join one in the background.
     ///
     /// # Errors
     /// See [`GroupError`].
@@ -150,11 +146,12 @@ impl Group {
         let (log, mut machine) = open(options.folder.clone()).await?;
         machine.level = options.me.level;
         check_cluster(&options, &machine.view().state())?;
-        let (view, snapshots) = (machine.view(), machine.snapshots().clone());
-        let (held_snapshot, advertised) = (HeldSnapshot::default(), AdvertisedCommit::default());
-        let peers = options.peers.clone();
+        let view = machine.view();
+        let snapshots = machine.snapshots().clone();
+        let held_snapshot = HeldSnapshot::default();
+        let advertised = AdvertisedCommit::default();
         let network = Network {
-            peers,
+            peers: options.peers.clone(),
             held_snapshot: held_snapshot.clone(),
             snapshots: snapshots.clone(),
             advertised: advertised.clone(),
@@ -162,7 +159,7 @@ impl Group {
         let store = MachineStore { machine, held_snapshot: held_snapshot.clone(), disk: options.disk.clone() };
         let raft = Raft::new(options.me.node, Arc::new(config(&options)?), network, LogStore(log.clone()), store);
         let raft = raft.await.map_err(|error| match view.fault() {
-            Some(why) => GroupError::Log(LogFault(why)),
+            Some(message) => GroupError::Log(LogFault(message)),
             None => GroupError::Engine(error.to_string()),
         })?;
         check_cluster(&options, &view.state())?;
@@ -213,8 +210,8 @@ impl Group {
         self.engine().raft.is_initialized().await.map_err(|error| GroupError::Engine(error.to_string()))
     }
 
-    /// Whether this node is a member, or knows nodes of its cluster. One that stopped before it got any of the log must ask to
-    /// join again: the others may not find it at a new address.
+    /// Whether this node is a member, or knows other nodes of its cluster. A node that stopped before it received any
+    /// of the log must join again, because the others may not find it at a new address.
     async fn knows_others(&self) -> Result<bool, GroupError> {
         let node = self.engine().node;
         let member = self
@@ -226,7 +223,7 @@ impl Group {
     }
 }
 
-/// Opens log and machine on a thread that may block, and checks that nothing is missing between them.
+/// Opens the log and the state machine on a blocking thread, and checks that no entries are missing between them.
 async fn open(folder: PathBuf) -> Result<(Log, Machine), GroupError> {
     let opened = tokio::task::spawn_blocking(move || {
         let io = |cause: std::io::Error| GroupError::Log(LogFault(format!("{}: {cause}", folder.display())));
@@ -239,7 +236,7 @@ async fn open(folder: PathBuf) -> Result<(Log, Machine), GroupError> {
     opened.await.map_err(|error| GroupError::Log(LogFault(format!("reading log and snapshots failed: {error}"))))?
 }
 
-/// Checks that no entries are missing between snapshot and log: nothing would notice that later.
+/// Checks that no entries are missing between the snapshot and the log. A gap would go undetected later.
 fn check_complete(folder: &Path, log: &Log, machine: &Machine) -> Result<(), GroupError> {
     let (Some(purged), _) = log.ends() else { return Ok(()) };
     let applied = machine.meta().applied.map(|position| position.index);
@@ -257,7 +254,7 @@ fn check_cluster(options: &GroupOptions, state: &State) -> Result<(), GroupError
         Some(cluster) if cluster.name != options.cluster => Err(GroupError::OtherCluster {
             folder: options.folder.clone(),
             found: cluster.name.clone(),
-            wanted: options.cluster.clone(),
+            configured: options.cluster.clone(),
         }),
         _ => Ok(()),
     }
@@ -270,27 +267,27 @@ fn config(options: &GroupOptions) -> Result<Config, GroupError> {
         heartbeat_interval: millis(options.heartbeat),
         election_timeout_min: millis(options.election.0),
         election_timeout_max: millis(options.election.1),
-        // The whole transfer and install of a snapshot of up to 1 GiB.
+        // Covers the whole transfer and installation of a snapshot of up to 1 GiB.
         install_snapshot_timeout: 300_000,
         max_payload_entries: 1024,
         // `compaction` takes snapshots and purges the log.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
         enable_pre_vote: Some(true),
-        // After a restart a leader does not know what it had committed, and would give out old read indexes.
+        // After a restart, a leader does not know what it had committed, and would return stale read indexes.
         enable_leader_restore: Some(false),
         ..Config::default()
     };
     config.validate().map_err(|error| GroupError::Engine(error.to_string()))
 }
 
-fn spawn(engine: Arc<Engine>, patience: Duration) -> Group {
-    let (proposals, submitted) = mpsc::channel(proposals::QUEUE);
-    let (reads, asked) = mpsc::channel(reads::QUEUE);
+fn spawn(engine: Arc<Engine>, leader_timeout: Duration) -> Group {
+    let (proposals, proposal_queue) = mpsc::channel(proposals::QUEUE);
+    let (reads, read_queue) = mpsc::channel(reads::QUEUE);
     let group = Group::new(engine.clone(), proposals, reads);
-    group.spawn_loop(proposals::run(engine.clone(), submitted));
-    group.spawn_loop(reads::run(engine.clone(), asked));
-    group.spawn_loop(super::follow::follow_leader(engine.clone(), patience));
+    group.spawn_loop(proposals::run(engine.clone(), proposal_queue));
+    group.spawn_loop(reads::run(engine.clone(), read_queue));
+    group.spawn_loop(super::follow::follow_leader(engine.clone(), leader_timeout));
     group.spawn_loop(super::follow::update_peers(engine.clone()));
     group.spawn_loop(compaction::run(engine));
     group

@@ -1,4 +1,4 @@
-//! The state of the group, without openraft's types.
+//! The status of the group, expressed without openraft types.
 
 use super::adapter::convert;
 use super::adapter::types::{LogId, Metrics, ServerMetrics};
@@ -11,15 +11,14 @@ use std::time::Duration;
 /// The leader, as far as this node knows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Leadership {
-    /// `None` while there is none, or it has lost its majority.
+    /// `None` while there is no leader, or the leader has lost its majority.
     pub(crate) leader: Option<NodeId>,
-    /// The term.
     pub(crate) term: u64,
     /// Whether this node is the leader.
     pub(crate) is_leader: bool,
 }
 
-/// The state of the group.
+/// The Raft status of the group, as seen by this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct GroupStatus {
     /// This node.
@@ -28,7 +27,6 @@ pub(crate) struct GroupStatus {
     pub(crate) leader: Option<NodeId>,
     /// Whether this node is the leader.
     pub(crate) is_leader: bool,
-    /// The term.
     pub(crate) term: u64,
     /// Last index of the log.
     pub(crate) last: Option<u64>,
@@ -36,19 +34,20 @@ pub(crate) struct GroupStatus {
     pub(crate) committed: Option<u64>,
     /// Last index applied.
     pub(crate) applied: Option<u64>,
-    /// Last index within the newest snapshot.
+    /// Last index included in the newest snapshot.
     pub(crate) snapshot: Option<u64>,
     /// Last index that has been purged.
     pub(crate) purged: Option<u64>,
-    /// Members with a vote. While the voters change: the old and the new ones.
+    /// The voting members. During joint consensus, this includes both the old and the new voters.
     pub(crate) voters: BTreeSet<NodeId>,
-    /// The new voters, while the voters change and each decision needs a majority of both sets.
+    /// The new voters during joint consensus, in which each decision needs a majority of both sets.
     pub(crate) unfinished: Option<BTreeSet<NodeId>>,
-    /// Members without.
+    /// The non-voting members.
     pub(crate) learners: BTreeSet<NodeId>,
-    /// On a leader: milliseconds since a majority last answered. `None` elsewhere, or before the first answer.
+    /// On the leader, milliseconds since a majority last responded. `None` on other nodes, or before the first
+    /// response.
     pub(crate) millis_since_quorum_ack: Option<u64>,
-    /// On a leader: how many entries each other member lacks; `None` when it has not answered yet.
+    /// On the leader, how many entries each other member lags behind. `None` for a member that has not responded yet.
     pub(crate) lag: BTreeMap<NodeId, Option<u64>>,
 }
 
@@ -74,7 +73,7 @@ pub(super) fn status(metrics: &Metrics, log: &Log, applied: Option<u64>) -> Grou
         purged: index(metrics.purged.as_ref()),
         voters: membership.voter_ids().collect(),
         unfinished: match membership.get_joint_config().as_slice() {
-            [_, .., wanted] => Some(wanted.iter().copied().collect()),
+            [_, .., new_voters] => Some(new_voters.iter().copied().collect()),
             _ => None,
         },
         learners: membership.learner_ids().collect(),
@@ -83,22 +82,24 @@ pub(super) fn status(metrics: &Metrics, log: &Log, applied: Option<u64>) -> Grou
     }
 }
 
-/// The leader, unless it seems to be cut off: requests to it would wait in vain. `acked` is the time since a majority answered the
-/// leader, `silence` the time since a follower heard it; neither may be longer than `patience`.
+/// Returns the leadership, treating an apparently partitioned leader as absent because requests to it would only time
+/// out. On the leader, `acked` is the time since a majority responded. On a follower, `silence` is the time since the
+/// leader's last message. The one that applies must be below `leader_timeout`.
 pub(super) fn leadership(
     metrics: &ServerMetrics,
     acked: Option<Duration>,
     silence: Duration,
-    patience: Duration,
+    leader_timeout: Duration,
 ) -> Leadership {
-    let leads = metrics.state == ServerState::Leader;
-    let heard = match leads {
-        true if metrics.membership_config.voter_ids().all(|voter| voter == metrics.id) => true,
-        true => acked.is_none_or(|acked| acked < patience),
-        false => silence < patience,
+    let is_leader = metrics.state == ServerState::Leader;
+    let in_contact = if is_leader {
+        let is_only_voter = metrics.membership_config.voter_ids().all(|voter| voter == metrics.id);
+        is_only_voter || acked.is_none_or(|acked| acked < leader_timeout)
+    } else {
+        silence < leader_timeout
     };
-    let leader = metrics.current_leader.filter(|_| heard);
-    Leadership { leader, term: convert::stored_vote(&metrics.vote).term, is_leader: leads && heard }
+    let leader = if in_contact { metrics.current_leader } else { None };
+    Leadership { leader, term: convert::stored_vote(&metrics.vote).term, is_leader: is_leader && in_contact }
 }
 
 /// All members of the group.

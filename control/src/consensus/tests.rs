@@ -1,5 +1,5 @@
-//! The storage suite of openraft, how a cluster is founded, a group of three over real sessions, who leads it, and snapshots on
-//! their way.
+//! Tests of the Raft group: openraft's storage suite, bootstrap, a three-node group over real sessions, leadership
+//! confirmation and snapshot transfer.
 
 mod bootstrap;
 mod cluster;

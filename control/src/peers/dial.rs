@@ -1,4 +1,4 @@
-//! Keeps a session with every control node that is known, and finds others through discovery while there is none.
+//! Maintains a session with every known control node, and falls back to discovery while none is connected.
 
 use super::{Peers, keep_running, lock};
 use longshore_transport::{Backoff, Dialled, Race, client_handshake, dial};
@@ -11,21 +11,21 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-/// The node with the larger id lets the other one dial first: two sessions are allowed, but one is enough.
+/// How long the node with the larger id waits for the other to dial first. Two sessions are allowed, but one is enough.
 const OTHER_FIRST: Duration = Duration::from_secs(1);
-/// After a session that lasted this long, the next pause is short again.
+/// A session that lasts this long resets the backoff.
 const ESTABLISHED: Duration = Duration::from_secs(5);
-/// Longest time that a control node can ask others to stay away.
+/// Maximum redial delay that another control node can request.
 const MAX_STAY_AWAY: Duration = Duration::from_secs(60);
-/// A node without any session for this long asks discovery, since the registered addresses may be old.
+/// How often a node without any session runs discovery, because the registered addresses may be out of date.
 const ALONE: Duration = Duration::from_secs(5);
-/// For this long an address is known to belong to the node that last answered there.
+/// How long an endpoint is assumed to belong to the node that last responded there.
 const ADDRESS_KNOWN: Duration = Duration::from_secs(60);
-/// When one node has answered, others have this long to answer too.
+/// After one node has responded, how long discovery waits for the others.
 const LINGER: Duration = Duration::from_millis(250);
-/// Most endpoints that discovery may lead to.
+/// Maximum number of discovered endpoints that are dialed.
 const MAX_ENDPOINTS: usize = 256;
-/// Longer than any dial and handshake.
+/// How long discovery waits for the first response. This is longer than any dial and handshake.
 const LONGEST_DIAL: Duration = Duration::from_secs(60);
 
 /// Runs one redial loop for each known node.
@@ -35,22 +35,23 @@ pub(super) async fn keep_known(peers: Peers) {
     let mut loops = JoinSet::new();
     let mut running: BTreeMap<NodeId, (Vec<ClusterUri>, CancellationToken)> = BTreeMap::new();
     loop {
-        let mut wanted = known.borrow_and_update().clone();
-        wanted.remove(&peers.me().node);
-        wanted.retain(|node, _| !banned.borrow_and_update().contains_key(node));
+        let mut desired = known.borrow_and_update().clone();
+        desired.remove(&peers.me().node);
+        desired.retain(|node, _| !banned.borrow_and_update().contains_key(node));
         running.retain(|node, (addresses, stop)| {
-            let keep = wanted.get(node) == Some(addresses);
+            let keep = desired.get(node) == Some(addresses);
             if !keep {
                 stop.cancel();
             }
             keep
         });
-        for (node, addresses) in wanted {
+        for (node, addresses) in desired {
             running.entry(node).or_insert_with(|| {
                 let stop = CancellationToken::new();
-                let (peers, to) = (peers.clone(), addresses.clone());
-                let dialling = keep_running("dialling of one node", move || redial(peers.clone(), node, to.clone()));
-                loops.spawn(stop.clone().run_until_cancelled_owned(dialling));
+                let peers = peers.clone();
+                let uris = addresses.clone();
+                let redial_loop = keep_running("redial", move || redial(peers.clone(), node, uris.clone()));
+                loops.spawn(stop.clone().run_until_cancelled_owned(redial_loop));
                 (addresses, stop)
             });
         }
@@ -81,59 +82,59 @@ async fn redial(peers: Peers, node: NodeId, addresses: Vec<ClusterUri>) {
             }
         }
         last_error.clear();
-        let since = Instant::now();
-        let stay_away = until_disconnected(&peers, node).await;
-        if since.elapsed() >= ESTABLISHED {
+        let connected_at = Instant::now();
+        let retry_after = until_disconnected(&peers, node).await;
+        if connected_at.elapsed() >= ESTABLISHED {
             backoff.reset();
         }
-        if let Some(time) = stay_away {
-            // With jitter: nodes that were told the same time must not come back together.
-            until_connected(&peers, node, time.min(MAX_STAY_AWAY) + backoff.next()).await;
-        } else if since.elapsed() < ESTABLISHED {
+        if let Some(delay) = retry_after {
+            // Add jitter, so that nodes that received the same delay do not reconnect together.
+            until_connected(&peers, node, delay.min(MAX_STAY_AWAY) + backoff.next()).await;
+        } else if connected_at.elapsed() < ESTABLISHED {
             sleep(backoff.next()).await;
         }
     }
 }
 
-/// Warns only when the error is a new one.
+/// Logs a new error as a warning, and a repeated one at debug level.
 fn log_failure(node: NodeId, last: &mut String, error: String) {
     if *last == error {
-        tracing::debug!(peer = %node, error, "control node still not reached");
+        tracing::debug!(peer = %node, error, "control node is still unreachable");
     } else {
-        tracing::warn!(peer = %node, error, "control node not reached");
+        tracing::warn!(peer = %node, error, "control node is unreachable");
         *last = error;
     }
 }
 
-/// Resolves when the last session has ended; returns the time for which the other node asked to stay away.
+/// Waits until the last session with `node` has closed. Returns the redial delay that the node requested, if any.
 async fn until_disconnected(peers: &Peers, node: NodeId) -> Option<Duration> {
-    let mut stay_away = None;
+    let mut retry_after = None;
     while let Some(session) = peers.session(node) {
-        stay_away = session.closed().await.retry_after;
+        retry_after = session.closed().await.retry_after;
     }
-    stay_away
+    retry_after
 }
 
-/// Waits until the node has connected by itself, at most for `time`.
-async fn until_connected(peers: &Peers, node: NodeId, time: Duration) {
+/// Waits at most `max_wait` for `node` to connect on its own.
+async fn until_connected(peers: &Peers, node: NodeId, max_wait: Duration) {
     let mut changed = peers.changed();
     let connected = async { while peers.session(node).is_none() && changed.changed().await.is_ok() {} };
-    let _ = timeout(time, connected).await;
+    let _ = timeout(max_wait, connected).await;
 }
 
-/// Asks discovery whenever this node knows other control nodes but has no session for a while.
+/// Periodically runs discovery while this node knows other control nodes but is connected to none.
 pub(super) async fn discover_when_alone(peers: Peers) {
     loop {
         sleep(ALONE).await;
         let knows_others = peers.0.known.borrow().keys().any(|node| *node != peers.me().node);
         if knows_others && peers.connected().is_empty() {
             let found = discover(&peers).await;
-            tracing::info!(found, "no other control node is connected; discovery was asked");
+            tracing::info!(found, "no other control node is connected; ran discovery");
         }
     }
 }
 
-/// Dials the addresses until one leads to this control node.
+/// Dials `addresses` until one leads to `node`.
 pub(super) async fn dial_node(peers: &Peers, node: NodeId, addresses: &[ClusterUri]) -> Result<(), String> {
     peers.0.may_dial().await?;
     let mut failures = BTreeSet::new();
@@ -144,59 +145,60 @@ pub(super) async fn dial_node(peers: &Peers, node: NodeId, addresses: &[ClusterU
             Err(error) => drop(failures.insert(error.to_string())),
         }
     }
-    endpoints.retain(|endpoint| match connected_at(peers, endpoint).filter(|found| *found != node) {
-        Some(found) => {
+    endpoints.retain(|endpoint| match connected_at(peers, endpoint) {
+        Some(found) if found != node => {
             failures.insert(format!("{endpoint} belongs to control node {found} now"));
             false
         }
-        None => true,
+        _ => true,
     });
     let mut race = Race::new(endpoints, &peers.0.options.dial);
-    while let Some(dialled) = race.next().await {
-        let endpoint = dialled.endpoint.clone();
-        failures.insert(match authenticate(peers, dialled, Some(node)).await {
+    while let Some(dialed) = race.next().await {
+        let endpoint = dialed.endpoint.clone();
+        failures.insert(match authenticate(peers, dialed, Some(node)).await {
             Ok(found) if found == node => return Ok(()),
             Ok(found) => format!("{endpoint} belongs to control node {found} now"),
             Err(error) => error,
         });
     }
     if failures.is_empty() {
-        return Err("it has registered no address".to_owned());
+        return Err("the node has no registered address".to_owned());
     }
-    // In the same order each time, so that the same failures are recognized.
+    // The set is sorted, so that the same failures always produce the same message.
     Err(failures.into_iter().collect::<Vec<_>>().join("; "))
 }
 
-/// Dials all that discovery finds. Once a node is connected, the others have [`LINGER`] to answer, and then go on by themselves.
-/// Returns a sentence that says what came of it.
+/// Dials every endpoint that discovery finds. Once a node is connected, waits [`LINGER`] for the others, whose dials
+/// then continue in the background. Returns a human-readable summary of the result.
 pub(super) async fn discover(peers: &Peers) -> String {
-    if let Err(why) = peers.0.may_dial().await {
-        return why;
+    if let Err(reason) = peers.0.may_dial().await {
+        return reason;
     }
     let endpoints = match peers.0.options.discovery.resolve_all(&peers.0.options.uris).await {
         Ok(resolution) => resolution.endpoints,
         Err(error) => return error.to_string(),
     };
-    let (mut found, mut failures) = (BTreeSet::new(), BTreeSet::new());
+    let mut found = BTreeSet::new();
+    let mut failures = BTreeSet::new();
     let (report, mut reports) = mpsc::channel(MAX_ENDPOINTS);
     for endpoint in endpoints.into_iter().take(MAX_ENDPOINTS) {
         if let Some(node) = connected_at(peers, &endpoint) {
             found.insert(node);
         } else if lock(&peers.0.dialling).insert(endpoint.clone()) {
-            let dialling = dial_endpoint(Dialling { peers: peers.clone(), endpoint }, report.clone());
-            peers.0.tracker.spawn(peers.0.stop.clone().run_until_cancelled_owned(dialling));
+            let task = dial_endpoint(Dialling { peers: peers.clone(), endpoint }, report.clone());
+            peers.0.tracker.spawn(peers.0.stop.clone().run_until_cancelled_owned(task));
         } else {
-            failures.insert(format!("{endpoint} has not answered yet"));
+            failures.insert(format!("{endpoint} has not responded yet"));
         }
     }
     drop(report);
     found.remove(&peers.me().node);
-    let mut end = Instant::now() + if found.is_empty() { LONGEST_DIAL } else { LINGER };
-    while let Ok(Some(answer)) = timeout_at(end, reports.recv()).await {
-        match answer {
+    let mut deadline = Instant::now() + if found.is_empty() { LONGEST_DIAL } else { LINGER };
+    while let Ok(Some(result)) = timeout_at(deadline, reports.recv()).await {
+        match result {
             Ok(node) if node == peers.me().node => (),
             Ok(node) => {
-                end = end.min(Instant::now() + LINGER);
+                deadline = deadline.min(Instant::now() + LINGER);
                 found.insert(node);
             }
             Err(error) => drop(failures.insert(error)),
@@ -209,19 +211,19 @@ pub(super) async fn discover(peers: &Peers) -> String {
     }
 }
 
-/// Dials one endpoint for [`discover`], and reports the node that has answered.
-async fn dial_endpoint(dialling: Dialling, report: mpsc::Sender<Result<NodeId, String>>) {
-    let Dialling { peers, endpoint } = &dialling;
-    let begun = Instant::now();
+/// Dials one endpoint for [`discover`], and reports which node responded.
+async fn dial_endpoint(guard: Dialling, report: mpsc::Sender<Result<NodeId, String>>) {
+    let Dialling { peers, endpoint } = &guard;
+    let started = Instant::now();
     let result = dial(endpoint, &peers.0.options.dial).await;
-    let dialled = Dialled { endpoint: endpoint.clone(), result, took: begun.elapsed() };
-    let answer = authenticate(peers, dialled, None).await;
-    drop(dialling);
+    let dialed = Dialled { endpoint: endpoint.clone(), result, took: started.elapsed() };
+    let outcome = authenticate(peers, dialed, None).await;
+    drop(guard);
     // Discovery may have stopped waiting.
-    let _ = report.send(answer).await;
+    let _ = report.send(outcome).await;
 }
 
-/// An endpoint that is being dialled. It may be dialled again once this is dropped, also by a panic.
+/// Marks an endpoint as being dialed. Dropping it, even during a panic, allows the endpoint to be dialed again.
 struct Dialling {
     peers: Peers,
     endpoint: Endpoint,
@@ -233,38 +235,43 @@ impl Drop for Dialling {
     }
 }
 
-/// The node that answered at this endpoint lately, if it is connected or this node itself: then it need not be dialled.
+/// Returns the node that recently responded at this endpoint, if it is connected or is this node. Such an endpoint need
+/// not be dialed.
 fn connected_at(peers: &Peers, endpoint: &Endpoint) -> Option<NodeId> {
-    let (node, since) = lock(&peers.0.answered).get(endpoint).copied()?;
+    let (node, seen_at) = lock(&peers.0.answered).get(endpoint).copied()?;
     let is_connected = node == peers.me().node || peers.session(node).is_some();
-    (since.elapsed() < ADDRESS_KNOWN && is_connected).then_some(node)
+    (seen_at.elapsed() < ADDRESS_KNOWN && is_connected).then_some(node)
 }
 
-/// Runs the handshake on a new connection and starts the session. Returns the node that has answered, which may be this one.
-async fn authenticate(peers: &Peers, dialled: Dialled, expected: Option<NodeId>) -> Result<NodeId, String> {
+/// Runs the handshake on a new connection and starts the session. Returns the responding node, which may be this one.
+async fn authenticate(peers: &Peers, dialed: Dialled, expected: Option<NodeId>) -> Result<NodeId, String> {
     let options = &peers.0.options;
-    let (endpoint, link) = (dialled.endpoint, dialled.result.map_err(|error| error.to_string())?);
-    let proven = match client_handshake(link, &options.me, &options.keyring).await {
-        Ok(proven) => Some(proven),
+    let endpoint = dialed.endpoint;
+    let link = dialed.result.map_err(|error| error.to_string())?;
+    let authenticated = match client_handshake(link, &options.me, &options.keyring).await {
+        Ok(authenticated) => Some(authenticated),
         Err(error) if error.code() == Some(RejectCode::SelfDialled) => None,
         Err(error) => {
             peers.0.note_refusal(&error);
             return Err(format!("{endpoint}: {error}"));
         }
     };
-    let node = proven.as_ref().map_or(options.me.node, |proven| proven.peer.node);
+    let node = authenticated.as_ref().map_or(options.me.node, |authenticated| authenticated.peer.node);
     {
-        let mut answered = lock(&peers.0.answered);
-        answered.retain(|_, (_, since)| since.elapsed() < ADDRESS_KNOWN);
-        answered.insert(endpoint, (node, Instant::now()));
+        let mut cache = lock(&peers.0.answered);
+        cache.retain(|_, (_, seen_at)| seen_at.elapsed() < ADDRESS_KNOWN);
+        cache.insert(endpoint, (node, Instant::now()));
     }
-    if let Some(proven) = proven {
-        // The address of a removed node may belong to another one now. Its session must not be replaced, and all tunnels on it
-        // cut, at every attempt to reach the removed node.
+    if let Some(authenticated) = authenticated {
+        // The address of a removed node may now belong to another node. Attempts to reach the removed node must not
+        // replace that node's session, which would close all tunnels on it each time.
         if expected.is_some_and(|expected| expected != node) && peers.session(node).is_some() {
-            peers.decline(proven, Failure::new(Code::Conflict, "another control node was expected at this address"));
+            peers.decline(
+                authenticated,
+                Failure::new(Code::Conflict, "another control node was expected at this address"),
+            );
         } else {
-            peers.adopt(proven);
+            peers.adopt(authenticated);
         }
     }
     Ok(node)

@@ -1,4 +1,4 @@
-//! Uses a new secret as soon as its file has changed, and stops dialling while the own credential is revoked.
+//! Reloads this node's secret when its file changes, and suspends dialing while this node's credential is revoked.
 
 use super::{Peers, Shared, dial, lock};
 use longshore_transport::HandshakeError;
@@ -7,17 +7,17 @@ use longshore_wire::handshake::RejectCode;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// How often the secret's file is read. Every dial reads it, too.
+/// How often the secret file is read. Every dial also reads it.
 const READ: Duration = Duration::from_secs(5);
-/// A node whose credential was revoked dials this seldom, unless it gets another secret.
+/// Default and maximum delay between dials while the credential is revoked. A new secret cancels the delay.
 const REVOKED: Duration = Duration::from_secs(60);
 
-/// The own credential was refused as revoked.
+/// Records that a peer rejected this node's credential as revoked.
 #[derive(Debug)]
 pub(super) struct Revoked {
-    /// Until then no node is dialled.
+    /// No node is dialed before this time.
     until: Instant,
-    /// Version of the refused secret; another one may be tried at once.
+    /// Version of the rejected secret. A different version may be tried immediately.
     version: u64,
     reason: String,
 }
@@ -27,7 +27,7 @@ impl Shared {
         *self.options.keyring.changed().borrow()
     }
 
-    /// Notes a refusal if it means that the own credential is revoked.
+    /// Suspends dialing if the handshake failed because this node's credential is revoked.
     pub(super) fn note_refusal(&self, error: &HandshakeError) {
         if error.code() == Some(RejectCode::Revoked) {
             let until = Instant::now() + error.retry_after().unwrap_or(REVOKED).clamp(READ, REVOKED);
@@ -35,25 +35,25 @@ impl Shared {
         }
     }
 
-    /// Whether other nodes may be dialled now; the error says why not.
+    /// Reloads the secret, and checks that dialing is not suspended. The error is the reason for the suspension.
     pub(super) async fn may_dial(&self) -> Result<(), String> {
         self.options.keyring.refresh().await;
         match &*lock(&self.revoked) {
-            Some(refused) if refused.until > Instant::now() && refused.version == self.secret_version() => {
-                Err(refused.reason.clone())
+            Some(revoked) if revoked.until > Instant::now() && revoked.version == self.secret_version() => {
+                Err(revoked.reason.clone())
             }
             _ => Ok(()),
         }
     }
 }
 
-/// Watches the secret's file. Sessions that were dialled with an older secret are replaced before they are closed: that secret
-/// may be about to end.
+/// Watches the secret file. Sessions that were dialed with an older secret, which may be about to be retired, are
+/// replaced before they are closed.
 pub(super) async fn run(peers: Peers) {
     let mut changed = peers.0.options.keyring.changed();
     loop {
         tokio::select! {
-            // The keyring lives as long as the peers.
+            // The keyring lives as long as `peers`, so `changed` never fails.
             Ok(()) = changed.changed() => renew_sessions(&peers).await,
             () = sleep(READ) => peers.0.options.keyring.refresh().await,
         }
@@ -61,9 +61,10 @@ pub(super) async fn run(peers: Peers) {
 }
 
 async fn renew_sessions(peers: &Peers) {
-    // The number 0 marks sessions that this node has dialled. The others are renewed by their own dialler.
-    let dialled = |node: &NodeId| peers.session(*node).is_some_and(|session| session.peer().secret == 0);
-    for node in peers.connected().into_iter().filter(dialled) {
+    // Secret number 0 marks the sessions that this node dialed. The other sessions are renewed by the nodes that dialed
+    // them.
+    let is_outbound = |node: &NodeId| peers.session(*node).is_some_and(|session| session.peer().secret == 0);
+    for node in peers.connected().into_iter().filter(is_outbound) {
         let addresses = peers.0.known.borrow().get(&node).cloned().unwrap_or_default();
         if let Err(reason) = dial::dial_node(peers, node, &addresses).await {
             tracing::warn!(peer = %node, reason, "the session with a control node still uses the old secret");

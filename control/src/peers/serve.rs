@@ -1,4 +1,4 @@
-//! One session with a control node: answers what concerns sessions themselves, and passes all other classes on.
+//! Serves one session with a control node: handles session management requests, and dispatches all other classes.
 
 use super::{LEAVING, Peers, lock};
 use bytes::Bytes;
@@ -8,28 +8,28 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
-/// An older session with the same node is closed after this time: requests under way may finish.
+/// How long a superseded session stays open so that in-flight requests can finish.
 pub(super) const DRAIN: Duration = Duration::from_secs(2);
-/// It waits this much longer at most for requests that are still under way, in either direction.
+/// Maximum additional wait for requests that are still in flight, in either direction.
 const UNDER_WAY: Duration = Duration::from_secs(10);
-/// Time for the peer to answer that it sends nothing new over a session.
+/// Timeout for the peer to acknowledge that it will send no new requests on a superseded session.
 const ANSWER: Duration = Duration::from_secs(1);
-/// How often the requests under way are counted.
+/// How often a superseded session is checked for in-flight requests.
 const COUNT: Duration = Duration::from_millis(25);
 
-/// Answers one control node.
+/// Handles the requests of one session with a control node.
 struct PeerService {
     peers: Peers,
-    /// Tells this session from others with the same node.
+    /// Distinguishes this session from others with the same node.
     number: u64,
 }
 
 impl PeerService {
-    /// Who answers this class in the rooms above.
+    /// Returns the handler that another module has registered for this class.
     fn above(&self, head: Head<'_>) -> Result<Arc<dyn Service>, Failure> {
         let is_raft = head.worker.is_none() && head.class.starts_with(class::RAFT);
-        let service = lock(if is_raft { &self.peers.0.raft } else { &self.peers.0.others }).clone();
-        service.ok_or_else(|| Failure::new(Code::Unavailable, "this control node is starting or stopping"))
+        let handler = lock(if is_raft { &self.peers.0.raft } else { &self.peers.0.others }).clone();
+        handler.ok_or_else(|| Failure::new(Code::Unavailable, "this control node is starting or stopping"))
     }
 }
 
@@ -47,7 +47,7 @@ impl Service for PeerService {
                 request.reply(Ok(Bytes::new()));
             }
             _ => match self.above(request.head()) {
-                Ok(service) => service.request(session, request),
+                Ok(handler) => handler.request(session, request),
                 Err(failure) => request.reply(Err(failure)),
             },
         }
@@ -55,42 +55,43 @@ impl Service for PeerService {
 
     fn open(&self, session: &Session, head: Head<'_>, body: Bytes, stream: Stream) {
         match self.above(head) {
-            Ok(service) => service.open(session, head, body, stream),
+            Ok(handler) => handler.open(session, head, body, stream),
             Err(failure) => stream.reset(failure),
         }
     }
 }
 
-/// Starts a session, and uses it for its node until it ends.
-pub(super) fn start(peers: &Peers, proven: AuthenticatedLink) {
+/// Starts a session, and makes it the one in use for its node until it closes.
+pub(super) fn start(peers: &Peers, link: AuthenticatedLink) {
     let number = peers.0.table.next_number();
-    let service = PeerService { peers: peers.clone(), number };
-    let session = Session::start(proven, peers.0.options.session.clone(), Arc::new(service));
+    let handler = PeerService { peers: peers.clone(), number };
+    let session = Session::start(link, peers.0.options.session.clone(), Arc::new(handler));
     peers.0.table.insert(number, &session);
-    tracing::info!(peer = %session.peer().node, carrier = %session.peer().carrier, "session with a control node");
+    tracing::info!(peer = %session.peer().node, carrier = %session.peer().carrier, "established a session with a control node");
     close_older(peers, &session, number);
     let peers = peers.clone();
     peers.0.tracker.clone().spawn(async move {
         let node = session.peer().node;
         if peers.is_leaving(peers.me().node) {
-            // The peer takes a node with a new session for one that stays.
+            // Repeat the announcement: a new session clears this node's leaving state on the peer.
             let _ = session.request(class::LEAVING, Bytes::new(), LEAVING).await;
         }
         let reason = session.closed().await.reason;
         peers.0.table.remove(node, number);
-        tracing::info!(peer = %node, %reason, "the session with a control node has ended");
+        tracing::info!(peer = %node, %reason, "the session with a control node has closed");
     });
 }
 
-/// Closes the older sessions with the same node, if that is this side's task.
+/// Drains and closes the older sessions with the same node, if this side is responsible for that.
 fn close_older(peers: &Peers, session: &Session, number: u64) {
     let older = peers.0.table.superseded(session.peer().node, number);
     if older.is_empty() {
         return;
     }
-    let (stop, newer) = (peers.0.stop.clone(), session.clone());
+    let stop = peers.0.stop.clone();
+    let newer = session.clone();
     peers.0.tracker.spawn(async move {
-        let quiet = async {
+        let drained = async {
             sleep(DRAIN).await;
             // When both nodes dial at once, the peer may use the older session.
             for session in &older {
@@ -100,8 +101,8 @@ fn close_older(peers: &Peers, session: &Session, number: u64) {
         };
         tokio::select! {
             () = stop.cancelled() => (),
-            () = quiet => (),
-            // The newer session did not last: the older one is still needed.
+            () = drained => (),
+            // The newer session closed first, so the older ones are still needed.
             _ = newer.closed() => return,
         }
         for session in older {

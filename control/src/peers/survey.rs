@@ -1,4 +1,4 @@
-//! Asks every address that discovery finds whether there is a cluster, before this node founds one.
+//! Probes every discovered address for an existing cluster before this node bootstraps one.
 
 use super::{Peers, PeersOptions};
 use longshore_transport::{DialError, ask_membership, dial};
@@ -12,71 +12,74 @@ use tokio::net::UdpSocket;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-/// Time for the system of another machine to report a closed UDP port.
+/// How long to wait for another machine to report a closed UDP port.
 const CLOSED_PORT: Duration = Duration::from_millis(500);
 
-/// What is known of one address.
+/// The result of probing one address.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Answer {
-    /// No other control node answers there: the connection is refused, or leads back to this node. The next one may not: a control node may be starting there, and a
-    /// balancer leads to another one each time.
+    /// No other control node is there: the connection is refused, or leads back to this node. The next probe may
+    /// differ, because a control node may be starting there, or a load balancer may pick another backend.
     NoNode,
     /// A control node without data.
     Empty,
-    /// A control node without data that is founding a cluster, too.
+    /// A control node without data that is also bootstrapping a cluster.
     Founder(NodeId),
-    /// A control node of a cluster.
+    /// A control node that belongs to a cluster.
     Member(NodeId),
-    /// Nothing is known, so there may be a cluster. The reason names the address.
+    /// The probe was inconclusive, so a cluster may exist. The message names the address.
     Unknown(String),
 }
 
-/// The addresses of this node itself.
+/// This node's own addresses.
 pub(crate) struct OwnAddresses<'a> {
-    /// Where it listens. These are not asked.
+    /// The addresses that this node listens on. They are not probed.
     pub(crate) listening: &'a [SocketAddr],
-    /// Where others reach it. A node behind a NAT may not reach these itself.
+    /// The addresses at which others reach this node. A node behind NAT may be unable to reach them itself.
     pub(crate) advertised: &'a [ClusterUri],
 }
 
 impl Peers {
-    /// Asks all addresses in `cluster.discovery` at once. Does not wait for the others when one belongs to a cluster.
+    /// Probes all addresses in `cluster.discovery` concurrently. Returns early if one belongs to a cluster.
     pub(crate) async fn survey(&self, own: &OwnAddresses<'_>) -> Vec<Answer> {
-        let (endpoints, mut answers) = self.find_all().await;
-        let mut asking = JoinSet::new();
+        let (endpoints, mut results) = self.find_all().await;
+        let mut probes = JoinSet::new();
         for endpoint in endpoints {
             if own.listening.contains(&endpoint.address) {
                 continue;
             }
-            let (peers, advertised) = (self.clone(), own.is_advertised(&endpoint));
-            asking.spawn(async move { ask(&peers, endpoint, advertised).await });
+            let peers = self.clone();
+            let advertised = own.is_advertised(&endpoint);
+            probes.spawn(async move { ask(&peers, endpoint, advertised).await });
         }
-        while let Some(answer) = asking.join_next().await {
-            let answer = answer.unwrap_or_else(|error| Answer::Unknown(error.to_string()));
-            let done = matches!(answer, Answer::Member(_));
-            answers.push(answer);
-            if done {
+        while let Some(result) = probes.join_next().await {
+            let result = result.unwrap_or_else(|error| Answer::Unknown(error.to_string()));
+            let found_cluster = matches!(result, Answer::Member(_));
+            results.push(result);
+            if found_cluster {
                 break;
             }
         }
-        answers
+        results
     }
 
-    /// Every endpoint once, and what could not be found out.
+    /// Resolves the discovery URIs. Returns the distinct endpoints, and an `Unknown` result for each URI that did not
+    /// resolve completely.
     async fn find_all(&self) -> (HashSet<Endpoint>, Vec<Answer>) {
         let mut resolving = JoinSet::new();
         for uri in self.0.options.uris.clone() {
             let discovery = self.0.options.discovery.clone();
             resolving.spawn(async move { (discovery.resolve(&uri).await, uri) });
         }
-        let (mut endpoints, mut unknown) = (HashSet::new(), Vec::new());
-        for (found, uri) in resolving.join_all().await {
-            match found {
-                Ok(found) => {
-                    if found.stale {
-                        unknown.push(Answer::Unknown(format!("{uri}: DNS answers only in part")));
+        let mut endpoints = HashSet::new();
+        let mut unknown = Vec::new();
+        for (result, uri) in resolving.join_all().await {
+            match result {
+                Ok(resolution) => {
+                    if resolution.stale {
+                        unknown.push(Answer::Unknown(format!("{uri}: DNS resolution is incomplete")));
                     }
-                    endpoints.extend(found.endpoints);
+                    endpoints.extend(resolution.endpoints);
                 }
                 Err(error) => unknown.push(Answer::Unknown(error.to_string())),
             }
@@ -96,7 +99,7 @@ impl OwnAddresses<'_> {
     }
 }
 
-/// With `advertised`, the address is one of this node's own.
+/// Probes one endpoint. `advertised` means that it is one of this node's own addresses.
 async fn ask(peers: &Peers, endpoint: Endpoint, advertised: bool) -> Answer {
     let PeersOptions { me, keyring, dial: options, .. } = &peers.0.options;
     if endpoint.transport == Transport::Quic && is_closed(endpoint.address).await {
@@ -119,16 +122,16 @@ async fn ask(peers: &Peers, endpoint: Endpoint, advertised: bool) -> Answer {
     }
 }
 
-/// Whether nothing listens at this UDP port. QUIC does not notice that, and would wait for an answer.
+/// Whether nothing listens on this UDP port. QUIC does not detect that, and would wait for a timeout.
 async fn is_closed(address: SocketAddr) -> bool {
     let any: IpAddr = if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let refused = async {
+    let exchange = async {
         let socket = UdpSocket::bind((any, 0)).await?;
         socket.connect(address).await?;
         socket.send(&[0]).await?;
         socket.recv(&mut [0]).await
     };
-    let result: Result<io::Result<usize>, _> = timeout(CLOSED_PORT, refused).await;
+    let result: Result<io::Result<usize>, _> = timeout(CLOSED_PORT, exchange).await;
     matches!(result, Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused)
 }
 
@@ -137,7 +140,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_that_this_node_advertises_is_its_own() {
+    fn advertised_addresses_are_recognized_by_host_or_ip_and_port() {
         let advertised = ["longshore://203.0.113.5:8143;transport=wss", "longshore://control-1.example.com"];
         let advertised = advertised.map(|uri| uri.parse().unwrap());
         let own = OwnAddresses { listening: &[], advertised: &advertised };
@@ -148,7 +151,8 @@ mod tests {
             ("203.0.113.5", "203.0.113.5:8144", false),
         ] {
             let address = address.parse().unwrap();
-            let (host, path) = (host.to_owned(), String::new());
+            let host = host.to_owned();
+            let path = String::new();
             let endpoint = Endpoint { transport: Transport::Tls, address, host, path, tls_verify: None };
             assert_eq!(own.is_advertised(&endpoint), expected, "{endpoint}");
         }

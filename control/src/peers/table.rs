@@ -1,4 +1,4 @@
-//! Which session is used for which node.
+//! The session table, which decides which session is used for each node.
 
 use super::presence::{Presence, PresenceTable};
 use longshore_transport::Session;
@@ -8,7 +8,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// The live sessions of each node; the last one is used. Numbers tell sessions of the same node apart.
+/// The live sessions of each node, of which the last is in use. Numbers distinguish sessions with the same node.
 #[derive(Debug)]
 pub(super) struct Table {
     me: NodeId,
@@ -32,14 +32,14 @@ impl Table {
         self.sessions.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A number for a session that is about to start.
+    /// Allocates a number for a new session.
     pub(super) fn next_number(&self) -> u64 {
         let mut sessions = self.sessions();
         sessions.next += 1;
         sessions.next
     }
 
-    /// From now on this session is the one that is used for its node.
+    /// Adds a session, and makes it the one in use for its node.
     pub(super) fn insert(&self, number: u64, session: &Session) {
         {
             let mut sessions = self.sessions();
@@ -50,13 +50,13 @@ impl Table {
         self.changes.send_modify(|count| *count += 1);
     }
 
-    /// A session has ended.
+    /// Removes a closed session.
     pub(super) fn remove(&self, node: NodeId, number: u64) {
         {
             let mut sessions = self.sessions();
-            if let Some(of_node) = sessions.by_node.get_mut(&node) {
-                of_node.retain(|(each, _)| *each != number);
-                if of_node.is_empty() {
+            if let Some(entries) = sessions.by_node.get_mut(&node) {
+                entries.retain(|(other, _)| *other != number);
+                if entries.is_empty() {
                     sessions.by_node.remove(&node);
                     sessions.presence.disconnect(node, Instant::now());
                 }
@@ -65,21 +65,21 @@ impl Table {
         self.changes.send_modify(|count| *count += 1);
     }
 
-    /// The older sessions with the same node, if it is this node's task to close them.
+    /// Returns the older sessions with `node` that this node must close. Only the node with the smaller id closes them.
     pub(super) fn superseded(&self, node: NodeId, number: u64) -> Vec<Session> {
         if self.me > node {
             return Vec::new();
         }
         let sessions = self.sessions();
-        let older = sessions.by_node.get(&node).into_iter().flatten().filter(|(each, _)| *each < number);
+        let older = sessions.by_node.get(&node).into_iter().flatten().filter(|(other, _)| *other < number);
         older.map(|(_, session)| session.clone()).collect()
     }
 
-    /// Uses this session only when there is no other one with the node.
+    /// Demotes a session, so that it is used only if there is no other with the node.
     pub(super) fn use_last(&self, node: NodeId, number: u64) {
         let mut sessions = self.sessions();
-        if let Some(of_node) = sessions.by_node.get_mut(&node) {
-            of_node.sort_by_key(|(each, _)| *each != number);
+        if let Some(entries) = sessions.by_node.get_mut(&node) {
+            entries.sort_by_key(|(other, _)| *other != number);
         }
     }
 
@@ -95,21 +95,22 @@ impl Table {
 
     pub(super) fn nodes(&self) -> Vec<NodeId> {
         let sessions = self.sessions();
-        let live = sessions.by_node.iter().filter(|(_, of_node)| of_node.iter().any(|(_, each)| !each.is_closed()));
+        let live =
+            sessions.by_node.iter().filter(|(_, entries)| entries.iter().any(|(_, session)| !session.is_closed()));
         live.map(|(node, _)| *node).collect()
     }
 
-    /// How long a node has been connected or away.
+    /// Whether a node is connected, or how long it has been disconnected.
     pub(super) fn presence(&self, node: NodeId) -> Presence {
         self.sessions().presence.of(node, Instant::now())
     }
 
-    /// Says which nodes there are; the times of others are forgotten.
+    /// Sets the known nodes, and drops the presence of other disconnected nodes.
     pub(super) fn set_known(&self, nodes: &BTreeSet<NodeId>) {
         self.sessions().presence.set_known(nodes, Instant::now());
     }
 
-    /// Notes that a node is about to stop.
+    /// Records that a node is about to stop.
     pub(super) fn note_leaving(&self, node: NodeId) {
         self.sessions().presence.leave(node, Instant::now());
     }

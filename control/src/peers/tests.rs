@@ -1,4 +1,4 @@
-//! Sessions that cross, end and come back.
+//! Tests of duplicate sessions between two control nodes, and of how superseded sessions are closed.
 
 use super::*;
 use longshore_discovery::ResolverOptions;
@@ -10,10 +10,10 @@ use longshore_wire::credential::{MIN_ITERATIONS, Verifier};
 use tokio::time::timeout;
 
 const PATIENCE: Duration = Duration::from_secs(10);
-/// Any class that the Raft group answers.
+/// An arbitrary class that is routed to the Raft handler.
 const CLASS: &str = class::RAFT_READ_INDEX;
 
-/// Answers every request with its node's id.
+/// Responds to every request with its node's id.
 struct Name(NodeId);
 
 impl Service for Name {
@@ -22,14 +22,14 @@ impl Service for Name {
     }
 }
 
-/// Answers when it is told to.
+/// Delays every response until the token is cancelled.
 struct Later(CancellationToken);
 
 impl Service for Later {
     fn request(&self, _session: &Session, request: Request) {
-        let told = self.0.clone();
+        let release = self.0.clone();
         request.spawn(async move {
-            told.cancelled().await;
+            release.cancelled().await;
             Ok("later".into())
         });
     }
@@ -51,16 +51,16 @@ fn peers(id: u64) -> Peers {
     })
 }
 
-async fn connect(dialler: &Peers, acceptor: &Peers, verifier: &Verifier) {
-    let (near, far) = memory_pair();
+async fn connect(dialer: &Peers, acceptor: &Peers, verifier: &Verifier) {
+    let (client_link, server_link) = memory_pair();
     let find = |_: &str| Some(verifier.clone());
-    let options = &dialler.0.options;
-    let (proven, verified) = tokio::join!(
-        client_handshake(near, &options.me, &options.keyring),
-        server_handshake(far, &acceptor.0.options.me, &find)
+    let options = &dialer.0.options;
+    let (outbound, inbound) = tokio::join!(
+        client_handshake(client_link, &options.me, &options.keyring),
+        server_handshake(server_link, &acceptor.0.options.me, &find)
     );
-    for (peers, proven) in [(acceptor, verified.unwrap()), (dialler, proven.unwrap())] {
-        peers.adopt(proven);
+    for (peers, link) in [(acceptor, inbound.unwrap()), (dialer, outbound.unwrap())] {
+        peers.adopt(link);
     }
 }
 
@@ -73,9 +73,9 @@ fn of(peers: &Peers, other: &Peers) -> usize {
     peers.0.table.count(other.me().node)
 }
 
-async fn until(what: &str, reached: impl Fn() -> bool) {
+async fn until(what: &str, condition: impl Fn() -> bool) {
     let wait = async {
-        while !reached() {
+        while !condition() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
@@ -83,7 +83,7 @@ async fn until(what: &str, reached: impl Fn() -> bool) {
 }
 
 #[tokio::test]
-async fn of_two_crossing_sessions_one_stays() {
+async fn one_of_two_duplicate_sessions_is_closed() {
     let (a, b) = (peers(1), peers(2));
     let verifier = make_verifier(&secret(), "control", Role::Control, MIN_ITERATIONS);
     let early = {
@@ -96,18 +96,18 @@ async fn of_two_crossing_sessions_one_stays() {
     }
     connect(&b, &a, &verifier).await;
     assert_eq!((of(&a, &b), of(&b, &a)), (2, 2));
-    until("the older one is closed", || of(&a, &b) == 1 && of(&b, &a) == 1).await;
+    until("the older session is closed", || of(&a, &b) == 1 && of(&b, &a) == 1).await;
     assert_eq!(ask(&a, &b).await, Ok(b.me().node.to_string().into_bytes()));
     assert_eq!(ask(&b, &a).await, Ok(a.me().node.to_string().into_bytes()));
     a.stop(PATIENCE).await;
     until("the other side notices", || b.connected().is_empty()).await;
-    let gone = ask(&b, &a).await.unwrap_err();
-    assert_eq!((gone.code, gone.outcome), (Code::Unavailable, longshore_wire::Outcome::NotDone));
+    let failure = ask(&b, &a).await.unwrap_err();
+    assert_eq!((failure.code, failure.outcome), (Code::Unavailable, longshore_wire::Outcome::NotDone));
     b.stop(PATIENCE).await;
 }
 
 #[tokio::test]
-async fn the_older_session_stays_when_the_newer_one_does_not_last() {
+async fn older_session_stays_open_if_the_newer_one_closes() {
     let (a, b) = (peers(1), peers(2));
     let verifier = make_verifier(&secret(), "control", Role::Control, MIN_ITERATIONS);
     for peers in [&a, &b] {
@@ -117,7 +117,7 @@ async fn the_older_session_stays_when_the_newer_one_does_not_last() {
     let older = a.session(b.me().node).unwrap();
     connect(&b, &a, &verifier).await;
     a.session(b.me().node).unwrap().abort();
-    until("the newer one is gone", || of(&a, &b) == 1 && of(&b, &a) == 1).await;
+    until("the newer session is gone", || of(&a, &b) == 1 && of(&b, &a) == 1).await;
     let closed = timeout(serve::DRAIN * 2, older.closed()).await;
     assert!(closed.is_err(), "the only session was closed: {closed:?}");
     assert_eq!(ask(&b, &a).await, Ok(a.me().node.to_string().into_bytes()));
@@ -125,38 +125,38 @@ async fn the_older_session_stays_when_the_newer_one_does_not_last() {
     b.stop(PATIENCE).await;
 }
 
-/// Asks one way over a session that a newer one supersedes meanwhile.
-async fn superseded_meanwhile(asker: usize) {
+/// Sends a request from `nodes[sender]`, and supersedes the session while the request is in flight.
+async fn superseded_meanwhile(sender: usize) {
     let nodes = [peers(1), peers(2)];
     let [a, b] = &nodes;
     let verifier = make_verifier(&secret(), "control", Role::Control, MIN_ITERATIONS);
-    let tell = CancellationToken::new();
+    let release = CancellationToken::new();
     for peers in &nodes {
-        peers.serve_raft(Arc::new(Later(tell.clone())));
+        peers.serve_raft(Arc::new(Later(release.clone())));
     }
     connect(a, b, &verifier).await;
     let older = a.session(b.me().node).unwrap();
-    let asked = async { ask(&nodes[asker], &nodes[1 - asker]).await };
-    let meanwhile = async {
-        until("the request is under way", || older.calls() + older.served() == 1).await;
+    let response = async { ask(&nodes[sender], &nodes[1 - sender]).await };
+    let supersede = async {
+        until("the request is in flight", || older.calls() + older.served() == 1).await;
         connect(b, a, &verifier).await;
         let closed = timeout(serve::DRAIN * 2, older.closed()).await;
-        assert!(closed.is_err(), "a request was under way: {closed:?}");
-        tell.cancel();
+        assert!(closed.is_err(), "a request was in flight: {closed:?}");
+        release.cancel();
     };
-    assert_eq!(tokio::join!(asked, meanwhile).0, Ok(b"later".to_vec()));
-    until("the older one is closed", || of(a, b) == 1 && of(b, a) == 1).await;
+    assert_eq!(tokio::join!(response, supersede).0, Ok(b"later".to_vec()));
+    until("the older session is closed", || of(a, b) == 1 && of(b, a) == 1).await;
     a.stop(PATIENCE).await;
     b.stop(PATIENCE).await;
 }
 
 #[tokio::test]
-async fn a_superseded_session_finishes_what_is_under_way() {
+async fn superseded_session_finishes_in_flight_requests() {
     tokio::join!(superseded_meanwhile(0), superseded_meanwhile(1));
 }
 
 #[tokio::test]
-async fn a_peer_that_took_the_other_session_for_the_newer_loses_nothing() {
+async fn no_request_is_lost_if_peers_disagree_on_the_newer_session() {
     let (a, b) = (peers(1), peers(2));
     let verifier = make_verifier(&secret(), "control", Role::Control, MIN_ITERATIONS);
     for peers in [&a, &b] {
@@ -164,7 +164,7 @@ async fn a_peer_that_took_the_other_session_for_the_newer_loses_nothing() {
     }
     connect(&a, &b, &verifier).await;
     connect(&b, &a, &verifier).await;
-    // As when both were made at once: here they arrived in the other order.
+    // Simulate simultaneous dials, in which the sessions arrive at `b` in the opposite order.
     b.0.table.use_last(a.me().node, b.0.table.newest(a.me().node));
     while of(&b, &a) > 1 || of(&a, &b) > 1 {
         assert_eq!(ask(&b, &a).await, Ok(a.me().node.to_string().into_bytes()));

@@ -1,11 +1,11 @@
-//! The API of a single bootstrapped node.
+//! Tests of the HTTP API of a single bootstrapped node.
 
 use crate::rig::{self, Node};
 use longshore_control::StopReason;
 use std::os::unix::fs::PermissionsExt as _;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_node_answers() {
+async fn single_node_serves_the_api() {
     let node = rig::start("c1", &[]).await;
     let mode = std::fs::metadata(node.folder.path().join("api.sock")).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
@@ -23,18 +23,18 @@ async fn keys(node: &Node) {
     let put = node.ask("PUT /v1/kv/a/b", "", b"one").await;
     assert_eq!((put.status, &put.json()["created"]), (200, &true.into()));
     let revision = put.header("x-longshore-revision").unwrap().to_owned();
-    let got = node.ask("GET /v1/kv/a/b", "", b"").await;
-    assert_eq!((got.body.as_slice(), got.header("x-longshore-revision")), (&b"one"[..], Some(revision.as_str())));
+    let read = node.ask("GET /v1/kv/a/b", "", b"").await;
+    assert_eq!((read.body.as_slice(), read.header("x-longshore-revision")), (&b"one"[..], Some(revision.as_str())));
 
     let swap = format!("if-match: \"{revision}\"\r\n");
     assert_eq!(node.ask("PUT /v1/kv/a/b", &swap, b"two").await.status, 200);
-    let late = node.ask("PUT /v1/kv/a/b", &swap, b"three").await;
-    assert_eq!((late.status, late.json()["code"].as_str()), (409, Some("conflict")));
+    let stale = node.ask("PUT /v1/kv/a/b", &swap, b"three").await;
+    assert_eq!((stale.status, stale.json()["code"].as_str()), (409, Some("conflict")));
     assert_eq!(node.ask("PUT /v1/kv/a/b", "if-none-match: *\r\n", b"x").await.status, 409);
     assert_eq!(node.ask("PUT /v1/kv/c", "if-none-match: *\r\n", b"\xff").await.status, 200);
 
-    let gone = node.ask("DELETE /v1/kv/a/b", "", b"").await.json();
-    assert_eq!(gone["existed"], true);
+    let deleted = node.ask("DELETE /v1/kv/a/b", "", b"").await.json();
+    assert_eq!(deleted["existed"], true);
     let absent = node.ask("GET /v1/kv/a/b?consistency=local", "", b"").await;
     assert_eq!((absent.status, absent.header("content-type")), (404, Some("application/problem+json")));
 }
@@ -67,8 +67,8 @@ async fn refusals(node: &Node) {
         ("PUT /v1/cluster/voters", br#"{"voters":2}"#, 400, "invalid"),
     ];
     for (line, body, status, code) in cases {
-        let answer = node.ask(line, "", body).await;
-        assert_eq!((answer.status, answer.json()["code"].as_str()), (status, Some(code)), "{line}");
+        let response = node.ask(line, "", body).await;
+        assert_eq!((response.status, response.json()["code"].as_str()), (status, Some(code)), "{line}");
     }
 }
 
@@ -76,13 +76,13 @@ async fn archives(node: &Node) {
     let garbage = node.ask("PUT /v1/apps", "", b"this is no archive").await;
     assert!(matches!(garbage.status, 400 | 422), "{}", garbage.head);
     assert_eq!(garbage.json()["outcome"], "not_done");
-    let left = std::fs::read_dir(node.folder.path().join("data/blobs/incoming")).unwrap().count();
-    assert_eq!(left, 0);
+    let leftover_files = std::fs::read_dir(node.folder.path().join("data/blobs/incoming")).unwrap().count();
+    assert_eq!(leftover_files, 0);
     assert_eq!(node.get("/v1/apps").await.as_array().unwrap().len(), 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn probes_and_collectors_are_told_what_there_is() {
+async fn health_probes_and_metrics_report_a_healthy_node() {
     let node = rig::start("c1", &[]).await;
     node.until("/v1/cluster", |status| status["members"][0]["role"] == "voter").await;
     assert_eq!(node.ask("GET /livez", "", b"").await.status, 200);
@@ -109,7 +109,7 @@ async fn probes_and_collectors_are_told_what_there_is() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_cannot_join_is_alive_but_not_ready() {
+async fn node_that_cannot_join_is_alive_but_not_ready() {
     // No node listens there.
     let node = rig::start("c1", &["longshore://127.0.0.1:1;transport=tcp".parse().unwrap()]).await;
     assert_eq!(node.ask("GET /livez", "", b"").await.status, 200);
@@ -118,6 +118,6 @@ async fn a_node_that_cannot_join_is_alive_but_not_ready() {
     assert_eq!(ready.status, 503, "{text}");
     assert!(text.contains("[+] disk: ok\n") && text.contains("[-] leader: no leader is known"), "{text}");
     let problem = node.ask("GET /readyz", "", b"").await.json();
-    assert!(problem["detail"].as_str().unwrap().contains("member: the leader has not taken this node"), "{problem}");
+    assert!(problem["detail"].as_str().unwrap().contains("member: the leader has not added this node"), "{problem}");
     node.stop().await;
 }

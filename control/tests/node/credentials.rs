@@ -1,5 +1,5 @@
-//! A revocation ends the sessions of clients, of workers in a tunnel, and of control nodes, and no others. Wrong secrets are
-//! answered late, also in tunnels.
+//! Tests that revoking a credential closes its client, tunneled worker and control node sessions, and no others, and
+//! that responses to wrong secrets are delayed even in tunnels.
 
 use crate::rig::{self, Node};
 use crate::worker::{TestWorker, connect_client};
@@ -10,19 +10,19 @@ use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
-/// Far more than the second that it may take: a test must not depend on speed. What it took is printed.
+/// Far more than the expected second, so that the tests do not depend on speed. The actual time is printed.
 const WAIT: Duration = Duration::from_secs(20);
-/// The secret of the control node with a credential of its own.
+/// The secret of the control node that has its own credential.
 const THIRD: &str = "a secret of the third control node";
 
 async fn create(node: &Node, credential: &str, role: Role, text: &str, holder: Option<&str>) {
     let secret = Secret::from_bytes(text.as_bytes()).unwrap();
     let verifier = make_verifier(&secret, credential, role, MIN_ITERATIONS);
     let body = json!({"verifier": verifier, "node": holder}).to_string();
-    let made = node.ask("POST /v1/credentials", "", body.as_bytes()).await;
-    assert_eq!((made.status, &made.json()["valid"]), (201, &1.into()), "{}", made.head);
-    let answer = String::from_utf8(made.body).unwrap();
-    assert!(!answer.contains("key"), "verifiers are never sent: {answer}");
+    let created = node.ask("POST /v1/credentials", "", body.as_bytes()).await;
+    assert_eq!((created.status, &created.json()["valid"]), (201, &1.into()), "{}", created.head);
+    let response = String::from_utf8(created.body).unwrap();
+    assert!(!response.contains("key"), "verifiers are never sent: {response}");
 }
 
 async fn revoke(node: &Node, credential: &str) -> Value {
@@ -30,8 +30,8 @@ async fn revoke(node: &Node, credential: &str) -> Value {
 }
 
 async fn is_cut(session: &Session, what: &str, since: Instant) {
-    let reason = tokio::time::timeout(WAIT, session.closed()).await.expect("the session is cut").reason;
-    println!("{what}: cut {:?} after the revocation was asked for", since.elapsed());
+    let reason = tokio::time::timeout(WAIT, session.closed()).await.expect("the session is closed").reason;
+    println!("{what}: closed {:?} after the revocation request", since.elapsed());
     assert!(reason.message.contains("was revoked"), "{reason}");
 }
 
@@ -63,8 +63,8 @@ async fn revocation_reaches_clients_tunnels_and_control_nodes() {
     let since = Instant::now();
     assert_eq!(revoke(&second, "worker-2").await["revoked"], true);
     is_cut(&inner, "the session in a tunnel", since).await;
-    is_cut(&outer, "the session around it", since).await;
-    assert!(!other.is_closed(), "another credential's session goes on");
+    is_cut(&outer, "the outer session", since).await;
+    assert!(!other.is_closed(), "another credential's session stays open");
     assert!(connect_client(9, &second.uri, "client-2").await.is_none());
 
     assert_eq!(revoke(&first, "control-3").await["revoked"], true);
@@ -79,7 +79,7 @@ async fn revocation_reaches_clients_tunnels_and_control_nodes() {
         .await;
     }
     let last = first.ask("POST /v1/credentials/control/revoke", "", b"").await;
-    assert_eq!(last.status, 409, "the control group does not cut itself off: {:?}", last.json());
+    assert_eq!(last.status, 409, "the control group must not revoke its own last credential: {:?}", last.json());
     for node in [third, second, first] {
         node.stop().await;
     }
@@ -88,15 +88,15 @@ async fn revocation_reaches_clients_tunnels_and_control_nodes() {
 async fn connect(node: &Node, number: u128, credential: &str) -> Session {
     let start = Instant::now();
     loop {
-        // A credential reaches the other control nodes a moment after it was made.
+        // A new credential takes a moment to reach the other control nodes.
         if let Some(session) = connect_client(number, &node.uri, credential).await {
             return session;
         }
-        assert!(start.elapsed() < WAIT, "{credential} is refused");
+        assert!(start.elapsed() < WAIT, "{credential} is rejected");
     }
 }
 
-/// A worker that connects to this node and belongs to another one, through a tunnel.
+/// Connects a worker that another node owns, tunneled through `node`. Returns the outer and the inner session.
 async fn by_tunnel(node: &Node) -> (Session, Session) {
     let start = Instant::now();
     for number in 10.. {
@@ -106,17 +106,17 @@ async fn by_tunnel(node: &Node) -> (Session, Session) {
             return (outer, owned.session);
         }
     }
-    unreachable!("the numbers do not end")
+    unreachable!("the range is unbounded")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn guesses_in_tunnels_wait_like_those_of_direct_connections() {
+async fn wrong_secrets_are_throttled_in_tunnels() {
     let first = rig::start("c1", &[]).await;
     let second = rig::start("c2", std::slice::from_ref(&first.uri)).await;
     second.until("/v1/cluster", |status| status["members"].as_array().is_some_and(|members| members.len() == 2)).await;
     let start = Instant::now();
     let worker = loop {
-        assert!(start.elapsed() < WAIT, "the worker is refused");
+        assert!(start.elapsed() < WAIT, "the worker is rejected");
         if let Some(session) = TestWorker::new(1).connect(&second.uri, "worker").await {
             break session;
         }
@@ -131,8 +131,8 @@ async fn guesses_in_tunnels_wait_like_those_of_direct_connections() {
             client_handshake(Link::tunnel(stream), &me, &Keyring::new(secret, "control".to_owned())).await.map(drop)
         });
     }
-    assert!(guessing.join_all().await.into_iter().all(|answer| answer.is_err()));
-    // The third answer that waits comes after 2 s, the first one after half a second.
+    assert!(guessing.join_all().await.into_iter().all(|result| result.is_err()));
+    // The first rejection is delayed by 0.5 s, and the third by 2 s.
     assert!(since.elapsed() >= Duration::from_secs(2), "{:?}", since.elapsed());
     second.stop().await;
     first.stop().await;

@@ -1,4 +1,4 @@
-//! Three control nodes: joining, the ring over all of them, tunnels, and the loss of an owner, leader or not.
+//! Tests of three control nodes: joining, sharing the ring, tunnels, and the loss of a leading or following owner.
 
 use crate::rig::{self, Node};
 use crate::worker::TestWorker;
@@ -12,20 +12,20 @@ use tokio::time::Instant;
 const NEW_OWNER: Duration = Duration::from_secs(15);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lost_followers_workers_get_a_new_owner() {
+async fn workers_of_a_lost_follower_get_a_new_owner() {
     let (nodes, leader) = three().await;
     let victim = nodes.iter().position(|node| node.control.node_id() != leader).unwrap();
     lose(&nodes, victim).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lost_leaders_workers_get_a_new_owner() {
+async fn workers_of_a_lost_leader_get_a_new_owner() {
     let (nodes, leader) = three().await;
     let victim = nodes.iter().position(|node| node.control.node_id() == leader).unwrap();
     lose(&nodes, victim).await;
 }
 
-/// Three voters, and who leads.
+/// Starts three voters. Returns them and the leader's id.
 async fn three() -> (Vec<Node>, NodeId) {
     let mut nodes = vec![rig::start("c1", &[]).await];
     let seed = [nodes[0].uri.clone()];
@@ -45,7 +45,7 @@ fn voters(status: &Value) -> usize {
     voters.count()
 }
 
-/// Workers that know only one node come to all three; when another node goes, its workers come to the rest.
+/// Checks that workers that know only one node spread over all three, and move to the others when `victim` stops.
 async fn lose(nodes: &[Node], victim: usize) {
     let known = &nodes[(victim + 1) % nodes.len()];
     let victim = &nodes[victim].control;
@@ -53,45 +53,49 @@ async fn lose(nodes: &[Node], victim: usize) {
     for worker in &workers {
         worker.find_owner(&known.uri, "worker").await;
     }
-    // All nodes get workers in the meantime, so some workers attach again.
+    // Ownership spreads to all nodes meanwhile, so some workers must attach again.
     let listed = known.until("/v1/nodes", |listed| owners(listed).len() == 3).await;
     assert_eq!(listed.as_array().unwrap().len(), 9);
     let mut owned = Vec::new();
     for worker in &workers {
         owned.push(worker.find_owner(&known.uri, "worker").await);
     }
-    let mine = known.control.node_id();
-    for each in &owned {
-        assert_eq!(each.outer.is_some(), each.accepted.owner != mine, "through a tunnel to other nodes only");
+    let known_id = known.control.node_id();
+    for attachment in &owned {
+        assert_eq!(
+            attachment.outer.is_some(),
+            attachment.accepted.owner != known_id,
+            "only other owners are reached through a tunnel"
+        );
     }
     asked_everywhere(nodes, &workers).await;
 
     let lost: Vec<usize> = (0..owned.len()).filter(|index| owned[*index].accepted.owner == victim.node_id()).collect();
     assert!(!lost.is_empty(), "{listed:#}");
-    let gone = Instant::now();
+    let stopped_at = Instant::now();
     victim.stop(Duration::from_millis(10)).await;
     for index in lost {
         let before = owned[index].accepted.epoch;
         owned[index] = workers[index].find_owner(&known.uri, "worker").await;
-        let now = &owned[index].accepted;
-        assert!(now.epoch > before && now.owner != victim.node_id());
+        let after = &owned[index].accepted;
+        assert!(after.epoch > before && after.owner != victim.node_id());
     }
-    let took = gone.elapsed();
-    println!("all workers of the lost node have a new owner after {took:?}");
-    assert!(took < NEW_OWNER, "{took:?}");
+    let elapsed = stopped_at.elapsed();
+    println!("all workers of the lost node have a new owner after {elapsed:?}");
+    assert!(elapsed < NEW_OWNER, "{elapsed:?}");
     assert_eq!(known.ask("PUT /v1/kv/after", "", b"x").await.status, 200);
 }
 
-/// A request reaches a worker's own node from any other.
+/// Checks that a request for a worker succeeds on any control node, not only on the worker's owner.
 async fn asked_everywhere(nodes: &[Node], workers: &[TestWorker]) {
     for (node, worker) in nodes.iter().zip(workers) {
         let path = format!("POST /v1/nodes/{}/request", worker.id);
-        let answer = node.ask(&path, "", br#"{"class":"echo"}"#).await;
-        assert_eq!(answer.json()["outcome"], "done", "{}", String::from_utf8_lossy(&answer.body));
+        let response = node.ask(&path, "", br#"{"class":"echo"}"#).await;
+        assert_eq!(response.json()["outcome"], "done", "{}", String::from_utf8_lossy(&response.body));
     }
 }
 
-/// Who owns workers.
+/// The control nodes that own at least one worker.
 fn owners(listed: &Value) -> BTreeSet<&str> {
     let workers = listed.as_array().unwrap().iter().filter(|node| node["roles"][0] == Role::Worker.name());
     workers.filter_map(|worker| worker["owner"].as_str()).collect()

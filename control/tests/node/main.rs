@@ -1,4 +1,4 @@
-//! Whole control nodes in one process, over real sockets: the API, a worker played by the test, failover.
+//! Integration tests of whole control nodes in one process, over real sockets: the API, a fake worker, and failover.
 #![allow(clippy::unwrap_used, clippy::print_stdout)]
 
 mod api;

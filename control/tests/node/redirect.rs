@@ -1,4 +1,4 @@
-//! Where a control node sends peers whose session it ends, and when they should come back.
+//! Tests of the redirect address and retry delay that a control node sends when it closes a session.
 
 use crate::rig;
 use crate::worker::{Answer, TestWorker, connect_client};
@@ -8,11 +8,11 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-/// Longest time for anything.
+/// Upper bound for any wait in these tests.
 const WAIT: Duration = Duration::from_secs(90);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_worker_that_does_not_move_is_sent_to_its_owner() {
+async fn worker_that_does_not_move_is_redirected_to_its_new_owner() {
     let first = rig::start("c1", &[]).await;
     let mut waiting = JoinSet::new();
     let mut sessions: Vec<Session> = Vec::new();
@@ -23,37 +23,37 @@ async fn a_worker_that_does_not_move_is_sent_to_its_owner() {
         waiting.spawn(async move { (session, worker.moved().await) });
     }
     let second = rig::start("c2", std::slice::from_ref(&first.uri)).await;
-    let moved = timeout(WAIT, waiting.join_next()).await.expect("a worker gets the notice").unwrap().unwrap();
+    let moved = timeout(WAIT, waiting.join_next()).await.expect("a worker gets the notification").unwrap().unwrap();
     let (session, owner) = moved;
     assert_eq!(owner, second.control.node_id());
-    assert!(!session.is_closed(), "it can connect to the new owner first");
-    let ending = timeout(WAIT, session.closed()).await.expect("a worker that does not move is disconnected");
-    assert_eq!(ending.reason.code, Code::NotOwner, "{ending:?}");
-    assert_eq!((ending.go_to.first(), ending.retry_after), (Some(&second.uri), None));
-    let stay = sessions.iter().filter(|session| !session.is_closed()).count();
-    assert!(stay > 0, "the first node keeps its own workers");
+    assert!(!session.is_closed(), "the worker can connect to the new owner first");
+    let close = timeout(WAIT, session.closed()).await.expect("a worker that does not move is disconnected");
+    assert_eq!(close.reason.code, Code::NotOwner, "{close:?}");
+    assert_eq!((close.go_to.first(), close.retry_after), (Some(&second.uri), None));
+    let still_open = sessions.iter().filter(|session| !session.is_closed()).count();
+    assert!(still_open > 0, "the first node keeps its own workers");
     first.stop().await;
     second.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_full_node_asks_to_wait() {
+async fn full_node_rejects_sessions_with_a_retry_delay() {
     let node = rig::start_full("c1", &[], (Role::Control.name(), rig::CONTROL), 2).await;
     let mut owned = Vec::new();
     for number in 1..=2 {
         owned.push(TestWorker::new(number).find_owner(&node.uri, "worker").await);
     }
     let third = TestWorker::new(3);
-    let refused = [third.connect(&node.uri, "worker").await, connect_client(4, &node.uri, "client").await];
-    for session in refused.into_iter().flatten() {
-        let ending = timeout(WAIT, session.closed()).await.expect("the node is full");
-        assert_eq!((ending.reason.code, ending.go_to.len()), (Code::Busy, 0), "{ending:?}");
-        let wait = ending.retry_after.expect("it says when to come back");
+    let rejected = [third.connect(&node.uri, "worker").await, connect_client(4, &node.uri, "client").await];
+    for session in rejected.into_iter().flatten() {
+        let close = timeout(WAIT, session.closed()).await.expect("the node is full");
+        assert_eq!((close.reason.code, close.go_to.len()), (Code::Busy, 0), "{close:?}");
+        let wait = close.retry_after.expect("the rejection has a retry delay");
         assert!((Duration::from_secs(5)..=Duration::from_secs(10)).contains(&wait), "{wait:?}");
     }
-    assert!(owned.iter().all(|owned| !owned.session.is_closed()), "the others stay");
+    assert!(owned.iter().all(|owned| !owned.session.is_closed()), "existing sessions stay open");
     owned.remove(0).session.abort();
-    let comes = async {
+    let attached = async {
         loop {
             let Some(session) = third.connect(&node.uri, "worker").await else { continue };
             if let Answer::Accepted(_) = third.attach(&session).await {
@@ -61,43 +61,43 @@ async fn a_full_node_asks_to_wait() {
             }
         }
     };
-    timeout(WAIT, comes).await.expect("one more session fits again");
+    timeout(WAIT, attached).await.expect("one more session fits again");
     node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_full_node_sends_other_nodes_workers_to_their_owner() {
+async fn full_node_redirects_workers_that_it_does_not_own() {
     let first = rig::start("c1", &[]).await;
     let full = rig::start_full("c2", std::slice::from_ref(&first.uri), (Role::Control.name(), rig::CONTROL), 1).await;
-    let only = async {
+    let only_session = async {
         loop {
             if let Some(session) = connect_client(100, &full.uri, "client").await {
                 return session;
             }
         }
     };
-    let only = timeout(WAIT, only).await.expect("one session fits");
-    let refused = async {
+    let only_session = timeout(WAIT, only_session).await.expect("one session fits");
+    let rejections = async {
         let mut redirected = false;
         for number in (1..=16).cycle() {
             let Some(session) = TestWorker::new(number).connect(&full.uri, "worker").await else { continue };
-            let ending = session.closed().await;
-            assert_eq!(ending.reason.code, Code::Busy, "{ending:?}");
-            match ending.go_to.first() {
+            let close = session.closed().await;
+            assert_eq!(close.reason.code, Code::Busy, "{close:?}");
+            match close.go_to.first() {
                 Some(owner) => {
-                    assert_eq!((owner, ending.retry_after), (&first.uri, None));
+                    assert_eq!((owner, close.retry_after), (&first.uri, None));
                     redirected = true;
                 }
-                // Before it has the state, it knows no owner.
-                None => assert!(ending.retry_after.is_some(), "{ending:?}"),
+                // The node knows no owner until it has received the state.
+                None => assert!(close.retry_after.is_some(), "{close:?}"),
             }
-            if redirected && ending.go_to.is_empty() {
+            if redirected && close.go_to.is_empty() {
                 return;
             }
         }
     };
-    timeout(WAIT, refused).await.expect("some workers belong to the first node, some to the full one");
-    assert!(!only.is_closed(), "the first session stays");
+    timeout(WAIT, rejections).await.expect("some workers belong to the first node, some to the full one");
+    assert!(!only_session.is_closed(), "the first session stays open");
     first.stop().await;
     full.stop().await;
 }

@@ -1,4 +1,4 @@
-//! Starts control nodes and speaks HTTP with them.
+//! Test harness that starts control nodes and sends HTTP requests to them.
 
 use longshore_control::{ApiListen, Bootstrap, ControlNode, Listen, Options, Timers};
 use longshore_transport::{Admission, ClientTls, ClientTlsOptions, DialOptions, ListenOptions, Secret, make_verifier};
@@ -27,26 +27,33 @@ pub(crate) fn dial() -> DialOptions {
     DialOptions::new(ClientTls::new(ClientTlsOptions::default()).unwrap())
 }
 
-/// Starts a node; without `others` it founds the cluster.
+/// Starts a node. If `others` is empty, the node bootstraps the cluster.
 pub(crate) async fn start(name: &str, others: &[ClusterUri]) -> Node {
     start_with(name, others, Role::Control.name(), CONTROL).await
 }
 
-/// Starts a node that has a credential of its own.
-pub(crate) async fn start_with(name: &str, others: &[ClusterUri], credential: &str, text: &str) -> Node {
-    start_full(name, others, (credential, text), 1000).await
+/// Starts a node that has its own credential.
+pub(crate) async fn start_with(name: &str, others: &[ClusterUri], credential: &str, secret: &str) -> Node {
+    start_full(name, others, (credential, secret), 1000).await
 }
 
-/// Starts a node that accepts this many sessions of workers and clients.
-pub(crate) async fn start_full(name: &str, others: &[ClusterUri], own: (&str, &str), sessions: usize) -> Node {
+/// Starts a node that accepts at most `max_sessions` worker and client sessions. `auth` is its credential name and
+/// secret.
+pub(crate) async fn start_full(name: &str, others: &[ClusterUri], auth: (&str, &str), max_sessions: usize) -> Node {
     let folder = tempfile::tempdir().unwrap();
-    let control = start_in(folder.path(), name, others, own, sessions).await;
+    let control = start_in(folder.path(), name, others, auth, max_sessions).await;
     let (transport, address) = control.listen_addresses()[0];
     let uri = format!("longshore://{address};transport={transport}").parse().unwrap();
     Node { control, uri, folder }
 }
 
-async fn start_in(folder: &Path, name: &str, others: &[ClusterUri], own: (&str, &str), sessions: usize) -> ControlNode {
+async fn start_in(
+    folder: &Path,
+    name: &str,
+    others: &[ClusterUri],
+    auth: (&str, &str),
+    max_sessions: usize,
+) -> ControlNode {
     let secret = |text: &str| Secret::from_bytes(text.as_bytes()).unwrap();
     let verifier = |text, role: Role| make_verifier(&secret(text), role.name(), role, MIN_ITERATIONS);
     let verifiers =
@@ -66,13 +73,13 @@ async fn start_in(folder: &Path, name: &str, others: &[ClusterUri], own: (&str, 
         bootstrap: others.is_empty().then_some(Bootstrap { verifiers, voters: 3, force: false }),
         discovery: others.to_vec(),
         resolver: longshore_discovery::ResolverOptions::default(),
-        secret: secret(own.1),
-        credential: own.0.to_owned(),
+        secret: secret(auth.1),
+        credential: auth.0.to_owned(),
         listen: vec![Listen { options: listen, advertise: None }],
         dial: dial(),
         api: vec![ApiListen::Unix(folder.join("api.sock"))],
         api_tls: None,
-        max_sessions: sessions,
+        max_sessions,
         timers: Timers::default(),
         release: "test".to_owned(),
         feature_level: None,
@@ -99,23 +106,23 @@ impl Answer {
 }
 
 impl Node {
-    /// One HTTP request over the Unix socket. `head` = further header lines.
-    pub(crate) async fn ask(&self, line: &str, head: &str, body: &[u8]) -> Answer {
+    /// Sends one HTTP request over the Unix socket. `headers` holds extra header lines, each ending in CRLF.
+    pub(crate) async fn ask(&self, line: &str, headers: &str, body: &[u8]) -> Answer {
         let mut stream = UnixStream::connect(self.folder.path().join("api.sock")).await.unwrap();
         let length = body.len();
-        let request =
-            format!("{line} HTTP/1.1\r\nhost: x\r\nconnection: close\r\ncontent-length: {length}\r\n{head}\r\n");
+        let message =
+            format!("{line} HTTP/1.1\r\nhost: x\r\nconnection: close\r\ncontent-length: {length}\r\n{headers}\r\n");
         let sent = async {
-            stream.write_all(request.as_bytes()).await?;
+            stream.write_all(message.as_bytes()).await?;
             stream.write_all(body).await
         };
-        // A server that refuses early need not read the rest.
+        // Ignore write errors: a server that rejects the request early need not read the rest.
         let _ = sent.await;
-        let mut answer = Vec::new();
-        tokio::time::timeout(WAIT, stream.read_to_end(&mut answer)).await.unwrap().unwrap();
-        let end = answer.windows(4).position(|window| window == b"\r\n\r\n").unwrap();
-        let body = answer.split_off(end + 4);
-        let head = String::from_utf8(answer).unwrap();
+        let mut response = Vec::new();
+        tokio::time::timeout(WAIT, stream.read_to_end(&mut response)).await.unwrap().unwrap();
+        let end = response.windows(4).position(|window| window == b"\r\n\r\n").unwrap();
+        let body = response.split_off(end + 4);
+        let head = String::from_utf8(response).unwrap();
         let status = head.split(' ').nth(1).unwrap().parse().unwrap();
         Answer { status, head, body }
     }
@@ -124,15 +131,15 @@ impl Node {
         self.ask(&format!("GET {path}"), "", b"").await.json()
     }
 
-    /// Asks until the answer is as it should be.
-    pub(crate) async fn until(&self, path: &str, good: impl Fn(&Value) -> bool) -> Value {
+    /// Polls `path` until the response satisfies `condition`.
+    pub(crate) async fn until(&self, path: &str, condition: impl Fn(&Value) -> bool) -> Value {
         let start = Instant::now();
         loop {
-            let answer = self.get(path).await;
-            if good(&answer) {
-                return answer;
+            let response = self.get(path).await;
+            if condition(&response) {
+                return response;
             }
-            assert!(start.elapsed() < WAIT, "{path} stays {answer:#}");
+            assert!(start.elapsed() < WAIT, "{path} still returns {response:#}");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }

@@ -1,4 +1,4 @@
-//! Wanted and reported states of a worker, its labels, and what is shown while it is away.
+//! Tests of a worker's desired and reported states, its labels, and the status of its tasks while it is disconnected.
 
 use crate::rig;
 use crate::worker::{Owned, TestWorker, deploy};
@@ -13,7 +13,7 @@ fn states(instance: &Value) -> Vec<&str> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_worker_is_held_drained_and_made_ready_again() {
+async fn worker_moves_between_standby_drained_and_ready() {
     let node = rig::start("c1", &[]).await;
     let worker = TestWorker::new(1);
     let _owned = worker.find_owner(&node.uri, "worker").await;
@@ -37,8 +37,8 @@ async fn a_worker_is_held_drained_and_made_ready_again() {
     for instance in ["first", "second"] {
         node.until(&format!("/v1/instances/{instance}"), |instance| states(instance) == ["running"]).await;
     }
-    // From each state to each other one.
-    for (wanted, reported) in [
+    // Exercise the transitions between the states.
+    for (desired, reported) in [
         ("standby", "standby"),
         ("drained", "stopped"),
         ("standby", "standby"),
@@ -47,8 +47,8 @@ async fn a_worker_is_held_drained_and_made_ready_again() {
         ("drained", "stopped"),
         ("ready", "ready"),
     ] {
-        let wish = json!({"state": wanted}).to_string();
-        assert_eq!(node.ask("PATCH /v1/nodes/w1", "", wish.as_bytes()).await.status, 200);
+        let body = json!({"state": desired}).to_string();
+        assert_eq!(node.ask("PATCH /v1/nodes/w1", "", body.as_bytes()).await.status, 200);
         node.until("/v1/nodes/w1", |worker| worker["state"] == reported).await;
     }
     for (call, body, status) in [
@@ -59,14 +59,14 @@ async fn a_worker_is_held_drained_and_made_ready_again() {
         ("PATCH /v1/nodes/c1", r#"{"state":"drained"}"#, 400),
         ("PATCH /v1/nodes/w1", r#"{"state":"drained","deadline_ms":18446744073709551615}"#, 400),
     ] {
-        let answer = node.ask(call, "", body.as_bytes()).await;
-        assert_eq!(answer.status, status, "{call} {body}: {:?}", answer.json());
+        let response = node.ask(call, "", body.as_bytes()).await;
+        assert_eq!(response.status, status, "{call} {body}: {:?}", response.json());
     }
     node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn labels_and_a_state_change_together_or_not_at_all() {
+async fn labels_and_state_change_atomically() {
     let node = rig::start("c1", &[]).await;
     let worker = TestWorker::new(1);
     let _owned = worker.find_owner(&node.uri, "worker").await;
@@ -79,17 +79,17 @@ async fn labels_and_a_state_change_together_or_not_at_all() {
     node.ask("PATCH /v1/nodes/w1", "", br#"{"labels":{"gpu":null}}"#).await;
     node.until("/v1/instances/first", |instance| states(instance).is_empty()).await;
 
-    let refused = node.ask("PATCH /v1/nodes/w1", "", br#"{"labels":{"gpu":"a;b=c"},"state":"standby"}"#).await;
-    assert_eq!(refused.status, 400);
+    let rejected = node.ask("PATCH /v1/nodes/w1", "", br#"{"labels":{"gpu":"a;b=c"},"state":"standby"}"#).await;
+    assert_eq!(rejected.status, 400);
     assert_eq!(node.ask("GET /v1/nodes/w1", "", b"").await.json()["wanted"], "ready");
     node.ask("PATCH /v1/nodes/w1", "", br#"{"labels":{"gpu":true},"state":"standby"}"#).await;
-    let held = node.until("/v1/nodes/w1", |worker| worker["state"] == "standby").await;
-    assert_eq!((&held["tasks"], worker.starts()), (&json!(0), 1));
+    let standby = node.until("/v1/nodes/w1", |worker| worker["state"] == "standby").await;
+    assert_eq!((&standby["tasks"], worker.starts()), (&json!(0), 1));
     node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn labels_come_from_both_sides() {
+async fn configured_labels_merge_with_labels_set_through_the_api() {
     let node = rig::start("c1", &[]).await;
     let worker = TestWorker::new(1);
     let _owned = worker.find_owner(&node.uri, "worker").await;
@@ -97,24 +97,24 @@ async fn labels_come_from_both_sides() {
     let labelled = node.ask("PATCH /v1/nodes/w1", "", labels.as_bytes()).await.json();
     assert_eq!(labelled["labels"], "core=mine;group=a, gpu, rack=7");
     assert_eq!(labelled["labels_configured"], "core;group=a");
-    let picked = node.get("/v1/nodes?where=rack=7%26%26core=mine%26%26core;group=a").await;
-    assert_eq!(picked.as_array().map(Vec::len), Some(1), "{picked}");
+    let selected = node.get("/v1/nodes?where=rack=7%26%26core=mine%26%26core;group=a").await;
+    assert_eq!(selected.as_array().map(Vec::len), Some(1), "{selected}");
     let removed = node.ask("PATCH /v1/nodes/w1", "", br#"{"labels":{"core":null,"gpu":null}}"#).await.json();
     assert_eq!(removed["labels"], "core;group=a, rack=7");
 
-    // Only the last byte of the number is in the name.
+    // The name includes only the last byte of the number, so this worker is also called w1.
     let namesake = TestWorker::new(0x101);
     let Owned { session, accepted, .. } = namesake.find_owner(&node.uri, "worker").await;
     assert_eq!(labelled["same_name"], json!([]));
     let both = node.get("/v1/nodes?where=name=w1").await;
     assert_eq!(both[0]["same_name"], json!([accepted.short_id]), "{both}");
-    let told = session.request(class::REPORT, encode(&namesake.report()), Duration::from_secs(10)).await.unwrap();
-    assert_eq!(decode::<ReportReply>(&told).unwrap().same_name.first(), Some(&ShortId(2)));
+    let reply = session.request(class::REPORT, encode(&namesake.report()), Duration::from_secs(10)).await.unwrap();
+    assert_eq!(decode::<ReportReply>(&reply).unwrap().same_name.first(), Some(&ShortId(2)));
     node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nothing_is_shown_as_running_that_is_not_heard_of() {
+async fn tasks_of_a_disconnected_worker_are_reported_as_unknown() {
     let node = rig::start("c1", &[]).await;
     let worker = TestWorker::new(1);
     let Owned { session, .. } = worker.find_owner(&node.uri, "worker").await;
@@ -122,13 +122,13 @@ async fn nothing_is_shown_as_running_that_is_not_heard_of() {
     node.ask("POST /v1/apps/hello/flows/main", "", br#"{"instance":"hi"}"#).await;
     node.until("/v1/instances/hi", |instance| states(instance) == ["running"]).await;
     session.abort();
-    let gone = node.until("/v1/nodes/w1", |worker| worker["state"] == "not_connected").await;
+    let disconnected = node.until("/v1/nodes/w1", |worker| worker["state"] == "not_connected").await;
     let instance = node.get("/v1/instances/hi").await;
     assert_eq!(states(&instance), ["unknown"]);
-    assert_eq!(instance["tasks"][0]["since"], gone["last_seen"]);
-    assert!(instance["tasks"][0]["reason"].as_str().is_some_and(|why| why.contains("'w1' is not connected")));
-    let _back = worker.find_owner(&node.uri, "worker").await;
+    assert_eq!(instance["tasks"][0]["since"], disconnected["last_seen"]);
+    assert!(instance["tasks"][0]["reason"].as_str().is_some_and(|reason| reason.contains("'w1' is not connected")));
+    let _reconnected = worker.find_owner(&node.uri, "worker").await;
     node.until("/v1/instances/hi", |instance| states(instance) == ["running"]).await;
-    assert_eq!(worker.starts(), 1, "the task was not touched");
+    assert_eq!(worker.starts(), 1, "the task was not restarted");
     node.stop().await;
 }

@@ -1,4 +1,4 @@
-//! A worker that the test plays: enough of the protocol to get orders.
+//! A fake worker that implements enough of the protocol to receive commands, and tests that use it.
 
 use crate::rig::{self, Node};
 use bytes::Bytes;
@@ -21,7 +21,7 @@ use tokio_util::task::TaskTracker;
 
 const WAIT: Duration = Duration::from_secs(10);
 
-/// Obeys its owner, over all its sessions. Cheap to clone.
+/// A fake worker that executes its owner's commands, on any of its sessions. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct TestWorker {
     pub(crate) id: NodeId,
@@ -31,7 +31,7 @@ pub(crate) struct TestWorker {
     streams: TaskTracker,
 }
 
-/// What the worker has been ordered.
+/// The worker's state, as set by the commands that it has received.
 #[derive(Default)]
 struct Runs {
     tasks: Vec<TaskStatus>,
@@ -40,18 +40,18 @@ struct Runs {
     wanted: WantedState,
 }
 
-/// A control node's answer to an attach.
+/// A control node's response to an attach request.
 pub(crate) enum Answer {
     Accepted(Box<Accepted>),
     Elsewhere(NodeId),
     Wait,
 }
 
-/// A worker with its owner.
+/// A worker's accepted attachment to its owner.
 pub(crate) struct Owned {
     pub(crate) accepted: Box<Accepted>,
     pub(crate) session: Session,
-    /// The session around it, when the owner is reached by a tunnel.
+    /// The session that carries the tunnel, if the owner is reached through one.
     pub(crate) outer: Option<Session>,
 }
 
@@ -74,13 +74,14 @@ pub(crate) async fn connect_client(number: u128, uri: &ClusterUri, credential: &
 async fn start(id: NodeId, link: Link, (role, credential): (Role, &str), service: Arc<dyn Service>) -> Option<Session> {
     let me = Identity::new(id, role, "test", "test");
     let keyring = Keyring::new(Secret::from_bytes(rig::WORKER.as_bytes()).unwrap(), credential.to_owned());
-    let proven = client_handshake(link, &me, &keyring).await.ok()?;
-    Some(Session::start(proven, SessionOptions::default(), service))
+    let authenticated = client_handshake(link, &me, &keyring).await.ok()?;
+    Some(Session::start(authenticated, SessionOptions::default(), service))
 }
 
 impl TestWorker {
     pub(crate) fn new(number: u128) -> Self {
-        let (id, moved) = (NodeId::from_u128(1 << 80 | number), watch::Sender::new(None));
+        let id = NodeId::from_u128(1 << 80 | number);
+        let moved = watch::Sender::new(None);
         Self { id, runs: Arc::default(), moved, streams: TaskTracker::new() }
     }
 
@@ -93,23 +94,23 @@ impl TestWorker {
         start(self.id, link, (Role::Worker, credential), Arc::new(self.clone())).await
     }
 
-    /// How often it was ordered to start a task.
+    /// Number of start commands received.
     pub(crate) fn starts(&self) -> usize {
         self.runs.lock().unwrap().starts
     }
 
     pub(crate) fn report(&self) -> Report {
-        let runs = self.runs.lock().unwrap();
-        let state = match runs.wanted {
+        let current = self.runs.lock().unwrap();
+        let state = match current.wanted {
             WantedState::Ready => NodeState::Ready,
             WantedState::Standby => NodeState::Standby,
-            WantedState::Drained if runs.tasks.is_empty() => NodeState::Stopped,
+            WantedState::Drained if current.tasks.is_empty() => NodeState::Stopped,
             WantedState::Drained => NodeState::Stopping,
         };
-        Report { state, tasks: runs.tasks.clone(), archives: runs.archives.clone() }
+        Report { state, tasks: current.tasks.clone(), archives: current.archives.clone() }
     }
 
-    /// Asks for an owner over a session.
+    /// Sends an attach request on a session.
     pub(crate) async fn attach(&self, session: &Session) -> Answer {
         let attach = Attach {
             name: format!("w{}", self.id.as_u128() & 0xff),
@@ -132,7 +133,7 @@ impl TestWorker {
         }
     }
 
-    /// Attaches through this control node, by a tunnel where another one is the owner.
+    /// Attaches through the control node at `uri`, using a tunnel if another node is the owner.
     pub(crate) async fn find_owner(&self, uri: &ClusterUri, credential: &str) -> Owned {
         let deadline = Instant::now() + 3 * WAIT;
         while Instant::now() < deadline {
@@ -152,18 +153,18 @@ impl TestWorker {
         panic!("the worker found no owner");
     }
 
-    /// The new owner, once the worker is notified of one.
+    /// Waits for a notification that the worker has a new owner, and returns that owner.
     pub(crate) async fn moved(&self) -> NodeId {
         self.moved.subscribe().wait_for(Option::is_some).await.unwrap().unwrap()
     }
 
-    fn obey(&self, order: Order) {
-        let mut runs = self.runs.lock().unwrap();
-        match order {
+    fn obey(&self, command: Order) {
+        let mut state = self.runs.lock().unwrap();
+        match command {
             Order::Start(spec) => {
-                runs.starts += 1;
-                runs.tasks.retain(|task| task.task != spec.task);
-                runs.tasks.push(TaskStatus {
+                state.starts += 1;
+                state.tasks.retain(|task| task.task != spec.task);
+                state.tasks.push(TaskStatus {
                     task: spec.task,
                     revision: spec.revision,
                     state: TaskState::Running,
@@ -177,9 +178,9 @@ impl TestWorker {
                     partitions: vec![],
                 });
             }
-            Order::Stop { task, .. } => runs.tasks.retain(|each| each.task != task),
-            Order::SetState { wanted } => runs.wanted = wanted,
-            Order::DropArchives { digests } => runs.archives.retain(|digest| !digests.contains(digest)),
+            Order::Stop { task, .. } => state.tasks.retain(|status| status.task != task),
+            Order::SetState { wanted } => state.wanted = wanted,
+            Order::DropArchives { digests } => state.archives.retain(|digest| !digests.contains(digest)),
         }
     }
 }
@@ -189,7 +190,8 @@ impl Service for TestWorker {
         let reply = match (request.class.as_str(), request.worker) {
             (class::ORDER, None) => {
                 self.obey(decode::<OwnerOrder>(&request.body).unwrap().order);
-                let (session, report) = (session.clone(), encode(&self.report()));
+                let session = session.clone();
+                let report = encode(&self.report());
                 return request.spawn(async move {
                     let _ = session.request(class::REPORT, report, WAIT).await;
                     Ok(Bytes::new())
@@ -229,7 +231,7 @@ impl Service for TestWorker {
     }
 }
 
-/// Packs and deploys an app of one file.
+/// Packs and deploys a single-file app.
 pub(crate) async fn deploy(node: &Node) -> Value {
     let folder = tempfile::tempdir().unwrap();
     let toml = "name = \"hello\"\nruntime = \"exec\"\n[flows.main]\nentry = [\"./run.sh\"]\n";
@@ -245,7 +247,7 @@ pub(crate) async fn deploy(node: &Node) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_worker_obeys_its_owner() {
+async fn worker_runs_tasks_and_serves_requests_from_its_owner() {
     let node = rig::start("c1", &[]).await;
     let worker = TestWorker::new(1);
     let Owned { accepted, session, outer } = worker.find_owner(&node.uri, "worker").await;
@@ -267,34 +269,34 @@ async fn a_worker_obeys_its_owner() {
     session.abort();
     assert_eq!(worker.runs.lock().unwrap().starts, 1);
     node.until("/v1/nodes/w1", |worker| worker["state"] == "not_connected").await;
-    let asked = node.ask("POST /v1/nodes/w1/request", "", br#"{"class":"echo"}"#).await;
-    assert_eq!((asked.status, asked.json()["code"].as_str()), (503, Some("not_connected")));
+    let response = node.ask("POST /v1/nodes/w1/request", "", br#"{"class":"echo"}"#).await;
+    assert_eq!((response.status, response.json()["code"].as_str()), (503, Some("not_connected")));
     node.stop().await;
 }
 
 async fn requests(node: &Node, worker: NodeId) {
-    let asked = node.ask("POST /v1/nodes/w1/request", "", br#"{"class":"echo","body":{"a":1}}"#).await;
-    let answer = asked.json();
-    assert_eq!((&answer["outcome"], &answer["reply"]), (&"done".into(), &json!({"a": 1})));
+    let response = node.ask("POST /v1/nodes/w1/request", "", br#"{"class":"echo","body":{"a":1}}"#).await;
+    let result = response.json();
+    assert_eq!((&result["outcome"], &result["reply"]), (&"done".into(), &json!({"a": 1})));
     let unknown = node.ask("POST /v1/nodes/w1/request", "", br#"{"class":"none"}"#).await;
     assert_eq!(unknown.json()["code"], "not_found");
-    // The body comes in chunks.
-    let line = |answer: rig::Answer| {
-        let text = String::from_utf8(answer.body).unwrap();
+    // The body is chunked, so pick out the JSON lines.
+    let line = |response: rig::Answer| {
+        let text = String::from_utf8(response.body).unwrap();
         let mut lines = text.lines().filter(|line| line.starts_with('{'));
         let line: Value = serde_json::from_str(lines.next().unwrap()).unwrap();
         assert!(lines.next().is_none(), "one worker, one line: {text}");
         line
     };
-    let many = br#"{"where":"","app":"echo","body":"hi","timeout":"5s"}"#;
-    let many = line(node.ask("POST /v1/requests", "", many).await);
-    assert_eq!((&many["reply"], &many["outcome"]), (&"hi".into(), &"done".into()));
+    let fanout = br#"{"where":"","app":"echo","body":"hi","timeout":"5s"}"#;
+    let fanout = line(node.ask("POST /v1/requests", "", fanout).await);
+    assert_eq!((&fanout["reply"], &fanout["outcome"]), (&"hi".into(), &"done".into()));
     let exec = line(node.ask("POST /v1/exec", "", br#"{"nodes":["w1","w1"],"command":["true"]}"#).await);
     assert_eq!((&exec["outcome"], &exec["error"]["code"]), (&"not_done".into(), &"not_found".into()));
-    for wrong in
+    for invalid in
         [r#"{"command":["true"]}"#, r#"{"nodes":["c1"],"command":["true"]}"#, r#"{"nodes":["w1"],"command":[]}"#]
     {
-        assert_eq!(node.ask("POST /v1/exec", "", wrong.as_bytes()).await.status, 400, "{wrong}");
+        assert_eq!(node.ask("POST /v1/exec", "", invalid.as_bytes()).await.status, 400, "{invalid}");
     }
 
     let client = connect_client(99, &node.uri, "client").await.unwrap();
@@ -304,7 +306,7 @@ async fn requests(node: &Node, worker: NodeId) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_removed_worker_stops_its_tasks_when_it_comes_back() {
+async fn removed_worker_stops_its_tasks_when_it_reconnects() {
     let node = rig::start("c1", &[]).await;
     let worker = TestWorker::new(1);
     let Owned { session, .. } = worker.find_owner(&node.uri, "worker").await;
@@ -315,14 +317,14 @@ async fn a_removed_worker_stops_its_tasks_when_it_comes_back() {
     session.abort();
     node.until("/v1/nodes/w1", |worker| worker["state"] == "not_connected").await;
 
-    let refused = node.ask("DELETE /v1/nodes/w1", "", b"").await;
-    let why = refused.json()["detail"].as_str().unwrap().to_owned();
-    assert!(refused.status == 409 && why.contains(&task) && why.contains("--force"), "{why}");
+    let rejected = node.ask("DELETE /v1/nodes/w1", "", b"").await;
+    let detail = rejected.json()["detail"].as_str().unwrap().to_owned();
+    assert!(rejected.status == 409 && detail.contains(&task) && detail.contains("--force"), "{detail}");
     let removed = node.ask("DELETE /v1/nodes/w1?force=true", "", b"").await;
     assert_eq!(removed.json()["may_still_run"], json!([task]));
 
-    let _back = worker.find_owner(&node.uri, "worker").await;
-    let runs = || worker.runs.lock().unwrap().tasks.iter().any(|status| status.task.to_string() == task);
-    node.until("/v1/nodes/w1", |_| !runs()).await;
+    let _reconnected = worker.find_owner(&node.uri, "worker").await;
+    let is_running = || worker.runs.lock().unwrap().tasks.iter().any(|status| status.task.to_string() == task);
+    node.until("/v1/nodes/w1", |_| !is_running()).await;
     node.stop().await;
 }

@@ -15,7 +15,7 @@ pub(in crate::consensus) fn log_id(position: Position) -> LogId {
     LogId::new(leader(position.term, position.leader), position.index)
 }
 
-/// The leader of a term.
+/// Builds openraft's id for the leader of a term.
 pub(in crate::consensus) fn leader(term: u64, node: NodeId) -> LeaderId<u64, NodeId> {
     LeaderId { term, node_id: node }
 }

@@ -1,7 +1,9 @@
-//! Saves messages to followers: they get a new commit index together with the next entries, if there are any within [`LINGER`].
+//! Reduces messages to followers by piggybacking a new commit index on the next entries, if any arrive within
+//! [`LINGER`].
 //!
-//! Under load this costs nothing, because entries follow each other. Otherwise followers apply an entry up to [`LINGER`] later
-//! than the leader. Writers do not wait for that, and a read on a follower makes the leader send at once.
+//! Under load this adds no latency, because entries arrive continuously. Otherwise followers apply an entry up to
+//! [`LINGER`] later than the leader. Writers do not wait for that, and a read on a follower makes the leader send
+//! immediately.
 
 use super::types::Types;
 use crate::consensus::confirm::AdvertisedCommit;
@@ -10,12 +12,13 @@ use openraft::raft::AppendEntriesRequest;
 use std::time::Duration;
 use tokio::time::sleep;
 
-/// How long a message that carries no entries waits for one that does.
+/// How long an append request without entries is delayed in case one with entries follows.
 pub(in crate::consensus) const LINGER: Duration = Duration::from_millis(1);
 
 type Request = AppendEntriesRequest<Types>;
 
-/// Leaves out the messages that the next one makes unnecessary: it has a later commit index, and the answer to it covers both.
+/// Drops empty append requests that the next request supersedes. The next one has a later commit index, and its
+/// response covers both.
 pub(in crate::consensus) fn merge_commits<S>(
     input: S,
     advertised: AdvertisedCommit,
@@ -26,30 +29,30 @@ where
 {
     let next = move |(mut input, advertised): (Fuse<S>, AdvertisedCommit)| async move {
         let first = input.next().await?;
-        let sent = if first.entries.is_empty() {
+        let request = if first.entries.is_empty() {
             wait_for_entries(first, &mut input, &advertised, linger).await
         } else {
             first
         };
-        Some((sent, (input, advertised)))
+        Some((request, (input, advertised)))
     };
     Box::pin(stream::unfold((input.fuse(), advertised), next))
 }
 
-/// The first message with entries, or the newest without when none comes in time.
+/// Returns the first request with entries, or the latest empty request if none arrives in time.
 async fn wait_for_entries(
     mut message: Request,
     input: &mut (impl Stream<Item = Request> + Unpin),
     advertised: &AdvertisedCommit,
     linger: Duration,
 ) -> Request {
-    let waited = async {
+    let linger_over = async {
         tokio::select! {
             () = sleep(linger) => (),
             () = advertised.wanted_now() => (),
         }
     };
-    tokio::pin!(waited);
+    tokio::pin!(linger_over);
     while message.entries.is_empty() {
         tokio::select! {
             biased;
@@ -57,7 +60,7 @@ async fn wait_for_entries(
                 Some(next) => message = next,
                 None => break,
             },
-            () = &mut waited => break,
+            () = &mut linger_over => break,
         }
     }
     message
@@ -95,11 +98,11 @@ mod tests {
         (request.entries.len(), request.leader_commit.expect("a commit").index)
     }
 
-    /// So long that nothing in these tests waits for its end.
+    /// Long enough that it never elapses in these tests.
     const LONG: Duration = Duration::from_secs(3600);
 
     #[tokio::test]
-    async fn a_commit_goes_with_the_entries_behind_it() {
+    async fn commit_index_is_piggybacked_on_the_next_entries() {
         let (sender, input) = messages();
         let mut merged = merge_commits(input, AdvertisedCommit::default(), LONG);
         for request in [message(&[1], 0), message(&[], 1), message(&[], 2), message(&[3], 2), message(&[], 3)] {
@@ -108,12 +111,12 @@ mod tests {
         drop(sender);
         assert_eq!(seen(merged.next().await), (1, 0));
         assert_eq!(seen(merged.next().await), (1, 2));
-        assert_eq!(seen(merged.next().await), (0, 3), "what nothing follows is sent all the same");
+        assert_eq!(seen(merged.next().await), (0, 3), "the last commit index is still sent");
         assert!(merged.next().await.is_none());
     }
 
     #[tokio::test]
-    async fn a_commit_that_nothing_follows_is_told_in_time() {
+    async fn commit_index_is_sent_alone_when_the_linger_elapses() {
         let (sender, input) = messages();
         let mut merged = merge_commits(input, AdvertisedCommit::default(), LINGER);
         sender.send(message(&[], 1)).await.unwrap();
@@ -121,16 +124,16 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_commit_is_told_at_once_when_somebody_reads_from_a_follower() {
+    async fn commit_index_is_sent_immediately_for_a_follower_read() {
         let (sender, input) = messages();
         let advertised = AdvertisedCommit::default();
         let mut merged = merge_commits(input, advertised.clone(), LONG);
         sender.send(message(&[], 1)).await.unwrap();
-        let hurry = async {
+        let follower_read = async {
             tokio::task::yield_now().await;
             advertised.advertise_now();
         };
-        let (request, ()) = tokio::join!(merged.next(), hurry);
+        let (request, ()) = tokio::join!(merged.next(), follower_read);
         assert_eq!(seen(request), (0, 1));
     }
 }

@@ -1,4 +1,4 @@
-//! Our log behind openraft's storage interface.
+//! Implements openraft's log storage traits on top of [`Log`].
 
 use super::convert;
 use super::types::{LogId, RaftEntry, RaftVote, Types};
@@ -9,7 +9,8 @@ use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
 
-/// Bytes of entries in one append message, unless a single entry is larger: it must fit into one control frame.
+/// Maximum size of the entries in one append request, which must fit in one control frame. A larger entry is sent
+/// alone.
 const MESSAGE_BYTES: usize = 1024 * 1024;
 
 /// openraft's view of the log.
@@ -17,9 +18,9 @@ const MESSAGE_BYTES: usize = 1024 * 1024;
 pub(in crate::consensus) struct LogStore(pub(in crate::consensus) Log);
 
 impl LogStore {
-    /// Damage that shows only now ends the log: what is damaged must not vote or lead any more.
-    fn read(&self, from: u64, to: u64, budget: usize) -> Result<Vec<Entry>, io::Error> {
-        let read = self.0.read(from, to, budget);
+    /// Reads entries, and fails the log if they are corrupt: a node with a corrupt log must not vote or lead.
+    fn read(&self, from: u64, to: u64, max_bytes: usize) -> Result<Vec<Entry>, io::Error> {
+        let read = self.0.read(from, to, max_bytes);
         read.inspect_err(|error| self.0.fail_if_damaged(error)).map_err(io::Error::other)
     }
 }
@@ -84,10 +85,10 @@ impl RaftLogStorage<Types> for LogStore {
         I::IntoIter: OptionalSend,
     {
         let entries = entries.into_iter().map(convert::entry).collect();
-        let done = Box::new(move |result: Result<(), LogError>| {
+        let on_flushed = Box::new(move |result: Result<(), LogError>| {
             callback.io_completed(result.map_err(io::Error::other));
         });
-        self.0.append(entries, done).await.map_err(io::Error::other)
+        self.0.append(entries, on_flushed).await.map_err(io::Error::other)
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> Result<(), io::Error> {

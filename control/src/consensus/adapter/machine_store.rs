@@ -1,4 +1,4 @@
-//! Our state machine as openraft's storage interface wants it.
+//! Implements openraft's state machine traits on top of [`Machine`].
 
 use super::convert;
 use super::types::{LogId, Outcomes, SnapshotMeta, StoredMembership, Types};
@@ -14,10 +14,10 @@ use std::io;
 pub(in crate::consensus) type Raft = openraft::Raft<Types, MachineStore>;
 pub(in crate::consensus) type Snapshot = SmSnapshotOf<Types, MachineStore>;
 
-/// Most entries that are applied before readers see them.
+/// Maximum number of entries that are applied before the state is published to readers.
 const PORTION: usize = 256;
 
-/// The machine for openraft, which alone changes it.
+/// Adapts the state machine to openraft, which is its only writer.
 #[derive(Debug)]
 pub(crate) struct MachineStore {
     pub(in crate::consensus) machine: Machine,
@@ -35,17 +35,17 @@ fn snapshot(file: SnapshotFile) -> Snapshot {
     Snapshot { meta: convert::snapshot_meta(&file.meta), snapshot: file }
 }
 
-/// Runs file work on a thread that may block. Repeats it while the disk is full, because an error would stop the engine.
+/// Runs file I/O on a blocking thread. Retries while the disk is full, because an error would stop the Raft engine.
 async fn blocking<T: Send + 'static>(
     disk: &DiskSpace,
-    what: &str,
+    operation: &str,
     work: impl Fn() -> Result<T, SnapshotFileError> + Clone + Send + 'static,
 ) -> Result<T, io::Error> {
     let attempt = || {
-        let working = tokio::task::spawn_blocking(work.clone());
-        async move { working.await.map_err(io::Error::other)?.map_err(SnapshotFileError::into_io) }
+        let task = tokio::task::spawn_blocking(work.clone());
+        async move { task.await.map_err(io::Error::other)?.map_err(SnapshotFileError::into_io) }
     };
-    disk.retry_until_fits(what, attempt).await
+    disk.retry_until_fits(operation, attempt).await
 }
 
 impl RaftSnapshotBuilder<Types> for Builder {
@@ -66,22 +66,24 @@ impl RaftStateMachine<Types> for MachineStore {
         Ok((meta.applied.map(convert::log_id), convert::stored_membership(meta)))
     }
 
-    /// Applies the entries that are ready, publishes the state once, then answers: a client that has its answer finds its write in
-    /// the state.
+    /// Applies the ready entries, publishes the state once, and only then responds, so that a client that has its
+    /// response can read its own write.
     async fn apply<Entries>(&mut self, entries: Entries) -> Result<(), io::Error>
     where
         Entries: Stream<Item = Result<EntryResponder<Types>, io::Error>> + Unpin + OptionalSend,
     {
-        let mut portions = entries.ready_chunks(PORTION);
-        while let Some(portion) = portions.next().await {
-            let mut answers = Vec::with_capacity(portion.len());
-            for item in portion {
+        let mut batches = entries.ready_chunks(PORTION);
+        while let Some(batch) = batches.next().await {
+            let mut responses = Vec::with_capacity(batch.len());
+            for item in batch {
                 let (entry, responder) = item?;
                 let outcomes = self.machine.apply(convert::entry(entry)).map_err(io::Error::other)?;
-                answers.extend(responder.map(|responder| (responder, Outcomes(outcomes))));
+                if let Some(responder) = responder {
+                    responses.push((responder, Outcomes(outcomes)));
+                }
             }
             self.machine.publish();
-            for (responder, outcomes) in answers {
+            for (responder, outcomes) in responses {
                 responder.send(outcomes);
             }
         }
@@ -93,7 +95,8 @@ impl RaftStateMachine<Types> for MachineStore {
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotFile) -> Result<(), io::Error> {
-        let (meta, snapshots) = (convert::meta(meta), self.machine.snapshots().clone());
+        let meta = convert::meta(meta);
+        let snapshots = self.machine.snapshots().clone();
         let disk = self.disk.clone();
         let (state, meta) = blocking(&disk, "installing a snapshot", move || {
             let state = snapshot.state()?;

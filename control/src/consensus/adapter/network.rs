@@ -1,4 +1,4 @@
-//! openraft's network interface: Raft messages as requests on the sessions between control nodes.
+//! Implements openraft's network traits: Raft messages are sent as requests on the sessions between control nodes.
 
 use super::convert;
 use super::linger::{self, LINGER};
@@ -28,10 +28,10 @@ use std::iter;
 use std::time::Duration;
 use tokio::time::sleep;
 
-/// Pause before a message to a node that was not reached: finding that there is no session costs nothing.
+/// Delay before retrying an unreachable node. It is short because checking for a session costs nothing.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// Makes a [`Messenger`] for every other member.
+/// Creates a [`Messenger`] for each other member.
 #[derive(Debug, Clone)]
 pub(in crate::consensus) struct Network {
     pub(in crate::consensus) peers: Peers,
@@ -40,7 +40,7 @@ pub(in crate::consensus) struct Network {
     pub(in crate::consensus) advertised: AdvertisedCommit,
 }
 
-/// Sends messages to one node.
+/// Sends Raft RPCs to one node.
 #[derive(Debug)]
 pub(in crate::consensus) struct Messenger {
     peers: Peers,
@@ -50,11 +50,11 @@ pub(in crate::consensus) struct Messenger {
     target: NodeId,
 }
 
-/// Pause before a snapshot is offered again to a node without room for it.
+/// Delay before a snapshot is offered again to a node that lacked the disk space for it.
 const NO_ROOM: Duration = Duration::from_secs(2);
 
-/// Time for entries to arrive and be stored, instead of openraft's heartbeat interval: on a slow link they would otherwise be
-/// sent again for ever. When the link is dead the session ends, and so does the wait.
+/// Timeout for sending and storing entries. It replaces openraft's default, the heartbeat interval, with which entries
+/// would be resent forever on a slow link. A dead link closes the session, which also cancels the wait.
 const APPEND: Duration = Duration::from_secs(10);
 
 type RpcError = RPCError<Types>;
@@ -79,7 +79,7 @@ impl Messenger {
         messages::unpack(&reply)
     }
 
-    /// Whether a snapshot that was found damaged elsewhere is damaged here.
+    /// Checks the local copy of a snapshot that the receiver reported as corrupt.
     async fn is_damaged(&self, file: &SnapshotFile) -> bool {
         let (snapshots, file) = (self.snapshots.clone(), file.clone());
         tokio::task::spawn_blocking(move || snapshots.examine(&file)).await.unwrap_or(false)
@@ -88,22 +88,23 @@ impl Messenger {
     async fn ask_vote(
         &self,
         class: &str,
-        asked: &VoteRequest<Types>,
+        request: &VoteRequest<Types>,
         option: &RPCOption,
     ) -> Result<VoteResponse<Types>, RpcError> {
         let message = VoteMessage {
-            candidate: convert::stored_vote(&asked.vote),
-            last: asked.last_log_id.as_ref().map(convert::position),
-            leader_transfer: asked.leadership_transfer,
+            candidate: convert::stored_vote(&request.vote),
+            last: request.last_log_id.as_ref().map(convert::position),
+            leader_transfer: request.leadership_transfer,
         };
-        let answer: VoteReply =
+        let reply: VoteReply =
             self.send(class, &message, option.hard_ttl()).await.map_err(|error| rpc_error(&error))?;
-        let last = answer.last.map(convert::log_id);
-        Ok(VoteResponse::new(convert::vote(answer.vote), last, answer.granted))
+        let last = reply.last.map(convert::log_id);
+        Ok(VoteResponse::new(convert::vote(reply.vote), last, reply.granted))
     }
 }
 
-/// After a timeout openraft may try again at once; without session, or refused, it shall wait a moment.
+/// Maps a failure to openraft's retry policy: retry immediately after a timeout, and back off if there is no session
+/// or the request was rejected.
 fn rpc_error(failure: &Failure) -> RpcError {
     match failure.code {
         Code::Timeout => RPCError::Network(NetworkError::new(failure)),
@@ -122,15 +123,15 @@ impl RaftNetworkV2<Types> for Messenger {
         if let Some(committed) = &rpc.leader_commit {
             self.advertised.record(committed.index);
         }
-        let time = if rpc.entries.is_empty() { option.hard_ttl() } else { APPEND };
+        let timeout = if rpc.entries.is_empty() { option.hard_ttl() } else { APPEND };
         let append = Append {
             leader: convert::stored_vote(&rpc.vote),
             previous: rpc.prev_log_id.as_ref().map(convert::position),
             entries: rpc.entries.into_iter().map(convert::entry).collect(),
             committed: rpc.leader_commit.as_ref().map(convert::position),
         };
-        let answer = self.send(class::RAFT_APPEND, &append, time).await.map_err(|error| rpc_error(&error))?;
-        Ok(match answer {
+        let reply = self.send(class::RAFT_APPEND, &append, timeout).await.map_err(|error| rpc_error(&error))?;
+        Ok(match reply {
             AppendReply::All => AppendEntriesResponse::Success,
             AppendReply::UpTo(position) => AppendEntriesResponse::PartialSuccess(position.map(convert::log_id)),
             AppendReply::Conflict => AppendEntriesResponse::Conflict,
@@ -163,17 +164,17 @@ impl RaftNetworkV2<Types> for Messenger {
         rpc: TransferLeaderRequest<Types>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<Types>, RpcError> {
-        let succeed = TransferLeader {
+        let request = TransferLeader {
             leader: convert::stored_vote(rpc.from_leader()),
             successor: *rpc.to_node_id(),
             last: rpc.last_log_id().map(convert::position),
         };
-        let answer =
-            self.send(class::RAFT_TRANSFER, &succeed, option.hard_ttl()).await.map_err(|error| rpc_error(&error))?;
-        Ok(match answer {
+        let reply =
+            self.send(class::RAFT_TRANSFER, &request, option.hard_ttl()).await.map_err(|error| rpc_error(&error))?;
+        Ok(match reply {
             TransferReply::Accepted => Ok(()),
-            TransferReply::HigherVote(now) => {
-                Err(TransferLeaderError::VoteChanged { expected: *rpc.from_leader(), actual: convert::vote(now) })
+            TransferReply::HigherVote(vote) => {
+                Err(TransferLeaderError::VoteChanged { expected: *rpc.from_leader(), actual: convert::vote(vote) })
             }
             TransferReply::LogTooShort(last) => Err(TransferLeaderError::LogNotFlushed {
                 expected: rpc.last_log_id().copied(),
@@ -191,9 +192,10 @@ impl RaftNetworkV2<Types> for Messenger {
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
         let head = SnapshotHead { leader: convert::stored_vote(&vote), meta: convert::meta(&snapshot.meta) };
         let unreachable = |failure: &Failure| StreamingError::Unreachable(Unreachable::new(failure));
-        let (head, file) = (messages::pack(&head), &snapshot.snapshot);
+        let head = messages::pack(&head);
+        let file = &snapshot.snapshot;
         let open = encode(&SnapshotStream { head, size: file.size, stamp: file.stamp() });
-        let sending = self.held_snapshot.send(file);
+        let send_guard = self.held_snapshot.send(file);
         if let Some(applied) = file.meta.applied {
             self.advertised.record(applied.index);
         }
@@ -203,17 +205,17 @@ impl RaftNetworkV2<Types> for Messenger {
         let sent = tokio::select! {
             sent = snapshot_transfer::send(&mut stream, &snapshot) => sent,
             closed = cancel => {
-                stream.reset(Failure::new(Code::Unavailable, "the leader has stopped sending"));
+                stream.reset(Failure::new(Code::Unavailable, "the leader cancelled the snapshot transfer"));
                 return Err(closed.into());
             }
         };
-        let answer = sent.map_err(|error| StreamingError::Network(NetworkError::new(&error)))?;
-        let installed = messages::unpack::<Installed>(&answer).and_then(|installed| installed);
+        let reply = sent.map_err(|error| StreamingError::Network(NetworkError::new(&error)))?;
+        let installed = messages::unpack::<Installed>(&reply).and_then(|installed| installed);
         if installed.as_ref().is_err_and(|failure| failure.code == Code::NoSpace) {
             sleep(NO_ROOM).await;
         }
         if installed.as_ref().is_err_and(|failure| failure.code == Code::Corrupt) && self.is_damaged(file).await {
-            sending.discard();
+            send_guard.discard();
         }
         let vote = installed.map_err(|failure| unreachable(&failure))?;
         Ok(SnapshotResponse { vote: convert::vote(vote) })

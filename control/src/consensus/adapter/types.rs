@@ -1,4 +1,4 @@
-//! The types that openraft works with.
+//! The openraft type configuration, and aliases for the types derived from it.
 
 use bytes::Bytes;
 use longshore_state::Outcome;

@@ -1,8 +1,8 @@
-//! Events of the cluster's membership, in the order of the log.
+//! Cluster membership events, in log order.
 //!
-//! The events of a log entry come from comparing the state before it with the state after it. Their number is the entry's
-//! index and their place in the entry, so every control node has the same events under the same numbers. Only the newest are
-//! kept, in memory. A reader that is too slow gets a [`Gap`]; nothing waits for it.
+//! The events of a log entry are derived by comparing the states before and after it. An event's id is the entry's
+//! index and its position within the entry, so every control node has the same events under the same ids. Only the
+//! newest events are retained, in memory. A slow reader never blocks the writer; it gets a [`Gap`] instead.
 
 use longshore_state::{Change, History, HistoryItem, NodeView, Roster, State};
 use longshore_storage::{Meta, Position};
@@ -14,50 +14,46 @@ use std::str::FromStr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::watch;
 
-/// A place in the sequence of events, after the event with this number.
+/// An event id. As a cursor, it points just after that event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Cursor {
     /// Index of the log entry.
     pub(crate) index: u64,
-    /// Place of the event among those of the entry, from 1.
+    /// Position among the entry's events, starting at 1.
     pub(crate) position: u32,
 }
 
 /// The role of a control node in the Raft group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RaftRole {
-    /// It votes.
     Voter,
-    /// It gets the log but does not vote.
+    /// Receives the log but does not vote.
     Learner,
 }
 
-/// One event.
+/// A membership event.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Event {
-    /// Its number.
     pub(crate) at: Cursor,
-    /// What happened.
     pub(crate) kind: EventKind,
 }
 
-/// What can happen.
+/// What changed in a membership event.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum EventKind {
     /// A node changed.
     Node(Change),
-    /// The Raft role of a control node changed; `None` = not a member.
+    /// The Raft role of a control node changed. `None` means that it is not a member.
     Role { node: NodeId, view: Option<NodeView>, before: Option<RaftRole>, now: Option<RaftRole> },
-    /// Another node leads. This is its first entry.
+    /// A new leader committed its first entry.
     Leader { leader: NodeId, view: Option<NodeView>, term: u64, before: Option<NodeId> },
 }
 
-/// The membership at one moment. A clone is cheap.
+/// The membership at one log position. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct MembershipView {
     /// The last entry applied.
     pub(crate) applied: Option<Position>,
-    /// The nodes.
     pub(crate) roster: Roster,
     /// The members of the Raft group.
     pub(crate) roles: Arc<BTreeMap<NodeId, RaftRole>>,
@@ -67,7 +63,7 @@ pub(crate) struct MembershipView {
 /// Why the events after a cursor are not available.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Gap {
-    /// They are not kept any more.
+    /// They have been evicted from the history.
     Forgotten,
     /// This node started later, or installed a snapshot instead of applying their entries.
     NeverSeen,
@@ -75,19 +71,19 @@ pub(crate) enum Gap {
     Ahead,
 }
 
-/// The newest events. Cheap to clone.
+/// A bounded history of the newest membership events. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Events {
     kept: Arc<Mutex<Kept>>,
     changed: Arc<watch::Sender<()>>,
-    /// How often a worker got another owner since this node's start.
+    /// Number of times that a worker has changed owner since this node started.
     pub(crate) moves: Counter,
 }
 
 #[derive(Debug)]
 struct Kept {
     events: History<Event>,
-    /// Where this node's events began.
+    /// The cursor at which this node started recording events.
     first: Cursor,
     membership: MembershipView,
 }
@@ -111,7 +107,7 @@ impl HistoryItem for Event {
 }
 
 impl Event {
-    /// Whether a worker got another owner.
+    /// Whether the event is a worker moving from one owner to another.
     fn is_move(&self) -> bool {
         matches!(&self.kind, EventKind::Node(Change::Owner { now, before: Some((before, _)) })
             if now.owner.is_some_and(|(owner, _)| owner != *before))
@@ -128,7 +124,7 @@ impl MembershipView {
         Self { applied: meta.applied, roster: state.roster(), roles: Arc::new(roles), roles_at: meta.members_at }
     }
 
-    /// The membership one entry later. Cheap, since most entries do not change it.
+    /// The membership after one more entry. Cheap for most entries, which do not change the roles.
     pub(super) fn next(&self, state: &State, meta: &Meta) -> Self {
         if self.roles_at != meta.members_at {
             return Self::of(state, meta);
@@ -136,18 +132,20 @@ impl MembershipView {
         Self { applied: meta.applied, roster: state.roster(), ..self.clone() }
     }
 
-    /// The place after all events that led to it.
+    /// The cursor just after all events that led to this membership.
     pub(crate) fn cursor(&self) -> Cursor {
         Cursor { index: self.applied.map_or(0, |applied| applied.index + 1), position: 0 }
     }
 
-    /// The events that led from here to `next`, one entry later.
+    /// The events between this membership and `next`, which is one entry later.
     pub(super) fn events_until(&self, next: &Self, index: u64) -> Vec<Event> {
         let mut kinds: Vec<EventKind> =
             next.roster.changes_since(&self.roster).into_iter().map(EventKind::Node).collect();
         kinds.extend(self.roles_until(next));
         let leader = |membership: &Self| membership.applied.map(|applied| (applied.term, applied.leader));
-        if let Some((term, leader)) = leader(next).filter(|now| leader(self) != Some(*now)) {
+        if leader(self) != leader(next)
+            && let Some((term, leader)) = leader(next)
+        {
             let before = self.applied.map(|applied| applied.leader);
             kinds.push(EventKind::Leader { leader, view: next.roster.node_view(leader), term, before });
         }
@@ -163,7 +161,8 @@ impl MembershipView {
         nodes.sort_unstable();
         nodes.dedup();
         let changed = |node: NodeId| {
-            let (before, now) = (self.roles.get(&node).copied(), next.roles.get(&node).copied());
+            let before = self.roles.get(&node).copied();
+            let now = next.roles.get(&node).copied();
             let view = next.roster.node_view(node);
             (before != now).then_some(EventKind::Role { node, view, before, now })
         };
@@ -173,53 +172,55 @@ impl MembershipView {
 
 impl Events {
     pub(super) fn new(membership: MembershipView) -> Self {
-        let kept = Kept::new(membership);
-        Self { kept: Arc::new(Mutex::new(kept)), changed: Arc::default(), moves: Counter::default() }
+        let history = Kept::new(membership);
+        Self { kept: Arc::new(Mutex::new(history)), changed: Arc::default(), moves: Counter::default() }
     }
 
-    /// Adds the events that led to this membership.
+    /// Appends events, and stores the membership that results from them.
     pub(super) fn add(&self, events: Vec<Event>, membership: MembershipView) {
         let is_change = !events.is_empty();
         let moved = events.iter().filter(|event| event.is_move()).count();
         self.moves.inc_by(moved as u64);
-        let mut kept = self.kept();
-        events.into_iter().for_each(|event| kept.events.push(event));
-        let before = std::mem::replace(&mut kept.membership, membership);
-        drop(kept);
-        // Not under the lock: this may free much memory.
+        let mut history = self.kept();
+        for event in events {
+            history.events.push(event);
+        }
+        let before = std::mem::replace(&mut history.membership, membership);
+        drop(history);
+        // Drop outside the lock, because this may free a lot of memory.
         drop(before);
         if is_change {
             self.changed.send_replace(());
         }
     }
 
-    /// Drops all events: this membership came with a snapshot.
+    /// Discards all events and restarts from the membership of an installed snapshot.
     pub(super) fn reset(&self, membership: MembershipView) {
-        let mut kept = self.kept();
-        *kept = Kept::new(membership);
-        drop(kept);
+        let mut history = self.kept();
+        *history = Kept::new(membership);
+        drop(history);
         self.changed.send_replace(());
     }
 
-    /// The membership now.
+    /// The current membership.
     pub(crate) fn membership(&self) -> MembershipView {
         self.kept().membership.clone()
     }
 
-    /// The events after a cursor, at most `limit`.
+    /// Returns up to `limit` events after `cursor`.
     ///
     /// # Errors
-    /// When some of them are not available.
+    /// Returns a [`Gap`] if some of them are not available.
     pub(crate) fn after(&self, cursor: Cursor, limit: usize) -> Result<Vec<Event>, Gap> {
-        let kept = self.kept();
-        if cursor > kept.membership.cursor() {
+        let history = self.kept();
+        if cursor > history.membership.cursor() {
             return Err(Gap::Ahead);
         }
-        let gap = if kept.events.start() == kept.first { Gap::NeverSeen } else { Gap::Forgotten };
-        Ok(kept.events.after(cursor).ok_or(gap)?.take(limit).cloned().collect())
+        let gap = if history.events.start() == history.first { Gap::NeverSeen } else { Gap::Forgotten };
+        Ok(history.events.after(cursor).ok_or(gap)?.take(limit).cloned().collect())
     }
 
-    /// Wakes when there are new events.
+    /// Subscribes to notifications of new events.
     pub(crate) fn changed(&self) -> watch::Receiver<()> {
         self.changed.subscribe()
     }
@@ -239,10 +240,10 @@ impl FromStr for Cursor {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let read = || {
+        let parse = || {
             let (index, position) = text.split_once('.')?;
             Some(Self { index: index.parse().ok()?, position: position.parse().ok()? })
         };
-        read().ok_or_else(|| "an event's id is INDEX.POSITION, for example 1204.1".to_owned())
+        parse().ok_or_else(|| "an event's id is INDEX.POSITION, for example 1204.1".to_owned())
     }
 }

@@ -1,4 +1,4 @@
-//! What is applied, what readers see of it, and what a restart finds.
+//! Tests of applying entries, publishing the state to readers, and restoring from snapshots.
 
 use super::*;
 use longshore_state::{Command, Proposal, WorkerNode, pack_proposals};
@@ -56,14 +56,14 @@ fn filled(folder: &Path) -> Machine {
 }
 
 #[test]
-fn a_restart_goes_on_from_the_newest_snapshot() {
+fn restart_resumes_from_the_newest_snapshot() {
     let folder = tempfile::tempdir().unwrap();
     let mut machine = filled(folder.path());
     for index in 3..6 {
         machine.apply(proposals(index, vec![put("a", &index.to_string())])).unwrap();
         machine.image().save().unwrap();
     }
-    machine.apply(proposals(6, vec![put("a", "lost with the memory")])).unwrap();
+    machine.apply(proposals(6, vec![put("a", "not in any snapshot")])).unwrap();
     fs::write(folder.path().join("00000000000000000009-00000000000000000001.snap.tmp"), "half written").unwrap();
     drop(machine);
 
@@ -72,11 +72,11 @@ fn a_restart_goes_on_from_the_newest_snapshot() {
     assert_eq!(restored.meta().members.nodes.len(), 2);
     assert_eq!(value(&restored.view().state(), "a"), Some(b"5".to_vec()));
     assert_eq!(*restored.view().advanced().borrow(), 6);
-    assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 2, "two are kept, and nothing unfinished");
+    assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 2, "two snapshots are retained, and no temporary file");
 }
 
 #[test]
-fn an_entry_of_a_newer_format_is_not_applied() {
+fn entry_in_a_newer_format_is_not_applied() {
     let folder = tempfile::tempdir().unwrap();
     let mut machine = Machine::restore(folder.path()).unwrap();
     let newer = entry(0, Payload::Proposals(vec![9, 0xdd, 0, 0, 0, 0].into()));
@@ -93,8 +93,8 @@ fn readers_see_whole_batches() {
     let view = machine.view();
     let before = view.state();
     machine.apply(proposals(3, vec![put("a", "2"), put("b", "2")])).unwrap();
-    for seen in [&before, &view.state()] {
-        assert_eq!((value(seen, "a"), value(seen, "b")), (Some(b"1".to_vec()), None));
+    for state in [&before, &view.state()] {
+        assert_eq!((value(state, "a"), value(state, "b")), (Some(b"1".to_vec()), None));
     }
     machine.publish();
     let after = view.state();
@@ -117,7 +117,7 @@ fn control(node: u64) -> Command {
     })
 }
 
-/// A log with a bit of everything.
+/// A log that produces every kind of event.
 fn eventful() -> Vec<Entry> {
     let mut log = vec![
         entry(0, members(&[1], &[])),
@@ -134,24 +134,25 @@ fn eventful() -> Vec<Entry> {
 }
 
 #[test]
-fn the_same_log_tells_the_same_events_however_it_is_cut() {
-    let told = |cut: usize| {
+fn events_do_not_depend_on_how_the_log_is_batched() {
+    let replay = |batch_size: usize| {
         let folder = tempfile::tempdir().unwrap();
         let mut machine = Machine::restore(folder.path()).unwrap();
-        let (mut log, events) = (eventful(), machine.view().events().clone());
+        let mut log = eventful();
+        let events = machine.view().events().clone();
         while !log.is_empty() {
-            apply_all(&mut machine, log.drain(..cut.min(log.len())));
+            apply_all(&mut machine, log.drain(..batch_size.min(log.len())));
         }
-        let told = events.after(Cursor { index: 0, position: 0 }, 100).unwrap();
-        assert_eq!(events.after(told.last().unwrap().at, 100), Ok(vec![]));
-        assert_eq!(events.after(told[2].at, 100).unwrap(), told[3..]);
-        told
+        let recorded = events.after(Cursor { index: 0, position: 0 }, 100).unwrap();
+        assert_eq!(events.after(recorded.last().unwrap().at, 100), Ok(vec![]));
+        assert_eq!(events.after(recorded[2].at, 100).unwrap(), recorded[3..]);
+        recorded
     };
-    let whole = told(100);
-    assert_eq!(whole, told(1));
-    assert_eq!(whole, told(3));
-    let places: Vec<String> = whole.iter().map(|event| event.at.to_string()).collect();
-    assert_eq!(places, ["0.1", "0.2", "1.1", "3.1", "3.2", "4.1", "5.1", "5.2", "6.1", "7.1"]);
+    let whole = replay(100);
+    assert_eq!(whole, replay(1));
+    assert_eq!(whole, replay(3));
+    let ids: Vec<String> = whole.iter().map(|event| event.at.to_string()).collect();
+    assert_eq!(ids, ["0.1", "0.2", "1.1", "3.1", "3.2", "4.1", "5.1", "5.2", "6.1", "7.1"]);
     assert!(matches!(whole[9].kind, EventKind::Leader { term: 2, before: Some(_), .. }), "{:?}", whole[9]);
     let promoted = |event: &Event| {
         matches!(event.kind, EventKind::Role { before: Some(RaftRole::Learner), now: Some(RaftRole::Voter), .. })
@@ -160,7 +161,7 @@ fn the_same_log_tells_the_same_events_however_it_is_cut() {
 }
 
 #[test]
-fn a_worker_that_gets_another_owner_has_moved() {
+fn owner_change_counts_as_a_move() {
     let folder = tempfile::tempdir().unwrap();
     let mut machine = Machine::restore(folder.path()).unwrap();
     let worker = WorkerNode { node: NodeId::from(9), name: "w".into(), ..WorkerNode::default() };
@@ -169,7 +170,7 @@ fn a_worker_that_gets_another_owner_has_moved() {
     let moves = |machine: &Machine| machine.view().events().moves.get();
     let first = vec![init(), control(1), control(2), worker, owned_by(&[1])];
     apply_all(&mut machine, [proposals(1, first)]);
-    assert_eq!(moves(&machine), 0, "its first owner is no move");
+    assert_eq!(moves(&machine), 0, "getting the first owner is not a move");
     apply_all(&mut machine, [proposals(2, vec![owned_by(&[2])])]);
     assert_eq!(moves(&machine), 1);
     apply_all(&mut machine, [proposals(3, vec![put("a", "1")])]);
@@ -177,19 +178,20 @@ fn a_worker_that_gets_another_owner_has_moved() {
 }
 
 #[test]
-fn a_reader_learns_why_events_are_missing() {
+fn gap_explains_why_events_are_missing() {
     let folder = tempfile::tempdir().unwrap();
     let mut machine = Machine::restore(folder.path()).unwrap();
     apply_all(&mut machine, eventful());
-    let (events, first) = (machine.view().events().clone(), Cursor { index: 1, position: 1 });
+    let events = machine.view().events().clone();
+    let first = Cursor { index: 1, position: 1 };
     assert_eq!(events.after(Cursor { index: 9, position: 0 }, 1), Err(Gap::Ahead));
     machine.image().save().unwrap();
     let restored = Machine::restore(folder.path()).unwrap();
-    let events_there = restored.view().events().clone();
-    assert_eq!(events_there.after(first, 1), Err(Gap::NeverSeen), "a state from a snapshot does not tell how it came");
-    assert_eq!(events_there.membership().roster.node_views().count(), 3);
+    let restored_events = restored.view().events().clone();
+    assert_eq!(restored_events.after(first, 1), Err(Gap::NeverSeen), "a snapshot carries no event history");
+    assert_eq!(restored_events.membership().roster.node_views().count(), 3);
 
-    // More than is kept.
+    // Overflow the history.
     let alive = |index: u64| {
         proposals(index, vec![Command::SetAlive { node: NodeId::from(3), alive: index.is_multiple_of(2) }])
     };
@@ -199,21 +201,22 @@ fn a_reader_learns_why_events_are_missing() {
 }
 
 #[test]
-fn writes_to_the_store_wake_nobody_who_does_not_care_for_it() {
+fn key_writes_notify_only_subscribers_to_apply_progress() {
     let folder = tempfile::tempdir().unwrap();
     let mut machine = filled(folder.path());
-    let (mut changed, mut advanced) = (machine.view().changed(), machine.view().advanced());
-    let mut told = move || {
-        let told = (changed.has_changed().unwrap(), advanced.has_changed().unwrap());
+    let mut changed = machine.view().changed();
+    let mut advanced = machine.view().advanced();
+    let mut take_notifications = move || {
+        let notified = (changed.has_changed().unwrap(), advanced.has_changed().unwrap());
         changed.mark_unchanged();
         advanced.mark_unchanged();
-        told
+        notified
     };
     apply_all(&mut machine, [proposals(3, vec![put("a", "2")])]);
-    assert_eq!(told(), (false, true), "a key");
+    assert_eq!(take_notifications(), (false, true), "a key write");
     apply_all(&mut machine, [proposals(4, vec![Command::SetVoters { wanted: 5 }])]);
-    assert_eq!(told(), (true, true), "something else");
+    assert_eq!(take_notifications(), (true, true), "another command");
     let members = machine.meta().members.clone();
     apply_all(&mut machine, [entry(5, Payload::Members(members))]);
-    assert_eq!(told(), (true, true), "the group");
+    assert_eq!(take_notifications(), (true, true), "a membership change");
 }

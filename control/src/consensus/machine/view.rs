@@ -1,4 +1,4 @@
-//! The applied state for all readers.
+//! The read-only view of the applied state, shared by all readers.
 
 use super::events::{Event, Events, MembershipView};
 use longshore_state::{EntryError, State};
@@ -10,12 +10,12 @@ use tokio::sync::watch;
 #[derive(Debug, Clone)]
 pub(crate) struct View {
     state: Arc<RwLock<(Arc<State>, Option<Position>)>>,
-    /// One more than the last applied entry, so that 0 means none.
+    /// The last applied index plus one, so that 0 means none.
     next: Arc<watch::Sender<u64>>,
-    /// Changes of anything but the key-value store.
+    /// Signals changes of anything but the key-value store.
     changed: Arc<watch::Sender<()>>,
     events: Events,
-    /// Why nothing more can be applied.
+    /// The error that stopped apply, if any.
     fault: Arc<OnceLock<String>>,
 }
 
@@ -28,13 +28,13 @@ impl View {
         Self { state, next: Arc::new(next), changed: Arc::default(), events, fault: Arc::default() }
     }
 
-    /// Publishes a state, then wakes readers: a reader that waits for an index finds it applied.
+    /// Publishes a state and only then notifies readers, so that a reader waiting for an index finds it applied.
     pub(super) fn publish(&self, state: &State, members_changed: bool, membership: MembershipView, events: Vec<Event>) {
         self.show(state, members_changed, membership.applied);
         self.events.add(events, membership);
     }
 
-    /// Publishes a state that came with a snapshot.
+    /// Publishes the state of an installed snapshot.
     pub(super) fn replace(&self, state: &State, membership: MembershipView) {
         self.show(state, true, membership.applied);
         self.events.reset(membership);
@@ -44,7 +44,7 @@ impl View {
         let next = (Arc::new(state.without_outcomes()), applied);
         let before = std::mem::replace(&mut *self.state.write().unwrap_or_else(PoisonError::into_inner), next);
         let changed = members_changed || !before.0.same_but_for_kv(state);
-        // Not under the lock: this may free much memory.
+        // Drop outside the lock, because this may free a lot of memory.
         drop(before);
         self.next.send_replace(next_of(applied));
         if changed {
@@ -52,17 +52,17 @@ impl View {
         }
     }
 
-    /// Notes that nothing more can be applied.
-    pub(super) fn fail(&self, why: &EntryError) {
-        let _ = self.fault.set(why.to_string());
+    /// Records the error that prevents any further entry from being applied.
+    pub(super) fn fail(&self, error: &EntryError) {
+        let _ = self.fault.set(error.to_string());
     }
 
-    /// Why nothing more can be applied; `None` while all is well.
+    /// The error that stopped apply, if any.
     pub(crate) fn fault(&self) -> Option<String> {
         self.fault.get().cloned()
     }
 
-    /// Events of the membership.
+    /// The history of membership events.
     pub(crate) fn events(&self) -> &Events {
         &self.events
     }
@@ -72,7 +72,7 @@ impl View {
         self.image().0
     }
 
-    /// The newest applied state and its last log entry.
+    /// The newest applied state and the position of the last entry that it includes.
     pub(crate) fn image(&self) -> (Arc<State>, Option<Position>) {
         self.state.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -82,12 +82,12 @@ impl View {
         self.next.borrow().checked_sub(1)
     }
 
-    /// Wakes whenever more has been applied. The value is one more than the last applied index.
+    /// Subscribes to apply progress. The value is the last applied index plus one.
     pub(crate) fn advanced(&self) -> watch::Receiver<u64> {
         self.next.subscribe()
     }
 
-    /// Wakes when anything but the key-value store has changed. Most entries are writes to it, and most loops do not need them.
+    /// Subscribes to changes of anything but the key-value store. Most entries are key writes, which most loops ignore.
     pub(crate) fn changed(&self) -> watch::Receiver<()> {
         self.changed.subscribe()
     }

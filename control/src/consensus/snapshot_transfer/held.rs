@@ -1,16 +1,17 @@
-//! Keeps the snapshot that is being sent, and the log after it.
+//! Retains the snapshot that is being sent, and the log after it.
 //!
-//! A follower that has installed a snapshot continues with the log after it. If that log were purged during the transfer,
-//! the follower would need another snapshot, and so on for as long as anybody writes. So the log is kept from the end of the
-//! snapshot on, and later attempts send the same snapshot, so that a broken transfer resumes. Compaction limits how much
-//! log is kept for this.
+//! After installing a snapshot, a follower continues with the log that follows it. If that log were purged during the
+//! transfer, the follower would need another snapshot, and so on for as long as writes continue. So the log is retained
+//! from the end of the snapshot, and later attempts send the same snapshot so that an interrupted transfer can resume.
+//! Compaction limits how much log is retained for this purpose.
 
 use longshore_storage::SnapshotFile;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long a snapshot is kept after the last attempt to send it, for the next attempt or for the log that follows it.
+/// How long a snapshot is retained after the last attempt to send it. This leaves time for another attempt, or for
+/// replicating the log that follows it.
 const HOLD: Duration = Duration::from_secs(60);
 
 /// The snapshot that is being sent, if there is one. Cheap to clone.
@@ -20,15 +21,15 @@ pub(in crate::consensus) struct HeldSnapshot(Arc<Mutex<Held>>);
 #[derive(Debug, Default)]
 struct Held {
     file: Option<SnapshotFile>,
-    /// Attempts in progress.
+    /// Number of transfers in progress.
     sending: usize,
-    /// When it may go, once there are none.
+    /// When the hold expires, provided that no transfer is in progress.
     until: Option<Instant>,
-    /// Up to where the log has been purged.
+    /// The index up to which the log has been purged.
     purged: u64,
 }
 
-/// An attempt to send the snapshot.
+/// Keeps the snapshot held for the duration of one transfer.
 #[derive(Debug)]
 pub(in crate::consensus) struct Sending(HeldSnapshot);
 
@@ -39,7 +40,8 @@ fn index(file: &SnapshotFile) -> u64 {
 impl Held {
     fn current(&self) -> Option<&SnapshotFile> {
         let now = Instant::now();
-        self.file.as_ref().filter(|_| self.sending > 0 || self.until.is_some_and(|until| now < until))
+        let is_held = self.sending > 0 || self.until.is_some_and(|expiry| now < expiry);
+        if is_held { self.file.as_ref() } else { None }
     }
 }
 
@@ -48,16 +50,16 @@ impl HeldSnapshot {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The snapshot to send: the one that is being sent already, else the newest.
+    /// Chooses the snapshot to send: the held one if there is one, otherwise `newest`.
     pub(in crate::consensus) fn choose(&self, newest: Option<SnapshotFile>) -> Option<SnapshotFile> {
         self.state().current().cloned().or(newest)
     }
 
-    /// A snapshot is being sent from now on, until the value is dropped.
+    /// Marks a transfer of `file` as in progress until the returned guard is dropped.
     pub(in crate::consensus) fn send(&self, file: &SnapshotFile) -> Sending {
         let mut state = self.state();
         let held = state.current().map(index);
-        // Without the log after it, a snapshot is not worth keeping.
+        // A snapshot is not worth holding if the log after it has been purged.
         if held.is_none_or(|held| held > index(file)) && index(file) >= state.purged {
             state.file = Some(file.clone());
         }
@@ -65,12 +67,12 @@ impl HeldSnapshot {
         Sending(self.clone())
     }
 
-    /// How far the log may be purged, at most `wanted`.
-    pub(in crate::consensus) fn limit(&self, wanted: u64) -> u64 {
-        self.state().current().map_or(wanted, |file| wanted.min(index(file)))
+    /// Caps the purge index `target` so that the log after the held snapshot is retained.
+    pub(in crate::consensus) fn limit(&self, target: u64) -> u64 {
+        self.state().current().map_or(target, |file| target.min(index(file)))
     }
 
-    /// The log is purged up to here. A snapshot that ends earlier is not kept any longer.
+    /// Records that the log is purged up to `upto`, and releases the held snapshot if it ends before that.
     pub(in crate::consensus) fn purge(&self, upto: u64) {
         let mut state = self.state();
         state.purged = state.purged.max(upto);
@@ -81,7 +83,7 @@ impl HeldSnapshot {
 }
 
 impl Sending {
-    /// The snapshot is damaged: the next attempt sends another one.
+    /// Releases a corrupt snapshot, so that the next attempt sends a different one.
     pub(in crate::consensus) fn discard(&self) {
         self.0.state().file = None;
     }

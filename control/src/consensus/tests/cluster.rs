@@ -1,4 +1,4 @@
-//! A group of three over real sessions on loopback.
+//! Tests of a three-node group over real sessions on loopback, and the harness that other tests share.
 
 use crate::consensus::{Group, GroupError, GroupOptions, Limits};
 use crate::options::Bootstrap;
@@ -24,17 +24,17 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-/// Nothing here may take longer.
+/// Upper bound for any wait in these tests.
 pub(super) const PATIENCE: Duration = Duration::from_secs(20);
 const SECRET: &[u8] = b"a secret of the control nodes";
 
 fn verifier() -> Verifier {
-    static MADE: OnceLock<Verifier> = OnceLock::new();
+    static VERIFIER: OnceLock<Verifier> = OnceLock::new();
     let secret = || Secret::from_bytes(SECRET).unwrap();
-    MADE.get_or_init(|| make_verifier(&secret(), "control", Role::Control, MIN_ITERATIONS)).clone()
+    VERIFIER.get_or_init(|| make_verifier(&secret(), "control", Role::Control, MIN_ITERATIONS)).clone()
 }
 
-/// One control node, reduced to its part in the group.
+/// A control node that runs only the Raft group and its peer sessions.
 pub(super) struct Node {
     pub(super) id: NodeId,
     pub(super) address: SocketAddr,
@@ -66,8 +66,8 @@ async fn accept(listener: Listener, me: Identity, peers: Peers) {
         links.spawn(async move {
             let Ok(link) = pending.upgrade().await else { return };
             let find = |credential: &str| (credential == "control").then(verifier);
-            let Ok(proven) = server_handshake(link, &me, &find).await else { return };
-            peers.adopt(proven);
+            let Ok(authenticated) = server_handshake(link, &me, &find).await else { return };
+            peers.adopt(authenticated);
         });
     }
 }
@@ -91,12 +91,12 @@ impl Node {
         bootstrap: Option<Bootstrap>,
         limits: Limits,
     ) -> Result<Self, GroupError> {
-        let listening = listen(bind).await;
-        let addresses = vec![uri(listening.local_addr())];
-        Self::start_as(folder, id, listening, addresses, (uris, bootstrap, limits)).await
+        let listener = listen(bind).await;
+        let addresses = vec![uri(listener.local_addr())];
+        Self::start_as(folder, id, listener, addresses, (uris, bootstrap, limits)).await
     }
 
-    /// One that others do not know how to dial.
+    /// Starts a node that advertises no address, so that others cannot dial it.
     pub(super) async fn start_hidden(
         folder: &Path,
         id: u64,
@@ -146,8 +146,8 @@ impl Node {
         .await?;
         let mut accepting = JoinSet::new();
         accepting.spawn(accept(listener, me, peers.clone()));
-        if let Some(new) = bootstrap {
-            group.bootstrap(new, &joiner, &[address]).await?;
+        if let Some(options) = bootstrap {
+            group.bootstrap(options, &joiner, &[address]).await?;
         }
         Ok(Self { id, address, peers, group, accepting })
     }
@@ -170,16 +170,16 @@ impl Node {
         self.group.propose_one(Command::RegisterControl(record)).await.unwrap();
     }
 
-    /// Cuts all its sessions and stops it.
+    /// Closes all of the node's sessions and stops it.
     pub(super) async fn stop(mut self) {
         self.accepting.shutdown().await;
         self.peers.stop(PATIENCE).await;
         self.group.stop(PATIENCE).await;
     }
 
-    pub(super) async fn until(&self, what: &str, reached: impl Fn(&Group) -> bool) {
+    pub(super) async fn until(&self, what: &str, condition: impl Fn(&Group) -> bool) {
         let wait = async {
-            while !reached(&self.group) {
+            while !condition(&self.group) {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
@@ -211,7 +211,7 @@ pub(super) fn anywhere() -> SocketAddr {
     "127.0.0.1:0".parse().unwrap()
 }
 
-/// Three voters; nodes 2 and 3 know only the address of node 1.
+/// Starts three voters. Nodes 2 and 3 know only the address of node 1.
 pub(super) async fn three() -> (Vec<TempDir>, Vec<Node>) {
     let folders: Vec<TempDir> = (0..3).map(|_| tempfile::tempdir().unwrap()).collect();
     let first = Node::start(folders[0].path(), 1, anywhere(), vec![], bootstrap()).await.unwrap();
@@ -225,21 +225,22 @@ pub(super) async fn three() -> (Vec<TempDir>, Vec<Node>) {
         nodes.push(joiner);
     }
     let all: BTreeSet<NodeId> = nodes.iter().map(|node| node.id).collect();
-    nodes[0].until("both are taken in", |group| group.status().learners.len() == 2).await;
+    nodes[0].until("both nodes are learners", |group| group.status().learners.len() == 2).await;
     nodes[0].group.set_voters(nodes[0].group.status().term, all.clone()).await.unwrap();
     for node in &nodes {
-        node.until("all vote", |group| group.status().voters == all && group.status().leader.is_some()).await;
+        node.until("all nodes are voters", |group| group.status().voters == all && group.status().leader.is_some())
+            .await;
     }
     (folders, nodes)
 }
 
 pub(super) fn leader_of(nodes: &[Node]) -> usize {
-    let leads = |node: &Node| node.group.leadership().borrow().is_leader;
-    nodes.iter().position(leads).expect("one of them leads")
+    let is_leader = |node: &Node| node.group.leadership().borrow().is_leader;
+    nodes.iter().position(is_leader).expect("one node is the leader")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn writes_and_reads_from_any_node() {
+async fn any_node_serves_writes_and_reads() {
     let (_folders, nodes) = three().await;
     for (number, node) in nodes.iter().enumerate() {
         node.put("key", &number.to_string()).await.unwrap();
@@ -250,8 +251,8 @@ async fn writes_and_reads_from_any_node() {
     let follower = &nodes[(leader_of(&nodes) + 1) % 3];
     let id = WriteId { id: RequestId::from_u128(1), since: follower.group.index() };
     let first = follower.group.propose_as(Some(id), Command::Kv(put("once", "a"))).await;
-    let repeat = nodes[leader_of(&nodes)].group.propose_as(Some(id), Command::Kv(put("once", "b"))).await;
-    assert_eq!(first, repeat, "a repeat gets the first outcome, whichever node it asks");
+    let retry = nodes[leader_of(&nodes)].group.propose_as(Some(id), Command::Kv(put("once", "b"))).await;
+    assert_eq!(first, retry, "a retry gets the first outcome, whichever node receives it");
     assert_eq!(follower.get("once").await, Some("a".to_owned()));
     for node in nodes {
         node.stop().await;
@@ -259,7 +260,7 @@ async fn writes_and_reads_from_any_node() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn many_proposals_share_entries() {
+async fn concurrent_proposals_are_batched_into_few_entries() {
     const WRITES: usize = 2000;
     let (_folders, nodes) = three().await;
     let follower = &nodes[(leader_of(&nodes) + 1) % 3];
@@ -282,16 +283,16 @@ async fn many_proposals_share_entries() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_read_index_covers_what_others_may_have_applied_first() {
+async fn read_index_covers_the_commit_index_sent_to_followers() {
     let (_folders, nodes) = three().await;
     let leader = leader_of(&nodes);
     nodes[leader].put("k", "v").await.unwrap();
-    // A follower that is told so may apply it, and show it, before the leader has.
-    let told = nodes[leader].group.status().last.unwrap() + 1000;
-    nodes[leader].group.engine().advertised.record(told);
+    // A follower that receives a commit index may apply it, and serve reads from it, before the leader does.
+    let advertised = nodes[leader].group.status().last.unwrap() + 1000;
+    nodes[leader].group.engine().advertised.record(advertised);
     for node in &nodes {
         let index = node.group.ask_read_index().await.unwrap();
-        assert!(index >= Some(told), "{index:?}, and others may show {told}");
+        assert!(index >= Some(advertised), "{index:?}, but followers may have applied {advertised}");
     }
     for node in nodes {
         node.stop().await;
@@ -299,48 +300,52 @@ async fn a_read_index_covers_what_others_may_have_applied_first() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_leader_dies_and_comes_back() {
+async fn group_survives_leader_loss_and_the_leader_rejoins() {
     let (folders, mut nodes) = three().await;
     nodes[1].put("before", "1").await.unwrap();
     let dead = nodes.remove(leader_of(&nodes));
-    let (id, address) = (dead.id, dead.address);
+    let id = dead.id;
+    let address = dead.address;
     dead.stop().await;
-    assert!(nodes[0].put("during", "2").await.is_ok(), "the other two go on by themselves");
+    assert!(nodes[0].put("during", "2").await.is_ok(), "the remaining two nodes accept writes");
     assert_eq!(nodes[1].get("before").await, Some("1".to_owned()));
 
     let number = usize::try_from(id.as_u128()).unwrap() - 1;
-    let low = u64::try_from(id.as_u128()).unwrap();
-    // The founder's unit file still says bootstrap: that must harm nothing.
-    let back = Node::start(folders[number].path(), low, address, vec![], bootstrap()).await.unwrap();
-    back.until("it catches up", |group| group.state().kv_get("during").is_some()).await;
-    assert_eq!(back.get("during").await, Some("2".to_owned()));
-    back.put("after", "3").await.unwrap();
+    let raw_id = u64::try_from(id.as_u128()).unwrap();
+    // The first node's unit file still passes --bootstrap, which must be harmless.
+    let restarted = Node::start(folders[number].path(), raw_id, address, vec![], bootstrap()).await.unwrap();
+    restarted.until("the node catches up", |group| group.state().kv_get("during").is_some()).await;
+    assert_eq!(restarted.get("during").await, Some("2".to_owned()));
+    restarted.put("after", "3").await.unwrap();
     for node in nodes {
         assert_eq!(node.get("after").await, Some("3".to_owned()));
         node.stop().await;
     }
-    back.stop().await;
+    restarted.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_leadership_is_handed_over() {
+async fn leadership_transfer_takes_one_election_and_fences_the_old_term() {
     let (_folders, nodes) = three().await;
     let leader = &nodes[leader_of(&nodes)];
     leader.put("before", "1").await.unwrap();
     let term = leader.group.status().term;
     leader.group.transfer_leadership(PATIENCE).await;
-    let now = leader.group.status();
-    assert!(now.leader.is_some_and(|other| other != leader.id), "another one leads as soon as this returns: {now:?}");
-    assert_eq!(now.term, term + 1, "by one election");
+    let status = leader.group.status();
+    assert!(
+        status.leader.is_some_and(|other| other != leader.id),
+        "another node is the leader as soon as the transfer returns: {status:?}"
+    );
+    assert_eq!(status.term, term + 1, "the transfer takes one election");
     leader.put("after", "2").await.unwrap();
     for node in &nodes {
         assert_eq!(node.get("after").await, Some("2".to_owned()));
     }
 
-    // A leader's decision ends with its term: neither its successor nor the same node in a later term may commit it.
+    // A leader's decision expires with its term: neither its successor nor the same node in a later term may commit it.
     let owners = || vec![Command::SetRing { owners: vec![leader.id] }];
-    let late = leader.group.propose_as_leader(term, owners()).await.unwrap_err();
-    assert_eq!((late.code, late.outcome), (Code::Unavailable, longshore_wire::Outcome::NotDone), "{late}");
+    let stale = leader.group.propose_as_leader(term, owners()).await.unwrap_err();
+    assert_eq!((stale.code, stale.outcome), (Code::Unavailable, longshore_wire::Outcome::NotDone), "{stale}");
     let successor = &nodes[leader_of(&nodes)];
     successor.group.propose_as_leader(term, owners()).await.unwrap_err();
     successor.group.add_learner(term, NodeId::from(9)).await.unwrap_err();
@@ -351,45 +356,46 @@ async fn the_leadership_is_handed_over() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn all_stop_and_come_back_with_everything() {
+async fn data_survives_a_restart_of_all_nodes() {
     let (folders, nodes) = three().await;
-    nodes[2].put("kept", "1").await.unwrap();
-    let places: Vec<SocketAddr> = nodes.iter().map(|node| node.address).collect();
+    nodes[2].put("durable", "1").await.unwrap();
+    let addresses: Vec<SocketAddr> = nodes.iter().map(|node| node.address).collect();
     for node in nodes {
         node.stop().await;
     }
-    let mut again = Vec::new();
-    for (number, place) in places.iter().enumerate() {
+    let mut restarted = Vec::new();
+    for (number, address) in addresses.iter().enumerate() {
         let id = number as u64 + 1;
-        again.push(Node::start(folders[number].path(), id, *place, vec![], None).await.unwrap());
+        restarted.push(Node::start(folders[number].path(), id, *address, vec![], None).await.unwrap());
     }
-    for node in &again {
-        assert_eq!(node.get("kept").await, Some("1".to_owned()));
+    for node in &restarted {
+        assert_eq!(node.get("durable").await, Some("1".to_owned()));
     }
-    for node in again {
+    for node in restarted {
         node.stop().await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_a_majority_nothing_is_promised() {
+async fn write_without_a_majority_fails_as_not_done() {
     let (_folders, mut nodes) = three().await;
     let last = nodes.remove((leader_of(&nodes) + 1) % 3);
     for node in nodes {
         node.stop().await;
     }
-    last.until("the leader is missed", |group| group.leadership().borrow().leader.is_none()).await;
-    let refused = last.put("key", "value").await.unwrap_err();
-    assert_eq!((refused.code, refused.outcome), (Code::NoQuorum, longshore_wire::Outcome::NotDone), "{refused}");
+    last.until("no leader is known", |group| group.leadership().borrow().leader.is_none()).await;
+    let failure = last.put("key", "value").await.unwrap_err();
+    assert_eq!((failure.code, failure.outcome), (Code::NoQuorum, longshore_wire::Outcome::NotDone), "{failure}");
     last.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_snapshot_brings_a_late_node_up_to_date() {
+async fn lagging_node_catches_up_from_a_snapshot() {
     let (folders, mut nodes) = three().await;
-    let late = nodes.remove((leader_of(&nodes) + 1) % 3);
-    let (id, address) = (late.id, late.address);
-    late.stop().await;
+    let lagging = nodes.remove((leader_of(&nodes) + 1) % 3);
+    let id = lagging.id;
+    let address = lagging.address;
+    lagging.stop().await;
     let leader = &nodes[leader_of(&nodes)];
     leader.put("key", "value").await.unwrap();
     leader.put("other", &"x".repeat(600_000)).await.unwrap();
@@ -402,30 +408,30 @@ async fn a_snapshot_brings_a_late_node_up_to_date() {
         node.until("the log before it is purged", |group| group.status().purged >= Some(applied)).await;
     }
     let number = usize::try_from(id.as_u128()).unwrap() - 1;
-    let low = u64::try_from(id.as_u128()).unwrap();
-    let back = Node::start(folders[number].path(), low, address, vec![], None).await.unwrap();
-    back.until("it catches up", |group| group.state().kv_get("other").is_some()).await;
-    back.until("that was by a snapshot: the entries are gone", |group| group.status().snapshot.is_some()).await;
-    assert_eq!(back.get("key").await, Some("value".to_owned()));
-    back.stop().await;
+    let raw_id = u64::try_from(id.as_u128()).unwrap();
+    let restarted = Node::start(folders[number].path(), raw_id, address, vec![], None).await.unwrap();
+    restarted.until("the node catches up", |group| group.state().kv_get("other").is_some()).await;
+    restarted.until("a snapshot replaces the purged entries", |group| group.status().snapshot.is_some()).await;
+    assert_eq!(restarted.get("key").await, Some("value".to_owned()));
+    restarted.stop().await;
 
-    // A start from that snapshot and the log after it.
-    let again = Node::start(folders[number].path(), low, address, vec![], None).await.unwrap();
-    assert_eq!(again.get("key").await, Some("value".to_owned()));
-    again.stop().await;
+    // Restart from that snapshot and the log after it.
+    let restored = Node::start(folders[number].path(), raw_id, address, vec![], None).await.unwrap();
+    assert_eq!(restored.get("key").await, Some("value".to_owned()));
+    restored.stop().await;
     for node in nodes {
         node.stop().await;
     }
 }
 
 #[tokio::test]
-async fn a_folder_of_another_cluster_is_refused() {
+async fn data_dir_of_another_cluster_is_rejected() {
     let folder = tempfile::tempdir().unwrap();
     let first = Node::start(folder.path(), 1, anywhere(), vec![], bootstrap()).await.unwrap();
     first.put("key", "value").await.unwrap();
     let peers = first.peers.clone();
     first.stop().await;
-    let refused = Group::start(GroupOptions {
+    let result = Group::start(GroupOptions {
         folder: folder.path().to_owned(),
         me: Join {
             node: NodeId::from(1),
@@ -444,6 +450,6 @@ async fn a_folder_of_another_cluster_is_refused() {
         disk: DiskSpace::new(folder.path(), 0, CancellationToken::new()),
     })
     .await;
-    let error = refused.unwrap_err().to_string();
+    let error = result.unwrap_err().to_string();
     assert!(error.contains("holds a node of cluster 'test', not of 'other'"), "{error}");
 }

@@ -1,11 +1,11 @@
-//! Who leads is shown by a majority of the voters, each by its own vote.
+//! Tests that leadership is confirmed only by the stored votes of a majority.
 
 use super::cluster::{PATIENCE, leader_of, three};
 use crate::consensus::confirm::{Responsive, has_vote_of, read_index};
 use longshore_wire::peer::Confirm;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_is_confirmed_and_a_former_one_is_not() {
+async fn current_leader_is_confirmed_and_former_leader_is_not() {
     let (_folders, nodes) = three().await;
     let former = leader_of(&nodes);
     nodes[former].put("key", "1").await.unwrap();
@@ -14,17 +14,17 @@ async fn a_leader_is_confirmed_and_a_former_one_is_not() {
         let applied = nodes[former].group.status().applied;
         assert!(
             read_index(nodes[former].group.engine(), &mut responsive).await >= applied,
-            "first by all, then by those that answered"
+            "confirmed first by querying all voters, then only the responsive ones"
         );
     }
-    assert_eq!(responsive.len(), 2, "itself and one more");
+    assert_eq!(responsive.len(), 2, "the leader and one follower");
     for node in nodes.iter().filter(|node| node.id != nodes[former].id) {
         assert_eq!(read_index(node.group.engine(), &mut Responsive::new()).await, None, "{} does not lead", node.id);
     }
-    let asked = Confirm { leader: nodes[former].id, term: nodes[former].group.status().term };
+    let request = Confirm { leader: nodes[former].id, term: nodes[former].group.status().term };
     nodes[former].group.transfer_leadership(PATIENCE).await;
-    let still = nodes.iter().filter(|node| has_vote_of(node.group.engine(), asked)).count();
-    assert!(still <= 1, "a majority has promised another candidate to follow it: {still}");
+    let old_votes = nodes.iter().filter(|node| has_vote_of(node.group.engine(), request)).count();
+    assert!(old_votes <= 1, "a majority must have voted for the new leader: {old_votes}");
     assert_eq!(read_index(nodes[former].group.engine(), &mut responsive).await, None);
     let leader = &nodes[leader_of(&nodes)];
     leader.put("key", "2").await.unwrap();
@@ -35,7 +35,7 @@ async fn a_leader_is_confirmed_and_a_former_one_is_not() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_alone_is_not_confirmed() {
+async fn leader_without_a_majority_is_not_confirmed() {
     let (_folders, mut nodes) = three().await;
     let leader = nodes.remove(leader_of(&nodes));
     leader.put("key", "1").await.unwrap();
@@ -47,7 +47,7 @@ async fn a_leader_alone_is_not_confirmed() {
     }
     assert!(
         read_index(leader.group.engine(), &mut responsive).await.is_some(),
-        "the other one is asked when the one that answered is gone"
+        "the other follower is queried when the responsive one is gone"
     );
     last.stop().await;
     assert_eq!(read_index(leader.group.engine(), &mut responsive).await, None);

@@ -1,4 +1,4 @@
-//! Snapshots on their way: broken off, damaged, and while others write.
+//! Tests of snapshot transfers that are interrupted, corrupt, or concurrent with writes.
 
 use super::cluster::{Node, PATIENCE, anywhere, bootstrap, uri};
 use crate::consensus::Limits;
@@ -20,7 +20,7 @@ use tokio::time::{sleep, timeout};
 
 const CHUNK: usize = 100_000;
 
-/// Takes a snapshot of all that is applied.
+/// Takes a snapshot of everything that the node has applied.
 async fn snapshot(node: &Node) -> SnapshotFile {
     let applied = node.group.status().applied.unwrap();
     node.group.engine().raft.trigger().snapshot().await.unwrap();
@@ -34,14 +34,14 @@ async fn fill(node: &Node, values: usize) {
     }
 }
 
-/// Opens a transfer by hand; how much the receiver has.
+/// Opens a transfer manually. Returns the stream and the number of bytes that the receiver already has.
 async fn open(from: &Node, to: NodeId, file: &SnapshotFile, stamp: u64) -> (Stream, usize) {
     let head = SnapshotHead { leader: Vote { term: 1, node: from.id, committed: true }, meta: file.meta.clone() };
     let open = encode(&SnapshotStream { head: messages::pack(&head), size: file.size, stamp });
     let mut stream = from.peers.open(to, class::RAFT_SNAPSHOT, open).await.unwrap();
-    let mut have = [0; 8];
-    timeout(PATIENCE, stream.read_exact(&mut have)).await.unwrap().unwrap();
-    (stream, usize::try_from(u64::from_be_bytes(have)).unwrap())
+    let mut offset = [0; 8];
+    timeout(PATIENCE, stream.read_exact(&mut offset)).await.unwrap().unwrap();
+    (stream, usize::try_from(u64::from_be_bytes(offset)).unwrap())
 }
 
 async fn send(stream: &mut Stream, chunk: &[u8]) {
@@ -53,9 +53,9 @@ async fn send(stream: &mut Stream, chunk: &[u8]) {
 
 async fn answer(mut stream: Stream) -> Installed {
     stream.shutdown().await.unwrap();
-    let mut answer = Vec::new();
-    timeout(PATIENCE, stream.read_to_end(&mut answer)).await.unwrap().unwrap();
-    messages::unpack(&answer).unwrap()
+    let mut response = Vec::new();
+    timeout(PATIENCE, stream.read_to_end(&mut response)).await.unwrap().unwrap();
+    messages::unpack(&response).unwrap()
 }
 
 fn parts(folder: &Path) -> Vec<String> {
@@ -64,12 +64,13 @@ fn parts(folder: &Path) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_transfer_goes_on_where_it_broke_off() {
-    let (folder, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+async fn interrupted_transfer_resumes_and_corrupt_data_is_discarded() {
+    let folder = tempfile::tempdir().unwrap();
+    let receiver_dir = tempfile::tempdir().unwrap();
     let sender = Node::start(folder.path(), 1, anywhere(), vec![], bootstrap()).await.unwrap();
-    // It belongs to no group yet, and finds nobody to take it in.
+    // The receiver is in no group yet, and its discovery address is closed, so it cannot join one.
     let nowhere = uri("127.0.0.1:1".parse().unwrap());
-    let receiver = Node::start(other.path(), 2, anywhere(), vec![nowhere], None).await.unwrap();
+    let receiver = Node::start(receiver_dir.path(), 2, anywhere(), vec![nowhere], None).await.unwrap();
     let join = Join {
         node: receiver.id,
         name: "late".to_owned(),
@@ -80,34 +81,34 @@ async fn a_transfer_goes_on_where_it_broke_off() {
     };
     sender.group.propose_one(Command::RegisterControl(join.into())).await.unwrap();
     fill(&sender, 1).await;
-    sender.until("a session", |_| sender.peers.session(receiver.id).is_some()).await;
+    sender.until("the session is established", |_| sender.peers.session(receiver.id).is_some()).await;
     let file = snapshot(&sender).await;
     let bytes = file.read_at(0, usize::try_from(file.size).unwrap()).unwrap();
 
-    let (mut stream, have) = open(&sender, receiver.id, &file, 1).await;
-    assert_eq!(have, 0);
+    let (mut stream, offset) = open(&sender, receiver.id, &file, 1).await;
+    assert_eq!(offset, 0);
     send(&mut stream, &bytes[..CHUNK]).await;
     send(&mut stream, &bytes[CHUNK..2 * CHUNK]).await;
     let snapshot_receiver = &receiver.group.engine().snapshot_receiver;
     receiver.until("two chunks arrive", |_| snapshot_receiver.received.get() == 2 * CHUNK as u64).await;
     drop(stream);
 
-    let (mut stream, have) = open(&sender, receiver.id, &file, 1).await;
-    assert_eq!(have, 2 * CHUNK, "it goes on");
+    let (mut stream, offset) = open(&sender, receiver.id, &file, 1).await;
+    assert_eq!(offset, 2 * CHUNK, "the transfer resumes");
     stream.write_all(&(CHUNK as u32).to_be_bytes()).await.unwrap();
     stream.write_all(&[0; 4]).await.unwrap();
-    stream.write_all(&bytes[have..have + CHUNK]).await.unwrap();
-    let refused = answer(stream).await.unwrap_err();
-    assert_eq!(refused.code, Code::Corrupt, "{refused}");
+    stream.write_all(&bytes[offset..offset + CHUNK]).await.unwrap();
+    let failure = answer(stream).await.unwrap_err();
+    assert_eq!(failure.code, Code::Corrupt, "{failure}");
 
-    let (mut stream, have) = open(&sender, receiver.id, &file, 1).await;
-    assert_eq!(have, 2 * CHUNK, "what was damaged on its way is not kept");
-    send(&mut stream, &bytes[have..]).await;
+    let (mut stream, offset) = open(&sender, receiver.id, &file, 1).await;
+    assert_eq!(offset, 2 * CHUNK, "the corrupt chunk is discarded");
+    send(&mut stream, &bytes[offset..]).await;
     answer(stream).await.unwrap();
-    receiver.until("the state is there", |group| group.state().kv_get("large/0").is_some()).await;
-    assert_eq!(parts(other.path()), [""; 0], "nothing is left of it");
+    receiver.until("the snapshot is installed", |group| group.state().kv_get("large/0").is_some()).await;
+    assert_eq!(parts(receiver_dir.path()), [""; 0], "no partial file remains");
 
-    // Whole, but not what a snapshot is: thrown away, and nothing breaks by it.
+    // A complete but corrupt file is discarded, and leaves the receiver's state intact.
     fill(&sender, 2).await;
     let file = snapshot(&sender).await;
     let mut bytes = file.read_at(0, usize::try_from(file.size).unwrap()).unwrap();
@@ -116,26 +117,27 @@ async fn a_transfer_goes_on_where_it_broke_off() {
     for chunk in bytes.chunks(CHUNK) {
         send(&mut stream, chunk).await;
     }
-    let refused = answer(stream).await.unwrap_err();
-    assert_eq!(refused.code, Code::Corrupt, "{refused}");
-    assert_eq!(parts(other.path()), [""; 0]);
+    let failure = answer(stream).await.unwrap_err();
+    assert_eq!(failure.code, Code::Corrupt, "{failure}");
+    assert_eq!(parts(receiver_dir.path()), [""; 0]);
     assert!(receiver.group.state().kv_get("large/1").is_none());
 
-    // A part of one, then another one: the first is gone.
+    // Starting the transfer of a different snapshot removes the partial file of the previous one.
     let (mut stream, _) = open(&sender, receiver.id, &file, 3).await;
     send(&mut stream, &bytes[..CHUNK]).await;
-    receiver.until("a chunk is kept", |_| parts(other.path()).len() == 1).await;
-    let before = parts(other.path());
-    let (_stream, have) = open(&sender, receiver.id, &file, 4).await;
-    let after = parts(other.path());
-    assert!(have == 0 && after.len() == 1 && before != after, "{before:?} {after:?}");
+    receiver.until("a chunk is stored", |_| parts(receiver_dir.path()).len() == 1).await;
+    let before = parts(receiver_dir.path());
+    let (_stream, offset) = open(&sender, receiver.id, &file, 4).await;
+    let after = parts(receiver_dir.path());
+    assert!(offset == 0 && after.len() == 1 && before != after, "{before:?} {after:?}");
     receiver.stop().await;
     sender.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_leader_sends_only_what_a_late_node_lacks() {
-    let (folder, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+async fn leader_sends_only_the_missing_part_of_a_snapshot() {
+    let folder = tempfile::tempdir().unwrap();
+    let follower_dir = tempfile::tempdir().unwrap();
     let leader = Node::start(folder.path(), 1, anywhere(), vec![], bootstrap()).await.unwrap();
     fill(&leader, 2).await;
     let file = snapshot(&leader).await;
@@ -143,25 +145,26 @@ async fn the_leader_sends_only_what_a_late_node_lacks() {
     leader.group.engine().raft.trigger().purge_log(applied).await.unwrap();
     leader.until("the log before it is purged", |group| group.status().purged >= Some(applied)).await;
 
-    // What a broken transfer has left behind: half of this snapshot, and more of an older one that is of no use.
-    let folder = other.path().join("snapshots");
+    // Simulate an interrupted transfer, which left half of this snapshot behind.
+    let folder = follower_dir.path().join("snapshots");
     fs::create_dir_all(&folder).unwrap();
     let half = usize::try_from(file.size / 2).unwrap();
     let id = PartialId { sender: leader.id, applied: file.meta.applied, size: file.size, stamp: file.stamp() };
     fs::write(folder.join(id.name()), file.read_at(0, half).unwrap()).unwrap();
 
-    let late = Node::start(other.path(), 2, anywhere(), vec![uri(leader.address)], None).await.unwrap();
-    leader.add(&late).await;
-    late.until("it catches up", |group| group.state().kv_get("large/1").is_some()).await;
-    late.until("that was by a snapshot", |group| group.engine().metrics.snapshot_installs.get() == 1).await;
-    assert_eq!(late.group.engine().snapshot_receiver.received.get(), file.size - half as u64);
-    late.stop().await;
+    let follower = Node::start(follower_dir.path(), 2, anywhere(), vec![uri(leader.address)], None).await.unwrap();
+    leader.add(&follower).await;
+    follower.until("the follower catches up", |group| group.state().kv_get("large/1").is_some()).await;
+    follower.until("a snapshot is installed", |group| group.engine().metrics.snapshot_installs.get() == 1).await;
+    assert_eq!(follower.group.engine().snapshot_receiver.received.get(), file.size - half as u64);
+    follower.stop().await;
     leader.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_snapshot_that_was_damaged_on_disk_is_written_anew() {
-    let (folder, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+async fn snapshot_corrupted_on_disk_is_rewritten() {
+    let folder = tempfile::tempdir().unwrap();
+    let follower_dir = tempfile::tempdir().unwrap();
     let leader = Node::start(folder.path(), 1, anywhere(), vec![], bootstrap()).await.unwrap();
     fill(&leader, 1).await;
     snapshot(&leader).await;
@@ -172,27 +175,28 @@ async fn a_snapshot_that_was_damaged_on_disk_is_written_anew() {
     let stored = names().next().unwrap();
     let mut bytes = fs::read(&stored).unwrap();
     bytes[CHUNK] ^= 1;
-    // In place: the node has it open.
+    // Overwrite in place, because the node has the file open.
     fs::File::options().write(true).open(&stored).unwrap().write_all_at(&bytes, 0).unwrap();
 
-    let late = Node::start(other.path(), 2, anywhere(), vec![uri(leader.address)], None).await.unwrap();
-    leader.add(&late).await;
-    late.until("it catches up", |group| group.state().kv_get("large/0").is_some()).await;
-    let damaged = stored.with_extension("snap-damaged");
-    assert_eq!(fs::read(damaged).unwrap(), bytes, "what was damaged is kept");
+    let follower = Node::start(follower_dir.path(), 2, anywhere(), vec![uri(leader.address)], None).await.unwrap();
+    leader.add(&follower).await;
+    follower.until("the follower catches up", |group| group.state().kv_get("large/0").is_some()).await;
+    let quarantined = stored.with_extension("snap-damaged");
+    assert_eq!(fs::read(quarantined).unwrap(), bytes, "the corrupt file is retained");
     assert!(leader.put("after", "1").await.is_ok() && !leader.group.is_damaged());
-    late.stop().await;
+    follower.stop().await;
     leader.stop().await;
 }
 
-/// Carries connections to `target` at about a megabyte a second.
+/// Proxies connections to `target` at about 1 MB/s.
 async fn slow(listener: TcpListener, target: SocketAddr) {
     let mut links = JoinSet::new();
-    while let Ok((near, _)) = listener.accept().await {
-        let Ok(far) = TcpStream::connect(target).await else { continue };
-        let ((from_near, to_near), (from_far, to_far)) = (near.into_split(), far.into_split());
-        links.spawn(carry(from_near, to_far));
-        links.spawn(carry(from_far, to_near));
+    while let Ok((client, _)) = listener.accept().await {
+        let Ok(server) = TcpStream::connect(target).await else { continue };
+        let (from_client, to_client) = client.into_split();
+        let (from_server, to_server) = server.into_split();
+        links.spawn(carry(from_client, to_server));
+        links.spawn(carry(from_server, to_client));
     }
 }
 
@@ -207,8 +211,8 @@ async fn carry(mut from: tokio::net::tcp::OwnedReadHalf, mut to: tokio::net::tcp
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_late_node_catches_up_while_others_write() {
-    /// While the snapshot travels, more than these are written many times over.
+async fn new_follower_catches_up_under_continuous_writes() {
+    /// Many times this number of entries are written during the snapshot transfer.
     const ENTRIES: u64 = 50;
     let limits = Limits {
         pause: Duration::from_millis(20),
@@ -217,50 +221,55 @@ async fn a_late_node_catches_up_while_others_write() {
         snapshot_growth: 0,
         ..Limits::default()
     };
-    let (folder, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let folder = tempfile::tempdir().unwrap();
+    let follower_dir = tempfile::tempdir().unwrap();
     let leader = Node::start_within(folder.path(), 1, anywhere(), vec![], bootstrap(), limits).await.unwrap();
     fill(&leader, 5).await;
     let group = leader.group.clone();
-    let mut writing = JoinSet::new();
-    writing.spawn(async move {
+    let mut tasks = JoinSet::new();
+    tasks.spawn(async move {
         for number in 0.. {
             let key = format!("small/{}", number % 10);
             group.propose_one(Command::Kv(super::cluster::put(&key, &number.to_string()))).await.unwrap();
-            // Less than the line carries.
+            // Stay below the bandwidth of the link.
             sleep(Duration::from_millis(5)).await;
         }
     });
     leader.until("the log is purged", |group| group.status().purged > Some(ENTRIES)).await;
     let listener = TcpListener::bind(anywhere()).await.unwrap();
-    let through = uri(listener.local_addr().unwrap());
-    writing.spawn(slow(listener, leader.address));
-    let begun = leader.group.status().last;
+    let proxy = uri(listener.local_addr().unwrap());
+    tasks.spawn(slow(listener, leader.address));
+    let start_index = leader.group.status().last;
 
-    let late = Node::start_hidden(other.path(), 2, vec![through], limits).await.unwrap();
-    leader.add(&late).await;
-    late.until("it catches up", |group| group.status().applied.is_some() && group.status().applied >= begun).await;
-    late.until("that was by a snapshot", |group| group.engine().metrics.snapshot_installs.get() == 1).await;
-    let installs = late.group.engine().metrics.snapshot_installs.get();
-    let written = leader.group.status().last.unwrap() - begun.unwrap();
-    assert!(written > 2 * ENTRIES, "{written} entries only were written meanwhile: that shows nothing");
-    // It goes on by log: with every batch of entries the snapshot would have to come anew otherwise.
-    let now = leader.group.status().last.unwrap();
-    late.until("it goes on", |group| group.status().applied >= Some(now + 2 * ENTRIES)).await;
+    let follower = Node::start_hidden(follower_dir.path(), 2, vec![proxy], limits).await.unwrap();
+    leader.add(&follower).await;
+    follower
+        .until("the follower catches up", |group| {
+            group.status().applied.is_some() && group.status().applied >= start_index
+        })
+        .await;
+    follower.until("a snapshot is installed", |group| group.engine().metrics.snapshot_installs.get() == 1).await;
+    let installs = follower.group.engine().metrics.snapshot_installs.get();
+    let written = leader.group.status().last.unwrap() - start_index.unwrap();
+    assert!(written > 2 * ENTRIES, "only {written} entries were written during the transfer, too few for this test");
+    // The follower must continue from the log. Otherwise it would need a new snapshot for every batch of entries.
+    let last_index = leader.group.status().last.unwrap();
+    follower.until("replication continues", |group| group.status().applied >= Some(last_index + 2 * ENTRIES)).await;
     assert_eq!(
-        (installs, late.group.engine().metrics.snapshot_installs.get()),
+        (installs, follower.group.engine().metrics.snapshot_installs.get()),
         (1, 1),
-        "snapshots until it follows by log, and after that"
+        "snapshot installs before and after the switch to log replication"
     );
-    // An entry that is longer on its way than heartbeats are apart.
+    // This entry takes longer to transfer than the heartbeat interval.
     leader.put("long", &"x".repeat(512 * 1024)).await.unwrap();
-    late.until("the long entry", |group| group.state().kv_get("long").is_some()).await;
+    follower.until("the large entry arrives", |group| group.state().kv_get("long").is_some()).await;
     leader
         .until("the log is bounded again", |group| {
             let status = group.status();
             status.last.unwrap() - status.purged.unwrap() < 100 * ENTRIES
         })
         .await;
-    writing.shutdown().await;
-    late.stop().await;
+    tasks.shutdown().await;
+    follower.stop().await;
     leader.stop().await;
 }

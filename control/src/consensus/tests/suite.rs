@@ -1,4 +1,4 @@
-//! openraft's own suite on our store. It checks logic; crashes are checked beside log and machine.
+//! Runs openraft's storage test suite on our stores. Crash safety is tested with the log and the state machine.
 
 use crate::consensus::adapter::log_store::LogStore;
 use crate::consensus::adapter::machine_store::MachineStore;
@@ -24,6 +24,6 @@ impl StoreBuilder<Types, LogStore, MachineStore, TempDir> for Builder {
 }
 
 #[tokio::test]
-async fn openraft_suite() {
+async fn stores_pass_the_openraft_suite() {
     Suite::test_all(Builder).await.unwrap();
 }
