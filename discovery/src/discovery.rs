@@ -1,4 +1,4 @@
-//! The entry: resolves URIs and keeps the last good answer of each.
+//! [`Discovery`], the crate's entry point: resolves URIs and caches the last good resolution of each.
 
 use crate::dns::NameServers;
 use crate::walk::walk;
@@ -11,34 +11,32 @@ use std::time::Instant;
 use tokio::task::JoinSet;
 use tracing::{debug, info, warn};
 
-/// URIs whose last answer is kept. A node resolves those of its configuration and of its peers; this bounds the memory when
-/// a caller makes up URIs.
+/// Maximum number of URIs with a cached resolution. A node resolves only the URIs of its configuration and its peers;
+/// the limit bounds memory if a caller generates URIs.
 const MAX_KNOWN: usize = 1024;
 
-/// Why there is no endpoint.
+/// Why resolution produced no endpoint.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DiscoveryError {
-    /// DNS answers, but there is no address.
+    /// DNS responded, but there is no address.
     #[error("{uri}: no address found ({tried}); check the DNS zone, or give an IP address")]
     NotFound {
-        /// The URI.
         uri: ClusterUri,
-        /// The questions and answers in one line.
+        /// The queries and their answers, on one line.
         tried: String,
-        /// The same, step by step.
+        /// The same queries, one step each.
         steps: Vec<Step>,
     },
-    /// DNS does not answer, and there is no earlier answer.
+    /// DNS is not responding, and no earlier resolution is cached.
     #[error("{uri}: DNS does not answer ({reason}), and no earlier answer is known; check the name servers")]
     Unreachable {
-        /// The URI.
         uri: ClusterUri,
-        /// What went wrong.
+        /// The first query that failed, and why.
         reason: String,
-        /// What was asked, step by step.
+        /// The queries that were made, one step each.
         steps: Vec<Step>,
     },
-    /// No URI at all.
+    /// The list of URIs is empty.
     #[error("there is no URI to resolve; set cluster.discovery")]
     NoUris,
     /// Every one of several URIs failed.
@@ -46,7 +44,7 @@ pub enum DiscoveryError {
     AllFailed(String),
 }
 
-/// Resolves cluster URIs. Cheap to clone; clones share the last good answers.
+/// Resolves cluster URIs. Cheap to clone; clones share the cache of last good resolutions.
 #[derive(Clone)]
 pub struct Discovery {
     resolver: Arc<dyn Resolve>,
@@ -54,76 +52,78 @@ pub struct Discovery {
     known: Arc<Mutex<HashMap<ClusterUri, Known>>>,
 }
 
-/// What a URI led to when DNS last answered.
+/// The last successful resolution of a URI.
 struct Known {
     found: Resolution,
     at: Instant,
-    /// Whether the log says already that DNS does not answer.
+    /// Whether the current DNS outage has already been logged.
     reported: bool,
 }
 
 impl Discovery {
-    /// Asks the name servers of `options`.
+    /// Creates a `Discovery` that queries the name servers in `options`.
     pub fn new(options: ResolverOptions) -> Self {
         let proxy_resolves = options.proxy_resolves;
         Self { proxy_resolves, ..Self::with_resolver(Arc::new(NameServers(options))) }
     }
 
-    /// Asks `resolver`.
+    /// Creates a `Discovery` that queries a custom resolver.
     pub fn with_resolver(resolver: Arc<dyn Resolve>) -> Self {
         Self { resolver, proxy_resolves: false, known: Arc::default() }
     }
 
-    /// Asks DNS anew. While it does not answer, the result is the last good answer, marked stale.
+    /// Resolves `uri` with fresh DNS queries. While DNS is not responding, returns the last good resolution, marked
+    /// stale.
     ///
-    /// An endpoint's host is the name whose address it has: the SRV target, where there is an SRV record. TLS checks that
-    /// name, so certificates name the nodes and not the cluster.
+    /// An endpoint's host is the name that its address was resolved from, which is the SRV target if there is an SRV
+    /// record. TLS verifies that name, so certificates name the nodes and not the cluster.
     ///
     /// # Errors
-    /// [`DiscoveryError::NotFound`] when DNS answers and there is no address; [`DiscoveryError::Unreachable`] when it does
-    /// not answer and there is no earlier answer.
+    /// [`DiscoveryError::NotFound`] if DNS responds without an address, or [`DiscoveryError::Unreachable`] if DNS does
+    /// not respond and no earlier resolution is cached.
     pub async fn resolve(&self, uri: &ClusterUri) -> Result<Resolution, DiscoveryError> {
         match self.ask(uri).await {
             Err(error) if self.proxy_resolves && uri.ip().is_none() => {
                 debug!(%uri, %error, "the proxy will resolve the name");
                 Ok(Resolution::left_to_proxy(uri, error.to_string()))
             }
-            found => found,
+            result => result,
         }
     }
 
     async fn ask(&self, uri: &ClusterUri) -> Result<Resolution, DiscoveryError> {
-        let earlier = self.lock().contains_key(uri);
-        let (found, failed) = walk(&*self.resolver, uri, earlier).await;
-        if let Some(reason) = failed {
-            return self.add_last_good(uri, &reason, found);
+        let has_cached = self.lock().contains_key(uri);
+        let (resolution, failure) = walk(&*self.resolver, uri, has_cached).await;
+        if let Some(reason) = failure {
+            return self.add_last_good(uri, &reason, resolution);
         }
-        if found.endpoints.is_empty() {
-            let tried = found.steps.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ");
-            return Err(DiscoveryError::NotFound { uri: uri.clone(), tried, steps: found.steps });
+        if resolution.endpoints.is_empty() {
+            let tried = resolution.steps.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ");
+            return Err(DiscoveryError::NotFound { uri: uri.clone(), tried, steps: resolution.steps });
         }
-        self.remember(uri, &found);
-        Ok(found)
+        self.remember(uri, &resolution);
+        Ok(resolution)
     }
 
-    /// Resolves several URIs at once. Their order is random, so that a fleet with one list spreads over it; each one's
-    /// endpoints stay together, and none is there twice.
+    /// Resolves several URIs concurrently. The URIs are shuffled, so that a fleet that shares one list spreads its
+    /// load. The endpoints of each URI stay together, and duplicates are removed.
     ///
     /// # Errors
-    /// Only when all of them fail.
+    /// Fails only if no URI resolves.
     pub async fn resolve_all(&self, uris: &[ClusterUri]) -> Result<Resolution, DiscoveryError> {
-        let mut asked = JoinSet::new();
+        let mut lookups = JoinSet::new();
         for uri in uris {
-            let (discovery, uri) = (self.clone(), uri.clone());
-            asked.spawn(async move { discovery.resolve(&uri).await });
+            let discovery = self.clone();
+            let uri = uri.clone();
+            lookups.spawn(async move { discovery.resolve(&uri).await });
         }
-        let mut answers = asked.join_all().await;
-        answers.shuffle(&mut rand::rng());
+        let mut results = lookups.join_all().await;
+        results.shuffle(&mut rand::rng());
         let mut all = Resolution::default();
         let mut errors = Vec::new();
-        for answer in answers {
-            match answer {
-                Ok(found) => all.append(found),
+        for result in results {
+            match result {
+                Ok(resolution) => all.append(resolution),
                 Err(error) => errors.push(error),
             }
         }
@@ -135,48 +135,56 @@ impl Discovery {
         }
     }
 
-    fn remember(&self, uri: &ClusterUri, found: &Resolution) {
-        let mut known = self.lock();
-        if known.len() >= MAX_KNOWN && !known.contains_key(uri) {
+    fn remember(&self, uri: &ClusterUri, current: &Resolution) {
+        let mut entries = self.lock();
+        if entries.len() >= MAX_KNOWN && !entries.contains_key(uri) {
             return;
         }
-        let before = known.insert(uri.clone(), Known { found: found.clone(), at: Instant::now(), reported: false });
-        drop(known);
-        let plain = |found: &Resolution| found.endpoints.iter().any(|endpoint| !endpoint.transport.is_encrypted());
-        if uri.transport.is_none() && plain(found) && !before.as_ref().is_some_and(|before| plain(&before.found)) {
+        let previous =
+            entries.insert(uri.clone(), Known { found: current.clone(), at: Instant::now(), reported: false });
+        drop(entries);
+        let has_plaintext =
+            |result: &Resolution| result.endpoints.iter().any(|endpoint| !endpoint.transport.is_encrypted());
+        let had_plaintext = previous.as_ref().is_some_and(|entry| has_plaintext(&entry.found));
+        if uri.transport.is_none() && has_plaintext(current) && !had_plaintext {
             warn!(%uri, "the DNS zone offers plaintext transports (LS+D2T or LS+D2W); remove its records to forbid them");
         }
-        if before.is_some_and(|before| before.reported) {
+        if previous.is_some_and(|entry| entry.reported) {
             info!(%uri, "DNS answers again");
         }
     }
 
-    /// Adds the last good answer to what was found before DNS failed.
+    /// Appends the cached resolution to the partial one that was obtained before DNS failed.
     fn add_last_good(
         &self,
         uri: &ClusterUri,
         reason: &str,
-        mut found: Resolution,
+        mut partial: Resolution,
     ) -> Result<Resolution, DiscoveryError> {
-        if let Some(known) = self.lock().get_mut(uri) {
-            let age_s = known.at.elapsed().as_secs();
-            // One warning per outage: a worker without its cluster asks every few seconds.
-            match std::mem::replace(&mut known.reported, true) {
-                false => warn!(%uri, reason, age_s, "DNS does not answer; using the last known addresses"),
-                true => debug!(%uri, reason, age_s, "DNS still does not answer"),
+        if let Some(entry) = self.lock().get_mut(uri) {
+            let age_s = entry.at.elapsed().as_secs();
+            // Warn once per outage: a disconnected worker resolves every few seconds.
+            if entry.reported {
+                debug!(%uri, reason, age_s, "DNS still does not answer");
+            } else {
+                entry.reported = true;
+                warn!(%uri, reason, age_s, "DNS does not answer; using the last known addresses");
             }
-            found.append(Resolution { steps: Vec::new(), ..known.found.clone() });
+            partial.append(Resolution { steps: Vec::new(), ..entry.found.clone() });
         }
-        if found.endpoints.is_empty() {
-            let (uri, reason) = (uri.clone(), reason.to_owned());
-            return Err(DiscoveryError::Unreachable { uri, reason, steps: found.steps });
+        if partial.endpoints.is_empty() {
+            return Err(DiscoveryError::Unreachable {
+                uri: uri.clone(),
+                reason: reason.to_owned(),
+                steps: partial.steps,
+            });
         }
-        found.stale = true;
-        Ok(found)
+        partial.stale = true;
+        Ok(partial)
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<ClusterUri, Known>> {
-        // A poisoned lock still holds whole answers: nothing panics between two of its writes.
+        // The cache is consistent even if the lock is poisoned, because nothing panics in the middle of an update.
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -1,4 +1,4 @@
-//! Asks name servers, through hickory's resolver. Keeps nothing between two questions.
+//! Queries name servers through hickory's resolver. Nothing is cached between queries.
 
 use hickory_resolver::config::{NameServerConfig, ResolverConfig};
 use hickory_resolver::net::runtime::TokioRuntimeProvider;
@@ -10,39 +10,39 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::pin::Pin;
 use std::time::Duration;
 
-/// Aliases (CNAME) in a row that are followed; more are a loop.
+/// Maximum length of a CNAME chain. A longer one is treated as a loop.
 const MAX_ALIASES: usize = 8;
 
-/// A question that is being asked. An error means that no server answered; a missing record is an empty [`Answer`].
+/// A DNS query in progress. An error means that no server responded; a missing record is an empty [`Answer`].
 pub type Lookup<'a> = Pin<Box<dyn Future<Output = Result<Answer, String>> + Send + 'a>>;
 
-/// Answers DNS questions. The tests and the fuzzer have zones without a server.
+/// A source of DNS answers. The tests and the fuzzer implement it with in-memory zones.
 pub trait Resolve: Send + Sync {
-    /// Asks for the records of one type that a name has.
+    /// Queries the records of one type for a name.
     fn lookup<'a>(&'a self, name: &'a str, kind: RecordType) -> Lookup<'a>;
 }
 
-/// What a name server said.
+/// A name server's answer to one query.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Answer {
-    /// The records of the type asked for.
+    /// The records of the requested type.
     pub records: Vec<RData>,
-    /// Why there are no records; used only when there are none.
+    /// The reason to report if `records` is empty.
     pub missing: &'static str,
     /// The aliases (CNAME) that led to the records, in order.
     pub aliases: Vec<String>,
-    /// The shortest TTL in the answer; for a missing record, how long the zone lets caches remember that (RFC 2308).
+    /// The shortest TTL in the answer, or the negative caching TTL for a missing record (RFC 2308).
     pub ttl: Option<Duration>,
 }
 
-/// Which name servers to ask, and how long to wait.
+/// Which name servers to query, and how long to wait.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ResolverOptions {
-    /// DNS servers; empty for those of the system (`/etc/resolv.conf`).
+    /// DNS servers. If empty, the system's are used (`/etc/resolv.conf`).
     pub nameservers: Vec<SocketAddr>,
-    /// For one question, over all servers.
+    /// Timeout for one query, divided among all servers.
     pub timeout: Duration,
-    /// Whether a name without an address becomes an endpoint without an address, because a proxy will resolve it.
+    /// Whether an unresolvable name yields an unresolved endpoint instead of an error, because a proxy will resolve it.
     pub proxy_resolves: bool,
 }
 
@@ -52,7 +52,7 @@ impl Default for ResolverOptions {
     }
 }
 
-/// The name servers of the configuration, or of the system.
+/// A resolver that queries the configured name servers, or else the system's.
 pub(crate) struct NameServers(pub(crate) ResolverOptions);
 
 impl Resolve for NameServers {
@@ -62,7 +62,7 @@ impl Resolve for NameServers {
 }
 
 impl NameServers {
-    /// Asks one server after the other until one answers.
+    /// Queries the servers in turn until one answers.
     async fn ask(&self, name: &str, kind: RecordType) -> Result<Answer, String> {
         let Ok(mut name) = Name::from_ascii(name) else {
             return Ok(Answer { missing: "this is not a valid DNS name", ..Answer::default() });
@@ -70,25 +70,26 @@ impl NameServers {
         // No search domains: a cluster's name must mean the same on every machine.
         name.set_fqdn(true);
         let servers = self.servers();
-        let share = self.0.timeout / u32::try_from(servers.len()).unwrap_or(1).max(1);
+        let server_timeout = self.0.timeout / u32::try_from(servers.len()).unwrap_or(1).max(1);
         let mut failures = Vec::new();
         for server in servers {
             let address = address(&server);
-            match tokio::time::timeout(share, ask_one(server, name.clone(), kind)).await {
+            match tokio::time::timeout(server_timeout, ask_one(server, name.clone(), kind)).await {
                 Ok(Ok(answer)) => return Ok(answer),
                 Ok(Err(error)) => failures.push(format!("{address}: {error}")),
-                Err(_) => failures.push(format!("{address}: no answer within {share:?}")),
+                Err(_) => failures.push(format!("{address}: no answer within {server_timeout:?}")),
             }
         }
         Err(failures.join(", "))
     }
 
-    /// Reads `/etc/resolv.conf` anew for each question, so that a machine can move between networks without a restart.
+    /// The servers to query. Rereads `/etc/resolv.conf` each time, so that a machine can change networks without a
+    /// restart.
     fn servers(&self) -> Vec<NameServerConfig> {
         if self.0.nameservers.is_empty() {
-            // Without the file, this machine is its own name server, as for the C library.
-            let this_machine = || vec![NameServerConfig::udp_and_tcp(IpAddr::V4(Ipv4Addr::LOCALHOST))];
-            return system_conf::read_system_conf().map_or_else(|_| this_machine(), |(config, _)| config.name_servers);
+            // Without the file, fall back to a name server on localhost, as libc does.
+            let localhost = || vec![NameServerConfig::udp_and_tcp(IpAddr::V4(Ipv4Addr::LOCALHOST))];
+            return system_conf::read_system_conf().map_or_else(|_| localhost(), |(config, _)| config.name_servers);
         }
         self.0.nameservers.iter().copied().map(server_config).collect()
     }
@@ -106,7 +107,8 @@ fn address(server: &NameServerConfig) -> SocketAddr {
     SocketAddr::new(server.ip, server.connections.first().map_or(53, |connection| connection.port))
 }
 
-/// Asks one server. A resolver with several servers would give up when the first one refuses, and the next may answer.
+/// Queries a single server. A hickory resolver with several servers would give up when the first responds with REFUSED,
+/// although the next might answer.
 async fn ask_one(server: NameServerConfig, mut name: Name, kind: RecordType) -> Result<Answer, NetError> {
     let config = ResolverConfig::from_parts(None, Vec::new(), vec![server]);
     let resolver = Resolver::builder_with_config(config, TokioRuntimeProvider::default()).build()?;
@@ -125,15 +127,15 @@ async fn ask_one(server: NameServerConfig, mut name: Name, kind: RecordType) -> 
 
 async fn lookup(resolver: &TokioResolver, name: &Name, kind: RecordType) -> Result<Answer, NetError> {
     let seconds = |ttl: u32| Duration::from_secs(ttl.into());
-    let found = match resolver.lookup(name.clone(), kind).await {
-        Err(NetError::Dns(DnsError::NoRecordsFound(none))) => {
-            let unknown = none.response_code == ResponseCode::NXDomain;
-            let missing = if unknown { "no such name" } else { "no such record" };
-            return Ok(Answer { missing, ttl: none.negative_ttl.map(seconds), ..Answer::default() });
+    let response = match resolver.lookup(name.clone(), kind).await {
+        Err(NetError::Dns(DnsError::NoRecordsFound(no_records))) => {
+            let is_nxdomain = no_records.response_code == ResponseCode::NXDomain;
+            let missing = if is_nxdomain { "no such name" } else { "no such record" };
+            return Ok(Answer { missing, ttl: no_records.negative_ttl.map(seconds), ..Answer::default() });
         }
-        found => found?,
+        result => result?,
     };
-    let records = found.answers();
+    let records = response.answers();
     let alias = |data: &RData| if let RData::CNAME(target) = data { Some(host(&target.0)) } else { None };
     Ok(Answer {
         records: records.iter().map(|record| &record.data).filter(|data| data.record_type() == kind).cloned().collect(),
@@ -143,7 +145,7 @@ async fn lookup(resolver: &TokioResolver, name: &Name, kind: RecordType) -> Resu
     })
 }
 
-/// A name as TLS and people write it: lower case, without the last dot.
+/// Formats a name as TLS and users expect it: lowercase, without the trailing dot.
 pub(crate) fn host(name: &Name) -> String {
     name.to_ascii().to_ascii_lowercase().trim_end_matches('.').to_owned()
 }

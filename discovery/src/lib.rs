@@ -1,15 +1,16 @@
-//! From a cluster URI to ordered endpoints: NAPTR → SRV → A and AAAA.
+//! Resolves a cluster URI to ordered endpoints: NAPTR → SRV → A and AAAA.
 //!
 //! ```text
-//! longshore://IP                    as it is
+//! longshore://IP                    used as is
 //! longshore://host:port             A, AAAA
 //! longshore://host;transport=T      SRV _longshore._T.host or NkCLUSTER's names, else A/AAAA and T's default port
 //! longshore://host                  NAPTR (flags s, a, or none) → SRV → A/AAAA; without NAPTR as if transport=tls
 //! ```
 //!
-//! Owns the order in which endpoints are tried, and one memory: the last good answer of each URI, used only while DNS does
-//! not answer. Every call asks DNS anew, so a changed record counts at once. Never connects to a node, and never chooses
-//! plaintext by itself: `tcp` and `ws` appear only when the URI or a NAPTR record names them.
+//! This crate decides the order in which endpoints are tried. Its only state is the last good resolution of each URI,
+//! which is used only while DNS is not responding. Every call queries DNS again, so a changed record takes effect
+//! immediately. The crate never connects to a node, and never chooses plaintext on its own: `tcp` and `ws` appear only
+//! when the URI or a NAPTR record names them.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod discovery;

@@ -1,4 +1,4 @@
-//! In which order records are tried. Pure: the random numbers are passed in.
+//! Orders and filters DNS records. The functions are pure: the random number generator is passed in.
 
 use hickory_resolver::proto::rr::rdata::{NAPTR, SRV};
 use longshore_wire::Transport;
@@ -6,7 +6,7 @@ use rand::seq::SliceRandom as _;
 use rand::{Rng, RngExt as _};
 use std::net::IpAddr;
 
-/// What a NAPTR record leads to.
+/// The next lookup that a NAPTR record calls for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Next {
     /// Flag `s`: SRV records of this transport.
@@ -17,15 +17,15 @@ pub(crate) enum Next {
     Naptr,
 }
 
-/// NAPTR records by order, then preference (RFC 3403 §4.1), equal ones in random order.
+/// Sorts NAPTR records by order, then preference (RFC 3403 §4.1). Ties are broken randomly.
 pub(crate) fn naptr(records: &mut [NAPTR], rng: &mut impl Rng) {
     records.shuffle(rng);
     records.sort_by_key(|record| (record.order, record.preference));
 }
 
-/// What a NAPTR record leads to, or why it is skipped.
+/// Returns the next lookup for a NAPTR record, or the reason for skipping the record.
 pub(crate) fn next(record: &NAPTR) -> Result<Next, &'static str> {
-    // Ours, and NkCLUSTER's names for the same.
+    // Longshore's service names, and NkCLUSTER's equivalents.
     let transport = match record.services.to_ascii_uppercase().as_slice() {
         b"LSS+D2W" | b"NKS+D2W" => Some(Transport::Wss),
         b"LSS+D2Q" => Some(Transport::Quic),
@@ -39,52 +39,55 @@ pub(crate) fn next(record: &NAPTR) -> Result<Next, &'static str> {
         return Err("skipped: rewriting rules are not supported");
     }
     if record.replacement.is_root() {
-        return Err("skipped: it names no target");
+        return Err("skipped: the record has no target");
     }
     match (record.flags.to_ascii_lowercase().as_slice(), transport) {
         (b"", _) => Ok(Next::Naptr),
         (b"s", Some(transport)) => Ok(Next::Srv(transport)),
         (b"a", Some(transport)) => Ok(Next::Addresses(transport)),
-        (b"s" | b"a", None) => Err("skipped: it names no service"),
+        (b"s" | b"a", None) => Err("skipped: the record has no service"),
         _ => Err("skipped: only the flags s and a, or none, are supported"),
     }
 }
 
-/// SRV records by priority; within one priority in random order, where a record's chance to be first is in proportion to
-/// its weight (RFC 2782).
+/// Sorts SRV records by priority, and randomly within a priority, so that a record's chance of being first is
+/// proportional to its weight (RFC 2782).
 pub(crate) fn srv(records: &mut [SRV], rng: &mut impl Rng) {
-    // Of random waiting times with rates w1, w2, …, the one with rate w1 is the shortest with probability w1 / sum. The RFC
-    // wants a very small chance for weight 0.
+    // Among exponential waiting times with rates w1, w2, …, the one with rate w1 is the shortest with probability
+    // w1 / sum. The RFC requires a very small chance for weight 0.
     let mut wait = |weight: u16| -rng.random::<f64>().ln() / f64::from(weight).max(0.01);
-    // The bits of positive numbers sort like the numbers.
+    // The bit patterns of positive floats sort in numeric order.
     records.sort_by_cached_key(|record| (record.priority, wait(record.weight).to_bits()));
 }
 
-/// Why an SRV record is skipped, if it is.
+/// Returns the reason for skipping an SRV record, if there is one.
 pub(crate) fn srv_unusable(record: &SRV) -> Option<&'static str> {
-    match record {
-        _ if record.target.is_root() => Some("skipped: target . means that the service is not available"),
-        SRV { port: 0, .. } => Some("skipped: port 0"),
-        _ => None,
+    if record.target.is_root() {
+        Some("skipped: target . means that the service is not available")
+    } else if record.port == 0 {
+        Some("skipped: port 0")
+    } else {
+        None
     }
 }
 
-/// Addresses in random order within their family. The families take turns, IPv6 first (RFC 8305 §4), so that a family
-/// without a route delays the dialling only once.
-pub(crate) fn addresses(mut addresses: Vec<IpAddr>, rng: &mut impl Rng) -> Vec<IpAddr> {
-    addresses.shuffle(rng);
-    let (six, four): (Vec<IpAddr>, Vec<IpAddr>) = addresses.into_iter().partition(IpAddr::is_ipv6);
-    let six = six.into_iter().enumerate().map(|(turn, ip)| (turn, 0, ip));
-    let four = four.into_iter().enumerate().map(|(turn, ip)| (turn, 1, ip));
-    let mut all: Vec<_> = six.chain(four).collect();
+/// Shuffles the addresses and interleaves the families, IPv6 first (RFC 8305 §4), so that a family without a route
+/// delays dialing only once.
+pub(crate) fn addresses(mut ips: Vec<IpAddr>, rng: &mut impl Rng) -> Vec<IpAddr> {
+    ips.shuffle(rng);
+    let (ipv6, ipv4): (Vec<IpAddr>, Vec<IpAddr>) = ips.into_iter().partition(IpAddr::is_ipv6);
+    let ipv6 = ipv6.into_iter().enumerate().map(|(rank, ip)| (rank, 0, ip));
+    let ipv4 = ipv4.into_iter().enumerate().map(|(rank, ip)| (rank, 1, ip));
+    let mut all: Vec<_> = ipv6.chain(ipv4).collect();
     all.sort();
     all.into_iter().map(|(_, _, ip)| ip).collect()
 }
 
-/// Why an address is never dialled, if so: a zone must not direct nodes against themselves or a whole network.
+/// Returns the reason for never dialing an address, if there is one. A zone must not be able to point nodes at
+/// themselves or at a whole network.
 pub(crate) fn address_unusable(ip: IpAddr) -> Option<&'static str> {
     let broadcast = ip == IpAddr::from([255, 255, 255, 255]);
-    (ip.is_unspecified() || ip.is_multicast() || broadcast).then_some("skipped: not the address of one machine")
+    (ip.is_unspecified() || ip.is_multicast() || broadcast).then_some("skipped: not a unicast address")
 }
 
 #[cfg(test)]
@@ -104,7 +107,7 @@ mod tests {
         NAPTR::new(order, preference, bytes(flags), bytes(services), bytes(""), name("r.test."))
     }
 
-    /// How often each target comes first, of 6,000 draws.
+    /// Counts how often each target sorts first in 6,000 draws.
     fn first_of(zone: &[(u16, u16, &str)]) -> BTreeMap<String, u32> {
         let mut firsts = BTreeMap::new();
         let mut rng = StdRng::seed_from_u64(7);
@@ -117,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn srv_priority_is_strict_and_weight_is_a_share() {
+    fn srv_priority_is_strict_and_weight_is_proportional() {
         let first = first_of(&[(20, 60000, "backup"), (10, 30, "big"), (10, 10, "small"), (10, 0, "zero")]);
         assert!((4300..4700).contains(&first["big"]), "{first:?}");
         assert!((1300..1700).contains(&first["small"]), "{first:?}");
@@ -131,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn naptr_flags_and_services_choose_the_next_question() {
+    fn naptr_flags_and_services_select_the_next_lookup() {
         for (flags, services, expected) in [
             ("s", "LSS+D2W", Some(Next::Srv(Transport::Wss))),
             ("S", "nks+d2w", Some(Next::Srv(Transport::Wss))),
@@ -174,15 +177,15 @@ mod tests {
     }
 
     #[test]
-    fn address_families_take_turns() {
+    fn address_families_are_interleaved() {
         let all =
             ["10.0.0.1", "10.0.0.2", "10.0.0.3", "fd00::1", "fd00::2"].map(|text| text.parse::<IpAddr>().unwrap());
         let mut orders = BTreeSet::new();
         let mut rng = StdRng::seed_from_u64(3);
         for _ in 0..200 {
             let mixed = addresses(all.to_vec(), &mut rng);
-            let six: Vec<bool> = mixed.iter().map(IpAddr::is_ipv6).collect();
-            assert_eq!(six, [true, false, true, false, false]);
+            let is_ipv6: Vec<bool> = mixed.iter().map(IpAddr::is_ipv6).collect();
+            assert_eq!(is_ipv6, [true, false, true, false, false]);
             orders.insert(mixed);
         }
         assert_eq!(orders.len(), 12, "2 orders of one family times 6 of the other");

@@ -1,4 +1,4 @@
-//! What a resolution found, and how.
+//! The result of resolving a URI: the endpoints, and a trace of the queries that produced them.
 
 use longshore_wire::uri::DEFAULT_WS_PATH;
 use longshore_wire::{ClusterUri, Endpoint, Transport};
@@ -9,20 +9,20 @@ use std::time::Duration;
 /// Endpoints in the order in which to try them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Resolution {
-    /// Never empty in a result.
+    /// Never empty in a successful result.
     pub endpoints: Vec<Endpoint>,
     /// The records that led to each endpoint, in the order of `endpoints`: `["NAPTR …", "SRV …", "A …"]`; empty for an
     /// IP address in the URI.
     pub trails: Vec<Vec<String>>,
-    /// Every question asked, in order, with its answer.
+    /// Every query in order, with its outcome.
     pub steps: Vec<Step>,
-    /// Whether DNS failed, so that some endpoints may be missing or come from an earlier answer.
+    /// Whether DNS failed, in which case endpoints may be missing or come from the cache.
     pub stale: bool,
 }
 
 impl Resolution {
-    /// One endpoint without an address, for a proxy to resolve.
-    pub(crate) fn left_to_proxy(uri: &ClusterUri, why: String) -> Self {
+    /// Creates a resolution with a single unresolved endpoint, for a proxy to resolve.
+    pub(crate) fn left_to_proxy(uri: &ClusterUri, reason: String) -> Self {
         let transport = uri.transport.unwrap_or(Transport::Tls);
         let port = uri.port.unwrap_or_else(|| transport.default_port());
         let endpoint = Endpoint {
@@ -35,7 +35,7 @@ impl Resolution {
         let trails = vec![vec!["the proxy resolves the name".to_owned()]];
         let step = Step {
             question: uri.to_string(),
-            outcome: Outcome::Failed(why),
+            outcome: Outcome::Failed(reason),
             aliases: Vec::new(),
             ttl: None,
             note: Some("the proxy will resolve the name"),
@@ -43,13 +43,13 @@ impl Resolution {
         Self { endpoints: vec![endpoint], trails, steps: vec![step], stale: false }
     }
 
-    /// Adds endpoints that are not there yet, and the steps.
-    pub(crate) fn append(&mut self, more: Self) {
-        for (endpoint, trail) in more.endpoints.into_iter().zip(more.trails) {
+    /// Appends the endpoints of `other` that are not present yet, and all of its steps.
+    pub(crate) fn append(&mut self, other: Self) {
+        for (endpoint, trail) in other.endpoints.into_iter().zip(other.trails) {
             self.add(endpoint, trail);
         }
-        self.steps.extend(more.steps);
-        self.stale |= more.stale;
+        self.steps.extend(other.steps);
+        self.stale |= other.stale;
     }
 
     pub(crate) fn add(&mut self, endpoint: Endpoint, trail: Vec<String>) {
@@ -60,40 +60,38 @@ impl Resolution {
     }
 }
 
-/// One question and its answer.
+/// One DNS query and its outcome.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Step {
-    /// What was asked, for example `SRV _longshore._tls.cluster.test`.
+    /// The query, for example `SRV _longshore._tls.cluster.test`.
     pub question: String,
-    /// What was answered.
     pub outcome: Outcome,
     /// The aliases (CNAME) of the name, in order.
     pub aliases: Vec<String>,
     /// How long the answer is valid.
     pub ttl: Option<Duration>,
-    /// The rule that orders the records, or what the answer leads to.
+    /// An explanation for the user: how the records are ordered, or what happens next.
     pub note: Option<&'static str>,
 }
 
-/// The answer to a question.
+/// The outcome of a DNS query.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
-    /// These records, in the order in which they are used.
+    /// The records found, in the order in which they are used.
     Records(Vec<UsedRecord>),
-    /// There are none, and why.
+    /// There are no records, for the given reason.
     Missing(String),
-    /// No server answered, and why.
+    /// No server responded, for the given reason.
     Failed(String),
 }
 
-/// One record, and what became of it.
+/// A DNS record, and how the resolution used it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UsedRecord {
-    /// Its content, as in a zone file.
+    /// The record's data in zone file syntax.
     pub record: String,
-    /// What it is used for, or why it is skipped.
+    /// What the record is used for, or why it is skipped.
     pub remark: String,
-    /// Whether it is skipped.
     pub skipped: bool,
 }
 
@@ -102,13 +100,12 @@ impl fmt::Display for Step {
         write!(f, "{}: ", self.question)?;
         match &self.outcome {
             Outcome::Records(records) => {
-                let shown = records.iter().map(|used| match used.skipped {
-                    true => format!("{} ({})", used.record, used.remark),
-                    false => used.record.clone(),
+                let descriptions = records.iter().map(|entry| {
+                    if entry.skipped { format!("{} ({})", entry.record, entry.remark) } else { entry.record.clone() }
                 });
-                f.write_str(&shown.collect::<Vec<_>>().join(", "))
+                f.write_str(&descriptions.collect::<Vec<_>>().join(", "))
             }
-            Outcome::Missing(why) => f.write_str(why),
+            Outcome::Missing(reason) => f.write_str(reason),
             Outcome::Failed(reason) => write!(f, "failed: {reason}"),
         }
     }

@@ -1,4 +1,4 @@
-//! One walk from a URI over NAPTR, SRV and addresses to endpoints. Remembers nothing.
+//! Resolves one URI by walking its NAPTR, SRV and address records. Keeps no state between walks.
 
 use crate::dns::host;
 use crate::order::{self, Next};
@@ -12,22 +12,25 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-/// A cluster has a handful of control nodes; a zone that names more is broken or hostile, and each name costs a question.
+/// Maximum number of records used from one NAPTR or SRV answer. A cluster has a handful of control nodes, so a zone
+/// that lists more is broken or hostile, and each name costs a query.
 const MAX_NAMES: usize = 32;
-/// Bounds the whole list for the same reason.
+/// Maximum number of endpoints in one resolution, for the same reason.
 const MAX_ENDPOINTS: usize = 256;
-/// NAPTR records that are followed in one walk.
+/// Maximum number of NAPTR records that one walk follows.
 const MAX_RULES: usize = 64;
-/// Records of one answer that are shown.
+/// Maximum number of records of one answer that a [`Step`] lists.
 const MAX_SHOWN: usize = 40;
-/// For all questions of one walk.
+/// Timeout for all queries of one walk.
 const WALK_DEADLINE: Duration = Duration::from_secs(20);
 
-/// Resolves `uri` once. Also says why the first question without an answer failed; what was found may be incomplete then.
+/// Resolves `uri` once. Also returns the error of the first failed query, in which case the result may be incomplete.
 ///
-/// With `earlier`, an earlier answer is known: when NAPTR or SRV questions fail, that is better than a guess.
-pub(crate) async fn walk(resolver: &dyn Resolve, uri: &ClusterUri, earlier: bool) -> (Resolution, Option<String>) {
-    let mut walk = Walk { resolver, uri, earlier, failed: None, found: Resolution::default(), rng: rand::make_rng() };
+/// `has_cached` means that the caller has an earlier resolution. If a NAPTR or SRV query then fails, the walk stops
+/// instead of falling back to default names and ports.
+pub(crate) async fn walk(resolver: &dyn Resolve, uri: &ClusterUri, has_cached: bool) -> (Resolution, Option<String>) {
+    let mut walk =
+        Walk { resolver, uri, has_cached, failed: None, found: Resolution::default(), rng: rand::make_rng() };
     if tokio::time::timeout(WALK_DEADLINE, walk.run()).await.is_err() {
         walk.failed.get_or_insert_with(|| format!("not finished within {WALK_DEADLINE:?}"));
     }
@@ -37,14 +40,14 @@ pub(crate) async fn walk(resolver: &dyn Resolve, uri: &ClusterUri, earlier: bool
 struct Walk<'a> {
     resolver: &'a dyn Resolve,
     uri: &'a ClusterUri,
-    earlier: bool,
-    /// The first question without an answer.
+    has_cached: bool,
+    /// The error of the first failed query.
     failed: Option<String>,
     found: Resolution,
     rng: StdRng,
 }
 
-/// A host and port whose addresses are wanted.
+/// A host to resolve to addresses, with the transport and port of the resulting endpoints.
 struct Target {
     transport: Transport,
     host: String,
@@ -64,7 +67,10 @@ impl Walk<'_> {
         let host = self.uri.host.trim_end_matches('.').to_owned();
         let transport = self.uri.transport.unwrap_or(Transport::Tls);
         if self.uri.ip().is_none() && self.uri.port.is_none() {
-            if self.uri.transport.is_none() && self.by_naptr(&host).await || self.must_not_guess() {
+            if self.uri.transport.is_none() && self.by_naptr(&host).await {
+                return;
+            }
+            if self.must_not_guess() {
                 return;
             }
             for service in services(transport) {
@@ -72,7 +78,7 @@ impl Walk<'_> {
                 if is_found || self.must_not_guess() {
                     return;
                 }
-                // A resolver that drops SRV queries must leave time for the addresses.
+                // Stop at the first failure, to leave time for the address queries if the resolver drops SRV queries.
                 if matches!(self.found.steps.last(), Some(Step { outcome: Outcome::Failed(_), .. })) {
                     break;
                 }
@@ -82,22 +88,22 @@ impl Walk<'_> {
         self.by_address(vec![Target { transport, host, port, trail: Vec::new() }]).await;
     }
 
-    /// Whether an earlier answer is better than to go on as if there were no NAPTR and SRV records.
+    /// Whether to use the cached resolution instead of continuing as if there were no NAPTR or SRV records.
     fn must_not_guess(&self) -> bool {
-        self.earlier && self.failed.is_some()
+        self.has_cached && self.failed.is_some()
     }
 
-    /// Follows the NAPTR records of `host`. False if there are none for us.
+    /// Follows the NAPTR records of `host`. Returns `false` if none of them is usable.
     async fn by_naptr(&mut self, host: &str) -> bool {
-        // A stack: what a record leads to comes before the next record.
+        // The rules form a stack, so that they are followed depth first.
         let mut rules = self.naptr(host, &[]).await;
-        let any = !rules.is_empty();
-        let mut asked = BTreeSet::from([host.to_owned()]);
+        let has_rules = !rules.is_empty();
+        let mut visited = BTreeSet::from([host.to_owned()]);
         for _ in 0..MAX_RULES {
-            let Some(Rule { next, name, trail }) = rules.pop() else { return any };
+            let Some(Rule { next, name, trail }) = rules.pop() else { return has_rules };
             match next {
-                Next::Naptr if !asked.insert(name.clone()) => {
-                    self.skip(format!("NAPTR {name}"), "not asked again: these NAPTR records are a loop");
+                Next::Naptr if !visited.insert(name.clone()) => {
+                    self.skip(format!("NAPTR {name}"), "not queried again: these NAPTR records form a loop");
                 }
                 Next::Naptr => rules.extend(self.naptr(&name, &trail).await),
                 Next::Srv(transport) => {
@@ -110,22 +116,23 @@ impl Walk<'_> {
             }
         }
         self.skip("the other NAPTR records".to_owned(), "not followed: there are too many");
-        any
+        has_rules
     }
 
-    /// Asks for NAPTR records. The one to follow first is the last.
+    /// Queries NAPTR records. Returns the rules in reverse order, so that the first to follow is on top of the stack.
     async fn naptr(&mut self, name: &str, trail: &[String]) -> Vec<Rule> {
         let data = self.ask(name, RecordType::NAPTR).await;
         let naptr = |data| if let RData::NAPTR(record) = data { Some(record) } else { None };
         let mut records: Vec<_> = data.into_iter().filter_map(naptr).collect();
         order::naptr(&mut records, &mut self.rng);
-        let (mut rules, mut used) = (Vec::new(), Vec::new());
+        let mut rules = Vec::new();
+        let mut annotated = Vec::new();
         for record in records {
-            let next = order::next(&record).and_then(|next| match rules.len() < MAX_NAMES {
-                true => Ok(next),
-                false => Err("skipped: too many records"),
-            });
-            used.push(used_record(&record, next.map(leads_to)));
+            let next = match order::next(&record) {
+                Ok(_) if rules.len() >= MAX_NAMES => Err("skipped: too many records"),
+                result => result,
+            };
+            annotated.push(used_record(&record, next.map(leads_to)));
             if let Ok(next) = next {
                 rules.push(Rule {
                     next,
@@ -134,33 +141,36 @@ impl Walk<'_> {
                 });
             }
         }
-        self.explain(used, "lowest order first, then lowest preference");
+        self.explain(annotated, "lowest order first, then lowest preference");
         rules.reverse();
         rules
     }
 
-    /// Asks for SRV records, and for the addresses of their targets. False if there are no such records.
+    /// Queries SRV records and the addresses of their targets. Returns `false` if there are no SRV records.
     async fn by_srv(&mut self, transport: Transport, name: &str, trail: &[String]) -> bool {
         let data = self.ask(name, RecordType::SRV).await;
         let srv = |data| if let RData::SRV(record) = data { Some(record) } else { None };
         let mut records: Vec<_> = data.into_iter().filter_map(srv).collect();
         order::srv(&mut records, &mut self.rng);
-        let (mut targets, mut used) = (Vec::new(), Vec::new());
+        let mut targets = Vec::new();
+        let mut annotated = Vec::new();
         for record in &records {
-            let why = order::srv_unusable(record);
-            let why = why.or_else(|| (targets.len() == MAX_NAMES).then_some("skipped: too many records"));
-            used.push(used_record(record, why.map_or(Ok(String::new()), Err)));
-            if why.is_none() {
+            let mut skip_reason = order::srv_unusable(record);
+            if skip_reason.is_none() && targets.len() == MAX_NAMES {
+                skip_reason = Some("skipped: too many records");
+            }
+            annotated.push(used_record(record, skip_reason.map_or(Ok(String::new()), Err)));
+            if skip_reason.is_none() {
                 let trail = with(trail, format!("SRV {record}"));
                 targets.push(Target { transport, host: host(&record.target), port: record.port, trail });
             }
         }
-        self.explain(used, "lowest priority first, then at random by weight");
+        self.explain(annotated, "lowest priority first, then at random by weight");
         self.by_address(targets).await;
         !records.is_empty()
     }
 
-    /// Asks for the addresses of all targets at once, and keeps the order of the targets.
+    /// Resolves the addresses of all targets concurrently, and adds the endpoints in the order of the targets.
     async fn by_address(&mut self, targets: Vec<Target>) {
         let mut hosts: Vec<&str> = Vec::new();
         for target in &targets {
@@ -170,17 +180,17 @@ impl Walk<'_> {
             }
         }
         let resolver = self.resolver;
-        let both = |host| async move {
+        let lookup_both_families = |host| async move {
             tokio::join!(resolver.lookup(host, RecordType::AAAA), resolver.lookup(host, RecordType::A))
         };
-        let answers = join_all(hosts.iter().copied().map(both)).await;
-        let found: Vec<Vec<IpAddr>> =
-            hosts.iter().zip(answers).map(|(host, (six, four))| self.addresses(host, six, four)).collect();
+        let answers = join_all(hosts.iter().copied().map(lookup_both_families)).await;
+        let addresses: Vec<Vec<IpAddr>> =
+            hosts.iter().zip(answers).map(|(host, (ipv6, ipv4))| self.addresses(host, ipv6, ipv4)).collect();
         for target in &targets {
             if let Ok(ip) = target.host.parse() {
                 self.add(target, ip, target.trail.clone());
-            } else if let Some(number) = hosts.iter().position(|host| *host == target.host) {
-                for ip in order::addresses(found[number].clone(), &mut self.rng) {
+            } else if let Some(index) = hosts.iter().position(|host| *host == target.host) {
+                for ip in order::addresses(addresses[index].clone(), &mut self.rng) {
                     let kind = if ip.is_ipv4() { "A" } else { "AAAA" };
                     self.add(target, ip, with(&target.trail, format!("{kind} {ip}")));
                 }
@@ -188,18 +198,20 @@ impl Walk<'_> {
         }
     }
 
-    /// The usable addresses in the answers for a host. One family is enough: then the other may fail.
-    fn addresses(&mut self, host: &str, six: Result<Answer, String>, four: Result<Answer, String>) -> Vec<IpAddr> {
+    /// Extracts the usable addresses from a host's answers. If one family has any, a failure of the other is ignored.
+    fn addresses(&mut self, host: &str, ipv6: Result<Answer, String>, ipv4: Result<Answer, String>) -> Vec<IpAddr> {
         let failed_before = self.failed.clone();
         let mut usable = Vec::new();
-        for (kind, answer) in [(RecordType::AAAA, six), (RecordType::A, four)] {
-            let mut used = Vec::new();
+        for (kind, answer) in [(RecordType::AAAA, ipv6), (RecordType::A, ipv4)] {
+            let mut annotated = Vec::new();
             for ip in self.note(host, kind, answer).iter().filter_map(RData::ip_addr) {
-                let why = order::address_unusable(ip);
-                used.push(used_record(ip, why.map_or(Ok(String::new()), Err)));
-                usable.extend(why.is_none().then_some(ip));
+                let skip_reason = order::address_unusable(ip);
+                annotated.push(used_record(ip, skip_reason.map_or(Ok(String::new()), Err)));
+                if skip_reason.is_none() {
+                    usable.push(ip);
+                }
             }
-            self.explain(used, "IPv6 and IPv4 take turns, in random order");
+            self.explain(annotated, "IPv6 and IPv4 alternate, in random order");
         }
         if !usable.is_empty() {
             self.failed = failed_before;
@@ -225,42 +237,43 @@ impl Walk<'_> {
         self.note(name, kind, answer)
     }
 
-    /// Notes a question and its answer as a step. [`Self::explain`] then says what became of the records.
+    /// Records a query and its answer as a step. [`Self::explain`] then fills in how the records were used.
     fn note(&mut self, name: &str, kind: RecordType, answer: Result<Answer, String>) -> Vec<RData> {
-        let question = format!("{kind} {name}");
-        let failed = answer.as_ref().err().cloned();
+        let query = format!("{kind} {name}");
+        let error = answer.as_ref().err().cloned();
         let answer = answer.unwrap_or_default();
-        let outcome = match failed {
+        let outcome = match error {
             Some(reason) => {
-                self.failed.get_or_insert_with(|| format!("{question}: {reason}"));
+                self.failed.get_or_insert_with(|| format!("{query}: {reason}"));
                 Outcome::Failed(reason)
             }
             None if answer.records.is_empty() => Outcome::Missing(answer.missing.to_owned()),
             None => Outcome::Records(Vec::new()),
         };
-        self.found.steps.push(Step { question, outcome, aliases: answer.aliases, ttl: answer.ttl, note: None });
+        self.found.steps.push(Step { question: query, outcome, aliases: answer.aliases, ttl: answer.ttl, note: None });
         answer.records
     }
 
-    fn explain(&mut self, mut used: Vec<UsedRecord>, rule: &'static str) {
+    fn explain(&mut self, mut annotated: Vec<UsedRecord>, rule: &'static str) {
         let Some(Step { outcome: Outcome::Records(records), note, .. }) = self.found.steps.last_mut() else { return };
-        *note = (used.iter().filter(|record| !record.skipped).count() > 1).then_some(rule);
-        if used.len() > MAX_SHOWN {
-            let record = format!("and {} more", used.len() - MAX_SHOWN);
-            used.truncate(MAX_SHOWN);
-            used.push(UsedRecord { record, remark: String::new(), skipped: false });
+        *note = (annotated.iter().filter(|record| !record.skipped).count() > 1).then_some(rule);
+        if annotated.len() > MAX_SHOWN {
+            let record = format!("and {} more", annotated.len() - MAX_SHOWN);
+            annotated.truncate(MAX_SHOWN);
+            annotated.push(UsedRecord { record, remark: String::new(), skipped: false });
         }
-        *records = used;
+        *records = annotated;
     }
 
-    /// Notes a question that is not asked.
-    fn skip(&mut self, question: String, why: &str) {
-        let outcome = Outcome::Missing(why.to_owned());
-        self.found.steps.push(Step { question, outcome, aliases: Vec::new(), ttl: None, note: None });
+    /// Records a step for a query that is skipped.
+    fn skip(&mut self, query: String, reason: &str) {
+        let outcome = Outcome::Missing(reason.to_owned());
+        self.found.steps.push(Step { question: query, outcome, aliases: Vec::new(), ttl: None, note: None });
     }
 }
 
-/// The SRV names of a transport in order: ours, the one in NkCLUSTER's manual, and the one that its code queries.
+/// A transport's SRV names in lookup order: Longshore's, the one in NkCLUSTER's manual, and the one that NkCLUSTER's
+/// code queries.
 const fn services(transport: Transport) -> &'static [&'static str] {
     match transport {
         Transport::Tcp => &["_longshore._tcp", "_nk._tcp", "_nkcluster._tcp"],

@@ -1,4 +1,4 @@
-//! Zones without a server; [`server`] asks real ones.
+//! Tests against in-memory zones. [`server`] has the tests against real name servers.
 
 mod server;
 
@@ -14,7 +14,7 @@ const WSS: &str = "_longshore._wss.c.test";
 
 type Question = (RecordType, String);
 
-/// Answers from a zone file below `test.`, and counts the questions.
+/// A resolver that serves a zone file for `test.`, and records the queries.
 #[derive(Default)]
 struct Zone {
     answers: Mutex<HashMap<Question, Result<Vec<RData>, String>>>,
@@ -28,7 +28,7 @@ impl Zone {
         zone
     }
 
-    /// Adds records; they replace those of the same name and type.
+    /// Adds records, replacing any with the same name and type.
     fn put(&self, records: &str) {
         let parser = Parser::new(format!("$TTL 60\n{records}\n"), None, Some(Name::from_ascii("test.").unwrap()));
         for set in parser.parse().unwrap().1.into_values() {
@@ -38,21 +38,21 @@ impl Zone {
         }
     }
 
-    /// From now on nobody answers this question.
+    /// Makes this query fail from now on.
     fn fail(&self, kind: RecordType, name: &str) {
         self.answers.lock().unwrap().insert((kind, name.to_owned()), Err("no answer".to_owned()));
     }
 
     fn asked(&self, kind: RecordType, name: &str) -> usize {
-        self.questions.lock().unwrap().iter().filter(|question| **question == (kind, name.to_owned())).count()
+        self.questions.lock().unwrap().iter().filter(|query| **query == (kind, name.to_owned())).count()
     }
 }
 
 impl Resolve for Zone {
     fn lookup<'a>(&'a self, name: &'a str, kind: RecordType) -> Lookup<'a> {
-        let question = (kind, name.to_owned());
-        self.questions.lock().unwrap().push(question.clone());
-        let records = self.answers.lock().unwrap().get(&question).cloned().unwrap_or_else(|| Ok(Vec::new()));
+        let query = (kind, name.to_owned());
+        self.questions.lock().unwrap().push(query.clone());
+        let records = self.answers.lock().unwrap().get(&query).cloned().unwrap_or_else(|| Ok(Vec::new()));
         let answer = records.map(|records| Answer { records, missing: "no such record", ..Answer::default() });
         Box::pin(std::future::ready(answer))
     }
@@ -67,7 +67,7 @@ fn shown(found: &Resolution) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn naptr_records_lead_by_order_then_preference_to_endpoints() {
+async fn endpoints_follow_naptr_order_then_preference() {
     let zone = Zone::new(
         r#"c NAPTR 20 1 "s" "LS+D2T" "" d
 c NAPTR 10 20 "s" "NKS+D2T" "" b
@@ -91,7 +91,7 @@ h A 127.0.0.1"#,
         ]
     );
     assert_eq!(found.trails[0], ["NAPTR 10 10 \"s\" \"lss+d2w\" \"\" a.test.", "SRV 0 1 4001 h.test.", "A 127.0.0.1"]);
-    assert_eq!(found.steps.len(), 13, "NAPTR, then SRV, AAAA and A for each of four");
+    assert_eq!(found.steps.len(), 13, "NAPTR, then SRV, AAAA and A for each of four services");
     assert!(
         found.steps[0].to_string().contains("other.test. (skipped: not a Longshore service)"),
         "{}",
@@ -101,7 +101,7 @@ h A 127.0.0.1"#,
 }
 
 #[tokio::test]
-async fn the_uri_says_which_records_are_asked_for() {
+async fn uri_form_determines_which_records_are_queried() {
     let zone = Zone::new(
         r#"c A 127.0.0.7
 plain A 127.0.0.8
@@ -128,7 +128,7 @@ _longshore._wss.c SRV 0 0 7003 c"#,
 }
 
 #[tokio::test]
-async fn nkclusters_srv_names_are_found_without_naptr_and_ours_win() {
+async fn nkcluster_srv_names_resolve_without_naptr_and_longshore_names_take_precedence() {
     for (transport, name) in [("tcp", "_nk._tcp"), ("tls", "_nks._tcp"), ("ws", "_nk._ws"), ("wss", "_nks._ws")] {
         let zone = Zone::new("c A 10.0.0.1");
         for (port, name) in (1..).zip([&format!("_nkcluster._{transport}"), name, &format!("_longshore._{transport}")])
@@ -141,21 +141,21 @@ async fn nkclusters_srv_names_are_found_without_naptr_and_ours_win() {
 }
 
 #[tokio::test]
-async fn nkclusters_srv_names_neither_select_plaintext_nor_delay_the_fallback() {
+async fn nkcluster_srv_names_neither_select_plaintext_nor_delay_the_fallback() {
     let zone = Zone::new("c A 10.0.0.1\n_nk._tcp.c SRV 0 0 1972 c\n_nkcluster._tcp.c SRV 0 0 1972 c");
     assert_eq!(shown(&resolve(&zone, "longshore://c.test").await.unwrap()), ["tls://10.0.0.1:8139 (c.test)"]);
     zone.fail(RecordType::SRV, TLS);
     assert_eq!(shown(&resolve(&zone, "longshore://c.test").await.unwrap()), ["tls://10.0.0.1:8139 (c.test)"]);
-    assert_eq!(zone.asked(RecordType::SRV, "_nks._tcp.c.test"), 1, "not asked after a failed SRV query");
+    assert_eq!(zone.asked(RecordType::SRV, "_nks._tcp.c.test"), 1, "not queried after a failed SRV query");
 }
 
 #[tokio::test]
-async fn a_service_that_the_zone_denies_is_not_guessed() {
+async fn root_srv_target_disables_the_address_fallback() {
     let zone = Zone::new("c A 10.0.0.1\n_longshore._tls.c SRV 0 0 0 .");
     let error = resolve(&zone, "longshore://c.test").await.unwrap_err();
     assert!(error.to_string().contains("the service is not available"), "{error}");
     assert_eq!(zone.asked(RecordType::A, "c.test"), 0);
-    // With NAPTR, the next service follows.
+    // With NAPTR records, resolution continues with the next service.
     zone.put(&format!("c NAPTR 1 1 \"s\" \"LSS+D2T\" \"\" {TLS}.\nc NAPTR 2 1 \"s\" \"LSS+D2W\" \"\" {WSS}."));
     zone.put("_longshore._wss.c SRV 0 0 7003 c");
     assert_eq!(shown(&resolve(&zone, "longshore://c.test").await.unwrap()), ["wss://10.0.0.1:7003/longshore (c.test)"]);
@@ -175,11 +175,11 @@ edge A 10.0.0.2"#,
     let found = resolve(&zone, "longshore://c.test").await.unwrap();
     assert_eq!(shown(&found), ["wss://10.0.0.1:7003/longshore (h.test)", "wss://10.0.0.2:8143/longshore (edge.test)"]);
     assert_eq!(found.trails[0].len(), 4, "{:?}", found.trails);
-    assert!(found.steps.iter().any(|step| step.to_string().starts_with("NAPTR c.test: not asked again")));
+    assert!(found.steps.iter().any(|step| step.to_string().starts_with("NAPTR c.test: not queried again")));
 }
 
 #[tokio::test]
-async fn a_hostile_zone_costs_a_bounded_number_of_questions_and_endpoints() {
+async fn hostile_zone_yields_a_bounded_number_of_queries_and_endpoints() {
     let mut tree = "c NAPTR 1 1 \"\" \"\" \"\" n1\n".to_owned();
     for number in 1..500 {
         tree += &format!("n{number} NAPTR 1 1 \"\" \"\" \"\" n{}\n", 2 * number);
@@ -202,27 +202,31 @@ async fn a_hostile_zone_costs_a_bounded_number_of_questions_and_endpoints() {
     let found = resolve(&zone, "longshore://c.test;transport=wss").await.unwrap();
     assert_eq!(found.endpoints.len(), 256);
     assert_eq!(zone.questions.lock().unwrap().len(), 1 + 2 * 32);
-    assert!(found.steps.iter().all(|step| step.to_string().len() < 4000), "what is shown is bounded too");
+    assert!(found.steps.iter().all(|step| step.to_string().len() < 4000), "the displayed steps are bounded too");
 }
 
 #[tokio::test]
-async fn addresses_that_are_not_one_machine_are_skipped() {
+async fn non_unicast_addresses_are_skipped() {
     let zone = Zone::new("c A 0.0.0.0\nc A 224.0.0.1\nc A 255.255.255.255\nc A 10.0.0.1\nc AAAA ::\nc AAAA ff02::1");
     assert_eq!(shown(&resolve(&zone, "longshore://c.test:1").await.unwrap()), ["tls://10.0.0.1:1 (c.test)"]);
 }
 
 #[tokio::test]
-async fn while_dns_fails_the_last_good_answer_is_used_and_no_guess() {
+async fn dns_failure_uses_the_cached_resolution_instead_of_a_fallback() {
     for (kind, name) in [(RecordType::NAPTR, "c.test"), (RecordType::SRV, WSS), (RecordType::A, "a.test")] {
         let zone = Zone::new(&format!("c NAPTR 1 1 \"s\" \"LSS+D2W\" \"\" {WSS}.\nc A 10.0.0.9"));
         zone.put("_longshore._wss.c SRV 0 0 7001 a\na A 10.0.0.1");
-        let (discovery, uri) = (Discovery::with_resolver(zone.clone()), "longshore://c.test".parse().unwrap());
+        let discovery = Discovery::with_resolver(zone.clone());
+        let uri = "longshore://c.test".parse().unwrap();
         let first = discovery.resolve(&uri).await.unwrap();
         zone.fail(kind, name);
         let stale = discovery.resolve(&uri).await.unwrap();
         assert!(stale.stale && !first.stale);
         assert_eq!((&stale.endpoints, &stale.trails), (&first.endpoints, &first.trails), "{kind} fails");
-        assert!(stale.steps.iter().any(|step| matches!(step.outcome, Outcome::Failed(_))), "the failure is shown");
+        assert!(
+            stale.steps.iter().any(|step| matches!(step.outcome, Outcome::Failed(_))),
+            "the steps include the failure"
+        );
         zone.put(&format!("c NAPTR 1 1 \"s\" \"LSS+D2W\" \"\" {WSS}.\n_longshore._wss.c SRV 0 0 7002 a\na A 10.0.0.2"));
         let fresh = discovery.resolve(&uri).await.unwrap();
         assert!(!fresh.stale);
@@ -231,36 +235,36 @@ async fn while_dns_fails_the_last_good_answer_is_used_and_no_guess() {
 }
 
 #[tokio::test]
-async fn a_partial_answer_is_used_and_marked_stale() {
+async fn partial_resolution_is_used_and_marked_stale() {
     let zone = Zone::new("_longshore._tls.c SRV 0 0 1 dead\n_longshore._tls.c SRV 0 0 1 live\nlive A 127.0.0.1");
     zone.fail(RecordType::A, "dead.test");
     let found = resolve(&zone, "longshore://c.test").await.unwrap();
     assert!(found.stale && found.endpoints.len() == 1);
-    // One address family is a whole answer.
+    // One address family is enough for a complete resolution.
     zone.fail(RecordType::AAAA, "live.test");
     assert!(!resolve(&zone, "longshore://live.test:1").await.unwrap().stale);
 }
 
 #[tokio::test]
-async fn several_uris_are_shuffled_and_fail_only_together() {
+async fn multiple_uris_are_shuffled_and_fail_only_if_all_fail() {
     let discovery = Discovery::with_resolver(Zone::new("a A 127.0.0.1"));
     let uris = |texts: &[&str]| texts.iter().map(|text| text.parse().unwrap()).collect::<Vec<ClusterUri>>();
-    let some =
+    let mixed =
         uris(&["longshore://a.test:1", "longshore://nowhere.test", "longshore://127.0.0.2", "longshore://127.0.0.2"]);
     let mut firsts = BTreeSet::new();
     for _ in 0..40 {
-        let found = discovery.resolve_all(&some).await.unwrap();
-        assert_eq!(found.endpoints.len(), 2, "each endpoint once");
+        let found = discovery.resolve_all(&mixed).await.unwrap();
+        assert_eq!(found.endpoints.len(), 2, "duplicates are removed");
         firsts.insert(found.endpoints[0].to_string());
     }
     assert_eq!(firsts.len(), 2);
-    let none = discovery.resolve_all(&uris(&["longshore://x.test", "longshore://y.test"])).await.unwrap_err();
-    assert!(matches!(none, DiscoveryError::AllFailed(_)), "{none}");
+    let error = discovery.resolve_all(&uris(&["longshore://x.test", "longshore://y.test"])).await.unwrap_err();
+    assert!(matches!(error, DiscoveryError::AllFailed(_)), "{error}");
     assert_eq!(discovery.resolve_all(&[]).await, Err(DiscoveryError::NoUris));
 }
 
 #[tokio::test]
-async fn a_name_without_address_can_be_left_to_a_proxy() {
+async fn unresolvable_name_is_deferred_to_the_proxy() {
     let nameservers = vec!["127.0.0.1:9".parse().unwrap()];
     let options = ResolverOptions { nameservers, timeout: Duration::from_millis(300), proxy_resolves: true };
     let uri = "longshore://inside.example:443;transport=wss;path=/x".parse().unwrap();

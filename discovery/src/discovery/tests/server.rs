@@ -1,4 +1,4 @@
-//! Against real name servers on loopback.
+//! Tests against real name servers on loopback.
 
 use super::shown;
 use crate::{Discovery, DiscoveryError, ResolverOptions};
@@ -14,7 +14,7 @@ use tokio::net::UdpSocket;
 
 const SOA: &str = "$TTL 60\n@ SOA ns admin 1 60 60 60 1\n";
 
-/// Serves `records` below `test.`; without any, refuses every question. Stops when dropped.
+/// Serves `records` under `test.`, or responds with REFUSED to every query if there are none. Stops when dropped.
 async fn serve(address: &str, records: &str) -> (Server<Catalog>, SocketAddr) {
     let origin = Name::from_ascii("test.").unwrap();
     let mut catalog = Catalog::new();
@@ -49,7 +49,7 @@ loop CNAME pool
 pool CNAME loop"#;
     let (_server, address) = serve("127.0.0.1:0", zone).await;
     let found = client(&[address]).resolve(&"longshore://c.test".parse().unwrap()).await.unwrap();
-    // The host is what the SRV record names, because certificates have that name.
+    // The host is the SRV target and not its alias, because certificates are issued for that name.
     assert_eq!(shown(&found), ["wss://127.0.0.1:7001/longshore (h.test)"]);
     let aliases: Vec<_> = found.steps.iter().map(|step| step.aliases.clone()).collect();
     assert_eq!(aliases, [vec!["d.test"], vec!["t.test", "u.test"], vec![], vec!["j.test"]]);
@@ -58,30 +58,31 @@ pool CNAME loop"#;
 }
 
 #[tokio::test]
-async fn a_server_that_refuses_or_is_silent_does_not_hide_one_that_answers() {
+async fn next_server_is_tried_after_refused_or_timeout() {
     let (_good, good) = serve("127.0.0.1:0", "c A 127.0.0.7").await;
-    let (_refuses, refuses) = serve("127.0.0.1:0", "").await;
+    let (_refusing, refusing) = serve("127.0.0.1:0", "").await;
     let silent = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let uri = "longshore://c.test:1".parse().unwrap();
-    for bad in [refuses, silent.local_addr().unwrap()] {
+    for bad in [refusing, silent.local_addr().unwrap()] {
         let found = client(&[bad, good]).resolve(&uri).await.unwrap();
         assert_eq!(shown(&found), ["tls://127.0.0.7:1 (c.test)"]);
     }
-    let error = client(&[refuses]).resolve(&uri).await.unwrap_err();
+    let error = client(&[refusing]).resolve(&uri).await.unwrap_err();
     assert!(
-        matches!(&error, DiscoveryError::Unreachable { reason, .. } if reason.contains(&refuses.to_string())),
+        matches!(&error, DiscoveryError::Unreachable { reason, .. } if reason.contains(&refusing.to_string())),
         "{error}"
     );
 }
 
 #[tokio::test]
-async fn a_changed_record_counts_at_once() {
+async fn changed_record_takes_effect_immediately() {
     let (server, address) = serve("127.0.0.1:0", "other A 127.0.0.1").await;
-    let (client, uri) = (client(&[address]), "longshore://c.test:1".parse().unwrap());
+    let client = client(&[address]);
+    let uri = "longshore://c.test:1".parse().unwrap();
     assert!(matches!(client.resolve(&uri).await, Err(DiscoveryError::NotFound { .. })));
     drop(server);
     for ip in ["127.0.0.7", "127.0.0.8"] {
-        // The port is free as soon as the server's task has ended.
+        // Wait for the previous server's task to exit and release the port.
         let deadline = tokio::time::Instant::now() + Duration::from_secs(10);
         while UdpSocket::bind(address).await.is_err() && tokio::time::Instant::now() < deadline {
             tokio::task::yield_now().await;
@@ -92,7 +93,7 @@ async fn a_changed_record_counts_at_once() {
 }
 
 #[tokio::test]
-async fn a_name_that_is_too_long_for_srv_still_has_addresses() {
+async fn name_too_long_for_srv_still_resolves_to_addresses() {
     let long = format!("{}.test", vec!["x".repeat(60); 4].join("."));
     let (_server, address) = serve("127.0.0.1:0", &format!("{long}. A 127.0.0.7")).await;
     let found =
