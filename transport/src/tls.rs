@@ -13,7 +13,7 @@ mod trust;
 pub(crate) use client::Connector;
 pub use client::{ClientTls, ClientTlsOptions};
 pub(crate) use describe::describe;
-pub(crate) use explain::HandshakeError;
+pub(crate) use explain::TlsHandshakeError;
 pub use server::ServerTls;
 
 use rustls::ConnectionCommon;

@@ -104,7 +104,7 @@ impl DialError {
         }
     }
 
-    fn handshake_error(&self) -> Option<&crate::tls::HandshakeError> {
+    fn handshake_error(&self) -> Option<&crate::tls::TlsHandshakeError> {
         let Self::Tls { source, .. } = self else { return None };
         source.get_ref()?.downcast_ref()
     }

@@ -6,9 +6,9 @@ use std::borrow::Cow;
 use std::io;
 use std::path::{Path, PathBuf};
 
-const OLD: HandshakeError =
-    HandshakeError::fixed("it speaks only TLS 1.1 or older, which is broken", "let it speak TLS 1.2 or 1.3");
-const NO_EMS: HandshakeError = HandshakeError::fixed(
+const OLD: TlsHandshakeError =
+    TlsHandshakeError::fixed("it speaks only TLS 1.1 or older, which is broken", "let it speak TLS 1.2 or 1.3");
+const NO_EMS: TlsHandshakeError = TlsHandshakeError::fixed(
     "it speaks TLS 1.2 without the extended master secret (RFC 7627), so that nothing can be bound to the connection",
     "update what ends TLS there, or let it speak TLS 1.3",
 );
@@ -16,7 +16,7 @@ const NO_EMS: HandshakeError = HandshakeError::fixed(
 /// A failed TLS handshake with advice. It is passed on inside an [`io::Error`].
 #[derive(Debug, thiserror::Error)]
 #[error("{problem}; {advice}")]
-pub(crate) struct HandshakeError {
+pub(crate) struct TlsHandshakeError {
     pub(crate) problem: Cow<'static, str>,
     /// Applies to links between nodes.
     advice: &'static str,
@@ -24,7 +24,7 @@ pub(crate) struct HandshakeError {
     pub(crate) is_unknown_issuer: bool,
 }
 
-impl HandshakeError {
+impl TlsHandshakeError {
     const fn fixed(problem: &'static str, advice: &'static str) -> Self {
         Self { problem: Cow::Borrowed(problem), advice, is_unknown_issuer: false }
     }
@@ -63,24 +63,24 @@ impl Check {
                 | PeerIncompatible::ServerTlsVersionIsDisabledByOurConfig,
             ) => Some(OLD),
             Error::PeerIncompatible(PeerIncompatible::ExtendedMasterSecretExtensionRequired) => Some(NO_EMS),
-            Error::AlertReceived(AlertDescription::UnrecognisedName) => Some(HandshakeError::new(
+            Error::AlertReceived(AlertDescription::UnrecognisedName) => Some(TlsHandshakeError::new(
                 format!("it knows no name '{}'", self.host),
                 "dial a name that it serves, or add this one to what ends TLS there",
             )),
             Error::InvalidMessage(InvalidMessage::InvalidContentType | InvalidMessage::UnknownProtocolVersion) => {
-                Some(HandshakeError::new("it does not answer with TLS", "check the port and the transport"))
+                Some(TlsHandshakeError::new("it does not answer with TLS", "check the port and the transport"))
             }
             _ => None,
         })
     }
 
-    fn certificate(&self, why: &CertificateError) -> HandshakeError {
+    fn certificate(&self, why: &CertificateError) -> TlsHandshakeError {
         let file = self.file.as_deref().unwrap_or_else(|| Path::new("")).display();
         match why {
             CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
-                HandshakeError::new("its certificate has expired", "renew it there, or correct this machine's clock")
+                TlsHandshakeError::new("its certificate has expired", "renew it there, or correct this machine's clock")
             }
-            CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => HandshakeError::new(
+            CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => TlsHandshakeError::new(
                 "its certificate is not valid yet",
                 "correct this machine's clock, or the certificate's dates",
             ),
@@ -88,34 +88,34 @@ impl Check {
             CertificateError::NotValidForNameContext { presented, .. } => self.other_name(&names(presented)),
             // A CA with the same name and another key leads to a bad signature.
             CertificateError::UnknownIssuer | CertificateError::BadSignature if self.verify == TlsVerify::Ca => {
-                HandshakeError::new(
+                TlsHandshakeError::new(
                     format!("its certificate comes from no CA in tls.ca_file {file}"),
                     "add the CA that signed it (behind a firewall that opens TLS: the firewall's own CA)",
                 )
                 .unknown_issuer()
             }
-            CertificateError::UnknownIssuer | CertificateError::BadSignature => HandshakeError::new(
+            CertificateError::UnknownIssuer | CertificateError::BadSignature => TlsHandshakeError::new(
                 "its certificate comes from no CA in the system's trust store",
                 "install the CA there, or set tls.ca_file and tls.verify = \"ca\"",
             )
             .unknown_issuer(),
-            CertificateError::ApplicationVerificationFailure => HandshakeError::new(
+            CertificateError::ApplicationVerificationFailure => TlsHandshakeError::new(
                 format!("its certificate is none of those in tls.pin_file {file}"),
                 "if it was renewed, add the new one to the file; if not, there is a man in the middle",
             ),
-            CertificateError::Other(other) if is_ca_used_as_end_entity(other) => HandshakeError::new(
+            CertificateError::Other(other) if is_ca_used_as_end_entity(other) => TlsHandshakeError::new(
                 "its certificate is a CA certificate",
                 "make one with basicConstraints CA:FALSE, or use tls.verify = \"pin\" or \"binding\"",
             ),
-            other => HandshakeError::new(
+            other => TlsHandshakeError::new(
                 format!("its certificate cannot be accepted ({other})"),
                 "make a new one, or use tls.verify = \"pin\" or \"binding\"",
             ),
         }
     }
 
-    fn other_name(&self, named: &str) -> HandshakeError {
-        HandshakeError::new(
+    fn other_name(&self, named: &str) -> TlsHandshakeError {
+        TlsHandshakeError::new(
             format!("its certificate is for {named}, not for '{}'", self.host),
             "dial a name that it holds, or make one for this name",
         )
@@ -159,18 +159,18 @@ pub(super) fn accepting(error: io::Error) -> io::Error {
             | AlertDescription::BadCertificate
             | AlertDescription::CertificateUnknown
             | AlertDescription::CertificateExpired),
-        ) => Some(HandshakeError::new(format!("it does not accept this node's certificate ({alert:?})"), "give it the CA or the certificate (its tls.ca_file or tls.pin_file), or renew the certificate here")),
+        ) => Some(TlsHandshakeError::new(format!("it does not accept this node's certificate ({alert:?})"), "give it the CA or the certificate (its tls.ca_file or tls.pin_file), or renew the certificate here")),
         Error::InvalidMessage(InvalidMessage::InvalidContentType | InvalidMessage::UnknownProtocolVersion) => {
-            Some(HandshakeError::new("it does not speak TLS", "check its transport"))
+            Some(TlsHandshakeError::new("it does not speak TLS", "check its transport"))
         }
         _ => None,
     })
 }
 
-/// Replaces the error's source with a [`HandshakeError`], if `classify` recognizes it.
-fn explained(error: io::Error, classify: impl FnOnce(&Error) -> Option<HandshakeError>) -> io::Error {
+/// Replaces the error's source with a [`TlsHandshakeError`], if `classify` recognizes it.
+fn explained(error: io::Error, classify: impl FnOnce(&Error) -> Option<TlsHandshakeError>) -> io::Error {
     if error.kind() == io::ErrorKind::UnexpectedEof {
-        let source = HandshakeError::new(
+        let source = TlsHandshakeError::new(
             "it closed the connection in the middle of the TLS handshake",
             "a firewall may object, or no TLS is spoken at that port",
         );
