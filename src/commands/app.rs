@@ -128,7 +128,7 @@ fn print_manifest(manifest: &Manifest, digest: Digest, bytes: u64) -> anyhow::Re
     let mut flows = Table::new(&["FLOW", "ENTRY", "ARGUMENTS"], false);
     for (name, flow) in &manifest.flows {
         let args = flow.args.iter().map(|(name, default)| argument(name, default));
-        flows.row(vec![name.clone(), flow.entry.join(" "), args.collect::<Vec<_>>().join(", ")]);
+        flows.row(vec![name.clone(), flow.settings.entry.join(" "), args.collect::<Vec<_>>().join(", ")]);
     }
     flows.print()?;
     output::line("")?;

@@ -14,7 +14,6 @@ pub(crate) mod identity;
 use crate::error::StartError;
 use crate::reserve;
 use longshore_wire::TaskId;
-use longshore_wire::task::TaskSpec;
 use rustix::fs::{FlockOperation, flock};
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io;
@@ -110,8 +109,8 @@ impl DataFolder {
     }
 
     /// The directory that a task may write to. Both names must have been checked.
-    pub(crate) fn task_data(&self, spec: &TaskSpec) -> PathBuf {
-        self.task(&spec.task).join("data").join(&spec.app)
+    pub(crate) fn task_data(&self, task: &TaskId, app: &str) -> PathBuf {
+        self.task(task).join("data").join(app)
     }
 }
 

@@ -177,7 +177,7 @@ impl Sockets {
         user: Option<User>,
     ) -> io::Result<AppSocket> {
         make_passable(&self.folder.folder_of(&spec.task))?;
-        self.longest_stop.send_modify(|longest| *longest = spec.stop_timeout_ms.max(*longest));
+        self.longest_stop.send_modify(|longest| *longest = spec.settings.stop_timeout_ms.max(*longest));
         let state = Arc::new(RunState::new(partitions, self.news()));
         let path = self.folder.path_of(&spec.task);
         let socket = Socket::Unix(listener::bind(&path, user)?);

@@ -30,6 +30,7 @@ mod request;
 mod runtimes;
 mod secrets;
 mod spawn;
+mod workload;
 
 pub(crate) use clock::boot_ms;
 pub(crate) use data::DataStore;

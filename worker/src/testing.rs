@@ -10,10 +10,10 @@ use crate::tasks::archives::Archives;
 use crate::tasks::{Context, DataStore, Runtimes};
 use crate::users::Users;
 use longshore_archive::{PackOptions, pack};
-use longshore_wire::task::{Limits, RestartPolicy, TaskSpec};
+use longshore_wire::settings::TaskSettings;
+use longshore_wire::task::TaskSpec;
 use longshore_wire::worker::Accepted;
 use longshore_wire::{Digest, Epoch, Generation, NodeId, ShortId, Slot, TaskId};
-use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -25,37 +25,22 @@ use tokio_util::task::TaskTracker;
 /// A task that runs `entry` of an archive that does not exist.
 pub(crate) fn spec(task: &str, entry: &[&str]) -> TaskSpec {
     TaskSpec {
-        task: TaskId(task.into()),
         revision: 1,
         instance: "t".into(),
         app: "app".into(),
         version: 1,
-        digest: Digest([0; 32]),
         flow: "main".into(),
         runtime: "exec".into(),
-        entry: entry.iter().map(ToString::to_string).collect(),
-        args: BTreeMap::new(),
-        restart: RestartPolicy::OnFailure,
-        limits: Limits::default(),
-        ready: Default::default(),
-        health: None,
-        schedule: None,
-        run_request: 0,
-        image: None,
-        secrets: Default::default(),
-        registry_login: None,
-        topic: None,
-        stop_timeout_ms: None,
-        stop_signal: Default::default(),
-        env: Default::default(),
-        files: Default::default(),
-        user: None,
-        data: Default::default(),
-        update: 0,
-        paused: false,
-        exclusive: false,
-        partitions: Default::default(),
+        settings: TaskSettings { entry: entry.iter().map(ToString::to_string).collect(), ..TaskSettings::default() },
+        ..TaskSpec::empty(TaskId(task.into()), Digest([0; 32]))
     }
+}
+
+/// Returns a copy of `spec` with changed settings.
+pub(crate) fn with_settings(spec: &TaskSpec, change: impl FnOnce(&mut TaskSettings)) -> TaskSpec {
+    let mut spec = spec.clone();
+    change(&mut spec.settings);
+    spec
 }
 
 /// What an owner answers.

@@ -4,7 +4,7 @@
 //! record of its number. So the number stays as long as anything of the app is left, and no list can contradict the disk.
 
 use crate::data_folder::{DataFolder, make_passable, make_private};
-use longshore_wire::task::TaskSpec;
+use longshore_wire::TaskId;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -96,23 +96,24 @@ impl Users {
     }
 
     /// Makes a task's data directory, which only its app can open. Returns the app's user; none if it is the worker's. Blocks.
-    pub(crate) fn make_data(&self, spec: &TaskSpec) -> io::Result<Option<User>> {
-        let data = self.folder.task_data(spec);
+    /// `run_as` is the Unix user that the task runs as, if that is not the app's own.
+    pub(crate) fn make_data(&self, task: &TaskId, app: &str, run_as: Option<&str>) -> io::Result<Option<User>> {
+        let data = self.folder.task_data(task, app);
         let Some(ids) = &self.ids else { return make_private(&data).map(|()| None) };
         // A first request and a first task must not choose a user each.
         let _alone = self.answering();
-        let user = match self.find(&spec.app)? {
+        let user = match self.find(app)? {
             Some(user) => user,
             None => self.unused(ids)?,
         };
-        make_passable(&self.folder.task(&spec.task))?;
+        make_passable(&self.folder.task(task))?;
         data.parent().map_or(Ok(()), make_passable)?;
         make_private(&data)?;
-        if spec.user.is_none() {
+        if run_as.is_none() {
             take_from_root(&data, user)?;
         }
         lchown(&data, Some(user.0), Some(user.0))?;
-        if spec.user.is_some() {
+        if run_as.is_some() {
             fs::set_permissions(&data, Permissions::from_mode(0o770))?;
         }
         Ok(Some(user))
@@ -224,8 +225,6 @@ fn available() -> Option<Range<u32>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::spec;
-    use longshore_wire::TaskId;
 
     #[test]
     fn an_app_keeps_its_user_while_anything_of_it_is_left() {
@@ -234,9 +233,7 @@ mod tests {
         if users.ids.is_none() {
             return longshore_testkit::skip("it needs root, with the right to change users");
         }
-        let make = |task: &str, app: &str| {
-            users.make_data(&TaskSpec { task: TaskId(task.into()), app: app.into(), ..spec("", &[]) }).unwrap().unwrap()
-        };
+        let make = |task: &str, app: &str| users.make_data(&TaskId(task.into()), app, None).unwrap().unwrap();
         let first = make("a-1", "a");
         assert_ne!(make("b-1", "b"), first);
         assert_eq!(make("a-2", "a"), first);

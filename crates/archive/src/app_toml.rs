@@ -12,6 +12,7 @@ use crate::manifest::{DOCKER, EXEC};
 use crate::troy::TROY;
 use longshore_wire::app::{Flow, RequestEntry, check_name};
 use longshore_wire::data::DataPolicy;
+use longshore_wire::settings::TaskSettings;
 use longshore_wire::task::{Limits, Ready, RestartPolicy, StopSignal};
 use serde::Deserialize;
 use serde_json::Value;
@@ -272,13 +273,11 @@ impl Source<'_> {
         }
         let ready = |text: &str| if text == "socket" { Ok(Ready::Socket) } else { millis(text).map(Ready::After) };
         let word = |text: &String| (!text.is_empty() && !text.contains(' ')).then(|| text.clone());
-        Ok(Flow {
-            data: raw.data,
-            secrets: self.secrets(raw.secrets, raw.registry_login.as_ref(), raw.image.as_ref())?,
+        let secrets = self.secrets(raw.secrets, raw.registry_login.as_ref(), raw.image.as_ref())?;
+        let topics = raw.topics.into_iter().map(|name| self.topic(name)).collect::<Result<_, _>>()?;
+        let settings = TaskSettings {
             registry_login: raw.registry_login.map(Spanned::into_inner),
-            topics: raw.topics.into_iter().map(|name| self.topic(name)).collect::<Result<_, _>>()?,
             entry: self.entry(raw.entry)?,
-            args,
             health: raw.health.map(|health| self.health(at, health)).transpose()?,
             schedule: raw.schedule.map(|schedule| self.schedule(at, schedule, &raw.restart)).transpose()?,
             restart: raw.restart.policy.map(Spanned::into_inner).unwrap_or_default(),
@@ -290,7 +289,8 @@ impl Source<'_> {
             files: self.files(raw.files)?,
             image: self.value(raw.image, "the name of an image or a file", word)?,
             user: self.value(raw.user, "the name of a user", word)?,
-        })
+        };
+        Ok(Flow { settings, args, data: raw.data, topics, secrets })
     }
 }
 
@@ -340,8 +340,8 @@ mod tests {
             serde_json::to_string(&flow.args).unwrap(),
             r#"{"greeting":"hello","list":[1,2.5,true],"room":null}"#
         );
-        assert_eq!((flow.restart, flow.ready), (RestartPolicy::OnFailure, Ready::Socket));
-        assert_eq!(flow.limits, Limits { memory: Some(256 << 20), cpu: Some(2000), open_files: Some(64) });
+        assert_eq!((flow.settings.restart, flow.settings.ready), (RestartPolicy::OnFailure, Ready::Socket));
+        assert_eq!(flow.settings.limits, Limits { memory: Some(256 << 20), cpu: Some(2000), open_files: Some(64) });
         let uptime = RequestEntry { entry: vec!["./uptime.sh".to_owned()], timeout_ms: Some(10_000) };
         let state = RequestEntry { entry: vec![], timeout_ms: None };
         assert_eq!(app.requests, BTreeMap::from([("uptime".to_owned(), uptime), ("state".to_owned(), state)]));

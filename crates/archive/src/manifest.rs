@@ -73,16 +73,17 @@ pub(crate) fn check(manifest: &Manifest, limits: &Limits) -> Result<(), ArchiveE
             longshore_wire::topic::check_name(topic).map_err(ArchiveError::ManifestInvalid)?;
         }
         let invalid = |why: &str| Err(ArchiveError::ManifestInvalid(format!("flow '{name}' {why}")));
-        template::check_names(&flow.env, &flow.files).or_else(|why| invalid(&format!("is invalid: {why}")))?;
-        if let Some(path) = flow.files.values().find(|path| find(&files, path).is_none()) {
+        template::check_names(&flow.settings.env, &flow.settings.files)
+            .or_else(|why| invalid(&format!("is invalid: {why}")))?;
+        if let Some(path) = flow.settings.files.values().find(|path| find(&files, path).is_none()) {
             return invalid(&format!("has the template '{path}', which is not in the archive; add it to `include`"));
         }
-        if let Some(Probe::Command(words)) = flow.health.as_ref().map(|health| &health.probe)
+        if let Some(Probe::Command(words)) = flow.settings.health.as_ref().map(|health| &health.probe)
             && let Some(program) = words.first().filter(|program| program.starts_with("./") && !is_template(program))
         {
             check_program(format!("the health check of flow '{name}'"), program, &files)?;
         }
-        match (manifest.runtime.as_str(), flow.entry.first(), &flow.image) {
+        match (manifest.runtime.as_str(), flow.settings.entry.first(), &flow.settings.image) {
             (EXEC, None, _) => return invalid("has an empty entry"),
             // Only packing and workers evaluate templates.
             (EXEC, Some(program), _) if is_template(program) => {}
@@ -124,7 +125,7 @@ fn find<'a>(files: &HashMap<&str, &'a FileEntry>, path: &str) -> Option<&'a File
 pub(crate) fn check_programs(manifest: &Manifest) -> Result<(), ArchiveError> {
     let files = manifest.files.iter().map(|file| (file.path.as_str(), file)).collect();
     for (name, flow) in manifest.flows.iter().filter(|_| manifest.runtime == EXEC) {
-        let Some(source) = flow.entry.first().filter(|program| is_template(program)) else { continue };
+        let Some(source) = flow.settings.entry.first().filter(|program| is_template(program)) else { continue };
         let check = |program: &String| check_program(format!("flow '{name}'"), program, &files);
         let mut results: Vec<_> = template::programs(source).iter().map(check).collect();
         let is_known = !results.is_empty();

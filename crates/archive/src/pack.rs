@@ -94,10 +94,17 @@ fn read_app_toml(dir: &Path) -> Result<AppToml, ArchiveError> {
 fn check_templates(dir: &Path, app: &AppToml) -> Result<(), ArchiveError> {
     for (name, flow) in &app.flows {
         let invalid = |why| ArchiveError::ManifestInvalid(format!("flow '{name}': {why}"));
-        template::check_names(&flow.env, &flow.files).map_err(invalid)?;
-        let program = flow.entry.first().filter(|_| app.runtime == manifest::EXEC).map(String::as_str);
-        let probe = flow.health.as_ref().map(|health| &health.probe);
-        let templates = template::Templates { dir, flow: name, program, probe, env: &flow.env, files: &flow.files };
+        template::check_names(&flow.settings.env, &flow.settings.files).map_err(invalid)?;
+        let program = flow.settings.entry.first().filter(|_| app.runtime == manifest::EXEC).map(String::as_str);
+        let probe = flow.settings.health.as_ref().map(|health| &health.probe);
+        let templates = template::Templates {
+            dir,
+            flow: name,
+            program,
+            probe,
+            env: &flow.settings.env,
+            files: &flow.settings.files,
+        };
         template::check_templates(&templates, &flow.args, &Vec::from_iter(flow.secrets.iter().map(String::as_str)))?;
     }
     Ok(())

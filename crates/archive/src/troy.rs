@@ -37,10 +37,10 @@ pub(crate) fn add_flows(dir: &Path, app: &mut AppToml) -> Result<Libraries, Arch
         if !flows.contains_key(name) {
             return Err(failed(format!("it has no flow '{name}', which {APP_TOML} names")));
         }
-        if !flow.entry.is_empty()
+        if !flow.settings.entry.is_empty()
             || !flow.args.is_empty()
-            || flow.image.is_some()
-            || flow.stop_signal != StopSignal::Term
+            || flow.settings.image.is_some()
+            || flow.settings.stop_signal != StopSignal::Term
         {
             let keys = "`data`, `env`, `files`, `health`, `restart`, `schedule`, `secrets`, `stop.timeout`, `limits`, `topics` and `user`";
             return Err(failed(format!("{APP_TOML} can set only {keys} of its flow '{name}'")));
@@ -50,9 +50,9 @@ pub(crate) fn add_flows(dir: &Path, app: &mut AppToml) -> Result<Libraries, Arch
         let named = topics.remove(&name).unwrap_or_default();
         let flow = app.flows.entry(name).or_default();
         flow.topics.extend(named);
-        (flow.args, flow.ready) = (args, Ready::Socket);
+        (flow.args, flow.settings.ready) = (args, Ready::Socket);
         // The runtime takes these from the environment.
-        flow.args.retain(|name, _| !flow.env.contains_key(name));
+        flow.args.retain(|name, _| !flow.settings.env.contains_key(name));
     }
     Ok(libraries)
 }

@@ -93,11 +93,11 @@ impl Deadlines {
             return None;
         }
         let flow = state.flow_of(instance, rollout.to)?.1;
-        let deadline_ms = match flow.ready {
+        let deadline_ms = match flow.settings.ready {
             Ready::After(millis) => rollout.options.deadline_ms.saturating_add(millis),
             Ready::Socket => rollout.options.deadline_ms,
         };
-        let slow_start = flow.health.as_ref().and_then(|health| health.start_timeout_ms);
+        let slow_start = flow.settings.health.as_ref().and_then(|health| health.start_timeout_ms);
         let deadline_ms = deadline_ms.saturating_add(slow_start.unwrap_or(0));
         let wave_revision = rollout.wave_revision;
         let mut result = WaveResult { instance: instance.name.clone(), wave_revision, ..WaveResult::default() };

@@ -1,9 +1,7 @@
 //! `app.json`: what an archive says of itself.
 
 use crate::data::{DataPolicy, is_default};
-use crate::health::HealthCheck;
-use crate::schedule::Schedule;
-use crate::task::{Limits, Ready, RestartPolicy, StopSignal};
+use crate::settings::TaskSettings;
 use crate::{Digest, level};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -42,114 +40,47 @@ impl Manifest {
     /// does not compile until it has a level.
     pub fn level(&self) -> u32 {
         let Self { format, name: _, sha256: _, runtime, flows, requests, files } = self;
-        let entries = flows.values().map(|flow| &flow.entry).chain(requests.values().map(|request| &request.entry));
+        let entries =
+            flows.values().map(|flow| &flow.settings.entry).chain(requests.values().map(|request| &request.entry));
         let is_packed = |program: &str| files.iter().any(|file| file.path == program.trim_start_matches("./"));
         let is_new = |program: &String| is_installed(program) || (is_template(program) && !is_packed(program));
-        if runtime == "exec" && entries.filter_map(|entry| entry.first()).any(is_new) {
-            return level::SERVICES;
-        }
+        let has_new_entry = runtime == "exec" && entries.filter_map(|entry| entry.first()).any(is_new);
         let requests = requests.values().map(|RequestEntry { entry: _, timeout_ms: _ }| level::FLEET);
         let files = files.iter().map(
             |FileEntry { path: _, size: _, sha256: _, executable: _, link }| {
                 if link.is_some() { level::DURABLE_WORKERS } else { level::FIRST }
             },
         );
-        let format = if *format == LINKS_FORMAT { level::DURABLE_WORKERS } else { level::FIRST };
-        flows.values().map(Flow::level).chain(requests).chain(files).fold(format, u32::max)
+        let own =
+            level::required([(*format == LINKS_FORMAT, level::DURABLE_WORKERS), (has_new_entry, level::SERVICES)]);
+        flows.values().map(Flow::level).chain(requests).chain(files).fold(own, u32::max)
     }
 }
 
-/// A startable entry of an app.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+/// A startable entry point of an app. Its encoding is declared in [`crate::settings`].
+#[derive(Debug, Clone, Default, PartialEq)]
 pub struct Flow {
-    /// Command line, relative to the unpacked archive. Empty where the runtime needs none.
-    #[serde(default)]
-    pub entry: Vec<String>,
-    /// Arguments with their defaults; `null` = must be given.
+    /// The settings that the flow's tasks inherit unchanged.
+    pub settings: TaskSettings,
+    /// The default of each argument; `null` marks a required argument.
     pub args: BTreeMap<String, Value>,
-    /// When an ended task is started again.
-    #[serde(default)]
-    pub restart: RestartPolicy,
-    /// What a task may use.
-    #[serde(default)]
-    pub limits: Limits,
-    /// When a started task is ready.
-    #[serde(default)]
-    pub ready: Ready,
-    /// Its health check.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub health: Option<HealthCheck>,
-    /// When it runs, if not all the time.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub schedule: Option<Schedule>,
-    /// For the runtime `docker`: the name of an image, or `./FILE` for one in the archive that `docker save` has written.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub image: Option<String>,
-    /// A user of the worker's machine, in place of the app's own. The worker's configuration must allow it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub user: Option<String>,
-    /// Milliseconds from SIGTERM to SIGKILL; `None` for the runtime's default.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub stop_timeout_ms: Option<u64>,
-    /// The signal that asks a task to end.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub stop_signal: StopSignal,
-    /// Environment variables: name and template.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub env: BTreeMap<String, String>,
-    /// Rendered files: name, and the path of the template in the archive.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub files: BTreeMap<String, String>,
-    /// What happens to its data directory while no task uses it.
-    #[serde(default, skip_serializing_if = "is_default")]
+    /// The retention policy for the data directory while no task uses it.
     pub data: DataPolicy,
-    /// The topics that its tasks may use.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    /// The topics that the flow's tasks may use.
     pub topics: BTreeSet<String>,
-    /// The secrets of the app that its tasks get.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    /// The names of the app's secrets that the flow's tasks receive.
     pub secrets: BTreeSet<String>,
-    /// The one of them that holds `USER:PASSWORD` for the registry of its image.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub registry_login: Option<String>,
 }
 
 impl Flow {
+    #[deny(unused_variables)]
     fn level(&self) -> u32 {
-        let Self {
-            entry: _,
-            args: _,
-            restart: _,
-            limits,
-            ready: _,
-            health,
-            schedule,
-            image: _,
-            user: _,
-            stop_timeout_ms,
-            stop_signal,
-            env,
-            files,
-            data,
-            topics,
-            secrets,
-            registry_login,
-        } = self;
-        let Limits { memory: _, cpu: _, open_files: _ } = limits;
-        if health.is_some() || schedule.is_some() {
-            return level::SERVICES;
-        }
-        if !is_default(stop_signal) || !env.is_empty() || !files.is_empty() {
-            return level::SERVICES;
-        }
-        if !secrets.is_empty() || registry_login.is_some() {
-            return level::SERVICES;
-        }
-        if stop_timeout_ms.is_some() || !topics.is_empty() {
-            return level::TOPICS;
-        }
-        if is_default(data) { level::FIRST } else { level::DURABLE_WORKERS }
+        let Self { settings, args: _, data, topics, secrets } = self;
+        settings.level().max(level::required([
+            (!is_default(data), level::DURABLE_WORKERS),
+            (!topics.is_empty(), level::TOPICS),
+            (!secrets.is_empty(), level::SERVICES),
+        ]))
     }
 }
 

@@ -26,6 +26,11 @@ pub const CURRENT: u32 = SITE_TOKENS;
 /// The cluster's level does not rise while this key exists. It is an ordinary key so that every release can store it.
 pub const HOLD_KEY: &str = "longshore/level-hold";
 
+/// The highest level among the features in use, or [`FIRST`]. Each feature is given as `(is_used, level)`.
+pub(crate) fn required(features: impl IntoIterator<Item = (bool, u32)>) -> u32 {
+    features.into_iter().filter(|(is_used, _)| *is_used).map(|(_, level)| level).fold(FIRST, u32::max)
+}
+
 pub(crate) const fn unreported() -> u32 {
     FLEET
 }

@@ -31,6 +31,7 @@ pub mod note;
 pub mod peer;
 pub mod schedule;
 pub mod secret;
+pub mod settings;
 pub mod task;
 pub mod topic;
 pub mod upgrade;

@@ -1,10 +1,12 @@
 //! Nodes' states, tasks' specifications and tasks' states.
 
+use crate::app::{is_installed, is_template};
 use crate::codec::if_known;
 use crate::data::{DataSpec, is_default};
-use crate::health::{HealthCheck, HealthStatus};
-use crate::schedule::{Schedule, ScheduleStatus};
-use crate::{Digest, Note, TaskId};
+use crate::health::HealthStatus;
+use crate::schedule::ScheduleStatus;
+use crate::settings::TaskSettings;
+use crate::{Digest, Note, TaskId, level};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -234,100 +236,99 @@ impl Default for Ready {
     }
 }
 
-/// Everything that a worker must know to run one task.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+/// Everything that a worker needs to run one task. Its encoding is declared in [`crate::settings`].
+#[derive(Debug, Clone, PartialEq)]
 pub struct TaskSpec {
-    /// The task.
     pub task: TaskId,
-    /// Log index of the assignment. A higher one for the same task replaces what runs.
+    /// The log index of the assignment. A higher revision of the same task replaces the running process.
     pub revision: u64,
-    /// Rises when `paused` or `partitions` change under one revision. A start with a lower (revision, update) is ignored.
-    #[serde(default)]
+    /// Increases when `paused` or `partitions` change within one revision. The worker ignores a start command with a
+    /// lower `(revision, update)`.
     pub update: u64,
-    /// The instance that it is a copy of.
+    /// The instance that the task belongs to.
     pub instance: String,
-    /// The app.
     pub app: String,
     /// The app's version.
     pub version: u32,
-    /// SHA-256 of the archive.
+    /// The SHA-256 of the archive.
     pub digest: Digest,
-    /// The flow.
     pub flow: String,
-    /// The runtime.
     pub runtime: String,
-    /// Command line, relative to the unpacked archive.
-    pub entry: Vec<String>,
-    /// All arguments, defaults filled in.
+    /// The settings inherited from the flow.
+    pub settings: TaskSettings,
+    /// All arguments, with the defaults filled in.
     pub args: BTreeMap<String, Value>,
-    /// When it is started again.
-    pub restart: RestartPolicy,
-    /// What it may use.
-    pub limits: Limits,
-    /// When it is ready.
-    pub ready: Ready,
-    /// Its health check.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub health: Option<HealthCheck>,
-    /// When it runs, if not all the time.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub schedule: Option<Schedule>,
-    /// Rises, with `update`, when an operator asks for a run outside the schedule; 0 while no request is open.
-    #[serde(default, skip_serializing_if = "is_default")]
+    /// Increases, with `update`, when an operator requests a run outside the schedule; 0 while no request is pending.
     pub run_request: u64,
-    /// The container image, for the runtime `docker`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub image: Option<String>,
-    /// The version of each secret that it gets. Only the order carries the values.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    /// The version of each secret that the task receives. Only the start command carries the values.
     pub secrets: BTreeMap<String, u64>,
-    /// The secret that holds `USER:PASSWORD` for the registry of its image.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub registry_login: Option<String>,
-    /// A user of the worker's machine, in place of the app's own. The worker's configuration must allow it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub user: Option<String>,
-    /// Milliseconds from SIGTERM to SIGKILL; `None` for the runtime's default.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub stop_timeout_ms: Option<u64>,
-    /// The signal that asks it to end.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub stop_signal: StopSignal,
-    /// Environment variables: name and template.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub env: BTreeMap<String, String>,
-    /// Rendered files: name, and the path of the template in the archive.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub files: BTreeMap<String, String>,
-    /// Its data directory.
-    #[serde(default, skip_serializing_if = "is_default")]
     pub data: DataSpec,
-    /// Whether it is held. A task that has not started yet waits.
-    #[serde(default)]
+    /// Whether the task is paused. A paused task that has not started yet does not start.
     pub paused: bool,
-    /// Whether no other worker may run it at the same time: then it runs only as long as a lease of its owner covers it.
-    #[serde(default)]
+    /// Whether the task must not run on two workers at once. An exclusive task runs only while it has a lease.
     pub exclusive: bool,
-    /// The partitions that it holds, with the log index at which it got each.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    /// The partitions that the task holds, each with the log index at which it was assigned.
     pub partitions: BTreeMap<u32, u64>,
     /// The topic that the partitions belong to.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub topic: Option<String>,
 }
 
 impl TaskSpec {
-    /// Whether a worker below [`crate::level::SERVICES`] would run it wrongly.
-    pub fn uses_services(&self) -> bool {
-        let is_new = |program: &String| crate::app::is_installed(program) || crate::app::is_template(program);
-        (self.runtime == "exec" && self.entry.first().is_some_and(is_new))
-            || !is_default(&self.stop_signal)
-            || !self.env.is_empty()
-            || !self.files.is_empty()
-            || self.health.is_some()
-            || self.schedule.is_some()
-            || !self.secrets.is_empty()
-            || self.registry_login.is_some()
+    /// A spec with revision 0 and every other field empty or at its default, as a base for struct update syntax.
+    pub fn empty(task: TaskId, digest: Digest) -> Self {
+        Self {
+            task,
+            revision: 0,
+            update: 0,
+            instance: String::new(),
+            app: String::new(),
+            version: 0,
+            digest,
+            flow: String::new(),
+            runtime: String::new(),
+            settings: TaskSettings::default(),
+            args: BTreeMap::new(),
+            run_request: 0,
+            secrets: BTreeMap::new(),
+            data: DataSpec::default(),
+            paused: false,
+            exclusive: false,
+            partitions: BTreeMap::new(),
+            topic: None,
+        }
+    }
+
+    /// The lowest feature level that supports every field of this spec.
+    #[deny(unused_variables)]
+    pub fn level(&self) -> u32 {
+        let Self {
+            task: _,
+            revision: _,
+            update: _,
+            instance: _,
+            app: _,
+            version: _,
+            digest: _,
+            flow: _,
+            runtime,
+            settings,
+            args: _,
+            // A run request has no effect without a schedule, which has its own level.
+            run_request: _,
+            secrets,
+            data,
+            paused: _,
+            exclusive: _,
+            partitions: _,
+            topic,
+        } = self;
+        let is_outside_archive = |command: &String| is_installed(command) || is_template(command);
+        settings.level().max(level::required([
+            (!is_default(data), level::DURABLE_WORKERS),
+            (topic.is_some(), level::TOPICS),
+            (!secrets.is_empty(), level::SERVICES),
+            (runtime == "exec" && settings.entry.first().is_some_and(is_outside_archive), level::SERVICES),
+        ]))
     }
 }
 

@@ -18,6 +18,7 @@ use longshore_wire::peer::{
     ReadIndex, SnapshotStream, Tunnel,
 };
 use longshore_wire::schedule::{RunResult, Schedule, TickClaim};
+use longshore_wire::settings::TaskSettings;
 use longshore_wire::task::{NodeState, TaskSpec, TaskState, TaskStatus};
 use longshore_wire::worker::{
     Accepted, ArchiveHead, Attach, AttachReply, Forward, Lease, Moved, Order, OwnerOrder, Report, ReportReply, TaskKv,
@@ -182,7 +183,24 @@ fn the_workers_fields() {
     let request = longshore_wire::topic::TopicRequest::Read(Default::default());
     check("### Topics", &longshore_wire::worker::TaskTopic { task: kv.task, fence: None, write: kv.write, request });
     let probe = Probe::Tcp(String::new());
+    // Exhaustive on purpose: every optional field must be set, or it is not encoded and not compared with the document.
+    let settings = TaskSettings {
+        entry: Vec::new(),
+        restart: Default::default(),
+        limits: Default::default(),
+        ready: Default::default(),
+        health: Some(HealthCheck { probe, interval_ms: 1, timeout_ms: 1, failures: 1, start_timeout_ms: Some(1) }),
+        schedule: Some(Schedule { cron: String::new(), time_zone: String::new(), timeout_ms: Some(1) }),
+        image: Some(String::new()),
+        registry_login: Some("db".to_owned()),
+        stop_timeout_ms: Some(0),
+        stop_signal: longshore_wire::task::StopSignal::Int,
+        env: [(String::new(), String::new())].into(),
+        files: [(String::new(), String::new())].into(),
+        user: Some(String::new()),
+    };
     let spec = TaskSpec {
+        settings,
         task: TaskId(String::new()),
         revision: 1,
         instance: String::new(),
@@ -191,22 +209,9 @@ fn the_workers_fields() {
         digest: Digest([0; 32]),
         flow: String::new(),
         runtime: String::new(),
-        entry: Vec::new(),
         args: Default::default(),
-        restart: Default::default(),
-        limits: Default::default(),
-        ready: Default::default(),
-        health: Some(HealthCheck { probe, interval_ms: 1, timeout_ms: 1, failures: 1, start_timeout_ms: Some(1) }),
-        schedule: Some(Schedule { cron: String::new(), time_zone: String::new(), timeout_ms: Some(1) }),
         run_request: 1,
-        image: Some(String::new()),
         secrets: [("db".to_owned(), 1)].into(),
-        registry_login: Some("db".to_owned()),
-        stop_timeout_ms: Some(0),
-        stop_signal: longshore_wire::task::StopSignal::Int,
-        env: [(String::new(), String::new())].into(),
-        files: [(String::new(), String::new())].into(),
-        user: Some(String::new()),
         data: longshore_wire::data::DataSpec { app_removed: 1, ..Default::default() },
         update: 0,
         paused: false,

@@ -27,8 +27,9 @@ pub(super) async fn launch(client: &Client, args: &Dev, mut file: File, apps: Ap
         client.call(topics::CREATE, [topic]).body(&NewTopic::default()).await?;
         output::say(&format!("Topic {topic} is ready; a real cluster needs [topics.{topic}] in the file."));
     }
-    let declared =
-        apps.flows().flat_map(|(app, flow)| secrets::declared(app, &flow.secrets, flow.registry_login.as_ref()));
+    let declared = apps
+        .flows()
+        .flat_map(|(app, flow)| secrets::declared(app, &flow.secrets, flow.settings.registry_login.as_ref()));
     secrets::put(client, args, declared.collect()).await?;
     let mut waves = Waves::default();
     (waves.batch, waves.detach) = (Some("100%".to_owned()), true);

@@ -14,6 +14,7 @@ mod entry;
 mod tests;
 
 use super::clock::millis;
+use super::workload::Workload;
 use super::{log, request};
 use crate::data_folder::{DataFolder, make_private};
 use crate::users::{User, Users};
@@ -54,23 +55,23 @@ impl DataStore {
 
     /// Puts the instance's data into the task's directory, or creates an empty one. No other task of the instance may be running.
     /// Returns the app's user.
-    pub(super) fn prepare(&self, spec: &TaskSpec) -> io::Result<Option<User>> {
+    pub(super) fn prepare(&self, workload: &Workload) -> io::Result<Option<User>> {
         let _lock = self.lock();
-        let own = Entry { holder: self.folder.task(&spec.task), app: spec.app.clone() };
+        let own = Entry { holder: self.folder.task(&workload.task), app: workload.app.clone() };
         let record = Record {
-            policy: spec.data.policy,
-            revision: spec.revision.max(spec.data.app_removed),
+            policy: workload.data.policy,
+            revision: workload.revision.max(workload.data.app_removed),
             ..Record::default()
         };
         own.unlink()?;
         let found = self.scan(Some(own.instance()))?;
         let (mut forwards, found): (Vec<_>, Vec<_>) = found.into_iter().partition(Entry::is_forward);
-        if let Some(data) = self.select(&own, found, spec.data.app_removed)?.filter(|data| *data != own) {
-            tracing::info!(task = %spec.task, from = %data.path().display(), "moving an instance's data to its task");
+        if let Some(data) = self.select(&own, found, workload.data.app_removed)?.filter(|data| *data != own) {
+            tracing::info!(task = %workload.task, from = %data.path().display(), "moving an instance's data to its task");
             data.move_to(&own, record)?;
             forwards.extend(Some(data).filter(|data| data.copy().is_none()));
         }
-        let user = self.users.make_data(spec)?;
+        let user = self.users.make_data(&workload.task, &workload.app, workload.user.as_deref())?;
         own.write(record)?;
         for forward in forwards.iter().filter(|forward| forward.app == own.app) {
             if let Err(error) = forward.forward(&own) {

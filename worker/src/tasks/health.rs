@@ -32,7 +32,8 @@ impl Monitor {
     /// For a run that has just started or resumed, or that a new worker has found.
     pub(super) fn start(run: &Run, context: Arc<Context>) -> Option<Self> {
         let (spec, has_passed, is_unknown) = (run.spec().clone(), run.has_passed(), run.is_unchecked());
-        let mut tally = Tally { check: spec.health.clone()?, begun: 0, has_passed, is_unknown, failures: 0, missed: 0 };
+        let mut tally =
+            Tally { check: spec.settings.health.clone()?, begun: 0, has_passed, is_unknown, failures: 0, missed: 0 };
         let ((sender, verdicts), mut checks) = (watch::channel(None), JoinSet::new());
         checks.spawn(async move {
             let tell = |verdict: Verdict| {

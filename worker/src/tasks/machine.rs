@@ -92,7 +92,7 @@ struct History {
 impl Machine {
     /// A task that starts as soon as it may.
     pub(super) fn new(spec: TaskSpec) -> Self {
-        let calendar = spec.schedule.as_ref().map(|_| Calendar::new(&spec));
+        let calendar = spec.settings.schedule.as_ref().map(|_| Calendar::new(&spec));
         Self {
             spec,
             leaves: false,
@@ -146,7 +146,7 @@ impl Machine {
         }
         if spec.revision > self.spec.revision {
             let (mut calendar, phase) = (self.calendar.take(), self.phase());
-            if spec.schedule != self.spec.schedule {
+            if spec.settings.schedule != self.spec.settings.schedule {
                 calendar.get_or_insert_default().reset(phase);
             }
             let mut run = self.run.take();
@@ -210,7 +210,7 @@ impl Machine {
             Some(run) => run.deadline(),
             None => Some(self.history.next_start).filter(|start| *start > now),
         };
-        let calendar = self.calendar.as_ref().filter(|_| self.spec.schedule.is_some());
+        let calendar = self.calendar.as_ref().filter(|_| self.spec.settings.schedule.is_some());
         own.into_iter().chain(calendar.map(|calendar| calendar.deadline(now))).min()
     }
 
@@ -225,10 +225,10 @@ impl Machine {
     /// No process of the run is left.
     pub(super) fn ended(&mut self, end: End, now: u64) {
         let Some(run) = self.run.take() else { return };
-        if run.spec.schedule.is_some() {
+        if run.spec.settings.schedule.is_some() {
             return self.scheduled_run_ended(&run, end, now);
         }
-        let (history, policy) = (&mut self.history, self.spec.restart);
+        let (history, policy) = (&mut self.history, self.spec.settings.restart);
         if run.spec().revision != self.spec.revision {
             // An exit code without a restart tells a rollout that the replacement has cost events.
             if let End::Ran { code, .. } = end
@@ -303,15 +303,15 @@ impl Machine {
             exit_code: self.history.exit_code,
             since_ms: self.since.map_or(0, |(_, since)| since),
             message: self.with_losses(message).map(Into::into),
-            health: spec.health.as_ref().map(|_| self.history.health.clone()),
-            schedule: spec.schedule.as_ref().and(self.calendar.as_ref()).map(|calendar| calendar.status(spec)),
+            health: spec.settings.health.as_ref().map(|_| self.history.health.clone()),
+            schedule: spec.settings.schedule.as_ref().and(self.calendar.as_ref()).map(|calendar| calendar.status(spec)),
             partitions: partitions.into_iter().collect(),
         }
     }
 
     fn with_losses(&self, message: Option<String>) -> Option<String> {
         let History { exit_code, restarts, is_restart, losses, .. } = self.history;
-        let inherited = exit_code.filter(|_| restarts == 0 && !is_restart && self.spec.schedule.is_none());
+        let inherited = exit_code.filter(|_| restarts == 0 && !is_restart && self.spec.settings.schedule.is_none());
         let inherited = inherited.map(|code| format!("the process before it did not drain (code {code})"));
         let losses = self.run.as_ref().map_or(losses, |run| losses.plus(run.losses));
         let render_error = self.run.as_ref().and_then(|run| run.render_error.clone());

@@ -2,8 +2,7 @@
 
 use super::machine::{Machine, StoredTask};
 use crate::data_folder::{DataFolder, check_task_id, make_private, replace};
-use longshore_wire::task::TaskSpec;
-use longshore_wire::{Epoch, TaskId};
+use longshore_wire::{Epoch, TaskId, level};
 use serde::{Deserialize, Serialize};
 use std::fs;
 use std::io;
@@ -25,7 +24,7 @@ struct Record {
 }
 
 pub(super) fn content(task: &Machine) -> io::Result<Vec<u8>> {
-    let format = if task.specs().any(TaskSpec::uses_services) { FORMAT } else { PLAIN_FORMAT };
+    let format = if task.specs().any(|spec| spec.level() >= level::SERVICES) { FORMAT } else { PLAIN_FORMAT };
     Ok(serde_json::to_vec_pretty(&Record { format, task: task.clone().into() })?)
 }
 

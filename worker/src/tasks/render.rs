@@ -34,7 +34,11 @@ pub(super) fn render(
     let dir = context.archives.find(spec.digest).ok_or(SpawnError::Archive(spec.digest))?;
     let dirs = match spec.runtime.as_str() {
         "docker" => docker::dirs(),
-        _ => Dirs { app: dir.clone(), config: folder(spec, context), data: context.folder.task_data(spec) },
+        _ => Dirs {
+            app: dir.clone(),
+            config: folder(spec, context),
+            data: context.folder.task_data(&spec.task, &spec.app),
+        },
     };
     let node = Node {
         name: context.name.clone(),

@@ -3,14 +3,12 @@
 //! They run as the app's user and find the same as its tasks, but no socket. All requests of an app share a data directory.
 
 use super::spawn::spawn_request;
+use super::workload::Workload;
 use super::{Message, Supervisor};
 use crate::users::Answering;
 use longshore_wire::app::check_name;
 use longshore_wire::ask::AppRequest;
-use longshore_wire::data::DataSpec;
-use longshore_wire::task::{Limits, RestartPolicy, TaskSpec};
-use longshore_wire::{Code, Failure, TaskId};
-use std::collections::BTreeMap;
+use longshore_wire::{Code, Failure};
 use std::fs::File;
 use std::time::SystemTime;
 use tokio::process::Child;
@@ -41,49 +39,21 @@ impl Supervisor {
     /// Why it cannot be started.
     pub(crate) async fn start_answer(&self, request: &AppRequest) -> Result<(Child, Running), Failure> {
         check_name("app", &request.app).map_err(|why| Failure::new(Code::Invalid, why))?;
-        let spec = TaskSpec {
-            task: TaskId(FOLDER.to_owned()),
-            revision: 0,
-            instance: String::new(),
-            app: request.app.clone(),
-            version: request.version,
-            digest: request.digest,
-            flow: request.name.clone(),
-            runtime: request.runtime.clone(),
-            entry: request.entry.clone(),
-            args: BTreeMap::new(),
-            restart: RestartPolicy::Never,
-            limits: Limits::default(),
-            ready: Default::default(),
-            health: None,
-            schedule: None,
-            run_request: 0,
-            image: None,
-            secrets: Default::default(),
-            registry_login: None,
-            topic: None,
-            stop_timeout_ms: None,
-            stop_signal: Default::default(),
-            env: Default::default(),
-            files: Default::default(),
-            user: None,
-            data: DataSpec { app_removed: request.app_removed, ..DataSpec::default() },
-            update: 0,
-            paused: false,
-            exclusive: false,
-            partitions: Default::default(),
-        };
+        let workload = Workload::from(request);
+        let name = request.name.clone();
+        let entry = request.entry.clone();
         let (context, sender) = (self.context.clone(), self.sender.clone());
         let starting = tokio::task::spawn_blocking(move || {
-            let answering = Some(context.users.begin_answer(&spec.app));
-            let running = Running { app: spec.app.clone(), answering, sender };
-            let made = context.data.prepare(&spec).and_then(|user| {
+            let answering = Some(context.users.begin_answer(&workload.app));
+            let running = Running { app: workload.app.clone(), answering, sender };
+            let made = context.data.prepare(&workload).and_then(|user| {
                 // Release 0.1.0 deletes it by this time.
-                File::open(context.folder.task_data(&spec))?.set_modified(SystemTime::now())?;
+                File::open(context.folder.task_data(&workload.task, &workload.app))?.set_modified(SystemTime::now())?;
                 Ok(user)
             });
             let user = made.map_err(|error| failed(&format!("its data directory cannot be made: {error}")))?;
-            let child = spawn_request(&spec, &context, user).map_err(|error| failed(&error.to_string()))?;
+            let child =
+                spawn_request(&workload, &name, &entry, &context, user).map_err(|error| failed(&error.to_string()))?;
             Ok((child, running))
         });
         starting.await.map_err(|error| failed(&error.to_string()))?

@@ -103,7 +103,7 @@ impl Runtimes {
     /// Puts the program of a task's runtime into its plan.
     pub(super) fn adapt(&self, spec: &TaskSpec, plan: &mut Plan) -> Result<(), SpawnError> {
         match self.get(&spec.runtime)? {
-            Runtime::Exec => use_entry(&mut plan.launch, &spec.entry)?,
+            Runtime::Exec => use_entry(&mut plan.launch, &spec.settings.entry)?,
             Runtime::Docker(engine, program) => Container::plan(engine, program, spec, plan),
             Runtime::Troy => {
                 let program =

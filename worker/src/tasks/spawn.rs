@@ -8,6 +8,7 @@ use super::docker::{Container, Login};
 use super::guard::{Cgroup, Launch, Pause, Plan, Variables, Wish};
 use super::passage::Passage;
 use super::render::{self, Reader};
+use super::workload::Workload;
 use super::{Context, secrets};
 use crate::users::{Identity, User};
 use longshore_archive::template::Rendered;
@@ -70,8 +71,8 @@ pub(super) fn rendered(spec: &TaskSpec, context: &Context) -> Result<Rendered, S
 /// The user, directory and whole environment of a task, without a program. [`Launch::prepare`] gives them to a command. Blocks.
 pub(super) fn task_launch(spec: &TaskSpec, context: &Context, rendered: &Rendered) -> Result<Launch, SpawnError> {
     let user = context.users.find(&spec.app)?;
-    let mut launch = launch(spec, context, user)?;
-    if let Some(name) = &spec.user {
+    let mut launch = launch(&Workload::from(spec), context, user)?;
+    if let Some(name) = &spec.settings.user {
         let app =
             user.filter(|_| context.allowed_users.contains(name)).ok_or_else(|| SpawnError::User(name.clone()))?;
         (launch.user, launch.account) = (Some(Identity::named(name, app)?), None);
@@ -88,7 +89,7 @@ pub(super) fn task_launch(spec: &TaskSpec, context: &Context, rendered: &Rendere
         ("LEASE", spec.revision.to_string().into()),
     ];
     launch.env.extend(ours.map(|(name, value)| (format!("LONGSHORE_{name}"), value)));
-    if !spec.files.is_empty() {
+    if !spec.settings.files.is_empty() {
         launch.env.push(("LONGSHORE_CONFIG".to_owned(), render::folder(spec, context).into()));
     }
     launch.variables = Variables(rendered.env.clone());
@@ -110,18 +111,18 @@ pub(super) fn plan(spec: &TaskSpec, context: &Context, run: u32, wish: Wish) -> 
         title: format!("{}/{}, version {}", spec.app, spec.flow, spec.version),
         launch,
         container: None,
-        limits: spec.limits.clone(),
+        limits: spec.settings.limits.clone(),
         soft_open_files: *super::descriptors::ORIGINAL,
         pause: Pause::Stop,
         cleanup: Vec::new(),
-        stop_signal: spec.stop_signal,
+        stop_signal: spec.settings.stop_signal,
         rendered: render::fingerprint(&rendered),
         wish,
     };
     let mut spec = spec.clone();
-    spec.entry.iter_mut().zip(rendered.program).for_each(|(template, program)| *template = program);
+    spec.settings.entry.iter_mut().zip(rendered.program).for_each(|(template, program)| *template = program);
     context.runtimes.adapt(&spec, &mut plan)?;
-    if let Some(name) = spec.registry_login.as_ref().filter(|_| plan.container.is_some()) {
+    if let Some(name) = spec.settings.registry_login.as_ref().filter(|_| plan.container.is_some()) {
         let value = secrets::values(&context.folder.task(&spec.task), &spec)?.remove(name).unwrap_or_default();
         Login::parse(&value).ok_or_else(|| SpawnError::Login(format!("{}/{name}", spec.app)))?;
         plan.launch.variables.0.insert(Login::VARIABLE.to_owned(), value);
@@ -146,10 +147,16 @@ pub(super) fn check_plan(
 }
 
 /// Makes a process that answers one request: the body is its input, the answer its output.
-pub(super) fn spawn_request(spec: &TaskSpec, context: &Context, user: Option<User>) -> Result<Child, SpawnError> {
+pub(super) fn spawn_request(
+    workload: &Workload,
+    request_name: &str,
+    entry: &[String],
+    context: &Context,
+    user: Option<User>,
+) -> Result<Child, SpawnError> {
     context.runtimes.check_exec()?;
-    let mut launch = launch(spec, context, user)?;
-    use_entry(&mut launch, &spec.entry)?;
+    let mut launch = launch(workload, context, user)?;
+    use_entry(&mut launch, entry)?;
     let mut command = Command::new(&launch.program);
     command.process_group(0);
     if let Some(User(id)) = user {
@@ -163,7 +170,7 @@ pub(super) fn spawn_request(spec: &TaskSpec, context: &Context, user: Option<Use
         command.uid(id).gid(id);
     }
     launch.prepare(command.as_std_mut());
-    command.env("LONGSHORE_REQUEST", &spec.flow);
+    command.env("LONGSHORE_REQUEST", request_name);
     // The caller may go before it has begun.
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
     launch.passage = passage(&launch, context);
@@ -171,11 +178,15 @@ pub(super) fn spawn_request(spec: &TaskSpec, context: &Context, user: Option<Use
 }
 
 /// All but the program and its arguments.
-fn launch(spec: &TaskSpec, context: &Context, user: Option<User>) -> Result<Launch, SpawnError> {
-    let folder = context.archives.find(spec.digest).ok_or(SpawnError::Archive(spec.digest))?;
+fn launch(workload: &Workload, context: &Context, user: Option<User>) -> Result<Launch, SpawnError> {
+    let folder = context.archives.find(workload.digest).ok_or(SpawnError::Archive(workload.digest))?;
     user.map_or(Ok(()), |user| open_archive(&folder, user))?;
-    let env = environment(spec, context, user);
-    let account = user.map(|User(id)| Account { app: spec.app.clone(), id, home: context.folder.task_data(spec) });
+    let env = environment(workload, context, user);
+    let account = user.map(|User(id)| Account {
+        app: workload.app.clone(),
+        id,
+        home: context.folder.task_data(&workload.task, &workload.app),
+    });
     Ok(Launch { env, folder, user: user.map(Identity::of), account, ..Launch::default() })
 }
 
@@ -244,20 +255,21 @@ pub(crate) fn inherited() -> Vec<(String, OsString)> {
 }
 
 /// What all programs of apps get.
-fn environment(spec: &TaskSpec, context: &Context, user: Option<User>) -> Vec<(String, OsString)> {
-    let data = context.folder.task_data(spec);
+fn environment(workload: &Workload, context: &Context, user: Option<User>) -> Vec<(String, OsString)> {
+    let data = context.folder.task_data(&workload.task, &workload.app);
     let mut variables = inherited();
     variables.push(("HOME".to_owned(), data.clone().into()));
     if user.is_some() {
         // Programs look here for a name before they ask /etc/passwd.
         variables.extend(
-            ["USER", "LOGNAME"].map(|name| (name.to_owned(), OsString::from(spec.user.as_ref().unwrap_or(&spec.app)))),
+            ["USER", "LOGNAME"]
+                .map(|name| (name.to_owned(), OsString::from(workload.user.as_ref().unwrap_or(&workload.app)))),
         );
     }
     let short_id = context.fence.known().short_id;
     let ours: [(&str, OsString); 5] = [
-        ("APP", (&spec.app).into()),
-        ("VERSION", spec.version.to_string().into()),
+        ("APP", (&workload.app).into()),
+        ("VERSION", workload.version.to_string().into()),
         ("NODE", (&context.name).into()),
         ("SHORT_ID", short_id.map(|id| id.to_string()).unwrap_or_default().into()),
         ("DATA", data.into()),

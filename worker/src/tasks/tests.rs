@@ -4,6 +4,7 @@ mod guards;
 
 use super::process::signal_one;
 use super::*;
+use crate::testing::with_settings;
 use crate::testing::{context, eventually};
 use longshore_wire::Digest;
 use longshore_wire::task::{Limits, Ready, RestartPolicy, TaskSpec, TaskState};
@@ -93,12 +94,12 @@ async fn a_task_gets_its_environment_and_ends() {
     let rig = Rig::start(dir.path(), script).await;
     let mut spec = rig.spec.clone();
     spec.args.insert("room".into(), "blue".into());
-    spec.entry.push("given".into());
+    spec.settings.entry.push("given".into());
     rig.run(&spec).await.unwrap();
     let status = rig.reaches(TaskState::Complete).await;
     assert_eq!((status.exit_code, status.restarts), (Some(0), 0));
     let output = rig.output();
-    let data = rig.folder.task_data(&spec);
+    let data = rig.folder.task_data(&spec.task, &spec.app);
     assert!(output.contains(&format!("in {}/cache/{}", rig.folder.root().display(), spec.digest)), "{output}");
     assert!(output.contains(&format!("t-1 w1 {{\"room\":\"blue\"}} {} given\n", data.display())), "{output}");
     assert!(output.contains("\nsocket\n") && output.contains("\nclean\n"), "{output}");
@@ -176,7 +177,7 @@ async fn exit_code_and_output_are_kept_while_the_worker_is_away() {
     let dir = tempfile::tempdir().unwrap();
     let script = "trap 'printf bye; exit 3' USR1; echo guard=$PPID; echo me=$$; sleep 100 & wait";
     let rig = Rig::start(dir.path(), script).await;
-    rig.run(&TaskSpec { restart: RestartPolicy::Never, ..rig.spec.clone() }).await.unwrap();
+    rig.run(&with_settings(&rig.spec, |settings| settings.restart = RestartPolicy::Never)).await.unwrap();
     let output = rig.says("me=").await;
     rig.crash().await;
     signal_one(pid(&output, "me"), Signal::USR1);
@@ -238,7 +239,11 @@ async fn an_order_that_cannot_be_carried_out_is_refused() {
     for (revision, entry, runtime) in
         [(1, "../sh", "exec"), (2, "./absent", "exec"), (3, "./app.json", "exec"), (4, "./run.sh", "troy")]
     {
-        let spec = TaskSpec { revision, entry: vec![entry.into()], runtime: runtime.into(), ..rig.spec.clone() };
+        let spec = TaskSpec {
+            revision,
+            runtime: runtime.into(),
+            ..with_settings(&rig.spec, |settings| settings.entry = vec![entry.into()])
+        };
         rig.run(&spec).await.unwrap();
         let status = rig.reaches(TaskState::Failed).await;
         assert!(status.message.is_some());

@@ -6,6 +6,7 @@ use longshore_wire::app::{FileEntry, Flow, RequestEntry};
 use longshore_wire::data::DataPolicy;
 use longshore_wire::health::{HealthCheck, Probe};
 use longshore_wire::schedule::Schedule;
+use longshore_wire::settings::TaskSettings;
 use longshore_wire::task::{Limits, Ready, RestartPolicy, StopSignal};
 
 pub(super) fn app(app: &App) -> Option<api::App> {
@@ -56,10 +57,10 @@ fn app_version(version: &AppVersion) -> api::AppVersion {
     }
 }
 
-fn flow(
-    Flow {
+#[deny(unused_variables)]
+fn flow(Flow { settings, args, data, topics, secrets }: Flow) -> api::Flow {
+    let TaskSettings {
         entry,
-        args,
         restart,
         limits,
         ready,
@@ -67,16 +68,12 @@ fn flow(
         schedule,
         image,
         user,
-        data,
         stop_timeout_ms,
         stop_signal,
         env,
         files,
-        topics,
-        secrets,
         registry_login,
-    }: Flow,
-) -> api::Flow {
+    } = settings;
     let Limits { memory, cpu, open_files } = limits;
     let restart = match restart {
         RestartPolicy::Always => api::RestartPolicy::Always,

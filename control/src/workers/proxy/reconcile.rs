@@ -141,38 +141,7 @@ mod tests {
     use longshore_wire::task::{NodeState, TaskState, TaskStatus};
 
     fn spec(task: &str, revision: u64, digest: u8) -> TaskSpec {
-        TaskSpec {
-            task: TaskId(task.to_owned()),
-            revision,
-            instance: "i".to_owned(),
-            app: "a".to_owned(),
-            version: 1,
-            digest: Digest([digest; 32]),
-            flow: "main".to_owned(),
-            runtime: "exec".to_owned(),
-            entry: vec!["run".to_owned()],
-            args: Default::default(),
-            restart: Default::default(),
-            limits: Default::default(),
-            ready: Default::default(),
-            health: None,
-            schedule: None,
-            run_request: 0,
-            image: None,
-            secrets: Default::default(),
-            registry_login: None,
-            topic: None,
-            stop_timeout_ms: None,
-            stop_signal: Default::default(),
-            env: Default::default(),
-            files: Default::default(),
-            user: None,
-            data: Default::default(),
-            update: 0,
-            paused: false,
-            exclusive: false,
-            partitions: Default::default(),
-        }
+        TaskSpec { revision, ..TaskSpec::empty(TaskId(task.to_owned()), Digest([digest; 32])) }
     }
 
     fn report(tasks: &[(&str, u64)], archives: &[u8]) -> Report {

@@ -90,8 +90,11 @@ mod tests {
         let read = flow("health.tcp = '[::1]:80'\nschedule.cron = '@daily'").unwrap();
         let probe = Probe::Tcp("[::1]:80".into());
         let health = HealthCheck { probe, interval_ms: 10_000, timeout_ms: 2000, failures: 3, start_timeout_ms: None };
-        assert_eq!(read.health, Some(health));
-        assert_eq!(read.schedule, Some(Schedule { cron: "@daily".into(), time_zone: "UTC".into(), timeout_ms: None }));
+        assert_eq!(read.settings.health, Some(health));
+        assert_eq!(
+            read.settings.schedule,
+            Some(Schedule { cron: "@daily".into(), time_zone: "UTC".into(), timeout_ms: None })
+        );
     }
 
     #[test]

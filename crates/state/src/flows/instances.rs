@@ -164,22 +164,10 @@ impl Flows {
             digest: app.digest,
             flow: instance.flow.clone(),
             runtime: app.manifest.runtime.clone(),
-            entry: flow.entry.clone(),
+            settings: flow.settings.clone(),
             args: fill_args(&instance.specification(task.spec()).args, flow),
-            restart: flow.restart,
-            limits: flow.limits.clone(),
-            ready: flow.ready,
-            health: flow.health.clone(),
-            schedule: flow.schedule.clone(),
             run_request: task.run_request,
-            image: flow.image.clone(),
             secrets: self.task_secrets(task),
-            registry_login: flow.registry_login.clone(),
-            stop_timeout_ms: flow.stop_timeout_ms,
-            stop_signal: flow.stop_signal,
-            env: flow.env.clone(),
-            files: flow.files.clone(),
-            user: flow.user.clone(),
             data: DataSpec { policy: flow.data, app_removed: self.last_removal(&instance.app) },
             paused: instance.wanted == Wanted::Paused,
             exclusive: task.leased,
@@ -190,7 +178,8 @@ impl Flows {
 
     /// The longest stop timeout that a task of this worker sets, in milliseconds.
     pub fn longest_stop_timeout(&self, worker: longshore_wire::NodeId) -> Option<u64> {
-        let timeout = |task: &Task| self.flow_of(self.instance(&task.instance)?, task.version)?.1.stop_timeout_ms;
+        let timeout =
+            |task: &Task| self.flow_of(self.instance(&task.instance)?, task.version)?.1.settings.stop_timeout_ms;
         self.tasks_of(worker).filter_map(timeout).max()
     }
 }

@@ -49,7 +49,7 @@ impl Task {
 impl Flows {
     /// The schedule of a task's version.
     pub fn schedule_of(&self, task: &Task) -> Option<&Schedule> {
-        self.flow_of(self.instance(&task.instance)?, task.version)?.1.schedule.as_ref()
+        self.flow_of(self.instance(&task.instance)?, task.version)?.1.settings.schedule.as_ref()
     }
 
     /// Asks the tasks of an instance, or the one on a worker, for a run outside their schedule.

@@ -4,6 +4,7 @@ use super::*;
 use crate::{Assignment, Command, ControlNode, InstanceSpec, KvGap, Move, On, Proposal, WorkerNode};
 use longshore_wire::app::{Flow, MANIFEST_FORMAT, Manifest};
 use longshore_wire::kv::{KvRequest, Txn, TxnOp};
+use longshore_wire::settings::TaskSettings;
 use longshore_wire::{ClusterId, Digest, Epoch, NodeId, RequestId};
 use std::collections::BTreeMap;
 
@@ -15,25 +16,8 @@ fn propose(state: &mut State, command: Command) {
 
 pub(crate) fn manifest() -> Manifest {
     let args = BTreeMap::from([("greeting".to_owned(), "hello".into())]);
-    let flow = Flow {
-        entry: vec!["./run".into()],
-        args,
-        restart: Default::default(),
-        limits: Default::default(),
-        ready: Default::default(),
-        health: None,
-        schedule: None,
-        image: None,
-        secrets: Default::default(),
-        registry_login: None,
-        topics: Default::default(),
-        stop_timeout_ms: None,
-        stop_signal: Default::default(),
-        env: Default::default(),
-        files: Default::default(),
-        user: None,
-        data: Default::default(),
-    };
+    let settings = TaskSettings { entry: vec!["./run".into()], ..TaskSettings::default() };
+    let flow = Flow { settings, args, ..Flow::default() };
     let (sha256, runtime) = (Digest([1; 32]), "exec".into());
     let flows = BTreeMap::from([("main".into(), flow)]);
     let requests = BTreeMap::new();

@@ -10,6 +10,7 @@ use longshore_state::{
 use longshore_wire::app::{Flow, MANIFEST_FORMAT, Manifest};
 use longshore_wire::credential::Verifier;
 use longshore_wire::kv::{Condition, KvEntry, KvRequest};
+use longshore_wire::settings::TaskSettings;
 use longshore_wire::task::{NodeState, TaskState, TaskStatus};
 use longshore_wire::{ClusterId, Digest, Epoch, NodeId, RequestId, Role};
 use serde_json::Value;
@@ -361,22 +362,14 @@ fn expect(text: &str) -> Condition {
 /// `install APP [digest=N] [runtime=exec] [args=a,b] [required=c,d] [format=1] [data=keep] [topics=a,b]`: flows `main` (with the arguments) and `side`
 fn install(app: &str, line: &Line) -> Command {
     let flow = |args| Flow {
-        entry: vec!["./run".into()],
+        settings: TaskSettings {
+            entry: vec!["./run".into()],
+            schedule: flows::schedule(line),
+            ..TaskSettings::default()
+        },
         args,
-        restart: Default::default(),
-        limits: Default::default(),
-        ready: Default::default(),
-        health: None,
-        schedule: flows::schedule(line),
-        image: None,
         secrets: line.list("secrets").into_iter().collect(),
-        registry_login: None,
         topics: line.list("topics").into_iter().collect(),
-        stop_timeout_ms: None,
-        stop_signal: Default::default(),
-        env: Default::default(),
-        files: Default::default(),
-        user: None,
         data: serde_json::from_value(line.option("data").into()).unwrap_or_default(),
     };
     let optional = line.list("args").into_iter().map(|name| (name, Value::from("default")));

@@ -7,6 +7,7 @@ use crate::tasks::guard::{End, News, Wish};
 use crate::tasks::health::Monitor;
 use crate::tasks::machine::{Action, Activity, Losses, Machine};
 use crate::tasks::spawn::{SpawnError, plan, rendered};
+use crate::tasks::workload::Workload;
 use crate::tasks::{Context, blocking, descriptors, record, render, secrets};
 use longshore_wire::task::{NodeState, TaskState};
 use longshore_wire::{Digest, Labels, TaskId};
@@ -257,8 +258,9 @@ impl Task {
         let (link, spec) = (self.context.guard(&self.id()), self.machine.spec().clone());
         let run = link.prepare()?;
         descriptors::provide(running + 1)?;
-        let (context, own) = (Arc::clone(&self.context), spec.clone());
-        blocking(move || context.data.prepare(&own)).await?;
+        let context = Arc::clone(&self.context);
+        let workload = Workload::from(&spec);
+        blocking(move || context.data.prepare(&workload)).await?;
         // The file has the run before there is a guard, so that a worker that is killed now looks for one.
         self.save().await?;
         self.open_socket()?;
@@ -270,8 +272,10 @@ impl Task {
 
     fn open_socket(&mut self) -> io::Result<()> {
         let Some(run) = self.machine.run() else { return Ok(()) };
-        let (user, short_id) = (self.context.users.make_data(run.spec())?, self.context.fence.known().short_id);
-        self.socket = Some(self.context.sockets.open(run.spec(), run.partitions(), short_id, user)?);
+        let spec = run.spec();
+        let user = self.context.users.make_data(&spec.task, &spec.app, spec.settings.user.as_deref())?;
+        let short_id = self.context.fence.known().short_id;
+        self.socket = Some(self.context.sockets.open(spec, run.partitions(), short_id, user)?);
         Ok(())
     }
 

@@ -20,8 +20,8 @@ fn spec(task: &str, revision: u64, app_removed: u64) -> TaskSpec {
 
 /// Appends to the task's file, and returns all of it.
 fn append(store: &DataStore, spec: &TaskSpec, text: &str) -> String {
-    store.prepare(spec).unwrap();
-    let path = store.folder.task_data(spec).join("file");
+    store.prepare(&spec.into()).unwrap();
+    let path = store.folder.task_data(&spec.task, &spec.app).join("file");
     let content = fs::read_to_string(&path).unwrap_or_default() + text;
     fs::write(path, &content).unwrap();
     content
@@ -80,7 +80,7 @@ fn timers_delete_only_logs_scratch_and_empty_folders() {
         append(&store, &TaskSpec { data: DataSpec { policy, app_removed: 0 }, ..spec(task, 1, 0) }, task);
     }
     append(&store, &spec("requests", 0, 0), "requests");
-    store.prepare(&spec("empty-1", 1, 0)).unwrap();
+    store.prepare(&Workload::from(&spec("empty-1", 1, 0))).unwrap();
     fs::write(dir.path().join("tasks/b-1/data-app.json"), "{").unwrap();
     for holder in children(&store.folder.tasks()).unwrap() {
         fs::create_dir(holder.join("log")).unwrap();
@@ -115,7 +115,7 @@ fn an_old_purge_spares_what_an_earlier_release_may_have_written_since() {
         }
         let purge = [Removal { app: "app".into(), revision: 10, action: Purge, redeployed: true }];
         store.apply(&purge).unwrap();
-        store.prepare(&spec("requests", 0, 10)).unwrap();
+        store.prepare(&Workload::from(&spec("requests", 0, 10))).unwrap();
         store.apply(&purge).unwrap();
         assert_eq!(contents(&store), expected);
         apply(&store, 20, Purge);
@@ -163,7 +163,7 @@ fn restore_keeps_what_it_replaces_and_can_be_repeated() {
             apply(&store, removed, if removed == 0 { SetAside } else { Expire });
             assert_eq!(contents(&store), ["(new)", "old"]);
         }
-        assert_eq!(store.prepare(&task).unwrap(), user);
+        assert_eq!(store.prepare(&Workload::from(&task)).unwrap(), user);
         store.remove(&DataFilter { copy: store.list().unwrap()[0].copy, ..db() }).unwrap();
         assert_eq!(contents(&store), ["old"]);
     }

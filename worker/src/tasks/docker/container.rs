@@ -60,8 +60,8 @@ impl Container {
         plan.container = Some(Self {
             engine: engine.clone(),
             name,
-            image: spec.image.clone().unwrap_or_default(),
-            entry: spec.entry.clone(),
+            image: spec.settings.image.clone().unwrap_or_default(),
+            entry: spec.settings.entry.clone(),
             user: plan.launch.user.take().unwrap_or(own),
             account: plan.launch.account.take().map(|account| Account { home: DATA.into(), ..account }),
             limits: std::mem::take(&mut plan.limits),

@@ -4,6 +4,7 @@
 
 use super::{RENDER, own_program};
 use longshore_archive::template::{Inputs, Rendered, TemplateError, Templates};
+use longshore_wire::settings::TaskSettings;
 use longshore_wire::task::TaskSpec;
 use rustix::process::{DumpableBehavior, Resource, Rlimit, set_dumpable_behavior, setrlimit};
 use serde::{Deserialize, Serialize};
@@ -63,7 +64,7 @@ impl RenderJob {
     }
 
     fn templates(&self) -> Templates<'_> {
-        let TaskSpec { flow, runtime, entry, env, files, health, .. } = &self.spec;
+        let TaskSpec { flow, runtime, settings: TaskSettings { entry, env, files, health, .. }, .. } = &self.spec;
         let program = entry.first().filter(|_| runtime == "exec").map(String::as_str);
         let probe = health.as_ref().map(|health| &health.probe);
         Templates { dir: &self.dir, flow, program, probe, env, files }
@@ -88,7 +89,8 @@ mod tests {
     use super::*;
 
     fn render(source: String) -> Result<String, String> {
-        let spec = TaskSpec { env: [("A".to_owned(), source)].into(), ..crate::testing::spec("t-1", &["./run.sh"]) };
+        let mut spec = crate::testing::spec("t-1", &["./run.sh"]);
+        spec.settings.env.insert("A".to_owned(), source);
         let job = RenderJob { dir: "/nonexistent".into(), spec, inputs: Inputs::default() };
         job.run().map(|rendered| rendered.env["A"].clone())
     }

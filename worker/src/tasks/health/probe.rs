@@ -34,14 +34,14 @@ impl Prepared {
     pub(super) fn new(check: &HealthCheck, spec: &TaskSpec, context: &Context) -> io::Result<Self> {
         // Only what the check needs, so that a lost label or secret of another template does not end the checks.
         let mut needed = spec.clone();
-        needed.entry.clear();
-        needed.files.clear();
+        needed.settings.entry.clear();
+        needed.settings.files.clear();
         let is_command = matches!(check.probe, Probe::Command(_));
-        if !is_command || needed.env.is_empty() {
-            needed.env.clear();
+        if !is_command || needed.settings.env.is_empty() {
+            needed.settings.env.clear();
             needed.secrets.clear();
         }
-        let is_plain = needed.env.is_empty() && !check.probe.texts().iter().any(|text| is_template(text));
+        let is_plain = needed.settings.env.is_empty() && !check.probe.texts().iter().any(|text| is_template(text));
         let Rendered { probe, env, .. } =
             if is_plain { Rendered::default() } else { rendered(&needed, context).map_err(io::Error::other)? };
         let fill = |text: &String| probe.get(text).unwrap_or(text).clone();

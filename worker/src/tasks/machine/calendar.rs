@@ -76,7 +76,7 @@ impl Calendar {
     /// When this worker cannot parse the schedule.
     pub(super) fn advance(&mut self, spec: &TaskSpec, phase: Phase, time: u64) -> Result<(), String> {
         self.time = time;
-        let Some(schedule) = &spec.schedule else { return Ok(()) };
+        let Some(schedule) = &spec.settings.schedule else { return Ok(()) };
         let (table, is_new) = match &mut self.table {
             Some(table) => (&*table, false),
             none => (&*none.insert(Timetable::new(schedule)?), true),

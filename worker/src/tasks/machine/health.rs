@@ -17,7 +17,7 @@ pub(crate) enum Verdict {
 impl Run {
     /// Whether it has passed a check, or has none.
     pub(crate) const fn has_passed(&self) -> bool {
-        self.passed || self.spec.health.is_none()
+        self.passed || self.spec.settings.health.is_none()
     }
 
     /// Whether it has had no verdict since its check could not run.
@@ -31,7 +31,7 @@ impl Machine {
     pub(in crate::tasks) fn checked(&self) -> Option<&TaskSpec> {
         let run = self.run.as_ref().filter(|run| run.is_confirmed && run.started.is_some())?;
         let is_left_alone = run.spec.paused || run.ending.is_some() || run.cause.is_some();
-        (run.spec.health.is_some() && !is_left_alone).then_some(&run.spec)
+        (run.spec.settings.health.is_some() && !is_left_alone).then_some(&run.spec)
     }
 
     pub(in crate::tasks) fn judged(&mut self, verdict: Verdict, now: u64) {

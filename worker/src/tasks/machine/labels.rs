@@ -6,8 +6,10 @@ use longshore_wire::task::RestartPolicy;
 impl Machine {
     /// Its templates give another result now. Work that must not run twice finishes with the old one.
     pub(in crate::tasks) fn outdate(&mut self, now: u64) {
-        if let Some(run) =
-            self.run.as_mut().filter(|run| run.spec.restart != RestartPolicy::Never && run.spec.schedule.is_none())
+        if let Some(run) = self
+            .run
+            .as_mut()
+            .filter(|run| run.spec.settings.restart != RestartPolicy::Never && run.spec.settings.schedule.is_none())
         {
             run.replace(Reason::Labels, now);
         }

@@ -5,9 +5,9 @@
 
 use super::{Machine, Run};
 use crate::tasks::guard::Plan;
-use longshore_wire::task::TaskSpec;
+use longshore_wire::settings::TaskSettings;
+use longshore_wire::task::{Ready, RestartPolicy, TaskSpec};
 use longshore_wire::{Digest, TaskId};
-use serde_json::json;
 
 impl Machine {
     /// The task that a guard runs. Without a readable plan its process is replaced at the owner's next order.
@@ -18,12 +18,13 @@ impl Machine {
         };
         let text = |name| variable(name).unwrap_or_default();
         let digest = plan.and_then(|plan| plan.launch.folder.file_name()?.to_str()?.parse().ok());
-        let spec = json!({
-            "task": task, "revision": 0, "instance": text("INSTANCE"), "app": text("APP"), "version": 0,
-            "digest": digest.unwrap_or(Digest([0; 32])), "flow": text("FLOW"), "runtime": "", "entry": [], "args": {},
-            "restart": "never", "limits": {}, "ready": "socket",
-        });
-        let spec: TaskSpec = serde_json::from_value(spec).expect("fields added since 0.1.0 have defaults");
+        let spec = TaskSpec {
+            instance: text("INSTANCE").to_owned(),
+            app: text("APP").to_owned(),
+            flow: text("FLOW").to_owned(),
+            settings: TaskSettings { restart: RestartPolicy::Never, ready: Ready::Socket, ..TaskSettings::default() },
+            ..TaskSpec::empty(task.clone(), digest.unwrap_or(Digest([0; 32])))
+        };
         let run = Run { ready: true, ..Run::new(spec.clone(), None, now) };
         // Which partitions the process holds by now was only in the lost file.
         let adoptable = text("LEASE").parse().ok().filter(|_| text("PARTITIONS").is_empty());

@@ -21,7 +21,8 @@ const TROY_GRACE: u64 = 90_000;
 
 /// From SIGTERM to SIGKILL, unless a drain, a shutdown or the lease allows less.
 pub(crate) fn stop_timeout(spec: &TaskSpec) -> u64 {
-    spec.stop_timeout_ms
+    spec.settings
+        .stop_timeout_ms
         .unwrap_or(if spec.runtime == TROY { TROY_GRACE } else { millis(STOP_GRACE) })
         .min(LONGEST_GRACE)
 }
@@ -222,12 +223,12 @@ impl Run {
 
     /// When a scheduled run has taken too long.
     fn timeout_at(&self) -> Option<u64> {
-        let timeout = self.spec.schedule.as_ref()?.timeout_ms?;
+        let timeout = self.spec.settings.schedule.as_ref()?.timeout_ms?;
         (self.is_confirmed && self.ending.is_none() && !self.spec.paused).then(|| self.begun.saturating_add(timeout))
     }
 
     fn ready_at(&self) -> Option<u64> {
-        match self.spec.ready {
+        match self.spec.settings.ready {
             Ready::After(time) if !self.ready => Some(self.started?.saturating_add(time)),
             _ => None,
         }
@@ -250,7 +251,9 @@ impl Run {
             _ if self.spec.paused => (TaskState::Paused, None),
             _ if !self.has_passed() => (TaskState::Starting, self.not_passed.as_deref()),
             _ if self.ready => (TaskState::Running, None),
-            _ if self.spec.ready == Ready::Socket => (TaskState::Starting, Some("waiting for its POST /v1/ready")),
+            _ if self.spec.settings.ready == Ready::Socket => {
+                (TaskState::Starting, Some("waiting for its POST /v1/ready"))
+            }
             _ => (TaskState::Starting, None),
         }
     }

@@ -14,7 +14,7 @@ impl Machine {
     pub(super) fn phase(&self) -> Phase {
         match &self.run {
             None => Phase::Idle,
-            Some(run) if run.is_confirmed && run.spec.schedule.is_some() => Phase::Running,
+            Some(run) if run.is_confirmed && run.spec.settings.schedule.is_some() => Phase::Running,
             Some(_) => Phase::Unconfirmed,
         }
     }
@@ -31,7 +31,7 @@ impl Machine {
 
     /// Whether it has a schedule, and no run is due.
     pub(super) fn awaits_tick(&self) -> bool {
-        self.spec.schedule.is_some() && self.calendar.as_ref().is_some_and(|calendar| !calendar.is_due())
+        self.spec.settings.schedule.is_some() && self.calendar.as_ref().is_some_and(|calendar| !calendar.is_due())
     }
 
     pub(super) fn open_claim(&self) -> Option<TickClaim> {
@@ -47,7 +47,7 @@ impl Machine {
     /// A file that it needs is damaged. With a schedule it keeps its due run and its results, and reports revision 0, so the
     /// owner sends it again. Returns false without one.
     pub(in crate::tasks) fn keep_for_resend(&mut self, what: &str) -> bool {
-        if self.spec.schedule.is_some() {
+        if self.spec.settings.schedule.is_some() {
             self.history.awaits_resend = true;
             self.history.message = Some(format!("{what} is damaged on its worker; its run waits for a new copy"));
         }

@@ -4,6 +4,7 @@ mod schedules;
 
 use super::*;
 use crate::tasks::guard::Deadlines;
+use crate::testing::with_settings;
 use longshore_wire::task::Ready;
 
 fn spec() -> TaskSpec {
@@ -70,7 +71,7 @@ fn the_restart_policy_decides_what_follows_an_end() {
         (not_started(true), false, [Failed; 3]),
     ] {
         let states = [RestartPolicy::Always, RestartPolicy::OnFailure, RestartPolicy::Never].map(|restart| {
-            let mut machine = started(TaskSpec { restart, ..spec() });
+            let mut machine = started(with_settings(&spec(), |settings| settings.restart = restart));
             if is_interrupted {
                 machine.interrupt(1000, 1);
             }
@@ -87,7 +88,7 @@ fn a_task_runs_only_when_it_is_ready_and_does_not_start_while_paused() {
     for (ready, later) in [(Ready::After(500), TaskState::Running), (Ready::Socket, TaskState::Starting)] {
         let mut machine = Machine::new(TaskSpec { paused: true, ..spec() });
         assert_eq!((tick(&mut machine, 0), machine.status(0).state), (None, TaskState::Paused));
-        machine.order(TaskSpec { ready, update: 2, ..spec() }, 0);
+        machine.order(TaskSpec { update: 2, ..with_settings(&spec(), |settings| settings.ready = ready) }, 0);
         machine.order(TaskSpec { paused: true, update: 1, ..spec() }, 0);
         start(&mut machine, 0);
         for (now, ready, state) in
@@ -105,7 +106,10 @@ fn lease(asked: u64, millis: u64) -> Lease {
 
 #[test]
 fn a_short_lease_sets_the_deadlines_whatever_the_stop_timeout() {
-    let mut machine = Machine::new(TaskSpec { exclusive: true, stop_timeout_ms: Some(600_000), ..spec() });
+    let mut machine = Machine::new(TaskSpec {
+        exclusive: true,
+        ..with_settings(&spec(), |settings| settings.stop_timeout_ms = Some(600_000))
+    });
     machine.leased(1, lease(0, 6000));
     assert_eq!(tick(&mut machine, 3000), None, "half of it is over");
     machine.leased(1, lease(4000, 6000));
@@ -191,7 +195,11 @@ fn a_partition_is_reported_until_the_task_has_let_go_or_ended() {
 
 #[test]
 fn a_partition_that_the_process_has_not_heard_of_is_not_complete() {
-    let first = TaskSpec { update: 5, partitions: [(0, 5)].into(), restart: RestartPolicy::OnFailure, ..spec() };
+    let first = TaskSpec {
+        update: 5,
+        partitions: [(0, 5)].into(),
+        ..with_settings(&spec(), |settings| settings.restart = RestartPolicy::OnFailure)
+    };
     let mut machine = started(first.clone());
     machine.order(TaskSpec { update: 9, partitions: [(0, 5), (1, 9)].into(), ..first }, 1);
     machine.ended(exit(0), 2);
@@ -202,7 +210,10 @@ fn a_partition_that_the_process_has_not_heard_of_is_not_complete() {
 fn a_replaced_task_gets_its_stop_timeout() {
     for (runtime, stop_timeout_ms, grace) in [("exec", None, 10_000), ("troy", None, 90_000), ("troy", Some(500), 500)]
     {
-        let mut machine = started(TaskSpec { runtime: runtime.into(), stop_timeout_ms, ..spec() });
+        let mut machine = started(TaskSpec {
+            runtime: runtime.into(),
+            ..with_settings(&spec(), |settings| settings.stop_timeout_ms = stop_timeout_ms)
+        });
         machine.order(TaskSpec { revision: 9, ..spec() }, 0);
         machine.tick(Activity { drained: true, ..Activity::default() }, 0);
         assert_eq!(stop_of(&machine), Some((0, grace)));
@@ -211,7 +222,7 @@ fn a_replaced_task_gets_its_stop_timeout() {
 
 #[test]
 fn a_task_that_has_dropped_events_in_an_earlier_run_does_not_complete() {
-    let mut machine = started(TaskSpec { restart: RestartPolicy::OnFailure, ..spec() });
+    let mut machine = started(with_settings(&spec(), |settings| settings.restart = RestartPolicy::OnFailure));
     machine.run_mut().unwrap().losses = Losses { dropped: 2, invalid: 1 };
     machine = reread(&machine);
     machine.ended(exit(1), 0);

@@ -44,7 +44,7 @@ async fn a_killed_guard_takes_all_processes_with_it_while_there_is_no_worker() {
 async fn the_next_worker_cleans_up_when_guard_and_cleaner_were_killed_together() {
     let dir = tempfile::tempdir().unwrap();
     let rig = Rig::start(dir.path(), FAMILY).await;
-    rig.run(&TaskSpec { restart: RestartPolicy::Never, ..rig.spec.clone() }).await.unwrap();
+    rig.run(&with_settings(&rig.spec, |settings| settings.restart = RestartPolicy::Never)).await.unwrap();
     let (guard, all) = family(&rig).await;
     rig.crash().await;
     let cleaner = eventually("a cleaner", || cleaner_of(guard)).await;
@@ -100,7 +100,12 @@ async fn limits_hold_and_out_of_memory_is_said() {
     let rig =
         Rig::start(dir.path(), "echo files=$(ulimit -n); exec dd if=/dev/zero of=/dev/null bs=200M count=1").await;
     let limits = Limits { memory: Some(64 << 20), cpu: Some(500), open_files: Some(77) };
-    rig.run(&TaskSpec { limits, restart: RestartPolicy::Never, ..rig.spec.clone() }).await.unwrap();
+    rig.run(&with_settings(&rig.spec, |settings| {
+        settings.limits = limits;
+        settings.restart = RestartPolicy::Never;
+    }))
+    .await
+    .unwrap();
     let status = rig.reaches(TaskState::Failed).await;
     assert!(format!("{status:?}").contains("out of memory (its limit is 64 MiB)"), "{status:?}");
     rig.says("files=77\n").await;
@@ -111,7 +116,7 @@ async fn a_task_and_its_children_are_in_each_cgroup_of_its_run() {
     let dir = tempfile::tempdir().unwrap();
     let rig = Rig::start(dir.path(), FAMILY).await;
     let limits = Limits { memory: Some(64 << 20), cpu: Some(500), open_files: None };
-    rig.run(&TaskSpec { limits, ..rig.spec.clone() }).await.unwrap();
+    rig.run(&with_settings(&rig.spec, |settings| settings.limits = limits)).await.unwrap();
     let (guard, all) = family(&rig).await;
     let plan: guard::Plan =
         serde_json::from_slice(&fs::read(rig.folder.task(&rig.spec.task).join("run.json")).unwrap()).unwrap();
@@ -137,7 +142,10 @@ async fn a_task_says_that_it_is_ready_and_lets_go_of_a_partition() {
             echo "$line"; ask POST ready; case $line in *'[5]}') ask DELETE partitions/5; esac
         done"#;
     let rig = Rig::start(dir.path(), script).await;
-    let spec = TaskSpec { ready: Ready::Socket, partitions: [(0, 1), (5, 1)].into(), ..rig.spec.clone() };
+    let spec = TaskSpec {
+        partitions: [(0, 1), (5, 1)].into(),
+        ..with_settings(&rig.spec, |settings| settings.ready = Ready::Socket)
+    };
     rig.run(&spec).await.unwrap();
     rig.reaches(TaskState::Running).await;
     rig.run(&TaskSpec { update: 8, partitions: [(0, 1), (7, 8)].into(), ..spec }).await.unwrap();

@@ -23,7 +23,8 @@ impl Flows {
     /// Whether a task of this rollout has failed if it exits at once with code 0. `restart.policy = "never"` declares a job.
     pub(crate) fn must_keep_running(&self, instance: &Instance, rollout: &Rollout) -> bool {
         let returns = rollout.goes_back || rollout.spec() == instance.spec();
-        let is_job = self.flow_of(instance, rollout.to).is_some_and(|(_, flow)| flow.restart == RestartPolicy::Never);
+        let is_job =
+            self.flow_of(instance, rollout.to).is_some_and(|(_, flow)| flow.settings.restart == RestartPolicy::Never);
         // Below that level nothing is recorded, so only the tasks that are not upgraded yet can tell.
         !returns && !is_job && (rollout.service || (self.level() < DURABLE_WORKERS && self.runs_as_service(instance)))
     }

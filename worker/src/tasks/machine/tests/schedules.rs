@@ -11,7 +11,9 @@ const DAY: u64 = 24 * HOUR;
 const START: u64 = 20_000 * DAY;
 
 fn with_cron(cron: &str) -> TaskSpec {
-    TaskSpec { schedule: Some(Schedule { cron: cron.into(), time_zone: "UTC".into(), timeout_ms: None }), ..spec() }
+    with_settings(&spec(), |settings| {
+        settings.schedule = Some(Schedule { cron: cron.into(), time_zone: "UTC".into(), timeout_ms: None })
+    })
 }
 
 fn waiting(spec: TaskSpec) -> Machine {
@@ -134,7 +136,7 @@ fn a_leased_task_runs_only_the_ticks_that_it_is_granted() {
 #[test]
 fn a_run_fails_at_its_timeout_or_when_it_cannot_start() {
     let mut spec = with_cron("0 * * * *");
-    spec.schedule.as_mut().unwrap().timeout_ms = Some(MINUTE);
+    spec.settings.schedule.as_mut().unwrap().timeout_ms = Some(MINUTE);
     let mut machine = waiting(spec);
     machine.read_clock(START + HOUR);
     start(&mut machine, 0);

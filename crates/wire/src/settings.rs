@@ -1,0 +1,244 @@
+//! The settings that a flow declares and its tasks inherit unchanged: their fields, feature levels and encodings.
+
+use crate::app::Flow;
+use crate::data::{DataPolicy, DataSpec, is_default};
+use crate::health::HealthCheck;
+use crate::schedule::Schedule;
+use crate::task::{Limits, Ready, RestartPolicy, StopSignal, TaskSpec};
+use crate::{Digest, TaskId, level};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde_json::Value;
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The settings that a [`Flow`] and a [`TaskSpec`] share. They are encoded as fields of those two types.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct TaskSettings {
+    /// The command line, relative to the unpacked archive. Empty if the runtime needs none.
+    pub entry: Vec<String>,
+    /// Whether the task is restarted after it exits.
+    pub restart: RestartPolicy,
+    /// The task's resource limits.
+    pub limits: Limits,
+    /// The condition under which a started task counts as ready.
+    pub ready: Ready,
+    pub health: Option<HealthCheck>,
+    /// The cron schedule; `None` for a task that runs continuously.
+    pub schedule: Option<Schedule>,
+    /// For the runtime `docker`: an image name, or `./FILE` for a `docker save` file in the archive.
+    pub image: Option<String>,
+    /// A Unix user to run as, instead of the app's own. The worker's configuration must allow that user.
+    pub user: Option<String>,
+    /// Milliseconds from the stop signal to SIGKILL; `None` for the runtime's default.
+    pub stop_timeout_ms: Option<u64>,
+    /// The signal that requests a graceful shutdown.
+    pub stop_signal: StopSignal,
+    /// The template of each environment variable, by variable name.
+    pub env: BTreeMap<String, String>,
+    /// The archive path of each rendered file's template, by file name.
+    pub files: BTreeMap<String, String>,
+    /// The name of the secret that holds `USER:PASSWORD` for the image's registry.
+    pub registry_login: Option<String>,
+}
+
+impl TaskSettings {
+    /// The lowest feature level that supports these settings. A new field does not compile until it is handled here.
+    #[deny(unused_variables)]
+    pub(crate) fn level(&self) -> u32 {
+        let Self {
+            // The level of `entry` depends on the runtime, so `Manifest::level` and `TaskSpec::level` determine it.
+            entry: _,
+            restart: _,
+            limits: Limits { memory: _, cpu: _, open_files: _ },
+            ready: _,
+            health,
+            schedule,
+            image: _,
+            user: _,
+            stop_timeout_ms,
+            stop_signal,
+            env,
+            files,
+            registry_login,
+        } = self;
+        level::required([
+            (stop_timeout_ms.is_some(), level::TOPICS),
+            (health.is_some(), level::SERVICES),
+            (schedule.is_some(), level::SERVICES),
+            (!is_default(stop_signal), level::SERVICES),
+            (!env.is_empty(), level::SERVICES),
+            (!files.is_empty(), level::SERVICES),
+            (registry_login.is_some(), level::SERVICES),
+        ])
+    }
+}
+
+/// Implements `Serialize` and `Deserialize` for a struct with a `settings` field, as one flat map.
+///
+/// The input lists every field in encoding order, in alternating groups of the struct's own fields and its settings.
+/// A missing field is a compile error. Serializing borrows the fields and clones nothing.
+///
+/// `#[serde(flatten)]` cannot replace this macro: it conflicts with `deny_unknown_fields`, and cannot interleave the
+/// fields in the released order, on which archive digests depend.
+macro_rules! impl_flat_serde {
+    ($(#[$attr:meta])* $name:ident {$(
+        own { $($(#[$own_attr:meta])* $own:ident: $own_type:ty,)* }
+        settings { $($(#[$setting_attr:meta])* $setting:ident: $setting_type:ty,)* }
+    )*}) => {
+        const _: () = {
+            // The flat struct shadows the public one, so that decoding errors show the public name.
+            #[derive(Serialize, Deserialize)]
+            $(#[$attr])*
+            #[allow(clippy::owned_cow, reason = "the macro wraps every field type in the same way")]
+            struct $name<'a> {$(
+                $($(#[$own_attr])* $own: Cow<'a, $own_type>,)*
+                $($(#[$setting_attr])* $setting: Cow<'a, $setting_type>,)*
+            )*}
+
+            impl Serialize for self::$name {
+                fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+                    let flat = $name {$(
+                        $($own: Cow::Borrowed(&self.$own),)*
+                        $($setting: Cow::Borrowed(&self.settings.$setting),)*
+                    )*};
+                    flat.serialize(serializer)
+                }
+            }
+
+            impl<'de> Deserialize<'de> for self::$name {
+                fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+                    let flat = $name::deserialize(deserializer)?;
+                    // These two literals are exhaustive: they reject a field that the input does not list.
+                    let settings = TaskSettings { $($($setting: flat.$setting.into_owned(),)*)* };
+                    Ok(Self { $($($own: flat.$own.into_owned(),)*)* settings })
+                }
+            }
+        };
+    };
+}
+
+// Never reorder these two lists. Append a new field, with `default` and `skip_serializing_if`.
+
+impl_flat_serde! {
+    #[serde(deny_unknown_fields)]
+    Flow {
+        own {}
+        settings {
+            #[serde(default)]
+            entry: Vec<String>,
+        }
+        own {
+            args: BTreeMap<String, Value>,
+        }
+        settings {
+            #[serde(default)]
+            restart: RestartPolicy,
+            #[serde(default)]
+            limits: Limits,
+            #[serde(default)]
+            ready: Ready,
+            #[serde(default, skip_serializing_if = "Option::is_none")]
+            health: Option<HealthCheck>,
+            #[serde(default, skip_serializing_if = "Option::is_none")]
+            schedule: Option<Schedule>,
+            #[serde(default, skip_serializing_if = "Option::is_none")]
+            image: Option<String>,
+            #[serde(default, skip_serializing_if = "Option::is_none")]
+            user: Option<String>,
+            #[serde(default, skip_serializing_if = "Option::is_none")]
+            stop_timeout_ms: Option<u64>,
+            #[serde(default, skip_serializing_if = "is_default")]
+            stop_signal: StopSignal,
+            #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+            env: BTreeMap<String, String>,
+            #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+            files: BTreeMap<String, String>,
+        }
+        own {
+            #[serde(default, skip_serializing_if = "is_default")]
+            data: DataPolicy,
+            #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+            topics: BTreeSet<String>,
+            #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+            secrets: BTreeSet<String>,
+        }
+        settings {
+            #[serde(default, skip_serializing_if = "Option::is_none")]
+            registry_login: Option<String>,
+        }
+    }
+}
+
+impl_flat_serde! {
+    TaskSpec {
+        own {
+            task: TaskId,
+            revision: u64,
+            #[serde(default)]
+            update: u64,
+            instance: String,
+            app: String,
+            version: u32,
+            digest: Digest,
+            flow: String,
+            runtime: String,
+        }
+        settings {
+            entry: Vec<String>,
+        }
+        own {
+            args: BTreeMap<String, Value>,
+        }
+        settings {
+            restart: RestartPolicy,
+            limits: Limits,
+            ready: Ready,
+            #[serde(default, skip_serializing_if = "Option::is_none")]
+            health: Option<HealthCheck>,
+            #[serde(default, skip_serializing_if = "Option::is_none")]
+            schedule: Option<Schedule>,
+        }
+        own {
+            #[serde(default, skip_serializing_if = "is_default")]
+            run_request: u64,
+        }
+        settings {
+            #[serde(default, skip_serializing_if = "Option::is_none")]
+            image: Option<String>,
+        }
+        own {
+            #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+            secrets: BTreeMap<String, u64>,
+        }
+        settings {
+            #[serde(default, skip_serializing_if = "Option::is_none")]
+            registry_login: Option<String>,
+            #[serde(default, skip_serializing_if = "Option::is_none")]
+            user: Option<String>,
+            #[serde(default, skip_serializing_if = "Option::is_none")]
+            stop_timeout_ms: Option<u64>,
+            #[serde(default, skip_serializing_if = "is_default")]
+            stop_signal: StopSignal,
+            #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+            env: BTreeMap<String, String>,
+            #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+            files: BTreeMap<String, String>,
+        }
+        own {
+            #[serde(default, skip_serializing_if = "is_default")]
+            data: DataSpec,
+            #[serde(default)]
+            paused: bool,
+            #[serde(default)]
+            exclusive: bool,
+            #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+            partitions: BTreeMap<u32, u64>,
+            #[serde(default, skip_serializing_if = "Option::is_none")]
+            topic: Option<String>,
+        }
+        settings {}
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,49 @@
+//! The part of starting a process that tasks and request handlers share: the app, its archive, user and data directory.
+
+use super::request;
+use longshore_wire::ask::AppRequest;
+use longshore_wire::data::DataSpec;
+use longshore_wire::task::TaskSpec;
+use longshore_wire::{Digest, TaskId};
+
+/// A task or a request handler, reduced to the fields that determine its data directory and base environment.
+pub(super) struct Workload {
+    /// The name of the directory under `tasks/`: the task's id, or [`request::FOLDER`] for a request handler.
+    pub(super) task: TaskId,
+    /// The task's revision; 0 for a request handler.
+    pub(super) revision: u64,
+    pub(super) app: String,
+    pub(super) version: u32,
+    pub(super) digest: Digest,
+    pub(super) data: DataSpec,
+    /// A Unix user to run as, instead of the app's own.
+    pub(super) user: Option<String>,
+}
+
+impl From<&TaskSpec> for Workload {
+    fn from(spec: &TaskSpec) -> Self {
+        Self {
+            task: spec.task.clone(),
+            revision: spec.revision,
+            app: spec.app.clone(),
+            version: spec.version,
+            digest: spec.digest,
+            data: spec.data,
+            user: spec.settings.user.clone(),
+        }
+    }
+}
+
+impl From<&AppRequest> for Workload {
+    fn from(request: &AppRequest) -> Self {
+        Self {
+            task: TaskId(request::FOLDER.to_owned()),
+            revision: 0,
+            app: request.app.clone(),
+            version: request.version,
+            digest: request.digest,
+            data: DataSpec { app_removed: request.app_removed, ..DataSpec::default() },
+            user: None,
+        }
+    }
+}
