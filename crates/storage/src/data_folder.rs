@@ -1,7 +1,7 @@
-//! The data directory: the node's id, and a lock against a second process.
+//! The data directory: the node id, and a lock that keeps other processes out.
 //!
-//! A node is who its directory says: the id is made once and kept. A copied directory would be a second voter with the first
-//! one's name, so a directory is locked while a process uses it. Must never replace an id that is there but unreadable.
+//! The node id is generated once and stored in the directory. Two processes using one directory would be two voters
+//! with the same id, so the directory is locked while in use. An unreadable node id must never be replaced.
 
 use crate::durable;
 use crate::file_lock::FileLock;
@@ -14,39 +14,23 @@ use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use ulid::Ulid;
 
-/// Why a data directory cannot be used.
+/// An error opening a data directory.
 #[derive(Debug, thiserror::Error)]
 pub enum FolderError {
-    /// Another process uses it.
-    #[error("{}: another process uses this data directory; stop it, or give this node a directory of its own", path.display())]
-    Taken {
-        /// The directory.
-        path: PathBuf,
-    },
-    /// The node id cannot be read.
-    #[error("{}: this file should hold the node id, but {why}; restore it, or remove the whole data directory to start as a new node", path.display())]
-    Damaged {
-        /// The file.
-        path: PathBuf,
-        /// How it shows.
-        why: String,
-    },
-    /// A new group in it is not complete.
+    /// Another process holds the lock.
+    #[error("{}: another process uses this data directory; stop it, or give this node a separate directory", path.display())]
+    Taken { path: PathBuf },
+    /// The node id file cannot be parsed.
+    #[error("{}: invalid node id file: {reason}; restore the file, or remove the whole data directory to start as a new node", path.display())]
+    Damaged { path: PathBuf, reason: String },
+    /// An interrupted restore or recovery could not be completed.
     #[error(transparent)]
     Founding(#[from] FoundingError),
-    /// The directory cannot be used at all.
-    #[error("{}: {doing} failed: {cause}; check the path and its permissions", path.display())]
-    Io {
-        /// The directory or file.
-        path: PathBuf,
-        /// What was tried.
-        doing: &'static str,
-        /// The cause.
-        cause: io::Error,
-    },
+    #[error("{}: {operation} failed: {cause}; check the path and its permissions", path.display())]
+    Io { path: PathBuf, operation: &'static str, cause: io::Error },
 }
 
-/// A data directory that belongs to this process until this is dropped.
+/// A data directory, locked by this process until the value is dropped.
 #[derive(Debug)]
 pub struct DataFolder {
     path: PathBuf,
@@ -55,7 +39,7 @@ pub struct DataFolder {
 }
 
 impl DataFolder {
-    /// Takes the directory, made when absent, and the node id in it, made when absent. Blocks for a few syncs.
+    /// Locks the directory and reads the node id, creating both if they are missing. Blocks on file I/O.
     ///
     /// # Errors
     /// See [`FolderError`].
@@ -64,7 +48,7 @@ impl DataFolder {
         founding::finish(path)?;
         let file = path.join(NODE_ID);
         let node = match fs::read_to_string(&file) {
-            Ok(text) => read_id(&text).map_err(|why| FolderError::Damaged { path: file, why })?,
+            Ok(text) => read_id(&text).map_err(|reason| FolderError::Damaged { path: file, reason })?,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 let node = NodeId::from(Ulid::generate());
                 durable::replace(path, NODE_ID, |file| writeln!(file, "{node}"))
@@ -76,40 +60,39 @@ impl DataFolder {
         Ok(Self { path: path.to_owned(), node, _lock: lock })
     }
 
-    /// Whose directory it is.
+    /// The id of the node that this directory belongs to.
     pub fn node(&self) -> NodeId {
         self.node
     }
 
-    /// The directory.
     pub fn path(&self) -> &Path {
         &self.path
     }
 }
 
-/// Makes the directory when it is absent, and takes it for this process until the lock is dropped. Blocks.
+/// Creates the directory if it is missing, and locks it until the returned lock is dropped. Blocks on file I/O.
 ///
 /// # Errors
 /// See [`FolderError`].
 pub(crate) fn lock(path: &Path) -> Result<FileLock, FolderError> {
     DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(io(path, "creating the data directory"))?;
-    let lock = OpenOptions::new().write(true).mode(0o600).create(true).truncate(false).open(path.join(LOCK));
-    let lock = lock.map_err(io(path, "locking the data directory"))?;
-    match FileLock::acquire(lock) {
+    let opened = OpenOptions::new().write(true).mode(0o600).create(true).truncate(false).open(path.join(LOCK));
+    let file = opened.map_err(io(path, "locking the data directory"))?;
+    match FileLock::acquire(file) {
         Ok(lock) => Ok(lock),
         Err(TryLockError::WouldBlock) => Err(FolderError::Taken { path: path.to_owned() }),
         Err(TryLockError::Error(cause)) => Err(io(path, "locking the data directory")(cause)),
     }
 }
 
-fn io(path: &Path, doing: &'static str) -> impl FnOnce(io::Error) -> FolderError {
+fn io(path: &Path, operation: &'static str) -> impl FnOnce(io::Error) -> FolderError {
     let path = path.to_owned();
-    move |cause| FolderError::Io { path, doing, cause }
+    move |cause| FolderError::Io { path, operation, cause }
 }
 
 fn read_id(text: &str) -> Result<NodeId, String> {
     match text.trim() {
-        "" => Err("it is empty".to_owned()),
+        "" => Err("the file is empty".to_owned()),
         id => id.parse().map_err(|error: longshore_wire::ids::IdError| error.to_string()),
     }
 }
@@ -119,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_node_id_is_kept_and_the_folder_is_locked() {
+    fn node_id_persists_and_dir_is_locked() {
         let parent = tempfile::tempdir().unwrap();
         let path = parent.path().join("data");
         let first = DataFolder::open(&path).unwrap();
@@ -130,10 +113,10 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_id_is_not_replaced() {
+    fn invalid_node_id_is_not_replaced() {
         let folder = tempfile::tempdir().unwrap();
         fs::write(folder.path().join(NODE_ID), "").unwrap();
         let error = DataFolder::open(folder.path()).unwrap_err();
-        assert!(error.to_string().contains("it is empty"), "{error}");
+        assert!(error.to_string().contains("the file is empty"), "{error}");
     }
 }

@@ -1,14 +1,14 @@
-//! How much space is free on the disk of the data directory.
+//! Monitors the free space on the file system of the data directory.
 //!
 //! ```text
-//!            below `low`            below half of it
-//!  Enough ──────────────▶ Short ──────────────────────▶ Full
-//!     ▲                     │  ▲                          │
-//!     └── twice `low` ──────┘  └── above half of `low` ───┘
+//!              free < threshold        free < threshold / 2
+//!  Sufficient ───────────────────▶ Low ────────────────────▶ Full
+//!      ▲                           │ ▲                        │
+//!      └─ free ≥ 2 × threshold ────┘ └─ free ≥ threshold / 2 ─┘
 //! ```
 //!
-//! A node that is short of space does not lead and accepts no new writes. A full one also refuses the leader's entries. Both
-//! levels leave enough space for votes. This file only measures and reports; the group acts on it.
+//! At `Low` a node does not lead and rejects new writes. At `Full` it also rejects the leader's entries. Both levels
+//! leave enough space to store votes. This module only measures and reports; the consensus module acts on the level.
 
 use longshore_wire::{Code, Failure};
 use std::fmt;
@@ -21,25 +21,23 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-/// How often the disk is looked at.
 const EVERY: Duration = Duration::from_millis(500);
-/// Bytes of the leader's entries that are still accepted when the disk has just run full.
+/// How many bytes of in-flight entries from the leader are still accepted after the level drops to `Full`.
 const GRACE: u64 = 4 * 1024 * 1024;
-/// Pause before another try while the disk is full.
+/// Delay between retries while the disk is full.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// How much room there is.
+/// The amount of free space, relative to the low-space threshold.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Level {
-    /// The leader's entries are refused, too.
+    /// The node rejects new writes and entries from the leader.
     Full,
-    /// New writes are refused, and another node must lead.
+    /// The node rejects new writes and must not lead.
     Short,
-    /// There is enough.
     Enough,
 }
 
-/// The disk below a directory. Cheap to clone.
+/// Monitors the free space on a directory's file system. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct DiskSpace(Arc<Inner>);
 
@@ -49,23 +47,28 @@ struct Inner {
     low: u64,
     free: AtomicU64,
     level: watch::Sender<Level>,
-    /// Bytes that may yet be taken of what was under way when the disk ran full.
+    /// What is left of [`GRACE`].
     grace: AtomicU64,
     stop: CancellationToken,
 }
 
 impl DiskSpace {
-    /// Judges the disk of this directory; `low` in bytes, 0 for one that is never judged short. What waits for room gives up
-    /// when `stop` is cancelled.
+    /// Creates a monitor and measures once. A threshold of 0 disables the limit. Cancelling `stop` ends polling and
+    /// retries.
     pub fn new(folder: &Path, low: u64, stop: CancellationToken) -> Self {
-        let level = watch::Sender::new(Level::Enough);
-        let (free, grace) = (AtomicU64::new(u64::MAX), AtomicU64::new(GRACE));
-        let room = Self(Arc::new(Inner { folder: folder.to_owned(), low, free, level, grace, stop }));
-        room.check();
-        room
+        let monitor = Self(Arc::new(Inner {
+            folder: folder.to_owned(),
+            low,
+            free: AtomicU64::new(u64::MAX),
+            level: watch::Sender::new(Level::Enough),
+            grace: AtomicU64::new(GRACE),
+            stop,
+        }));
+        monitor.check();
+        monitor
     }
 
-    /// Looks at the disk until the node stops.
+    /// Polls the free space until the node stops.
     pub async fn run(self) {
         loop {
             tokio::select! {
@@ -76,75 +79,78 @@ impl DiskSpace {
         }
     }
 
-    /// How much there is.
+    /// The level at the last poll.
     pub fn level(&self) -> Level {
         *self.0.level.borrow()
     }
 
-    /// Wakes when that has changed.
+    /// Returns a receiver that is notified when the level changes.
     pub fn changed(&self) -> watch::Receiver<Level> {
         self.0.level.subscribe()
     }
 
-    /// Bytes free below the directory, and bytes of the whole file system, as it says now.
+    /// Queries the file system for its free and total bytes.
     pub fn space(&self) -> Option<(u64, u64)> {
         let disk = rustix::fs::statvfs(&self.0.folder).ok()?;
         Some((disk.f_bavail.saturating_mul(disk.f_frsize), disk.f_blocks.saturating_mul(disk.f_frsize)))
     }
 
-    /// Whether so many bytes may be written without running short.
+    /// Whether `bytes` can be written without dropping below the threshold. True if the free space is unknown.
     pub fn fits(&self, bytes: u64) -> bool {
         self.space().is_none_or(|(free, _)| free >= bytes.saturating_add(self.0.low))
     }
 
-    /// Accepts so many bytes of the leader's entries. A full disk accepts only a little more: entries that were on their way
-    /// when it ran full.
+    /// Checks whether `bytes` of entries from the leader may be stored. At `Full`, only [`GRACE`] more bytes are
+    /// accepted, to cover entries that were already in flight.
     ///
     /// # Errors
-    /// `NoSpace` when nothing more is taken.
+    /// `NoSpace` once that allowance is used up.
     pub fn accept(&self, bytes: usize) -> Result<(), Failure> {
         if self.level() > Level::Full {
             return Ok(());
         }
         let bytes = u64::try_from(bytes).unwrap_or(u64::MAX);
-        let left = |grace: u64| grace.checked_sub(bytes);
-        let taken = self.0.grace.fetch_update(Ordering::Relaxed, Ordering::Relaxed, left);
-        taken.map(drop).map_err(|_| self.refusal())
+        let subtract = |grace: u64| grace.checked_sub(bytes);
+        match self.0.grace.fetch_update(Ordering::Relaxed, Ordering::Relaxed, subtract) {
+            Ok(_) => Ok(()),
+            Err(_) => Err(self.refusal()),
+        }
     }
 
-    /// The sentence about too little room.
+    /// The error that callers receive when a write is rejected for lack of space.
     pub fn refusal(&self) -> Failure {
         Failure::new(Code::NoSpace, self.to_string())
     }
 
-    /// Repeats work that fails for lack of space, until it succeeds, fails otherwise, or the node stops.
+    /// Runs `attempt`, and retries while it fails for lack of space. `operation` names it in the log.
     ///
     /// # Errors
-    /// What the work says.
-    pub async fn retry_until_fits<T, F>(&self, what: &str, mut work: impl FnMut() -> F) -> io::Result<T>
+    /// Any other error of `attempt`, or its last out-of-space error if the node stops.
+    pub async fn retry_until_fits<T, F>(&self, operation: &str, mut attempt: impl FnMut() -> F) -> io::Result<T>
     where
         F: Future<Output = io::Result<T>>,
     {
-        let mut told = false;
+        let mut logged = false;
         loop {
-            match work().await {
+            match attempt().await {
                 Err(error) if is_full(&error) && !self.0.stop.is_cancelled() => {
-                    if !std::mem::replace(&mut told, true) {
-                        tracing::error!(what, room = %self, "the disk is full; trying again until there is space");
+                    if !logged {
+                        logged = true;
+                        tracing::error!(operation, disk = %self, "the disk is full; retrying until space is available");
                     }
                     tokio::select! {
                         () = self.0.stop.cancelled() => return Err(error),
                         () = sleep(RETRY) => (),
                     }
                 }
-                ended => return ended,
+                result => return result,
             }
         }
     }
 
     fn check(&self) {
         let inner = &self.0;
-        // A disk that does not say how full it is is judged by what it refuses.
+        // If statvfs fails, the level stays as it is. A full disk then shows up as failed writes.
         let Some((free, _)) = self.space() else { return };
         inner.free.store(free, Ordering::Relaxed);
         let before = self.level();
@@ -154,8 +160,8 @@ impl DiskSpace {
         }
         inner.level.send_if_modified(|level| std::mem::replace(level, now) != now);
         match (before, now) {
-            (Level::Enough, Level::Short | Level::Full) => tracing::error!(room = %self, "the disk is nearly full"),
-            (Level::Short | Level::Full, Level::Enough) => tracing::info!(free, "there is room on the disk again"),
+            (Level::Enough, Level::Short | Level::Full) => tracing::error!(disk = %self, "the disk is nearly full"),
+            (Level::Short | Level::Full, Level::Enough) => tracing::info!(free, "the disk has enough free space again"),
             _ => (),
         }
     }
@@ -172,18 +178,20 @@ fn next_level(before: Level, free: u64, low: u64) -> Level {
 
 impl fmt::Display for DiskSpace {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Inner { folder, low, free, .. } = &*self.0;
-        let (free, low, enough) = (free.load(Ordering::Relaxed) >> 20, low >> 20, low.saturating_mul(2) >> 20);
-        let folder = folder.display();
+        let free_mib = self.0.free.load(Ordering::Relaxed) >> 20;
+        let threshold_mib = self.0.low >> 20;
+        let resume_mib = self.0.low.saturating_mul(2) >> 20;
+        let dir = self.0.folder.display();
         write!(
             f,
-            "{free} MiB are free below the data directory {folder}; below {low} MiB (limits.disk_low_mib) this control node takes no writes and \
-             does not lead: make room there, from {enough} MiB on it goes on by itself"
+            "{free_mib} MiB free in the data directory {dir}; below {threshold_mib} MiB (limits.disk_low_mib) this \
+             control node rejects writes and does not lead; free some space there, and it resumes automatically at \
+             {resume_mib} MiB"
         )
     }
 }
 
-/// Whether an error says that the disk, or the share of it, is full.
+/// Whether the error means that the disk is full or a quota is exceeded.
 fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
@@ -193,7 +201,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_disk_is_short_until_twice_the_limit_is_free() {
+    fn level_stays_low_until_twice_the_threshold_is_free() {
         let frees = [200, 99, 101, 49, 51, 199, 200, 100];
         let levels = frees.iter().scan(Level::Enough, |level, free| {
             *level = next_level(*level, *free, 100);
@@ -201,13 +209,13 @@ mod tests {
         });
         use Level::{Enough, Full, Short};
         assert_eq!(levels.collect::<Vec<_>>(), [Enough, Short, Short, Full, Short, Short, Enough, Enough]);
-        assert_eq!(next_level(Enough, 0, 0), Enough, "never judged");
+        assert_eq!(next_level(Enough, 0, 0), Enough, "a threshold of 0 disables the limit");
     }
 
     #[tokio::test]
     async fn a_full_disk_accepts_four_more_mebibytes() {
         let folder = tempfile::tempdir().unwrap();
-        // No disk has so much.
+        // No disk has this much free space.
         let room = DiskSpace::new(folder.path(), u64::MAX, CancellationToken::new());
         assert_eq!(room.level(), Level::Full);
         let taken = (0..100).filter(|_| room.accept(1024 * 1024).is_ok()).count();
@@ -219,7 +227,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn work_that_failed_for_lack_of_space_is_repeated() {
+    async fn operation_is_retried_only_when_out_of_space() {
         let folder = tempfile::tempdir().unwrap();
         let room = DiskSpace::new(folder.path(), 0, CancellationToken::new());
         let mut left = 2;

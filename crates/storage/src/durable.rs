@@ -1,4 +1,4 @@
-//! Files and directories that survive a power cut.
+//! Crash-safe file and directory operations.
 
 pub use longshore_util::atomic_file::sync;
 
@@ -7,15 +7,15 @@ use std::fs::{self, File};
 use std::io::{self, BufWriter};
 use std::path::Path;
 
-/// Removes a directory with all that is in it, if it is there.
+/// Removes a directory and its contents. A missing directory is not an error.
 pub fn remove(folder: &Path) -> io::Result<()> {
     match fs::remove_dir_all(folder) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => removed,
+        result => result,
     }
 }
 
-/// Replaces a file in one step: after a crash it holds the old content or the new one. Only its owner may read it.
+/// Replaces a file atomically: after a crash it has either the old or the new content. The file gets mode 0600.
 pub fn replace(
     folder: &Path,
     name: &str,

@@ -1,64 +1,59 @@
-//! The entries of the log. The types are our own, so that disk and wire do not change with the Raft library.
+//! Raft log entries. The types are independent of the Raft library, so that it cannot change the disk or wire format.
 
 use bytes::Bytes;
 use longshore_wire::NodeId;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// The place of an entry in the log, and the leader that made it.
+/// Identifies a log entry by its index and by the leader that created it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Position {
-    /// Term of the leader.
     pub term: u64,
-    /// The leader.
     pub leader: NodeId,
-    /// Number of the entry, from 0.
+    /// The log index, starting at 0.
     pub index: u64,
 }
 
 /// A node's vote (Raft §5.2), or the leader that it follows after the election.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Vote {
-    /// The term voted in.
     pub term: u64,
-    /// For whom.
+    /// The candidate that received the vote.
     pub node: NodeId,
-    /// Whether a majority has voted so.
+    /// Whether a majority has voted for that candidate.
     pub committed: bool,
 }
 
-/// Who belongs to the group.
+/// The membership of the Raft group.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Members {
-    /// The voters; two sets while the group changes from one to the other (Raft §6).
+    /// One set of voters, or two during joint consensus (Raft §6).
     pub voters: Vec<BTreeSet<NodeId>>,
     /// All members, learners included.
     pub nodes: BTreeSet<NodeId>,
 }
 
-/// What an entry does.
+/// The content of a log entry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Payload {
-    /// Nothing; a new leader's first entry.
+    /// The no-op entry that a new leader appends first.
     Blank,
     /// Encoded proposals for the state machine.
     Proposals(#[serde(with = "shared_bytes")] Bytes),
-    /// A change of membership.
+    /// A membership change.
     Members(Members),
 }
 
-/// One entry of the log.
+/// A Raft log entry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
-    /// Its place.
     pub position: Position,
-    /// What it does.
     pub payload: Payload,
 }
 
 impl Entry {
-    /// About how many bytes it takes in memory and on the wire.
+    /// The approximate size in bytes, in memory and on the wire.
     pub fn size(&self) -> usize {
         const ENVELOPE: usize = 128;
         ENVELOPE
@@ -70,7 +65,7 @@ impl Entry {
     }
 }
 
-/// [`Bytes`] as a MessagePack byte string.
+/// Serializes [`Bytes`] as a MessagePack byte string.
 mod shared_bytes {
     use bytes::Bytes;
     use serde::{Deserialize, Deserializer, Serializer};

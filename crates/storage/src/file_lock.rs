@@ -1,8 +1,8 @@
-//! An exclusive lock on a file, which ends as soon as it is dropped.
+//! An exclusive file lock that is released on drop.
 
 use std::fs::{File, TryLockError};
 
-/// A held lock.
+/// Holds an exclusive lock on a file until dropped.
 #[derive(Debug)]
 pub struct FileLock(File);
 
@@ -10,7 +10,7 @@ impl FileLock {
     /// Locks the file without waiting.
     ///
     /// # Errors
-    /// `WouldBlock` when it is locked already.
+    /// `WouldBlock` if the file is already locked.
     pub fn acquire(file: File) -> Result<Self, TryLockError> {
         file.try_lock().map(|()| Self(file))
     }
@@ -28,7 +28,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_copied_descriptor_does_not_keep_the_lock() {
+    fn duplicated_descriptor_does_not_retain_the_lock() {
         let named = tempfile::NamedTempFile::new().unwrap();
         let lock = FileLock::acquire(named.as_file().try_clone().unwrap()).unwrap();
         assert!(FileLock::acquire(named.reopen().unwrap()).is_err());

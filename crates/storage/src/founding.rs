@@ -1,14 +1,14 @@
-//! Makes the data directory of a new control group, from a saved snapshot or after a lost quorum.
+//! Creates the data directory of a new Raft group, from a saved snapshot or after a lost quorum.
 //!
 //! ```text
-//! FOLDER/founding.tmp/{node-id, log, snapshots}   written and synced
-//! FOLDER/founding/…                               renamed: from here on it is valid
-//! FOLDER/…                                        moved into place; old files go to FOLDER/before-ID/
+//! DIR/founding.tmp/{node-id, log, snapshots}   1. write and sync
+//! DIR/founding/…                               2. rename: the commit point
+//! DIR/…                                        3. move into place; old files go to DIR/before-ID/
 //! ```
 //!
-//! If the last step is interrupted, the next process that opens the directory finishes it. So a crash leaves the old group or
-//! the new one. The founder gets a new node id: nodes of the old group do not know it and cannot outvote it. Old files are
-//! never deleted.
+//! If step 3 is interrupted, the next process that opens the directory completes it, so a crash leaves either the old
+//! group or the new one. The node gets a new id: members of the old group do not know that id and cannot outvote the
+//! node. Old files are never deleted.
 
 use crate::durable;
 use crate::entry::{Members, Position, Vote};
@@ -25,45 +25,47 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 use ulid::Ulid;
 
-/// Counters jump to the time in microseconds, and must stay below 2^53 for JSON parsers, whatever the clock says.
+/// Caps the timestamp. Counters jump to the time in microseconds and must stay below 2^53 for JSON parsers, even if
+/// the clock is wrong.
 const MAX_MS: u64 = (1 << 52) / 1000;
-/// What is being written.
+/// Holds the new group's files while they are being written.
 const UNFINISHED: &str = "founding.tmp";
-/// What is complete, and being moved into place.
+/// Holds the complete files until they are moved into place.
 const FINISHED: &str = "founding";
-/// What is moved, in this order: the node id, which names the directory of what was there, comes last.
+/// The files to move, in order. The node id comes last because the backup directory is named after it.
 const PARTS: [&str; 3] = [LOG_FOLDER, SNAPSHOT_FOLDER, NODE_ID];
 
-/// Why the directory cannot be made.
+/// An error creating the files of a new group.
 #[derive(Debug, thiserror::Error)]
-#[error("{}: {doing} failed: {cause}; no file was lost; correct this and run the command again", path.display())]
+#[error("{}: {operation} failed: {cause}; no files were lost; fix the cause and run the command again", path.display())]
 pub struct FoundingError {
     path: PathBuf,
-    doing: &'static str,
+    operation: &'static str,
     cause: String,
 }
 
-/// A new group.
+/// The result of a restore or recovery: a new single-node Raft group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Founded {
-    /// The node id of its only member.
+    /// The id of the only member.
     pub node: NodeId,
-    /// The log index at which it begins.
+    /// The log index at which the group starts.
     pub index: u64,
-    /// Where the old log and snapshots are, if there were any.
+    /// The directory that holds the previous log and snapshots, if there were any.
     pub kept: Option<PathBuf>,
-    /// What the operator must look at.
+    /// What the operator must review afterwards.
     pub review: Review,
 }
 
-fn fault<E: ToString>(path: &Path, doing: &'static str) -> impl FnOnce(E) -> FoundingError {
-    move |cause| FoundingError { path: path.to_owned(), doing, cause: cause.to_string() }
+fn fault<E: ToString>(path: &Path, operation: &'static str) -> impl FnOnce(E) -> FoundingError {
+    move |cause| FoundingError { path: path.to_owned(), operation, cause: cause.to_string() }
 }
 
-/// Founds a group of one node with this state. The caller holds the directory's lock. `old` is the node whose directory it was.
+/// Creates a single-node group with the given state. `old_node` is the previous node id of the directory, if any. The
+/// caller must hold the directory's lock.
 ///
 /// # Errors
-/// When the disk refuses.
+/// On an I/O error.
 pub(crate) async fn found(
     folder: &Path,
     mut state: State,
@@ -77,7 +79,8 @@ pub(crate) async fn found(
     let seen_ms = state.nodes().map(|node| node.since_ms).max().unwrap_or(0);
     let now_ms = u64::try_from(now.as_millis()).unwrap_or(MAX_MS);
     let latest_ms = now_ms.max(seen_ms).min(MAX_MS);
-    // Time rises faster than any counter: epochs jump to it in seconds, the others in microseconds. Event ids are log indexes.
+    // Time advances faster than any counter, so the counters jump to it: epochs in seconds, all others in microseconds.
+    // The log index jumps too, because event ids are log indexes.
     let index = index.max(latest_ms * 1000);
     state.raise_level_for_restore();
     state.restore(index, old, node, latest_ms / 1000);
@@ -86,9 +89,9 @@ pub(crate) async fn found(
     let meta = Meta { applied: Some(position), members, members_at: Some(position) };
 
     let unfinished = folder.join(UNFINISHED);
-    durable::remove(&unfinished).map_err(fault(&unfinished, "removing unfinished files"))?;
-    let io = fault(&unfinished, "making the directory");
-    DirBuilder::new().recursive(true).mode(0o700).create(&unfinished).map_err(io)?;
+    durable::remove(&unfinished).map_err(fault(&unfinished, "removing temporary files"))?;
+    let created = DirBuilder::new().recursive(true).mode(0o700).create(&unfinished);
+    created.map_err(fault(&unfinished, "creating the directory"))?;
     let snapshots = Snapshots::open(&unfinished.join(SNAPSHOT_FOLDER));
     let saved = snapshots.and_then(|snapshots| snapshots.save(&state, &meta));
     saved.map_err(fault(&unfinished, "writing the snapshot"))?;
@@ -96,7 +99,7 @@ pub(crate) async fn found(
     let id = format!("{node}\n");
     durable::replace(&unfinished, NODE_ID, |file| file.write_all(id.as_bytes()))
         .map_err(fault(&unfinished, "writing the node id"))?;
-    restored::mark(folder, node).map_err(fault(folder, "writing the marker"))?;
+    restored::mark(folder, node).map_err(fault(folder, "writing the restore marker"))?;
     let finished = folder.join(FINISHED);
     let renamed = fs::rename(&unfinished, &finished).and_then(|()| durable::sync(folder));
     renamed.map_err(fault(&finished, "renaming the directory"))?;
@@ -104,25 +107,26 @@ pub(crate) async fn found(
     Ok(Founded { node, index, kept, review: Review::of(&state, folder, now_ms) })
 }
 
-/// A log that begins after the snapshot, and a vote in the snapshot's term.
+/// Writes an empty log that starts after the snapshot, with a vote in the snapshot's term.
 async fn write_log(path: &Path, position: Position) -> Result<(), FoundingError> {
     let io = |error| fault(path, "writing the log")(error);
     let log = Log::open(path).map_err(io)?;
     let vote = Vote { term: position.term, node: position.leader, committed: false };
-    let written = async {
+    let write = async {
         log.save_vote(vote).await?;
         log.set_committed(Some(position));
         log.purge(position).await
     };
-    let written = written.await.map_err(io);
+    let result = write.await.map_err(io);
     log.close();
-    written
+    result
 }
 
-/// Moves a new group's files into place; returns the directory of the old ones. Does nothing when there is no new group.
+/// Moves a staged group's files into place and returns the backup directory, if there were old files. Does nothing if
+/// no group is staged.
 ///
 /// # Errors
-/// When the disk refuses; the next call continues.
+/// On an I/O error. The next call resumes the move.
 pub(crate) fn finish(folder: &Path) -> Result<Option<PathBuf>, FoundingError> {
     let finished = folder.join(FINISHED);
     if !finished.exists() {
@@ -135,16 +139,17 @@ pub(crate) fn finish(folder: &Path) -> Result<Option<PathBuf>, FoundingError> {
         };
         let aside = folder.join(format!("before-{}", id?.trim()));
         for part in PARTS {
-            let (new, place) = (finished.join(part), folder.join(part));
-            if !new.exists() {
+            let source = finished.join(part);
+            let target = folder.join(part);
+            if !source.exists() {
                 continue;
             }
-            if place.exists() {
+            if target.exists() {
                 DirBuilder::new().recursive(true).mode(0o700).create(&aside)?;
-                fs::rename(&place, aside.join(part))?;
+                fs::rename(&target, aside.join(part))?;
                 durable::sync(&aside)?;
             }
-            fs::rename(&new, &place)?;
+            fs::rename(&source, &target)?;
             durable::sync(folder)?;
         }
         fs::remove_dir(&finished)?;
@@ -159,9 +164,8 @@ mod tests {
     use super::*;
     use crate::data_folder::DataFolder;
 
-    /// Interrupted after any move, it ends with the same directory.
     #[tokio::test]
-    async fn a_crash_leaves_the_old_group_or_the_new_one() {
+    async fn install_interrupted_after_any_move_is_completed_on_open() {
         for moved in 0..=2 * PARTS.len() {
             let parent = tempfile::tempdir().unwrap();
             let folder = parent.path();
@@ -171,9 +175,12 @@ mod tests {
             let other = parent.path().join("other");
             fs::create_dir(&other).unwrap();
             let founded = found(&other, State::default(), Meta::default(), Some(old)).await.unwrap();
-            let (finished, aside) = (folder.join(FINISHED), folder.join(format!("before-{}", founded.node)));
+            let finished = folder.join(FINISHED);
+            let aside = folder.join(format!("before-{}", founded.node));
             fs::create_dir(&finished).unwrap();
-            PARTS.iter().for_each(|part| fs::rename(other.join(part), finished.join(part)).unwrap());
+            for part in PARTS {
+                fs::rename(other.join(part), finished.join(part)).unwrap();
+            }
             for step in 0..moved {
                 let part = PARTS[step / 2];
                 fs::create_dir_all(&aside).unwrap();
@@ -182,7 +189,7 @@ mod tests {
                     _ => fs::rename(finished.join(part), folder.join(part)).unwrap(),
                 }
             }
-            assert_eq!(DataFolder::open(folder).unwrap().node(), founded.node, "cut off after {moved} moves");
+            assert_eq!(DataFolder::open(folder).unwrap().node(), founded.node, "interrupted after {moved} moves");
             assert_eq!(fs::read_to_string(aside.join(LOG_FOLDER)).unwrap(), "the old log");
             let log = Log::open(&folder.join(LOG_FOLDER)).unwrap();
             assert_eq!(log.ends().0.map(|position| position.index), Some(founded.index));

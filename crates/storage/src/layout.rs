@@ -1,10 +1,10 @@
-//! The names in a control node's data directory.
+//! The file and directory names in a control node's data directory.
 
 /// File that holds the node id as text.
 pub(crate) const NODE_ID: &str = "node-id";
 /// File that is locked while a process uses the directory.
 pub(crate) const LOCK: &str = "lock";
-/// The members of the group as this node last knew them, one id a line: readable when nothing else is.
+/// File that lists the last known members of the group, one id per line. It stays readable if the log is corrupt.
 pub(crate) const MEMBERS: &str = "members";
 /// Directory of the Raft log.
 pub const LOG_FOLDER: &str = "log";

@@ -1,15 +1,15 @@
-//! What a control node keeps on disk: its identity, the Raft log, snapshots of the state.
+//! On-disk storage of a control node: its node id, the Raft log and snapshots of the state.
 //!
 //! ```text
-//! DATA FOLDER/node-id, lock, members      data_folder, quarantine
-//!            /log/*.seg                   log
-//!            /snapshots/*.snap            snapshots
-//!            /secret.key                  secret_keys
+//! DATA_DIR/node-id, lock, members      data_dir, quarantine
+//!         /log/*.seg                   log
+//!         /snapshots/*.snap            snapshots
+//!         /secret.key                  secret_keys
 //! ```
 //!
-//! It also makes the data directory of a new group, from a saved snapshot or from the data of a stopped node.
-//! It knows nothing of openraft or the network. It never reports as stored what a power cut could take away, and never
-//! deletes what it cannot read.
+//! The crate also creates the data directory of a new group, from a saved snapshot or from the data of a stopped node.
+//! It does not depend on openraft or the network. It acknowledges a write only once the write would survive a power
+//! failure, and it never deletes data that it cannot read.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

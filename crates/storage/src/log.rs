@@ -1,7 +1,7 @@
-//! The Raft log and the vote, on disk: segment files, written by one thread.
+//! The on-disk Raft log and vote: segment files, written by one thread.
 //!
 //! ```text
-//! append ─┐                      ┌─ writer thread ─────────────────────┐   ┌─ helper thread ───┐
+//! append ─┐                      ┌─ writer thread ─────────────────────┐   ┌─ preallocator ────┐
 //! vote  ──┤   bounded queue      │ drain → one frame → write → sync    │ ◀─│ next segment,     │
 //! truncate┼──▶ ▯ ▯ ▯ ▯ ▯ ▯ ▯ ────▶ │ → callbacks, in order               │   │ filled with zeros │
 //! purge ──┘                      └─────────────────────────────────────┘   └───────────────────┘
@@ -11,11 +11,12 @@
 //! log/00000000000000000008.seg   header │ zeros
 //! ```
 //!
-//! All changes go through one queue, in order: a vote that overtakes an append breaks Raft. Nothing is overwritten. A purge
-//! removes whole segments; each segment begins with the vote, the purge and the commit index as they were then.
+//! All changes go through one queue, in order, because a vote that overtakes an append breaks Raft. Nothing is
+//! overwritten. A purge removes whole segments, so each segment starts with the vote, purge position and commit index
+//! at that point.
 //!
-//! After a failed write or sync the log ends: the kernel may have dropped the dirty pages, so a later success would prove
-//! nothing. A full disk is no such failure: changes wait until there is space for the next segment.
+//! A failed write or sync is fatal: the kernel may have dropped the dirty pages, so a later successful sync would prove
+//! nothing. A full disk is not fatal: changes wait until there is space for the next segment.
 
 mod disk;
 mod error;

@@ -1,8 +1,8 @@
 //! Recovery from a lost quorum: a stopped node becomes the only member of a new group.
 //!
-//! All entries of its log are applied, committed or not. So every acknowledged write that this node stored is kept; writes
-//! that only lost nodes had are lost. Damaged data is an error, never skipped. The node must not run meanwhile: the data
-//! directory's lock makes sure of that.
+//! All entries in the node's log are applied, committed or not. Every acknowledged write that this node stored therefore
+//! survives, while writes that existed only on the lost nodes do not. Corrupt data is an error and is never skipped. The
+//! data directory's lock ensures that the node is not running.
 
 use crate::data_folder::{DataFolder, FolderError};
 use crate::entry::{Entry, Payload};
@@ -14,31 +14,23 @@ use longshore_state::{Counts, EntryError, LEVEL, State};
 use longshore_wire::{ClusterId, NodeId};
 use std::path::{Path, PathBuf};
 
-/// Why a data directory cannot be recovered.
+/// An error inspecting or recovering a data directory.
 #[derive(Debug, thiserror::Error)]
 pub enum RecoverError {
-    /// No control node's directory.
-    #[error("{}: there is no Raft log in this directory; give the data directory of a control node (on a node with both roles its subfolder `control`)", path.display())]
-    NoNode {
-        /// The directory.
-        path: PathBuf,
-    },
-    /// The node never was in a cluster.
+    /// The directory does not belong to a control node.
+    #[error("{}: there is no Raft log in this directory; specify the data directory of a control node (on a node with both roles, its subdirectory `control`)", path.display())]
+    NoNode { path: PathBuf },
     #[error("{}: this node never joined a cluster; recover on another node", path.display())]
-    Empty {
-        /// The directory.
-        path: PathBuf,
-    },
-    /// The directory cannot be used.
+    Empty { path: PathBuf },
     #[error(transparent)]
     Folder(#[from] FolderError),
-    /// Log or snapshot cannot be read.
+    /// The log or the snapshot cannot be read.
     #[error("{0}; recover on another node, or restore a saved snapshot with `longshore snapshot restore`")]
     Damaged(String),
     /// A newer release wrote the log or the snapshot.
     #[error("{0}")]
     OtherRelease(String),
-    /// The new group cannot be written.
+    /// The files of the new group cannot be written.
     #[error(transparent)]
     Founding(#[from] FoundingError),
 }
@@ -65,31 +57,28 @@ impl From<SnapshotFileError> for RecoverError {
     }
 }
 
-/// What a stopped control node has.
+/// A summary of the data of a stopped control node.
 #[derive(Debug, Clone)]
 pub struct Remains {
-    /// The node.
     pub node: NodeId,
-    /// Name of the cluster.
+    /// The cluster name.
     pub cluster: String,
-    /// Its id.
     pub cluster_id: ClusterId,
     /// The term of the last entry.
     pub last_term: u64,
-    /// The last entry of the log. Of several nodes the one with the higher term has the most, then the one with the
-    /// higher index.
+    /// The index of the last entry. The node with the highest term, and then the highest index, has the newest data.
     pub last_index: u64,
-    /// The last entry that this node knows to be committed; later ones may be.
+    /// The last index that this node knows to be committed. Later entries may be committed too.
     pub committed: Option<u64>,
-    /// The voters, as far as this node knows.
+    /// The ids and names of the voters, as last known to this node.
     pub voters: Vec<(NodeId, Option<String>)>,
-    /// How much there is.
+    /// The number of records of each kind.
     pub counts: Counts,
-    /// The KV's revision.
+    /// The revision of the key-value store.
     pub kv_revision: u64,
 }
 
-/// Everything that the directory holds.
+/// A locked data directory, and the state that results from replaying its log.
 struct Everything {
     folder: DataFolder,
     state: State,
@@ -97,12 +86,12 @@ struct Everything {
     remains: Remains,
 }
 
-/// Tells what a stopped control node has; changes nothing.
+/// Summarizes the data of a stopped control node without changing it.
 ///
 /// # Errors
 /// See [`RecoverError`].
 pub fn inspect(data: &Path) -> Result<Remains, RecoverError> {
-    read(data).map(|everything| everything.remains)
+    read(data).map(|node_data| node_data.remains)
 }
 
 /// Makes the stopped control node the only member of a new group with the same state.
@@ -116,14 +105,14 @@ pub async fn recover(data: &Path) -> Result<(Remains, Founded), RecoverError> {
 }
 
 fn read(data: &Path) -> Result<Everything, RecoverError> {
-    let path = data.join(LOG_FOLDER);
-    if !path.exists() {
+    let log_dir = data.join(LOG_FOLDER);
+    if !log_dir.exists() {
         return Err(RecoverError::NoNode { path: data.to_owned() });
     }
     let folder = DataFolder::open(data)?;
-    // With its remembered outcomes: the log may hold requests again that the snapshot has seen.
+    // Unlike a saved snapshot, this one includes the deduplication table. The log may repeat requests that it covers.
     let (mut state, mut meta) = Snapshots::open(&data.join(SNAPSHOT_FOLDER))?.restore()?.unwrap_or_default();
-    let log = Log::open(&path)?;
+    let log = Log::open(&log_dir)?;
     let replayed = replay(&log, &mut state, &mut meta);
     let committed = log.committed().map(|position| position.index);
     log.close();
@@ -148,15 +137,15 @@ fn read(data: &Path) -> Result<Everything, RecoverError> {
 
 /// Applies all entries after the snapshot.
 fn replay(log: &Log, state: &mut State, meta: &mut Meta) -> Result<(), RecoverError> {
-    /// Bytes of entries in memory at a time.
+    /// Limits how many entries are in memory at a time.
     const PIECE: usize = 16 * 1024 * 1024;
     let mut next = meta.applied.map_or(0, |position| position.index + 1);
     if let (Some(purged), _) = log.ends()
         && purged.index >= next
     {
-        let why =
-            format!("the log begins after entry {}, but the newest snapshot ends before entry {next}", purged.index);
-        return Err(RecoverError::Damaged(why));
+        let reason =
+            format!("the log starts after entry {}, but the newest snapshot ends before entry {next}", purged.index);
+        return Err(RecoverError::Damaged(reason));
     }
     loop {
         let entries = log.read(next, u64::MAX, PIECE)?;
@@ -171,7 +160,8 @@ fn apply(entries: Vec<Entry>, state: &mut State, meta: &mut Meta) -> Result<(), 
         match entry.payload {
             Payload::Blank => (),
             Payload::Members(members) => {
-                (meta.members, meta.members_at) = (members, Some(entry.position));
+                meta.members = members;
+                meta.members_at = Some(entry.position);
             }
             Payload::Proposals(bytes) => {
                 state.apply_entry(entry.position.index, &bytes, LEVEL)?;
@@ -202,7 +192,7 @@ mod tests {
         Command::Kv(KvRequest::put("x", value))
     }
 
-    /// A follower that missed the answer to a write has sent it again, so the log holds it on both sides of the snapshot.
+    /// A follower that missed the response to a write resends it, so the log holds it both before and after the snapshot.
     #[tokio::test]
     async fn a_write_that_is_repeated_after_the_snapshot_is_applied_once() {
         let folder = tempfile::tempdir().unwrap();
@@ -216,7 +206,8 @@ mod tests {
             entry(5, 4, Command::SetVoters { wanted: 1 }),
         ];
         DataFolder::open(folder.path()).unwrap();
-        let (mut state, mut meta) = (State::default(), Meta::default());
+        let mut state = State::default();
+        let mut meta = Meta::default();
         apply(entries[..3].to_vec(), &mut state, &mut meta).unwrap();
         meta.members = Members { voters: vec![[NodeId::from(1)].into()], nodes: [NodeId::from(1)].into() };
         Snapshots::open(&folder.path().join(SNAPSHOT_FOLDER)).unwrap().save(&state, &meta).unwrap();

@@ -1,4 +1,4 @@
-//! What follows a restore: what the operator must review, and a marker for the first start of the node.
+//! The follow-up to a restore: the report that the operator must review, and a marker for the node's first start.
 
 use crate::durable;
 use crate::secret_keys::SecretKey;
@@ -9,45 +9,42 @@ use std::fs;
 use std::io::{self, Write as _};
 use std::path::Path;
 
-/// Holds the id of the restored node until the cluster accepts its configured secret.
+/// File that holds the id of the restored node until the cluster accepts the node's configured secret.
 const MARKER: &str = "restored";
 
-/// What a restored state brings back, and what waits for the operator.
+/// What the operator must review after a restore or recovery.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Review {
-    /// The tokens that are valid, even if they were revoked in the lost history.
+    /// The valid tokens, including any that were revoked in the lost history.
     pub tokens: Vec<ValidToken>,
-    /// The same for credentials.
+    /// The valid credentials, including any that were revoked in the lost history.
     pub credentials: Vec<ValidCredential>,
-    /// Instances whose tasks start only where a worker reports them, or on command.
+    /// Instances whose tasks start only on workers that report them, or when the operator starts them.
     pub held_instances: Vec<String>,
-    /// Whether the cluster keeps exclusive tasks from running twice. It cannot at a feature level that is held too low.
+    /// Whether exclusive tasks are prevented from running twice. False if the feature level is held too low.
     pub protects_exclusive_tasks: bool,
-    /// Whether workers with newer secrets can be admitted.
+    /// Whether workers whose secrets are newer than the snapshot can be admitted.
     pub has_ticket_key: bool,
-    /// The secrets whose key is not in the data directory, as `secret put` names them.
+    /// The secrets whose encryption key is not in the data directory, named as in `secret put`.
     pub secrets_without_key: Vec<String>,
-    /// The same for webhooks.
+    /// The webhooks whose encryption key is not in the data directory.
     pub webhooks_without_key: Vec<String>,
 }
 
 /// A token in a [`Review`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct ValidToken {
-    /// Its name.
     pub name: String,
-    /// What it allows.
     pub scope: Scope,
 }
 
 /// A credential in a [`Review`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct ValidCredential {
-    /// Its name.
     pub name: String,
-    /// Who may use it.
+    /// The role that may use the credential.
     pub role: Role,
-    /// Numbers of its valid secrets.
+    /// The numbers of the credential's valid secrets.
     pub secrets: Vec<u32>,
 }
 
@@ -55,14 +52,17 @@ impl Review {
     pub(crate) fn of(state: &State, folder: &Path, now_ms: u64) -> Self {
         let keys: Vec<u64> = SecretKey::read_all(folder).iter().flatten().map(SecretKey::id).collect();
         let lacks_key = |sealed: &Sealed| !keys.contains(&sealed.key);
-        let secrets = state.secrets().iter().filter(|each| each.value.as_ref().is_some_and(lacks_key));
-        let webhooks =
-            state.webhooks().iter().filter(|each| matches!(&each.target, StoredTarget::Sealed(it) if lacks_key(it)));
+        let secrets = state.secrets().iter().filter(|secret| secret.value.as_ref().is_some_and(lacks_key));
+        let webhooks = state
+            .webhooks()
+            .iter()
+            .filter(|webhook| matches!(&webhook.target, StoredTarget::Sealed(sealed) if lacks_key(sealed)));
         let tokens = state.tokens().filter(|token| token.expires_ms.is_none_or(|expires| expires > now_ms));
-        let credentials = state.credentials().filter(|each| each.revoked_ms.is_none()).map(|each| ValidCredential {
-            name: each.name.clone(),
-            role: each.role,
-            secrets: each.valid().map(|secret| secret.number).collect(),
+        let unrevoked = state.credentials().filter(|credential| credential.revoked_ms.is_none());
+        let credentials = unrevoked.map(|credential| ValidCredential {
+            name: credential.name.clone(),
+            role: credential.role,
+            secrets: credential.valid().map(|secret| secret.number).collect(),
         });
         let held = state.instances().filter(|instance| instance.adopt_after.is_some());
         Self {
@@ -71,8 +71,8 @@ impl Review {
             held_instances: held.map(|instance| instance.name.clone()).collect(),
             protects_exclusive_tasks: state.waits_for_old_leases(),
             has_ticket_key: state.ticket_key().is_some(),
-            secrets_without_key: secrets.map(|each| each.secret.to_string()).collect(),
-            webhooks_without_key: webhooks.map(|each| each.name.clone()).collect(),
+            secrets_without_key: secrets.map(|record| record.secret.to_string()).collect(),
+            webhooks_without_key: webhooks.map(|webhook| webhook.name.clone()).collect(),
         }
     }
 }
@@ -81,15 +81,15 @@ pub(crate) fn mark(folder: &Path, node: NodeId) -> io::Result<()> {
     durable::replace(folder, MARKER, |file| writeln!(file, "{node}"))
 }
 
-/// Whether a restore has created this node, and [`finish_restore`] was not called yet.
+/// Whether a restore created this node and [`finish_restore`] has not been called yet.
 pub fn is_restored(folder: &Path, node: NodeId) -> bool {
     fs::read_to_string(folder.join(MARKER)).is_ok_and(|text| text.trim() == node.to_string())
 }
 
-/// Removes the marker.
+/// Removes the restore marker.
 ///
 /// # Errors
-/// When the disk refuses.
+/// On an I/O error.
 pub fn finish_restore(folder: &Path) -> io::Result<()> {
     fs::remove_file(folder.join(MARKER))?;
     durable::sync(folder)

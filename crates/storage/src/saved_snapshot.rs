@@ -1,8 +1,8 @@
 //! Saved snapshots: the whole state as one file, for backups.
 //!
-//! The format is that of the snapshots in a data directory, plus the time at which it was taken. The file contains the
-//! verifiers of all credentials and every value of the key-value store, but no archives of apps. A file is called intact only
-//! after all of it was read.
+//! The format is that of the snapshots in a data directory, plus the time at which the snapshot was taken. The file
+//! contains the verifiers of all credentials and every value in the key-value store, but no app archives. A file is
+//! reported as intact only after it has been read completely.
 
 use crate::data_folder::{self, FolderError};
 use crate::durable;
@@ -18,57 +18,31 @@ use std::io::{self, BufReader, Read as _, Write};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-/// Buffer of the file.
 const BUFFER: usize = 256 * 1024;
 
-/// Why a saved snapshot cannot be used.
+/// An error verifying or restoring a saved snapshot.
 #[derive(Debug, thiserror::Error)]
 pub enum SavedError {
-    /// The file cannot be read.
-    #[error("{}: the file cannot be opened: {cause}", path.display())]
-    Io {
-        /// The file.
-        path: PathBuf,
-        /// The cause.
-        cause: io::Error,
-    },
-    /// It is damaged, or no snapshot at all.
+    #[error("{}: failed to open the file: {cause}", path.display())]
+    Io { path: PathBuf, cause: io::Error },
+    /// The file is corrupt, is from an incompatible release, or is not a snapshot.
     #[error("{}: {cause}", path.display())]
-    Snapshot {
-        /// The file.
-        path: PathBuf,
-        /// How it shows.
-        cause: SnapshotError,
-    },
-    /// It is damaged outside of the state.
-    #[error("{}: {why}; take another copy", path.display())]
-    Damaged {
-        /// The file.
-        path: PathBuf,
-        /// How it shows.
-        why: String,
-    },
-    /// The state was never that of a cluster.
-    #[error("{}: the snapshot is intact but holds no cluster; it was taken before the cluster was founded", path.display())]
-    Empty {
-        /// The file.
-        path: PathBuf,
-    },
-    /// The data directory is in use.
-    #[error("{}: this directory is not empty; choose an empty one, since this may be the only copy of its files", path.display())]
-    Occupied {
-        /// The directory.
-        path: PathBuf,
-    },
-    /// The data directory cannot be used.
+    Snapshot { path: PathBuf, cause: SnapshotError },
+    /// The metadata is invalid, or the file has trailing bytes.
+    #[error("{}: {reason}; use another copy", path.display())]
+    Damaged { path: PathBuf, reason: String },
+    #[error("{}: the snapshot is intact but holds no cluster; it was taken before the cluster was bootstrapped", path.display())]
+    Empty { path: PathBuf },
+    #[error("{}: this directory is not empty; choose an empty one, because the existing files may be the only copy", path.display())]
+    Occupied { path: PathBuf },
     #[error(transparent)]
     Folder(#[from] FolderError),
-    /// The data directory cannot be filled.
+    /// The files of the new group cannot be written.
     #[error(transparent)]
     Founding(#[from] FoundingError),
 }
 
-/// The meta of a saved snapshot. A reader of [`Meta`] skips what it does not know.
+/// The metadata of a saved snapshot. It extends [`Meta`], whose decoder ignores the extra fields.
 #[derive(Debug, Serialize, Deserialize)]
 struct Description {
     applied: Option<Position>,
@@ -76,7 +50,7 @@ struct Description {
     members_at: Option<Position>,
     #[serde(default)]
     taken_ms: Option<u64>,
-    /// Lets a release that cannot read the state save it, with its archives.
+    /// Lets a release that cannot decode the state still save the snapshot and its archives.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     contents: Option<Contents>,
 }
@@ -118,26 +92,25 @@ impl Contents {
     }
 }
 
-/// What a saved snapshot holds.
+/// A summary of a saved snapshot.
 #[derive(Debug, Clone)]
 pub struct Summary {
-    /// Name of the cluster.
+    /// The cluster name.
     pub cluster: String,
-    /// Its id.
     pub cluster_id: ClusterId,
-    /// The last log index in it.
+    /// The index of the last applied entry.
     pub index: u64,
-    /// The term of that.
+    /// The term of the last applied entry.
     pub term: u64,
-    /// When it was taken, in Unix milliseconds; `None` for a file out of a data directory.
+    /// When the snapshot was taken, in Unix milliseconds. `None` for a file copied from a data directory.
     pub taken_ms: Option<u64>,
-    /// How much there is in it.
+    /// The number of records of each kind.
     pub counts: Counts,
-    /// The KV's revision.
+    /// The revision of the key-value store.
     pub kv_revision: u64,
-    /// The archives that its apps need, with their sizes in bytes.
+    /// The archives that the installed apps need, with their sizes in bytes.
     pub archives: Vec<(Digest, u64)>,
-    /// Bytes of the file.
+    /// The file size in bytes.
     pub size: u64,
 }
 
@@ -149,7 +122,7 @@ fn now_ms() -> u64 {
 /// Writes the state as a saved snapshot.
 ///
 /// # Errors
-/// When `out` fails.
+/// If writing to `out` fails.
 pub fn write(state: &State, applied: Option<Position>, out: &mut impl Write) -> io::Result<()> {
     let members = Members::default();
     let description =
@@ -157,18 +130,18 @@ pub fn write(state: &State, applied: Option<Position>, out: &mut impl Write) -> 
     snapshot::write(state, &longshore_wire::encode(&description), out)
 }
 
-/// Writes the state into a new file, under its name only when it is complete and synced. Only its owner may read it.
+/// Atomically writes the state as a saved snapshot to a file with mode 0600.
 ///
 /// # Errors
-/// When the disk refuses.
+/// On an I/O error.
 pub fn write_file(state: &State, applied: Option<Position>, folder: &Path, name: &str) -> io::Result<()> {
     durable::replace(folder, name, |out| write(state, applied, out))
 }
 
-/// Reads and checks a whole saved snapshot. For one of a newer feature level, only the checksums are checked.
+/// Reads and verifies a saved snapshot. If it has a newer feature level, only the checksums are verified.
 ///
 /// # Errors
-/// Says what is damaged, and where.
+/// If the file is unreadable or corrupt. The error says where.
 pub fn verify(path: &Path) -> Result<Summary, SavedError> {
     match load(path) {
         Err(error @ SavedError::Snapshot { cause: SnapshotError::TooNew(_), .. }) => {
@@ -179,10 +152,10 @@ pub fn verify(path: &Path) -> Result<Summary, SavedError> {
     }
 }
 
-/// Founds a new group of one node from a saved snapshot, in a directory that is empty or not there yet.
+/// Creates a single-node group from a saved snapshot. The data directory must be empty or missing.
 ///
 /// # Errors
-/// See [`SavedError`]; a directory that has something in it is not touched.
+/// See [`SavedError`]. A non-empty directory is left untouched.
 pub async fn restore(path: &Path, data: &Path) -> Result<(Summary, Founded), SavedError> {
     let (state, meta, summary) = load(path)?;
     match fs::read_dir(data).map(|mut items| items.next().is_some()) {
@@ -205,13 +178,13 @@ fn load(path: &Path) -> Result<(State, Meta, Summary), SavedError> {
     Ok((state, Meta { applied, members, members_at }, summary))
 }
 
-/// Returns what `parse` has read, the description and the file's size.
+/// Returns the output of `parse`, the metadata and the file size.
 fn read<T>(
     path: &Path,
     parse: impl FnOnce(&mut BufReader<File>) -> Result<(T, Vec<u8>), SnapshotError>,
 ) -> Result<(T, Description, u64), SavedError> {
     let io = |cause| SavedError::Io { path: path.to_owned(), cause };
-    let damaged = |why: String| SavedError::Damaged { path: path.to_owned(), why };
+    let damaged = |reason: String| SavedError::Damaged { path: path.to_owned(), reason };
     let file = File::open(path).map_err(io)?;
     let size = file.metadata().map_err(io)?.len();
     let mut input = BufReader::with_capacity(BUFFER, file);
@@ -221,7 +194,7 @@ fn read<T>(
         return Err(damaged(format!("{extra} bytes follow the end of the snapshot")));
     }
     let description =
-        longshore_wire::decode(&meta).map_err(|error| damaged(format!("its description is damaged: {error}")))?;
+        longshore_wire::decode(&meta).map_err(|error| damaged(format!("the snapshot metadata is corrupt: {error}")))?;
     Ok((parsed, description, size))
 }
 

@@ -20,38 +20,35 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::SystemTime;
 
-/// Snapshots that are kept: the newest, and one before it for the operator.
+/// The newest snapshot is retained, plus the previous one for the operator.
 const KEPT: usize = 2;
-/// How finished snapshots end.
+/// The suffix of complete snapshots.
 const SUFFIX: &str = ".snap";
-/// How unfinished files end; removed at the start.
+/// The suffix of files that are being written. Leftovers are removed at startup.
 const UNFINISHED: &str = ".tmp";
-/// How damaged files end.
+/// The extension that a corrupt snapshot is renamed to.
 const DAMAGED: &str = "snap-damaged";
-/// Buffer of a snapshot's file.
 const BUFFER: usize = 256 * 1024;
 
-/// The last entry in a state, and the group's members then.
+/// The Raft metadata of a snapshot: the last applied entry and the membership at that point.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Meta {
-    /// The last entry applied.
+    /// The last applied entry.
     pub applied: Option<Position>,
-    /// Who belongs to the group.
     pub members: Members,
-    /// The entry that said so.
+    /// The entry that established `members`.
     pub members_at: Option<Position>,
 }
 
-/// A checked snapshot. Holds its file open, so that it can be read even once newer ones have replaced it.
+/// A verified snapshot. The file is held open, so it stays readable after newer snapshots have replaced it.
 #[derive(Clone)]
 pub struct SnapshotFile {
-    /// The last entry in it, and the members.
     pub meta: Meta,
-    /// Bytes.
+    /// The file size in bytes.
     pub size: u64,
     path: PathBuf,
     file: Arc<File>,
-    /// The state within, where it has been read already.
+    /// The decoded state, if it has already been read.
     state: Option<State>,
 }
 
@@ -62,13 +59,14 @@ impl fmt::Debug for SnapshotFile {
 }
 
 impl SnapshotFile {
-    /// Tells this file apart from another one of the same state and size: when it was written, in nanoseconds.
+    /// The modification time in Unix nanoseconds, which distinguishes files with the same state and size.
     pub fn stamp(&self) -> u64 {
-        let since = self.made().and_then(|made| made.duration_since(SystemTime::UNIX_EPOCH).ok());
-        since.map_or(0, |since| u64::try_from(since.as_nanos()).unwrap_or(u64::MAX))
+        let Some(modified) = self.made() else { return 0 };
+        let since_epoch = modified.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        u64::try_from(since_epoch.as_nanos()).unwrap_or(u64::MAX)
     }
 
-    /// When it was written here.
+    /// When the file was written on this node.
     pub fn made(&self) -> Option<SystemTime> {
         self.file.metadata().ok()?.modified().ok()
     }
@@ -79,18 +77,18 @@ impl SnapshotFile {
         Ok(Self { meta, size, path, file: Arc::new(file), state: None })
     }
 
-    /// The same with its state, once the whole file is read and is what its description says.
+    /// Reads the whole file, checks that it matches the expected metadata, and caches the state.
     pub(crate) fn checked(mut self) -> Result<Self, SnapshotFileError> {
         let (state, meta) = self.load()?;
         if meta.applied != self.meta.applied {
-            let why = "it ends at another entry than its sender says".to_owned();
-            return Err(SnapshotFileError::Meta { path: self.path, why });
+            let reason = "the last applied entry differs from the one that the sender announced".to_owned();
+            return Err(SnapshotFileError::Meta { path: self.path, reason });
         }
         self.state = Some(state);
         Ok(self)
     }
 
-    /// Reads from `offset`; fewer bytes than asked for only at the end. Independent of other readers.
+    /// Reads `length` bytes from `offset`, or fewer at the end of the file. Does not affect other readers.
     pub fn read_at(&self, offset: u64, length: usize) -> Result<Vec<u8>, SnapshotFileError> {
         let mut bytes = Vec::with_capacity(length);
         let limit = u64::try_from(length).unwrap_or(u64::MAX);
@@ -99,7 +97,7 @@ impl SnapshotFile {
         Ok(bytes)
     }
 
-    /// The state within.
+    /// Returns the state in the snapshot, reading the file unless the state is cached.
     pub fn state(&self) -> Result<State, SnapshotFileError> {
         match &self.state {
             Some(state) => Ok(state.clone()),
@@ -107,13 +105,13 @@ impl SnapshotFile {
         }
     }
 
-    /// Reads and checks the whole file.
+    /// Reads and verifies the whole file.
     pub fn load(&self) -> Result<(State, Meta), SnapshotFileError> {
         load(ReadAt { file: Arc::clone(&self.file), offset: 0 }, &self.path)
     }
 }
 
-/// Reads a shared file without touching its position.
+/// Reads a shared file without changing its cursor.
 struct ReadAt {
     file: Arc<File>,
     offset: u64,
@@ -127,30 +125,30 @@ impl Read for ReadAt {
     }
 }
 
-/// The directory. Cheap to clone.
+/// The snapshot directory. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Snapshots {
     folder: Arc<PathBuf>,
     newest: Arc<Mutex<Option<SnapshotFile>>>,
-    /// Whether the newest one is damaged.
     damaged: Arc<AtomicBool>,
 }
 
 impl Snapshots {
-    /// Takes the directory, made when absent, and clears away what a crash left unfinished.
+    /// Opens the directory, creating it if it is missing, and removes temporary files left by a crash.
     pub fn open(folder: &Path) -> Result<Self, SnapshotFileError> {
         fs::create_dir_all(folder).map_err(SnapshotFileError::io(folder, "creating the snapshot directory"))?;
         for name in names(folder)?.iter().filter(|name| name.ends_with(UNFINISHED)) {
             let path = folder.join(name);
-            fs::remove_file(&path).map_err(SnapshotFileError::io(&path, "removing an unfinished snapshot"))?;
+            fs::remove_file(&path).map_err(SnapshotFileError::io(&path, "removing a temporary snapshot file"))?;
         }
         let snapshots = Self { folder: Arc::new(folder.to_owned()), newest: Arc::default(), damaged: Arc::default() };
-        snapshots.remove_parts(snapshots.finished()?.last().and_then(|path| index(path)).unwrap_or(0))?;
+        let newest_index = snapshots.finished()?.last().and_then(|path| index(path));
+        snapshots.remove_parts(newest_index.unwrap_or(0))?;
         Ok(snapshots)
     }
 
-    /// The state of the newest snapshot. A damaged one is an error: an older one is of no use, since the log after
-    /// it was purged.
+    /// Loads the newest snapshot. If it is corrupt, there is no fallback to an older one, because the log entries after
+    /// that one have been purged.
     pub fn restore(&self) -> Result<Option<(State, Meta)>, SnapshotFileError> {
         let Some(path) = self.finished()?.pop() else { return Ok(None) };
         let (state, meta) = load(open(&path)?, &path)?;
@@ -158,39 +156,42 @@ impl Snapshots {
         Ok(Some((state, meta)))
     }
 
-    /// The newest snapshot.
+    /// The newest snapshot that has been loaded or saved.
     pub fn newest(&self) -> Option<SnapshotFile> {
         self.newest.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Whether the newest snapshot is damaged and must be written again.
+    /// Whether the newest snapshot is corrupt and must be rewritten.
     pub fn is_damaged(&self) -> bool {
         self.damaged.load(Ordering::Relaxed)
     }
 
-    /// Reads a snapshot that a receiver has found damaged. If it is damaged here too, renames it and returns true. Blocks: do
-    /// not call it on a runtime's thread.
+    /// Verifies a snapshot that a receiver reported as corrupt. If the local file is corrupt too, renames it and returns
+    /// true. Blocks, so do not call it on an async runtime thread.
     pub fn examine(&self, file: &SnapshotFile) -> bool {
         let Err(error) = file.load() else { return false };
-        let aside = file.path.with_extension(DAMAGED);
-        let moved = fs::rename(&file.path, &aside);
-        let aside = aside.display();
-        tracing::error!(%error, ?moved, %aside, "a stored snapshot is damaged; it was renamed and will be written again; check the disk");
-        self.damaged.store(self.newest().is_some_and(|newest| newest.path == file.path), Ordering::Relaxed);
+        let new_path = file.path.with_extension(DAMAGED);
+        let rename_result = fs::rename(&file.path, &new_path);
+        tracing::error!(
+            %error, ?rename_result, new_path = %new_path.display(),
+            "a stored snapshot is corrupt; it was renamed and will be rewritten; check the disk"
+        );
+        let is_newest = self.newest().is_some_and(|newest| newest.path == file.path);
+        self.damaged.store(is_newest, Ordering::Relaxed);
         true
     }
 
     fn set_newest(&self, file: SnapshotFile) {
         let mut newest = self.newest.lock().unwrap_or_else(PoisonError::into_inner);
         let index = |file: &SnapshotFile| file.meta.applied.map(|position| position.index);
-        // A save may end after a newer snapshot was received.
+        // A save can finish after a newer snapshot has been received.
         if newest.as_ref().is_none_or(|newest| index(newest) <= index(&file)) {
             *newest = Some(file);
             self.damaged.store(false, Ordering::Relaxed);
         }
     }
 
-    /// Finished snapshots, oldest first: the names sort as their numbers do.
+    /// Lists the complete snapshots, oldest first. The names are zero-padded, so they sort by index.
     fn finished(&self) -> Result<Vec<PathBuf>, SnapshotFileError> {
         let mut names = names(&self.folder)?;
         names.retain(|name| is_finished(name));
@@ -198,7 +199,7 @@ impl Snapshots {
         Ok(names.iter().map(|name| self.folder.join(name)).collect())
     }
 
-    /// Writes a snapshot, synced, under its final name only when complete.
+    /// Atomically writes and syncs a snapshot, then removes old ones.
     pub fn save(&self, state: &State, meta: &Meta) -> Result<SnapshotFile, SnapshotFileError> {
         let (index, term) = meta.applied.map_or((0, 0), |position| (position.index, position.term));
         let path = self.folder.join(format!("{index:020}-{term:020}{SUFFIX}"));
@@ -216,19 +217,18 @@ impl Snapshots {
         Ok(file)
     }
 
-    /// Removes all but the newest, and parts that are of no use any more; a file that cannot be removed costs space,
-    /// nothing else.
+    /// Removes old snapshots, and partial snapshots up to `index`. A failure only wastes space, so it is not an error.
     fn prune(&self, index: u64) {
         let (Ok(()), Ok(mut found)) = (self.remove_parts(index), self.finished()) else { return };
         found.truncate(found.len().saturating_sub(KEPT));
         for path in found {
             if let Err(error) = fs::remove_file(&path) {
-                tracing::warn!(path = %path.display(), %error, "an old snapshot cannot be removed");
+                tracing::warn!(path = %path.display(), %error, "failed to remove an old snapshot");
             }
         }
     }
 
-    /// What has arrived of this snapshot. Parts of others are removed.
+    /// Opens or creates the partial file for this snapshot, and removes all other partial files.
     pub fn part(&self, id: &PartialId) -> Result<Partial, SnapshotFileError> {
         let wanted = id.name();
         for name in names(&self.folder)?.iter().filter(|name| name.ends_with(partial::SUFFIX) && **name != wanted) {
@@ -237,10 +237,11 @@ impl Snapshots {
         Partial::open(&self.folder, id)
     }
 
-    /// Removes parts of snapshots that reach no further than this entry.
+    /// Removes the partial snapshots whose last entry is at or below `index`.
     fn remove_parts(&self, index: u64) -> Result<(), SnapshotFileError> {
-        let stale =
-            |name: &&String| name.ends_with(partial::SUFFIX) && partial::index(name).is_none_or(|part| part <= index);
+        let stale = |name: &&String| {
+            name.ends_with(partial::SUFFIX) && partial::index(name).is_none_or(|applied| applied <= index)
+        };
         for name in names(&self.folder)?.iter().filter(stale) {
             partial::remove(&self.folder.join(name));
         }
@@ -250,9 +251,8 @@ impl Snapshots {
 
 fn names(folder: &Path) -> Result<Vec<String>, SnapshotFileError> {
     let io = |cause| SnapshotFileError::io(folder, "listing the snapshot directory")(cause);
-    let items = fs::read_dir(folder).map_err(io)?;
-    let names = items.map(|item| item.map(|item| item.file_name().to_string_lossy().into_owned()));
-    names.collect::<Result<_, _>>().map_err(io)
+    let entries = fs::read_dir(folder).map_err(io)?;
+    entries.map(|entry| Ok(entry.map_err(io)?.file_name().to_string_lossy().into_owned())).collect()
 }
 
 pub(crate) fn is_finished(name: &str) -> bool {
@@ -261,7 +261,7 @@ pub(crate) fn is_finished(name: &str) -> bool {
     numbers.is_some_and(|(index, term)| number(index) && number(term))
 }
 
-/// The last entry in the finished snapshot with this name.
+/// Parses the index of the last applied entry from a snapshot's file name.
 fn index(path: &Path) -> Option<u64> {
     path.file_name()?.to_str()?.split('-').next()?.parse().ok()
 }
@@ -279,7 +279,7 @@ fn load(input: impl Read, path: &Path) -> Result<(State, Meta), SnapshotFileErro
     let (state, meta) =
         snapshot::read(&mut input).map_err(|cause| SnapshotFileError::Snapshot { path: path.to_owned(), cause })?;
     let meta = longshore_wire::decode(&meta)
-        .map_err(|error| SnapshotFileError::Meta { path: path.to_owned(), why: error.to_string() })?;
+        .map_err(|error| SnapshotFileError::Meta { path: path.to_owned(), reason: error.to_string() })?;
     Ok((state, meta))
 }
 

@@ -1,6 +1,7 @@
-//! The log and the snapshots that earlier releases wrote (tests/compat/record*.py), compared byte for byte.
+//! Byte-for-byte comparisons with the logs and snapshots that earlier releases wrote (tests/compat/record*.py).
 //!
-//! Equal bytes show both directions: this release loses nothing of them, and writes what those read.
+//! Equal bytes prove compatibility in both directions: this release reads their data without loss, and they can read
+//! what it writes.
 
 #![allow(clippy::unwrap_used)]
 
@@ -25,11 +26,11 @@ const COMMANDS: &str = "init_cluster register_control register_worker set_connec
 const RELEASES: [(&str, u32); 3] = [("a29bf41", 2), ("5349b65", 5), ("8d48eca", 8)];
 
 struct Fixture {
-    /// The proposals of each log entry, by its index.
+    /// The index and encoded proposals of each log entry.
     entries: Vec<(u64, Bytes)>,
     /// Snapshots that were saved while the log was written, oldest first.
     snapshots: Vec<Vec<u8>>,
-    /// A later snapshot out of the data directory. Unlike saved ones it has the outcomes of requests.
+    /// A later snapshot from the data directory. Unlike saved snapshots, it includes the outcomes of requests.
     compacted: Vec<u8>,
 }
 
@@ -56,16 +57,19 @@ fn fixture(release: &str) -> Fixture {
     }
 }
 
-/// Shows where the two differ. MessagePack has its field names as text.
+/// Asserts equality. On a mismatch, reports the words that differ, which works because MessagePack stores field names
+/// as text.
 fn assert_same(what: &str, old: &[u8], new: &[u8]) {
     let words = |bytes: &[u8]| -> BTreeSet<String> {
         let words = bytes.split(|byte| !byte.is_ascii_graphic()).filter(|word| word.len() > 1);
         words.map(|word| word.escape_ascii().to_string()).collect()
     };
     if old != new {
-        let (old, new) = (words(old), words(new));
-        let (gone, added): (Vec<_>, Vec<_>) = (old.difference(&new).collect(), new.difference(&old).collect());
-        panic!("{what} differs; only in the release: {gone:?}; only now: {added:?}");
+        let old_words = words(old);
+        let new_words = words(new);
+        let removed: Vec<_> = old_words.difference(&new_words).collect();
+        let added: Vec<_> = new_words.difference(&old_words).collect();
+        panic!("{what} differs; only in the old release: {removed:?}; only in this build: {added:?}");
     }
 }
 
@@ -82,7 +86,7 @@ fn every_command_is_decoded_and_encoded_to_the_same_bytes() {
         for (index, old) in fixture(release).entries {
             let proposals = decode_proposals(&old).unwrap();
             for proposal in &proposals {
-                assert!(proposal.command.level() <= level, "a cluster held at {release} would refuse {proposal:?}");
+                assert!(proposal.command.level() <= level, "a cluster held at {release} would reject {proposal:?}");
                 seen.extend(decode::<BTreeMap<String, IgnoredAny>>(&encode(&proposal.command)).unwrap().into_keys());
             }
             let parts: Vec<_> = proposals.iter().map(encode).collect();
@@ -110,7 +114,8 @@ fn every_snapshot_is_read_and_written_to_the_same_bytes() {
 fn replaying_the_log_gives_the_states_that_the_release_had() {
     for (release, _) in RELEASES {
         let Fixture { entries, snapshots, .. } = fixture(release);
-        let (mut state, mut entries) = (State::default(), entries.into_iter().peekable());
+        let mut state = State::default();
+        let mut entries = entries.into_iter().peekable();
         for old in snapshots {
             let (_, meta) = snapshot::read(&mut &old[..]).unwrap();
             let applied = decode::<Meta>(&meta).unwrap().applied.unwrap().index;

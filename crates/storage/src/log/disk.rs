@@ -1,4 +1,4 @@
-//! The directory of segment files, as the log sees it: what a test puts a disk that fails in the place of.
+//! Abstracts the directory of segment files, so that tests can inject disk failures.
 
 use crate::durable;
 use std::fmt;
@@ -7,35 +7,33 @@ use std::io;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
-/// A directory.
+/// A directory of segment files.
 pub(super) trait Disk: fmt::Debug + Send + Sync {
-    /// The names of its files.
     fn names(&self) -> io::Result<Vec<String>>;
-    /// Opens a file.
+    /// Opens an existing file for reading and writing.
     fn open(&self, name: &str) -> io::Result<Box<dyn DiskFile>>;
-    /// Makes an empty file; what has the name is emptied.
+    /// Creates a file, or truncates an existing one.
     fn create(&self, name: &str) -> io::Result<Box<dyn DiskFile>>;
-    /// Gives a file another name; what had that is gone.
+    /// Renames a file, replacing `to` if it exists.
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
-    /// Removes a file.
     fn remove(&self, name: &str) -> io::Result<()>;
-    /// Names survive a power cut from here on.
+    /// Syncs the directory, which makes creations, renames and removals durable.
     fn sync(&self) -> io::Result<()>;
 }
 
 /// An open file.
 pub(super) trait DiskFile: fmt::Debug + Send + Sync {
-    /// Bytes of it.
+    /// The file size in bytes.
     fn size(&self) -> io::Result<u64>;
-    /// Reads as much as the buffer holds.
+    /// Fills `bytes` completely, starting at `offset`.
     fn read_at(&self, offset: u64, bytes: &mut [u8]) -> io::Result<()>;
-    /// Writes all of it.
+    /// Writes all of `bytes`, starting at `offset`.
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()>;
-    /// What has been written survives a power cut from here on.
+    /// Makes all previous writes durable.
     fn sync(&self) -> io::Result<()>;
 }
 
-/// A directory of the file system.
+/// A [`Disk`] backed by a real directory.
 #[derive(Debug)]
 pub(super) struct Folder(PathBuf);
 
@@ -47,8 +45,8 @@ impl Folder {
 
 impl Disk for Folder {
     fn names(&self) -> io::Result<Vec<String>> {
-        let names = fs::read_dir(&self.0)?.map(|item| item.map(|item| item.file_name().to_string_lossy().into_owned()));
-        names.collect()
+        let entries = fs::read_dir(&self.0)?;
+        entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
     }
 
     fn open(&self, name: &str) -> io::Result<Box<dyn DiskFile>> {

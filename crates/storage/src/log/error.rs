@@ -1,63 +1,46 @@
-//! What can go wrong with the log file.
+//! Errors of the Raft log.
 
 use std::path::PathBuf;
 
-/// A fault of the log. Cloneable, since everybody who waits for the same commit gets it.
+/// An error of the Raft log. It is `Clone` because all writers in a batch receive the same error.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LogError {
-    /// The file cannot be opened, read, written or synced.
-    #[error("{}: {doing} the Raft log failed: {cause}; check the disk, then start the node again", path.display())]
-    Io {
-        /// The file.
-        path: PathBuf,
-        /// What was tried.
-        doing: &'static str,
-        /// The cause.
-        cause: String,
-    },
-    /// The disk has no room for the next segment. Nothing was written. Changes wait for room; they fail with this only
-    /// when the log is closed meanwhile.
-    #[error("{}: the disk has no room for the next segment of the Raft log: {cause}; make room there", path.display())]
-    NoSpace {
-        /// The segment's file.
-        path: PathBuf,
-        /// The cause.
-        cause: String,
-    },
-    /// A stored value is not what was written.
-    #[error("{}: {what} is damaged: {why}", path.display())]
+    /// A file cannot be opened, read, written or synced.
+    #[error("{}: {operation} the Raft log failed: {cause}; check the disk, then restart the node", path.display())]
+    Io { path: PathBuf, operation: &'static str, cause: String },
+    /// There is no space for the next segment, and nothing was written. Changes wait for space, and fail with this
+    /// error only if the log is closed in the meantime.
+    #[error("{}: no disk space for the next segment of the Raft log: {cause}; free some space there", path.display())]
+    NoSpace { path: PathBuf, cause: String },
+    /// Stored data differs from what was written.
+    #[error("{}: {part} is corrupt: {reason}", path.display())]
     Damaged {
-        /// The file.
         path: PathBuf,
-        /// Which value.
-        what: String,
-        /// How it shows.
-        why: String,
+        /// The corrupt part, such as "the segment header".
+        part: String,
+        reason: String,
     },
-    /// The log is intact, but another release wrote it.
+    /// The log is intact, but was written by a release with a different format.
     #[error(
-        "{}: the Raft log has format {found}, this release reads format {known}; start the release of longshore that wrote it",
+        "{}: the Raft log has format {found}, this release reads format {supported}; start the release of longshore that wrote it",
         path.display()
     )]
     Format {
-        /// The file.
         path: PathBuf,
-        /// The format of the file.
+        /// The format version of the file.
         found: u32,
-        /// The format that this release reads.
-        known: u32,
+        /// The format version that this release reads.
+        supported: u32,
     },
-    /// Entries that do not follow on the last one.
-    #[error("{}: entry {got} cannot follow entry {last}; this is a bug in Longshore", path.display())]
+    /// An appended entry does not directly follow the last one.
+    #[error("{}: entry {appended} cannot follow entry {last}; this is a bug in Longshore", path.display())]
     Gap {
-        /// The file.
         path: PathBuf,
-        /// The last entry.
+        /// The index of the last entry in the log.
         last: u64,
-        /// The entry that was to be appended.
-        got: u64,
+        /// The index of the appended entry.
+        appended: u64,
     },
-    /// The log has been closed.
     #[error("the Raft log is closed")]
     Closed,
 }

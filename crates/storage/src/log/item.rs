@@ -1,6 +1,6 @@
-//! What frames hold: items, one after the other, each a kind (1 byte), a length (4 bytes, little endian) and a body.
+//! The encoding of a frame's body: a sequence of items, each a kind (1 byte), a length (4 bytes) and a body.
 //!
-//! A position is its term (8 bytes), leader (16) and index (8), all little endian.
+//! A position is encoded as term (8 bytes), leader (16) and index (8). All integers are little endian.
 
 use super::{Entry, Members, Payload, Position, Vote};
 use bytes::Bytes;
@@ -15,22 +15,22 @@ const PURGE: u8 = 6;
 const COMMITTED: u8 = 7;
 const STATE: u8 = 8;
 
-/// The state of the log, apart from its entries. The first item of each segment, so that older ones can be removed.
+/// The state of the log apart from its entries. Each segment starts with it, so that older segments can be removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct LogState {
     pub(super) vote: Option<Vote>,
     pub(super) purged: Option<Position>,
     pub(super) committed: Option<Position>,
-    /// The last entry, or `purged` when there is none.
+    /// The last entry, or `purged` if the log is empty.
     pub(super) last: Option<Position>,
 }
 
-/// One change of the log, as it is read.
+/// A decoded change to the log.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Item {
     Entry(Entry),
     Vote(Vote),
-    /// Removes the entries from this one on; the one before it is the last then.
+    /// Removes the entries from this index on. The position is that of the new last entry.
     Truncate(u64, Option<Position>),
     Purge(Position),
     Committed(Position),
@@ -41,7 +41,7 @@ fn put(buffer: &mut Vec<u8>, kind: u8, body: impl FnOnce(&mut Vec<u8>)) {
     buffer.extend_from_slice(&[kind, 0, 0, 0, 0]);
     let start = buffer.len();
     body(buffer);
-    let length = u32::try_from(buffer.len() - start).expect("an entry has far less than 4 GiB");
+    let length = u32::try_from(buffer.len() - start).expect("an entry is far smaller than 4 GiB");
     buffer[start - 4..start].copy_from_slice(&length.to_le_bytes());
 }
 
@@ -108,7 +108,7 @@ pub(super) fn put_state(buffer: &mut Vec<u8>, state: &LogState) {
     });
 }
 
-/// The items of a frame, or why one of them cannot be read.
+/// Decodes the items in a frame's body. An item that cannot be decoded yields an error message.
 pub(super) fn items(body: &[u8]) -> impl Iterator<Item = Result<Item, String>> {
     let mut rest = Reader(body);
     std::iter::from_fn(move || {
@@ -119,7 +119,7 @@ pub(super) fn items(body: &[u8]) -> impl Iterator<Item = Result<Item, String>> {
         if item.is_none() {
             rest.0 = &[];
         }
-        Some(item.unwrap_or_else(|| Err("an item is cut short".to_owned())))
+        Some(item.unwrap_or_else(|| Err("truncated item".to_owned())))
     })
 }
 
@@ -173,14 +173,14 @@ impl Reader<'_> {
         Some(Ok(match kind {
             BLANK | PROPOSALS | MEMBERS => match body.entry(kind)? {
                 Ok(entry) => Item::Entry(entry),
-                Err(why) => return Some(Err(why)),
+                Err(reason) => return Some(Err(reason)),
             },
             VOTE => Item::Vote(body.vote()?),
             TRUNCATE => Item::Truncate(body.long()?, body.option(Self::position)?),
             PURGE => Item::Purge(body.position()?),
             COMMITTED => Item::Committed(body.position()?),
             STATE => Item::State(body.state()?),
-            _ => return Some(Err(format!("there is no item of kind {kind}"))),
+            _ => return Some(Err(format!("unknown item kind {kind}"))),
         }))
     }
 
@@ -191,7 +191,7 @@ impl Reader<'_> {
             PROPOSALS => Payload::Proposals(Bytes::copy_from_slice(self.0)),
             _ => match longshore_wire::decode::<Members>(self.0) {
                 Ok(members) => Payload::Members(members),
-                Err(error) => return Some(Err(format!("the members in entry {}: {error}", position.index))),
+                Err(error) => return Some(Err(format!("invalid membership in entry {}: {error}", position.index))),
             },
         };
         Some(Ok(Entry { position, payload }))

@@ -1,4 +1,4 @@
-//! Reads the whole log at its start: every frame, in the order in which they were written.
+//! Loads the log at startup by replaying every frame in the order in which it was written.
 
 use super::LogError;
 use super::disk::Disk;
@@ -11,65 +11,68 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-/// What the directory holds.
+/// The contents of the log directory.
 pub(super) struct Loaded {
     pub(super) index: Index,
-    /// Those that hold frames, and the one that is written.
+    /// The segments that contain frames, plus the current one.
     pub(super) segments: BTreeMap<u64, Arc<Segment>>,
-    /// The segment that is written now, …
+    /// The segment that receives the next frame.
     pub(super) current: Arc<Segment>,
-    /// … and where.
+    /// The offset of the next frame in `current`.
     pub(super) end: usize,
-    /// Number of the next frame.
     pub(super) next: u64,
-    /// The next segment, if it is prepared.
+    /// The next segment, if it is already preallocated.
     pub(super) prepared: Option<Arc<Segment>>,
 }
 
-/// A place where frames end.
+/// The end of the valid frames in a segment.
 struct End {
     segment: Arc<Segment>,
     at: usize,
-    /// End of what a power cut has torn there.
+    /// The end offset of a torn frame that starts here.
     torn: Option<usize>,
 }
 
-/// Reads the directory. Cuts off a torn frame, and removes prepared segments that are not needed.
+/// Loads the log directory. Erases a torn last frame, and removes surplus preallocated segments.
 ///
 /// # Errors
-/// What cannot be read, is damaged, or was written by another release.
+/// If the log is unreadable, is corrupt, or has another release's format.
 pub(super) fn load(disk: &dyn Disk, folder: &Path) -> Result<Loaded, LogError> {
-    let damaged = |why: String| LogError::Damaged { path: folder.to_owned(), what: "the Raft log".to_owned(), why };
+    let damaged =
+        |reason: String| LogError::Damaged { path: folder.to_owned(), part: "the Raft log".to_owned(), reason };
     let numbers = segment::list(disk, folder)?;
-    let Some(first) = numbers.first().copied() else { return Err(damaged("it has no segment".to_owned())) };
+    let Some(first) = numbers.first().copied() else { return Err(damaged("no segment files found".to_owned())) };
     let mut loader = Loader::default();
-    let (mut used, mut empty) = (Vec::new(), Vec::new());
-    let (mut last, mut torn) = (None, None::<End>);
+    let mut used = Vec::new();
+    let mut empty = Vec::new();
+    let mut last = None;
+    let mut torn: Option<End> = None;
     for (number, expected) in numbers.into_iter().zip(first..) {
         if number != expected {
             return Err(damaged(format!("segment {expected} is missing")));
         }
         let segment = Arc::new(segment::open(disk, folder, number)?);
         let bytes = segment.read()?;
-        if let Some(torn) = torn.as_ref().filter(|_| bytes[BEGIN..].iter().any(|byte| *byte != 0)) {
+        if let Some(torn) = &torn
+            && bytes[BEGIN..].iter().any(|byte| *byte != 0)
+        {
             return Err(torn.segment.damaged(torn.at, "a frame is torn, but a later segment is in use"));
         }
-        let before = loader.next;
+        let previous_next_frame = loader.next;
         let end = loader.read(&segment, &bytes)?;
-        match loader.next == before {
-            true => empty.push(segment.clone()),
-            false => {
-                used.append(&mut empty);
-                used.push(segment.clone());
-                last = Some(End { segment: segment.clone(), at: end.at, torn: None });
-            }
+        if loader.next == previous_next_frame {
+            empty.push(segment.clone());
+        } else {
+            used.append(&mut empty);
+            used.push(segment.clone());
+            last = Some(End { segment: segment.clone(), at: end.at, torn: None });
         }
         if end.torn.is_some() {
             torn = Some(end);
         }
     }
     if last.is_none() && first > 1 {
-        return Err(damaged("its vote is in none of its segments; the oldest ones are missing".to_owned()));
+        return Err(damaged("no segment contains the vote; the oldest segments are missing".to_owned()));
     }
     loader.check_gone().map_err(damaged)?;
     loader.clip_committed();
@@ -90,13 +93,14 @@ pub(super) fn load(disk: &dyn Disk, folder: &Path) -> Result<Loaded, LogError> {
     Ok(Loaded { index: loader.index, segments, current, end, next: loader.next.unwrap_or(1), prepared })
 }
 
-/// Overwrites a torn frame with zeros: its rest must never look like something that was written later.
+/// Overwrites a torn frame with zeros, so that its remains cannot be mistaken for data that is written later.
 fn cut(torn: &End) -> Result<(), LogError> {
-    let (segment, from) = (&torn.segment, torn.at);
+    let segment = &torn.segment;
+    let from = torn.at;
     let to = torn.torn.unwrap_or(from);
     tracing::warn!(
         file = %segment.path.display(), from, to,
-        "the end of the Raft log was torn, as by a power cut; it was never acknowledged, and is cut off"
+        "discarding a torn write at the end of the Raft log, probably from a power failure; it was never acknowledged"
     );
     let written = segment.file.write_at(from as u64, &vec![0; to - from]).and_then(|()| segment.file.sync());
     written.map_err(|error| segment.io("writing", &error))
@@ -105,11 +109,10 @@ fn cut(torn: &End) -> Result<(), LogError> {
 #[derive(Default)]
 struct Loader {
     index: Index,
-    /// Number of the next frame, once one has been read.
+    /// The expected frame number, or `None` before the first frame.
     next: Option<u64>,
-    /// Entries up to this one were in segments that are gone; they must have been purged.
+    /// The last entry that was stored in removed segments. All entries up to it must have been purged.
     gone: Option<u64>,
-    /// The last frame.
     last: Option<Location>,
 }
 
@@ -121,15 +124,17 @@ impl Loader {
             match frame::parse(bytes, at, segment.salt, self.next) {
                 Parsed::Frame { number, body, end } => {
                     let place = Location { segment: segment.number, offset: at as u64, size: end - at };
-                    self.frame(body, place).map_err(|why| segment.damaged(at, why))?;
-                    (self.next, self.last, at) = (Some(number + 1), Some(place), end);
+                    self.frame(body, place).map_err(|reason| segment.damaged(at, reason))?;
+                    self.next = Some(number + 1);
+                    self.last = Some(place);
+                    at = end;
                 }
                 Parsed::Nothing => break,
                 Parsed::Torn => {
                     torn = bytes.iter().rposition(|byte| *byte != 0).map(|last| last + 1);
                     break;
                 }
-                Parsed::Damaged(why) => return Err(segment.damaged(at, why)),
+                Parsed::Damaged(reason) => return Err(segment.damaged(at, reason)),
             }
         }
         Ok(End { segment: segment.clone(), at, torn })
@@ -140,22 +145,26 @@ impl Loader {
         for item in items(body) {
             match item? {
                 Item::State(state) if first => self.begin(state),
-                _ if first => return Err("the oldest segment does not begin as one".to_owned()),
-                // Repeats what has been read.
+                _ if first => return Err("the oldest segment does not start with the log state".to_owned()),
+                // The state at the start of a later segment only repeats what has been replayed.
                 Item::State(_) => (),
                 Item::Entry(entry) => {
-                    let number = entry.position.index;
-                    if let Some(expected) = self.index.next().filter(|expected| *expected != number) {
-                        return Err(format!("entry {number} is where entry {expected} must be"));
+                    let index = entry.position.index;
+                    if let Some(expected) = self.index.next()
+                        && expected != index
+                    {
+                        return Err(format!("expected entry {expected}, found entry {index}"));
                     }
                     self.index.push(entry);
-                    self.index.locations.add(number, number, place);
+                    self.index.locations.add(index, index, place);
                 }
                 Item::Vote(vote) => self.index.vote = Some(vote),
-                Item::Truncate(from, before) => {
-                    self.index.truncate(from, before);
+                Item::Truncate(from, new_last) => {
+                    self.index.truncate(from, new_last);
                     self.index.locations.truncate(from);
-                    self.gone = self.gone.and_then(|gone| from.checked_sub(1).map(|before| gone.min(before)));
+                    if let Some(missing) = self.gone {
+                        self.gone = from.checked_sub(1).map(|last_retained| missing.min(last_retained));
+                    }
                 }
                 Item::Purge(upto) => {
                     self.index.purge(upto);
@@ -169,24 +178,27 @@ impl Loader {
         Ok(())
     }
 
-    /// Takes over what the segments before the oldest one came to.
+    /// Starts from the state in the oldest segment, which summarizes all removed segments.
     fn begin(&mut self, state: LogState) {
         let LogState { vote, purged, committed, last } = state;
-        (self.index.vote, self.index.purged) = (vote, purged);
-        (self.index.committed, self.index.last) = (committed, last);
+        self.index.vote = vote;
+        self.index.purged = purged;
+        self.index.committed = committed;
+        self.index.last = last;
         self.gone = last.map(|last| last.index);
     }
 
     fn check_gone(&self) -> Result<(), String> {
-        let purged = self.index.purged.map(|purged| purged.index);
-        match self.gone.filter(|gone| purged.is_none_or(|purged| purged < *gone)) {
-            None => Ok(()),
-            Some(gone) => Err(format!("entries up to {gone} are missing; older segments are gone")),
+        if let Some(missing) = self.gone
+            && self.index.purged.is_none_or(|purged| purged.index < missing)
+        {
+            return Err(format!("entries up to {missing} are missing; older segments were lost"));
         }
+        Ok(())
     }
 
-    /// While this disk is slow or full, a majority commits entries that still wait here to be written, and a crash loses them.
-    /// The leader sends them again, so the commit index must not ask for them.
+    /// Lowers the commit index to the last stored entry. While this disk is slow or full, a majority can commit entries
+    /// that are still queued here, and a crash loses them. The leader sends them again.
     fn clip_committed(&mut self) {
         let Index { committed, last, .. } = &mut self.index;
         if committed.map(|committed| committed.index) > last.map(|last| last.index) {
@@ -194,8 +206,8 @@ impl Loader {
         }
     }
 
-    /// Makes sure that what has been read is on the disk: after a kill or a failed sync, the last frame
-    /// may be in the page cache only. It is written again, so that the kernel stores it.
+    /// Rewrites and syncs the last frame. After a kill or a failed sync it may exist only in the page cache, and writing
+    /// it again makes the kernel flush it.
     fn settle(&self, used: &[Arc<Segment>]) -> Result<(), LogError> {
         let Some(place) = self.last else { return Ok(()) };
         let Some(segment) = used.iter().find(|segment| segment.number == place.segment) else { return Ok(()) };

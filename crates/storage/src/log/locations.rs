@@ -1,29 +1,29 @@
-//! Where the entries are in the segments.
+//! Maps log indexes to the frames that store them.
 
 use std::collections::BTreeMap;
 
-/// A frame in a segment.
+/// The location of a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Location {
     pub(super) segment: u64,
     pub(super) offset: u64,
-    /// Bytes of the whole frame.
+    /// The size of the whole frame in bytes.
     pub(super) size: usize,
 }
 
-/// Entries without gap in one frame, up to `last`.
+/// A contiguous range of entries in one frame, ending at index `last`.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Run {
     pub(super) place: Location,
     pub(super) last: u64,
 }
 
-/// The runs by their first entry. An entry that is written again is in a later frame, or later in the same one.
+/// Extents by their first index. A rewritten entry is in a later frame, or later in the same frame.
 #[derive(Debug, Default)]
 pub(super) struct Locations(BTreeMap<u64, Run>);
 
 impl Locations {
-    /// The entries `first..=last`, which follow the last one, are in this frame.
+    /// Records the frame that stores `first..=last`. The range must directly follow the last known entry.
     pub(super) fn add(&mut self, first: u64, last: u64, place: Location) {
         if let Some(mut run) = self.0.last_entry()
             && run.get().place == place
@@ -35,7 +35,7 @@ impl Locations {
         self.0.insert(first, Run { place, last });
     }
 
-    /// Forgets the entries from `from` on.
+    /// Removes the entries from index `from` on.
     pub(super) fn truncate(&mut self, from: u64) {
         drop(self.0.split_off(&from));
         if let Some(mut run) = self.0.last_entry()
@@ -45,37 +45,41 @@ impl Locations {
         }
     }
 
-    /// Forgets the entries up to `upto`.
+    /// Removes the entries up to and including `upto`.
     pub(super) fn purge(&mut self, upto: u64) {
-        let kept = self.0.split_off(&(upto + 1));
-        let gone = std::mem::replace(&mut self.0, kept);
-        if let Some((_, run)) = gone.last_key_value().filter(|(_, run)| run.last > upto) {
+        let retained = self.0.split_off(&(upto + 1));
+        let removed = std::mem::replace(&mut self.0, retained);
+        if let Some((_, run)) = removed.last_key_value()
+            && run.last > upto
+        {
             self.0.insert(upto + 1, *run);
         }
     }
 
-    /// The runs that hold `from..to`, each with its first entry.
+    /// The extents that overlap `from..to`, each with its first index.
     pub(super) fn within(&self, from: u64, to: u64) -> impl Iterator<Item = (u64, Run)> {
         let start = self.0.range(..=from).next_back().map_or(from, |(first, _)| *first);
         self.0.range(start..to.max(start)).filter(move |(_, run)| run.last >= from).map(|(first, run)| (*first, *run))
     }
 
-    /// Bytes of the frames that hold entries after this one, or any entry.
+    /// The total size of the frames that hold entries after `index`, or of all frames for `None`.
     pub(super) fn bytes_after(&self, index: Option<u64>) -> usize {
         self.within(index.map_or(0, |index| index + 1), u64::MAX).map(|(_, run)| run.place.size).sum()
     }
 
-    /// The last entry that must go so that the frames after it have at most `kept` bytes; `None` when all together have.
-    pub(super) fn purge_point(&self, kept: usize) -> Option<u64> {
+    /// The index to purge up to so that at most `max_bytes` of frames remain, or `None` if the log is not larger.
+    pub(super) fn purge_point(&self, max_bytes: usize) -> Option<u64> {
         let mut bytes = 0;
-        let is_too_much = |run: &&Run| {
+        for run in self.0.values().rev() {
             bytes += run.place.size;
-            bytes > kept
-        };
-        self.0.values().rev().find(is_too_much).map(|run| run.last)
+            if bytes > max_bytes {
+                return Some(run.last);
+            }
+        }
+        None
     }
 
-    /// The oldest segment that holds an entry. Entries of higher numbers were written later.
+    /// The oldest segment that holds an entry. Entries with higher indexes are always written later.
     pub(super) fn oldest(&self) -> Option<u64> {
         self.0.first_key_value().map(|(_, run)| run.place.segment)
     }

@@ -1,7 +1,7 @@
-//! The helper thread: prepares the next segment while the current one fills up, and removes those that are purged.
+//! A background thread that preallocates the next segment while the current one fills up, and removes purged segments.
 //!
-//! When it cannot prepare one it tries again until it can; the writer asks only when it needs it. Must never touch a
-//! segment that holds something.
+//! A failed preallocation is retried until it succeeds. The writer waits only when it needs the segment. The thread
+//! must never recreate a segment that holds data.
 
 use super::LogError;
 use super::disk::Disk;
@@ -13,34 +13,34 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// Pause after a failure.
+/// Delay before a failed preallocation is retried.
 const RETRY: Duration = Duration::from_secs(1);
-/// More than ever wait: the writer asks for one segment at a time.
+/// Never reached in practice, because the writer requests one segment at a time.
 const QUEUE: usize = 64;
 
 enum Task {
-    /// Prepare this segment in time.
+    /// Preallocates a segment (number, size in bytes) ahead of time.
     Prepare(u64, u64),
-    /// The writer waits for this segment: prepare it now, unless that is done, and report a failure.
+    /// Like the above, but the writer is waiting for the segment, so a failure is reported to it.
     PrepareNow(u64, u64),
-    /// Remove these segments, in this order.
+    /// Removes these segments, in order.
     Remove(Vec<u64>),
 }
 
-/// The writer's end.
+/// The writer's handle to the preallocation thread.
 pub(super) struct NextSegments {
     growth: Growth,
-    /// `None` once dropped.
+    /// `None` only during drop.
     tasks: Option<SyncSender<Task>>,
     prepared: Receiver<Result<Arc<Segment>, LogError>>,
-    /// A segment that an earlier run prepared.
+    /// A segment that was preallocated before the log was opened.
     found: Option<Arc<Segment>>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl NextSegments {
-    /// Starts the thread; it begins with the segment after `current`, unless that has been `found`. `space` tells why
-    /// there is no next segment while the disk is full.
+    /// Starts the thread, and preallocates the segment after `current` unless `existing` is that segment. `space_error`
+    /// is set to the error while preallocation fails.
     pub(super) fn start(
         disk: Arc<dyn Disk>,
         folder: &Path,
@@ -55,7 +55,7 @@ impl NextSegments {
         let thread = std::thread::Builder::new().name("raft-log-next".to_owned()).spawn(move || helper.run(&todo));
         let thread = thread.map_err(|error| LogError::Io {
             path: folder.to_owned(),
-            doing: "starting a thread for",
+            operation: "starting a thread for",
             cause: error.to_string(),
         })?;
         let ahead = found.is_none();
@@ -68,20 +68,23 @@ impl NextSegments {
 
     fn tell(&self, task: Task) {
         if let Some(tasks) = &self.tasks {
-            // A helper that has ended is noticed where its answer is awaited.
+            // If the thread has exited, the writer notices when it waits for a result.
             let _ = tasks.send(task);
         }
     }
 
-    /// The segment of this number, with room for so many bytes; the one after it is prepared from then on.
+    /// Returns segment `number` with a size of at least `min_size` bytes, and starts preallocating the following one.
     ///
     /// # Errors
-    /// When it could not be prepared, just now; nothing has changed then, and the next call tries again.
+    /// If the segment cannot be allocated now. Nothing has changed in that case, and the next call tries again.
     pub(super) fn take(&mut self, number: u64, wanted: u64) -> Result<Arc<Segment>, LogError> {
         let size = self.growth.size(number).max(wanted.next_multiple_of(segment::BEGIN as u64));
         let mut next = self.found.take().or_else(|| self.prepared.try_recv().ok()?.ok());
         loop {
-            if let Some(segment) = next.filter(|segment| segment.number == number && segment.size >= wanted) {
+            if let Some(segment) = next
+                && segment.number == number
+                && segment.size >= wanted
+            {
                 self.tell(Task::Prepare(number + 1, self.growth.size(number + 1)));
                 return Ok(segment);
             }
@@ -90,18 +93,20 @@ impl NextSegments {
         }
     }
 
-    /// Removes segments, the oldest first.
+    /// Removes segments in the background. `numbers` must be in ascending order.
     pub(super) fn remove(&self, numbers: Vec<u64>) {
         self.tell(Task::Remove(numbers));
     }
 }
 
 impl Drop for NextSegments {
-    /// Waits for what is under way, at most the preparation of one segment.
+    /// Waits for the work in progress, which is at most one preallocation.
     fn drop(&mut self) {
         self.tasks = None;
-        if self.thread.take().is_some_and(|thread| thread.join().is_err()) {
-            tracing::error!("the thread that prepares segments of the Raft log panicked");
+        if let Some(thread) = self.thread.take()
+            && thread.join().is_err()
+        {
+            tracing::error!("the thread that preallocates Raft log segments panicked");
         }
     }
 }
@@ -111,9 +116,9 @@ struct Helper {
     folder: PathBuf,
     space: watch::Sender<Option<LogError>>,
     give: SyncSender<Result<Arc<Segment>, LogError>>,
-    /// Number and bytes of the segment that was given over last. It may be in use: it must not be made again.
+    /// The number and size of the last segment passed to the writer. It may be in use, so it must not be recreated.
     made: (u64, u64),
-    /// What to try again.
+    /// The number and size of a segment whose preallocation must be retried.
     failed: Option<(u64, u64)>,
 }
 
@@ -140,13 +145,14 @@ impl Helper {
     }
 
     fn prepare(&mut self, number: u64, size: u64) -> Result<(), LogError> {
-        if number < self.made.0 || (number == self.made.0 && size <= self.made.1) {
+        let (last_number, last_size) = self.made;
+        if number < last_number || (number == last_number && size <= last_size) {
             return Ok(());
         }
         match segment::prepare(&*self.disk, &self.folder, number, size) {
             Ok(segment) => {
                 if self.failed.take().is_some() {
-                    tracing::info!(segment = number, "the next segment of the Raft log is prepared after all");
+                    tracing::info!(segment = number, "preallocated the next Raft log segment after retrying");
                 }
                 self.made = (number, size);
                 self.space.send_replace(None);
@@ -155,7 +161,7 @@ impl Helper {
             }
             Err(error) => {
                 if self.failed.replace((number, size)).is_none() {
-                    tracing::error!(%error, "the next segment of the Raft log cannot be prepared; trying again");
+                    tracing::error!(%error, "failed to preallocate the next Raft log segment; retrying");
                 }
                 self.space.send_replace(Some(error.clone()));
                 Err(error)
@@ -163,13 +169,13 @@ impl Helper {
         }
     }
 
-    /// The names go one by one: a gap between them would look like damage after a power cut.
+    /// Syncs after each removal, because a gap in the segment numbers would look like corruption after a power failure.
     fn remove(&self, numbers: &[u64]) {
         for number in numbers {
             let gone = self.disk.remove(&segment::name(*number)).and_then(|()| self.disk.sync());
             if let Err(error) = gone {
-                // The next start finds it again.
-                tracing::warn!(segment = number, %error, "a purged segment of the Raft log cannot be removed");
+                // The removal is retried when the log is next opened.
+                tracing::warn!(segment = number, %error, "failed to remove a purged Raft log segment");
                 return;
             }
         }

@@ -1,15 +1,15 @@
-//! A segment: a file of a fixed size that is filled with frames from its beginning.
+//! Segments: fixed-size files that are filled with frames from the start.
 //!
 //! ```text
-//!  0  "lshr-log"               24  salt: random, part of every frame
-//!  8  format (4 bytes)         32  bytes of the file
-//! 12  0 (4 bytes)              40  CRC-32 of the bytes before
-//! 16  number of the segment    4096  frames, then zeros
+//!  0  "lshr-log"               24  salt: random, repeated in every frame
+//!  8  format (4 bytes)         32  file size in bytes
+//! 12  0 (4 bytes)              40  CRC-32 of bytes 0..40
+//! 16  segment number           4096  frames, then zeros
 //! ```
 //!
-//! Segments are numbered from 1, each the one before and 1; the name is the number. The zeros are written and synced
-//! before the file gets its name. So a later sync stores data only, and everything that is not zero was written by the log.
-//! The first segments are small, so that small clusters have small logs.
+//! Segments are numbered consecutively from 1 and named after their number. The zeros are written and synced before the
+//! file gets its final name. Later syncs therefore need no metadata update, and every non-zero byte was written by the
+//! log. The first segments are small, so that a small cluster has a small log.
 
 use super::LogError;
 use super::disk::{Disk, DiskFile};
@@ -18,17 +18,17 @@ use std::io;
 use std::path::{Path, PathBuf};
 use ulid::Ulid;
 
-/// Format of the segments; another one is refused. A new kind of item needs a new number.
+/// The segment format version; any other version is rejected. Adding an item kind requires a new version.
 const FORMAT: u32 = 1;
 const MAGIC: [u8; 8] = *b"lshr-log";
-/// Where the frames begin: not in a sector of the header.
+/// The offset of the first frame, chosen so that frames never share a sector with the header.
 pub(super) const BEGIN: usize = 4096;
-/// What is zeroed at a time. Each piece is synced by itself, so that no commit waits for all of it.
+/// Preallocation writes and syncs zeros in chunks of this size, so that a commit never waits for a whole segment.
 const PIECE: usize = 512 * 1024;
 const END: &str = ".seg";
 const UNFINISHED: &str = ".tmp";
 
-/// How large segments are, in bytes: each twice the one before, up to the largest.
+/// Segment sizes in bytes. Each segment is twice as large as the previous one, up to `max`.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Growth {
     pub(super) first: u64,
@@ -38,11 +38,8 @@ pub(super) struct Growth {
 impl Growth {
     pub(super) fn size(self, number: u64) -> u64 {
         let doublings = u32::try_from(number.saturating_sub(1)).unwrap_or(u32::MAX);
-        2_u64
-            .checked_pow(doublings)
-            .and_then(|factor| self.first.checked_mul(factor))
-            .unwrap_or(u64::MAX)
-            .min(self.largest)
+        let size = 2_u64.checked_pow(doublings).and_then(|factor| self.first.checked_mul(factor));
+        size.unwrap_or(u64::MAX).min(self.largest)
     }
 }
 
@@ -51,24 +48,28 @@ impl Growth {
 pub(super) struct Segment {
     pub(super) number: u64,
     pub(super) salt: u64,
-    /// Bytes of the file.
+    /// The file size in bytes.
     pub(super) size: u64,
     pub(super) path: PathBuf,
     pub(super) file: Box<dyn DiskFile>,
 }
 
 impl Segment {
-    /// What went wrong with its file.
-    pub(super) fn io(&self, doing: &'static str, cause: &dyn fmt::Display) -> LogError {
-        io_fault(&self.path, doing, cause)
+    /// Builds an I/O error for this segment's file.
+    pub(super) fn io(&self, operation: &'static str, cause: &dyn fmt::Display) -> LogError {
+        io_fault(&self.path, operation, cause)
     }
 
-    /// What is wrong with its frame at this offset.
-    pub(super) fn damaged(&self, offset: usize, why: impl Into<String>) -> LogError {
-        LogError::Damaged { path: self.path.clone(), what: format!("the Raft log at byte {offset}"), why: why.into() }
+    /// Builds a corruption error for the frame at `offset`.
+    pub(super) fn damaged(&self, offset: usize, reason: impl Into<String>) -> LogError {
+        LogError::Damaged {
+            path: self.path.clone(),
+            part: format!("the Raft log at byte {offset}"),
+            reason: reason.into(),
+        }
     }
 
-    /// Reads all of it.
+    /// Reads the whole file.
     pub(super) fn read(&self) -> Result<Vec<u8>, LogError> {
         let mut bytes = vec![0; usize::try_from(self.size).unwrap_or(usize::MAX)];
         self.file.read_at(0, &mut bytes).map_err(|error| self.io("reading", &error))?;
@@ -76,15 +77,15 @@ impl Segment {
     }
 }
 
-pub(super) fn io_fault(path: &Path, doing: &'static str, cause: &dyn fmt::Display) -> LogError {
-    LogError::Io { path: path.to_owned(), doing, cause: cause.to_string() }
+pub(super) fn io_fault(path: &Path, operation: &'static str, cause: &dyn fmt::Display) -> LogError {
+    LogError::Io { path: path.to_owned(), operation, cause: cause.to_string() }
 }
 
 pub(super) fn name(number: u64) -> String {
     format!("{number:020}{END}")
 }
 
-/// The numbers of the segments in the directory, lowest first. Removes what was never finished.
+/// Returns the segment numbers in ascending order, and removes leftover temporary files.
 pub(super) fn list(disk: &dyn Disk, folder: &Path) -> Result<Vec<u64>, LogError> {
     let mut numbers = Vec::new();
     for found in disk.names().map_err(|error| io_fault(folder, "reading", &error))? {
@@ -98,10 +99,12 @@ pub(super) fn list(disk: &dyn Disk, folder: &Path) -> Result<Vec<u64>, LogError>
     Ok(numbers)
 }
 
-/// Makes a segment. After a failure no file is left.
+/// Creates a zero-filled segment. A failure leaves no temporary file behind.
 pub(super) fn prepare(disk: &dyn Disk, folder: &Path, number: u64, size: u64) -> Result<Segment, LogError> {
-    let (name, salt) = (name(number), salt());
-    let (path, unfinished) = (folder.join(&name), format!("{name}{UNFINISHED}"));
+    let name = name(number);
+    let salt = salt();
+    let path = folder.join(&name);
+    let unfinished = format!("{name}{UNFINISHED}");
     let make = || -> io::Result<Box<dyn DiskFile>> {
         let file = disk.create(&unfinished)?;
         let mut piece = header(number, salt, size);
@@ -126,7 +129,7 @@ pub(super) fn prepare(disk: &dyn Disk, folder: &Path, number: u64, size: u64) ->
                 io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
                     Err(LogError::NoSpace { path, cause: error.to_string() })
                 }
-                _ => Err(io_fault(&path, "preparing", &error)),
+                _ => Err(io_fault(&path, "preallocating", &error)),
             }
         }
     }
@@ -153,26 +156,31 @@ pub(super) fn open(disk: &dyn Disk, folder: &Path, number: u64) -> Result<Segmen
     const HEADER: usize = 44;
     let name = name(number);
     let path = folder.join(&name);
-    let damaged = |why: String| LogError::Damaged { path: path.clone(), what: "its header".to_owned(), why };
-    let io = |error: io::Error| io_fault(&path, "opening", &error);
-    let file = disk.open(&name).map_err(io)?;
-    let found = file.size().map_err(io)?;
-    let mut bytes = [0; HEADER];
-    if found < BEGIN as u64 {
-        return Err(damaged(format!("the file has {found} bytes")));
+    let corrupt =
+        |reason: String| LogError::Damaged { path: path.clone(), part: "the segment header".to_owned(), reason };
+    let open_error = |error: io::Error| io_fault(&path, "opening", &error);
+    let file = disk.open(&name).map_err(open_error)?;
+    let file_size = file.size().map_err(open_error)?;
+    let mut header = [0; HEADER];
+    if file_size < BEGIN as u64 {
+        return Err(corrupt(format!("the file has only {file_size} bytes")));
     }
-    file.read_at(0, &mut bytes).map_err(|error| io_fault(&path, "reading", &error))?;
-    let long = |at: usize| u64::from_le_bytes(*bytes[at..].first_chunk().expect("within the header"));
-    let word = |at: usize| u32::from_le_bytes(*bytes[at..].first_chunk().expect("within the header"));
-    if bytes[..8] != MAGIC || word(40) != crc32fast::hash(&bytes[..40]) {
-        return Err(damaged("its checksum is wrong".to_owned()));
+    file.read_at(0, &mut header).map_err(|error| io_fault(&path, "reading", &error))?;
+    let u64_at = |offset: usize| u64::from_le_bytes(*header[offset..].first_chunk().expect("offset is in the header"));
+    let u32_at = |offset: usize| u32::from_le_bytes(*header[offset..].first_chunk().expect("offset is in the header"));
+    if header[..8] != MAGIC || u32_at(40) != crc32fast::hash(&header[..40]) {
+        return Err(corrupt("wrong magic number or checksum".to_owned()));
     }
-    if word(8) != FORMAT {
-        return Err(LogError::Format { path: path.clone(), found: word(8), known: FORMAT });
+    if u32_at(8) != FORMAT {
+        return Err(LogError::Format { path: path.clone(), found: u32_at(8), supported: FORMAT });
     }
-    let (named, salt, size) = (long(16), long(24), long(32));
-    if named != number || size != found {
-        return Err(damaged(format!("it says segment {named} of {size} bytes; the file has {found}")));
+    let header_number = u64_at(16);
+    let salt = u64_at(24);
+    let size = u64_at(32);
+    if header_number != number || size != file_size {
+        return Err(corrupt(format!(
+            "it describes segment {header_number} of {size} bytes, but the file is segment {number} of {file_size} bytes"
+        )));
     }
     Ok(Segment { number, salt, size, path, file })
 }

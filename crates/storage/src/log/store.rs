@@ -1,4 +1,4 @@
-//! The handle of the log.
+//! [`Log`], the handle through which callers read and change the Raft log.
 
 use super::disk::{Disk, Folder};
 use super::frame::{self, Parsed};
@@ -23,9 +23,8 @@ use std::thread::JoinHandle;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
-/// Sizes of the segments.
 pub(super) const GROWTH: Growth = Growth { first: 1024 * 1024, largest: 16 * 1024 * 1024 };
-/// Jobs that may wait for the writer; then callers wait. openraft keeps few under way, so this is never the limit.
+/// Callers wait when this many jobs are queued. openraft keeps only a few in flight, so the limit is never reached.
 const QUEUE: usize = 1024;
 
 /// The Raft log and vote. Cheap to clone; the files are closed by [`Log::close`], or when the last clone is dropped.
@@ -42,18 +41,18 @@ struct Thread {
     handle: JoinHandle<()>,
 }
 
-/// What handle and writer thread share.
+/// State shared between the handle and the writer thread.
 pub(super) struct Shared {
     path: PathBuf,
     segments: Mutex<BTreeMap<u64, Arc<Segment>>>,
     index: Mutex<Index>,
     pub(super) fault: OnceLock<LogError>,
     failed: CancellationToken,
-    /// Changes do not wait for space any more.
+    /// Set when the log is closing, so that changes stop waiting for disk space.
     pub(super) closing: AtomicBool,
-    /// Why there is no next segment, while there is none.
+    /// The preallocation error, while the next segment cannot be allocated.
     space: watch::Sender<Option<LogError>>,
-    /// How long each write took until it was synced, in seconds.
+    /// The duration of each write and its sync, in seconds.
     pub(super) sync_times: Histogram,
 }
 
@@ -62,43 +61,44 @@ impl Shared {
         self.index.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The segments by their numbers, oldest first. Empty once closed.
+    /// The segments by number. The map is empty once the log is closed.
     pub(super) fn segments(&self) -> MutexGuard<'_, BTreeMap<u64, Arc<Segment>>> {
         self.segments.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Remembers the first fault, and that it happened.
-    pub(super) fn fail(&self, fault: &LogError) {
-        let _ = self.fault.set(fault.clone());
+    /// Marks the log as failed. Only the first error is stored.
+    pub(super) fn fail(&self, error: &LogError) {
+        let _ = self.fault.set(error.clone());
         self.failed.cancel();
     }
 }
 
-/// Makes the directory with its first segment, unless it is there. A crash leaves no directory or a whole one.
+/// Atomically creates the log directory with its first segment, unless the directory exists.
 fn create(path: &Path) -> Result<(), LogError> {
     if path.exists() {
         return Ok(());
     }
     let unfinished = path.with_extension("tmp");
     durable::remove(&unfinished).map_err(|error| io_fault(&unfinished, "removing", &error))?;
-    DirBuilder::new().mode(0o700).create(&unfinished).map_err(|error| io_fault(&unfinished, "making", &error))?;
+    DirBuilder::new().mode(0o700).create(&unfinished).map_err(|error| io_fault(&unfinished, "creating", &error))?;
     segment::prepare(&Folder::new(&unfinished), &unfinished, 1, GROWTH.size(1))?;
     let parent = path.parent().unwrap_or(Path::new("."));
     let named = fs::rename(&unfinished, path).and_then(|()| durable::sync(parent));
-    named.map_err(|error| io_fault(path, "making", &error))
+    named.map_err(|error| io_fault(path, "creating", &error))
 }
 
 impl Log {
-    /// Opens the log in this directory, made when absent, and reads all of it once: damage shows now, not in an election.
+    /// Opens the log in this directory, creating it if it is missing. Reads the whole log, so that corruption is
+    /// detected at startup and not during an election.
     ///
     /// # Errors
-    /// When the files cannot be opened or something stored is damaged; says which.
+    /// If the files cannot be opened or are corrupt.
     pub fn open(path: &Path) -> Result<Self, LogError> {
         create(path)?;
         Self::over(path, Arc::new(Folder::new(path)), GROWTH)
     }
 
-    /// The log on such a disk; `path` is what errors name.
+    /// Opens the log on the given disk. `path` is used only in errors.
     pub(super) fn over(path: &Path, disk: Arc<dyn Disk>, growth: Growth) -> Result<Self, LogError> {
         let Loaded { index, segments, current, end, next, prepared } = load::load(&*disk, path)?;
         let state = LogState { vote: index.vote, purged: index.purged, committed: index.committed, last: index.last };
@@ -122,8 +122,8 @@ impl Log {
         Ok(Self(Arc::new(Inner { shared, thread: Mutex::new(Some(Thread { queue, handle })) })))
     }
 
-    /// Writes what is queued and closes the files. Later changes fail as [`LogError::Closed`], also those of other clones.
-    /// Blocks: do not call it on a runtime's thread.
+    /// Writes the queued changes and closes the files. Later changes through any clone fail with [`LogError::Closed`].
+    /// Blocks, so do not call it on an async runtime thread.
     pub fn close(&self) {
         self.0.close();
     }
@@ -132,13 +132,13 @@ impl Log {
         self.0.shared.index()
     }
 
-    /// The last purged entry, and the last entry (the same where none is left).
+    /// Returns the last purged entry and the last entry. They are equal if the log is empty.
     pub fn ends(&self) -> (Option<Position>, Option<Position>) {
         let index = self.index();
         (index.purged, index.last)
     }
 
-    /// The vote.
+    /// The last saved vote.
     pub fn vote(&self) -> Option<Vote> {
         self.index().vote
     }
@@ -148,51 +148,51 @@ impl Log {
         self.index().committed
     }
 
-    /// Remembers what is committed; stored with the next write, since losing it costs only time.
+    /// Sets the commit position. It is persisted only with the next write, because losing it merely delays startup.
     pub fn set_committed(&self, committed: Option<Position>) {
         self.index().committed = committed;
     }
 
-    /// Bytes on disk of the entries after this one, or of all entries; whole frames are counted.
+    /// The on-disk size of the entries after `index`, or of all entries for `None`. Counts whole frames.
     pub fn bytes_after(&self, index: Option<u64>) -> usize {
         self.index().locations.bytes_after(index)
     }
 
-    /// The entry up to which the log can be purged so that about this many bytes are left; `None` when it is smaller.
+    /// The index to purge up to so that about `max_bytes` remain, or `None` if the log is not larger than that.
     pub fn purge_point(&self, kept: usize) -> Option<u64> {
         self.index().locations.purge_point(kept)
     }
 
-    /// The fault that ended the log, if one did.
+    /// The error that stopped the log, if any.
     pub fn fault(&self) -> Option<LogError> {
         self.0.shared.fault.get().cloned()
     }
 
-    /// Why the disk has no room for the next segment, while it has none. Changes still succeed until that segment is
-    /// needed; then they wait until there is room or the log is closed.
+    /// Watches the preallocation error, which is set while there is no space for the next segment. Changes still
+    /// succeed until that segment is needed. They then wait until space is available or the log is closed.
     pub fn space(&self) -> watch::Receiver<Option<LogError>> {
         self.0.shared.space.subscribe()
     }
 
-    /// Ends the log when stored data is damaged.
+    /// Stops the log if `error` reports corruption.
     pub fn fail_if_damaged(&self, error: &LogError) {
         if matches!(error, LogError::Damaged { .. }) {
             self.0.shared.fail(error);
         }
     }
 
-    /// How long each write took until it was synced, in seconds.
+    /// The duration of each write and its sync, in seconds.
     pub fn sync_times(&self) -> Histogram {
         self.0.shared.sync_times.clone()
     }
 
-    /// Is cancelled when a fault has ended the log.
+    /// Returns a token that is cancelled when a fatal error stops the log.
     pub fn failed(&self) -> CancellationToken {
         self.0.shared.failed.clone()
     }
 
-    /// Adds entries. They can be read when this returns; `done` is told when they are synced. Entries that have been
-    /// purged already are passed over: a snapshot holds what they did.
+    /// Appends entries. They are readable when this returns, and `on_synced` is called once they are durable. Entries
+    /// at or below the purge position are skipped, because a snapshot already covers them.
     pub async fn append(&self, mut entries: Vec<Entry>, done: Done) -> Result<(), LogError> {
         {
             let mut index = self.index();
@@ -202,7 +202,7 @@ impl Log {
                     && next != entry.position.index
                 {
                     let path = self.0.shared.path.clone();
-                    return Err(LogError::Gap { path, last: last.index, got: entry.position.index });
+                    return Err(LogError::Gap { path, last: last.index, appended: entry.position.index });
                 }
                 index.push(entry.clone());
             }
@@ -210,14 +210,14 @@ impl Log {
         self.submit(Job { work: Work::Append(entries), done }).await
     }
 
-    /// Stores the vote; returns when it is synced.
+    /// Saves the vote and waits until it is durable.
     pub async fn save_vote(&self, vote: Vote) -> Result<(), LogError> {
         self.write(Work::Vote(vote)).await?;
         self.index().vote = Some(vote);
         Ok(())
     }
 
-    /// Removes the entries from `from` on; returns when that is synced.
+    /// Removes the entries from index `from` on, and waits until the change is durable.
     pub async fn truncate(&self, from: u64) -> Result<(), LogError> {
         if self.index().next().is_none_or(|next| next <= from) {
             return Ok(());
@@ -235,33 +235,34 @@ impl Log {
         self.write(Work::Truncate(from, before)).await
     }
 
-    /// Removes the entries up to `upto`; returns when that is synced.
+    /// Removes the entries up to and including `upto`, and waits until the change is durable.
     pub async fn purge(&self, upto: Position) -> Result<(), LogError> {
         self.index().purge(upto);
         self.write(Work::Purge(upto)).await
     }
 
-    /// Entries from `from` to before `to`, as far as they exist, and no more than `budget` bytes unless the first one
-    /// alone is larger.
+    /// Reads the existing entries in `from..to`, up to a total of `max_bytes`. The first entry is returned even if it
+    /// exceeds that limit.
     pub fn read(&self, from: u64, to: u64, budget: usize) -> Result<Vec<Entry>, LogError> {
-        let (from, stored_to, runs, rest) = {
-            let index = self.index();
-            let (from, to) = index.clip(from, to);
-            let tail_start = index.tail_start();
-            let stored_to = to.min(tail_start);
-            let runs = self.runs(&index, from, stored_to, budget)?;
-            let rest = match runs.last().is_none_or(|(_, run, _)| run.last + 1 >= stored_to) {
-                true => limit(index.tail(from.max(tail_start), to).cloned(), budget),
-                false => Vec::new(),
-            };
-            (from, stored_to, runs, rest)
-        };
-        let stored = runs.iter().map(|(first, run, segment)| read_run(segment, (*first).max(from), run, stored_to));
-        let stored = stored.collect::<Result<Vec<_>, _>>()?.into_iter().flatten();
-        Ok(limit(stored.chain(rest), budget))
+        let index = self.index();
+        let (from, to) = index.clip(from, to);
+        let tail_start = index.tail_start();
+        let disk_end = to.min(tail_start);
+        let extents = self.runs(&index, from, disk_end, budget)?;
+        let reaches_tail = extents.last().is_none_or(|(_, extent, _)| extent.last + 1 >= disk_end);
+        let cached =
+            if reaches_tail { limit(index.tail(from.max(tail_start), to).cloned(), budget) } else { Vec::new() };
+        // Release the lock before reading from disk.
+        drop(index);
+
+        let mut entries = Vec::new();
+        for (first, extent, segment) in &extents {
+            entries.extend(read_run(segment, (*first).max(from), extent, disk_end)?);
+        }
+        Ok(limit(entries.into_iter().chain(cached), budget))
     }
 
-    /// Where `from..to` is stored, until the budget is spent.
+    /// Finds the extents that store `from..to`, each with its first index and segment. Stops after `max_bytes`.
     fn runs(
         &self,
         index: &Index,
@@ -294,8 +295,8 @@ impl Log {
     }
 
     async fn submit(&self, job: Job) -> Result<(), LogError> {
-        if let Some(fault) = self.fault() {
-            return Err(fault);
+        if let Some(error) = self.fault() {
+            return Err(error);
         }
         let queue = self.0.thread().as_ref().map(|thread| thread.queue.clone()).ok_or(LogError::Closed)?;
         queue.send(job).await.map_err(|_| LogError::Closed)
@@ -325,43 +326,44 @@ impl Inner {
 }
 
 impl Drop for Inner {
-    /// Waits for the writer, at most the one commit that is under way, so that the files are closed afterwards.
+    /// Waits for the writer to finish the batch in progress, so that the files are closed when this returns.
     fn drop(&mut self) {
         self.close();
     }
 }
 
-/// The entries `from..to` of this run.
+/// Reads the entries of `extent` that are in `from..to`.
 fn read_run(segment: &Segment, from: u64, run: &Run, to: u64) -> Result<Vec<Entry>, LogError> {
     let place = run.place;
     let at = usize::try_from(place.offset).unwrap_or(usize::MAX);
     let mut bytes = vec![0; place.size];
     segment.file.read_at(place.offset, &mut bytes).map_err(|error| segment.io("reading", &error))?;
     let Parsed::Frame { body, .. } = frame::parse(&bytes, 0, segment.salt, None) else {
-        return Err(segment.damaged(at, "the frame is not as it was written"));
+        return Err(segment.damaged(at, "the frame is no longer valid"));
     };
     let mut entries = Vec::new();
     for item in items(body) {
         match item {
             Ok(Item::Entry(entry)) => {
-                // Written again after a truncation in the same frame: the later one counts.
+                // If an entry was truncated and rewritten within this frame, the later version wins.
                 while entries.last().is_some_and(|last: &Entry| last.position.index >= entry.position.index) {
                     entries.pop();
                 }
                 entries.push(entry);
             }
             Ok(_) => (),
-            Err(why) => return Err(segment.damaged(at, why)),
+            Err(reason) => return Err(segment.damaged(at, reason)),
         }
     }
     entries.retain(|entry| (from..to.min(run.last + 1)).contains(&entry.position.index));
-    match entries.len() as u64 == (run.last + 1).min(to) - from {
-        true => Ok(entries),
-        false => Err(segment.damaged(at, "the frame lacks entries that it held")),
+    let expected_count = (run.last + 1).min(to) - from;
+    if entries.len() as u64 != expected_count {
+        return Err(segment.damaged(at, "entries are missing from the frame"));
     }
+    Ok(entries)
 }
 
-/// Takes entries while they fit into `budget` bytes, the first one always.
+/// Collects entries up to a total of `max_bytes`. The first entry is always included.
 fn limit(entries: impl Iterator<Item = Entry>, budget: usize) -> Vec<Entry> {
     let mut taken = Vec::new();
     let mut spent = 0_usize;

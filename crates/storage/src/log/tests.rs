@@ -1,4 +1,4 @@
-//! The log over a clean end, a crash, and its own limits.
+//! Tests of the log across clean shutdowns and crashes, and of its limits.
 
 mod crash;
 mod damage;
@@ -13,7 +13,7 @@ use longshore_wire::NodeId;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// Segments of a few dozen entries.
+/// Segments that hold only a few dozen entries.
 const SMALL: Growth = Growth { first: 8192, largest: 16384 };
 
 fn entry(term: u64, index: u64, size: usize) -> Entry {
@@ -37,7 +37,7 @@ async fn append(log: &Log, entries: Vec<Entry>) {
     append_to(log, entries).await.unwrap();
 }
 
-/// Appends and waits until that is synced.
+/// Appends entries and waits until they are synced.
 async fn append_to(log: &Log, entries: Vec<Entry>) -> Result<(), LogError> {
     let (sender, receiver) = tokio::sync::oneshot::channel();
     log.append(entries, Box::new(move |result| drop(sender.send(result)))).await?;
@@ -56,13 +56,13 @@ fn open(disk: &TestDisk) -> Result<Log, LogError> {
     Log::over(Path::new("log"), disk, SMALL)
 }
 
-/// Copies the directory as it is now, while the log is open: what a killed process leaves.
+/// Copies the directory while the log is open, which simulates the files left by a killed process.
 fn crashed_copy(path: &Path) -> PathBuf {
     let copy = path.with_extension("copy");
     std::fs::create_dir(&copy).unwrap();
     for item in std::fs::read_dir(path).unwrap() {
         let item = item.unwrap();
-        // The helper thread may just have given it its name.
+        // The preallocator may rename a temporary file at any moment.
         if !item.file_name().to_string_lossy().ends_with(".tmp") {
             std::fs::copy(item.path(), copy.join(item.file_name())).unwrap();
         }
@@ -97,7 +97,7 @@ async fn acknowledged_changes_survive_a_crash() {
 }
 
 #[tokio::test]
-async fn the_commit_index_is_stored_when_the_log_is_closed() {
+async fn commit_index_is_persisted_on_close() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("log");
     let log = Log::open(&path).unwrap();
@@ -108,28 +108,28 @@ async fn the_commit_index_is_stored_when_the_log_is_closed() {
     assert_eq!(log.committed(), Some(position(1, 2)));
     log.set_committed(Some(position(1, 9)));
     drop(log);
-    assert_eq!(Log::open(&path).unwrap().committed(), Some(position(1, 2)), "entries that are not stored do not count");
+    assert_eq!(Log::open(&path).unwrap().committed(), Some(position(1, 2)), "clamped to the last stored entry");
 }
 
 #[tokio::test]
-async fn reads_combine_memory_and_disk_within_a_budget() {
+async fn reads_combine_cache_and_disk_within_the_size_limit() {
     const LARGE: usize = 1024 * 1024;
     let folder = tempfile::tempdir().unwrap();
     let log = Log::open(&folder.path().join("log")).unwrap();
     for index in 0..40 {
         append(&log, vec![entry(1, index, LARGE)]).await;
     }
-    assert_eq!(indexes(&log), (0..40).collect::<Vec<_>>(), "the oldest are no longer in memory");
+    assert_eq!(indexes(&log), (0..40).collect::<Vec<_>>(), "evicted entries are read from disk");
     let some = log.read(3, 40, 2 * LARGE + 1024).unwrap();
     assert_eq!(some.iter().map(|entry| entry.position.index).collect::<Vec<_>>(), [3, 4]);
-    assert_eq!(log.read(39, 40, 1).unwrap().len(), 1, "the first one always");
+    assert_eq!(log.read(39, 40, 1).unwrap().len(), 1, "the first entry is always returned");
     assert_eq!(log.read(0, 2, usize::MAX).unwrap(), [entry(1, 0, LARGE), entry(1, 1, LARGE)]);
-    assert_eq!(log.read(0, 40, 39 * LARGE + LARGE / 2).unwrap().len(), 39, "disk and memory share the budget");
+    assert_eq!(log.read(0, 40, 39 * LARGE + LARGE / 2).unwrap().len(), 39, "the limit covers disk and cache");
 }
 
-/// Entries that share a frame with others, that were written again there, or of which a part is purged.
+/// Covers frames whose entries were partly overwritten or partly purged.
 #[tokio::test]
-async fn entries_that_were_replaced_in_a_frame_are_not_read() {
+async fn overwritten_and_purged_entries_of_a_frame_are_not_read() {
     let disk = TestDisk::default();
     let log = open(&disk).unwrap();
     append(&log, entries(1, 0..10)).await;
@@ -141,7 +141,7 @@ async fn entries_that_were_replaced_in_a_frame_are_not_read() {
     let tail = |log: &Log| log.read(0, 100, usize::MAX).unwrap();
     let before = tail(&log);
     assert_eq!(before, [entries(1, 3..6), entries(2, 6..12)].concat());
-    // Too much for the memory, so that the others have to be read.
+    // This entry exceeds the cache, so the earlier ones must be read from disk.
     append(&log, vec![entry(2, 12, 5 * 1024 * 1024)]).await;
     append(&log, entries(2, 13..14)).await;
     assert_eq!(log.read(0, 12, usize::MAX).unwrap(), before);
@@ -186,17 +186,17 @@ async fn the_first_entry_may_have_any_index() {
 }
 
 #[tokio::test]
-async fn a_gap_is_refused() {
+async fn append_with_a_gap_is_rejected() {
     let folder = tempfile::tempdir().unwrap();
     let log = Log::open(&folder.path().join("log")).unwrap();
     append(&log, entries(1, 0..2)).await;
-    let refused = log.append(entries(1, 3..4), Box::new(|_| ())).await;
-    assert!(matches!(refused, Err(LogError::Gap { last: 1, got: 3, .. })), "{refused:?}");
+    let result = log.append(entries(1, 3..4), Box::new(|_| ())).await;
+    assert!(matches!(result, Err(LogError::Gap { last: 1, appended: 3, .. })), "{result:?}");
 }
 
-/// The bytes of a frame: a release that reads them differently loses what was stored.
+/// Pins the frame encoding. A release that changed it could not read existing logs.
 #[test]
-fn golden_frame() {
+fn frame_encoding_is_stable() {
     let mut buffer = vec![0; frame::HEAD];
     let vote = Vote { term: 1, node: NodeId::from(2), committed: true };
     item::put_state(&mut buffer, &item::LogState { vote: Some(vote), ..item::LogState::default() });
@@ -211,26 +211,26 @@ fn golden_frame() {
     let frame::Parsed::Frame { number: 6, body, .. } = frame::parse(&buffer, 0, 7, Some(6)) else { panic!() };
     assert_eq!(item::items(body).map(Result::unwrap).count(), 6);
     let unknown = item::items(&[99, 0, 0, 0, 0]).next();
-    assert_eq!(unknown, Some(Err("there is no item of kind 99".to_owned())));
+    assert_eq!(unknown, Some(Err("unknown item kind 99".to_owned())));
 }
 
 #[tokio::test]
-async fn a_failed_sync_ends_the_log() {
+async fn failed_sync_is_fatal() {
     let disk = TestDisk::default();
     let log = open(&disk).unwrap();
     append(&log, entries(1, 0..1)).await;
 
     disk.set_broken(true);
-    let fault = append_to(&log, entries(1, 1..2)).await.unwrap_err();
-    assert!(fault.to_string().contains("the disk is gone"), "{fault}");
+    let error = append_to(&log, entries(1, 1..2)).await.unwrap_err();
+    assert!(error.to_string().contains("simulated sync failure"), "{error}");
     assert!(log.failed().is_cancelled());
-    assert_eq!(log.fault(), Some(fault.clone()));
+    assert_eq!(log.fault(), Some(error.clone()));
 
     disk.set_broken(false);
-    let tried = disk.operations();
+    let operations = disk.operations();
     let vote = Vote { term: 9, node: NodeId::from(1), committed: false };
-    assert_eq!(log.save_vote(vote).await, Err(fault.clone()), "a disk that works again proves nothing");
-    assert_eq!(log.append(entries(1, 2..3), Box::new(|_| ())).await, Err(fault));
-    assert_eq!(disk.operations(), tried);
+    assert_eq!(log.save_vote(vote).await, Err(error.clone()), "the log stays failed after the disk recovers");
+    assert_eq!(log.append(entries(1, 2..3), Box::new(|_| ())).await, Err(error));
+    assert_eq!(disk.operations(), operations);
     assert_eq!(log.vote(), None);
 }

@@ -1,4 +1,4 @@
-//! The writer thread: drains the queue into one frame, writes and syncs it, and calls those who wait.
+//! The writer thread: drains the queue into one frame, writes and syncs it, and runs the callbacks.
 
 use super::item::{self, LogState};
 use super::locations::Location;
@@ -11,52 +11,50 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 
-/// Most bytes in one frame: every change in it waits for the whole frame.
+/// A batch stops growing at this size, because every change in it waits for the whole frame.
 const BATCH_BYTES: usize = 4 * 1024 * 1024;
-/// Most jobs in one frame.
 const BATCH_JOBS: usize = 1024;
-/// Pause before another try while the disk is full.
+/// Delay between retries while the disk is full.
 const RETRY: Duration = Duration::from_millis(500);
-/// What the buffer keeps between frames.
+/// The capacity that the frame buffer retains between frames.
 const BUFFER: usize = 256 * 1024;
 
-/// A change of the log.
+/// A change to the log.
 pub(super) enum Work {
     /// Adds entries after the last one.
     Append(Vec<Entry>),
     /// Replaces the vote.
     Vote(Vote),
-    /// Removes the entries from this one on; the one before it is the last then.
+    /// Removes the entries from this index on. The position is that of the new last entry.
     Truncate(u64, Option<Position>),
-    /// Removes the entries up to this one.
+    /// Removes the entries up to and including this one.
     Purge(Position),
 }
 
 /// Called once the change is synced, or has failed.
 pub(super) type Done = Box<dyn FnOnce(Result<(), LogError>) + Send>;
 
-/// A change and who waits for it.
+/// A queued change and its completion callback.
 pub(super) struct Job {
     pub(super) work: Work,
     pub(super) done: Done,
 }
 
-/// What writes.
+/// The state of the writer thread.
 pub(super) struct Writer {
     pub(super) shared: Arc<Shared>,
     pub(super) next_segments: NextSegments,
     pub(super) current: Arc<Segment>,
-    /// Where the next frame begins.
+    /// The offset of the next frame in `current`.
     pub(super) end: usize,
-    /// Number of the next frame.
     pub(super) next: u64,
-    /// What is synced.
+    /// The log state as of the last synced frame.
     pub(super) state: LogState,
     pub(super) buffer: Vec<u8>,
 }
 
 impl Writer {
-    /// Runs until the queue is closed. The first fault is the last thing that it does to the files.
+    /// Runs until the queue is closed. After a fatal error the writer no longer touches the files.
     pub(super) fn run(mut self, mut queue: mpsc::Receiver<Job>) {
         let mut written = false;
         self.remove_purged();
@@ -65,32 +63,37 @@ impl Writer {
             self.carry_out(batch);
             written = true;
         }
-        // The next start then knows the commit index without a leader, and that everything before was synced.
+        // A final frame lets the next start know the commit index without a leader, and proves that all earlier frames
+        // were synced.
         if (written || self.unsaved_committed().is_some())
             && self.shared.fault.get().is_none()
-            && let Err(fault) = self.commit(&[])
+            && let Err(error) = self.commit(&[])
         {
-            tracing::warn!(%fault, "the last write to the Raft log failed; nothing acknowledged is lost");
+            tracing::warn!(%error, "the final write to the Raft log failed; no acknowledged data was lost");
         }
     }
 
-    /// Writes a batch. While the disk is full it tries again, until there is room or the log is closed.
+    /// Writes a batch and runs its callbacks. On a full disk, retries until there is space or the log is closed.
     fn carry_out(&mut self, batch: Vec<Job>) {
-        let (works, dones): (Vec<Work>, Vec<Done>) = batch.into_iter().map(|job| (job.work, job.done)).unzip();
+        let (changes, callbacks): (Vec<Work>, Vec<Done>) = batch.into_iter().map(|job| (job.work, job.done)).unzip();
         let result = loop {
-            match self.shared.fault.get().cloned().map_or_else(|| self.commit(&works), Err) {
-                // Nothing was written, so nothing is in doubt.
+            let attempt = match self.shared.fault.get() {
+                Some(error) => Err(error.clone()),
+                None => self.commit(&changes),
+            };
+            match attempt {
+                // Nothing was written, so it is safe to retry.
                 Err(LogError::NoSpace { .. }) if !self.shared.closing.load(Ordering::Relaxed) => {
                     std::thread::sleep(RETRY)
                 }
                 result => break result,
             }
         };
-        if let Err(fault) = &result {
-            self.shared.fail(fault);
+        if let Err(error) = &result {
+            self.shared.fail(error);
         }
-        for done in dones {
-            done(result.clone());
+        for callback in callbacks {
+            callback(result.clone());
         }
     }
 
@@ -99,14 +102,14 @@ impl Writer {
         committed.filter(|committed| self.state.committed != Some(*committed))
     }
 
-    /// Writes the changes in their order, and syncs them.
+    /// Writes the changes in order as one frame, and syncs it.
     pub(super) fn commit(&mut self, batch: &[Work]) -> Result<(), LogError> {
         let begun = Instant::now();
         let committed = self.unsaved_committed();
         self.compose(batch, committed);
-        let room = |writer: &Self| writer.current.size - writer.end as u64;
-        if frame::size(self.buffer.len() - frame::HEAD) as u64 > room(self) {
-            // As much as it can need there, the state included.
+        let remaining_bytes = self.current.size - self.end as u64;
+        if frame::size(self.buffer.len() - frame::HEAD) as u64 > remaining_bytes {
+            // An upper bound for the frame in a new segment, where it also includes the log state.
             let wanted = BEGIN + frame::size(self.buffer.len()) + frame::HEAD * 16;
             self.current = self.next_segments.take(self.current.number + 1, wanted as u64)?;
             self.end = BEGIN;
@@ -129,7 +132,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Puts the changes into the buffer, after the bytes of the head.
+    /// Encodes the changes into the buffer, leaving space for the frame header.
     fn compose(&mut self, batch: &[Work], committed: Option<Position>) {
         let Self { buffer, state, .. } = self;
         buffer.clear();
@@ -140,7 +143,11 @@ impl Writer {
         }
         for work in batch {
             match work {
-                Work::Append(entries) => entries.iter().for_each(|entry| item::put_entry(buffer, entry)),
+                Work::Append(entries) => {
+                    for entry in entries {
+                        item::put_entry(buffer, entry);
+                    }
+                }
                 Work::Vote(vote) => item::put_vote(buffer, vote),
                 Work::Truncate(from, before) => item::put_truncate(buffer, *from, *before),
                 Work::Purge(upto) => item::put_purge(buffer, upto),
@@ -151,7 +158,7 @@ impl Writer {
         }
     }
 
-    /// The changes are synced.
+    /// Updates the log state and the index after a batch has been synced.
     fn note(&mut self, batch: &[Work], place: Location) {
         let state = &mut self.state;
         let mut index = self.shared.index();
@@ -179,7 +186,7 @@ impl Writer {
         index.shrink(state.last.map_or(0, |last| last.index + 1));
     }
 
-    /// Removes the segments that hold nothing any more.
+    /// Removes the segments that hold only purged entries.
     fn remove_purged(&self) {
         let oldest = self.shared.index().locations.oldest().unwrap_or(self.current.number).min(self.current.number);
         let mut segments = self.shared.segments();

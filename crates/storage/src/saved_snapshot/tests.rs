@@ -1,4 +1,4 @@
-//! Saved snapshots: every kind of damage, and a group out of a whole one.
+//! Tests of verifying and restoring saved snapshots.
 
 use super::*;
 use crate::layout::{LOG_FOLDER, SNAPSHOT_FOLDER};
@@ -52,7 +52,9 @@ fn a_snapshot_of_a_newer_level_verifies_but_does_not_load() {
         remembered: u32,
         forgotten: u64,
     }
-    let (mut state, mut bytes, file) = (state(), Vec::new(), tempfile::NamedTempFile::new().unwrap());
+    let mut state = state();
+    let mut bytes = Vec::new();
+    let file = tempfile::NamedTempFile::new().unwrap();
     let mut cluster = state.cluster().unwrap().clone();
     cluster.level = longshore_wire::level::CURRENT + 1;
     let head = std::collections::BTreeMap::from([("head", Head { cluster: Some(cluster), ..Head::default() })]);
@@ -75,7 +77,7 @@ fn verify_reports_the_contents() {
 }
 
 #[test]
-fn verify_finds_damage_anywhere() {
+fn verify_detects_corruption_anywhere() {
     let folder = tempfile::tempdir().unwrap();
     let path = saved(folder.path());
     let whole = fs::read(&path).unwrap();
@@ -83,19 +85,19 @@ fn verify_finds_damage_anywhere() {
         fs::write(&path, bytes).unwrap();
         verify(&path).unwrap_err().to_string()
     };
-    // The state's own tests change every byte.
+    // A sample is enough here, because the state crate's tests flip every byte.
     for place in (0..whole.len()).step_by(97) {
         let mut bytes = whole.clone();
         bytes[place] ^= 0x10;
-        let why = wrong(&bytes);
-        assert!(why.contains("saved.snap: "), "{why}");
+        let error = wrong(&bytes);
+        assert!(error.contains("saved.snap: "), "{error}");
     }
     assert!(wrong(&whole[..whole.len() - 1]).contains("is cut short in block"));
     assert!(wrong(&[&whole[..], b"more"].concat()).contains("4 bytes follow the end"));
 }
 
 #[tokio::test]
-async fn a_snapshot_is_restored_into_an_empty_folder_only() {
+async fn restore_requires_an_empty_dir_and_creates_a_recoverable_group() {
     let folder = tempfile::tempdir().unwrap();
     let path = saved(folder.path());
     let occupied = restore(&path, folder.path()).await.unwrap_err();
@@ -111,7 +113,10 @@ async fn a_snapshot_is_restored_into_an_empty_folder_only() {
     );
     assert_eq!(state.kv_get("a").map(|entry| entry.revision), Some(1));
     for counter in [founded.index, state.kv_revision()] {
-        assert!((1 << 50..1 << 53).contains(&counter), "it has jumped, and is exact in JSON: {counter}");
+        assert!(
+            (1 << 50..1 << 53).contains(&counter),
+            "the counter must have jumped and still be exact in JSON: {counter}"
+        );
     }
     assert!(founded.review.protects_exclusive_tasks && !founded.review.has_ticket_key);
     let log = Log::open(&data.join(LOG_FOLDER)).unwrap();
@@ -123,6 +128,6 @@ async fn a_snapshot_is_restored_into_an_empty_folder_only() {
     assert_eq!((remains.node, remains.last_term, remains.last_index), (founded.node, 4, founded.index));
     let (_, again) = recover(&data).await.unwrap();
     assert_ne!(again.node, founded.node);
-    assert!(again.kept.is_some_and(|kept| kept.join(LOG_FOLDER).exists()));
+    assert!(again.kept.is_some_and(|dir| dir.join(LOG_FOLDER).exists()));
     assert!(matches!(inspect(folder.path()), Err(RecoverError::NoNode { .. })));
 }

@@ -1,7 +1,7 @@
-//! A snapshot that is being received: one file at a time, kept until it is installed or another one comes.
+//! A partially received snapshot. There is at most one, retained until it is installed or another transfer starts.
 //!
-//! Its name says which snapshot it is a part of, so a restart goes on where the receiver stopped. Must never be taken for a
-//! snapshot: what is whole is read and checked before anybody installs it.
+//! The file name identifies the snapshot, so a transfer can resume after a restart. A partial file must never be treated
+//! as a snapshot: once complete, it is read and verified before it is installed.
 
 use super::{Meta, SnapshotFile, SnapshotFileError};
 use crate::entry::Position;
@@ -10,36 +10,35 @@ use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
-/// How the names of parts end.
+/// The suffix of partial snapshot files.
 pub(super) const SUFFIX: &str = ".part";
 
-/// Which snapshot a part belongs to.
+/// Identifies the snapshot that a partial file belongs to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PartialId {
-    /// The sender: the same state may have other bytes on another node.
+    /// The sending node. The same state may be encoded differently on another node.
     pub sender: NodeId,
-    /// Up to where it reaches.
+    /// The last entry applied in the snapshot.
     pub applied: Option<Position>,
-    /// Bytes of the whole.
+    /// The size of the complete snapshot in bytes.
     pub size: u64,
-    /// Tells the sender's files apart.
+    /// Distinguishes between the sender's files; see [`SnapshotFile::stamp`].
     pub stamp: u64,
 }
 
 impl PartialId {
-    /// The name of its file.
     pub fn name(&self) -> String {
         let (index, term) = self.applied.map_or((0, 0), |position| (position.index, position.term));
         format!("{index:020}-{term:020}-{}-{}-{}{SUFFIX}", self.sender, self.size, self.stamp)
     }
 }
 
-/// Up to where the snapshot of a part with this name reaches.
+/// Parses the index of the last applied entry from a partial file's name.
 pub(super) fn index(name: &str) -> Option<u64> {
     name.strip_suffix(SUFFIX)?.split('-').next()?.parse().ok()
 }
 
-/// What has arrived of a snapshot.
+/// The part of a snapshot that has been received so far.
 #[derive(Debug)]
 pub struct Partial {
     path: PathBuf,
@@ -51,8 +50,8 @@ impl Partial {
     pub(super) fn open(folder: &Path, id: &PartialId) -> Result<Self, SnapshotFileError> {
         let path = folder.join(id.name());
         let opened = File::options().read(true).write(true).create(true).truncate(false).open(&path);
-        let file = opened.map_err(SnapshotFileError::io(&path, "opening a part of a snapshot"))?;
-        let have = file.metadata().map_err(SnapshotFileError::io(&path, "reading a part of a snapshot"))?.len();
+        let file = opened.map_err(SnapshotFileError::io(&path, "opening a partial snapshot"))?;
+        let have = file.metadata().map_err(SnapshotFileError::io(&path, "reading a partial snapshot"))?.len();
         let mut part = Self { path, file, have };
         if have > id.size {
             part.clear()?;
@@ -60,41 +59,39 @@ impl Partial {
         Ok(part)
     }
 
-    /// How many bytes are there.
     pub fn have(&self) -> u64 {
         self.have
     }
 
-    /// Forgets them.
+    /// Discards the received bytes.
     pub fn clear(&mut self) -> Result<(), SnapshotFileError> {
-        self.file.set_len(0).map_err(SnapshotFileError::io(&self.path, "emptying a part of a snapshot"))?;
+        self.file.set_len(0).map_err(SnapshotFileError::io(&self.path, "truncating a partial snapshot"))?;
         self.have = 0;
         Ok(())
     }
 
-    /// Adds bytes. Page cache only: the install syncs what it keeps. A part that does not fit is removed to free
+    /// Appends bytes without syncing; the install syncs its own copy. If the write fails, the file is removed to free
     /// its space.
     pub fn write(&mut self, bytes: &[u8]) -> Result<(), SnapshotFileError> {
         self.file.write_all_at(bytes, self.have).map_err(|cause| {
             self.remove();
-            SnapshotFileError::io(&self.path, "writing a part of a snapshot")(cause)
+            SnapshotFileError::io(&self.path, "writing a partial snapshot")(cause)
         })?;
         self.have += u64::try_from(bytes.len()).unwrap_or(0);
         Ok(())
     }
 
-    /// Reads and checks all of it. A damaged one is removed: the next attempt starts again. Blocks: not for a runtime's
-    /// thread.
+    /// Reads and verifies the complete file. A corrupt file is removed, so that the next transfer starts over. Blocks,
+    /// so do not call it on an async runtime thread.
     pub fn finish(&self, meta: &Meta) -> Result<SnapshotFile, SnapshotFileError> {
-        let checked = SnapshotFile::open(self.path.clone(), meta.clone()).and_then(SnapshotFile::checked);
-        checked.inspect_err(|error| {
-            if error.is_damage() {
-                self.remove();
-            }
-        })
+        let result = SnapshotFile::open(self.path.clone(), meta.clone()).and_then(SnapshotFile::checked);
+        if result.as_ref().is_err_and(SnapshotFileError::is_damage) {
+            self.remove();
+        }
+        result
     }
 
-    /// Takes its name away; what is open stays readable.
+    /// Unlinks the file. Open handles stay readable.
     pub fn remove(&self) {
         remove(&self.path);
     }
@@ -103,7 +100,7 @@ impl Partial {
 pub(super) fn remove(path: &Path) {
     match fs::remove_file(path) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-            tracing::warn!(path = %path.display(), %error, "a part of a snapshot cannot be removed");
+            tracing::warn!(path = %path.display(), %error, "failed to remove a partial snapshot");
         }
         _ => (),
     }

@@ -1,11 +1,11 @@
-//! Snapshots over crashes and damage.
+//! Tests of snapshots under crashes and corruption.
 
 use super::*;
 use longshore_state::{Command, Proposal};
 use longshore_wire::kv::KvRequest;
 use longshore_wire::{ClusterId, NodeId, RequestId};
 
-/// A state in which the key `a` has this value, and up to where it reaches.
+/// Returns a state in which the key `a` has this value, with metadata at `index`.
 fn image(index: u64, value: &str) -> (State, Meta) {
     let mut state = State::default();
     let init = Command::InitCluster { cluster_id: ClusterId::from_u128(1), name: "test".to_owned(), verifiers: vec![] };
@@ -22,7 +22,7 @@ fn save(folder: &Path, index: u64, value: &str) -> SnapshotFile {
     Snapshots::open(folder).unwrap().save(&state, &meta).unwrap()
 }
 
-/// The value in what a start makes of a directory with these files.
+/// Opens a directory with these files, as after a crash, and returns the restored value of the key `a`.
 fn value_after_a_crash(files: &[(&str, &[u8])]) -> Vec<u8> {
     let folder = tempfile::tempdir().unwrap();
     for (name, bytes) in files {
@@ -32,22 +32,23 @@ fn value_after_a_crash(files: &[(&str, &[u8])]) -> Vec<u8> {
     let (state, meta) = snapshots.restore().unwrap().unwrap();
     let left = names(folder.path()).unwrap();
     assert!(left.iter().all(|name| is_finished(name)), "{left:?}");
-    // It goes on from there, also where the crash has left a file under the name of the next snapshot.
+    // Saving must work afterwards, even if the crash left a file with the next snapshot's name.
     snapshots.save(&state, &meta).unwrap();
     state.kv_get("a").unwrap().value
 }
 
 #[test]
-fn a_crash_at_any_step_of_saving_leaves_a_whole_snapshot() {
+fn crash_at_any_step_of_saving_leaves_a_complete_snapshot() {
     let folder = tempfile::tempdir().unwrap();
     let saved = |index, value| {
         let file = save(folder.path(), index, value);
         let name = file.path.file_name().unwrap().to_string_lossy().into_owned();
         (name, file.read_at(0, usize::try_from(file.size).unwrap()).unwrap())
     };
-    let (old, new) = (saved(2, "old"), saved(3, "new"));
+    let old = saved(2, "old");
+    let new = saved(3, "new");
     let unfinished = format!("{}.tmp", new.0);
-    // Before the sync any part of it may be there, and of the rest only its length.
+    // Before the sync, any prefix of the file may exist, possibly padded with zeros to the full length.
     for written in (0..new.1.len()).step_by(new.1.len() / 8).chain([new.1.len() - 1, new.1.len()]) {
         let part = &new.1[..written];
         let holes: Vec<u8> = [part, &vec![0; new.1.len() - written]].concat();
@@ -55,15 +56,15 @@ fn a_crash_at_any_step_of_saving_leaves_a_whole_snapshot() {
             assert_eq!(value_after_a_crash(&[(&old.0, &old.1), (&unfinished, content)]), b"old", "{written} bytes");
         }
     }
-    // Once it has its name it is whole, whether or not the one before it is removed.
+    // After the rename the file is complete, whether or not the previous snapshot has been removed.
     assert_eq!(value_after_a_crash(&[(&old.0, &old.1), (&new.0, &new.1)]), b"new");
     assert_eq!(value_after_a_crash(&[(&new.0, &new.1)]), b"new");
-    // Two saves at once: one of them is done, the other had just begun.
+    // Two concurrent saves: one has finished, and the other has just started.
     assert_eq!(value_after_a_crash(&[(&new.0, &new.1), (&unfinished, &new.1[..9])]), b"new");
 }
 
 #[test]
-fn a_damaged_snapshot_is_named() {
+fn error_names_the_corrupt_snapshot() {
     let folder = tempfile::tempdir().unwrap();
     let path = save(folder.path(), 2, "1").path;
     let mut bytes = fs::read(&path).unwrap();

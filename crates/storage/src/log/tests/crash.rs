@@ -1,23 +1,22 @@
-//! The log, cut off at every single operation on its files, within it and after it.
+//! Simulates a power failure during and after every single disk operation of the log.
 
 use super::disk::{Left, TestDisk};
 use super::*;
 
-/// What was acknowledged.
+/// What the log must contain after a crash, given the changes that it acknowledged.
 #[derive(Debug, Default)]
 struct Acknowledged {
-    /// One more than the last entry that is to be there.
+    /// The entries in `first..next` must exist.
     next: u64,
-    /// The first that must be there.
     first: u64,
-    /// The first entry that is of the second term, and whether it must be there.
+    /// Once the truncation is acknowledged, all entries from this index on must have term 2.
     rewritten: Option<u64>,
     vote: Option<Vote>,
-    /// Entries before this one were removed: they must not come back.
+    /// Entries below this index were purged and must not reappear.
     purged: u64,
 }
 
-/// Appends, votes, truncates and purges until the disk is gone.
+/// Appends, votes, truncates and purges until the disk fails.
 async fn work(log: &Log) -> Acknowledged {
     let mut done = Acknowledged::default();
     let _ = async {
@@ -31,7 +30,7 @@ async fn work(log: &Log) -> Acknowledged {
             log.save_vote(vote).await?;
             done.vote = Some(vote);
         }
-        // What is cut off may be gone or not, until that is acknowledged.
+        // Until the truncation is acknowledged, the truncated entries may or may not exist.
         done.next = 64;
         log.truncate(64).await?;
         done.rewritten = Some(64);
@@ -44,7 +43,7 @@ async fn work(log: &Log) -> Acknowledged {
             log.purge(position(if upto < 64 { 1 } else { 2 }, upto)).await?;
             done.purged = upto + 1;
         }
-        // Of several sectors.
+        // This entry spans several sectors.
         append_to(log, vec![entry(2, 110, 3000)]).await?;
         done.next = 111;
         append_to(log, entries(2, 111..114)).await?;
@@ -61,29 +60,29 @@ fn check(how: &str, log: &Log, done: &Acknowledged) {
     assert!((done.first..done.next).all(have), "{how}: {done:?} {:?}", indexes(log));
     assert!(found.iter().all(|entry| entry.position.index >= done.purged), "{how}: {done:?} {:?}", indexes(log));
     assert!(log.vote().map(|vote| vote.term) >= done.vote.map(|vote| vote.term), "{how}: {done:?}");
-    for found in &found {
-        let Position { term, index, .. } = found.position;
+    for actual in &found {
+        let Position { term, index, .. } = actual.position;
         let size = if index == 110 { 3000 } else { 100 };
-        assert_eq!(*found, entry(term, index, size), "{how}: what is found is what was written");
-        let second = done.rewritten.is_some_and(|from| index >= from);
-        assert!(!second || term == 2, "{how}: what was removed comes back: {done:?} {found:?}");
+        assert_eq!(*actual, entry(term, index, size), "{how}: an entry differs from what was written");
+        let is_rewritten = done.rewritten.is_some_and(|from| index >= from);
+        assert!(!is_rewritten || term == 2, "{how}: a truncated entry reappeared: {done:?} {found:?}");
     }
 }
 
-/// The log works on after the cut: it takes entries, and what was torn never shows again.
+/// Asserts that the recovered log accepts entries, and that the torn data does not reappear after a second crash.
 async fn go_on(how: &str, disk: &TestDisk, log: Log, done: &Acknowledged) {
     let next = log.ends().1.map_or(0, |last| last.index + 1);
     for index in next..next + 4 {
         append_to(&log, vec![entry(3, index, 300)]).await.unwrap();
     }
-    let after = open(&disk.cut(Left::Nothing)).unwrap_or_else(|error| panic!("{how}, once more: {error}"));
+    let after = open(&disk.cut(Left::Nothing)).unwrap_or_else(|error| panic!("{how}, second crash: {error}"));
     let found = after.read(next, u64::MAX, usize::MAX).unwrap();
-    assert_eq!(found, (next..next + 4).map(|index| entry(3, index, 300)).collect::<Vec<_>>(), "{how}, once more");
+    assert_eq!(found, (next..next + 4).map(|index| entry(3, index, 300)).collect::<Vec<_>>(), "{how}, second crash");
     assert!(after.vote().map(|vote| vote.term) >= done.vote.map(|vote| vote.term), "{how}: {done:?}");
 }
 
 #[tokio::test]
-async fn no_acknowledged_change_is_lost_when_the_power_goes_at_any_operation() {
+async fn power_failure_at_any_operation_loses_no_acknowledged_change() {
     let unlimited = TestDisk::default();
     let log = open(&unlimited).unwrap();
     assert_eq!(work(&log).await.next, 114);
@@ -98,9 +97,10 @@ async fn no_acknowledged_change_is_lost_when_the_power_goes_at_any_operation() {
         };
         let chances = (0..4).map(|seed| Left::Some((limit * 10 + seed) as u64));
         for left in [Left::All, Left::Nothing].into_iter().chain(chances) {
-            let (how, image) = (format!("{left:?} left after {limit} operations"), disk.cut(left));
+            let how = format!("crash after {limit} operations, unsynced data: {left:?}");
+            let image = disk.cut(left);
             if image.names().iter().all(|name| name.ends_with(".tmp")) {
-                assert!(done.next == 0 && done.vote.is_none(), "{how}: everything is gone");
+                assert!(done.next == 0 && done.vote.is_none(), "{how}: all segments were lost");
                 continue;
             }
             let log = open(&image).unwrap_or_else(|error| panic!("{how}: {error}"));

@@ -1,11 +1,11 @@
-//! What is damaged is named; what is torn is cut off.
+//! Corruption is reported as an error, while a torn last frame is discarded.
 
 use super::super::segment;
 use super::*;
 
 const FIRST: &str = "00000000000000000001.seg";
 
-/// A log of five entries in a frame each, as a killed process leaves it.
+/// Writes five entries, one per frame, and returns the disk as a killed process would leave it.
 async fn five() -> (TestDisk, Log) {
     let disk = TestDisk::default();
     let log = open(&disk).unwrap();
@@ -27,7 +27,7 @@ fn damage(disk: &TestDisk) -> String {
 }
 
 #[tokio::test]
-async fn damage_is_found_at_the_start() {
+async fn corruption_is_detected_on_open() {
     for index in 0..5 {
         let (disk, _log) = five().await;
         let flip = |bytes: &mut Vec<u8>| {
@@ -46,9 +46,9 @@ async fn damage_is_found_at_the_start() {
     }
 }
 
-/// Every byte of the log matters, except for what no frame needs.
+/// Flipping any byte either reports corruption or is harmless.
 #[tokio::test]
-async fn no_damaged_byte_loses_an_entry() {
+async fn no_corrupt_byte_silently_loses_an_entry() {
     let (disk, _log) = five().await;
     let mut end = 0;
     disk.spoil(FIRST, |bytes| end = bytes.iter().rposition(|byte| *byte != 0).unwrap());
@@ -70,11 +70,11 @@ async fn a_torn_frame_at_the_end_is_removed() {
     let last = payload(&whole, 4);
     let end = whole.iter().rposition(|byte| *byte != 0).unwrap();
     let begin = (segment::BEGIN..last).rev().find(|place| whole[place + 24..].starts_with(b"fram")).unwrap();
-    // The bytes after the end mark may be missing.
+    // The frame is still valid if only the padding after the end marker is missing.
     for cut in begin..=end {
         let copy = disk.cut(disk::Left::All);
         copy.spoil(FIRST, |bytes| bytes[cut..].fill(0));
-        let log = open(&copy).unwrap_or_else(|error| panic!("cut at {}: {error}", cut - begin));
+        let log = open(&copy).unwrap_or_else(|error| panic!("torn at {}: {error}", cut - begin));
         let found = indexes(&log);
         assert!(
             found == [0, 1, 2, 3] || (found == [0, 1, 2, 3, 4] && whole[cut..=end].iter().all(|byte| *byte == 0xff))
@@ -84,21 +84,21 @@ async fn a_torn_frame_at_the_end_is_removed() {
         drop(log);
         assert_eq!(indexes(&open(&copy).unwrap()), [0, 1, 2, 3, 4, 5]);
     }
-    // Followed by anything, it is no torn end.
+    // A torn frame that is followed by data is corruption.
     let copy = disk.cut(disk::Left::All);
     copy.spoil(FIRST, |bytes| {
         bytes[last..=end].fill(0);
         bytes[end + 512] = 1;
     });
     damage(&copy);
-    // A frame in the middle.
+    // So are zeroed frames before a valid one.
     let copy = disk.cut(disk::Left::All);
     copy.spoil(FIRST, |bytes| bytes[segment::BEGIN..begin].fill(0));
     assert!(damage(&copy).contains("frame 5 follows bytes"));
 }
 
 #[tokio::test]
-async fn a_missing_segment_is_found_at_the_start() {
+async fn missing_segment_is_detected_on_open() {
     let disk = TestDisk::default();
     let log = open(&disk).unwrap();
     for index in 0..300 {
@@ -114,10 +114,12 @@ async fn a_missing_segment_is_found_at_the_start() {
         assert!(error.contains(told), "{error}");
     }
     let copy = disk.cut(disk::Left::All);
-    names[..names.len() - 1].iter().for_each(|name| copy.lose(name));
+    for name in &names[..names.len() - 1] {
+        copy.lose(name);
+    }
     let error = damage(&copy);
-    assert!(error.contains("its vote is in none"), "{error}");
-    // What is torn in a segment that has a later one in use was synced.
+    assert!(error.contains("no segment contains the vote"), "{error}");
+    // If a later segment is in use, a torn frame had already been synced, so it is corruption.
     let copy = disk.cut(disk::Left::All);
     copy.spoil(&names[1], |bytes| {
         let end = bytes.iter().rposition(|byte| *byte != 0).unwrap();
@@ -125,18 +127,18 @@ async fn a_missing_segment_is_found_at_the_start() {
     });
     let error = damage(&copy);
     assert!(error.contains("a later segment is in use"), "{error}");
-    // So was what is missing at the end of one.
+    // The same holds for a frame that is missing from the end of such a segment.
     let copy = disk.cut(disk::Left::All);
     copy.spoil(&names[1], |bytes| {
         let last = (segment::BEGIN..bytes.len() - 32).rev().find(|place| bytes[place + 24..].starts_with(b"fram"));
         bytes[last.unwrap()..].fill(0);
     });
     let error = damage(&copy);
-    assert!(error.contains("must be"), "{error}");
+    assert!(error.contains("expected frame"), "{error}");
 }
 
 #[tokio::test]
-async fn another_format_is_refused_with_what_to_do() {
+async fn unknown_format_is_rejected_with_advice() {
     let (disk, _log) = five().await;
     disk.spoil(FIRST, |bytes| {
         bytes[8] = 2;
@@ -148,9 +150,8 @@ async fn another_format_is_refused_with_what_to_do() {
     assert!(error.to_string().contains("start the release of longshore that wrote it"), "{error}");
 }
 
-/// What the running log reads from the disk is checked too.
 #[tokio::test]
-async fn damage_is_found_by_a_read() {
+async fn corruption_is_detected_on_read() {
     let disk = TestDisk::default();
     let log = open(&disk).unwrap();
     append(&log, entries(1, 0..3)).await;

@@ -1,4 +1,4 @@
-//! A disk in memory: it has a volatile cache, tears what is not synced, breaks, and fills up.
+//! An in-memory disk that simulates a volatile write cache, torn writes, failed syncs and running out of space.
 
 use super::super::disk::{Disk, DiskFile};
 use std::collections::BTreeMap;
@@ -7,41 +7,42 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 const SECTOR: usize = 512;
 
-/// A directory. Clones are the same directory.
+/// An in-memory directory. Clones share their state.
 #[derive(Debug, Clone, Default)]
 pub(super) struct TestDisk(Arc<Mutex<Content>>);
 
 #[derive(Debug, Default)]
 struct Content {
     files: Vec<Bytes>,
-    /// What the program sees, and what a power cut leaves.
+    /// The current directory entries, as indexes into `files`.
     names: BTreeMap<String, usize>,
+    /// The directory entries as of the last sync.
     durable_names: BTreeMap<String, usize>,
     operations: usize,
-    /// The power goes with the operation of this number, counted from 0; a write is then done in part.
+    /// The power fails during the operation with this zero-based number. A write is then applied only in part.
     limit: Option<usize>,
-    /// Syncs fail.
+    /// Whether file syncs fail.
     broken: bool,
-    /// Files cannot grow.
+    /// Whether writes that extend a file fail.
     full: bool,
     random: u64,
 }
 
-/// What a file holds for the program, and on the disk.
+/// A file's contents in the page cache and on stable storage.
 #[derive(Debug, Clone, Default)]
 struct Bytes {
     cache: Vec<u8>,
     durable: Vec<u8>,
 }
 
-/// What is left of everything that was not synced.
+/// What a crash does to unsynced data.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Left {
-    /// All of it: a killed process.
+    /// Everything survives, as when only the process is killed.
     All,
-    /// Nothing.
+    /// Nothing survives.
     Nothing,
-    /// Sectors by chance; names, too.
+    /// Sectors and directory changes survive at random, with this seed.
     Some(u64),
 }
 
@@ -88,7 +89,7 @@ impl TestDisk {
         self.content().names.keys().cloned().collect()
     }
 
-    /// Works with a file's bytes, on the disk and off it.
+    /// Modifies a file's bytes, both in the cache and on stable storage.
     pub(super) fn spoil(&self, name: &str, work: impl FnOnce(&mut Vec<u8>)) {
         let mut content = self.content();
         let file = content.names[name];
@@ -97,14 +98,14 @@ impl TestDisk {
         file.durable = file.cache.clone();
     }
 
-    /// Takes a file away.
+    /// Deletes a file durably.
     pub(super) fn lose(&self, name: &str) {
         let mut content = self.content();
         content.names.remove(name).unwrap();
         content.durable_names = content.names.clone();
     }
 
-    /// The disk afterwards.
+    /// Returns a copy of the disk as it would be after a crash.
     pub(super) fn cut(&self, left: Left) -> Self {
         let content = self.content();
         let mut random = match left {
@@ -114,7 +115,7 @@ impl TestDisk {
         let names = match left {
             Left::All => &content.names,
             Left::Nothing => &content.durable_names,
-            // Either all of what happened to the names, or nothing: a journal keeps their order.
+            // The model keeps either all directory changes or none, because a journal preserves their order.
             Left::Some(_) if next(&mut random).is_multiple_of(2) => &content.names,
             Left::Some(_) => &content.durable_names,
         };
@@ -135,14 +136,14 @@ impl TestDisk {
         Self(Arc::new(Mutex::new(after)))
     }
 
-    /// Counts an operation; what it does when the power goes within it.
+    /// Counts an operation and fails once the power is off. Runs `apply_partially` if the power fails during this one.
     fn count(content: &mut Content, in_part: impl FnOnce(&mut Content)) -> io::Result<()> {
         match content.limit {
-            Some(limit) if content.operations > limit => return Err(io::Error::other("the power is gone")),
+            Some(limit) if content.operations > limit => return Err(io::Error::other("simulated power failure")),
             Some(limit) if content.operations == limit => {
                 content.operations += 1;
                 in_part(content);
-                return Err(io::Error::other("the power is gone"));
+                return Err(io::Error::other("simulated power failure"));
             }
             _ => content.operations += 1,
         }
@@ -156,7 +157,7 @@ impl TestDisk {
     }
 }
 
-/// Each sector is as it was or as it was to be, at random.
+/// Returns the file with a random subset of its unsynced sectors written.
 fn torn(file: &Bytes, random: &mut u64) -> Vec<u8> {
     let mut kept = file.durable.clone();
     let changed: Vec<usize> = (0..file.cache.len())
@@ -166,11 +167,12 @@ fn torn(file: &Bytes, random: &mut u64) -> Vec<u8> {
             file.durable.get(*start..start + new.len()) != Some(new)
         })
         .collect();
-    let (kind, middle) = (next(random) % 3, next(random) as usize % (changed.len() + 1));
-    for (place, start) in changed.into_iter().enumerate() {
-        let written = match kind {
-            0 => place < middle,
-            1 => place >= middle,
+    let pattern = next(random) % 3;
+    let split = next(random) as usize % (changed.len() + 1);
+    for (position, start) in changed.into_iter().enumerate() {
+        let written = match pattern {
+            0 => position < split,
+            1 => position >= split,
             _ => next(random).is_multiple_of(2),
         };
         if written {
@@ -231,7 +233,8 @@ impl DiskFile for TestFile {
     }
 
     fn read_at(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        let (content, start) = (self.0.content(), usize::try_from(offset).unwrap());
+        let content = self.0.content();
+        let start = usize::try_from(offset).unwrap();
         let bytes = content.files[self.1].cache.get(start..start + out.len()).ok_or(io::ErrorKind::UnexpectedEof)?;
         out.copy_from_slice(bytes);
         Ok(())
@@ -252,7 +255,7 @@ impl DiskFile for TestFile {
 
     fn sync(&self) -> io::Result<()> {
         if self.0.content().broken {
-            return Err(io::Error::other("the disk is gone"));
+            return Err(io::Error::other("simulated sync failure"));
         }
         self.0.change(|content| {
             let file = &mut content.files[self.1];

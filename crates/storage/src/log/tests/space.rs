@@ -1,15 +1,15 @@
-//! The disk fills up, and is emptied again.
+//! Tests of the log on a full disk.
 
 use super::*;
 use std::time::Duration;
 use tokio::task::JoinHandle;
 use tokio_util::task::TaskTracker;
 
-/// More entries than the segments hold that are there when the disk runs full.
+/// More entries than fit into the segments that exist when the disk fills up.
 const MANY: u64 = 400;
 
-/// Appends entries one after the other while the disk is full; returns once there is no room for the next segment. The
-/// task ends with the number of entries stored, or why the next one was not.
+/// Marks the disk as full, appends entries in a background task, and returns once preallocation has failed. The task
+/// returns the number of stored entries, together with the error if an append fails.
 async fn fill(disk: &TestDisk, log: &Log) -> JoinHandle<Result<u64, (u64, LogError)>> {
     disk.set_full(true);
     let appended = log.clone();
@@ -21,13 +21,13 @@ async fn fill(disk: &TestDisk, log: &Log) -> JoinHandle<Result<u64, (u64, LogErr
     });
     let mut space = log.space();
     let full = space.wait_for(Option::is_some);
-    let why = tokio::time::timeout(Duration::from_secs(30), full).await.unwrap().unwrap().clone();
-    assert!(matches!(why, Some(LogError::NoSpace { .. })), "{why:?}");
+    let error = tokio::time::timeout(Duration::from_secs(30), full).await.unwrap().unwrap().clone();
+    assert!(matches!(error, Some(LogError::NoSpace { .. })), "{error:?}");
     appending
 }
 
 #[tokio::test]
-async fn changes_wait_while_the_disk_is_full_and_are_stored_once_there_is_room() {
+async fn changes_wait_on_a_full_disk_and_complete_when_space_is_freed() {
     let disk = TestDisk::default();
     let log = open(&disk).unwrap();
     let appending = fill(&disk, &log).await;
@@ -41,7 +41,7 @@ async fn changes_wait_while_the_disk_is_full_and_are_stored_once_there_is_room()
 }
 
 #[tokio::test]
-async fn a_change_that_waits_for_room_fails_when_the_log_is_closed() {
+async fn change_waiting_for_space_fails_when_the_log_is_closed() {
     let disk = TestDisk::default();
     let log = open(&disk).unwrap();
     let appending = fill(&disk, &log).await;
@@ -53,6 +53,6 @@ async fn a_change_that_waits_for_room_fails_when_the_log_is_closed() {
     assert_eq!(
         indexes(&open(&disk).unwrap()),
         (0..stored).collect::<Vec<_>>(),
-        "what was stored stays, without a hole"
+        "the stored entries must remain, without gaps"
     );
 }
