@@ -1,11 +1,11 @@
-//! The HTTP API: `/v1`, JSON, any control node answers.
+//! The HTTP API: JSON routes under `/v1`, served by every control node.
 //!
-//! `longshore_api` declares the routes, and each subject's file adds its handlers.
+//! `longshore_api` declares the routes, and each submodule registers the handlers for one resource.
 //!
-//! Reads are linearizable unless `?consistency=local` is given; `/v1/cluster` always shows what this node knows. Any node takes a
-//! write and forwards it to the leader. Every error is `application/problem+json`.
+//! Reads are linearizable unless `?consistency=local` is given; `/v1/cluster` always returns this node's local view.
+//! Any node accepts writes and forwards them to the leader. Every error is `application/problem+json`.
 //!
-//! A handler parses, calls a service, and prints. It decides nothing.
+//! A handler parses the request, calls a lower module, and encodes the response. It contains no cluster logic.
 
 mod access;
 mod admissions;
@@ -66,7 +66,7 @@ use longshore_wire::{Code, Failure, NodeId};
 use prometheus_client::registry::Registry;
 use std::sync::Arc;
 
-/// The services that the handlers call.
+/// State shared by all handlers.
 #[derive(Debug)]
 pub(crate) struct Context {
     pub(crate) me: NodeId,
@@ -90,7 +90,7 @@ pub(crate) struct Context {
     pub(crate) request_counts: RequestCounts,
     pub(crate) readers: Readers,
     pub(crate) large_event: LargeEvent,
-    /// The metrics of all rooms.
+    /// The registry that holds the metrics of all modules.
     pub(crate) metrics: Registry,
     pub(crate) schedule: Schedule,
     pub(crate) lifecycle: Lifecycle,
@@ -99,7 +99,7 @@ pub(crate) struct Context {
 type Api = axum::extract::State<Arc<Context>>;
 type Routes = longshore_http::Routes<Arc<Context>>;
 
-/// All routes of a listener with this guard.
+/// Builds the router for a listener whose requests are authorized as `guard` specifies.
 pub(crate) fn router(context: Arc<Context>, guard: access::Guard) -> Router {
     let routes = Routes::new(Arc::clone(&context))
         .with_openapi()
@@ -126,6 +126,7 @@ pub(crate) fn router(context: Arc<Context>, guard: access::Guard) -> Router {
         .merge(longshore_http::topics::routes(context.topics.clone(), context.lifecycle.stop_token().clone()))
         .with(watch::routes)
         .with(webhooks::routes);
+    // Requests that match no route are authorized too, before they get their error.
     let refuse = |problem: fn() -> Problem| {
         let context = Arc::clone(&context);
         move |request: Request| async move {

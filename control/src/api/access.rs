@@ -1,9 +1,11 @@
-//! Access control: tokens, scopes, and an audit line for every change.
+//! Access control: checks tokens and scopes, and writes an audit log line for every write request.
 //!
-//! The Unix socket needs no token, since only its owner can open it. All other requests need one, except probes. Each route
-//! declares its scope, and whether it serves tokens with a selector. Tokens are never logged.
+//! The Unix socket needs no token, because only its file owner can open it. All other requests need one, except health
+//! probes. Each route declares its required scope, and whether it accepts tokens with a selector. Tokens are never
+//! logged.
 //!
-//! Requests of foreign web pages are refused everywhere. The socket is no exception: people forward it to a port of their machine.
+//! Cross-origin browser requests are rejected on every listener. That includes the Unix socket, because users forward
+//! it to a local TCP port.
 
 use super::Context;
 use super::browsers::{check_host, check_page};
@@ -31,17 +33,17 @@ use tokio::time::sleep;
 /// How requests to a listener are authorized.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Guard {
-    /// By the file mode of the Unix socket.
+    /// By the file permissions of the Unix socket.
     Mode,
-    /// By tokens.
+    /// By a bearer token.
     Token,
 }
 
-/// What a route asks of its callers.
+/// The authorization requirements of a route.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Rule {
     pub(super) access: Access,
-    /// Whether it serves tokens with a selector.
+    /// Whether the route accepts site tokens, which are limited by a selector.
     pub(super) site: bool,
 }
 
@@ -51,23 +53,28 @@ impl Rule {
     }
 }
 
-/// How often the token of an answer that goes on is checked.
+/// How often the token of a long-running response is checked for revocation and expiry.
 pub(super) const CHECK: Duration = Duration::from_secs(1);
 
-/// The caller of a public route. It may be anybody, so it gets no log line.
+/// The caller name for public routes. Anyone can call them, so their requests are not logged.
 const PROBE: &str = "probe";
 
-static REFUSALS: LogLimit = LogLimit::new("refused API requests");
+/// Appended to errors about a missing, invalid or insufficient token.
+const TOKEN_ADVICE: &str = "get a token from an admin (`longshore token create`) and pass it to the CLI with \
+    --token-file or LONGSHORE_TOKEN_FILE; on the node's own machine, the user that runs the node needs no token";
 
-/// Who sends a request, for logs: the name of a token, or `socket`. Every request has it as an extension.
+static REFUSALS: LogLimit = LogLimit::new("rejected API requests");
+
+/// The caller's name for logs: the name of a token, or `socket`. Added to every request as an extension.
 #[derive(Debug, Clone)]
 pub(super) struct CallerName(pub(super) String);
 
-/// The token of a request; none at the socket. Every request has it as an extension.
+/// The credential that authorized a request. Added to every request as an extension.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ShownToken {
+    /// The hash of the token. `None` on the Unix socket and for public routes.
     pub(super) digest: Option<Digest>,
-    /// The dashboard session that was shown in that token's place.
+    /// The dashboard session, if the caller presented one instead of the token itself.
     pub(super) session: Option<Session>,
 }
 
@@ -78,12 +85,12 @@ impl ShownToken {
         self.digest.is_some() || self.session.is_some()
     }
 
-    /// Resolves when the token is revoked or has expired. What it has begun must end then.
+    /// Resolves when the token is revoked or expires. Requests and streams that it authorized must then be closed.
     pub(super) async fn ended(self, group: Group) -> Failure {
         let key = group.state().ticket_key();
         while let Some(session) = self.session {
             if group.state().ticket_key() != key {
-                return Failure::new(Code::Unauthenticated, "`credential rekey` has ended the dashboard session");
+                return Failure::new(Code::Unauthenticated, "dashboard session revoked by `credential rekey`");
             }
             if let Err(failure) = session.check(&group.state(), now_ms()) {
                 return failure;
@@ -98,7 +105,7 @@ impl ShownToken {
     }
 }
 
-/// The scope that a token needs.
+/// Returns the minimum token scope for an access level, or `None` if no token is required.
 const fn needed_scope(access: Access) -> Option<Scope> {
     match access {
         Access::Public => None,
@@ -109,50 +116,54 @@ const fn needed_scope(access: Access) -> Option<Scope> {
     }
 }
 
-/// Authorizes a request, writes the audit line of a change, and counts the answer.
+/// Authorizes a request, passes it to `next`, writes the audit log line, and records the request metrics.
 pub(super) async fn enter<F: Future<Output = Response>>(
     (context, guard, rule): (&Context, Guard, Rule),
     request: Request,
     next: impl FnOnce(Request) -> F,
 ) -> Response {
-    let (begun, method) = (Instant::now(), request.method().clone());
-    let allowed = allowed(context, guard, rule, &request);
-    let response = checked(context, allowed, request, next).await;
+    let started_at = Instant::now();
+    let method = request.method().clone();
+    let authorization = allowed(context, guard, rule, &request);
+    let response = checked(context, authorization, request, next).await;
     let mut response = problem_from(response).await;
     response.headers_mut().insert(longshore_http::INDEX, context.group.index().into());
-    context.request_counts.count(&method, response.status(), begun.elapsed());
+    context.request_counts.count(&method, response.status(), started_at.elapsed());
     response
 }
 
 async fn checked<F: Future<Output = Response>>(
     context: &Context,
-    allowed: Result<(String, ShownToken, Site), Refused>,
+    authorization: Result<(String, ShownToken, Site), Refused>,
     mut request: Request,
     next: impl FnOnce(Request) -> F,
 ) -> Response {
-    match allowed {
-        Ok((who, shown, site)) => {
-            request.extensions_mut().insert(CallerName(who.clone()));
-            request.extensions_mut().insert(shown);
+    match authorization {
+        Ok((caller, token, site)) => {
+            request.extensions_mut().insert(CallerName(caller.clone()));
+            request.extensions_mut().insert(token);
             request.extensions_mut().insert(site);
             longshore_http::kv::default_since(request.headers_mut(), context.group.index());
-            let changes = ![Method::GET, Method::HEAD].contains(request.method());
-            let noted = changes
-                && (shown.can_end() || who != PROBE)
+            let is_write = ![Method::GET, Method::HEAD].contains(request.method());
+            let should_log = is_write
+                && (token.can_end() || caller != PROBE)
                 && tracing::enabled!(target: "longshore::audit", tracing::Level::INFO);
-            let change = noted.then(|| (request.method().clone(), request.uri().clone()));
+            let logged_request = should_log.then(|| (request.method().clone(), request.uri().clone()));
             let response = next(request).await;
-            if let Some((method, uri)) = change {
-                let (status, path) = (response.status().as_u16(), uri.path());
-                tracing::info!(target: "longshore::audit", %who, %method, path, status, "audit: a change");
+            if let Some((method, uri)) = logged_request {
+                let status = response.status().as_u16();
+                let path = uri.path();
+                tracing::info!(target: "longshore::audit", who = %caller, %method, path, status, "audit: a change");
             }
-            if shown.can_end() { while_valid(response, shown.ended(context.group.clone())) } else { response }
+            if token.can_end() { while_valid(response, token.ended(context.group.clone())) } else { response }
         }
-        Err(Refused { who, failure }) => {
-            let (status, why) = (failure.code.http_status(), failure.message.as_str());
-            let (method, path) = (request.method(), request.uri().path());
+        Err(Refused { caller, failure }) => {
+            let status = failure.code.http_status();
+            let why = failure.message.as_str();
+            let method = request.method();
+            let path = request.uri().path();
             if REFUSALS.allows() {
-                tracing::info!(target: "longshore::audit", who, %method, path, status, why, "audit: refused");
+                tracing::info!(target: "longshore::audit", who = caller, %method, path, status, why, "audit: refused");
             }
             let mut response = Problem::from(failure).into_response();
             response.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
@@ -161,93 +172,100 @@ async fn checked<F: Future<Output = Response>>(
     }
 }
 
-/// An answer that may go on for long, such as a watch, breaks off when the caller's token has ended.
-fn while_valid(response: Response, ended: impl Future<Output = Failure> + Send + 'static) -> Response {
+/// Aborts a streaming response, such as a watch, when `invalidated` resolves. Other responses are returned unchanged.
+fn while_valid(response: Response, invalidated: impl Future<Output = Failure> + Send + 'static) -> Response {
     if response.body().size_hint().exact().is_some() {
         return response;
     }
     response.map(|body| {
-        let parts = (body.into_data_stream(), Box::pin(ended));
-        Body::from_stream(stream::try_unfold(parts, |(mut body, mut ended)| async move {
+        let parts = (body.into_data_stream(), Box::pin(invalidated));
+        Body::from_stream(stream::try_unfold(parts, |(mut body, mut invalidated)| async move {
             let next = tokio::select! {
                 biased;
-                failure = &mut ended => return Err(axum::Error::new(failure)),
+                failure = &mut invalidated => return Err(axum::Error::new(failure)),
                 next = body.next() => next.transpose()?,
             };
-            Ok(next.map(|bytes| (bytes, (body, ended))))
+            Ok(next.map(|bytes| (bytes, (body, invalidated))))
         }))
     })
 }
 
-/// Why a request is refused.
+/// A rejected request: the caller's name for the audit log, and the error to return.
 struct Refused {
-    who: String,
+    caller: String,
     failure: Failure,
 }
 
-/// Who the caller is, if it may send this request.
+/// Authenticates the caller and checks its permissions. Returns its name, token and site.
 fn allowed(
     context: &Context,
     guard: Guard,
     rule: Rule,
     request: &Request,
 ) -> Result<(String, ShownToken, Site), Refused> {
-    let (state, headers) = (context.group.state(), request.headers());
-    let refused =
-        |who: &str, code: Code, why: String| Refused { who: who.to_owned(), failure: Failure::new(code, why) };
-    let page = |why: String| refused("web page", Code::Forbidden, why);
-    check_page(headers).map_err(page)?;
+    let state = context.group.state();
+    let headers = request.headers();
+    let reject =
+        |name: &str, code: Code, why: String| Refused { caller: name.to_owned(), failure: Failure::new(code, why) };
+    let reject_page = |why: String| reject("web page", Code::Forbidden, why);
+    check_page(headers).map_err(reject_page)?;
     if guard == Guard::Mode {
-        let is_ours = |name: &str| {
+        let is_control_node_name = |name: &str| {
             let advertised = |address: &ClusterUri| address.host.eq_ignore_ascii_case(name);
             state.controls().any(|node| node.name.eq_ignore_ascii_case(name) || node.addresses.iter().any(advertised))
         };
-        check_host(headers, is_ours).map_err(page)?;
+        check_host(headers, is_control_node_name).map_err(reject_page)?;
         return Ok(("socket".to_owned(), ShownToken::NONE, Site::default()));
     }
-    // A balancer may probe under any name, and the answer is no secret.
-    let Some(needed) = needed_scope(rule.access) else {
+    // `Host` is not checked: a load balancer may probe under any host name, and the response is not confidential.
+    let Some(required) = needed_scope(rule.access) else {
         return Ok((PROBE.to_owned(), ShownToken::NONE, Site::default()));
     };
-    let advice = "on the node's own machine the user that runs it needs none; others get one from an admin (`longshore token create`), and the command line takes it from --token-file or LONGSHORE_TOKEN_FILE";
-    let Some(shown) = bearer(headers) else {
-        let why = format!("this address of the API asks for a token (Authorization: Bearer …); {advice}");
-        return Err(refused("no token", Code::Unauthenticated, why));
+    let Some(presented) = bearer(headers) else {
+        let why = format!("this API address requires a token (Authorization: Bearer …); {TOKEN_ADVICE}");
+        return Err(reject("no token", Code::Unauthenticated, why));
     };
-    let ended = |failure: Failure| refused("dashboard", failure.code, failure.message);
-    let session = Session::open(context, shown).transpose().map_err(ended)?;
-    if session.is_some_and(|session| session.read_only) && needed > Scope::Read {
-        return Err(refused("dashboard", Code::Forbidden, "this dashboard session is read-only".to_owned()));
+    let reject_session = |failure: Failure| reject("dashboard", failure.code, failure.message);
+    let session = Session::open(context, presented).transpose().map_err(reject_session)?;
+    if session.is_some_and(|session| session.read_only) && required > Scope::Read {
+        return Err(reject("dashboard", Code::Forbidden, "this dashboard session is read-only".to_owned()));
     }
-    let token = match session.map(|session| session.check(&state, now_ms())).transpose().map_err(ended)? {
-        None => find(state.tokens(), shown),
+    let token = match session.map(|session| session.check(&state, now_ms())).transpose().map_err(reject_session)? {
+        None => find(state.tokens(), presented),
         Some(Some(parent)) => Some(parent),
         Some(None) => {
-            request.extensions().get::<Caller>().inspect(|caller| caller.known_as("socket"));
+            if let Some(connection) = request.extensions().get::<Caller>() {
+                connection.known_as("socket");
+            }
             return Ok(("socket".to_owned(), ShownToken { digest: None, session }, Site::default()));
         }
     };
     let Some(token) = token else {
-        let why = format!("this token is not known, or is revoked; {advice}");
-        return Err(refused("unknown token", Code::Unauthenticated, why));
+        let why = format!("this token is unknown or was revoked; {TOKEN_ADVICE}");
+        return Err(reject("unknown token", Code::Unauthenticated, why));
     };
-    if has_expired(token) {
-        let why = format!("the token '{}' has expired; {advice}", token.name);
-        return Err(refused(&token.name, Code::Unauthenticated, why));
+    let site = check_token(token, required, rule).map_err(|failure| Refused { caller: token.name.clone(), failure })?;
+    if let Some(connection) = request.extensions().get::<Caller>() {
+        connection.known_as(&token.name);
     }
-    if token.scope < needed {
-        let why = format!("the token '{}' has the scope {}; this needs {needed}; {advice}", token.name, token.scope);
-        return Err(refused(&token.name, Code::Forbidden, why));
+    Ok((token.name.clone(), ShownToken { digest: Some(token.digest), session }, site))
+}
+
+/// Checks the expiry, scope and selector of a known token against a route's requirements. Returns the token's site.
+fn check_token(token: &Token, required: Scope, rule: Rule) -> Result<Site, Failure> {
+    let Token { name, scope, .. } = token;
+    if has_expired(token) {
+        return Err(Failure::new(Code::Unauthenticated, format!("the token '{name}' has expired; {TOKEN_ADVICE}")));
+    }
+    if *scope < required {
+        let why = format!("the token '{name}' has the scope {scope}; this request needs {required}; {TOKEN_ADVICE}");
+        return Err(Failure::new(Code::Forbidden, why));
     }
     let site = Site::of(token);
     if !rule.site {
-        let refusal = site.refuse("read or change what belongs to the whole cluster");
-        refusal.map_err(|failure| Refused { who: token.name.clone(), failure })?;
+        site.refuse("read or change cluster-wide resources")?;
     }
-    if let Some(caller) = request.extensions().get::<Caller>() {
-        caller.known_as(&token.name);
-    }
-    Ok((token.name.clone(), ShownToken { digest: Some(token.digest), session }, site))
+    Ok(site)
 }
 
 fn has_expired(token: &Token) -> bool {
@@ -259,13 +277,14 @@ fn bearer(headers: &HeaderMap) -> Option<&str> {
     scheme.eq_ignore_ascii_case("bearer").then(|| token.trim())
 }
 
-/// Compares with all tokens, each in constant time, so that the time says nothing about how much of a guess was right.
-fn find<'a>(tokens: impl Iterator<Item = &'a Token>, shown: &str) -> Option<&'a Token> {
-    let shown = hash(shown);
-    tokens.fold(None, |found, token| if token.digest.0.ct_eq(&shown.0).into() { Some(token) } else { found })
+/// Finds the presented token. Compares it with every token in constant time, so that timing does not reveal how much
+/// of a guess was correct.
+fn find<'a>(tokens: impl Iterator<Item = &'a Token>, presented: &str) -> Option<&'a Token> {
+    let digest = hash(presented);
+    tokens.fold(None, |found, token| if token.digest.0.ct_eq(&digest.0).into() { Some(token) } else { found })
 }
 
-/// What is stored of a token.
+/// Returns the SHA-256 of a token. The cluster stores only this hash.
 pub(super) fn hash(token: &str) -> Digest {
     Digest(Sha256::digest(token).into())
 }

@@ -1,4 +1,4 @@
-//! `/v1/admissions`: workers that wait to be let in again.
+//! `/v1/admissions`: workers that are waiting to be readmitted to the cluster.
 
 use super::{Api, Routes};
 use longshore_api::admissions::{
@@ -19,15 +19,16 @@ async fn list(api: Api, input: Input<0, ReadQuery>) -> Result<Vec<Admission>, Pr
 async fn admit(api: Api, input: Input<0, (), Admit>) -> Result<AdmitResult, Problem> {
     let Admit { nodes, all } = input.body;
     if all != nodes.is_empty() {
-        return Err(Problem::invalid("give either `nodes` or `all`"));
+        return Err(Problem::invalid("specify either `nodes` or `all`"));
     }
     let state = api.read(Consistency::Linearizable).await?;
     let mut chosen = nodes.iter().map(|node| state.find_admission(node)).collect::<Result<Vec<_>, _>>()?;
     chosen.extend(state.admissions().filter(|each| all && each.is_waiting()));
-    // Lost rotations are repeated in their original order.
+    // Secret rotations that the cluster has lost are replayed in their original order.
     chosen.sort_by_key(|each| (each.ticket.secret.created_ms, each.node));
     chosen.dedup_by_key(|each| each.node);
-    let (mut admitted, mut refused) = (Vec::new(), Vec::new());
+    let mut admitted = Vec::new();
+    let mut refused = Vec::new();
     for chunk in chosen.chunks(MAX_NODES) {
         let commands = chunk.iter().map(|each| Command::Admission(AdmissionCommand::Admit(each.node)));
         for (each, outcome) in chunk.iter().zip(api.group.propose(commands.collect()).await?) {

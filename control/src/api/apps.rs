@@ -1,4 +1,4 @@
-//! `/v1/apps`: deploys archives, and describes the apps.
+//! `/v1/apps`: deploys, lists, describes and removes apps.
 
 pub(super) mod describe;
 
@@ -21,15 +21,17 @@ pub(super) fn routes(routes: Routes) -> Routes {
     routes.add(apps::LIST, list).add(apps::DEPLOY, deploy).add(apps::SHOW, show).add(apps::REMOVE, remove)
 }
 
-/// Stores the archive, copies it to a majority of the control nodes, and then commits the app.
+/// Stores the archive, replicates it to a majority of the control nodes, and then commits the app.
 async fn deploy(api: Api, input: Input<0, (), Body>) -> Result<Deployed, Problem> {
-    let (caller, body) = (input.extension::<Caller>(), input.body);
-    caller.keep(UPLOAD)?;
+    let connection = input.extension::<Caller>();
+    let body = input.body;
+    connection.keep(UPLOAD)?;
     let reader = StreamReader::new(body.into_data_stream().map_err(io::Error::other));
     let inspection = api.blobs.store(std::pin::pin!(reader), None).await?;
-    let (digest, size) = (inspection.digest, inspection.size);
+    let digest = inspection.digest;
+    let size = inspection.size;
     let install = Command::InstallApp { manifest: inspection.manifest, digest, size };
-    // Before it is copied: an older control node would call the archive invalid.
+    // Check the feature level before replicating: an older control node would reject the archive as invalid.
     if api.group.state().check_command(&install).is_err()
         && let Err(failure) = api.read_newest().await.check_command(&install)
         && failure.code == Code::Unsupported
@@ -43,7 +45,7 @@ async fn deploy(api: Api, input: Input<0, (), Body>) -> Result<Deployed, Problem
             Ok(Deployed { app, version, sha256: digest.to_string(), size })
         }
         other => {
-            Err(Failure::unknown(Code::Internal, format!("the reply does not fit an installation: {other:?}")).into())
+            Err(Failure::unknown(Code::Internal, format!("unexpected reply to an app installation: {other:?}")).into())
         }
     }
 }
@@ -58,7 +60,8 @@ async fn show(api: Api, Input { path: [app], query, .. }: Input<1, ReadQuery>) -
 }
 
 async fn remove(api: Api, input: Input<1, RemoveAppQuery>) -> Result<AppRemoved, Problem> {
-    let (CallerName(caller), [app]) = (input.extension(), input.path);
+    let CallerName(caller) = input.extension();
+    let [app] = input.path;
     let mut answer = AppRemoved { app: app.clone(), removed: true, ..AppRemoved::default() };
     if input.query.purge {
         api.group.propose_one(Command::PurgeApp { app: app.clone() }).await?;

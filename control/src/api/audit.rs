@@ -1,4 +1,6 @@
-//! Runs each handler in its caller's name. A write that succeeds without an audit record gets a generic one, so no route can miss it.
+//! Runs each write handler on behalf of its caller, for the audit history.
+//!
+//! A write that succeeds without an audit record gets a generic one, so that no route can be left unaudited.
 
 use super::access::CallerName;
 use crate::consensus::Group;
@@ -8,14 +10,15 @@ use longshore_http::{Endpoint, Received};
 use longshore_state::NewEvent;
 
 pub(super) async fn run(group: &Group, endpoint: &Endpoint, received: Received) -> Response {
-    let (method, request) = (endpoint.spec.method, &received.request);
-    let caller = request.extensions().get().filter(|_| !method.is_safe()).cloned();
-    let Some(CallerName(who)) = caller else { return endpoint.run(received).await };
+    let method = endpoint.spec.method;
+    let request = &received.request;
+    let caller = if method.is_safe() { None } else { request.extensions().get().cloned() };
+    let Some(CallerName(caller)) = caller else { return endpoint.run(received).await };
     let uri = request.uri().clone();
-    let (response, is_audited) = acting(who.clone(), std::pin::pin!(endpoint.run(received))).await;
+    let (response, is_audited) = acting(caller.clone(), std::pin::pin!(endpoint.run(received))).await;
     if !is_audited && response.status().is_success() {
         let event = NewEvent::action("api.request", format!("called {method} {}", uri.path()));
-        group.record(&who, event.with("method", method.as_str()).with("path", uri.path()));
+        group.record(&caller, event.with("method", method.as_str()).with("path", uri.path()));
     }
     response
 }

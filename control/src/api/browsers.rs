@@ -1,52 +1,54 @@
-//! Recognizes requests that a browser sends for a foreign web page.
+//! Detects cross-origin browser requests, to prevent cross-site request forgery and DNS rebinding.
 //!
-//! Any page can make its reader's browser send requests to that person's own machine. The browser hides the answer from the page,
-//! but the request has been carried out by then. Two things give such a request away, and no page can change them:
+//! Any web page can make a visitor's browser send requests to the visitor's own machine. The browser hides the response
+//! from the page, but by then the request has been executed. Such a request is recognizable by headers that a page
+//! cannot set:
 //!
-//! - `Origin` and `Sec-Fetch-Site` say which page has sent it.
-//! - `Host` is the name under which the browser knows this address. A page can point its own name to any address (DNS
-//!   rebinding), and is at home there then, but its name stays.
+//! - `Origin` and `Sec-Fetch-Site` identify the page that sent it.
+//! - `Host` is the name that the browser resolved. With DNS rebinding a page points its own name at any address, which
+//!   makes the request same-origin, but `Host` still carries that name.
 
 use axum::http::uri::Authority;
 use axum::http::{HeaderMap, HeaderName, header};
 use std::net::IpAddr;
 
 const FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
-/// Characters of a header that a message repeats.
+/// Maximum number of characters of a header value that an error message quotes.
 const SHOWN: usize = 100;
 
 fn text(headers: &HeaderMap, name: HeaderName) -> Option<&str> {
     headers.get(name).map(|value| value.to_str().unwrap_or("?"))
 }
 
-/// Refuses the request of a page that does not come from this very address.
+/// Rejects a request that was sent by a web page of another origin.
 pub(super) fn check_page(headers: &HeaderMap) -> Result<(), String> {
     let host = text(headers, header::HOST);
-    let is_own = |origin: &&str| origin.split_once("://").is_some_and(|(_, place)| Some(place) == host);
-    let origin = text(headers, header::ORIGIN).filter(|origin| !is_own(origin));
-    let site = text(headers, FETCH_SITE).filter(|site| !["same-origin", "none"].contains(site));
-    match origin.or(site) {
+    let is_same_origin = |origin: &&str| origin.split_once("://").is_some_and(|(_, authority)| Some(authority) == host);
+    let foreign_origin = text(headers, header::ORIGIN).filter(|origin| !is_same_origin(origin));
+    let foreign_site = text(headers, FETCH_SITE).filter(|site| !["same-origin", "none"].contains(site));
+    match foreign_origin.or(foreign_site) {
         None => Ok(()),
         Some(page) => Err(format!(
-            "a web page has sent this request ({page:.SHOWN$}), and the API takes none from pages of other addresses; use the command line or a program"
+            "cross-origin request from a web page ({page:.SHOWN$}) is not allowed; use the CLI or another API client"
         )),
     }
 }
 
-/// Refuses a `Host` that a page on the internet can have. Needed only on the Unix socket: elsewhere callers show a token, and no
-/// page knows one.
+/// Rejects a `Host` that could belong to a web page on the internet. Only the Unix socket needs this check: other
+/// listeners require a token, which a page does not have.
 pub(super) fn check_host(headers: &HeaderMap, is_own_name: impl Fn(&str) -> bool) -> Result<(), String> {
-    // Programs may leave it out; browsers never do.
+    // Browsers always send `Host`. Other clients may omit it.
     let Some(host) = text(headers, header::HOST).filter(|host| !host.is_empty()) else { return Ok(()) };
     let authority = host.parse::<Authority>().ok();
     let name = authority.as_ref().map_or("?.", Authority::host);
     let address = name.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>();
-    // Names on the internet have a dot; `localhost` and names in a local network need none.
+    // Internet host names contain a dot. `localhost` and names in a local network need not.
     if address.is_ok() || !name.contains('.') || is_own_name(name) {
         return Ok(());
     }
     Err(format!(
-        "'{host:.SHOWN$}' is not a name of a control node, so a web page may have sent this request; on the socket, use 'localhost' as the host"
+        "host '{host:.SHOWN$}' is not the name of a control node, so a web page may have sent this request; use \
+         'localhost' as the host on the Unix socket"
     ))
 }
 
@@ -61,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn pages_of_other_addresses_are_refused() {
+    fn cross_origin_requests_are_rejected() {
         const HOST: (&str, &str) = ("host", "10.0.0.1:8138");
         let allows = |mark: (&'static str, &'static str)| check_page(&headers(&[HOST, mark])).is_ok();
         for own in
@@ -75,11 +77,11 @@ mod tests {
         for foreign in ["cross-site", "same-site", "?"] {
             assert!(!allows(("sec-fetch-site", foreign)), "{foreign}");
         }
-        assert!(check_page(&headers(&[("origin", "null")])).is_err(), "without a host, too");
+        assert!(check_page(&headers(&[("origin", "null")])).is_err(), "must be rejected even without a Host header");
     }
 
     #[test]
-    fn a_host_is_an_address_a_local_name_or_ours() {
+    fn host_must_be_an_ip_address_a_local_name_or_a_control_node() {
         let allows = |host| check_host(&headers(&[("host", host)]), |name| name == "control-1.example.com").is_ok();
         for own in [
             "127.0.0.1",

@@ -1,4 +1,4 @@
-//! `/v1/cluster`: the control group as this node knows it. Works without a majority, too.
+//! `/v1/cluster`: the control group as this node sees it, its voters, and cluster limits. Reads work without a quorum.
 
 use super::{Api, Context, Routes};
 use crate::consensus::GroupStatus;
@@ -23,12 +23,15 @@ pub(super) fn routes(routes: Routes) -> Routes {
 
 async fn status(api: Api, _: Input<0>) -> Result<ClusterStatus, Problem> {
     let health = api.group.health_of_all().await;
-    let (state, status) = (api.group.state(), api.group.status());
+    let state = api.group.state();
+    let status = api.group.status();
     let leader = api.group.leadership().borrow().leader;
     let mut members = members(&api, &state, &status, &health);
     if leader.is_none() {
-        // Only a leader notices that another node has gone, so the state may be wrong.
-        members.iter_mut().for_each(|member| member.alive = member.answers.unwrap_or(member.alive));
+        // Only a leader marks nodes as down, so without one the replicated `alive` flag may be stale.
+        for member in &mut members {
+            member.alive = member.answers.unwrap_or(member.alive);
+        }
     }
     Ok(ClusterStatus {
         cluster: state.cluster().map_or(&api.cluster, |cluster| &cluster.name).clone(),
@@ -61,12 +64,12 @@ async fn set_voters(api: Api, input: Input<0, (), SetVoters>) -> Result<Voters, 
 }
 
 fn describe_voters(api: &Context) -> Voters {
-    let now = api.group.status().voters.iter().map(ToString::to_string).collect();
-    Voters { voters: api.group.state().cluster().map(|cluster| cluster.voters_wanted), now }
+    let current = api.group.status().voters.iter().map(ToString::to_string).collect();
+    Voters { voters: api.group.state().cluster().map(|cluster| cluster.voters_wanted), now: current }
 }
 
 async fn leave(api: Api, _: Input<0>) -> Result<NodeLeft, Problem> {
-    // Recorded first: once it has left, this node cannot commit anything.
+    // Commit the audit record first: after leaving, this node cannot commit anything.
     let name = api.group.state().node_name(api.me);
     let event = NewEvent::action("cluster.leave", format!("asked {name} to leave the cluster"));
     api.group.record_action(event.with("outcome", "requested").with_node(api.me, &name));
@@ -103,13 +106,18 @@ fn describe_limits(state: &State) -> ClusterLimits {
 }
 
 fn members(api: &Context, state: &State, status: &GroupStatus, health: &BTreeMap<NodeId, NodeHealth>) -> Vec<Member> {
-    let role = |id: &NodeId| match status.voters.contains(id) {
-        true => Some(MemberRole::Voter),
-        false => status.learners.contains(id).then_some(MemberRole::Learner),
+    let role = |id: &NodeId| {
+        if status.voters.contains(id) {
+            Some(MemberRole::Voter)
+        } else if status.learners.contains(id) {
+            Some(MemberRole::Learner)
+        } else {
+            None
+        }
     };
-    // The longest log of all members that answered: normally the leader's.
-    let end = health.values().filter_map(|health| health.last).max();
-    let lag = |id: &NodeId| Some(end?.saturating_sub(health.get(id)?.last.unwrap_or(0)));
+    // The highest log index among the members that responded, which is normally the leader's.
+    let max_index = health.values().filter_map(|health| health.last).max();
+    let lag = |id: &NodeId| Some(max_index?.saturating_sub(health.get(id)?.last.unwrap_or(0)));
     let mut controls: Vec<&Node> = state.controls().collect();
     controls.sort_by_key(|node| (&node.name, node.short_id));
     let known = controls.into_iter().map(|node| Member {
@@ -125,7 +133,7 @@ fn members(api: &Context, state: &State, status: &GroupStatus, health: &BTreeMap
         build: node.build().map(str::to_owned),
         feature_level: Some(node.level),
         answers: Some(node.id == api.me || health.contains_key(&node.id)),
-        // The leader has a figure for a member that does not answer.
+        // For a member that did not respond, fall back to the replication lag that this node tracks if it is the leader.
         lag: lag(&node.id).or(status.lag.get(&node.id).copied().flatten()),
         health: health.get(&node.id).map(member_health),
     });

@@ -1,4 +1,4 @@
-//! `/v1/credentials`. Verifiers come in and never go out. Secrets never come this way.
+//! `/v1/credentials`. Clients upload verifiers, which the API never returns. Secrets are never sent through the API.
 
 use super::{Api, Routes};
 use crate::sessions::{StillUsed, UsageReport, find_credential};
@@ -43,7 +43,8 @@ async fn show(api: Api, Input { path: [name], query, .. }: Input<1, ReadQuery>) 
 }
 
 async fn create(api: Api, input: Input<0, (), NewCredential>) -> Result<Credential, Problem> {
-    let (verifier, node) = (verifier(input.body.verifier)?, input.body.node);
+    let verifier = verifier(input.body.verifier)?;
+    let node = input.body.node;
     let name = verifier.credential.clone();
     let holder = match node {
         None => None,
@@ -54,8 +55,8 @@ async fn create(api: Api, input: Input<0, (), NewCredential>) -> Result<Credenti
     Ok(describe(&state, find_credential(&state, &name)?, &UsageReport::default()))
 }
 
-fn verifier(verifier: credentials::Verifier) -> Result<Verifier, Problem> {
-    let credentials::Verifier { credential, role, salt, iterations, stored_key, server_key } = verifier;
+fn verifier(uploaded: credentials::Verifier) -> Result<Verifier, Problem> {
+    let credentials::Verifier { credential, role, salt, iterations, stored_key, server_key } = uploaded;
     let role = match role {
         CredentialRole::Control => Role::Control,
         CredentialRole::Worker => Role::Worker,
@@ -65,14 +66,14 @@ fn verifier(verifier: credentials::Verifier) -> Result<Verifier, Problem> {
     Ok(Verifier { credential, role, salt, iterations, stored_key, server_key })
 }
 
-/// The node that an operator means: a registered one, else the one that will have this name.
+/// Resolves the node that a credential is bound to: a registered node, or else a future node with this name.
 fn holder(state: &State, role: Role, text: &str) -> Result<Holder, Problem> {
     match state.find_node_as(text, role) {
         Ok(node) if node.roles.contains(&role) => Ok(Holder::Node(node.id)),
         Ok(node) => Err(Problem::invalid(format!("node '{}' is not a {role} node", node.name))),
         Err(failure) if failure.code != Code::NotFound => Err(failure.into()),
         Err(_) => match text.parse::<NodeId>() {
-            // An id is never the name of a later node.
+            // A node id must refer to an existing node. It is never treated as the name of a future node.
             Ok(id) => Err(Failure::new(Code::NotFound, format!("no node {id}; see `longshore node list`")).into()),
             Err(_) => Ok(Holder::Awaited(node_name(text)?)),
         },
@@ -84,11 +85,12 @@ fn node_name(text: &str) -> Result<String, Problem> {
     if (1..=64).contains(&text.len()) && text.bytes().all(fine) {
         return Ok(text.to_owned());
     }
-    Err(Problem::invalid("node: a name of a node is 1 to 64 of letters, digits, - _ ."))
+    Err(Problem::invalid("node: a node name must be 1 to 64 characters from letters, digits, '-', '_' and '.'"))
 }
 
 async fn rotate(api: Api, input: Input<1, (), Rotate>) -> Result<RotationStarted, Problem> {
-    let ([credential], verifier) = (input.path, verifier(input.body.verifier)?);
+    let [credential] = input.path;
+    let verifier = verifier(input.body.verifier)?;
     if verifier.credential != credential {
         return Err(Problem::invalid(format!("the verifier is for credential '{}'", verifier.credential)));
     }

@@ -1,10 +1,10 @@
-//! The dashboard: its files, and signing in (docs/decisions/0031).
+//! The dashboard: its static files and its sign-in flow (docs/decisions/0031).
 //!
 //! ```text
 //! caller's token ──▶ link with a one-time code ──▶ sealed session token
 //! ```
 //!
-//! Neither step needs a quorum, since an outage is when people look.
+//! Neither step needs a quorum, because the dashboard must be usable during an outage.
 
 mod files;
 mod links;
@@ -27,28 +27,28 @@ use longshore_state::Scope;
 use longshore_wire::{ClusterUri, Code, Failure, NodeId};
 use std::net::Ipv4Addr;
 
-/// A working day.
+/// Lifetime of a dashboard session: one working day.
 const SESSION_MS: u64 = 8 * 3600 * 1000;
-/// Anyone may send this body.
+/// Limit for the body of a sign-in request. It is small because the route is unauthenticated.
 const MAX_SIGN_IN: usize = 256;
 
-/// What a control node keeps for its dashboard.
+/// The dashboard state of one control node.
 pub(crate) struct Dashboard {
-    /// Where a browser finds this node, such as `http://127.0.0.1:8138`.
+    /// The URL at which a browser reaches this node, such as `http://127.0.0.1:8138`. `None` without a TCP listener.
     address: Option<String>,
     links: Links,
-    /// Seals sessions while the cluster has no ticket key.
+    /// Used to seal sessions while the cluster has no ticket key.
     own_key: [u8; 32],
 }
 
 impl std::fmt::Debug for Dashboard {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Dashboard").field("address", &self.address).finish_non_exhaustive()
+        f.debug_struct("Dashboard").field("base_url", &self.address).finish_non_exhaustive()
     }
 }
 
 impl Dashboard {
-    /// A listener on all interfaces is named by the node's advertised host.
+    /// Derives the base URL from the first TCP listener. For a wildcard address, it uses the node's advertised host.
     pub(crate) fn new(me: NodeId, scheme: &str, listeners: &[ApiListen], advertised: &[ClusterUri]) -> Self {
         let address = listeners.iter().find_map(|listener| match listener {
             ApiListen::Unix(_) => None,
@@ -68,17 +68,18 @@ pub(super) fn routes(routes: Routes) -> Routes {
 }
 
 async fn create_link(api: Api, input: Input<0, (), NewLink>) -> Result<Link, Problem> {
-    let (CallerName(who), shown) = (input.extension(), input.extension::<ShownToken>());
-    if shown.session.is_some() {
+    let CallerName(caller) = input.extension();
+    let token = input.extension::<ShownToken>();
+    if token.session.is_some() {
         let why = "a dashboard session cannot renew itself; run `longshore dashboard`";
         return Err(Failure::new(Code::Forbidden, why).into());
     }
-    // No record: a `read` token must not be able to push operators' actions out of the history.
+    // Write no audit record: a `read` token must not be able to push operators' actions out of the event history.
     mark_audited();
     if api.group.is_fresh() {
         ensure_key(&api.group).await;
     }
-    let grant = Grant { who, parent: shown.digest, read_only: input.body.read_only };
+    let grant = Grant { caller, parent: token.digest, read_only: input.body.read_only };
     let (code, expires) = api.dashboard.links.add(grant, now_ms());
     let link = Link { url: None, code, expires };
     Ok(Link { url: api.dashboard.address.as_deref().map(|address| link.at(address)), ..link })
@@ -86,8 +87,9 @@ async fn create_link(api: Api, input: Input<0, (), NewLink>) -> Result<Link, Pro
 
 async fn sign_in(api: Api, input: Input<0, (), SignIn>) -> Result<dashboard::Session, Problem> {
     mark_audited();
-    let (now, state) = (now_ms(), api.group.state());
-    let Grant { who, parent, read_only } = api.dashboard.links.take(&input.body.code, now)?;
+    let now = now_ms();
+    let state = api.group.state();
+    let Grant { caller, parent, read_only } = api.dashboard.links.take(&input.body.code, now)?;
     let mut session = Session { parent, read_only, expires_ms: now + SESSION_MS };
     let token = session.check(&state, now)?;
     session.expires_ms = session.expires_ms.min(token.and_then(|token| token.expires_ms).unwrap_or(u64::MAX));
@@ -96,7 +98,7 @@ async fn sign_in(api: Api, input: Input<0, (), SignIn>) -> Result<dashboard::Ses
         Scope::Operate if !read_only => ApiScope::Operate,
         _ => ApiScope::Read,
     };
-    tracing::info!(target: "longshore::audit", %who, %scope, "audit: signed in to the dashboard");
+    tracing::info!(target: "longshore::audit", who = %caller, %scope, "audit: signed in to the dashboard");
     let selector = token.and_then(|token| token.selector.clone());
-    Ok(dashboard::Session { token: session.seal(&api), who, scope, selector, expires: session.expires_ms })
+    Ok(dashboard::Session { token: session.seal(&api), who: caller, scope, selector, expires: session.expires_ms })
 }

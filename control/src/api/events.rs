@@ -1,4 +1,4 @@
-//! `/v1/events`: the membership stream, and the history.
+//! `/v1/events`: the membership event stream and the event history.
 
 mod history;
 
@@ -14,7 +14,7 @@ use longshore_wire::{Code, Failure};
 use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Readers at one node.
+/// Maximum number of concurrent event readers per control node.
 const MAX_READERS: usize = 4096;
 
 pub(super) fn routes(routes: Routes) -> Routes {
@@ -29,26 +29,27 @@ async fn membership(api: Api, input: Input<0, MembershipQuery>) -> Result<Reply<
     Ok(Reply::stream(follower.first(first).follow(feed, cursor)))
 }
 
-/// Counts the readers of events at this node.
+/// Counts and limits the concurrent event readers on this node.
 #[derive(Debug, Clone)]
 pub(crate) struct Readers(Arc<Semaphore>);
 
 impl Readers {
     pub(crate) fn new(group: &Group) -> Self {
-        // Creates the series, so that it is exported as 0.
+        // Create the metric series now, so that it is exported as 0 before the first increment.
         group.cut_off_readers("events");
         Self(Arc::new(Semaphore::new(MAX_READERS)))
     }
 
-    /// Readers now.
+    /// Returns the number of connected readers.
     pub(super) fn count(&self) -> usize {
         MAX_READERS - self.0.available_permits()
     }
 
     fn enter(&self) -> Result<OwnedSemaphorePermit, Failure> {
         Arc::clone(&self.0).try_acquire_owned().map_err(|_| {
-            let message =
-                format!("this node has {MAX_READERS} readers of events; use another node, or try again later");
+            let message = format!(
+                "too many event readers on this node (limit {MAX_READERS}); use another node, or try again later"
+            );
             Failure::new(Code::Busy, message)
         })
     }
@@ -59,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_number_of_readers_is_limited() {
+    fn number_of_readers_is_limited() {
         let readers = Readers(Arc::new(Semaphore::new(MAX_READERS)));
         let mut permits: Vec<_> = (0..MAX_READERS).map(|_| readers.enter().unwrap()).collect();
         assert_eq!(readers.enter().unwrap_err().code, Code::Busy);

@@ -1,4 +1,4 @@
-//! `/livez` and `/readyz`: for probes. They ask no other node, so they always answer.
+//! `/livez` and `/readyz`: health probes. They do not contact other nodes, so they always respond.
 
 use super::{Api, Routes};
 use axum::http::StatusCode;
@@ -11,12 +11,12 @@ pub(super) fn routes(routes: Routes) -> Routes {
     routes.add(health::LIVE, live).add(health::READY, ready)
 }
 
-/// This node runs. Nothing else is checked: a restart helps neither without a majority nor with a full disk.
+/// Liveness probe. It checks nothing, because a restart would not fix a lost quorum or a full disk.
 async fn live(_: Api, _: Input<0>) -> Result<Reply<Raw>, Problem> {
     Ok(Reply::stream("ok\n"))
 }
 
-/// This node can serve requests.
+/// Readiness probe: succeeds if this node can serve requests.
 async fn ready(api: Api, Input { query, .. }: Input<0, ReadyQuery>) -> Result<Reply<Raw>, Problem> {
     let verbose = query.verbose.is_some_and(|value| !["false", "0"].contains(&value.as_str()));
     let stopping = || Failure::new(Code::Unavailable, "this control node is stopping");

@@ -1,4 +1,5 @@
-//! Serves `control/ui` under `/ui/`. The files hold no secret, so they need no token, and a link from another site may open them.
+//! Serves `control/ui` under `/ui/`. The files contain no secrets, so they need no token and other sites may link to
+//! them.
 
 use axum::Router;
 use axum::http::header;
@@ -21,14 +22,15 @@ const FILES: &[(&str, &str)] = embed! {
 
 pub(in crate::api) fn router() -> Router {
     let to_index = || get(async || Redirect::temporary("/ui/"));
-    let (mut router, policy) = (Router::new().route("/", to_index()).route("/ui", to_index()), policy());
+    let mut router = Router::new().route("/", to_index()).route("/ui", to_index());
+    let policy = policy();
     for &(path, content) in FILES.iter().chain([&("", INDEX)]) {
         let headers = [
             (header::CONTENT_TYPE, media_type(path).to_owned()),
             (header::CONTENT_SECURITY_POLICY, if path.is_empty() { &policy } else { "default-src 'none'" }.to_owned()),
             (header::X_CONTENT_TYPE_OPTIONS, "nosniff".to_owned()),
             (header::REFERRER_POLICY, "no-referrer".to_owned()),
-            // After an upgrade, old and new modules must not mix.
+            // Prevents the browser from mixing old and new modules after an upgrade.
             (header::CACHE_CONTROL, "no-cache".to_owned()),
         ];
         router = router.route(&format!("/ui/{path}"), get(move || std::future::ready((headers.clone(), content))));
@@ -36,7 +38,8 @@ pub(in crate::api) fn router() -> Router {
     router
 }
 
-/// The only inline script is the import map. Trusted Types make the browser refuse to parse any string as markup.
+/// Builds the Content-Security-Policy of the index page. The only inline script is the import map. Trusted Types stop
+/// the browser from parsing any string as markup.
 fn policy() -> String {
     let import_map = INDEX.split_once("<script type=\"importmap\">").and_then(|(_, rest)| rest.split_once("</script>"));
     let hash = BASE64_STANDARD.encode(Sha256::digest(import_map.expect("the page has an import map").0));

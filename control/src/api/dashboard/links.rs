@@ -1,25 +1,28 @@
-//! The one-time codes that this node has issued. They are only in its memory.
+//! One-time sign-in codes for the dashboard. They are stored only in the memory of the node that issued them.
 
 use crate::api::access::hash;
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use longshore_wire::{Code, Digest, Failure, NodeId};
 use std::sync::{Mutex, PoisonError};
 
-/// Time to copy a link to another machine. After that, a terminal's scrollback is harmless.
+/// How long a code is valid: long enough to copy the link to another machine. After that, a link left in a terminal's
+/// scrollback is harmless.
 const LIFETIME_MS: u64 = 10 * 60 * 1000;
-/// Unused links of one caller; a further one replaces the oldest.
+/// Maximum number of unused links per caller. An additional link replaces the oldest.
 const PER_CALLER: usize = 16;
-/// How much of the node's id a code starts with.
+/// Each code starts with this many characters from the end of the issuing node's id.
 const ISSUER: usize = 4;
 
-/// What a code is worth.
+/// The access that a sign-in code grants.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Grant {
-    pub(super) who: String,
+    pub(super) caller: String,
+    /// The hash of the token that created the link. `None` if it was created on the Unix socket.
     pub(super) parent: Option<Digest>,
     pub(super) read_only: bool,
 }
 
+/// The sign-in links that this node has issued and that have not been used yet.
 pub(super) struct Links {
     issuer: String,
     /// Oldest first.
@@ -38,14 +41,14 @@ impl Links {
         Self { issuer: id[id.len() - ISSUER..].to_owned(), unused: Mutex::default() }
     }
 
-    /// A new code, and when it expires.
+    /// Issues a code. Returns the code and its expiry time in Unix milliseconds.
     pub(super) fn add(&self, grant: Grant, now_ms: u64) -> (String, u64) {
-        // It ends with a letter, because terminals leave trailing punctuation out of a link.
+        // The base64 form of 16 bytes always ends with a letter. Terminals would cut trailing punctuation off a link.
         let code = format!("{}{}", self.issuer, BASE64_URL_SAFE_NO_PAD.encode(rand::random::<[u8; 16]>()));
         let mut unused = self.unused.lock().unwrap_or_else(PoisonError::into_inner);
         unused.retain(|link| link.expires_ms > now_ms);
-        if let Some(oldest) = unused.iter().position(|link| link.grant.who == grant.who)
-            && unused.iter().filter(|link| link.grant.who == grant.who).count() >= PER_CALLER
+        if let Some(oldest) = unused.iter().position(|link| link.grant.caller == grant.caller)
+            && unused.iter().filter(|link| link.grant.caller == grant.caller).count() >= PER_CALLER
         {
             unused.remove(oldest);
         }
@@ -53,13 +56,14 @@ impl Links {
         (code, now_ms + LIFETIME_MS)
     }
 
-    /// Uses a code up.
+    /// Consumes a code and returns its grant.
     pub(super) fn take(&self, code: &str, now_ms: u64) -> Result<Grant, Failure> {
         if !code.starts_with(&self.issuer) {
             let why = "this link is from another control node; open it at that node's address";
             return Err(Failure::new(Code::Unavailable, why));
         }
-        let (digest, mut unused) = (hash(code), self.unused.lock().unwrap_or_else(PoisonError::into_inner));
+        let digest = hash(code);
+        let mut unused = self.unused.lock().unwrap_or_else(PoisonError::into_inner);
         let found = unused.iter().position(|link| link.digest == digest && link.expires_ms > now_ms);
         let spent = || Failure::new(Code::Unauthenticated, "this link was already used, or has expired");
         Ok(unused.remove(found.ok_or_else(spent)?).grant)
@@ -70,12 +74,12 @@ impl Links {
 mod tests {
     use super::*;
 
-    fn grant(who: &str) -> Grant {
-        Grant { who: who.to_owned(), parent: None, read_only: false }
+    fn grant(caller: &str) -> Grant {
+        Grant { caller: caller.to_owned(), parent: None, read_only: false }
     }
 
     #[test]
-    fn a_code_works_once_in_time_and_on_its_own_node() {
+    fn code_is_valid_once_before_expiry_on_the_issuing_node() {
         let [links, other] = [1, 2].map(|id| Links::new(ulid::Ulid::from(id as u128).into()));
         let (code, expires) = links.add(grant("a"), 0);
         assert_eq!(other.take(&code, 0).unwrap_err().code, Code::Unavailable);
@@ -85,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn a_busy_caller_displaces_only_its_own_links() {
+    fn caller_over_the_limit_evicts_only_its_own_links() {
         let links = Links::new(ulid::Ulid::from(1_u128).into());
         let (quiet, _) = links.add(grant("quiet"), 0);
         let busy: Vec<_> = (0..100).map(|_| links.add(grant("busy"), 0).0).collect();

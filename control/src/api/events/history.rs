@@ -1,4 +1,4 @@
-//! `GET /v1/events/history`: the stored events, filtered, and then new ones.
+//! `GET /v1/events/history`: streams the stored events that match a filter, and optionally follows new ones.
 
 use crate::api::site::Site;
 use crate::api::{Api, read};
@@ -13,7 +13,7 @@ use longshore_wire::level::TOPICS;
 use longshore_wire::{Code, Failure};
 use tokio::sync::{OwnedSemaphorePermit, watch};
 
-/// Bytes of records that one read looks at.
+/// Approximate number of record bytes that one read scans.
 const CHUNK: usize = 64 * 1024;
 
 pub(super) async fn history(api: Api, input: Input<0, HistoryQuery>) -> Result<Reply<Lines<HistoryEvent>>, Problem> {
@@ -37,7 +37,8 @@ pub(super) async fn history(api: Api, input: Input<0, HistoryQuery>) -> Result<R
         let why = format!("the event history needs feature level {TOPICS}; see `longshore cluster level`");
         return Err(Failure::new(Code::Unsupported, why).into());
     }
-    let (changed, last) = (api.group.advanced(), api.group.state().last_event_id());
+    let changed = api.group.advanced();
+    let last = api.group.state().last_event_id();
     if after > Some(last) && consistency == Consistency::Linearizable {
         return Err(Problem::invalid(format!("after: the newest event has the id {last}")));
     }
@@ -53,7 +54,7 @@ pub(super) async fn history(api: Api, input: Input<0, HistoryQuery>) -> Result<R
     let (feed, after) = match tail {
         None => (feed, after.unwrap_or(0)),
         Some(tail) => {
-            // A rare kind or selector makes this read the whole history.
+            // With a rare kind or selector this scans the whole history, so it runs on a blocking thread.
             let search = tokio::task::spawn_blocking(move || {
                 let start = feed.start_of_tail(tail as usize, after.unwrap_or(0), end);
                 (feed, start)
@@ -64,18 +65,20 @@ pub(super) async fn history(api: Api, input: Input<0, HistoryQuery>) -> Result<R
     Ok(Reply::stream(Follower::lines(api.lifecycle.stop_token()).keep_alive(" ").follow(feed, after)))
 }
 
+/// A feed over the event history.
 struct History {
     group: Group,
     changed: watch::Receiver<u64>,
     filter: Filter,
-    /// The reader expects every event after this id, and is told of missing ones.
+    /// The reader expects every event after this id. Missing ones are reported as a gap.
     complete_after: u64,
+    /// The id of the last event to send, or `u64::MAX` to follow new events.
     until: u64,
     _permit: OwnedSemaphorePermit,
 }
 
 struct Filter {
-    /// In the format of events' times, which sorts as text.
+    /// Formatted like event timestamps, which sort lexicographically.
     since: Option<String>,
     kinds: Vec<String>,
     selector: Option<Selector>,
@@ -83,9 +86,12 @@ struct Filter {
 }
 
 impl History {
-    /// The position before the last `count` matching events in `(after, end]`. It searches backwards, in growing windows.
+    /// Returns the position before the last `count` matching events in `(after, end]`. Searches backwards, and doubles
+    /// the window at each step.
     fn start_of_tail(&self, mut count: usize, after: u64, mut end: u64) -> u64 {
-        let (state, mut window, mut start) = (self.group.state(), 256_u64, end.max(after));
+        let state = self.group.state();
+        let mut window = 256_u64;
+        let mut start = end.max(after);
         let is_selected = |record: RecordRef<'_>| {
             let mut line = Vec::new();
             self.filter.write(record, &state, &mut line);
@@ -96,26 +102,31 @@ impl History {
             let records = state.topics().event_records(from).take_while(|(id, _)| *id <= end);
             let ids: Vec<u64> = records.filter(|(_, record)| is_selected(*record)).map(|(id, _)| id).collect();
             start = ids.get(ids.len().saturating_sub(count)).map_or(start, |id| id - 1);
-            (count, end, window) = (count.saturating_sub(ids.len()), from, window.saturating_mul(2));
+            count = count.saturating_sub(ids.len());
+            end = from;
+            window = window.saturating_mul(2);
         }
         start
     }
 }
 
 impl Feed for History {
-    /// The id of the last event that was looked at.
+    /// The id of the last event that was scanned.
     type Position = u64;
 
     async fn read(&mut self, after: &u64) -> Result<Step<u64>, Failure> {
         let state = self.group.state();
-        let (mut out, mut position, mut bytes) = (Vec::new(), *after, 0);
+        let mut out = Vec::new();
+        let mut position = *after;
+        let mut bytes = 0;
         for (id, record) in state.topics().event_records(*after).take_while(|(id, _)| *id <= self.until) {
             let expected = position.max(self.complete_after) + 1;
             if id > expected {
                 line(&mut out, &gap(expected, id - 1));
             }
             self.filter.write(record, &state, &mut out);
-            (position, bytes) = (id, bytes + record.value.len());
+            position = id;
+            bytes += record.value.len();
             if bytes >= CHUNK {
                 break;
             }
@@ -129,7 +140,7 @@ impl Feed for History {
 }
 
 impl Filter {
-    /// Writes the record's line, if it is selected.
+    /// Appends the record to `out` as a JSON line if it matches the filter.
     fn write(&self, record: RecordRef<'_>, state: &State, out: &mut Vec<u8>) {
         let Self { since, kinds, selector, site } = self;
         let is_wanted = |event: &Event| {
@@ -141,7 +152,11 @@ impl Filter {
         }
         if let Some(site) = site.selector() {
             let event = Event::decode(record).and_then(|event| event.of_site(site, state));
-            event.filter(is_wanted).iter().for_each(|event| line(out, event));
+            if let Some(event) = event
+                && is_wanted(&event)
+            {
+                line(out, &event);
+            }
         } else if (since.is_none() && selector.is_none()) || Event::decode(record).as_ref().is_some_and(is_wanted) {
             out.extend_from_slice(record.value);
             out.push(b'\n');
@@ -151,6 +166,12 @@ impl Filter {
 
 fn gap(first: u64, last: u64) -> HistoryEvent {
     let text = format!("events {first} to {last} are missing: they were trimmed, or the cluster was restored");
-    let (kind, who) = (GAP.to_owned(), CLUSTER.to_owned());
-    HistoryEvent { id: last, time: format_time(now_ms()), kind, who, text, ..HistoryEvent::default() }
+    HistoryEvent {
+        id: last,
+        time: format_time(now_ms()),
+        kind: GAP.to_owned(),
+        who: CLUSTER.to_owned(),
+        text,
+        ..HistoryEvent::default()
+    }
 }
