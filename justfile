@@ -3,6 +3,7 @@ verify:
     cargo fmt --all --check
     .ci/python
     .ci/javascript
+    .ci/dependencies
     cargo clippy --workspace --all-targets --locked -- -D warnings
     RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --locked
     cargo test --workspace --locked
@@ -15,36 +16,43 @@ test-systemd *scenarios:
 test-arm64 x86="target/x86_64-unknown-linux-gnu/dist" arm64="target/aarch64-unknown-linux-gnu/dist":
     tests/arm64/run "{{x86}}" "{{arm64}}"
 
-# Each release beside today's binary.
-compat *options: (compat-with "a29bf41" options) (compat-with "5349b65" options) (compat-with "8d48eca" options) (compat-with "18cb03b1" options) (compat-with "82acd390" options)
+# Mixed clusters of the current build with the first and the last release.
+compat *options: (compat-with "a29bf41" options) (compat-with "bcc92d44" options)
 
-# One release beside today's binary. LONGSHORE_OLD and LONGSHORE_NEW may name prebuilt ones.
+# Mixed clusters of the current build with every release.
+compat-all *options: (compat-with "a29bf41" options) (compat-with "5349b65" options) (compat-with "8d48eca" options) (compat-with "18cb03b1" options) (compat-with "82acd390" options) (compat-with "bcc92d44" options)
+
+# Mixed clusters of the current build with one release. LONGSHORE_OLD and LONGSHORE_NEW may name prebuilt ones.
 compat-with release *options:
     [ -n "${LONGSHORE_NEW:-}" ] || cargo build --locked
     old=$(tests/compat/build-old {{release}}) && LONGSHORE_OLD=$old LONGSHORE_NEW=${LONGSHORE_NEW:-${CARGO_TARGET_DIR:-target}/debug/longshore} \
         PYTHONPATH=tests/compat python3 -B -m unittest -v test_mixed {{options}}
 
-# Has a29bf41 write tests/compat/a29bf41 again. Parts: archives, troy, folders, interface.
+# Records tests/compat/a29bf41 with release 0.1.0. Parts: archives, troy, folders, interface.
 fixtures *parts:
     old=$(tests/compat/build-old a29bf41 longshore-flow) && LONGSHORE_OLD=$old python3 -B tests/compat/record.py {{parts}}
 
-# Has release 0.2.0 write tests/compat/5349b65 again. Parts: folders, interface.
+# Records tests/compat/5349b65 with release 0.2.0. Parts: folders, interface.
 fixtures-0-2 *parts:
     old=$(tests/compat/build-old 5349b65) && LONGSHORE_OLD=$old python3 -B tests/compat/record_0_2.py {{parts}}
 
-# Has release 0.3.0 write tests/compat/8d48eca again. Parts: archives, folders, interface.
+# Records tests/compat/8d48eca with release 0.3.0. Parts: archives, folders, interface.
 fixtures-0-3 *parts:
     old=$(tests/compat/build-old 8d48eca) && LONGSHORE_OLD=$old python3 -B tests/compat/record_0_3.py {{parts}}
 
-# Has release 0.4.0 write tests/compat/18cb03b1 again.
+# Records tests/compat/18cb03b1 with release 0.4.0.
 fixtures-0-4:
     old=$(tests/compat/build-old 18cb03b1) && LONGSHORE_OLD=$old python3 -B tests/compat/record_0_4.py
+
+# Records tests/compat/bcc92d44 with release 0.4.2, which has the features of 0.3.0. Parts: archives, folders, interface.
+fixtures-0-4-2 *parts:
+    old=$(tests/compat/build-old bcc92d44) && LONGSHORE_OLD=$old python3 -B tests/compat/record_0_3.py {{parts}}
 
 # The release build, and the README's first example with it.
 release:
     .ci/try-it cargo run --release --locked --
 
-# Formats, and applies what clippy can mend by itself.
+# Formats, and applies what clippy can fix automatically.
 fix:
     cargo fmt --all
     cargo clippy --workspace --all-targets --fix --allow-dirty --allow-staged
@@ -61,9 +69,9 @@ commands:
 dev:
     cargo run -- dev examples/greeter
 
-# Advisories, licences, sources of the dependencies (needs cargo-deny).
-deny:
-    cargo deny check
+# Checks the dependencies for security advisories. Needs the network, so it is not part of CI.
+advisories:
+    .ci/dependencies advisories
 
 # The release files for amd64 and arm64, in target/packages. docs/install.md lists the tools.
 dist *architectures:
@@ -76,11 +84,11 @@ package:
 
 alias package-flow := package
 
-# Mixed faults on workers for so many minutes. As root, or no disk is filled.
+# Injects mixed faults on workers. The full-disk fault needs root.
 chaos minutes="30" seed="1":
     LONGSHORE_CHAOS_MINUTES={{minutes}} LONGSHORE_CHAOS_SEED={{seed}} cargo test --workspace --locked --test e2e chaos:: -- --nocapture
 
-# The word count over 100,000 records, and the chat, under faults. As root, or no disk is filled.
+# The word count over 100,000 records, and the chat, under faults. The full-disk fault needs root.
 topic-faults:
     LONGSHORE_FULL=slow cargo test --workspace --locked --test e2e -- topics::faults:: topics::chat:: --nocapture --test-threads 1
 

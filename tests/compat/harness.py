@@ -5,6 +5,7 @@ import http.client
 import json
 import os
 import random
+import re
 import shlex
 import shutil
 import signal
@@ -21,8 +22,9 @@ FIXTURES_0_2 = HERE / "5349b65"
 FIXTURES_0_3 = HERE / "8d48eca"
 # It has the level, stored formats and API of 0.3.0.
 FIXTURES_0_4 = HERE / "18cb03b1"
-# The fixtures of each release, by its feature level.
-RELEASES = {2: FIXTURES, 5: FIXTURES_0_2, 8: FIXTURES_0_3}
+FIXTURES_0_4_2 = HERE / "bcc92d44"
+# The releases that have a full set of fixtures, oldest first.
+RELEASES = {(0, 1, 0): FIXTURES, (0, 2, 0): FIXTURES_0_2, (0, 3, 0): FIXTURES_0_3, (0, 4, 2): FIXTURES_0_4_2}
 # Seconds. Generous: no test depends on speed.
 TIMEOUT = 120
 
@@ -34,6 +36,12 @@ def binary(which):
 
 def feature_level(program):
     return json.loads(subprocess.check_output([program, "version", "-o", "json"]))["feature_level"]
+
+
+def release(program):
+    """The release of a binary, such as (0, 4, 2)."""
+    text = json.loads(subprocess.check_output([program, "version", "-o", "json"]))["release"]
+    return tuple(map(int, re.findall(r"\d+", text)[:3]))
 
 
 def wait_for(what, probe):

@@ -9,12 +9,12 @@ use std::process::Command;
 const BINARY: &str = env!("CARGO_BIN_EXE_longshore");
 
 fn run(test: &str) {
-    run_in("test_fixtures", test);
+    run_in("test_fixtures.Fixtures", test);
 }
 
-fn run_in(module: &str, test: &str) {
+fn run_in(class: &str, test: &str) {
     let output = Command::new("python3")
-        .args(["-B", "-m", "unittest", &format!("{module}.Fixtures.test_{test}")])
+        .args(["-B", "-m", "unittest", &format!("{class}.test_{test}")])
         .current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/compat"))
         .env("LONGSHORE_NEW", BINARY)
         .env_remove("PYTHONOPTIMIZE")
@@ -74,17 +74,19 @@ fn an_old_troy_archive_runs() {
 
 #[test]
 fn folders_of_0_2_open_with_their_topics_events_webhooks_and_pins() {
-    run_in("test_fixtures_0_2", "folders");
+    run_in("test_fixtures_0_2.Fixtures", "folders");
 }
 
 #[test]
 fn a_snapshot_of_0_2_restores() {
-    run_in("test_fixtures_0_2", "snapshot");
+    run_in("test_fixtures_0_2.Fixtures", "snapshot");
 }
 
 #[test]
-fn folders_and_a_snapshot_of_0_3_open_with_their_secrets_schedules_and_tokens() {
-    // In turn, since both receive the webhook at its stored address.
-    run_in("test_fixtures_0_3", "folders");
-    run_in("test_fixtures_0_3", "snapshot");
+fn data_and_snapshots_of_0_3_and_0_4_open_with_their_secrets_schedules_and_tokens() {
+    // Sequential, because all of them receive the webhook at the same stored address.
+    for class in ["test_fixtures_0_3.Fixtures", "test_fixtures_0_3.Fixtures042"] {
+        run_in(class, "folders");
+        run_in(class, "snapshot");
+    }
 }

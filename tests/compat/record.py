@@ -10,12 +10,13 @@ import sys
 import tarfile
 from pathlib import Path
 
-from harness import FIXTURES, HERE, RELEASES, Cluster, binary, feature_level, wait_for
+from harness import FIXTURES, HERE, RELEASES, Cluster, binary, feature_level, release, wait_for
 from tour import TXN, Tour, recorded, usage
 
 OLD = binary("OLD")
 LEVEL = feature_level(OLD)
-OUT = RELEASES[LEVEL]
+RELEASE = release(OLD)
+OUT = RELEASES[RELEASE]
 # Task records hold absolute paths and the PATH, so both are the same on every machine.
 FOLDER = Path("/tmp/longshore-fixtures")
 os.environ["PATH"] = "/usr/bin:/bin"
@@ -48,7 +49,8 @@ def troy(cluster):
 def interface(cluster):
     save(OUT / "usage.json", usage(cluster))
     cluster.start([OLD], [OLD])
-    seen, earlier = Tour(cluster, LEVEL).run(), recorded(LEVEL - 1)
+    seen = Tour(cluster, LEVEL).run()
+    earlier = recorded(max((each for each in RELEASES if each < RELEASE), default=()))
     # Progress lines appear only if a transfer is slow.
     added = {step: words - {".received:number"} - earlier.get(step, set()) for step, words in seen.items()}
     save(OUT / "shapes.json", {step: words for step, words in added.items() if words})

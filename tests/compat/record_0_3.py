@@ -1,10 +1,10 @@
-"""Has release 0.3.0 write what it added to the stored formats. `just fixtures-0-3 [PART…]` runs this."""
+"""Records the stored formats of feature level 8 with release 0.3.0 or 0.4.2. See `just fixtures-0-3`."""
 
 import shutil
 import signal
 
-from harness import FIXTURES_0_3, HERE, wait_for
-from record import OLD, archive_folders, do, interface, main, pack, save, wait_logged
+from harness import HERE, wait_for
+from record import OLD, OUT, archive_folders, do, interface, main, pack, save, wait_logged
 
 # Fixed, since the saved context and the certificate of c1 name its address.
 SUBNET = "127.229.3"
@@ -37,7 +37,7 @@ def put_secrets(cluster):
 
 
 def run_flows(cluster):
-    do(cluster, f"app deploy '{FIXTURES_0_3}/till.tar'", f"app deploy '{FIXTURES_0_3}/private.tar'")
+    do(cluster, f"app deploy '{OUT}/till.tar'", f"app deploy '{OUT}/private.tar'")
     (cluster.dir / "fleet.toml").write_text('name = "fleet"\n[flows.till]\napp = "apps/till"\nwhere = "shop"\n')
     do(cluster, "apply -f fleet.toml", "flow update till --arg banner=wrong --auto-rollback", "flow rollback till")
     # A rollback now leads to the old value, which only the previous specification refers to.
@@ -82,10 +82,10 @@ def folders(cluster):
         "webhook": {"url": WEBHOOK, "key": key},
         "join": token,
     }
-    save(FIXTURES_0_3 / "answers.json", answers)
+    save(OUT / "answers.json", answers)
     saved = ["saved.snap", "saved.snap.archives", "saved.key"]
-    archive_folders(cluster, FIXTURES_0_3, ["c1", "w1", "states", "init", "config", ".longshore", *saved])
+    archive_folders(cluster, OUT, ["c1", "w1", "states", "init", "config", ".longshore", *saved])
 
 
 if __name__ == "__main__":
-    main(FIXTURES_0_3, archives, folders, interface)
+    main(OUT, archives, folders, interface)

@@ -2,11 +2,12 @@
 
 import gzip
 import http.client
+import itertools
 import json
 import subprocess
 import unittest
 
-from harness import FIXTURES, FIXTURES_0_4, HERE, RELEASES, Cluster, binary, wait_for
+from harness import FIXTURES, FIXTURES_0_3, FIXTURES_0_4, FIXTURES_0_4_2, HERE, RELEASES, Cluster, binary, feature_level, wait_for
 from openapi import broken
 from shapes import changed, missing, shape
 from tour import Tour, load, recorded, usage
@@ -34,6 +35,7 @@ def assert_same(what, old, new, ignore=()):
 
 
 def deploy(cluster, app, fixtures=FIXTURES):
+    (cluster.dir / f"{app}.tar").unlink(missing_ok=True)
     (cluster.dir / f"{app}.tar").symlink_to(fixtures / f"{app}.tar")
     old = json.loads((fixtures / f"{app}.json").read_text(encoding="utf-8"))
     assert_same(app, old, cluster.json(f"app inspect {app}.tar"))
@@ -107,9 +109,11 @@ class Fixtures(unittest.TestCase):
     def test_archives(self):
         with Cluster(NEW) as cluster:
             cluster.start([NEW], [NEW])
-            for app, level in (("ledger", 2), ("boxed", 2), ("till", 8), ("private", 8)):
-                wait_for(f"level {level}", lambda level=level: cluster.json("cluster level")["level"] >= level)
-                old = deploy(cluster, app, RELEASES[level])
+            wait_for("level 8", lambda: cluster.json("cluster level")["level"] >= 8)
+            archives = [(FIXTURES, "ledger"), (FIXTURES, "boxed")]
+            archives += itertools.product((FIXTURES_0_3, FIXTURES_0_4_2), ("till", "private"))
+            for fixtures, app in archives:
+                old = deploy(cluster, app, fixtures)
                 packed = cluster.json(f"app deploy apps/{app}")
                 self.assertEqual(packed["sha256"], old["sha256"], "the same folder gives the same archive")
             cluster.text("flow start ledger --wait")
@@ -124,11 +128,11 @@ class Fixtures(unittest.TestCase):
     def test_usage(self):
         with Cluster(NEW) as cluster:
             now = usage(cluster)
-        for level, fixtures in [*RELEASES.items(), (8, FIXTURES_0_4)]:
+        for release, fixtures in [*RELEASES.items(), ((0, 4, 0), FIXTURES_0_4)]:
             lost = {command: flags - now.get(command, set()) for command, flags in load("usage.json", fixtures).items()}
             gone = lost.keys() - now.keys()
             # Since 0.3 a drain grants each task its stop timeout, which is these 10 s unless its app asks for another.
-            for command in ("drain", "node drain") if level < 8 else ():
+            for command in ("drain", "node drain") if release < (0, 3, 0) else ():
                 lost[command].remove("default:10s")
             self.assertEqual({name: flags for name, flags in lost.items() if flags or name in gone}, {}, fixtures.name)
 
@@ -143,7 +147,7 @@ class Fixtures(unittest.TestCase):
     def test_shapes(self):
         with Cluster(NEW) as cluster:
             cluster.start([NEW], [NEW])
-            Tour(cluster, max(RELEASES), recorded(max(RELEASES))).run()
+            Tour(cluster, feature_level(NEW), recorded(max(RELEASES))).run()
 
     def test_comparison(self):
         old = shape({"a": [{"b": 1}], "c": None})

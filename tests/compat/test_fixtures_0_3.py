@@ -1,10 +1,10 @@
-"""The binary in LONGSHORE_NEW with what release 0.3.0 wrote. main.rs runs these tests."""
+"""The binary in LONGSHORE_NEW with what releases 0.3.0 and 0.4.2 wrote. main.rs runs these tests."""
 
 import json
 import unittest
 from functools import partial
 
-from harness import FIXTURES_0_3, Cluster, wait_for
+from harness import FIXTURES_0_3, FIXTURES_0_4_2, Cluster, wait_for
 from shapes import missing, shape
 from test_fixtures import NEW, VOLATILE, assert_same, unpack
 from test_fixtures_0_2 import assert_webhook_delivers
@@ -27,9 +27,11 @@ def has_fields(file, old):
 
 
 class Fixtures(unittest.TestCase):
+    fixtures = FIXTURES_0_3
+
     def test_folders(self):
         with Cluster(NEW) as cluster:
-            answers = unpack(cluster, FIXTURES_0_3)
+            answers = unpack(cluster, self.fixtures)
             control = cluster.add("c1", NEW, settings=answers["settings"]["c1"])
             for line, old in answers["reads"].items():
                 assert_same(line, old, cluster.json(line), UNREPORTED if line == "flow list" else ())
@@ -46,7 +48,7 @@ class Fixtures(unittest.TestCase):
             for name in reports:
                 cluster.wait_tasks(name, "running")
             for file, old in records.items():
-                wait_for(f"the fields that 0.3.0 reads in {file}", partial(has_fields, file, old))
+                wait_for(f"the fields that {self.fixtures.name} reads in {file}", partial(has_fields, file, old))
             self.assert_results_kept(cluster, answers)
             self.assertNotRegex(cluster.nodes["w1"].log.read_text(), "ERROR|damaged")
 
@@ -81,7 +83,7 @@ class Fixtures(unittest.TestCase):
 
     def test_snapshot(self):
         with Cluster(NEW) as cluster:
-            answers = unpack(cluster, FIXTURES_0_3)
+            answers = unpack(cluster, self.fixtures)
             (cluster.dir / "c1").rename(cluster.dir / "lost")
             cluster.text("snapshot restore saved.snap --data c1")
             cluster.add("c1", NEW)
@@ -93,3 +95,7 @@ class Fixtures(unittest.TestCase):
                 assert_same(line, old, cluster.json(line), {"tasks", "reason", "pending", "revision", "ready", "away"})
             self.join(cluster, answers)
             assert_given(cluster, "south", answers["reports"]["till"], "w9", DB="southern", SHOP="south at w9")
+
+
+class Fixtures042(Fixtures):
+    fixtures = FIXTURES_0_4_2

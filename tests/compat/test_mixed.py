@@ -9,12 +9,12 @@ import threading
 import unittest
 from pathlib import Path
 
-from harness import TIMEOUT, Cluster, binary, feature_level, wait_for
+from harness import TIMEOUT, Cluster, binary, feature_level, release, wait_for
 from tour import Tour, recorded
 
 OLD, NEW = binary("OLD"), binary("NEW")
 OLD_LEVEL, NEW_LEVEL = feature_level(OLD), feature_level(NEW)
-SHAPES = recorded(OLD_LEVEL)
+SHAPES = recorded(release(OLD))
 PLACEMENTS = {"agent": "all", "solo": "one", "parts": "partitions:4"}
 
 

@@ -34,10 +34,10 @@ def load(name, fixtures):
     return {key: set(words.split()) for key, words in json.loads((fixtures / name).read_text()).items()}
 
 
-def recorded(level):
-    """The shapes of the releases up to this feature level. Each has stored only what it added."""
+def recorded(newest):
+    """The shapes of the releases up to `newest`. Each has stored only what it added."""
     shapes = {}
-    for fixtures in (fixtures for since, fixtures in RELEASES.items() if since <= level):
+    for fixtures in (fixtures for release, fixtures in RELEASES.items() if release <= newest):
         for step, words in load("shapes.json", fixtures).items():
             shapes[step] = shapes.get(step, set()) | words
     return shapes

@@ -23,7 +23,7 @@ const COMMANDS: &str = "init_cluster register_control register_worker set_connec
     create_token revoke_token";
 
 /// Each release's directory in tests/compat, and its feature level.
-const RELEASES: [(&str, u32); 3] = [("a29bf41", 2), ("5349b65", 5), ("8d48eca", 8)];
+const RELEASES: [(&str, u32); 4] = [("a29bf41", 2), ("5349b65", 5), ("8d48eca", 8), ("bcc92d44", 8)];
 
 struct Fixture {
     /// The index and encoded proposals of each log entry.
