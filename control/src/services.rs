@@ -1,4 +1,5 @@
-//! What the cluster keeps for its users: keys, archives, saved snapshots; and files, for a while. Also the control nodes' programs.
+//! The resources that the cluster stores for its users: keys, topics, archives, saved snapshots and audit records.
+//! Also temporary files that are sent to workers, and new binaries for control nodes.
 
 pub(crate) mod audit;
 pub(crate) mod blobs;

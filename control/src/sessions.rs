@@ -1,15 +1,17 @@
-//! Serves the session protocol: accepts connections, authenticates and limits them, and answers by the peer's role.
+//! Serves the session protocol: accepts, authenticates and limits connections, and dispatches them by the peer's role.
 //!
 //! ```text
-//! listener ────▶ accept ─▶ handshake ─┬─ control node ─▶ `peers` start the session; `control` answers what concerns workers and
-//! dial_worker ───────────▶ handshake ─┤                  archives
-//!  (a worker that listens)            ├─ worker ───────▶ `worker`: attach, report, keys, tunnels
+//! listener ────▶ accept ─▶ handshake ─┬─ control node ─▶ `peers` starts the session; `control` handles requests
+//! dial_worker ───────────▶ handshake ─┤                  for workers and archives
+//!  (a worker that listens)            ├─ worker ───────▶ `worker`: attach, reports, keys, tunnels
 //!                                     ├─ client ───────▶ `client`: requests to workers, keys
 //!                                     └─ joiner ───────▶ `joiner`: a credential for a new worker
 //! ```
 //!
-//! `streams` serves callers of the API who have left HTTP, `live_sessions` closes sessions whose secret is not valid any more; `credentials` says which secrets are in use, and ends them.
-//! This room decides nothing about workers and keys: it calls the rooms below.
+//! `streams` serves API connections that were upgraded from HTTP. `live_sessions` closes sessions whose secret is no
+//! longer valid. `credentials` reports which secrets are in use, and retires them.
+//!
+//! This module makes no decisions about workers or keys: it calls the modules below it.
 
 mod accept;
 mod admission;

@@ -1,14 +1,14 @@
-//! The workers of this control node, and the way to all others.
+//! Manages the workers that this control node owns, and routes requests to all other workers.
 //!
 //! ```text
-//! attach ─▶ decides who owns a worker that has come ─▶ proxy: its session, orders and reports (one actor per worker)
-//! fanout ─▶ requests ─▶ route ─▶ the worker's session, here or at its owner
-//! redirect, drain, successors: send workers to other control nodes
+//! attach ─▶ determines a connecting worker's owner ─▶ proxy: its session, commands and reports (one actor per worker)
+//! fanout ─▶ requests ─▶ route ─▶ the worker's session, on this node or on its owner
+//! redirect, drain, successors: direct workers to other control nodes
 //! logs: merges the output of tasks
-//! machines: what the workers say of their machines
+//! machines: collects the machine summaries that workers report
 //! ```
 //!
-//! Never accepts a connection: the sessions do. Never changes the ring: that is the leader's task.
+//! This module never accepts a connection (`sessions` does), and never changes the ring (`leader` does).
 
 mod attach;
 mod drain;

@@ -1,4 +1,4 @@
-//! Keeps the queue of audit records in a file, and commits them whenever there is a quorum.
+//! Persists the queue of audit records to a file, and commits the records whenever there is a quorum.
 
 use crate::consensus::Group;
 use crate::consensus::audit::Queued;
@@ -16,17 +16,16 @@ use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-/// In the data directory: the records and the number of dropped ones, as MessagePack.
+/// A file in the data directory. It holds the queued records and the count of dropped records, as MessagePack.
 const FILE: &str = "audit-queue";
-/// Records that are proposed at once.
 const BATCH: usize = 64;
 const RETRY: Duration = Duration::from_secs(1);
-/// Time between summaries of busy callers.
+/// The interval between summary records for callers that have exceeded their audit budget.
 const SUMMARY: Duration = Duration::from_secs(5);
 /// The budgets of idle callers are evicted once a minute.
 const SUMMARIES_PER_EVICTION: usize = 12;
 
-/// Runs until `stop`, and then saves what is left.
+/// Runs until `stop` is cancelled, and then saves the records that are still queued.
 pub(crate) async fn run(group: Group, me: NodeId, folder: PathBuf, stop: CancellationToken) {
     load(&group, &folder).await;
     let working = async { tokio::join!(commit(&group), summarize(&group), record_terms(&group, me)) };
@@ -76,8 +75,13 @@ async fn save(group: &Group, folder: &Path) -> bool {
             durable::replace(&folder, FILE, |out| out.write_all(&encode(&(&content.records, content.dropped))))
         };
         group.audit().queue.mark_saved(&content);
-        let error = result.err().filter(|error| error.kind() != ErrorKind::NotFound);
-        error.inspect(|error| tracing::warn!(%error, "cannot save audit records; they are only in memory")).is_none()
+        match result {
+            Err(error) if error.kind() != ErrorKind::NotFound => {
+                tracing::warn!(%error, "cannot save audit records; they are only in memory");
+                false
+            }
+            _ => true,
+        }
     });
     saving.await.unwrap_or(false)
 }
@@ -86,7 +90,7 @@ async fn commit(group: &Group) {
     let queue = &group.audit().queue;
     let mut content = queue.watch();
     while content.wait_for(|content| !content.records.is_empty()).await.is_ok() {
-        // Without a quorum each record would retry by itself, and they would lose their order.
+        // Wait for a quorum first. Otherwise each record would retry independently, and they could be reordered.
         while group.read_index().await.is_err() {
             sleep(RETRY).await;
         }
@@ -110,7 +114,7 @@ async fn commit_one(group: &Group, Queued { write, who, time_ms, event }: &Queue
                 Ok(_) => return,
                 // An earlier attempt may have succeeded. A duplicate is better than a missing record.
                 Err(failure) if failure.code == Code::Forgotten => write = WriteId { since: group.index(), ..write },
-                Err(failure) => tracing::debug!(%failure, "an audit record is not committed yet"),
+                Err(failure) => tracing::debug!(%failure, "failed to commit an audit record; retrying"),
             }
         }
         sleep(RETRY).await;
@@ -128,19 +132,24 @@ async fn summarize(group: &Group) {
 }
 
 fn queue_summaries(group: &Group) {
-    group.audit().budgets.summaries().into_iter().for_each(|(who, event)| group.record(&who, event));
+    for (caller, event) in group.audit().budgets.summaries() {
+        group.record(&caller, event);
+    }
 }
 
-/// Records each term that this node leads.
+/// Records a `leader.changed` event for each term in which this node is the leader.
 async fn record_terms(group: &Group, me: NodeId) {
     let _ = group.changed().wait_for(|()| group.state().level() >= TOPICS).await;
-    let (mut leadership, mut recorded) = (group.leadership(), None);
-    while let Ok(term) =
-        leadership.wait_for(|now| now.is_leader && Some(now.term) != recorded).await.map(|now| now.term)
+    let mut leadership = group.leadership();
+    let mut recorded_term = None;
+    while let Ok(term) = leadership
+        .wait_for(|current| current.is_leader && Some(current.term) != recorded_term)
+        .await
+        .map(|current| current.term)
     {
         let name = group.state().node_name(me);
         let event = NewEvent::new(Category::Cluster, "leader.changed", format!("{name} leads in term {term}"));
         group.record(CLUSTER, event.with_node(me, &name).with("term", term));
-        recorded = Some(term);
+        recorded_term = Some(term);
     }
 }

@@ -1,11 +1,11 @@
-//! Archives on this node's disk, by digest.
+//! The store of archives on this node's disk, addressed by digest.
 //!
 //! ```text
-//! blobs/<sha256>        complete and verified: appears by rename, never changes
-//! blobs/incoming/N      being received; removed on any error, and at the next start
+//! blobs/<sha256>        complete and verified; created by an atomic rename, and immutable
+//! blobs/incoming/N      an upload in progress; removed on any error, and at the next start
 //! ```
 //!
-//! Every archive is inspected, whoever sends it. The replicated state says which archives are needed.
+//! Every archive is inspected, regardless of its sender. The replicated state determines which archives are needed.
 
 mod replication;
 mod send;
@@ -27,10 +27,10 @@ use std::time::{Duration, SystemTime};
 use tokio::io::AsyncRead;
 use tokio::sync::watch;
 
-/// An archive that no app names is removed at this age. One that is being deployed is kept young until it is committed.
+/// An archive that no app references is removed at this age. A deployment resets the age until the app is committed.
 const KEEP_UNNAMED: Duration = Duration::from_secs(35);
 
-/// The store. Cheap to clone.
+/// A handle to the archive store. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Blobs {
     inner: Arc<Inner>,
@@ -43,14 +43,15 @@ struct Inner {
     limits: Limits,
     next: AtomicU64,
     disk: DiskSpace,
-    /// Held while names in the directory change, so that an archive that has just arrived again is not removed as old.
+    /// Held while a file is renamed, touched or removed, so that an archive that was just uploaded again is not removed
+    /// as expired.
     naming: Mutex<()>,
     arrivals: watch::Sender<u64>,
     verified: verify::Verified,
 }
 
 impl Blobs {
-    /// Opens the store, makes its directories, and removes unfinished files of an earlier run.
+    /// Opens the store, creates its directories, and removes partial uploads of an earlier run.
     pub(crate) fn open(data_dir: &Path, disk: DiskSpace) -> io::Result<Self> {
         let dir = data_dir.join("blobs");
         let incoming = dir.join("incoming");
@@ -72,7 +73,6 @@ impl Blobs {
         Ok(Self { inner: Arc::new(inner) })
     }
 
-    /// Whether this node has an archive.
     pub(crate) fn has(&self, digest: &Digest) -> bool {
         self.path(digest).exists()
     }
@@ -81,21 +81,22 @@ impl Blobs {
         self.inner.naming.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The path of an archive, if this node has it.
+    /// The path at which an archive is stored. The file may not exist.
     pub(crate) fn path(&self, digest: &Digest) -> PathBuf {
         self.inner.dir.join(digest.to_string())
     }
 
-    /// Changes whenever an archive has arrived.
+    /// Returns a receiver that is notified whenever an archive has been stored.
     pub(crate) fn arrivals(&self) -> watch::Receiver<u64> {
         self.inner.arrivals.subscribe()
     }
 
-    /// Receives an archive into a file, syncs it, inspects it and compares it with `expected`. Only then it gets its name.
+    /// Receives an archive into a temporary file, syncs and inspects it, and compares its digest with `expected`. Only
+    /// then is the file renamed to its digest.
     ///
     /// # Errors
-    /// [`Code::TooLarge`], [`Code::Corrupt`], [`Code::Invalid`] by what is wrong with it, [`Code::NoSpace`] when the disk has too
-    /// little room, [`Code::Internal`] when it fails.
+    /// [`Code::TooLarge`], [`Code::Corrupt`] or [`Code::Invalid`] for a bad archive, [`Code::NoSpace`] if the disk is too
+    /// full, and [`Code::Internal`] for a disk error.
     pub(crate) async fn store(
         &self,
         reader: impl AsyncRead + Unpin,
@@ -107,24 +108,25 @@ impl Blobs {
         let (incoming, _) = upload.receive(reader, path, |_| ()).await?;
         let blobs = self.clone();
         let verifying = tokio::task::spawn_blocking(move || blobs.verify_and_rename(incoming, expected));
-        let inspection =
-            verifying.await.map_err(|_| Failure::new(Code::Internal, "the archive's inspection panicked"))??;
+        let inspection = verifying.await.map_err(|_| Failure::new(Code::Internal, "archive inspection panicked"))??;
         self.inner.arrivals.send_modify(|count| *count += 1);
         Ok(inspection)
     }
 
-    /// Blocking: inspects and renames.
+    /// Inspects an uploaded file and moves it into the store. Blocks.
     fn verify_and_rename(&self, incoming: Incoming, expected: Option<Digest>) -> Result<Inspection, Failure> {
         let path = incoming.path();
         let file = fs::File::open(path).map_err(|error| failed(path, &error))?;
         let inspection =
             inspect(io::BufReader::with_capacity(CHUNK, file), &self.inner.limits).map_err(|error| refused(&error))?;
-        if let Some(expected) = expected.filter(|expected| *expected != inspection.digest) {
+        if let Some(expected) = expected
+            && expected != inspection.digest
+        {
             return Err(refused(&ArchiveError::DigestMismatch { expected, actual: inspection.digest }));
         }
         touch(path).map_err(|error| failed(path, &error))?;
         let renamed = {
-            let _naming = self.naming();
+            let _guard = self.naming();
             fs::rename(path, self.path(&inspection.digest))
         };
         renamed.map_err(|error| failed(path, &error))?;
@@ -132,9 +134,10 @@ impl Blobs {
         Ok(inspection)
     }
 
-    /// Starts an archive's age again.
+    /// Resets an archive's age, which postpones its removal.
     fn keep(&self, digest: &Digest) -> Result<(), Failure> {
-        let (_naming, path) = (self.naming(), self.path(digest));
+        let _guard = self.naming();
+        let path = self.path(digest);
         touch(&path).map_err(|error| failed(&path, &error))
     }
 
@@ -143,19 +146,19 @@ impl Blobs {
         changed.is_ok_and(|time| time.elapsed().is_ok_and(|age| age > KEEP_UNNAMED))
     }
 
-    /// Blocking: the archives that are not being deployed.
+    /// Lists the archives that are older than [`KEEP_UNNAMED`], and so are not being deployed. Blocks.
     fn old(&self) -> io::Result<Vec<Digest>> {
         let digests =
             fs::read_dir(&self.inner.dir)?.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok());
         Ok(digests.filter(|digest| self.is_old(digest)).collect())
     }
 
-    /// Blocking: removes an archive, unless it has just arrived again.
+    /// Removes an archive, unless its age has been reset in the meantime. Blocks.
     fn remove(&self, digest: &Digest) -> io::Result<()> {
-        let _naming = self.naming();
+        let _guard = self.naming();
         if self.is_old(digest) {
             fs::remove_file(self.path(digest))?;
-            tracing::info!(%digest, "archive removed: no app names it any more");
+            tracing::info!(%digest, "removed an archive that no app references");
         }
         Ok(())
     }
@@ -165,7 +168,7 @@ fn touch(path: &Path) -> io::Result<()> {
     fs::File::open(path)?.set_modified(SystemTime::now())
 }
 
-/// What the sender learns about a bad archive.
+/// Converts an inspection error into the failure that the sender receives.
 fn refused(error: &ArchiveError) -> Failure {
     let code = match error {
         ArchiveError::Io { .. } => Code::Internal,
@@ -178,7 +181,7 @@ fn refused(error: &ArchiveError) -> Failure {
         ArchiveError::TooLarge { .. } | ArchiveError::TooManyFiles(_) => Code::TooLarge,
         _ => Code::Invalid,
     };
-    Failure::new(code, format!("the archive is refused: {error}"))
+    Failure::new(code, format!("archive rejected: {error}"))
 }
 
 #[cfg(test)]
@@ -191,25 +194,25 @@ mod tests {
     }
 
     #[test]
-    fn an_archive_is_not_removed_while_it_is_being_deployed() {
+    fn archive_is_not_removed_during_deployment() {
         let folder = tempfile::tempdir().unwrap();
         let blobs = open(folder.path(), 0);
         let digest = Digest([7; 32]);
         let file = fs::File::create(blobs.path(&digest)).unwrap();
         let age = || file.set_modified(SystemTime::now() - 2 * KEEP_UNNAMED).unwrap();
-        assert_eq!(blobs.old().unwrap(), [], "it is new");
+        assert_eq!(blobs.old().unwrap(), [], "a new archive has not expired");
         age();
         assert_eq!(blobs.old().unwrap(), [digest]);
         blobs.keep(&digest).unwrap();
         blobs.remove(&digest).unwrap();
-        assert!(blobs.has(&digest), "it is being deployed again");
+        assert!(blobs.has(&digest), "the archive is being deployed again");
         age();
         blobs.remove(&digest).unwrap();
         assert!(!blobs.has(&digest));
     }
 
     #[tokio::test]
-    async fn garbage_is_refused_and_nothing_stays() {
+    async fn invalid_archive_is_rejected_and_leaves_no_file() {
         let folder = tempfile::tempdir().unwrap();
         let blobs = open(folder.path(), 0);
         assert!(blobs.store(&b"no tar at all"[..], None).await.is_err());
@@ -218,9 +221,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_upload_leaves_space_for_the_log() {
+    async fn upload_is_rejected_when_disk_space_is_low() {
         let folder = tempfile::tempdir().unwrap();
-        // No disk has so much.
+        // No disk has this much free space.
         let refused = open(folder.path(), u64::MAX).store(&[0; 1024][..], None).await.unwrap_err();
         assert_eq!(refused.code, Code::NoSpace);
         assert_eq!(fs::read_dir(folder.path().join("blobs/incoming")).unwrap().count(), 0);

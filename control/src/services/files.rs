@@ -1,11 +1,12 @@
-//! Files on their way to workers.
+//! A temporary cache of the files that are being sent to workers.
 //!
 //! ```text
 //! caller ─▶ its control node ─┬─▶ its own workers
 //!                             └─▶ each other owner, once ─▶ its workers
 //! ```
 //!
-//! They are not part of the replicated state. This node removes a file [`KEEP`] after its last use, and all of them when it starts.
+//! The files are not part of the replicated state. This node removes a file [`KEEP`] after its last use, and removes
+//! all files when it starts.
 
 mod compressed;
 
@@ -29,14 +30,13 @@ use tokio::io::AsyncRead;
 use tokio::sync::{OnceCell, Semaphore};
 use tokio::time::{Instant, sleep};
 
-/// How long a file is kept after its last use.
+/// How long a file stays cached after its last use.
 const KEEP: Duration = Duration::from_secs(600);
-/// How often that is checked.
 const CHECK: Duration = Duration::from_secs(30);
-/// Workers that get files from this node at a time. Others wait.
+/// The maximum number of concurrent downloads by workers from this node. Further downloads wait.
 const PLACES: usize = 512;
 
-/// The files. Cheap to clone.
+/// A handle to the file cache. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Files(Arc<Inner>);
 
@@ -52,12 +52,12 @@ struct Inner {
     table: Mutex<HashMap<Digest, Arc<Kept>>>,
 }
 
-/// A file that is kept while anybody holds this, and for a while longer.
+/// A cache entry. It is not evicted while a reference to it exists, nor for [`KEEP`] after its last use.
 #[derive(Debug)]
 pub(crate) struct Kept {
-    /// Empty until it has arrived.
+    /// Empty until the file has been received.
     file: OnceCell<Incoming>,
-    /// Empty until a worker asks for all of it.
+    /// Empty until a worker that accepts xz requests the whole file.
     compressed: OnceCell<Option<Compressed>>,
     used: Mutex<Instant>,
 }
@@ -67,7 +67,7 @@ impl Kept {
         Arc::new(Self { file: OnceCell::new_with(file), compressed: OnceCell::new(), used: Mutex::new(Instant::now()) })
     }
 
-    /// Where it is, once it has arrived.
+    /// The file's path, once it has been received.
     pub(crate) fn path(&self) -> Option<&Path> {
         self.file.get().map(Incoming::path)
     }
@@ -78,48 +78,56 @@ impl Kept {
 }
 
 impl Files {
-    /// Removes what an earlier run has left.
+    /// Creates an empty cache, removing the files of an earlier run.
     pub(crate) fn new(me: NodeId, peers: Peers, data_dir: &Path, disk: DiskSpace) -> Self {
         let folder = data_dir.join("files");
         if let Err(error) = make_empty(&folder) {
-            tracing::warn!(folder = %folder.display(), %error, "`longshore file send` will not work over this control node");
+            tracing::warn!(dir = %folder.display(), %error, "cannot create the file cache; `longshore file send` will not work through this control node");
         }
-        let (next, places, table) = (AtomicU64::new(0), Semaphore::new(PLACES), Mutex::default());
-        Self(Arc::new(Inner { me, peers, folder, disk, next, places, compressing: Semaphore::new(1), table }))
+        Self(Arc::new(Inner {
+            me,
+            peers,
+            folder,
+            disk,
+            next: AtomicU64::new(0),
+            places: Semaphore::new(PLACES),
+            compressing: Semaphore::new(1),
+            table: Mutex::default(),
+        }))
     }
 
     fn table(&self) -> MutexGuard<'_, HashMap<Digest, Arc<Kept>>> {
         self.0.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether this node has the file, or can ask another one for it.
+    /// Whether this node has the file, or can request it from another node.
     pub(crate) fn knows(&self, content: FileContent) -> bool {
         content.holder != self.0.me || self.table().contains_key(&content.digest)
     }
 
-    /// Takes a file of a caller. Returns its SHA-256 and its length.
+    /// Stores a file that a caller uploads. Returns its SHA-256 and its size in bytes.
     ///
     /// # Errors
-    /// [`Code::NoSpace`] when the disk has too little room, or when the upload breaks off.
+    /// [`Code::NoSpace`] if the disk is too full, or another failure if the upload is interrupted.
     pub(crate) async fn put(&self, reader: impl AsyncRead + Unpin) -> Result<(Digest, u64), Failure> {
         let (file, size, digest) = self.receive(reader).await?;
         let mut table = self.table();
         match table.get(&digest).filter(|kept| kept.path().is_some()) {
             Some(kept) => *kept.used() = Instant::now(),
-            // In place of one that somebody tries to fetch, perhaps in vain.
+            // This replaces any entry whose fetch is still in progress, and may fail.
             None => drop(table.insert(digest, Kept::new(Some(file)))),
         }
         Ok((digest, size))
     }
 
-    /// The file, which is brought from its holder if this node does not have it. It is kept as long as somebody holds the result.
+    /// Returns the file, fetching it from its holder if necessary. It stays cached while the result is referenced.
     ///
     /// # Errors
-    /// [`Code::NotFound`] when it is no longer kept, or why it cannot be brought.
+    /// [`Code::NotFound`] if the holder has evicted the file, or the reason why the fetch failed.
     pub(crate) async fn get(&self, content: FileContent) -> Result<Arc<Kept>, Failure> {
         let kept = Arc::clone(self.table().entry(content.digest).or_insert_with(|| Kept::new(None)));
         if let Err(failure) = kept.file.get_or_try_init(|| self.fetch(content)).await {
-            // Another one may have its place by now.
+            // Remove only this entry: another one may have replaced it under the same digest.
             self.table().retain(|_, other| !Arc::ptr_eq(other, &kept));
             return Err(failure);
         }
@@ -135,10 +143,10 @@ impl Files {
         let wish = FileGet { content: FileContent { rate: None, ..content }, offset: 0, xz: false };
         let stream = self.0.peers.open(content.holder, class::FILE_GET, encode(&wish)).await?;
         let (file, _, digest) = self.receive(stream).await?;
-        match digest == content.digest {
-            true => Ok(file),
-            false => Err(Failure::new(Code::Corrupt, "the file was changed on its way between two control nodes")),
+        if digest != content.digest {
+            return Err(Failure::new(Code::Corrupt, "the file was corrupted in transit between two control nodes"));
         }
+        Ok(file)
     }
 
     async fn receive(&self, reader: impl AsyncRead + Unpin) -> Result<(Incoming, u64, Digest), Failure> {
@@ -151,7 +159,7 @@ impl Files {
 
     /// Sends a file to a worker of this node.
     pub(crate) async fn serve_worker(&self, content: FileContent, part: Part, stream: Stream) {
-        let _place = self.0.places.acquire().await;
+        let _permit = self.0.places.acquire().await;
         self.send(content, part, stream).await;
     }
 
@@ -163,9 +171,9 @@ impl Files {
     async fn send(&self, content: FileContent, part: Part, mut stream: Stream) {
         let sending = async {
             let kept = self.get(content).await?;
-            let gone = || Failure::new(Code::NotFound, "the file is gone");
-            let path = kept.path().ok_or_else(gone)?;
-            // An xz stream cannot be resumed, so the rest of a program is sent like any other file.
+            let missing = || Failure::new(Code::NotFound, "the file is no longer available");
+            let path = kept.path().ok_or_else(missing)?;
+            // An xz stream cannot be resumed, so the remainder of a binary is sent like any other file.
             let compressed = match part {
                 Part { zstd: true, xz: true, offset: 0, .. } => {
                     kept.compressed.get_or_init(|| self.compress(path)).await
@@ -179,19 +187,19 @@ impl Files {
         };
         let sent = sending.await;
         if let Err(failure) = sent {
-            tracing::debug!(digest = %content.digest, %failure, "a file was not sent");
+            tracing::debug!(digest = %content.digest, %failure, "failed to send a file");
             stream.reset(failure);
         }
     }
 
     async fn compress(&self, path: &Path) -> Option<Compressed> {
         Compressed::of(path, &self.0.disk, &self.0.compressing).await.unwrap_or_else(|error| {
-            tracing::warn!(path = %path.display(), %error, "a program cannot be compressed in advance; workers download more");
+            tracing::warn!(path = %path.display(), %error, "failed to precompress a binary; downloads will be larger");
             None
         })
     }
 
-    /// Removes files that nobody uses any more.
+    /// Periodically evicts unused files.
     pub(crate) async fn run(self) {
         loop {
             sleep(CHECK).await;
@@ -203,7 +211,7 @@ impl Files {
         let mut table = self.table();
         let old = table.extract_if(|_, kept| Arc::strong_count(kept) == 1 && kept.used().elapsed() >= keep);
         let old: Vec<Arc<Kept>> = old.map(|(_, kept)| kept).collect();
-        // Dropping one removes its file, which takes time.
+        // Release the lock first: dropping an entry removes its file, which may be slow.
         drop(table);
         drop(old);
     }

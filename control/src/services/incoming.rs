@@ -1,4 +1,4 @@
-//! Receives what callers and other nodes send into a file, within limits.
+//! Receives an upload from a caller or another node into a temporary file, within size and disk limits.
 
 use longshore_storage::DiskSpace;
 use longshore_wire::{Code, Failure};
@@ -8,29 +8,28 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 
-/// A sender that sends nothing for this long is gone.
+/// An upload fails if the sender sends nothing for this long.
 const IDLE: Duration = Duration::from_secs(30);
 /// Bytes read at a time.
 pub(super) const CHUNK: usize = 128 * 1024;
-/// Memory for one upload: the rest goes to the disk.
+/// The memory that one upload needs. The rest of its data is on disk.
 pub(crate) const UPLOAD: usize = 2 * CHUNK;
 
-/// What is received.
+/// The limits of one upload.
 pub(super) struct Upload<'a> {
-    /// Its name in errors, such as `archive`.
+    /// The noun that error messages use for the upload, such as `archive`.
     pub(super) what: &'static str,
-    /// Its longest length.
     pub(super) most: u64,
-    /// It never takes more of this disk than it leaves free, so that the log always has space.
+    /// An upload never uses more disk space than it leaves free, so that the Raft log always has space.
     pub(super) disk: &'a DiskSpace,
 }
 
 impl Upload<'_> {
-    /// Receives it into a new file, and syncs that. `each` sees all bytes. Returns the file, and how long it is.
+    /// Writes the upload to a new file and syncs it. Passes every chunk to `on_chunk`. Returns the file and its size.
     ///
     /// # Errors
-    /// [`Code::TooLarge`], [`Code::NoSpace`], [`Code::Timeout`], [`Code::Corrupt`] when the upload breaks off, [`Code::Internal`]
-    /// when the disk fails.
+    /// [`Code::TooLarge`], [`Code::NoSpace`] or [`Code::Timeout`]; [`Code::Corrupt`] if the upload is interrupted, and
+    /// [`Code::Internal`] for a disk error.
     pub(super) async fn receive(
         &self,
         mut reader: impl AsyncRead + Unpin,
@@ -44,15 +43,20 @@ impl Upload<'_> {
         let mut buffer = vec![0; CHUNK];
         let mut total = 0_u64;
         loop {
-            let silent = |_| Failure::new(Code::Timeout, format!("the {what}'s sender is silent; send it again"));
-            let read = tokio::time::timeout(IDLE, reader.read(&mut buffer)).await.map_err(silent)?;
+            let timed_out = |_| {
+                Failure::new(
+                    Code::Timeout,
+                    format!("the {what} upload timed out: no data from the sender; send it again"),
+                )
+            };
+            let read = tokio::time::timeout(IDLE, reader.read(&mut buffer)).await.map_err(timed_out)?;
             let count = read.map_err(|error| self.broken(&error))?;
             if count == 0 {
                 break;
             }
             total += count as u64;
             if total > *most {
-                return Err(Failure::new(Code::TooLarge, format!("the {what} is over the limit of {most} bytes")));
+                return Err(Failure::new(Code::TooLarge, format!("the {what} exceeds the limit of {most} bytes")));
             }
             if !disk.fits(total) {
                 return Err(self.no_space(total));
@@ -76,20 +80,20 @@ impl Upload<'_> {
         match longshore_transport::failure_of(error) {
             Some(failure) => failure.clone(),
             None => {
-                Failure::new(Code::Corrupt, format!("the {}'s upload broke off: {error}; send it again", self.what))
+                Failure::new(Code::Corrupt, format!("the {} upload was interrupted: {error}; send it again", self.what))
             }
         }
     }
 }
 
-/// A file that has been received. Removed when dropped, unless it was renamed.
+/// A temporary file. It is removed on drop, unless it has been renamed.
 #[derive(Debug)]
 pub(crate) struct Incoming {
     path: PathBuf,
 }
 
 impl Incoming {
-    /// Takes charge of a file that is about to be written.
+    /// Takes ownership of a path that is about to be written.
     pub(super) const fn at(path: PathBuf) -> Self {
         Self { path }
     }
@@ -103,14 +107,14 @@ impl Drop for Incoming {
     fn drop(&mut self) {
         match fs::remove_file(&self.path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                tracing::warn!(path = %self.path.display(), %error, "a received file stays on the disk");
+                tracing::warn!(path = %self.path.display(), %error, "failed to remove a temporary file");
             }
             _ => (),
         }
     }
 }
 
-/// A failure of the disk.
+/// Converts an IO error on `path` into an internal failure.
 pub(super) fn failed(path: &Path, error: &io::Error) -> Failure {
     Failure::new(Code::Internal, format!("{}: {error}", path.display()))
 }

@@ -1,7 +1,7 @@
 //! The key-value store for operators, clients and tasks.
 //!
-//! Writes go through the log. A linearizable read waits for a read index, a local one takes what this node has applied. Watches
-//! read the history in this node's state.
+//! Writes go through the Raft log. A linearizable read waits for a read index; a local read uses whatever this node has
+//! applied. Watches read the change history in this node's state.
 
 mod rate_limit;
 mod watch;
@@ -26,12 +26,12 @@ use std::fmt;
 use std::sync::Arc;
 use tokio::sync::Semaphore;
 
-/// Most watches on one node.
+/// The maximum number of operators' watches on one node.
 const MAX_WATCHES: usize = 4096;
-/// And of tasks, so that these cannot take the places of operators.
+/// Tasks have a separate limit, so that they cannot starve operators.
 const MAX_TASK_WATCHES: usize = 32_768;
 
-/// The service. Cheap to clone.
+/// A handle to the key-value store. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Kv {
     group: Group,
@@ -40,7 +40,7 @@ pub(crate) struct Kv {
     task_watches: Arc<Semaphore>,
     /// Counts the gaps of all watches.
     gaps: Counter,
-    /// Set in the copy that serves an exclusive task: apply checks it for each write.
+    /// Set only in the clone that serves an exclusive task. Apply checks the fence for each write.
     fence: Option<(TaskId, Fence)>,
 }
 
@@ -53,14 +53,15 @@ impl Store for Kv {
 impl Collector for Kv {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let free = self.watches.available_permits() + self.task_watches.available_permits();
-        let (state, watches) = (self.group.state(), MAX_WATCHES + MAX_TASK_WATCHES - free);
+        let state = self.group.state();
+        let watches = MAX_WATCHES + MAX_TASK_WATCHES - free;
         let (bytes, quota) = state.kv_usage();
         let gauges = [
             ("longshore_kv_revision", "Revision of the key-value store.", Some(state.kv_revision())),
             ("longshore_kv_bytes", "Bytes of keys and values.", Some(bytes)),
-            ("longshore_kv_quota_bytes", "How many there may be.", Some(quota)),
-            ("longshore_kv_leases", "Leases.", Some(state.leases().count() as u64)),
-            ("longshore_kv_watches", "Watches of the key-value store at this node.", Some(watches as u64)),
+            ("longshore_kv_quota_bytes", "Maximum bytes of keys and values.", Some(quota)),
+            ("longshore_kv_leases", "Number of active key-value leases.", Some(state.leases().count() as u64)),
+            ("longshore_kv_watches", "Number of active key-value watches on this node.", Some(watches as u64)),
         ];
         write_gauges(&mut encoder, gauges)
     }
@@ -79,11 +80,11 @@ impl Kv {
         }
     }
 
-    /// Carries out one operation.
+    /// Executes one operation.
     ///
     /// # Errors
-    /// [`Code::Invalid`] and [`Code::TooLarge`] for a request over the limits, [`Code::Conflict`] for a failed
-    /// compare-and-set, [`Code::Busy`] over the rate limit, [`Code::NoQuorum`] when no majority answers.
+    /// [`Code::Invalid`] or [`Code::TooLarge`] for a request that exceeds the limits, [`Code::Conflict`] for a failed
+    /// compare-and-set, [`Code::Busy`] above the rate limit, and [`Code::NoQuorum`] without a quorum.
     pub(crate) async fn execute(&self, id: Option<WriteId>, request: KvRequest) -> Result<KvReply, Failure> {
         check(&request)?;
         match request {
@@ -104,10 +105,10 @@ impl Kv {
         }
     }
 
-    /// Grants a lease; its id.
+    /// Grants a lease and returns its id.
     ///
     /// # Errors
-    /// [`Code::Invalid`] for a time to live over the limits, [`Code::TooLarge`] when there are too many leases.
+    /// [`Code::Invalid`] if the TTL is out of range, [`Code::TooLarge`] if there are too many leases.
     pub(crate) async fn grant(&self, id: Option<WriteId>, ttl_ms: u64) -> Result<u64, Failure> {
         match self.commit(id, Command::GrantLease { ttl_ms }).await? {
             Reply::Lease { lease, .. } => Ok(lease),
@@ -115,10 +116,10 @@ impl Kv {
         }
     }
 
-    /// Keeps a lease alive; its time to live in milliseconds.
+    /// Renews a lease and returns its TTL in milliseconds.
     ///
     /// # Errors
-    /// [`Code::NotFound`] when it has ended.
+    /// [`Code::NotFound`] if the lease has expired or was revoked.
     pub(crate) async fn keep(&self, lease: u64) -> Result<u64, Failure> {
         match self.commit(None, Command::KeepLease { lease }).await? {
             Reply::Lease { ttl_ms, .. } => Ok(ttl_ms),
@@ -126,10 +127,10 @@ impl Kv {
         }
     }
 
-    /// Ends a lease; how many keys went with it.
+    /// Revokes a lease and returns the number of keys that were deleted with it.
     ///
     /// # Errors
-    /// [`Code::NotFound`] when it has ended.
+    /// [`Code::NotFound`] if the lease has expired or was revoked.
     pub(crate) async fn revoke(&self, id: Option<WriteId>, lease: u64) -> Result<u32, Failure> {
         match self.commit(id, Command::RevokeLease { lease, renewals: None }).await? {
             Reply::LeaseEnded { keys } => Ok(keys),
@@ -137,10 +138,10 @@ impl Kv {
         }
     }
 
-    /// Watches the keys that start with `prefix`, from a revision on; from now on without one.
+    /// Watches the keys that start with `prefix`, from revision `from` or, without one, from now on.
     ///
     /// # Errors
-    /// [`Code::Busy`] when there are too many watches on this node, [`Code::NoQuorum`] when no majority answers.
+    /// [`Code::Busy`] if there are too many watches on this node, [`Code::NoQuorum`] without a quorum.
     pub(crate) async fn watch(
         &self,
         prefix: String,
@@ -151,13 +152,13 @@ impl Kv {
             return Err(too_long("the prefix", prefix.len(), MAX_KEY));
         }
         let full = || {
-            let message = "too many watches run on this node already; use another one, or try again later";
+            let message = "too many watches on this node; use another node, or try again later";
             Failure::new(Code::Busy, message)
         };
         let place = Arc::clone(&self.watches).try_acquire_owned().map_err(|_| full())?;
         let state = self.read(consistency).await?;
         let after = from.map_or_else(|| state.kv_revision(), |from| from.saturating_sub(1));
-        // A revision from the future comes from before a restored snapshot.
+        // A revision above the current one was issued before the cluster was restored from a snapshot.
         let strange = consistency == Consistency::Linearizable && after > state.kv_revision();
         let start = if strange { Err(state.kv_revision()) } else { Ok(after) };
         Ok(Watch::new(self.group.clone(), prefix, start, place, self.gaps.clone()))
@@ -177,10 +178,10 @@ impl Kv {
         self.group.propose_as(id, command).await
     }
 
-    /// Carries out a task's operation: inside `apps/<app>/`, and only for a task of this worker.
+    /// Executes a task's operation within `apps/<app>/`. The task must be assigned to `worker`.
     ///
     /// # Errors
-    /// [`Code::Forbidden`] when the worker has no such task; else as [`Kv::execute`].
+    /// [`Code::Forbidden`] if the worker has no such task; otherwise as [`Kv::execute`].
     pub(crate) async fn execute_for(&self, worker: NodeId, mut asked: TaskKv) -> Result<KvAnswer, Failure> {
         let (prefix, fence) = {
             let state = self.group.state();
@@ -195,7 +196,7 @@ impl Kv {
         Ok(self.answer(outside(&prefix, reply)))
     }
 
-    /// A reply for a worker or a client, which needs a log index for its next write.
+    /// Adds the current log index to a reply. A worker or client needs the index for its next write.
     pub(crate) fn answer(&self, reply: KvReply) -> KvAnswer {
         KvAnswer { index: self.group.index(), reply }
     }
@@ -220,6 +221,7 @@ fn other_request() -> Failure {
     Failure::unknown(Code::Conflict, "the request id belongs to another request; each write needs an id of its own")
 }
 
+/// Prepends `prefix` to every key in a request.
 fn inside(prefix: &str, request: KvRequest) -> KvRequest {
     let full = |key: String| format!("{prefix}{key}");
     match request {
@@ -232,7 +234,9 @@ fn inside(prefix: &str, request: KvRequest) -> KvRequest {
         KvRequest::Watch { prefix, from, consistency } => KvRequest::Watch { prefix: full(prefix), from, consistency },
         KvRequest::Grant { ttl_ms } => KvRequest::Grant { ttl_ms },
         KvRequest::Txn(mut txn) => {
-            txn.compare.iter_mut().for_each(|compare| compare.key.insert_str(0, prefix));
+            for compare in &mut txn.compare {
+                compare.key.insert_str(0, prefix);
+            }
             for op in txn.then.iter_mut().chain(&mut txn.otherwise) {
                 if let TxnOp::Put { key, .. } | TxnOp::Delete { key } | TxnOp::Get { key } = op {
                     key.insert_str(0, prefix);
@@ -243,6 +247,7 @@ fn inside(prefix: &str, request: KvRequest) -> KvRequest {
     }
 }
 
+/// Removes `prefix` from every key in a reply.
 fn outside(prefix: &str, mut reply: KvReply) -> KvReply {
     let strip = |key: &mut String| {
         if key.starts_with(prefix) {
@@ -253,17 +258,21 @@ fn outside(prefix: &str, mut reply: KvReply) -> KvReply {
         KvReply::Entry(Some(entry)) => strip(&mut entry.key),
         KvReply::Entries { entries, .. } => entries.iter_mut().for_each(|entry| strip(&mut entry.key)),
         KvReply::Txn(txn) => txn.results = txn.results.drain(..).map(|result| outside(prefix, result)).collect(),
-        KvReply::Changes { changes, .. } => changes.iter_mut().for_each(|change| match change {
-            KvChange::Put(entry) => strip(&mut entry.key),
-            KvChange::Delete { key, .. } => strip(key),
-        }),
+        KvReply::Changes { changes, .. } => {
+            for change in changes {
+                match change {
+                    KvChange::Put(entry) => strip(&mut entry.key),
+                    KvChange::Delete { key, .. } => strip(key),
+                }
+            }
+        }
         KvReply::Entry(None) | KvReply::Granted(_) | KvReply::Written { .. } | KvReply::Deleted { .. } => (),
         KvReply::Appended(_) | KvReply::Committed => (),
     }
     reply
 }
 
-/// Refuses early what apply would refuse anyway, so that nothing oversized enters the log.
+/// Rejects early what apply would reject anyway, so that nothing oversized enters the log.
 fn check(request: &KvRequest) -> Result<(), Failure> {
     match request {
         KvRequest::Get { key, .. } | KvRequest::Delete { key, .. } => check_key(key),
@@ -278,10 +287,13 @@ fn check(request: &KvRequest) -> Result<(), Failure> {
             if longest > MAX_KEY {
                 return Err(too_long("a prefix or key", longest, MAX_KEY));
             }
-            match (1..=MAX_LIST).contains(limit) {
-                true => Ok(()),
-                false => Err(Failure::new(Code::Invalid, format!("limit is {limit}; allowed are 1 to {MAX_LIST}"))),
+            if !(1..=MAX_LIST).contains(limit) {
+                return Err(Failure::new(
+                    Code::Invalid,
+                    format!("limit is {limit}; it must be between 1 and {MAX_LIST}"),
+                ));
             }
+            Ok(())
         }
     }
 }
@@ -308,23 +320,25 @@ mod tests {
     use longshore_wire::kv::KvEntry;
 
     #[test]
-    fn a_task_stays_inside_its_app() {
+    fn task_keys_are_confined_to_the_app_prefix() {
         let list = KvRequest::List {
             prefix: "a".to_owned(),
             after: Some("ab".to_owned()),
             limit: 1,
             consistency: Consistency::Local,
         };
-        let KvRequest::List { prefix, after, .. } = inside("apps/x/", list) else { panic!("still a listing") };
+        let KvRequest::List { prefix, after, .. } = inside("apps/x/", list) else { panic!("expected a list request") };
         assert_eq!((prefix.as_str(), after.as_deref()), ("apps/x/a", Some("apps/x/ab")));
         let entry =
             KvEntry { key: "apps/x/a".to_owned(), value: vec![], revision: 1, created_revision: 1, lease: None };
-        let KvReply::Entry(Some(entry)) = outside("apps/x/", KvReply::Entry(Some(entry))) else { panic!("an entry") };
+        let KvReply::Entry(Some(entry)) = outside("apps/x/", KvReply::Entry(Some(entry))) else {
+            panic!("expected an entry")
+        };
         assert_eq!(entry.key, "a");
     }
 
     #[test]
-    fn limits() {
+    fn key_and_value_sizes_are_limited() {
         let put = |key: usize, value: usize| check(&KvRequest::put("k".repeat(key), vec![0; value]));
         assert!(put(1, 0).is_ok() && put(MAX_KEY, MAX_VALUE).is_ok());
         assert_eq!(put(0, 0).unwrap_err().code, Code::Invalid);

@@ -1,4 +1,4 @@
-//! The membership as server-sent events, for the API and for tasks: a snapshot, then every change.
+//! Streams the cluster's membership as server-sent events, for the API and for tasks: a snapshot, then every change.
 
 mod describe;
 mod site;
@@ -15,15 +15,15 @@ use site::SiteMembers;
 use tokio::sync::{OwnedSemaphorePermit, watch};
 use tokio::time::timeout;
 
-/// Events in one chunk. A reader that does not read makes this node hold one chunk.
+/// A reader that stops reading pins at most one chunk of this many events in this node's memory.
 const CHUNK: usize = 256;
 
-/// One reader of the membership.
+/// The membership stream of one reader.
 pub(crate) struct MembershipFeed {
     group: Group,
-    /// `None` ends the stream at the last known event.
+    /// `None` if the reader does not follow: the stream then ends at the last known event.
     changed: Option<watch::Receiver<()>>,
-    /// Set for a token with a selector.
+    /// Set if the reader's token has a selector.
     site: Option<SiteMembers>,
     _permit: OwnedSemaphorePermit,
 }
@@ -38,22 +38,26 @@ impl MembershipFeed {
         Self { site: selector.cloned().map(SiteMembers::new), ..self }
     }
 
-    /// The first event of a stream, `resumed` or `snapshot`, and the position after it.
+    /// Returns the first event of a stream, `resumed` or `snapshot`, and the position after it.
     pub(crate) async fn start(&mut self, after: Option<&str>) -> Result<(Bytes, Cursor), Failure> {
         let after = self.position(after).await?;
         self.site_has_changed();
-        // A site may have gained or lost nodes since that id.
-        let Some(after) = after.filter(|_| self.site.is_none()) else { return Ok(self.snapshot("start")) };
+        let after = match after {
+            // A site always starts with a snapshot, because it may have gained or lost nodes since that id.
+            Some(after) if self.site.is_none() => after,
+            _ => return Ok(self.snapshot("start")),
+        };
         Ok(match self.group.events().after(after, 0) {
             Ok(_) => (encode([(after, MembershipEvent::Resumed { after: after.to_string() })]), after),
             Err(gap) => self.snapshot(reason(gap)),
         })
     }
 
-    /// One step of a task's stream. The worker keeps the position, so that the stream outlasts a change of its owner.
+    /// Returns the next page of a task's stream. The worker stores the position, so the stream survives a change of owner.
     pub(crate) async fn page(mut self, request: MembersRequest) -> Result<MembersPage, Failure> {
         let after = request.after.as_deref();
-        let step = match self.position(after.filter(|_| !request.start)).await? {
+        let resume_id = if request.start { None } else { after };
+        let step = match self.position(resume_id).await? {
             None => self.start(after).await.map(|(events, next)| Step::Next(events, next))?,
             Some(after) => {
                 if self.group.events().after(after, 1).is_ok_and(|events| events.is_empty()) {
@@ -65,18 +69,22 @@ impl MembershipFeed {
         Ok(match step {
             Step::Next(events, next) => MembersPage { events: events.into(), next: Some(next.to_string()) },
             Step::Last(events) => MembersPage { events: events.into(), next: None },
-            Step::CaughtUp => MembersPage { events: Vec::new(), next: request.after.filter(|_| request.follow) },
+            Step::CaughtUp => {
+                let next = if request.follow { request.after } else { None };
+                MembersPage { events: Vec::new(), next }
+            }
         })
     }
 
-    /// Parses an id. A reader that comes from another node may know more than this one has applied, so this catches up.
+    /// Parses an event id. If the id is ahead of this node, because the reader comes from another one, this waits for a
+    /// read index to catch up.
     async fn position(&self, id: Option<&str>) -> Result<Option<Cursor>, Failure> {
         let Some(id) = id.filter(|id| !id.is_empty()) else { return Ok(None) };
         let cursor = id.parse().map_err(|error| Failure::new(Code::Invalid, format!("Last-Event-ID: {error}")))?;
         if self.group.events().after(cursor, 0) == Err(Gap::Ahead)
             && let Err(failure) = self.group.read_index().await
         {
-            tracing::debug!(%failure, "cannot find out whether an event's id is newer, or of another cluster");
+            tracing::debug!(%failure, "cannot determine whether an event id is ahead of this node or from another cluster");
         }
         Ok(Some(cursor))
     }
@@ -86,6 +94,7 @@ impl MembershipFeed {
         (self.visible([(membership.cursor(), describe::snapshot(&membership, reason))]), membership.cursor())
     }
 
+    /// Updates the nodes of the reader's site, and returns whether they have changed.
     fn site_has_changed(&mut self) -> bool {
         self.site.as_mut().is_some_and(|site| site.update(&self.group.state()))
     }
@@ -97,9 +106,9 @@ impl MembershipFeed {
 
     fn cut_off(&self, after: Cursor) -> Bytes {
         self.group.cut_off_readers("events").inc();
-        tracing::warn!(last = %after, "disconnecting a reader of events that is too slow");
+        tracing::warn!(last = %after, "disconnecting a slow event reader");
         let detail =
-            "you read too slowly, and the events after this id are forgotten; connect again for a new snapshot";
+            "the reader is too slow, and the events after this id have been evicted; reconnect to get a new snapshot";
         encode([(after, MembershipEvent::CutOff { after: after.to_string(), detail: detail.to_owned() })])
     }
 }
@@ -109,7 +118,7 @@ impl Feed for MembershipFeed {
 
     async fn read(&mut self, after: &Cursor) -> Result<Step<Cursor>, Failure> {
         if self.site_has_changed() {
-            let (snapshot, cursor) = self.snapshot("other nodes match the token's selector now");
+            let (snapshot, cursor) = self.snapshot("the set of nodes that match the token's selector has changed");
             return Ok(Step::Next(snapshot, cursor));
         }
         Ok(match self.group.events().after(*after, CHUNK).as_deref() {
@@ -136,16 +145,18 @@ impl Feed for MembershipFeed {
 
 fn encode(events: impl IntoIterator<Item = (Cursor, MembershipEvent)>) -> Bytes {
     let mut out = Vec::new();
-    events.into_iter().for_each(|(id, data)| event(&mut out, data.name(), id, &data));
+    for (id, data) in events {
+        event(&mut out, data.name(), id, &data);
+    }
     out.into()
 }
 
 const fn reason(gap: Gap) -> &'static str {
     match gap {
-        Gap::Forgotten => "the events after this id are forgotten",
+        Gap::Forgotten => "the events after this id have been evicted",
         Gap::NeverSeen => {
-            "this node does not have the events after this id: it has started since, or received a snapshot"
+            "this node does not have the events after this id: it has since restarted or installed a snapshot"
         }
-        Gap::Ahead => "this node has not applied this id yet, or it is of another cluster",
+        Gap::Ahead => "this node has not applied this id yet, or the id is from another cluster",
     }
 }

@@ -1,4 +1,4 @@
-//! The whole state as a stream, for a client that saves it.
+//! Streams a snapshot of the whole state to a client that saves it.
 
 use crate::consensus::Group;
 use bytes::Bytes;
@@ -11,22 +11,21 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 
-/// Bytes of one piece.
 const PIECE: usize = 256 * 1024;
-/// Pieces that wait for the client.
+/// The number of chunks that are buffered for the client.
 const QUEUE: usize = 4;
-/// The download fails when the client takes nothing for this long.
+/// The download fails if the client reads nothing for this long.
 const STALLED: Duration = Duration::from_secs(30);
-/// Downloads at a time. Each keeps a thread and the state of its start.
+/// The limit of concurrent downloads. Each one occupies a thread and pins the state from the time it started.
 const MAX_DOWNLOADS: usize = 8;
 static PLACES: Semaphore = Semaphore::const_new(MAX_DOWNLOADS);
 
-/// Writes a snapshot of the present state, which has every write that was acknowledged before this call. The node goes on
-/// meanwhile.
+/// Streams a snapshot of the current state, which includes every write that was acknowledged before this call. The node
+/// continues to serve requests meanwhile.
 ///
 /// # Errors
-/// `Busy` when there are too many downloads, `NoQuorum` when no majority answers. An error of the stream means that the snapshot is
-/// not complete.
+/// [`Code::Busy`] if there are too many downloads, [`Code::NoQuorum`] without a quorum. An error in the stream means that
+/// the snapshot is incomplete.
 pub(crate) async fn download(group: &Group) -> Result<ReceiverStream<io::Result<Bytes>>, Failure> {
     let place = PLACES.try_acquire().map_err(|_| {
         Failure::new(
@@ -40,18 +39,18 @@ pub(crate) async fn download(group: &Group) -> Result<ReceiverStream<io::Result<
     let (pieces, download) = mpsc::channel(QUEUE);
     let runtime = Handle::current();
     tokio::task::spawn_blocking(move || {
-        let _place = place;
+        let _permit = place;
         let mut out = BufWriter::with_capacity(PIECE, Pieces { pieces: pieces.clone(), runtime: runtime.clone() });
         if let Err(error) = saved_snapshot::write(&state, applied, &mut out).and_then(|()| out.flush()) {
-            tracing::warn!(%error, "the download of a snapshot has failed");
-            // Else the client would take the part for the whole.
+            tracing::warn!(%error, "snapshot download failed");
+            // Send the error, or the client would mistake the partial snapshot for a complete one.
             let _ = runtime.block_on(async { timeout(STALLED, pieces.send(Err(error))).await });
         }
     });
     Ok(ReceiverStream::new(download))
 }
 
-/// Passes pieces on from a blocking thread.
+/// Sends what a blocking thread writes into an async channel.
 struct Pieces {
     pieces: mpsc::Sender<io::Result<Bytes>>,
     runtime: Handle,
@@ -62,7 +61,7 @@ impl Write for Pieces {
         let sending = self.pieces.send(Ok(Bytes::copy_from_slice(piece)));
         match self.runtime.block_on(async { timeout(STALLED, sending).await }) {
             Ok(Ok(())) => Ok(piece.len()),
-            Ok(Err(_)) => Err(io::Error::other("the client has gone")),
+            Ok(Err(_)) => Err(io::Error::other("the client disconnected")),
             Err(_) => Err(io::Error::new(io::ErrorKind::TimedOut, "the client has stopped reading")),
         }
     }

@@ -1,8 +1,8 @@
-//! Saves a snapshot and its archives into a directory at fixed intervals, and keeps the newest ones.
+//! Saves a snapshot and its archives to a directory at a fixed interval, and retains the newest ones.
 //!
-//! Older files are removed only after the new one is complete and synced, so a failure never costs the last good one. Each
-//! failure is logged as an error, and `/v1/cluster` shows it until the next success. Only files that this schedule has named are
-//! removed.
+//! Older files are removed only after the new one is complete and synced, so a failure never loses the last good
+//! snapshot. Each failure is logged as an error, and `/v1/cluster` shows it until the next success. Only files whose
+//! names match this schedule's pattern are removed.
 
 use super::blobs::Blobs;
 use crate::clock::now_ms;
@@ -20,19 +20,18 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::time::sleep;
 
-/// File extension of saved snapshots.
 const SUFFIX: &str = ".snap";
-/// Pause after a failure, unless the next snapshot is due earlier.
+/// The delay after a failure, unless the schedule's interval is shorter.
 const RETRY: Duration = Duration::from_secs(60);
 
-/// The schedule of this node and its last result. Cheap to clone.
+/// This node's snapshot schedule and its last result. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Schedule(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
     wanted: Option<Scheduled>,
-    /// Prefix of the files, so that several clusters may share a directory.
+    /// The cluster's name. It prefixes the file names, so that several clusters can share a directory.
     cluster: String,
     last: Mutex<Last>,
 }
@@ -43,7 +42,7 @@ struct Last {
     file: Option<PathBuf>,
     /// Why the last attempt failed.
     failure: Option<String>,
-    /// Why the last snapshot lacks an archive. It is not repeated early, which would push out older snapshots.
+    /// Why the last snapshot lacks an archive. This causes no early retry, which would displace older snapshots.
     incomplete: Option<String>,
 }
 
@@ -52,7 +51,7 @@ impl Schedule {
         Self(Arc::new(Inner { wanted, cluster, last: Mutex::default() }))
     }
 
-    /// The last result, as `/v1/cluster` shows it; `None` without a schedule.
+    /// Returns the last result for `/v1/cluster`, or `None` if no schedule is configured.
     pub(crate) fn describe(&self) -> Option<SnapshotSchedule> {
         let wanted = self.0.wanted.as_ref()?;
         let last = self.0.last.lock().unwrap_or_else(PoisonError::into_inner);
@@ -62,18 +61,20 @@ impl Schedule {
             keep: wanted.keep,
             file: last.file.as_ref().map(|file| file.display().to_string()),
             taken_ms: last.taken_ms,
-            age_ms: last.taken_ms.map(|taken| now_ms().saturating_sub(taken)),
+            age_ms: last.taken_ms.map(|taken_ms| now_ms().saturating_sub(taken_ms)),
             failure: last.failure.as_ref().or(last.incomplete.as_ref()).cloned(),
         })
     }
 
-    /// Saves snapshots. Counts from the newest file of an earlier run.
+    /// Saves snapshots forever. The first interval starts at the newest existing file.
     pub(crate) async fn run(self, group: Group, blobs: Blobs) {
         let Some(wanted) = self.0.wanted.clone() else { return pending().await };
-        self.note(self.newest(&wanted.folder).map(Some).or_else(|error| match error.kind() {
-            io::ErrorKind::NotFound => Ok(None),
-            _ => Err(error),
-        }));
+        let newest = match self.newest(&wanted.folder) {
+            Ok(file) => Ok(Some(file)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(error),
+        };
+        self.note(newest);
         loop {
             sleep(self.pause(&wanted)).await;
             let saved = self.save(&group, &wanted, blobs.clone()).await;
@@ -81,13 +82,13 @@ impl Schedule {
         }
     }
 
-    /// Time until the next one is due.
     fn pause(&self, wanted: &Scheduled) -> Duration {
         let last = self.0.last.lock().unwrap_or_else(PoisonError::into_inner);
         if last.failure.is_some() {
             return RETRY.min(wanted.every);
         }
-        let age = last.taken_ms.map_or(wanted.every, |taken| Duration::from_millis(now_ms().saturating_sub(taken)));
+        let age =
+            last.taken_ms.map_or(wanted.every, |taken_ms| Duration::from_millis(now_ms().saturating_sub(taken_ms)));
         wanted.every.saturating_sub(age)
     }
 
@@ -100,7 +101,7 @@ impl Schedule {
                 last.file = file;
             }
             Err(error) => {
-                tracing::error!(%error, "no snapshot could be saved; the next attempt follows");
+                tracing::error!(%error, "failed to save a scheduled snapshot; will retry");
                 last.failure = Some(error.to_string());
             }
         }
@@ -110,7 +111,8 @@ impl Schedule {
         group.read_index().await.map_err(|failure| io::Error::other(failure.to_string()))?;
         super::tickets::ensure_key(group).await;
         let (state, applied) = group.image();
-        let (this, wanted) = (self.clone(), wanted.clone());
+        let this = self.clone();
+        let wanted = wanted.clone();
         let saving = tokio::task::spawn_blocking(move || {
             let index = applied.map_or(0, |position| position.index);
             let name = format!("{}-{:014}-{index}{SUFFIX}", this.0.cluster, now_ms());
@@ -119,18 +121,18 @@ impl Schedule {
             fs::create_dir_all(&wanted.folder).map_err(within)?;
             let file = wanted.folder.join(&name);
             let previous = this.newest(&wanted.folder).ok().map(|file| ArchiveDir::beside(&file));
-            // The state first: archives can be deployed again, and must not take its space.
+            // Write the state first: archives can be deployed again, and must not use up the space that it needs.
             saved_snapshot::write_file(&state, applied, &wanted.folder, &name).map_err(within)?;
             let incomplete = save_archives(&state, &blobs, previous.as_ref(), &ArchiveDir::beside(&file));
             this.0.last.lock().unwrap_or_else(PoisonError::into_inner).incomplete = incomplete;
-            tracing::info!(file = %file.display(), index, "a snapshot is saved");
+            tracing::info!(file = %file.display(), index, "snapshot saved");
             this.prune(&wanted).map_err(within)?;
             Ok(file)
         });
         saving.await.map_err(io::Error::other)?
     }
 
-    /// Removes all but the newest.
+    /// Removes all but the newest `keep` snapshots, together with their archives.
     fn prune(&self, wanted: &Scheduled) -> io::Result<()> {
         let mut found = self.found(&wanted.folder)?;
         found.truncate(found.len().saturating_sub(wanted.keep.max(1)));
@@ -141,7 +143,7 @@ impl Schedule {
         self.found(folder)?.pop().ok_or_else(|| io::ErrorKind::NotFound.into())
     }
 
-    /// This cluster's files, oldest first.
+    /// Lists this cluster's snapshot files, oldest first.
     fn found(&self, folder: &Path) -> io::Result<Vec<PathBuf>> {
         let mut found = Vec::new();
         for item in fs::read_dir(folder)? {
@@ -152,24 +154,27 @@ impl Schedule {
         Ok(found)
     }
 
-    /// When a file was saved, by its name; `None` for one that is no saved snapshot of this cluster.
+    /// Parses the Unix time in milliseconds from a file's name. Returns `None` if it is not a snapshot of this cluster.
     fn taken(&self, path: &Path) -> Option<u64> {
         let name = path.file_name()?.to_str()?.strip_suffix(SUFFIX)?;
-        let (taken, index) = name.strip_prefix(&self.0.cluster)?.strip_prefix('-')?.split_once('-')?;
+        let (timestamp, index) = name.strip_prefix(&self.0.cluster)?.strip_prefix('-')?.split_once('-')?;
         index.parse::<u64>().ok()?;
-        taken.parse().ok().filter(|_| taken.len() == 14)
+        if timestamp.len() != 14 {
+            return None;
+        }
+        timestamp.parse().ok()
     }
 }
 
-/// Saves as many archives as it can, sharing them with the previous snapshot. Returns why one is missing.
+/// Saves as many archives as possible, hard-linking those that the previous snapshot has. Returns the last failure.
 fn save_archives(state: &State, blobs: &Blobs, previous: Option<&ArchiveDir>, dir: &ArchiveDir) -> Option<String> {
     let mut failure = None;
     for digest in state.blobs().into_keys() {
         if previous.is_none_or(|previous| dir.link(previous, digest).is_err())
             && let Err(error) = dir.copy(&blobs.path(&digest), digest)
         {
-            tracing::error!(%digest, %error, "an archive could not be saved with the snapshot");
-            failure = Some(format!("the snapshot is saved, but not the archive {digest}: {error}"));
+            tracing::error!(%digest, %error, "failed to save an archive with the snapshot");
+            failure = Some(format!("the snapshot was saved, but not the archive {digest}: {error}"));
         }
     }
     failure
@@ -180,7 +185,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_own_oldest_go() {
+    fn prune_removes_only_the_oldest_snapshots_of_this_cluster() {
         let folder = tempfile::tempdir().unwrap();
         let wanted = Scheduled { folder: folder.path().to_owned(), every: RETRY, keep: 2 };
         let schedule = Schedule::new(Some(wanted.clone()), "prod".to_owned());
@@ -200,11 +205,11 @@ mod tests {
     }
 
     #[test]
-    fn the_next_one_is_due_by_the_last_and_a_failure_comes_soon_again() {
+    fn next_snapshot_is_due_one_interval_after_the_last_or_soon_after_a_failure() {
         let folder = tempfile::tempdir().unwrap();
         let wanted = Scheduled { folder: folder.path().to_owned(), every: 10 * RETRY, keep: 2 };
         let schedule = Schedule::new(Some(wanted.clone()), "prod".to_owned());
-        assert_eq!(schedule.pause(&wanted), Duration::ZERO, "none yet");
+        assert_eq!(schedule.pause(&wanted), Duration::ZERO, "the first snapshot is due immediately");
         let taken = now_ms() - 1000;
         schedule.note(Ok(Some(folder.path().join(format!("prod-{taken:014}-1.snap")))));
         assert!(schedule.pause(&wanted) > 9 * RETRY && schedule.pause(&wanted) < 10 * RETRY);

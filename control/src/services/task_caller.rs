@@ -1,11 +1,12 @@
-//! What a worker may do on behalf of a task: use its app's keys and its flow's topics, under its fence.
+//! Authorizes what a worker does on behalf of a task: it may use the app's keys and the flow's topics, under the task's
+//! fence.
 
 use longshore_state::{State, Task};
 use longshore_wire::kv::{Txn, TxnOp};
 use longshore_wire::worker::Fence;
 use longshore_wire::{Code, Failure, NodeId, TaskId};
 
-/// A task that belongs to the calling worker.
+/// A task that is assigned to the calling worker.
 pub(super) struct TaskCaller<'a> {
     state: &'a State,
     task: &'a Task,
@@ -16,7 +17,7 @@ impl<'a> TaskCaller<'a> {
     pub(super) fn find(state: &'a State, worker: NodeId, id: &TaskId, fence: Option<Fence>) -> Result<Self, Failure> {
         match state.task(id) {
             Some(task) if task.node == worker => Ok(Self { state, task, fence }),
-            // Unknown: this may repeat a write that was made in time.
+            // The outcome is unknown: this may be a retry of a write that succeeded before the assignment ended.
             None if fence.is_some() => {
                 Err(Failure::unknown(Code::Conflict, format!("the assignment of task {id} has ended")))
             }
@@ -28,9 +29,9 @@ impl<'a> TaskCaller<'a> {
         format!("apps/{}/", self.task.app)
     }
 
-    /// What apply checks for each write of an exclusive task.
+    /// The fence that apply checks for each write. `None` unless the task is exclusive.
     pub(super) fn fence(&self) -> Option<(TaskId, Fence)> {
-        // No assignment has revision 0, so a write without a fence is refused.
+        // No assignment has revision 0, so a write without a fence is rejected.
         let fence = self.fence.unwrap_or(Fence { revision: 0, partition: None });
         self.task.exclusive.then(|| (self.task.id.clone(), fence))
     }
@@ -39,7 +40,7 @@ impl<'a> TaskCaller<'a> {
         self.state.check_topic_access(self.task, topic)
     }
 
-    /// Checks the topics of both branches. A commit without a group gets the task's instance.
+    /// Authorizes the topics of both branches. An offset commit without a consumer group defaults to the task's instance.
     pub(super) fn authorize_txn(&self, txn: &mut Txn) -> Result<(), Failure> {
         for op in txn.then.iter_mut().chain(&mut txn.otherwise) {
             if let TxnOp::Commit(commit) = op

@@ -1,4 +1,4 @@
-//! Seals and opens the tickets with which workers return to a restored cluster (docs/decisions/0017-restore.md).
+//! Seals and opens the tickets with which workers rejoin a restored cluster (docs/decisions/0017-restore.md).
 
 use crate::consensus::Group;
 use longshore_state::{AdmissionCommand, Command, State, Ticket, TicketKey};
@@ -8,10 +8,11 @@ use longshore_wire::{Code, Failure, NodeId, decode, encode};
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// Time to commit the key. An attach or a snapshot waits for it, and goes on without it.
+/// How long an attach or a snapshot waits for the key to be committed, before it continues without one.
 const COMMIT: Duration = Duration::from_secs(3);
 
-/// Creates the key before its first use, if the feature level allows. A snapshot without it could open no later ticket.
+/// Creates the ticket key before its first use, if the feature level allows it. A cluster that is restored from a
+/// snapshot without the key could not open tickets that were issued later.
 pub(crate) async fn ensure_key(group: &Group) {
     let state = group.state();
     if state.ticket_key().is_some() || state.level() < DURABLE_WORKERS {
@@ -21,18 +22,21 @@ pub(crate) async fn ensure_key(group: &Group) {
         group.propose_one(Command::Admission(AdmissionCommand::CreateKey(TicketKey(rand::random())))).await?;
         group.read_index().await
     };
-    let late = |_| Err(Failure::unknown(Code::Timeout, "it was not committed in time"));
-    if let Err(failure) = timeout(COMMIT, creating).await.unwrap_or_else(late) {
-        tracing::debug!(%failure, "the ticket key was not created; its next use tries again");
+    let timed_out = |_| Err(Failure::unknown(Code::Timeout, "timed out committing the ticket key"));
+    if let Err(failure) = timeout(COMMIT, creating).await.unwrap_or_else(timed_out) {
+        tracing::debug!(%failure, "failed to create the ticket key; will retry on its next use");
     }
 }
 
-/// The sealed ticket for a worker that uses this secret.
+/// Returns a sealed ticket for a worker that uses this secret of the credential.
 pub(crate) fn issue(state: &State, node: Option<NodeId>, credential: &str, secret: u32) -> Option<Vec<u8>> {
-    Some(SessionKey::new(state.ticket_key()?.0).seal(&encode(&state.ticket(node, credential, secret)?)))
+    let key = SessionKey::new(state.ticket_key()?.0);
+    let ticket = state.ticket(node, credential, secret)?;
+    Some(key.seal(&encode(&ticket)))
 }
 
-/// The content of a ticket that was sealed with this cluster's key.
+/// Opens a ticket. Returns `None` unless it was sealed with this cluster's key.
 pub(crate) fn open(state: &State, sealed: &[u8]) -> Option<Ticket> {
-    decode(&SessionKey::new(state.ticket_key()?.0).open(sealed)?).ok()
+    let key = SessionKey::new(state.ticket_key()?.0);
+    decode(&key.open(sealed)?).ok()
 }

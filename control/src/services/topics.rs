@@ -1,6 +1,6 @@
-//! Topics for operators and tasks. Writes go through the log; reads come from this node's state.
+//! Topics for operators and tasks. Writes go through the Raft log; reads come from this node's state.
 //!
-//! A follower is only a position and a waiting read, so nothing is queued for it.
+//! A follower of a topic is only a position and a long-polling read, so it has no queue.
 
 use super::task_caller::TaskCaller;
 use crate::consensus::Group;
@@ -15,19 +15,20 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 
-/// A follower gets a sign of life at least this often.
+/// A follower gets a response at least this often, even if there are no new records.
 const WAIT: Duration = Duration::from_secs(10);
-/// Most waiting reads of operators on one node, and of tasks, which cannot take the places of operators.
+/// The maximum number of operators' long-polling reads on one node.
 const MAX_FOLLOWERS: usize = 4096;
+/// Tasks have a separate limit, so that they cannot starve operators.
 const MAX_TASK_FOLLOWERS: usize = 32_768;
 
-/// The service. Cheap to clone.
+/// A handle to the cluster's topics. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Topics {
     group: Group,
     followers: Arc<Semaphore>,
     task_followers: Arc<Semaphore>,
-    /// Set in the copy that serves an exclusive task: apply checks it for each write.
+    /// Set only in the clone that serves an exclusive task. Apply checks the fence for each write.
     fence: Option<(TaskId, Fence)>,
 }
 
@@ -43,7 +44,7 @@ impl Topics {
         Self { group, followers: places(MAX_FOLLOWERS), task_followers: places(MAX_TASK_FOLLOWERS), fence: None }
     }
 
-    /// Carries out a request of one of this worker's tasks, if its flow declares the topic.
+    /// Executes a task's request. The task must be assigned to `worker`, and its flow must declare the topic.
     pub(crate) async fn execute_for(&self, worker: NodeId, asked: TaskTopic) -> Result<TopicAnswer, Failure> {
         let fence = {
             let state = self.group.state();
@@ -98,22 +99,26 @@ impl Topics {
         if !read.wait || !page.items.is_empty() {
             return Ok(page);
         }
-        let busy = |_| Failure::new(Code::Busy, "this node has too many followers; use another one, or retry later");
-        let _place = self.followers.try_acquire().map_err(busy)?;
-        (read.id, read.from) = (Some(page.id), Start::Position(page.next.clone()));
+        let busy = |_| {
+            Failure::new(Code::Busy, "too many followers of topics on this node; use another node, or try again later")
+        };
+        let _permit = self.followers.try_acquire().map_err(busy)?;
+        read.id = Some(page.id);
+        read.from = Start::Position(page.next.clone());
         let deadline = Instant::now() + WAIT;
         while page.items.is_empty() && Instant::now() < deadline {
             let Ok(state) = timeout_at(deadline, self.changed(&read.topic, &page)).await else { break };
             page = state.topics().read(&read)?;
         }
         if page.items.is_empty() && !self.group.is_fresh() {
-            // A node that is cut off must not pass for one with a quiet topic.
+            // A partitioned node must return an error, instead of appearing to have an idle topic.
             return self.state(read.consistency).await?.topics().read(&read);
         }
         Ok(page)
     }
 
-    /// Only the first page of a stream needs a read index, unless this node is behind the one that served the last page.
+    /// Reads one page. Only the first page of a stream needs a read index, unless this node is behind the node that served
+    /// the previous page.
     async fn page(&self, read: &Read) -> Result<Page, Failure> {
         if read.id.is_none() || (read.consistency == Consistency::Linearizable && !read.wait && read.until.is_none()) {
             return self.state(read.consistency).await?.topics().read(read);
@@ -125,7 +130,7 @@ impl Topics {
         }
     }
 
-    /// Waits until the topic differs from what this page has seen. Holds no state meanwhile, which would pin trimmed records.
+    /// Waits until the topic has changed since `last_page`. Holds no state meanwhile, because that would pin trimmed records.
     async fn changed(&self, topic: &str, seen: &Page) -> Arc<State> {
         let mut advanced = self.group.advanced();
         loop {
@@ -135,7 +140,7 @@ impl Topics {
             }
             drop(state);
             if advanced.changed().await.is_err() {
-                // The group has ended; the node stops.
+                // Raft has shut down, so the node is stopping.
                 std::future::pending::<()>().await;
             }
         }

@@ -1,4 +1,4 @@
-//! New programs for control nodes. Workers get theirs as an answer to a question; see `workers/fanout`.
+//! Upgrades the binaries of control nodes. Workers are upgraded through a fan-out request; see `workers/fanout`.
 
 use super::files::Files;
 use crate::consensus::Group;
@@ -9,11 +9,11 @@ use longshore_wire::upgrade::{UpgradeState, UpgradeStep};
 use longshore_wire::{Code, DecodeError, Failure, NodeId, class, decode, encode};
 use std::time::Duration;
 
-/// Time for another control node to get a program, and to answer otherwise.
+/// Time for another control node to download and check a binary.
 const SEND: Duration = Duration::from_secs(600);
 const START: Duration = Duration::from_secs(5);
 
-/// The programs of all control nodes. Cheap to clone.
+/// Runs upgrade steps on any control node. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct ControlPrograms {
     pub(crate) me: NodeId,
@@ -24,10 +24,10 @@ pub(crate) struct ControlPrograms {
 }
 
 impl ControlPrograms {
-    /// Has a control node take a step.
+    /// Runs an upgrade step on a control node, which may be this one.
     ///
     /// # Errors
-    /// When that node cannot be reached, or refuses.
+    /// If the node is unreachable, or rejects the step.
     pub(crate) async fn tell(&self, node: NodeId, step: UpgradeStep) -> Result<UpgradeState, Failure> {
         if node == self.me {
             return self.take(step).await;
@@ -37,7 +37,7 @@ impl ControlPrograms {
         decode(&reply).map_err(unreadable)
     }
 
-    /// Takes a step that another control node has sent.
+    /// Runs an encoded step that another control node has sent.
     pub(crate) async fn answer(&self, step: &[u8]) -> Result<UpgradeState, Failure> {
         self.take(decode(step).map_err(unreadable)?).await
     }
@@ -60,11 +60,11 @@ impl ControlPrograms {
             tokio::io::copy(&mut tokio::fs::File::open(path).await?, &mut arriving.file).await
         };
         let copied = copying.await;
-        copied.map_err(|error| Failure::new(Code::Internal, format!("the new program cannot be copied: {error}")))?;
+        copied.map_err(|error| Failure::new(Code::Internal, format!("cannot copy the new binary: {error}")))?;
         self.upgrades.keep(arriving, |about| self.check(about)).await
     }
 
-    /// An older release could not read what is in the log.
+    /// Rejects a binary that is too old to read the Raft log.
     fn check(&self, about: &About) -> Result<(), Failure> {
         let known = self.group.state().check_program(about.feature_level);
         known.map_err(|too_old| Failure::new(Code::Unsupported, too_old.to_string()))
@@ -72,5 +72,5 @@ impl ControlPrograms {
 }
 
 fn unreadable(error: DecodeError) -> Failure {
-    Failure::new(Code::Unsupported, format!("{error}; the other control node may run another release"))
+    Failure::new(Code::Unsupported, format!("{error}; the other control node may run a different release"))
 }

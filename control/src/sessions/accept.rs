@@ -1,7 +1,7 @@
-//! Accepts connections: listener → upgrade → handshake → the session that suits the peer's role.
+//! Accepts connections: listener → upgrade → handshake → a session for the peer's role.
 //!
-//! A worker's connection that comes through a tunnel takes the same way from the handshake on. Nothing that a peer says is
-//! believed before its handshake. Each connection has a task of its own, so a slow peer delays no other.
+//! A worker's tunneled connection follows the same path from the handshake on. Nothing that a peer sends is trusted
+//! before its handshake has succeeded. Each connection has its own task, so a slow peer does not delay others.
 
 use super::client::ClientService;
 use super::joiner::{self, JoinerService};
@@ -33,7 +33,7 @@ pub(crate) struct Acceptor {
     pub(crate) lifecycle: Lifecycle,
     pub(crate) live_sessions: LiveSessions,
     pub(crate) session: SessionOptions,
-    /// Wrong secrets of all connections, those in tunnels and of dialled workers included.
+    /// Throttles wrong secrets across all connections, including tunnels and dialed workers.
     pub(crate) guesses: Guesses,
     /// The verifier of this node's own secret. A node that is still joining has no replicated credentials, but the other control
     /// nodes must be able to connect to it.
@@ -46,9 +46,11 @@ impl Verifiers for Acceptor {
         if let Some(token) = credential.strip_prefix(JOIN_TOKEN) {
             return state.join_token(token).map(credentials::known_token);
         }
-        let own = || self.own_verifier.as_deref().filter(|own| own.credential == credential);
-        let known = state.credential(credential).map(|known| credentials::known(&state, known, node));
-        known.or_else(|| own().cloned().map(KnownCredential::from))
+        if let Some(stored) = state.credential(credential) {
+            return Some(credentials::known(&state, stored, node));
+        }
+        let own_verifier = self.own_verifier.as_deref().filter(|verifier| verifier.credential == credential);
+        own_verifier.cloned().map(KnownCredential::from)
     }
 
     fn unadmitted(&self, hello: &Hello) -> Vec<Verifier> {
@@ -71,7 +73,7 @@ impl Verifiers for Acceptor {
     }
 }
 
-/// Accepts connections at one address.
+/// Runs the accept loop of one listener.
 pub(crate) async fn listen(acceptor: Arc<Acceptor>, listener: Listener) {
     loop {
         match listener.accept().await {
@@ -86,50 +88,51 @@ pub(crate) async fn listen(acceptor: Arc<Acceptor>, listener: Listener) {
 
 async fn receive(acceptor: Arc<Acceptor>, pending: Pending) {
     match pending.upgrade().await {
-        // Boxed: thousands may wait here, and need no memory for their handshake yet.
+        // Boxed, so that the thousands of connections that may wait here do not yet allocate their handshake state.
         Ok(link) => Box::pin(acceptor.authenticate(link, None)).await,
         Err(error) => tracing::debug!(%error, "a connection failed before its handshake"),
     }
 }
 
 impl Acceptor {
-    /// Accepts the connection of a worker that another control node passes on. Wrong proofs count as if it had dialled this node.
+    /// Accepts a worker's connection that another control node relays. Wrong proofs are throttled as if the worker had
+    /// dialed this node directly.
     pub(crate) async fn accept_tunnel(&self, tunnel: Tunnel, stream: Stream) {
         let mut link = Link::tunnel(stream);
         link.info.remote = tunnel.origin;
         self.authenticate(link, Some(tunnel.worker)).await;
     }
 
-    /// With `tunnelled`, only that worker may connect.
+    /// Runs the handshake and starts the session. If `tunnel_worker` is set, only that worker may connect.
     async fn authenticate(&self, link: Link, tunnelled: Option<NodeId>) {
         match server_handshake(link, &self.me, self).await {
             Ok(proven) if tunnelled.is_none_or(|worker| is_worker(&proven, worker)) => self.welcome(proven).await,
             Ok(proven) => tracing::warn!(
                 node = %proven.peer.node, role = %proven.peer.role,
-                "this tunnel was opened for another worker; its connection is cut"
+                "closing a tunnel that was opened for a different worker"
             ),
-            // The handshake has logged who was refused, and why.
+            // The handshake has already logged the rejected peer and the reason.
             Err(error) => {
                 self.live_sessions.metrics.refused(&error);
-                tracing::debug!(%error, "a handshake failed");
+                tracing::debug!(%error, "handshake failed");
             }
         }
     }
 
     /// Starts the session of an authenticated peer.
     pub(crate) async fn welcome(&self, proven: AuthenticatedLink) {
-        // A worker's is bound when it attaches: `longshore doctor` only looks.
+        // A worker's credential is bound only when it attaches, because `longshore doctor` connects without attaching.
         if proven.peer.role != Role::Worker
             && let Err(failure) = credentials::bind(&self.group, &proven.peer).await
         {
-            tracing::warn!(node = %proven.peer.node, "no session: {failure}");
+            tracing::warn!(node = %proven.peer.node, "session rejected: {failure}");
             return self.decline(proven, failure.into());
         }
         if proven.peer.role == Role::Control {
             return self.peers.adopt(proven);
         }
         if let Some(limit) = self.live_sessions.full() {
-            tracing::warn!(node = %proven.peer.node, limit, "too many sessions (limits.sessions); the peer must wait or go elsewhere");
+            tracing::warn!(node = %proven.peer.node, limit, "too many sessions (limits.sessions); the peer must retry or use another control node");
             let ending = redirect::full(&self.group.state(), self.me.node, &proven.peer, limit);
             return self.decline(proven, ending);
         }
@@ -144,19 +147,19 @@ impl Acceptor {
                 self.keep(session.clone(), joiner::watch(session));
             }
             Role::Client | Role::Control => {
-                tracing::info!(client = %proven.peer.node, carrier = %proven.peer.carrier, "client session");
+                tracing::info!(client = %proven.peer.node, carrier = %proven.peer.carrier, "client connected");
                 let session = Session::start(proven, self.session.clone(), Arc::new(self.clients.clone()));
                 self.keep(session.clone(), async move { drop(session.closed().await) });
             }
         }
     }
 
-    /// Tells an authenticated peer why it gets no session.
+    /// Closes an authenticated connection, and sends the peer the reason.
     fn decline(&self, proven: AuthenticatedLink, ending: Ending) {
         Session::start(proven, self.session.clone(), Arc::new(RefuseAll)).close(ending);
     }
 
-    /// Keeps a session registered until `serving` ends.
+    /// Spawns `serve`, and keeps the session registered until it completes.
     fn keep(&self, session: Session, serving: impl Future<Output = ()> + Send + 'static) {
         let registered = self.live_sessions.register(&session);
         let redirect = Redirect { session, me: self.me.node, group: self.group.clone() };
@@ -167,7 +170,7 @@ impl Acceptor {
     }
 }
 
-/// Closes a session that is still open when this node stops: the peer should connect to another control node.
+/// Closes a session that is still open when this node stops, redirecting the peer to another control node.
 struct Redirect {
     session: Session,
     me: NodeId,
@@ -191,15 +194,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_connection_before_its_session_is_small() {
-        fn waiting<F: Future>(_: impl Fn(Arc<Acceptor>, Pending) -> F) -> usize {
+    fn futures_of_an_unauthenticated_connection_are_small() {
+        fn pending_size<F: Future>(_: impl Fn(Arc<Acceptor>, Pending) -> F) -> usize {
             size_of::<F>()
         }
-        fn authenticating<'a, F: Future + 'a>(_: impl Fn(&'a Acceptor, Link, Option<NodeId>) -> F) -> usize {
+        fn handshake_size<'a, F: Future + 'a>(_: impl Fn(&'a Acceptor, Link, Option<NodeId>) -> F) -> usize {
             size_of::<F>()
         }
-        let (waiting, authenticating) = (waiting(receive), authenticating(Acceptor::authenticate));
-        assert!(waiting <= 1024, "{waiting} bytes while it waits");
-        assert!(authenticating <= 4096, "{authenticating} bytes during its handshake");
+        let pending_bytes = pending_size(receive);
+        let handshake_bytes = handshake_size(Acceptor::authenticate);
+        assert!(pending_bytes <= 1024, "{pending_bytes} bytes before the handshake");
+        assert!(handshake_bytes <= 4096, "{handshake_bytes} bytes during the handshake");
     }
 }

@@ -1,4 +1,4 @@
-//! Gives tickets to connected workers, and puts workers whose secret the cluster has lost on the waiting list.
+//! Issues tickets to connected workers, and adds workers whose secret was lost in a restore to the waiting list.
 
 use crate::consensus::Group;
 use crate::services::tickets;
@@ -14,56 +14,59 @@ use std::sync::{Mutex, PoisonError};
 #[derive(Default)]
 pub(super) struct TicketSender {
     is_enabled: AtomicBool,
-    /// The key of the ticket that was sent.
+    /// The key that sealed the last ticket that was sent.
     sent: Mutex<Option<TicketKey>>,
 }
 
 impl TicketSender {
-    /// The worker was accepted, and knows tickets.
+    /// Enables tickets, once the worker has been accepted and is known to support them.
     pub(super) fn enable(&self) {
         self.is_enabled.store(true, Ordering::Relaxed);
     }
 
-    /// Sends a ticket, unless the worker has one under the current key.
+    /// Sends a ticket, unless the worker already has one that is sealed with the current key.
     pub(super) async fn update(&self, group: &Group, session: &Session) {
         if !self.is_enabled.load(Ordering::Relaxed) {
             return;
         }
         tickets::ensure_key(group).await;
-        let (state, peer) = (group.state(), session.peer());
-        let sent =
+        let state = group.state();
+        let peer = session.peer();
+        let previous_key =
             std::mem::replace(&mut *self.sent.lock().unwrap_or_else(PoisonError::into_inner), state.ticket_key());
-        if sent != state.ticket_key()
+        if previous_key != state.ticket_key()
             && let Some(ticket) = tickets::issue(&state, Some(peer.node), &peer.credential, peer.secret)
         {
             drop(state);
-            // Fails only when the session has ended.
+            // This fails only if the session is closed.
             let _ = session.notify(class::TICKET, ticket).await;
         }
     }
 }
 
-/// The ticket that a worker shows, or else the one that was kept at its removal.
+/// Returns the ticket that a worker presents, or else the one that was stored when the worker was removed.
 pub(super) fn ticket_of(state: &State, hello: &Hello) -> Option<Ticket> {
-    let kept = || {
-        let kept = &state.admission(hello.node)?.ticket;
-        // The worker may use the credential's own secret, so the challenge must keep its salt.
+    let stored_ticket = || {
+        let ticket = &state.admission(hello.node)?.ticket;
+        // The worker may be using the credential's shared secret, so the challenge must use that secret's salt.
         let salt = &state.credential(&hello.credential)?.secrets.last()?.verifier.salt;
-        (kept.secret.verifier.salt == *salt).then(|| kept.clone())
+        (ticket.secret.verifier.salt == *salt).then(|| ticket.clone())
     };
-    let ticket = hello.ticket.as_ref().and_then(|sealed| tickets::open(state, sealed)).or_else(kept)?;
+    let ticket = hello.ticket.as_ref().and_then(|sealed| tickets::open(state, sealed)).or_else(stored_ticket)?;
     (hello.role == Role::Worker && ticket.secret.verifier.credential == hello.credential).then_some(ticket)
 }
 
-/// Lists a worker that has proven the secret of this ticket. If that fails, its next attempt does.
+/// Adds a worker that has proven the ticket's secret to the waiting list. If that fails, the worker's next connection
+/// attempt retries it.
 pub(super) async fn note_waiting(group: Group, node: NodeId, ticket: Ticket, remote: Option<SocketAddr>) {
     if group.state().is_waiting(node, &ticket) {
         return;
     }
-    let (name, address) = (ticket.name.clone(), remote.map(|remote| remote.to_string()));
+    let name = ticket.name.clone();
+    let address = remote.map(|remote| remote.to_string());
     let command = AdmissionCommand::Wait { node, ticket: Box::new(ticket), address };
     match group.propose_one(Command::Admission(command)).await {
-        Ok(_) => tracing::warn!(%node, name, "a worker waits for `longshore node admit`"),
-        Err(failure) => tracing::debug!(%node, %failure, "a waiting worker was not listed"),
+        Ok(_) => tracing::warn!(%node, name, "a worker is waiting for `longshore node admit`"),
+        Err(failure) => tracing::debug!(%node, %failure, "failed to add a worker to the waiting list"),
     }
 }

@@ -1,6 +1,7 @@
 //! Serves the sessions of clients: operators' programs that speak the session protocol.
 //!
-//! A client sends requests to workers, and operations of the key-value store: on every key, within the same limits as a task.
+//! A client can send requests to workers, and use the key-value store. It may access every key, within the same size
+//! limits as a task.
 
 use crate::consensus::audit::acting;
 use crate::services::kv::Kv;
@@ -11,7 +12,7 @@ use longshore_wire::kv::{KvAnswer, KvRequest};
 use longshore_wire::{Code, Failure, NodeId, class, decode, encode};
 use std::pin::pin;
 
-/// Answers all clients. Cheap to clone.
+/// Handles the requests of all clients. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct ClientService {
     pub(crate) requests: WorkerRequests,
@@ -22,18 +23,20 @@ impl Service for ClientService {
     fn request(&self, session: &Session, request: Request) {
         if request.worker.is_some() {
             if class::is_for_control_nodes(&request.class) {
-                let why = "only control nodes may send this; use the HTTP API, which knows who may do what";
-                return request.reply(Err(Failure::new(Code::Forbidden, why)));
+                let message = "only control nodes may send this request; use the HTTP API, which checks permissions";
+                return request.reply(Err(Failure::new(Code::Forbidden, message)));
             }
             return self.requests.forward(request, Hop::Allowed);
         }
         match request.class.as_str() {
             class::KV => match decode::<ClientKv>(&request.body) {
                 Ok(operation) => {
-                    let (kv, client) = (self.kv.clone(), session.peer().node);
-                    let who = format!("client:{}", session.peer().credential);
+                    let kv = self.kv.clone();
+                    let client = session.peer().node;
+                    let caller = format!("client:{}", session.peer().credential);
                     request.spawn(async move {
-                        Ok(encode(&acting(who, pin!(execute(&kv, client, operation))).await.0?).into())
+                        let response = acting(caller, pin!(execute(&kv, client, operation))).await.0?;
+                        Ok(encode(&response).into())
                     });
                 }
                 Err(error) => request.reply(Err(Failure::new(Code::Unsupported, error.to_string()))),
@@ -43,7 +46,7 @@ impl Service for ClientService {
     }
 }
 
-/// Carries out one operation, and writes a change into the audit log.
+/// Executes one operation, and writes it to the audit log if it is a write.
 async fn execute(kv: &Kv, client: NodeId, operation: ClientKv) -> Result<KvAnswer, Failure> {
     let change = change(&operation.request);
     let reply = kv.execute(operation.write, operation.request).await;
@@ -54,7 +57,7 @@ async fn execute(kv: &Kv, client: NodeId, operation: ClientKv) -> Result<KvAnswe
     reply.map(|reply| kv.answer(reply))
 }
 
-/// What an operation changes, in the words of the HTTP API; `None` for a read.
+/// Returns the HTTP method and the key with which the audit log describes a write, or `None` for a read.
 fn change(request: &KvRequest) -> Option<(&'static str, String)> {
     match request {
         KvRequest::Put { key, .. } => Some(("PUT", key.clone())),

@@ -1,7 +1,7 @@
-//! Answers other control nodes: requests and streams to this node's workers, their connections and machines, archives, files,
-//! credentials in use, the own program.
+//! Handles requests and streams from other control nodes: those for this node's workers, tunnels, machine summaries,
+//! archives, files, secret keys, credential usage and upgrades.
 //!
-//! Nothing is passed on to a third control node.
+//! Nothing is forwarded to a third control node.
 
 use super::{Acceptor, CredentialUsage};
 use crate::secret_keys::SecretKeys;
@@ -16,7 +16,7 @@ use longshore_wire::peer::{CredentialUseRequest, Tunnel};
 use longshore_wire::{Code, DecodeError, Digest, Failure, NodeId, class, decode, encode};
 use std::sync::Arc;
 
-/// Answers all control nodes. Cheap to clone.
+/// Handles the requests of all other control nodes. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct ControlService {
     pub(crate) router: WorkerRouter,
@@ -29,11 +29,11 @@ pub(crate) struct ControlService {
     pub(crate) credentials: CredentialUsage,
 }
 
-/// What a stream is for.
+/// A decoded request to open a stream.
 enum Purpose {
-    /// For this worker, with this class and body.
+    /// A stream to forward to a worker, with its class and body.
     Worker(NodeId, &'static str, Bytes),
-    /// The connection of a worker.
+    /// A worker's tunneled connection.
     Tunnel(Tunnel),
     PutBlob(Digest),
     KeepBlob(Digest),
@@ -51,16 +51,20 @@ impl Service for ControlService {
             return request.reply(Ok(encode(&machines).into()));
         }
         if request.class == class::UPGRADE {
-            let (programs, step) = (self.programs.clone(), request.body.clone());
-            return request.spawn(async move { Ok(encode(&programs.answer(&step).await?).into()) });
+            let upgrader = self.programs.clone();
+            let step = request.body.clone();
+            return request.spawn(async move { Ok(encode(&upgrader.answer(&step).await?).into()) });
         }
         if request.class == class::SECRET_KEY_GET {
             let sealed = self.secret_keys.serve_get(&session.peer().key, &request.body);
             return request.reply(sealed.map(Bytes::from));
         }
         if request.class == class::SECRET_KEY_PUT {
-            let (keys, key, body) = (self.secret_keys.clone(), session.peer().key.clone(), request.body.clone());
-            return request.spawn(async move { keys.serve_put(&key, &body).await.map(|()| Bytes::new()) });
+            let secret_keys = self.secret_keys.clone();
+            let session_key = session.peer().key.clone();
+            let body = request.body.clone();
+            return request
+                .spawn(async move { secret_keys.serve_put(&session_key, &body).await.map(|()| Bytes::new()) });
         }
         match (request.class.as_str(), decode::<CredentialUseRequest>(&request.body)) {
             (class::CREDENTIAL_USE, Ok(CredentialUseRequest { nodes_of })) => {
@@ -109,7 +113,9 @@ fn purpose(head: Head<'_>, body: Bytes) -> Result<Purpose, Failure> {
         (class::BLOB_GET, None) => Purpose::GetBlob(decode(&body).map_err(unreadable)?),
         (class::FILE_GET, None) => Purpose::GetFile(decode(&body).map_err(unreadable)?),
         (other, _) => {
-            let message = format!("this control node does not know '{other}'; the other one may run a newer release");
+            let message = format!(
+                "this control node does not support the stream class '{other}'; the other control node may run a newer release"
+            );
             return Err(Failure::new(Code::Unsupported, message));
         }
     })

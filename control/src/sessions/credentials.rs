@@ -1,4 +1,4 @@
-//! What handshakes and sessions need to know of a credential. The credentials themselves are part of the replicated state.
+//! Looks up, checks and binds credentials for handshakes and sessions. The credentials are part of the replicated state.
 
 mod ending;
 mod usage;
@@ -13,20 +13,20 @@ use longshore_wire::credential::Verifier;
 use longshore_wire::{Code, Failure, NodeId, decode};
 use std::time::Duration;
 
-/// Time to commit which node a credential belongs to.
+/// Time to commit the binding of a credential to a node.
 const BIND: Duration = Duration::from_secs(5);
 
-/// What a handshake with this node needs of a credential.
+/// Converts a credential into the form that a handshake with `node` needs.
 pub(super) fn known(state: &State, credential: &Credential, node: NodeId) -> KnownCredential {
-    let secret = |secret: &StoredSecret| KnownSecret {
+    let to_known_secret = |secret: &StoredSecret| KnownSecret {
         number: secret.number,
         verifier: secret.verifier.clone(),
         retired: !credential.valid().any(|valid| valid.number == secret.number),
     };
-    // The credential's newest one comes last: its salt is sent in the challenge.
+    // The credential's newest secret must come last, because its salt is sent in the challenge.
     let secrets = state.own_secrets(credential, node).into_iter().chain(&credential.secrets);
     KnownCredential {
-        secrets: secrets.map(secret).collect(),
+        secrets: secrets.map(to_known_secret).collect(),
         node: match &credential.holder {
             Some(Holder::Node(node)) => Some(*node),
             Some(Holder::Awaited(_)) | None => None,
@@ -35,22 +35,22 @@ pub(super) fn known(state: &State, credential: &Credential, node: NodeId) -> Kno
     }
 }
 
-/// What a handshake needs of a join token. Whether it has expired is said after the proof.
+/// Converts a join token into the form that a handshake needs. Expiry is reported only after the peer's proof.
 pub(super) fn known_token(grant: &JoinGrant) -> KnownCredential {
-    // Sessions are counted for each secret of a credential; this is none.
+    // Number 0 excludes the session from the per-secret usage counts, because a token is not a credential's secret.
     let secret = KnownSecret { number: 0, verifier: grant.verifier.clone(), retired: false };
     KnownCredential { secrets: vec![secret], node: None, revoked: false }
 }
 
-/// The verifier that a peer has made and sealed.
+/// Opens a verifier that the peer has sealed with the session key.
 pub(super) fn unseal(peer: &Peer, sealed: &[u8]) -> Result<Verifier, Failure> {
     let wrong = || Failure::new(Code::Invalid, "this verifier was not sealed with the key of this session");
     let bytes = peer.key.open(sealed).ok_or_else(wrong)?;
     decode(&bytes).map_err(|error| Failure::new(Code::Unsupported, error.to_string()))
 }
 
-/// Why a session must end: its secret is not valid any more. `None` while it may go on, and for a credential that the state does
-/// not know: this node was still joining then, and checked it against its own secret.
+/// Returns the reason to close a session whose secret is no longer valid. Returns `None` if it is valid, and also if the
+/// state does not contain the credential: this node was then still joining, and checked the peer against its own secret.
 pub(super) fn why_invalid(state: &State, peer: &Peer) -> Option<Failure> {
     let credential = state.credential(&peer.credential)?;
     if credential.accepts(peer.secret) {
@@ -69,10 +69,10 @@ pub(super) fn why_invalid(state: &State, peer: &Peer) -> Option<Failure> {
     Some(Failure::new(Code::Unauthenticated, why))
 }
 
-/// Binds a credential that was made for a node still to come to the first peer that proves it.
+/// Binds a credential that was created for a future node to the first peer that authenticates with it.
 ///
 /// # Errors
-/// When another node was first, or when that cannot be committed now.
+/// If the credential was bound to another node first, or the binding cannot be committed now.
 pub(crate) async fn bind(group: &Group, peer: &Peer) -> Result<(), Failure> {
     let awaited = |credential: &Credential| matches!(credential.holder, Some(Holder::Awaited(_)));
     if !group.state().credential(&peer.credential).is_some_and(awaited) {
@@ -81,8 +81,8 @@ pub(crate) async fn bind(group: &Group, peer: &Peer) -> Result<(), Failure> {
     let command = Command::BindCredential { credential: peer.credential.clone(), node: peer.node };
     let late =
         |_| Err(Failure::unknown(Code::Timeout, "the credential could not be bound to this node in time; try again"));
-    // Boxed: rarely needed, while every handshake would need memory for it.
+    // Boxed, because this is rarely reached, and would otherwise enlarge the future of every handshake.
     Box::pin(tokio::time::timeout(BIND, group.propose_one(command))).await.unwrap_or_else(late)?;
-    tracing::info!(credential = peer.credential, node = %peer.node, "this credential belongs to this node now");
+    tracing::info!(credential = peer.credential, node = %peer.node, "credential bound to node");
     Ok(())
 }

@@ -1,7 +1,7 @@
-//! Dials workers that listen: when an operator asks for it, and whenever a worker of this node has published an address and has
-//! no session.
+//! Dials workers that listen: on an operator's request, and whenever a worker that this node owns has published an
+//! address and has no session.
 //!
-//! The worker proves itself first, as if it had dialled. Then it attaches, and is accepted or redirected like any other.
+//! The worker authenticates first, as if it had dialed. It then attaches, and is accepted or redirected like any other.
 
 use super::Acceptor;
 use crate::workers::Proxies;
@@ -15,14 +15,14 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, interval};
 
-/// How often the workers without session are checked.
+/// The interval between scans for workers without a session.
 const CHECK: Duration = Duration::from_secs(1);
-/// A worker that can dial by itself comes back within this time; only then it is dialled.
+/// A worker is dialed only after this time, in which it would reconnect if it can dial out.
 const GRACE: Duration = Duration::from_secs(3);
-/// Workers dialled at a time.
 const MAX_AT_ONCE: usize = 32;
-/// First and longest pause between two attempts at one worker.
-const PAUSES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
+/// The bounds of the backoff between attempts to dial one worker.
+const DIAL_BACKOFF_BASE: Duration = Duration::from_secs(1);
+const DIAL_BACKOFF_MAX: Duration = Duration::from_secs(60);
 
 /// Dials workers. Cheap to clone.
 #[derive(Clone)]
@@ -35,11 +35,11 @@ pub(crate) struct WorkerDialler {
 
 impl fmt::Debug for WorkerDialler {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("WorkerDialler").finish_non_exhaustive()
+        f.debug_struct("WorkerDialer").finish_non_exhaustive()
     }
 }
 
-/// A worker of this node without session.
+/// The dial state of a worker that this node owns and that has no session.
 struct Absent {
     is_dialled: bool,
     backoff: Backoff,
@@ -48,11 +48,11 @@ struct Absent {
 }
 
 impl WorkerDialler {
-    /// Dials these addresses until a worker has authenticated itself, and starts its session.
+    /// Dials these addresses until a worker has authenticated, and starts its session.
     ///
     /// # Errors
-    /// [`Code::NotFound`] when the addresses lead nowhere, [`Code::Unavailable`] when nothing answers, and
-    /// [`Code::Unauthenticated`] when what answers is no worker of this cluster, or not the expected one.
+    /// [`Code::NotFound`] if the addresses do not resolve, [`Code::Unavailable`] if no endpoint responds, and
+    /// [`Code::Unauthenticated`] if the peer is not a worker of this cluster, or not the expected one.
     pub(crate) async fn connect(&self, uris: &[ClusterUri], expected: Option<NodeId>) -> Result<Peer, Failure> {
         let found = self.discovery.resolve_all(uris).await.map_err(|error| {
             let code = match error {
@@ -93,12 +93,12 @@ impl WorkerDialler {
             server_handshake(link, &self.acceptor.me, &*self.acceptor).await.map_err(|error| error.to_string())?;
         let Peer { node, role, .. } = proven.peer;
         if role != Role::Worker || expected.is_some_and(|expected| expected != node) {
-            return Err(format!("{role} node {node} answers at this address, not the expected worker"));
+            return Err(format!("found {role} node {node} at this address instead of the expected worker"));
         }
         Ok(proven)
     }
 
-    /// Dials the absent workers of this node.
+    /// Periodically dials this node's disconnected workers.
     pub(crate) async fn run(self) {
         let mut absent: HashMap<NodeId, Absent> = HashMap::new();
         let mut dialling: JoinSet<(NodeId, Result<Peer, Failure>)> = JoinSet::new();
@@ -127,9 +127,9 @@ impl WorkerDialler {
         }
     }
 
-    /// The workers of this node that have published an address and have no session.
+    /// Returns the addresses of this node's workers that have published any and have no session.
     fn absent_workers(&self) -> HashMap<NodeId, Vec<ClusterUri>> {
-        // Cut off from the others, this node may not own them any more.
+        // A partitioned node may no longer own its workers.
         if !self.acceptor.group.is_fresh() {
             return HashMap::new();
         }
@@ -147,7 +147,7 @@ impl WorkerDialler {
 
 impl Absent {
     fn new() -> Self {
-        let backoff = Backoff::new(PAUSES.0, PAUSES.1);
+        let backoff = Backoff::new(DIAL_BACKOFF_BASE, DIAL_BACKOFF_MAX);
         Self { is_dialled: false, backoff, next: Instant::now() + GRACE, last_failure: String::new() }
     }
 
@@ -156,9 +156,9 @@ impl Absent {
         self.next = Instant::now() + self.backoff.next();
         let Err(Failure { message, .. }) = result else { return };
         if self.last_failure == message {
-            tracing::debug!(%worker, message, "the worker is still not reached");
+            tracing::debug!(%worker, message, "worker is still unreachable");
         } else {
-            tracing::info!(%worker, message, "the worker has no session, and is not reached at its address");
+            tracing::info!(%worker, message, "worker has no session and is unreachable at its published address");
             self.last_failure = message;
         }
     }

@@ -1,4 +1,4 @@
-//! The live sessions of this node, and the loop that closes those whose secret is not valid any more.
+//! Tracks this node's live sessions, and closes those whose secret is no longer valid.
 
 use super::credentials::why_invalid;
 use super::metrics::SessionMetrics;
@@ -12,7 +12,7 @@ use longshore_wire::peer::CredentialUse;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// Most nodes that are named for one secret. People read them, and a reply has a limit.
+/// The maximum number of nodes that are listed for one secret. People read the list, and replies have a size limit.
 const MAX_NAMED: usize = 1000;
 
 /// The live sessions of workers and clients; those of control nodes are in [`Peers`]. Cheap to clone.
@@ -22,7 +22,7 @@ pub(crate) struct LiveSessions {
     peers: Peers,
     table: Arc<Mutex<Table>>,
     pub(super) metrics: SessionMetrics,
-    /// Most sessions at a time.
+    /// The maximum number of concurrent sessions.
     limit: usize,
 }
 
@@ -30,11 +30,11 @@ pub(crate) struct LiveSessions {
 struct Table {
     next: u64,
     live: HashMap<u64, Session>,
-    /// Last use of each secret since this node's start, in Unix milliseconds. No larger than the credentials.
+    /// The last use of each secret since this node started, in Unix milliseconds. Bounded by the number of secrets.
     used: HashMap<(String, u32), u64>,
 }
 
-/// Removes its session from the live ones when it is dropped.
+/// Deregisters its session on drop.
 #[derive(Debug)]
 pub(crate) struct Registered {
     number: u64,
@@ -47,7 +47,7 @@ impl Drop for Registered {
         let mut table = lock(&self.table);
         if let Some(session) = table.live.remove(&self.number) {
             table.note(session.peer());
-            // A session that is still open ends because this node stops.
+            // A session that is still open at this point is being dropped because this node is stopping.
             let reason = session.ending().map_or("unavailable", |ending| ending.reason.code.name());
             self.metrics.ended.get_or_create(&[("role", session.peer().role.name()), ("reason", reason)]).inc();
         }
@@ -71,13 +71,13 @@ impl LiveSessions {
         Self { group, peers, table: Arc::default(), metrics: SessionMetrics::default(), limit }
     }
 
-    /// The limit, once it is reached.
+    /// Returns the session limit if it has been reached.
     pub(crate) fn full(&self) -> Option<usize> {
         (lock(&self.table).live.len() >= self.limit).then_some(self.limit)
     }
 
-    /// Registers a session for as long as the returned value lives. It is closed at once when its secret has ended since the
-    /// handshake.
+    /// Registers a session until the returned guard is dropped. Closes the session immediately if its secret has been
+    /// retired since the handshake.
     pub(crate) fn register(&self, session: &Session) -> Registered {
         let number = {
             let mut table = lock(&self.table);
@@ -87,27 +87,29 @@ impl LiveSessions {
             table.live.insert(number, session.clone());
             number
         };
-        // After the insertion: from now on the loop closes it when needed.
+        // Check after inserting, so that no change is missed: the background loop handles all later ones.
         close_invalid(&self.group.state(), std::slice::from_ref(session));
         Registered { number, table: Arc::clone(&self.table), metrics: self.metrics.clone() }
     }
 
-    /// Closes sessions whose secret is not valid any more.
+    /// Closes sessions whenever their secret becomes invalid.
     pub(crate) async fn watch(self) {
-        let (mut changed, mut peers) = (self.group.changed(), self.peers.changed());
+        let mut changed = self.group.changed();
+        let mut peers = self.peers.changed();
         let mut seen: Option<Arc<State>> = None;
         loop {
             let state = self.group.state();
-            // Sessions of workers and clients were checked at their start. Those of control nodes are few, so they are checked again.
-            let same = seen.as_ref().is_some_and(|seen| seen.same_credentials(&state));
-            if !same {
+            // Sessions of workers and clients were checked when they registered, so they need another check only if the
+            // credentials change. Sessions of control nodes are few, and are always checked.
+            let is_unchanged = seen.as_ref().is_some_and(|previous| previous.same_credentials(&state));
+            if !is_unchanged {
                 self.peers.set_banned(state.banned());
             }
-            close_invalid(&state, &if same { self.peers.sessions() } else { self.all() });
+            close_invalid(&state, &if is_unchanged { self.peers.sessions() } else { self.all() });
             seen = Some(state);
             tokio::select! {
-                alive = changed.changed() => if alive.is_err() { return },
-                alive = peers.changed() => if alive.is_err() { return },
+                result = changed.changed() => if result.is_err() { return },
+                result = peers.changed() => if result.is_err() { return },
             }
         }
     }
@@ -118,12 +120,12 @@ impl LiveSessions {
         sessions
     }
 
-    /// How many sessions there are.
+    /// The number of live sessions of workers and clients.
     pub(crate) fn count(&self) -> u64 {
         lock(&self.table).live.len() as u64
     }
 
-    /// Which secrets are in use here, or were; with the nodes of one credential.
+    /// Reports the secrets that are or were in use on this node. Nodes are listed only for the credential `nodes_of`.
     pub(crate) fn uses(&self, nodes_of: Option<&str>) -> Vec<CredentialUse> {
         let now = now_ms();
         let mut uses: BTreeMap<(String, u32), CredentialUse> = BTreeMap::new();
@@ -144,7 +146,7 @@ impl LiveSessions {
             let found = uses.entry(key.clone()).or_insert_with(|| entry(key));
             found.sessions += 1;
             found.last_used_ms = now;
-            if nodes_of == Some(peer.credential.as_str()) && !is_named(&found.nodes, peer.node) {
+            if nodes_of == Some(peer.credential.as_str()) && should_list(&found.nodes, peer.node) {
                 found.nodes.push(peer.node);
             }
         }
@@ -152,11 +154,11 @@ impl LiveSessions {
     }
 }
 
-fn is_named(nodes: &[NodeId], node: NodeId) -> bool {
-    nodes.len() >= MAX_NAMED || nodes.contains(&node)
+fn should_list(listed: &[NodeId], node: NodeId) -> bool {
+    listed.len() < MAX_NAMED && !listed.contains(&node)
 }
 
-/// Closes the sessions whose secret is not valid any more.
+/// Closes the sessions whose secret is no longer valid.
 fn close_invalid(state: &State, sessions: &[Session]) {
     for session in sessions.iter().filter(|session| !session.is_closed()) {
         let Some(why) = why_invalid(state, session.peer()) else { continue };

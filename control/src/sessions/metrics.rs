@@ -1,4 +1,4 @@
-//! Metrics of sessions: refused handshakes, ended sessions, live ones, and the bytes of all.
+//! Session metrics: rejected handshakes, closed and live sessions, and bytes transferred.
 
 use super::live_sessions::LiveSessions;
 use crate::metrics::{Label, write_gauges};
@@ -13,12 +13,12 @@ use prometheus_client::registry::Registry;
 use std::fmt;
 use std::sync::Arc;
 
-/// Counters since the start of this node. Cheap to clone.
+/// Counters since this node started. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct SessionMetrics {
-    /// Handshakes that this node refused, by reason.
+    /// Handshakes that this node rejected, by reason.
     refused: Family<Label, Counter>,
-    /// Sessions that have ended, by the peer's role and the code of the reason.
+    /// Closed sessions, by the peer's role and the code of the close reason.
     pub(super) ended: Family<[(&'static str, &'static str); 2], Counter>,
 }
 
@@ -28,7 +28,7 @@ impl SessionMetrics {
     }
 }
 
-/// Few words, and always the same: they are a label's values.
+/// Maps an error to a label value. The set of values must be small and stable.
 fn reason(error: &HandshakeError) -> &'static str {
     match error {
         HandshakeError::Timeout { .. } => "timeout",
@@ -49,7 +49,7 @@ fn reason(error: &HandshakeError) -> &'static str {
     }
 }
 
-/// Values that are looked up.
+/// Collects the metrics that are read at scrape time.
 #[derive(Debug)]
 struct Live {
     live_sessions: LiveSessions,
@@ -59,9 +59,9 @@ struct Live {
 impl Collector for Live {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let sessions = Some(self.live_sessions.count());
-        let help = "Authenticated sessions of workers and clients at this node.";
+        let help = "Number of authenticated worker and client sessions on this node.";
         write_gauges(&mut encoder, [("longshore_sessions", help, sessions)])?;
-        let help = "Bytes over this node's sessions: the bulk of streams, and everything else.";
+        let help = "Bytes transferred over this node's sessions, by direction and kind (bulk is stream data, control is everything else).";
         let mut bytes = encoder.encode_descriptor("longshore_session_bytes", help, None, MetricType::Counter)?;
         for (direction, kind, count) in self.traffic.counts() {
             let labels = [("direction", direction), ("kind", kind)];
@@ -76,12 +76,12 @@ impl LiveSessions {
     pub(crate) fn register_metrics(&self, to: &mut Registry, traffic: Arc<Traffic>) {
         to.register(
             "longshore_handshakes_refused",
-            "Peers that did not authenticate themselves at this node",
+            "Failed inbound handshakes on this node, by reason",
             self.metrics.refused.clone(),
         );
         to.register(
             "longshore_sessions_ended",
-            "Sessions of workers and clients that have ended at this node, by the code of the reason",
+            "Closed worker and client sessions on this node, by role and reason",
             self.metrics.ended.clone(),
         );
         to.register_collector(Box::new(Live { live_sessions: self.clone(), traffic }));
@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_reason_has_its_own_count() {
+    fn rejections_are_counted_by_reason() {
         let metrics = SessionMetrics::default();
         let refused = |code| HandshakeError::Refused { code, message: String::new() };
         metrics.refused(&refused(RejectCode::Credential));

@@ -1,6 +1,6 @@
-//! Streams to one worker, for a caller of the API whose connection has left HTTP: to its ports, and from its files.
+//! Serves an API connection that was upgraded from HTTP, and carries streams to one worker's ports and files.
 //!
-//! The session needs no handshake, since the request has shown a token.
+//! The session needs no handshake, because the HTTP request was authenticated with a token.
 
 use crate::consensus::Group;
 use crate::lifecycle::Lifecycle;
@@ -15,31 +15,31 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError};
 use ulid::Ulid;
 
-/// Bytes of a path that the log shows.
+/// Paths in log messages are truncated to this length.
 const MAX_SHOWN: usize = 512;
 /// Linux's limit for a path.
 const PATH_MAX: usize = 4096;
 
-/// Serves one caller.
+/// Handles the streams of one API connection.
 #[derive(Debug)]
 pub(crate) struct WorkerStreams {
     pub(crate) worker: NodeId,
-    /// Its name, for the log.
+    /// The worker's name, for the log.
     pub(crate) name: String,
-    /// Who asks.
+    /// The caller's identity, for audit records.
     pub(crate) caller: String,
     pub(crate) router: WorkerRouter,
     pub(crate) lifecycle: Lifecycle,
     pub(crate) group: Group,
-    /// The ports that have an audit record: one `forward` may carry thousands of connections.
+    /// The ports that already have an audit record. One `forward` may carry thousands of connections to a port.
     pub(crate) ports: Mutex<BTreeSet<u16>>,
 }
 
-/// What the caller wants of the worker: the class, the body with the caller's name, and a text for the log.
+/// A stream to open on the worker: its class, its body with the caller filled in, and a description for the log.
 type Wish = (&'static str, Vec<u8>, String);
 
 impl WorkerStreams {
-    /// Serves until the caller has gone, or `ended` says why it must go.
+    /// Serves the connection until the caller disconnects, or until `close_reason` resolves.
     pub(crate) async fn serve(self, io: Box<dyn Io>, options: SessionOptions, ended: impl Future<Output = Failure>) {
         let proven = AuthenticatedLink::over_http(io, NodeId::from(Ulid::generate()), Role::Client);
         let session = Session::start(proven, options, Arc::new(self));
@@ -49,20 +49,21 @@ impl WorkerStreams {
         }
     }
 
+    /// Decodes a request to open a stream, and records it for the audit log. Returns `None` for an unsupported class.
     fn wish(&self, class: &str, body: &[u8]) -> Option<Result<Wish, DecodeError>> {
         let caller = self.caller.clone();
         Some(match class {
             class::FORWARD => decode::<Forward>(body).map(|wish| {
                 let shown = format!("port {}", wish.port);
                 if self.ports.lock().unwrap_or_else(PoisonError::into_inner).insert(wish.port) {
-                    let event = NewEvent::action("forward", format!("asked to connect to {shown}"));
+                    let event = NewEvent::action("forward", format!("requested a connection to {shown}"));
                     self.group.record_request(&caller, &event.with("port", wish.port), &[self.worker]);
                 }
                 (class::FORWARD, encode(&Forward { caller, ..wish }), shown)
             }),
             class::FILE_READ => decode::<FileRead>(body).map(|wish| {
                 let shown = shorten(format!("file {}", wish.path), MAX_SHOWN);
-                let event = NewEvent::action("file.fetch", format!("asked to read {shown}"));
+                let event = NewEvent::action("file.fetch", format!("requested to read {shown}"));
                 let event = event.with("path", shorten(wish.path.clone(), PATH_MAX));
                 self.group.record_request(&caller, &event, &[self.worker]);
                 (class::FILE_READ, encode(&FileRead { caller, ..wish }), shown)
@@ -79,9 +80,12 @@ impl Service for WorkerStreams {
             Some(Err(error)) => return stream.reset(Failure::new(Code::Unsupported, error.to_string())),
             None => return RefuseAll.open(session, head, body, stream),
         };
-        let (who, worker) = (&self.caller, &self.name);
+        let who = &self.caller;
+        let worker = &self.name;
         tracing::info!(target: "longshore::audit", who, worker, to, "audit: a stream to a worker");
-        let (router, worker, group) = (self.router.clone(), self.worker, self.group.clone());
+        let router = self.router.clone();
+        let worker = self.worker;
+        let group = self.group.clone();
         self.lifecycle.spawn_work(async move {
             group.audit().queue.saved().await;
             match router.open(worker, class, body, Hop::Allowed).await {

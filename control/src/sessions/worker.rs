@@ -1,13 +1,13 @@
 //! Serves the sessions of workers.
 //!
 //! ```text
-//! attach ─▶ `workers` decide ─┬─ accepted ──▶ the proxy uses the session; then `report`, `heartbeat`, `drain` and `kv`
-//!                             ├─ elsewhere ─▶ the session stays open for a tunnel
-//!                             └─ wait ──────▶ … or for the next attach
-//! tunnel ─▶ joined with a stream to the owner
+//! attach ─▶ `workers` decides ─┬─ accepted ──▶ the proxy takes the session; then `report`, `heartbeat`, `drain`, `kv`
+//!                              ├─ elsewhere ─▶ the session stays open for a tunnel
+//!                              └─ wait ──────▶ the session stays open for the next attach
+//! tunnel ─▶ spliced with a stream to the owner
 //! ```
 //!
-//! A session that its proxy does not use and that carries no stream is closed after a while, with the way to the owner.
+//! A session that no proxy uses and that carries no stream is closed after a timeout, with a redirect to the owner.
 
 mod drain;
 mod events;
@@ -48,16 +48,15 @@ use tokio::time::{Instant, timeout};
 
 /// A worker that does not attach within this time is disconnected.
 const FIRST_ATTACH: Duration = Duration::from_secs(5);
-/// An unused session is kept for this long: the worker may be connecting to its owner, or need a tunnel.
+/// An unused session stays open for this long, because the worker may be connecting to its owner, or need a tunnel.
 const UNUSED: Duration = Duration::from_secs(60);
-/// Time for a worker with a new owner to leave by itself.
+/// Time for a worker whose owner has changed to close the session itself.
 const MOVED: Duration = Duration::from_secs(20);
-/// How often the use of a session is checked.
 const CHECK: Duration = Duration::from_secs(5);
-/// Downloads of one worker at a time. The rest waits, so that a slow worker does not take the places of all others.
+/// Further downloads of a worker wait, so that one slow worker cannot take the download permits of all others.
 const FETCHES: usize = 16;
 
-/// What the sessions of all workers share.
+/// The state that all worker sessions share.
 #[derive(Debug)]
 pub(crate) struct WorkerContext {
     attaching: Attaching,
@@ -67,13 +66,13 @@ pub(crate) struct WorkerContext {
     lifecycle: Lifecycle,
     members: events::MemberReaders,
     successors: Successors,
-    /// Number of the next session.
     next: AtomicU64,
 }
 
 impl WorkerContext {
     pub(crate) fn new(attaching: Attaching, kv: Kv, topics: Topics, files: Files, lifecycle: Lifecycle) -> Self {
-        let (members, successors) = (events::MemberReaders::new(), Successors::default());
+        let members = events::MemberReaders::new();
+        let successors = Successors::default();
         Self { attaching, kv, topics, files, lifecycle, members, successors, next: AtomicU64::new(0) }
     }
 
@@ -84,7 +83,7 @@ impl WorkerContext {
         self.attaching.proxies.send_archive(content.digest, part, stream).await;
     }
 
-    /// The machines of this node's workers.
+    /// The machine summaries of this node's workers.
     pub(super) fn machines(&self) -> Vec<Arc<NodeSummary>> {
         self.attaching.proxies.machines()
     }
@@ -96,21 +95,20 @@ struct WorkerSession {
     worker: Peer,
     number: u64,
     connection: Mutex<Option<Arc<WorkerConnection>>>,
-    /// Whether the worker has asked to attach, and was not refused.
+    /// Whether the worker has sent an attach request that was not rejected.
     has_asked: AtomicBool,
     ticket: TicketSender,
-    /// The last list that was granted in a heartbeat.
+    /// The last list of leases that was granted in a heartbeat reply.
     leases: Mutex<Leases>,
-    /// The last successor that was named in a heartbeat.
+    /// The last successor that was sent in a heartbeat reply.
     successor: Mutex<Option<ShortId>>,
-    /// [`FETCHES`]
     fetches: Semaphore,
 }
 
-/// Answers one worker.
+/// Handles the requests, notifications and streams of one worker.
 struct WorkerService(Arc<WorkerSession>);
 
-/// Starts a worker's session. The future serves it until it ends.
+/// Starts a worker's session. The returned future supervises it until it closes.
 pub(super) fn start(
     shared: &Arc<WorkerContext>,
     proven: AuthenticatedLink,
@@ -135,12 +133,13 @@ impl Service for WorkerService {
     fn request(&self, session: &Session, request: Request) {
         let this = &self.0;
         if request.worker.is_some() {
-            return request.reply(Err(Failure::new(Code::Forbidden, "a worker cannot ask other workers")));
+            return request.reply(Err(Failure::new(Code::Forbidden, "a worker cannot send requests to other workers")));
         }
         match request.class.as_str() {
             class::ATTACH => match read::<Attach>(&request.body) {
                 Ok(attach) => {
-                    let (worker, session) = (Arc::clone(this), session.clone());
+                    let worker = Arc::clone(this);
+                    let session = session.clone();
                     this.shared.lifecycle.spawn_work(async move { worker.attach(session, request, attach).await });
                 }
                 Err(failure) => request.reply(Err(failure)),
@@ -151,7 +150,8 @@ impl Service for WorkerService {
             }
             class::DRAIN => {
                 let drain = read(&request.body);
-                let (group, worker) = (this.shared.attaching.group.clone(), this.worker.node);
+                let group = this.shared.attaching.group.clone();
+                let worker = this.worker.node;
                 request.spawn(async move { drain::start(&group, worker, drain?).await });
             }
             class::DRAIN_STATUS => request.spawn(drain::status(this.shared.attaching.group.clone(), this.worker.node)),
@@ -175,7 +175,8 @@ impl Service for WorkerService {
             }
             class::OWN_SECRET => match read::<OwnSecret>(&request.body) {
                 Ok(own) => {
-                    let (group, worker) = (this.shared.attaching.group.clone(), this.worker.clone());
+                    let group = this.shared.attaching.group.clone();
+                    let worker = this.worker.clone();
                     request.spawn(async move { note_secret(&group, &worker, &own).await.map(|()| Bytes::new()) });
                 }
                 Err(failure) => request.reply(Err(failure)),
@@ -183,15 +184,18 @@ impl Service for WorkerService {
             class::KV => match read::<TaskKv>(&request.body) {
                 Ok(_) if this.connection().is_none() => request.reply(Err(not_attached())),
                 Ok(operation) => {
-                    let (kv, worker) = (this.shared.kv.clone(), this.worker.node);
+                    let kv = this.shared.kv.clone();
+                    let worker = this.worker.node;
                     request.spawn(async move { Ok(encode(&kv.execute_for(worker, operation).await?).into()) });
                 }
                 Err(failure) => request.reply(Err(failure)),
             },
             class::TOPIC if this.connection().is_none() => request.reply(Err(not_attached())),
             class::TOPIC => {
-                let (topics, worker, asked) = (this.shared.topics.clone(), this.worker.node, read(&request.body));
-                request.spawn(async move { Ok(encode(&topics.execute_for(worker, asked?).await?).into()) });
+                let topics = this.shared.topics.clone();
+                let worker = this.worker.node;
+                let operation = read(&request.body);
+                request.spawn(async move { Ok(encode(&topics.execute_for(worker, operation?).await?).into()) });
             }
             _ => RefuseAll.request(session, request),
         }
@@ -209,11 +213,12 @@ impl Service for WorkerService {
     }
 
     fn open(&self, session: &Session, head: Head<'_>, body: Bytes, stream: Stream) {
-        let (worker, lifecycle) = (Arc::clone(&self.0), &self.0.shared.lifecycle);
+        let worker = Arc::clone(&self.0);
+        let lifecycle = &self.0.shared.lifecycle;
         match head.class {
             class::BLOB_GET => match read::<Digest>(&body) {
                 Ok(digest) => lifecycle.spawn_work(async move {
-                    let _turn = worker.fetches.acquire().await;
+                    let _permit = worker.fetches.acquire().await;
                     worker.shared.attaching.proxies.send_whole_archive(worker.worker.node, digest, stream).await;
                 }),
                 Err(failure) => stream.reset(failure),
@@ -222,7 +227,7 @@ impl Service for WorkerService {
                 Ok(FileGet { content, offset, xz }) => {
                     let part = Part { offset, rate: content.rate, zstd: head.class == class::FILE_GET_ZSTD, xz };
                     lifecycle.spawn_work(async move {
-                        let _turn = worker.fetches.acquire().await;
+                        let _permit = worker.fetches.acquire().await;
                         worker.shared.serve_download(content, part, stream).await;
                     });
                 }
@@ -246,7 +251,7 @@ impl Service for WorkerService {
 
 async fn claim_tick(group: Group, node: NodeId, claim: Result<TickClaim, Failure>) -> Result<Bytes, Failure> {
     let claim = claim?;
-    // So that a worker cannot fill the log with names of its choice.
+    // Check first, so that a worker cannot fill the Raft log with arbitrary task names.
     group.state().find_task(&claim.task)?;
     group.propose_one(Command::ClaimTick { node, claim }).await.map(|_| Bytes::new())
 }
@@ -254,11 +259,13 @@ async fn claim_tick(group: Group, node: NodeId, claim: Result<TickClaim, Failure
 impl WorkerSession {
     fn removals(&self, apps: &BTreeSet<String>) -> Result<Vec<Removal>, Failure> {
         self.connection().as_ref().ok_or_else(not_attached)?;
-        let (state, now) = (self.shared.attaching.group.state(), now_ms());
+        let state = self.shared.attaching.group.state();
+        let now = now_ms();
         Ok(apps.iter().flat_map(|app| state.removals(app, now)).collect())
     }
 
-    /// Those of these apps whose data may be deleted. Only an owner answers: it knows every app that the worker was given.
+    /// Filters `apps` down to those whose data may be deleted. Only the owner responds, because its state is certain to
+    /// include every app that was assigned to the worker.
     fn removed_apps(&self, mut apps: Vec<String>) -> Result<Vec<String>, Failure> {
         self.connection().as_ref().ok_or_else(not_attached)?;
         let state = self.shared.attaching.group.state();
@@ -272,7 +279,7 @@ impl WorkerSession {
 
     async fn attach(&self, session: Session, request: Request, attach: Attach) {
         let worker = self.worker.node;
-        // At once: without a leader the answer takes longer than the time for the first request.
+        // Set this first: without a leader, the decision takes longer than the timeout for the first attach.
         self.has_asked.store(true, Ordering::Relaxed);
         let answer = match bind(&self.shared.attaching.group, &self.worker).await {
             Ok(()) => self.shared.attaching.decide(&self.worker, &attach, request.deadline).await,
@@ -284,13 +291,13 @@ impl WorkerSession {
         }
         let is_accepted = matches!(answer, Ok(AttachReply::Accepted(_)));
         if is_accepted && attach.level >= DURABLE_WORKERS {
-            // Before the answer, so that a worker that is shown as ready has its ticket.
+            // Send the ticket before the reply, so that every worker that is shown as ready has one.
             self.ticket.enable();
             self.ticket.update(&self.shared.attaching.group, &session).await;
         }
         let is_attached = {
-            // Locked until the proxy has the session: the worker may report as soon as it has the answer. The answer goes first,
-            // since the worker refuses orders of an owner that it does not know yet.
+            // Hold the lock until the proxy has the session, because the worker may report as soon as it has the reply. Send
+            // the reply first, because the worker rejects commands from an owner that it does not know yet.
             let mut connection = self.connection();
             request.reply(answer.map(|answer| encode(&answer).into()));
             if !is_accepted {
@@ -305,8 +312,10 @@ impl WorkerSession {
             };
             let report = self.shared.attaching.group.state().relevant(worker, attach.report);
             *connection = self.shared.attaching.proxies.attach(worker, attached, report);
-            if let Some(connection) = connection.as_ref().filter(|_| session.is_closed()) {
-                // The worker has gone meanwhile, and the task that watched its session has ended.
+            if let Some(connection) = connection.as_ref()
+                && session.is_closed()
+            {
+                // The worker has disconnected meanwhile, and the task that would detach its session has already exited.
                 connection.detach(self.number);
             }
             connection.is_some()
@@ -318,7 +327,7 @@ impl WorkerSession {
         }
     }
 
-    /// Joins a stream of the worker with one to its owner: a whole connection runs inside.
+    /// Splices a stream from the worker with a stream to its owner. A whole connection runs inside.
     async fn tunnel(&self, owner: NodeId, stream: Stream) {
         let tunnel = Tunnel { worker: self.worker.node, origin: self.worker.remote };
         match self.shared.attaching.peers.open(owner, class::TUNNEL, encode(&tunnel)).await {
@@ -327,19 +336,20 @@ impl WorkerSession {
         }
     }
 
-    /// Closes the session when it has not been used for a while. Returns when it has ended.
+    /// Renews the worker's ticket and secret when needed, and closes the session if it stays unused. Returns once it is closed.
     async fn watch(self: Arc<Self>, session: Session) {
         let mut used_at = Instant::now();
         let mut had_streams = false;
         while timeout(CHECK, session.closed()).await.is_err() {
-            // A stream that was open at the last check may have ended only now.
+            // A stream that was open at the last check may have closed only just now.
             if std::mem::replace(&mut had_streams, session.streams() > 0) || self.is_used(&session) {
                 used_at = Instant::now();
             }
             Box::pin(self.ticket.update(&self.shared.attaching.group, &session)).await;
-            if let Some(asked) = self.new_secret().map(|asked| encode(&asked)) {
-                // Boxed: rarely needed, while every session would need memory for it. It fails only when the session has ended.
-                let _ = Box::pin(session.notify(class::NEW_SECRET, asked)).await;
+            if let Some(body) = self.new_secret().map(|new_secret| encode(&new_secret)) {
+                // Boxed, because this is rarely reached, and would otherwise enlarge the future of every session. It fails
+                // only if the session is closed.
+                let _ = Box::pin(session.notify(class::NEW_SECRET, body)).await;
             }
             let patience = match (&*self.connection(), self.has_asked.load(Ordering::Relaxed)) {
                 (Some(_), _) => MOVED,
@@ -356,29 +366,30 @@ impl WorkerSession {
         }
     }
 
-    /// What the worker must know to make a new secret, while its credential is being rotated and it still uses the older one.
+    /// Returns the parameters for a new secret, if the worker's credential is being rotated and it still uses the older one.
     fn new_secret(&self) -> Option<NewSecret> {
         if !self.connection().as_ref().is_some_and(|connection| connection.uses(self.number)) {
             return None;
         }
         let state = self.shared.attaching.group.state();
         let newest = state.credential(&self.worker.credential)?.valid().last()?;
-        let (salt, iterations) = (newest.verifier.salt.clone(), newest.verifier.iterations);
+        let salt = newest.verifier.salt.clone();
+        let iterations = newest.verifier.iterations;
         (newest.number != self.worker.secret).then_some(NewSecret { secret: newest.number, salt, iterations })
     }
 
-    /// Streams are tunnels, files, and connections to the worker's ports, which outlast a change of the owner.
+    /// Whether the session is attached or has streams. Streams (tunnels, files and forwarded ports) outlive a change of owner.
     fn is_used(&self, session: &Session) -> bool {
         let is_attached = self.connection().as_ref().is_some_and(|connection| connection.uses(self.number));
         is_attached || session.streams() > 0
     }
 }
 
-/// Notes the secret that a worker has made for itself.
+/// Commits the verifier of a secret that a worker has generated for itself.
 async fn note_secret(group: &Group, worker: &Peer, own: &OwnSecret) -> Result<(), Failure> {
     let verifier = unseal(worker, &own.verifier)?;
     if verifier.credential != worker.credential {
-        return Err(Failure::new(Code::Forbidden, "a worker makes secrets only for the credential that it uses"));
+        return Err(Failure::new(Code::Forbidden, "a worker may create secrets only for the credential that it uses"));
     }
     group.propose_one(Command::AddOwnSecret { node: worker.node, secret: own.secret, verifier }).await.map(drop)
 }
@@ -400,11 +411,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_idle_session_is_small() {
+    fn idle_session_uses_little_memory() {
         fn bytes<A, B, F: Future>(_: impl Fn(A, B) -> F) -> usize {
             size_of::<F>()
         }
         let size = bytes(WorkerSession::watch) + size_of::<WorkerSession>();
-        assert!(size <= 1024, "{size} bytes for every worker");
+        assert!(size <= 1024, "{size} bytes per worker");
     }
 }

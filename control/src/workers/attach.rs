@@ -1,7 +1,7 @@
 //! Decides which control node serves a worker that attaches.
 //!
-//! This node accepts a worker only after a read index has proved that its state is up to date: an owner with an old state would
-//! stop tasks that it does not know yet.
+//! This node accepts a worker only after a read index has confirmed that its state is up to date. An owner with stale
+//! state would stop tasks that it does not know yet.
 
 use super::ownership::{self, Owner};
 use super::proxy::Proxies;
@@ -14,20 +14,20 @@ use longshore_wire::{Code, Epoch, Failure, NodeId, Role};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long an answer waits while the owner may be about to change: when a control node has failed, its workers are accepted as
-/// soon as they have a new owner, instead of at their next attempt.
+/// How long a reply is held while the owner may be about to change. After a control node has failed, its workers are then
+/// accepted as soon as they have a new owner, instead of at their next attempt.
 const HOLD: Duration = Duration::from_secs(3);
-/// The same while the owner is not connected. Its slots move after 2 s, and later if an election has to share the CPUs with
-/// thousands of handshakes. An answer before that would make each of these workers connect once more.
+/// How long a reply is held while the owner is disconnected. Its slots move after 2 s, or later if an election competes
+/// for CPU with thousands of handshakes. An earlier reply would make each of these workers connect once more.
 const FAILOVER: Duration = Duration::from_secs(6);
-/// The answer leaves this long before the worker's own deadline.
+/// A held reply is sent this long before the worker's own deadline.
 const MARGIN: Duration = Duration::from_millis(500);
-/// A worker that no node can accept now comes back after this many milliseconds.
+/// The delay after which a worker retries if no node can accept it now.
 const RETRY_MS: u64 = 300;
-/// While an answer waits, the age of this node's state is checked this often.
+/// While a reply is held, the freshness of this node's state is polled at this interval.
 const CHECK: Duration = Duration::from_millis(250);
 
-/// Decides about attaching workers.
+/// Accepts, redirects or defers the attach requests of workers.
 #[derive(Debug)]
 pub(crate) struct Attaching {
     pub(crate) me: NodeId,
@@ -37,23 +37,23 @@ pub(crate) struct Attaching {
     pub(crate) proxies: Proxies,
 }
 
-/// What the state says at one moment.
+/// The result of looking up a worker's owner in the current state.
 enum Found {
     /// This node owns the worker.
     Mine,
-    /// The answer.
+    /// Send this reply now.
     Answer(AttachReply),
-    /// The answer, unless something changes soon.
+    /// Hold this reply briefly, because the state may be about to change.
     MayChange(AttachReply),
-    /// The answer, unless the owner is replaced or returns.
+    /// Hold this reply until the disconnected owner is replaced or reconnects.
     OwnerAway(AttachReply),
 }
 
 impl Attaching {
-    /// Registers the worker where its record differs, and says which control node owns it.
+    /// Registers the worker if its record is missing or outdated, and returns the reply that names its owner.
     ///
     /// # Errors
-    /// What the state refuses, such as a worker with a control node's id.
+    /// If the state machine rejects the worker, for example because it has a control node's id.
     pub(crate) async fn decide(&self, peer: &Peer, attach: &Attach, deadline: Instant) -> Result<AttachReply, Failure> {
         match self.find_owner(peer, attach, deadline).await {
             Err(Failure { code: Code::NoQuorum | Code::Unavailable | Code::Timeout | Code::Busy, message, .. }) => {
@@ -65,15 +65,16 @@ impl Attaching {
 
     async fn find_owner(&self, peer: &Peer, attach: &Attach, deadline: Instant) -> Result<AttachReply, Failure> {
         let begun = Instant::now();
-        // Only its owner registers a known worker again: a clone must not replace a worker's record.
+        // Only its owner may register a known worker again, so that a clone cannot replace the worker's record.
         if self.group.state().node(peer.node).is_none() {
             self.register(peer, attach).await?;
-            // Before the worker is ready, or `arch!=arm` could give it a task by mistake.
+            // Record the platform before the worker is ready, or a selector like `arch!=arm` could wrongly match it.
             if let Some(command) = self.group.state().platform_update(peer.node, &attach.platform) {
                 self.group.propose_one(command).await?;
             }
         }
-        let (mut changed, mut sessions) = (self.group.changed(), self.peers.changed());
+        let mut changed = self.group.changed();
+        let mut sessions = self.peers.changed();
         loop {
             changed.borrow_and_update();
             sessions.borrow_and_update();
@@ -93,7 +94,7 @@ impl Attaching {
         }
     }
 
-    /// `least` = the lowest epoch that the worker accepts.
+    /// Looks up the worker's owner. `min_epoch` is the lowest epoch that the worker accepts.
     fn look_up(&self, state: &State, worker: NodeId, least: Epoch) -> Found {
         if !self.group.is_fresh() {
             return match self.group.last_read(self.me) {
@@ -148,7 +149,7 @@ impl Attaching {
         }))
     }
 
-    /// Registers the worker unless its record says the same.
+    /// Registers the worker, unless its record is already up to date.
     async fn register(&self, peer: &Peer, attach: &Attach) -> Result<(), Failure> {
         if is_registered(&self.group.state(), peer, attach) {
             return Ok(());
@@ -165,7 +166,7 @@ impl Attaching {
             secret: peer.secret,
             ephemeral: attach.ephemeral,
         };
-        // A refusal must not cost a log entry.
+        // Check first, so that a rejected worker costs no log entry.
         self.group.state().check_worker(&worker)?;
         self.group.propose_one(Command::RegisterWorker(worker)).await?;
         self.group.read_index().await

@@ -1,5 +1,5 @@
-//! Copies archives between control nodes: a new one to a majority, and to this node all that the state names and its disk lacks.
-//! Removes those that the state no longer names.
+//! Replicates archives between control nodes. A new archive is pushed to a majority, and each node fetches the
+//! archives that the state references and that it lacks. Archives that are no longer referenced are removed.
 
 use super::{Blobs, push_file, send_file};
 use crate::consensus::Group;
@@ -15,7 +15,7 @@ use tokio::sync::Notify;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{sleep, timeout};
 
-/// How often missing and unused archives are searched, and those of a deployment are kept.
+/// The interval between scans for missing and unreferenced archives, and between age resets during a deployment.
 const INTERVAL: Duration = Duration::from_secs(5);
 
 /// Copies archives between control nodes.
@@ -33,7 +33,7 @@ impl Replication {
         Self { me, blobs, group, peers, wanted: Notify::new() }
     }
 
-    /// Searches missing archives at once.
+    /// Triggers an immediate scan for missing archives.
     pub(crate) fn fetch_now(&self) {
         self.wanted.notify_one();
     }
@@ -41,11 +41,14 @@ impl Replication {
     /// Copies an archive to other control nodes until a majority of the voters hold it, this node included.
     ///
     /// # Errors
-    /// [`Code::NoQuorum`] when too few take it.
+    /// [`Code::NoQuorum`] if too few voters store it.
     pub(crate) async fn replicate(&self, digest: Digest) -> Result<(), Failure> {
         let voters = self.group.status().voters;
         let needed = voters.len() / 2 + 1;
-        let mut holders = Vec::from_iter(voters.contains(&self.me).then_some(self.me));
+        let mut holders = Vec::new();
+        if voters.contains(&self.me) {
+            holders.push(self.me);
+        }
         let mut sending = JoinSet::new();
         for peer in voters.into_iter().filter(|voter| *voter != self.me) {
             sending.spawn(put(self.peers.clone(), peer, digest, self.blobs.path(&digest)));
@@ -64,7 +67,8 @@ impl Replication {
         Ok(())
     }
 
-    /// No app names the archive yet, so its copies would be removed while a slow node still gets its own.
+    /// Resets the archive's age on all holders. No app references it yet, so they would otherwise remove it while a slow
+    /// node is still receiving its copy.
     async fn keep(&self, digest: Digest, holders: &[NodeId]) -> Result<(), Failure> {
         for peer in holders.iter().filter(|holder| **holder != self.me) {
             let mut stream = self.peers.open(*peer, class::BLOB_KEEP, encode(&digest)).await?;
@@ -72,16 +76,16 @@ impl Replication {
             if let Ok(Err(error)) = timeout(INTERVAL, stream.read(&mut [0])).await {
                 return Err(Failure::new(
                     Code::Unavailable,
-                    format!("control node {peer} did not keep the archive: {error}"),
+                    format!("control node {peer} failed to retain the archive: {error}"),
                 ));
             }
         }
         self.blobs.keep(&digest)
     }
 
-    /// Keeps an archive that another control node is deploying.
+    /// Resets the age of an archive that another control node is deploying.
     pub(crate) async fn serve_keep(&self, mut stream: Stream, digest: Digest) {
-        // Until the sender has finished: a stream that is dropped earlier is reset.
+        // Wait for the sender's EOF: dropping the stream earlier would reset it.
         let _ = timeout(INTERVAL, stream.read(&mut [0])).await;
         match self.blobs.keep(&digest) {
             Ok(()) => drop(stream.shutdown().await),
@@ -89,13 +93,13 @@ impl Replication {
         }
     }
 
-    /// Stores an archive that another control node sends, and finishes then.
+    /// Stores an archive that another control node sends, and confirms it by closing the stream.
     pub(crate) async fn serve_put(&self, mut stream: Stream, digest: Digest) {
         if let Err(failure) = self.blobs.store(&mut stream, Some(digest)).await {
             return stream.reset(failure);
         }
         if let Err(error) = stream.shutdown().await {
-            tracing::debug!(%digest, %error, "the sender of an archive left before it was confirmed");
+            tracing::debug!(%digest, %error, "sender disconnected before the archive was confirmed");
         }
     }
 
@@ -105,12 +109,13 @@ impl Replication {
             return stream.reset(Failure::new(Code::NotFound, format!("archive {digest} is not on this node")));
         }
         if let Err(failure) = send_file(&self.blobs.path(&digest), &mut stream).await {
-            tracing::debug!(%digest, %failure, "an archive was not sent");
+            tracing::debug!(%digest, %failure, "failed to send an archive");
             stream.reset(failure);
         }
     }
 
-    /// Fetches what is missing, and removes what is not needed. A long transfer does not delay the removal.
+    /// Fetches missing archives and removes unreferenced ones. The loops run concurrently, so that a long transfer does
+    /// not delay removal.
     pub(crate) async fn run(self: Arc<Self>) {
         tokio::join!(self.fetch_missing(), self.remove_unnamed());
     }
@@ -129,7 +134,7 @@ impl Replication {
         loop {
             sleep(INTERVAL).await;
             if let Err(error) = self.tidy().await {
-                tracing::warn!(%error, "unused archives cannot be removed");
+                tracing::warn!(%error, "failed to remove unused archives");
             }
         }
     }
@@ -142,11 +147,12 @@ impl Replication {
         };
         let blobs = self.blobs.clone();
         let unused = unnamed(spawn_blocking(move || blobs.old()).await??);
-        // A node that is behind or cut off does not know all apps, and may hold the last copy of one.
+        // A lagging or partitioned node does not know all apps, and may hold the last copy of an archive.
         if unused.is_empty() || self.group.read_index().await.is_err() {
             return Ok(());
         }
-        let (blobs, unused) = (self.blobs.clone(), unnamed(unused));
+        let blobs = self.blobs.clone();
+        let unused = unnamed(unused);
         spawn_blocking(move || unused.iter().try_for_each(|digest| blobs.remove(digest))).await?
     }
 
@@ -154,7 +160,7 @@ impl Replication {
         for peer in self.peers.connected() {
             match self.fetch_from(peer, digest).await {
                 Ok(()) => return tracing::info!(%digest, %peer, "archive fetched"),
-                Err(failure) => tracing::debug!(%digest, %peer, %failure, "archive not fetched"),
+                Err(failure) => tracing::debug!(%digest, %peer, %failure, "failed to fetch an archive"),
             }
         }
     }
@@ -165,9 +171,11 @@ impl Replication {
     }
 }
 
-/// Sends one archive to one node.
+/// Sends an archive to `peer`, and returns `peer` once it has stored the archive.
 async fn put(peers: Peers, peer: NodeId, digest: Digest, path: PathBuf) -> Result<NodeId, Failure> {
-    push_file(&path, peers.open(peer, class::BLOB_PUT, encode(&digest)).await?).await.map(|()| peer)
+    let stream = peers.open(peer, class::BLOB_PUT, encode(&digest)).await?;
+    push_file(&path, stream).await?;
+    Ok(peer)
 }
 
 fn too_few(holders: usize, needed: usize, last: Option<String>) -> Failure {

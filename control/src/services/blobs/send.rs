@@ -12,53 +12,55 @@ use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep_until, timeout};
 
-/// Bytes read from the file at a time.
+/// Bytes read from the file at a time, without compression.
 const BLOCK: usize = 64 * 1024;
-/// Bytes in a Zstandard frame. Each frame is compressed alone, so a waiting transfer holds no compressor.
+/// Uncompressed bytes per Zstandard frame. Frames are independent, so a stalled transfer holds no compressor.
 const FRAME: usize = 256 * 1024;
-/// A transfer to a thousand workers must leave CPUs for Raft.
+/// Limits concurrent compression, so that a transfer to a thousand workers leaves CPU time for Raft.
 pub(crate) static COMPRESSORS: Semaphore = Semaphore::const_new(1);
-/// A receiver that takes nothing for this long has gone. On a slow line, its window opens only every few minutes.
+/// A transfer fails if the receiver reads nothing for this long. On a slow link, the flow-control window opens only
+/// every few minutes.
 const IDLE: Duration = Duration::from_secs(600);
 /// Time for the last window to arrive, and for the receiver to unpack and sync the archive.
 const STORE: Duration = Duration::from_secs(1800);
 
-/// Sends a file, and waits until the receiver has stored it: it finishes then, and otherwise resets the stream.
+/// Sends a file and waits until the receiver has stored it. The receiver closes the stream on success, and resets it
+/// on failure.
 ///
 /// # Errors
-/// The receiver's failure, or that of the way to it.
+/// The receiver's failure, or a connection failure.
 pub(crate) async fn push_file(path: &Path, mut stream: Stream) -> Result<(), Failure> {
     send_file(path, &mut stream).await?;
     match timeout(STORE, stream.read_u8()).await {
         Ok(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(()),
         Ok(Err(error)) => Err(broken(&error)),
-        Ok(Ok(_)) => Err(Failure::unknown(Code::Internal, "the receiver sent an unexpected answer")),
-        Err(_) => Err(Failure::unknown(Code::Timeout, "the receiver does not confirm that it has stored the archive")),
+        Ok(Ok(_)) => Err(Failure::unknown(Code::Internal, "the receiver sent an unexpected response")),
+        Err(_) => Err(Failure::unknown(Code::Timeout, "timed out waiting for the receiver to store the archive")),
     }
 }
 
-/// Sends a file and finishes.
+/// Sends a whole file and closes the write side of the stream.
 ///
 /// # Errors
-/// When the file cannot be read, or the receiver takes nothing.
+/// If the file cannot be read, or the receiver stops reading.
 pub(crate) async fn send_file(path: &Path, stream: &mut Stream) -> Result<(), Failure> {
     send_part(path, &Part::default(), stream).await
 }
 
-/// What is sent of a file, and how.
+/// Where a transfer starts, and how it is throttled and compressed.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Part {
-    /// From this byte on.
+    /// The position in the file of the first byte to send.
     pub(crate) offset: u64,
-    /// Most bytes a second, before compression.
+    /// The rate limit in bytes per second, before compression.
     pub(crate) rate: Option<u64>,
-    /// Whether it is sent as Zstandard frames.
+    /// Whether the data is sent as Zstandard frames.
     pub(crate) zstd: bool,
-    /// Whether the receiver takes an xz stream instead.
+    /// Whether the receiver also accepts an xz stream instead.
     pub(crate) xz: bool,
 }
 
-/// Sends a part of a file and finishes.
+/// Sends a file from the given offset, and closes the write side of the stream.
 ///
 /// # Errors
 /// As [`send_file`].
@@ -66,14 +68,18 @@ pub(crate) async fn send_part(path: &Path, part: &Part, stream: &mut Stream) -> 
     let unreadable = |error: io::Error| Failure::new(Code::Internal, format!("{}: {error}", path.display()));
     let mut file = File::open(path).await.map_err(unreadable)?;
     file.seek(SeekFrom::Start(part.offset)).await.map_err(unreadable)?;
-    // A slow one gets a little every second. Workers name the rate, too: 0 would last forever.
+    // The rate may come from a worker, and a rate of 0 would never finish.
     let rate = part.rate.map(|rate| rate.max(1));
-    let most = if part.zstd { FRAME } else { BLOCK };
-    let most = rate.map_or(most, |rate| usize::try_from(rate).unwrap_or(usize::MAX).clamp(1, most));
+    let max_block_bytes = if part.zstd { FRAME } else { BLOCK };
+    // With a low rate, smaller blocks ensure that the receiver gets some data every second.
+    let block_bytes = match rate {
+        Some(rate) => usize::try_from(rate).unwrap_or(usize::MAX).clamp(1, max_block_bytes),
+        None => max_block_bytes,
+    };
     let mut next = Instant::now();
     loop {
-        let mut block = BytesMut::with_capacity(most);
-        if (&mut file).take(most as u64).read_buf(&mut block).await.map_err(unreadable)? == 0 {
+        let mut block = BytesMut::with_capacity(block_bytes);
+        if (&mut file).take(block_bytes as u64).read_buf(&mut block).await.map_err(unreadable)? == 0 {
             return in_time(stream.shutdown()).await;
         }
         if let Some(rate) = rate {
@@ -86,18 +92,20 @@ pub(crate) async fn send_part(path: &Path, part: &Part, stream: &mut Stream) -> 
 }
 
 async fn compress(block: BytesMut) -> io::Result<Bytes> {
-    let _turn = COMPRESSORS.acquire().await;
+    let _permit = COMPRESSORS.acquire().await;
     Ok(spawn_blocking(move || zstd::bulk::compress(&block, zstd::DEFAULT_COMPRESSION_LEVEL)).await??.into())
 }
 
 async fn in_time(write: impl Future<Output = io::Result<()>>) -> Result<(), Failure> {
     match timeout(IDLE, write).await {
         Ok(result) => result.map_err(|error| broken(&error)),
-        Err(_) => Err(Failure::new(Code::Timeout, "the receiver takes no more bytes")),
+        Err(_) => Err(Failure::new(Code::Timeout, "timed out: the receiver has stopped reading")),
     }
 }
 
 fn broken(error: &io::Error) -> Failure {
-    let lost = || Failure::unknown(Code::Unavailable, format!("the transfer broke off: {error}"));
-    failure_of(error).cloned().unwrap_or_else(lost)
+    match failure_of(error) {
+        Some(failure) => failure.clone(),
+        None => Failure::unknown(Code::Unavailable, format!("the transfer was interrupted: {error}")),
+    }
 }

@@ -1,4 +1,4 @@
-//! Finds archives that were damaged on this node's disk. They are removed, so replication fetches them again.
+//! Detects archives that were corrupted on this node's disk, and removes them so that replication fetches them again.
 
 use super::Blobs;
 use crate::services::incoming::CHUNK;
@@ -11,30 +11,34 @@ use std::os::unix::fs::MetadataExt as _;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// For this long, a file whose metadata has not changed is not hashed again.
+/// A verified file is not hashed again for this long, unless its metadata changes.
 const TRUST: Duration = Duration::from_secs(600);
-/// The same after a worker has complained. Workers must not be able to keep this node hashing.
+/// The shorter TTL after a worker has reported corruption. It prevents workers from forcing constant hashing.
 const DOUBT: Duration = Duration::from_secs(10);
 
-/// Inode, size and time of the last change.
+/// Inode, size, and ctime in seconds and nanoseconds.
 type Stamp = (u64, u64, i64, i64);
 
-/// The archives that were found intact.
+/// The archives that recently passed verification.
 #[derive(Debug, Default)]
 pub(super) struct Verified {
     stamps: Mutex<HashMap<Digest, (Stamp, Instant)>>,
-    /// A thousand workers ask for the same archive at once.
+    /// Serializes hashing, because a thousand workers may request the same archive at once.
     hashing: tokio::sync::Mutex<()>,
 }
 
 impl Blobs {
-    /// The size of an archive, if it is here and intact.
+    /// Returns the size of an archive, if this node has an intact copy.
     pub(crate) async fn verify(&self, digest: Digest) -> Option<u64> {
         let found = fs::metadata(self.path(&digest)).ok()?;
-        let is_known =
-            || self.stamps().get(&digest).is_some_and(|(known, at)| *known == stamp(&found) && at.elapsed() < TRUST);
+        let is_known = || {
+            self.stamps()
+                .get(&digest)
+                .is_some_and(|(cached, verified_at)| *cached == stamp(&found) && verified_at.elapsed() < TRUST)
+        };
         if !is_known() {
-            let (blobs, _turn) = (self.clone(), self.inner.verified.hashing.lock().await);
+            let blobs = self.clone();
+            let _guard = self.inner.verified.hashing.lock().await;
             if !is_known() {
                 return tokio::task::spawn_blocking(move || blobs.hash(digest)).await.ok()?;
             }
@@ -42,26 +46,28 @@ impl Blobs {
         Some(found.len())
     }
 
-    /// A receiver has found the archive damaged.
+    /// Forces the archive to be hashed again, because a receiver has reported it as corrupt.
     pub(crate) fn distrust(&self, digest: Digest) {
-        self.stamps().retain(|known, (_, at)| *known != digest || at.elapsed() < DOUBT);
+        self.stamps().retain(|cached, (_, verified_at)| *cached != digest || verified_at.elapsed() < DOUBT);
     }
 
+    /// Hashes an archive, and returns its size if it is intact. Removes it if it is corrupt. Blocks.
     fn hash(&self, digest: Digest) -> Option<u64> {
         let path = self.path(&digest);
         let file = File::open(&path).ok()?;
-        let (found, mut hash) = (file.metadata().ok()?, Hashing::new(io::sink()));
-        if io::copy(&mut BufReader::with_capacity(CHUNK, &file), &mut hash).is_ok() && hash.finish().0 == digest {
+        let metadata = file.metadata().ok()?;
+        let mut hasher = Hashing::new(io::sink());
+        if io::copy(&mut BufReader::with_capacity(CHUNK, &file), &mut hasher).is_ok() && hasher.finish().0 == digest {
             let mut stamps = self.stamps();
-            stamps.retain(|_, (_, at)| at.elapsed() < TRUST);
-            stamps.insert(digest, (stamp(&found), Instant::now()));
-            return Some(found.len());
+            stamps.retain(|_, (_, verified_at)| verified_at.elapsed() < TRUST);
+            stamps.insert(digest, (stamp(&metadata), Instant::now()));
+            return Some(metadata.len());
         }
-        let _naming = self.naming();
-        // A good copy may have arrived meanwhile.
-        if fs::metadata(&path).is_ok_and(|now| now.ino() == found.ino()) {
+        let _guard = self.naming();
+        // An intact copy may have replaced the file in the meantime.
+        if fs::metadata(&path).is_ok_and(|current| current.ino() == metadata.ino()) {
             let removed = fs::remove_file(&path);
-            tracing::error!(%digest, ?removed, "an archive on this node's disk is damaged; asking the other control nodes for it");
+            tracing::error!(%digest, ?removed, "an archive on this node's disk is corrupt; fetching it from another control node");
         }
         None
     }

@@ -1,6 +1,7 @@
-//! Compresses a program once, with xz, for all workers that download it.
+//! Compresses a binary once, with xz, for all workers that download it.
 //!
-//! Other files are compressed quickly while they are sent: for a large one on a fast line this would take longer than it saves.
+//! Other files get fast compression while they are sent: for a large file on a fast link, xz would cost more time than
+//! it saves.
 
 use crate::services::blobs::{COMPRESSORS, Part};
 use crate::services::incoming::Incoming;
@@ -13,38 +14,39 @@ use std::path::Path;
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 
-/// About 1 MB a second. A worker needs its dictionary of 16 MiB to decompress it.
+/// This preset compresses about 1 MB per second. A worker needs 16 MiB for the dictionary to decompress the result.
 const PRESET: u32 = 7;
-/// Largest program in bytes: the first worker waits until all of it is compressed.
+/// Larger binaries are not precompressed, because the first worker must wait until compression has finished.
 const MAX_SIZE: u64 = 64 * 1024 * 1024;
-/// Bytes that are compressed before other transfers get their turn.
+/// Bytes that are compressed before the compression permit is released for other transfers.
 const TURN: u64 = 128 * 1024;
 const ELF: &[u8] = b"\x7fELF";
-/// `EM_AARCH64`, as the last bytes of [`Header`].
+/// The `e_machine` value for ARM64, which forms the last bytes of [`Header`].
 const ARM64: &[u8] = &[183, 0];
 
 /// An ELF header up to `e_machine`.
 type Header = [u8; 20];
 
-/// A program as one xz stream, in a file that is removed when this is dropped.
+/// A binary as one xz stream, in a file that is removed on drop.
 #[derive(Debug)]
 pub(super) struct Compressed {
     file: Incoming,
-    /// Its size divided by the program's.
+    /// The compressed size divided by the original size.
     ratio: f64,
 }
 
 impl Compressed {
-    /// `None` for a file that is no program, is too large, or has no room beside it.
+    /// Compresses a file. Returns `None` if it is not an ELF binary, is too large, or the disk has no space for the result.
     pub(super) async fn of(path: &Path, disk: &DiskSpace, places: &Semaphore) -> io::Result<Option<Self>> {
-        let (source, disk) = (path.to_owned(), disk.clone());
+        let source = path.to_owned();
+        let disk = disk.clone();
         let Some((mut source, size, file, mut encoder)) = spawn_blocking(move || begin(&source, &disk)).await?? else {
             return Ok(None);
         };
-        // Each needs about 190 MiB from its first bytes on.
-        let _place = places.acquire().await;
+        // Each encoder needs about 190 MiB as soon as it receives data.
+        let _encoder_permit = places.acquire().await;
         for _ in 0..size.div_ceil(TURN) {
-            let _turn = COMPRESSORS.acquire().await;
+            let _cpu_permit = COMPRESSORS.acquire().await;
             let step = move || io::copy(&mut (&source).take(TURN), &mut encoder).map(|_| (source, encoder));
             (source, encoder) = spawn_blocking(step).await??;
         }
@@ -52,18 +54,20 @@ impl Compressed {
         Ok(Some(Self { file, ratio: length as f64 / size as f64 }))
     }
 
-    /// The file and the part of it that stand for the whole program at this rate.
+    /// Returns the path and options for sending the compressed file. `rate` refers to uncompressed bytes, and is scaled.
     pub(super) fn whole(&self, rate: Option<u64>) -> (&Path, Part) {
-        (self.file.path(), Part { rate: rate.map(|rate| (rate as f64 * self.ratio) as u64), ..Part::default() })
+        let rate = rate.map(|rate| (rate as f64 * self.ratio) as u64);
+        (self.file.path(), Part { rate, ..Part::default() })
     }
 }
 
-/// The program with its size, and the new file with what writes to it.
+/// The source file, its size, the output file, and the encoder that writes to it.
 type Begun = (File, u64, Incoming, XzWriter<File>);
 
-/// Blocks.
+/// Opens the source and creates the encoder, if the file should be compressed. Blocks.
 fn begin(path: &Path, disk: &DiskSpace) -> io::Result<Option<Begun>> {
-    let (source, mut header) = (File::open(path)?, Header::default());
+    let source = File::open(path)?;
+    let mut header = Header::default();
     let size = source.metadata()?.len();
     source.read_at(&mut header, 0)?;
     if !header.starts_with(ELF) || size > MAX_SIZE || !disk.fits(size) {
@@ -74,16 +78,19 @@ fn begin(path: &Path, disk: &DiskSpace) -> io::Result<Option<Begun>> {
     Ok(Some((source, size, file, encoder)))
 }
 
-/// The filter makes the targets of calls absolute, so that they repeat. The wrong one only saves less.
+/// The BCJ filter makes call targets absolute, so that they repeat. A filter for the wrong architecture is harmless: it
+/// only compresses less.
 fn options(header: &Header) -> XzOptions {
     let mut options = XzOptions::with_preset(PRESET);
     if header.ends_with(ARM64) {
         options.prepend_pre_filter(FilterType::BcjArm64, 0);
-        // Its instructions are aligned to four bytes; those of x86 are not.
-        (options.lzma_options.lp, options.lzma_options.lc) = (2, 2);
+        // ARM64 instructions are aligned to four bytes; x86 instructions are not.
+        options.lzma_options.lp = 2;
+        options.lzma_options.lc = 2;
     } else {
         options.prepend_pre_filter(FilterType::BcjX86, 0);
-        (options.lzma_options.pb, options.lzma_options.lc) = (0, 4);
+        options.lzma_options.pb = 0;
+        options.lzma_options.lc = 4;
     }
     options
 }

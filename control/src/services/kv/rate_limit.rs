@@ -1,6 +1,6 @@
-//! Limits the writes a second that the whole cluster accepts (`longshore cluster write-limit`).
+//! Limits the writes per second that the whole cluster accepts (`longshore cluster write-limit`).
 //!
-//! Each live control node accepts its share, so no node has to ask another for each write.
+//! Each live control node enforces an equal share of the limit, so writes need no coordination between nodes.
 
 use longshore_state::{Node, State};
 use longshore_util::token_bucket::{Limit, TokenBucket};
@@ -8,17 +8,17 @@ use longshore_wire::{Code, Failure};
 use std::sync::{Mutex, PoisonError};
 use tokio::time::Instant;
 
-/// Part of a second's writes that may come at the same moment.
+/// The burst size, as a fraction of one second's writes.
 const BURST: f64 = 0.25;
 
 #[derive(Debug, Default)]
 pub(super) struct WriteRateLimit(Mutex<TokenBucket>);
 
 impl WriteRateLimit {
-    /// Counts a write, or refuses it.
+    /// Counts a write against the limit, or rejects it.
     ///
     /// # Errors
-    /// [`Code::Busy`] when this node's share is used up for the moment.
+    /// [`Code::Busy`] if this node's share is currently exhausted.
     pub(super) fn check(&self, state: &State) -> Result<(), Failure> {
         let Some(limit) = state.cluster().and_then(|cluster| cluster.kv_write_limit) else { return Ok(()) };
         let nodes = u32::try_from(state.controls().filter(|node: &&Node| node.alive).count()).unwrap_or(u32::MAX);
@@ -28,7 +28,7 @@ impl WriteRateLimit {
             return Ok(());
         }
         let message = format!(
-            "an operator has limited writes to {limit} a second for the whole cluster; try again later, or see `longshore cluster write-limit`"
+            "an operator has limited writes to {limit} per second for the whole cluster; try again later, or see `longshore cluster write-limit`"
         );
         Err(Failure::new(Code::Busy, message))
     }
@@ -45,17 +45,17 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn a_share_passes_and_no_more() {
+    fn node_admits_only_its_share_of_writes() {
         let start = Instant::now().into_std();
         let mut bucket = TokenBucket::default();
         let passed = (0..10_000_u64)
             .filter(|millis| bucket.try_take(node_limit(50.0), start + Duration::from_millis(*millis)))
             .count();
-        assert!((500..=513).contains(&passed), "{passed} in ten seconds at 50 a second, and a burst");
+        assert!((500..=513).contains(&passed), "{passed} writes admitted in 10 s; expected 50 per second plus a burst");
         let mut bucket = TokenBucket::default();
         let slow = (0..10_u64)
             .filter(|second| bucket.try_take(node_limit(0.25), start + Duration::from_secs(*second)))
             .count();
-        assert_eq!(slow, 3, "at once, after 4 s, after 8 s");
+        assert_eq!(slow, 3, "one write each at 0 s, 4 s and 8 s");
     }
 }

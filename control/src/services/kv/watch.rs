@@ -1,7 +1,7 @@
-//! Watches: every change of some keys, once and in order, from the history in this node's state.
+//! Watches deliver every change under a key prefix, once and in order, from the history in this node's state.
 //!
-//! A watch is only a position, so nothing is queued for it and nothing waits for it. A reader that is too slow gets a
-//! [`Seen::Gap`] and goes on after it.
+//! A watch is only a position in that history, so it has no queue and never blocks writers. A reader that falls too far
+//! behind gets a [`Seen::Gap`] and resumes after it.
 
 use crate::consensus::Group;
 use longshore_state::{KvRecord, State};
@@ -11,30 +11,29 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, watch};
 use tokio::time::{Instant, timeout_at};
 
-/// A reader gets a sign of life at least this often.
+/// A reader gets a response at least this often, even if nothing has changed.
 const WAIT: Duration = Duration::from_secs(10);
-/// Most changes in one step.
 const MAX_CHANGES: usize = 256;
-/// Most bytes in one step, unless one change alone has more.
+/// The size limit of a batch of changes. A single larger change is delivered alone.
 pub(crate) const MAX_BYTES: usize = 64 * 1024;
 
-/// What a watch has seen.
+/// The result of polling a watch.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Seen {
     /// Changes, oldest first. May be empty.
     Changes(Vec<KvRecord>),
-    /// Changes up to this revision may be missing: list the keys. Later changes follow.
+    /// Changes up to this revision may be missing, so the reader must list the keys again. Later changes follow.
     Gap(u64),
 }
 
-/// One watch.
+/// A reader's position in the change history of a key prefix.
 #[derive(Debug)]
 pub(crate) struct Watch {
     group: Group,
     changed: watch::Receiver<u64>,
     prefix: String,
     after: u64,
-    /// Whether a gap must be reported first.
+    /// Whether a gap must be reported before any change.
     gap: bool,
     _place: OwnedSemaphorePermit,
     /// Counts the gaps of all watches.
@@ -42,7 +41,7 @@ pub(crate) struct Watch {
 }
 
 impl Watch {
-    /// Starts after a revision; `Err`: with a gap up to it.
+    /// Starts a watch after the revision in `start`. With `Err`, the watch first reports a gap up to that revision.
     pub(super) fn new(
         group: Group,
         prefix: String,
@@ -60,14 +59,14 @@ impl Watch {
         self.after
     }
 
-    /// Waits for the next changes, for [`WAIT`] at most. Cancel safe.
+    /// Waits up to [`WAIT`] for the next changes. Cancel safe.
     pub(crate) async fn next(&mut self) -> Seen {
         let deadline = Instant::now() + WAIT;
         while Instant::now() < deadline
             && let Ok(seen) = timeout_at(deadline, self.seen()).await
         {
             match seen {
-                // Other keys have changed.
+                // Only keys outside the prefix have changed.
                 Seen::Changes(changes) if changes.is_empty() => tokio::task::yield_now().await,
                 Seen::Changes(_) => return seen,
                 Seen::Gap(_) => {
@@ -79,7 +78,7 @@ impl Watch {
         Seen::Changes(Vec::new())
     }
 
-    /// What was seen, for a reader on another node.
+    /// Converts an event into the reply for a reader on another node.
     pub(super) fn reply(&self, seen: Seen) -> KvReply {
         let (changes, gap) = match seen {
             Seen::Changes(changes) => (changes.iter().map(change_of).collect(), false),
@@ -102,37 +101,39 @@ impl Watch {
             }
             drop(state);
             if self.changed.changed().await.is_err() {
-                // The group has ended; the node stops.
+                // Raft has shut down, so the node is stopping.
                 std::future::pending::<()>().await;
             }
         }
     }
 }
 
-/// A change as readers get it.
+/// Converts a history record into the change that readers receive.
 pub(crate) fn change_of(record: &KvRecord) -> KvChange {
     let deleted =
         || KvChange::Delete { key: record.key().to_owned(), revision: record.revision(), lease: record.lease() };
     record.entry().map_or_else(deleted, KvChange::Put)
 }
 
-/// The next step after revision `after`, and the position after it.
+/// Returns the next batch of changes after revision `after`, and the new position.
 fn next_changes(state: &State, prefix: &str, after: u64) -> (Seen, u64) {
     let Ok(changes) = state.kv_changes(after) else {
         return (Seen::Gap(state.kv_revision()), state.kv_revision());
     };
-    let (mut seen, mut bytes, mut position) = (Vec::new(), 0, after);
+    let mut batch = Vec::new();
+    let mut bytes = 0;
+    let mut position = after;
     for change in changes {
         if change.key().starts_with(prefix) {
             bytes += change.key().len() + change.value().map_or(0, <[u8]>::len);
-            if seen.len() == MAX_CHANGES || (bytes > MAX_BYTES && !seen.is_empty()) {
+            if batch.len() == MAX_CHANGES || (bytes > MAX_BYTES && !batch.is_empty()) {
                 break;
             }
-            seen.push(change.clone());
+            batch.push(change.clone());
         }
         position = change.revision();
     }
-    (Seen::Changes(seen), position)
+    (Seen::Changes(batch), position)
 }
 
 #[cfg(test)]
@@ -157,29 +158,34 @@ mod tests {
         state
     }
 
+    /// Returns the revisions of all changes, and the number of batches in which they were delivered.
     fn all(state: &State, prefix: &str, mut after: u64) -> (Vec<u64>, usize) {
-        let (mut revisions, mut looks) = (Vec::new(), 0);
+        let mut revisions = Vec::new();
+        let mut batches = 0;
         while after < state.kv_revision() {
-            let (Seen::Changes(changes), position) = next_changes(state, prefix, after) else { panic!("no gap") };
+            let (Seen::Changes(changes), position) = next_changes(state, prefix, after) else {
+                panic!("unexpected gap")
+            };
             assert!(position > after && changes.len() <= MAX_CHANGES);
             revisions.extend(changes.iter().map(|change| change.revision()));
-            (after, looks) = (position, looks + 1);
+            after = position;
+            batches += 1;
         }
-        (revisions, looks)
+        (revisions, batches)
     }
 
     #[test]
-    fn each_change_once_and_in_order_in_pieces() {
+    fn changes_are_delivered_once_and_in_order_in_batches() {
         let small = state(1000, 1);
         assert_eq!(all(&small, "", 0), ((1..=1000).collect(), 4));
         assert_eq!(all(&small, "even/", 10), ((12..=1000).step_by(2).collect(), 2));
         assert_eq!(all(&small, "none", 0), (vec![], 1));
         assert_eq!(all(&state(8, 30 * 1024), "", 0), ((1..=8).collect(), 4));
-        assert_eq!(all(&state(8, 200 * 1024), "", 0), ((1..=8).collect(), 8), "a large change comes alone");
+        assert_eq!(all(&state(8, 200 * 1024), "", 0), ((1..=8).collect(), 8), "a large change gets its own batch");
     }
 
     #[test]
-    fn a_slow_watch_gets_a_gap_and_goes_on_after_it() {
+    fn slow_watch_gets_a_gap_and_resumes_after_it() {
         let state = state(60, 512 * 1024);
         assert_eq!(next_changes(&state, "", 0), (Seen::Gap(60), 60));
         assert_eq!(next_changes(&state, "", state.kv_compacted() - 1), (Seen::Gap(60), 60));

@@ -1,4 +1,4 @@
-//! The part of the membership that a token with a selector sees.
+//! Filters the membership down to the nodes that a token's selector matches.
 
 use longshore_api::events::{MemberRef, MembershipEvent};
 use longshore_state::{Selector, State};
@@ -6,10 +6,10 @@ use longshore_wire::NodeId;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// How often labels are checked: changing one causes no membership event.
+/// Labels are polled at this interval, because changing a label causes no membership event.
 pub(super) const CHECK: Duration = Duration::from_secs(1);
 
-/// The nodes that the reader knows of.
+/// The nodes that are visible to one reader.
 pub(super) struct SiteMembers {
     selector: Selector,
     nodes: BTreeSet<NodeId>,
@@ -20,7 +20,7 @@ impl SiteMembers {
         Self { selector, nodes: BTreeSet::new() }
     }
 
-    /// Returns whether other nodes match than before, so that the reader needs a snapshot.
+    /// Evaluates the selector again. Returns whether the set of nodes has changed, so that the reader needs a snapshot.
     pub(super) fn update(&mut self, state: &State) -> bool {
         let nodes = state.nodes().filter(|node| node.matches_trusted(&self.selector)).map(|node| node.id).collect();
         std::mem::replace(&mut self.nodes, nodes) != self.nodes

@@ -1,4 +1,4 @@
-//! Ends secrets and credentials, unless the voters need them to reach each other.
+//! Rotates and revokes credentials. A secret is never retired if that would break quorum.
 
 use super::CredentialUsage;
 use super::usage::name_all;
@@ -9,43 +9,46 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// A worker that has changed to a new secret keeps its last session for 2 s, in which it finishes its answers.
+/// How long to wait for old sessions to close. A worker that has switched to a new secret keeps its old session open for
+/// 2 s, to finish the requests in flight.
 const LAST_SESSIONS: Duration = Duration::from_secs(4);
-/// Time between two looks at these sessions.
 const POLL: Duration = Duration::from_millis(200);
 
-/// A secret that has ended, and who used it.
+/// A secret that has been retired, and the nodes that still used it.
 pub(crate) struct EndedSecret {
     pub(crate) secret: u32,
     pub(crate) nodes: Vec<NodeId>,
-    /// Sessions that end with it.
+    /// The number of sessions that are closed as a result.
     pub(crate) sessions: u64,
 }
 
-/// What becomes of the nodes that still use a secret that is to end.
+/// What to do if nodes still use the secret that is to be retired.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum StillUsed {
-    /// The secret does not end.
+    /// Fail, and leave the secret valid.
     Keep,
-    /// They are disconnected.
+    /// Retire the secret, and disconnect the nodes.
     Cut,
 }
 
 impl CredentialUsage {
-    /// Adds a second secret to a credential. Connected workers then make secrets of their own in its place. Returns its number.
+    /// Starts a rotation by adding a second secret to a credential, and returns the secret's number. Connected workers then
+    /// generate their own secrets under that number.
     ///
     /// # Errors
-    /// [`Code::Conflict`] with the nodes that use the older secret, while the last rotation is not finished.
+    /// [`Code::Conflict`] if the previous rotation is not finished. The message lists the nodes that use the older secret.
     pub(crate) async fn rotate(&self, verifier: Verifier) -> Result<Option<u32>, Failure> {
-        let (state, name) = (self.newest_state().await?, verifier.credential.clone());
+        let state = self.newest_state().await?;
+        let name = verifier.credential.clone();
         let valid: Vec<u32> = find_credential(&state, &name)?.valid().map(|secret| secret.number).collect();
         if let [older, newer] = *valid {
             let report = self.everywhere(Some(&name)).await;
-            let left = report.nodes(&name, older);
-            let (done, all) = (report.nodes(&name, newer).len(), left.len());
-            let left = if left.is_empty() { "none".to_owned() } else { name_all(&state, &left) };
+            let old_nodes = report.nodes(&name, older);
+            let new_count = report.nodes(&name, newer).len();
+            let old_count = old_nodes.len();
+            let old_names = if old_nodes.is_empty() { "none".to_owned() } else { name_all(&state, &old_nodes) };
             let message = format!(
-                "credential '{name}' is being rotated already. Nodes that have proven the new secret: {done}. Still using the old one: {all} ({left}). End the old one with `longshore credential rotate {name} --finish`"
+                "credential '{name}' is being rotated already. Nodes that have proven the new secret: {new_count}. Still using the old one: {old_count} ({old_names}). Retire the old one with `longshore credential rotate {name} --finish`"
             );
             return Err(Failure::new(Code::Conflict, message));
         }
@@ -55,10 +58,11 @@ impl CredentialUsage {
         }
     }
 
-    /// Ends the older of a credential's two secrets.
+    /// Retires the older of a credential's two secrets.
     ///
     /// # Errors
-    /// [`Code::Conflict`] when there is only one, when nodes use it and should not be cut, or when the voters need it.
+    /// [`Code::Conflict`] if there is only one secret, if nodes use it and the policy is [`StillUsed::Keep`], or if retiring
+    /// it would break quorum.
     pub(crate) async fn finish_rotation(&self, name: &str, used: StillUsed) -> Result<EndedSecret, Failure> {
         let state = self.newest_state().await?;
         let credential = find_credential(&state, name)?;
@@ -70,7 +74,7 @@ impl CredentialUsage {
         };
         let waiting = state
             .admissions()
-            .filter(|each| each.is_waiting() && each.ticket.secret.verifier.credential == name)
+            .filter(|admission| admission.is_waiting() && admission.ticket.secret.verifier.credential == name)
             .count();
         if used == StillUsed::Keep && waiting > 0 {
             let message = format!(
@@ -89,7 +93,7 @@ impl CredentialUsage {
         let nodes = report.nodes(name, secret);
         if used == StillUsed::Keep && !nodes.is_empty() {
             let message = format!(
-                "nothing was changed: these nodes still use the old secret of credential '{name}': {}. Connected workers get a new one within seconds; others need it in their secret file. With --force (force=true) the old secret ends all the same, and these nodes are locked out until they have the new one",
+                "nothing was changed: these nodes still use the old secret of credential '{name}': {}. Connected workers get a new one within seconds; others need it in their secret file. With --force (force=true) the old secret is retired anyway, and these nodes are locked out until they have the new one",
                 name_all(&state, &nodes)
             );
             return Err(Failure::new(Code::Conflict, message));
@@ -98,10 +102,10 @@ impl CredentialUsage {
         Ok(EndedSecret { secret, nodes, sessions: report.sessions(name, secret) })
     }
 
-    /// Ends a credential. Returns how many sessions end with it.
+    /// Revokes a credential. Returns the number of sessions that are closed as a result.
     ///
     /// # Errors
-    /// [`Code::Conflict`] when the voters need it.
+    /// [`Code::Conflict`] if that would break quorum.
     pub(crate) async fn revoke(&self, name: &str) -> Result<u64, Failure> {
         let state = self.newest_state().await?;
         let credential = find_credential(&state, name)?;
@@ -117,10 +121,10 @@ impl CredentialUsage {
     }
 }
 
-/// A credential by its name.
+/// Looks up a credential by name.
 ///
 /// # Errors
-/// [`Code::NotFound`].
+/// [`Code::NotFound`] if it does not exist.
 pub(crate) fn find_credential<'a>(state: &'a State, name: &str) -> Result<&'a Credential, Failure> {
     let missing = || Failure::new(Code::NotFound, format!("no credential '{name}'; see `longshore credential list`"));
     state.credential(name).ok_or_else(missing)

@@ -1,4 +1,4 @@
-//! Which credentials are in use, all control nodes together; and whether the control group survives the end of one.
+//! Collects from all control nodes which credentials are in use, and checks that retiring a secret preserves quorum.
 
 use super::super::LiveSessions;
 use crate::consensus::Group;
@@ -12,18 +12,17 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;
 
-/// Time for another control node to report.
 const ANSWER: Duration = Duration::from_secs(2);
-/// How many nodes a refusal names.
+/// The maximum number of nodes that an error message lists.
 const SHOWN: usize = 10;
 
-/// What the control nodes that answered have reported.
+/// The merged reports of the control nodes that responded.
 #[derive(Debug, Default)]
 pub(crate) struct UsageReport {
     uses: BTreeMap<(String, u32), CredentialUse>,
     /// The credential and secret with which each control node dials others.
     own: BTreeMap<NodeId, (String, u32)>,
-    /// The workers that have proven each secret last, connected or not.
+    /// The workers, connected or not, by the secret with which they last authenticated.
     workers: BTreeMap<(Arc<str>, u32), Vec<NodeId>>,
 }
 
@@ -37,7 +36,7 @@ pub(crate) struct CredentialUsage {
 }
 
 impl CredentialUsage {
-    /// What is in use at this node.
+    /// Reports the credentials in use on this node. Nodes are listed only for the credential `nodes_of`.
     pub(crate) async fn here(&self, nodes_of: Option<&str>) -> CredentialReport {
         let state = self.group.state();
         let keyring = self.peers.keyring();
@@ -49,7 +48,7 @@ impl CredentialUsage {
         CredentialReport { own: keyring.credential().to_owned(), own_secret: secret, uses }
     }
 
-    /// What is in use at all control nodes. Those that do not answer in time are left out.
+    /// Collects the reports of all control nodes. Nodes that do not respond in time are omitted.
     pub(crate) async fn everywhere(&self, nodes_of: Option<&str>) -> UsageReport {
         let mut asking = JoinSet::new();
         for node in self.peers.connected() {
@@ -66,9 +65,9 @@ impl CredentialUsage {
             report.workers.entry((Arc::clone(&worker.credential), worker.secret)).or_default().push(worker.id);
         }
         report.add(self.me, self.here(nodes_of).await);
-        while let Some(Ok((node, answer))) = asking.join_next().await {
-            match answer {
-                Ok(answer) => report.add(node, answer),
+        while let Some(Ok((node, result))) = asking.join_next().await {
+            match result {
+                Ok(node_report) => report.add(node, node_report),
                 Err(failure) => {
                     tracing::debug!(%node, %failure, "a control node did not report its credentials")
                 }
@@ -77,10 +76,11 @@ impl CredentialUsage {
         report
     }
 
-    /// Refuses to end secrets when the voters could not connect to each other afterwards: that could not be undone.
+    /// Checks that a majority of the voters could still connect to each other without the secrets for which `is_retired`
+    /// returns true. Losing quorum could not be undone.
     ///
     /// # Errors
-    /// [`Code::Conflict`] with the voters that still need the secret.
+    /// [`Code::Conflict`], listing the voters that still need the secret.
     pub(crate) async fn check_voters(
         &self,
         credential: &Credential,
@@ -103,7 +103,7 @@ impl CredentialUsage {
         }
         let names = name_all(&self.group.state(), &lost);
         let message = format!(
-            "nothing was changed: these control nodes use the secret of credential '{0}' or do not answer, and without them there is no majority: {names}. Give them another secret first (`longshore credential rotate {0}`), and check with `longshore credential show {0}` that they use it",
+            "nothing was changed: these control nodes use the secret of credential '{0}' or do not respond, and without them there is no majority: {names}. Give them another secret first (`longshore credential rotate {0}`), and check with `longshore credential show {0}` that they use it",
             credential.name
         );
         Err(Failure::new(Code::Conflict, message))
@@ -132,26 +132,30 @@ impl UsageReport {
         self.uses.get(&(credential.to_owned(), secret))
     }
 
-    /// Live sessions that were proven with a secret.
+    /// The number of live sessions that authenticated with a secret.
     pub(crate) fn sessions(&self, credential: &str, secret: u32) -> u64 {
         self.of(credential, secret).map_or(0, |known| known.sessions)
     }
 
-    /// When a secret was last in use, in Unix milliseconds; `None` when it was not used since the nodes' start.
+    /// When a secret was last used, in Unix milliseconds. `None` if it has not been used since the control nodes started.
     pub(crate) fn last_used(&self, credential: &str, secret: u32) -> Option<u64> {
         self.of(credential, secret).map(|known| known.last_used_ms)
     }
 
-    /// The nodes that use a secret: with sessions, as control nodes that dial with it, or as workers that are away and had it last.
+    /// The nodes that use a secret: those with sessions, control nodes that dial with it, and disconnected workers that last
+    /// authenticated with it.
     pub(crate) fn nodes(&self, credential: &str, secret: u32) -> Vec<NodeId> {
         let mut nodes = self.of(credential, secret).map(|known| known.nodes.clone()).unwrap_or_default();
-        // A worker that has changed to a newer secret keeps its older session for a moment.
+        // A worker that has switched to a newer secret briefly keeps its old session open.
         let key = |secret: u32| (Arc::<str>::from(credential), secret);
         let newer = self.workers.range(key(secret.saturating_add(1))..=key(u32::MAX));
         let changed: BTreeSet<&NodeId> = newer.flat_map(|(_, workers)| workers).collect();
         nodes.retain(|node| !changed.contains(node));
-        let own = |(node, own): (&NodeId, &(String, u32))| (own.0 == credential && own.1 == secret).then_some(*node);
-        nodes.extend(self.own.iter().filter_map(own));
+        for (node, (name, number)) in &self.own {
+            if name == credential && *number == secret {
+                nodes.push(*node);
+            }
+        }
         nodes.extend(self.workers.get(&key(secret)).into_iter().flatten());
         nodes.sort();
         nodes.dedup();
@@ -159,7 +163,7 @@ impl UsageReport {
     }
 }
 
-/// The nodes by name, the first few of them.
+/// Formats the names of the first [`SHOWN`] nodes, followed by the number of omitted ones.
 pub(crate) fn name_all(state: &State, nodes: &[NodeId]) -> String {
     let name = |node: &NodeId| state.node_name(*node);
     let shown = nodes.iter().take(SHOWN).map(name).collect::<Vec<_>>().join(", ");
@@ -169,7 +173,7 @@ pub(crate) fn name_all(state: &State, nodes: &[NodeId]) -> String {
     }
 }
 
-/// Number of the secret that this node's own file holds; 0 when it is none of the credential's.
+/// Returns the number of the secret in this node's secret file, or 0 if it matches none of the credential's secrets.
 async fn own_secret(keyring: &Keyring, credential: &Credential) -> u32 {
     for secret in credential.secrets.iter().rev() {
         if keyring.fits(&secret.verifier).await {

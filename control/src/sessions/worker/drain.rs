@@ -1,4 +1,4 @@
-//! Answers a worker that drains itself.
+//! Handles the requests of a worker that drains itself.
 
 use crate::clock::now_ms;
 use crate::consensus::Group;

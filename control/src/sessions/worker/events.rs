@@ -1,4 +1,4 @@
-//! Serves the events of a worker's tasks: the membership stream, and their own events.
+//! Serves the membership stream to a worker's tasks, and records their custom events.
 
 use crate::clock::now_ms;
 use crate::consensus::Group;
@@ -17,15 +17,15 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-/// Tasks that wait for a change of the membership at this node.
+/// The maximum number of tasks that wait on this node for a membership change.
 const MAX_READERS: usize = 32_768;
-/// Bytes of pages that are on their way to workers. A snapshot of 10,000 nodes has 2 MiB.
+/// The total size of the pages in flight to workers. A snapshot of 10,000 nodes takes 2 MiB.
 const MAX_SENDING: usize = 64 * 1024 * 1024;
-/// Time for a worker to take a page.
+/// Time for a worker to receive a page.
 const SEND: Duration = Duration::from_secs(300);
 const MAX_KIND: usize = 64;
 
-/// The limits of all tasks that read the membership.
+/// The limits shared by all tasks that read the membership.
 #[derive(Debug)]
 pub(super) struct MemberReaders {
     readers: Arc<Semaphore>,
@@ -37,9 +37,9 @@ impl MemberReaders {
         Self { readers: Arc::new(Semaphore::new(MAX_READERS)), sending: Semaphore::new(MAX_SENDING) }
     }
 
-    /// Sends one page. It goes in a stream because a snapshot may not fit into a message.
+    /// Sends one page. It uses a stream because a snapshot may not fit into a message.
     pub(super) async fn serve(&self, group: &Group, request: MembersRequest, mut stream: Stream) {
-        let busy = |_| Failure::new(Code::Busy, "too many tasks read the membership at this control node");
+        let busy = |_| Failure::new(Code::Busy, "too many tasks are reading the membership on this control node");
         let reading = async {
             let permit = Arc::clone(&self.readers).try_acquire_owned().map_err(busy)?;
             let page = encode(&MembershipFeed::new(group, request.follow, permit).page(request).await?);
@@ -49,11 +49,11 @@ impl MemberReaders {
         let mut nothing = [0];
         let page = tokio::select! {
             page = reading => page,
-            // The task has gone.
+            // The worker reset the stream, because the task has disconnected.
             Err(_) = stream.read(&mut nothing) => return,
         };
         match page {
-            Ok((page, _room)) => {
+            Ok((page, _byte_permit)) => {
                 let sending = async {
                     stream.write_all(&page).await?;
                     stream.shutdown().await?;
@@ -66,7 +66,7 @@ impl MemberReaders {
     }
 }
 
-/// Commits a task's event under its app's name. Replies with the stored kind.
+/// Commits a task's event, with its app's name in the kind. Replies with the stored kind.
 pub(super) async fn record(group: Group, worker: NodeId, sent: TaskEvent) -> Result<Bytes, Failure> {
     let CustomEvent { kind, text, data } = parse(&sent.body).map_err(|why| Failure::new(Code::Invalid, why))?;
     let state = group.state();
@@ -90,7 +90,7 @@ pub(super) async fn record(group: Group, worker: NodeId, sent: TaskEvent) -> Res
 
 fn parse(body: &str) -> Result<CustomEvent, String> {
     if body.len() > MAX_TASK_EVENT {
-        return Err(format!("an event has at most {MAX_TASK_EVENT} bytes"));
+        return Err(format!("an event may have at most {MAX_TASK_EVENT} bytes"));
     }
     // Readers of the history must be able to decode `data`.
     serde_json::from_str::<Value>(body).map_err(|error| format!("the body: {error}"))?;

@@ -1,4 +1,4 @@
-//! Takes a worker's reports and heartbeats.
+//! Handles a worker's reports and heartbeats.
 
 use super::{WorkerSession, not_attached, read};
 use crate::workers::WorkerConnection;
@@ -11,10 +11,10 @@ use longshore_wire::{ClusterUri, Code, Failure, ShortId, class, encode};
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
-/// Workers with the same name that a worker is told of.
+/// The maximum number of other workers with the same name that a reply lists.
 const MAX_NAMED: usize = 10;
 
-/// Reports are taken at once, and so in the order in which they were sent.
+/// Handles a report, heartbeat or lease request. Reports are handled synchronously, which preserves their order.
 pub(super) fn answer(worker: &Arc<WorkerSession>, request: Request) {
     let reply = match request.class.as_str() {
         class::REPORT => read(&request.body).and_then(|report| worker.report(report)),
@@ -28,7 +28,7 @@ pub(super) fn answer(worker: &Arc<WorkerSession>, request: Request) {
     request.reply(reply);
 }
 
-/// The worker says how often it sends heartbeats.
+/// Applies the heartbeat interval that the worker has announced.
 pub(super) fn set_pace(session: &Session, body: &[u8]) {
     if let Ok(millis) = read(body) {
         session.expect_heartbeats(Duration::from_millis(millis));
@@ -36,11 +36,12 @@ pub(super) fn set_pace(session: &Session, body: &[u8]) {
 }
 
 impl WorkerSession {
+    /// Returns the worker's connection, if this is the session that its proxy uses.
     fn used(&self) -> Result<Arc<WorkerConnection>, Failure> {
         self.connection().clone().filter(|connection| connection.uses(self.number)).ok_or_else(not_attached)
     }
 
-    /// Gives a report to the proxy.
+    /// Passes a report to the proxy.
     fn report(&self, report: Report) -> Result<Bytes, Failure> {
         let group = &self.shared.attaching.group;
         let kept = group.state().relevant(self.worker.node, report.clone());
@@ -50,25 +51,29 @@ impl WorkerSession {
         Ok(encode(&ReportReply { index: group.index(), same_name: self.same_name(), number }).into())
     }
 
-    /// The same for the changes since an earlier report.
+    /// Applies a delta to an earlier report, and passes the result to the proxy.
     fn report_changes(&self, changes: ReportChanges) -> Result<Bytes, Failure> {
-        let unknown = || Failure::new(Code::Conflict, "these changes do not fit the last report; send a full one");
+        let unknown =
+            || Failure::new(Code::Conflict, "these changes are not based on the last report; send a full report");
         let before = self.used()?.base_of(&changes).ok_or_else(unknown)?;
         self.report(changes.apply(before))
     }
 
     async fn heartbeat(self: Arc<Self>, heartbeat: Heartbeat) -> Result<Bytes, Failure> {
-        let (connection, attaching) = (self.used()?, &self.shared.attaching);
+        let connection = self.used()?;
+        let attaching = &self.shared.attaching;
         let leases = match heartbeat.leases {
             Some(known) => self.unless_known(known, attaching.proxies.lease(&connection, self.number).await?),
             None => None,
         };
-        let (index, report) = (attaching.group.index(), connection.needs_report());
-        let (same_name, successor) = (self.same_name(), self.new_successor());
+        let index = attaching.group.index();
+        let report = connection.needs_report();
+        let same_name = self.same_name();
+        let successor = self.new_successor();
         Ok(encode(&HeartbeatReply { index, leases, report, same_name, successor }).into())
     }
 
-    /// The addresses of the worker's next owner, unless it was told of that node already.
+    /// Returns the addresses of the worker's next owner, or none if they were already sent.
     fn new_successor(&self) -> Vec<ClusterUri> {
         let attaching = &self.shared.attaching;
         let state = attaching.group.state();
@@ -77,7 +82,8 @@ impl WorkerSession {
         if told == Some(next.short_id) { Vec::new() } else { next.addresses.to_vec() }
     }
 
-    /// The answer to a worker that knows no heartbeats. It would run every task for the default length.
+    /// Grants leases to a worker of a release without heartbeats. Such a worker assumes the default lease length, so tasks
+    /// with any other length get no lease.
     async fn lease(self: Arc<Self>) -> Result<Bytes, Failure> {
         let attaching = &self.shared.attaching;
         let granted = attaching.proxies.lease(&*self.used()?, self.number).await?.into_iter();
@@ -86,7 +92,7 @@ impl WorkerSession {
         Ok(encode(&Lease { tasks, index: attaching.group.index() }).into())
     }
 
-    /// The numbered list of these grants, unless the worker has it under the number `known`.
+    /// Numbers the list of grants, and returns it unless the worker already has the list with that number.
     fn unless_known(&self, known: u64, tasks: Vec<Grant>) -> Option<Leases> {
         let mut last = self.leases.lock().unwrap_or_else(PoisonError::into_inner);
         if last.tasks != tasks {
