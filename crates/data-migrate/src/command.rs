@@ -1,4 +1,4 @@
-//! The log entries of 650837d. A [`Value`] stands for fields that pass through unchanged.
+//! The Raft commands of build 650837d. Fields that pass through unchanged are typed as [`Value`].
 
 use longshore_state::{Holder, On};
 use longshore_wire::credential::Verifier;
@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 
-/// Named fields of a command or record.
+/// The named fields of a command or record.
 pub(crate) type Fields = Map<String, Value>;
 
 #[derive(Deserialize)]
@@ -42,8 +42,9 @@ pub(crate) enum Command {
     KeepLease(Value),
     RevokeLease(Value),
     SetQuota(Value),
+    /// Now called `set_write_limit`.
     SetBrake(Value),
-    /// A client's retry.
+    /// A command that a client retried.
     Again(Box<Command>),
     InstallApp {
         manifest: Value,

@@ -1,8 +1,9 @@
-//! Environment variables of 650837d, which had one underscore between section and key.
+//! Renames the environment variables of build 650837d, which had a single underscore between section and key.
 
 use std::collections::BTreeMap;
 
-/// Every key of that build. Other variables are left alone: Kubernetes makes some with the same prefix.
+/// All configuration keys of that build, by section. Other variables are ignored, because Kubernetes sets some with the
+/// same prefix.
 const KEYS: [(&str, &str); 13] = [
     ("NODE", "NAME ROLES DATA_DIR LABELS"),
     ("CLUSTER", "NAME DISCOVERY"),
@@ -23,15 +24,16 @@ const KEYS: [(&str, &str); 13] = [
     ("LISTEN", "URI ADVERTISE"),
 ];
 
-/// Renames `LONGSHORE_NODE_NAME` to `LONGSHORE_NODE__NAME`, and so on. Where both are set, the new name wins.
+/// Renames `LONGSHORE_NODE_NAME` to `LONGSHORE_NODE__NAME`, and so on. If both are set, the new name wins.
 pub fn environment(variables: impl Iterator<Item = (String, String)>) -> impl Iterator<Item = (String, String)> {
     let mut variables: BTreeMap<String, String> = variables.collect();
     for (section, key) in KEYS.iter().flat_map(|(section, keys)| keys.split(' ').map(move |key| (section, key))) {
-        let (old, new) = (format!("LONGSHORE_{section}_{key}"), format!("LONGSHORE_{section}__{key}"));
+        let old = format!("LONGSHORE_{section}_{key}");
+        let new = format!("LONGSHORE_{section}__{key}");
         let Some(mut value) = variables.remove(&old) else { continue };
         tracing::warn!("environment variable {old} is deprecated; rename it to {new}");
         // Paths in variables were relative to the working directory, not to the configuration file.
-        if ["FILE", "DIR", "FOLDER", "SOCKET"].iter().any(|end| key.ends_with(end))
+        if ["FILE", "DIR", "FOLDER", "SOCKET"].iter().any(|suffix| key.ends_with(suffix))
             && let Ok(path) = std::path::absolute(&value)
         {
             value = path.to_string_lossy().into_owned();

@@ -1,7 +1,7 @@
-//! Converts what build 650837d stored: data directories, saved snapshots, environment variables, selectors.
+//! Converts the data of build 650837d: data directories, saved snapshots, environment variables and selectors.
 //!
-//! No other crate knows those formats. The output has the formats of release 0.1.0, which every later release reads, so this
-//! crate need not change when they grow. All functions block, and do nothing to data that needs no conversion.
+//! No other crate knows those formats. The output uses the formats of release 0.1.0, which every later release reads,
+//! so this crate does not change when the formats evolve. All functions block, and leave current data untouched.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -21,9 +21,9 @@ use std::io::{self, BufWriter, Write as _};
 use std::path::{Path, PathBuf};
 use tempfile::{NamedTempFile, TempDir};
 
-/// Why data of build 650837d was not converted.
+/// An error migrating data of build 650837d.
 #[derive(Debug, thiserror::Error)]
-#[error("{}: cannot migrate this data of build 650837d: {cause}; the original files are kept", path.display())]
+#[error("{}: failed to migrate data from build 650837d: {cause}; the original files are preserved", path.display())]
 pub struct MigrateError {
     path: PathBuf,
     cause: io::Error,
@@ -36,7 +36,7 @@ fn at(path: &Path) -> impl FnOnce(io::Error) -> MigrateError {
 /// Migrates the data directory of a stopped node with one role or both, or completes an interrupted migration.
 ///
 /// # Errors
-/// When the node still runs, its files are damaged, or the disk fails. The call can be repeated.
+/// If the node is still running, its files are corrupt, or an I/O error occurs. It is safe to retry.
 pub fn data_folder(data: &Path) -> Result<(), MigrateError> {
     for folder in [data.to_owned(), data.join("control"), data.join("worker")] {
         control::migrate(&folder).and_then(|()| worker::migrate(&folder)).map_err(at(&folder))?;
@@ -44,47 +44,54 @@ pub fn data_folder(data: &Path) -> Result<(), MigrateError> {
     Ok(())
 }
 
-/// The same for the control role only.
+/// Like [`data_folder`], but migrates only a control node's directory.
 ///
 /// # Errors
-/// As [`data_folder`].
+/// See [`data_folder`].
 pub fn control_folder(folder: &Path) -> Result<(), MigrateError> {
     control::migrate(folder).map_err(at(folder))
 }
 
-/// A temporary converted copy of a control node's directory, for commands that must leave the original as it is.
+/// Returns a temporary, converted copy of a control node's directory, for commands that must not change the original.
+/// Returns `None` if the directory can be used as it is.
 ///
 /// # Errors
-/// As [`data_folder`].
+/// See [`data_folder`].
 pub fn control_copy(folder: &Path) -> Result<Option<TempDir>, MigrateError> {
     control::copy(folder).map_err(at(folder))
 }
 
-/// A temporary converted copy of a saved snapshot, which only this user can read.
+/// Returns a temporary, converted copy of a saved snapshot, readable only by the current user. Returns `None` if the
+/// snapshot needs no conversion.
 ///
 /// # Errors
-/// When the file is damaged, or the copy cannot be written.
+/// If the file is corrupt, or the copy cannot be written.
 pub fn snapshot_copy(path: &Path) -> Result<Option<NamedTempFile>, MigrateError> {
+    if !snapshot::is_old(path) {
+        return Ok(None);
+    }
     let convert = || {
         let (replay, meta) = snapshot::read_file(path)?;
         let copy = NamedTempFile::new()?;
         let mut out = BufWriter::new(copy.reopen()?);
         longshore_state::snapshot::write(&replay.state, &meta, &mut out)?;
-        out.flush().map(|()| copy)
+        out.flush()?;
+        Ok(Some(copy))
     };
-    snapshot::is_old(path).then(convert).transpose().map_err(at(path))
+    convert().map_err(at(path))
 }
 
-/// Converts the payload of one snapshot block. This is the entry for the fuzzer, which would not get past the checksums.
+/// Converts the payload of one snapshot block. This is the fuzzer's entry point, which bypasses the checksums.
 ///
 /// # Errors
-/// When a record is malformed.
+/// If a record is malformed.
 pub fn snapshot_block(payload: &[u8]) -> io::Result<longshore_state::State> {
     let mut replay = replay::Replay::default();
-    snapshot::restore_block(&mut replay, payload, &mut 0).map(|_| replay.state)
+    snapshot::restore_block(&mut replay, payload, &mut 0)?;
+    Ok(replay.state)
 }
 
-/// The paths in a directory, sorted. A missing directory is empty.
+/// Lists the paths in a directory, sorted. A missing directory counts as empty.
 fn list(folder: &Path) -> io::Result<Vec<PathBuf>> {
     if !folder.is_dir() {
         return Ok(Vec::new());

@@ -1,4 +1,4 @@
-//! Converts single records. Snapshots and log entries share these functions, so both lead to the same state.
+//! Converts individual records. Snapshots and log entries share these functions, so both produce the same state.
 
 use crate::selector;
 use longshore_state::{Instance, On};
@@ -6,13 +6,14 @@ use longshore_wire::task::{TaskState, TaskStatus};
 use longshore_wire::{Labels, level, shorten};
 use serde_json::{Value, json};
 
-/// Limits of a registration at the first feature level. A node registers again when it connects, so a cut is temporary.
+/// Limits on a registration at the first feature level. Truncation is temporary, because a node registers again when it
+/// connects.
 const MAX_RELEASE: usize = 64;
 const MAX_LIST_BYTES: usize = 1024;
 const MAX_ITEMS: usize = 16;
 const MAX_WORKER_ADDRESSES: usize = 4;
 
-/// `record` with the fields of `more`. Readers skip the old fields that remain.
+/// Adds `new_fields` to `record`. Obsolete fields stay, because decoders ignore them.
 pub(crate) fn with(record: impl Into<Value>, more: Value) -> Value {
     let mut record = record.into();
     if let (Some(record), Value::Object(more)) = (record.as_object_mut(), more) {
@@ -33,15 +34,15 @@ pub(crate) fn cluster(old: Value) -> Value {
     with(old, more)
 }
 
-/// Whether 650837d accepted this name of a node.
+/// Whether build 650837d accepted this node name.
 pub(crate) fn is_name(name: &str) -> bool {
     (1..=128).contains(&name.len()) && !name.chars().any(|c| c.is_control() || c.is_whitespace() || ",;=!".contains(c))
 }
 
-/// Replaces the characters that names can no longer have.
+/// Replaces the characters that are no longer allowed in names.
 pub(crate) fn name(old: &str) -> String {
-    let allowed = |at, c: char| c.is_ascii_alphanumeric() || c == '.' || (c == '-' && at > 0);
-    old.char_indices().map(|(at, c)| if allowed(at, c) { c } else { '_' }).collect()
+    let is_allowed = |offset, c: char| c.is_ascii_alphanumeric() || c == '.' || (c == '-' && offset > 0);
+    old.char_indices().map(|(offset, c)| if is_allowed(offset, c) { c } else { '_' }).collect()
 }
 
 fn first_items(list: &Value, most: usize) -> Vec<&Value> {
@@ -53,9 +54,15 @@ fn first_items(list: &Value, most: usize) -> Vec<&Value> {
     list.as_array().into_iter().flatten().take(most).take_while(fits).collect()
 }
 
+/// Converts a label list, dropping the labels that are now invalid or exceed the limits.
 fn labels(old: &str) -> Labels {
-    let items = old.split(',').filter_map(|item| item.parse().ok());
-    items.fold(Labels::default(), |kept, item| kept.with(&item, &[]).unwrap_or(kept))
+    let mut converted = Labels::default();
+    for item in old.split(',').filter_map(|item| item.parse().ok()) {
+        if let Ok(extended) = converted.with(&item, &[]) {
+            converted = extended;
+        }
+    }
+    converted
 }
 
 fn registration(old: Value, addresses: usize, level: u32) -> Value {
@@ -85,7 +92,7 @@ pub(crate) fn node(old: Value) -> Value {
     with(if is_control { control(old) } else { worker(old) }, more)
 }
 
-/// 650837d had no leases: a task stayed with its lost worker, which is `--when-lost wait`.
+/// Build 650837d had no task leases. A task stayed with its lost worker, which corresponds to `--when-lost wait`.
 pub(crate) fn instance(old: Value) -> Value {
     let selector = selector::translate(text(&old["selector"]));
     with(old, json!({"selector": selector, "when_lost": "wait", "completed": 0, "completed_partitions": []}))
@@ -104,7 +111,7 @@ pub(crate) fn status(old: TaskStatus) -> TaskStatus {
     TaskStatus { state: task_state(old.state, old.exit_code, old.message.as_ref()), ..old }
 }
 
-/// 650837d called a successful end `stopped`. An interrupted task has a message.
+/// Build 650837d reported a successful exit as `stopped`. Only an interrupted task had a message.
 pub(crate) fn task_state<T>(old: TaskState, exit_code: Option<i32>, message: Option<&T>) -> TaskState {
     match (old, exit_code, message) {
         (TaskState::Stopped, Some(0), None) => TaskState::Complete,

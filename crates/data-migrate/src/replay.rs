@@ -1,8 +1,8 @@
-//! Replays log entries under the rules of 650837d, and records their effects as [`Edit`]s.
+//! Replays log entries under the rules of build 650837d, and records their effects as [`Edit`]s.
 //!
-//! The edits of an entry depend only on the entries before it. Raft guarantees that these are equal wherever the entry is, so all
-//! nodes translate it alike, committed or not. Commands whose rules did not change run in today's state machine, which keeps
-//! the behaviour of the first feature level.
+//! The edits of an entry depend only on the preceding entries. Raft guarantees that those are identical on every node
+//! that has the entry, so all nodes translate it identically, committed or not. Commands whose rules have not changed
+//! run in the current state machine, which preserves the behaviour of the first feature level.
 
 mod dedup;
 mod flows;
@@ -19,41 +19,43 @@ use serde_json::json;
 use std::collections::BTreeMap;
 use std::io;
 
-/// First byte of an entry.
+/// The first byte of an entry's payload.
 const FORMAT: u8 = 1;
-/// Bytes that the transactions of one entry may read.
+/// How many bytes the transactions of one entry may read in total.
 const ROOM: usize = longshore_wire::kv::MAX_TXN_BYTES;
 
-/// The state after the entries so far.
+/// The state after the entries that have been replayed so far.
 #[derive(Default)]
 pub(crate) struct Replay {
     pub(crate) state: State,
     pub(crate) dedup: Dedup,
-    /// The last revision or lease id.
+    /// The last revision or lease id that was issued.
     pub(crate) stamp: u64,
     index: u64,
     now_ms: u64,
+    /// How many bytes the transactions of the current entry may still read.
     room: usize,
     edits: Vec<Edit>,
 }
 
 const DONE: io::Result<Outcome> = Ok(Ok(Reply::Done));
 
-/// Nobody reads the message, but its length counts in [`Dedup`].
+/// Rejects a command. The message is never displayed, but its length affects eviction in [`Dedup`], so do not reword it.
 fn refuse(message: impl Into<String>) -> io::Result<Outcome> {
     Ok(Err(Failure::new(Code::Conflict, message)))
 }
 
-/// Encodes `{kind: fields}`.
+/// Returns an edit that stores the record `{kind: fields}`.
 pub(crate) fn record(kind: &str, fields: &impl Serialize) -> Edit {
     Edit::Put(encode(&BTreeMap::from([(kind, fields)])))
 }
 
 impl Replay {
-    /// Applies the next entry and returns its new payload.
+    /// Applies the next entry and returns its payload in the current format.
     pub(crate) fn entry(&mut self, index: u64, payload: &[u8]) -> io::Result<Vec<u8>> {
-        let [FORMAT, body @ ..] = payload else { return Err(io::Error::other("unknown format")) };
-        (self.index, self.room) = (index, ROOM);
+        let [FORMAT, body @ ..] = payload else { return Err(io::Error::other("unknown entry format")) };
+        self.index = index;
+        self.room = ROOM;
         for Proposal { request_id, now_ms, command } in decode::<Vec<_>>(body).map_err(io::Error::other)? {
             self.now_ms = now_ms;
             if let Some(read) = self.dedup.find(request_id) {
@@ -95,8 +97,9 @@ impl Replay {
             Command::Txn(txn) => self.txn(txn),
             Command::GrantLease(_) => {
                 let outcome = self.run(&command);
-                // A refused grant uses up an id too.
-                self.next_stamp().and(outcome)
+                // A rejected grant also consumes an id.
+                self.next_stamp()?;
+                outcome
             }
             Command::SetBrake(fields) => self.run(&json!({"set_write_limit": fields})),
             Command::InstallApp { manifest, digest, size } => self.install_app(&manifest, digest, size),
@@ -121,16 +124,18 @@ impl Replay {
         }
     }
 
-    /// Runs the command of today that has this encoding.
+    /// Re-decodes `command` as a command of the current state machine, and runs it.
     fn run(&mut self, command: &impl Serialize) -> io::Result<Outcome> {
         let command = decode(&encode(command)).map_err(io::Error::other)?;
         let edit = Edit::Run { now_ms: self.now_ms, room: self.room, command };
         let outcome = self.state.edit(self.index, &edit).map_err(io::Error::other)?;
-        self.edits.extend(outcome.is_ok().then_some(edit));
+        if outcome.is_ok() {
+            self.edits.push(edit);
+        }
         Ok(outcome)
     }
 
-    /// Runs a command that 650837d has accepted.
+    /// Runs a command that build 650837d accepted, so that a rejection is a migration error.
     fn must_run(&mut self, command: &impl Serialize) -> io::Result<Reply> {
         self.run(command)?.map_err(io::Error::other)
     }
@@ -143,13 +148,14 @@ impl Replay {
 
     fn next_stamp(&mut self) -> io::Result<u64> {
         self.stamp = self.index.max(self.stamp + 1);
-        self.edit(Edit::Stamp(self.stamp)).map(|()| self.stamp)
+        self.edit(Edit::Stamp(self.stamp))?;
+        Ok(self.stamp)
     }
 
     fn register_worker(&mut self, node: Fields) -> io::Result<Outcome> {
         let command = json!({"register_worker": records::worker(node.into())});
         if self.run(&command)?.is_err() {
-            // There was no limit on the number of workers.
+            // The old build did not limit the number of workers, so lift the limit for this registration.
             self.must_run(&json!({"set_worker_limit": {"workers": u32::MAX}}))?;
             self.must_run(&command)?;
             self.must_run(&json!({"set_worker_limit": {}}))?;
@@ -159,19 +165,23 @@ impl Replay {
 
     fn remove_node(&mut self, node: NodeId) -> io::Result<Outcome> {
         if self.state.ring().owners() != [node] {
-            // Removed first, or today's rules would count the complete ones in their instances.
-            let tasks = self.state.tasks_on(node).map(|task| Edit::RemoveTask(task.instance.clone(), node));
-            tasks.collect::<Vec<_>>().into_iter().try_for_each(|edit| self.edit(edit))?;
+            // Remove the tasks first. Otherwise the current rules would count completed tasks in their instances.
+            let removals: Vec<Edit> =
+                self.state.tasks_on(node).map(|task| Edit::RemoveTask(task.instance.clone(), node)).collect();
+            for edit in removals {
+                self.edit(edit)?;
+            }
         }
         self.run(&Command::RemoveNode { node })
     }
 
-    /// A registered worker could take an unbound credential too.
+    /// The old build also let an already registered worker claim an unbound credential.
     fn bind_credential(&mut self, name: String, node: NodeId) -> io::Result<Outcome> {
-        match self.state.credential(&name).filter(|found| found.revoked_ms.is_none()).cloned() {
+        match self.state.credential(&name).filter(|credential| credential.revoked_ms.is_none()).cloned() {
             Some(mut credential) if matches!(credential.holder, Some(Holder::Awaited(_))) => {
                 credential.holder = Some(Holder::Node(node));
-                self.edit(record("credential", &credential)).and(DONE)
+                self.edit(record("credential", &credential))?;
+                DONE
             }
             _ => self.run(&Command::BindCredential { credential: name, node }),
         }
@@ -198,22 +208,24 @@ impl Replay {
         Ok(outcome)
     }
 
-    /// Why a condition fails, in the words of 650837d: their length counts in [`Dedup`].
+    /// Explains why a condition fails. The wording is that of build 650837d, because its length counts in [`Dedup`].
     fn unmet(&self, key: &str, condition: &Condition) -> Option<String> {
-        let found = self.state.kv_get(key).map(|entry| (entry.revision, entry.value));
-        let why = match (condition, found) {
-            (Condition::Absent, Some((at, _))) => format!("exists at revision {at}; it was expected to be absent"),
+        let current = self.state.kv_get(key).map(|entry| (entry.revision, entry.value));
+        let reason = match (condition, current) {
+            (Condition::Absent, Some((revision, _))) => {
+                format!("exists at revision {revision}; it was expected to be absent")
+            }
             (Condition::Exists, None) => "is absent; it was expected to exist".to_owned(),
-            (Condition::Revision(wanted), None) => format!("is absent; it was expected at revision {wanted}"),
-            (Condition::Revision(wanted), Some((at, _))) if *wanted != at => {
-                format!("is at revision {at}; it was expected at {wanted}")
+            (Condition::Revision(expected), None) => format!("is absent; it was expected at revision {expected}"),
+            (Condition::Revision(expected), Some((revision, _))) if *expected != revision => {
+                format!("is at revision {revision}; it was expected at {expected}")
             }
             (Condition::Value(_), None) => "is absent; it was expected with another value".to_owned(),
-            (Condition::Value(wanted), Some((at, value))) if *wanted != value => {
-                format!("has another value than expected since revision {at}")
+            (Condition::Value(expected), Some((revision, value))) if *expected != value => {
+                format!("has another value than expected since revision {revision}")
             }
             _ => return None,
         };
-        Some(format!("'{key}' {why}"))
+        Some(format!("'{key}' {reason}"))
     }
 }

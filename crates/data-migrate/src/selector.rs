@@ -1,32 +1,41 @@
-//! Selectors of 650837d, such as `core;group=a;master, !node=edge-7`, in today's grammar.
+//! Translates selectors of build 650837d, such as `core;group=a;master, !node=edge-7`, to the current grammar.
 
 use longshore_state::{Selector, State};
 use longshore_wire::NodeId;
 
 const MAX_BYTES: usize = 4096;
-/// Words that mean a field of the node unless they are quoted.
+/// Words that refer to a node field unless they are quoted.
 const FIELDS: [&str; 7] = ["name", "id", "short_id", "role", "state", "wanted", "version"];
 
-/// Translates a selector that a caller sent, if only the old grammar makes sense of it.
+/// Translates a selector if it makes sense only in the old grammar, and returns it unchanged otherwise.
 pub fn accept(text: &str, state: &State) -> String {
-    // `node=NAME` compares a label today, so it keeps its old meaning only where no node has that label.
+    // `node=NAME` now compares a label, so it retains its old meaning only if no node has that label.
     let name = text.trim().trim_start_matches('!').strip_prefix("node=");
     let names_node = name.is_some_and(|name| {
         state.nodes().any(|node| node.name == name || name.parse() == Ok(node.id))
             && state.nodes().all(|node| node.label("node").is_none())
     });
-    translate(text).filter(|_| names_node).unwrap_or_else(|| accept_list(text))
+    if names_node && let Some(translated) = translate(text) {
+        return translated;
+    }
+    accept_list(text)
 }
 
-/// The part of [`accept`] that needs no state: several terms or keys, which today's grammar refuses.
+/// The stateless part of [`accept`]: translates a list of terms or keys that the current grammar rejects.
 pub fn accept_list(text: &str) -> String {
-    // Blanks inside a term and today's operators are more likely typing mistakes than parts of an old label.
+    // Spaces within a term, or operators of the current grammar, are more likely typos than part of an old label.
     let is_plain = |part: &str| !part.trim().contains(|c: char| c.is_whitespace() || "&|()<>~*'\"".contains(c));
     let is_list = text.contains([',', ';']) && text.split([',', ';', '=', '!']).all(is_plain) && !text.contains("!=");
-    translate(text).filter(|_| is_list && Selector::parse(text).is_err()).unwrap_or_else(|| text.to_owned())
+    if is_list
+        && Selector::parse(text).is_err()
+        && let Some(translated) = translate(text)
+    {
+        return translated;
+    }
+    text.to_owned()
 }
 
-/// `None` if 650837d refused it.
+/// Translates an old selector. Returns `None` if build 650837d would have rejected it.
 pub(crate) fn translate(old: &str) -> Option<String> {
     if old.len() > MAX_BYTES {
         return None;
@@ -34,7 +43,8 @@ pub(crate) fn translate(old: &str) -> Option<String> {
     if old.trim().is_empty() {
         return Some(String::new());
     }
-    Some(old.split(',').map(term).collect::<Option<Vec<_>>>()?.join(" && "))
+    let terms = old.split(',').map(term).collect::<Option<Vec<_>>>()?;
+    Some(terms.join(" && "))
 }
 
 fn term(old: &str) -> Option<String> {
@@ -50,7 +60,11 @@ fn conditions(term: &str) -> Option<Vec<String>> {
         let node = filled(node).filter(|node| !node.contains([';', '!', '=']))?;
         let id = node.to_ascii_uppercase().parse::<NodeId>();
         let name = format!("name={}", word(&crate::records::name(node)));
-        return Some(vec![id.map_or(name.clone(), |id| format!("(id={id} || {name})"))]);
+        let condition = match id {
+            Ok(id) => format!("(id={id} || {name})"),
+            Err(_) => name,
+        };
+        return Some(vec![condition]);
     }
     let mut parts = term.split(';');
     let item = filled(parts.next()?).filter(|item| !item.contains(['=', '!']))?;

@@ -1,6 +1,8 @@
-//! Reads the snapshot formats that 650837d read: 3, 2 (no leases) and its own 1 (one verifier for each credential).
+//! Reads the snapshot formats that build 650837d supported: 3, 2 (no leases) and 1 (one verifier per credential). That
+//! format 1 is unrelated to the current one.
 //!
-//! The blocks are those of today's format. The records differ, and the meta block begins with a format byte and a checksum.
+//! The block framing is the same as in the current format. The records differ, and the metadata block starts with a
+//! format byte and a checksum.
 
 use crate::records;
 use crate::replay::{Replay, record};
@@ -16,7 +18,7 @@ use std::fs::File;
 use std::io::{self, BufReader, Read};
 use std::path::Path;
 
-/// First byte of the meta block. Today it begins with a MessagePack map.
+/// The first byte of an old metadata block. A current one starts with a MessagePack map.
 const SEALED: u8 = 1;
 const MAX_BLOCK: u32 = 64 * 1024 * 1024;
 
@@ -29,25 +31,33 @@ enum Record {
     Credential(Credential),
     Token(Value),
     Node(Value),
+    /// A short id that is reserved after its node was removed.
     Resting(Value),
     Lease(Value),
     Kv(KvEntry),
-    App { versions: BTreeMap<u32, Value> },
+    App {
+        versions: BTreeMap<u32, Value>,
+    },
     Instance(Value),
     Task(Value),
-    Outcome { request: RequestId, outcome: Outcome },
-    End { records: u64 },
+    Outcome {
+        request: RequestId,
+        outcome: Outcome,
+    },
+    End {
+        records: u64,
+    },
 }
 
-/// Whether this is an old snapshot. Unreadable files are left to today's reader, which explains them.
+/// Whether the file is an old snapshot. False for an unreadable file, so that the current reader reports the error.
 pub(crate) fn is_old(path: &Path) -> bool {
     let mut head = [0; 21];
-    // Reading a pipe would take the bytes away.
+    // Skip pipes, because reading from one would consume its data.
     let is_read = path.is_file() && File::open(path).and_then(|mut file| file.read_exact(&mut head)).is_ok();
     is_read && matches!(head.strip_prefix(&MAGIC), Some([0, 0, 0, 1..=3, .., SEALED]))
 }
 
-/// The state and the meta block in today's format.
+/// Returns the state, and the metadata block in the current format.
 pub(crate) fn read_file(path: &Path) -> io::Result<(Replay, Vec<u8>)> {
     let (replay, meta) = read(BufReader::new(File::open(path)?))?;
     match meta.as_slice() {
@@ -57,14 +67,16 @@ pub(crate) fn read_file(path: &Path) -> io::Result<(Replay, Vec<u8>)> {
 }
 
 fn damaged(block: u64) -> io::Error {
-    io::Error::other(format!("the snapshot is damaged or truncated in block {block}"))
+    io::Error::other(format!("the snapshot is corrupt or truncated in block {block}"))
 }
 
 pub(crate) fn read(mut input: impl Read) -> io::Result<(Replay, Vec<u8>)> {
     let header = take(&mut input, 12)?;
     let format = header.strip_prefix(&MAGIC).ok_or_else(|| damaged(0))?;
     let meta = block(&mut input, format, 0)?;
-    let (mut replay, mut count, mut number) = (Replay::default(), 0, 0);
+    let mut replay = Replay::default();
+    let mut count = 0;
+    let mut number = 0;
     loop {
         number += 1;
         let payload = block(&mut input, format, number)?;
@@ -79,12 +91,12 @@ pub(crate) fn read(mut input: impl Read) -> io::Result<(Replay, Vec<u8>)> {
     }
 }
 
-/// Adds the records of a block to `replay` and `count`. Returns the trailer's count if this is the last block.
+/// Adds a block's records to `replay` and counts them. For the last block, returns the record count in the trailer.
 pub(crate) fn restore_block(replay: &mut Replay, mut rest: &[u8], count: &mut u64) -> io::Result<Option<u64>> {
     while let Some((length, tail)) = rest.split_first_chunk() {
-        let bytes;
-        (bytes, rest) =
+        let (bytes, remainder) =
             tail.split_at_checked(u32::from_be_bytes(*length) as usize).ok_or(io::ErrorKind::InvalidData)?;
+        rest = remainder;
         match decode(bytes).map_err(io::Error::other)? {
             Record::End { records } => return Ok(Some(records)),
             record => restore(replay, record)?,
@@ -94,19 +106,22 @@ pub(crate) fn restore_block(replay: &mut Replay, mut rest: &[u8], count: &mut u6
     Ok(None)
 }
 
-/// Up to `length` bytes. Allocates only as much as there is.
+/// Reads up to `length` bytes. Allocates only for the bytes that exist, so a corrupt length is harmless.
 fn take(input: &mut impl Read, length: u32) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    input.take(length.into()).read_to_end(&mut bytes).map(|_| bytes)
+    input.take(length.into()).read_to_end(&mut bytes)?;
+    Ok(bytes)
 }
 
 fn block(input: &mut impl Read, format: &[u8], number: u64) -> io::Result<Vec<u8>> {
     let head = take(input, 8)?;
     let ([length, expected], _) = head.as_chunks::<4>() else { return Err(damaged(number)) };
     let payload = take(input, u32::from_be_bytes(*length).min(MAX_BLOCK))?;
-    let mut sum = crc32fast::Hasher::new();
-    [format, &number.to_be_bytes(), length, &payload].into_iter().for_each(|part| sum.update(part));
-    if sum.finalize().to_be_bytes() == *expected { Ok(payload) } else { Err(damaged(number)) }
+    let mut checksum = crc32fast::Hasher::new();
+    for part in [format, &number.to_be_bytes(), length, &payload] {
+        checksum.update(part);
+    }
+    if checksum.finalize().to_be_bytes() == *expected { Ok(payload) } else { Err(damaged(number)) }
 }
 
 fn put(replay: &mut Replay, kind: &str, fields: &impl Serialize) -> io::Result<()> {
@@ -140,13 +155,14 @@ fn restore(replay: &mut Replay, record: Record) -> io::Result<()> {
         Record::Instance(instance) => put(replay, "instance", &records::instance(instance)),
         Record::Task(task) => {
             let instance = task["instance"].as_str().and_then(|name| replay.state.instance(name));
-            let task = records::task(task, instance.ok_or_else(|| io::Error::other("a task has no instance"))?)?;
+            let task =
+                records::task(task, instance.ok_or_else(|| io::Error::other("a task refers to an unknown instance"))?)?;
             put(replay, "task", &task)
         }
         Record::Outcome { request, outcome } => {
             replay.dedup.insert(request, &outcome);
             Ok(())
         }
-        Record::End { .. } => Err(io::Error::other("the snapshot is damaged at its end")),
+        Record::End { .. } => Err(io::Error::other("the snapshot trailer is corrupt")),
     }
 }

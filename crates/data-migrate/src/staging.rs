@@ -1,8 +1,8 @@
 //! Replaces several entries of a directory so that a crash at any step loses nothing.
 //!
 //! ```text
-//! migrated.tmp/       being written; the originals are untouched, and the next start begins again
-//! migrated/           complete and synced; the next start goes on moving its entries into place
+//! migrated.tmp/       being written; the originals are untouched, and the next start begins from scratch
+//! migrated/           complete and synced; the next start resumes moving its entries into place
 //! before-migration/   the originals, which only the operator deletes
 //! ```
 
@@ -19,13 +19,14 @@ pub(crate) const ORIGINALS: &str = "before-migration";
 
 #[cfg(test)]
 thread_local! {
-    /// The number of steps after which the migration fails as if it was killed.
-    pub(crate) static STEPS: std::cell::Cell<usize> = const { std::cell::Cell::new(usize::MAX) };
+    /// The number of steps after which the migration fails, as if the process had been killed.
+    pub(crate) static STEPS_UNTIL_CRASH: std::cell::Cell<usize> = const { std::cell::Cell::new(usize::MAX) };
 }
 
+/// A point at which tests can simulate a crash.
 fn step() -> io::Result<()> {
     #[cfg(test)]
-    STEPS.set(STEPS.get().checked_sub(1).ok_or_else(|| io::Error::other("killed"))?);
+    STEPS_UNTIL_CRASH.set(STEPS_UNTIL_CRASH.get().checked_sub(1).ok_or_else(|| io::Error::other("simulated crash"))?);
     Ok(())
 }
 
@@ -45,26 +46,32 @@ pub(crate) fn rename(from: &Path, to: &Path) -> io::Result<()> {
     [to, from].iter().filter_map(|path| path.parent()).try_for_each(durable::sync)
 }
 
-/// Lets `write` fill an empty directory with synced files, unless an earlier start has done so.
+/// Calls `write` to fill an empty directory with synced files, unless an earlier attempt has already staged them.
 pub(crate) fn stage(folder: &Path, write: impl FnOnce(&Path) -> io::Result<()>) -> io::Result<()> {
     if is_staged(folder) {
         return Ok(());
     }
-    // Left by an earlier migration, after which the operator went back.
-    let unused = (1..).map(|number| folder.join(format!("{ORIGINALS}.{number}"))).find(|path| !path.exists());
-    if let Some(unused) = unused.filter(|_| folder.join(ORIGINALS).exists()) {
-        rename(&folder.join(ORIGINALS), &unused)?;
+    // Preserve the originals of an earlier migration that the operator rolled back.
+    let originals = folder.join(ORIGINALS);
+    let mut numbered_paths = (1..).map(|number| folder.join(format!("{ORIGINALS}.{number}")));
+    if originals.exists()
+        && let Some(free_path) = numbered_paths.find(|path| !path.exists())
+    {
+        rename(&originals, &free_path)?;
     }
     let unfinished = folder.join(UNFINISHED);
     durable::remove(&unfinished)?;
     make_folder(&unfinished)?;
-    // On a full disk the old build needs the space to start again.
-    write(&unfinished).inspect_err(|_| drop(durable::remove(&unfinished)))?;
+    if let Err(error) = write(&unfinished) {
+        // Free the space, which the old build needs in order to restart on a full disk.
+        let _ = durable::remove(&unfinished);
+        return Err(error);
+    }
     durable::sync(&unfinished)?;
     rename(&unfinished, &folder.join(STAGED))
 }
 
-/// Moves an entry to the originals, if it exists.
+/// Moves a directory entry into [`ORIGINALS`], if it exists.
 pub(crate) fn retire(folder: &Path, name: impl AsRef<Path>) -> io::Result<()> {
     if folder.join(&name).symlink_metadata().is_err() {
         return Ok(());

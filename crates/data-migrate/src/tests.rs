@@ -1,10 +1,10 @@
-//! Tests against what the real 650837d wrote (`fixtures/make.py`).
+//! Tests against data written by the real build 650837d (`fixtures/make.py`).
 
 mod control;
 mod rules;
 mod worker;
 
-use crate::staging::STEPS;
+use crate::staging::STEPS_UNTIL_CRASH;
 use longshore_state::State;
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use tempfile::TempDir;
 
-/// Unpacks these members of the fixture, or all.
+/// Unpacks the given members of the fixture archive, or all of them if the list is empty.
 fn fixture(members: &[&str]) -> TempDir {
     let folder = TempDir::new().unwrap();
     let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/fixtures/650837d.tar.gz");
@@ -26,16 +26,17 @@ fn json_file(path: &Path) -> Value {
     serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap()
 }
 
-/// Equal states have equal snapshots.
+/// Encodes the state as a snapshot, so that two states can be compared.
 fn dump(state: &State) -> String {
     let mut bytes = Vec::new();
     longshore_state::snapshot::write(state, b"", &mut bytes).unwrap();
     bytes.escape_ascii().to_string()
 }
 
-/// All files below a directory.
+/// Reads all files under a directory, recursively.
 fn tree(root: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
-    let (mut files, mut paths) = (BTreeMap::new(), vec![root.to_owned()]);
+    let mut files = BTreeMap::new();
+    let mut paths = vec![root.to_owned()];
     while let Some(path) = paths.pop() {
         paths.extend(crate::list(&path).unwrap());
         if path.is_file() {
@@ -45,15 +46,15 @@ fn tree(root: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     files
 }
 
-/// Interrupts the migration of a fresh copy after 0, 1, 2 … steps, resumes it, and lets `check` look at the result.
+/// Interrupts the migration of a fresh copy after 0, 1, 2, … steps, resumes it, and calls `check` on each result.
 fn interrupt_everywhere(member: &str, check: impl Fn(&Path)) {
     let root = fixture(&[member]);
     for steps in 0_usize.. {
         let folder = root.path().join(steps.to_string());
         assert!(Command::new("cp").arg("-R").arg(root.path().join(member)).arg(&folder).status().unwrap().success());
-        STEPS.set(steps);
+        STEPS_UNTIL_CRASH.set(steps);
         let first = crate::data_folder(&folder);
-        STEPS.set(usize::MAX);
+        STEPS_UNTIL_CRASH.set(usize::MAX);
         crate::data_folder(&folder).unwrap();
         check(&folder);
         std::fs::remove_dir_all(&folder).unwrap();

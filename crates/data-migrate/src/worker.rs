@@ -1,7 +1,7 @@
-//! Migrates a worker's task directories, one by one. Its id, `cluster.json` and unpacked archives need no change.
+//! Migrates a worker's task directories one by one. The node id, `cluster.json` and unpacked archives need no change.
 //!
 //! ```text
-//! task.json    →  task.json, with the result of a task that has ended
+//! task.json    →  task.json, with the result of a task that has exited
 //! log.1, log   →  log/<position>
 //! data/        →  data/<app>/, by renaming: the data is never copied
 //! ```
@@ -22,7 +22,7 @@ use std::path::Path;
 
 const RECORD: &str = "task.json";
 const DATA: &str = "data";
-/// Stands for the app of a stopped task, which has left no record. The next task of the instance takes the directory.
+/// The app name used for a stopped task that left no record. The instance's next task takes over the directory.
 const UNKNOWN_APP: &str = "unknown.app";
 
 /// The old `task.json`.
@@ -46,6 +46,7 @@ enum Step {
     Ended { state: TaskState },
 }
 
+/// What the old worker would have done once the task had stopped: remove it, replace it, or leave it stopped.
 #[derive(Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum Then {
@@ -67,8 +68,8 @@ pub(crate) fn migrate(folder: &Path) -> io::Result<()> {
     let _lock = FileLock::acquire(lock)
         .map_err(|_| io::Error::other("another process uses this data directory; stop it first"))?;
     let tasks = old_tasks();
-    tracing::info!(folder = %folder.display(), tasks = tasks.len(), "migrating a worker's data from build 650837d");
-    // Tasks outlive their worker. They have no guard and know the old path of their data, so they must start again.
+    tracing::info!(dir = %folder.display(), tasks = tasks.len(), "migrating a worker's data from build 650837d");
+    // Old tasks outlive their worker. They have no guard process and use the old data path, so they must be restarted.
     let recorded = tasks.iter().filter_map(|task| match read(task)?.step {
         Step::Running { process } | Step::Stopping { process, .. } => Some(process),
         _ => None,
@@ -88,7 +89,7 @@ fn migrate_task(task: &Path) -> io::Result<()> {
         let Some(record) = read(task).map(convert) else { return Ok(()) };
         durable::replace(to, RECORD, |out| Ok(serde_json::to_writer_pretty(out, &record)?))
     })?;
-    // `data` is committed first, so the old record is in place while this directory exists.
+    // `data` is committed before `task.json`, so the old record is still in place as long as the staged `data` exists.
     let staged = task.join(staging::STAGED).join(DATA);
     if staged.exists() && task.join(DATA).symlink_metadata().is_ok() {
         let spec = read(task).map(|record| record.spec).unwrap_or_default();
@@ -99,7 +100,7 @@ fn migrate_task(task: &Path) -> io::Result<()> {
     staging::commit(task)
 }
 
-/// The record of release 0.1.0 for a task without a process.
+/// Converts the record to the format of release 0.1.0, for a task that has no running process.
 fn convert(old: Record) -> Value {
     let Record { mut spec, step, runs, exit_code, since_ms, message } = old;
     let leaves = matches!(step, Step::Stopping { then: Then::Forget, .. });

@@ -1,14 +1,15 @@
-//! The request cache of 650837d. It decided whether a retry in the log ran, so the replay must evict exactly as it did.
+//! The request deduplication cache of build 650837d. It decided whether a retried command ran, so the replay must
+//! evict exactly as that build did.
 
 use longshore_state::{Outcome, Reply};
 use longshore_wire::RequestId;
 use longshore_wire::kv::KvReply;
 use std::collections::{HashMap, VecDeque};
 
-/// Total weight of the cache. An outcome weighs 1, plus 1 for each `UNIT` bytes in it.
+/// The maximum total weight. An outcome weighs 1, plus 1 for every [`UNIT`] bytes that it contains.
 const CAPACITY: usize = 65_536;
 const UNIT: usize = 256;
-/// What one result of a transaction counted in the 64-bit build.
+/// The size that the 64-bit build charged for each result of a transaction.
 const RESULT_BYTES: usize = 80;
 
 #[derive(Default)]
@@ -16,12 +17,12 @@ pub(crate) struct Dedup {
     read_bytes: HashMap<RequestId, usize>,
     weights: VecDeque<(RequestId, usize)>,
     weight: usize,
-    /// The latest timestamp in an evicted id.
+    /// The latest timestamp among the evicted request ids.
     pub(crate) evicted_ms: u64,
 }
 
 impl Dedup {
-    /// The bytes that a cached request has read.
+    /// Returns how many bytes the request read, if it is cached.
     pub(super) fn find(&self, request: RequestId) -> Option<usize> {
         self.read_bytes.get(&request).copied()
     }
@@ -65,7 +66,7 @@ pub(super) fn read_bytes(outcome: &Outcome) -> usize {
     reply.results.iter().map(size).sum()
 }
 
-/// The Unix milliseconds in a ULID.
+/// The timestamp of a ULID, in Unix milliseconds.
 fn timestamp(request: RequestId) -> u64 {
     (request.as_u128() >> 80) as u64
 }

@@ -1,4 +1,6 @@
-//! The rules of 650837d for apps, instances and tasks. Refusals that can be long keep their text.
+//! The rules of build 650837d for apps, instances and tasks.
+//!
+//! Rejections that can be long retain their original text, because its length affects the deduplication cache.
 
 use super::{DONE, Replay, record, refuse};
 use crate::command::{Assign, Report, Start};
@@ -11,12 +13,13 @@ use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
-/// Versions of an app that were kept.
+/// How many versions of an app the old build retained.
 const MAX_VERSIONS: usize = 100;
 
+/// Joins the names with commas, or returns `None` if there are none.
 fn joined<'a>(names: impl Iterator<Item = &'a String>) -> Option<String> {
     let names: Vec<&str> = names.map(String::as_str).collect();
-    (!names.is_empty()).then(|| names.join(", "))
+    if names.is_empty() { None } else { Some(names.join(", ")) }
 }
 
 fn no_app(name: &str) -> io::Result<Outcome> {
@@ -24,7 +27,7 @@ fn no_app(name: &str) -> io::Result<Outcome> {
 }
 
 impl Replay {
-    /// The manifest was checked with its archive, before it was proposed.
+    /// The manifest needs no validation: it was checked together with its archive before the command was proposed.
     pub(super) fn install_app(&mut self, manifest: &Value, digest: Digest, size: u64) -> io::Result<Outcome> {
         let name = manifest["name"].as_str().unwrap_or_default();
         let version = match self.state.app(name).and_then(App::newest) {
@@ -35,12 +38,13 @@ impl Replay {
         self.edit(record("app_version", &fields))?;
         let mut unused: Vec<u32> = self.state.app(name).iter().flat_map(|app| app.versions.keys().copied()).collect();
         let surplus = unused.len().saturating_sub(MAX_VERSIONS);
-        unused.retain(|version| !self.state.instances().any(|each| each.app == name && each.version == *version));
-        unused
-            .into_iter()
-            .take(surplus)
-            .try_for_each(|old| self.edit(Edit::RemoveVersion(name.to_owned(), old)))
-            .and(DONE)
+        unused.retain(|version| {
+            !self.state.instances().any(|instance| instance.app == name && instance.version == *version)
+        });
+        for version in unused.into_iter().take(surplus) {
+            self.edit(Edit::RemoveVersion(name.to_owned(), version))?;
+        }
+        DONE
     }
 
     fn is_live(&self, instance: &Instance) -> bool {
@@ -51,11 +55,12 @@ impl Replay {
         if self.state.app(&app).is_none() {
             return no_app(&app);
         }
-        let live = self.state.instances().filter(|each| each.app == app && self.is_live(each));
-        match joined(live.map(|each| &each.name)) {
-            Some(names) => refuse(format!("the app '{app}' still has instances: {names}; stop them first")),
-            None => self.edit(Edit::RemoveApp(app)).and(DONE),
+        let live = self.state.instances().filter(|instance| instance.app == app && self.is_live(instance));
+        if let Some(names) = joined(live.map(|instance| &instance.name)) {
+            return refuse(format!("the app '{app}' still has instances: {names}; stop them first"));
         }
+        self.edit(Edit::RemoveApp(app))?;
+        DONE
     }
 
     pub(super) fn start_instance(&mut self, start: Start) -> io::Result<Outcome> {
@@ -86,7 +91,8 @@ impl Replay {
             "name": instance, "app": app, "version": newest.version, "flow": flow, "args": args, "on": on,
             "selector": selector, "wanted": "running", "started_ms": self.now_ms, "revision": self.next_stamp()?,
         });
-        self.edit(record("instance", &records::instance(fields))).and(DONE)
+        self.edit(record("instance", &records::instance(fields)))?;
+        DONE
     }
 
     pub(super) fn stop_instance(&mut self, name: &str) -> io::Result<Outcome> {
@@ -94,14 +100,18 @@ impl Replay {
             return refuse(format!("no instance '{name}'; see `longshore flow list`"));
         }
         self.must_run(&json!({"set_instance": {"instance": name, "wanted": "stopped"}}))?;
-        // A stop did not use up a revision.
-        self.edit(Edit::Stamp(self.stamp)).and(DONE)
+        // In the old build a stop did not consume a revision.
+        self.edit(Edit::Stamp(self.stamp))?;
+        DONE
     }
 
     pub(super) fn assign(&mut self, assign: Assign) -> io::Result<Outcome> {
         let Assign { instance, revision, add, drop } = assign;
-        let found = self.state.instance(&instance).filter(|found| found.revision == revision);
-        let limit = match found.filter(|found| found.wanted != Wanted::Stopped).map(|found| found.on) {
+        let unchanged = self
+            .state
+            .instance(&instance)
+            .filter(|current| current.revision == revision && current.wanted != Wanted::Stopped);
+        let limit = match unchanged.map(|current| current.on) {
             None => return refuse("the instance has changed"),
             Some(On::One) => 1,
             Some(On::Count(count)) => count.get() as usize,
@@ -115,12 +125,15 @@ impl Replay {
         if !are_workers || (!add.is_empty() && assigned.len() + new.len() > limit) {
             return refuse("unknown worker, or too many tasks");
         }
-        // A task that was still ending was replaced at once.
-        ending.into_iter().try_for_each(|node| self.edit(Edit::RemoveTask(instance.clone(), node)))?;
+        // The old build immediately replaced a task that was still stopping.
+        for node in ending {
+            self.edit(Edit::RemoveTask(instance.clone(), node))?;
+        }
         let moves: Vec<_> = add.iter().map(|node| (node, "add")).collect();
         self.must_run(&json!({"assign": {"instance": instance, "revision": revision, "moves": moves}}))?;
         self.next_stamp()?;
-        self.edit(Edit::Unassign(instance, drop)).and(DONE)
+        self.edit(Edit::Unassign(instance, drop))?;
+        DONE
     }
 
     pub(super) fn report_tasks(&mut self, report: &Report) -> io::Result<Outcome> {
@@ -138,6 +151,9 @@ impl Replay {
             status => Some(Edit::Status(task.instance.clone(), task.node, status)),
         };
         let edits: Vec<Edit> = self.state.tasks_on(report.node).filter_map(change).collect();
-        edits.into_iter().try_for_each(|edit| self.edit(edit)).and(DONE)
+        for edit in edits {
+            self.edit(edit)?;
+        }
+        DONE
     }
 }

@@ -1,4 +1,4 @@
-//! Control directories and snapshots.
+//! Tests of migrating control node directories and snapshots.
 
 use super::{dump, fixture, interrupt_everywhere, json_file, tree};
 use crate::control::open_old_log;
@@ -32,7 +32,7 @@ fn payloads(entries: &[Entry]) -> impl Iterator<Item = (u64, &[u8])> {
 }
 
 #[test]
-fn votes_positions_members_and_conflicting_tails_are_kept() {
+fn votes_positions_members_and_conflicting_tails_are_preserved() {
     let root = fixture(&[]);
     let expected = json_file(&root.path().join("expected.json"));
     let mut logs = Vec::new();
@@ -58,7 +58,7 @@ fn votes_positions_members_and_conflicting_tails_are_kept() {
 }
 
 #[test]
-fn the_log_and_every_snapshot_lead_to_the_same_state() {
+fn log_replay_and_every_snapshot_produce_the_same_state() {
     let root = fixture(&[]);
     let folder = root.path().join("control-1");
     let old = entries(&open_old_log(&folder, &root.path().join("copy")).unwrap());
@@ -81,7 +81,8 @@ fn the_log_and_every_snapshot_lead_to_the_same_state() {
 fn keys_and_request_cache_equal_those_of_the_old_binary() {
     let root = fixture(&[]);
     for name in CONTROLS {
-        let (folder, mut ours) = (root.path().join(name), Replay::default());
+        let folder = root.path().join(name);
+        let mut ours = Replay::default();
         for (index, payload) in payloads(&entries(&open_old_log(&folder, &folder.join("copy")).unwrap())) {
             ours.entry(index, payload).unwrap();
         }
@@ -99,7 +100,7 @@ fn an_interrupted_migration_resumes_and_keeps_the_originals() {
         let original = root.path().join(member);
         let before = tree(&original);
         let expected = format!("{:?}", inspect(control_copy(&original).unwrap().unwrap().path()).unwrap());
-        assert!(before == tree(&original), "a copy changes nothing");
+        assert!(before == tree(&original), "copying must not change the original");
         interrupt_everywhere(member, |folder| {
             assert_eq!(format!("{:?}", inspect(folder).unwrap()), expected);
             for part in ["log", "snapshots"] {
@@ -110,7 +111,7 @@ fn an_interrupted_migration_resumes_and_keeps_the_originals() {
 }
 
 #[test]
-fn a_running_node_and_a_damaged_log_are_left_alone() {
+fn corrupt_log_and_running_node_are_not_migrated() {
     let root = fixture(&["./control-1"]);
     let folder = root.path().join("control-1");
     let segment = list(&folder.join("log")).unwrap().remove(0);
@@ -119,7 +120,7 @@ fn a_running_node_and_a_damaged_log_are_left_alone() {
     fs::write(&segment, bytes).unwrap();
     let before = tree(&folder);
     let error = data_folder(&folder).unwrap_err().to_string();
-    assert!(error.contains("damaged") && error.contains(segment.to_str().unwrap()), "{error}");
+    assert!(error.contains("corrupt") && error.contains(segment.to_str().unwrap()), "{error}");
     assert!(before == tree(&folder));
 
     let root = fixture(&["./control-2"]);
@@ -137,7 +138,7 @@ fn a_saved_snapshot_is_converted_once() {
 }
 
 #[test]
-fn the_formats_before_3_are_read() {
+fn snapshot_formats_1_and_2_are_readable() {
     let entry = snapshot::read(FORMAT_2).unwrap().0.state.kv_get("k").unwrap();
     assert_eq!((entry.value.as_slice(), entry.revision, entry.lease), (&b"x"[..], 3, None));
     let state = snapshot::read(FORMAT_1).unwrap().0.state;
@@ -148,10 +149,10 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 64, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
     #[test]
-    fn a_changed_cut_or_extended_snapshot_is_refused(at in 0..FORMAT_2.len(), bits in 1..=u8::MAX) {
-        let mut changed = FORMAT_2.to_vec();
-        changed[at] ^= bits;
-        for bytes in [&changed, &FORMAT_2[..at], &[FORMAT_2, &[bits]].concat()] {
+    fn modified_truncated_or_extended_snapshot_is_rejected(offset in 0..FORMAT_2.len(), bits in 1..=u8::MAX) {
+        let mut modified = FORMAT_2.to_vec();
+        modified[offset] ^= bits;
+        for bytes in [&modified, &FORMAT_2[..offset], &[FORMAT_2, &[bits]].concat()] {
             prop_assert!(snapshot::read(bytes).is_err());
         }
     }

@@ -1,4 +1,4 @@
-//! Worker directories.
+//! Tests of migrating worker directories.
 
 use super::{fixture, interrupt_everywhere, json_file};
 use crate::{data_folder, list};
@@ -41,7 +41,8 @@ fn data_output_and_results_survive_an_interruption_at_any_step() {
 fn rotated_long_and_binary_output_is_unchanged() {
     let root = fixture(&["./worker-2"]);
     let worker = root.path().join("worker-2");
-    let (task, older) = (task(&worker, "notes"), [&b"a\n\n"[..], &[0xff; 40_000]].concat());
+    let task = task(&worker, "notes");
+    let older = [&b"a\n\n"[..], &[0xff; 40_000]].concat();
     fs::write(task.join("log.1"), &older).unwrap();
     fs::write(task.join("log"), "rest\r\nno end").unwrap();
     data_folder(&worker).unwrap();
@@ -49,14 +50,15 @@ fn rotated_long_and_binary_output_is_unchanged() {
 }
 
 #[test]
-fn old_processes_are_stopped_and_no_others() {
+fn only_processes_of_old_tasks_are_stopped() {
     let root = fixture(&["./worker-2"]);
     let worker = root.path().join("worker-2");
     let task = task(&worker, "never");
     let spawn =
         |data| Command::new("cat").env("LONGSHORE_DATA", task.join(data)).stdin(Stdio::piped()).spawn().unwrap();
-    let (mut old, mut other) = (spawn("data"), spawn("data/notes"));
-    // A reused pid.
+    let mut old = spawn("data");
+    let mut other = spawn("data/notes");
+    // Simulate pid reuse: the record points to an unrelated process.
     let mut record = json_file(&task.join("task.json"));
     record["step"]["running"]["process"]["pid"] = other.id().into();
     fs::write(task.join("task.json"), record.to_string()).unwrap();
@@ -66,5 +68,5 @@ fn old_processes_are_stopped_and_no_others() {
     data_folder(&worker).unwrap();
     assert_eq!(old.wait().unwrap().signal(), Some(15));
     assert!(other.wait().unwrap().success());
-    assert_eq!(result(&task), "stopped", "it must not run twice");
+    assert_eq!(result(&task), "stopped", "a task with restart policy never must not run again");
 }

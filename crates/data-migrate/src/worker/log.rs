@@ -1,4 +1,4 @@
-//! Converts a task's raw output to log lines. All get the file's modification time, run 1 and the stream `stdout`.
+//! Converts a task's raw output to log lines. Each line gets the file's modification time, run 1 and stream `stdout`.
 
 use crate::staging;
 use longshore_storage::durable;
@@ -7,20 +7,23 @@ use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::path::Path;
 
-/// The limits of today's logs. Older lines remain only in the original files.
+/// The limits of the current log format. Older lines that exceed them remain only in the original files.
 const MAX_LINE: u64 = 16 * 1024;
 const MAX_FILE: usize = 4 * 1024 * 1024;
 const MAX_FILES: usize = 4;
 
 pub(super) fn convert(task: &Path, to: &Path) -> io::Result<()> {
-    let (mut files, mut current) = (VecDeque::new(), Vec::new());
+    let mut files = VecDeque::new();
+    let mut current = Vec::new();
     for path in [task.join("log.1"), task.join("log")].iter().filter(|path| path.is_file()) {
-        let time =
-            humantime::format_rfc3339_millis(path.metadata()?.modified()?.max(std::time::UNIX_EPOCH)).to_string();
-        let (mut input, mut text) = (BufReader::new(File::open(path)?), Vec::new());
+        let modified = path.metadata()?.modified()?.max(std::time::UNIX_EPOCH);
+        let time = humantime::format_rfc3339_millis(modified).to_string();
+        let mut input = BufReader::new(File::open(path)?);
+        let mut text = Vec::new();
         while input.by_ref().take(MAX_LINE).read_until(b'\n', &mut text)? > 0 {
-            let mark = if text.pop_if(|last| *last == b'\n').is_some() { "F" } else { "P" };
-            let line = [format!("{time} 1 stdout {mark} ").as_bytes(), &text, b"\n"].concat();
+            // "F" marks a full line, and "P" a partial one.
+            let tag = if text.pop_if(|last| *last == b'\n').is_some() { "F" } else { "P" };
+            let line = [format!("{time} 1 stdout {tag} ").as_bytes(), &text, b"\n"].concat();
             if current.len() + line.len() > MAX_FILE {
                 files.push_back(std::mem::take(&mut current));
                 files.drain(..files.len().saturating_sub(MAX_FILES - 1));

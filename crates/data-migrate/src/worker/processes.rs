@@ -1,4 +1,4 @@
-//! Stops the processes that a worker of 650837d has left running.
+//! Stops the processes that a worker of build 650837d left running.
 
 use crate::list;
 use rustix::process::{Pid, Signal, kill_process};
@@ -10,11 +10,11 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-/// The time between SIGTERM and SIGKILL that tasks had.
+/// The time between SIGTERM and SIGKILL, as in the old build.
 const GRACE: Duration = Duration::from_secs(10);
 const POLL: Duration = Duration::from_millis(50);
 
-/// The leader of a task's process group. Start time and boot id tell it from a later process with the same pid.
+/// The leader of a task's process group. The start time and boot id distinguish it from a later process with its pid.
 #[derive(Deserialize)]
 pub(super) struct Process {
     pid: i32,
@@ -22,17 +22,19 @@ pub(super) struct Process {
     boot: String,
 }
 
-/// The group and start time of a live process.
+/// Returns the process group and start time of a running process.
 fn stat(pid: i32) -> Option<(i32, u64)> {
     let bytes = fs::read(format!("/proc/{pid}/stat")).ok()?;
     let text = String::from_utf8_lossy(&bytes);
     let fields: Vec<&str> = text.rsplit_once(')')?.1.split_whitespace().collect();
-    let is_alive = !["Z", "X"].contains(fields.first()?);
-    is_alive.then_some((fields.get(2)?.parse().ok()?, fields.get(19)?.parse().ok()?))
+    if ["Z", "X"].contains(fields.first()?) {
+        return None;
+    }
+    Some((fields.get(2)?.parse().ok()?, fields.get(19)?.parse().ok()?))
 }
 
-/// Stops the recorded groups, and every process whose environment names the data of one of `tasks`: the worker may have died
-/// before it recorded a pid, and a daemon leaves its group.
+/// Stops the recorded process groups, and every process whose `LONGSHORE_DATA` points into one of `tasks`. The latter is
+/// needed because the worker may have died before recording a pid, and because a daemon leaves its group.
 pub(super) fn stop(recorded: Vec<Process>, tasks: &[PathBuf]) -> io::Result<()> {
     let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id")?;
     let is_alive = |old: &&Process| old.boot == boot.trim() && stat(old.pid) == Some((old.pid, old.start));
@@ -40,26 +42,32 @@ pub(super) fn stop(recorded: Vec<Process>, tasks: &[PathBuf]) -> io::Result<()> 
     let variable =
         |task: &PathBuf| Ok([b"LONGSHORE_DATA=", task.canonicalize()?.as_os_str().as_bytes(), b"/data"].concat());
     let variables = tasks.iter().map(variable).collect::<io::Result<BTreeSet<Vec<u8>>>>()?;
-    let belongs = |pid: &i32| {
-        let Some((group, _)) = stat(*pid).filter(|_| pid.cast_unsigned() != std::process::id()) else { return false };
+    let belongs_to_task = |pid: &i32| {
+        if pid.cast_unsigned() == std::process::id() {
+            return false;
+        }
+        let Some((group, _)) = stat(*pid) else { return false };
         let environment = || fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
         groups.contains(&group) || environment().split(|byte| *byte == 0).any(|entry| variables.contains(entry))
     };
-    let (begun, mut signal) = (Instant::now(), Some(Signal::TERM));
+    let started = Instant::now();
+    let mut signal = Some(Signal::TERM);
     loop {
-        let all = list(Path::new("/proc"))?.into_iter().filter_map(|path| path.file_name()?.to_str()?.parse().ok());
-        let left: Vec<i32> = all.filter(belongs).collect();
-        if left.is_empty() {
+        let pids = list(Path::new("/proc"))?.into_iter().filter_map(|path| path.file_name()?.to_str()?.parse().ok());
+        let remaining: Vec<i32> = pids.filter(belongs_to_task).collect();
+        if remaining.is_empty() {
             return Ok(());
         }
-        if begun.elapsed() > 3 * GRACE {
-            return Err(io::Error::other(format!("the processes {left:?} of old tasks do not end")));
+        if started.elapsed() > 3 * GRACE {
+            return Err(io::Error::other(format!("processes {remaining:?} of old tasks did not exit")));
         }
-        for (pid, signal) in left.into_iter().filter_map(|pid| Pid::from_raw(pid).zip(signal)) {
-            // It may have ended meanwhile. Any other failure shows in the next round.
-            let _ = kill_process(pid, signal);
+        if let Some(signal) = signal {
+            for pid in remaining.into_iter().filter_map(Pid::from_raw) {
+                // The process may have exited already. After any other failure, the next iteration finds it again.
+                let _ = kill_process(pid, signal);
+            }
         }
         std::thread::sleep(POLL);
-        signal = (begun.elapsed() > GRACE).then_some(Signal::KILL);
+        signal = if started.elapsed() > GRACE { Some(Signal::KILL) } else { None };
     }
 }
