@@ -1,4 +1,4 @@
-//! `/v1/instances`, and the start of flows.
+//! `/v1/instances`: starts flows, and lists, pauses, resumes and stops their instances.
 
 mod describe;
 mod rollouts;
@@ -70,14 +70,14 @@ fn lease(millis: u64) -> Result<LeaseLength, Problem> {
 
 fn argument((name, json): (String, Box<RawValue>)) -> Result<(String, Value), Problem> {
     longshore_input::check_integers(json.get()).map_err(Problem::invalid)?;
-    // A list of instances nests the value three levels deep, and must stay within the parser's depth limit.
+    // A list of instances nests the value three levels deeper, and that list must stay within the parser's depth limit.
     let nested = serde_json::from_str(&format!("[[[{json}]]]"));
     let [[[value]]]: [[[Value; 1]; 1]; 1] = nested.map_err(|error| Problem::invalid(format!("args: {error}")))?;
     Ok((name, value))
 }
 
-fn when_lost(when_lost: instances::WhenLost) -> Result<WhenLost, Problem> {
-    match when_lost {
+fn when_lost(policy: instances::WhenLost) -> Result<WhenLost, Problem> {
+    match policy {
         instances::WhenLost::Replace => Ok(WhenLost::Replace),
         instances::WhenLost::Wait => Ok(WhenLost::Wait),
         instances::WhenLost::Other => Err(Problem::invalid("when_lost: expected `replace` or `wait`")),
@@ -95,18 +95,19 @@ fn placement(on: Placement) -> Result<InstanceSpec, Problem> {
     InstanceSpec::default().with_on(&placement_text(on)).map_err(|error| Problem::invalid(format!("on: {error}")))
 }
 
-/// Commits a command, and answers with the instance as it is after that: callers wait for what this answer shows.
+/// Commits a command and returns the instance as it is afterwards. The read must not be stale, because clients wait for
+/// the state that this response shows.
 async fn commit(api: &Context, instance: &str, command: Command) -> Result<Instance, Problem> {
     api.group.propose_one(command).await?;
     api.group.read_index().await.map_err(|failure| {
-        let message = format!("the change is made, but its result cannot be read now: {failure}");
+        let message = format!("the change was committed, but reading the result failed: {failure}");
         Failure { message, outcome: Outcome::Done, ..failure }
     })?;
     let state = api.group.state();
     Ok(describe::instance(api, &state, state.find_instance(instance)?))
 }
 
-/// Two apps may both have a flow `main`, so the app is in the name.
+/// Returns the default instance name. It includes the app, because two apps may have flows with the same name.
 fn default_name(app: &str, flow: &str) -> String {
     if flow == "main" { app.to_owned() } else { format!("{app}-{flow}") }
 }
@@ -124,8 +125,9 @@ async fn list(api: Api, input: Input<0, InstanceQuery>) -> Result<Reply<Json<Vec
 }
 
 async fn summary(api: Api, input: Input<0, InstanceSummaryQuery>) -> Result<Summary, Problem> {
-    let (site, query) = (input.extension::<Site>(), input.query);
-    let value: fn(&longshore_state::Instance) -> String = match query.by.as_deref() {
+    let site = input.extension::<Site>();
+    let query = input.query;
+    let group_key: fn(&longshore_state::Instance) -> String = match query.by.as_deref() {
         None | Some("state") => |each| each.wanted.name().to_owned(),
         Some("app") => |each| each.app.clone(),
         Some("upgrade") => {
@@ -133,11 +135,12 @@ async fn summary(api: Api, input: Input<0, InstanceSummaryQuery>) -> Result<Summ
         }
         Some(_) => return Err(Problem::invalid("by: expected `state`, `app` or `upgrade`")),
     };
-    Ok(site.view(api.read(query.consistency).await?).instances().map(value).collect())
+    Ok(site.view(api.read(query.consistency).await?).instances().map(group_key).collect())
 }
 
 async fn show(api: Api, input: Input<1, ReadQuery>) -> Result<Instance, Problem> {
-    let (site, Input { path: [name], query, .. }) = (input.extension::<Site>(), input);
+    let site = input.extension::<Site>();
+    let Input { path: [name], query, .. } = input;
     let state = site.view(api.read(query.consistency).await?);
     Ok(describe::for_site(&site, describe::instance(&api, &state, state.find_instance(&name)?)))
 }
@@ -151,7 +154,7 @@ async fn resume(api: Api, Input { path: [name], .. }: Input<1, (), Empty>) -> Re
 }
 
 async fn stop(api: Api, Input { path: [name], .. }: Input<1, (), Empty>) -> Result<InstanceStopped, Problem> {
-    // Before the stop, which removes the tasks.
+    // Compute the warning before stopping, which removes the tasks.
     let data_warning = {
         let state = api.group.state();
         let arrived = state.tasks_of_instance(&name).filter(|task| task.current().is_some() || task.is_done());
@@ -182,7 +185,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn on_is_all_one_or_a_number() {
+    fn placement_accepts_keywords_and_positive_numbers() {
         let read = |json: &str| Some(placement(serde_json::from_str(json).ok()?).ok()?.on.to_string());
         assert_eq!(read(r#""one""#).unwrap(), "one");
         assert_eq!(read("3").unwrap(), "3");

@@ -1,4 +1,4 @@
-//! `/v1/leases`: leases, which keep keys alive.
+//! `/v1/leases`: grants, renews and revokes the leases that keys can be attached to.
 
 use super::{Api, Routes};
 use longshore_api::ReadQuery;
@@ -30,9 +30,13 @@ async fn grant(api: Api, input: Input<0, (), NewLease>) -> Result<LeaseTtl, Prob
 }
 
 async fn show(api: Api, input: Input<1, ReadQuery>) -> Result<LeaseDetail, Problem> {
-    let (id, state) = (number(&input.path[0])?, api.read(input.query.consistency).await?);
+    let id = number(&input.path[0])?;
+    let state = api.read(input.query.consistency).await?;
     let (lease, keys) = state.lease(id).ok_or_else(|| {
-        Failure::new(Code::NotFound, format!("there is no lease {id}; it has ended, or was never granted"))
+        Failure::new(
+            Code::NotFound,
+            format!("there is no lease {id}; it has expired, was revoked, or was never granted"),
+        )
     })?;
     Ok(LeaseDetail {
         lease: id,
@@ -53,5 +57,5 @@ async fn revoke(api: Api, input: Input<1>) -> Result<LeaseRevoked, Problem> {
 }
 
 fn number(text: &str) -> Result<u64, Problem> {
-    text.parse().map_err(|_| Problem::invalid(format!("'{text}' is not the id of a lease (a whole number)")))
+    text.parse().map_err(|_| Problem::invalid(format!("'{text}' is not a lease id (expected an integer)")))
 }

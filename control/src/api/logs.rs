@@ -1,4 +1,4 @@
-//! `/v1/tasks/T/logs` and `/v1/instances/I/logs`: the output of tasks, also of those that have ended. Needs no majority.
+//! `/v1/tasks/T/logs` and `/v1/instances/I/logs`: the output of running and exited tasks. Works without a quorum.
 
 use super::access::CallerName;
 use super::site::Site;
@@ -11,7 +11,7 @@ use longshore_http::{Input, Problem, Reply};
 use longshore_wire::log::LogLine;
 use longshore_wire::{Code, Failure, NodeId, TaskId};
 
-/// Approximate bytes of a chunk.
+/// Approximate size of a response chunk.
 const CHUNK: usize = 32 * 1024;
 
 pub(super) fn routes(routes: Routes) -> Routes {
@@ -37,21 +37,28 @@ fn selection(
 
 async fn of_instance(api: Api, input: Input<1, LogQuery>) -> Result<Reply<Lines<LogEntry>>, Problem> {
     let site: Site = input.extension();
-    let (CallerName(caller), Input { path: [instance], query, .. }) = (input.extension(), input);
-    let (state, selection) = (api.read_newest().await, selection(&api, (&query, &site), &instance, None)?);
+    let CallerName(caller) = input.extension();
+    let Input { path: [instance], query, .. } = input;
+    let state = api.read_newest().await;
+    let selection = selection(&api, (&query, &site), &instance, None)?;
     let missing =
         || Failure::new(Code::NotFound, format!("there is no instance '{instance}'; see `longshore flow list`"));
     state.instance(&instance).ok_or_else(missing)?;
     let state = site.view(state);
-    if let Some(selector) = selection.selector.as_ref().filter(|_| selection.workers(&state).is_empty()) {
+    if let Some(selector) = &selection.selector
+        && selection.workers(&state).is_empty()
+    {
         return Err(selector.matches_nothing().into());
     }
     let width = state.tasks_of_instance(&instance).map(|task| state.node_name(task.node).len()).max();
-    let (mut reader, mut first) = (api.logs.read(&caller, selection)?, Vec::new());
-    // Without a task at this site, the instance exists only if an earlier one has left a log there.
+    let mut reader = api.logs.read(&caller, selection)?;
+    let mut first = Vec::new();
+    // If the instance has no task at this site, it is visible only if an earlier task left a log there.
     if state.instance(&instance).is_none() {
         first = reader.step().await?.unwrap_or_default();
-        reader.has_found_log().then_some(()).ok_or_else(missing)?;
+        if !reader.has_found_log() {
+            return Err(missing().into());
+        }
     }
     let reply = respond(reader, first, query.format.unwrap_or(LogFormat::Json), &api);
     Ok(reply.header(logs::NAME_WIDTH, width.unwrap_or_default()))
@@ -59,15 +66,16 @@ async fn of_instance(api: Api, input: Input<1, LogQuery>) -> Result<Reply<Lines<
 
 async fn of_task(api: Api, input: Input<1, LogQuery>) -> Result<Reply<Lines<LogEntry>>, Problem> {
     let site: Site = input.extension();
-    let (CallerName(caller), Input { path: [task], query, .. }) = (input.extension(), input);
+    let CallerName(caller) = input.extension();
+    let Input { path: [task], query, .. } = input;
     let task = TaskId(task);
     let missing = || Failure::new(Code::NotFound, format!("there is no task '{task}'; see `longshore task list`"));
     let state = site.view(api.read_newest().await);
-    // The state forgets a task that has ended, but its name says where it was.
+    // A task that has exited may no longer be in the state, but its id contains the short id of its worker.
     let (instance, short_id) = task.as_str().rsplit_once('-').ok_or_else(missing)?;
     let worker = state.workers().find(|node| short_id.parse() == Ok(node.short_id.0)).ok_or_else(missing)?;
-    let (selection, exists) =
-        (selection(&api, (&query, &site), instance, Some(worker.id))?, state.task(&task).is_some());
+    let selection = selection(&api, (&query, &site), instance, Some(worker.id))?;
+    let exists = state.task(&task).is_some();
     let waits = exists && selection.follow != Follow::No;
     let mut reader = api.logs.read(&caller, selection)?;
     let first = reader.step().await?.unwrap_or_default();
@@ -78,7 +86,7 @@ async fn of_task(api: Api, input: Input<1, LogQuery>) -> Result<Reply<Lines<LogE
     }
 }
 
-/// The items that are read already, then the rest.
+/// Streams the items that were already read, and then the rest from `reader`.
 fn respond(reader: LogReader, first: Vec<LogItem>, format: LogFormat, api: &Api) -> Reply<Lines<LogEntry>> {
     let stop = api.lifecycle.stop_token();
     let follower = if format == LogFormat::Json { Follower::lines(stop) } else { Follower::raw(stop) };
@@ -86,7 +94,7 @@ fn respond(reader: LogReader, first: Vec<LogItem>, format: LogFormat, api: &Api)
 }
 
 struct LogFeed {
-    /// Keeps a position for each worker.
+    /// Tracks a read position for each worker.
     reader: LogReader,
     items: std::vec::IntoIter<LogItem>,
     format: LogFormat,
@@ -98,7 +106,7 @@ impl Feed for LogFeed {
     async fn read(&mut self, (): &()) -> Result<Step<()>, Failure> {
         if self.items.as_slice().is_empty() {
             let step = self.reader.step().await;
-            let step = step.inspect_err(|failure| tracing::warn!(%failure, "a reader of logs is disconnected"))?;
+            let step = step.inspect_err(|failure| tracing::warn!(%failure, "closing a log stream after an error"))?;
             let Some(items) = step else { return Ok(Step::CaughtUp) };
             self.items = items.into_iter();
         }
@@ -114,14 +122,20 @@ impl Feed for LogFeed {
 
 fn write(item: &LogItem, format: LogFormat, out: &mut Vec<u8>) -> Result<(), Failure> {
     match (format, &item.content) {
-        (LogFormat::Json, _) => describe(item).iter().for_each(|entry| line(out, entry)),
+        (LogFormat::Json, _) => {
+            if let Some(entry) = describe(item) {
+                line(out, &entry);
+            }
+        }
         (LogFormat::Text, LogContent::Line(line)) => {
             if let Some(line) = LogLine::parse(line).filter(|line| !line.is_event()) {
                 out.extend(line.text);
-                out.extend((!line.is_partial).then_some(b'\n'));
+                if !line.is_partial {
+                    out.push(b'\n');
+                }
             }
         }
-        // Text has no other way to say that it is not whole.
+        // Aborting the stream is the only way to signal incomplete output in the text format.
         (LogFormat::Text, LogContent::Unreachable(failure)) => return Err(failure.clone()),
         (LogFormat::Text, LogContent::Reachable | LogContent::Missed(_)) => {}
     }
@@ -133,13 +147,16 @@ fn describe(LogItem { origin, content }: &LogItem) -> Option<LogEntry> {
     let entry = match content {
         LogContent::Line(line) => {
             let LogLine { time, run, stream, is_partial, text } = LogLine::parse(line)?;
-            let (time, stream) = (Some(time.to_owned()), Some(stream.to_owned()));
+            let time = Some(time.to_owned());
+            let stream = Some(stream.to_owned());
             LogEntry { time, run: Some(run), stream, partial: is_partial, ..LogEntry::default() }.with_content(text)
         }
         LogContent::Unreachable(failure) => LogEntry { detail: Some(failure.message.clone()), ..notice("unreachable") },
         LogContent::Reachable => notice("reachable"),
         LogContent::Missed(bytes) => LogEntry { bytes: Some(*bytes), ..notice("missed") },
     };
-    let (task, node, node_name) = (origin.task.to_string(), origin.worker.to_string(), origin.name.clone());
+    let task = origin.task.to_string();
+    let node = origin.worker.to_string();
+    let node_name = origin.name.clone();
     Some(LogEntry { task, node, node_name, ..entry })
 }

@@ -1,4 +1,4 @@
-//! `/metrics`: what all rooms have registered, in the text format of OpenMetrics. And the API's own metrics.
+//! `/metrics`: exports the metrics of all modules in the OpenMetrics text format, and defines the API's own metrics.
 
 mod cluster;
 
@@ -30,19 +30,23 @@ pub(super) fn routes(routes: Routes) -> Routes {
 async fn metrics(api: Api, input: Input<0>) -> Result<Reply<Raw>, Problem> {
     let mut text = String::new();
     text::encode(&mut text, &api.metrics).map_err(|error| Failure::new(Code::Internal, error.to_string()))?;
-    // Scrapers name the formats that they accept, and may parse strictly.
+    // Scrapers list the formats that they accept, and may parse strictly. Only other clients get the extra help lines.
     if input.parts.headers.get(header::ACCEPT).is_none_or(|accept| accept == "*/*") {
         text = with_help_for_totals(&text);
     }
     Ok(Reply::stream(text).header(header::CONTENT_TYPE, FORMAT).header(header::VARY, "accept"))
 }
 
-/// Repeats each counter's help under the name of its samples, where `promtool` and other readers of the older text format look for it.
+/// Repeats each counter's help text under its `_total` sample name, where `promtool` and other parsers of the older
+/// Prometheus text format expect it.
 fn with_help_for_totals(text: &str) -> String {
-    let (mut out, mut help) = (String::with_capacity(text.len()), None);
+    let mut out = String::with_capacity(text.len());
+    let mut help = None;
     for line in text.split_inclusive('\n') {
         out.push_str(line);
-        if let Some((name, help)) = help.filter(|_| line.ends_with(" counter\n")) {
+        if let Some((name, help)) = help
+            && line.ends_with(" counter\n")
+        {
             out.extend(["# HELP ", name, "_total ", help]);
         }
         help = line.strip_prefix("# HELP ").and_then(|rest| rest.split_once(' '));
@@ -50,14 +54,14 @@ fn with_help_for_totals(text: &str) -> String {
     out
 }
 
-/// The API's requests since the start.
+/// Count and latency of the API requests since the node started.
 #[derive(Debug)]
 pub(crate) struct RequestCounts {
-    answered: Family<Answered, Counter>,
-    seconds: Histogram,
+    requests: Family<Answered, Counter>,
+    latency: Histogram,
 }
 
-/// Both have few values: methods that are not ours count as one.
+/// Labels of the request counter. Both have low cardinality: unknown methods are counted as `other`.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct Answered {
     method: &'static str,
@@ -65,65 +69,66 @@ struct Answered {
 }
 
 impl RequestCounts {
-    /// Registers the counters, and the values that `own` looks up.
-    pub(crate) fn new(registry: &mut Registry, own: ApiMetrics) -> Self {
-        let (answered, seconds) = (Family::default(), Histogram::new(exponential_buckets(0.0005, 2.0, 15)));
-        registry.register("longshore_api_requests", "Requests to this node's API", answered.clone());
-        let help = "How long the API's answers take to begin";
-        registry.register("longshore_api_request_seconds", help, seconds.clone());
-        registry.register_collector(Box::new(own));
-        Self { answered, seconds }
+    /// Registers the request metrics and `collector`.
+    pub(crate) fn new(registry: &mut Registry, collector: ApiMetrics) -> Self {
+        let requests = Family::default();
+        let latency = Histogram::new(exponential_buckets(0.0005, 2.0, 15));
+        registry.register("longshore_api_requests", "Requests to this node's API", requests.clone());
+        let help = "Time from receiving an API request to the start of its response";
+        registry.register("longshore_api_request_seconds", help, latency.clone());
+        registry.register_collector(Box::new(collector));
+        Self { requests, latency }
     }
 
-    /// Counts a request.
     pub(super) fn count(&self, method: &Method, status: StatusCode, took: Duration) {
         let known = ["GET", "PUT", "POST", "DELETE", "PATCH", "HEAD"].into_iter().find(|name| *name == method.as_str());
-        let answered = Answered { method: known.unwrap_or("other"), status: status.as_u16() };
-        self.answered.get_or_create(&answered).inc();
-        self.seconds.observe(took.as_secs_f64());
+        let labels = Answered { method: known.unwrap_or("other"), status: status.as_u16() };
+        self.requests.get_or_create(&labels).inc();
+        self.latency.observe(took.as_secs_f64());
     }
 }
 
-/// Values of the API that are looked up.
+/// Collects the gauges that are computed at scrape time.
 #[derive(Debug)]
 pub(crate) struct ApiMetrics {
     pub(crate) group: Group,
     pub(crate) readers: Readers,
-    /// The certificate of this node, where it uses TLS.
+    /// This node's certificate, if it uses TLS.
     pub(crate) tls: Option<ServerTls>,
-    /// What may be kept for callers, of each listener.
+    /// The memory budget of each API listener.
     pub(crate) api_memory: Vec<Budget>,
-    /// What may be kept for workers and clients.
+    /// The memory budget for sessions with workers and clients.
     pub(crate) session_memory: Budget,
 }
 
 impl Collector for ApiMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let (state, now) = (self.group.state(), now_ms());
+        let state = self.group.state();
+        let now = now_ms();
         let next = state.tokens().filter_map(|token| token.expires_ms).filter(|expires| *expires > now).min();
         let certificate = self.tls.as_ref().and_then(ServerTls::not_after).and_then(|end| u64::try_from(end).ok());
         let api_memory = self.api_memory.iter().map(|memory| memory.used() as u64).sum();
         let gauges = [
-            ("longshore_api_memory_bytes", "Bytes that are kept for callers of the API.", Some(api_memory)),
+            ("longshore_api_memory_bytes", "Memory held for API clients, in bytes.", Some(api_memory)),
             (
                 "longshore_session_memory_bytes",
-                "Bytes that are kept for workers and clients.",
+                "Memory held for sessions with workers and clients, in bytes.",
                 Some(self.session_memory.used() as u64),
             ),
-            ("longshore_event_readers", "Readers of the events at this node.", Some(self.readers.count() as u64)),
+            ("longshore_event_readers", "Event streams open on this node.", Some(self.readers.count() as u64)),
             (
                 "longshore_tls_certificate_not_after_seconds",
-                "When this node's certificate ends (Unix time).",
+                "Expiry time of this node's TLS certificate (Unix time).",
                 certificate,
             ),
             (
                 "longshore_token_expiry_seconds",
-                "When the next of the API's tokens expires (Unix time).",
+                "Expiry time of the API token that expires next (Unix time).",
                 next.map(|expires| expires / 1000),
             ),
         ];
         write_gauges(&mut encoder, gauges)?;
-        // A node that is cut off would report dead workers as up.
+        // Omit the cluster metrics while the state is stale: a partitioned node would report dead workers as up.
         if self.group.is_fresh() { cluster::write(&mut encoder, &state, now) } else { Ok(()) }
     }
 }

@@ -1,4 +1,4 @@
-//! `/v1/nodes`: all nodes.
+//! `/v1/nodes`: lists, describes, updates and removes control nodes and workers.
 
 mod change;
 mod describe;
@@ -20,7 +20,7 @@ use std::cell::LazyCell;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-/// Most tasks that an error names, and most nodes with the same name.
+/// Maximum number of tasks listed in an error message, and of same-named nodes listed for a node.
 const MAX_NAMED: usize = 10;
 
 pub(super) fn routes(routes: Routes) -> Routes {
@@ -35,7 +35,8 @@ pub(super) fn routes(routes: Routes) -> Routes {
 }
 
 async fn list(api: Api, input: Input<0, NodeQuery>) -> Result<Reply<Json<Vec<nodes::Node>>>, Problem> {
-    let (site, query) = (input.extension::<Site>(), input.query);
+    let site = input.extension::<Site>();
+    let query = input.query;
     let selector = selector(&query.selector.unwrap_or_default(), &api.group.state())?;
     let whole = api.read(query.consistency).await?;
     let state = site.view(Arc::clone(&whole));
@@ -43,8 +44,10 @@ async fn list(api: Api, input: Input<0, NodeQuery>) -> Result<Reply<Json<Vec<nod
     let shortages = LazyCell::new(|| whole.shortages(now_ms()));
     let stranded = |stranded| match (convert::stranded(stranded), site.selector()) {
         (stranded, None) => stranded,
-        // The reason may name other workers.
-        (stranded, Some(_)) => nodes::Stranded { reason: "no other worker takes its task".to_owned(), ..stranded },
+        // The original reason may name workers of other sites.
+        (stranded, Some(_)) => {
+            nodes::Stranded { reason: "no other worker can take over its task".to_owned(), ..stranded }
+        }
     };
     let describe = |node: &Node| nodes::Node {
         stranded: state.is_drained(node).then(|| shortages.of(node).into_iter().map(stranded).collect()),
@@ -57,7 +60,8 @@ async fn list(api: Api, input: Input<0, NodeQuery>) -> Result<Reply<Json<Vec<nod
 }
 
 async fn summary(api: Api, input: Input<0, NodeSummaryQuery>) -> Result<Summary, Problem> {
-    let (site, query) = (input.extension::<Site>(), input.query);
+    let site = input.extension::<Site>();
+    let query = input.query;
     let selector = selector(&query.selector.unwrap_or_default(), &api.group.state())?;
     let state = site.view(api.read(query.consistency).await?);
     let nodes = state.select(&selector).into_iter();
@@ -83,7 +87,8 @@ async fn summary(api: Api, input: Input<0, NodeSummaryQuery>) -> Result<Summary,
 }
 
 async fn show(api: Api, input: Input<1, ReadQuery>) -> Result<nodes::Node, Problem> {
-    let (site, Input { path: [node], query, .. }) = (input.extension::<Site>(), input);
+    let site = input.extension::<Site>();
+    let Input { path: [node], query, .. } = input;
     let state = site.view(api.read(query.consistency).await?);
     Ok(api.describe(&state, state.find_node(&node)?))
 }
@@ -101,14 +106,18 @@ async fn remove(
     }
     let machine = state.find_machine(&node)?;
     let mut answer = RemovedNode::default();
-    // Neither role is removed unless both can be. The answer describes the last one, the worker.
+    // Check both roles first, so that neither is removed unless both can be. The response describes the last one, which
+    // is the worker.
     for node in &machine {
         answer = removed(node.id, &node.name, &check_removal(&state, node, &query)?);
     }
     for node in machine {
-        if let Some(instance) = state.pinned_to(node.id).first().filter(|_| !query.force) {
+        if !query.force
+            && let Some(instance) = state.pinned_to(node.id).first()
+        {
             let message = format!(
-                "the instance '{instance}' is pinned to its data on '{}'; --force (force=true) releases the pin, and the instance starts without that data",
+                "the instance '{instance}' is pinned to its data on '{}'; --force (force=true) releases the pin, and \
+                 the instance starts without that data",
                 node.name
             );
             return Err(Failure::new(Code::Conflict, message).into());
@@ -133,12 +142,13 @@ fn check_removal<'a>(state: &'a State, node: &Node, query: &RemoveNodeQuery) -> 
         return Err(Failure::new(Code::Conflict, message).into());
     }
     state.check_no_leases(node, now_ms())?;
-    // What a worker did last before it was cut off, it may still do.
+    // A disconnected worker may still be running the tasks that it last reported.
     let left: Vec<&TaskId> =
         state.tasks_on(node.id).filter(|task| !task.state().is_final()).map(|task| &task.id).collect();
     if !query.force && !left.is_empty() {
         let message = format!(
-            "worker '{}' is not connected, and its tasks may still run there: {}. Let it connect again and stop them; or turn that machine off, then remove it with --force (force=true)",
+            "worker '{}' is not connected, and its tasks may still run there: {}. Reconnect the worker and stop them, \
+             or turn that machine off and remove it with --force (force=true)",
             node.name,
             some(&left)
         );
@@ -147,7 +157,7 @@ fn check_removal<'a>(state: &'a State, node: &Node, query: &RemoveNodeQuery) -> 
     Ok(left)
 }
 
-/// The first tasks, and how many more there are.
+/// Lists the first [`MAX_NAMED`] tasks, followed by the number of remaining ones.
 fn some(tasks: &[&TaskId]) -> String {
     let named = tasks.iter().take(MAX_NAMED).map(ToString::to_string).collect::<Vec<_>>().join(", ");
     match tasks.len().saturating_sub(MAX_NAMED) {

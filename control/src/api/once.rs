@@ -1,10 +1,11 @@
-//! Runs a write with a request id at most once, and replays its response (docs/decisions/0020).
+//! Idempotent writes: runs a request with a request id at most once, and replays its response to retries
+//! (docs/decisions/0020).
 //!
 //! ```text
-//! commit a claim of the id ──▶ run the handler ──▶ commit the response ──▶ answer
+//! commit a claim on the id ──▶ run the handler ──▶ commit the response ──▶ respond
 //! ```
 //!
-//! These steps go on when the caller disconnects, since that is when it will retry.
+//! These steps continue if the client disconnects, because that is exactly when it will retry.
 
 mod recording;
 
@@ -24,27 +25,29 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
-/// How long a repeat waits for the first attempt.
+/// How long a retry waits for the first attempt to finish. Also the idle timeout while draining a retry's upload.
 const WAIT: Duration = Duration::from_secs(10);
-/// How long a response is held back until it is stored. After that the caller is better served without the guarantee.
+/// How long a response is delayed while it is being stored. After that, the client gets it without the guarantee that a
+/// retry can replay it.
 const HOLD: Duration = Duration::from_secs(3);
-/// How long a node without quorum keeps trying to store a response or release a claim.
+/// How long a node without a quorum retries storing a response or releasing a claim.
 const PERSIST: Duration = Duration::from_secs(600);
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// These requests outlive their connections, so the limit on connections does not bound them.
+/// Limits concurrent idempotent writes. They outlive their connections, so the connection limit does not bound them.
 static RUNNING: Semaphore = Semaphore::const_new(256);
 
-/// Serves an authorized request.
+/// Serves an authorized request, at most once if it has a request id and its handler does not deduplicate by itself.
 pub(super) async fn serve(context: &Arc<Context>, endpoint: Endpoint, request: Request) -> Result<Response, Problem> {
     let received = endpoint.receive(request).await?;
-    let (spec, headers) = (endpoint.spec, received.request.headers());
+    let spec = endpoint.spec;
+    let headers = received.request.headers();
     if !spec.dedup
         && spec.takes_request_id()
         && headers.contains_key(longshore_api::header::REQUEST_ID)
         && let Some(id) = write_id(headers)?
     {
-        // Boxed, so that the future of every other request stays small.
+        // Boxed to keep the future of all other requests small.
         return Box::pin(serve_once(context, endpoint, received, id)).await;
     }
     Ok(audit::run(&context.group, &endpoint, received).await)
@@ -59,11 +62,11 @@ async fn serve_once(
     let attempt = Attempt { context: Arc::clone(context), identity: Identity::new(id.id, &received), since: id.since };
     let supported = context.read_newest().await.check_command(&attempt.claim());
     if supported.is_err_and(|failure| failure.code == Code::Unsupported) {
-        // Older control nodes ignore the id too.
+        // The feature level is too low. Older control nodes ignore the id too.
         return Ok(audit::run(&context.group, &endpoint, received).await);
     }
-    // Until the id has been looked up, an earlier attempt may have run.
-    let busy = |_| Failure::unknown(Code::Busy, "too many writes with a request id are running; try again later");
+    // The outcome is unknown: an earlier attempt may have run, and the id has not been looked up yet.
+    let busy = |_| Failure::unknown(Code::Busy, "too many writes with a request id are in progress; try again later");
     let permit = RUNNING.try_acquire().map_err(busy)?;
     let (caller, response) = oneshot::channel();
     context.lifecycle.spawn_work(async move {
@@ -73,6 +76,7 @@ async fn serve_once(
     Ok(response.await.map_err(|_| Failure::unknown(Code::Unavailable, "this control node is stopping"))?)
 }
 
+/// One attempt to execute a request with a request id.
 struct Attempt {
     context: Arc<Context>,
     identity: Identity,
@@ -82,7 +86,7 @@ struct Attempt {
 impl Attempt {
     async fn run(self, endpoint: Endpoint, received: Received, caller: oneshot::Sender<Response>) {
         let deadline = Instant::now() + WAIT;
-        let answer = loop {
+        let result = loop {
             if let Some(first) = self.first_response(deadline).await.transpose() {
                 break first;
             }
@@ -93,7 +97,7 @@ impl Attempt {
                 Err(failure) if failure.outcome == Outcome::NotDone => break Err(failure),
                 Err(failure) => {
                     let _ = caller.send(Problem::from(failure).into_response());
-                    // The claim may still commit, and would block every retry.
+                    // The claim may still commit and would then block every retry, so settle it and release it.
                     if self.persist(id, self.claim()).await {
                         self.commit(ResponseCommand::Release { key: self.identity.key }).await;
                     }
@@ -101,13 +105,14 @@ impl Attempt {
                 }
             }
         };
-        // Many clients read the answer only after they have sent their whole upload.
+        // Drain the upload: many clients read the response only after they have sent the whole body.
         let mut upload = received.request.into_body().into_data_stream();
         while let Ok(Some(Ok(_))) = timeout(WAIT, upload.next()).await {}
-        let _ = caller.send(answer.map_err(Problem::from).into_response());
+        let _ = caller.send(result.map_err(Problem::from).into_response());
     }
 
-    /// The stored response; `None` if the id is free.
+    /// Returns the stored response of the first attempt, waiting until `deadline` while that is still running. Returns
+    /// `None` if the id is unclaimed.
     async fn first_response(&self, deadline: Instant) -> Result<Option<Response>, Failure> {
         self.context.group.read_index().await.map_err(|failure| Failure { outcome: Outcome::Unknown, ..failure })?;
         loop {
@@ -116,7 +121,8 @@ impl Attempt {
                 Some(Some(sealed)) => return self.identity.replay(sealed).map(Some),
                 Some(None) if Instant::now() < deadline => (),
                 Some(None) => {
-                    let why = "the first request with this id is still running, or its control node has failed; retry, or check the state and use a new id";
+                    let why = "the first request with this id is still running, or its control node has failed; \
+                               retry, or check the state and use a new id";
                     return Err(Failure::unknown(Code::Timeout, why));
                 }
             }
@@ -124,18 +130,20 @@ impl Attempt {
         }
     }
 
-    /// Passes the response on and stores it. The caller sees its end only when a repeat would get it too.
+    /// Forwards the response to the client and stores it. The client receives the end of the response only once a retry
+    /// could replay it, or after [`HOLD`].
     async fn record(&self, response: Response, caller: oneshot::Sender<Response>) {
         let (head, body) = response.into_parts();
         let mut recording = Recording::new(&head);
         if body.size_hint().exact().is_some() {
-            // It is in memory already.
+            // The body is already in memory.
             let bytes = axum::body::to_bytes(body, usize::MAX).await.unwrap_or_default();
             recording.push(&bytes);
             let answer = async { drop(caller.send(Response::from_parts(head, bytes.into()))) };
             return self.store(recording, answer).await;
         }
-        // `None` is the regular end. Without it the body is aborted, so that the caller cannot take it for complete.
+        // `None` marks the regular end. Without it the body is aborted, so that the client cannot mistake it for
+        // complete.
         let (chunks, passed) = mpsc::channel(1);
         let passed = stream::try_unfold(passed, |mut passed| async move {
             let chunk: Option<Bytes> = passed.recv().await.ok_or(std::io::ErrorKind::UnexpectedEof)?;
@@ -153,12 +161,12 @@ impl Attempt {
             recording.push(&chunk);
             let _ = chunks.send(Some(chunk)).await;
         }
-        // Dropping the body ends the jobs on the workers, as without an id.
+        // Dropping the body cancels the jobs on the workers, as for a request without an id.
         drop((body, chunks));
         self.store(recording.incomplete(), async {}).await;
     }
 
-    /// Runs `answer` when the recording is stored, or after [`HOLD`].
+    /// Stores the recording. Runs `respond` once it is stored, or after [`HOLD`] at the latest.
     async fn store(&self, recording: Recording, answer: impl Future<Output = ()>) {
         let mut storing = std::pin::pin!(self.commit(self.identity.finish(recording)));
         match timeout(HOLD, &mut storing).await {
@@ -177,11 +185,11 @@ impl Attempt {
 
     async fn commit(&self, command: ResponseCommand) {
         if !self.persist(self.proposal_id(), Command::Response(command)).await {
-            tracing::warn!("a response could not be stored; a repeat of its request gets the outcome `unknown`");
+            tracing::warn!("failed to store a response; a retry of the request will get the outcome `unknown`");
         }
     }
 
-    /// Proposes until the result is certain. Returns whether the command succeeded.
+    /// Retries a proposal until its result is certain or [`PERSIST`] has elapsed. Returns whether the command succeeded.
     async fn persist(&self, id: WriteId, command: Command) -> bool {
         let deadline = Instant::now() + PERSIST;
         while let Err(failure) = self.context.group.propose_as(Some(id), command.clone()).await {

@@ -9,7 +9,7 @@ use longshore_state::placement::UnplacedCause;
 use longshore_state::{Instance, Node, Rollout, RolloutState, SkipReason, State, Wanted, WhenLost};
 use longshore_wire::task::TaskState;
 
-/// Most skipped workers that are named for each reason; the rest are counted.
+/// Maximum number of skipped workers listed by name for each reason. The rest are only counted.
 const MAX_NAMED: usize = 10;
 
 pub(super) fn instance(context: &Context, state: &State, instance: &Instance) -> api::Instance {
@@ -17,7 +17,7 @@ pub(super) fn instance(context: &Context, state: &State, instance: &Instance) ->
     api::Instance { tasks: tasks.map(|task| tasks::describe(context, state, task)).collect(), ..brief(state, instance) }
 }
 
-/// An instance without its tasks.
+/// Describes an instance without its tasks.
 pub(super) fn brief(state: &State, instance: &Instance) -> api::Instance {
     let unplaced = state.unplaced(instance, now_ms());
     api::Instance {
@@ -56,7 +56,8 @@ pub(super) fn brief(state: &State, instance: &Instance) -> api::Instance {
     }
 }
 
-/// Leaves out the arguments, and what is about the workers of all sites. A new field is left out until it is listed here.
+/// Redacts an instance for a site token: omits the arguments and the fields that cover workers of other sites. The
+/// fields are an allowlist, so a new field is omitted until it is added here.
 pub(super) fn for_site(site: &Site, all: api::Instance) -> api::Instance {
     if site.selector().is_none() {
         return all;
@@ -125,7 +126,10 @@ pub(super) fn rollout_state(rollout: &Rollout) -> api::RolloutState {
 }
 
 fn progress(state: &State, instance: &Instance, rollout: &Rollout) -> api::Rollout {
-    let (mut tasks, mut ready, mut complete, mut away) = (0, 0, 0, 0);
+    let mut tasks = 0;
+    let mut ready = 0;
+    let mut complete = 0;
+    let mut away = 0;
     for (task, node) in state.placed(instance) {
         let works =
             task.is_done() || ((task.state() == TaskState::Running || task.is_on_schedule()) && !node.is_away());

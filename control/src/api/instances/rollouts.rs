@@ -1,4 +1,4 @@
-//! The routes that begin a rollout: upgrade, update and rollback.
+//! The routes that start a rollout: upgrade, update and rollback.
 
 use super::{argument, commit, describe, placement_text, when_lost};
 use crate::api::read::selector;
@@ -14,7 +14,7 @@ pub(super) async fn upgrade(api: Api, input: Input<1, (), StartRollout>) -> Resu
     roll(&api, &input.path[0], input.body, Target::Newest).await
 }
 
-/// By default it has the batch size of the upgrade.
+/// Starts a rollback. By default it uses the batch size of the last rollout.
 pub(super) async fn rollback(api: Api, input: Input<1, (), StartRollout>) -> Result<Instance, Problem> {
     if input.body.auto_rollback == Some(true) {
         return Err(Problem::invalid("a rollback cannot be rolled back automatically"));
@@ -23,9 +23,10 @@ pub(super) async fn rollback(api: Api, input: Input<1, (), StartRollout>) -> Res
 }
 
 pub(super) async fn update(api: Api, input: Input<1, (), UpdateInstance>) -> Result<Instance, Problem> {
-    let ([name], request) = (input.path, input.body);
+    let [name] = input.path;
+    let request = input.body;
     if request.rollout.to.is_some() {
-        return Err(Problem::invalid("rollout.to: an update names its version in `version`"));
+        return Err(Problem::invalid("rollout.to: not allowed in an update; use `version` instead"));
     }
     let state = api.read(Consistency::Linearizable).await?;
     let running = state.find_instance(&name)?.rollout.as_ref().filter(|last| last.state == RolloutState::Running);
@@ -36,7 +37,7 @@ pub(super) async fn update(api: Api, input: Input<1, (), UpdateInstance>) -> Res
         args: request.args.into_iter().map(argument).collect::<Result<_, _>>()?,
         unset_args: request.unset_args,
         on: request.on.map(placement_text),
-        selector: request.selector.map(|text| selector(&text, &state).map(|it| it.to_string())).transpose()?,
+        selector: request.selector.map(|text| selector(&text, &state).map(|parsed| parsed.to_string())).transpose()?,
         when_lost: request.when_lost.map(when_lost).transpose()?,
         owner: request.owner,
         options: options(request.rollout, running.map(|last| last.options).unwrap_or_default())?,
@@ -65,6 +66,7 @@ async fn roll(api: &Context, instance: &str, request: StartRollout, to: Target) 
     commit(api, instance, Command::Upgrade { instance: instance.to_owned(), to, options }).await
 }
 
+/// Merges the options of a request with the defaults, and validates them.
 fn options(request: StartRollout, usual: UpgradeOptions) -> Result<UpgradeOptions, Problem> {
     let batch = request.batch.map_or(Ok(usual.batch), |batch| batch.to_string().parse());
     let options = UpgradeOptions {

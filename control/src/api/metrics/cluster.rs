@@ -1,4 +1,4 @@
-//! Metrics of the replicated state, which are the same on every control node.
+//! Metrics derived from the replicated state. They are the same on every control node.
 
 use crate::api::tasks::health as health_of;
 use crate::metrics::{write_family, write_gauges};
@@ -9,10 +9,10 @@ use longshore_wire::task::{NodeState, TaskState};
 use prometheus_client::encoding::DescriptorEncoder;
 use std::fmt;
 
-/// Prometheus uses the label `instance` for the scraped node.
+/// The label for a flow instance. Prometheus reserves `instance` for the scrape target.
 const INSTANCE: &str = "flow_instance";
 
-/// Each has a series, also at 0.
+/// Every state gets a series, even if its count is 0.
 const STATES: [TaskState; 12] = [
     TaskState::Pending,
     TaskState::Fetching,
@@ -34,7 +34,12 @@ pub(super) fn write(encoder: &mut DescriptorEncoder<'_>, state: &State, now_ms: 
     health(encoder, state, now_ms)?;
     schedules(encoder, state)?;
     let failing = state.webhooks().iter().map(|each| ([each.name.clone()], u64::from(each.delivery.error.is_some())));
-    write_family(encoder, ("longshore_webhook_failing", "Whether the last delivery failed."), ["webhook"], failing)?;
+    write_family(
+        encoder,
+        ("longshore_webhook_failing", "Whether the last delivery to the webhook failed."),
+        ["webhook"],
+        failing,
+    )?;
     topics(encoder, state)
 }
 
@@ -59,7 +64,7 @@ fn tasks(encoder: &mut DescriptorEncoder<'_>, state: &State, now_ms: u64) -> fmt
     });
     write_family(encoder, ("longshore_tasks_unplaced", "Tasks or partitions without a worker."), [INSTANCE], unplaced)?;
 
-    // A gauge, because the sum falls when a task is replaced.
+    // This is a gauge because the sum decreases when a task is replaced.
     let restarts = state.instances().map(|instance| {
         let reports = state.tasks_of_instance(&instance.name).filter_map(|task| task.current());
         ([instance.name.clone()], reports.map(|report| u64::from(report.restarts)).sum::<u64>())
@@ -68,19 +73,20 @@ fn tasks(encoder: &mut DescriptorEncoder<'_>, state: &State, now_ms: u64) -> fmt
 }
 
 fn health(encoder: &mut DescriptorEncoder<'_>, state: &State, now_ms: u64) -> fmt::Result {
-    let (mut unhealthy, mut failures) = (Vec::new(), Vec::new());
+    let mut unhealthy = Vec::new();
+    let mut failures = Vec::new();
     for instance in state.instances() {
         let tasks = || state.tasks_of_instance(&instance.name);
         let counts = tasks().filter_map(|task| Some(u64::from(task.current()?.health.as_ref()?.failures)));
         let Some(sum) = counts.reduce(u64::saturating_add) else { continue };
-        let shown = tasks().zip(task_states(state, instance, now_ms));
-        let count = shown.filter(|(task, shown)| health_of(task, *shown) == Some(TaskHealth::Unhealthy)).count();
+        let states = tasks().zip(task_states(state, instance, now_ms));
+        let count = states.filter(|(task, state)| health_of(task, *state) == Some(TaskHealth::Unhealthy)).count();
         unhealthy.push(([instance.name.clone()], count as u64));
         failures.push(([instance.name.clone()], sum));
     }
     let help = "Tasks that fail their health check.";
     write_family(encoder, ("longshore_tasks_unhealthy", help), [INSTANCE], unhealthy.into_iter())?;
-    let help = "How often the current tasks have become unhealthy.";
+    let help = "Number of times that the current tasks have become unhealthy.";
     write_family(encoder, ("longshore_task_health_failures", help), [INSTANCE], failures.into_iter())
 }
 
@@ -91,7 +97,7 @@ fn schedules(encoder: &mut DescriptorEncoder<'_>, state: &State) -> fmt::Result 
             Some(([instance.name.clone()], counts.reduce(u64::saturating_add)?))
         })
     };
-    let help = "Ended runs of the current scheduled tasks.";
+    let help = "Finished runs of the current scheduled tasks.";
     write_family(encoder, ("longshore_scheduled_runs", help), [INSTANCE], sums(|status| status.runs))?;
     let help = "Failed runs of the current scheduled tasks.";
     write_family(encoder, ("longshore_scheduled_run_failures", help), [INSTANCE], sums(|status| status.failures))
@@ -107,7 +113,7 @@ fn topics(encoder: &mut DescriptorEncoder<'_>, state: &State) -> fmt::Result {
     let (bytes, quota) = topics.usage();
     let usage = [
         ("longshore_topics_bytes", "Bytes of all topics that count towards their quota.", Some(bytes)),
-        ("longshore_topics_quota_bytes", "The quota of all topics.", Some(quota)),
+        ("longshore_topics_quota_bytes", "Storage quota for all topics together, in bytes.", Some(quota)),
     ];
     write_gauges(encoder, usage)?;
     let records = topics.iter().map(|topic| ([topic.name().to_owned()], topic.records()));

@@ -1,4 +1,4 @@
-//! `PATCH /v1/nodes`: the wanted state and the labels of one node, or of all that a selector picks.
+//! `PATCH /v1/nodes`: sets the desired state and the labels of one node, or of all nodes that match a selector.
 
 use crate::api::read::selector;
 use crate::api::site::Site;
@@ -18,14 +18,16 @@ pub(super) async fn update(api: Api, input: Input<1, (), NodeUpdate>) -> Result<
     let state = site.view(api.read(Consistency::Linearizable).await?);
     let node = state.find_node(&name)?;
     if change.state.is_some() && !node.is_worker() {
-        let message = format!("'{}' is a control node and runs no tasks; only workers have such a state", node.name);
+        let message =
+            format!("'{}' is a control node and runs no tasks; the state can be set only on workers", node.name);
         return Err(Failure::new(Code::Invalid, message).into());
     }
-    // Labels describe the machine, so a name sets them on both of its roles.
+    // Labels describe the machine, so addressing it by name sets them on both of its roles.
     let other = state.other_role(node).filter(|other| other.name.eq_ignore_ascii_case(&name));
     apply(&api, &change, other.into_iter().chain([node]).map(|node| node.id).collect()).await?;
     let state = site.view(api.read_after_write().await);
-    let node = state.node(node.id).ok_or_else(|| Failure::new(Code::NotFound, "the node was removed meanwhile"))?;
+    let node =
+        state.node(node.id).ok_or_else(|| Failure::new(Code::NotFound, "the node was removed during the update"))?;
     Ok(api.describe(&state, node))
 }
 
@@ -34,7 +36,8 @@ pub(super) async fn update_all(
     input: Input<0, NodeSelector, NodeUpdate>,
 ) -> Result<Vec<nodes::Node>, Problem> {
     let site = site(&input)?;
-    let (selector, change) = (selector(&input.query.selector, &site.view(api.group.state()))?, input.body);
+    let selector = selector(&input.query.selector, &site.view(api.group.state()))?;
+    let change = input.body;
     let state = site.view(api.read(Consistency::Linearizable).await?);
     let fits = |node: &&Node| change.state.is_none() || node.is_worker();
     let nodes: Vec<NodeId> = state.select(&selector).into_iter().filter(fits).map(|node| node.id).collect();
@@ -46,7 +49,8 @@ pub(super) async fn update_all(
     Ok(nodes.iter().filter_map(|node| state.node(*node)).map(|node| api.describe(&state, node)).collect())
 }
 
-/// Labels decide which tasks and secrets a node gets, and who commands it.
+/// Returns the caller's site. Site tokens cannot change labels, because labels determine which tasks and secrets a node
+/// gets and which tokens can control it.
 fn site<const N: usize, Q: DeserializeOwned + 'static>(input: &Input<N, Q, NodeUpdate>) -> Result<Site, Failure> {
     let site: Site = input.extension();
     if !input.body.labels.is_empty() {
@@ -70,7 +74,7 @@ async fn apply(api: &Context, change: &NodeUpdate, nodes: Vec<NodeId>) -> Result
         let mut commands = Vec::new();
         if !change.labels.is_empty() {
             if wanted.is_some() {
-                // The state must not change when the labels are refused.
+                // Validate the labels first: the state must not change if they are rejected.
                 api.group.state().relabelled(nodes, &set, &removed)?;
             }
             commands.push(Command::SetLabels { nodes: nodes.to_vec(), set: set.clone(), removed: removed.clone() });
@@ -78,7 +82,8 @@ async fn apply(api: &Context, change: &NodeUpdate, nodes: Vec<NodeId>) -> Result
         if let Some(wanted) = wanted {
             commands.push(Command::SetWanted { nodes: nodes.to_vec(), wanted, grace_ms: change.deadline_ms });
         }
-        // In one entry, or the placer could give a task to a node that has its labels but is not yet on standby.
+        // Commit both in one log entry. Otherwise the placer could assign a task to a node that has its new labels
+        // but is not yet on standby.
         if !commands.is_empty() {
             api.group.propose(commands).await?.into_iter().try_for_each(|outcome| outcome.map(drop))?;
         }
@@ -86,9 +91,10 @@ async fn apply(api: &Context, change: &NodeUpdate, nodes: Vec<NodeId>) -> Result
     Ok(())
 }
 
-/// The labels to set, and the names of those to take away.
+/// Returns the labels to set and the names of the labels to remove.
 fn parse_labels(change: &NodeUpdate) -> Result<(Labels, Vec<String>), Problem> {
-    let (mut set, mut removed) = (Labels::default(), Vec::new());
+    let mut set = Labels::default();
+    let mut removed = Vec::new();
     for (name, raw) in &change.labels {
         let value = raw.get().parse().map_err(|error| Problem::invalid(format!("labels: {name}: {error}")))?;
         let label = match value {
@@ -99,11 +105,11 @@ fn parse_labels(change: &NodeUpdate) -> Result<(Labels, Vec<String>), Problem> {
             Value::Bool(true) => name.clone(),
             Value::String(value) => format!("{name}={value}"),
             Value::Number(_) => format!("{name}={raw}"),
-            other => return Err(Problem::invalid(format!("labels: {name}: {other} is no value of a label"))),
+            other => return Err(Problem::invalid(format!("labels: {name}: {other} is not a valid label value"))),
         };
         let label: Labels = label.parse().map_err(|error| Problem::invalid(format!("labels: {error}")))?;
         if !label.items().eq([name.as_str()]) {
-            return Err(Problem::invalid(format!("labels: '{name}' is not one label")));
+            return Err(Problem::invalid(format!("labels: '{name}' must be a single label")));
         }
         set = set.with(&label, &[]).map_err(|error| Problem::invalid(format!("labels: {error}")))?;
     }
@@ -121,14 +127,14 @@ mod tests {
     }
 
     #[test]
-    fn a_number_keeps_its_digits() {
+    fn numeric_values_keep_their_exact_digits() {
         let change: NodeUpdate =
             serde_json::from_str(r#"{"labels": {"fw": 4.20, "sim": 89310410106543789301}}"#).unwrap();
         assert_eq!(parse_labels(&change).unwrap().0.to_string(), "fw=4.20, sim=89310410106543789301");
     }
 
     #[test]
-    fn labels_are_set_and_taken_away() {
+    fn labels_are_set_and_removed() {
         let read = labels(json!({"rack": 7, "dc": "eu", "gpu": true, "old": null}));
         assert_eq!(read, Ok(("dc=eu, gpu, rack=7".to_owned(), vec!["old".to_owned()])));
         for wrong in [json!({"a": "x, b"}), json!({"a,b": true}), json!({"a": ""}), json!({"a": []}), json!({"": 1})] {

@@ -1,4 +1,4 @@
-//! A node's record as the API shows it.
+//! Converts stored nodes to the API's types.
 
 use super::MAX_NAMED;
 use crate::api::Context;
@@ -10,12 +10,13 @@ use longshore_wire::info::NodeSummary;
 use longshore_wire::task::{NodeState, WantedState};
 
 impl Context {
-    /// The state to show for a node; `None` when this control node is cut off from the others and has no session with the node:
-    /// then its own state says only what was.
+    /// Returns the current state of a node. Returns `None` if this control node is partitioned from the others and has
+    /// no session with the node, because its replicated state may then be stale.
     pub(in crate::api) fn node_state(&self, state: &State, node: &Node) -> Option<NodeState> {
-        let has_session = match node.is_worker() {
-            true => self.proxies.attached(node.id).is_some(),
-            false => node.id == self.me || self.peers.session(node.id).is_some(),
+        let has_session = if node.is_worker() {
+            self.proxies.attached(node.id).is_some()
+        } else {
+            node.id == self.me || self.peers.session(node.id).is_some()
         };
         match (self.group.is_fresh(), has_session, node.is_worker()) {
             (true, ..) | (false, true, true) => Some(state.node_state(node)),
@@ -24,11 +25,12 @@ impl Context {
         }
     }
 
+    /// Like [`Self::node_state`], but as the API's type, with `Unknown` for `None`.
     pub(super) fn shown_state(&self, state: &State, node: &Node) -> nodes::NodeState {
         self.node_state(state, node).map_or(nodes::NodeState::Unknown, convert::node_state)
     }
 
-    /// The other entry of a machine with both roles.
+    /// Describes the other node of a machine that has both roles.
     fn other_role(&self, state: &State, node: &Node) -> Option<OtherRole> {
         let other = state.other_role(node)?;
         let state = self.shown_state(state, other);
@@ -38,10 +40,11 @@ impl Context {
     pub(super) fn describe(&self, state: &State, node: &Node) -> nodes::Node {
         let owned = if node.is_worker() { state.owner_of(node.id) } else { None };
         let owner_name = owned.and_then(|(owner, _)| state.node(owner)).map(|owner| owner.name.clone());
-        // Only the node with the session measures the round trip.
-        let session = match node.is_worker() {
-            true => self.proxies.attached(node.id).map(|attached| attached.session),
-            false => self.peers.session(node.id),
+        // Only the control node that holds the session can measure the round-trip time.
+        let session = if node.is_worker() {
+            self.proxies.attached(node.id).map(|attached| attached.session)
+        } else {
+            self.peers.session(node.id)
         };
         let rtt = session.and_then(|session| session.rtt()).map(|rtt| rtt.as_secs_f64() * 1000.0);
         let via = node.via.as_ref();

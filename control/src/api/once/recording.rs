@@ -1,5 +1,7 @@
-//! The stored form of a response. It may hold a new token or a command's output, so it is encrypted with a key derived from the
-//! request, and the cluster keeps only a hash of the id.
+//! The stored form of a response.
+//!
+//! A response may contain a new token or a command's output, so it is encrypted with a key derived from the request.
+//! The cluster stores only a hash of the request id.
 
 use crate::api::site::Site;
 use axum::http::response::Parts;
@@ -10,30 +12,30 @@ use longshore_transport::SessionKey;
 use longshore_wire::{Code, Digest, Failure, RequestId, decode, encode};
 use sha2::{Digest as _, Sha256};
 
-/// Most bytes of a stored body, so that one response does not evict thousands.
+/// Maximum size of a stored body, so that one large response cannot evict thousands of others.
 const MAX_BODY: usize = 256 * 1024;
 
-/// What a request and its repeats have in common.
+/// The lookup key and the cipher that a request shares with its retries.
 pub(super) struct Identity {
     pub(super) key: Digest,
     cipher: SessionKey,
 }
 
-/// The stored form: status, headers and body. All writes answer with text.
+/// Status, headers and body of a stored response. The body is a string because all writes respond with text.
 type Stored = (u16, Vec<(String, String)>, Option<String>);
 
-/// A response while it is sent.
+/// Captures a response while it is being sent.
 pub(super) struct Recording {
     status: u16,
     headers: Vec<(String, String)>,
-    /// `None` if it is too large or incomplete.
+    /// `None` if the body is too large or incomplete.
     body: Option<Vec<u8>>,
 }
 
 impl Identity {
     pub(super) fn new(id: RequestId, Received { request, bytes }: &Received) -> Self {
         let target = request.uri().path_and_query().map_or("", |target| target.as_str());
-        // A token of one site must not replay the answer to another caller.
+        // The cipher depends on the site, so that a site token cannot replay the response to another site's request.
         let site =
             request.extensions().get().and_then(Site::selector).map(|site| format!(" {site}")).unwrap_or_default();
         let secret = Sha256::new_with_prefix(format!("longshore response {id} {} {target}{site}\n", request.method()));
@@ -43,7 +45,7 @@ impl Identity {
         }
     }
 
-    /// The command that ends the claim.
+    /// Returns the command that settles the claim: it stores the response, or releases the id if a retry should run.
     pub(super) fn finish(&self, recording: Recording) -> ResponseCommand {
         if recording.may_be_retried() {
             return ResponseCommand::Release { key: self.key };
@@ -53,13 +55,14 @@ impl Identity {
         ResponseCommand::Finish { key: self.key, response: self.cipher.seal(&encode(&stored)) }
     }
 
+    /// Decrypts a stored response. Fails with `Conflict` if it belongs to a different request with the same id.
     pub(super) fn replay(&self, sealed: &[u8]) -> Result<Response, Failure> {
-        let reused = "this request id was used for a different request; a repeat needs the same method, path and body";
+        let reused = "this request id was used for a different request; a retry needs the same method, path and body";
         let plain = self.cipher.open(sealed).ok_or_else(|| Failure::new(Code::Conflict, reused))?;
         let damaged = || Failure::unknown(Code::Internal, "the stored response cannot be read");
         let (status, headers, body): Stored = decode(&plain).map_err(|_| damaged())?;
         let lost = format!(
-            "the first request with this id got status {status}, but its answer was cut off or too large to store"
+            "the first request with this id got status {status}, but its response was truncated or too large to store"
         );
         let body = body.ok_or_else(|| Failure::unknown(Code::Forgotten, lost))?;
         let response =
@@ -86,7 +89,8 @@ impl Recording {
         Self { body: None, ..self }
     }
 
-    /// Whether nothing was done or decided: the cluster was unavailable, or the request was malformed, as an upload is that broke off.
+    /// Whether the request had no effect and no final result: the cluster was unavailable, or the request was malformed,
+    /// for example an interrupted upload.
     fn may_be_retried(&self) -> bool {
         let problem = || serde_json::from_slice::<longshore_api::Problem>(self.body.as_ref()?).ok();
         matches!(self.status, 400 | 422 | 500..)
