@@ -1,4 +1,4 @@
-//! What handlers have in common: fresh state and selectors.
+//! Helpers shared by handlers: reading the state with a given consistency, and parsing selectors.
 
 use super::Context;
 use longshore_api::Consistency;
@@ -8,11 +8,11 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// Longest wait for the newest state where an older one will do.
+/// How long a best-effort read waits for a read index before it falls back to the local state.
 const NEWEST: Duration = Duration::from_secs(1);
 
 impl Context {
-    /// The state, linearizable or as this node has it.
+    /// Returns the state. A linearizable read first waits for a read index; other reads use the local state as it is.
     pub(super) async fn read(&self, consistency: Consistency) -> Result<Arc<State>, Problem> {
         if consistency == Consistency::Linearizable {
             self.group.read_index().await?;
@@ -20,7 +20,7 @@ impl Context {
         Ok(self.group.state())
     }
 
-    /// The newest state; without a majority what this node knows, soon.
+    /// Returns the latest state if a quorum is reachable. Otherwise returns the local state, after a short wait at most.
     pub(super) async fn read_newest(&self) -> Arc<State> {
         if self.group.is_fresh() {
             let _ = timeout(NEWEST, self.group.read_index()).await;
@@ -28,17 +28,17 @@ impl Context {
         self.group.state()
     }
 
-    /// The state after a write of this request.
+    /// Returns a state that includes the write that this request has just committed.
     pub(super) async fn read_after_write(&self) -> Arc<State> {
-        // The write has succeeded. If this read fails, an answer that may be stale is better than an error.
+        // The write has succeeded, so if this read fails, a possibly stale response is better than an error.
         if let Err(failure) = self.group.read_index().await {
-            tracing::debug!(%failure, "the answer to a write may be stale");
+            tracing::debug!(%failure, "read after write failed; the response may be stale");
         }
         self.group.state()
     }
 }
 
-/// Parses a caller's selector. All routes use this, so that a list shows exactly the nodes that a command would act on.
+/// Parses a selector. All routes use this function, so that a list shows exactly the nodes that a command would act on.
 pub(super) fn selector(text: &str, state: &State) -> Result<Selector, Problem> {
     Ok(Selector::parse(&longshore_migrate::selector::accept(text, state))?)
 }

@@ -1,7 +1,7 @@
-//! Questions to workers: `/v1/nodes/N/request` for one, `/v1/requests`, `/v1/exec`, `/v1/files` and `/v1/upgrades`
-//! for many.
+//! Requests to workers: `/v1/nodes/N/request` addresses one worker; `/v1/requests`, `/v1/exec`, `/v1/files` and
+//! `/v1/upgrades` address many.
 //!
-//! The answers of many workers are lines of JSON, which leave as they come. None of this needs a majority.
+//! Responses from many workers are streamed as JSON lines as they arrive. Forwarding a request needs no quorum.
 
 pub(super) mod data;
 mod exec;
@@ -35,7 +35,7 @@ use std::time::Duration;
 use targets::Targets;
 use ulid::Ulid;
 
-/// The request that an app's name alone means.
+/// The name of the request handler that is used if the client names only the app.
 const MAIN: &str = "main";
 
 pub(super) fn routes(routes: Routes) -> Routes {
@@ -53,7 +53,8 @@ pub(super) fn routes(routes: Routes) -> Routes {
 }
 
 async fn send_one(api: Api, input: Input<1, (), NodeRequest>) -> Result<RequestResult, Problem> {
-    let (CallerName(caller), site) = (input.extension(), input.extension::<Site>());
+    let CallerName(caller) = input.extension();
+    let site = input.extension::<Site>();
     let Input { path: [node], body: NodeRequest { class, body, timeout_ms, id }, .. } = input;
     let timeout = targets::timeout(timeout_ms)?;
     let id: RequestId = id.map_or_else(|| Ok(Ulid::generate().into()), |id| parse("id", &id))?;
@@ -61,17 +62,19 @@ async fn send_one(api: Api, input: Input<1, (), NodeRequest>) -> Result<RequestR
     let worker = worker_of(&state, &node)?;
     let (app, name) = class.split_once('/').unwrap_or((class.as_str(), MAIN));
     let call = ServiceCall { app, name, task: None, body: bytes_of(body, None)? };
-    let question = call.question((&state, &site), vec![worker.id], timeout)?;
-    let answers = api.fan_out.with_id(id).ask_whole(Question { caller, ..question })?;
+    let request = call.question((&state, &site), vec![worker.id], timeout)?;
+    let answers = api.fan_out.with_id(id).ask_whole(Question { caller, ..request })?;
     let (_, reply) = std::pin::pin!(answers).next().await.ok_or_else(no_answer)?;
     let reply = reply.map_err(|failure| outcome::advise(failure, Some(worker), id))?;
     Ok(result((worker.id, Some(&worker.name)), &class, id, Ok(&reply)))
 }
 
 async fn send(api: Api, input: Input<0, (), FleetRequest>) -> Streamed<RequestResult> {
-    let (CallerName(caller), site) = (input.extension(), input.extension::<Site>());
+    let CallerName(caller) = input.extension();
+    let site = input.extension::<Site>();
     let FleetRequest { selector, nodes, batch, timeout, app, name, task, body, body_base64 } = input.body;
-    let (timeout, task) = (targets::timeout(timeout)?, task.map(TaskId));
+    let timeout = targets::timeout(timeout)?;
+    let task = task.map(TaskId);
     let state = site.view(api.read_newest().await);
     let targets = Targets { selector, nodes, task: task.as_ref() }.find(&state)?;
     let batch = targets::batch(batch, targets.len())?;
@@ -81,14 +84,18 @@ async fn send(api: Api, input: Input<0, (), FleetRequest>) -> Streamed<RequestRe
         Some(name) => format!("{app}/{name}"),
         None => app.clone(),
     };
-    let question = call.question((&state, &site), targets.iter().map(|(id, _)| *id).collect(), timeout)?;
+    let request = call.question((&state, &site), targets.iter().map(|(id, _)| *id).collect(), timeout)?;
     let id = RequestId::from(Ulid::generate());
-    // With many workers, advice would keep equal errors from being grouped.
-    let single = targets.first().filter(|_| targets.len() == 1).and_then(|(worker, _)| state.node(*worker).cloned());
-    let answers = api.fan_out.with_id(id).ask_whole(Question { caller, batch, ..question })?;
-    let (count, names) = (targets.len(), targets.into_iter().collect::<HashMap<NodeId, String>>());
+    // Add the per-worker hint only for a single worker. It would prevent the CLI from grouping identical errors.
+    let only_worker = match targets.as_slice() {
+        [(worker, _)] => state.node(*worker).cloned(),
+        _ => None,
+    };
+    let answers = api.fan_out.with_id(id).ask_whole(Question { caller, batch, ..request })?;
+    let count = targets.len();
+    let names = targets.into_iter().collect::<HashMap<NodeId, String>>();
     let lines = answers.map(move |(worker, reply)| {
-        let reply = reply.map_err(|failure| outcome::advise(failure, single.as_ref(), id));
+        let reply = reply.map_err(|failure| outcome::advise(failure, only_worker.as_ref(), id));
         [result((worker, names.get(&worker)), &class, id, reply.as_deref())]
     });
     Ok(stream_lines(&api, count, lines))
@@ -113,7 +120,7 @@ fn result(
     }
 }
 
-/// A question to a built-in service or to an app.
+/// A call to one of the worker's built-in request handlers or to an app.
 struct ServiceCall<'a> {
     app: &'a str,
     name: &'a str,
@@ -122,6 +129,8 @@ struct ServiceCall<'a> {
 }
 
 impl ServiceCall<'_> {
+    /// Builds the fan-out request. For an app, it selects the version that handles the call. The caller's name is left
+    /// empty.
     fn question(
         self,
         (state, site): (&State, &Site),
@@ -129,13 +138,18 @@ impl ServiceCall<'_> {
         timeout: Duration,
     ) -> Result<Question, Failure> {
         let Self { app, name, task, body } = self;
-        let question = |service, body, timeout| {
-            let (caller, batch, away) = (String::new(), None, None);
-            Question { workers, service, body, caller, timeout, batch, away }
+        let build = |service, body, timeout| Question {
+            workers,
+            service,
+            body,
+            caller: String::new(),
+            timeout,
+            batch: None,
+            away: None,
         };
         match app {
-            service::ECHO => return Ok(question(service::ECHO, body, timeout)),
-            service::NODE => return Ok(question(service::NODE, body, timeout)),
+            service::ECHO => return Ok(build(service::ECHO, body, timeout)),
+            service::NODE => return Ok(build(service::NODE, body, timeout)),
             _ => {}
         }
         let chosen = state.answering(app, name).ok_or_else(|| {
@@ -144,7 +158,7 @@ impl ServiceCall<'_> {
                     format!("no app '{app}' has a task on the nodes that match `{site}`; see `longshore flow list`")
                 }
                 None => format!(
-                    "there is no app '{app}', and no such built-in service (echo, node); see `longshore app list`"
+                    "there is no app '{app}', and no such built-in request (echo, node); see `longshore app list`"
                 ),
             };
             Failure::new(Code::NotFound, message)
@@ -158,24 +172,24 @@ impl ServiceCall<'_> {
             size: Some(chosen.size),
             runtime: chosen.manifest.runtime.clone(),
             name: name.to_owned(),
-            // Without a program, a running task may answer.
+            // An empty entry means that the app declares no command for this request. A running task may still handle it.
             entry: known.map(|known| known.entry.clone()).unwrap_or_default(),
             declared: known.is_some(),
             app_removed: state.last_removal(app),
             task,
             body,
         };
-        Ok(question(service::APP, encode(&request), timeout.min(limit)))
+        Ok(build(service::APP, encode(&request), timeout.min(limit)))
     }
 }
 
-/// The bytes of a question: a text as it is, other JSON as JSON.
+/// Converts a request body to bytes: a JSON string becomes its contents, and any other JSON value stays JSON.
 fn bytes_of(body: Option<Box<RawValue>>, base64: Option<String>) -> Result<Vec<u8>, Problem> {
     match (body, base64) {
         (None, Some(text)) => {
             BASE64_STANDARD.decode(text).map_err(|error| Problem::invalid(format!("body_base64: {error}")))
         }
-        (_, Some(_)) => Err(Problem::invalid("there are a body and a body_base64; only one can be sent")),
+        (_, Some(_)) => Err(Problem::invalid("send either body or body_base64, not both")),
         (None, None) => Ok(Vec::new()),
         (Some(body), None) => serde_json::from_str(body.get())
             .or_else(|_| serde_json::to_string(&ExactJson::parse(body.get().as_bytes())?))
@@ -184,19 +198,20 @@ fn bytes_of(body: Option<Box<RawValue>>, base64: Option<String>) -> Result<Vec<u
     }
 }
 
-/// The fields `reply` and `reply_base64`: JSON unchanged, other text as a string, other bytes in base64.
+/// Returns the fields `reply` and `reply_base64`. JSON is passed through, other text becomes a JSON string, and binary
+/// data is base64-encoded.
 fn encode_reply(reply: &[u8]) -> (Option<Box<RawValue>>, Option<String>) {
     let Ok(text) = str::from_utf8(reply) else { return (None, Some(BASE64_STANDARD.encode(reply))) };
     (ExactJson::parse(reply).and_then(|json| to_raw_value(&json)).or_else(|_| to_raw_value(text)).ok(), None)
 }
 
-/// Parses a field of a request.
+/// Parses a request field. An error message starts with the field's name.
 fn parse<T: FromStr<Err: Display>>(field: &str, text: &str) -> Result<T, Problem> {
     text.parse().map_err(|error| Problem::invalid(format!("{field}: {error}")))
 }
 
 fn no_answer() -> Failure {
-    Failure::unknown(Code::Internal, "the worker's answer was lost in this control node")
+    Failure::unknown(Code::Internal, "the worker's response was lost inside this control node")
 }
 
 #[cfg(test)]
@@ -204,7 +219,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bodies_and_replies_keep_their_kind() {
+    fn bodies_and_replies_preserve_json_text_and_binary() {
         let body = |text| serde_json::from_str(text).unwrap();
         let long = "[89014103211118510720123,4.20]";
         for (text, bytes) in [("\"a text\"", "a text"), ("{\"a\": 1}", "{\"a\":1}"), ("null", ""), (long, long)] {

@@ -1,4 +1,4 @@
-//! `/v1/secrets`. A value is sealed here, before anything else sees it, and never goes out.
+//! `/v1/secrets`. Values are encrypted here, before any other module sees them, and the API never returns them.
 
 use super::access::CallerName;
 use super::{Api, Context, Routes};
@@ -11,7 +11,7 @@ use longshore_state::{Command, NewEvent, SecretCommand, SecretName, SecretVersio
 use longshore_storage::SecretKey;
 use longshore_wire::{Code, Failure, app, secret};
 
-/// Most bytes of a key file: hundreds of keys.
+/// Maximum size of a key file. It is enough for hundreds of keys.
 const MAX_KEY_FILE: usize = 16 * 1024;
 
 pub(super) fn routes(routes: Routes) -> Routes {
@@ -34,9 +34,10 @@ async fn put(api: Api, Input { path, query, body, .. }: Input<2, SecretScope, By
     let (secret, selector) = parse(path, query)?;
     secret::check_value(&body).map_err(Problem::invalid)?;
     let sealed = api.secret_keys.seal(&body).await?;
-    let (key, before) = (sealed.key, api.group.state());
+    let key = sealed.key;
+    let before = api.group.state();
     let stored = before.secrets().newest(&secret).and_then(|newest| newest.value.as_ref());
-    // The same ciphertext makes no new version, so no task restarts.
+    // If the value is unchanged, reuse the stored ciphertext. That creates no new version, so no task restarts.
     let same = stored.filter(|stored| api.secret_keys.unseal(stored).is_some_and(|plain| plain == body));
     let value = same.cloned().unwrap_or(sealed);
     api.group.propose_one(Command::Secret(SecretCommand::Put { secret: secret.clone(), value })).await?;
@@ -60,7 +61,8 @@ async fn remove(api: Api, Input { path, query, .. }: Input<2, SecretScope>) -> R
     Ok(SecretRemoved { app: secret.app, name: secret.name, selector, removed: true })
 }
 
-/// A GET, so that the response is never stored for a repeat. Creates the key if there is none, so that a backup can come first.
+/// Downloads the secret keys. This is a GET so that the response is never stored for replay. Creates the key if there is
+/// none, so that it can be backed up before the first secret is stored.
 async fn save_key(api: Api, input: Input<0>) -> Result<Reply<Raw>, Problem> {
     let keys = &api.secret_keys;
     if api.read_newest().await.secrets().key().is_none() {
@@ -69,7 +71,8 @@ async fn save_key(api: Api, input: Input<0>) -> Result<Reply<Raw>, Problem> {
     keys.fetch_missing().await;
     let state = api.group.state();
     if state.secrets().key().and_then(|id| keys.get(id)).is_none() {
-        let why = "no control node in reach has the secret key; keep your backup, and load it with `longshore secret key load FILE`";
+        let why = "no reachable control node has the secret key; keep your backup, and load it with \
+                   `longshore secret key load FILE`";
         return Err(Failure::new(Code::NotFound, why).into());
     }
     let text: String = state.secrets().keys().iter().filter_map(|id| keys.get(*id)).map(|key| key.line()).collect();
@@ -81,12 +84,13 @@ async fn save_key(api: Api, input: Input<0>) -> Result<Reply<Raw>, Problem> {
 async fn load_key(api: Api, Input { body, .. }: Input<0, (), Bytes>) -> Result<SecretKeyLoaded, Problem> {
     let mut keys = SecretKey::parse_all(&longshore_input::decode(&body).unwrap_or_default());
     if keys.is_empty() {
-        return Err(Problem::invalid("this is not a file of `longshore secret key save`"));
+        return Err(Problem::invalid("this is not a key file written by `longshore secret key save`"));
     }
     let state = api.read(Consistency::Linearizable).await?;
     keys.retain(|key| state.secrets().keys().contains(&key.id()));
     if keys.is_empty() {
-        let why = "nothing here is sealed with this key: it is damaged, belongs to another cluster, or is newer than the restored snapshot";
+        let why = "nothing in this cluster is sealed with this key: it is corrupt, belongs to another cluster, or is \
+                   newer than the restored snapshot";
         return Err(Failure::new(Code::Conflict, why).into());
     }
     for key in &keys {

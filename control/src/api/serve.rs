@@ -1,6 +1,6 @@
 //! Binds and serves the API's listeners.
 //!
-//! The mode of the Unix socket is set before it listens, so that no other user can connect.
+//! The Unix socket's file mode is set before it starts listening, so that no other user can connect.
 
 use super::access::Guard;
 use crate::options::ApiListen;
@@ -15,50 +15,37 @@ use std::path::{Path, PathBuf};
 use tokio::net::{TcpListener, UnixListener, UnixSocket, UnixStream};
 use tokio_util::sync::CancellationToken;
 
-/// Bytes that a listener keeps for its callers: connections, bodies in work, answers that are not read yet.
+/// Memory budget of one listener, for connections, request bodies in progress and unread responses.
 const MEMORY: usize = 128 * 1024 * 1024;
-/// Connections that wait to be accepted.
+/// Maximum number of connections waiting to be accepted on the Unix socket.
 const BACKLOG: u32 = 1024;
 
-/// Why the API does not listen.
+/// An error that prevents the API from listening.
 #[derive(Debug, thiserror::Error)]
 pub enum ApiError {
-    /// The TCP address cannot be used.
+    /// The TCP address cannot be bound.
     #[error("the API cannot listen on {address}: {cause}; free the port, or set another api.listen")]
-    Tcp {
-        /// The address.
-        address: SocketAddr,
-        /// Why.
-        cause: io::Error,
-    },
-    /// A Unix socket cannot be made.
+    Tcp { address: SocketAddr, cause: io::Error },
+    /// The Unix socket cannot be created.
     #[error("the API cannot listen on {}: {cause}", path.display())]
-    Unix {
-        /// The path.
-        path: PathBuf,
-        /// Why.
-        cause: io::Error,
-    },
-    /// Another process answers on the Unix socket.
-    #[error("another process serves {}; stop it, or set another api.socket", path.display())]
-    Taken {
-        /// The path.
-        path: PathBuf,
-    },
+    Unix { path: PathBuf, cause: io::Error },
+    /// Another process is listening on the Unix socket.
+    #[error("another process is listening on {}; stop it, or set another api.socket", path.display())]
+    Taken { path: PathBuf },
 }
 
-/// One listener of the API.
+/// A bound socket of the HTTP API.
 #[derive(Debug)]
 pub(crate) struct ApiListener {
     socket: Socket,
     address: ApiListen,
     guard: Guard,
-    /// Each listener has its own, so the local socket answers whatever happens on the network.
+    /// Each listener has its own budget, so that network clients cannot starve the Unix socket.
     memory: Budget,
 }
 
 impl ApiListener {
-    /// Binds it.
+    /// Binds the socket. `tls` applies only to TCP addresses.
     pub(crate) async fn bind(listen: &ApiListen, tls: Option<&ServerTls>) -> Result<Self, ApiError> {
         match listen {
             ApiListen::Tcp(address) => bind_tcp(*address, tls).await,
@@ -73,30 +60,29 @@ impl ApiListener {
         Self { socket, address, guard, memory: Budget::new("the API", MEMORY) }
     }
 
-    /// What may be kept for its callers.
+    /// Returns the memory budget for this listener's clients.
     pub(crate) fn memory(&self) -> Budget {
         self.memory.clone()
     }
 
-    /// Where it listens, with the port that the system chose.
+    /// Returns the bound address, including the port that the OS assigned.
     pub(crate) fn address(&self) -> ApiListen {
         self.address.clone()
     }
 
-    /// How its requests are authorized.
     pub(crate) fn guard(&self) -> Guard {
         self.guard
     }
 
-    /// Serves so many connections at a time, until the node stops.
-    pub(crate) async fn serve(self, router: Router, connections: usize, stop: CancellationToken) {
+    /// Serves at most `max_connections` concurrent connections until `stop` is cancelled.
+    pub(crate) async fn serve(self, router: Router, max_connections: usize, stop: CancellationToken) {
         let Self { socket, address, guard, memory: budget } = self;
-        let _remove = match &address {
+        let _socket_cleanup = match &address {
             ApiListen::Unix(path) => Some(RemoveOnDrop(path.clone())),
             ApiListen::Tcp(_) => None,
         };
         let caller_name = (guard != Guard::Token).then(|| "local".to_owned());
-        Server { socket, router, budget, connections, caller_name }.serve(stop).await;
+        Server { socket, router, budget, connections: max_connections, caller_name }.serve(stop).await;
     }
 }
 
@@ -105,7 +91,11 @@ async fn bind_tcp(address: SocketAddr, tls: Option<&ServerTls>) -> Result<ApiLis
     let listener = TcpListener::bind(address).await.map_err(failed)?;
     let local = listener.local_addr().map_err(failed)?;
     if !local.ip().is_loopback() && tls.is_none() {
-        tracing::warn!(%local, "the API uses plain HTTP on the network, so tokens can be read on the way; set api.tls = \"on\", or put a TLS proxy before it");
+        tracing::warn!(
+            %local,
+            "the API uses plain HTTP on the network, so tokens can be intercepted; set api.tls = \"on\", or put a TLS \
+             proxy in front of it"
+        );
     }
     let socket = match tls {
         Some(tls) => Socket::Tls(listener, tls.clone()),
@@ -128,6 +118,7 @@ async fn bind_unix(path: &Path) -> Result<UnixListener, ApiError> {
     socket.listen(BACKLOG).map_err(failed)
 }
 
+/// Removes the socket file when the listener stops.
 struct RemoveOnDrop(PathBuf);
 
 impl Drop for RemoveOnDrop {

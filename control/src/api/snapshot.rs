@@ -1,4 +1,4 @@
-//! `/v1/snapshot`: the whole state as one file, and the archives that it names.
+//! `/v1/snapshot`: downloads the whole state as one file, and the archives that it references.
 
 use super::access::CallerName;
 use super::{Api, Routes};
@@ -17,9 +17,9 @@ pub(super) fn routes(routes: Routes) -> Routes {
     routes.add(snapshots::SAVE, save).add(snapshots::ARCHIVE, archive)
 }
 
-/// Time to fetch an archive that has only reached the other control nodes so far.
+/// How long to wait for an archive that this node must first fetch from another control node.
 const FETCH: Duration = Duration::from_secs(5);
-/// Bytes read at a time.
+/// Size of the buffer for reading an archive.
 const PIECE: usize = 64 * 1024;
 
 async fn save(api: Api, input: Input<0>) -> Result<Reply<Raw>, Problem> {
@@ -30,7 +30,7 @@ async fn save(api: Api, input: Input<0>) -> Result<Reply<Raw>, Problem> {
 }
 
 async fn archive(api: Api, Input { path: [digest], .. }: Input<1>) -> Result<Reply<Raw>, Problem> {
-    let digest: Digest = digest.parse().map_err(|_| Problem::invalid("an archive is named by its SHA-256"))?;
+    let digest: Digest = digest.parse().map_err(|_| Problem::invalid("invalid archive name: expected its SHA-256"))?;
     if !api.blobs.has(&digest) {
         api.replication.fetch_now();
         let _ = timeout(FETCH, api.blobs.arrivals().wait_for(|_| api.blobs.has(&digest))).await;

@@ -1,5 +1,5 @@
-//! `/v1/nodes/N/streams`: the connection leaves HTTP, and becomes a session for streams to one worker. `longshore forward` and
-//! `longshore file fetch` use it.
+//! `/v1/nodes/N/streams`: upgrades the HTTP connection to a session that carries byte streams to one worker.
+//! `longshore forward` and `longshore file fetch` use it.
 
 use super::access::{CHECK, CallerName, ShownToken};
 use super::requests::worker_of;
@@ -19,30 +19,35 @@ pub(super) fn routes(routes: Routes) -> Routes {
 }
 
 async fn open(api: Api, input: Input<1>) -> Result<Reply<Raw>, Problem> {
-    let (CallerName(caller), site) = (input.extension(), input.extension::<Site>());
-    let (token, connection) = (input.extension::<ShownToken>(), input.extension::<Caller>());
+    let CallerName(caller) = input.extension();
+    let site = input.extension::<Site>();
+    let token = input.extension::<ShownToken>();
+    let connection = input.extension::<Caller>();
     let Input { path: [node], parts, .. } = input;
     let mut request = Request::from_parts(parts, Body::empty());
     let state = site.view(api.read_newest().await);
     let node = worker_of(&state, &node)?;
-    let (worker, name) = (node.id, node.name.clone());
-    let (router, lifecycle) = (api.router.clone(), api.lifecycle.clone());
+    let worker = node.id;
+    let name = node.name.clone();
+    let router = api.router.clone();
+    let lifecycle = api.lifecycle.clone();
     let streams =
         WorkerStreams { worker, name, caller, router, lifecycle, group: api.group.clone(), ports: Default::default() };
     let (response, upgrading) = upgrade(&mut request, &connection, UPGRADE)?;
-    let (options, ended) = (api.dialler.acceptor.session.clone(), ended(api.group.clone(), token, site, worker));
+    let options = api.dialler.acceptor.session.clone();
+    let revoked = ended(api.group.clone(), token, site, worker);
     api.lifecycle.spawn_work(async move {
-        // It counts as a connection of the API until it ends.
+        // The session counts against the API's connection limit until it closes.
         let _connection = connection;
         match upgrading.await {
-            Ok(io) => streams.serve(io, options, ended).await,
-            Err(error) => tracing::debug!(%error, "a caller has gone before its session began"),
+            Ok(io) => streams.serve(io, options, revoked).await,
+            Err(error) => tracing::debug!(%error, "client disconnected before the upgrade completed"),
         }
     });
     Ok(Reply::stream(response))
 }
 
-/// Resolves when the caller may no longer reach the worker.
+/// Resolves when the caller loses access to the worker: its token becomes invalid, or the worker leaves its site.
 async fn ended(group: Group, token: ShownToken, site: Site, worker: NodeId) -> Failure {
     let left = async {
         while site.contains(&group.state(), worker) {

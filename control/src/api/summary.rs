@@ -1,13 +1,13 @@
-//! Counts the items of a list by a value, and within each value by state.
+//! Builds list summaries: counts items by a grouping value, and within each value by state.
 
 use longshore_api::Summary;
 use longshore_http::Problem;
 use std::cmp::Reverse;
 
-/// States that need an operator. With `limit`, the values with most of them are kept.
+/// States that need an operator's attention. With `limit`, the values with the most items in these states are kept.
 const TROUBLE: [&str; 5] = ["not_connected", "launching", "unknown", "lost", "failed"];
 
-/// Counts pairs of a value and, if asked for, a state.
+/// Counts items, each given as its grouping value and, if the client requested states, its state.
 pub(super) fn count(
     items: impl Iterator<Item = (String, Option<String>)>,
     limit: Option<u32>,
@@ -45,7 +45,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_limit_keeps_the_troubled_values_then_the_largest() {
+    fn limit_keeps_unhealthy_values_first_then_the_largest() {
         let items = [("a", "ready"), ("b", "ready"), ("b", "stopped"), ("z", "not_connected")];
         let summary = count(items.into_iter().map(|(value, state)| (value.into(), Some(state.into()))), Some(2));
         let states = json!({"b": {"ready": 1, "stopped": 1}, "z": {"not_connected": 1}});

@@ -1,4 +1,4 @@
-//! `/v1/data`: the data directories on workers.
+//! `/v1/data`: lists, removes and restores the apps' data directories on workers.
 
 use super::lines::{Streamed, done, failed, pending, stream_lines};
 use super::targets::{self, Targets};
@@ -23,13 +23,15 @@ use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Answers whose locations are committed at a time.
+/// Maximum number of worker responses whose data locations are committed concurrently.
 const COMMITS: usize = 16;
-/// How long `app remove --purge` waits for workers. The others delete when they next ask for removals.
+/// How long `app remove --purge` waits for workers. Workers that miss it delete the data when they next poll for
+/// removals.
 const PURGE_WAIT: Duration = Duration::from_secs(5);
 
 pub(super) async fn list(api: Api, input: Input<0, DataQuery>) -> Streamed<DataLine> {
-    let (CallerName(caller), site) = (input.extension(), input.extension::<Site>());
+    let CallerName(caller) = input.extension();
+    let site = input.extension::<Site>();
     let timeout = targets::timeout(input.query.timeout.map(Timeout::Text))?;
     let selector = Some(input.query.selector.unwrap_or_default());
     let state = site.view(api.read_newest().await);
@@ -48,37 +50,43 @@ pub(super) async fn restore(api: Api, input: Input<0, (), DataSelection>) -> Str
 async fn change(
     api: Api,
     input: Input<0, (), DataSelection>,
-    request: fn(DataFilter, u64) -> DataRequest,
+    make_request: fn(DataFilter, u64) -> DataRequest,
 ) -> Streamed<DataLine> {
-    let (caller, site) = (input.extension::<CallerName>(), input.extension::<Site>());
+    let caller = input.extension::<CallerName>();
+    let site = input.extension::<Site>();
     let DataSelection { selector, nodes, batch, timeout, instance, app, copy } = input.body;
     let timeout = targets::timeout(timeout)?;
     check_name("instance", instance.strip_suffix("/requests").unwrap_or(&instance)).map_err(Problem::invalid)?;
     app.iter().try_for_each(|app| check_name("app", app)).map_err(Problem::invalid)?;
     let state = api.read(Consistency::Linearizable).await?;
     let targets = Targets { selector, nodes, task: None }.find(&site.view(Arc::clone(&state)))?;
-    let request = request(DataFilter { instance, app, copy }, state.newest_revision());
+    let request = make_request(DataFilter { instance, app, copy }, state.newest_revision());
     tracing::info!(target: "longshore::audit", who = caller.0, ?request, workers = targets.len(), "audit: data");
     let batch = targets::batch(batch, targets.len())?;
     ask(&api, targets, Question { batch, ..question(&request, caller.0, timeout) }, request)
 }
 
 fn question(request: &DataRequest, caller: String, timeout: Duration) -> Question {
-    let (service, body) = (service::DATA, encode(request));
+    let service = service::DATA;
+    let body = encode(request);
     Question { workers: Vec::new(), service, body, caller, timeout, batch: None, away: None }
 }
 
+/// Sends a request to the targets and streams one line per worker, after recording what that worker has changed.
 fn ask(
     api: &Arc<Context>,
     targets: Vec<(NodeId, String)>,
-    question: Question,
+    template: Question,
     request: DataRequest,
 ) -> Streamed<DataLine> {
     let answers =
-        api.fan_out.ask_whole(Question { workers: targets.iter().map(|(id, _)| *id).collect(), ..question })?;
-    let (count, names, context) = (targets.len(), targets.into_iter().collect::<HashMap<_, _>>(), Arc::clone(api));
+        api.fan_out.ask_whole(Question { workers: targets.iter().map(|(id, _)| *id).collect(), ..template })?;
+    let count = targets.len();
+    let names = targets.into_iter().collect::<HashMap<_, _>>();
+    let context = Arc::clone(api);
     let lines = answers.map(move |(node, reply)| {
-        let (api, request) = (Arc::clone(&context), request.clone());
+        let api = Arc::clone(&context);
+        let request = request.clone();
         let result = pending(node, names.get(&node).map(String::as_str));
         async move {
             [match record(&api, node, &request, reply).await {
@@ -105,14 +113,15 @@ fn describe(state: &State, copy: DataCopy) -> DataFolder {
     DataFolder { app, instance, policy: policy.to_owned(), size, last_used, in_use, copy, path, expires }
 }
 
-/// Reads a worker's reply, and tells the placer what it has deleted or restored. Also returns whether there was anything to tell.
+/// Decodes a worker's reply and commits the data locations that it has deleted or restored, for the placer. Returns the
+/// data copies and whether anything was committed.
 async fn record(
     api: &Context,
     node: NodeId,
     request: &DataRequest,
     reply: Result<Bytes, Failure>,
 ) -> Result<(Vec<DataCopy>, bool), Failure> {
-    let unreadable = |error| Failure::unknown(Code::Internal, format!("the worker's answer: {error}"));
+    let unreadable = |error| Failure::unknown(Code::Internal, format!("cannot decode the worker's response: {error}"));
     let copies: Vec<DataCopy> = decode(&reply?).map_err(unreadable)?;
     let commands = location_updates(&api.group.state(), node, request, &copies);
     let updated = !commands.is_empty();
@@ -133,7 +142,7 @@ fn location_updates(state: &State, node: NodeId, request: &DataRequest, copies: 
         present,
     };
     match request {
-        // Also if the worker had nothing: a pin outlasts an empty directory.
+        // Update the location even if the worker had nothing to remove: a pin remains for an empty directory.
         DataRequest::Remove(filter) if filter.copy.is_none() => {
             let apps = state.apps_with_data(&filter.instance, node);
             let apps = apps.filter(|app| filter.app.as_ref().is_none_or(|wanted| wanted == app));
@@ -147,17 +156,18 @@ fn location_updates(state: &State, node: NodeId, request: &DataRequest, copies: 
     }
 }
 
-/// Tells the connected workers of an app's last removal. Returns how many workers have not confirmed it.
+/// Notifies the connected workers of an app's latest removal. Returns the number of workers that have not confirmed it.
 pub(in crate::api) async fn announce_removal(api: &Context, state: &State, app: &str, caller: String) -> usize {
     let all = state.workers().count();
     let Some(removal) = state.removals(app, now_ms()).pop() else { return all };
     let workers = state.workers().filter(|node| !node.is_away()).map(|node| node.id).collect();
-    let question = Question { workers, ..question(&DataRequest::Apply(removal), caller, PURGE_WAIT) };
-    let Ok(answers) = api.fan_out.ask_whole(question) else { return all };
-    all - answers.take_until(tokio::time::sleep(PURGE_WAIT)).filter(|(_, reply)| ready(reply.is_ok())).count().await
+    let request = Question { workers, ..question(&DataRequest::Apply(removal), caller, PURGE_WAIT) };
+    let Ok(answers) = api.fan_out.ask_whole(request) else { return all };
+    let confirmations = answers.take_until(tokio::time::sleep(PURGE_WAIT)).filter(|(_, reply)| ready(reply.is_ok()));
+    all - confirmations.count().await
 }
 
-/// A warning if some of these workers delete unused data by their timers.
+/// Returns a warning if any of these workers runs an old release that deletes unused data after a timeout.
 pub(in crate::api) fn expiry_warning<'a>(nodes: impl Iterator<Item = &'a Node>) -> Option<String> {
     longshore_wire::data::expiry_warning(nodes.map(|node| (node.name.as_str(), node.release.as_str())))
 }

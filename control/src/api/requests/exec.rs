@@ -1,4 +1,4 @@
-//! `/v1/exec`: runs a program on workers.
+//! `/v1/exec`: runs a command on workers.
 
 use super::lines::{Streamed, done, failed, pending, stream_lines};
 use super::parse;
@@ -17,19 +17,20 @@ use longshore_wire::file::FileContent;
 use longshore_wire::{Code, Failure, NodeId, decode_all, encode, shorten};
 use std::collections::{HashMap, HashSet};
 
-/// Bytes of a command, and of the selector, that the log shows.
+/// The audit log truncates the command and the selector to this many bytes.
 const MAX_SHOWN: usize = 512;
-/// Workers that download a large input at a time, unless the caller sets `batch`.
+/// Number of workers that download a large standard input concurrently, unless the client sets `batch`.
 const DOWNLOADS: usize = 128;
 
 pub(super) async fn exec(api: Api, input: Input<0, (), Exec>) -> Streamed<ExecLine> {
-    let (CallerName(caller), site) = (input.extension(), input.extension::<Site>());
+    let CallerName(caller) = input.extension();
+    let site = input.extension::<Site>();
     let Exec { selector, nodes, batch, timeout, command, stdin_base64, stdin_file } = input.body;
     let timeout = targets::timeout(timeout)?;
     if command.is_empty() {
-        return Err(Problem::invalid("command: write the program and its arguments, for example [\"uptime\"]"));
+        return Err(Problem::invalid("command: expected an executable and its arguments, for example [\"uptime\"]"));
     }
-    let shown = shorten(command.join(" "), MAX_SHOWN);
+    let command_line = shorten(command.join(" "), MAX_SHOWN);
     let to = shorten(selector.clone().unwrap_or_else(|| nodes.join(" ")), MAX_SHOWN);
     let state = site.view(api.read_newest().await);
     let targets = Targets { selector, nodes, task: None }.find(&state)?;
@@ -48,7 +49,7 @@ pub(super) async fn exec(api: Api, input: Input<0, (), Exec>) -> Streamed<ExecLi
         }
         (Some(_), Some(_)) => return Err(Problem::invalid("send either stdin_base64 or stdin_file, not both")),
     };
-    tracing::info!(target: "longshore::audit", who = caller, command = shown, to, workers = targets.len(), "audit: exec");
+    tracing::info!(target: "longshore::audit", who = caller, command = command_line, to, workers = targets.len(), "audit: exec");
     let answers = api.fan_out.ask(Question {
         workers: targets.iter().map(|(id, _)| *id).collect(),
         service: if input.is_some() { service::EXEC_WITH_INPUT } else { service::EXEC },
@@ -58,19 +59,21 @@ pub(super) async fn exec(api: Api, input: Input<0, (), Exec>) -> Streamed<ExecLi
         batch: targets::batch(batch, targets.len())?.or(kept.is_some().then_some(DOWNLOADS)),
         away: None,
     })?;
-    let (count, names) = (targets.len(), targets.into_iter().collect::<HashMap<NodeId, String>>());
+    let count = targets.len();
+    let names = targets.into_iter().collect::<HashMap<NodeId, String>>();
     let mut ended = HashSet::new();
     let lines = answers.map(move |part| {
-        let _kept = &kept;
+        // Keeps the file on this node until the stream ends.
+        let _retained = &kept;
         lines(&part, names.get(&part.worker).map(String::as_str), &mut ended)
     });
     Ok(stream_lines(&api, count, lines))
 }
 
-/// The lines for a part of a worker's answer. `ended` holds the workers whose last line was given.
+/// Converts a part of a worker's response to output lines. `finished` holds the workers whose final line was sent.
 fn lines(part: &Part, name: Option<&str>, ended: &mut HashSet<NodeId>) -> Vec<ExecLine> {
     let node = || pending(part.worker, name);
-    let no_code = || Failure::unknown(Code::Internal, "the worker's answer has no exit code");
+    let no_code = || Failure::unknown(Code::Internal, "the worker's response has no exit code");
     let (bytes, failure) = match &part.event {
         Event::Part(bytes) => (Some(bytes), None),
         Event::End(Ok(bytes)) => (Some(bytes), Some(no_code())),
@@ -83,13 +86,14 @@ fn lines(part: &Part, name: Option<&str>, ended: &mut HashSet<NodeId>) -> Vec<Ex
             ExecOutput::Stdout(bytes) => line.set_stdout(&bytes),
             ExecOutput::Stderr(bytes) => line.set_stderr(&bytes),
             ExecOutput::Exit(code) => {
-                (line.result, line.exit_code) = (done(node()), Some(code));
+                line.result = done(node());
+                line.exit_code = Some(code);
                 ended.insert(part.worker);
             }
         }
         lines.push(line);
     }
-    // What fails after the exit code has come changes nothing.
+    // Ignore a failure that arrives after the exit code.
     if let Some(failure) = failure
         && ended.insert(part.worker)
     {
@@ -104,7 +108,7 @@ mod tests {
     use bytes::Bytes;
     use serde_json::{Value, json};
 
-    /// The lines for the parts of one worker.
+    /// Returns the output lines for one worker's events, as JSON.
     fn shown(events: Vec<Event>) -> Vec<Value> {
         let mut ended = HashSet::new();
         let parts = events.into_iter().map(|event| Part { worker: NodeId::from_u128(7), event });
@@ -116,13 +120,14 @@ mod tests {
     }
 
     #[test]
-    fn each_worker_has_one_line_with_its_end_whatever_the_parts() {
-        let (out, err) = (ExecOutput::Stdout(b"a\n".to_vec()), ExecOutput::Stderr(b"b\n".to_vec()));
+    fn each_worker_gets_one_final_line_however_output_is_chunked() {
+        let out = ExecOutput::Stdout(b"a\n".to_vec());
+        let err = ExecOutput::Stderr(b"b\n".to_vec());
         let all = [out, err, ExecOutput::Exit(3)];
         let whole = shown(vec![Event::End(Ok(bytes(&all)))]);
         assert_eq!((&whole[0]["stdout"], &whole[1]["stderr"]), (&json!("a\n"), &json!("b\n")));
         assert_eq!((&whole[2]["outcome"], &whole[2]["exit_code"]), (&json!("done"), &json!(3)));
-        let lost = Failure::unknown(Code::Unavailable, "lost after the last word");
+        let lost = Failure::unknown(Code::Unavailable, "connection lost after the exit code");
         for end in [Ok(Bytes::new()), Err(lost)] {
             let parts = vec![Event::Part(bytes(&all[..2])), Event::Part(bytes(&all[2..])), Event::End(end)];
             assert_eq!(shown(parts), whole);

@@ -1,4 +1,4 @@
-//! `/v1/files`: PUT takes the bytes of a file, POST has workers write it into a directory.
+//! `/v1/files`: `PUT` uploads a file to this control node, and `POST` makes workers write it into a directory.
 
 use super::lines::{Streamed, done, failed, pending, stream_lines};
 use super::parse;
@@ -22,15 +22,15 @@ use std::io;
 use std::time::Duration;
 use tokio_util::io::StreamReader;
 
-/// Workers that get a file at a time, unless the caller says more or less.
+/// Number of workers that receive a file concurrently, unless the client sets `batch`.
 const BATCH: usize = 128;
-/// Longest time for one worker.
+/// Timeout for the transfer to one worker.
 const LONGEST: Duration = Duration::from_secs(24 * 3600);
-/// Longest time that a worker may be cut off meanwhile.
+/// Upper bound for how long a worker may be disconnected during a transfer.
 const LONGEST_AWAY: Duration = Duration::from_secs(300);
-/// Bytes of a path, and of the selector, that the log shows.
+/// The audit log truncates paths and the selector to this many bytes.
 const MAX_SHOWN: usize = 512;
-const OLD_WORKER: &str = "this worker does not keep the mode and owner of a file that it replaces; upgrade it";
+const OLD_WORKER: &str = "this worker does not preserve the mode and owner of a file that it replaces; upgrade it";
 
 pub(super) async fn upload(api: Api, input: Input<0, (), Body>) -> Result<UploadedFile, Problem> {
     let connection = input.extension::<Caller>();
@@ -43,25 +43,27 @@ pub(super) async fn upload(api: Api, input: Input<0, (), Body>) -> Result<Upload
 }
 
 pub(super) async fn send(api: Api, input: Input<0, (), SendFile>) -> Streamed<FileLine> {
-    let (CallerName(caller), site) = (input.extension(), input.extension::<Site>());
+    let CallerName(caller) = input.extension();
+    let site = input.extension::<Site>();
     let request = input.body;
     let timeout = targets::timeout(request.timeout)?;
     let digest = request.sha256.map(|digest| parse("sha256", &digest)).transpose()?;
     let holder = request.holder.map_or(Ok(api.me), |holder| parse("holder", &holder))?;
-    let shown = shorten(request.selector.clone().unwrap_or_else(|| request.nodes.join(" ")), MAX_SHOWN);
+    let target_list = shorten(request.selector.clone().unwrap_or_else(|| request.nodes.join(" ")), MAX_SHOWN);
     let state = site.view(api.read_newest().await);
     let targets = Targets { selector: request.selector, nodes: request.nodes, task: None }.find(&state)?;
     let batch = targets::batch(request.batch, targets.len())?.unwrap_or(BATCH).min(targets.len());
     let content =
         digest.map(|digest| FileContent { digest, holder, rate: rate(request.rate, request.total_rate, batch) });
-    // Kept here until all workers have it.
+    // This handle keeps the file on this node until all workers have it.
     let kept = match content {
         Some(content) => Some(api.files.get(content).await?),
         None => None,
     };
     if content.is_some() {
-        let (file, path) = (shorten(request.name.clone(), MAX_SHOWN), shorten(request.to.clone(), MAX_SHOWN));
-        tracing::info!(target: "longshore::audit", who = caller, file, path, to = shown, workers = targets.len(), "audit: file send");
+        let file = shorten(request.name.clone(), MAX_SHOWN);
+        let path = shorten(request.to.clone(), MAX_SHOWN);
+        tracing::info!(target: "longshore::audit", who = caller, file, path, to = target_list, workers = targets.len(), "audit: file send");
     }
     let content = content.map(|content| FileContent { holder: api.me, ..content });
     let SendFile { to: path, name, size, mode, keep_mode, owner, .. } = request;
@@ -82,30 +84,34 @@ pub(super) async fn send(api: Api, input: Input<0, (), SendFile>) -> Streamed<Fi
         batch: Some(batch),
         away,
     })?;
-    let (count, names) = (targets.len(), targets.into_iter().collect::<HashMap<NodeId, String>>());
+    let count = targets.len();
+    let names = targets.into_iter().collect::<HashMap<NodeId, String>>();
     let lines = answers.map(move |part| {
-        let _kept = &kept;
+        let _retained = &kept;
         line(&part, names.get(&part.worker).map(String::as_str), old.contains(&part.worker).then_some(OLD_WORKER))
     });
     Ok(stream_lines(&api, count, lines))
 }
 
-/// Bytes a second for one worker, if so many get the file at a time.
-fn rate(each: Option<u64>, total: Option<u64>, at_a_time: usize) -> Option<u64> {
-    let share = total.map(|total| total / u64::try_from(at_a_time).unwrap_or(u64::MAX).max(1));
-    each.into_iter().chain(share).min().map(|rate| rate.max(1))
+/// Returns the rate limit for one worker, in bytes per second, when `concurrency` workers share the `total` limit.
+fn rate(per_worker: Option<u64>, total: Option<u64>, concurrency: usize) -> Option<u64> {
+    let share = total.map(|total| total / u64::try_from(concurrency).unwrap_or(u64::MAX).max(1));
+    per_worker.into_iter().chain(share).min().map(|rate| rate.max(1))
 }
 
-/// The line for a part of a worker's answer, if it says anything new.
+/// Converts a part of a worker's response to a progress line. Returns `None` if the part reports no progress.
 fn line(part: &Part, name: Option<&str>, warning: Option<&str>) -> Option<FileLine> {
     let mut line = FileLine { result: pending(part.worker, name), ..FileLine::default() };
     match &part.event {
         Event::End(Err(failure)) => line.result = failed(line.result, failure),
-        // Each note says more than those before it. The last one may come with the end of the answer, or before it.
+        // Each progress report supersedes the earlier ones. The final report may arrive with the end of the response
+        // or before it.
         Event::Part(bytes) | Event::End(Ok(bytes)) => match decode_all(bytes).ok()?.pop()? {
             FileProgress::Received(received) => line.received = Some(received),
             FileProgress::Written(path) => {
-                (line.result, line.path, line.warning) = (done(line.result), Some(path), warning.map(str::to_owned));
+                line.result = done(line.result);
+                line.path = Some(path);
+                line.warning = warning.map(str::to_owned);
             }
         },
     }
@@ -120,7 +126,7 @@ mod tests {
     use serde_json::{Value, json};
 
     #[test]
-    fn a_rate_for_all_is_shared_out() {
+    fn total_rate_is_divided_among_workers() {
         assert_eq!(rate(None, None, 10), None);
         assert_eq!(rate(Some(50), Some(1000), 10), Some(50));
         assert_eq!(rate(Some(500), Some(1000), 10), Some(100));
@@ -128,10 +134,11 @@ mod tests {
     }
 
     #[test]
-    fn each_worker_has_one_line_with_its_end() {
+    fn each_worker_gets_one_final_line() {
         let shown = |event| json!(line(&Part { worker: NodeId::from_u128(7), event }, Some("w1"), None));
         let progress = |steps: &[FileProgress]| Bytes::from(steps.iter().flat_map(encode).collect::<Vec<u8>>());
-        let (some, all) = (FileProgress::Received(5), FileProgress::Written("/srv/a".to_owned()));
+        let some = FileProgress::Received(5);
+        let all = FileProgress::Written("/srv/a".to_owned());
         assert_eq!(shown(Event::Part(progress(&[FileProgress::Received(1), some.clone()])))["received"], 5);
         for event in [Event::Part(progress(std::slice::from_ref(&all))), Event::End(Ok(progress(&[some, all])))] {
             let done = shown(event);

@@ -1,4 +1,4 @@
-//! The results of many nodes, streamed as lines of JSON.
+//! Streams the results of many nodes as JSON lines.
 
 use crate::api::Context;
 use futures_util::{Stream, StreamExt as _};
@@ -11,7 +11,7 @@ use serde::Serialize;
 
 pub(super) type Streamed<T> = Result<Reply<Lines<T>>, Problem>;
 
-/// Sends groups of lines as they come.
+/// Streams groups of lines as they arrive. A response header carries the number of workers.
 pub(super) fn stream_lines<T: Serialize>(
     api: &Context,
     workers: usize,
@@ -19,13 +19,15 @@ pub(super) fn stream_lines<T: Serialize>(
 ) -> Reply<Lines<T>> {
     let chunks = lines.map(|lines| {
         let mut chunk = Vec::new();
-        lines.into_iter().for_each(|line| follow::line(&mut chunk, &line));
+        for line in lines {
+            follow::line(&mut chunk, &line);
+        }
         Bytes::from(chunk)
     });
     Reply::stream(Follower::lines(api.lifecycle.stop_token()).stream(chunks)).header(WORKERS, workers)
 }
 
-/// A node that has not finished.
+/// Returns the result of a node that has not finished yet.
 pub(super) fn pending(node: NodeId, name: Option<&str>) -> NodeResult {
     NodeResult { node: node.to_string(), node_name: name.map(str::to_owned), outcome: None, error: None }
 }

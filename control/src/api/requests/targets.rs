@@ -1,4 +1,4 @@
-//! Which workers are asked, how many at a time, and for how long.
+//! Parses the parameters common to requests to workers: the target workers, the batch size and the timeout.
 
 use super::parse;
 use longshore_api::requests::{self, Timeout};
@@ -8,31 +8,32 @@ use longshore_wire::{NodeId, TaskId};
 use std::collections::HashSet;
 use std::time::Duration;
 
-/// Time for one worker without a wish, and at most.
+/// The timeout per worker if the client sets none.
 const TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
-/// How long each worker may take.
-pub(super) fn timeout(timeout: Option<Timeout>) -> Result<Duration, Problem> {
-    let time = match timeout {
+/// Parses the timeout per worker, and caps it at [`MAX_TIMEOUT`].
+pub(super) fn timeout(requested: Option<Timeout>) -> Result<Duration, Problem> {
+    let duration = match requested {
         None => TIMEOUT,
         Some(Timeout::Millis(millis)) => Duration::from_millis(millis),
         Some(Timeout::Text(text)) => longshore_input::duration(&text)
-            .map_err(|why| Problem::invalid(format!("timeout: '{text:.80}' is not a time: {why}")))?,
+            .map_err(|why| Problem::invalid(format!("timeout: '{text:.80}' is not a duration: {why}")))?,
     };
-    Ok(time.min(MAX_TIMEOUT))
+    Ok(duration.min(MAX_TIMEOUT))
 }
 
-/// The workers that are meant.
+/// The workers that a request addresses, as the client specified them.
 pub(super) struct Targets<'a> {
     pub(super) selector: Option<String>,
     pub(super) nodes: Vec<String>,
-    /// Without any other wish, the worker of this task.
+    /// If there is neither a selector nor a node list, the request goes to this task's worker.
     pub(super) task: Option<&'a TaskId>,
 }
 
 impl Targets<'_> {
-    /// The workers with their names, each once; never none. A name that several have is followed by the short id.
+    /// Resolves the targets to a non-empty list of distinct workers with their display names. A name that several workers
+    /// share is followed by the short id.
     pub(super) fn find(self, state: &State) -> Result<Vec<(NodeId, String)>, Problem> {
         let found: Vec<&Node> = match (self.selector, self.nodes.as_slice(), self.task) {
             (Some(selector), [], _) => {
@@ -43,13 +44,15 @@ impl Targets<'_> {
                 }
                 workers
             }
-            (Some(_), _, _) => return Err(Problem::invalid("there are nodes and a selector; send one of them")),
+            (Some(_), _, _) => return Err(Problem::invalid("send either nodes or a selector, not both")),
             (None, [], Some(task)) => {
                 let task = state.find_task(task)?;
                 state.node(task.node).into_iter().collect()
             }
             (None, [], None) => {
-                return Err(Problem::invalid("say which workers: `nodes`, or `where` with a selector (\"\" for all)"));
+                return Err(Problem::invalid(
+                    "no workers specified: set `nodes`, or `where` with a selector (\"\" for all)",
+                ));
             }
             (None, nodes, _) => nodes.iter().map(|node| worker_of(state, node)).collect::<Result<_, _>>()?,
         };
@@ -65,15 +68,16 @@ impl Targets<'_> {
 
 pub(in crate::api) fn worker_of<'a>(state: &'a State, node: &str) -> Result<&'a Node, Problem> {
     let worker = state.find_node(node)?;
-    match worker.is_worker() {
-        true => Ok(worker),
-        false => Err(Problem::invalid(format!("node '{}' is not a worker", worker.name))),
+    if !worker.is_worker() {
+        return Err(Problem::invalid(format!("node '{}' is not a worker", worker.name)));
     }
+    Ok(worker)
 }
 
-/// How many workers are asked at a time: a number, or a part of all.
-pub(super) fn batch(batch: Option<requests::Batch>, all: usize) -> Result<Option<usize>, Problem> {
-    batch.map(|batch| Ok(parse::<Batch>("batch", &batch.to_string())?.of(all))).transpose()
+/// Parses how many workers are contacted concurrently: a number, or a percentage of `total`.
+pub(super) fn batch(requested: Option<requests::Batch>, total: usize) -> Result<Option<usize>, Problem> {
+    let Some(requested) = requested else { return Ok(None) };
+    Ok(Some(parse::<Batch>("batch", &requested.to_string())?.of(total)))
 }
 
 #[cfg(test)]
@@ -82,7 +86,7 @@ mod tests {
     use serde_json::{Value, from_value, json};
 
     #[test]
-    fn a_batch_is_a_number_or_a_part() {
+    fn batch_is_a_number_or_a_percentage() {
         let size = |wish: Value| batch(from_value(wish).ok()?, 45).ok().flatten();
         assert_eq!(
             [size(json!(10)), size(json!("10")), size(json!("10%")), size(json!("1%"))],
@@ -94,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn a_timeout_is_a_number_or_a_text() {
+    fn timeout_is_milliseconds_or_a_duration_string() {
         let read = |wish: Value| timeout(from_value(wish).ok()?).ok();
         assert_eq!([read(json!(500)), read(json!("500ms"))], [Some(Duration::from_millis(500)); 2]);
         assert_eq!(read(json!("1000days")), Some(MAX_TIMEOUT));

@@ -1,4 +1,4 @@
-//! `/v1/upgrades`: gives nodes another program, and has them go on with it.
+//! `/v1/upgrades`: sends a new binary to nodes, and restarts them with it.
 
 use super::lines::{Streamed, done, failed, pending, stream_lines};
 use super::parse;
@@ -16,12 +16,14 @@ use longshore_wire::{Code, Digest, Failure, NodeId, decode_all, encode};
 use std::collections::HashMap;
 use std::time::Duration;
 
-/// Workers that get a program at a time.
+/// Number of nodes that receive the binary concurrently.
 const BATCH: usize = 128;
-/// Time for a worker to get it, and how long it may be cut off meanwhile.
-const SEND: (Duration, Duration) = (Duration::from_secs(24 * 3600), Duration::from_secs(30));
-/// Time for any other answer.
-const START: Duration = Duration::from_secs(5);
+/// Timeout for transferring the binary to one worker.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+/// How long a worker may be disconnected during the transfer.
+const MAX_DISCONNECT_TIME: Duration = Duration::from_secs(30);
+/// Timeout for a worker's response to the start step.
+const START_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) async fn upgrade(api: Api, input: Input<0, (), NodeUpgrade>) -> Streamed<UpgradeLine> {
     let CallerName(caller) = input.extension();
@@ -34,9 +36,9 @@ pub(super) async fn upgrade(api: Api, input: Input<0, (), NodeUpgrade>) -> Strea
         return Err(Failure::new(Code::NotFound, format!("there is no node {node}")).into());
     }
     let count = nodes.len();
-    // Not the state itself: sending takes long, and would keep an old copy of it in memory.
+    // Copy the names instead of holding the state, which would keep an old version in memory during a long transfer.
     let names: HashMap<NodeId, String> = nodes.iter().map(|node| (*node, state.node_name(*node))).collect();
-    // The command asks for the start again and again until it is done.
+    // The CLI polls by repeating the start step, so only the send step is logged.
     if !start {
         tracing::info!(target: "longshore::audit", who = caller, %sha256, nodes = count, "audit: upgrade");
     }
@@ -51,7 +53,7 @@ pub(super) async fn upgrade(api: Api, input: Input<0, (), NodeUpgrade>) -> Strea
     };
     api.group.record_upgrade(&caller, step, nodes);
     api.group.audit().queue.saved().await;
-    let (timeout, away) = if start { (START, None) } else { (SEND.0, Some(SEND.1)) };
+    let (timeout, away) = if start { (START_TIMEOUT, None) } else { (TRANSFER_TIMEOUT, Some(MAX_DISCONNECT_TIME)) };
     let answers = api.fan_out.ask(Question {
         workers,
         service: service::UPGRADE,
@@ -71,24 +73,26 @@ pub(super) async fn upgrade(api: Api, input: Input<0, (), NodeUpgrade>) -> Strea
     });
     let all = stream::select(answers, told.buffer_unordered(BATCH));
     let lines = all.map(move |part| {
-        let _kept = &kept;
+        // Keeps the binary on this node until the stream ends.
+        let _retained = &kept;
         line(&part, names.get(&part.worker).map(String::as_str))
     });
     Ok(stream_lines(&api, count, lines))
 }
 
-/// The line for a part of a node's answer, if it says anything new.
+/// Converts a part of a node's response to a progress line. Returns `None` if the part reports no progress.
 fn line(part: &Part, name: Option<&str>) -> Option<UpgradeLine> {
-    let (node, empty) = (pending(part.worker, name), UpgradeLine::default());
+    let node = pending(part.worker, name);
+    let empty = UpgradeLine::default();
     let state = match &part.event {
         Event::End(Err(failure)) => return Some(UpgradeLine { result: failed(node, failure), ..empty }),
-        // The last one may come with the end of the answer, or before it.
+        // The final state may arrive with the end of the response or before it.
         Event::Part(bytes) | Event::End(Ok(bytes)) => decode_all(bytes).ok()?.pop()?,
     };
     let (phase, release) = match state {
         UpgradeState::Received(bytes) => return Some(UpgradeLine { result: node, received: Some(bytes), ..empty }),
         UpgradeState::Returned(why) => {
-            let message = format!("the new program has failed, and the old one is back: {why}");
+            let message = format!("the new binary failed, and the node rolled back to the old one: {why}");
             return Some(UpgradeLine { result: failed(node, &Failure::new(Code::Internal, message)), ..empty });
         }
         UpgradeState::Ready(release) => (UpgradePhase::Ready, release),
@@ -105,7 +109,7 @@ mod tests {
     use serde_json::{Value, json};
 
     #[test]
-    fn each_node_has_one_line_with_its_end() {
+    fn each_node_gets_one_final_line() {
         let shown = |event| json!(line(&Part { worker: NodeId::from_u128(7), event }, None));
         let bytes = |states: &[UpgradeState]| Bytes::from(states.iter().flat_map(encode).collect::<Vec<u8>>());
         assert_eq!(shown(Event::Part(bytes(&[UpgradeState::Received(5)])))["received"], 5);
