@@ -1,8 +1,9 @@
-//! The wall clock, for people and for what others compare with theirs. Nothing that must be right depends on it.
+//! The wall clock, for display and for timestamps that other machines compare with their own clocks. No safety
+//! property depends on it.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// Unix milliseconds; 0 on a clock before 1970.
+/// Returns the current time in Unix milliseconds, or 0 if the clock is before 1970.
 pub(crate) fn now_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)

@@ -1,5 +1,5 @@
-//! Loops that act only while this node leads: they keep the control group, the owners of workers and the assignments of tasks as
-//! they should be.
+//! Reconciliation loops that act only while this node is the Raft leader. They maintain the membership of the control
+//! group, the owners of workers, and the assignments of tasks.
 //!
 //! ```text
 //! members    state + group + presence of peers ─▶ add learner, promote, replace, remove
@@ -13,9 +13,10 @@
 //! webhooks   events ────────────────────────────▶ HTTP POST, Webhook
 //! ```
 //!
-//! Every loop compares what is with what should be, again and again, and never depends on a single event. Pure functions decide
-//! what to do. After an election each loop first waits until this node has applied all that was committed before: decisions on
-//! an old state would undo those of the previous leader. What a loop decides is committed in the same term or not at all.
+//! Every loop repeatedly compares the actual state with the desired state, and never depends on a single event. Pure
+//! functions make the decisions. After an election, each loop first waits until this node has applied all previously
+//! committed entries, because decisions based on a stale state would undo those of the previous leader. A decision is
+//! committed in the term in which it was made, or not at all.
 
 mod deadlines;
 mod ephemeral;
@@ -39,14 +40,15 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// How often the leader compares: a failure is noticed at most this much later.
+/// Interval between reconciliation passes. It bounds the delay in noticing a failure.
 const EVERY: Duration = Duration::from_millis(250);
-/// A longer time between two turns means that this process was halted, or waited for a majority.
+/// A longer gap between two passes means that this process was suspended or was waiting for a quorum.
 const HALTED: Duration = Duration::from_secs(1);
-/// Commands of a plan in one proposal: each names up to 1,000 workers, and a proposal is limited in bytes.
+/// Maximum number of a plan's commands in one proposal. Each command lists up to 1,000 workers, and the size of a
+/// proposal is limited.
 const AT_ONCE: usize = 8;
 
-/// What a loop of the leader needs.
+/// The context of a leader loop. Each loop has its own clone, which tracks leadership independently.
 #[derive(Debug, Clone)]
 pub(crate) struct Leader {
     group: Group,
@@ -56,11 +58,12 @@ pub(crate) struct Leader {
     last_turn: Instant,
 }
 
-/// A time in which this node leads without a break, and its state is up to date.
+/// An uninterrupted period in which this node is the leader and its state is up to date.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Leading {
     term: u64,
-    /// Other nodes could not be heard, nor leases renewed, before this.
+    /// The start of the period. Timeouts count from here, because before it other nodes could not report to this leader
+    /// and leases could not be renewed.
     since: Instant,
 }
 
@@ -69,7 +72,7 @@ impl Leader {
         Self { group, peers, timers: Arc::new(timers), leading: None, last_turn: Instant::now() }
     }
 
-    /// Starts all loops.
+    /// Spawns all leader loops.
     pub(crate) fn spawn(&self, lifecycle: &Lifecycle, dial: DialOptions, keys: &SecretKeys) {
         lifecycle.spawn("membership loop", members::run(self.clone()));
         lifecycle.spawn("owners loop", owners::run(self.clone()));
@@ -83,7 +86,7 @@ impl Leader {
         lifecycle.spawn("webhook sealing loop", webhooks::seal::run(self.clone(), keys.clone()));
     }
 
-    /// Waits for the next comparison, and until this node leads.
+    /// Waits until the next reconciliation pass is due and this node is the leader.
     async fn next_turn(&mut self) -> Leading {
         loop {
             sleep(EVERY).await;
@@ -93,7 +96,7 @@ impl Leader {
         }
     }
 
-    /// Since when this node leads with an up-to-date state; `None` while it does not.
+    /// Returns the current tenure, or `None` if this node is not the leader or its state is not up to date yet.
     async fn leads(&mut self) -> Option<Leading> {
         let now = *self.group.leadership().borrow();
         let halted = self.last_turn.elapsed() > HALTED;
@@ -102,7 +105,7 @@ impl Leader {
             let since = Instant::now();
             match self.group.read_index().await {
                 Ok(()) => self.leading = Some(Leading { term: now.term, since }),
-                Err(failure) => tracing::debug!(%failure, "not ready to lead yet"),
+                Err(failure) => tracing::debug!(%failure, "new leader has not caught up yet"),
             }
         }
         self.last_turn = Instant::now();
@@ -111,24 +114,26 @@ impl Leader {
 }
 
 impl Leading {
-    /// Commits what was decided in this term.
+    /// Commits commands in this term, or not at all.
     async fn propose(self, group: &Group, commands: Vec<Command>) -> Result<Vec<Outcome>, Failure> {
         group.propose_as_leader(self.term, commands).await
     }
 
-    /// The same for the commands of a plan. What is not carried out is in the next plan again.
+    /// Commits the commands of a plan in chunks. A command that is not applied reappears in the next plan.
     async fn propose_plan(self, group: &Group, commands: &[Command]) {
         for chunk in commands.chunks(AT_ONCE) {
             match self.propose(group, chunk.to_vec()).await {
-                Ok(outcomes) => outcomes.into_iter().filter_map(Result::err).for_each(|failure| {
-                    tracing::info!(%failure, "a change of tasks was refused; the state has changed since");
-                }),
-                Err(failure) => return tracing::warn!(%failure, "changes of tasks were not committed; trying again"),
+                Ok(outcomes) => {
+                    for failure in outcomes.into_iter().filter_map(Result::err) {
+                        tracing::info!(%failure, "task change rejected: the state changed after it was planned");
+                    }
+                }
+                Err(failure) => return tracing::warn!(%failure, "failed to commit task changes; retrying"),
             }
         }
     }
 
-    /// The same for one command; also fails when it is refused.
+    /// Commits one command. Also fails if the state machine rejects it.
     async fn propose_one(self, group: &Group, command: Command) -> Result<(), Failure> {
         self.propose(group, vec![command]).await?.into_iter().try_for_each(|outcome| outcome.map(drop))
     }

@@ -1,4 +1,4 @@
-//! `/v1/tasks`: the tasks, and where they run.
+//! `/v1/tasks`: lists, describes, restarts and stops tasks.
 
 use super::site::Site;
 use super::{Api, Context, Routes};
@@ -62,7 +62,7 @@ fn select(
     }))
 }
 
-/// Keeps the tasks that match the parameters `where`, `state` and `unhealthy`.
+/// Keeps the tasks that match the query parameters `where`, `state` and `unhealthy`.
 fn narrow<'a>(
     api: &Context,
     state: &State,
@@ -71,7 +71,9 @@ fn narrow<'a>(
 ) -> Result<impl Iterator<Item = &'a Task>, Problem> {
     let selector = selector.map(|text| super::read::selector(&text, state)).transpose()?;
     let parse = |name: &str| match serde_json::from_value(name.trim().into()) {
-        Ok(tasks::TaskState::Other) | Err(_) => Err(Problem::invalid(format!("state: '{name:.80}' is no task state"))),
+        Ok(tasks::TaskState::Other) | Err(_) => {
+            Err(Problem::invalid(format!("state: '{name:.80}' is not a task state")))
+        }
         Ok(state) => Ok(state),
     };
     let states: Option<Vec<_>> = states.map(|names| names.split(',').map(parse).collect()).transpose()?;
@@ -85,14 +87,17 @@ fn narrow<'a>(
     }))
 }
 
+/// Returns the state to report for a task, taking into account whether its worker is connected.
 fn shown_state(api: &Context, state: &State, task: &Task) -> TaskState {
     let node_state = state.node(task.node).and_then(|node| api.node_state(state, node));
     state.task_view(task, node_state, now_ms()).state
 }
 
 async fn show(api: Api, input: Input<1, ReadQuery>) -> Result<tasks::Task, Problem> {
-    let (site, Input { path: [task], query, .. }) = (input.extension::<Site>(), input);
-    let (state, task) = (site.view(api.read(query.consistency).await?), TaskId(task));
+    let site = input.extension::<Site>();
+    let Input { path: [task], query, .. } = input;
+    let state = site.view(api.read(query.consistency).await?);
+    let task = TaskId(task);
     let missing = || Failure::new(Code::NotFound, format!("there is no task '{task}'; see `longshore task list`"));
     Ok(describe(&api, &state, state.task(&task).ok_or_else(missing)?))
 }
@@ -106,7 +111,8 @@ async fn stop(api: Api, input: Input<1>) -> Result<TaskChanged, Problem> {
 }
 
 async fn change(api: &Context, input: Input<1>, command: fn(TaskId) -> Command) -> Result<TaskChanged, Problem> {
-    let (site, [task]) = (input.extension::<Site>(), input.path.map(TaskId));
+    let site = input.extension::<Site>();
+    let [task] = input.path.map(TaskId);
     if site.selector().is_some() {
         site.view(api.read(Consistency::Linearizable).await?).find_task(&task)?;
     }
@@ -118,7 +124,7 @@ async fn change(api: &Context, input: Input<1>, command: fn(TaskId) -> Command) 
     })
 }
 
-/// By instance and worker.
+/// Sorts tasks by instance and worker name.
 pub(super) fn sorted<'a>(state: &State, tasks: impl Iterator<Item = &'a Task>) -> impl Iterator<Item = &'a Task> {
     let mut tasks: Vec<&Task> = tasks.collect();
     tasks.sort_by_cached_key(|task| (&task.instance, state.node(task.node).map(|node| &node.name)));
@@ -154,10 +160,10 @@ pub(super) fn describe(api: &Context, state: &State, task: &Task) -> tasks::Task
     }
 }
 
-/// `shown` is the state of the task's view.
-pub(super) fn health(task: &Task, shown: TaskState) -> Option<TaskHealth> {
+/// Returns the health of a task, or `None` if it has not reported a health check. `state` is its effective state.
+pub(super) fn health(task: &Task, state: TaskState) -> Option<TaskHealth> {
     let reason = &task.current()?.health.as_ref()?.reason;
-    Some(match shown {
+    Some(match state {
         TaskState::Unknown | TaskState::Lost => TaskHealth::Unknown,
         _ if reason.is_some() => TaskHealth::Unhealthy,
         TaskState::Running => TaskHealth::Healthy,
@@ -181,7 +187,7 @@ fn schedule(state: &State, task: &Task) -> Option<TaskSchedule> {
     Some(TaskSchedule {
         cron: schedule.cron.clone(),
         time_zone: schedule.time_zone.clone(),
-        next_run: status.next_ms.filter(|_| task.current().is_some()),
+        next_run: if task.current().is_some() { status.next_ms } else { None },
         requested: task.run_request != 0,
         runs: status.runs,
         failures: status.failures,

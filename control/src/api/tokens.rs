@@ -1,4 +1,4 @@
-//! `/v1/tokens`: a token is made here and shown once; only what checks it is stored.
+//! `/v1/tokens`. A token is generated here and returned once. The cluster stores only its hash or verifier.
 
 use super::access::hash;
 use super::{Api, Context, Routes};
@@ -12,7 +12,7 @@ use longshore_transport::{Secret, make_verifier};
 use longshore_wire::credential::{JoinToken, MIN_ITERATIONS, Verifier};
 use longshore_wire::{ClusterUri, Labels, Role};
 
-/// What every token begins with, so that scanners find one that got lost.
+/// The prefix of every API token, so that secret scanners can recognize a leaked one.
 const PREFIX: &str = "lst_";
 
 pub(super) fn routes(routes: Routes) -> Routes {
@@ -44,11 +44,14 @@ async fn create(api: Api, input: Input<0, (), NewToken>) -> Result<TokenCreated,
             let grant = JoinGrant { verifier: verifier(&token)?, uses: uses.unwrap_or(1), used: 0, labels };
             (token.to_string(), Some(grant))
         }
-        _ if !labels.is_empty() => return Err(Problem::invalid("labels: only tokens with the scope join set labels")),
+        _ if !labels.is_empty() => {
+            return Err(Problem::invalid("labels: only tokens with the scope join can set labels"));
+        }
         (_, None) => (format!("{PREFIX}{random}"), None),
-        (_, Some(_)) => return Err(Problem::invalid("uses: only tokens with the scope join are counted")),
+        (_, Some(_)) => return Err(Problem::invalid("uses: only tokens with the scope join have a use limit")),
     };
-    let (created_ms, digest) = (now_ms(), hash(&secret));
+    let created_ms = now_ms();
+    let digest = hash(&secret);
     let expires_ms = expires_in_ms.map(|millis| created_ms.saturating_add(millis));
     let token = Token { name, scope, digest, created_ms, expires_ms, join, selector };
     api.group.propose_one(Command::CreateToken(token.clone())).await?;
@@ -56,13 +59,15 @@ async fn create(api: Api, input: Input<0, (), NewToken>) -> Result<TokenCreated,
     Ok(TokenCreated { info: describe(&token), token: secret, uris })
 }
 
-/// What checks a join token. Its secret is random, so few rounds will do: they take about a millisecond.
+/// Derives the verifier of a join token. The secret is random, so the minimum number of iterations is enough; they take
+/// about a millisecond.
 fn verifier(token: &JoinToken) -> Result<Verifier, Problem> {
     let secret = Secret::from_bytes(token.secret.as_bytes()).map_err(|error| Problem::invalid(error.to_string()))?;
     Ok(make_verifier(&secret, &token.credential(), Role::Joiner, MIN_ITERATIONS))
 }
 
-/// Where new machines find the cluster: as the control nodes find each other, else at their addresses.
+/// Returns the URIs at which new machines can find the cluster: this node's discovery URIs, or else the advertised
+/// addresses of all control nodes.
 fn addresses(api: &Context) -> Vec<ClusterUri> {
     match api.peers.uris() {
         [] => api.group.state().controls().flat_map(|node| node.addresses.to_vec()).collect(),

@@ -1,4 +1,4 @@
-//! `/v1/topics`: what only operators can do. `longshore_http` has the routes for records and offsets.
+//! `/v1/topics`: topic administration. The routes for records and offsets are in `longshore_http`.
 
 use super::{Api, Routes};
 use longshore_api::topics::{

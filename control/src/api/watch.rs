@@ -1,4 +1,4 @@
-//! `GET /v1/kv/watch`, straight from this node's state. [`longshore_http::kv::watch`] has the events.
+//! `GET /v1/kv/watch`, served from this node's state. [`longshore_http::kv::watch`] encodes the events.
 
 use super::{Api, Routes};
 use crate::services::kv::{MAX_CHANGES_BYTES, Seen, Watch, change_of};
@@ -16,7 +16,8 @@ pub(super) fn routes(routes: Routes) -> Routes {
     routes.add(KEYS, watch)
 }
 
-/// The event of the last large change, and its revision. Thousands of watches may send it, and only the first of them writes it.
+/// Caches the encoded event of the latest large change, with its revision. Thousands of watches may send the same
+/// event, and only the first has to encode it.
 #[derive(Debug, Default)]
 pub(crate) struct LargeEvent(Mutex<(u64, Bytes)>);
 
@@ -53,7 +54,7 @@ impl Feed for LocalWatch {
         let is_large = |change: &KvRecord| change.value().is_some_and(|value| value.len() >= MAX_CHANGES_BYTES);
         Ok(match changes.as_slice() {
             [] => idle(*sent, self.watch.position()),
-            // A large change always comes alone.
+            // A large change is always in a batch of its own.
             [change] if is_large(change) => Step::Next(self.api.large_event.of(change).await, change.revision()),
             [.., last] => Step::Next(encode(changes.iter().map(change_of)), last.revision()),
         })

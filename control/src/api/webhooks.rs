@@ -1,4 +1,4 @@
-//! `/v1/webhooks`. A URL comes in and never goes out; a signing key goes out once.
+//! `/v1/webhooks`. The API never returns a webhook's URL, and returns its signing key only once.
 
 use super::{Api, Routes};
 use crate::webhooks::{Message, Url, post, wants};
@@ -9,9 +9,9 @@ use longshore_http::{Input, Problem};
 use longshore_state::{Command, Delivery, NewEvent, State, StoredTarget, Webhook, WebhookCommand, WebhookTarget};
 use longshore_wire::{Code, Failure, encode};
 
-/// Most patterns of one webhook: each event is compared with all.
+/// Maximum number of kind patterns per webhook. Every event is compared with each of them.
 const MAX_KINDS: usize = 64;
-/// Most bytes of a new webhook, which every snapshot then holds.
+/// Maximum size of a webhook definition, which every snapshot then contains.
 const MAX_BODY: usize = 16 * 1024;
 
 pub(super) fn routes(routes: Routes) -> Routes {
@@ -24,7 +24,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
 
 async fn list(api: Api, input: Input<0, ReadQuery>) -> Result<Vec<webhooks::Webhook>, Problem> {
     let state = api.read(input.query.consistency).await?;
-    // A dead receiver's backlog may be the whole history.
+    // Count on a blocking thread: the backlog of an unreachable receiver may be the whole event history.
     let described = tokio::task::spawn_blocking(move || describe_all(&state)).await;
     Ok(described.map_err(|error| Failure::new(Code::Internal, error.to_string()))?)
 }
@@ -55,7 +55,7 @@ async fn test(api: Api, Input { path: [name], .. }: Input<1>) -> Result<WebhookT
     let (status, error) =
         match post(&api.dialler.dial, &api.secret_keys, &target, &Message::test(&api.cluster, &name)).await {
             Ok(status) => (Some(status), None),
-            Err(undelivered) => (undelivered.status, Some(undelivered.reason)),
+            Err(failure) => (failure.status, Some(failure.reason)),
         };
     let event = NewEvent::action("webhook.tested", format!("tested webhook {name}"));
     api.group.record_action(event.with("webhook", &name).with("delivered", error.is_none()));

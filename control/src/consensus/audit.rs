@@ -1,9 +1,9 @@
-//! Who proposes a command, and the audit records that wait for a quorum.
+//! Attributes commands to their caller, and queues audit records until a quorum can commit them.
 //!
 //! ```text
-//! command inside `acting` ─▶ Command::By ─▶ apply writes the record with the change
-//! exec, files, forward ────▶ queue ─▶ file ─▶ Command::Record        (`services::audit` drains it)
-//! a busy caller's writes ──▶ counted ─▶ one summary in the queue
+//! command inside `with_actor` ───▶ Command::By ─▶ apply writes the record together with the change
+//! exec, files, forward ──────────▶ queue ─▶ file ─▶ Command::Record     (`services::audit` drains the queue)
+//! data writes over the budget ───▶ counted ─▶ one summary in the queue
 //! ```
 
 mod budget;
@@ -26,70 +26,75 @@ use std::time::Duration;
 use tokio::time::timeout;
 use ulid::Ulid;
 
-/// A new cluster gets its feature level a moment after it was founded. An action waits this long for it.
+/// How long an action waits for the feature level that audit records need. A new cluster reaches that level shortly
+/// after bootstrap.
 const RISING: Duration = Duration::from_secs(2);
 
 tokio::task_local! {
     static ACTOR: Actor;
 }
 
+/// The caller on whose behalf the current task runs.
 struct Actor {
-    who: String,
+    name: String,
+    /// Whether the request has an audit record, or needs none.
     is_audited: Cell<bool>,
 }
 
-/// Runs work on behalf of a caller. Also returns whether its audit is settled, by a record or by [`mark_audited`].
-pub(crate) async fn acting<T>(who: String, work: impl Future<Output = T>) -> (T, bool) {
-    let actor = Actor { who, is_audited: Cell::new(false) };
+/// Runs `work` on behalf of `caller`. Also returns whether it was audited, either by a record or by [`mark_audited`].
+pub(crate) async fn acting<T>(caller: String, work: impl Future<Output = T>) -> (T, bool) {
+    let actor = Actor { name: caller, is_audited: Cell::new(false) };
     let work = std::pin::pin!(work);
     ACTOR.scope(actor, async { (work.await, ACTOR.with(|actor| actor.is_audited.get())) }).await
 }
 
-/// The current request needs no further record.
+/// Marks the current request as needing no further audit record.
 pub(crate) fn mark_audited() {
     let _ = ACTOR.try_with(|actor| actor.is_audited.set(true));
 }
 
-/// This node's part of the audit.
+/// The audit state of this node.
 #[derive(Debug, Default)]
 pub(crate) struct Audit {
     pub(crate) queue: AuditQueue,
     pub(crate) budgets: Budgets,
-    /// The binary that each node was last told to start.
+    /// The binary that each node was last requested to start, to avoid recording the same request twice.
     started: Mutex<HashMap<NodeId, Digest>>,
 }
 
-/// Writes that get no record of their own, by their place in a submission.
+/// Data writes that get no audit record of their own, each with its index in the submission.
 pub(super) type Unrecorded = Vec<(usize, DataWrite)>;
 
 impl Group {
-    /// Queues the record of something that does not go through the log.
-    pub(crate) fn record(&self, who: &str, event: NewEvent) {
+    /// Queues an audit record for an action that is not a Raft command.
+    pub(crate) fn record(&self, caller: &str, event: NewEvent) {
         mark_audited();
         if has_history(&self.state()) {
             let write = WriteId { id: Ulid::generate().into(), since: self.index() };
-            self.audit().queue.push(Queued { write, who: who.to_owned(), time_ms: now_ms(), event });
+            self.audit().queue.push(Queued { write, who: caller.to_owned(), time_ms: now_ms(), event });
         }
     }
 
-    /// The same for the caller that the current task is [`acting`] for.
+    /// Like [`Group::record`], for the caller of the current task (see [`acting`]).
     pub(crate) fn record_action(&self, event: NewEvent) {
-        self.record(&ACTOR.try_with(|actor| actor.who.clone()).unwrap_or_else(|_| CLUSTER.to_owned()), event);
+        let caller = ACTOR.try_with(|actor| actor.name.clone()).unwrap_or_else(|_| CLUSTER.to_owned());
+        self.record(&caller, event);
     }
 
-    /// Queues the record of a request to nodes, before they have answered.
-    pub(crate) fn record_request(&self, who: &str, event: &NewEvent, nodes: &[NodeId]) {
+    /// Queues audit records for a request to nodes, before they have responded.
+    pub(crate) fn record_request(&self, caller: &str, event: &NewEvent, nodes: &[NodeId]) {
         mark_audited();
         let state = self.state();
         for nodes in nodes.chunks(MAX_NODES) {
             let names: Vec<String> = nodes.iter().map(|node| state.node_name(*node)).collect();
-            self.record(who, event.clone().with("outcome", "requested").on_nodes(&names));
+            self.record(caller, event.clone().with("outcome", "requested").on_nodes(&names));
         }
     }
 
-    /// Queues the record of an upgrade's step. The command line polls by repeating the start, which is recorded once.
-    pub(crate) fn record_upgrade(&self, who: &str, step: UpgradeStep, mut nodes: Vec<NodeId>) {
-        let (state, mut started) = (self.state(), self.audit().started.lock().unwrap_or_else(PoisonError::into_inner));
+    /// Queues the audit record for an upgrade step. The CLI polls by repeating the start step, which is recorded only once.
+    pub(crate) fn record_upgrade(&self, caller: &str, step: UpgradeStep, mut nodes: Vec<NodeId>) {
+        let state = self.state();
+        let mut started = self.audit().started.lock().unwrap_or_else(PoisonError::into_inner);
         let (verb, digest) = match step {
             UpgradeStep::Send { content, .. } => {
                 started.retain(|node, _| state.node(*node).is_some());
@@ -104,25 +109,27 @@ impl Group {
             }
         };
         let event = NewEvent::action("node.upgrade", format!("asked to {verb} binary {:.12}", digest.to_string()));
-        self.record_request(who, &event.with("step", verb).with("sha256", digest), &nodes);
+        self.record_request(caller, &event.with("step", verb).with("sha256", digest), &nodes);
     }
 
-    /// Puts the caller's name on the commands, if there is a caller.
+    /// Wraps the commands in [`Command::By`] if the current task has a caller. Returns the data writes that were left
+    /// unwrapped and must be counted instead.
     pub(super) async fn attribute(&self, commands: &mut [(WriteId, Command)]) -> Unrecorded {
         let mut unrecorded = Vec::new();
         if ACTOR.try_with(|_| ()).is_err() {
             return unrecorded;
         }
         for (place, (_, command)) in commands.iter_mut().enumerate() {
-            let has_budget = |kind| ACTOR.with(|actor| self.audit().budgets.take(&actor.who, kind));
+            let has_budget = |kind| ACTOR.with(|actor| self.audit().budgets.take(&actor.name, kind));
             match DataWrite::of(command) {
-                // These never wait for the level: one of them is the hold.
+                // Data writes never wait for the feature level, because the write that holds the level is one of them.
                 Some(write) if !has_budget(write.kind) || self.state().level() < TOPICS => {
                     unrecorded.push((place, write))
                 }
                 _ if Box::pin(self.reaches_level()).await => {
+                    // `EndLeaseWait` is only a placeholder while the command is moved.
                     let inner = Box::new(std::mem::replace(command, Command::EndLeaseWait));
-                    *command = Command::By { who: ACTOR.with(|actor| actor.who.clone()), command: inner };
+                    *command = Command::By { who: ACTOR.with(|actor| actor.name.clone()), command: inner };
                 }
                 _ => continue,
             }
@@ -131,16 +138,16 @@ impl Group {
         unrecorded
     }
 
-    /// Counts those that succeeded, for the next summary.
+    /// Counts the unrecorded writes that succeeded, for the next summary event.
     pub(super) fn count(&self, unrecorded: Unrecorded, outcomes: &[Outcome]) {
         for (place, write) in unrecorded {
             if let Some(Ok(reply)) = outcomes.get(place) {
-                ACTOR.with(|actor| self.audit().budgets.count(&actor.who, write.kind, write.changed(reply)));
+                ACTOR.with(|actor| self.audit().budgets.count(&actor.name, write.kind, write.changed(reply)));
             }
         }
     }
 
-    /// Whether the cluster keeps a history, after a short wait if it is about to.
+    /// Returns whether the feature level allows an event history. Waits briefly if the level is about to be raised.
     pub(crate) async fn reaches_level(&self) -> bool {
         let is_settled = |state: &State| state.level() >= TOPICS || !has_history(state);
         let _ = timeout(RISING, self.changed().wait_for(|()| is_settled(&self.state()))).await;
@@ -148,7 +155,7 @@ impl Group {
     }
 }
 
-/// Whether the feature level allows records, or nothing keeps it from rising that far.
+/// Whether the feature level allows audit records, or nothing prevents it from being raised that far.
 fn has_history(state: &State) -> bool {
     state.level() >= TOPICS || (!state.is_level_held() && state.controls().all(|node| node.level >= TOPICS))
 }

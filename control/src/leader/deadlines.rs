@@ -1,4 +1,5 @@
-//! Commits what needs a clock: the end of a lost worker's leases, the result of a wave, and the end of old versions.
+//! Commits the time-based transitions: expiry of a lost worker's leases, the result of a rollout wave, and removal of
+//! old app versions.
 
 use super::Leader;
 use crate::clock::now_ms;
@@ -6,12 +7,14 @@ use longshore_state::{Command, Deadlines};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How often old versions are looked for.
+/// How often the leader checks for old app versions to remove.
 const TIDY: Duration = Duration::from_secs(30);
 
 pub(super) async fn run(mut leader: Leader) {
     let start = Instant::now();
-    let (mut term, mut deadlines, mut tidied) = (None, Deadlines::default(), start);
+    let mut term = None;
+    let mut deadlines = Deadlines::default();
+    let mut tidied = start;
     loop {
         let leading = leader.next_turn().await;
         if term.replace(leading.term) != Some(leading.term) {
@@ -28,9 +31,9 @@ pub(super) async fn run(mut leader: Leader) {
         for command in &commands {
             match command {
                 Command::ReleaseWorkers(workers) | Command::ReleaseLeases { workers, .. } => {
-                    tracing::info!(workers = workers.len(), "the leases of lost workers have ended; their tasks move");
+                    tracing::info!(workers = workers.len(), "leases of lost workers expired; reassigning their tasks");
                 }
-                Command::EndWave(result) => tracing::info!(?result, "a wave of an upgrade has ended"),
+                Command::EndWave(result) => tracing::info!(?result, "upgrade wave finished"),
                 _ => (),
             }
         }

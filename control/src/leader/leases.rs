@@ -1,7 +1,7 @@
-//! Ends leases that are not renewed in time.
+//! Expires key leases that are not renewed in time.
 //!
-//! The state has no clock: it counts how often a lease was renewed, and this loop measures since when the count has not changed.
-//! A new leader starts to measure when it starts to lead, so a lease never ends early; it may end late.
+//! The state machine has no clock. It counts the renewals of each lease, and this loop measures how long the count has
+//! been unchanged. A new leader starts measuring when it takes over, so a lease may expire late but never early.
 
 use super::{Leader, Leading};
 use longshore_state::{Command, Lease};
@@ -9,14 +9,14 @@ use std::collections::HashMap;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Most leases that one log entry ends.
+/// Maximum number of leases that one log entry revokes.
 const AT_ONCE: usize = 256;
 
 pub(super) async fn run(mut leader: Leader) {
     let mut clocks = Clocks::default();
     loop {
         let leading = leader.next_turn().await;
-        // No lease can be renewed without a majority or while this process is halted, so all start again.
+        // Leases cannot be renewed without a quorum or while this process is suspended, so restart all timers.
         if clocks.leading != Some(leading) {
             clocks = Clocks { leading: Some(leading), ..Clocks::default() };
         }
@@ -32,24 +32,25 @@ async fn end_due(Leader { group, .. }: &Leader, leading: Leading, clocks: &mut C
     if due.is_empty() {
         return;
     }
-    tracing::info!(leases = due.len(), "leases have ended: they were not renewed in time");
+    tracing::info!(leases = due.len(), "leases expired: not renewed in time");
     let end = |lease: Lease| Command::RevokeLease { lease: lease.id, renewals: Some(lease.renewals) };
-    // A refused command means that the lease was renewed after all, or has ended already.
+    // A rejected command means that the lease was renewed in the meantime, or is already gone.
     if let Err(failure) = leading.propose(group, due.into_iter().map(end).collect()).await {
-        tracing::warn!(%failure, "the end of leases was not committed; trying again");
+        tracing::warn!(%failure, "failed to commit lease expiry; retrying");
     }
 }
 
-/// For each lease how often it was renewed, and when that count was first seen.
+/// Tracks the time since each lease was last renewed.
 #[derive(Debug, Default)]
 struct Clocks {
-    /// The time in which this node measures.
+    /// The tenure in which these times were measured.
     leading: Option<Leading>,
+    /// For each lease id: its renewal count, and when that count was first observed.
     renewals: HashMap<u64, (u64, Instant)>,
 }
 
 impl Clocks {
-    /// The leases that are due, the oldest first.
+    /// Updates the timers, and returns the expired leases, least recently renewed first.
     fn due(&mut self, leases: impl Iterator<Item = Lease>, now: Instant) -> Vec<Lease> {
         let mut seen = HashMap::with_capacity(self.renewals.len());
         let mut due = Vec::new();
@@ -78,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_ends_when_it_is_not_renewed_in_time() {
+    fn lease_expires_unless_renewed_in_time() {
         let start = Instant::now();
         let at = |millis| start + Duration::from_millis(millis);
         let mut clocks = Clocks::default();
@@ -87,8 +88,12 @@ mod tests {
         assert_eq!(due(&[lease(1, 1000, 0), lease(2, 2000, 0)], 999), []);
         assert_eq!(due(&[lease(1, 1000, 1), lease(2, 2000, 0)], 1000), [], "renewed");
         assert_eq!(due(&[lease(1, 1000, 1), lease(2, 2000, 0)], 2000), [lease(2, 2000, 0), lease(1, 1000, 1)]);
-        assert_eq!(due(&[lease(2, 2000, 0)], 2100), [lease(2, 2000, 0)], "tried again until it is gone");
+        assert_eq!(
+            due(&[lease(2, 2000, 0)], 2100),
+            [lease(2, 2000, 0)],
+            "an expired lease is returned until it is revoked"
+        );
         assert_eq!(due(&[], 2200), []);
-        assert_eq!(due(&[lease(2, 2000, 0)], 9000), [], "a lease that is seen for the first time gets its whole time");
+        assert_eq!(due(&[lease(2, 2000, 0)], 9000), [], "a newly observed lease gets its full TTL");
     }
 }

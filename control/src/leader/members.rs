@@ -1,5 +1,5 @@
-//! Keeps the membership of the Raft group: adds registered control nodes, decides which of them vote, and removes those that
-//! were unregistered or are away for long. It makes one change at a time.
+//! Maintains the membership of the Raft group: adds registered control nodes, chooses the voters, and removes nodes
+//! that were unregistered or have been disconnected for a long time. It makes one change at a time.
 
 use super::{Leader, Leading};
 use crate::consensus::{Group, GroupStatus};
@@ -9,10 +9,9 @@ use longshore_wire::{Failure, NodeId};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// A learner that lacks more entries than this would hold up commits as a voter.
+/// A learner that lags by more entries than this is not promoted, because it would delay commits.
 const LAG: u64 = 1024;
 
-/// One change of the membership.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Change {
     AddLearner(NodeId),
@@ -40,7 +39,7 @@ async fn step(Leader { group, peers, timers, .. }: &Leader, leading: Leading) {
         Change::Remove(node) => tracing::info!(node = state.node_name(*node), "removing a control node from the group"),
     }
     if let Err(failure) = make(group, leading.term, change).await {
-        tracing::warn!(%failure, "the control group's membership did not change; trying again");
+        tracing::warn!(%failure, "failed to change the control group's membership; retrying");
     }
 }
 
@@ -52,14 +51,14 @@ async fn make(group: &Group, term: u64, change: Change) -> Result<(), Failure> {
     }
 }
 
-/// The most urgent change, if any. This node leads, so it is never removed and keeps its vote.
+/// Returns the most urgent change, if any. This node is the leader, so it is never removed or demoted.
 fn next_change(
     state: &State,
     status: &GroupStatus,
     presence: impl Fn(NodeId) -> Presence,
     grace: Duration,
 ) -> Option<Change> {
-    // A change that broke off between its two steps would leave the old voters in charge for good.
+    // Finish an interrupted joint-consensus change first. Otherwise the old voters would be needed indefinitely.
     if let Some(wanted) = &status.unfinished {
         return Some(Change::SetVoters(wanted.clone()));
     }
@@ -75,12 +74,15 @@ fn next_change(
     let wanted = state.cluster().map_or(1, |cluster| cluster.voters_wanted as usize);
     let away = |node: &&NodeId| **node != status.node && presence(**node).away_for(grace);
     let voters = wanted_voters(status, wanted, &registered, (connected, away));
-    // A node that is away for long is removed from the group, and added again when it comes back: it stays registered.
-    let absent = || status.learners.iter().find(away).map(|absent| Change::Remove(*absent));
-    voters.map(Change::SetVoters).or_else(absent)
+    if let Some(voters) = voters {
+        return Some(Change::SetVoters(voters));
+    }
+    // A learner that stays disconnected is removed from the group. It stays registered, so it is added again when it
+    // reconnects.
+    status.learners.iter().find(away).map(|learner| Change::Remove(*learner))
 }
 
-/// The voters that there should be; `None` when they are right.
+/// Returns the desired set of voters, or `None` if no change is needed or possible.
 fn wanted_voters(
     status: &GroupStatus,
     wanted: usize,
@@ -95,7 +97,7 @@ fn wanted_voters(
         if voters.len() < wanted {
             voters.extend(healthy);
         }
-        // The removed node stops once it has no vote: the others must be a working majority without it.
+        // The removed node stops once it is demoted, so the remaining voters must have a quorum without it.
         if voters.iter().filter(|node| connected(node)).count() * 2 > voters.len() {
             return Some(voters);
         }
@@ -103,16 +105,15 @@ fn wanted_voters(
     }
     let dead = status.voters.iter().find(away);
     if voters.len() > wanted {
-        // Absent voters first, however short they are away: the connected ones may be needed for a majority.
+        // Demote disconnected voters first, even within the grace period: the connected ones may be needed for a
+        // quorum.
         let others = || status.voters.iter().rev().filter(|node| **node != status.node);
         let spare = dead.or_else(|| others().find(|node| !connected(node))).or_else(|| others().next())?;
         voters.remove(spare);
     } else {
         let learner = healthy?;
-        match dead {
-            _ if voters.len() < wanted => (),
-            Some(dead) => drop(voters.remove(dead)),
-            None => return None,
+        if voters.len() >= wanted {
+            voters.remove(dead?);
         }
         voters.insert(*learner);
     }
@@ -193,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn joiners_learn_first_and_vote_later() {
+    fn new_nodes_join_as_learners_before_they_vote() {
         let state = cluster(4);
         assert_eq!(next_change(&state, &status(&[1], &[]), connected, GRACE), Some(Change::AddLearner(id(2))));
         assert_eq!(next_change(&state, &status(&[1], &[2, 3, 4]), connected, GRACE), voters(&[1, 2]));
@@ -205,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dead_voter_is_replaced_after_the_grace() {
+    fn dead_voter_is_replaced_after_the_grace_period() {
         let state = cluster(4);
         let third_away = |time| move |node| if node == id(3) { Presence::Away(time) } else { connected(node) };
         let group = status(&[1, 2, 3], &[4]);
@@ -216,21 +217,24 @@ mod tests {
     }
 
     #[test]
-    fn no_vote_is_taken_that_the_majority_needs() {
-        let away = |gone: &'static [u128]| {
-            move |node| match gone.iter().any(|number| id(*number) == node) {
-                true => Presence::Away(GRACE / 2),
-                false => connected(node),
+    fn disconnected_voters_are_demoted_first_to_preserve_quorum() {
+        let disconnected = |numbers: &'static [u128]| {
+            move |node| {
+                if numbers.iter().any(|number| id(*number) == node) {
+                    Presence::Away(GRACE / 2)
+                } else {
+                    connected(node)
+                }
             }
         };
         let five = status(&[1, 2, 3, 4, 5], &[]);
-        assert_eq!(next_change(&cluster(5), &five, away(&[2, 3]), GRACE), voters(&[1, 2, 4, 5]));
+        assert_eq!(next_change(&cluster(5), &five, disconnected(&[2, 3]), GRACE), voters(&[1, 2, 4, 5]));
         let four = status(&[1, 2, 4, 5], &[3]);
-        assert_eq!(next_change(&cluster(5), &four, away(&[2]), GRACE), voters(&[1, 4, 5]));
+        assert_eq!(next_change(&cluster(5), &four, disconnected(&[2]), GRACE), voters(&[1, 4, 5]));
     }
 
     #[test]
-    fn the_removed_go_but_never_the_leader() {
+    fn unregistered_nodes_are_removed_except_the_leader() {
         assert_eq!(next_change(&cluster(0), &status(&[1], &[]), connected, GRACE), None);
         assert_eq!(next_change(&cluster(2), &status(&[1, 2], &[3]), connected, GRACE), Some(Change::Remove(id(3))));
         assert_eq!(next_change(&cluster(2), &status(&[1, 2, 3], &[]), connected, GRACE), voters(&[1, 2]));
@@ -240,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn a_voter_that_leaves_keeps_its_vote_while_the_others_are_no_majority() {
+    fn leaving_voter_is_not_demoted_while_the_others_lack_a_quorum() {
         let mut state = cluster(4);
         state.apply(9, &[removal(3)])[0].as_ref().unwrap();
         let second_away = |node| if node == id(2) { Presence::Away(GRACE / 2) } else { connected(node) };
@@ -250,14 +254,14 @@ mod tests {
     }
 
     #[test]
-    fn a_change_that_broke_off_is_finished_first() {
+    fn interrupted_change_is_finished_first() {
         let mut group = status(&[1, 2, 3], &[4]);
         group.unfinished = Some([1, 2, 3].map(id).into());
         assert_eq!(next_change(&cluster(5), &group, connected, GRACE), voters(&[1, 2, 3]));
     }
 
     #[test]
-    fn an_absent_learner_takes_no_part_until_it_is_back() {
+    fn disconnected_learner_is_removed_until_it_reconnects() {
         let state = cluster(4);
         let third_away = |time| move |node| if node == id(3) { Presence::Away(time) } else { connected(node) };
         let group = status(&[1, 2, 4], &[3]);

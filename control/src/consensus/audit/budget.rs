@@ -1,4 +1,5 @@
-//! How many data writes of a caller get a record each. The others are only counted, which costs neither log nor history.
+//! Limits how many of a caller's data writes get individual audit records. The rest are only counted, which uses no
+//! space in the Raft log or the event history.
 
 use longshore_state::{Category, NewEvent, list_names};
 use longshore_util::token_bucket::{Limit, TokenBucket};
@@ -6,11 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
-/// Records for each caller and kind: more than a person or a setup script writes at once.
+/// Burst of records per caller and event kind. It is more than a person or a setup script writes at once.
 const BURST: u32 = 500;
 /// After the burst, a caller gets one record per minute for each kind.
 const RECORD_LIMIT: Limit = Limit { tokens_per_second: 1.0 / 60.0, burst: BURST as f64 };
-/// Distinct objects that a summary names.
+/// Maximum number of distinct objects that a summary lists.
 const MAX_OBJECTS: usize = 100;
 
 /// A token bucket for each caller and kind.
@@ -22,12 +23,14 @@ type ByCaller = BTreeMap<String, BTreeMap<&'static str, Bucket>>;
 #[derive(Debug, Default)]
 struct Bucket {
     tokens: TokenBucket,
+    /// Number of writes without a record since the last summary.
     count: u64,
+    /// The objects that those writes changed, up to [`MAX_OBJECTS`].
     objects: BTreeSet<String>,
 }
 
 impl Budgets {
-    /// Whether this write gets a record of its own.
+    /// Takes a token for a write. Returns whether the write gets a record of its own.
     pub(crate) fn take(&self, who: &str, kind: &'static str) -> bool {
         self.take_at(who, kind, Instant::now())
     }
@@ -36,7 +39,7 @@ impl Budgets {
         self.change(who, kind, |bucket| bucket.tokens.try_take(RECORD_LIMIT, now))
     }
 
-    /// Counts a write that got none, unless it changed nothing.
+    /// Counts a write that got no record, unless it changed nothing.
     pub(crate) fn count(&self, who: &str, kind: &'static str, objects: Vec<String>) {
         self.change(who, kind, |bucket| {
             bucket.count += u64::from(!objects.is_empty());
@@ -45,7 +48,7 @@ impl Budgets {
         });
     }
 
-    /// Takes the counts, as an event for each caller and kind.
+    /// Resets the counts, and returns them as one summary event per caller and kind.
     pub(crate) fn summaries(&self) -> Vec<(String, NewEvent)> {
         let mut events = Vec::new();
         for (who, kinds) in self.lock().iter_mut() {
@@ -61,19 +64,19 @@ impl Budgets {
         events
     }
 
-    /// Evicts the callers whose buckets are all full and who have no pending summary.
+    /// Evicts the callers that have only full buckets and no pending summary.
     pub(crate) fn evict_idle(&self, now: Instant) {
         let is_active = |bucket: &Bucket| !bucket.tokens.is_full(RECORD_LIMIT, now) || bucket.count > 0;
         self.lock().retain(|_, kinds| kinds.values().any(is_active));
     }
 
-    fn change<T>(&self, who: &str, kind: &'static str, change: impl FnOnce(&mut Bucket) -> T) -> T {
+    fn change<T>(&self, who: &str, kind: &'static str, update: impl FnOnce(&mut Bucket) -> T) -> T {
         let mut callers = self.lock();
         let kinds = match callers.get_mut(who) {
             Some(kinds) => kinds,
             None => callers.entry(who.to_owned()).or_default(),
         };
-        change(kinds.entry(kind).or_default())
+        update(kinds.entry(kind).or_default())
     }
 
     fn lock(&self) -> MutexGuard<'_, ByCaller> {
@@ -87,11 +90,13 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn a_busy_caller_uses_up_only_its_own_budget_for_that_kind() {
+    fn budget_is_per_caller_and_kind() {
         let budgets = Budgets::default();
         assert_eq!((0..2 * BURST).filter(|_| budgets.take("busy", "kv.put")).count(), BURST as usize);
         assert!(budgets.take("busy", "kv.delete") && budgets.take("other", "kv.put"));
-        (0..1000).for_each(|number| budgets.count("busy", "kv.put", vec![number.to_string()]));
+        for number in 0..1000 {
+            budgets.count("busy", "kv.put", vec![number.to_string()]);
+        }
         assert_eq!(
             budgets.change("busy", "kv.put", |bucket| (bucket.count, bucket.objects.len())),
             (1000, MAX_OBJECTS)

@@ -1,4 +1,5 @@
-//! Audit records that are not committed yet. A full queue never refuses an action: it counts what it drops.
+//! The queue of audit records that are not committed yet. A full queue never blocks an action: it drops the record and
+//! counts it.
 
 use longshore_state::NewEvent;
 use longshore_wire::kv::WriteId;
@@ -9,21 +10,24 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-/// About 30,000 records.
+/// Capacity of the queue: about 30,000 records.
 const MAX_BYTES: usize = 8 * 1024 * 1024;
-/// Longest wait for the disk or the log. An operator must be able to repair a cluster in which both are stuck.
+/// How long an action waits for its record to be saved or committed. An operator must be able to repair a cluster in
+/// which both the disk and the log are stuck.
 const WAIT: Duration = Duration::from_secs(1);
 
-/// A record with the request id under which it is proposed, also after a restart. Stored on disk.
+/// An audit record, as stored on disk.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Queued {
+    /// The id under which the record is proposed. It survives a restart, so that the record is committed only once.
     pub(crate) write: WriteId,
+    /// The caller's name.
     pub(crate) who: String,
     pub(crate) time_ms: u64,
     pub(crate) event: NewEvent,
 }
 
-/// The queue.
+/// Audit records that wait to be saved to disk and committed, oldest first.
 #[derive(Debug, Default)]
 pub(crate) struct AuditQueue {
     content: watch::Sender<Content>,
@@ -31,11 +35,13 @@ pub(crate) struct AuditQueue {
     saved: watch::Sender<u64>,
 }
 
-/// What is in the queue.
+/// The contents of an [`AuditQueue`].
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Content {
     pub(crate) records: VecDeque<Arc<Queued>>,
+    /// Number of records that were dropped because the queue was full, and that have not been reported yet.
     pub(crate) dropped: u64,
+    /// Total number of records that were added since the process started.
     pushed: u64,
     bytes: usize,
 }
@@ -53,13 +59,15 @@ impl AuditQueue {
         });
     }
 
-    /// Continues with what an earlier process has left.
+    /// Restores the records and the drop count that a previous process saved.
     pub(crate) fn restore(&self, records: Vec<Queued>, dropped: u64) {
-        records.into_iter().for_each(|record| self.push(record));
+        for record in records {
+            self.push(record);
+        }
         self.content.send_modify(|content| content.dropped += dropped);
     }
 
-    /// Removes the oldest records. Once there is room again, returns how many were dropped.
+    /// Removes the `count` oldest records. Once the queue is less than half full, returns and resets the drop count.
     pub(crate) fn pop(&self, count: usize) -> u64 {
         let mut dropped = 0;
         self.content.send_if_modified(|content| {
@@ -80,13 +88,13 @@ impl AuditQueue {
         self.saved.send_replace(content.pushed);
     }
 
-    /// Waits until the records so far are on disk.
+    /// Waits until all records queued so far are on disk, or [`WAIT`] has elapsed.
     pub(crate) async fn saved(&self) {
         let pushed = self.content.borrow().pushed;
         let _ = timeout(WAIT, self.saved.subscribe().wait_for(|saved| *saved >= pushed)).await;
     }
 
-    /// Waits until the records so far are committed.
+    /// Waits until all records queued so far are committed, or [`WAIT`] has elapsed.
     pub(crate) async fn committed(&self) {
         let pushed = self.content.borrow().pushed;
         let _ = timeout(WAIT, self.watch().wait_for(|now| now.pushed - now.records.len() as u64 >= pushed)).await;
@@ -98,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_full_queue_keeps_the_oldest_and_reports_the_rest_when_it_has_room() {
+    fn full_queue_drops_new_records_and_reports_them_once_drained() {
         let queue = AuditQueue::default();
         let event = NewEvent::action("exec", String::new()).with("command", "x".repeat(MAX_BYTES / 8));
         for time_ms in 0..11 {
