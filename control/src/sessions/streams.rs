@@ -56,14 +56,14 @@ impl WorkerStreams {
             class::FORWARD => decode::<Forward>(body).map(|wish| {
                 let shown = format!("port {}", wish.port);
                 if self.ports.lock().unwrap_or_else(PoisonError::into_inner).insert(wish.port) {
-                    let event = NewEvent::action("forward", format!("requested a connection to {shown}"));
+                    let event = NewEvent::action("forward", format!("asked to connect to {shown}"));
                     self.group.record_request(&caller, &event.with("port", wish.port), &[self.worker]);
                 }
                 (class::FORWARD, encode(&Forward { caller, ..wish }), shown)
             }),
             class::FILE_READ => decode::<FileRead>(body).map(|wish| {
                 let shown = shorten(format!("file {}", wish.path), MAX_SHOWN);
-                let event = NewEvent::action("file.fetch", format!("requested to read {shown}"));
+                let event = NewEvent::action("file.fetch", format!("asked to read {shown}"));
                 let event = event.with("path", shorten(wish.path.clone(), PATH_MAX));
                 self.group.record_request(&caller, &event, &[self.worker]);
                 (class::FILE_READ, encode(&FileRead { caller, ..wish }), shown)

@@ -1,12 +1,12 @@
-//! Moves this node's workers to other control nodes before it stops. Each worker gets its new session before it loses the old
-//! one.
+//! Hands this node's workers over to other control nodes before it stops. Each worker establishes its new session before
+//! the old one is closed.
 //!
 //! ```text
-//! this node announces its stop ─▶ the leader takes it out of the ring ─▶ proxies notify their workers
-//!                              ─▶ the workers attach there            ─▶ requests under way here finish
+//! this node announces its stop ─▶ the leader removes it from the ring  ─▶ proxies notify their workers
+//!                              ─▶ workers attach to their new owners  ─▶ requests in flight on this node finish
 //! ```
 //!
-//! All of it has a deadline: a node that no other can replace, or whose cluster has no quorum, does not wait.
+//! The whole handover has a deadline, so a node that cannot be replaced, or whose cluster has no quorum, still stops.
 
 use super::proxy::Proxies;
 use crate::consensus::Group;
@@ -18,14 +18,12 @@ use longshore_wire::task::NodeState;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-/// Longest time for a node's workers to move.
 const LIMIT: Duration = Duration::from_secs(5);
-/// How often the progress is checked.
 const CHECK: Duration = Duration::from_millis(25);
-/// Requests that others sent here before they saw the ring change arrive within this time.
+/// Time for the requests to arrive that other nodes sent here before they saw the ring change.
 const LATE_REQUESTS: Duration = Duration::from_millis(250);
 
-/// What moving the workers needs.
+/// Hands this node's workers over to other control nodes.
 #[derive(Debug, Clone)]
 pub(crate) struct Drain {
     pub(crate) me: NodeId,
@@ -35,7 +33,7 @@ pub(crate) struct Drain {
 }
 
 impl Drain {
-    /// Moves this node's workers, within `deadline` and within [`LIMIT`].
+    /// Runs the handover for at most `max_wait`, capped at [`LIMIT`].
     pub(crate) async fn run(&self, deadline: Duration) {
         let until = Instant::now() + deadline.min(LIMIT);
         let _ = timeout_at(until, self.peers.announce_leaving()).await;
@@ -43,11 +41,11 @@ impl Drain {
         if workers.is_empty() || !self.is_replaceable() {
             return;
         }
-        tracing::info!(workers = workers.len(), "this node's workers move to other control nodes");
+        tracing::info!(workers = workers.len(), "moving this node's workers to other control nodes");
         let moved = timeout_at(until, self.until_moved(&workers)).await;
         match moved {
             Ok(()) => tracing::info!("all workers have moved to other control nodes"),
-            Err(_) => tracing::warn!(left = self.not_moved(&workers).len(), "not all workers have moved in time"),
+            Err(_) => tracing::warn!(left = self.not_moved(&workers).len(), "timed out waiting for workers to move"),
         }
     }
 
@@ -74,7 +72,7 @@ impl Drain {
     }
 }
 
-/// Whether a worker's new owner has reported it, or there is nothing to wait for.
+/// Whether a worker's new owner has reported its status, or there is nothing to wait for.
 fn has_moved(state: &State, me: NodeId, worker: NodeId) -> bool {
     let Some(node) = state.node(worker) else { return true };
     match state.owner_of(worker) {

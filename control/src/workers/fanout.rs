@@ -1,14 +1,14 @@
-//! Asks many workers at once, and gives their answers as they come.
+//! Sends a request to many workers concurrently, and streams their responses as they arrive.
 //!
 //! ```text
-//! Question ─▶ FanOut ─┬─ Conversation with a worker ── ask, more … ─▶ WorkerRequests ─▶ its session, here or at its owner
-//!                     └─ Conversation with another …
-//!                              └─▶ Answer, Answer …
+//! FanOutRequest ─▶ FanOut ─┬─ JobPoller for a worker ── `ask`, `more` … ─▶ WorkerRequests ─▶ the worker's session
+//!                          └─ JobPoller for another …
+//!                                  └─▶ WorkerResponse, WorkerResponse …
 //! ```
 //!
-//! It carries a service's name and bytes, which only `audit` interprets. Nothing moves unless the caller takes the answers:
-//! each worker keeps its next part until then, so a slow caller costs one part for each worker. Who drops the answers ends the work
-//! at the workers.
+//! A request is a handler's name and opaque bytes, which only `audit` interprets. The caller's reads provide
+//! backpressure: each worker holds its next part until it is polled, so a slow caller costs one part per worker. Dropping
+//! the response stream cancels the jobs on the workers.
 
 mod audit;
 mod conversation;
@@ -26,56 +26,54 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
 
-/// Bytes that this node keeps for all questions. One caller can have half of it. It also limits the requests that are under way
-/// to some 12,000: a session with a control node takes 16,384, and other work needs some of them.
+/// The memory budget of all fan-outs on this node. One caller can use half of it. It also limits the requests in flight to
+/// about 12,000: a session between control nodes allows 16,384, and other work needs some of them.
 const MEMORY: usize = 48 * 1024 * 1024;
-/// Most bytes for one question: 4,000 workers at a time, if the question itself is short.
+/// The memory limit of one fan-out. It allows 4,000 concurrent workers if the request body is small.
 const SHARE: usize = 16 * 1024 * 1024;
-/// Most bytes of a part.
 const MAX_PART: usize = 64 * 1024;
-/// Longest answer that is given as a whole.
+/// The size limit of a response that is collected into one buffer.
 const MAX_WHOLE: usize = 1024 * 1024;
-/// Answers of more than one part that are put together at a time, for one question.
+/// The number of multi-part responses that one fan-out collects concurrently.
 const LONG_ANSWERS: usize = 16;
-/// A command may restart its worker or the network, so both sides wait this long for each other.
+/// An `exec` command may restart its worker or the network, so both sides tolerate a disconnect of this length.
 const RESTART: Duration = Duration::from_secs(60);
 
-/// What workers are asked.
+/// A request to a set of workers.
 #[derive(Debug)]
 pub(crate) struct Question {
-    /// Whom.
     pub(crate) workers: Vec<NodeId>,
-    /// The service that answers; the worker's `services` know them.
+    /// The name of the worker's request handler, as in [`service`].
     pub(crate) service: &'static str,
-    /// What the service understands.
+    /// The encoded request, in the handler's own format.
     pub(crate) body: Vec<u8>,
-    /// Who asks, for the logs and the budget.
+    /// The caller's identity, for audit records and the memory budget.
     pub(crate) caller: String,
-    /// Time for each worker.
+    /// The timeout for each worker.
     pub(crate) timeout: Duration,
-    /// Most workers that are asked at a time.
+    /// The maximum number of workers that run the request concurrently.
     pub(crate) batch: Option<usize>,
-    /// For long jobs that say little: once begun, one goes on while its worker is cut off for so long.
+    /// For long jobs with little output: how long a started job continues while its worker is disconnected.
     pub(crate) away: Option<Duration>,
 }
 
-/// A part of a worker's answer.
+/// A part of one worker's response.
 #[derive(Debug)]
 pub(crate) struct Answer {
     pub(crate) worker: NodeId,
     pub(crate) event: Event,
 }
 
-/// What has come.
+/// The content of a [`Answer`].
 #[derive(Debug)]
 pub(crate) enum Event {
-    /// Some bytes; more follow.
+    /// A part of the response. More parts follow.
     Part(Bytes),
-    /// The last bytes, or why there are none. The failure says whether the request was carried out.
+    /// The last part, or a failure whose outcome says whether the request was executed.
     End(Result<Bytes, Failure>),
 }
 
-/// Asks workers. Cheap to clone.
+/// Sends requests to sets of workers. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct FanOut {
     group: Group,
@@ -87,20 +85,21 @@ pub(crate) struct FanOut {
 
 impl FanOut {
     pub(crate) fn new(group: Group, requests: WorkerRequests, lifecycle: Lifecycle) -> Self {
-        Self { group, requests, lifecycle, memory: Budget::new("questions to workers", MEMORY), id: None }
+        Self { group, requests, lifecycle, memory: Budget::new("requests to workers", MEMORY), id: None }
     }
 
-    /// For one request, whose result the workers keep under this id.
+    /// Returns a handle for a single request, whose result the workers store under `id`.
     pub(crate) fn with_id(&self, id: RequestId) -> Self {
         Self { id: Some(id), ..self.clone() }
     }
 
-    /// Asks, and gives each part of each answer as it comes. Every worker's answer has an [`Event::End`].
+    /// Sends the request, and yields each part of each response as it arrives. Every worker's response ends with an
+    /// [`Event::End`].
     ///
     /// # Errors
-    /// [`Code::Busy`] when too many questions are under way.
+    /// [`Code::Busy`] if the memory budget for fan-outs is exhausted.
     pub(crate) fn ask(&self, question: Question) -> Result<impl Stream<Item = Answer> + Send + use<>, Failure> {
-        let (conversations, parallel, mut outcomes) = self.conversations(question)?;
+        let (conversations, parallel, mut outcomes) = self.start(question)?;
         let answers = conversations.map(|conversation| Box::pin(conversation.answers())).flatten_unordered(parallel);
         Ok(answers.inspect(move |answer| {
             if let (Some(outcomes), Event::End(result)) = (&mut outcomes, &answer.event) {
@@ -109,7 +108,7 @@ impl FanOut {
         }))
     }
 
-    /// Asks, and gives each worker's answer as a whole.
+    /// Sends the request, and yields each worker's complete response.
     ///
     /// # Errors
     /// See [`Self::ask`].
@@ -117,29 +116,34 @@ impl FanOut {
         &self,
         question: Question,
     ) -> Result<impl Stream<Item = (NodeId, Result<Bytes, Failure>)> + Send + use<>, Failure> {
-        let (conversations, parallel, mut outcomes) = self.conversations(question)?;
+        let (conversations, parallel, mut outcomes) = self.start(question)?;
         let long = Arc::new(Semaphore::new(LONG_ANSWERS));
         let whole = move |conversation: Conversation| conversation.whole(Arc::clone(&long));
         let answers = conversations.map(whole).buffer_unordered(parallel);
-        Ok(answers.inspect(move |(worker, result)| outcomes.iter_mut().for_each(|all| all.note(*worker, result))))
+        Ok(answers.inspect(move |(worker, result)| {
+            if let Some(outcomes) = &mut outcomes {
+                outcomes.note(*worker, result);
+            }
+        }))
     }
 
-    /// A conversation with each worker, and how many of them may run at a time.
-    fn conversations(
+    /// Reserves memory and writes the audit record. Returns a poller for each worker, how many of them may run concurrently,
+    /// and the recorder of their outcomes.
+    fn start(
         &self,
         question: Question,
     ) -> Result<(impl Stream<Item = Conversation> + Send + use<>, usize, Option<audit::Outcomes>), Failure> {
         let Question { workers, body, caller, batch, away, .. } = &question;
-        let length = body.len();
-        let most = (SHARE / (MIN_PART + length)).max(1);
-        let parallel = batch.unwrap_or(most).min(most).min(workers.len()).max(1);
-        let most = if away.is_some() { MIN_PART } else { MAX_PART };
-        let part = (SHARE / parallel).saturating_sub(length).clamp(MIN_PART, most);
-        let memory = self.memory.open(caller, parallel * (part + length)).ok_or_else(|| {
-            let message = "this control node is asking too many workers already; try again later, or use another one";
+        let body_bytes = body.len();
+        let memory_limited_workers = (SHARE / (MIN_PART + body_bytes)).max(1);
+        let parallel = batch.unwrap_or(memory_limited_workers).min(memory_limited_workers).min(workers.len()).max(1);
+        let max_part_bytes = if away.is_some() { MIN_PART } else { MAX_PART };
+        let part = (SHARE / parallel).saturating_sub(body_bytes).clamp(MIN_PART, max_part_bytes);
+        let memory = self.memory.open(caller, parallel * (part + body_bytes)).ok_or_else(|| {
+            let message = "this control node has too many requests to workers in progress; try again later, or use another control node";
             Failure::new(Code::Busy, message)
         })?;
-        // Never closed for others: each question has a deadline.
+        // Exempt the account from idle eviction: every request has a deadline anyway.
         memory.works();
         let outcomes = audit::begin(&self.group, &question);
         let Question { workers, service, body, caller, timeout, away, .. } = question;
@@ -160,7 +164,7 @@ impl FanOut {
         let begin = move |worker| Conversation::new(Arc::clone(&asking), worker);
         let audited = outcomes.is_some().then(|| self.group.clone());
         let workers = stream::once(async move {
-            // The job may take this node down, so its record goes to disk first.
+            // The job may take this node down, so its audit record must be on disk first.
             if let Some(group) = audited {
                 group.audit().queue.saved().await;
             }

@@ -1,11 +1,11 @@
-//! Merges the output of an instance's tasks, in the order of time.
+//! Merges the output of an instance's tasks in chronological order.
 //!
 //! ```text
-//! each step: look at the state ─▶ ask workers for pages ─▶ give the lines that no later page can come before
+//! each step: read the state ─▶ request pages from workers ─▶ yield the lines that no later page can precede
 //! ```
 //!
-//! The logs stay on the workers. A reader is a position and about a page for each of them, so it goes on exactly where it was
-//! when a worker comes back. The state forgets ended tasks, so every worker is asked once.
+//! The logs stay on the workers. A reader holds a position and about one page per worker, so it resumes exactly where it
+//! was when a worker reconnects. The state does not retain finished tasks, so every worker is queried at least once.
 
 mod source;
 
@@ -25,31 +25,30 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
-/// Bytes that this node keeps for all readers. One caller can have half of it.
+/// The memory budget of all log readers on this node. One caller can use half of it.
 const MEMORY: usize = 64 * 1024 * 1024;
-/// Bytes of one reader's pages together: with many tasks the pages are small.
+/// The total size of one reader's pages. With many tasks, each page is small.
 const PAGES: usize = 4 * 1024 * 1024;
-/// Workers that one reader asks at a time.
+/// The number of workers that one reader queries concurrently.
 const PARALLEL: usize = 128;
-/// Time for a page.
 const DEADLINE: Duration = Duration::from_secs(10);
-/// How often a followed task is asked for new lines.
+/// How often a followed task is polled for new lines.
 const POLL: Duration = Duration::from_millis(200);
-/// With many tasks less often: a reader that waits costs 1,000 requests a second at most.
+/// With many tasks the interval grows, so that an idle reader costs at most 1,000 requests per second.
 const POLL_PER_TASK: Duration = Duration::from_millis(1);
 
-/// For how long new output is read.
+/// How long a reader follows new output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Follow {
-    /// Only what is there now.
+    /// Read only the existing output.
     No,
-    /// Until the tasks have ended.
+    /// Follow until the tasks have finished.
     ToEnd,
-    /// Also after that: the instance may be started again.
+    /// Follow even after that, because the instance may be started again.
     Forever,
 }
 
-/// Which output.
+/// Selects the output to read.
 #[derive(Debug)]
 pub(crate) struct LogSelection {
     pub(crate) instance: String,
@@ -65,7 +64,7 @@ pub(crate) struct LogSelection {
     pub(crate) follow: Follow,
 }
 
-/// Where output comes from.
+/// The task and worker that produced some output.
 #[derive(Debug)]
 pub(crate) struct Origin {
     pub(crate) task: TaskId,
@@ -73,27 +72,27 @@ pub(crate) struct Origin {
     pub(crate) name: String,
 }
 
-/// A line, or news of a worker.
+/// A log line, or a change in the status of a log's source.
 #[derive(Debug)]
 pub(crate) struct LogItem {
     pub(crate) origin: Arc<Origin>,
     pub(crate) content: LogContent,
 }
 
-/// What an item says.
+/// The content of a [`LogItem`].
 #[derive(Debug)]
 pub(crate) enum LogContent {
-    /// A line as the worker keeps it.
+    /// A line in the worker's storage format.
     Line(Bytes),
-    /// The worker cannot be asked.
+    /// A request to the worker failed.
     Unreachable(Failure),
-    /// It answers again.
+    /// The worker is reachable again.
     Reachable,
-    /// So many bytes were removed before they were read.
+    /// This many bytes were removed from the log before they were read.
     Missed(u64),
 }
 
-/// Makes readers.
+/// Creates log readers, and limits their memory.
 #[derive(Debug)]
 pub(crate) struct Logs {
     group: Group,
@@ -103,35 +102,35 @@ pub(crate) struct Logs {
 
 type Reply = (NodeId, Result<LogPage, Failure>);
 
-/// One caller's place in the output.
+/// One caller's position in the merged output.
 pub(crate) struct LogReader {
     group: Group,
     requests: WorkerRequests,
     memory: Account,
     selection: LogSelection,
     sources: BTreeMap<NodeId, Source>,
-    /// Requests to workers that did not answer before. No step waits for them.
+    /// Requests to workers that were unreachable. They run in the background, so they never delay a step.
     retries: JoinSet<Reply>,
     next_poll: Instant,
-    /// Whether new output may come.
+    /// Whether more output may arrive.
     is_following: bool,
 }
 
 impl Logs {
     pub(crate) fn new(group: Group, requests: WorkerRequests) -> Self {
-        Self { group, requests, memory: Budget::new("readers of logs", MEMORY) }
+        Self { group, requests, memory: Budget::new("log readers", MEMORY) }
     }
 
-    /// A reader at the start of the selected output.
+    /// Creates a reader at the start of the selected output.
     ///
     /// # Errors
-    /// [`Code::Busy`] when there are too many.
+    /// [`Code::Busy`] if the memory budget for log readers is exhausted.
     pub(crate) fn read(&self, caller: &str, selection: LogSelection) -> Result<LogReader, Failure> {
         let memory = self.memory.open(caller, 0).ok_or_else(busy)?;
-        // The HTTP server disconnects a caller that does not read.
+        // Exempt the account from idle eviction: the HTTP server disconnects a caller that stops reading.
         memory.works();
         let state = self.group.state();
-        // In a large fleet some worker is always away. It is named only if it has a task.
+        // A large fleet always has some disconnected workers. They are included only if they have a task or were named.
         let tasks: BTreeSet<NodeId> = selection.tasks(&state).into_keys().collect();
         let is_asked = |node: &&Node| !node.is_away() || selection.worker.is_some() || tasks.contains(&node.id);
         let source = |node: &Node| (node.id, Source::new(&selection.instance, node, selection.tail));
@@ -175,15 +174,16 @@ impl LogSelection {
 }
 
 impl LogReader {
-    /// Whether a worker has answered with a log.
+    /// Whether any worker has returned a log.
     pub(crate) fn has_found_log(&self) -> bool {
         self.sources.values().any(Source::has_log)
     }
 
-    /// The next items, perhaps none; `None` at the end.
+    /// Returns the next items, which may be none, or `None` at the end of the output.
     ///
     /// # Errors
-    /// [`Code::Busy`] when the lines need more memory than there is for this caller, [`Code::Forbidden`] when a worker has left its site.
+    /// [`Code::Busy`] if the lines exceed this caller's memory budget, [`Code::Forbidden`] if a worker no longer matches the
+    /// token's selector.
     pub(crate) async fn step(&mut self) -> Result<Option<Vec<LogItem>>, Failure> {
         if !self.sources.values().any(Source::is_behind) {
             if !self.is_following {
@@ -213,9 +213,11 @@ impl LogReader {
         Err(Failure::new(Code::Forbidden, "a worker no longer matches the token's selector"))
     }
 
-    /// Finds the tasks that may have new output. The state is read before the logs, so the last page of a task has its last line.
+    /// Marks the tasks that may have new output. The state is read before the logs, so the last page of a finished task
+    /// includes its last line.
     fn poll(&mut self) {
-        let (state, selection) = (self.group.state(), &self.selection);
+        let state = self.group.state();
+        let selection = &self.selection;
         let tasks = selection.tasks(&state);
         for node in tasks.keys().filter_map(|worker| state.node(*worker)) {
             self.sources.entry(node.id).or_insert_with(|| Source::new(&selection.instance, node, None));
@@ -231,11 +233,13 @@ impl LogReader {
         self.next_poll = Instant::now() + POLL.max(POLL_PER_TASK * u32::try_from(tasks.len()).unwrap_or(u32::MAX));
     }
 
-    /// Gets a page for each source that needs one. Returns the news of workers.
+    /// Fetches a page for each source that needs one. Returns the status changes of the sources.
     async fn fetch(&mut self) -> Result<Vec<LogItem>, Failure> {
         self.sources.retain(|_, source| source.is_needed());
         let bytes = (PAGES / self.sources.len().max(1)).clamp(1, MAX_LOG_PAGE as usize) as u32;
-        let (requests, run, mut news) = (self.requests.clone(), self.selection.run, Vec::new());
+        let requests = self.requests.clone();
+        let run = self.selection.run;
+        let mut news = Vec::new();
         while let Some(retried) = self.retries.try_join_next() {
             let reply = retried.map_err(|error| Failure::new(Code::Internal, error.to_string()))?;
             self.accept(reply, &mut news);
@@ -260,7 +264,7 @@ impl LogReader {
         Ok(news)
     }
 
-    /// Gives a reply to its source. Returns the memory that it takes.
+    /// Passes a reply to its source. Returns the additional memory that the source now uses, in bytes.
     fn accept(&mut self, (worker, page): Reply, news: &mut Vec<LogItem>) -> usize {
         let Some(source) = self.sources.get_mut(&worker) else { return 0 };
         let before = source.memory();
@@ -269,7 +273,7 @@ impl LogReader {
     }
 }
 
-/// Whether the task writes no more. One that is not assigned may still get a successor.
+/// Whether the task will write no more output. An unassigned task does not count, because it may still get a successor.
 fn has_ended(task: &Task) -> bool {
     task.assigned && task.state().is_final()
 }
@@ -283,13 +287,13 @@ async fn ask(requests: WorkerRequests, worker: NodeId, request: LogRequest) -> R
         hop: Hop::Allowed,
         deadline: Instant::now() + DEADLINE,
     };
-    let unreadable = |error| Failure::new(Code::Corrupt, format!("the worker's answer cannot be read: {error}"));
+    let unreadable = |error| Failure::new(Code::Corrupt, format!("cannot decode the worker's response: {error}"));
     (worker, requests.send(&request).await.and_then(|body| decode(&body).map_err(unreadable)))
 }
 
 fn busy() -> Failure {
     Failure::new(
         Code::Busy,
-        "this control node holds too much output of tasks; select fewer workers, or try again later",
+        "this control node is buffering too much task output; select fewer workers, or try again later",
     )
 }

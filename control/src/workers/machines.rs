@@ -1,4 +1,4 @@
-//! The machines of all workers, in short, as their owners know them. They are in no log: each owner keeps those of its workers.
+//! Collects the machine summaries of all workers. They are not replicated: each owner caches those of its workers.
 
 use super::Proxies;
 use crate::metrics::write_family;
@@ -11,22 +11,22 @@ use std::fmt;
 use std::time::Duration;
 use tokio::task::JoinSet;
 
-/// A control node that does not answer within this time is left out.
+/// A control node that does not respond within this time is omitted.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// Name and help of a series for each worker, and its value.
+/// The name, help text and value of a per-worker metric.
 type Series = (&'static str, &'static str, fn(&NodeSummary) -> f64);
 
-/// Few, since there are as many of each as there are workers.
+/// Keep this list short: each metric has one series per worker.
 const SERIES: [Series; 3] = [
-    ("longshore_worker_load", "Processes that want a processor, for each processor, over a minute.", |machine| {
+    ("longshore_worker_load", "One-minute load average per CPU.", |machine| {
         machine.load / f64::from(machine.cpus.max(1))
     }),
-    ("longshore_worker_memory_used", "Used part of the main memory.", |machine| machine.memory),
-    ("longshore_worker_disk_used", "Used part of the disk with the data directory.", |machine| machine.disk),
+    ("longshore_worker_memory_used", "Fraction of memory in use.", |machine| machine.memory),
+    ("longshore_worker_disk_used", "Fraction of the data directory's disk in use.", |machine| machine.disk),
 ];
 
-/// The machines of all workers that are connected to any control node.
+/// Returns the machine summaries of all workers that are connected to any control node.
 pub(crate) async fn machines(proxies: &Proxies, peers: &Peers) -> HashMap<NodeId, NodeSummary> {
     let mut asking = JoinSet::new();
     for peer in peers.connected() {
@@ -41,8 +41,8 @@ pub(crate) async fn machines(proxies: &Proxies, peers: &Peers) -> HashMap<NodeId
     while let Some(answer) = asking.join_next().await {
         match answer {
             Ok(Ok(theirs)) => machines.extend(theirs.into_iter().map(|machine| (machine.node, machine))),
-            Ok(Err(failure)) => tracing::debug!(%failure, "a control node does not say how its workers' machines are"),
-            Err(error) => tracing::error!(%error, "asking a control node has panicked"),
+            Ok(Err(failure)) => tracing::debug!(%failure, "failed to get machine summaries from a control node"),
+            Err(error) => tracing::error!(%error, "a request for machine summaries panicked"),
         }
     }
     machines
@@ -50,10 +50,11 @@ pub(crate) async fn machines(proxies: &Proxies, peers: &Peers) -> HashMap<NodeId
 
 /// Writes the metrics of this node's workers.
 pub(super) fn write_metrics(proxies: &Proxies, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
-    let (machines, state) = (proxies.machines(), proxies.state());
+    let machines = proxies.machines();
+    let state = proxies.state();
     for (name, help, value) in SERIES {
         let series = machines.iter().filter_map(|machine| {
-            // Several workers may have one name.
+            // The short id is needed because several workers may have the same name.
             state.node(machine.node).map(|node| ([node.name.clone(), node.short_id.to_string()], value(machine)))
         });
         write_family(encoder, (name, help), ["worker", "short_id"], series)?;

@@ -1,7 +1,7 @@
-//! Which control node owns a worker, as the applied state says; and the loop that makes the proxies follow the state.
+//! Looks up a worker's owner in the applied state, and wakes the proxies when that state changes.
 //!
-//! The applied state may be old. A worker obeys no epoch lower than one that it has seen, so it never follows two owners. And a node
-//! whose state is not fresh drives no workers: it tells them to look for another owner.
+//! The applied state may be stale. A worker rejects any epoch below the highest that it has seen, so it never obeys two
+//! owners. A node whose state is not fresh manages no workers, and notifies them to look for another owner.
 
 use super::proxy::Proxies;
 use crate::consensus::Group;
@@ -10,19 +10,17 @@ use longshore_wire::NodeId;
 use std::time::Duration;
 use tokio::time::sleep;
 
-/// Changes within this time are handled together: a flow that starts on 1,000 workers wakes the proxies once.
+/// Changes within this window are coalesced, so that a flow that starts on 1,000 workers wakes the proxies only once.
 const COALESCE: Duration = Duration::from_millis(20);
-/// Waking fewer proxies twice takes less time than that.
+/// With fewer proxies, waking them twice takes less time than the window.
 const MANY: usize = 100;
-/// How often the age of the state is checked: nothing wakes this loop when a state gets old.
+/// Freshness must be polled, because nothing wakes the loop when the state becomes stale.
 const CHECK: Duration = Duration::from_millis(250);
 
 /// The owner of a worker.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) enum Owner<'a> {
-    /// This node.
     Me,
-    /// Another one.
     Other(&'a Node),
     /// There is no owner yet.
     None,
@@ -37,7 +35,8 @@ pub(crate) fn owner(state: &State, me: NodeId, worker: NodeId) -> Owner<'_> {
     }
 }
 
-/// Wakes the proxies of the workers that a change of the state concerns; and all when this node is cut off, or no longer is.
+/// Wakes the proxies of the workers that a state change affects. Wakes all proxies when this node's state becomes stale
+/// or fresh again.
 pub(crate) async fn follow(group: Group, proxies: Proxies) {
     let mut changed = group.changed();
     let mut seen = group.state();
@@ -50,11 +49,12 @@ pub(crate) async fn follow(group: Group, proxies: Proxies) {
         }
         if group.is_fresh() != was_fresh {
             was_fresh = !was_fresh;
-            match was_fresh {
-                true => tracing::info!("this control node is up to date; it drives its workers"),
-                false => tracing::warn!(
-                    "this control node has learned nothing new from the leader for 5 s; its workers look for another owner. Check its connections to the other control nodes, and its disk"
-                ),
+            if was_fresh {
+                tracing::info!("this control node is up to date and manages its workers");
+            } else {
+                tracing::warn!(
+                    "this control node has had no update from the leader for 5 s; its workers will look for another owner. Check its connections to the other control nodes, and its disk"
+                );
             }
             proxies.refresh(None);
         }

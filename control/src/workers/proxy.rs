@@ -3,13 +3,14 @@
 //! ```text
 //!  worker's session ── attach, report, detach ─▶ WorkerConnection ◀── session ── requests, logs
 //!                                                       │ wakes
-//!  ownership (the state has changed) ────────────────▶ Actor ── orders ──▶ worker
-//!                                                         └──── commands ─▶ Raft group
+//!  ownership (the state has changed) ────────────────▶ Actor ── commands ──────▶ worker
+//!                                                         └──── Raft commands ─▶ Raft group
 //! ```
 //!
-//! Owns the table of connections. A proxy holds nothing that cannot be rebuilt from the state and the worker's next report.
-//! Requests to a worker take its session from the table and bypass the actor. **Invariant:** only a proxy reports a worker as
-//! not connected, and it does so under the epoch under which this node owns the worker.
+//! This module owns the table of connections. A proxy holds nothing that cannot be rebuilt from the state and the worker's
+//! next report. Requests to a worker take its session from the table and bypass the actor.
+//!
+//! **Invariant:** only a proxy reports a worker as not connected, and only with the epoch in which this node owns it.
 
 mod actor;
 mod archive;
@@ -42,12 +43,13 @@ use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Duration;
 use tokio::sync::Semaphore;
 
-/// Archives that this node sends to its workers at a time, all proxies together. Many, because a slow line holds its place for hours.
+/// The limit of concurrent archive transfers, across all proxies. It is high because a transfer over a slow link holds its
+/// permit for hours.
 const MAX_TRANSFERS: usize = 512;
 
 type Connections = HashMap<NodeId, Arc<WorkerConnection>>;
 
-/// The proxies. Cheap to clone.
+/// A handle to all proxies of this node. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Proxies {
     shared: Arc<ProxyOptions>,
@@ -55,7 +57,7 @@ pub(crate) struct Proxies {
     connections: Arc<RwLock<Connections>>,
 }
 
-/// What all proxies of a node share.
+/// The dependencies and settings that all proxies of a node share.
 #[derive(Debug)]
 pub(crate) struct ProxyOptions {
     pub(crate) me: NodeId,
@@ -74,12 +76,16 @@ impl Collector for Proxies {
         let connected = state.workers().filter(|worker| worker.state != NodeState::NotConnected).count();
         let clones = state.workers().filter(|worker| worker.clone.is_some()).count();
         let gauges = [
-            ("longshore_workers", "Workers of the cluster.", Some(state.workers().count() as u64)),
-            ("longshore_workers_connected", "Workers with a session, in the cluster.", Some(connected as u64)),
-            ("longshore_clone_alarms", "Workers whose node id a second live process has.", Some(clones as u64)),
+            ("longshore_workers", "Number of workers in the cluster.", Some(state.workers().count() as u64)),
+            ("longshore_workers_connected", "Number of connected workers in the cluster.", Some(connected as u64)),
+            (
+                "longshore_clone_alarms",
+                "Number of workers whose node id is also used by a second live process.",
+                Some(clones as u64),
+            ),
             (
                 "longshore_proxies_connected",
-                "Connected workers that this node owns.",
+                "Number of connected workers that this node owns.",
                 Some(self.sessions().len() as u64),
             ),
         ];
@@ -102,7 +108,7 @@ impl Proxies {
         self.connections.write().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The live session with a worker of this node, and the boot that attached over it.
+    /// Returns the live session of a worker that this node owns.
     pub(crate) fn attached(&self, worker: NodeId) -> Option<Attached> {
         self.read().get(&worker)?.attached()
     }
@@ -114,43 +120,43 @@ impl Proxies {
         self.read().iter().filter_map(session).collect()
     }
 
-    /// The machines of this node's workers.
+    /// The machine summaries of this node's workers.
     pub(crate) fn machines(&self) -> Vec<Arc<NodeSummary>> {
         self.read().values().filter_map(|connection| connection.summary()).collect()
     }
 
-    /// How many there are.
+    /// The number of proxies.
     pub(super) fn count(&self) -> usize {
         self.read().len()
     }
 
-    /// The state as this node has it.
+    /// The state that this node has applied.
     pub(super) fn state(&self) -> Arc<State> {
         self.shared.group.state()
     }
 
-    /// The epoch under which this node owns a worker.
+    /// Returns the slot's epoch if this node owns the worker.
     pub(crate) fn owned(&self, worker: NodeId) -> Option<Epoch> {
         let state = self.shared.group.state();
         state.node(worker)?;
         state.owner_of(worker).filter(|(owner, _)| *owner == self.shared.me).map(|(_, epoch)| epoch)
     }
 
-    /// Gives a worker's session to its proxy. `None` when this node does not own the worker any more.
+    /// Hands a worker's session to its proxy. Returns `None` if this node no longer owns the worker.
     pub(crate) fn attach(&self, worker: NodeId, attached: Attached, report: Report) -> Option<Arc<WorkerConnection>> {
         let mut connections = self.write();
         self.owned(worker)?;
         let connection = self.connection(&mut connections, worker);
-        // Under the lock: a proxy that retires meanwhile would never see this session.
+        // Attach under the lock: a proxy that retired in between would never see this session.
         connection.attach(attached, report);
         Some(connection)
     }
 
-    /// Makes sure that every worker of this node has a proxy, and wakes the proxies of the `changed` workers, or all.
+    /// Ensures that every worker of this node has a proxy, and wakes the proxies of the `changed` workers, or all proxies.
     pub(crate) fn refresh(&self, changed: Option<&BTreeSet<NodeId>>) {
         let state = self.shared.group.state();
         let workers: Vec<NodeId> = match changed {
-            // Also the proxies of workers that were removed just now: they must end.
+            // Include the proxies of workers that were just removed, so that they exit.
             None => self.read().keys().copied().chain(state.workers().map(|worker| worker.id)).collect(),
             Some(changed) => changed.iter().copied().collect(),
         };
@@ -168,24 +174,27 @@ impl Proxies {
         missing.retain(|worker| state.owner_of(*worker).is_some_and(|(owner, _)| owner == self.shared.me));
         if !missing.is_empty() {
             let mut connections = self.write();
-            missing.into_iter().for_each(|worker| drop(self.connection(&mut connections, worker)));
+            for worker in missing {
+                self.connection(&mut connections, worker);
+            }
         }
     }
 
-    /// The connection of a worker; a new one gets its proxy.
+    /// Returns a worker's connection. If there is none, creates it and spawns its proxy.
     fn connection(&self, connections: &mut Connections, worker: NodeId) -> Arc<WorkerConnection> {
         let start = || {
             let connection = Arc::new(WorkerConnection::new(worker));
-            let (proxies, own) = (self.clone(), Arc::clone(&connection));
-            let work = move || actor::Actor::new(proxies.clone(), Arc::clone(&own)).run();
-            self.shared.lifecycle.spawn_work(supervise(Arc::clone(&connection), work));
+            let proxies = self.clone();
+            let actor_connection = Arc::clone(&connection);
+            let run_actor = move || actor::Actor::new(proxies.clone(), Arc::clone(&actor_connection)).run();
+            self.shared.lifecycle.spawn_work(supervise(Arc::clone(&connection), run_actor));
             connection
         };
         Arc::clone(connections.entry(worker).or_insert_with(start))
     }
 
-    /// Removes a worker's proxy, unless this node owns the worker after all. The lock makes this and [`Proxies::attach`] exclude
-    /// each other: every session that is taken into use has a proxy.
+    /// Removes a worker's proxy unless this node owns the worker again, and returns whether it did. The lock makes this
+    /// mutually exclusive with [`Proxies::attach`], so every attached session has a proxy.
     fn retire(&self, worker: NodeId) -> bool {
         let mut connections = self.write();
         if self.owned(worker).is_some() {
@@ -195,34 +204,37 @@ impl Proxies {
         true
     }
 
-    /// Tells a worker where it may find another owner, since this node is cut off; or to stay, since it no longer is.
+    /// Notifies a worker that this node is cut off, with the addresses of other control nodes; or that it has recovered.
     async fn notify_cut_off(&self, worker: NodeId, session: &Session, is_cut_off: bool) -> Result<(), Failure> {
-        let elsewhere = || redirect::directions(&self.shared.group.state(), self.shared.me, worker);
-        let addresses = if is_cut_off { elsewhere() } else { Vec::new() };
+        let addresses = if is_cut_off {
+            redirect::directions(&self.shared.group.state(), self.shared.me, worker)
+        } else {
+            Vec::new()
+        };
         session.notify(class::CUT_OFF, encode(&addresses)).await
     }
 
-    /// Tells a worker which control node owns it from now on.
+    /// Notifies a worker of its new owner.
     pub(crate) async fn notify_moved(&self, worker: NodeId, session: &Session) {
         let state = self.shared.group.state();
         let owner = state.owner_of(worker).and_then(|(owner, _)| state.node(owner));
         let Some(owner) = owner else { return };
         let moved = Moved { owner: owner.id, name: owner.name.clone(), addresses: owner.addresses.to_vec() };
         if let Err(failure) = session.notify(class::MOVED, encode(&moved)).await {
-            tracing::debug!(%worker, %failure, "the worker was gone before it got the notice of its new owner");
+            tracing::debug!(%worker, %failure, "worker disconnected before it was notified of its new owner");
         }
     }
 }
 
-/// Runs a worker's proxy. One that panics ends alone: it starts anew after a pause, and so does the worker's session.
+/// Runs a worker's proxy. A panic affects only this worker: the proxy and the worker's session restart after a delay.
 async fn supervise<F: Future<Output = ()>>(connection: Arc<WorkerConnection>, proxy: impl FnMut() -> F) {
-    restart_on_panic(proxy, |pause| {
+    restart_on_panic(proxy, |delay| {
         tracing::error!(
             worker = %connection.worker(),
-            ?pause,
-            "the proxy of this worker has panicked; it starts anew after a pause, other workers go on. Standard error holds the message: please report it"
+            ?delay,
+            "the proxy of this worker panicked and will restart after a delay; other workers are not affected. The panic message is on standard error: please report it"
         );
-        connection.restart(pause);
+        connection.restart(delay);
     })
     .await;
 }
@@ -241,22 +253,24 @@ mod tests {
 
     const PATIENCE: Duration = Duration::from_secs(10);
 
-    /// The worker's end and the control node's end of a session.
+    /// Returns the worker's end and the control node's end of a session.
     async fn session(worker: NodeId) -> (Session, Session) {
         let secret = || Secret::from_bytes(b"a secret of the workers").unwrap();
         let verifier = make_verifier(&secret(), "worker", Role::Worker, MIN_ITERATIONS);
         let find = |_: &str| Some(verifier.clone());
         let identity = |node, role| Identity::new(node, role, "test", "0");
-        let (worker, control) = (identity(worker, Role::Worker), identity(NodeId::from(9), Role::Control));
-        let (keyring, (near, far)) = (Keyring::new(secret(), "worker".to_owned()), memory_pair());
-        let (near, far) =
-            tokio::join!(client_handshake(near, &worker, &keyring), server_handshake(far, &control, &find));
-        let start = |proven| Session::start(proven, SessionOptions::default(), Arc::new(RefuseAll));
-        (start(near.unwrap()), start(far.unwrap()))
+        let worker = identity(worker, Role::Worker);
+        let control = identity(NodeId::from(9), Role::Control);
+        let keyring = Keyring::new(secret(), "worker".to_owned());
+        let (client, server) = memory_pair();
+        let (client, server) =
+            tokio::join!(client_handshake(client, &worker, &keyring), server_handshake(server, &control, &find));
+        let start = |link| Session::start(link, SessionOptions::default(), Arc::new(RefuseAll));
+        (start(client.unwrap()), start(server.unwrap()))
     }
 
     #[tokio::test]
-    async fn a_proxy_that_panics_ends_alone_and_starts_anew() {
+    async fn panicking_proxy_restarts_without_stopping_the_node() {
         let (lifecycle, _requests) = Lifecycle::new();
         let connection = Arc::new(WorkerConnection::new(NodeId::from(1)));
         let (worker, session) = session(NodeId::from(1)).await;
@@ -268,15 +282,15 @@ mod tests {
             count.send_modify(|count| *count += 1);
             let is_first = *count.borrow() == 1;
             async move {
-                assert!(!is_first, "a record that this proxy cannot stand");
+                assert!(!is_first, "simulated panic in the proxy");
                 std::future::pending().await
             }
         };
         lifecycle.spawn_work(supervise(Arc::clone(&connection), proxy));
         let ending = timeout(PATIENCE, worker.closed()).await.unwrap();
-        assert!(ending.retry_after.is_some_and(|pause| !pause.is_zero()), "{ending:?}");
+        assert!(ending.retry_after.is_some_and(|delay| !delay.is_zero()), "{ending:?}");
         assert!(connection.attached().is_none());
         timeout(PATIENCE, starts.wait_for(|starts| *starts == 2)).await.unwrap().unwrap();
-        assert!(timeout(Duration::ZERO, lifecycle.stopped()).await.is_err(), "the control node goes on");
+        assert!(timeout(Duration::ZERO, lifecycle.stopped()).await.is_err(), "the control node must keep running");
     }
 }

@@ -1,9 +1,9 @@
-//! Where a peer should go when this node ends its session, and when it should come back.
+//! Decides where a peer should reconnect, and when, after this node closes its session.
 //!
 //! ```text
-//! this node stops          ─▶ go to the owner, or to any other control node; if there is none, come back soon
-//! another node is the owner ─▶ go there (the worker was told before, and had time to leave by itself)
-//! too many sessions        ─▶ this node's workers wait, each for a different time; others go elsewhere
+//! this node stops           ─▶ go to the owner, or any other control node; if there is none, retry soon
+//! another node is the owner ─▶ go there (the worker was notified earlier, and had time to move by itself)
+//! too many sessions         ─▶ this node's workers retry after a random delay; other peers go elsewhere
 //! ```
 
 use longshore_state::State;
@@ -11,12 +11,12 @@ use longshore_transport::{Backoff, Ending, Peer};
 use longshore_wire::{ClusterUri, Code, Failure, NodeId, Role};
 use std::time::Duration;
 
-/// A peer without another control node comes back after this time when this one stops.
+/// The retry delay when this node stops and there is no other control node.
 const ALONE: Duration = Duration::from_secs(1);
-/// Peers stay away for this long at least when there are too many sessions, and twice as long at most.
+/// The minimum retry delay when there are too many sessions. Jitter adds up to the same amount again.
 const FULL: Duration = Duration::from_secs(5);
 
-/// This node stops.
+/// The close reason when this node is stopping.
 pub(crate) fn stopping(state: &State, me: NodeId, peer: &Peer) -> Ending {
     let go_to = directions(state, me, peer.node);
     let retry_after = go_to.is_empty().then_some(ALONE);
@@ -24,30 +24,32 @@ pub(crate) fn stopping(state: &State, me: NodeId, peer: &Peer) -> Ending {
     Ending { reason, retry_after, go_to }
 }
 
-/// A worker keeps an unused session.
+/// The close reason for a worker's unused session.
 pub(crate) fn unused(state: &State, me: NodeId, peer: &Peer) -> Ending {
     if is_mine(state, me, peer) {
-        return Failure::new(Code::Timeout, "this session is not used; connect again when needed").into();
+        return Failure::new(Code::Timeout, "this session is idle; reconnect when needed").into();
     }
     let reason = Failure::new(Code::NotOwner, "another control node owns this worker; connect to it");
     Ending { reason, retry_after: None, go_to: directions(state, me, peer.node) }
 }
 
-/// This node has as many sessions as it may.
+/// The close reason when this node has reached its session limit.
 pub(crate) fn full(state: &State, me: NodeId, peer: &Peer, limit: usize) -> Ending {
     let elsewhere = peer.role != Role::Worker || !is_mine(state, me, peer);
     let go_to = if elsewhere { directions(state, me, peer.node) } else { Vec::new() };
-    // Peers that came together must not come back together.
+    // Add jitter, so that peers that arrived together do not retry together.
     let retry_after = go_to.is_empty().then(|| FULL + Backoff::new(FULL, FULL).next());
-    let message = format!("this control node has {limit} sessions, and may have no more (limits.sessions)");
+    let message = format!("this control node has reached its limit of {limit} sessions (limits.sessions)");
     Ending { reason: Failure::new(Code::Busy, message), retry_after, go_to }
 }
 
+/// Whether this node owns the peer's slot, or no node does.
 fn is_mine(state: &State, me: NodeId, peer: &Peer) -> bool {
     state.owner_of(peer.node).is_none_or(|(owner, _)| owner == me)
 }
 
-/// First the worker's owner, then the other control nodes that are alive, in an order that differs between peers.
+/// Returns the addresses to try: first those of the peer's owner, then those of the other live control nodes, in an order
+/// that differs between peers.
 pub(super) fn directions(state: &State, me: NodeId, from: NodeId) -> Vec<ClusterUri> {
     let owner = state.owner_of(from).map(|(owner, _)| owner);
     let mut others: Vec<_> = state.controls().filter(|node| node.id != me && node.alive).collect();
@@ -78,7 +80,8 @@ mod tests {
         for number in 1..=3_u64 {
             let node = NodeId::from(number);
             let address = format!("longshore://c{number}.example").parse().unwrap();
-            let (name, boot) = (format!("c{number}"), RequestId::from_u128(number.into()));
+            let name = format!("c{number}");
+            let boot = RequestId::from_u128(number.into());
             let node = ControlNode { node, name, boot, addresses: vec![address], release: String::new(), level: 1 };
             apply(&mut state, Command::RegisterControl(node));
         }
@@ -86,9 +89,10 @@ mod tests {
     }
 
     #[test]
-    fn peers_are_spread_over_the_nodes_that_are_alive() {
+    fn peers_are_spread_over_live_nodes() {
         let mut state = cluster();
-        let (me, dead) = (NodeId::from(1), NodeId::from(2));
+        let me = NodeId::from(1);
+        let dead = NodeId::from(2);
         let firsts: std::collections::BTreeSet<String> =
             (10..60_u64).map(|worker| directions(&state, me, NodeId::from(worker))[0].to_string()).collect();
         assert_eq!(firsts.len(), 2, "{firsts:?}");
@@ -100,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn the_owner_comes_first() {
+    fn owner_is_the_first_redirect_target() {
         let mut state = cluster();
         apply(&mut state, Command::SetRing { owners: vec![NodeId::from(3)] });
         for worker in 10..60_u64 {

@@ -1,12 +1,13 @@
-//! Requests to workers, on their way through this node.
+//! Sends and forwards requests to workers, and retries them when that is safe.
 //!
 //! ```text
 //! request of a client or a control node ─▶ route ─▶ forward over the session that leads to the worker ─▶ reply
-//!                                            │ no session, or it ended before the reply
-//!                                            └─▶ certainly not carried out: wait for the worker, and send it again
+//!                                            │ no session, or it closed before the reply
+//!                                            └─▶ certainly not executed: wait for the worker, and send it again
 //! ```
 //!
-//! A request that may have been carried out is not sent again: the caller gets *unknown*. The `fanout` then asks the worker.
+//! A request that may have been executed is not sent again: the caller gets the outcome *unknown*. `fanout` then queries
+//! the worker for the job.
 
 use super::route::{Hop, LOOK_AGAIN, Route, WorkerRouter};
 use bytes::Bytes;
@@ -15,18 +16,18 @@ use longshore_wire::{Code, Failure, NodeId, Outcome, RequestId, Role, class};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
 
-/// Longest time that a request waits for a worker that will be back soon.
+/// The maximum time that a request waits for a worker that is expected to reconnect.
 const WAIT: Duration = Duration::from_secs(15);
-/// The reply leaves this long before the caller's deadline.
+/// The reply is sent this long before the caller's deadline.
 const MARGIN: Duration = Duration::from_millis(50);
-/// Bytes of a request that is not long.
+/// Larger requests between control nodes wait for capacity. See [`must_wait`].
 const SHORT: usize = 4 * 1024;
 
-/// A request to a worker, kept so that it can be sent again.
+/// A request to a worker, in an owned form that can be sent again.
 #[derive(Debug, Clone)]
 pub(crate) struct WorkerRequest {
     pub(crate) worker: NodeId,
-    /// Names what is asked for, where the worker must know a repeat.
+    /// Identifies the request, for classes in which the worker must recognize a retry.
     pub(crate) id: RequestId,
     pub(crate) class: String,
     pub(crate) body: Bytes,
@@ -34,7 +35,7 @@ pub(crate) struct WorkerRequest {
     pub(crate) deadline: Instant,
 }
 
-/// Carries requests to workers. Cheap to clone.
+/// Delivers requests to workers. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct WorkerRequests(WorkerRouter);
 
@@ -43,21 +44,22 @@ impl WorkerRequests {
         Self(router)
     }
 
-    /// Passes a request of a session on to the worker that it names.
+    /// Forwards a request that arrived over a session to the worker that it is addressed to.
     pub(crate) fn forward(&self, request: Request, hop: Hop) {
         let Some(worker) = request.worker else {
-            return request.reply(Err(Failure::new(Code::Invalid, "this request names no worker")));
+            return request.reply(Err(Failure::new(Code::Invalid, "this request is not addressed to a worker")));
         };
         let requests = self.clone();
         match self.0.route(worker, hop) {
             Route::Found(session) if !must_wait(&request, &session) => {
-                let used = session.clone();
-                request.forward(&session, move |request, failure| match was_lost(&used, &failure) {
-                    true => {
-                        let again = WorkerRequest::of(&request, worker, hop);
-                        request.spawn(async move { requests.retry(&again, Some(failure)).await });
+                let used_session = session.clone();
+                request.forward(&session, move |request, failure| {
+                    if was_lost(&used_session, &failure) {
+                        let retry = WorkerRequest::of(&request, worker, hop);
+                        request.spawn(async move { requests.retry(&retry, Some(failure)).await });
+                    } else {
+                        request.reply(Err(failure));
                     }
-                    false => request.reply(Err(failure)),
                 });
             }
             Route::Found(_) | Route::Soon(_) => {
@@ -68,21 +70,21 @@ impl WorkerRequests {
         }
     }
 
-    /// Sends a request to a worker; waits for a worker that will be back soon, within the deadline.
+    /// Sends a request to a worker. If the worker is expected to reconnect, waits for it within the deadline.
     ///
     /// # Errors
-    /// [`Code::NotFound`] for an unknown worker, [`Code::NotConnected`] without session, [`Code::Timeout`], or the worker's own
-    /// failure.
+    /// [`Code::NotFound`] for an unknown worker, [`Code::NotConnected`] if it has no session, [`Code::Timeout`], or the worker's
+    /// own failure.
     pub(crate) async fn send(&self, request: &WorkerRequest) -> Result<Bytes, Failure> {
         self.retry(request, None).await
     }
 
-    /// The boot of a worker, as far as known.
+    /// The worker's boot id, if the state has one.
     pub(super) fn boot(&self, worker: NodeId) -> Option<RequestId> {
         self.0.boot(worker)
     }
 
-    /// Sends a request, and again when it was lost on its way; `lost` says how that happened before.
+    /// Sends a request, and retries it if it is lost in transit. `last_failure` is how an earlier attempt was lost.
     async fn retry(&self, request: &WorkerRequest, mut lost: Option<Failure>) -> Result<Bytes, Failure> {
         let mut until = request.deadline.min(Instant::now() + WAIT);
         loop {
@@ -99,16 +101,16 @@ impl WorkerRequests {
                 Err(failure) if was_lost(&session, &failure) => lost = Some(failure),
                 answer => return answer,
             }
-            // Only the time without a way counts: some answers take long.
+            // Only the time without a route counts against the timeout, because some responses take long.
             until = request.deadline.min(until + sent.elapsed());
         }
     }
 
-    /// The session that leads to the worker; waits for one that should come soon.
+    /// Returns the session that leads to the worker, waiting for one if it is expected soon.
     async fn session(&self, request: &WorkerRequest, until: Instant) -> Result<Session, Failure> {
         let begun = Instant::now();
         loop {
-            // Ever more seldom: the thousands that wait must leave the processor to the workers that come back.
+            // Back off, so that thousands of waiting requests leave CPU time for the workers that reconnect.
             let pause = (begun.elapsed() / 4).clamp(LOOK_AGAIN, 10 * LOOK_AGAIN);
             match self.0.route(request.worker, request.hop) {
                 Route::Found(session) => return Ok(session),
@@ -121,7 +123,8 @@ impl WorkerRequests {
 
 impl WorkerRequest {
     fn of(request: &Request, worker: NodeId, hop: Hop) -> Self {
-        let (class, body) = (request.class.clone(), request.body.clone());
+        let class = request.class.clone();
+        let body = request.body.clone();
         Self { worker, id: request.id, class, body, hop, deadline: request.deadline - MARGIN }
     }
 
@@ -130,18 +133,19 @@ impl WorkerRequest {
     }
 }
 
-/// Whether a request of this class may be sent again though it may have arrived: that does no harm.
+/// Whether requests of this class can safely be sent again even if they may have arrived.
 fn may_repeat(class: &str) -> bool {
     [class::MORE, class::STOP, class::LOGS].contains(&class)
 }
 
-/// Whether a request waits until the session has room for it. Long ones do between control nodes: Raft's messages, which use the
-/// same session, must not be held up by many of them.
+/// Whether a request must wait until the session has capacity for it. Large requests between control nodes do, so that they
+/// cannot delay the Raft messages that share the session.
 fn must_wait(request: &Request, session: &Session) -> bool {
     session.peer().role == Role::Control && request.body.len() > SHORT
 }
 
-/// Whether a request failed with its session, or reached a node that does not own the worker; not by the worker itself.
+/// Whether a request failed because its session closed or it reached a node that does not own the worker, as opposed to
+/// failing on the worker.
 fn was_lost(session: &Session, failure: &Failure) -> bool {
     let other_owner = failure.outcome == Outcome::NotDone && failure.code == Code::NotOwner;
     session.is_closed() || other_owner

@@ -1,7 +1,7 @@
-//! Finds the way to a worker: its session with this node, or the session with the control node that owns it.
+//! Finds the route to a worker: its session with this node, or the session with the control node that owns it.
 //!
-//! A request crosses one other control node at most. It waits for a worker whose owner has just changed or whose session has just
-//! ended, but not for one that is away for longer.
+//! A request crosses at most one other control node. It waits for a worker whose owner has just changed or whose session
+//! has just closed, but not for one that has been disconnected for longer.
 
 use super::Proxies;
 use super::ownership::{self, Owner};
@@ -15,34 +15,35 @@ use longshore_wire::{Code, Failure, NodeId, RequestId, Role};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// While there is no way, it is looked up again after this time. Thousands of requests may wait when a control node has failed, so
-/// not at every change of the state.
+/// A missing route is polled at this interval. Thousands of requests may be waiting after a control node has failed, so
+/// they must not wake on every state change.
 pub(super) const LOOK_AGAIN: Duration = Duration::from_millis(25);
 
-/// How long a new stream waits for a worker that will be back soon.
+/// How long a new stream waits for a worker that is expected to reconnect.
 const OPEN: Duration = Duration::from_secs(5);
 
-/// Whether a request may be passed on to another control node. One that came from a control node may not: none can circle.
+/// Whether a request may be forwarded to another control node. One that came from a control node may not, which prevents
+/// loops.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Hop {
-    /// It may.
+    /// The request may be forwarded to the worker's owner.
     Allowed,
-    /// Only this node's own workers are asked.
+    /// The request can reach only this node's own workers.
     Never,
 }
 
-/// The way to a worker at one moment.
+/// The current route to a worker.
 #[derive(Debug)]
 pub(crate) enum Route {
     /// The session that leads to the worker.
     Found(Session),
-    /// There is no way now, but there should be one soon.
+    /// There is no route now, but one is expected soon.
     Soon(Failure),
-    /// There is none.
+    /// There is no route, and none is expected.
     None(Failure),
 }
 
-/// Finds ways to workers. Cheap to clone.
+/// Finds routes to workers. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct WorkerRouter {
     me: NodeId,
@@ -56,7 +57,7 @@ impl WorkerRouter {
         Self { me, group, peers, proxies }
     }
 
-    /// The way to a worker now.
+    /// Returns the current route to a worker.
     pub(crate) fn route(&self, worker: NodeId, hop: Hop) -> Route {
         if let Some(attached) = self.proxies.attached(worker) {
             return Route::Found(attached.session);
@@ -70,7 +71,7 @@ impl WorkerRouter {
             (Owner::Me | Owner::None, _) => Route::None(not_connected(node)),
             (Owner::Other(_), Hop::Never) => Route::None(Failure::new(
                 Code::NotOwner,
-                format!("this control node does not own worker '{}' any more", node.name),
+                format!("this control node no longer owns worker '{}'", node.name),
             )),
             (Owner::Other(owner), Hop::Allowed) => match self.peers.session(owner.id) {
                 Some(session) => Route::Found(session),
@@ -85,7 +86,7 @@ impl WorkerRouter {
         }
     }
 
-    /// The boot of a worker, as far as known.
+    /// The worker's boot id, if the state has one.
     pub(super) fn boot(&self, worker: NodeId) -> Option<RequestId> {
         self.group.state().node(worker)?.boot(Role::Worker)
     }
@@ -93,7 +94,7 @@ impl WorkerRouter {
     /// Opens a stream to a worker.
     ///
     /// # Errors
-    /// [`Code::NotFound`] for an unknown worker, [`Code::NotConnected`] without session.
+    /// [`Code::NotFound`] for an unknown worker, [`Code::NotConnected`] if it has no session.
     pub(crate) async fn open(
         &self,
         worker: NodeId,
@@ -114,7 +115,7 @@ impl WorkerRouter {
     }
 }
 
-/// Whether the worker was connected when its proxy last reported it: then its session has ended or moved just now.
+/// Whether the worker was connected when its proxy last reported it. If so, its session has only just closed or moved.
 fn was_connected(worker: &Node) -> bool {
     !matches!(worker.state, NodeState::Launching | NodeState::NotConnected)
 }

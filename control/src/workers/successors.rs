@@ -1,18 +1,18 @@
 //! Predicts which control node will own each of this node's workers if this node fails.
 //!
-//! A worker dials that node first, which spares it a redirect and a second handshake. It is only a hint: the node that is dialled
-//! decides by the ring, as at any attach.
+//! A worker dials that node first, which saves a redirect and a second handshake. It is only a hint: the dialed node
+//! decides by the ring, as for any attach.
 
 use longshore_state::{Node, Ring, State};
 use longshore_wire::NodeId;
 use std::sync::{Mutex, PoisonError};
 
-/// The ring when it was last looked at, and that ring without this node. Cached, since every heartbeat asks.
+/// Caches the last seen ring and the same ring without this node, because every heartbeat needs them.
 #[derive(Debug, Default)]
 pub(crate) struct Successors(Mutex<(Ring, Ring)>);
 
 impl Successors {
-    /// The next owner of a worker of `me`, unless there is no other owner.
+    /// Returns the next owner of a worker that `me` owns, or `None` if there is no other owner.
     pub(crate) fn of<'a>(&self, state: &'a State, me: NodeId, worker: NodeId) -> Option<&'a Node> {
         let mut rings = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if rings.0 != *state.ring() {

@@ -1,6 +1,6 @@
-//! Audit records of what workers are asked to do: one before they are asked, and one with their outcomes.
+//! Writes audit records for fan-out requests: one before the request is sent, and one with the workers' outcomes.
 //!
-//! Every job passes here, and a service is recorded unless it is listed as read-only.
+//! Every job passes through here, and is recorded unless its handler is listed as read-only.
 
 use super::Question;
 use crate::consensus::Group;
@@ -13,10 +13,10 @@ use longshore_wire::{Failure, NodeId, Outcome, decode, shorten};
 use std::collections::BTreeMap;
 use ulid::Ulid;
 
-/// Most bytes of a recorded command or path.
+/// A recorded command or path is truncated to this length.
 const MAX_TEXT: usize = 16 * 1024;
 
-/// Collects the workers' outcomes, and records them when the last has come or the caller has gone.
+/// Collects the workers' outcomes, and records them when the last one has arrived or the caller has disconnected.
 pub(super) struct Outcomes {
     group: Group,
     who: String,
@@ -27,7 +27,8 @@ pub(super) struct Outcomes {
     not_done: BTreeMap<NodeId, Outcome>,
 }
 
-/// Records a question. Requests to apps are frequent, so they get no second record.
+/// Records a request, and returns the recorder for its outcomes. Requests to apps are frequent, so their outcomes are not
+/// recorded.
 pub(super) fn begin(group: &Group, question: &Question) -> Option<Outcomes> {
     mark_audited();
     let Question { workers, service, body, caller, .. } = question;
@@ -41,22 +42,24 @@ pub(super) fn begin(group: &Group, question: &Question) -> Option<Outcomes> {
         service::EXEC | service::EXEC_WITH_INPUT => exec(decode(body).ok()?),
         service::FILE | service::FILE_AS => file(decode(body).ok()?)?,
         service::DATA => match decode(body).ok()? {
-            // `Apply` carries out an `app.removed`.
+            // `Apply` only carries out a removal that `app.removed` has already recorded.
             DataRequest::List | DataRequest::Apply(_) => return None,
             DataRequest::Remove(filter) => data("remove", filter),
             DataRequest::Restore { filter, .. } => data("restore", filter),
         },
-        other => NewEvent::action("request", format!("called the service {other}")),
+        other => NewEvent::action("request", format!("called the handler {other}")),
     };
-    let (kind, action) = (event.kind().to_owned(), Ulid::generate().to_string());
+    let kind = event.kind().to_owned();
+    let action = Ulid::generate().to_string();
     group.record_request(caller, &event.with("action", &action), workers);
     let not_done: BTreeMap<_, _> = workers.iter().map(|worker| (*worker, Outcome::Unknown)).collect();
-    let (group, who, workers) = (group.clone(), caller.clone(), not_done.len());
-    Some(Outcomes { group, who, kind, action, workers, waiting: workers, not_done })
+    let count = not_done.len();
+    Some(Outcomes { group: group.clone(), who: caller.clone(), kind, action, workers: count, waiting: count, not_done })
 }
 
 fn record_app_request(group: &Group, question: &Question, AppRequest { app, name, .. }: &AppRequest) {
-    let (budgets, class) = (&group.audit().budgets, shorten(format!("{app}/{name}"), 256));
+    let budgets = &group.audit().budgets;
+    let class = shorten(format!("{app}/{name}"), 256);
     if !budgets.take(&question.caller, "request") {
         return budgets.count(&question.caller, "request", vec![class]);
     }
@@ -74,7 +77,7 @@ fn exec(ExecRequest { mut command, input }: ExecRequest) -> NewEvent {
     event.with("command", command).with("truncated", truncated.then_some(true)).with("input", input.map(|_| true))
 }
 
-/// Without content it is only a check of the path.
+/// Returns `None` for a request without content, which only checks the path.
 fn file(FileWrite { path, name, size, mode, owner, content, .. }: FileWrite) -> Option<NewEvent> {
     let [path, name] = [path, name].map(|text| shorten(text, MAX_TEXT));
     let event = NewEvent::action("file.send", format!("asked to write {name} to {path}"));
@@ -83,7 +86,8 @@ fn file(FileWrite { path, name, size, mode, owner, content, .. }: FileWrite) -> 
 }
 
 fn data(verb: &str, DataFilter { instance, app, copy }: DataFilter) -> NewEvent {
-    let (instance, app) = (shorten(instance, MAX_TEXT), app.map(|app| shorten(app, MAX_TEXT)));
+    let instance = shorten(instance, MAX_TEXT);
+    let app = app.map(|app| shorten(app, MAX_TEXT));
     let event = NewEvent::action(&format!("data.{verb}"), format!("asked to {verb} the data of {instance}"));
     event.with("instance", instance).with("app", app).with("copy", copy)
 }
@@ -110,7 +114,7 @@ impl Outcomes {
         let text = format!("{}: {done} done, {} not done, {} unknown", self.kind, not_done.len(), unknown.len());
         let event = NewEvent::action("action.finished", text).with("action", &self.action).with("done", done);
         let event = event.with("not_done", not_done.len()).with("unknown", unknown.len());
-        // The workers on which it may not have happened.
+        // List the workers on which the action may not have taken effect.
         let nodes: Vec<_> = not_done.iter().chain(&unknown).take(MAX_NODES).collect();
         self.group.record(&self.who, event.with("nodes", nodes));
     }

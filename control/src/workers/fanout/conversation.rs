@@ -1,7 +1,7 @@
-//! The question to one worker, and its answer.
+//! Starts a job on one worker, and polls its response part by part.
 //!
-//! A worker that has moved to another control node meanwhile is asked there for the same part again. It is asked the question itself
-//! a second time only when it says that the first one has never arrived.
+//! If the worker moves to another control node, the same part is requested again through that node. The request itself is
+//! sent a second time only if the worker confirms that the first one never arrived.
 
 use super::{Answer, Event, MAX_WHOLE};
 use crate::lifecycle::Lifecycle;
@@ -18,38 +18,36 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};
 use ulid::Ulid;
 
-/// The worker keeps the time limit itself. Its answer has this much more time.
+/// The worker enforces the timeout itself. Its response gets this much additional time.
 const MARGIN: Duration = Duration::from_secs(2);
-/// Pause before a node that is busy is asked again.
 const BUSY: Duration = Duration::from_millis(200);
-/// Pause before a worker is asked again that is cut off in the middle of a long job.
+/// The delay between polls while a worker is disconnected during a long job.
 const AWAY: Duration = Duration::from_millis(500);
-/// Time to tell a worker that nobody waits any more.
+/// Time to deliver the cancellation of a job to its worker.
 const STOP: Duration = Duration::from_secs(5);
 
-/// What all conversations of a question share.
+/// The state that all pollers of one fan-out share.
 #[derive(Debug)]
 pub(super) struct Asking {
     pub(super) requests: WorkerRequests,
     pub(super) lifecycle: Lifecycle,
     /// The encoded [`Ask`](longshore_wire::ask::Ask).
     pub(super) body: Bytes,
-    /// Most bytes of a part.
     pub(super) part: u32,
     pub(super) timeout: Duration,
-    /// How long a worker may be cut off once it has begun.
+    /// How long a worker may be disconnected after its job has started.
     pub(super) away: Duration,
     pub(super) _memory: Account,
 }
 
-/// The question to one worker. Dropped before its end, it ends the job there.
+/// Polls the job on one worker. Dropping it before the last part cancels the job.
 #[derive(Debug)]
 pub(super) struct Conversation {
     asking: Arc<Asking>,
     worker: NodeId,
-    /// The job at the worker, once it was asked.
+    /// The job's id, once the request has been sent.
     job: Option<RequestId>,
-    /// The part that comes next; none after the end.
+    /// The number of the next part, or `None` after the last one.
     next: Option<u32>,
     deadline: Instant,
 }
@@ -59,7 +57,7 @@ impl Conversation {
         Self { asking, worker, job: None, next: Some(0), deadline: Instant::now() }
     }
 
-    /// All parts of the answer.
+    /// Yields all parts of the response.
     pub(super) fn answers(self) -> impl Stream<Item = Answer> + Send {
         stream::unfold(self, |mut conversation| async move {
             let event = conversation.next().await?;
@@ -67,30 +65,31 @@ impl Conversation {
         })
     }
 
-    /// The whole answer. One of several parts takes a place of `long`, so that only few of them are in memory.
+    /// Collects the complete response. A multi-part response needs one of `permits`, which limits how many are in memory.
     pub(super) async fn whole(mut self, long: Arc<Semaphore>) -> (NodeId, Result<Bytes, Failure>) {
-        let (mut whole, mut place) = (BytesMut::new(), None);
+        let mut buffer = BytesMut::new();
+        let mut permit = None;
         loop {
-            let end = match self.next().await {
-                Some(Event::Part(bytes)) if whole.len() + bytes.len() <= MAX_WHOLE => {
-                    whole.extend_from_slice(&bytes);
-                    if place.is_none() {
-                        place = Arc::clone(&long).acquire_owned().await.ok();
+            let result = match self.next().await {
+                Some(Event::Part(bytes)) if buffer.len() + bytes.len() <= MAX_WHOLE => {
+                    buffer.extend_from_slice(&bytes);
+                    if permit.is_none() {
+                        permit = Arc::clone(&long).acquire_owned().await.ok();
                     }
                     continue;
                 }
-                Some(Event::End(Ok(bytes))) if whole.is_empty() => Ok(bytes),
-                Some(Event::End(Ok(bytes))) if whole.len() + bytes.len() <= MAX_WHOLE => {
-                    whole.extend_from_slice(&bytes);
-                    Ok(whole.freeze())
+                Some(Event::End(Ok(bytes))) if buffer.is_empty() => Ok(bytes),
+                Some(Event::End(Ok(bytes))) if buffer.len() + bytes.len() <= MAX_WHOLE => {
+                    buffer.extend_from_slice(&bytes);
+                    Ok(buffer.freeze())
                 }
                 Some(Event::End(Err(failure))) => Err(failure),
                 _ => {
-                    let message = format!("the answer has more than {MAX_WHOLE} bytes; it was dropped");
+                    let message = format!("the response has more than {MAX_WHOLE} bytes; it was dropped");
                     Err(Failure { outcome: Outcome::Done, ..Failure::new(Code::TooLarge, message) })
                 }
             };
-            return (self.worker, end);
+            return (self.worker, result);
         }
     }
 
@@ -103,7 +102,7 @@ impl Conversation {
         self.next = None;
         Some(match part {
             Ok(Part::More(bytes) | Part::Last(bytes)) if bytes.len() > self.room() => {
-                let message = "the worker has sent more than it was asked for; its answer was dropped";
+                let message = "the worker sent more data than requested; its response was dropped";
                 Event::End(Err(Failure { outcome: Outcome::Done, ..Failure::new(Code::TooLarge, message) }))
             }
             Ok(Part::More(bytes)) => {
@@ -113,19 +112,19 @@ impl Conversation {
             Ok(Part::Last(bytes)) => Event::End(Ok(bytes.into())),
             Ok(Part::Failed(failure)) => Event::End(Err(or_too_old(failure))),
             Ok(Part::NeverAsked | Part::Forgotten) => {
-                let message = "the worker has restarted meanwhile, or the way to it was gone for too long";
+                let message = "the worker no longer has this job: it has restarted, or was disconnected for too long";
                 Event::End(Err(Failure::unknown(Code::Unavailable, message)))
             }
             Err(failure) => Event::End(Err(self.explain(failure))),
         })
     }
 
-    /// Bytes that are counted for each worker: a part, and the question, which some give back as a whole.
+    /// The size limit of a received part: the part size plus the size of the request, which some handlers echo in one piece.
     fn room(&self) -> usize {
         usize::try_from(self.asking.part).unwrap_or(usize::MAX).saturating_add(self.asking.body.len())
     }
 
-    /// Asks the question, and takes the first part.
+    /// Sends the request, and returns the first part.
     async fn begin(&mut self) -> Result<Part, Failure> {
         self.deadline = Instant::now() + self.asking.timeout + MARGIN;
         loop {
@@ -136,10 +135,10 @@ impl Conversation {
                 Err(failure) if failure.outcome != Outcome::NotDone => failure,
                 answer => return answer,
             };
-            // It may have arrived, and only the answer was lost.
+            // The request may have arrived, with only its response lost.
             match self.part(0, boot).await {
                 Ok(Part::NeverAsked) => {
-                    tracing::debug!(worker = %self.worker, "a question was lost; it is asked again")
+                    tracing::debug!(worker = %self.worker, "a request was lost; sending it again")
                 }
                 Ok(Part::Forgotten) | Err(_) => return Err(failure),
                 part => return part,
@@ -155,7 +154,8 @@ impl Conversation {
     }
 
     async fn send(&self, class: &str, id: RequestId, body: Bytes) -> Result<Part, Failure> {
-        let (worker, deadline) = (self.worker, self.deadline);
+        let worker = self.worker;
+        let deadline = self.deadline;
         let request = WorkerRequest { worker, id, class: class.to_owned(), body, hop: Hop::Allowed, deadline };
         let mut lost_since = None;
         let reply = loop {
@@ -175,13 +175,14 @@ impl Conversation {
                 reply => break reply?,
             }
         };
-        decode(&reply).map_err(|error| Failure::unknown(Code::Internal, format!("the worker's answer: {error}")))
+        decode(&reply)
+            .map_err(|error| Failure::unknown(Code::Internal, format!("cannot decode the worker's response: {error}")))
     }
 
     fn explain(&self, failure: Failure) -> Failure {
         match failure.code {
             Code::Timeout => {
-                let message = format!("no answer within {} s", self.asking.timeout.as_secs_f32());
+                let message = format!("no response within {} s", self.asking.timeout.as_secs_f32());
                 Failure { message, ..failure }
             }
             _ => failure,
@@ -189,7 +190,7 @@ impl Conversation {
     }
 }
 
-/// Workers refuse an unknown service as `not_found`, which callers would take for a missing file or instance.
+/// Workers reject an unknown handler with `not_found`, which callers would mistake for a missing file or instance.
 fn or_too_old(failure: Failure) -> Failure {
     if legacy::is_unknown_service(&failure) {
         return Failure::new(
@@ -200,7 +201,7 @@ fn or_too_old(failure: Failure) -> Failure {
     failure
 }
 
-/// Whether there is no way to the worker now.
+/// Whether the code means that there is currently no route to the worker.
 const fn is_cut_off(code: Code) -> bool {
     matches!(code, Code::NotConnected | Code::NotOwner | Code::Unavailable)
 }
@@ -208,13 +209,15 @@ const fn is_cut_off(code: Code) -> bool {
 impl Drop for Conversation {
     fn drop(&mut self) {
         let (Some(job), Some(_)) = (self.job, self.next) else { return };
-        let (asking, worker) = (Arc::clone(&self.asking), self.worker);
+        let asking = Arc::clone(&self.asking);
+        let worker = self.worker;
         self.asking.lifecycle.spawn_work(async move {
-            let (class, body) = (class::STOP.to_owned(), encode(&job).into());
+            let class = class::STOP.to_owned();
+            let body = encode(&job).into();
             let deadline = Instant::now() + STOP;
             let stop = WorkerRequest { worker, id: RequestId::default(), class, body, hop: Hop::Allowed, deadline };
             if let Err(failure) = asking.requests.send(&stop).await {
-                tracing::debug!(%worker, %failure, "a worker was not told that nobody waits for its answer; it finds out");
+                tracing::debug!(%worker, %failure, "failed to cancel a job; the worker will cancel it when polling stops");
             }
         });
     }

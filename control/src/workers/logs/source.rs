@@ -1,4 +1,4 @@
-//! A reader's place in the log of one task. No IO.
+//! Tracks a reader's position in the log of one task. Does no IO.
 
 use super::{LogContent, LogItem, Origin};
 use bytes::Bytes;
@@ -10,32 +10,33 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use tokio::time::Instant;
 
-/// Pause before a worker that did not answer is asked again.
+/// The delay before an unreachable worker is queried again.
 const RETRY: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Progress {
-    /// The worker may have more lines: up to this position, once a page has named it. So the reading ends, also of a task that
-    /// writes faster than the caller reads.
+    /// The worker may have more lines, up to the end position that the first page reported. Fixing that position ensures
+    /// that reading finishes even if the task writes faster than the caller reads.
     Behind(Option<u64>),
     AtEnd,
-    /// The worker did not answer at this time.
+    /// A request to the worker failed at this time.
     Failed(Instant),
     Retrying,
 }
 
+/// The read state and the buffered lines of one task's log.
 pub(super) struct Source {
     origin: Arc<Origin>,
     tail: Option<u64>,
     /// Where the next page starts.
     position: Option<u64>,
     progress: Progress,
-    /// Revision of the task in the state, and whether it has ended.
+    /// The task's revision in the state, and whether it has finished.
     task: Option<(u64, bool)>,
-    /// Lines that wait for those of other tasks.
+    /// Lines that are buffered until they can be merged with those of other tasks.
     lines: VecDeque<(SystemTime, Bytes)>,
     bytes: usize,
-    /// The latest time of a line. A line counts as no earlier, since a worker's clock may be set back.
+    /// The latest timestamp so far. Earlier timestamps are raised to it, because a worker's clock may be set back.
     latest: SystemTime,
 }
 
@@ -58,7 +59,7 @@ impl Source {
         self.position.is_some()
     }
 
-    /// Not so for a worker that has neither the task nor its log.
+    /// False once the worker is known to have neither the task nor its log.
     pub(super) fn is_needed(&self) -> bool {
         self.has_log() || self.task.is_some() || self.progress != Progress::AtEnd
     }
@@ -67,12 +68,12 @@ impl Source {
         matches!(self.progress, Progress::Behind(_))
     }
 
-    /// Before its lines run out, so that many sources get their pages in one step.
+    /// True before the buffer is empty, so that many sources fetch their pages in the same step.
     pub(super) fn needs_page(&self, bytes: u32) -> bool {
         self.is_behind() && self.bytes <= bytes as usize / 2
     }
 
-    /// Whether it is time to ask again; then it counts as asked.
+    /// Marks the source as retrying if a retry is due, and returns whether it did.
     pub(super) fn begin_retry(&mut self) -> bool {
         let is_due = matches!(self.progress, Progress::Failed(at) if at.elapsed() >= RETRY);
         let begins = is_due && (self.task.is_some() || self.has_log());
@@ -86,7 +87,7 @@ impl Source {
         size_of::<(Self, Origin)>() + self.bytes + self.lines.len() * size_of::<(SystemTime, LogItem)>()
     }
 
-    /// There may be new lines while the task runs, and once more after each change.
+    /// Updates the task's status. There may be new lines while the task runs, and once more after each change.
     pub(super) fn note_task(&mut self, task: Option<(u64, bool)>) {
         let may_have_written = task != self.task || matches!(task, Some((_, false)));
         if may_have_written && matches!(self.progress, Progress::AtEnd | Progress::Behind(_)) {
@@ -103,23 +104,31 @@ impl Source {
         let was_unreachable = self.progress == Progress::Retrying;
         match page {
             Ok(page) => {
-                news.extend(was_unreachable.then(|| self.item(LogContent::Reachable)));
-                news.extend((page.missed > 0).then(|| self.item(LogContent::Missed(page.missed))));
+                if was_unreachable {
+                    news.push(self.item(LogContent::Reachable));
+                }
+                if page.missed > 0 {
+                    news.push(self.item(LogContent::Missed(page.missed)));
+                }
                 self.add(page);
             }
-            // No log yet: all that comes later is new.
+            // There is no log yet, so all later output is new, and `tail` no longer applies.
             Err(failure) if matches!(failure.code, Code::NotFound | Code::Unsupported) => {
-                (self.progress, self.tail) = (Progress::AtEnd, None);
+                self.progress = Progress::AtEnd;
+                self.tail = None;
             }
             Err(failure) => {
-                news.extend((!was_unreachable).then(|| self.item(LogContent::Unreachable(failure))));
+                if !was_unreachable {
+                    news.push(self.item(LogContent::Unreachable(failure)));
+                }
                 self.progress = Progress::Failed(Instant::now());
             }
         }
     }
 
     fn add(&mut self, page: LogPage) {
-        let (text, before) = (Bytes::from(page.lines), self.lines.len());
+        let text = Bytes::from(page.lines);
+        let previous_count = self.lines.len();
         for line in text.split_inclusive(|byte| *byte == b'\n') {
             let Some(parsed) = LogLine::parse(line) else { continue };
             self.latest = humantime::parse_rfc3339(parsed.time).map_or(self.latest, |time| time.max(self.latest));
@@ -127,18 +136,18 @@ impl Source {
             self.bytes += line.len();
         }
         let end = if let Progress::Behind(Some(end)) = self.progress { end } else { page.end };
-        // A worker that does not move on must not hold up the others.
-        let has_moved = self.lines.len() > before && self.position != Some(page.next);
-        self.progress = if has_moved && page.next < end { Progress::Behind(Some(end)) } else { Progress::AtEnd };
+        // A worker that makes no progress must not block the others.
+        let has_advanced = self.lines.len() > previous_count && self.position != Some(page.next);
+        self.progress = if has_advanced && page.next < end { Progress::Behind(Some(end)) } else { Progress::AtEnd };
         self.position = Some(page.next);
     }
 
-    /// The worker may have lines after this time that are not here yet; `None` if no more are expected.
+    /// The time up to which all lines have been received, or `None` if no more lines are expected.
     pub(super) fn complete_until(&self) -> Option<SystemTime> {
         self.is_behind().then_some(self.latest)
     }
 
-    /// The lines up to a time, or all.
+    /// Removes and returns the buffered lines up to `until`, or all of them.
     pub(super) fn take_lines(&mut self, until: Option<SystemTime>) -> Vec<(SystemTime, LogItem)> {
         let mut taken = Vec::new();
         while let Some((time, line)) = self.lines.pop_front_if(|(time, _)| until.is_none_or(|until| *time <= until)) {

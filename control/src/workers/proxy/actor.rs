@@ -1,14 +1,14 @@
-//! The actor of one worker: compares what the state wants with the worker's last report, and does what is missing.
+//! The actor that manages one worker: it reconciles the desired state with the worker's last report.
 //!
 //! ```text
-//! woken by: state change, report, session attached or ended, job done, clock
-//!    └▶ compare: still the owner? ─no─▶ tell the worker its new owner, end
-//!                  └─yes─▶ state fresh? ─no─▶ tell the worker to look for another owner, wait
-//!                             └─yes─▶ report to the cluster what the state does not say yet · order what the worker lacks
+//! woken by: a state change, a report, a session that attaches or closes, a finished job, a timer
+//!    └▶ reconcile: still the owner? ─no─▶ notify the worker of its new owner, exit
+//!                    └─yes─▶ state fresh? ─no─▶ notify the worker to look for another owner, wait
+//!                               └─yes─▶ propose status changes to the cluster, send commands to the worker
 //! ```
 //!
-//! Each report and each order is a job beside the actor, which never waits for one inside its own loop. What has failed still
-//! differs at the next comparison, and is tried again.
+//! Each proposal and each command runs as a background job, so the actor's loop never waits for one. If a job fails, the
+//! next reconciliation finds the same difference and retries it.
 
 use super::connection::{View, WorkerConnection};
 use super::reconcile::{self, Step, StepKey, Wish};
@@ -28,18 +28,18 @@ use std::time::Duration;
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::Instant;
 
-/// The actor compares at least this often.
+/// The actor reconciles at least this often.
 const EVERY: Duration = Duration::from_secs(10);
-/// Time for a worker to take an order.
+/// Time for a worker to acknowledge a command.
 const ORDER: Duration = Duration::from_secs(10);
-/// An order that was carried out shows in the worker's reports within this time; otherwise it is repeated.
+/// A command is sent again if its effect does not appear in the worker's reports within this time.
 const SHOWS: Duration = Duration::from_secs(2);
-/// First and longest pause after a job that failed.
+/// The initial and maximum backoff after a failed job.
 const RETRY: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(10));
-/// The same after an archive was transferred in vain.
+/// The initial and maximum backoff after an archive was transferred completely and then rejected.
 const RESEND: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(3600));
 
-/// Something that runs beside the actor, at most once at a time.
+/// Identifies a background job. At most one job with the same identity runs at a time.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 enum Job {
     Step(StepKey),
@@ -47,35 +47,34 @@ enum Job {
     ReportStatus,
     ReportTasks,
     ReportProblem,
-    /// Tells the worker whether this node is cut off.
+    /// Notifies the worker whether this node is cut off.
     TellCutOff,
     SendLabels,
 }
 
-/// The last attempt at a job.
+/// The state of the last attempt to run a job.
 #[derive(Debug)]
 struct Attempt {
     is_running: bool,
-    /// The next attempt starts no earlier.
+    /// The earliest time for the next attempt.
     next: Instant,
     failures: u32,
-    /// How often an archive was transferred in vain.
+    /// The number of archive transfers that were wasted. See [`archive::is_costly`].
     resends: u32,
-    /// Why it has failed.
     problem: Option<String>,
 }
 
-/// The proxy of one worker: makes it run what the state wants.
+/// The proxy of one worker. It drives the worker toward the desired state.
 pub(crate) struct Actor {
     proxies: Proxies,
     connection: Arc<WorkerConnection>,
     jobs: JoinSet<(Job, Result<(), Failure>)>,
     attempts: HashMap<Job, Attempt>,
-    /// The session at the last comparison.
+    /// The id of the session at the last reconciliation.
     session: Option<u64>,
-    /// Whether the last notice that was sent over this session said that this node is cut off.
+    /// Whether the last notification over this session said that this node is cut off.
     knows_cut_off: bool,
-    /// The notice that is being sent: its session, and what it says.
+    /// The cut-off notification in flight: its session id, and its value.
     telling: Option<(u64, bool)>,
     /// The labels that were last sent over this session.
     labels: Option<Arc<Labels>>,
@@ -115,21 +114,24 @@ impl Actor {
                 () = tokio::time::sleep_until(next) => (),
             }
         }
-        // Boxed: it is needed once, while there is an actor for every worker.
+        // Boxed, because this runs only once, and would otherwise enlarge the future of every worker's actor.
         Box::pin(self.leave()).await;
     }
 
-    /// Compares once. Returns when to compare again at the latest; `None` when another node owns the worker.
+    /// Reconciles once. Returns the latest time for the next round, or `None` if this node no longer owns the worker.
     fn compare(&mut self) -> Option<Instant> {
         let now = Instant::now();
         let state = self.shared().group.state();
         let Some(epoch) = self.proxies.owned(self.worker()) else {
-            return (!self.proxies.retire(self.worker())).then_some(now);
+            let is_retired = self.proxies.retire(self.worker());
+            return if is_retired { None } else { Some(now) };
         };
         let view = self.connection.view();
         let session = view.attached.as_ref().map(|attached| attached.number);
         if self.session != session {
-            (self.session, self.knows_cut_off, self.labels) = (session, false, None);
+            self.session = session;
+            self.knows_cut_off = false;
+            self.labels = None;
             self.forget(|_| true);
         }
         self.forget_old_attempts(&view, now);
@@ -142,26 +144,32 @@ impl Actor {
         self.send_labels(&state, &view);
         let grace_ends = self.report_status(&state, &view, epoch);
         self.report_tasks(&state, &view, epoch);
-        self.order(&state, &view, epoch);
-        let attempts = self.attempts.values().filter(|attempt| !attempt.is_running).map(|attempt| attempt.next);
-        let next = attempts.chain(grace_ends).filter(|next| *next > now);
-        Some(next.fold(now + EVERY, Instant::min))
+        self.send_commands(&state, &view, epoch);
+        let retry_times = self.attempts.values().filter(|attempt| !attempt.is_running).map(|attempt| attempt.next);
+        let wake_times = retry_times.chain(grace_ends).filter(|time| *time > now);
+        Some(wake_times.fold(now + EVERY, Instant::min))
     }
 
-    /// Tells the worker when this node is cut off, and when it no longer is. One notice at a time, so that the last one is right.
+    /// Notifies the worker when this node is cut off, and when it recovers. Only one notification is in flight at a time, so
+    /// they cannot be reordered.
     fn tell_cut_off(&mut self, view: &View, is_cut_off: bool) {
-        let Some(attached) = view.attached.as_ref().filter(|_| self.knows_cut_off != is_cut_off) else { return };
-        let number = attached.number;
-        let (proxies, worker, session) = (self.proxies.clone(), self.worker(), attached.session.clone());
-        let telling = async move { proxies.notify_cut_off(worker, &session, is_cut_off).await };
-        if self.start(Job::TellCutOff, telling) {
-            self.telling = Some((number, is_cut_off));
+        let Some(attached) = &view.attached else { return };
+        if self.knows_cut_off == is_cut_off {
+            return;
+        }
+        let session_id = attached.number;
+        let proxies = self.proxies.clone();
+        let worker = self.worker();
+        let session = attached.session.clone();
+        let notify = async move { proxies.notify_cut_off(worker, &session, is_cut_off).await };
+        if self.start(Job::TellCutOff, notify) {
+            self.telling = Some((session_id, is_cut_off));
         }
     }
 
-    /// Forgets past attempts, so that these jobs start at once when they are needed.
-    fn forget(&mut self, which: impl Fn(&Job) -> bool) {
-        self.attempts.retain(|job, attempt| attempt.is_running || !which(job));
+    /// Clears the backoff of the matching jobs, so that they start immediately when needed.
+    fn forget(&mut self, predicate: impl Fn(&Job) -> bool) {
+        self.attempts.retain(|job, attempt| attempt.is_running || !predicate(job));
     }
 
     fn forget_old_attempts(&mut self, view: &View, now: Instant) {
@@ -173,16 +181,18 @@ impl Actor {
         };
         self.attempts.retain(|job, attempt| attempt.is_running || (attempt.next + EVERY > now && !is_shown(job)));
         if self.attempts.is_empty() {
-            // There is an actor for every worker, and most workers are idle.
+            // Release the memory: there is an actor for every worker, and most workers are idle.
             self.attempts.shrink_to_fit();
         }
     }
 
-    /// A notice fails only with its session, and the next session gets the labels again.
+    /// Sends changed labels. No retry is needed: a notification fails only if its session closes, and the next session
+    /// receives the labels again.
     fn send_labels(&mut self, state: &State, view: &View) {
         let (Some(attached), Some(node)) = (&view.attached, state.node(self.worker())) else { return };
         if attached.level >= TOPICS && self.labels.as_ref() != Some(&node.set_labels) {
-            let (session, body) = (attached.session.clone(), encode(&node.set_labels));
+            let session = attached.session.clone();
+            let body = encode(&node.set_labels);
             if self.start(Job::SendLabels, async move { session.notify(class::LABELS, body).await }) {
                 self.labels = Some(Arc::clone(&node.set_labels));
             }
@@ -197,13 +207,13 @@ impl Actor {
         }
     }
 
-    /// Reports the worker's connection to the cluster where the state says something else. Returns when to compare again if a
-    /// missing session is not reported yet.
+    /// Proposes the worker's connection status if it differs from the state. If a missing session is still within its grace
+    /// period, returns when that period ends.
     fn report_status(&mut self, state: &State, view: &View, epoch: Epoch) -> Option<Instant> {
         let record = state.node(self.worker())?;
         let grace_ends = report::grace_ends(view, self.shared().attach_grace, state.shortest_lease(record.id));
         let in_grace = grace_ends > Instant::now();
-        // First the ends of its tasks, so that no list shows a stopped worker with a task.
+        // Report the end of its tasks first, so that no listing shows a stopped worker with a task.
         let is_early = |status: &report::Status| {
             (record.state, status.state) == (NodeState::Stopping, NodeState::Stopped)
                 && state.tasks_on(record.id).any(|task| !task.assigned)
@@ -234,16 +244,16 @@ impl Actor {
         }
     }
 
-    /// Whether an order to start the task is under way, or was answered so recently that no report shows it yet: then a report
-    /// without the task does not mean that it has ended.
+    /// Whether a start command for the task is in flight, or was acknowledged too recently to appear in a report. If so, a
+    /// report without the task does not prove that it has ended.
     fn may_start(&self, task: &TaskId) -> bool {
         let now = Instant::now();
         let starts = |job: &Job| matches!(job, Job::Step(StepKey::Start(started, _)) if started == task);
         self.attempts.iter().any(|(job, attempt)| starts(job) && (attempt.is_running || attempt.next > now))
     }
 
-    /// Orders what the worker lacks.
-    fn order(&mut self, state: &State, view: &View, epoch: Epoch) {
+    /// Starts a job for each step that brings the worker closer to its desired state.
+    fn send_commands(&mut self, state: &State, view: &View, epoch: Epoch) {
         let (Some(attached), Some(report)) = (&view.attached, &view.report) else { return };
         let Some(node) = state.node(self.worker()) else { return };
         if state.would_adopt(node.id, &report.tasks) {
@@ -254,17 +264,17 @@ impl Actor {
         let referenced: HashSet<Digest> = state.blobs().into_keys().collect();
         let repairs = if attached.level >= DURABLE_WORKERS { reconcile::repairs(&wish, report) } else { Vec::new() };
         for step in reconcile::steps(&wish, report, &referenced).into_iter().chain(repairs) {
-            // The worker would ignore what it does not know. An older version of the task keeps running.
+            // The worker would ignore features above its level, so skip the step. An older version of the task keeps running.
             if step.archive().is_some_and(|digest| state.archive_level(digest) > attached.level) {
                 continue;
             }
-            // The same while a secret is missing.
+            // Also skip a start while one of its secrets is missing.
             if let Step::Start(spec) = &step
                 && state.task(&spec.task).is_some_and(|task| state.secret_problem(task).is_some())
             {
                 continue;
             }
-            // A stop names no revision, so a start must not overtake it.
+            // A stop command carries no revision, so a start must not overtake it.
             if let Step::Start(spec) = &step
                 && self.attempt(StepKey::Stop(spec.task.clone())).is_some_and(|stop| stop.is_running)
             {
@@ -284,24 +294,26 @@ impl Actor {
         self.attempts.get(&Job::Step(step))
     }
 
-    /// Tells the cluster why a task does not reach the worker. A single failure is normal, and not reported.
+    /// Proposes the reason why a task cannot be delivered to the worker. A single failure is normal, and is not reported.
     fn report_problem(&mut self, state: &State, wish: &Wish) {
-        let failed = |step| {
-            self.attempt(step)
-                .filter(|attempt| attempt.failures > 1 || (attempt.failures > 0 && attempt.resends > 0))?
-                .problem
-                .as_ref()
+        let persistent_error = |step| {
+            let attempt = self.attempt(step)?;
+            let is_persistent = attempt.failures > 1 || (attempt.failures > 0 && attempt.resends > 0);
+            if is_persistent { attempt.problem.as_ref() } else { None }
         };
         let new = wish.tasks.iter().find_map(|spec| {
-            let start = failed(StepKey::Start(spec.task.clone(), (spec.revision, spec.update)));
+            let start_error = persistent_error(StepKey::Start(spec.task.clone(), (spec.revision, spec.update)));
             let push = self.attempt(StepKey::Push(spec.digest));
             let has_recovered = push.is_some_and(|attempt| attempt.failures == 0 && attempt.problem.is_some());
-            let problem = Note::from(match start {
+            let problem = Note::from(match start_error {
                 None if has_recovered && state.task(&spec.task)?.problem.is_some() => {
                     "it is being sent to its worker".to_owned()
                 }
-                Some(why) => format!("its worker does not take it: {why}"),
-                None => format!("its archive does not reach the worker: {}", failed(StepKey::Push(spec.digest))?),
+                Some(error) => format!("its worker did not accept it: {error}"),
+                None => format!(
+                    "its archive cannot be delivered to the worker: {}",
+                    persistent_error(StepKey::Push(spec.digest))?
+                ),
             });
             let task = state
                 .task(&spec.task)
@@ -313,7 +325,7 @@ impl Actor {
         }
     }
 
-    /// Starts a job unless it runs already or must wait. Returns whether it has started.
+    /// Starts a job, unless it is already running or backing off. Returns whether it was started.
     fn start(&mut self, job: Job, work: impl Future<Output = Result<(), Failure>> + Send + 'static) -> bool {
         let now = Instant::now();
         let attempt = self.attempts.entry(job.clone()).or_insert(Attempt {
@@ -334,13 +346,13 @@ impl Actor {
     fn finish(&mut self, done: Result<(Job, Result<(), Failure>), JoinError>) {
         let (job, result) = match done {
             Ok(done) => done,
-            // Jobs are never aborted: this is a panic, and the proxy cannot know what was left undone.
+            // Jobs are never aborted, so this is a panic. Propagate it: the proxy cannot know what the job left undone.
             Err(error) => std::panic::resume_unwind(error.into_panic()),
         };
         if job == Job::TellCutOff
-            && let Some((session, said)) = self.telling.take()
+            && let Some((session_id, said)) = self.telling.take()
             && result.is_ok()
-            && self.session == Some(session)
+            && self.session == Some(session_id)
         {
             self.knows_cut_off = said;
         }
@@ -349,23 +361,26 @@ impl Actor {
         attempt.is_running = false;
         match result {
             Ok(()) if matches!(job, Job::Step(_)) => {
-                (attempt.next, attempt.failures) = (Instant::now() + SHOWS, 0);
+                attempt.next = Instant::now() + SHOWS;
+                attempt.failures = 0;
             }
             Ok(()) => drop(self.attempts.remove(&job)),
             Err(failure) => {
-                tracing::info!(%worker, ?job, code = %failure.code, %failure, "a job for a worker has failed; trying again");
+                tracing::info!(%worker, ?job, code = %failure.code, %failure, "a job for a worker failed; will retry");
                 let is_costly = matches!(job, Job::Step(StepKey::Push(_))) && archive::is_costly(&failure);
-                let ((first, longest), count) =
-                    if is_costly { (RESEND, attempt.resends) } else { (RETRY, attempt.failures) };
-                let pause = first.saturating_mul(2_u32.saturating_pow(count)).min(longest);
+                let (base_delay, max_delay) = if is_costly { RESEND } else { RETRY };
+                let exponent = if is_costly { attempt.resends } else { attempt.failures };
+                let delay = base_delay.saturating_mul(2_u32.saturating_pow(exponent)).min(max_delay);
                 attempt.resends = attempt.resends.saturating_add(is_costly.into());
-                (attempt.next, attempt.problem) = (Instant::now() + pause, Some(failure.message));
+                attempt.next = Instant::now() + delay;
+                attempt.problem = Some(failure.message);
                 attempt.failures = attempt.failures.saturating_add(1);
             }
         }
     }
 
-    /// Another node owns the worker: it is told so, and its session stays until it leaves by itself.
+    /// Notifies the worker of its new owner, and leaves the session open for the worker to close. Closes the session if the
+    /// worker was removed.
     async fn leave(self) {
         let Some(session) = self.connection.release() else { return };
         if self.shared().group.state().node(self.worker()).is_none() {
@@ -376,13 +391,13 @@ impl Actor {
     }
 }
 
-/// Commits a command, and waits until this node has applied it: the next comparison must see it.
+/// Commits a Raft command, and waits until this node has applied it, so that the next reconciliation sees its effect.
 async fn propose(group: Group, command: Command) -> Result<(), Failure> {
     group.propose_one(command).await?;
     group.read_index().await
 }
 
-/// Carries out one step.
+/// Executes one step over a worker's session.
 struct StepRunner {
     proxies: Proxies,
     connection: Arc<WorkerConnection>,
@@ -400,19 +415,19 @@ impl StepRunner {
                 self.connection.note_start();
                 result.map_err(|failure| secrets.explain(failure))
             }
-            Step::Stop(task, grace_ms) => self.order(Order::Stop { task, grace_ms }).await,
-            Step::SetState(wanted) => self.order(Order::SetState { wanted }).await,
-            Step::DropArchives(digests) => self.order(Order::DropArchives { digests }).await,
+            Step::Stop(task, grace_ms) => self.send_command(Order::Stop { task, grace_ms }).await,
+            Step::SetState(wanted) => self.send_command(Order::SetState { wanted }).await,
+            Step::DropArchives(digests) => self.send_command(Order::DropArchives { digests }).await,
         }
     }
 
-    async fn order(&self, order: Order) -> Result<(), Failure> {
-        self.send(order, Vec::new()).await
+    async fn send_command(&self, command: Order) -> Result<(), Failure> {
+        self.send(command, Vec::new()).await
     }
 
-    async fn send(&self, order: Order, secrets: Vec<u8>) -> Result<(), Failure> {
-        let order = encode(&OwnerOrder { epoch: self.epoch, order, secrets });
-        self.session.request(class::ORDER, order, ORDER).await.map(drop)
+    async fn send(&self, command: Order, secrets: Vec<u8>) -> Result<(), Failure> {
+        let body = encode(&OwnerOrder { epoch: self.epoch, order: command, secrets });
+        self.session.request(class::ORDER, body, ORDER).await.map(drop)
     }
 }
 
@@ -421,11 +436,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_idle_actor_is_small() {
+    fn idle_actor_uses_little_memory() {
         fn bytes<F: Future>(_: impl Fn(Actor) -> F) -> usize {
             size_of::<F>()
         }
         let size = bytes(Actor::run);
-        assert!(size <= 1536, "{size} bytes for every worker");
+        assert!(size <= 1536, "{size} bytes per worker");
     }
 }

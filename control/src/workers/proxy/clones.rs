@@ -1,8 +1,8 @@
-//! The clone alarm: two processes with one node id, as when a data directory was copied.
+//! Detects clones: two processes with the same node id, for example after a data directory was copied.
 //!
-//! The owner of a worker sees both. The process that is connected stays, if it answers; the other one is asked to wait, and the
-//! alarm stands until it has not come back for a while. A worker that was restarted is no clone: its older session has ended, or
-//! does not answer. It cannot be known which of the two is the original.
+//! The worker's owner sees both processes. The connected one stays if it responds to a probe. The other one is told to
+//! retry later, and the alarm stays raised until it has not retried for a while. A restarted worker is not a clone, because
+//! its old session is closed or does not respond. There is no way to know which of the two processes is the original.
 
 use super::Proxies;
 use super::connection::Attached;
@@ -12,27 +12,27 @@ use longshore_wire::worker::AttachReply;
 use longshore_wire::{Code, Failure, RequestId, class};
 use std::time::Duration;
 
-/// Time for the connected process to answer.
+/// Time for the connected process to respond to the probe.
 const PROBE: Duration = Duration::from_secs(2);
-/// A clone is asked to come back after this many milliseconds.
 const RETRY_MS: u64 = 10_000;
-/// The alarm ends when no clone has come for this long: more than a clone's pause with all its jitter.
+/// The alarm clears if no clone has attached for this long. This exceeds a clone's retry delay, including jitter.
 pub(super) const ALARM_ENDS_AFTER: Duration = Duration::from_secs(30);
 
 impl Proxies {
-    /// The answer to a worker whose node id another live process has; `None` when it may attach.
+    /// Returns the rejection for a worker whose node id is in use by another live process, or `None` if it may attach.
     pub(crate) async fn refuse_clone(&self, peer: &Peer, boot: RequestId) -> Option<AttachReply> {
         let connection = self.read().get(&peer.node).cloned()?;
         let Attached { boot: connected_boot, session, .. } =
             connection.attached().filter(|attached| attached.boot != boot)?;
         let probe = Head { worker: Some(peer.node), ..class::ECHO.into() };
-        // A refusal is an answer, too.
+        // Any other error is still a response, and proves that the process is alive.
         if let Err(Failure { code: Code::Timeout | Code::Unavailable, .. }) = session.request(probe, "", PROBE).await {
-            tracing::info!(worker = %peer.node, "the worker has come back; its older session does not answer and is cut");
+            tracing::info!(worker = %peer.node, "worker reconnected; closing its old session, which does not respond");
             session.abort();
             return None;
         }
-        let (connected, clone) = (place(session.peer()), place(peer));
+        let connected = place(session.peer());
+        let clone = place(peer);
         let alarm = CloneAlarm { boot, remote: Some(clone.clone()) };
         if connection.raise_alarm(alarm) {
             tracing::warn!(
@@ -41,14 +41,14 @@ impl Proxies {
             );
         }
         let reason = format!(
-            "clone: another live process at {connected} has this node id {}; if this one's data directory was copied, empty its node.data_dir, so that it becomes a node of its own",
+            "clone: another live process at {connected} has this node id {}; if this one's data directory was copied, empty its node.data_dir, so that it becomes a separate node",
             peer.node
         );
         Some(AttachReply::Wait { retry_after_ms: RETRY_MS, reason })
     }
 }
 
-/// Where a peer comes from, for people.
+/// Describes a peer's remote address for messages.
 fn place(peer: &Peer) -> String {
     peer.remote.map_or_else(|| format!("the other end of a {}", peer.carrier), |remote| remote.to_string())
 }

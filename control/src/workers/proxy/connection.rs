@@ -1,6 +1,6 @@
-//! What a worker's session, its proxy and the requests to it share: the session in use, and the last report.
+//! The state that a worker's session, its proxy and the requests to it share: the current session and the last report.
 //!
-//! Locks are short. A session is removed by itself when it ends, or replaced by a newer one.
+//! The lock is held only briefly. A session is removed only when it closes itself, or when a newer one replaces it.
 
 use super::clones::ALARM_ENDS_AFTER;
 use longshore_state::CloneAlarm;
@@ -15,23 +15,23 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// Numbers the reports of all workers: a session can outlast a [`WorkerConnection`].
+/// The counter is global, because a session can outlive a [`WorkerConnection`].
 static REPORTS: AtomicU64 = AtomicU64::new(1);
 
 /// A session over which a worker has attached.
 #[derive(Debug, Clone)]
 pub(crate) struct Attached {
-    /// Tells this session from others of the same worker.
+    /// Distinguishes this session from other sessions of the same worker.
     pub(crate) number: u64,
-    /// The worker's process.
+    /// Identifies the worker's process. It changes with every restart.
     pub(crate) boot: RequestId,
-    /// The highest feature level that this process knows.
+    /// The highest feature level that this process supports.
     pub(crate) level: u32,
     pub(crate) platform: Arc<longshore_wire::Labels>,
     pub(crate) session: Session,
 }
 
-/// The connection of one worker.
+/// The connection state of one worker. It persists across the worker's sessions.
 #[derive(Debug)]
 pub(crate) struct WorkerConnection {
     worker: NodeId,
@@ -44,42 +44,42 @@ struct State {
     attached: Option<Attached>,
     report: Option<Report>,
     has_reported: bool,
-    /// The number of the report, if nothing of it was left out. Only then can changes follow it.
+    /// The report's number, if the report was stored unfiltered. Only then can it be the base of a delta.
     base: Option<u64>,
-    /// Whether the report names an archive that the worker has not reported itself.
+    /// Whether the stored report contains an archive that the worker has not reported itself.
     assumes_archive: bool,
-    /// When the last session ended, or this node became the owner.
+    /// When the last session closed, or this node became the owner.
     without_since: Instant,
-    /// When anything last arrived over the last session, or this node became the owner.
+    /// When data last arrived over the last session, or this node became the owner.
     last_heard: Instant,
-    /// Whether there ever was a session.
+    /// Whether the worker has ever attached to this connection.
     was_attached: bool,
-    /// A clone that has come, and when it last did.
+    /// The clone alarm, and when the clone last tried to attach.
     clone: Option<(CloneAlarm, Instant)>,
-    /// When a clone has taken the place of the connected process.
+    /// When a clone replaced the connected process.
     clone_attached: Option<Instant>,
-    /// What the worker last said of its machine.
+    /// The worker's last summary of its machine.
     summary: Option<Arc<NodeSummary>>,
     free_space: Option<u64>,
 }
 
-/// The connection as its proxy sees it at one moment.
+/// A snapshot of a [`WorkerConnection`], for its proxy.
 #[derive(Debug, Clone)]
 pub(crate) struct View {
     pub(crate) attached: Option<Attached>,
     pub(crate) report: Option<Report>,
-    /// Whether the report is newer than the attach and the last order to start. Until then, it may lack a task that runs.
+    /// Whether the report is newer than the attach and the last start command. If not, it may omit a running task.
     pub(crate) has_reported: bool,
-    /// Since when there is no session; means nothing while there is one.
+    /// When the last session closed. Only meaningful without a session.
     pub(crate) without_since: Instant,
-    /// When the worker was last heard of; means nothing while there is a session.
+    /// When data last arrived from the worker. Only meaningful without a session.
     pub(crate) last_heard: Instant,
     pub(crate) was_attached: bool,
     pub(crate) clone: Option<CloneAlarm>,
 }
 
 impl View {
-    /// For how long nothing has been heard of a worker without session, in milliseconds.
+    /// The milliseconds since data last arrived from a disconnected worker, or 0 if it has a session.
     pub(super) fn away_ms(&self) -> u64 {
         let away = if self.attached.is_some() { Duration::ZERO } else { self.last_heard.elapsed() };
         u64::try_from(away.as_millis()).unwrap_or(u64::MAX)
@@ -89,15 +89,14 @@ impl View {
 impl WorkerConnection {
     pub(crate) fn new(worker: NodeId) -> Self {
         let now = Instant::now();
-        let (without_since, last_heard) = (now, now);
         let state = State {
             attached: None,
             report: None,
             has_reported: false,
             base: None,
             assumes_archive: false,
-            without_since,
-            last_heard,
+            without_since: now,
+            last_heard: now,
             was_attached: false,
             clone: None,
             clone_attached: None,
@@ -122,7 +121,7 @@ impl WorkerConnection {
 
     pub(crate) fn view(&self) -> View {
         let mut state = self.state();
-        state.clone = state.clone.take().filter(|(_, last)| last.elapsed() < ALARM_ENDS_AFTER);
+        state.clone.take_if(|(_, last_seen)| last_seen.elapsed() >= ALARM_ENDS_AFTER);
         View {
             attached: state.attached.clone(),
             report: state.report.clone(),
@@ -134,7 +133,7 @@ impl WorkerConnection {
         }
     }
 
-    /// Notes that a clone has come; says whether it is a new one.
+    /// Records that a clone has tried to attach. Returns whether the clone is new.
     pub(crate) fn raise_alarm(&self, alarm: CloneAlarm) -> bool {
         let before = self.state().clone.replace((alarm.clone(), Instant::now()));
         self.wake_proxy();
@@ -146,12 +145,12 @@ impl WorkerConnection {
         self.state().clone_attached.is_some_and(|since| since.elapsed() < Duration::from_millis(LEASE_WAIT_MS))
     }
 
-    /// The worker may have started a task that its last report does not show.
+    /// Marks the last report as outdated, because the worker may have started a task that it does not include.
     pub(super) fn note_start(&self) {
         self.state().has_reported = false;
     }
 
-    /// Makes the proxy compare again.
+    /// Makes the proxy reconcile again.
     pub(crate) fn wake_proxy(&self) {
         self.changed.notify_one();
     }
@@ -160,19 +159,21 @@ impl WorkerConnection {
         self.changed.notified().await;
     }
 
-    /// Takes a worker's new session into use.
+    /// Makes `attached` the worker's current session.
     pub(crate) fn attach(&self, attached: Attached, report: Report) {
         let boot = attached.boot;
         let before = {
             let mut state = self.state();
-            (state.report, state.has_reported, state.base) = (Some(report), false, None);
+            state.report = Some(report);
+            state.has_reported = false;
+            state.base = None;
             state.was_attached = true;
             if state.clone.as_ref().is_some_and(|(alarm, _)| alarm.boot == boot) {
                 state.clone_attached = Some(Instant::now());
             }
             state.attached.replace(attached)
         };
-        // A worker that renews its session closes the older one itself, once nothing is under way there.
+        // If the same process reconnects, it closes the old session itself, once no request is in flight there.
         if let Some(before) = before.filter(|before| before.boot != boot) {
             let why = "a newer session of the same worker has replaced this one";
             before.session.close(Failure::new(Code::Conflict, why));
@@ -180,35 +181,37 @@ impl WorkerConnection {
         self.wake_proxy();
     }
 
-    /// Takes a report, and returns its number; `None` when it came over a session that is not in use any more.
-    pub(crate) fn report(&self, session: u64, report: Report, is_whole: bool) -> Option<u64> {
+    /// Stores a report and returns its number. Returns `None` if it arrived over a session that is no longer current.
+    pub(crate) fn report(&self, session: u64, new_report: Report, is_whole: bool) -> Option<u64> {
         let number = REPORTS.fetch_add(1, Ordering::Relaxed);
         {
             let mut state = self.state();
             if !state.uses(session) {
                 return None;
             }
-            (state.report, state.has_reported) = (Some(report), true);
-            (state.base, state.assumes_archive) = (is_whole.then_some(number), false);
+            state.report = Some(new_report);
+            state.has_reported = true;
+            state.base = is_whole.then_some(number);
+            state.assumes_archive = false;
         }
         self.wake_proxy();
         Some(number)
     }
 
-    /// The last report, if these changes lead from it to all that the worker has.
+    /// Returns the last report, if applying `changes` to it yields the worker's complete report.
     pub(crate) fn base_of(&self, changes: &ReportChanges) -> Option<Report> {
         let state = self.state();
-        let fits = state.base == Some(changes.base) && (!state.assumes_archive || changes.archives.is_some());
-        state.report.as_ref().filter(|_| fits).cloned()
+        let is_applicable = state.base == Some(changes.base) && (!state.assumes_archive || changes.archives.is_some());
+        if is_applicable { state.report.clone() } else { None }
     }
 
-    /// Whether the worker must report though nothing has changed there.
+    /// Whether the worker must send a report even if nothing has changed.
     pub(crate) fn needs_report(&self) -> bool {
         let state = self.state();
         !state.has_reported || state.base.is_none() || state.assumes_archive
     }
 
-    /// Notes what the worker says of its machine.
+    /// Stores the worker's description of its machine.
     pub(crate) fn note_info(&self, info: &NodeInfo) {
         let mut state = self.state();
         state.summary = Some(Arc::new(info.summary(self.worker)));
@@ -220,13 +223,13 @@ impl WorkerConnection {
         self.state().free_space
     }
 
-    /// The worker's machine, if it is connected and has described it.
+    /// The worker's machine summary, if it is connected and has sent one.
     pub(super) fn summary(&self) -> Option<Arc<NodeSummary>> {
         let state = self.state();
         state.attached.as_ref().and(state.summary.clone())
     }
 
-    /// The worker has stored this archive; its next report will say so too.
+    /// Adds an archive to the stored report, ahead of the worker's next report.
     pub(crate) fn note_archive(&self, digest: Digest) {
         let mut state = self.state();
         if let Some(report) = state.report.as_mut().filter(|report| !report.archives.contains(&digest)) {
@@ -235,7 +238,7 @@ impl WorkerConnection {
         }
     }
 
-    /// A session has ended.
+    /// Removes a closed session, unless a newer one has replaced it.
     pub(crate) fn detach(&self, number: u64) {
         {
             let mut state = self.state();
@@ -246,8 +249,8 @@ impl WorkerConnection {
         self.wake_proxy();
     }
 
-    /// Closes the session, so that the worker attaches anew after `pause`: its proxy has panicked, and nobody knows what it has
-    /// left undone.
+    /// Closes the session, so that the worker attaches again after `delay`. This is needed after its proxy has panicked,
+    /// because it is unknown what the proxy left undone.
     pub(crate) fn restart(&self, pause: Duration) {
         let session = {
             let mut state = self.state();
@@ -257,17 +260,17 @@ impl WorkerConnection {
         };
         if let Some(session) = session {
             let reason =
-                Failure::new(Code::Internal, "the control node has failed to drive this worker; it tries again");
+                Failure::new(Code::Internal, "the control node's proxy for this worker failed and is restarting");
             session.close(Ending { reason, retry_after: Some(pause), go_to: Vec::new() });
         }
     }
 
-    /// Whether this session is the one in use.
+    /// Whether this is the worker's current session.
     pub(crate) fn uses(&self, number: u64) -> bool {
         self.state().uses(number)
     }
 
-    /// Gives up the session for good, and returns it.
+    /// Removes the current session without closing it, and returns it.
     pub(crate) fn release(&self) -> Option<Session> {
         self.state().attached.take().map(|attached| attached.session)
     }

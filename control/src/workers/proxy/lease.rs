@@ -1,4 +1,4 @@
-//! Answers a worker that asks which exclusive tasks it may run.
+//! Grants a worker the leases for the exclusive tasks that it may run.
 
 use super::{Proxies, WorkerConnection};
 use longshore_wire::heartbeat::Grant;
@@ -6,29 +6,38 @@ use longshore_wire::{Code, Failure};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// The question may overtake the report of a new task, or the commit that opens a returned worker. It waits so long for them,
-/// and looks so often.
+/// A lease request may overtake the report of a new task, or the commit that reopens a reconnected worker. It is held for
+/// up to this long to wait for them.
 const HOLD: Duration = Duration::from_secs(1);
 const CHECK: Duration = Duration::from_millis(50);
 
 impl Proxies {
-    /// The leases for the worker of a session.
+    /// Returns the leases for the worker of a session.
     ///
     /// # Errors
-    /// Without a majority, and when this node does not drive the worker over this session.
+    /// Without a quorum, or if this node does not manage the worker over this session.
     pub(crate) async fn lease(&self, connection: &WorkerConnection, session: u64) -> Result<Vec<Grant>, Failure> {
-        let (group, worker) = (&self.shared.group, connection.worker());
-        // The leases of the other tasks wait too.
-        let until = Instant::now() + group.state().shortest_lease(worker).scale(HOLD);
-        // Begun after the question has arrived: a closing that this read misses was committed after the worker had asked.
+        let group = &self.shared.group;
+        let worker = connection.worker();
+        // Holding the request also delays the renewal of the other leases, so the timeout scales with the shortest one.
+        let deadline = Instant::now() + group.state().shortest_lease(worker).scale(HOLD);
+        // This read starts after the request has arrived, so any closing that it misses was committed after the worker sent it.
         group.read_index().await?;
         loop {
-            let report = connection.view().report.filter(|_| connection.uses(session) && self.owned(worker).is_some());
-            let moved = || Failure::new(Code::NotOwner, "this control node does not own this worker; attach again");
-            let (report, state) = (report.ok_or_else(moved)?, group.state());
+            let report = match connection.view().report {
+                Some(report) if connection.uses(session) && self.owned(worker).is_some() => report,
+                _ => {
+                    return Err(Failure::new(
+                        Code::NotOwner,
+                        "this control node does not own this worker; attach again",
+                    ));
+                }
+            };
+            let state = group.state();
             let tasks = if connection.clone_may_run() { Vec::new() } else { state.covered(worker, &report.tasks) };
-            let is_whole = state.leased_tasks(worker).all(|task| tasks.iter().any(|(covered, ..)| *covered == task.id));
-            if is_whole || Instant::now() >= until {
+            let is_complete =
+                state.leased_tasks(worker).all(|task| tasks.iter().any(|(covered, ..)| *covered == task.id));
+            if is_complete || Instant::now() >= deadline {
                 return Ok(tasks);
             }
             sleep(CHECK).await;

@@ -1,6 +1,6 @@
-//! What to do so that a worker runs what it should: a pure comparison of wishes with a report.
+//! Computes the steps that take a worker from its last report to its desired state.
 //!
-//! Never acts, never waits, never remembers: the actor does.
+//! The functions here are pure. The actor executes the steps, waits for them, and tracks their attempts.
 
 use longshore_state::{Node, State, Task};
 use longshore_wire::task::{NodeState, TaskSpec, WantedState};
@@ -8,14 +8,13 @@ use longshore_wire::worker::Report;
 use longshore_wire::{Digest, TaskId};
 use std::collections::HashSet;
 
-/// What the state wants of a worker.
+/// What a worker should be doing, according to the replicated state.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Wish {
-    /// What it shall do.
     pub(crate) state: WantedState,
-    /// How long tasks may take to end, in milliseconds; `None` for the usual time.
+    /// How long tasks may take to stop, in milliseconds. `None` means the default.
     pub(crate) grace_ms: Option<u64>,
-    /// The tasks that it shall run.
+    /// The tasks that the worker should run.
     pub(crate) tasks: Vec<TaskSpec>,
 }
 
@@ -26,7 +25,7 @@ impl Wish {
             if !task.is_done() {
                 return state.may_start(task, &report.tasks).then_some(spec);
             }
-            // Finished work is never ordered again. The worker keeps what it has of it, until it is drained.
+            // A finished task is never started again. The worker retains its record until the worker is drained.
             let status = report.tasks.iter().find(|status| status.task == task.id && !node.is_draining())?;
             Some(TaskSpec { revision: status.revision, update: status.update, ..spec })
         };
@@ -34,38 +33,34 @@ impl Wish {
     }
 }
 
-/// One step towards the wishes. Steps of one comparison are independent of each other.
+/// One step toward the desired state. The steps of one reconciliation are independent of each other.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Step {
-    /// The worker lacks this archive; what needs it starts after a later comparison.
+    /// Deliver this archive. The tasks that need it are started in a later reconciliation.
     Push(Digest),
     /// Start this task.
     Start(Box<TaskSpec>),
-    /// End this task, within so many milliseconds.
+    /// Stop this task, with a grace period in milliseconds.
     Stop(TaskId, Option<u64>),
-    /// Take tasks, keep them, or end them.
+    /// Set the worker to ready, standby or drained.
     SetState(WantedState),
-    /// These archives are of no more use.
+    /// Delete these unused archives.
     DropArchives(Vec<Digest>),
 }
 
-/// Names a step while it is under way, so that it is not begun twice.
+/// Identifies a step while it is in progress, so that it is not started twice.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) enum StepKey {
-    /// Of [`Step::Push`].
     Push(Digest),
-    /// Of [`Step::Start`], with revision and update: a newer wish need not wait for an older one.
+    /// Includes the revision and update numbers, so that a newer start does not wait for an older one.
     Start(TaskId, (u64, u64)),
-    /// Of [`Step::Stop`].
     Stop(TaskId),
-    /// Of [`Step::SetState`].
     SetState(WantedState),
-    /// Of [`Step::DropArchives`].
     DropArchives,
 }
 
 impl Step {
-    /// The archive that the worker must understand for this step.
+    /// The archive whose feature level the worker must support for this step.
     pub(crate) fn archive(&self) -> Option<Digest> {
         match self {
             Self::Push(digest) => Some(*digest),
@@ -85,7 +80,7 @@ impl Step {
     }
 }
 
-/// Whether a worker does what it shall.
+/// Whether a worker's reported state satisfies the desired one.
 fn obeys(reported: NodeState, wanted: WantedState) -> bool {
     match wanted {
         WantedState::Ready => !matches!(reported, NodeState::Standby | NodeState::Stopping | NodeState::Stopped),
@@ -94,7 +89,7 @@ fn obeys(reported: NodeState, wanted: WantedState) -> bool {
     }
 }
 
-/// Compares what should run with what does. `referenced` = the archives that some app still names.
+/// Returns the steps from `report` to the desired state. `referenced` holds the archives that some app references.
 pub(crate) fn steps(wish: &Wish, report: &Report, referenced: &HashSet<Digest>) -> Vec<Step> {
     let wanted = &wish.tasks;
     let mut steps = Vec::new();
@@ -103,7 +98,7 @@ pub(crate) fn steps(wish: &Wish, report: &Report, referenced: &HashSet<Digest>) 
     }
     let mut pushed = HashSet::new();
     for spec in wanted {
-        // A higher revision at the worker means that this node is behind; its own state will come up to it.
+        // A higher revision on the worker means that this node's state is behind, and will catch up.
         if report
             .tasks
             .iter()
@@ -119,7 +114,7 @@ pub(crate) fn steps(wish: &Wish, report: &Report, referenced: &HashSet<Digest>) 
     }
     let extra = report.tasks.iter().filter(|status| wanted.iter().all(|spec| spec.task != status.task));
     steps.extend(extra.map(|status| Step::Stop(status.task.clone(), wish.grace_ms)));
-    // Only a worker at rest is tidied: while something changes, an archive may be needed again in a moment.
+    // Delete archives only on an idle worker: during a change, an archive may be needed again shortly.
     let useless: Vec<_> = report.archives.iter().filter(|digest| !referenced.contains(digest)).copied().collect();
     if steps.is_empty() && !useless.is_empty() {
         steps.push(Step::DropArchives(useless));
@@ -127,7 +122,7 @@ pub(crate) fn steps(wish: &Wish, report: &Report, referenced: &HashSet<Digest>) 
     steps
 }
 
-/// The archives that the worker has lost while their tasks may still restart.
+/// Returns the steps that deliver again the archives that the worker has lost, if their tasks may still restart.
 pub(crate) fn repairs(wish: &Wish, report: &Report) -> Vec<Step> {
     let is_live =
         |spec: &&TaskSpec| report.tasks.iter().any(|status| status.task == spec.task && !status.state.is_final());
@@ -170,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn a_worker_is_told_what_it_shall_do_until_it_says_so() {
+    fn state_is_set_until_the_worker_reports_it() {
         let drained = Wish { state: WantedState::Drained, ..wish(&[]) };
         let at = |state| steps(&drained, &Report { state, ..report(&[], &[]) }, &HashSet::new());
         for state in [NodeState::Ready, NodeState::Standby] {
@@ -182,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_archive_comes_first_and_once() {
+    fn missing_archive_is_pushed_once_before_its_tasks_start() {
         let wanted = [spec("a-1", 5, 7), spec("b-1", 5, 7)];
         assert_eq!(steps(&wish(&wanted), &report(&[], &[]), &HashSet::new()), [Step::Push(Digest([7; 32]))]);
         let started = steps(&wish(&wanted), &report(&[("b-1", 5)], &[7]), &HashSet::from([Digest([7; 32])]));
@@ -190,14 +185,14 @@ mod tests {
     }
 
     #[test]
-    fn the_lost_archive_of_a_running_task_is_sent_again() {
+    fn lost_archive_of_a_running_task_is_sent_again() {
         let wanted = wish(&[spec("a-1", 5, 7)]);
         assert_eq!(repairs(&wanted, &report(&[("a-1", 5)], &[])), [Step::Push(Digest([7; 32]))]);
         assert_eq!(repairs(&wanted, &report(&[("a-1", 5)], &[7])), []);
     }
 
     #[test]
-    fn revisions_decide() {
+    fn task_is_started_only_if_its_reported_revision_is_older() {
         let used = HashSet::from([Digest([7; 32])]);
         let wanted = [spec("a-1", 5, 7)];
         assert_eq!(steps(&wish(&wanted), &report(&[("a-1", 5)], &[7]), &used), []);

@@ -1,4 +1,4 @@
-//! What a proxy reports to the cluster about its worker: pure comparisons of what this node knows with what the state says.
+//! Decides what a proxy reports to the cluster about its worker, by pure comparisons of its connection with the state.
 
 use super::connection::View;
 use longshore_state::{CloneAlarm, Node, Via};
@@ -9,10 +9,10 @@ use longshore_wire::worker::Report;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A worker whose session has just ended usually comes back at once; nothing is reported within this time.
+/// A worker whose session has just closed usually reconnects immediately, so nothing is reported within this time.
 const RETURN_GRACE: Duration = Duration::from_secs(1);
 
-/// Reports the connection of a worker to the cluster.
+/// The status of a worker's connection, as it is reported to the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Status {
     pub(crate) state: NodeState,
@@ -20,12 +20,13 @@ pub(crate) struct Status {
     pub(crate) clone: Option<CloneAlarm>,
 }
 
-/// Until when a missing session is not reported. `lease` is the worker's shortest: its task cannot move before the report.
+/// Returns when a missing session must be reported. The grace period scales with the worker's shortest `lease`, because
+/// that task cannot move before the report.
 pub(crate) fn grace_ends(view: &View, attach_grace: Duration, lease: LeaseLength) -> Instant {
     view.without_since + lease.scale(if view.was_attached { RETURN_GRACE } else { attach_grace })
 }
 
-/// What must be reported of the worker's connection, if anything. `in_grace` = a missing session is not reported yet.
+/// Returns the status to report, if it differs from the record. While `in_grace`, a missing session is not reported.
 pub(crate) fn status(record: &Node, epoch: Epoch, view: &View, in_grace: bool) -> Option<Status> {
     let status = match (&view.attached, &view.report) {
         (Some(attached), report) => {
@@ -38,13 +39,13 @@ pub(crate) fn status(record: &Node, epoch: Epoch, view: &View, in_grace: bool) -
         (None, _) => Status { state: NodeState::NotConnected, via: None, clone: None },
     };
     let same = status.state == record.state && status.via == record.via && status.clone == record.clone;
-    // A new owner reports it again, under its own epoch.
+    // A new owner reports even an unchanged status again, with its own epoch.
     let known = same && record.reported_epoch == epoch;
     (!known).then_some(status)
 }
 
-/// The state of a worker that has a session. What it reported before it was accepted is out of date since. One that has not
-/// heard yet that it shall take no new tasks gets none all the same.
+/// The state of a worker that has a session. A state that it reported before it was accepted is outdated. A worker that
+/// should take no new tasks counts as standby even before it has received that command.
 fn connected_state(report: Option<&Report>, wanted: WantedState) -> NodeState {
     match report.map(|report| report.state) {
         Some(state @ (NodeState::Standby | NodeState::Stopping | NodeState::Stopped)) => state,
@@ -105,18 +106,19 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_session_is_reported_after_the_grace() {
-        let (ready, gone) = (record(NodeState::Ready), record(NodeState::NotConnected));
+    fn missing_session_is_reported_after_the_grace_period() {
+        let ready = record(NodeState::Ready);
+        let not_connected = record(NodeState::NotConnected);
         let view = disconnected(Some(NodeState::Ready));
         assert_eq!(status(&ready, Epoch(1), &view, true), None);
         let reported = status(&ready, Epoch(1), &view, false).unwrap();
         assert_eq!((reported.state, &reported.via), (NodeState::NotConnected, &None));
-        assert_eq!(status(&gone, Epoch(1), &view, false), None);
-        assert_eq!(status(&gone, Epoch(2), &view, false), Some(reported), "a new owner reports it again");
+        assert_eq!(status(&not_connected, Epoch(1), &view, false), None);
+        assert_eq!(status(&not_connected, Epoch(2), &view, false), Some(reported), "a new owner reports it again");
     }
 
     #[test]
-    fn a_worker_that_shall_take_no_tasks_is_not_shown_as_ready() {
+    fn worker_that_should_take_no_tasks_is_not_reported_as_ready() {
         let report = |state| Report { state, tasks: vec![], archives: vec![] };
         let shown = |state, wanted| connected_state(Some(&report(state)), wanted);
         assert_eq!(shown(NodeState::Ready, WantedState::Drained), NodeState::Standby);

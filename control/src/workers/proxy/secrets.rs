@@ -1,4 +1,4 @@
-//! Seals the secrets of a task for the session over which its start is ordered.
+//! Seals a task's secrets for the session over which its start command is sent.
 
 use super::Proxies;
 use longshore_transport::Peer;
@@ -6,19 +6,22 @@ use longshore_wire::secret::SecretValue;
 use longshore_wire::task::TaskSpec;
 use longshore_wire::{Code, Failure, encode};
 
-/// What goes with an order to start.
+/// The secrets that accompany a start command.
 #[derive(Default)]
 pub(super) struct Delivery {
     /// For [`OwnerOrder::secrets`](longshore_wire::worker::OwnerOrder::secrets).
     pub(super) sealed: Vec<u8>,
-    /// A secret whose key is missing. The order is sent all the same, since the worker may have a copy.
+    /// The name of a secret whose key is missing. The command is sent anyway, because the worker may have a cached copy.
     unreadable: Option<String>,
 }
 
 impl Delivery {
-    /// Says what to do if the worker has refused the order for lack of a value.
+    /// Adds advice to the failure, if the worker has rejected the command because it lacks a secret's value.
     pub(super) fn explain(&self, failure: Failure) -> Failure {
-        let Some(secret) = self.unreadable.as_ref().filter(|_| failure.code == Code::NotFound) else { return failure };
+        let Some(secret) = &self.unreadable else { return failure };
+        if failure.code != Code::NotFound {
+            return failure;
+        }
         let why = format!(
             "the key of its secret is missing; run `longshore secret key load FILE`, or `longshore secret put {secret}` again"
         );
@@ -27,13 +30,15 @@ impl Delivery {
 }
 
 impl Proxies {
-    /// The values that a specification names, for this peer only.
+    /// Seals the secret values that a specification references, so that only `peer` can open them.
     pub(super) fn seal_secrets(&self, spec: &TaskSpec, peer: &Peer) -> Result<Delivery, Failure> {
         if spec.secrets.is_empty() {
             return Ok(Delivery::default());
         }
-        let (state, mut values, mut unreadable) = (self.shared.group.state(), Vec::new(), None);
-        // The session's credential counts: the worker's record may be of another session.
+        let state = self.shared.group.state();
+        let mut values = Vec::new();
+        let mut unreadable = None;
+        // Authorize with the session's credential, because the worker's record may stem from another session.
         for stored in state.deliverable_secrets(spec, peer.node, &peer.credential)? {
             let plain = stored.value.as_ref().and_then(|sealed| self.shared.secret_keys.unseal(sealed));
             match plain.and_then(|plain| String::from_utf8(plain).ok()) {
