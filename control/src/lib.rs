@@ -1,19 +1,19 @@
 //! The control node: a member of the Raft group, and the owner of a share of the workers.
 //!
 //! ```text
-//!               node          starts and stops the rooms below, in order
+//!               node          starts and stops the modules below, in order
 //!                 │
 //! HTTP ───────▶ api ──────┐
 //! listeners ──▶ sessions ─┴─▶ workers    one proxy for each worker that this node owns
-//!                             services   keys, archives, saved snapshots
+//!                             resources  keys, archives, saved snapshots
 //!               leader ──┐       │
-//!                        └─▶ consensus   the Raft group and the state that it agrees on ─▶ disk
+//!                        └─▶ consensus   the Raft group and its replicated state ─▶ disk
 //!                                │
 //!                              peers     one session with each other control node
 //! ```
 //!
-//! A room imports only the rooms below it. The node decides nothing that the replicated state does not say, and does not know
-//! how a worker runs its tasks.
+//! A module imports only the modules below it. The node acts only on what the replicated state specifies, and does not
+//! know how a worker runs its tasks.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod api;
@@ -34,7 +34,7 @@ mod workers;
 pub use api::ApiError;
 pub use consensus::GroupError;
 pub use lifecycle::StopReason;
-/// The highest feature level that this program knows.
+/// `FEATURE_LEVEL` is the highest feature level that this binary supports.
 pub use longshore_state::{Batch, LEVEL as FEATURE_LEVEL, PlacementSpec, Selector};
 pub use node::{ControlNode, StartError};
 pub use options::{ApiListen, Bootstrap, Listen, Options, Scheduled, Timers};

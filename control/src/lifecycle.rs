@@ -1,7 +1,8 @@
-//! The background tasks of a node, and how the node stops.
+//! Supervises the background tasks of a node, and coordinates its shutdown.
 //!
-//! Every loop has a name. When a loop returns or panics before the node was asked to stop, the node has failed, and
-//! [`Lifecycle::stopped`] says which loop it was. Only what serves a single worker or peer is [restarted](restart_on_panic).
+//! Every loop has a name. If a loop returns or panics before shutdown was requested, the node fails, and
+//! [`Lifecycle::stopped`] reports that name. Only tasks that serve a single worker or peer are
+//! [restarted](restart_on_panic).
 
 use futures_util::FutureExt as _;
 use longshore_wire::{Code, Failure};
@@ -15,41 +16,36 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-/// Pause after the first panic of a part that is restarted. It doubles with each further one.
+/// Backoff after the first panic of a restartable task. It doubles with each further panic.
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
-/// The longest such pause. A part that has run for longer than this starts again with the first.
+/// Maximum restart backoff. The backoff is reset once a task has run for longer than this.
 const LONGEST_PAUSE: Duration = Duration::from_secs(60);
 
-/// Why a control node has stopped.
+/// The reason why a control node stopped.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StopReason {
-    /// It was asked to.
+    /// Shutdown was requested.
     Requested,
-    /// It has left the cluster for good.
+    /// The node has permanently left the cluster.
     Left,
-    /// A part of it ended by itself; the node cannot go on without it.
-    Fault {
-        /// Which part.
-        part: String,
-        /// What is known of the cause.
-        detail: String,
-    },
+    /// An essential component exited or panicked. `component` is its name, and `detail` describes the cause.
+    Fault { component: String, detail: String },
 }
 
 impl fmt::Display for StopReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Requested => f.write_str("stopped as asked"),
+            Self::Requested => f.write_str("stopped on request"),
             Self::Left => f.write_str("left the cluster"),
-            Self::Fault { part, detail } => write!(f, "the {part} has failed: {detail}"),
+            Self::Fault { component, detail } => write!(f, "the {component} has failed: {detail}"),
         }
     }
 }
 
-/// A request to leave the cluster; the result goes back through it.
+/// A request to leave the cluster: the channel on which the result is returned.
 pub(crate) type LeaveRequest = oneshot::Sender<Result<(), Failure>>;
 
-/// Spawns and watches the background tasks. Cheap to clone.
+/// Spawns and supervises background tasks. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Lifecycle {
     leaving: mpsc::Sender<LeaveRequest>,
@@ -59,7 +55,7 @@ pub(crate) struct Lifecycle {
 }
 
 impl Lifecycle {
-    /// Also returns the queue of requests to leave, which holds one.
+    /// Also returns the receiver for requests to leave the cluster, which buffers one request.
     pub(crate) fn new() -> (Self, mpsc::Receiver<LeaveRequest>) {
         let (ended, _) = watch::channel(None);
         let (leaving, requests) = mpsc::channel(1);
@@ -68,12 +64,12 @@ impl Lifecycle {
         (lifecycle, requests)
     }
 
-    /// The token that every loop watches.
+    /// Returns the token that is cancelled when the node shuts down.
     pub(crate) fn stop_token(&self) -> &CancellationToken {
         &self.stop
     }
 
-    /// Spawns a loop that must last as long as the node, and is dropped when the node stops.
+    /// Spawns a loop that must run as long as the node does. It is dropped on shutdown.
     pub(crate) fn spawn(&self, name: &'static str, future: impl Future<Output = ()> + Send + 'static) {
         let stop = self.stop.clone();
         self.spawn_graceful(name, async move {
@@ -81,7 +77,8 @@ impl Lifecycle {
         });
     }
 
-    /// Spawns a loop that must last as long as the node, and ends by itself soon after the [stop](Self::stop_token).
+    /// Spawns a loop that must run as long as the node does. It must return by itself soon after the
+    /// [stop token](Self::stop_token) is cancelled.
     pub(crate) fn spawn_graceful(&self, name: &'static str, future: impl Future<Output = ()> + Send + 'static) {
         let guard = EndGuard { name, lifecycle: self.clone() };
         self.tracker.spawn(async move {
@@ -90,41 +87,40 @@ impl Lifecycle {
         });
     }
 
-    /// Spawns work that ends by itself, such as one connection, and is dropped when the node stops. A panic in it harms nothing
-    /// else.
+    /// Spawns a finite task, such as one connection. It is dropped on shutdown, and a panic in it does not stop the node.
     pub(crate) fn spawn_work(&self, future: impl Future<Output = ()> + Send + 'static) {
         self.tracker.spawn(self.stop.clone().run_until_cancelled_owned(Box::pin(future)));
     }
 
-    /// Stops the node since a part of it has failed. The first report counts.
-    pub(crate) fn fail(&self, part: &str, detail: impl Into<String>) {
-        self.end(StopReason::Fault { part: part.to_owned(), detail: detail.into() });
+    /// Reports that a component has failed, so the node must stop. Only the first report is recorded.
+    pub(crate) fn fail(&self, component: &str, detail: impl Into<String>) {
+        self.end(StopReason::Fault { component: component.to_owned(), detail: detail.into() });
     }
 
-    /// Makes the node leave its cluster for good, and then stop. It goes on when the caller has gone.
+    /// Makes the node leave its cluster permanently and then stop. Dropping the future does not cancel the request.
     ///
     /// # Errors
-    /// When the cluster needs this node, or it cannot be removed now: then it runs on.
+    /// Fails if the cluster needs this node or cannot remove it now. The node then keeps running.
     pub(crate) async fn leave(&self) -> Result<(), Failure> {
         let stopping = || Failure::unknown(Code::Unavailable, "this control node is stopping");
         let (request, result) = oneshot::channel();
         match self.leaving.try_send(request) {
             Ok(()) => result.await.unwrap_or_else(|_| Err(stopping())),
             Err(mpsc::error::TrySendError::Full(_)) => {
-                Err(Failure::new(Code::Busy, "this control node is leaving the cluster already"))
+                Err(Failure::new(Code::Busy, "this control node is already leaving the cluster"))
             }
             Err(mpsc::error::TrySendError::Closed(_)) => Err(stopping()),
         }
     }
 
-    /// Says why the node must stop. The first reason counts.
+    /// Signals that the node must stop, which resolves [`Self::stopped`]. Only the first reason is recorded.
     pub(crate) fn end(&self, reason: StopReason) {
         self.ended.send_if_modified(|ended| {
             if ended.is_some() {
                 return false;
             }
-            if let StopReason::Fault { part, detail } = &reason {
-                tracing::error!(part, detail, "a part of the control node has failed");
+            if let StopReason::Fault { component, detail } = &reason {
+                tracing::error!(component, detail, "a control node component has failed");
             }
             *ended = Some(reason);
             true
@@ -138,17 +134,17 @@ impl Lifecycle {
         reason.ok().flatten().unwrap_or(StopReason::Requested)
     }
 
-    /// Tells all tasks to end, and waits for them at most `deadline`. Returns whether all ended in time.
-    pub(crate) async fn stop(&self, deadline: Duration) -> bool {
+    /// Cancels all tasks and waits up to `timeout` for them. Returns whether all of them finished in time.
+    pub(crate) async fn stop(&self, timeout: Duration) -> bool {
         self.stop.cancel();
         self.tracker.close();
-        let ended = tokio::time::timeout(deadline, self.tracker.wait()).await.is_ok();
+        let all_finished = tokio::time::timeout(timeout, self.tracker.wait()).await.is_ok();
         self.end(StopReason::Requested);
-        ended
+        all_finished
     }
 }
 
-/// Lives inside a task, and is dropped when the task ends in any way.
+/// Fails the node if the task that holds it panics, or exits before shutdown.
 struct EndGuard {
     name: &'static str,
     lifecycle: Lifecycle,
@@ -156,16 +152,16 @@ struct EndGuard {
 
 impl Drop for EndGuard {
     fn drop(&mut self) {
-        match std::thread::panicking() {
-            true => self.lifecycle.fail(self.name, "it panicked; standard error holds the message"),
-            false if self.lifecycle.stop.is_cancelled() => (),
-            false => self.lifecycle.fail(self.name, "it ended early"),
+        if std::thread::panicking() {
+            self.lifecycle.fail(self.name, "it panicked; see standard error for the message");
+        } else if !self.lifecycle.stop.is_cancelled() {
+            self.lifecycle.fail(self.name, "it exited unexpectedly");
         }
     }
 }
 
-/// Runs `work` until it returns. When it panics, `panicked` is told how long the pause is after which `work` starts anew: a part
-/// that serves one peer must not stop the node.
+/// Runs `work` until it returns, and restarts it with exponential backoff whenever it panics. `on_panic` is called with
+/// each backoff. This is for tasks that serve one peer, which must not stop the whole node.
 pub(crate) async fn restart_on_panic<F: Future<Output = ()>>(
     mut work: impl FnMut() -> F,
     mut panicked: impl FnMut(Duration),
@@ -173,7 +169,7 @@ pub(crate) async fn restart_on_panic<F: Future<Output = ()>>(
     let mut pause = FIRST_PAUSE;
     loop {
         let begun = Instant::now();
-        // What the work shares with others stays whole: no lock is held while anything that may panic is called.
+        // Shared state stays consistent after a panic: no lock is held while code that may panic is called.
         if AssertUnwindSafe(work()).catch_unwind().await.is_ok() {
             return;
         }
@@ -191,15 +187,17 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_loop_that_ends_is_named() {
+    async fn exited_loop_is_reported_by_name() {
         let (lifecycle, _) = Lifecycle::new();
         lifecycle.spawn("ring loop", async {});
-        let StopReason::Fault { part, .. } = lifecycle.stopped().await else { panic!("an end is a fault") };
-        assert_eq!(part, "ring loop");
+        let StopReason::Fault { component, .. } = lifecycle.stopped().await else {
+            panic!("an exit must be reported as a failure")
+        };
+        assert_eq!(component, "ring loop");
     }
 
     #[tokio::test]
-    async fn a_stop_is_no_fault() {
+    async fn requested_stop_is_not_a_failure() {
         let (lifecycle, _) = Lifecycle::new();
         let stop = lifecycle.stop_token().clone();
         lifecycle.spawn("ring loop", async move { stop.cancelled().await });

@@ -1,15 +1,15 @@
-//! Helpers for metrics. A room counts with the types of `prometheus_client`, and registers its own metrics
-//! once; the API prints them all.
+//! Helpers for metrics. Each module uses the types of `prometheus_client` and registers its own metrics once. The API
+//! exports them all.
 
 use prometheus_client::encoding::{DescriptorEncoder, EncodeGaugeValue, EncodeMetric as _};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::gauge::ConstGauge;
 use std::fmt;
 
-/// One label of a counter: its name and its value. There must be few values, since each is kept until the node stops.
+/// A single label of a counter, as name and value. Keep its cardinality low: each series lives until the node stops.
 pub(crate) type Label = [(&'static str, &'static str); 1];
 
-/// Writes gauges whose values are looked up now: name, help, value. Absent values are left out.
+/// Writes gauges that are computed at scrape time, each given as name, help and value. Omits those without a value.
 pub(crate) fn write_gauges<const N: usize>(
     encoder: &mut DescriptorEncoder<'_>,
     gauges: [(&str, &str, Option<u64>); N],

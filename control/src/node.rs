@@ -1,13 +1,13 @@
-//! A whole control node: starts and stops its parts in order, and leaves the cluster.
+//! [`ControlNode`]: starts and stops the components of a control node in order, and leaves the cluster.
 //!
 //! ```text
-//! start:  data directory → archives → sockets → peers → Raft group → services, workers, sessions → listeners
-//!         → a new cluster, if asked for → loops, API
-//! leave:  workers and leadership move to other nodes → vote and record are removed → stop
+//! start:  data directory → archives → sockets → peers → Raft group → resources, workers, sessions → listeners
+//!         → bootstrap, if requested → loops, API
+//! leave:  workers and leadership move to other nodes → vote and node record are removed → stop
 //! stop:   workers and leadership move to other nodes → listeners, API, loops, sessions → peers → Raft group
 //! ```
 //!
-//! A part that ends by itself stops the node, and [`ControlNode::stopped`] says which one it was.
+//! If a component exits unexpectedly, the node must stop, and [`ControlNode::stopped`] reports the component.
 
 mod leave;
 mod parts;
@@ -37,59 +37,48 @@ use std::sync::Arc;
 use std::time::Duration;
 use ulid::Ulid;
 
-/// Least time for each of the last two steps of a stop: a log that is being synced must not be cut.
+/// Minimum timeout for each of the last two shutdown steps (peers, Raft group), so that a log sync is not interrupted.
 const LAST_STEPS: Duration = Duration::from_secs(1);
 
-/// How often a node that starts looks whether it follows its group.
+/// How often a starting node checks whether it has caught up with the Raft group.
 const POLL: Duration = Duration::from_millis(100);
 
-/// Why a control node cannot start.
+/// An error that prevents a control node from starting.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// The data directory cannot be used.
     #[error(transparent)]
     Folder(#[from] FolderError),
-    /// The directory of archives cannot be used.
-    #[error("the directory of archives cannot be opened: {0}")]
+    /// The archive directory cannot be opened.
+    #[error("cannot open the archive directory: {0}")]
     Blobs(std::io::Error),
     /// A listening address cannot be bound.
     #[error(transparent)]
     Listen(#[from] ListenError),
-    /// The API does not listen.
+    /// An API listener cannot be bound.
     #[error(transparent)]
     Api(#[from] ApiError),
     /// The Raft group cannot start.
     #[error(transparent)]
     Group(#[from] GroupError),
-    /// Log or snapshot were damaged, and were moved aside: the next start joins as a new node.
-    #[error("{error}; it is kept in {}, and this node joins the others again as a new node. When it is back, run `longshore node remove {former}`", aside.display())]
-    SetAside {
-        /// The id that the node had.
-        former: NodeId,
-        /// Where its files are.
-        aside: PathBuf,
-        /// The damage.
-        error: GroupError,
-    },
-    /// Log or snapshot are damaged, and no other member is known.
+    /// The log or snapshot was corrupt and has been quarantined. The next start joins the cluster as a new node.
     #[error(
-        "{error}; this node knows of no other control node, so nothing is touched: restore a saved snapshot into a new directory with `longshore snapshot restore`, or, if there are other control nodes, empty this directory and let it join anew"
+        "{error}; the corrupt data is kept in {}, and this node rejoins the cluster as a new node. Once it has \
+         joined, run `longshore node remove {old_id}`",
+        quarantine_dir.display()
     )]
-    Alone {
-        /// The damage.
-        error: GroupError,
-    },
-    /// Damaged files cannot be moved.
+    SetAside { old_id: NodeId, quarantine_dir: PathBuf, error: GroupError },
+    /// The log or snapshot is corrupt, and no other control node is known to recover from.
     #[error(
-        "{error}; and the damaged files could not be put aside: {cause}; check the disk, then start the node again"
+        "{error}; this node knows of no other control node, so its data is left unchanged: restore a saved snapshot \
+         into a new directory with `longshore snapshot restore`, or, if there are other control nodes, empty this \
+         directory so that it joins as a new node"
     )]
-    NotAside {
-        /// The damage.
-        error: GroupError,
-        /// The cause.
-        cause: std::io::Error,
-    },
-    /// The secret is not text. Cannot happen with one that was read from a file.
+    Alone { error: GroupError },
+    /// The log or snapshot is corrupt (`error`), and quarantining it failed (`cause`).
+    #[error("{error}; failed to quarantine the corrupt files: {cause}; check the disk, then start the node again")]
+    NotAside { error: GroupError, cause: std::io::Error },
+    /// The secret is not valid text. This cannot happen if it was read from a file.
     #[error("the control secret cannot be used: {0}")]
     Secret(#[from] longshore_transport::SecretError),
 }
@@ -104,11 +93,11 @@ pub struct ControlNode {
 }
 
 impl ControlNode {
-    /// Starts a node: locks its data directory, restores what is stored, and starts a new cluster or joins an existing one. Returns
-    /// when all parts run; there may be no leader yet.
+    /// Starts a node: locks its data directory, loads the stored state, and bootstraps a cluster or joins an existing one.
+    /// Returns when all components are running. There may be no leader yet.
     ///
     /// # Errors
-    /// See [`StartError`]; nothing is left running.
+    /// See [`StartError`]. Nothing is left running after an error.
     pub async fn start(options: Options) -> Result<Self, StartError> {
         let folder = DataFolder::open(&options.data_dir)?;
         let (lifecycle, leave_requests) = Lifecycle::new();
@@ -152,8 +141,8 @@ impl ControlNode {
                 return Err(damaged(&folder, error));
             }
         };
-        let restored = Restored::new(&folder, &options.credential, &own_secret).accept_secret(group.clone());
-        lifecycle.spawn_work(restored);
+        let accept_secret = Restored::new(&folder, &options.credential, &own_secret).accept_secret(group.clone());
+        lifecycle.spawn_work(accept_secret);
         let own_verifier = own_verifier(&group, options.bootstrap.as_ref(), own_secret, options.credential).await;
         let schedule = Schedule::new(options.snapshots, options.cluster.clone());
         let first = FirstParts {
@@ -175,64 +164,66 @@ impl ControlNode {
             dial: options.dial,
             bootstrap: options.bootstrap,
         };
-        let (api, listening) = (sockets.api.iter().map(ApiListener::address).collect(), sockets.listening.clone());
+        let api = sockets.api.iter().map(ApiListener::address).collect();
+        let listening = sockets.listening.clone();
         let drain = first.start_others(sockets, leave_requests).await?;
         Ok(Self { folder, lifecycle, drain, api, listening })
     }
 
-    /// Where the API listens.
+    /// Returns the addresses on which the API listens.
     pub fn api_addresses(&self) -> &[ApiListen] {
         &self.api
     }
 
-    /// Where workers and control nodes can dial in, with the ports that the system chose.
+    /// Returns the addresses that accept workers and control nodes, including the ports that the OS assigned.
     pub fn listen_addresses(&self) -> Vec<(Transport, SocketAddr)> {
         self.listening.clone()
     }
 
-    /// The node's persistent id.
+    /// Returns the node's persistent id.
     pub fn node_id(&self) -> NodeId {
         self.folder.node()
     }
 
-    /// Resolves when the node follows its group: it has applied all that was committed a moment ago.
+    /// Resolves when the node has caught up with the Raft group: it has applied everything that was committed recently.
     pub async fn connected(&self) {
         while !self.drain.group.is_fresh() {
             tokio::time::sleep(POLL).await;
         }
     }
 
-    /// The shortest lease that ends if this node is down for long: one or two voters have no quorum without it.
+    /// Returns the shortest task lease that would expire while this node is down. That applies only with one or two
+    /// voters, which have no quorum without this node.
     pub fn sustained_lease(&self) -> Option<LeaseLength> {
         let group = &self.drain.group;
         let shortest = group.state().tasks().filter(|task| task.leased && !task.is_done()).map(|task| task.lease).min();
-        shortest.filter(|_| group.status().voters.len() < 3)
+        if group.status().voters.len() < 3 { shortest } else { None }
     }
 
-    /// Resolves when the node has stopped, or cannot go on: then [`ControlNode::stop`] should follow.
+    /// Resolves when the node has stopped or cannot continue. In the latter case, call [`ControlNode::stop`].
     pub async fn stopped(&self) -> StopReason {
         self.lifecycle.stopped().await
     }
 
-    /// Leaves the cluster for good, within about 30 seconds: its short id and its vote are free then. [`ControlNode::stop`]
-    /// should follow. A later start on the same directory joins again.
+    /// Leaves the cluster permanently, which frees this node's short id and its vote. Takes up to about 30 seconds. Call
+    /// [`ControlNode::stop`] afterwards. A later start with the same data directory joins the cluster again.
     ///
     /// # Errors
-    /// When the cluster needs this node, or cannot remove it now.
+    /// Fails if the cluster needs this node or cannot remove it now.
     pub async fn leave(&self) -> Result<(), Failure> {
         self.lifecycle.leave().await
     }
 
-    /// Stops the node in order, within about `deadline`. A second call finds nothing left to do.
-    pub async fn stop(&self, deadline: Duration) {
+    /// Shuts the node down gracefully, within about `timeout`. Calling it again has no effect.
+    pub async fn stop(&self, timeout: Duration) {
         let Drain { group, peers, .. } = &self.drain;
-        self.drain.run(deadline / 3).await;
-        group.transfer_leadership(deadline / 4).await;
-        if !self.lifecycle.stop(deadline).await {
-            tracing::warn!(?deadline, "not every part of the control node ended in time");
+        self.drain.run(timeout / 3).await;
+        group.transfer_leadership(timeout / 4).await;
+        if !self.lifecycle.stop(timeout).await {
+            tracing::warn!(?timeout, "some control node components did not stop in time");
         }
-        peers.stop(LAST_STEPS.max(deadline / 4)).await;
-        group.stop(LAST_STEPS.max(deadline / 4)).await;
+        peers.stop(LAST_STEPS.max(timeout / 4)).await;
+        group.stop(LAST_STEPS.max(timeout / 4)).await;
         if group.is_damaged() {
             longshore_storage::after_damage(&self.folder);
         }
@@ -245,20 +236,21 @@ impl std::fmt::Debug for ControlNode {
     }
 }
 
-/// Puts damaged files aside where that is safe; the next start then joins anew.
+/// Converts a start error of the Raft group. If the data is corrupt, quarantines it where that is safe, so that the
+/// next start joins as a new node.
 fn damaged(folder: &DataFolder, error: GroupError) -> StartError {
     if !error.is_damage() {
         return error.into();
     }
     match longshore_storage::set_aside(folder) {
-        Ok(Some(aside)) => StartError::SetAside { former: folder.node(), aside, error },
+        Ok(Some(quarantine_dir)) => StartError::SetAside { old_id: folder.node(), quarantine_dir, error },
         Ok(None) => StartError::Alone { error },
         Err(cause) => StartError::NotAside { error, cause },
     }
 }
 
-/// The verifier of this node's own secret, on a node without a cluster: the other control nodes must be able to dial it before it
-/// has their credentials.
+/// Returns the verifier of this node's own secret if the node is not part of a cluster yet. The other control nodes
+/// must be able to dial it before it has replicated their credentials.
 async fn own_verifier(
     group: &Group,
     bootstrap: Option<&Bootstrap>,
@@ -268,15 +260,17 @@ async fn own_verifier(
     if group.state().cluster().is_some() {
         return None;
     }
-    let given = bootstrap.and_then(|new| new.verifiers.iter().find(|one| one.credential == credential));
+    let given =
+        bootstrap.and_then(|bootstrap| bootstrap.verifiers.iter().find(|verifier| verifier.credential == credential));
     if let Some(verifier) = given {
         return Some(Arc::new(verifier.clone()));
     }
-    let (mut changed, name) = (group.changed(), credential.clone());
+    let mut changed = group.changed();
+    let name = credential.clone();
     let joined = async { while group.state().credential(&name).is_none() && changed.changed().await.is_ok() {} };
     let making =
         tokio::task::spawn_blocking(move || make_verifier(&secret, &credential, Role::Control, DEFAULT_ITERATIONS));
-    // On a slow CPU the node may be a voter before the keys are derived, and must listen by then.
+    // On a slow CPU the node may become a voter before the keys are derived, and it must be listening by then.
     let made = tokio::select! {
         made = making => made,
         () = joined => return None,
@@ -284,7 +278,10 @@ async fn own_verifier(
     match made {
         Ok(verifier) => Some(Arc::new(verifier)),
         Err(error) => {
-            tracing::error!(%error, "the own verifier could not be made; this node cannot be dialled until it has joined");
+            tracing::error!(
+                %error,
+                "failed to derive this node's verifier; other nodes cannot dial it until it has joined"
+            );
             None
         }
     }

@@ -122,7 +122,7 @@ impl Group {
         for (place, (_, command)) in commands.iter_mut().enumerate() {
             let has_budget = |kind| ACTOR.with(|actor| self.audit().budgets.take(&actor.name, kind));
             match DataWrite::of(command) {
-                // Data writes never wait for the feature level, because the write that holds the level is one of them.
+                // Data writes never wait for the feature level, because holding the level is itself a key write.
                 Some(write) if !has_budget(write.kind) || self.state().level() < TOPICS => {
                     unrecorded.push((place, write))
                 }

@@ -1,13 +1,13 @@
-//! Marks control nodes as alive or not, and spreads the workers over those that are fit to drive them.
+//! Marks control nodes as alive or down, and distributes the workers over the nodes that are eligible to own them.
 //!
 //! ```text
-//!        ┌── no session for 2 s, or nothing applied for 5 s ──▶ unfit ──┐
-//!       fit                                                             │
-//!        └◀── has applied without a gap for the length of its trial ────┘
+//!        ┌── no session for 2 s, or nothing applied for 5 s ──▶ ineligible ──┐
+//!    eligible                                                                │
+//!        └◀── has applied without a gap for its probation period ────────────┘
 //! ```
 //!
-//! A node that has never failed has no trial. It gets longer with each failure, so that a node with a bad connection does not get
-//! workers again and again, only to lose them.
+//! A node that has never failed has no probation. The period grows with each failure, so that a node with an unstable
+//! connection does not repeatedly gain and lose workers.
 
 use super::{Leader, Leading};
 use crate::consensus::FRESH;
@@ -18,13 +18,12 @@ use std::collections::HashMap;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The trial after the first failure. It doubles with each further one.
+/// The probation period after the first failure. It doubles with each further failure.
 const FIRST_TRIAL: Duration = Duration::from_secs(5);
-/// The longest trial.
 const LONGEST_TRIAL: Duration = Duration::from_secs(300);
-/// A node that has not failed for this long starts again with the first trial.
+/// If a node has not failed for this long, its next failure counts as the first.
 const FORGIVEN: Duration = Duration::from_secs(900);
-/// A node says every 0.5 s that it applies. When it misses three of these, its trial starts anew.
+/// A node reports an applied read every 0.5 s. A longer gap than this (three missed reports) restarts its probation.
 const GAP: Duration = Duration::from_secs(2);
 
 pub(super) async fn run(mut leader: Leader) {
@@ -37,13 +36,13 @@ pub(super) async fn run(mut leader: Leader) {
 
 async fn step(Leader { group, peers, timers, .. }: &Leader, leading: Leading, nodes: &mut HashMap<NodeId, Fitness>) {
     let state = group.state();
-    let signs = |node| Signs {
+    let observe = |node| Signs {
         presence: peers.presence(node),
         is_leaving: peers.is_leaving(node),
         last_read: group.last_read(node).unwrap_or(leading.since).max(leading.since),
     };
     let times = Times { led_since: leading.since, now: Instant::now(), grace: timers.ring_grace };
-    let commands = plan(&state, nodes, signs, times);
+    let commands = plan(&state, nodes, observe, times);
     if commands.is_empty() {
         return;
     }
@@ -61,48 +60,51 @@ async fn step(Leader { group, peers, timers, .. }: &Leader, leading: Leading, no
         }
     }
     match leading.propose(group, commands).await {
-        Ok(outcomes) => outcomes.into_iter().filter_map(Result::err).for_each(|failure| {
-            tracing::warn!(%failure, "workers could not be assigned to control nodes; trying again");
-        }),
-        Err(failure) => tracing::warn!(%failure, "workers could not be assigned to control nodes; trying again"),
+        Ok(outcomes) => {
+            for failure in outcomes.into_iter().filter_map(Result::err) {
+                tracing::warn!(%failure, "failed to assign workers to control nodes; retrying");
+            }
+        }
+        Err(failure) => tracing::warn!(%failure, "failed to assign workers to control nodes; retrying"),
     }
 }
 
-/// What the leader sees of a control node.
+/// What the leader currently knows about a control node.
 #[derive(Debug, Clone, Copy)]
 struct Signs {
     presence: Presence,
-    /// Whether it has said that it is about to stop.
+    /// Whether the node has announced that it is shutting down.
     is_leaving: bool,
-    /// When the newest read began that it has applied. While this is not known: since when this node leads.
+    /// The start time of the latest read that the node has applied, but no earlier than the start of this leader's tenure.
     last_read: Instant,
 }
 
-/// When it looks.
+/// The time inputs of one reconciliation pass.
 #[derive(Debug, Clone, Copy)]
 struct Times {
     led_since: Instant,
     now: Instant,
-    /// Longest time without a session.
+    /// How long a node may be disconnected before it counts as down.
     grace: Duration,
 }
 
-/// Whether a control node may drive workers.
+/// Tracks whether a control node is eligible to own workers.
 #[derive(Debug)]
 struct Fitness {
     is_fit: bool,
-    /// It has applied without a gap from here …
+    /// The start of the current period in which the node has applied reads without a gap.
     steady_since: Instant,
-    /// … to here.
+    /// The end of that period: the node's latest applied read.
     steady_until: Instant,
-    /// It must have done so for longer than this before it gets workers.
+    /// The period must be longer than this before the node gets workers.
     trial: Duration,
     failed_at: Option<Instant>,
 }
 
 impl Fitness {
     fn new(owns_workers: bool, led_since: Instant) -> Self {
-        let (steady_since, steady_until) = (led_since, led_since);
+        let steady_since = led_since;
+        let steady_until = led_since;
         Self { is_fit: owns_workers, steady_since, steady_until, trial: Duration::ZERO, failed_at: None }
     }
 
@@ -126,18 +128,19 @@ impl Fitness {
     }
 }
 
-/// What to commit so that the state says which control nodes are alive, and that exactly those own workers that are fit to.
+/// Returns the commands that update which control nodes are alive, and that make exactly the eligible nodes the owners
+/// of workers. If no node is eligible, the ring stays as it is.
 fn plan(
     state: &State,
     nodes: &mut HashMap<NodeId, Fitness>,
-    signs: impl Fn(NodeId) -> Signs,
+    observe: impl Fn(NodeId) -> Signs,
     times: Times,
 ) -> Vec<Command> {
     let mut commands = Vec::new();
     let mut owners = Vec::new();
     nodes.retain(|node, _| state.node(*node).is_some());
     for node in state.controls() {
-        let signs = signs(node.id);
+        let signs = observe(node.id);
         let alive = match signs.presence {
             Presence::Connected => true,
             Presence::Away(_) => node.alive && !signs.presence.away_for(times.grace),
@@ -167,20 +170,20 @@ mod tests {
     use std::collections::BTreeSet;
 
     const MILLIS: Duration = Duration::from_millis(1);
-    /// The leader compares this often.
     const TURN: Duration = super::super::EVERY;
 
     fn id(number: u128) -> NodeId {
         NodeId::from_u128(number)
     }
 
-    /// A leader with its state, whose clock the test turns.
+    /// A leader with its state and a simulated clock.
     struct Watch {
         state: State,
         nodes: HashMap<NodeId, Fitness>,
         times: Times,
-        /// Since when nodes are silent and without session, or silent only.
+        /// Since when each node has had no session. Such a node applies nothing either.
         away: HashMap<NodeId, Instant>,
+        /// Since when each node has applied nothing although it has a session.
         mute: HashMap<NodeId, Instant>,
         leaving: BTreeSet<NodeId>,
     }
@@ -218,13 +221,13 @@ mod tests {
             self.state.apply(index, &[Proposal { request_id, since: 0, now_ms: 0, command }])[0].as_ref().unwrap();
         }
 
-        /// Lets so many milliseconds pass; gives the owners at the end.
+        /// Advances the clock by `millis`, and returns the owners at the end.
         fn pass(&mut self, millis: u32) -> Vec<u128> {
             let end = self.times.now + MILLIS * millis;
             while self.times.now < end {
                 self.times.now += TURN;
                 let now = self.times.now;
-                let signs = |node| Signs {
+                let observe = |node| Signs {
                     presence: match self.away.get(&node) {
                         Some(since) => Presence::Away(now - *since),
                         None => Presence::Connected,
@@ -232,7 +235,7 @@ mod tests {
                     is_leaving: self.leaving.contains(&node),
                     last_read: *self.away.get(&node).or(self.mute.get(&node)).unwrap_or(&now),
                 };
-                for command in plan(&self.state, &mut self.nodes, signs, self.times) {
+                for command in plan(&self.state, &mut self.nodes, observe, self.times) {
                     self.apply(command);
                 }
             }
@@ -257,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_is_away_or_does_not_apply_loses_its_workers() {
+    fn disconnected_or_stalled_node_loses_its_workers() {
         let mut watch = Watch::start();
         assert_eq!(watch.pass(500), [1, 2, 3]);
         watch.set_away(3, true);
@@ -267,31 +270,31 @@ mod tests {
         watch.set_mute(2, true);
         assert_eq!(watch.pass(4750), [1, 2]);
         assert_eq!(watch.pass(250), [1]);
-        assert!(watch.state.node(id(2)).unwrap().alive, "it has a session");
+        assert!(watch.state.node(id(2)).unwrap().alive, "a stalled node with a session is still alive");
         watch.set_mute(1, true);
-        assert_eq!(watch.pass(9000), [1], "the workers need an owner");
+        assert_eq!(watch.pass(9000), [1], "the last owner must keep its workers");
     }
 
     #[test]
-    fn a_node_gets_workers_again_after_a_trial_that_grows() {
+    fn probation_doubles_with_each_failure_and_resets_later() {
         let mut watch = Watch::start();
         watch.pass(500);
         for trial in [5000, 10_000, 20_000] {
             watch.set_mute(3, true);
             assert_eq!(watch.pass(5000), [1, 2]);
             watch.set_mute(3, false);
-            assert_eq!(watch.pass(trial), [1, 2], "a trial of {trial} ms");
+            assert_eq!(watch.pass(trial), [1, 2], "probation of {trial} ms");
             assert_eq!(watch.pass(1000), [1, 2, 3]);
         }
         watch.pass(1_000_000);
         watch.set_mute(3, true);
         watch.pass(5000);
         watch.set_mute(3, false);
-        assert_eq!(watch.pass(6000), [1, 2, 3], "its failures are forgiven");
+        assert_eq!(watch.pass(6000), [1, 2, 3], "the probation period must have been reset");
     }
 
     #[test]
-    fn a_flapping_node_gets_no_workers() {
+    fn flapping_node_gets_no_workers() {
         let mut watch = Watch::start();
         watch.pass(500);
         watch.set_mute(3, true);
@@ -305,11 +308,11 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_was_stopped_in_order_gets_workers_at_once() {
+    fn gracefully_restarted_node_gets_workers_without_probation() {
         let mut watch = Watch::start();
         watch.pass(500);
         watch.leaving = [id(1)].into();
-        assert_eq!(watch.pass(250), [2, 3], "also the leader itself");
+        assert_eq!(watch.pass(250), [2, 3], "a leaving leader also loses its workers");
         watch.leaving = [id(3)].into();
         assert_eq!(watch.pass(500), [1, 2]);
         watch.leaving.clear();
@@ -318,6 +321,6 @@ mod tests {
         watch.set_away(3, false);
         assert_eq!(watch.pass(500), [1, 2, 3]);
         watch.leaving = [id(1), id(2), id(3)].into();
-        assert_eq!(watch.pass(500), [1, 2, 3], "the workers need an owner");
+        assert_eq!(watch.pass(500), [1, 2, 3], "the ring must not become empty");
     }
 }

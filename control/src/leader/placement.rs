@@ -1,4 +1,4 @@
-//! Commits the assignments that the placer wants.
+//! Runs the placer whenever the state changes, and commits the task assignments that it plans.
 
 use super::Leader;
 use crate::clock::now_ms;
@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
-/// Pause after a plan. Changes within it are handled together; a single one does not wait.
+/// Delay after each plan. Changes during it are planned together, while an isolated change is planned immediately.
 const COALESCE: Duration = Duration::from_millis(10);
 
 pub(super) async fn run(mut leader: Leader) {
@@ -15,7 +15,7 @@ pub(super) async fn run(mut leader: Leader) {
     let mut placer = Placer::default();
     loop {
         tokio::select! {
-            alive = changed.changed() => if alive.is_err() { return },
+            result = changed.changed() => if result.is_err() { return },
             () = sleep(super::EVERY) => (),
         }
         let Some(leading) = leader.leads().await else {
@@ -24,7 +24,7 @@ pub(super) async fn run(mut leader: Leader) {
         };
         let state = leader.group.state();
         placer.set_time(now_ms());
-        // A new leader's first plan looks at every task.
+        // Plan on a blocking thread: a new leader's first plan examines every task.
         let Ok((commands, used)) = spawn_blocking(move || (placer.plan(&state), placer)).await else { return };
         placer = used;
         leading.propose_plan(&leader.group, &commands).await;

@@ -1,11 +1,12 @@
-//! Proposes to drop records that are too old for their topic, because apply has no clock.
+//! Enforces age-based topic retention. The state machine has no clock, so the leader proposes each expiry.
 
 use super::Leader;
 use crate::clock::now_ms;
 use longshore_state::{Command, Topic, TopicCommand};
 use std::time::Duration;
 
-/// A topic with steady appends always has an expired record. This limits the log entries that it causes.
+/// Minimum interval between expiry proposals. A topic with steady appends always has an expired record, and would
+/// otherwise cause a log entry in every pass.
 const INTERVAL: Duration = Duration::from_millis(500);
 
 pub(super) async fn run(mut leader: Leader) {
@@ -19,7 +20,7 @@ pub(super) async fn run(mut leader: Leader) {
             continue;
         }
         if let Err(failure) = leading.propose(&leader.group, due).await {
-            tracing::debug!(%failure, "expired records were not dropped; trying again");
+            tracing::debug!(%failure, "failed to drop expired records; retrying");
         }
         tokio::time::sleep(INTERVAL).await;
     }

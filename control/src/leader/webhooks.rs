@@ -1,7 +1,7 @@
-//! Delivers events to webhooks, with one task for each, so that a dead receiver delays no other.
+//! Delivers events to webhooks. Each webhook has its own task, so that an unreachable receiver does not delay others.
 //!
-//! A cursor is committed only after the receiver has accepted the events before it. The next leader resumes there, and may repeat
-//! a message.
+//! Delivery is at least once: a cursor is committed only after the receiver has accepted the events before it. The next
+//! leader resumes from that cursor, and may resend a message.
 
 mod pace;
 pub(super) mod seal;
@@ -20,27 +20,35 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
-/// Time between two reads of the history. It also keeps full batches to one a second, the rate limit of chat tools.
+/// Interval between reads of the event history, and the initial retry backoff. It also limits full batches to one per
+/// second, which is the rate limit of chat tools.
 const POLL: Duration = Duration::from_secs(1);
-/// How often a cursor that only passes unwanted events is committed. If it fell behind, the next leader would report a gap.
+/// How often the cursor is committed while it only skips filtered events. If the committed cursor fell behind the
+/// retained history, the next leader would report a gap.
 const CHECKPOINT: Duration = Duration::from_secs(10);
-/// The longest pause between attempts, and the longest that a receiver can ask for.
+/// Maximum backoff between delivery attempts.
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
+/// Upper bound for the delay that a receiver can request with `Retry-After`.
 const MAX_RETRY_AFTER: Duration = Duration::from_secs(600);
-/// A larger message that fails may be too large, even without status 413: many servers just close the connection.
+/// A message above this size that keeps failing is assumed to be too large even without status 413, because many
+/// servers just close the connection.
 const SMALL: usize = 64 * 1024;
 
 pub(super) async fn run(mut leader: Leader, dial: DialOptions, keys: SecretKeys) {
-    let (tracker, mut senders) = (TaskTracker::new(), HashMap::<(u64, u64), AbortOnDropHandle<()>>::new());
+    let tracker = TaskTracker::new();
+    let mut senders = HashMap::<(u64, u64), AbortOnDropHandle<()>>::new();
     loop {
         sleep(EVERY).await;
-        // Senders that are not carried over end with this turn.
+        // Senders that are not moved back into `senders` are aborted at the end of this iteration.
         let mut running = std::mem::take(&mut senders);
         let Some(leading) = leader.leads().await else { continue };
         for webhook in leader.group.state().webhooks().iter() {
             let key = (leading.term, webhook.id);
             let task = running.remove(&key).filter(|task| !task.is_finished()).unwrap_or_else(|| {
-                let (group, dial, keys, webhook) = (leader.group.clone(), dial.clone(), keys.clone(), webhook.clone());
+                let group = leader.group.clone();
+                let dial = dial.clone();
+                let keys = keys.clone();
+                let webhook = webhook.clone();
                 let sender =
                     Sender { group, leading, dial, keys, webhook, pace: Pace::default(), max_bytes: MAX_BYTES };
                 AbortOnDropHandle::new(tracker.spawn(sender.run()))
@@ -50,15 +58,16 @@ pub(super) async fn run(mut leader: Leader, dial: DialOptions, keys: SecretKeys)
     }
 }
 
-/// Serves one webhook in one term.
+/// Delivers to one webhook during one Raft term.
 struct Sender {
     group: Group,
     leading: Leading,
     dial: DialOptions,
     keys: SecretKeys,
-    /// Its `delivery` is ahead of the state until it is committed.
+    /// A local copy. Its `delivery` is ahead of the replicated state until it is committed.
     webhook: Webhook,
     pace: Pace,
+    /// The current batch size limit. It is halved when the receiver rejects a message as too large.
     max_bytes: usize,
 }
 
@@ -70,10 +79,11 @@ impl Sender {
         }
     }
 
-    /// Waits until a message is due.
+    /// Collects events until a message is due.
     async fn collect(&mut self) -> Batch {
         let mut batch = Batch::new(self.webhook.delivery.cursor, self.max_bytes);
-        let (mut opened, mut committed) = (None, Instant::now());
+        let mut opened = None;
+        let mut committed = Instant::now();
         loop {
             sleep(POLL).await;
             batch = self.fill(batch).await;
@@ -90,9 +100,11 @@ impl Sender {
         }
     }
 
-    /// Decoding a long backlog must not hold up Raft's heartbeats, so it runs on a blocking thread.
+    /// Adds new events to the batch. Runs on a blocking thread, so that decoding a long backlog does not delay Raft
+    /// heartbeats.
     async fn fill(&self, mut batch: Batch) -> Batch {
-        let (state, kinds) = (self.group.state(), self.webhook.kinds.clone());
+        let state = self.group.state();
+        let kinds = self.webhook.kinds.clone();
         if state.last_event_id() == batch.cursor {
             return batch;
         }
@@ -103,7 +115,7 @@ impl Sender {
         filling.await.unwrap_or_else(|_| Batch::new(self.webhook.delivery.cursor, self.max_bytes))
     }
 
-    /// Retries until the batch is accepted, or must be collected again in smaller parts.
+    /// Retries until the receiver accepts the batch. Returns early if the batch must be collected again in smaller parts.
     async fn deliver(&mut self, batch: &Batch) {
         let message = batch.message(self.group.state().cluster().map_or("", |cluster| &cluster.name), &self.webhook);
         let mut backoff = POLL;
@@ -124,8 +136,12 @@ impl Sender {
         if delivery.failing_ms.take().is_some() {
             tracing::info!(webhook = self.webhook.name, "webhook delivery has recovered");
         }
-        (delivery.cursor, delivery.delivered_ms, delivery.error) = (batch.cursor, Some(now_ms()), None);
-        delivery.gap_ms = batch.gap.and(delivery.delivered_ms).or(delivery.gap_ms);
+        delivery.cursor = batch.cursor;
+        delivery.delivered_ms = Some(now_ms());
+        delivery.error = None;
+        if batch.gap.is_some() {
+            delivery.gap_ms = delivery.delivered_ms;
+        }
         if !batch.is_full() {
             self.max_bytes = MAX_BYTES;
         }
@@ -142,13 +158,13 @@ impl Sender {
         self.commit().await;
     }
 
-    /// A failure does not stop deliveries, and the next call makes up for it.
+    /// Commits the delivery state if it has changed. A failure does not stop deliveries; the next call commits it instead.
     async fn commit(&self) {
         let Webhook { name, id, delivery, .. } = &self.webhook;
         if self.group.state().webhooks().find(name).is_ok_and(|stored| stored.delivery != *delivery) {
             let command = Command::Webhook(WebhookCommand::Progress { id: *id, delivery: delivery.clone() });
             if let Err(failure) = self.leading.propose_one(&self.group, command).await {
-                tracing::debug!(webhook = name, %failure, "a webhook's progress was not committed");
+                tracing::debug!(webhook = name, %failure, "failed to commit webhook progress");
             }
         }
     }

@@ -1,8 +1,8 @@
-//! Leaves the cluster for good: moves this node's workers and the leadership to other nodes, then removes this node with its
-//! vote and its short id.
+//! Leaves the cluster permanently: moves this node's workers and its leadership to other nodes, and then removes the
+//! node, which frees its vote and its short id.
 //!
-//! The others must have removed its vote before it stops: otherwise they would count it as a failed voter. Never leaves a group
-//! that cannot go on without this node.
+//! The node must not stop before it has been demoted, or the others would count it as a failed voter. It never leaves a
+//! group that cannot continue without it.
 
 use crate::clock::now_ms;
 use crate::lifecycle::{LeaveRequest, Lifecycle, StopReason};
@@ -13,15 +13,15 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-/// Time for the workers to move, for the leadership to change hands, and again for the vote to be removed.
+/// How long to wait for the demotion. Moving the workers and transferring leadership each get a fraction of it.
 const LIMIT: Duration = Duration::from_secs(15);
 
-/// Serves requests to leave. After a success the node stops.
+/// Handles requests to leave the cluster. After a successful one, the node stops.
 pub(crate) async fn run(drain: Drain, lifecycle: Lifecycle, mut requests: mpsc::Receiver<LeaveRequest>) {
     while let Some(request) = requests.recv().await {
         let result = leave(&drain).await;
         let has_left = result.is_ok();
-        // The caller may have gone; the node leaves all the same.
+        // The node leaves even if the requester has disconnected.
         let _ = request.send(result);
         if has_left {
             lifecycle.end(StopReason::Left);
@@ -29,11 +29,11 @@ pub(crate) async fn run(drain: Drain, lifecycle: Lifecycle, mut requests: mpsc::
     }
 }
 
-/// Takes this node out of the cluster.
+/// Removes this node from the cluster.
 ///
 /// # Errors
-/// `Conflict` when the cluster needs this node, `NoQuorum` or `Unavailable` when it cannot be removed now: then it is still a
-/// member. A failure with an unknown outcome: it may be one, and its next start will show.
+/// `Conflict` if the cluster needs this node, and `NoQuorum` or `Unavailable` if it cannot be removed now. It is then
+/// still a member. After a failure with an unknown outcome, its next start reveals whether it is.
 async fn leave(drain: &Drain) -> Result<(), Failure> {
     let Drain { me, group, .. } = drain;
     let status = group.status();
@@ -41,15 +41,19 @@ async fn leave(drain: &Drain) -> Result<(), Failure> {
         return Ok(());
     }
     if status.voters.len() == 1 && status.voters.contains(me) {
-        let why = "this node is the only voter of the control group, so the cluster would end with it: stop it, or let others join and vote first (`longshore cluster voters 3`)";
+        let why = "this node is the only voter of the control group, so the cluster cannot continue without it: stop \
+                   it instead, or first add other voters (`longshore cluster voters 3`)";
         return Err(Failure::new(Code::Conflict, why));
     }
-    group.state().node(*me).map_or(Ok(()), |node| group.state().check_no_leases(node, now_ms()))?;
+    if let Some(node) = group.state().node(*me) {
+        group.state().check_no_leases(node, now_ms())?;
+    }
     until_others_own(drain).await?;
     drain.run(LIMIT / 3).await;
     group.transfer_leadership(LIMIT / 4).await;
     if group.status().is_leader {
-        let why = "this node leads the control group, and no other voter took over; try again when `longshore cluster status` shows one without lag";
+        let why = "this node is the leader of the control group, and no other voter took over; try again when \
+                   `longshore cluster status` shows a voter without lag";
         return Err(Failure::new(Code::Unavailable, why));
     }
     match group.propose_one(Command::RemoveNode { node: *me }).await {
@@ -57,12 +61,12 @@ async fn leave(drain: &Drain) -> Result<(), Failure> {
         _ => tracing::info!(node = %me, "this node has left the cluster; its short id is free"),
     }
     if !group.until_voteless(LIMIT).await {
-        tracing::warn!("the others have not removed this node's vote yet; they count it as a failed voter");
+        tracing::warn!("this node has not been demoted yet; the other nodes will count it as a failed voter");
     }
     Ok(())
 }
 
-/// Waits until another node owns a part of the ring: a new node gets one soon after it has joined.
+/// Waits until another node owns slots of the ring. A new node gets some soon after it joins.
 async fn until_others_own(drain: &Drain) -> Result<(), Failure> {
     let Drain { me, group, .. } = drain;
     let mut changed = group.changed();

@@ -1,4 +1,4 @@
-//! What a control node consists of: its sockets, its parts, and the loops that run for as long as the node does.
+//! Wires up a control node: binds its sockets, creates its components, and spawns its long-running loops.
 
 use super::{LAST_STEPS, StartError, leave};
 use crate::api::{self, ApiListener};
@@ -34,20 +34,23 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use tokio::sync::mpsc;
 
-/// A session between two control nodes carries the tunnels and requests of many workers.
+/// Stream limit of a session between two control nodes. It is high because the session carries the tunnels of many
+/// workers.
 const PEER_STREAMS: usize = 4096;
-/// See [`PEER_STREAMS`].
+/// Limit of concurrent requests in such a session, which also forwards the requests of many workers.
 const PEER_REQUESTS: usize = 16 * 1024;
-/// What this node keeps for the other control nodes. It is apart, so that workers and clients cannot take it.
+/// Memory budget for sessions with other control nodes. It is separate, so that workers and clients cannot exhaust it.
 const PEER_MEMORY: usize = 256 * 1024 * 1024;
 
-/// All sockets. They are bound before other parts start, since a port in use is the most common mistake.
+/// All listening sockets. They are bound before other components start, because a port in use is the most common error.
 pub(super) struct Sockets {
     pub(super) listeners: Vec<Listener>,
+    /// The bound address of each session listener.
     pub(super) listening: Vec<(Transport, SocketAddr)>,
+    /// The addresses that this node advertises.
     pub(super) addresses: Vec<ClusterUri>,
     pub(super) api: Vec<ApiListener>,
-    /// The certificate, if there is one: all TLS listeners use the same.
+    /// The certificate, if there is one. All TLS listeners share it.
     pub(super) tls: Option<ServerTls>,
     api_scheme: &'static str,
 }
@@ -58,12 +61,14 @@ impl Sockets {
         api: &[ApiListen],
         api_tls: Option<ServerTls>,
     ) -> Result<Self, StartError> {
-        let (tls, api_scheme) = (api_tls.clone(), if api_tls.is_some() { "https" } else { "http" });
+        let tls = api_tls.clone();
+        let api_scheme = if api_tls.is_some() { "https" } else { "http" };
         let mut sockets =
             Self { listeners: vec![], listening: vec![], addresses: vec![], api: vec![], tls, api_scheme };
         for Listen { options, advertise } in listen {
             sockets.tls = sockets.tls.or_else(|| options.tls.clone());
-            let (transport, path) = (options.transport, options.path.clone());
+            let transport = options.transport;
+            let path = options.path.clone();
             let listener = Listener::bind(options).await?;
             let local = listener.local_addr();
             sockets.addresses.extend(advertise.or_else(|| advertised(transport, local, path)));
@@ -82,13 +87,13 @@ impl Sockets {
     }
 }
 
-/// The limits of sessions with control nodes.
+/// Returns the options for sessions with other control nodes, which have higher limits.
 pub(super) fn peer_session(session: &SessionOptions) -> SessionOptions {
     let memory = Budget::new("sessions with control nodes", PEER_MEMORY);
     SessionOptions { max_requests: PEER_REQUESTS, max_streams: PEER_STREAMS, memory, ..session.clone() }
 }
 
-/// The parts that start first, and the options of the others.
+/// The components that start first, and the options for the remaining ones.
 pub(super) struct FirstParts {
     pub(super) folder: PathBuf,
     pub(super) me: Join,
@@ -110,7 +115,7 @@ pub(super) struct FirstParts {
     pub(super) bootstrap: Option<Bootstrap>,
 }
 
-/// The parts that depend on the first. All are cheap to clone.
+/// The components that depend on [`FirstParts`]. All are cheap to clone.
 struct LaterParts {
     replication: Arc<Replication>,
     files: Files,
@@ -126,25 +131,26 @@ struct LaterParts {
 }
 
 impl FirstParts {
-    /// Starts all other parts.
+    /// Starts the remaining components, and bootstraps the cluster if that was requested.
     ///
     /// # Errors
-    /// When a new cluster cannot be founded; nothing is left running.
+    /// Fails if the bootstrap fails. Nothing is left running.
     pub(super) async fn start_others(
         mut self,
         sockets: Sockets,
         leave_requests: mpsc::Receiver<LeaveRequest>,
     ) -> Result<Drain, GroupError> {
-        let (later, dashboard) = (self.later_parts(), sockets.dashboard(self.me.node));
+        let later = self.later_parts();
+        let dashboard = sockets.dashboard(self.me.node);
         let acceptor = self.acceptor(&later);
         self.serve_peers(&later, &acceptor);
         for listener in sockets.listeners {
             self.lifecycle.spawn("listener", sessions::listen(Arc::clone(&acceptor), listener));
         }
         let listening: Vec<SocketAddr> = sockets.listening.iter().map(|(_, address)| *address).collect();
-        // Other control nodes must reach this one meanwhile, so that two do not found a cluster each.
-        if let Some(new) = self.bootstrap.take()
-            && let Err(error) = self.group.bootstrap(new, &self.me, &listening).await
+        // Listen before bootstrapping, so that two nodes that bootstrap at once see each other and create one cluster.
+        if let Some(bootstrap) = self.bootstrap.take()
+            && let Err(error) = self.group.bootstrap(bootstrap, &self.me, &listening).await
         {
             self.lifecycle.stop(LAST_STEPS).await;
             self.peers.stop(LAST_STEPS).await;
@@ -211,7 +217,7 @@ impl FirstParts {
         }));
     }
 
-    /// The metrics of all rooms below the API.
+    /// Registers the metrics of all modules below the API.
     fn metrics(&self, later: &LaterParts) -> Registry {
         let mut metrics = Registry::default();
         self.group.register_metrics(&mut metrics);
@@ -223,7 +229,9 @@ impl FirstParts {
     }
 
     fn later_parts(&self) -> LaterParts {
-        let (node, group, peers) = (self.me.node, &self.group, &self.peers);
+        let node = self.me.node;
+        let group = &self.group;
+        let peers = &self.peers;
         let replication = Arc::new(Replication::new(node, self.blobs.clone(), group.clone(), peers.clone()));
         let secret_keys = SecretKeys::open(node, group.clone(), peers.clone(), self.folder.clone());
         let proxies = Proxies::new(ProxyOptions {
@@ -289,7 +297,7 @@ impl FirstParts {
         })
     }
 
-    /// Starts the loops that follow the state, and those that act while this node leads.
+    /// Spawns the loops that react to the replicated state, and the loops that act while this node is the leader.
     fn spawn_loops(&self, later: &LaterParts) {
         let lifecycle = &self.lifecycle;
         lifecycle.spawn("disk watch", self.disk.clone().run());
@@ -317,16 +325,17 @@ impl FirstParts {
 
 fn serve_api(lifecycle: &Lifecycle, listeners: Vec<ApiListener>, context: api::Context) {
     let context = Arc::new(context);
-    // The addresses share them, so that all together leave enough for the node itself. Only its own user opens the Unix socket.
-    let addresses = listeners.iter().filter(|listener| matches!(listener.address(), ApiListen::Tcp(_))).count();
-    let connections = descriptors_for_api() / addresses.max(1);
+    // The TCP listeners share the API's file descriptors, so that enough are left for the node itself. The Unix socket
+    // is not counted, because only the node's own user can open it.
+    let tcp_listeners = listeners.iter().filter(|listener| matches!(listener.address(), ApiListen::Tcp(_))).count();
+    let connections = descriptors_for_api() / tcp_listeners.max(1);
     for listener in listeners {
         let router = api::router(Arc::clone(&context), listener.guard());
         lifecycle.spawn_graceful("API", listener.serve(router, connections, lifecycle.stop_token().clone()));
     }
 }
 
-/// Stops the node when the group has failed.
+/// Fails the node when the Raft group stops unexpectedly.
 async fn watch_group(group: Group, lifecycle: Lifecycle) {
     let fault = group.stopped().await;
     lifecycle.fail("control group", fault);

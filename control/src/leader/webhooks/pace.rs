@@ -1,39 +1,44 @@
-//! When a webhook's next message is due. News goes out soon and repeats wait, so that an outage makes few messages.
+//! Decides when a webhook's next message is due. New events are sent soon and repeated events are delayed, so that an
+//! outage produces few messages.
+//!
+//! A *subject* is a hash of what an event is about. Events with the same subject are repeats.
 
 use std::collections::HashMap;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The first event waits this long for others with the same cause.
+/// How long the first event of a batch waits for others with the same cause.
 const GROUP_WAIT: Duration = Duration::from_secs(2);
-/// The interval between messages grows by this for each recent message.
+/// The interval between messages grows by this much for each recent message.
 const STEP: Duration = Duration::from_secs(5);
-/// The longest that news waits.
+/// Maximum interval between messages that contain a new subject.
 const MAX_INTERVAL: Duration = Duration::from_secs(60);
-/// The interval between messages that hold only repeats.
+/// Interval between messages that contain only repeats.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(300);
 /// How long messages and subjects count as recent.
 const RECENT: Duration = Duration::from_secs(900);
-/// How often a subject is news.
+/// How many times a subject is reported before it counts as a repeat.
 const NEWS: u8 = 2;
-/// Most subjects that are tracked: a few for each worker of a large fleet.
+/// Maximum number of tracked subjects: enough for a few per worker in a large fleet.
 const MAX_SUBJECTS: usize = 50_000;
 
-/// What a webhook was sent recently.
+/// Tracks what was recently sent to a webhook.
 #[derive(Debug, Default)]
 pub(super) struct Pace {
+    /// The send times of recent messages.
     messages: Vec<Instant>,
-    /// How often each subject was reported, and when last.
+    /// For each subject: how many times it was reported, and the time of the last report.
     subjects: HashMap<u64, (u8, Instant)>,
 }
 
 impl Pace {
-    /// When to send a batch whose first event came at `opened`.
+    /// Returns when to send a batch with these subjects, given the arrival time of its first event.
     pub(super) fn due(&self, opened: Instant, mut subjects: impl Iterator<Item = u64>) -> Instant {
-        let interval = match subjects.any(|subject| self.subjects.get(&subject).is_none_or(|(count, _)| *count < NEWS))
-        {
-            true => MAX_INTERVAL.min(STEP * u32::try_from(self.messages.len()).unwrap_or(u32::MAX)),
-            false => REPEAT_INTERVAL,
+        let is_new = |subject| self.subjects.get(&subject).is_none_or(|(count, _)| *count < NEWS);
+        let interval = if subjects.any(is_new) {
+            MAX_INTERVAL.min(STEP * u32::try_from(self.messages.len()).unwrap_or(u32::MAX))
+        } else {
+            REPEAT_INTERVAL
         };
         self.messages.last().map_or(opened, |last| *last + interval).max(opened + GROUP_WAIT)
     }
@@ -55,9 +60,13 @@ impl Pace {
 mod tests {
     use super::*;
 
-    /// The seconds of an hour at which messages go out, given the subject of each second's event.
+    /// Simulates one hour, and returns the seconds at which messages are sent. `event` gives the subject of the event at
+    /// each second, if there is one.
     fn simulate(event: impl Fn(u64) -> Option<u64>) -> Vec<u64> {
-        let (start, mut pace, mut waiting, mut sent) = (Instant::now(), Pace::default(), Vec::new(), Vec::new());
+        let start = Instant::now();
+        let mut pace = Pace::default();
+        let mut waiting = Vec::new();
+        let mut sent = Vec::new();
         let mut opened = start;
         for second in 0..3600 {
             let now = start + Duration::from_secs(second);
@@ -78,18 +87,18 @@ mod tests {
     }
 
     #[test]
-    fn a_flapping_worker_is_reported_every_five_minutes() {
+    fn flapping_worker_is_reported_every_five_minutes() {
         let sent = simulate(flap);
         assert_eq!((&sent[..6], sent.len()), (&[2, 12, 22, 37, 337, 637][..], 15));
     }
 
     #[test]
-    fn flapping_does_not_delay_news() {
+    fn flapping_does_not_delay_new_subjects() {
         assert!(simulate(|second| if second == 1001 { Some(99) } else { flap(second) }).contains(&1001));
     }
 
     #[test]
-    fn an_outage_that_spreads_for_half_a_minute_takes_four_messages() {
+    fn outage_spreading_over_30_seconds_produces_four_messages() {
         assert_eq!(simulate(|second| (second < 30 || second == 3000).then_some(second)), [2, 7, 17, 32, 3002]);
     }
 }

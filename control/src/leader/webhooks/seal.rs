@@ -1,4 +1,4 @@
-//! Seals the webhooks that were added below feature level 6.
+//! Encrypts the webhooks that were added below feature level 6, which stored them in plain text.
 
 use crate::leader::Leader;
 use crate::secret_keys::SecretKeys;
@@ -8,21 +8,24 @@ use longshore_wire::level::SERVICES;
 use std::time::Duration;
 use tokio::time::sleep;
 
-/// Pause after a failure, such as too few control nodes that can store the key.
+/// Delay after a failure, for example when too few control nodes can store the key.
 const RETRY: Duration = Duration::from_secs(5);
 
 pub(in crate::leader) async fn run(mut leader: Leader, keys: SecretKeys) {
     loop {
         let leading = leader.next_turn().await;
         let state = leader.group.state();
-        for webhook in state.webhooks().iter().filter(|_| state.level() >= SERVICES) {
+        if state.level() < SERVICES {
+            continue;
+        }
+        for webhook in state.webhooks().iter() {
             let StoredTarget::Plain(target) = &webhook.target else { continue };
             let sealing = async {
                 let command = WebhookCommand::Seal { id: webhook.id, target: keys.seal(&encode(target)).await? };
                 leading.propose_one(&leader.group, Command::Webhook(command)).await
             };
             if let Err(failure) = sealing.await {
-                tracing::warn!(webhook = webhook.name, %failure, "a webhook was not encrypted; trying again");
+                tracing::warn!(webhook = webhook.name, %failure, "failed to encrypt a webhook; retrying");
                 sleep(RETRY).await;
                 break;
             }
