@@ -1,6 +1,6 @@
-//! The options of a control node: plain, validated values, into which the program turns its configuration.
+//! The options of a control node: plain, validated values that the binary derives from its configuration.
 //!
-//! They do not change while the node runs. What may change is part of the replicated state.
+//! They are fixed while the node runs. Settings that can change at run time are part of the replicated state.
 
 use longshore_discovery::ResolverOptions;
 use longshore_transport::{DialOptions, ListenOptions, Secret, ServerTls, SessionOptions};
@@ -11,74 +11,79 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// What a control node needs at its start.
+/// The options for starting a control node.
 #[derive(Debug)]
 pub struct Options {
-    /// The node's name, for people.
+    /// The node's human-readable name.
     pub node_name: String,
-    /// Directory of its identity, log, snapshots and archives; made when absent.
+    /// The directory for the node's identity, log, snapshots and archives. It is created if it does not exist.
     pub data_dir: PathBuf,
-    /// Name of the cluster.
+    /// The name of the cluster.
     pub cluster: String,
-    /// Founds a new cluster, unless this node has data or there is one already.
+    /// If set, bootstraps a new cluster, unless this node has data or a cluster already exists.
     pub bootstrap: Option<Bootstrap>,
-    /// Where the other control nodes are found.
+    /// The URIs at which the other control nodes are discovered.
     pub discovery: Vec<ClusterUri>,
-    /// How names are resolved.
+    /// DNS resolver settings.
     pub resolver: ResolverOptions,
-    /// The control nodes' common secret.
+    /// The secret that the control nodes share.
     pub secret: Secret,
-    /// Name of the credential that the secret belongs to; `control` unless the cluster has others.
+    /// The name of the credential that `secret` belongs to. It is `control` unless the cluster has other control
+    /// credentials.
     pub credential: String,
-    /// Where workers and other control nodes dial in.
+    /// The listeners for workers and other control nodes.
     pub listen: Vec<Listen>,
-    /// How others are dialled.
+    /// Settings for outgoing connections.
     pub dial: DialOptions,
-    /// Where the HTTP API listens.
+    /// The listeners of the HTTP API.
     pub api: Vec<ApiListen>,
-    /// The certificate of the API's TCP addresses; without one they speak plain HTTP.
+    /// The certificate for the API's TCP listeners. Without one, they use plain HTTP.
     pub api_tls: Option<ServerTls>,
-    /// Most sessions of workers and clients at a time.
+    /// Maximum number of concurrent sessions with workers and clients.
     pub max_sessions: usize,
-    /// Deadlines and graces.
     pub timers: Timers,
-    /// Release of the program, for people.
+    /// The human-readable release of this binary.
     pub release: String,
-    /// The highest feature level that the node says it knows; `None` for all that the program knows. Less for a program
-    /// on trial, and for tests, which need an old control node.
+    /// The highest feature level that the node advertises; `None` for the highest that the binary supports. It is lower
+    /// during an upgrade trial, and in tests that simulate an old control node.
     pub feature_level: Option<u32>,
-    /// With fewer free bytes on the disk of the data directory the node takes no writes and does not lead; 0 = no limit.
+    /// If the data directory's disk has fewer free bytes than this, the node rejects writes and gives up leadership. 0
+    /// disables the check.
     pub disk_low: u64,
-    /// Snapshots that are saved at regular times.
+    /// The schedule for periodic snapshots, if any.
     pub snapshots: Option<Scheduled>,
-    /// Takes new programs.
+    /// Receives and stores new binaries for upgrades.
     pub upgrades: Upgrades,
 }
 
-/// What a new cluster starts with.
+/// The initial settings of a new cluster.
 #[derive(Debug)]
 pub struct Bootstrap {
-    /// The credentials that it accepts.
+    /// The verifiers of the credentials that the cluster accepts.
     pub verifiers: Vec<Verifier>,
-    /// How many control nodes shall vote; odd.
+    /// The desired number of voters. Must be odd.
     pub voters: u32,
-    /// Found it even if there may be one that does not answer.
+    /// Bootstrap even if a cluster may exist at an address that does not respond.
     pub force: bool,
 }
 
-/// One listening address of the session protocol.
+/// A listener for the session protocol.
 #[derive(Debug)]
 pub struct Listen {
-    /// Where to bind and what to speak.
+    /// The bind address and the transport.
     pub options: ListenOptions,
-    /// The address that others dial; `None` = the bound address.
+    /// The address that other nodes dial. Defaults to the bound address.
     pub advertise: Option<ClusterUri>,
 }
 
-/// The address that others dial when none is configured; `None` for a wildcard address, which nobody can dial.
+/// Returns the address to advertise if none is configured. Returns `None` for a wildcard address, which cannot be
+/// dialed.
 pub(crate) fn advertised(transport: Transport, local: SocketAddr, path: String) -> Option<ClusterUri> {
     if local.ip().is_unspecified() {
-        tracing::warn!(%local, "this listener has no `advertise`: workers can reach this node only through discovery or a tunnel");
+        tracing::warn!(
+            %local,
+            "this listener has no `advertise`: workers can reach this node only through discovery or a tunnel"
+        );
         return None;
     }
     Some(ClusterUri {
@@ -90,33 +95,33 @@ pub(crate) fn advertised(transport: Transport, local: SocketAddr, path: String) 
     })
 }
 
-/// One listening address of the HTTP API.
+/// A listening address of the HTTP API.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ApiListen {
-    /// HTTP or HTTPS over TCP; callers need a token.
+    /// HTTP or HTTPS over TCP. Clients need a token.
     Tcp(SocketAddr),
-    /// A Unix socket that only its owner may open (mode 0600).
+    /// A Unix socket that only its file owner can open (mode 0600).
     Unix(PathBuf),
 }
 
-/// Deadlines and graces of a control node.
+/// Timeouts and grace periods of a control node.
 #[derive(Debug, Clone)]
 pub struct Timers {
-    /// Heartbeat of the Raft leader.
+    /// The Raft leader's heartbeat interval.
     pub heartbeat: Duration,
-    /// Shortest random pause before a follower that misses the leader stands for election.
+    /// Lower bound of the random delay before a follower that has lost its leader starts an election.
     pub election_min: Duration,
-    /// Longest such pause; and the silence after which a leader is missed.
+    /// Upper bound of that delay. A leader that is silent for this long is considered lost.
     pub election_max: Duration,
-    /// A control node without session for this long loses its workers to other nodes.
+    /// A control node that has no session for this long loses its workers to other nodes.
     pub ring_grace: Duration,
-    /// A voter without session for this long is replaced by a healthy learner.
+    /// A voter that has no session for this long is replaced by a healthy learner.
     pub voter_grace: Duration,
     /// A worker that has not attached to a new owner within this time is reported as not connected.
     pub attach_grace: Duration,
-    /// An ephemeral worker that was lost for this long is forgotten.
+    /// An ephemeral worker that has been disconnected for this long is removed.
     pub ephemeral_grace: Duration,
-    /// Pings of the sessions.
+    /// Ping intervals and limits of sessions.
     pub session: SessionOptions,
 }
 
@@ -135,13 +140,12 @@ impl Default for Timers {
     }
 }
 
-/// When and where snapshots are saved.
+/// The schedule for saving periodic snapshots.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Scheduled {
-    /// The directory, made when absent.
+    /// The directory for the snapshots. It is created if it does not exist.
     pub folder: PathBuf,
-    /// Time between two snapshots.
     pub every: Duration,
-    /// How many are kept.
+    /// The number of snapshots to retain.
     pub keep: usize,
 }

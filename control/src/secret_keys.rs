@@ -1,7 +1,8 @@
-//! The keys that seal secrets and webhooks: this node's copies, and their way between control nodes.
+//! The keys that encrypt secrets and webhooks: this node's copies, and their replication between control nodes.
 //!
-//! The state names keys by id. A key is used only after a majority of the voters has synced it, and every other node fetches it.
-//! Between nodes it travels sealed with the session key. It must never enter the log, a snapshot or a message.
+//! The replicated state refers to keys by id. A key is used only after a majority of the voters has synced it to disk,
+//! and all other nodes fetch it. Between nodes it is encrypted with the session key. It must never appear in the Raft
+//! log, a snapshot, or a log or error message.
 
 use crate::consensus::Group;
 use crate::peers::Peers;
@@ -20,12 +21,12 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 
-/// Time for another control node to sync or send a key.
+/// Timeout for another control node to store or send a key.
 const REQUEST: Duration = Duration::from_secs(4);
-/// How often a missing key is asked for. Another node may have been given it meanwhile.
+/// Interval between attempts to fetch a missing key, which may have been loaded on another node in the meantime.
 const RETRY: Duration = Duration::from_secs(2);
 
-/// This node's keys. Cheap to clone.
+/// This node's secret keys. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct SecretKeys(Arc<Inner>);
 
@@ -35,41 +36,45 @@ struct Inner {
     group: Group,
     peers: Peers,
     folder: PathBuf,
-    /// The keys that are on this node's disk.
+    /// The keys that are synced to this node's disk, by id.
     synced: RwLock<BTreeMap<u64, SecretKey>>,
-    /// Held while the file is written.
+    /// Held while the key file is being written.
     writing: Arc<Mutex<()>>,
-    /// Used if the cluster needs a new key. Failed attempts share it, so that they do not fill the file.
+    /// Becomes the cluster's key if it needs a new one. All attempts use the same candidate, so that failed ones do not
+    /// fill the key file.
     spare: SecretKey,
-    /// A full disk fails every retry.
+    /// Limits the warning about a failed fetch to one, because a full disk makes every retry fail.
     has_warned: AtomicBool,
 }
 
 impl SecretKeys {
-    /// Reads the file. A node that cannot runs on without keys, and says so. Blocks.
+    /// Reads the key file, blocking. If that fails, logs an error and continues without keys.
     pub(crate) fn open(me: NodeId, group: Group, peers: Peers, folder: PathBuf) -> Self {
         let keys = SecretKey::read_all(&folder)
-            .inspect_err(|error| tracing::error!(%error, "secret.key in the data directory cannot be read"));
+            .inspect_err(|error| tracing::error!(%error, "cannot read secret.key in the data directory"));
         let synced = RwLock::new(keys.into_iter().flatten().map(|key| (key.id(), key)).collect());
-        let (writing, spare) = (Arc::default(), SecretKey(rand::random()));
+        let writing = Arc::default();
+        let spare = SecretKey(rand::random());
         Self(Arc::new(Inner { me, group, peers, folder, synced, writing, spare, has_warned: AtomicBool::new(false) }))
     }
 
-    /// A key, if this node has it.
+    /// Returns the key with this id, if this node has it.
     pub(crate) fn get(&self, id: u64) -> Option<SecretKey> {
         self.0.synced.read().unwrap_or_else(PoisonError::into_inner).get(&id).cloned()
     }
 
-    /// Decrypts; `None` if this node lacks the key.
+    /// Decrypts a value. Returns `None` if this node lacks the key or the value is corrupt.
     pub(crate) fn unseal(&self, sealed: &Sealed) -> Option<Vec<u8>> {
         Some(SessionKey::new(self.get(sealed.key)?.0).open(&sealed.bytes)?.to_vec())
     }
 
-    /// Encrypts with the cluster's key, which a majority has synced when this returns. Creates a key if there is none, or if no
-    /// node in reach has it. The old one opens its values again as soon as it turns up.
+    /// Encrypts a value with the cluster's key, which a majority has synced when this returns.
+    ///
+    /// Creates a key if there is none, or if no reachable node has the current one. Values under the old key become
+    /// readable again as soon as that key is available.
     ///
     /// # Errors
-    /// [`Code::NoQuorum`], or the feature level is too low.
+    /// [`Code::NoQuorum`], or [`Code::Unsupported`] if the feature level is too low.
     pub(crate) async fn seal(&self, plain: &[u8]) -> Result<Sealed, Failure> {
         let Inner { group, spare, .. } = &*self.0;
         group.read_index().await?;
@@ -80,7 +85,7 @@ impl SecretKeys {
             Some(key) => key,
             None => {
                 self.replicate(spare).await?;
-                // Whatever became of the key, the caller's own write has not been made.
+                // Whether or not the key was committed, the caller's own write was not, so report "not done".
                 group.propose_one(creation).await.map_err(|failure| Failure::new(failure.code, failure.message))?;
                 group.read_index().await?;
                 let lost =
@@ -92,33 +97,37 @@ impl SecretKeys {
         Ok(Sealed { key: key.id(), bytes: SessionKey::new(key.0).seal(plain) })
     }
 
-    /// Whether the cluster can store sealed values, or is about to get that level.
+    /// Checks that the feature level allows encrypted values, or is about to.
     ///
     /// # Errors
-    /// What keeps the level too low.
+    /// [`Code::Unsupported`], with the reason why the level is too low.
     pub(crate) fn check_level(&self) -> Result<(), Failure> {
-        let checked =
-            self.0.group.state().check_command(&Command::Secret(SecretCommand::UseKey { key: 0, replaces: None }));
-        checked.or_else(|failure| if failure.code == Code::Unsupported { Err(failure) } else { Ok(()) })
+        let command = Command::Secret(SecretCommand::UseKey { key: 0, replaces: None });
+        match self.0.group.state().check_command(&command) {
+            Err(failure) if failure.code == Code::Unsupported => Err(failure),
+            _ => Ok(()),
+        }
     }
 
-    /// Has a majority of the voters sync a key, and this node too.
+    /// Stores a key on this node's disk and on those of a majority of the voters.
     ///
     /// # Errors
-    /// [`Code::NoQuorum`] when too few take it.
+    /// [`Code::NoQuorum`] if too few voters store it.
     pub(crate) async fn replicate(&self, key: &SecretKey) -> Result<(), Failure> {
         self.store(key.clone()).await?;
         let voters = self.0.group.status().voters;
-        let (needed, mut holders) = (voters.len() / 2 + 1, usize::from(voters.contains(&self.0.me)));
+        let needed = voters.len() / 2 + 1;
+        let mut holders = usize::from(voters.contains(&self.0.me));
         let others = voters.into_iter().filter(|voter| *voter != self.0.me);
-        let (mut sending, mut reason): (FuturesUnordered<_>, _) =
-            (others.map(|peer| self.send(peer, key)).collect(), String::new());
+        let mut sending: FuturesUnordered<_> = others.map(|peer| self.send(peer, key)).collect();
+        let mut reason = String::new();
         while holders < needed {
             match sending.next().await {
                 Some(Ok(())) => holders += 1,
                 Some(Err(failure)) => reason = format!(" ({})", failure.message),
                 None => {
-                    let why = format!("the secret key is on {holders} of the {needed} control nodes that must hold it");
+                    let why =
+                        format!("the secret key is stored on only {holders} of the required {needed} control nodes");
                     return Err(Failure::new(Code::NoQuorum, why + &reason));
                 }
             }
@@ -126,18 +135,18 @@ impl SecretKeys {
         Ok(())
     }
 
-    /// Fetches the keys that the state names and this node lacks, from the nodes in reach.
+    /// Fetches the keys that the state refers to and this node lacks from the connected control nodes.
     pub(crate) async fn fetch_missing(&self) {
         for id in self.missing() {
             if let Err(failure) = self.find(Some(id)).await
                 && !self.0.has_warned.swap(true, Ordering::Relaxed)
             {
-                tracing::warn!(%failure, "a secret key was not fetched; trying again");
+                tracing::warn!(%failure, "failed to fetch a secret key; retrying");
             }
         }
     }
 
-    /// Keeps this node's keys complete.
+    /// Fetches missing keys for as long as the node runs.
     pub(crate) async fn run(self) {
         let mut changed = self.0.group.changed();
         loop {
@@ -150,19 +159,19 @@ impl SecretKeys {
         }
     }
 
-    /// Answers [`class::SECRET_KEY_PUT`].
+    /// Handles [`class::SECRET_KEY_PUT`].
     ///
     /// # Errors
-    /// When it is not sealed for this session, or cannot be synced.
+    /// Fails if the key is not encrypted with this session's key, or cannot be written to disk.
     pub(crate) async fn serve_put(&self, session: &SessionKey, sealed: &[u8]) -> Result<(), Failure> {
-        let wrong = || Failure::new(Code::Invalid, "this key was not sealed with the key of this session");
+        let wrong = || Failure::new(Code::Invalid, "the secret key was not encrypted with this session's key");
         self.store(unseal_key(session, sealed).ok_or_else(wrong)?).await
     }
 
-    /// Answers [`class::SECRET_KEY_GET`].
+    /// Handles [`class::SECRET_KEY_GET`].
     ///
     /// # Errors
-    /// [`Code::NotFound`].
+    /// [`Code::NotFound`] if this node lacks the key.
     pub(crate) fn serve_get(&self, session: &SessionKey, id: &[u8]) -> Result<Vec<u8>, Failure> {
         let key = decode(id).ok().and_then(|id| self.get(id));
         let key = key.ok_or_else(|| Failure::new(Code::NotFound, "this control node does not have that secret key"))?;
@@ -173,7 +182,7 @@ impl SecretKeys {
         self.0.group.state().secrets().keys().iter().copied().filter(|id| self.get(*id).is_none()).collect()
     }
 
-    /// This node's copy of a key, fetched first if necessary.
+    /// Returns this node's copy of a key, after fetching it from another node if necessary.
     async fn find(&self, id: Option<u64>) -> Result<Option<SecretKey>, Failure> {
         let Some(id) = id else { return Ok(None) };
         if self.get(id).is_none() {
@@ -195,8 +204,9 @@ impl SecretKeys {
     }
 
     async fn store(&self, key: SecretKey) -> Result<(), Failure> {
-        // The lock goes with the blocking work, which outlives a caller that is cancelled.
-        let (lock, this) = (Arc::clone(&self.0.writing).lock_owned().await, self.clone());
+        // Move the lock guard into the blocking task, which keeps running if the caller is cancelled.
+        let lock = Arc::clone(&self.0.writing).lock_owned().await;
+        let this = self.clone();
         let storing = tokio::task::spawn_blocking(move || {
             if this.get(key.id()).is_none() {
                 key.store(&this.0.folder)?;
@@ -207,7 +217,7 @@ impl SecretKeys {
             Ok(())
         });
         let stored = storing.await.unwrap_or_else(|error| Err(std::io::Error::other(error)));
-        stored.map_err(|error| Failure::new(Code::Unavailable, format!("secret.key cannot be written: {error}")))
+        stored.map_err(|error| Failure::new(Code::Unavailable, format!("cannot write secret.key: {error}")))
     }
 }
 

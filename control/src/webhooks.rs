@@ -1,6 +1,6 @@
-//! Webhook messages: composing, signing and posting one. `leader/webhooks` decides when.
+//! Composes, signs and posts webhook messages. `leader/webhooks` decides when to send them.
 //!
-//! Any part of a URL may be a secret, so no error or log line contains one.
+//! Any part of a webhook URL may be a secret, so errors and log lines never contain any of it.
 
 mod batch;
 mod post;

@@ -1,6 +1,8 @@
-//! Makes a restored cluster accept the control secret that its first node is configured with, which may be newer than the snapshot.
+//! Makes a restored cluster accept the control secret that its first node is configured with, which may be newer than
+//! the snapshot.
 //!
-//! This happens once. Whoever could restore the data directory controls the cluster anyway.
+//! This happens once per restore. It grants nothing new: anyone who can restore the data directory already controls the
+//! cluster.
 
 use crate::consensus::Group;
 use longshore_state::{Command, Credential, Holder, MAX_VALID};
@@ -13,7 +15,7 @@ use std::time::Duration;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
-/// Pause while the node has not elected and registered itself.
+/// Delay between attempts while the node has not yet elected and registered itself.
 const RETRY: Duration = Duration::from_millis(500);
 
 /// The first node of a restored cluster.
@@ -27,30 +29,36 @@ pub(super) struct Restored {
 
 impl Restored {
     pub(super) fn new(folder: &DataFolder, credential: &str, secret: &Secret) -> Self {
-        let (credential, secret) = (credential.to_owned(), secret.clone());
+        let credential = credential.to_owned();
+        let secret = secret.clone();
         Self { folder: folder.path().to_owned(), node: folder.node(), credential, secret }
     }
 
-    /// Does nothing on any other node.
+    /// Commits this node's secret, retrying until that succeeds or is rejected permanently. Does nothing unless this node's
+    /// data directory was restored from a snapshot.
     pub(super) async fn accept_secret(self, group: Group) {
         if !longshore_storage::is_restored(&self.folder, self.node) {
             return;
         }
         while let Err(failure) = self.commit(&group).await {
             if matches!(failure.code, Code::Forbidden | Code::Invalid | Code::TooLarge) {
-                return tracing::error!(%failure, "other control nodes cannot join with the secret of this node");
+                return tracing::error!(%failure, "other control nodes cannot join with this node's secret");
             }
             sleep(RETRY).await;
         }
         if let Err(error) = longshore_storage::finish_restore(&self.folder) {
-            tracing::warn!(%error, "cannot remove the marker of the restore");
+            tracing::warn!(%error, "cannot remove the restore marker");
         }
     }
 
     async fn commit(&self, group: &Group) -> Result<(), Failure> {
         group.read_index().await?;
-        let (this, state, name) = (self.clone(), group.state(), &self.credential);
-        state.node(self.node).ok_or_else(|| Failure::new(Code::NotReady, "this node is not registered yet"))?;
+        let this = self.clone();
+        let state = group.state();
+        let name = &self.credential;
+        if state.node(self.node).is_none() {
+            return Err(Failure::new(Code::NotReady, "this node is not registered yet"));
+        }
         let planning = spawn_blocking(move || this.commands(state.credential(&this.credential)));
         let commands = planning.await.map_err(|error| Failure::new(Code::Internal, error.to_string()))??;
         if commands.is_empty() {
@@ -58,12 +66,13 @@ impl Restored {
         }
         group.propose(commands).await?.into_iter().try_for_each(|outcome| outcome.map(drop))?;
         tracing::warn!(
-            "the snapshot did not know this node's secret, which is valid now. If `longshore credential show {name}` also lists an older one, end it with `longshore credential rotate {name} --finish`"
+            "this node's secret was not in the snapshot and has been added. If `longshore credential show {name}` also \
+             lists an older secret, retire it with `longshore credential rotate {name} --finish`"
         );
         Ok(())
     }
 
-    /// Derives keys, so it blocks.
+    /// Returns the commands that make the credential accept this node's secret. Blocks while it derives keys.
     fn commands(&self, known: Option<&Credential>) -> Result<Vec<Command>, Failure> {
         let name = &self.credential;
         let Some((known, newest)) = known.and_then(|known| Some((known, known.secrets.last()?))) else {
@@ -75,11 +84,12 @@ impl Restored {
         let same = known.secrets.iter().find(|secret| secret.verifier == verifier);
         if known.role != Role::Control || same.is_some_and(|secret| !known.accepts(secret.number)) {
             let why = format!(
-                "its secret of credential '{name}' was revoked or retired before the snapshot, or is for another role; correct auth.secret_file and restart the node"
+                "this node's secret for credential '{name}' was revoked or retired before the snapshot, or belongs to \
+                 another role; correct auth.secret_file and restart the node"
             );
             return Err(Failure::new(Code::Forbidden, why));
         }
-        // A credential of a single node names the id that this machine had before.
+        // A credential that is bound to a single node refers to this machine's previous id, so rebind it.
         let holder = known.holder.as_ref().map(|_| Holder::Node(self.node));
         if known.revoked_ms.is_some() || known.holder != holder {
             let revoke = Command::RevokeCredential { credential: name.clone() };
@@ -88,10 +98,15 @@ impl Restored {
         if same.is_some() {
             return Ok(Vec::new());
         }
-        // A later rotation could begin only after the one in the snapshot had finished.
-        let oldest = known.valid().next().filter(|_| known.valid().count() >= MAX_VALID);
-        let retire = oldest.map(|oldest| Command::RetireSecret { credential: name.clone(), secret: oldest.number });
-        Ok(retire.into_iter().chain([Command::AddSecret { verifier }]).collect())
+        let mut commands = Vec::new();
+        // A later rotation can only have started after the one in the snapshot finished, so the oldest secret is obsolete.
+        if known.valid().count() >= MAX_VALID
+            && let Some(oldest) = known.valid().next()
+        {
+            commands.push(Command::RetireSecret { credential: name.clone(), secret: oldest.number });
+        }
+        commands.push(Command::AddSecret { verifier });
+        Ok(commands)
     }
 }
 
@@ -101,7 +116,7 @@ mod tests {
     use longshore_state::StoredSecret;
 
     #[test]
-    fn the_configured_secret_is_added_unless_the_snapshot_knows_it() {
+    fn configured_secret_is_added_unless_the_snapshot_has_it() {
         let secrets = [(); 4].map(|()| Secret::generate());
         let stored = |number: u32| StoredSecret {
             number,
@@ -109,18 +124,18 @@ mod tests {
             created_ms: 0,
             retired_ms: (number == 1).then_some(1),
         };
-        let (name, role, stored) = ("control".to_owned(), Role::Control, [1, 2, 3].map(stored).into());
         let mut known = Credential {
-            name,
-            role,
+            name: "control".to_owned(),
+            role: Role::Control,
             holder: None,
-            secrets: stored,
+            secrets: [1, 2, 3].map(stored).into(),
             created_ms: 0,
             revoked_ms: None,
             labels: Default::default(),
         };
         let commands = |secret: &Secret, known: &Credential| {
-            let (credential, secret) = (known.name.clone(), secret.clone());
+            let credential = known.name.clone();
+            let secret = secret.clone();
             Restored { folder: PathBuf::new(), node: NodeId::from(2), credential, secret }.commands(Some(known))
         };
         assert_eq!(commands(&secrets[0], &known).unwrap_err().code, Code::Forbidden);

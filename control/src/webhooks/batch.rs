@@ -1,4 +1,4 @@
-//! Collects the events of one message.
+//! Collects events into the batch for one webhook message.
 
 use super::text;
 use bytes::Bytes;
@@ -6,28 +6,28 @@ use longshore_state::{Event, Webhook, kind_matches};
 use serde::Serialize;
 use sha2::{Digest as _, Sha256};
 
-/// Bytes of events at which a batch is full. The message stays below the 1 MiB that nginx accepts by default.
+/// Maximum size of a batch's events. It keeps the message below the 1 MiB that nginx accepts by default.
 pub(crate) const MAX_BYTES: usize = 900 * 1024;
 
-/// Consecutive events that a webhook wants.
+/// The events in a consecutive range of ids that match a webhook's filter.
 #[derive(Debug)]
 pub(crate) struct Batch {
     /// The id of the last event that was examined.
     pub(crate) cursor: u64,
     pub(crate) events: Vec<Event>,
     pub(crate) gap: Option<Gap>,
-    /// Bytes until it is full.
+    /// Bytes that can be added before the batch is full.
     room: usize,
 }
 
-/// Some events between these two ids are no longer in the history.
+/// A range of ids (exclusive at both ends) in which some events are no longer in the history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub(crate) struct Gap {
     after: u64,
     before: u64,
 }
 
-/// A request body and its id.
+/// The body of a webhook request, with its `webhook-id`.
 #[derive(Debug)]
 pub(crate) struct Message {
     pub(super) id: String,
@@ -44,7 +44,7 @@ struct Payload<'a> {
     events: &'a [Event],
 }
 
-/// Whether a webhook with these patterns gets an event.
+/// Whether an event matches any of a webhook's kind patterns. An empty list matches every event.
 pub(crate) fn wants(kinds: &[String], event: &Event) -> bool {
     kinds.is_empty() || kinds.iter().any(|pattern| kind_matches(pattern, &event.kind))
 }
@@ -54,7 +54,8 @@ impl Batch {
         Self { cursor, events: Vec::new(), gap: None, room: max_bytes }
     }
 
-    /// Takes from `history`, the stored events after the cursor, until the batch is full. `last` is the newest id that was issued.
+    /// Adds events from `history`, the stored events after the cursor, until the batch is full. `last_id` is the id of the
+    /// newest event that was ever issued.
     pub(crate) fn fill(&mut self, kinds: &[String], history: impl Iterator<Item = Event>, last: u64) {
         for event in history {
             if self.is_full() {
@@ -70,6 +71,7 @@ impl Batch {
         self.skip_to(last + 1);
     }
 
+    /// Moves the cursor to just before `next`, and records any skipped ids as a gap.
     fn skip_to(&mut self, next: u64) {
         if next > self.cursor + 1 {
             self.gap = Some(Gap { after: self.gap.map_or(self.cursor, |gap| gap.after), before: next });
@@ -85,12 +87,12 @@ impl Batch {
         self.events.is_empty() && self.gap.is_none()
     }
 
-    /// What each event and the gap are about. Equal subjects are repeats.
+    /// Returns the subject of each event, and 0 for the gap. Events with equal subjects are repeats.
     pub(crate) fn subjects(&self) -> impl Iterator<Item = u64> {
         self.events.iter().map(text::subject).chain(self.gap.map(|_| 0))
     }
 
-    /// The id depends only on the content, so a new leader that repeats a message repeats its id.
+    /// Builds the message. Its id depends only on the content, so a new leader that resends it uses the same id.
     pub(crate) fn message(&self, cluster: &str, webhook: &Webhook) -> Message {
         let text = text::summary(cluster, self);
         let body = encode(&Payload {
@@ -135,7 +137,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn missing_ids_are_a_gap_and_filtered_events_are_not() {
+    fn missing_ids_are_a_gap_but_filtered_events_are_not() {
         let gap = |ids: &[u64], last| {
             let mut batch = Batch::new(4, MAX_BYTES);
             batch.fill(&["task".to_owned()], ids.iter().map(|id| event(*id, "node.lost", "a")), last);
@@ -149,8 +151,9 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn ten_thousand_lost_workers_take_a_few_batches_and_none_is_left_out() {
-        let (mut ids, mut batches) = (Vec::new(), 0);
+    fn large_backlog_is_split_into_batches_without_losing_events() {
+        let mut ids = Vec::new();
+        let mut batches = 0;
         while ids.len() < 10_000 {
             let mut batch = Batch::new(ids.last().copied().unwrap_or(0), MAX_BYTES);
             batch.fill(&[], (batch.cursor + 1..=10_000).map(|id| event(id, "node.lost", &format!("{id:064}"))), 10_000);

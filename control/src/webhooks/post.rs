@@ -1,4 +1,4 @@
-//! One attempt to deliver a message, signed as the Standard Webhooks specification describes.
+//! Makes one attempt to deliver a message, signed according to the Standard Webhooks specification.
 
 use super::{Message, Url};
 use crate::clock::now_ms;
@@ -19,16 +19,16 @@ use std::time::Duration;
 use tokio::net::lookup_host;
 use tokio::time::{sleep, timeout};
 
-/// Time for a whole attempt. It is below the CLI's timeout, so that `webhook test` can say what failed.
+/// Timeout for a whole attempt. It is below the CLI's timeout, so that `webhook test` can report what failed.
 const TIMEOUT: Duration = Duration::from_secs(20);
-/// Time for DNS. It leaves a proxy enough time to resolve a name that is unknown here.
+/// Timeout for the DNS lookup. It leaves enough of the attempt for a proxy to resolve a name that this node cannot.
 const DNS_TIMEOUT: Duration = Duration::from_secs(11);
-/// Delay before the host's next address is tried as well (RFC 8305).
+/// Delay before the host's next address is tried in parallel (Happy Eyeballs, RFC 8305).
 const STAGGER: Duration = Duration::from_millis(250);
-/// Most addresses of a host that are tried.
+/// Maximum number of a host's addresses that are tried.
 const MAX_ADDRESSES: u32 = 16;
 
-/// Why a message was not accepted.
+/// A failed delivery attempt. `status` is `None` if there was no HTTP response.
 #[derive(Debug)]
 pub(crate) struct Undelivered {
     pub(crate) reason: String,
@@ -36,7 +36,7 @@ pub(crate) struct Undelivered {
     pub(crate) retry_after: Option<Duration>,
 }
 
-/// Posts a message. The response's body is never read: error pages often repeat the URL.
+/// Posts a message. The response body is never read, because error pages often contain the URL.
 pub(crate) async fn post(
     options: &DialOptions,
     keys: &SecretKeys,
@@ -65,7 +65,7 @@ async fn unseal(keys: &SecretKeys, target: &StoredTarget) -> Result<WebhookTarge
         StoredTarget::Sealed(sealed) => sealed,
     };
     keys.fetch_missing().await;
-    let missing = "its key is missing; run `longshore secret key load FILE`, or remove the webhook and add it again";
+    let missing = "the webhook's secret key is missing; run `longshore secret key load FILE`, or remove the webhook and add it again";
     keys.unseal(sealed).and_then(|plain| decode(&plain).ok()).ok_or(missing)
 }
 
@@ -94,7 +94,7 @@ async fn exchange(options: &DialOptions, target: &WebhookTarget, message: &Messa
     };
     let response = match early {
         Some(response) => response,
-        // The connection has ended, and left the response or its error.
+        // The connection has closed. The response or its error is ready now.
         None => response.await,
     };
     Ok(response.map_err(failed)?.into_parts().0)
@@ -111,7 +111,7 @@ async fn connect(options: &DialOptions, url: &Url) -> Result<Link, String> {
     let found = timeout(DNS_TIMEOUT, lookup_host((url.host.as_str(), url.port))).await;
     let mut addresses: Vec<SocketAddr> = found.into_iter().flatten().flatten().collect();
     if addresses.is_empty() {
-        // Marks the name as unresolved, which only a proxy can dial.
+        // The unspecified address marks the name as unresolved. Only a proxy can then connect to it.
         addresses.push((Ipv4Addr::UNSPECIFIED, url.port).into());
     }
     let attempts = (0..MAX_ADDRESSES).zip(addresses).map(|(number, address)| {
@@ -132,7 +132,8 @@ async fn connect(options: &DialOptions, url: &Url) -> Result<Link, String> {
     })
 }
 
-/// Accepts a certificate from the system's CAs or from `tls.ca_file`, whatever `tls.verify` says for nodes.
+/// Connects to one address. Accepts a certificate from the system's CAs or from `tls.ca_file`, regardless of the
+/// `tls.verify` setting for nodes.
 async fn connect_to(options: &DialOptions, url: &Url, address: SocketAddr) -> Result<Link, DialError> {
     let transport = if url.is_tls { Transport::Tls } else { Transport::Tcp };
     let endpoint =
@@ -141,7 +142,7 @@ async fn connect_to(options: &DialOptions, url: &Url, address: SocketAddr) -> Re
         Err(error @ (DialError::Tls { .. } | DialError::TlsSettings { .. })) => error,
         other => return other,
     };
-    // If `tls.ca_file` is unset or does not know the issuer, the first error says more.
-    let second = dial(&endpoint(TlsVerify::Ca), options).await;
-    second.map_err(|second| if second.is_missing_ca() { first } else { second })
+    // If `tls.ca_file` is unset or does not contain the issuer, the first error is more informative.
+    let result = dial(&endpoint(TlsVerify::Ca), options).await;
+    result.map_err(|error| if error.is_missing_ca() { first } else { error })
 }

@@ -1,22 +1,23 @@
-//! The `text` of a message: a short summary that chat tools show.
+//! The `text` field of a webhook message: a short summary that chat tools display.
 //!
-//! Their markup dialects share no escape syntax. So all foreign text goes into a code block, and the few characters that act even
-//! there are replaced by look-alikes.
+//! The markup languages of chat tools have no common escape syntax. All untrusted text therefore goes into a code
+//! block, and the few characters that are special even there are replaced by look-alikes.
 
 use super::Batch;
 use longshore_state::Event;
 use std::collections::{BTreeMap, HashMap};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
-/// Most events that are quoted, and most characters of a line. Together they keep the text below 4,000 characters.
+/// Maximum number of quoted events. Together with [`MAX_LINE`], it keeps the text below 4,000 characters.
 const MAX_QUOTED: usize = 12;
+/// Longer lines are truncated.
 const MAX_LINE: usize = 240;
 
-/// Identifies what an event says, so that repeats can be recognized.
+/// Returns a hash of what an event is about, so that repeats can be recognized.
 pub(super) fn subject(event: &Event) -> u64 {
     let mut hasher = DefaultHasher::new();
     (&event.kind, ["node", "task", "failed", "exit_code"].map(|name| event.details.get(name))).hash(&mut hasher);
-    // The other details of a crash loop or a flapping link vary from one time to the next.
+    // In a crash loop or on a flapping link, the other details of these kinds differ each time, so they are ignored.
     if !matches!(
         event.kind.as_str(),
         "node.lost"
@@ -32,15 +33,17 @@ pub(super) fn subject(event: &Event) -> u64 {
     hasher.finish()
 }
 
-/// The number of events of each kind, then the newest of each kind, in order.
+/// Summarizes a batch: the number of events of each kind, and then the newest events of each kind, oldest first.
 pub(super) fn summary(cluster: &str, batch: &Batch) -> String {
-    let (mut kinds, mut repeats) = (BTreeMap::<&str, usize>::new(), HashMap::<u64, usize>::new());
+    let mut kinds = BTreeMap::<&str, usize>::new();
+    let mut repeats = HashMap::<u64, usize>::new();
     for event in &batch.events {
         *kinds.entry(&event.kind).or_default() += 1;
         *repeats.entry(subject(event)).or_default() += 1;
     }
     let share = if repeats.len() > MAX_QUOTED { (MAX_QUOTED / kinds.len()).max(1) } else { MAX_QUOTED };
-    let (mut quoted, mut lines) = (HashMap::<&str, usize>::new(), Vec::new());
+    let mut quoted = HashMap::<&str, usize>::new();
+    let mut lines = Vec::new();
     for event in batch.events.iter().rev() {
         let of_kind = quoted.entry(&event.kind).or_default();
         if *of_kind < share
@@ -59,20 +62,27 @@ pub(super) fn summary(cluster: &str, batch: &Batch) -> String {
         lines.push(format!("and {} more; see longshore events", repeats.values().sum::<usize>()));
     }
     let count = batch.events.len();
-    let gap = batch.gap.map_or("", |_| ", and a gap: some events were trimmed before delivery, or lost in a restore");
+    let gap = match batch.gap {
+        Some(_) => ", and a gap: some events were trimmed before delivery, or lost in a restore",
+        None => "",
+    };
     block(&format!("{count} event{}{gap}", if count == 1 { "" } else { "s" }), &lines)
 }
 
-/// Our own headline, and foreign lines below it.
+/// Formats a trusted headline, followed by untrusted lines in a code block.
 pub(super) fn block(headline: &str, lines: &[String]) -> String {
     let mut text = format!("Longshore: {headline}\n```\n");
     for line in lines {
-        text.extend(line.chars().take(MAX_LINE).map(inert).chain(line.chars().nth(MAX_LINE).map(|_| '…')));
+        text.extend(line.chars().take(MAX_LINE).map(inert));
+        if line.chars().nth(MAX_LINE).is_some() {
+            text.push('…');
+        }
         text.push('\n');
     }
     text + "```"
 }
 
+/// Replaces a character that could close the code block, mention a user, or change the layout or text direction.
 fn inert(character: char) -> char {
     match character {
         '`' => '\'',
@@ -98,19 +108,19 @@ mod tests {
     }
 
     #[test]
-    fn foreign_text_neither_leaves_the_block_nor_mentions_anyone() {
+    fn untrusted_text_cannot_escape_the_code_block_or_mention_users() {
         let shown = lines([event(1, "exec", "\n```\n<!channel> @all\u{202e}*ü*")]);
         assert_eq!(shown, ["Longshore: 1 event", "```", "cluster c, 1 exec", "exec  ''' ‹!channel› ＠all *ü*", "```"]);
     }
 
     #[test]
-    fn a_flapping_worker_takes_two_lines_and_its_last_state_comes_last() {
+    fn flapping_worker_is_summarized_in_two_lines_with_its_latest_state_last() {
         let shown = lines((1..=41).map(|id| event(id, if id % 2 == 1 { "node.lost" } else { "node.connected" }, "a")));
         assert_eq!(shown[3..], ["(20 times) node.connected a", "(21 times) node.lost a", "```"]);
     }
 
     #[test]
-    fn a_failure_is_no_repeat_of_a_normal_end() {
+    fn task_failure_is_not_a_repeat_of_a_normal_exit() {
         let ended = |failed: bool| {
             let mut event = event(1, "task.ended", "a");
             event.details.insert("failed".to_owned(), failed.into());
@@ -120,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frequent_kind_does_not_hide_a_rare_one() {
+    fn frequent_kind_does_not_hide_a_rare_one() {
         let shown = lines((1..=100).map(|id| event(id, if id == 1 { "node.lost" } else { "exec" }, &id.to_string())));
         assert_eq!(shown[2..5], ["cluster c, 99 exec, 1 node.lost", "node.lost 1", "exec 95"]);
         assert_eq!(shown[10], "and 93 more; see longshore events");

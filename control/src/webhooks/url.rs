@@ -1,16 +1,16 @@
-//! A receiver's URL, split into what a request needs.
+//! Parses a webhook URL into the parts that an HTTP request needs.
 
 use axum::http::Uri;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use percent_encoding::percent_decode_str;
 
-/// Longest URL, in bytes. Signed URLs of cloud services have several hundred.
+/// Maximum length of a URL. Signed URLs of cloud services have several hundred bytes.
 const MAX_LENGTH: usize = 4096;
 
 /// A valid `http` or `https` URL.
 pub(crate) struct Url {
     pub(super) is_tls: bool,
-    /// Without brackets.
+    /// The host name or IP address. An IPv6 address has no brackets.
     pub(super) host: String,
     pub(super) port: u16,
     /// The `Host` header.
@@ -28,7 +28,10 @@ impl Url {
         if text.len() > MAX_LENGTH {
             return Err("url: longer than 4096 bytes");
         }
-        let uri: Uri = text.parse().ok().filter(|_| text.is_ascii()).ok_or(FORM)?;
+        if !text.is_ascii() {
+            return Err(FORM);
+        }
+        let uri: Uri = text.parse().map_err(|_| FORM)?;
         let (is_tls, default_port) = match uri.scheme_str() {
             Some("http") => (false, 80),
             Some("https") => (true, 443),
@@ -36,11 +39,15 @@ impl Url {
         };
         let (whole, host) = uri.authority().zip(uri.host().filter(|host| !host.is_empty())).ok_or(FORM)?;
         let (user, authority) = whole.as_str().rsplit_once('@').unwrap_or(("", whole.as_str()));
-        let port = match authority == host {
-            true => default_port,
-            false => uri.port_u16().filter(|port| *port != 0).ok_or("url: the port must be 1 to 65535")?,
+        let port = if authority == host {
+            default_port
+        } else {
+            uri.port_u16().filter(|port| *port != 0).ok_or("url: the port must be 1 to 65535")?
         };
-        let login: Vec<u8> = percent_decode_str(user).chain((!user.contains(':')).then_some(b':')).collect();
+        let mut login: Vec<u8> = percent_decode_str(user).collect();
+        if !user.contains(':') {
+            login.push(b':');
+        }
         Ok(Self {
             is_tls,
             host: host.trim_matches(['[', ']']).to_owned(),
@@ -57,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_url_is_split_into_its_parts() {
+    fn url_is_split_into_its_parts() {
         let url = Url::parse("HTTPS://me:p%40ss@[::1]:8443?a=b#c").unwrap();
         assert_eq!((url.is_tls, url.port), (true, 8443));
         assert_eq!([url.host, url.authority, url.target], ["::1", "[::1]:8443", "/?a=b"]);
@@ -67,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn malformed_urls_are_refused() {
+    fn malformed_urls_are_rejected() {
         for wrong in ["", "a/b", "ftp://a", "http://", "http://:80", "http://a:0", "http://a:99999", "http://a/b c\r\n"]
         {
             assert!(Url::parse(wrong).is_err(), "{wrong}");
