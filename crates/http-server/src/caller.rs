@@ -1,9 +1,11 @@
-//! One connection of a caller: what is kept for it, and for how long it may keep this process waiting.
+//! One client connection: accounts for the memory that it uses, and closes it if the client is too slow.
 //!
 //! ```text
-//! head ── body ── handler ── reply ──▶ next head
-//!  waits   waits   works      waits
+//! headers ── body ── handler ── response ──▶ next headers
+//!  idle      idle    active     idle
 //! ```
+//!
+//! A connection is *idle* while this process waits for the client. Idle connections can time out or be evicted.
 
 use crate::Problem;
 use axum::body::Body;
@@ -22,69 +24,74 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::time::sleep;
 
-/// A caller that does not show who it is within this time is disconnected.
+/// Idle timeout for a client that has not authenticated.
 const STRANGER: Duration = Duration::from_secs(5);
-/// A known caller must take each step within this time: the next head, [`PIECE`] bytes of a body, as many of a reply.
+/// Idle timeout for an authenticated client. Within it, the client must send the next request's headers, send [`PIECE`]
+/// bytes of a body, or read as many bytes of a response.
 const STEP: Duration = Duration::from_secs(30);
-/// How often that is checked.
+/// How often the idle timeouts are checked.
 const CHECK: Duration = Duration::from_secs(5);
-/// Bytes of a body or a reply that make a step.
+/// Transferring this many bytes of a request or response body resets the idle time.
 const PIECE: usize = 16 * 1024;
-/// Most bytes of a refused body that are read and dropped.
+/// Maximum number of bytes of a rejected body that are read and discarded.
 const MAX_DROPPED: usize = 8 * 1024 * 1024;
 
-/// A connection and what is kept for it. Every request has it as an extension. Cheap to clone.
+/// A client connection with its memory account. Added to every request as an extension. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Caller(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
     account: Account,
-    /// What a connection costs without bodies and replies.
+    /// The bytes that the connection is charged without request and response bodies.
     cost: usize,
     is_known: AtomicBool,
 }
 
 impl Caller {
-    /// Begins a connection; `None`: there is no room. Callers are known where the socket says who they are.
+    /// Opens an account for a new connection. Returns `None` if the budget is exhausted. `name` is set if the socket itself
+    /// authenticates its clients.
     pub(crate) fn begin(budget: &Budget, cost: usize, name: Option<&str>) -> Option<Self> {
         let account = budget.open(name.unwrap_or_default(), cost)?;
-        // A busy process may not read at once what has come already. That is no fault of the caller.
+        // Start as active: a busy process may be slow to read data that has already arrived, which is not the client's
+        // fault.
         account.works();
         Some(Self(Arc::new(Inner { account, cost, is_known: name.is_some().into() })))
     }
 
-    /// This process reads from now on: the next step is the caller's.
+    /// Starts the idle time: this process is now waiting for the client.
     pub(crate) fn waits(&self) {
         self.0.account.waits();
     }
 
-    /// The caller has shown who it is. Now it has more time, and the room of its own name.
+    /// Marks the client as authenticated. It gets the longer idle timeout, and its memory is charged to the share of
+    /// `name`. Has no effect if that share is exhausted.
     pub fn known_as(&self, name: &str) {
         if !self.0.is_known.load(Ordering::Relaxed) && self.0.account.belongs_to(name) {
             self.0.is_known.store(true, Ordering::Relaxed);
         }
     }
 
-    /// Counts what is kept for the present request. Little is included in the cost of the connection.
+    /// Sets the memory charged for the current request. Up to [`PIECE`] bytes are covered by the connection's base cost.
     ///
     /// # Errors
-    /// [`Code::Busy`] when there is no room.
+    /// [`Code::Busy`] if the budget is exhausted.
     pub fn keep(&self, bytes: usize) -> Result<(), Failure> {
         let more = if bytes > PIECE { bytes } else { 0 };
         if self.0.account.hold(self.0.cost + more) {
             return Ok(());
         }
-        let message = "too many requests and answers are in this node's memory; try again later, or use another node";
+        let message =
+            "this node's memory for requests and responses is exhausted; try again later, or use another node";
         Err(Failure::new(Code::Busy, message))
     }
 
-    /// The connection goes on with another protocol, which notices by itself when the caller has gone.
+    /// Exempts the connection from the idle timeout after a protocol upgrade. The new protocol detects dead peers itself.
     pub(crate) fn leave_http(&self) {
         self.0.account.works();
     }
 
-    /// Resolves when the connection must end: the caller takes too long, or others need the room.
+    /// Resolves when the connection must be closed: it has timed out, or was evicted to free memory.
     pub(crate) async fn over(&self) {
         let late = async {
             loop {
@@ -96,44 +103,48 @@ impl Caller {
             }
         };
         tokio::select! {
-            () = self.0.account.closed() => tracing::debug!("a caller is disconnected: others need the room"),
-            () = late => tracing::debug!("a caller is disconnected: it did nothing for too long"),
+            () = self.0.account.closed() => tracing::debug!("closing a connection: evicted to free memory"),
+            () = late => tracing::debug!("closing a connection: idle timeout"),
         }
     }
 
-    /// A request has come.
-    pub(crate) fn request(&self, request: Request<Incoming>) -> Request {
+    /// Marks the connection as active, and wraps the request body so that its progress is tracked.
+    pub(crate) fn wrap_request(&self, request: Request<Incoming>) -> Request {
         self.0.account.works();
-        let mut request = request.map(|body| match body.is_end_stream() {
-            true => Body::empty(),
-            false => Body::new(RequestBody { body, caller: self.clone(), received: 0 }),
+        let mut request = request.map(|body| {
+            if body.is_end_stream() {
+                Body::empty()
+            } else {
+                Body::new(RequestBody { body, caller: self.clone(), received: 0 })
+            }
         });
         request.extensions_mut().insert(self.clone());
         request
     }
 
-    /// An answer leaves. If it is whole, its room is taken before its head: later the caller could not be told any more.
-    pub(crate) fn response(&self, response: Response) -> Response {
+    /// Wraps the response body so that its memory and progress are tracked. Memory for a body of known length is
+    /// reserved before the headers are sent, because afterwards the client could no longer be sent an error.
+    pub(crate) fn wrap_response(&self, response: Response) -> Response {
         let length = response.body().size_hint().exact().unwrap_or_default();
         let response = match self.keep(usize::try_from(length).unwrap_or(usize::MAX)) {
             Ok(()) => response,
             Err(failure) => {
                 let problem = Problem::from(Failure { outcome: Outcome::Done, ..failure });
-                // Others need this process more than the requests that may follow here.
+                // Close the connection, so that further requests on it do not compete with other clients.
                 ([(header::CONNECTION, "close")], problem).into_response()
             }
         };
         response.map(|body| Body::new(ReplyBody { body, caller: self.clone(), rest: Bytes::new() }))
     }
 
-    /// Reads a whole body of at most `most` bytes.
+    /// Reads a whole body of at most `max_bytes`.
     async fn read(&self, body: &mut Body, most: usize) -> Result<Bytes, Failure> {
-        let too_large = || Failure::new(Code::TooLarge, format!("the body has more than {most} bytes"));
+        let too_large = || Failure::new(Code::TooLarge, format!("the request body exceeds the limit of {most} bytes"));
         let announced = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX);
         if announced > most {
             return Err(too_large());
         }
-        // Room for all of it first: half a body is of no use.
+        // Reserve memory for the whole body first, because a partial body is useless.
         self.keep(announced)?;
         let mut bytes = BytesMut::with_capacity(announced);
         while let Some(frame) = body.frame().await {
@@ -151,18 +162,18 @@ impl Caller {
     }
 }
 
-/// Reads a request's whole body, of at most `limit` bytes, and counts it against the caller's budget.
+/// Reads a request's whole body, of at most `limit` bytes, and charges it to the client's account.
 pub(crate) async fn read_body(request: &mut Request, limit: usize) -> Result<Bytes, Failure> {
     let mut body = std::mem::take(request.body_mut());
-    let caller = request.extensions().get::<Caller>().expect("the server adds the caller to every request");
-    let read = caller.read(&mut body, limit).await;
-    if read.is_err() {
+    let caller = request.extensions().get::<Caller>().expect("the server adds the connection to every request");
+    let result = caller.read(&mut body, limit).await;
+    if result.is_err() {
         drop_rest(body).await;
     }
-    read
+    result
 }
 
-/// Reads what is left of a refused body. Many callers see the answer only when they have sent everything.
+/// Discards the rest of a rejected body. Many clients read the response only after they have sent the whole request.
 async fn drop_rest(mut body: Body) {
     let mut dropped = 0;
     while dropped < MAX_DROPPED
@@ -172,11 +183,11 @@ async fn drop_rest(mut body: Body) {
     }
 }
 
-/// The body of a request, as it arrives.
+/// A request body that updates the connection's idle state as data arrives.
 struct RequestBody {
     body: Incoming,
     caller: Caller,
-    /// Bytes since the last step.
+    /// Bytes received since the idle time was last reset.
     received: usize,
 }
 
@@ -210,7 +221,8 @@ impl HttpBody for RequestBody {
     }
 }
 
-/// The body of an answer. It leaves in small pieces, so that what is kept is known, and who does not read is noticed.
+/// A response body that is sent in small chunks, so that its memory use is known and a client that stops reading is
+/// detected.
 struct ReplyBody {
     body: Body,
     caller: Caller,
@@ -222,7 +234,7 @@ impl HttpBody for ReplyBody {
     type Error = axum::Error;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        // The caller has taken the last piece.
+        // Being polled means that the client has consumed the previous chunk.
         self.caller.0.account.works();
         while self.rest.is_empty() {
             let Poll::Ready(next) = Pin::new(&mut self.body).poll_frame(cx) else {
@@ -250,13 +262,13 @@ impl HttpBody for ReplyBody {
     }
 
     fn size_hint(&self) -> SizeHint {
-        // Asked for before the first piece, as the length of the answer.
+        // hyper calls this before the first chunk, to determine the length of the response.
         if self.rest.is_empty() { self.body.size_hint() } else { SizeHint::default() }
     }
 }
 
 impl Drop for ReplyBody {
-    /// The connection waits for its next request.
+    /// Releases the response's memory, and marks the connection as idle until the next request.
     fn drop(&mut self) {
         let _ = self.caller.keep(0);
         self.caller.0.account.waits();
@@ -268,12 +280,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_without_room_is_busy_from_its_head_on() {
+    fn response_over_the_budget_is_replaced_by_busy() {
         let budget = Budget::new("test", 10 * PIECE);
         let caller = Caller::begin(&budget, 1, Some("a")).unwrap();
-        let answer = |pieces: usize| caller.response(vec![0_u8; pieces * PIECE].into_response()).status().as_u16();
-        assert_eq!(answer(4), 200);
-        assert_eq!(answer(6), 503, "one owner can have half");
-        assert_eq!(budget.used(), 1, "what was not sent is not kept");
+        let status = |chunks: usize| caller.wrap_response(vec![0_u8; chunks * PIECE].into_response()).status().as_u16();
+        assert_eq!(status(4), 200);
+        assert_eq!(status(6), 503, "one client may use at most half of the budget");
+        assert_eq!(budget.used(), 1, "a response that was not sent must not stay charged");
     }
 }

@@ -1,9 +1,9 @@
-//! Conversions between the API's types and those of the session protocol, which change independently.
+//! Conversions between the API's types and those of the session protocol, which evolve independently.
 
 use longshore_api as api;
 use longshore_wire::{self as wire, kv};
 
-/// Converts for the API.
+/// Converts a wire error code to the API's.
 pub const fn code(value: wire::Code) -> api::Code {
     match value {
         wire::Code::Invalid => api::Code::Invalid,
@@ -29,7 +29,7 @@ pub const fn code(value: wire::Code) -> api::Code {
     }
 }
 
-/// Converts for the API.
+/// Converts a wire outcome to the API's.
 pub const fn outcome(value: wire::Outcome) -> api::Outcome {
     match value {
         wire::Outcome::Done => api::Outcome::Done,
@@ -38,7 +38,7 @@ pub const fn outcome(value: wire::Outcome) -> api::Outcome {
     }
 }
 
-/// Converts for the cluster.
+/// Converts the API's consistency to the wire's. `Cached` is handled on the worker, and is linearizable in the cluster.
 pub const fn consistency(value: api::Consistency) -> kv::Consistency {
     match value {
         api::Consistency::Linearizable | api::Consistency::Cached => kv::Consistency::Linearizable,
@@ -46,7 +46,7 @@ pub const fn consistency(value: api::Consistency) -> kv::Consistency {
     }
 }
 
-/// A node's state as the API names it.
+/// Converts a wire node state to the API's.
 pub const fn node_state(state: longshore_wire::task::NodeState) -> longshore_api::nodes::NodeState {
     use longshore_api::nodes::NodeState as Api;
     use longshore_wire::task::NodeState as Wire;
@@ -61,7 +61,7 @@ pub const fn node_state(state: longshore_wire::task::NodeState) -> longshore_api
     }
 }
 
-/// An instance that lacks a worker, as the API shows it.
+/// Converts the description of an instance that no other worker can take over to the API's type.
 pub fn stranded(stranded: longshore_wire::drain::Stranded) -> longshore_api::nodes::Stranded {
     let longshore_wire::drain::Stranded { instance, remaining, reason } = stranded;
     longshore_api::nodes::Stranded { instance, remaining, reason }

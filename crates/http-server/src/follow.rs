@@ -1,7 +1,8 @@
-//! Streams to callers: position, resume, gap, keep-alive and shutdown.
+//! Streaming responses, with resumption, gap reports, keep-alives and shutdown.
 //!
-//! A reader is only a position in a [`Feed`]. The next chunk is read when the caller has taken the last one, so nothing is
-//! queued for a slow reader. When the feed no longer has its position, the reader gets an item that names the gap.
+//! A reader is only a position in a [`Feed`]. The next chunk is read once the client has consumed the previous one, so
+//! nothing is queued for a slow reader. If the feed no longer has the reader's position, it sends an item that reports
+//! the gap.
 
 mod encode;
 
@@ -20,33 +21,33 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-/// Longest silence of a stream with keep-alives. Proxies commonly close a connection after 30 or 60 s.
+/// A silent stream sends a keep-alive at this interval. Proxies commonly close idle connections after 30 or 60 s.
 pub const KEEP_ALIVE: Duration = Duration::from_secs(10);
 const SSE: &str = "text/event-stream";
 
-/// A sequence that callers can follow.
+/// A sequence of items that clients can stream from a position.
 pub trait Feed: Send + 'static {
-    /// How far a reader has come.
+    /// A reader's position in the sequence.
     type Position: Send + Sync + 'static;
 
-    /// Encodes a bounded number of items after a position. It may wait: keep-alives do not cancel it.
+    /// Encodes a bounded number of items after `position`. It may wait, and is not cancelled by keep-alives.
     fn read(&mut self, position: &Self::Position)
     -> impl Future<Output = Result<Step<Self::Position>, Failure>> + Send;
 
-    /// Waits after [`Step::CaughtUp`] until there may be more. `false` ends the stream.
+    /// Waits after [`Step::CaughtUp`] until there may be more items. Returning `false` ends the stream.
     fn changed(&mut self) -> impl Future<Output = bool> + Send {
         async { false }
     }
 }
 
-/// The result of one read.
+/// The result of [`Feed::read`].
 #[derive(Debug)]
 pub enum Step<P> {
-    /// Items or a gap, and the position after them. Empty if all were filtered out.
+    /// Encoded items or a gap, and the position after them. The bytes are empty if all items were filtered out.
     Next(Bytes, P),
-    /// The reader has everything.
+    /// There are no more items at the moment.
     CaughtUp,
-    /// The last items of the stream.
+    /// The final items of the stream.
     Last(Bytes),
 }
 
@@ -63,17 +64,18 @@ pub struct Follower {
 }
 
 impl Follower {
-    /// Server-sent events. On a failure or `stop` the body ends normally, and the client resumes with `Last-Event-ID`.
+    /// Streams server-sent events. On an error or `stop`, the body ends normally and the client resumes with
+    /// `Last-Event-ID`.
     pub fn events(stop: &CancellationToken) -> Self {
         Self { media_type: SSE, ..Self::raw(stop) }.keep_alive(": keep-alive\n\n")
     }
 
-    /// JSON lines. On a failure or `stop` the body is aborted, so that the client cannot take it for complete.
+    /// Streams JSON lines. On an error or `stop`, the body is aborted so that the client cannot mistake it for complete.
     pub fn lines(stop: &CancellationToken) -> Self {
         Self { media_type: "application/x-ndjson", ..Self::raw(stop) }
     }
 
-    /// Plain bytes, aborted like [`Follower::lines`].
+    /// Streams raw bytes. The body is aborted as for [`Follower::lines`].
     pub fn raw(stop: &CancellationToken) -> Self {
         Self {
             media_type: "application/octet-stream",
@@ -84,17 +86,17 @@ impl Follower {
         }
     }
 
-    /// Sends this before anything else.
+    /// Sets a chunk to send before anything else.
     pub fn first(self, chunk: impl Into<Bytes>) -> Self {
         Self { first: chunk.into(), ..self }
     }
 
-    /// Sends this after each [`KEEP_ALIVE`] of silence. For JSON lines use a space, which every parser skips.
+    /// Sets the text to send after each [`KEEP_ALIVE`] of silence. For JSON lines use a space, which every parser skips.
     pub fn keep_alive(self, filler: &'static str) -> Self {
         Self { keep_alive: filler, ..self }
     }
 
-    /// Streams a feed from a position on.
+    /// Streams a feed, starting at `position`.
     pub fn follow<F: Feed>(self, feed: F, position: F::Position) -> Response {
         self.respond(stream::try_unfold(Some((feed, position)), |reader| async move {
             let Some((mut feed, mut position)) = reader else { return Ok(None) };
@@ -118,7 +120,8 @@ impl Follower {
         self.respond(chunks.map(Ok))
     }
 
-    /// Sends a value as an event without id, now and after each change. A slow reader skips to the newest.
+    /// Sends the current value as an event without an id, and again after each change. A slow reader skips to the latest
+    /// value.
     pub fn latest<T, D>(self, name: &'static str, mut value: watch::Receiver<T>, describe: fn(&T) -> D) -> Response
     where
         T: Send + Sync + 'static,
@@ -151,7 +154,7 @@ impl Follower {
         let headers = [
             (header::CONTENT_TYPE, media_type),
             (header::CACHE_CONTROL, "no-store"),
-            // Keeps nginx from buffering the stream.
+            // Prevents nginx from buffering the stream.
             (HeaderName::from_static("x-accel-buffering"), "no"),
         ];
         let first = stream::iter((!first.is_empty()).then_some(Ok(first)));
@@ -159,13 +162,13 @@ impl Follower {
     }
 }
 
-/// The id after which a reconnecting client resumes.
+/// Returns the `Last-Event-ID` header: the id after which a reconnecting client resumes.
 ///
 /// # Errors
-/// When `Last-Event-ID` is not text.
+/// Fails if the header is not valid text.
 pub fn last_event_id(headers: &HeaderMap) -> Result<Option<&str>, Problem> {
     let id = headers.get("last-event-id").map(|value| value.to_str().map(str::trim));
-    id.transpose().map_err(|_| Problem::invalid("Last-Event-ID is not the id of an event"))
+    id.transpose().map_err(|_| Problem::invalid("Last-Event-ID is not a valid event id"))
 }
 
 #[cfg(test)]

@@ -16,16 +16,14 @@ use std::any::TypeId;
 pub struct Input<const N: usize, Q = (), B = ()> {
     /// The path parameters, in order.
     pub path: [String; N],
-    /// The query.
     pub query: Q,
-    /// The body.
     pub body: B,
-    /// Headers and extensions.
+    /// The request's headers and extensions.
     pub parts: Parts,
 }
 
 impl<const N: usize, Q: DeserializeOwned + 'static, B> Input<N, Q, B> {
-    /// An extension that the server adds to every request.
+    /// Returns an extension that the server adds to every request. Panics if it is missing.
     pub fn extension<T: Clone + Send + Sync + 'static>(&self) -> T {
         self.parts.extensions.get().cloned().expect("the server adds this extension to every request")
     }
@@ -34,13 +32,13 @@ impl<const N: usize, Q: DeserializeOwned + 'static, B> Input<N, Q, B> {
         let (parts, body) = received.request.into_parts();
         let mut path = [const { String::new() }; N];
         parameters(spec.path, parts.uri.path(), &mut path)?;
-        // A route that declares no query ignores it.
+        // A route that declares no query type ignores the query string.
         let uri = if TypeId::of::<Q>() == TypeId::of::<()>() { &Uri::default() } else { &parts.uri };
         let Query(query) = Query::try_from_uri(uri).map_err(|error| Problem::invalid(error.body_text()))?;
-        // All reads share the type of this parameter.
+        // All read routes share the `consistency` type, but only the read of a single key supports `cached`.
         if uri.query().is_some()
             && spec.path != kv::GET.spec().path
-            && Query::<ReadQuery>::try_from_uri(uri).is_ok_and(|it| it.consistency == Consistency::Cached)
+            && Query::<ReadQuery>::try_from_uri(uri).is_ok_and(|query| query.consistency == Consistency::Cached)
         {
             return Err(crate::kv::not_cached().into());
         }
@@ -51,7 +49,9 @@ impl<const N: usize, Q: DeserializeOwned + 'static, B> Input<N, Q, B> {
 fn parameters(pattern: &str, path: &str, values: &mut [String]) -> Result<(), Problem> {
     let segments = pattern.split('/').zip(path.splitn(pattern.split('/').count(), '/'));
     for ((name, text), value) in segments.filter(|(name, _)| name.starts_with('{')).zip(values) {
-        let invalid = |_| Problem::invalid(format!("the path's {} is not UTF-8", name.trim_matches(['{', '*', '}'])));
+        let invalid = |_| {
+            Problem::invalid(format!("the path parameter {} is not valid UTF-8", name.trim_matches(['{', '*', '}'])))
+        };
         *value = percent_encoding::percent_decode_str(text).decode_utf8().map_err(invalid)?.into_owned();
     }
     Ok(())
@@ -59,12 +59,12 @@ fn parameters(pattern: &str, path: &str, values: &mut [String]) -> Result<(), Pr
 
 /// The format of a request body.
 pub trait FromBody {
-    /// What the handler gets.
+    /// The decoded body that the handler receives.
     type Value;
     /// Whether the handler reads and limits the body itself.
     const IS_STREAMED: bool = false;
 
-    /// Decodes `bytes`, or passes on the stream.
+    /// Decodes the buffered `bytes`, or returns `stream` for a streamed format.
     fn decode(bytes: Bytes, stream: Body) -> Result<Self::Value, Problem>;
 }
 

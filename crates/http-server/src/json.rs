@@ -1,20 +1,20 @@
-//! Reads JSON bodies.
+//! Parses JSON request bodies.
 
 use crate::Problem;
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 
-/// A JSON object as body. An empty body means `{}`.
+/// Parses a body that holds a JSON object. An empty body is treated as `{}`.
 ///
 /// # Errors
-/// When the body is something else.
+/// Fails if the body is not a JSON object of type `T`.
 pub fn json<T: DeserializeOwned>(body: &Bytes) -> Result<T, Problem> {
     let body: &[u8] = if body.is_empty() { b"{}" } else { longshore_input::without_bom(body) };
-    // serde would accept an array of the fields.
+    // serde would also accept an array of the field values.
     if body.trim_ascii_start().first() == Some(&b'[') {
-        return Err(Problem::invalid("the body: a JSON object is expected, not an array"));
+        return Err(Problem::invalid("invalid request body: expected a JSON object, not an array"));
     }
-    serde_json::from_slice(body).map_err(|error| Problem::invalid(format!("the body: {error}")))
+    serde_json::from_slice(body).map_err(|error| Problem::invalid(format!("invalid request body: {error}")))
 }
 
 #[cfg(test)]
@@ -29,7 +29,7 @@ mod tests {
     }
 
     #[test]
-    fn bodies_are_strict() {
+    fn body_must_be_an_object_with_known_fields() {
         assert_eq!(json::<Body>(&Bytes::from_static(b"")).unwrap().name, "");
         assert_eq!(json::<Body>(&Bytes::from_static(b"{\"name\":\"a\"}")).unwrap().name, "a");
         assert_eq!(json::<Body>(&Bytes::from("\u{feff}{\"name\":\"a\"} \r\n")).unwrap().name, "a");

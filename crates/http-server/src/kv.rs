@@ -1,6 +1,6 @@
-//! `/v1/kv`, `/v1/kv/KEY` and `/v1/kv/txn`: HTTP in, one [`KvRequest`] to a [`Store`], HTTP back.
+//! `/v1/kv`, `/v1/kv/KEY` and `/v1/kv/txn`: translates each HTTP request into a [`KvRequest`] to a [`Store`].
 //!
-//! Values are raw bodies; revisions and leases are headers.
+//! Values are sent as raw bodies, and revisions and leases as headers.
 
 mod headers;
 mod txn;
@@ -22,27 +22,27 @@ const REVISION: HeaderName = HeaderName::from_static(kv::REVISION);
 const CREATED: HeaderName = HeaderName::from_static(kv::CREATED_REVISION);
 const LEASE: HeaderName = HeaderName::from_static(kv::LEASE);
 const STALE: HeaderName = HeaderName::from_static(kv::STALE);
-/// `local` marks an answer that may be stale. Other answers do not have this header.
+/// Set to `local` on a response that may be stale. Other responses omit this header.
 const CONSISTENCY: HeaderName = HeaderName::from_static("x-longshore-consistency");
 
-/// The key-value store as the routes use it: a control node's own, or a worker's way to its owner.
+/// The backend of the key-value routes: a control node's local store, or a worker's proxy to the store of its owner.
 pub trait Store: Clone + Send + Sync + 'static {
-    /// Carries out a request. A write with an id that was used before returns the first outcome; without an id it is new.
+    /// Executes a request. A write that reuses an id returns the original outcome. A write without an id is always new.
     fn request(&self, id: Option<WriteId>, request: KvRequest)
     -> impl Future<Output = Result<KvReply, Failure>> + Send;
 
-    /// Reads a key with `consistency=cached`. Only a worker keeps a copy.
+    /// Reads a key with `consistency=cached`. Only workers have a cache, so the default implementation fails.
     fn cached(&self, _key: &str) -> impl Future<Output = Result<Cached, Failure>> + Send {
         async { Err(not_cached()) }
     }
 }
 
-/// The answer to a read with `consistency=cached`.
+/// The result of a read with `consistency=cached`.
 #[derive(Debug)]
 pub struct Cached {
-    /// None if the key is absent.
+    /// `None` if the key does not exist.
     pub entry: Option<KvEntry>,
-    /// Its age in seconds, unless it is the cluster's answer.
+    /// The age in seconds if the entry came from the cache. `None` if it came from the cluster.
     pub stale: Option<u64>,
 }
 
@@ -50,7 +50,7 @@ pub(crate) fn not_cached() -> Failure {
     Failure::new(Code::Invalid, "consistency: `cached` works only for GET /v1/kv/KEY on a task's socket")
 }
 
-/// The routes of keys and transactions.
+/// Returns the routes for keys and transactions.
 pub fn routes<S: Store>(store: S) -> Routes<S> {
     Routes::new(store)
         .add(kv::LIST, list)
@@ -61,7 +61,8 @@ pub fn routes<S: Store>(store: S) -> Routes<S> {
 }
 
 async fn read<S: Store>(State(store): State<S>, input: Input<1, ReadQuery>) -> Result<Reply<Raw>, Problem> {
-    let ([key], consistency) = (input.path, convert::consistency(input.query.consistency));
+    let [key] = input.path;
+    let consistency = convert::consistency(input.query.consistency);
     let (reply, stale) = if input.query.consistency == longshore_api::Consistency::Cached {
         store.cached(&key).await.map(|cached| (KvReply::Entry(cached.entry), cached.stale))?
     } else {
@@ -81,15 +82,15 @@ async fn read<S: Store>(State(store): State<S>, input: Input<1, ReadQuery>) -> R
     })
 }
 
-/// The lease with this id, or a new one for a time such as `30s`.
+/// Resolves the `lease` parameter: either a lease id, or a duration such as `30s` for which a new lease is granted.
 async fn lease_of(store: &impl Store, write: Option<WriteId>, text: Option<String>) -> Result<Option<u64>, Problem> {
     let Some(text) = text else { return Ok(None) };
     if let Ok(id) = text.parse() {
         return Ok(Some(id));
     }
-    let wrong = |why| Problem::invalid(format!("lease: '{text}' is not the id of a lease, or a time: {why}"));
+    let wrong = |why| Problem::invalid(format!("lease: '{text}' is neither a lease id nor a duration: {why}"));
     let ttl_ms = longshore_input::duration(&text).map_err(wrong)?.as_millis().try_into().unwrap_or(u64::MAX);
-    // A repeated write must not grant a second lease.
+    // Derive the grant's id from the write's id, so that a retried write does not grant a second lease.
     let id = write.map(|write| WriteId { id: RequestId::from_u128(!write.id.as_u128()), ..write });
     match store.request(id, KvRequest::Grant { ttl_ms }).await? {
         KvReply::Granted(lease) => Ok(Some(lease)),
@@ -101,7 +102,8 @@ async fn write<S: Store>(
     State(store): State<S>,
     Input { path: [key], query, body, parts }: Input<1, PutQuery, Bytes>,
 ) -> Result<Reply<Json<KeyWritten>>, Problem> {
-    let (id, expect) = (write_id(&parts.headers)?, condition(&parts.headers)?);
+    let id = write_id(&parts.headers)?;
+    let expect = condition(&parts.headers)?;
     let lease = lease_of(&store, id, query.lease).await?;
     match store.request(id, KvRequest::Put { key: key.clone(), value: body.into(), lease, expect }).await? {
         KvReply::Written { revision, created } => {
@@ -112,7 +114,8 @@ async fn write<S: Store>(
 }
 
 async fn delete<S: Store>(State(store): State<S>, input: Input<1, Empty>) -> Result<Reply<Json<KeyDeleted>>, Problem> {
-    let ([key], headers) = (input.path, input.parts.headers);
+    let [key] = input.path;
+    let headers = input.parts.headers;
     let request = KvRequest::Delete { key: key.clone(), expect: condition(&headers)? };
     match store.request(write_id(&headers)?, request).await? {
         KvReply::Deleted { revision, existed } => {
@@ -124,7 +127,8 @@ async fn delete<S: Store>(State(store): State<S>, input: Input<1, Empty>) -> Res
 
 async fn list<S: Store>(State(store): State<S>, input: Input<0, KeysQuery>) -> Result<Reply<Json<KeyList>>, Problem> {
     let KeysQuery { prefix, after, limit, consistency } = input.query;
-    let (limit, consistency) = (limit.unwrap_or(MAX_LIST), convert::consistency(consistency));
+    let limit = limit.unwrap_or(MAX_LIST);
+    let consistency = convert::consistency(consistency);
     match store.request(None, KvRequest::List { prefix, after, limit, consistency }).await? {
         KvReply::Entries { entries, more, revision } => {
             let list = KeyList { entries: entries.into_iter().map(entry_json).collect(), more, revision };
@@ -139,7 +143,7 @@ fn mark_stale<R>(reply: Reply<R>, consistency: Consistency) -> Reply<R> {
 }
 
 fn unexpected(reply: &KvReply) -> Problem {
-    Failure::unknown(Code::Internal, format!("the reply does not fit the request: {reply:?}")).into()
+    Failure::unknown(Code::Internal, format!("unexpected reply from the store: {reply:?}")).into()
 }
 
 fn entry_json(KvEntry { key, value, revision, created_revision, lease }: KvEntry) -> Entry {

@@ -1,7 +1,8 @@
-//! What the HTTP API of a control node and a task's own socket have in common: the server with its limits, how an error looks,
-//! and the routes of the key-value store.
+//! The HTTP code shared by a control node's API and a task's app socket: the server with its limits, the error format,
+//! the typed router, streaming responses, and the routes for keys and topics.
 //!
-//! It knows neither the cluster nor a worker: a [`kv::Store`] carries out the requests that the routes have read.
+//! This crate knows nothing about control nodes or workers. A [`kv::Store`] or [`topics::Store`] executes the requests
+//! that the routes have parsed.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod caller;
@@ -28,5 +29,5 @@ pub use upgrade::upgrade;
 
 use axum::http::HeaderName;
 
-/// A committed log index. Every answer has it; a write that may be repeated sends it as `X-Longshore-Since`.
+/// A committed log index, set on every response. A write that may be retried sends it back as `X-Longshore-Since`.
 pub const INDEX: HeaderName = HeaderName::from_static("x-longshore-index");

@@ -1,4 +1,4 @@
-//! Errors as HTTP answers: `application/problem+json` (RFC 9457) with `code`, `detail` and `outcome`.
+//! Errors as HTTP responses: `application/problem+json` (RFC 9457) with `code`, `detail` and `outcome`.
 
 use crate::convert;
 use axum::http::{HeaderValue, StatusCode, header};
@@ -6,12 +6,11 @@ use axum::response::{IntoResponse, Response};
 use longshore_api::{ProblemReason, legacy};
 use longshore_wire::{Code, Failure};
 
-/// The media type of every error.
 const PROBLEM: &str = "application/problem+json";
-/// Longest error text of the HTTP library that is passed on, in bytes.
+/// Maximum size of an error text from axum that is passed on to the client.
 const MAX_TEXT: usize = 4096;
 
-/// An error as the caller gets it.
+/// An error response.
 #[derive(Debug)]
 pub struct Problem {
     failure: Failure,
@@ -20,19 +19,19 @@ pub struct Problem {
 }
 
 impl Problem {
-    /// The request is wrong in itself.
+    /// The request is malformed or invalid.
     pub fn invalid(detail: impl Into<String>) -> Self {
         Failure::new(Code::Invalid, detail).into()
     }
 
-    /// This release does not do that.
+    /// This release does not support the request.
     pub fn unsupported(detail: impl Into<String>) -> Self {
         Failure::new(Code::Unsupported, detail).into()
     }
 
-    /// The path exists, but not with this method.
+    /// The path exists, but does not support the method.
     pub fn method_not_allowed() -> Self {
-        let failure = Failure::new(Code::Unsupported, "this path does not have this method");
+        let failure = Failure::new(Code::Unsupported, "method not allowed for this path");
         Self { failure, status: StatusCode::METHOD_NOT_ALLOWED, reason: None }
     }
 
@@ -41,7 +40,7 @@ impl Problem {
         Self { reason: Some(ProblemReason::KeyNotFound), ..failure.into() }
     }
 
-    /// The status line of the answer.
+    /// Returns the HTTP status of the response.
     pub const fn status(&self) -> StatusCode {
         self.status
     }
@@ -74,8 +73,8 @@ impl IntoResponse for Problem {
     }
 }
 
-/// Turns a refusal of the HTTP library (a query that does not parse, a body that is too large) into a problem. Passes on all
-/// other answers.
+/// Converts a client error from axum, such as an invalid query or an oversized body, to a problem. Returns all other
+/// responses unchanged.
 pub async fn problem_from(response: Response) -> Response {
     let status = response.status();
     let is_problem = response.headers().get(header::CONTENT_TYPE).is_some_and(|kind| kind == PROBLEM);
@@ -98,7 +97,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_problem_has_code_detail_and_outcome() {
+    async fn problem_has_code_detail_and_outcome() {
         let response = Problem::from(Failure::unknown(Code::Timeout, "late")).into_response();
         assert_eq!(response.status(), StatusCode::GATEWAY_TIMEOUT);
         assert_eq!(response.headers()[header::CONTENT_TYPE], PROBLEM);
@@ -111,14 +110,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_refusal_of_the_http_library_becomes_a_problem() {
+    async fn axum_rejection_becomes_a_problem() {
         let response = problem_from((StatusCode::PAYLOAD_TOO_LARGE, "length limit exceeded").into_response()).await;
         assert_eq!(response.headers()[header::CONTENT_TYPE], PROBLEM);
         assert_eq!(problem_from(StatusCode::NO_CONTENT.into_response()).await.status(), StatusCode::NO_CONTENT);
     }
 
     #[test]
-    fn only_a_busy_node_says_when_to_try_again() {
+    fn only_busy_sets_retry_after() {
         let retry_after = |code| {
             let response = Problem::from(Failure::new(code, "x")).into_response();
             response.headers().get(header::RETRY_AFTER).cloned()

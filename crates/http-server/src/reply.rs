@@ -1,4 +1,4 @@
-//! Encodes a response of the type that its route declares, and cuts lists into pages.
+//! Encodes a response in the format that its route declares, and paginates lists.
 
 use crate::Problem;
 use axum::http::StatusCode;
@@ -14,14 +14,13 @@ use std::marker::PhantomData;
 #[derive(Debug)]
 pub struct Reply<R> {
     response: Response,
-    /// Replaces the route's usual status.
+    /// Overrides the status that the route declares.
     status: Option<StatusCode>,
     format: PhantomData<fn() -> R>,
 }
 
-/// What a handler may return for the format `R`.
+/// A type that a handler can return for a route with the response format `R`.
 pub trait Responds<R> {
-    /// Encodes it.
     fn into_reply(self) -> Reply<R>;
 }
 
@@ -37,7 +36,7 @@ impl<R> Responds<R> for Reply<R> {
     }
 }
 
-/// The formats whose body the handler encodes.
+/// A response format whose body the handler encodes itself.
 pub trait Streamed {}
 
 impl Streamed for Raw {}
@@ -45,21 +44,21 @@ impl<T> Streamed for Lines<T> {}
 impl<T> Streamed for Events<T> {}
 
 impl<T: Serialize> Reply<Json<T>> {
-    /// A JSON response.
+    /// Creates a JSON response.
     pub fn json(value: &T) -> Self {
         Self::new(axum::Json(value).into_response())
     }
 }
 
 impl<T> Reply<Json<Option<T>>> {
-    /// Status 204, which the client reads as `None`.
+    /// Creates a response with status 204, which the client decodes as `None`.
     pub fn none() -> Self {
         Self::new(StatusCode::NO_CONTENT.into_response())
     }
 }
 
 impl<R: Streamed> Reply<R> {
-    /// A response that is already encoded.
+    /// Wraps a response that is already encoded.
     pub fn stream(response: impl IntoResponse) -> Self {
         Self::new(response.into_response())
     }
@@ -74,12 +73,12 @@ impl<R> Reply<R> {
         }
     }
 
-    /// Sets another status than the route's usual one.
+    /// Overrides the status that the route declares.
     pub fn status(self, status: StatusCode) -> Self {
         Self { status: Some(status), ..self }
     }
 
-    /// Sets a header, unless the value has control characters.
+    /// Sets a header. A value with control characters is ignored.
     pub fn header(mut self, name: impl IntoHeaderName, value: impl ToString) -> Self {
         if let Ok(value) = value.to_string().try_into() {
             self.response.headers_mut().insert(name, value);
@@ -93,10 +92,11 @@ impl<R> Reply<R> {
     }
 }
 
-/// One page of a list, ordered by a unique `key`. Without `limit` and `after` it is the whole list, in the given order.
+/// Returns one page of a list, ordered by a unique `key`. Without `limit` and `after`, returns the whole list in its
+/// original order.
 ///
 /// # Errors
-/// When `limit` is 0, or `after` is not a cursor.
+/// Fails if `limit` is 0, or `after` is not a cursor.
 pub fn page<I, T: Serialize>(
     items: impl IntoIterator<Item = I>,
     (limit, after): (Option<u32>, Option<String>),
@@ -120,7 +120,7 @@ pub fn page<I, T: Serialize>(
     })
 }
 
-/// The `~` keeps a name that happens to be base64 from passing as a cursor.
+/// Decodes a cursor to its key. The `~` prefix prevents a name that happens to be valid base64 from being accepted.
 fn decode_cursor(cursor: &str) -> Result<String, Problem> {
     let key =
         cursor.strip_prefix('~').and_then(|text| String::from_utf8(BASE64_URL_SAFE_NO_PAD.decode(text).ok()?).ok());

@@ -1,4 +1,5 @@
-//! Builds a router from the routes that `longshore_api` declares. A handler compiles only if it has the declared types.
+//! Builds a router from the routes that `longshore_api` declares. A handler compiles only if its types match the
+//! declaration.
 
 use crate::input::{FromBody, Input};
 use crate::reply::{Reply, Responds};
@@ -13,10 +14,10 @@ use longshore_api::{Route, openapi};
 use serde::de::DeserializeOwned;
 use std::sync::Arc;
 
-/// The default limit of a request body, in bytes.
+/// The default size limit of a request body.
 const MAX_BODY: usize = 1024 * 1024;
 
-/// Routes whose handlers take the state `S`.
+/// A set of routes whose handlers take the state `S`.
 pub struct Routes<S> {
     state: S,
     endpoints: Vec<Endpoint>,
@@ -25,29 +26,28 @@ pub struct Routes<S> {
 /// A route with its handler. Cheap to clone.
 #[derive(Clone)]
 pub struct Endpoint {
-    /// The declaration.
+    /// The route's declaration.
     pub spec: &'static Spec,
-    /// The limit of the body; `None` if the handler streams it.
+    /// The size limit of the body, in bytes. `None` if the handler streams the body.
     limit: Option<usize>,
     handler: Arc<dyn Fn(Received) -> BoxFuture<'static, Result<Response, Problem>> + Send + Sync>,
 }
 
-/// A request whose body has been read, unless it is an upload.
+/// A request whose body has been buffered, unless it is a streamed upload.
 #[derive(Debug)]
 pub struct Received {
-    /// The head, and the body of an upload.
+    /// The request head. For an upload, it also holds the body stream.
     pub request: Request,
-    /// Any other body.
+    /// The buffered body. Empty for an upload.
     pub bytes: bytes::Bytes,
 }
 
 impl<S: Clone + Send + Sync + 'static> Routes<S> {
-    /// No routes yet.
     pub const fn new(state: S) -> Self {
         Self { state, endpoints: Vec::new() }
     }
 
-    /// Serves a route.
+    /// Adds a route with the default body limit.
     pub fn add<const N: usize, Q, B, R, F, T>(
         self,
         route: Route<N, Q, B, R>,
@@ -62,7 +62,7 @@ impl<S: Clone + Send + Sync + 'static> Routes<S> {
         self.add_limited(route, MAX_BODY, handler)
     }
 
-    /// Serves a route whose body may have `limit` bytes.
+    /// Adds a route whose body may have up to `limit` bytes.
     pub fn add_limited<const N: usize, Q, B, R, F, T>(
         mut self,
         route: Route<N, Q, B, R>,
@@ -75,7 +75,8 @@ impl<S: Clone + Send + Sync + 'static> Routes<S> {
         F: Future<Output = Result<T, Problem>> + Send + 'static,
         T: Responds<R>,
     {
-        let (spec, state) = (route.spec(), self.state.clone());
+        let spec = route.spec();
+        let state = self.state.clone();
         let handler = move |received| -> BoxFuture<'static, _> {
             let running = Input::parse::<B>(spec, received).map(|input| handler(State(state.clone()), input));
             Box::pin(async move { Ok(running?.await?.into_reply().finish(spec)) })
@@ -84,12 +85,12 @@ impl<S: Clone + Send + Sync + 'static> Routes<S> {
         self
     }
 
-    /// Adds the routes of a subject.
-    pub fn with(self, subject: fn(Self) -> Self) -> Self {
-        subject(self)
+    /// Calls `register` to add the routes of one resource.
+    pub fn with(self, register: fn(Self) -> Self) -> Self {
+        register(self)
     }
 
-    /// Adds routes that have another state.
+    /// Adds routes whose handlers take a different state.
     pub fn merge<T>(mut self, other: Routes<T>) -> Self {
         self.endpoints.extend(other.endpoints);
         self
@@ -102,7 +103,7 @@ impl<S: Clone + Send + Sync + 'static> Routes<S> {
         })
     }
 
-    /// The router. Every request goes to `serve`, which authorizes it and calls the endpoint.
+    /// Builds the router. It passes every request to `serve`, which must authorize it and call the endpoint.
     pub fn finish<F>(self, serve: impl Fn(Endpoint, Request) -> F + Clone + Send + Sync + 'static) -> Router
     where
         F: Future<Output = Response> + Send + 'static,
@@ -111,7 +112,8 @@ impl<S: Clone + Send + Sync + 'static> Routes<S> {
         for endpoint in &self.endpoints {
             let method = MethodFilter::try_from(endpoint.spec.method.clone()).expect("routes use standard methods");
             for path in paths(endpoint.spec, &self.endpoints) {
-                let (endpoint, serve) = (endpoint.clone(), serve.clone());
+                let endpoint = endpoint.clone();
+                let serve = serve.clone();
                 router = router.route(path, on(method, move |request: Request| serve(endpoint, request)));
             }
         }
@@ -119,7 +121,8 @@ impl<S: Clone + Send + Sync + 'static> Routes<S> {
     }
 }
 
-/// A wildcard also serves the fixed paths below it that have another method: `watch` and `txn` are valid keys.
+/// Returns the paths to register for a route. A wildcard route also serves the fixed paths below it that use another
+/// method, because `watch` and `txn` are valid keys.
 fn paths(spec: &Spec, all: &[Endpoint]) -> Vec<&'static str> {
     let Some((prefix, _)) = spec.path.split_once("{*") else { return vec![spec.path] };
     let is_below =
@@ -136,10 +139,10 @@ impl Endpoint {
         }
     }
 
-    /// Reads the body.
+    /// Buffers the body, unless the handler streams it.
     ///
     /// # Errors
-    /// When it is too large or incomplete.
+    /// Fails if the body is too large or incomplete, or the memory budget is exhausted.
     pub async fn receive(&self, mut request: Request) -> Result<Received, Problem> {
         let bytes = match self.limit {
             Some(limit) => caller::read_body(&mut request, limit).await?,

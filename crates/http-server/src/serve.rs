@@ -1,4 +1,5 @@
-//! Serves HTTP/1.1 on a socket. Nobody who connects can fill or stop this process: see [`Caller`].
+//! Serves HTTP/1.1 on a socket. Memory and idle time are limited per connection, so that no client can exhaust or stall
+//! this process: see [`Caller`].
 
 use crate::caller::Caller;
 use axum::Router;
@@ -15,47 +16,44 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-/// Longest head of a request, and most bytes that are read ahead or wait to be written.
+/// Size of a connection's read and write buffers, which is also the maximum size of a request head.
 const BUFFER: usize = 16 * 1024;
-/// What a connection costs: the socket, TLS, and both buffers.
+/// The minimum memory charged for a connection: the socket, the TLS state, and both buffers.
 const COST: usize = 32 * 1024;
-/// Pause before a connection for which there is no room asks again. Further ones wait in the backlog.
+/// Retry delay for an accepted connection while the budget is exhausted. Later connections wait in the backlog.
 const PAUSE: Duration = Duration::from_millis(10);
-/// Pause after a failed accept, for example when there are too many open files.
+/// Delay after a failed accept, for example when there are too many open files.
 const RETRY: Duration = Duration::from_millis(200);
-/// When the server stops, requests in flight have this long to finish.
+/// On shutdown, requests in flight have this long to finish.
 const GRACE: Duration = Duration::from_secs(2);
 
 /// A listening socket.
 #[derive(Debug)]
 pub enum Socket {
-    /// A Unix socket.
     Unix(UnixListener),
-    /// TCP.
     Tcp(TcpListener),
-    /// TLS over TCP.
     Tls(TcpListener, ServerTls),
 }
 
-/// A server of one socket.
+/// An HTTP server on one socket.
 #[derive(Debug)]
 pub struct Server {
-    /// Where callers connect.
     pub socket: Socket,
-    /// What answers them.
     pub router: Router,
-    /// What may be kept for them.
+    /// The memory budget for all connections.
     pub budget: Budget,
-    /// Most connections.
+    /// Maximum number of concurrent connections.
     pub connections: usize,
-    /// Who all callers are, where the socket's file mode says it. Others must show it: [`Caller::known_as`].
+    /// The name of all clients, if the socket's file mode authenticates them. Otherwise each client must authenticate:
+    /// see [`Caller::known_as`].
     pub caller_name: Option<String>,
 }
 
 impl Server {
-    /// Serves until `stop` is cancelled and the requests in flight are answered.
+    /// Serves until `stop` is cancelled, and then gives the requests in flight a grace period to finish.
     pub async fn serve(self, stop: CancellationToken) {
         let Self { socket, router, budget, connections, caller_name } = self;
+        // Charging each connection an equal share of the budget also enforces the connection limit.
         let cost = COST.max(budget.limit() / connections.max(1));
         let tls = if let Socket::Tls(_, tls) = &socket { Some(tls.clone()) } else { None };
         // Builds the routes once. Otherwise axum does it for every request.
@@ -82,12 +80,12 @@ impl Server {
                     }
                 }
                 Err(error) => {
-                    tracing::warn!(%error, "a connection cannot be accepted");
+                    tracing::warn!(%error, "failed to accept a connection");
                     sleep(RETRY).await;
                 }
             }
         }
-        // What is left then is dropped, and so disconnected.
+        // Connections that are still open after the grace period are dropped, which closes them.
         let _ = timeout(GRACE, async { while running.join_next().await.is_some() {} }).await;
     }
 }
@@ -98,7 +96,7 @@ impl Socket {
             Self::Unix(listener) => Ok(Box::new(listener.accept().await?.0)),
             Self::Tcp(listener) | Self::Tls(listener, _) => {
                 let (stream, _) = listener.accept().await?;
-                // If this fails, so does the first read.
+                // If this fails, the first read fails too.
                 let _ = set_tcp_options(&stream);
                 Ok(Box::new(stream))
             }
@@ -106,7 +104,7 @@ impl Socket {
     }
 }
 
-/// What answers one connection.
+/// Serves one connection.
 #[derive(Clone)]
 struct Responder {
     tls: Option<ServerTls>,
@@ -115,13 +113,13 @@ struct Responder {
 }
 
 impl Responder {
-    /// Serves until the connection ends, or must end.
+    /// Serves until the connection closes, times out or is evicted.
     async fn run(self, stream: Box<dyn Io>, caller: Caller) {
         caller.waits();
         tokio::select! {
             biased;
             ended = self.converse(stream, &caller) => if let Err(error) = ended {
-                tracing::debug!(%error, "a connection ended with an error");
+                tracing::debug!(%error, "connection closed with an error");
             },
             () = caller.over() => {}
         }
@@ -135,8 +133,8 @@ impl Responder {
         let router = TowerToHyperService::new(self.router);
         let service = service_fn(move |request| {
             let caller = caller.clone();
-            let answering = router.call(caller.request(request));
-            async move { answering.await.map(|response| caller.response(response)) }
+            let answering = router.call(caller.wrap_request(request));
+            async move { answering.await.map(|response| caller.wrap_response(response)) }
         });
         let mut builder = http1::Builder::new();
         let serving = builder.max_buf_size(BUFFER).serve_connection(TokioIo::new(stream), service);

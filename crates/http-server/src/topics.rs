@@ -17,9 +17,9 @@ use longshore_wire::topic::{Commit, CommitOffset, GroupInfo, PartitionInfo, Topi
 use longshore_wire::{Code, Failure};
 use tokio_util::sync::CancellationToken;
 
-/// Topics as the routes use them: a control node's own, or a worker's way to its owner.
+/// The backend of the topic routes: a control node's local topics, or a worker's proxy to the topics of its owner.
 pub trait Store: Clone + Send + Sync + 'static {
-    /// Carries out a request. A write with an id that was used before returns the first outcome.
+    /// Executes a request. A write that reuses an id returns the original outcome.
     fn request(
         &self,
         id: Option<WriteId>,
@@ -27,7 +27,7 @@ pub trait Store: Clone + Send + Sync + 'static {
     ) -> impl Future<Output = Result<TopicReply, Failure>> + Send;
 }
 
-/// The routes. `stop` ends their streams.
+/// Returns the topic routes. Cancelling `stop` aborts their streams.
 pub fn routes<S: Store>(store: S, stop: CancellationToken) -> Routes<S> {
     Routes::new(store)
         .add_limited(api::APPEND, append::MAX_BODY, append::append)
@@ -84,5 +84,5 @@ fn describe_group(GroupInfo { name, offsets }: GroupInfo) -> ConsumerGroup {
 }
 
 fn unexpected() -> Failure {
-    Failure::unknown(Code::Internal, "the reply does not fit the request")
+    Failure::unknown(Code::Internal, "unexpected reply from the store")
 }

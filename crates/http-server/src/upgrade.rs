@@ -1,4 +1,4 @@
-//! Leaves HTTP on a connection, so that both sides can go on with another protocol (RFC 9110 §7.8).
+//! Upgrades an HTTP connection to another protocol (RFC 9110 §7.8).
 
 use crate::Caller;
 use axum::extract::Request;
@@ -9,11 +9,13 @@ use longshore_transport::Io;
 use longshore_wire::{Code, Failure};
 use std::io;
 
-/// The answer that ends HTTP, and the connection once that has left. The connection counts as one of the API until `caller` and all
-/// its clones are dropped, so keep one with it.
+/// Returns the `101 Switching Protocols` response, and a future that yields the connection once that response is sent.
+///
+/// The connection counts against the server's limits until `connection` and all its clones are dropped, so keep a clone
+/// for as long as it is in use.
 ///
 /// # Errors
-/// [`Code::Invalid`] when the caller has not asked for this protocol.
+/// [`Code::Invalid`] if the client did not request this protocol.
 pub fn upgrade(
     request: &mut Request,
     caller: &Caller,
@@ -21,10 +23,12 @@ pub fn upgrade(
 ) -> Result<(Response, impl Future<Output = io::Result<Box<dyn Io>>> + Send + use<>), Failure> {
     let asks = request.headers().get(header::UPGRADE).is_some_and(|asked| asked == protocol);
     if !asks {
-        let message = format!("this path is for a session: send `Connection: upgrade` and `Upgrade: {protocol}`");
+        let message =
+            format!("this path requires a protocol upgrade: send `Connection: upgrade` and `Upgrade: {protocol}`");
         return Err(Failure::new(Code::Invalid, message));
     }
-    let (upgrading, caller) = (hyper::upgrade::on(request), caller.clone());
+    let upgrading = hyper::upgrade::on(request);
+    let caller = caller.clone();
     let headers = [(header::CONNECTION, "upgrade"), (header::UPGRADE, protocol)];
     let upgraded = async move {
         let io = upgrading.await.map_err(io::Error::other)?;

@@ -1,13 +1,13 @@
-//! The encoders of streams: JSON lines, and server-sent events (WHATWG HTML §9.2).
+//! Encoders for streams: JSON lines and server-sent events (WHATWG HTML §9.2).
 
 use serde::Serialize;
 use std::fmt::Display;
 use std::io::Write as _;
 
-/// Appends a line of JSON.
+/// Appends `item` as a line of JSON.
 ///
 /// # Panics
-/// If the item has no JSON form, which no type of the API lacks.
+/// If the item cannot be serialized to JSON, which does not happen for the API's types.
 pub fn line(out: &mut Vec<u8>, item: &impl Serialize) {
     serde_json::to_writer(&mut *out, item).expect("the API's types serialize to JSON");
     out.push(b'\n');

@@ -1,10 +1,10 @@
-//! The follower, over a feed of numbers.
+//! Tests of streaming responses, using a feed of numbers.
 
 use super::*;
 use std::sync::Arc;
 use tokio::sync::Semaphore;
 
-/// Sends the odd numbers up to 3, each read after a permit, and then fails.
+/// A feed that sends the odd numbers up to 3 and then fails. Each read first waits for a permit.
 struct Odd(Arc<Semaphore>);
 
 impl Feed for Odd {
@@ -12,7 +12,8 @@ impl Feed for Odd {
 
     async fn read(&mut self, after: &u8) -> Result<Step<u8>, Failure> {
         self.0.acquire().await.unwrap().forget();
-        let (number, mut out) = (after + 1, Vec::new());
+        let number = after + 1;
+        let mut out = Vec::new();
         match number {
             1 | 3 => event(&mut out, "odd", number, &"a\nb"),
             2 => {}
@@ -27,7 +28,7 @@ async fn body(response: Response) -> Option<Bytes> {
 }
 
 #[tokio::test]
-async fn a_reader_resumes_after_its_position_and_gets_keep_alives_meanwhile() {
+async fn reader_resumes_after_its_position_and_gets_keep_alives_while_waiting() {
     let permits = Arc::new(Semaphore::new(0));
     let follower = Follower { interval: Duration::from_millis(1), ..Follower::events(&CancellationToken::new()) };
     let mut body = follower.first("head").follow(Odd(Arc::clone(&permits)), 1).into_body().into_data_stream();
@@ -40,7 +41,7 @@ async fn a_reader_resumes_after_its_position_and_gets_keep_alives_meanwhile() {
 }
 
 #[tokio::test]
-async fn a_failure_or_stop_aborts_lines_and_ends_events() {
+async fn error_or_stop_aborts_json_lines_but_ends_events_normally() {
     let stop = CancellationToken::new();
     assert_eq!(body(Follower::lines(&stop).follow(Odd(Semaphore::new(9).into()), 0)).await, None);
     assert_eq!(body(Follower::lines(&stop).stream(stream::iter(["1\n".into()]))).await.unwrap(), "1\n");
@@ -50,7 +51,7 @@ async fn a_failure_or_stop_aborts_lines_and_ends_events() {
 }
 
 #[tokio::test]
-async fn a_slow_reader_of_a_value_gets_the_newest() {
+async fn slow_reader_skips_to_the_latest_value() {
     let (sender, value) = watch::channel(1);
     let mut body =
         Follower::events(&CancellationToken::new()).latest("n", value, |n| *n).into_body().into_data_stream();

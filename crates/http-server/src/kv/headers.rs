@@ -1,22 +1,24 @@
-//! The headers of a write: the condition of the key, and the id that makes a repeat safe.
+//! The headers of a write: its precondition, and the request id that makes retries safe.
 
 use crate::Problem;
 use axum::http::{HeaderMap, HeaderName, header};
 use longshore_wire::kv::{Condition, WriteId};
 
-/// The id of a write, a ULID. A repeat with the same id returns the first outcome.
+/// The id of a write, a ULID. A retry with the same id returns the original outcome.
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-longshore-request-id");
-/// The log index of an earlier answer (`X-Longshore-Index`). It goes with the id, in every repeat the same.
+/// The log index from an earlier response (`X-Longshore-Index`). It accompanies the id and is the same in every retry.
 const SINCE: HeaderName = HeaderName::from_static("x-longshore-since");
 
-/// The condition of a write (RFC 9110 §13.1): `If-Match: 17`, quoted or not, or `If-None-Match: *`.
+/// Parses the precondition of a write (RFC 9110 §13.1): `If-Match: 17`, with or without quotes, or `If-None-Match: *`.
 pub(super) fn condition(headers: &HeaderMap) -> Result<Option<Condition>, Problem> {
     match (single(headers, &header::IF_MATCH)?, single(headers, &header::IF_NONE_MATCH)?) {
         (None, None) => Ok(None),
         (Some(revision), None) => revision_of(revision).map(Some),
         (None, Some("*")) => Ok(Some(Condition::Absent)),
         (None, Some(_)) => Err(Problem::invalid("If-None-Match: only * is supported (write when the key is absent)")),
-        (Some(_), Some(_)) => Err(Problem::invalid("If-Match and If-None-Match exclude each other; send one of them")),
+        (Some(_), Some(_)) => {
+            Err(Problem::invalid("If-Match and If-None-Match are mutually exclusive; send one of them"))
+        }
     }
 }
 
@@ -25,21 +27,22 @@ fn revision_of(text: &str) -> Result<Condition, Problem> {
     // `parse` alone would accept a sign.
     let digits = bare.bytes().all(|byte| byte.is_ascii_digit());
     let revision = if digits { bare.parse().ok() } else { None };
-    let invalid = || Problem::invalid(format!("If-Match: '{text}' is not a revision (a whole number)"));
+    let invalid = || Problem::invalid(format!("If-Match: '{text}' is not a revision (expected an integer)"));
     revision.map(Condition::Revision).ok_or_else(invalid)
 }
 
-/// The id of a write; `None` when the caller names none.
+/// Parses the id of a write. Returns `None` if the client sent none.
 ///
 /// # Errors
-/// When the headers cannot be read, or one of the two is missing.
+/// Fails if a header is malformed, or only one of the two is present.
 pub fn write_id(headers: &HeaderMap) -> Result<Option<WriteId>, Problem> {
     let (id, since) = match (single(headers, &REQUEST_ID)?, single(headers, &SINCE)?) {
         (None, None) => return Ok(None),
         (Some(id), Some(since)) => (id, since),
         _ => {
             let message = format!(
-                "{REQUEST_ID} and {SINCE} go together; {SINCE} is the X-Longshore-Index of any earlier answer, and the same in every repeat"
+                "{REQUEST_ID} and {SINCE} must be sent together; {SINCE} is the X-Longshore-Index of any earlier \
+                 response, and must be the same in every retry"
             );
             return Err(Problem::invalid(message));
         }
@@ -49,20 +52,22 @@ pub fn write_id(headers: &HeaderMap) -> Result<Option<WriteId>, Problem> {
     Ok(Some(WriteId { id, since }))
 }
 
-/// Fills in `X-Longshore-Since` for a caller that marks its retries with `X-Longshore-Repeat: yes` instead. `index` is committed.
+/// Fills in a missing `X-Longshore-Since` for a client that marks its retries with `X-Longshore-Repeat: yes` instead.
+/// `index` must be a committed log index.
 pub fn default_since(headers: &mut HeaderMap, index: u64) {
     if headers.contains_key(REQUEST_ID) && !headers.contains_key(SINCE) {
-        // The first attempt of a retry may have been at any index.
+        // For a retry, the original attempt may have been made at any index.
         let is_first = headers.get("x-longshore-repeat").is_none_or(|repeat| repeat == "no");
         headers.insert(SINCE, if is_first { index } else { 0 }.into());
     }
 }
 
+/// Returns the trimmed value of a header that must occur at most once.
 fn single<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<Option<&'a str>, Problem> {
     let mut values = headers.get_all(name).iter();
     let Some(value) = values.next() else { return Ok(None) };
     if values.next().is_some() {
-        return Err(Problem::invalid(format!("the header {name} occurs twice")));
+        return Err(Problem::invalid(format!("the header {name} occurs more than once")));
     }
     let text = value.to_str().map_err(|_| Problem::invalid(format!("the header {name} is not plain text")))?;
     Ok(Some(text.trim()))
@@ -78,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn conditions_are_read_strictly() {
+    fn conditions_are_parsed_strictly() {
         let read = |pairs: &[_]| condition(&headers(pairs)).map_err(|problem| problem.status().as_u16());
         assert_eq!(read(&[]), Ok(None));
         for revision in ["17", " 17 ", "\"17\""] {
@@ -96,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn ids_of_writes_are_read_strictly() {
+    fn write_ids_are_parsed_strictly() {
         const ID: &str = "01J8ZJ3V5T0000000000000000";
         let id = ID.parse().unwrap();
         assert_eq!(write_id(&headers(&[])).unwrap(), None);

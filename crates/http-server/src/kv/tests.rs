@@ -1,4 +1,4 @@
-//! The routes, asked over a real socket.
+//! Tests of the key-value routes over a real Unix socket.
 
 use super::*;
 use crate::{Server as HttpServer, Socket, problem_from};
@@ -11,7 +11,7 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-/// A store that notes each request and returns the prepared replies.
+/// A store that records each request and returns prepared replies.
 #[derive(Clone, Default)]
 struct Fake {
     requests: Arc<Mutex<Vec<KvRequest>>>,
@@ -33,7 +33,8 @@ struct Server {
 
 impl Server {
     fn start() -> Self {
-        let (store, dir) = (Fake::default(), tempfile::tempdir().unwrap());
+        let store = Fake::default();
+        let dir = tempfile::tempdir().unwrap();
         let listener = UnixListener::bind(dir.path().join("socket")).unwrap();
         let router =
             routes(store.clone()).finish(crate::Endpoint::call).layer(axum::middleware::map_response(problem_from));
@@ -49,7 +50,7 @@ impl Server {
         Self { store, _serving: serving, dir }
     }
 
-    /// Sends one request; returns the head of the answer in lower case, and its body.
+    /// Sends one request, to which the store will return `reply`. Returns the response head in lower case, and the body.
     async fn ask(&self, reply: Result<KvReply, Failure>, line: &str, headers: &str, body: &[u8]) -> (String, String) {
         *self.store.replies.lock().unwrap() = vec![reply];
         let mut stream = UnixStream::connect(self.dir.path().join("socket")).await.unwrap();
@@ -57,7 +58,7 @@ impl Server {
         let head =
             format!("{line} HTTP/1.1\r\nHost: a\r\nConnection: close\r\nContent-Length: {length}\r\n{headers}\r\n");
         stream.write_all(head.as_bytes()).await.unwrap();
-        // A server that refuses a body may close before it has read all of it.
+        // A server that rejects a body may close the connection before reading all of it.
         let _ = stream.write_all(body).await;
         let mut answer = Vec::new();
         let _ = stream.read_to_end(&mut answer).await;
@@ -76,7 +77,7 @@ fn entry(key: &str, value: &[u8]) -> KvEntry {
 }
 
 #[tokio::test]
-async fn a_read_returns_the_value_and_its_revisions() {
+async fn read_returns_the_value_and_its_revisions() {
     let server = Server::start();
     let reply = Ok(KvReply::Entry(Some(entry("a/b c", b"hello"))));
     let (head, body) = server.ask(reply, "GET /v1/kv/a/b%20c?consistency=local", "", b"").await;
@@ -93,7 +94,7 @@ async fn a_read_returns_the_value_and_its_revisions() {
 }
 
 #[tokio::test]
-async fn a_listing_has_text_and_other_values() {
+async fn list_returns_text_and_binary_values() {
     let server = Server::start();
     let entries = vec![entry("a", b"x"), entry("b", &[0xff])];
     let reply = Ok(KvReply::Entries { entries, more: true, revision: 9 });
@@ -101,13 +102,14 @@ async fn a_listing_has_text_and_other_values() {
     let body: Value = serde_json::from_str(&body).unwrap();
     assert_eq!((&body["more"], &body["revision"]), (&json!(true), &json!(9)));
     assert_eq!((&body["entries"][0]["value"], &body["entries"][1]["encoding"]), (&json!("x"), &json!("base64")));
-    let (prefix, after) = ("p".to_owned(), Some("q".to_owned()));
+    let prefix = "p".to_owned();
+    let after = Some("q".to_owned());
     let asked = KvRequest::List { prefix, after, limit: 2, consistency: Consistency::Linearizable };
     assert_eq!(server.last_request(), asked);
 }
 
 #[tokio::test]
-async fn a_write_carries_its_condition_and_lease() {
+async fn write_passes_its_condition_and_lease_to_the_store() {
     let server = Server::start();
     for (headers, expect) in [
         ("", None),
@@ -132,7 +134,7 @@ async fn a_write_carries_its_condition_and_lease() {
 }
 
 #[tokio::test]
-async fn an_invalid_request_is_refused_before_it_reaches_the_store() {
+async fn invalid_request_is_rejected_before_it_reaches_the_store() {
     let server = Server::start();
     let large = vec![0; MAX_VALUE + 1];
     let cases: [(&str, &str, &[u8], &str, &str); 7] = [

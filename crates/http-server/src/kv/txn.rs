@@ -1,4 +1,4 @@
-//! `POST /v1/kv/txn`: a transaction as JSON.
+//! `POST /v1/kv/txn`: parses a transaction from JSON and executes it.
 //!
 //! ```text
 //! {"if":   [{"key": "a", "revision": 7}, {"key": "b", "absent": true}, {"key": "c", "exists": true}, {"key": "d", "value": "x"}],
@@ -6,7 +6,7 @@
 //!  "else": [{"get": "a"}]}
 //! ```
 //!
-//! A value that is not text has `"encoding": "base64"`.
+//! A binary value needs `"encoding": "base64"`.
 
 use super::{REVISION, Store, entry_json, unexpected, write_id};
 use crate::topics::{appended, new_record};
@@ -18,16 +18,18 @@ use longshore_api::topics::TopicCommitted;
 use longshore_wire::kv::{Compare, Condition, KvReply, KvRequest, MAX_TXN_BYTES, Txn, TxnOp, TxnReply};
 use longshore_wire::topic::{Append, Commit, CommitOffset, NewRecord};
 
-/// Largest body: the values in base64 or with every character escaped, and room for the rest.
+/// Maximum body size. It allows for base64 or escaped values, and for the JSON structure around them.
 pub(super) const MAX_BODY: usize = 4 * MAX_TXN_BYTES;
 
 pub(super) async fn txn<S: Store>(
     State(store): State<S>,
     input: Input<0, (), api::Txn>,
 ) -> Result<Reply<Json<TxnResponse>>, Problem> {
-    let (id, txn) = (write_id(&input.parts.headers)?, txn_of(input.body)?);
+    let id = write_id(&input.parts.headers)?;
+    let txn = txn_of(input.body)?;
     let keys = |ops: &[TxnOp]| ops.iter().map(|op| key(op).to_owned()).collect::<Vec<_>>();
-    let (then, otherwise) = (keys(&txn.then), keys(&txn.otherwise));
+    let then = keys(&txn.then);
+    let otherwise = keys(&txn.otherwise);
     let TxnReply { revision, unmet, results } = match store.request(id, KvRequest::Txn(txn)).await? {
         KvReply::Txn(reply) => reply,
         other => return Err(unexpected(&other)),
@@ -60,7 +62,7 @@ fn compare(body: api::Compare) -> Result<Compare, Problem> {
     Ok(Compare { key, condition })
 }
 
-/// Each kind of operation takes its fields, and any that remain are refused.
+/// Parses an operation. Each kind takes its own fields out of `body`; if any field remains, the operation is rejected.
 fn op(mut body: api::TxnOp) -> Result<TxnOp, Problem> {
     let op = if let Some(key) = body.put.take() {
         let value = bytes_of(&key, body.value.take().ok_or_else(invalid_op)?, body.encoding)?;
@@ -107,7 +109,7 @@ fn take_records(topic: &str, body: &mut api::TxnOp) -> Result<Vec<NewRecord>, Pr
 
 fn invalid_op() -> Problem {
     Problem::invalid(concat!(
-        r#"an operation is {"put": KEY, "value": TEXT}, with or without a lease, {"delete": KEY}, {"get": KEY}, "#,
+        r#"an operation must be {"put": KEY, "value": TEXT}, with or without a lease, {"delete": KEY}, {"get": KEY}, "#,
         r#"{"append": TOPIC, "key": KEY, "value": TEXT}, {"append": TOPIC, "records": […]} or "#,
         r#"{"commit": TOPIC, "group": GROUP, "partition": N, "offset": N}"#,
     ))
@@ -143,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn a_transaction_is_read_from_json() {
+    fn transaction_is_parsed_from_json() {
         let text = r#"{"if": [{"key": "a", "revision": 7}, {"key": "b", "absent": true}, {"key": "c", "exists": true},
             {"key": "d", "value": "//4=", "encoding": "base64"}],
             "then": [{"put": "a", "value": "", "lease": 12}, {"delete": "d"}], "else": [{"get": "a"}]}"#;
@@ -158,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn an_ambiguous_transaction_is_refused() {
+    fn ambiguous_transaction_is_rejected() {
         for wrong in [
             r#"{"if": [{"key": "a"}]}"#,
             r#"{"if": [{"key": "a", "absent": false}]}"#,

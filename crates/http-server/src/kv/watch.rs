@@ -1,4 +1,5 @@
-//! `GET /v1/kv/watch`: the events that the API and the app socket share, and the watch of a store on another node.
+//! `GET /v1/kv/watch`: the event encoding that the API and the app socket share, and the route that watches a remote
+//! store.
 
 use super::{Store, entry_json, unexpected};
 use crate::follow::{Feed, Follower, Step, event, last_event_id};
@@ -11,32 +12,33 @@ use longshore_wire::Failure;
 use longshore_wire::kv::{KvChange, KvReply, KvRequest};
 use tokio_util::sync::CancellationToken;
 
-/// Where a watch starts; `None` for now.
+/// Returns the first revision that a watch reports, or `None` to start at the current revision.
 ///
 /// # Errors
-/// When `Last-Event-ID` is not a revision.
+/// Fails if `Last-Event-ID` is not a revision.
 pub fn first_revision(input: &Input<0, WatchQuery>) -> Result<Option<u64>, Problem> {
     let last = last_event_id(&input.parts.headers)?.map(str::parse::<u64>).transpose();
-    let last = last.map_err(|_| Problem::invalid("last-event-id is not a revision (a whole number)"))?;
+    let last = last.map_err(|_| Problem::invalid("last-event-id is not a revision (expected an integer)"))?;
     Ok(last.or(input.query.since).map(|last| last.saturating_add(1)).or(input.query.from))
 }
 
-/// Streams a watch. Its position is the last revision that was sent.
+/// Streams a watch as server-sent events. The feed's position is the last revision that was sent.
 pub fn respond(feed: impl Feed<Position = u64>, start: u64, stop: &CancellationToken) -> Reply<Events<WatchEvent>> {
     Reply::stream(Follower::events(stop).first(position("start", start)).follow(feed, start))
 }
 
-/// Changes up to this revision may be missing.
+/// Returns a `gap` event: changes up to `revision` may be missing.
 pub fn gap(revision: u64) -> Step<u64> {
     Step::Next(position("gap", revision), revision)
 }
 
-/// No watched key has changed between the revision that was `sent` and this one.
+/// Returns a `progress` event: no watched key changed between the revision `sent` and `revision`. Sends nothing if the
+/// revision has not advanced.
 pub fn idle(sent: u64, revision: u64) -> Step<u64> {
     Step::Next(if revision > sent { position("progress", revision) } else { Bytes::new() }, revision)
 }
 
-/// A `put` or `delete` for each change.
+/// Encodes a `put` or `delete` event for each change.
 pub fn encode(changes: impl IntoIterator<Item = KvChange>) -> Bytes {
     let mut out = Vec::new();
     for change in changes {
@@ -56,8 +58,8 @@ fn position(name: &str, revision: u64) -> Bytes {
     out.into()
 }
 
-/// The route for a store on another node. Each step is a request of its own, so a watch outlasts a change of that node. It ends
-/// when the store cannot be reached, or `stop` is cancelled.
+/// Returns the watch route for a store on another node. Each poll is a separate request, so a watch survives a change
+/// of that node. It ends when the store is unreachable or `stop` is cancelled.
 pub fn remote_route<S: Store>(store: S, stop: CancellationToken) -> Routes<(S, CancellationToken)> {
     Routes::new((store, stop)).add(watch::KEYS, remote::<S>)
 }
@@ -68,7 +70,8 @@ async fn remote<S: Store>(
 ) -> Result<Reply<Events<WatchEvent>>, Problem> {
     let from = first_revision(&input)?;
     let watch = RemoteWatch { store, query: input.query };
-    // Also with a revision: a refusal must come before the head of the response.
+    // Send a first request even if the start revision is known, so that an error is returned before the response
+    // headers.
     match watch.request(None).await? {
         KvReply::Changes { revision, .. } => {
             Ok(respond(watch, from.map_or(revision, |from| from.saturating_sub(1)), &stop))
@@ -84,7 +87,8 @@ struct RemoteWatch<S> {
 
 impl<S: Store> RemoteWatch<S> {
     async fn request(&self, from: Option<u64>) -> Result<KvReply, Failure> {
-        let (prefix, consistency) = (self.query.prefix.clone(), convert::consistency(self.query.consistency));
+        let prefix = self.query.prefix.clone();
+        let consistency = convert::consistency(self.query.consistency);
         self.store.request(None, KvRequest::Watch { prefix, from, consistency }).await
     }
 }

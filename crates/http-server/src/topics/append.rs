@@ -1,4 +1,4 @@
-//! `POST /v1/topics/T/records`: a raw body is one record, NDJSON a batch.
+//! `POST /v1/topics/T/records`: appends a raw body as one record, or an NDJSON body as a batch.
 
 use super::{Store, unexpected};
 use crate::kv::write_id;
@@ -11,7 +11,7 @@ use longshore_api::topics::{self as api, AppendQuery, Appended, NDJSON};
 use longshore_wire::topic::{Append, MAX_BATCH, MAX_BATCH_BYTES, NewRecord, OffsetRange, TopicReply, TopicRequest};
 use longshore_wire::{Code, Failure};
 
-/// Largest body: a full batch in base64 or with escapes.
+/// Maximum body size. It allows for a full batch of base64 or escaped values.
 pub(super) const MAX_BODY: usize = 4 * MAX_BATCH_BYTES;
 
 pub(super) async fn append<S: Store>(
@@ -60,8 +60,9 @@ fn is_batch(headers: &HeaderMap) -> bool {
 }
 
 fn batch(body: Bytes, defaults: &AppendQuery) -> Result<Vec<NewRecord>, Problem> {
-    let text = longshore_input::decode(&body).map_err(|error| Problem::invalid(format!("the batch: {error}")))?;
-    let (mut records, mut bytes) = (Vec::new(), 0);
+    let text = longshore_input::decode(&body).map_err(|error| Problem::invalid(format!("invalid batch: {error}")))?;
+    let mut records = Vec::new();
+    let mut bytes = 0;
     for (number, line) in (1_u64..).zip(text.lines().map(str::trim)).filter(|(_, line)| !line.is_empty()) {
         let invalid = |why| {
             let example = r#"{"key": "k", "value": "v"}"#;
@@ -82,7 +83,7 @@ fn batch(body: Bytes, defaults: &AppendQuery) -> Result<Vec<NewRecord>, Problem>
 }
 
 fn parse_line(line: &str) -> Result<NewRecord, String> {
-    // serde would accept an array of the fields.
+    // serde would also accept an array of the field values.
     if !line.starts_with('{') {
         return Err("expected a JSON object".to_owned());
     }
@@ -91,7 +92,8 @@ fn parse_line(line: &str) -> Result<NewRecord, String> {
     )
 }
 
-/// Checked here as well as in the cluster, because a larger request might not fit into a worker's message.
+/// Checks the size limit here as well as in the cluster, because a larger request might not fit into a worker's
+/// message.
 fn check_size(what: &str, bytes: usize) -> Result<(), Failure> {
     if bytes > MAX_BATCH_BYTES {
         let message = format!("the {what} is too large: the limit is {MAX_BATCH_BYTES} bytes of keys and values");
@@ -105,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_batch_takes_text_json_and_base64_however_it_was_saved() {
+    fn batch_accepts_text_json_and_base64_in_any_text_encoding() {
         let lines =
             [r#"{"key":"a","value":"x\n"}"#, "", r#"{"value":{"z":1.10}}"#, r#"{"value":"/w==","encoding":"base64"}"#];
         let record =
@@ -119,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_that_is_no_record_is_refused() {
+    fn line_that_is_not_a_record_is_rejected() {
         for line in
             ["text", "{", "{}", r#"["k","v"]"#, r#"{"value":1,"kee":"k"}"#, r#"{"value":1,"encoding":"base64"}"#]
         {

@@ -1,4 +1,4 @@
-//! A topic's retention as text.
+//! Parses and formats a topic's retention.
 
 use crate::Problem;
 use longshore_wire::topic::{EVENTS, Keep};
@@ -7,7 +7,7 @@ use std::time::Duration;
 /// Parses `7d`, `1GiB`, `100000`, `consumed` or `all`.
 ///
 /// # Errors
-/// For anything else. `100k` could be a count or a size, so a size must end with `B` or `i`.
+/// Fails for any other text. `100k` could be a count or a size, so a size must end with `B` or `i`.
 pub fn parse_keep(text: &str) -> Result<Keep, Problem> {
     let text = text.trim();
     let age = || longshore_input::duration(text).ok()?.as_millis().try_into().ok().map(Keep::AgeMs);
@@ -21,7 +21,8 @@ pub fn parse_keep(text: &str) -> Result<Keep, Problem> {
     keep.ok_or_else(|| Problem::invalid(format!("keep: '{text:.80}' is not {choices}")))
 }
 
-/// The text that [`parse_keep`] reads as exactly this retention; `auto` for the built-in topic, which trims itself.
+/// Formats a retention so that [`parse_keep`] parses it back exactly. Returns `auto` for the built-in event topic, which
+/// trims itself.
 pub fn format_keep(topic: &str, keep: Keep) -> String {
     const DAY_MS: u64 = 24 * 3600 * 1000;
     const UNITS: [(&str, u64); 6] =
@@ -45,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn retentions_round_trip_and_ambiguous_ones_are_refused() {
+    fn retentions_round_trip_and_ambiguous_ones_are_rejected() {
         for text in ["all", "consumed", "100000", "90d", "1h 30m", "1GiB", "5MB", "1001B"] {
             assert_eq!(format_keep("t", parse_keep(text).unwrap()), text);
         }

@@ -1,4 +1,5 @@
-//! `GET /v1/topics/T/records`: pages as JSON lines. Each page is a request of its own, so a task's read outlasts a change of owner.
+//! `GET /v1/topics/T/records`: streams records as JSON lines. Each page is a separate request to the store, so a task's
+//! read survives a change of its worker's owner.
 
 use super::{Store, unexpected};
 use crate::follow::{Feed, Follower, Step, line};
@@ -11,7 +12,7 @@ use longshore_wire::topic::{Gap, Item, Page, Read, Record, Start, TopicReply, To
 use std::time::{Duration, UNIX_EPOCH};
 use tokio_util::sync::CancellationToken;
 
-/// The end of the year 9999, beyond which RFC 3339 has no dates.
+/// The end of the year 9999, the last time that RFC 3339 can represent.
 const MAX_TIME_MS: u64 = 253_402_300_799_999;
 
 pub(super) async fn read<S: Store>(
@@ -22,7 +23,7 @@ pub(super) async fn read<S: Store>(
     let Input { path: [topic], query, .. } = input;
     let request = first_request(topic, &query)?;
     let mut feed = Records { store, first: None, left: query.limit.unwrap_or(u64::MAX), query };
-    // A refusal must come before the head of the response.
+    // Fetch the first page now, so that an error is returned before the response headers.
     feed.first = Some(feed.fetch(&request).await?);
     Ok(Reply::stream(Follower::lines(&stop).keep_alive(" ").follow(feed, request)))
 }
@@ -30,8 +31,9 @@ pub(super) async fn read<S: Store>(
 struct Records<S> {
     store: S,
     query: RecordsQuery,
+    /// The page that was fetched before the response started.
     first: Option<Page>,
-    /// Records that the caller still wants.
+    /// Number of records until the client's `limit` is reached.
     left: u64,
 }
 
@@ -75,9 +77,12 @@ impl<S: Store> Feed for Records<S> {
         if self.left == 0 || (caught_up && !wait) {
             return Ok(Step::Last(out.into()));
         }
-        // Without `until`, a fast writer would keep a plain read from ever ending.
+        // A read without `follow` stops at the records that existed when it started. Otherwise a fast writer could
+        // keep it from ever ending.
         let until = (!wait).then(|| request.until.unwrap_or(appended));
-        let (topic, from, partitions) = (request.topic.clone(), Start::Position(next), Vec::new());
+        let topic = request.topic.clone();
+        let from = Start::Position(next);
+        let partitions = Vec::new();
         Ok(Step::Next(out.into(), Read { topic, id: Some(id), partitions, from, until, wait, ..*request }))
     }
 }
@@ -104,7 +109,7 @@ fn first_request(topic: String, query: &RecordsQuery) -> Result<Read, Problem> {
     let named = query.partition.iter().flat_map(|list| list.split(','));
     let partitions = named.map(number).collect::<Result<Vec<_>, _>>()?;
     let from = match (&query.group, query.from.as_deref().map(str::trim)) {
-        (Some(_), Some(_)) => return Err(Problem::invalid("`from` and `group` exclude each other")),
+        (Some(_), Some(_)) => return Err(Problem::invalid("`from` and `group` are mutually exclusive")),
         (Some(group), None) => Start::Group(group.clone()),
         (None, None | Some("start")) => Start::Oldest,
         (None, Some("end")) => Start::End,
