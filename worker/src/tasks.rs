@@ -1,12 +1,13 @@
-//! Keeps the tasks running that the owner has ordered.
+//! The supervisor: runs the tasks that the worker's owner has assigned to it.
 //!
 //! ```text
-//! Supervisor (handle) ──Message──▶ Actor ── a Machine for each task (pure) ──▶ guards, files, app sockets
+//! Supervisor (handle) ──Message──▶ Actor ── one pure state machine per task ──▶ guards, files, app sockets
 //!                     ◀──watch───    ▲ janitor
 //! ```
 //!
-//! A task does not depend on the worker: its parent is a guard, and its file is on disk. No task ends because the supervisor does,
-//! unless its lease runs out. Where apps have users of their own, no process of an app outlives its last task.
+//! Tasks do not depend on the worker process: a task's parent is a guard, and its state is on disk. When the supervisor
+//! exits, tasks keep running unless their lease expires. If apps run as separate Unix users, no process of an app
+//! outlives the app's last task.
 
 mod account;
 mod actor;
@@ -60,14 +61,14 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 
-/// Orders that wait for the actor: as many as a session lets be in flight.
+/// Capacity of the actor's mailbox. It equals the maximum number of in-flight requests in a session.
 const QUEUE: usize = 1024;
-/// From SIGTERM to SIGKILL.
+/// Default time between SIGTERM and SIGKILL.
 pub(crate) const STOP_GRACE: Duration = Duration::from_secs(10);
-/// Pages of logs that are read at a time: readers must leave threads for the files of tasks.
+/// Limits concurrent log reads, so that readers leave blocking threads free for writing task files.
 static LOG_READERS: Semaphore = Semaphore::const_new(4);
 
-/// What the supervisor works with.
+/// The dependencies and configuration that all parts of the supervisor share.
 pub(crate) struct Context {
     pub(crate) folder: DataFolder,
     pub(crate) data: DataStore,
@@ -76,11 +77,12 @@ pub(crate) struct Context {
     pub(crate) sockets: Sockets,
     pub(crate) status: StatusKeeper,
     pub(crate) users: Users,
-    /// The users of the machine that a flow may ask for.
+    /// The Unix users that a flow may run as (`worker.users`).
     pub(crate) allowed_users: Vec<String>,
+    /// The worker's node name.
     pub(crate) name: String,
     pub(crate) runtimes: Runtimes,
-    /// Whether the line to the cluster is metered.
+    /// Whether the link to the cluster is metered.
     pub(crate) metered: bool,
 }
 
@@ -90,12 +92,12 @@ impl Context {
     }
 }
 
-/// The leases that this worker needs.
+/// The leases that this worker must renew.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct LeaseNeeds {
     /// The exclusive tasks, with their revisions.
     pub(crate) tasks: Vec<(TaskId, u64)>,
-    /// The shortest length that was granted to any of them; the default before that.
+    /// The shortest lease length granted to any of these tasks, or the default before the first grant.
     pub(crate) shortest: LeaseLength,
 }
 
@@ -116,36 +118,38 @@ enum Message {
         secrets: Vec<SecretValue>,
         done: oneshot::Sender<Result<(), Failure>>,
     },
-    /// The owner lets these revisions run. It was asked at this time.
+    /// The owner has granted leases for these task revisions. The timestamp is when the worker sent the request.
     Lease {
         asked: u64,
         tasks: Vec<Grant>,
     },
+    /// Takes unused files out of service, unless a task has started to use them since the janitor's scan.
     Discard {
         garbage: janitor::Garbage,
         done: oneshot::Sender<()>,
     },
-    /// `done` is dropped when no task runs.
+    /// Stops all tasks. `done` is dropped once no task is running.
     StopAll {
         grace: Duration,
         done: oneshot::Sender<()>,
     },
-    /// A program of the app has answered a request.
+    /// A request handler of the app has finished, and may have left processes behind.
     Tidy {
         app: String,
     },
 }
 
 impl Supervisor {
-    /// Finds the tasks of an earlier run of the worker, and keeps them and all that are ordered running until stopped.
+    /// Recovers the tasks of the previous worker process, and spawns the supervisor's background loops.
     ///
     /// # Errors
-    /// When the tasks' files cannot be read.
+    /// Fails if the task files cannot be read.
     pub(crate) async fn start(context: Context, background: &Background) -> io::Result<Self> {
         let (sender, messages) = mpsc::channel(QUEUE);
         let context = Arc::new(context);
         let actor = actor::Actor::start(Arc::clone(&context)).await?;
-        let (statuses, exclusive) = (actor.statuses.subscribe(), actor.exclusive.subscribe());
+        let statuses = actor.statuses.subscribe();
+        let exclusive = actor.exclusive.subscribe();
         background.spawn("disk reserve", janitor::keep_reserve(Arc::clone(&context)));
         background.spawn("janitor", janitor::run(Arc::clone(&context), sender.clone()));
         background.spawn("runtimes", context.runtimes.clone().keep_searching(actor.runtimes_in_use()));
@@ -153,50 +157,49 @@ impl Supervisor {
         Ok(Self { context, sender, statuses, exclusive })
     }
 
-    /// Follows the leases that the tasks need.
+    /// Subscribes to the set of leases that the tasks need.
     pub(crate) fn lease_needs(&self) -> watch::Receiver<LeaseNeeds> {
         self.exclusive.clone()
     }
 
-    /// The owner lets these tasks run. It was asked at this time of [`boot_ms`].
+    /// Passes on leases that the owner has granted. The timestamp is when they were requested, by [`boot_ms`].
     pub(crate) async fn grant(&self, asked: u64, tasks: Vec<Grant>) {
-        // Fails only when the worker stops.
+        // Sending fails only during shutdown.
         let _ = self.sender.send(Message::Lease { asked, tasks }).await;
     }
 
-    /// Whether the line to the cluster is metered.
+    /// Whether the link to the cluster is metered.
     pub(crate) fn is_metered(&self) -> bool {
         self.context.metered
     }
 
-    /// Follows the runtimes that this worker offers.
+    /// Subscribes to the names of the runtimes that this worker offers.
     pub(crate) fn runtimes(&self) -> watch::Receiver<Vec<String>> {
         self.context.runtimes.offered()
     }
 
-    /// Follows the states of all tasks.
+    /// Subscribes to the statuses of all tasks.
     pub(crate) fn statuses(&self) -> watch::Receiver<Vec<TaskStatus>> {
         self.statuses.clone()
     }
 
-    /// A page of a task's log, also after its end.
+    /// Reads a page of a task's log. The log remains readable after the task has exited.
     ///
     /// # Errors
-    /// [`Code::NotFound`] when there is no such log.
+    /// [`Code::NotFound`] if the task has no log on this worker.
     pub(crate) async fn read_log(&self, request: LogRequest) -> Result<LogPage, Failure> {
-        let missing = Failure::new(Code::NotFound, format!("this worker has no output of task '{}'", request.task));
+        let missing = Failure::new(Code::NotFound, format!("no log found for task '{}' on this worker", request.task));
         if !check_task_id(&request.task) {
             return Err(missing);
         }
         let folder = self.context.folder.task(&request.task).join(log::FOLDER);
-        let _turn = LOG_READERS.acquire().await;
+        let _permit = LOG_READERS.acquire().await;
         let page = blocking(move || log_page::read(&folder, &request)).await;
-        page.map_err(|error| Failure::new(Code::Internal, format!("the output cannot be read: {error}")))?
-            .ok_or(missing)
+        page.map_err(|error| Failure::new(Code::Internal, format!("cannot read the task log: {error}")))?.ok_or(missing)
     }
 
-    /// Queues an order of the owner, and returns its result. Orders are carried out in this order, also when the result is not
-    /// awaited.
+    /// Queues a command from the owner, and returns a future for its result. Commands execute in the order of these
+    /// calls, even if the future is never awaited.
     pub(crate) fn order(
         &self,
         epoch: Epoch,
@@ -207,7 +210,7 @@ impl Supervisor {
         let queued =
             self.sender.try_send(Message::Order { epoch, order, secrets, done }).map_err(|error| match error {
                 mpsc::error::TrySendError::Full(_) => {
-                    Failure::new(Code::Busy, format!("{QUEUE} orders wait at this worker already; try again"))
+                    Failure::new(Code::Busy, format!("this worker already has {QUEUE} queued commands; try again"))
                 }
                 mpsc::error::TrySendError::Closed(_) => Failure::new(Code::Unavailable, "this worker is stopping"),
             });
@@ -217,7 +220,7 @@ impl Supervisor {
         }
     }
 
-    /// Stops all tasks, with SIGKILL after `grace`, and starts none any more. Resolves when all have ended.
+    /// Stops all tasks, with SIGKILL after `grace`, and prevents further starts. Resolves when all have exited.
     pub(crate) async fn stop_all(&self, grace: Duration) {
         let (done, stopping) = oneshot::channel();
         if self.sender.send(Message::StopAll { grace, done }).await.is_ok() {
@@ -226,7 +229,7 @@ impl Supervisor {
     }
 }
 
-/// Does file work on a blocking thread.
+/// Runs blocking file I/O on Tokio's blocking thread pool.
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
     tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
 }

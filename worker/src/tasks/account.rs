@@ -1,4 +1,6 @@
-//! Gives an app's user a name, in private copies of `/etc/passwd` and `/etc/group` (docs/decisions/0025-templates-and-accounts.md).
+//! Adds a passwd and group entry for an app's Unix user, in private copies of `/etc/passwd` and `/etc/group`.
+//!
+//! See docs/decisions/0025-templates-and-accounts.md.
 
 use super::passage::own_mounts;
 use rustix::mount::{MountFlags, UnmountFlags, mount, mount_bind, unmount};
@@ -8,19 +10,20 @@ use std::io;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
-/// Without it an app could take the name of a real user, and with that its rules in `sudoers`.
+/// Without a prefix, an app could take the name of a real user and inherit that user's `sudoers` rules.
 const PREFIX: &str = "longshore-";
 
-/// The user and group of an app.
+/// The Unix user and group of an app.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Account {
     pub(super) app: String,
+    /// Both the uid and the gid.
     pub(super) id: u32,
     pub(super) home: PathBuf,
 }
 
 impl Account {
-    /// The two files, each with the line that it gets.
+    /// Returns each file name in `/etc` with the line to append to that file.
     pub(super) fn lines(&self) -> [(&'static str, String); 2] {
         let Self { app, id, home } = self;
         let home = home.to_str().filter(|home| !home.contains([':', '\n'])).unwrap_or("/");
@@ -30,12 +33,14 @@ impl Account {
         ]
     }
 
-    /// Gives the calling thread mounts of its own, with the copies. They are made in memory, mounted on `scratch` for a moment.
+    /// Moves the calling thread to a new mount namespace, and bind-mounts the copies over the originals. The copies are
+    /// created in a tmpfs that is temporarily mounted on `scratch`.
     pub(super) fn mount(&self, scratch: &Path) -> io::Result<()> {
         own_mounts()?;
         mount("longshore", scratch, "tmpfs", MountFlags::NOSUID | MountFlags::NODEV, c"mode=0700")?;
         let result = self.lines().into_iter().try_for_each(|(name, line)| {
-            let (original, copy) = (Path::new("/etc").join(name), scratch.join(name));
+            let original = Path::new("/etc").join(name);
+            let copy = scratch.join(name);
             fs::write(&copy, with_line(fs::read(&original)?, &line))?;
             fs::set_permissions(&copy, Permissions::from_mode(0o644))?;
             Ok(mount_bind(&copy, &original)?)

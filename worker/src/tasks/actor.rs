@@ -1,4 +1,5 @@
-//! The supervisor's loop. It alone changes tasks: after each event it lets every task's machine decide, and does that.
+//! The supervisor's event loop, which alone modifies tasks. After each event it ticks every task's state machine and
+//! executes the resulting action.
 
 mod claim;
 mod task;
@@ -30,18 +31,23 @@ pub(super) struct Actor {
     runs: Runs,
     pub(super) statuses: watch::Sender<Vec<TaskStatus>>,
     pub(super) exclusive: watch::Sender<LeaseNeeds>,
-    /// The worker stops: nothing is started any more. These wait until no task runs.
+    /// Set once the worker is shutting down, which prevents new starts. The senders are dropped when no task is running.
     stopping: Option<Vec<oneshot::Sender<()>>>,
 }
 
 impl Actor {
-    /// Finds the tasks of an earlier run of the worker. Their processes run on; nothing is started yet.
+    /// Recovers the tasks of the previous worker process. Adopts their running processes, but starts no new ones yet.
     pub(super) async fn start(context: Arc<Context>) -> io::Result<Self> {
         let folder = context.folder.clone();
         let records = blocking(move || record::read_all(&folder)).await?;
-        let (statuses, exclusive) = (watch::Sender::default(), watch::Sender::default());
-        let mut actor =
-            Self { context, tasks: BTreeMap::new(), runs: Runs::new(), statuses, exclusive, stopping: None };
+        let mut actor = Self {
+            context,
+            tasks: BTreeMap::new(),
+            runs: Runs::new(),
+            statuses: watch::Sender::default(),
+            exclusive: watch::Sender::default(),
+            stopping: None,
+        };
         for (id, machine) in records {
             let guard = actor.context.guard(&id);
             let machine = match machine {
@@ -63,7 +69,7 @@ impl Actor {
         Ok(actor)
     }
 
-    /// Runs until it is dropped. Tasks run on.
+    /// Runs the event loop until the future is dropped. Dropping it leaves the tasks running.
     pub(super) async fn run(mut self, mut messages: mpsc::Receiver<Message>) {
         let news = self.context.sockets.news();
         let mut labels = self.context.sockets.labels().changes();
@@ -72,17 +78,17 @@ impl Actor {
             tokio::select! {
                 biased;
                 Some(ended) = self.runs.join_next() => {
-                    // After a panic the worker stops, and its next start finds the guard.
+                    // A panic shuts the worker down. The next worker process reconnects to the guard.
                     let Ok((id, end)) = ended else { return };
                     let winds_down = self.winds_down();
                     let Some(task) = self.tasks.get_mut(&id) else { continue };
                     if winds_down {
-                        // It was told to finish, so exit code 0 does not mean that its work is complete.
+                        // The task was asked to stop, so exit code 0 does not mean that its work is complete.
                         task.machine.interrupt(0, boot_ms());
                     }
                     let app = task.machine.run().map(|run| run.spec().app.clone()).unwrap_or_default();
                     task.ended(end);
-                    // Before the next run removes what the guard has said of this one.
+                    // Persist the outcome before the next run deletes the guard's status file.
                     let _ = task.save().await;
                     self.kill_rest(&app).await;
                 }
@@ -94,26 +100,29 @@ impl Actor {
         }
     }
 
-    /// Does what is due for each task. Returns when the next thing is.
+    /// Executes the pending action of each task. Returns the time of the next deadline, if any.
     async fn settle(&mut self) -> Option<u64> {
-        let (now, winds_down, mut forgotten) = (boot_ms(), self.winds_down(), Vec::new());
+        let now = boot_ms();
+        let winds_down = self.winds_down();
+        let mut forgotten = Vec::new();
         let mut writers: BTreeSet<_> = self.machines().filter_map(Machine::run).map(|run| owner(run.spec())).collect();
         for (id, task) in &mut self.tasks {
             task.follow_labels().await;
             match task.tick(now) {
                 Some(Action::Start) if winds_down => {}
-                // After a change of the short id, the task with the old name must leave the data first.
+                // After the short id changes, the task with the old name must release the data directory first.
                 Some(Action::Start) if writers.contains(&owner(task.machine.spec())) => {}
                 Some(Action::Start) => match task.archive_is_intact() {
                     Some(true) if !task.lacks_secrets().await => {
                         task.start(&mut self.runs).await;
                         writers.extend(task.machine.run().map(|run| owner(run.spec())));
                     }
-                    // The owner misses the task's revision in the report, and sends it again with its archive and secrets.
+                    // The report then lacks this revision, so the owner resends the task with its archive and secrets.
                     Some(has_archive) => {
-                        let what = if has_archive { "the file of its secrets" } else { "its archive" };
-                        let is_kept = task.machine.keep_for_resend(what);
-                        forgotten.extend((!is_kept).then(|| id.clone()));
+                        let what = if has_archive { "secrets file" } else { "archive" };
+                        if !task.machine.keep_for_resend(what) {
+                            forgotten.push(id.clone());
+                        }
                     }
                     None => {}
                 },
@@ -127,17 +136,19 @@ impl Actor {
             self.context.sockets.folder().forget(&task);
             let folder = self.context.folder.task(&task);
             if let Err(error) = blocking(move || record::forget(&folder).and(secrets::forget(&folder))).await {
-                tracing::error!(%task, %error, "a task's file cannot be removed");
+                tracing::error!(%task, %error, "cannot remove the task's files");
             }
         }
         self.publish();
-        if self.runs.is_empty() {
-            self.stopping.iter_mut().for_each(Vec::clear);
+        if self.runs.is_empty()
+            && let Some(waiters) = &mut self.stopping
+        {
+            waiters.clear();
         }
         self.machines().filter_map(|machine| machine.deadline(now)).min()
     }
 
-    /// Whether the worker stops or is drained.
+    /// Whether the worker is shutting down or being drained.
     fn winds_down(&self) -> bool {
         self.stopping.is_some() || self.context.status.watch().borrow().state == NodeState::Stopping
     }
@@ -151,12 +162,14 @@ impl Actor {
             Message::Order { epoch, order, secrets, done } => {
                 let result = self.carry_out(epoch, order, secrets).await;
                 self.publish();
-                // The owner may have gone.
+                // The owner may have disconnected.
                 let _ = done.send(result);
             }
             Message::Lease { asked, tasks } => {
                 for (id, revision, length) in tasks {
-                    self.tasks.entry(id).and_modify(|task| task.machine.leased(revision, Lease { asked, length }));
+                    if let Some(task) = self.tasks.get_mut(&id) {
+                        task.machine.leased(revision, Lease { asked, length });
+                    }
                 }
             }
             Message::Tidy { app } => self.kill_rest(&app).await,
@@ -166,7 +179,9 @@ impl Actor {
             }
             Message::StopAll { grace, done } => {
                 self.stopping.get_or_insert_default().push(done);
-                self.tasks.values_mut().for_each(|task| task.machine.interrupt(millis(grace), boot_ms()));
+                for task in self.tasks.values_mut() {
+                    task.machine.interrupt(millis(grace), boot_ms());
+                }
             }
         }
     }
@@ -178,7 +193,7 @@ impl Actor {
             Order::Stop { task, grace_ms } => self.order_stop(&task, grace_ms, epoch).await,
             Order::SetState { wanted } => self.context.status.obey(wanted),
             Order::DropArchives { digests } => {
-                let failed = |error| Failure::unknown(Code::Internal, format!("an archive cannot be removed: {error}"));
+                let failed = |error| Failure::unknown(Code::Internal, format!("cannot remove an archive: {error}"));
                 self.drop_archives(digests).await.map_err(failed)?;
             }
         }
@@ -187,12 +202,12 @@ impl Actor {
 
     async fn order_start(&mut self, spec: TaskSpec, epoch: Epoch, secrets: Vec<SecretValue>) -> Result<(), Failure> {
         if self.stopping.is_some() {
-            return Err(Failure::new(Code::NotReady, "this worker is stopping and takes no tasks"));
+            return Err(Failure::new(Code::NotReady, "this worker is stopping and accepts no new tasks"));
         }
         if !check_task_id(&spec.task) {
-            return Err(Failure::new(Code::Invalid, format!("'{}' is not the name of a task", spec.task)));
+            return Err(Failure::new(Code::Invalid, format!("invalid task name '{}'", spec.task)));
         }
-        check_name("app", &spec.app).map_err(|why| Failure::new(Code::Invalid, why))?;
+        check_name("app", &spec.app).map_err(|reason| Failure::new(Code::Invalid, reason))?;
         if self.context.archives.find(spec.digest).is_none() {
             return Err(Failure::new(Code::NotFound, format!("archive {} is not on this worker", spec.digest)));
         }
@@ -209,26 +224,30 @@ impl Actor {
             task.reopen_socket();
         }
         task.stamp(boot_ms());
-        // A change counts only when it is on disk: a worker that starts again must not take back a partition that it gave up.
+        // The change takes effect only once it is on disk: a restarted worker must not reclaim a released partition.
         task.save().await.map_err(|error| {
             task.machine = before;
-            Failure::new(Code::Internal, format!("task '{id}' cannot be saved: {error}"))
+            Failure::new(Code::Internal, format!("cannot save task '{id}': {error}"))
         })
     }
 
-    /// Before the order is taken, so that a running process is never ended for one that cannot start.
+    /// Writes the secrets of a start command to disk. This happens before the command is applied, so that a running
+    /// process is never stopped for a replacement that cannot start.
     async fn store_secrets(&mut self, spec: &TaskSpec, new: Vec<SecretValue>) -> Result<(), Failure> {
         if spec.secrets.is_empty() {
             return Ok(());
         }
-        let (folder, task) = (self.context.folder.task(&spec.task), self.tasks.get_mut(&spec.task));
+        let folder = self.context.folder.task(&spec.task);
+        let task = self.tasks.get_mut(&spec.task);
         let in_use = secrets::versions(task.iter().flat_map(|task| task.machine.specs()));
         let ordered = secrets::versions([spec]);
-        task.into_iter().for_each(|task| task.stored_secrets = None);
+        if let Some(task) = task {
+            task.stored_secrets = None;
+        }
         let stored = blocking(move || secrets::add(&folder, new, &ordered, &in_use)).await;
         stored.map_err(|error| match error.kind() {
             io::ErrorKind::NotFound => Failure::new(Code::NotFound, error.to_string()),
-            _ => Failure::new(Code::Internal, format!("its secrets cannot be saved: {error}")),
+            _ => Failure::new(Code::Internal, format!("cannot save the task's secrets: {error}")),
         })
     }
 
@@ -237,21 +256,22 @@ impl Actor {
         let grace = grace.or(task.machine.run().map(|run| stop_timeout(run.spec()))).unwrap_or(0);
         task.machine.stop(grace.min(LONGEST_GRACE), boot_ms());
         let _ = task.save().await;
-        let (folder, revision) = (self.context.folder.task(id), task.machine.spec().revision);
+        let folder = self.context.folder.task(id);
+        let revision = task.machine.spec().revision;
         if let Err(error) = blocking(move || record::note_stop(&folder, epoch, revision)).await {
-            tracing::warn!(task = %id, %error, "the order to stop a task cannot be written down");
+            tracing::warn!(task = %id, %error, "cannot persist the stop command");
         }
     }
 
-    /// Once no task of an app has a process, and none answers a request: kills what else runs as its user.
+    /// Kills all remaining processes of an app's Unix user, unless the app has a running task or request handler.
     async fn kill_rest(&self, app: &str) {
         if self.machines().filter_map(Machine::run).any(|run| run.spec().app == app) {
             return;
         }
-        let (users, name) = (self.context.users.clone(), app.to_owned());
-        let killing = blocking(move || users.unless_answering(&name, kill_all_of));
-        if let Err(error) = killing.await {
-            tracing::error!(app, %error, "what this app has left running cannot be ended");
+        let users = self.context.users.clone();
+        let name = app.to_owned();
+        if let Err(error) = blocking(move || users.unless_answering(&name, kill_all_of)).await {
+            tracing::error!(app, %error, "cannot kill the app's leftover processes");
         }
     }
 
@@ -264,25 +284,30 @@ impl Actor {
     }
 
     async fn drop_archives(&self, mut digests: Vec<Digest>) -> io::Result<()> {
-        let (in_use, archives) = (self.archives_in_use(), Arc::clone(&self.context.archives));
+        let in_use = self.archives_in_use();
+        let archives = Arc::clone(&self.context.archives);
         digests.retain(|digest| !in_use.contains(digest));
         blocking(move || digests.into_iter().try_for_each(|digest| archives.remove(digest))).await
     }
 
-    /// Takes away what the janitor has found, unless a task has come that needs it.
+    /// Discards the garbage that the janitor has found, except what a task has started to use since.
     async fn discard(&self, Garbage { folders, archives }: Garbage) {
-        // This counts as a use, so that an archive ages only after the end of its last task.
-        self.archives_in_use().into_iter().for_each(|digest| drop(self.context.archives.find(digest)));
+        // A lookup refreshes the last-use time, so an archive starts to age only after its last task is removed.
+        for digest in self.archives_in_use() {
+            self.context.archives.find(digest);
+        }
         let folder = &self.context.folder;
         let unused = folders.into_iter().filter(|path| self.tasks.keys().all(|task| folder.task(task) != *path));
-        let (unused, context) = (Vec::from_iter(unused), Arc::clone(&self.context));
+        let unused = Vec::from_iter(unused);
+        let context = Arc::clone(&self.context);
         let moved =
             blocking(move || unused.iter().map(|path| context.data.clean(path)).fold(Ok(()), Result::and)).await;
         if let Err(error) = moved.and(self.drop_archives(archives).await) {
-            tracing::warn!(%error, "files that are no longer needed cannot be removed");
+            tracing::warn!(%error, "cannot remove unused files");
         }
     }
 
+    /// Publishes the task statuses, the required leases, and the archives and data directories that are in use.
     fn publish(&self) {
         let now = boot_ms();
         self.context
@@ -290,14 +315,14 @@ impl Actor {
             .set_running(self.machines().filter_map(Machine::run).map(|run| run.spec().digest).collect());
         set(&self.context.data.in_use, self.machines().flat_map(Machine::specs).map(owner).collect());
         set(&self.statuses, self.machines().map(|machine| machine.status(now)).collect());
-        let exclusive = || self.machines().filter(|machine| machine.needs_lease());
-        let tasks = exclusive().map(Machine::spec).map(|spec| (spec.task.clone(), spec.revision)).collect();
-        let shortest = exclusive().filter_map(Machine::lease_length).min().unwrap_or_default();
+        let leased = || self.machines().filter(|machine| machine.needs_lease());
+        let tasks = leased().map(Machine::spec).map(|spec| (spec.task.clone(), spec.revision)).collect();
+        let shortest = leased().filter_map(Machine::lease_length).min().unwrap_or_default();
         set(&self.exclusive, LeaseNeeds { tasks, shortest });
     }
 }
 
-/// Sends a value, if it is another one.
+/// Stores a value in a watch channel, and notifies the receivers only if it has changed.
 fn set<T: PartialEq>(sender: &watch::Sender<T>, new: T) {
     sender.send_if_modified(|value| std::mem::replace(value, new) != *value);
 }

@@ -1,7 +1,8 @@
-//! The archives that this worker holds, unpacked, each in a directory named by its digest.
+//! The worker's archive cache. Each archive is unpacked in a directory named after its digest.
 //!
-//! No directory gets a digest's name before all of the archive is verified, and it is checked again before a program starts from it.
-//! A damaged one no longer counts as held, so the owner orders it again. The janitor removes those that are not used.
+//! A directory gets that name only after the whole archive is verified, and is verified again before a process starts
+//! from it. A corrupt archive no longer counts as cached, so the owner has it downloaded again. The janitor removes
+//! unused archives.
 
 mod fetch;
 
@@ -19,12 +20,12 @@ use std::time::{Duration, Instant};
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::task::spawn_blocking;
 
-/// For this long, files whose metadata has not changed are not hashed again.
+/// How long a verification stays valid. Until then, files with unchanged metadata are not hashed again.
 const TRUST: Duration = Duration::from_secs(3600);
-/// How often deleted archives and abandoned downloads are looked for.
+/// How often to check for deleted archives and abandoned downloads.
 const SWEEP: Duration = Duration::from_secs(30);
 
-/// The archives of this worker.
+/// The unpacked archives on this worker, and the downloads in progress.
 pub(crate) struct Archives {
     folder: PathBuf,
     downloader: Downloader,
@@ -36,17 +37,17 @@ pub(crate) struct Archives {
 
 #[derive(Default)]
 struct Notes {
-    /// When each was last looked for.
+    /// When each archive was last looked up.
     used: BTreeMap<Digest, Instant>,
-    /// When each was last hashed.
+    /// The metadata fingerprint of each archive, and when it was last hashed.
     verified: BTreeMap<Digest, (Fingerprint, Instant)>,
-    /// Those in whose directories tasks run.
+    /// The archives that running tasks use.
     running: BTreeSet<Digest>,
     fetches: BTreeMap<Digest, fetch::Outcome>,
 }
 
 impl Archives {
-    /// Lists the directory, and removes what an earlier run has left unfinished there.
+    /// Scans the cache directory, and removes any partially unpacked archives from it.
     pub(crate) async fn start(
         folder: PathBuf,
         downloader: Downloader,
@@ -54,36 +55,44 @@ impl Archives {
     ) -> io::Result<Arc<Self>> {
         let listed = folder.clone();
         let held = watch::Sender::new(super::blocking(move || list(listed)).await?);
-        let (checking, notes) = Default::default();
-        let archives = Arc::new(Self { folder, downloader, background: background.clone(), held, checking, notes });
+        let archives = Arc::new(Self {
+            folder,
+            downloader,
+            background: background.clone(),
+            held,
+            checking: Locks::default(),
+            notes: Mutex::default(),
+        });
         background.spawn("archives", Arc::clone(&archives).sweep());
         Ok(archives)
     }
 
-    /// Follows which archives are here.
+    /// Subscribes to the set of cached archives.
     pub(crate) fn held(&self) -> watch::Receiver<BTreeSet<Digest>> {
         self.held.subscribe()
     }
 
-    /// Where an archive is unpacked, if it is here.
+    /// Returns the directory of a cached archive, and refreshes its last-use time.
     pub(crate) fn find(&self, digest: Digest) -> Option<PathBuf> {
         self.notes().used.insert(digest, Instant::now());
         self.held.borrow().contains(&digest).then(|| self.path(digest))
     }
 
-    /// Whether an archive is here and intact. This may read all of it.
+    /// Whether an archive is cached and intact. This may read the whole archive.
     pub(crate) async fn check(self: &Arc<Self>, digest: Digest) -> bool {
-        let (archives, turn) = (Arc::clone(self), self.checking.of(digest).lock_owned().await);
-        let checking = spawn_blocking(move || {
-            let _turn = turn;
+        let archives = Arc::clone(self);
+        let lock = self.checking.of(digest).lock_owned().await;
+        let is_intact = spawn_blocking(move || {
+            let _lock = lock;
             archives.find(digest).is_some() && archives.verify(digest)
         });
-        checking.await.unwrap_or(false)
+        is_intact.await.unwrap_or(false)
     }
 
-    /// Runs [`Archives::check`] in the background, and notifies `done` when the result is there.
+    /// Runs [`Archives::check`] in the background, and notifies `done` when the result is available.
     pub(super) fn begin_check(self: &Arc<Self>, digest: Digest, done: Arc<Notify>) -> oneshot::Receiver<bool> {
-        let (archives, (sender, result)) = (Arc::clone(self), oneshot::channel());
+        let archives = Arc::clone(self);
+        let (sender, result) = oneshot::channel();
         self.background.tracker.spawn(async move {
             let _ = sender.send(archives.check(digest).await);
             done.notify_one();
@@ -91,12 +100,12 @@ impl Archives {
         result
     }
 
-    /// Tells in which archives tasks run: those are repaired in place.
+    /// Sets the archives that running tasks use. If one of them is corrupt, it is repaired in place.
     pub(super) fn set_running(&self, digests: BTreeSet<Digest>) {
         self.notes().running = digests;
     }
 
-    /// For how long each archive was not used, counted from the worker's start at most.
+    /// Returns how long each archive has been unused, at most since the worker started.
     pub(super) fn ages(&self) -> Vec<(Duration, Digest)> {
         let held = self.held.borrow().clone();
         let Notes { used, verified, .. } = &mut *self.notes();
@@ -105,11 +114,11 @@ impl Archives {
         held.into_iter().map(|digest| (used.entry(digest).or_insert_with(Instant::now).elapsed(), digest)).collect()
     }
 
-    /// Removes an archive. Blocks. The caller makes sure that nothing uses it.
+    /// Removes an archive. The caller must ensure that nothing uses it. Blocks.
     pub(crate) fn remove(&self, digest: Digest) -> io::Result<()> {
         let removed = self.folder.join(format!(".{digest}.removed"));
         longshore_archive::remove(&removed)?;
-        // Renamed first, so that half an archive never has the archive's name.
+        // Rename first, so that a partially deleted archive is never found under its digest.
         match fs::rename(self.path(digest), &removed) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => self.held.send_if_modified(|held| held.remove(&digest)),
@@ -122,12 +131,12 @@ impl Archives {
         match verify(&self.path(digest), &Limits::default(), known) {
             Ok(found) if known == Some(found) => {}
             Ok(found) => drop(self.notes().verified.insert(digest, (found, Instant::now()))),
-            // Giving up an intact archive would keep an offline worker from starting its task.
+            // Keep the archive: evicting an intact one would prevent an offline worker from starting its task.
             Err(error @ ArchiveError::Io { .. }) => {
-                tracing::warn!(%digest, %error, "an unpacked app cannot be checked")
+                tracing::warn!(%digest, %error, "cannot verify the unpacked archive")
             }
             Err(error) => {
-                tracing::warn!(%digest, %error, "an unpacked app is damaged; it will be downloaded again");
+                tracing::warn!(%digest, %error, "unpacked archive is corrupt and will be downloaded again");
                 self.held.send_if_modified(|held| held.remove(&digest));
                 return false;
             }
@@ -135,7 +144,8 @@ impl Archives {
         true
     }
 
-    /// Notices a deleted archive while its task still runs: at the task's next start the line may be down.
+    /// Periodically detects deleted archives while their tasks are still running, because the link to the cluster may be
+    /// down at a task's next start.
     async fn sweep(self: Arc<Self>) {
         loop {
             tokio::time::sleep(SWEEP).await;
@@ -170,7 +180,7 @@ fn list(folder: PathBuf) -> io::Result<BTreeSet<Digest>> {
         } else if entry.path().is_dir()
             && let Err(error) = longshore_archive::remove(&entry.path())
         {
-            tracing::warn!(path = %entry.path().display(), %error, "an unfinished archive cannot be removed");
+            tracing::warn!(path = %entry.path().display(), %error, "cannot remove a partially unpacked archive");
         }
     }
     Ok(held)

@@ -1,5 +1,5 @@
-//! The clock of all deadlines of tasks: milliseconds of `CLOCK_BOOTTIME`. It is the same for all processes of a machine, cannot be
-//! set, and counts while the machine sleeps.
+//! The clock for all task deadlines: `CLOCK_BOOTTIME` in milliseconds. All processes of a machine share it, it cannot
+//! be set, and it keeps counting while the machine is suspended.
 
 use rustix::time::{
     ClockId, Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, clock_gettime, timerfd_create,
@@ -10,28 +10,28 @@ use std::os::fd::OwnedFd;
 use std::time::Duration;
 use tokio::io::{Interest, unix::AsyncFd};
 
-/// The time now.
+/// Returns the milliseconds since boot, including time spent suspended.
 pub(crate) fn boot_ms() -> u64 {
     let now = clock_gettime(ClockId::Boottime);
     now.tv_sec.unsigned_abs() * 1000 + millis(Duration::from_nanos(u64::try_from(now.tv_nsec).unwrap_or(0)))
 }
 
-/// A duration in milliseconds.
+/// Converts a duration to milliseconds, saturating at `u64::MAX`.
 pub(super) fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Waits by this clock. The timers of tokio stand still while the machine sleeps.
+/// A timer on the boot clock. Tokio's timers do not advance while the machine is suspended.
 pub(super) struct Timer(AsyncFd<OwnedFd>);
 
 impl Timer {
-    #[expect(deprecated, reason = "its replacement is unsafe; an owned descriptor keeps the promise asked for")]
+    #[expect(deprecated, reason = "the replacement is unsafe, and an `OwnedFd` already meets its safety contract")]
     pub(super) fn new() -> io::Result<Self> {
         let timer = timerfd_create(TimerfdClockId::Boottime, TimerfdFlags::NONBLOCK | TimerfdFlags::CLOEXEC)?;
         AsyncFd::with_interest(timer, Interest::READABLE).map(Self)
     }
 
-    /// Resolves at this time; never without one.
+    /// Sleeps until the given [`boot_ms`] time, or forever if it is `None`.
     pub(super) async fn until(&self, at: Option<u64>) -> io::Result<()> {
         let Some(at) = at else { return std::future::pending().await };
         let it_value = Timespec::try_from(Duration::from_millis(at)).map_err(io::Error::other)?;

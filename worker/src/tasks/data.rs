@@ -1,12 +1,13 @@
-//! The data directories of apps. One belongs to an app and an instance, and follows the instance when its task gets another name.
+//! The data directories of apps. Each belongs to one app and instance, and is moved when the instance's task is
+//! renamed.
 //!
 //! ```text
 //! tasks/db-3/data/APP ── new short id ──▶ tasks/db-7/data/APP ◀── data restore ── aside/db-ID/data/APP
 //!                                                             ─── app remove ──▶
 //! ```
 //!
-//! It always lies where release 0.1.0 looks for it (docs/decisions/0016-data-folders.md). Unless it is empty or scratch, only an
-//! operator's command deletes it. All functions that touch the disk block.
+//! A directory is always at the path where release 0.1.0 expects it (docs/decisions/0016-data-folders.md). Unless it
+//! is empty or `scratch`, only an operator's command deletes it. All functions that access the disk block.
 
 mod commands;
 mod entry;
@@ -28,23 +29,23 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::UNIX_EPOCH;
 use tokio::sync::watch;
 
-/// The app of migrated data whose app was not recorded. The next task of its instance takes it.
+/// Placeholder app name for migrated data whose app was not recorded. The instance's next task adopts that data.
 const UNKNOWN_APP: &str = "unknown.app";
 
-/// An app and an instance.
+/// Identifies a data directory: the app name and the instance name.
 pub(super) type Owner = (String, String);
 
 pub(super) fn owner(spec: &TaskSpec) -> Owner {
     (spec.app.clone(), instance_of(spec.task.as_str()).to_owned())
 }
 
-/// All data directories of a worker.
+/// Manages all app data directories of a worker.
 pub(crate) struct DataStore {
     folder: DataFolder,
     users: Users,
-    /// The owners that have a task. The actor adds one before it calls [`DataStore::prepare`].
+    /// The directories whose instance has a task here. The actor adds a key before it calls [`DataStore::prepare`].
     pub(super) in_use: watch::Sender<BTreeSet<Owner>>,
-    /// Held from looking at directories until they are renamed.
+    /// Held from a scan of the directories until the resulting renames are complete.
     lock: Mutex<()>,
 }
 
@@ -53,8 +54,8 @@ impl DataStore {
         Self { folder, users, in_use: watch::Sender::default(), lock: Mutex::default() }
     }
 
-    /// Puts the instance's data into the task's directory, or creates an empty one. No other task of the instance may be running.
-    /// Returns the app's user.
+    /// Moves the instance's data into the task's directory, or creates an empty data directory. Returns the app's Unix
+    /// user. No other task of the instance may be running.
     pub(super) fn prepare(&self, workload: &Workload) -> io::Result<Option<User>> {
         let _lock = self.lock();
         let own = Entry { holder: self.folder.task(&workload.task), app: workload.app.clone() };
@@ -66,10 +67,14 @@ impl DataStore {
         own.unlink()?;
         let found = self.scan(Some(own.instance()))?;
         let (mut forwards, found): (Vec<_>, Vec<_>) = found.into_iter().partition(Entry::is_forward);
-        if let Some(data) = self.select(&own, found, workload.data.app_removed)?.filter(|data| *data != own) {
+        if let Some(data) = self.select(&own, found, workload.data.app_removed)?
+            && data != own
+        {
             tracing::info!(task = %workload.task, from = %data.path().display(), "moving an instance's data to its task");
             data.move_to(&own, record)?;
-            forwards.extend(Some(data).filter(|data| data.copy().is_none()));
+            if data.copy().is_none() {
+                forwards.push(data);
+            }
         }
         let user = self.users.make_data(&workload.task, &workload.app, workload.user.as_deref())?;
         own.write(record)?;
@@ -81,21 +86,22 @@ impl DataStore {
         Ok(user)
     }
 
-    /// Which of an instance's directories its task gets. Sets aside those of a removed app, and those that release 0.1.0 has left
-    /// under other short ids.
+    /// Selects the instance's directory that its task will use. Sets aside the directories of a removed app, and those
+    /// that release 0.1.0 left under other short ids.
     fn select(&self, own: &Entry, found: Vec<Entry>, app_removed: u64) -> io::Result<Option<Entry>> {
-        let (mut current, mut fallbacks) = (Vec::new(), Vec::new());
+        let mut current = Vec::new();
+        let mut fallbacks = Vec::new();
         for entry in found.into_iter().filter(|entry| [&*own.app, UNKNOWN_APP].contains(&&*entry.app)) {
             let record = entry.record()?;
             match entry.copy() {
-                // The cluster was restored to a time before this removal.
+                // The cluster was restored from a snapshot that predates this removal.
                 Some(_) if record.removal > Some(app_removed) && record.revision >= app_removed => {
                     fallbacks.push(entry)
                 }
                 Some(_) => {}
                 None if entry.app != own.app => fallbacks.push(entry),
                 None if record.revision >= app_removed || entry.is_undated()? => current.push(entry),
-                // Release 0.1.0 may have used it since without a trace, so this removal must not delete it.
+                // Release 0.1.0 may have used the directory since without recording it, so this removal must not delete it.
                 None if entry.is_for_requests() => {
                     entry.write(Record { revision: app_removed, ..record })?;
                     self.set_aside(&entry, None)?;
@@ -109,15 +115,16 @@ impl DataStore {
         Ok(selected)
     }
 
-    /// The apps that have data here which nothing uses.
+    /// Returns the apps that have unused data on this worker.
     pub(super) fn idle_apps(&self) -> io::Result<BTreeSet<String>> {
         Ok(self.scan(None)?.into_iter().filter(|entry| !self.is_used(entry)).map(|entry| entry.app).collect())
     }
 
-    /// Sets aside or deletes the data of removed apps. Returns the task directories that it was in.
+    /// Sets aside or deletes the data of removed apps. Returns the task directories that contained it.
     pub(super) fn apply(&self, removals: &[Removal]) -> io::Result<BTreeSet<PathBuf>> {
         let _lock = self.lock();
-        let (mut emptied, mut result) = (BTreeSet::new(), Ok(()));
+        let mut emptied = BTreeSet::new();
+        let mut result = Ok(());
         for entry in self.scan(None)?.into_iter().filter(|entry| !entry.is_forward() && !self.is_used(entry)) {
             let of_app: Vec<&Removal> = removals.iter().filter(|removal| removal.app == entry.app).collect();
             if !of_app.is_empty() {
@@ -136,7 +143,8 @@ impl DataStore {
             return Ok(());
         }
         let record = entry.record()?;
-        let applies = |each: &&&Removal| record.revision < each.revision || (each.revision == 0 && !record.restored);
+        let applies =
+            |removal: &&&Removal| record.revision < removal.revision || (removal.revision == 0 && !record.restored);
         let mut removals = removals.iter().filter(applies);
         let first = removals.clone().map(|removal| removal.revision).min();
         let cause = if entry.copy().is_some() { record.removal } else { first };
@@ -152,7 +160,8 @@ impl DataStore {
         }
     }
 
-    /// Makes kept data look recently used to release 0.1.0, which would delete it by age after a fallback.
+    /// Updates the modification times of retained data. After a downgrade, release 0.1.0 would otherwise delete it as
+    /// too old.
     pub(super) fn refresh(&self) -> io::Result<()> {
         let _lock = self.lock();
         for entry in self.scan(None)? {
@@ -163,20 +172,26 @@ impl DataStore {
         Ok(())
     }
 
-    /// What a timer may delete of a stopped task's directory: all of it, or else its log and the data that is not kept.
+    /// Returns the paths in a stopped task's directory that garbage collection may delete: the whole directory if it
+    /// holds no retained data, otherwise only the log and the disposable data.
     pub(super) fn disposable(&self, holder: &Path) -> io::Result<Vec<PathBuf>> {
-        let (mut parts, mut is_needed) = (Vec::new(), name(holder) == request::FOLDER);
+        let mut parts = Vec::new();
+        let mut is_needed = name(holder) == request::FOLDER;
         for entry in Entry::all_in(holder)? {
-            match !self.is_used(&entry) && entry.is_disposable()? {
-                true => parts.push(entry.path()),
-                false => is_needed = true,
+            if !self.is_used(&entry) && entry.is_disposable()? {
+                parts.push(entry.path());
+            } else {
+                is_needed = true;
             }
         }
-        parts.extend(Some(holder.join(log::FOLDER)).filter(|log| log.exists()));
+        let log_dir = holder.join(log::FOLDER);
+        if log_dir.exists() {
+            parts.push(log_dir);
+        }
         Ok(if is_needed { parts } else { vec![holder.to_owned()] })
     }
 
-    /// Moves that to the trash.
+    /// Moves the disposable paths of a stopped task's directory to the trash.
     pub(super) fn clean(&self, holder: &Path) -> io::Result<()> {
         let _lock = self.lock();
         if !holder.exists() {
@@ -185,13 +200,15 @@ impl DataStore {
         self.disposable(holder)?.iter().try_for_each(|path| self.folder.throw_away(path))
     }
 
+    /// Moves a directory to `aside/`, or deletes it if it is disposable. `removal` is the revision of the app removal
+    /// that causes this, if any.
     fn set_aside(&self, entry: &Entry, removal: Option<u64>) -> io::Result<()> {
         if entry.is_disposable()? {
             return self.delete(entry);
         }
         let aside = self.folder.aside();
         make_private(&aside)?;
-        // Ids rise even if the clock does not.
+        // Ids must increase even if the clock goes back.
         let last = self.scan(Some(entry.instance()))?.iter().filter_map(Entry::copy).max();
         let id = (now_ms() / 1000).max(last.map_or(0, |last| last.saturating_add(1)));
         let to = Entry { holder: aside.join(format!("{}-{id}", entry.instance())), app: entry.app.clone() };
@@ -212,7 +229,7 @@ impl DataStore {
         Ok(())
     }
 
-    /// The directories of one instance, or of all.
+    /// Lists the data directories of one instance, or of all instances.
     fn scan(&self, instance: Option<&str>) -> io::Result<Vec<Entry>> {
         let mut holders = [children(&self.folder.tasks())?, children(&self.folder.aside())?].concat();
         holders.retain(|holder| instance.is_none_or(|instance| instance_of(name(holder)) == instance));
@@ -220,11 +237,12 @@ impl DataStore {
         Ok(holders.iter().map(|holder| Entry::all_in(holder)).collect::<io::Result<Vec<_>>>()?.concat())
     }
 
+    /// Whether the entry is the current data of a task or a running request handler.
     fn is_used(&self, entry: &Entry) -> bool {
         entry.copy().is_none() && self.is_active(entry)
     }
 
-    /// Whether the entry's instance has a task here.
+    /// Whether the entry's instance has a task on this worker, or its app has a running request handler.
     fn is_active(&self, entry: &Entry) -> bool {
         match entry.instance() {
             "" => self.users.is_answering(&entry.app),

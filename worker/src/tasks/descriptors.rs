@@ -1,29 +1,31 @@
-//! Keeps tasks from using up the file descriptors that the worker needs to connect and to run commands.
+//! Prevents tasks from exhausting the file descriptors that the worker needs for connections and commands.
 //!
-//! The soft limit rises only as far as the tasks need it, and tasks get the original one: some programs still use select(2).
+//! The soft limit is raised only as far as the tasks require. Tasks inherit the original limit, because some programs
+//! still use select(2).
 
 use longshore_transport::descriptors_for_api;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::io;
 use std::sync::LazyLock;
 
-/// For sessions, downloads, commands and files.
+/// Descriptors reserved for sessions, downloads, commands and files.
 const RESERVED: u64 = 96;
-/// The app socket, the connection to the guard, and the guard's pidfd. Connections to app sockets have a share of their own.
+/// The app socket, the guard connection and the guard's pidfd. Connections to app sockets have a separate budget.
 const PER_TASK: u64 = 3;
-/// The soft limit for each task, where the hard one allows it. A quarter is for connections to app sockets.
+/// The soft limit per task, if the hard limit allows it. A quarter of it is for connections to app sockets.
 const WANTED_PER_TASK: u64 = 16;
 
-/// The soft limit before the first task.
+/// The soft limit on open files before the worker first raised it.
 pub(super) static ORIGINAL: LazyLock<Option<u64>> = LazyLock::new(|| getrlimit(Resource::Nofile).current);
 
-/// Makes room for so many running tasks.
+/// Raises the soft limit on open files as needed for the given number of running tasks.
 ///
 /// # Errors
-/// If the hard limit is too low.
+/// Fails if the hard limit is too low.
 pub(super) fn provide(tasks: usize) -> io::Result<()> {
     LazyLock::force(&ORIGINAL);
-    let (tasks, Rlimit { current, maximum }) = (tasks as u64, getrlimit(Resource::Nofile));
+    let tasks = tasks as u64;
+    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     let Some(mut limit) = current else { return Ok(()) };
     let wanted = (RESERVED + tasks * WANTED_PER_TASK).next_power_of_two().min(maximum.unwrap_or(u64::MAX));
     if wanted > limit && setrlimit(Resource::Nofile, Rlimit { current: Some(wanted), maximum }).is_ok() {

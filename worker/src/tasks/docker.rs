@@ -1,4 +1,4 @@
-//! The runtime `docker`: a run is a container of the machine's engine.
+//! The `docker` runtime: each run is a container in the machine's Docker engine.
 //!
 //! ```text
 //! guard ─┬─▶ launcher ── signals ──▶ engine ─▶ container
@@ -6,8 +6,8 @@
 //!        └─▶ cleaner: kills the container's first process, then has the engine remove it
 //! ```
 //!
-//! The launcher runs as long as the container, so the guard treats it like any task. The engine is root: nothing that an app says
-//! may give its container more rights than a process of the app has.
+//! The launcher lives as long as the container, so the guard treats it like any other task. The engine runs as root, so
+//! no app setting may give a container more privileges than the app's own processes have.
 
 mod account;
 mod check;
@@ -29,15 +29,15 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-/// Where the engine listens, unless `DOCKER_HOST` says otherwise.
+/// The engine's socket, unless `DOCKER_HOST` is set.
 const SOCKET: &str = "/var/run/docker.sock";
-/// Seconds until the engine must begin to answer.
+/// How long to wait for the engine to start responding to a request.
 const TIMEOUT_S: u64 = 120;
-/// The label of a container that names its worker. Several workers may share an engine.
+/// The container label that identifies the worker. Several workers may share an engine.
 const WORKER_LABEL: &str = "longshore.worker";
-/// Pause before a removal is tried again.
+/// Delay between attempts to remove a container.
 const RETRY: Duration = Duration::from_millis(200);
-/// A container that is younger may be about to start.
+/// A sweep skips containers that were created or exited more recently. A new container may be about to start.
 const NEW: Duration = Duration::from_secs(2 * TIMEOUT_S);
 
 /// A Docker engine on this machine.
@@ -47,12 +47,13 @@ pub(super) struct Engine {
 }
 
 impl Engine {
-    /// The engine, if this user can connect to it.
+    /// Returns the local engine, if the current user can connect to it.
     pub(super) fn find() -> Option<Self> {
         let named = std::env::var("DOCKER_HOST").ok().filter(|host| !host.is_empty());
-        // An engine on another machine could not mount the task's directories.
+        // Only Unix sockets are accepted, because a remote engine could not mount the task's directories.
         let socket = named.as_deref().map_or(Some(SOCKET), |host| host.strip_prefix("unix://"))?;
-        Some(Self { socket: socket.to_owned() }).filter(Self::is_there)
+        let engine = Self { socket: socket.to_owned() };
+        engine.is_there().then_some(engine)
     }
 
     fn is_there(&self) -> bool {
@@ -63,8 +64,8 @@ impl Engine {
         Docker::connect_with_unix(&self.socket, TIMEOUT_S, API_DEFAULT_VERSION)
     }
 
-    /// Removes a container, and returns only when it cannot run any more: an engine that hangs may still have an order to start
-    /// it. An engine that has ended has none; [`Engine::sweep`] removes the container later.
+    /// Removes a container, and returns only once it can no longer run: a hung engine may still have a pending start
+    /// request for it. An engine that has exited has none, and [`Engine::sweep`] removes the container later.
     async fn remove(&self, name: &str) {
         let options = RemoveContainerOptions { force: true, v: true, link: false };
         while self.is_there()
@@ -77,7 +78,8 @@ impl Engine {
         }
     }
 
-    /// Removes what the worker with this directory of archives has left: ended containers, and images whose archives are gone.
+    /// Removes this worker's stopped containers, and the images whose archives are gone. The archive cache directory
+    /// identifies the worker.
     pub(super) async fn sweep(&self, archives: &Path) -> Result<(), Error> {
         let docker = self.client()?;
         let filters = HashMap::from([
@@ -88,7 +90,8 @@ impl Engine {
         for container in docker.list_containers(Some(options)).await? {
             let created =
                 SystemTime::UNIX_EPOCH + Duration::from_secs(container.created.unwrap_or_default().unsigned_abs());
-            if let Some(id) = container.id.filter(|_| created.elapsed().is_ok_and(|age| age > NEW))
+            if let Some(id) = container.id
+                && created.elapsed().is_ok_and(|age| age > NEW)
                 && !has_just_ended(&docker, &id).await
             {
                 self.remove(&id).await;
@@ -98,20 +101,21 @@ impl Engine {
     }
 }
 
-/// For the cleaner: removes a container of the engine with this socket. Blocks.
+/// Removes a container through the engine at `socket`. The cleaner calls this through a hidden subcommand. Blocks.
 pub(super) fn remove_container(socket: &str, name: &str) -> io::Result<()> {
     block_on(Engine { socket: socket.to_owned() }.remove(name))
 }
 
-/// Its launcher may not have read the exit code yet.
+/// Whether the container exited so recently that its launcher may not have read the exit code yet.
 async fn has_just_ended(docker: &Docker, name: &str) -> bool {
     let ended = docker.inspect_container(name, None).await.ok().and_then(|found| found.state?.finished_at);
     ended.and_then(|time| humantime::parse_rfc3339(&time).ok()).is_some_and(|time| time + NEW > SystemTime::now())
 }
 
+/// Whether the container is running or could still be started.
 async fn may_run(docker: &Docker, name: &str) -> bool {
     match docker.inspect_container(name, None).await {
-        // The engine never starts one again that it could remove only in part.
+        // A dead container is partially removed, and the engine never restarts it.
         Ok(found) => found.state.is_none_or(|state| state.dead != Some(true)),
         Err(error) => !is_missing(&error),
     }
@@ -128,12 +132,12 @@ fn is_missing(error: &Error) -> bool {
     matches!(error, Error::DockerResponseServerError { status_code: 404, .. })
 }
 
-/// The engine's own words, where it has answered.
+/// Formats an error for users. If the engine responded, this is its own message.
 fn explain(error: Error) -> String {
     match error {
         Error::DockerResponseServerError { message, .. } | Error::DockerStreamError { error: message } => message,
         Error::IOError { err } => err.to_string(),
-        other => format!("the Docker engine does not answer ({other})"),
+        other => format!("the Docker engine is not responding ({other})"),
     }
 }
 

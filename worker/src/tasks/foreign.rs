@@ -1,4 +1,5 @@
-//! Recognizes binaries for another CPU or system. The C library would hand them to `/bin/sh`, which reports a syntax error.
+//! Detects executables built for another CPU or operating system. The C library would pass them to `/bin/sh`, which
+//! reports a misleading syntax error.
 
 use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::io::Errno;
@@ -12,7 +13,7 @@ use std::process::{Command, Stdio};
 /// An ELF header up to and including `e_machine`.
 type Head = [u8; 20];
 
-/// What a binary was built for, if this machine cannot run it.
+/// Returns the architecture or operating system that an executable was built for, if this machine cannot run it.
 pub(super) fn built_for(program: &Path) -> Option<&'static str> {
     let mut head = Head::default();
     File::open(program).ok()?.read_exact(&mut head).ok()?;
@@ -28,7 +29,7 @@ fn target(head: &Head) -> Option<&'static str> {
             u16::from_le_bytes([low, high])
         }
         [0xce | 0xcf, 0xfa, 0xed, 0xfe, ..] | [0xca, 0xfe, 0xba, 0xbe, ..] => return Some("macOS"),
-        // Not a shell script that happens to begin with these letters.
+        // The NUL byte rules out a shell script that happens to start with these letters.
         [b'M', b'Z', _, 0, ..] => return Some("Windows"),
         _ => return None,
     };
@@ -46,7 +47,8 @@ fn target(head: &Head) -> Option<&'static str> {
     })
 }
 
-/// Asks the kernel whether it has an emulator for such files, by executing the header alone. A container cannot list them.
+/// Tests whether the kernel has an emulator for this format by executing just the header. Inside a container, the
+/// registered emulators cannot be listed.
 fn probe(head: &Head) -> io::Result<()> {
     let mut file = File::from(memfd_create("probe", MemfdFlags::CLOEXEC)?);
     file.write_all(head)?;
@@ -61,9 +63,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_foreign_binary_is_named_and_a_native_one_is_not() {
+    fn reports_the_target_of_foreign_executables_only() {
         assert_eq!(built_for(&std::env::current_exe().unwrap()), None);
-        // Of no file type, so that no installed emulator takes them.
+        // The headers have no ELF file type, so that no installed emulator accepts them.
         for (head, expected) in [
             (b"\x7fELF\x02\x01\x01\0\0\0\0\0\0\0\0\0\0\0\x02\x01", Some("loongarch")),
             (b"\x7fELF\x02\x02\x01\0\0\0\0\0\0\0\0\0\0\0\0\x16", Some("s390")),

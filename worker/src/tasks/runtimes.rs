@@ -104,7 +104,7 @@ impl Runtimes {
     pub(super) fn adapt(&self, spec: &TaskSpec, plan: &mut Plan) -> Result<(), SpawnError> {
         match self.get(&spec.runtime)? {
             Runtime::Exec => use_entry(&mut plan.launch, &spec.settings.entry)?,
-            Runtime::Docker(engine, program) => Container::plan(engine, program, spec, plan),
+            Runtime::Docker(engine, program) => Container::add_to_plan(engine, program, spec, plan),
             Runtime::Troy => {
                 let program =
                     self.upgrades.troy_runtime().ok_or_else(|| SpawnError::RuntimeMissing(spec.runtime.clone()))?;

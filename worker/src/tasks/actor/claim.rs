@@ -1,4 +1,4 @@
-//! Sends the claim of a tick, beside the supervisor's loop, until the cluster has decided it.
+//! Sends the claim for a schedule tick in a background task, and retries until the cluster grants or rejects it.
 
 use crate::tasks::Context;
 use longshore_wire::schedule::TickClaim;
@@ -7,10 +7,10 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-/// Pause before a claim is repeated. One that the state machine refuses is an entry in the log.
+/// Delay between attempts. It is long because even a rejected claim adds an entry to the Raft log.
 const RETRY: Duration = Duration::from_secs(5);
 
-/// The attempts end when this is dropped.
+/// A claim that is in flight. Dropping it cancels the retries.
 pub(super) struct Claiming {
     pub(super) claim: TickClaim,
     answers: watch::Receiver<Result<(), Failure>>,
@@ -19,14 +19,20 @@ pub(super) struct Claiming {
 
 impl Claiming {
     pub(super) fn start(claim: TickClaim, context: &Context) -> Self {
-        let ((sender, answers), mut attempts) = (watch::channel(Ok(())), JoinSet::new());
-        let (uplink, news, sent) = (context.sockets.uplink().clone(), context.sockets.news(), claim.clone());
+        let (sender, answers) = watch::channel(Ok(()));
+        let mut attempts = JoinSet::new();
+        let uplink = context.sockets.uplink().clone();
+        let wakeup = context.sockets.news();
+        let request = claim.clone();
         attempts.spawn(async move {
             loop {
-                let answer = uplink.claim_tick(&sent).await;
-                let is_decided = !answer.as_ref().is_err_and(|failure| failure.code != Code::Conflict);
-                drop(sender.send_replace(answer));
-                news.notify_one();
+                let response = uplink.claim_tick(&request).await;
+                let is_decided = match &response {
+                    Ok(()) => true,
+                    Err(failure) => failure.code == Code::Conflict,
+                };
+                drop(sender.send_replace(response));
+                wakeup.notify_one();
                 if is_decided {
                     return;
                 }
@@ -36,9 +42,9 @@ impl Claiming {
         Self { claim, answers, _attempts: attempts }
     }
 
-    /// The answer, if there is a new one.
+    /// Returns the latest response, unless an earlier call has returned it.
     pub(super) fn take(&mut self) -> Option<Result<(), Failure>> {
-        let answer = self.answers.borrow_and_update();
-        answer.has_changed().then(|| answer.clone())
+        let response = self.answers.borrow_and_update();
+        response.has_changed().then(|| response.clone())
     }
 }

@@ -1,4 +1,4 @@
-//! One task with what belongs to it: its machine, its file, its socket and its guard.
+//! One task and its resources: state machine, task file, app socket and guard.
 
 use super::claim::Claiming;
 use crate::socket::{AppSocket, Intake, Reachable};
@@ -18,26 +18,27 @@ use tokio::process::Child;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 
-/// The runs that are followed; each gives its task and its end.
+/// The active runs. Each future resolves to the task's id and the run's outcome.
 pub(super) type Runs = JoinSet<(TaskId, End)>;
 
 pub(super) struct Task {
     pub(super) machine: Machine,
     context: Arc<Context>,
-    /// What its file holds.
+    /// The bytes last written to the task file.
     saved: Vec<u8>,
-    /// The versions that its copy of secrets was last reduced to.
+    /// The secret versions that the secrets file was last pruned to.
     pub(super) stored_secrets: Option<secrets::Versions>,
     requests: Reachable,
     socket: Option<AppSocket>,
-    /// The check of an archive for which the next start waits.
+    /// The archive verification that the next start is waiting for.
     check: Option<(Digest, oneshot::Receiver<bool>)>,
     monitor: Option<Monitor>,
     claiming: Option<Claiming>,
-    /// To its guard, and from it.
+    /// The channels to and from the guard of the current run.
     guard: Option<(watch::Sender<Wish>, watch::Receiver<News>)>,
-    /// The fingerprint of what the templates of its run gave, and the labels that have changed since.
+    /// The fingerprint of the templates as rendered for the current run.
     rendered: Option<Digest>,
+    /// Signals label changes, after which the templates are rendered again.
     labels: watch::Receiver<Labels>,
 }
 
@@ -64,17 +65,17 @@ impl Task {
         self.machine.spec().task.clone()
     }
 
-    /// Takes over the run that an earlier worker has begun, if any.
+    /// Takes over the run that the previous worker process started, if there is one.
     pub(super) async fn adopt(&mut self, runs: &mut Runs) {
         let task = self.id();
-        // It runs already, whatever the limit.
+        // The task is already running, so it is adopted even if that exceeds the descriptor limit.
         let _ = descriptors::provide(runs.len() + 1);
         let running = self.context.guard(&task).exists().await;
-        tracing::info!(%task, running, "found a task of an earlier run");
+        tracing::info!(%task, running, "recovered a task from the previous worker process");
         let Some(run) = self.machine.run_mut() else { return };
         if running {
             self.rendered = self.context.guard(&task).plan().and_then(|plan| plan.rendered);
-            // The configuration may have other labels now.
+            // The configured labels may have changed across the restart.
             self.labels.mark_changed();
             self.reopen_socket();
         } else {
@@ -83,16 +84,17 @@ impl Task {
         self.follow(None, runs);
     }
 
-    /// Serves a process that was started before this worker, once its specification is known.
+    /// Reopens the app socket of an adopted run, provided that its specification is known.
     pub(super) fn reopen_socket(&mut self) {
         if self.machine.run().is_some_and(|run| run.spec().revision > 0)
             && let Err(error) = self.open_socket()
         {
-            tracing::error!(task = %self.id(), %error, "the app socket cannot be made");
+            tracing::error!(task = %self.id(), %error, "cannot create the app socket");
         }
     }
 
-    /// Renders again after a change of the labels. A run whose templates fail now goes on, and says so.
+    /// Renders the templates again after a label change, and restarts the run if the result differs. If rendering fails,
+    /// the run continues and the task's status reports the error.
     pub(super) async fn follow_labels(&mut self) {
         let spec = self.machine.spec();
         if spec.paused || self.machine.is_orphan() || !self.labels.has_changed().unwrap_or(false) {
@@ -103,24 +105,28 @@ impl Task {
         if self.rendered.is_none() || run.spec().revision != spec.revision {
             return;
         }
-        let (spec, context) = (spec.clone(), Arc::clone(&self.context));
+        let spec = spec.clone();
+        let context = Arc::clone(&self.context);
         let Ok(result) = blocking(move || Ok(rendered(&spec, &context))).await else { return };
         if result.as_ref().is_ok_and(|new| render::fingerprint(new) != self.rendered) {
             self.machine.outdate(boot_ms());
         }
         if let Some(run) = self.machine.run_mut() {
-            run.render_error =
-                result.err().map(|error| format!("it runs with its earlier values and cannot restart: {error}"));
+            run.render_error = result
+                .err()
+                .map(|error| format!("running with the previously rendered values, and cannot restart: {error}"));
         }
     }
 
-    /// Lets the machine see what the task and its guard have said.
+    /// Feeds the latest input from the task and its guard into the state machine, and returns the next action.
     pub(super) fn tick(&mut self, now: u64) -> Option<Action> {
-        if let Some((run, (_, heard))) = self.machine.run_mut().zip(self.guard.as_mut()) {
-            let news = heard.borrow_and_update();
-            if news.has_changed() {
-                run.heard(news.cause, now);
-                if !news.is_running {
+        if let Some(run) = self.machine.run_mut()
+            && let Some((_, updates)) = &mut self.guard
+        {
+            let update = updates.borrow_and_update();
+            if update.has_changed() {
+                run.heard(update.cause, now);
+                if !update.is_running {
                     run.not_running();
                 }
             }
@@ -130,7 +136,8 @@ impl Task {
         self.follow_schedule(now);
         let mut activity = Activity { drained: self.requests.is_drained(), ..Activity::default() };
         if let Some(state) = self.socket.as_ref().map(AppSocket::state) {
-            (activity.ready, activity.follows) = (state.is_ready(), state.is_followed());
+            activity.ready = state.is_ready();
+            activity.follows = state.is_followed();
             activity.released = state.take_released();
         }
         let action = self.machine.tick(activity, now);
@@ -138,34 +145,41 @@ impl Task {
         action
     }
 
-    /// Takes the verdict of its health check, which runs exactly while the machine wants it.
+    /// Applies the latest health verdict, and starts or stops the health monitor as the state machine requires.
     fn follow_health(&mut self, now: u64) {
         if let Some(verdict) = self.monitor.as_mut().and_then(Monitor::take) {
             self.machine.judged(verdict, now);
         }
-        let checked = self.machine.checked();
-        self.monitor.take_if(|monitor| checked.is_none() || monitor.has_ended());
-        if let Some(run) = self.machine.run().filter(|_| checked.is_some() && self.monitor.is_none()) {
+        let needs_checks = self.machine.checked().is_some();
+        self.monitor.take_if(|monitor| !needs_checks || monitor.has_ended());
+        if needs_checks
+            && self.monitor.is_none()
+            && let Some(run) = self.machine.run()
+        {
             self.monitor = Monitor::start(run, Arc::clone(&self.context));
         }
     }
 
-    /// Reads the wall clock, and claims a due tick if the task is leased.
+    /// Advances the schedule to the wall-clock time, and claims a due tick if the task is exclusive.
     fn follow_schedule(&mut self, now: u64) {
-        let claiming =
-            self.claiming.as_mut().filter(|claiming| self.machine.claim(now).as_ref() == Some(&claiming.claim));
-        if let Some(answer) = claiming.and_then(Claiming::take) {
-            self.machine.claim_answered(answer);
+        if let Some(pending) = &mut self.claiming
+            && self.machine.claim(now).as_ref() == Some(&pending.claim)
+            && let Some(response) = pending.take()
+        {
+            self.machine.claim_answered(response);
         }
         self.machine.read_clock(unix_ms());
-        // A worker that is being drained starts nothing, so it leaves the tick to the next one.
-        let is_drained = || self.context.status.watch().borrow().state == NodeState::Stopping;
-        let claim = self.machine.claim(now).filter(|_| !is_drained());
-        if self.claiming.as_ref().map(|claiming| &claiming.claim) != claim.as_ref() {
+        let mut claim = self.machine.claim(now);
+        // A draining worker starts no runs, so it leaves the tick to the task's next worker.
+        if claim.is_some() && self.context.status.watch().borrow().state == NodeState::Stopping {
+            claim = None;
+        }
+        if self.claiming.as_ref().map(|pending| &pending.claim) != claim.as_ref() {
             self.claiming = claim.map(|claim| Claiming::start(claim, &self.context));
         }
     }
 
+    /// Copies the event losses that the task has reported on its app socket into the current run.
     fn take_losses(&mut self) {
         let reported = self.socket.as_ref().and_then(|socket| socket.state().losses());
         if let Some((run, reported)) = self.machine.run_mut().zip(reported) {
@@ -173,9 +187,11 @@ impl Task {
         }
     }
 
-    /// Checks the unpacked app before a start. `None` while that runs, which must not hold up other tasks.
+    /// Verifies the unpacked archive before a start. Returns `None` while the check is in progress: it runs in the
+    /// background, so that it does not delay other tasks.
     pub(super) fn archive_is_intact(&mut self) -> Option<bool> {
-        let (context, digest) = (&self.context, self.machine.spec().digest);
+        let context = &self.context;
+        let digest = self.machine.spec().digest;
         let (_, result) =
             self.check.get_or_insert_with(|| (digest, context.archives.begin_check(digest, context.sockets.news())));
         let is_intact = result.try_recv().ok()?;
@@ -183,23 +199,30 @@ impl Task {
         Some(is_intact)
     }
 
-    /// Notes the time of a change of state. Before a save, this spares the file a second write.
+    /// Timestamps a state change. Calling this before a save avoids a second write of the task file.
     pub(super) fn stamp(&mut self, now: u64) {
         self.machine.stamp(now, unix_ms());
     }
 
-    /// Tells the disk what the machine has decided; then the guard, the socket and the mailbox.
+    /// Persists the state machine's state, and then propagates it to the guard, the app socket and the mailbox.
     pub(super) async fn apply(&mut self, now: u64) {
         self.stamp(now);
-        // A full disk must not keep a task from being stopped.
+        // A failed save is ignored: a full disk must not prevent a task from being stopped.
         if self.save().await.is_ok() {
             self.prune_secrets().await;
         }
         if let Some(run) = self.machine.run() {
-            let left = run.wish().deadlines().map(|it| Duration::from_millis(it.kill.saturating_sub(boot_ms())));
-            self.socket.iter().for_each(|socket| socket.state().set_deadline(left));
-            self.guard.iter().for_each(|(wishes, _)| super::set(wishes, run.wish()));
-            self.socket.iter().for_each(|socket| socket.state().tell(run.partitions()));
+            let deadlines = run.wish().deadlines();
+            let time_left = deadlines.map(|deadlines| Duration::from_millis(deadlines.kill.saturating_sub(boot_ms())));
+            if let Some(socket) = &self.socket {
+                socket.state().set_deadline(time_left);
+            }
+            if let Some((desired, _)) = &self.guard {
+                super::set(desired, run.wish());
+            }
+            if let Some(socket) = &self.socket {
+                socket.state().tell(run.partitions());
+            }
         }
         let intake = match self.machine.run().map(|run| run.state().0) {
             _ if self.machine.is_over() => Intake::Never,
@@ -210,37 +233,40 @@ impl Task {
         self.requests.set(&self.machine.spec().app, intake);
     }
 
-    /// Whether the copy of its secrets is lost or damaged.
+    /// Whether the task's secrets file is missing, incomplete or corrupt.
     pub(super) async fn lacks_secrets(&self) -> bool {
-        let (folder, spec) = (self.context.folder.task(&self.id()), self.machine.spec().clone());
+        let folder = self.context.folder.task(&self.id());
+        let spec = self.machine.spec().clone();
         let values = blocking(move || secrets::values(&folder, &spec)).await;
         values.is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
     }
 
-    /// Deletes the values that no run needs any more.
+    /// Deletes the secret versions that no current or future run needs.
     async fn prune_secrets(&mut self) {
         let is_finished = self.machine.is_over() && self.machine.run().is_none();
-        let needed = secrets::versions(self.machine.specs().filter(|_| !is_finished));
+        let needed = if is_finished { secrets::Versions::new() } else { secrets::versions(self.machine.specs()) };
         if self.stored_secrets.as_ref() == Some(&needed) || self.machine.is_orphan() {
             return;
         }
-        let (folder, kept) = (self.context.folder.task(&self.id()), needed.clone());
+        let folder = self.context.folder.task(&self.id());
+        let kept = needed.clone();
         let pruned =
             blocking(move || if is_finished { secrets::forget(&folder) } else { secrets::retain(&folder, &kept) });
         match pruned.await {
             Ok(()) => self.stored_secrets = Some(needed),
-            Err(error) => tracing::warn!(task = %self.id(), %error, "old secrets of a task cannot be removed"),
+            Err(error) => tracing::warn!(task = %self.id(), %error, "cannot remove the task's old secrets"),
         }
     }
 
-    /// Writes its file, if that has changed.
+    /// Writes the task file if its content has changed.
     pub(super) async fn save(&mut self) -> io::Result<()> {
         let content = record::content(&self.machine)?;
         if content != self.saved && !self.machine.is_orphan() {
-            let (task, copy) = (self.id(), content.clone());
+            let task = self.id();
+            let copy = content.clone();
             let folder = self.context.folder.task(&task);
             let written = blocking(move || record::write(&folder, &copy)).await;
-            written.inspect_err(|error| tracing::error!(%task, %error, "a task's file cannot be written"))?;
+            written.inspect_err(|error| tracing::error!(%task, %error, "cannot write the task file"))?;
             self.saved = content;
         }
         Ok(())
@@ -255,13 +281,14 @@ impl Task {
 
     async fn start_guard(&mut self, running: usize) -> Result<Child, SpawnError> {
         let wish = self.machine.begin(boot_ms()).wish();
-        let (link, spec) = (self.context.guard(&self.id()), self.machine.spec().clone());
+        let link = self.context.guard(&self.id());
+        let spec = self.machine.spec().clone();
         let run = link.prepare()?;
         descriptors::provide(running + 1)?;
         let context = Arc::clone(&self.context);
         let workload = Workload::from(&spec);
         blocking(move || context.data.prepare(&workload)).await?;
-        // The file has the run before there is a guard, so that a worker that is killed now looks for one.
+        // Persist the run before the guard exists, so that a worker that is killed now looks for the guard on restart.
         self.save().await?;
         self.open_socket()?;
         let context = Arc::clone(&self.context);
@@ -279,25 +306,30 @@ impl Task {
         Ok(())
     }
 
+    /// Spawns the future that communicates with the current run's guard until the run exits.
     fn follow(&mut self, child: Option<Child>, runs: &mut Runs) {
         let Some(run) = self.machine.run() else { return };
-        let ((wishes, wished), (tell, heard)) = (watch::channel(run.wish()), watch::channel(News::default()));
-        let (task, news) = (self.id(), self.context.sockets.news());
-        let following = self.context.guard(&task).follow(child, wished, move |said| {
-            tell.send_replace(said);
-            news.notify_one();
+        let (desired_sender, desired) = watch::channel(run.wish());
+        let (update_sender, updates) = watch::channel(News::default());
+        let task = self.id();
+        let wakeup = self.context.sockets.news();
+        let outcome = self.context.guard(&task).follow(child, desired, move |update| {
+            update_sender.send_replace(update);
+            wakeup.notify_one();
         });
-        runs.spawn(async move { (task, following.await) });
-        self.guard = Some((wishes, heard));
+        runs.spawn(async move { (task, outcome.await) });
+        self.guard = Some((desired_sender, updates));
     }
 
     pub(super) fn ended(&mut self, end: End) {
         match &end {
-            End::NotStarted { why, .. } => tracing::warn!(task = %self.id(), why, "a task cannot be started"),
-            End::Ran { how, .. } => tracing::info!(task = %self.id(), how, "a task's process has ended"),
+            End::NotStarted { why, .. } => tracing::warn!(task = %self.id(), why, "cannot start the task"),
+            End::Ran { how, .. } => tracing::info!(task = %self.id(), how, "task process exited"),
         }
         self.take_losses();
-        (self.socket, self.guard, self.monitor) = (None, None, None);
+        self.socket = None;
+        self.guard = None;
+        self.monitor = None;
         self.requests.run_ended();
         self.machine.ended(end, boot_ms());
     }

@@ -15,19 +15,21 @@ use tokio::io::AsyncRead;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-/// A download pauses when nobody has waited for it for this long. The owner asks again sooner.
+/// A download is paused after it has had no waiter for this long. The owner polls more often than that.
 const LINGER: Duration = Duration::from_secs(15);
-/// What a file system allocates for the smallest file or directory.
+/// The space that a file system allocates for the smallest file or directory.
 const DISK_BLOCK: u64 = 4096;
 
-/// How a download has ended, for all who wait for it.
+/// Broadcasts the result of a download to all its waiters.
 pub(super) type Outcome = watch::Sender<Option<Result<(), Failure>>>;
 
 impl Archives {
-    /// Makes sure that an archive is here and intact. All callers share one download, which outlives them for a moment.
+    /// Downloads an archive unless it is cached and intact. Concurrent callers share one download, which continues for
+    /// [`LINGER`] after the last caller has left.
     ///
     /// # Errors
-    /// [`Code::NoSpace`], [`Code::Corrupt`], [`Code::Unsupported`] when this release cannot unpack it, or why it cannot be had.
+    /// [`Code::NoSpace`], [`Code::Corrupt`], [`Code::Unsupported`] if this release cannot unpack the archive, or the
+    /// error of the transfer.
     pub(crate) async fn fetch(self: &Arc<Self>, digest: Digest, size: Option<u64>) -> Result<(), Failure> {
         if self.check(digest).await {
             return Ok(());
@@ -43,10 +45,10 @@ impl Archives {
         result.unwrap_or_else(|| Err(Failure::new(Code::Unavailable, "the download was paused; try again")))
     }
 
-    /// Takes an archive that an owner of 0.1.0 pushes. One that is here already is not read.
+    /// Receives an archive pushed by an owner that runs release 0.1.0. If it is already cached, the stream is not read.
     ///
     /// # Errors
-    /// [`Code::Busy`] when it is being downloaded, or those of [`Archives::fetch`].
+    /// [`Code::Busy`] if the archive is already being downloaded, or any error of [`Archives::fetch`].
     pub(crate) async fn receive(
         self: &Arc<Self>,
         digest: Digest,
@@ -85,7 +87,8 @@ impl Archives {
         self.install(digest, partial).await
     }
 
-    /// The file to download into; none if the archive has arrived meanwhile. A damaged copy makes room, unless a task runs in it.
+    /// Opens the file to download into, or returns `None` if the archive has arrived in the meantime. Removes a corrupt
+    /// copy to free space, unless a running task uses it.
     async fn prepare(self: &Arc<Self>, digest: Digest, partial: &Partial) -> Result<Option<File>, Failure> {
         if self.find(digest).is_some() {
             return Ok(None);
@@ -102,16 +105,19 @@ impl Archives {
         blocking(move || {
             archives.unpack(digest, &partial)?;
             partial.discard();
-            tracing::info!(%digest, "an archive was received");
+            tracing::info!(%digest, "received archive");
             archives.held.send_if_modified(|held| held.insert(digest));
             Ok(())
         })
         .await
     }
 
-    /// Unpacking verifies the digest. A correct download is kept after a failure, so that it is not sent again.
+    /// Unpacks a download and verifies its digest. If unpacking fails but the digest matches, the download is retained,
+    /// so that it is not transferred again.
     fn unpack(&self, digest: Digest, partial: &Partial) -> Result<(), Failure> {
-        let (limits, folder, file) = (Limits::default(), self.path(digest), partial.open()?);
+        let limits = Limits::default();
+        let folder = self.path(digest);
+        let file = partial.open()?;
         let refused = |error| {
             let message = format!("archive {digest}: {error}");
             match error {
@@ -133,7 +139,7 @@ impl Archives {
     }
 }
 
-/// About how many bytes an unpacked archive takes.
+/// Estimates the disk space of an unpacked archive, in bytes.
 fn disk_usage(manifest: &Manifest) -> u64 {
     let folders: BTreeSet<_> =
         manifest.files.iter().flat_map(|file| Path::new(&file.path).ancestors().skip(1)).collect();

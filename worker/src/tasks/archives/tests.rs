@@ -1,4 +1,4 @@
-//! Archives that are pushed, downloaded, resumed and damaged.
+//! Tests of pushing, downloading, resuming and repairing archives.
 
 use super::*;
 use crate::testing::{eventually, pack_script};
@@ -13,13 +13,13 @@ use tokio_util::task::TaskTracker;
 
 const RATE: u64 = 1 << 20;
 
-/// A control node with one archive.
+/// A mock control node that serves one archive.
 #[derive(Default)]
 struct Owner {
     bytes: Bytes,
-    /// Whether it behaves like 0.1.0.
+    /// Whether to behave like release 0.1.0.
     is_old: AtomicBool,
-    /// Where each transfer began.
+    /// The start offset of each transfer.
     offsets: Mutex<Vec<u64>>,
 }
 
@@ -54,10 +54,12 @@ struct Scene {
 
 impl Scene {
     fn new() -> Self {
-        let (dir, (digest, bytes)) = (tempfile::tempdir().unwrap(), pack_script("echo hello"));
+        let dir = tempfile::tempdir().unwrap();
+        let (digest, bytes) = pack_script("echo hello");
         fs::create_dir_all(dir.path().join("cache/.unfinished")).unwrap();
         fs::create_dir(dir.path().join("downloads")).unwrap();
-        let (size, owner) = (bytes.len() as u64, Arc::new(Owner { bytes: bytes.into(), ..Owner::default() }));
+        let size = bytes.len() as u64;
+        let owner = Arc::new(Owner { bytes: bytes.into(), ..Owner::default() });
         let (near, far) = tokio::io::duplex(64 * 1024);
         let start = |io, role, service: Arc<dyn Service>| {
             Session::start(
@@ -70,7 +72,7 @@ impl Scene {
         Self { dir, digest, size, owner, sessions }
     }
 
-    /// The archives as a worker finds them at its start.
+    /// Opens the archive cache, as a worker does at startup.
     async fn start(&self) -> Arc<Archives> {
         let session = watch::channel(Ok(self.sessions[0].clone())).1;
         let downloader = Downloader::new(self.dir.path().join("downloads"), session, Some(RATE));
@@ -91,9 +93,12 @@ impl Scene {
 }
 
 #[tokio::test]
-async fn a_pushed_archive_is_verified_kept_and_removed() {
+async fn pushed_archive_is_verified_cached_and_removed() {
     let scene = Scene::new();
-    let (archives, digest, size, bytes) = (scene.start().await, scene.digest, scene.size, &scene.owner.bytes[..]);
+    let archives = scene.start().await;
+    let digest = scene.digest;
+    let size = scene.size;
+    let bytes = &scene.owner.bytes[..];
     let other = archives.receive(Digest([7; 32]), size, bytes).await.unwrap_err();
     assert!(other.code == Code::Corrupt && other.message.contains("expected 0707"), "{other}");
     let mut damaged = bytes.to_vec();
@@ -101,7 +106,7 @@ async fn a_pushed_archive_is_verified_kept_and_removed() {
     for wrong in [&bytes[..100], &damaged] {
         assert_eq!(archives.receive(digest, size, wrong).await.unwrap_err().code, Code::Corrupt);
     }
-    assert_eq!(scene.files(), 0, "a refused archive leaves files");
+    assert_eq!(scene.files(), 0, "a rejected archive must leave no files");
 
     archives.receive(digest, size, bytes).await.unwrap();
     archives.receive(digest, size, &b"not read again"[..]).await.unwrap();
@@ -112,9 +117,11 @@ async fn a_pushed_archive_is_verified_kept_and_removed() {
 }
 
 #[tokio::test]
-async fn an_interrupted_transfer_is_resumed_once_for_all_after_a_restart() {
+async fn concurrent_fetches_share_one_resumed_transfer_after_restart() {
     let scene = Scene::new();
-    let (archives, digest, size) = (scene.start().await, scene.digest, scene.size);
+    let archives = scene.start().await;
+    let digest = scene.digest;
+    let size = scene.size;
     let (mut sender, stream) = tokio::io::duplex(1000);
     sender.write_all(&scene.owner.bytes[..1000]).await.unwrap();
     let second = async {
@@ -122,7 +129,7 @@ async fn an_interrupted_transfer_is_resumed_once_for_all_after_a_restart() {
         archives.receive(digest, size, &scene.owner.bytes[..]).await
     };
     tokio::select! {
-        result = archives.receive(digest, size, stream) => panic!("it ended before the last byte: {result:?}"),
+        result = archives.receive(digest, size, stream) => panic!("the transfer finished before the last byte: {result:?}"),
         result = second => assert_eq!(result.unwrap_err().code, Code::Busy),
     }
     let archives = scene.start().await;
@@ -131,7 +138,7 @@ async fn an_interrupted_transfer_is_resumed_once_for_all_after_a_restart() {
 }
 
 #[tokio::test]
-async fn a_damaged_partial_download_is_discarded() {
+async fn corrupt_partial_download_is_discarded() {
     let scene = Scene::new();
     fs::write(scene.partial(), [0; 600]).unwrap();
     let archives = scene.start().await;
@@ -141,14 +148,14 @@ async fn a_damaged_partial_download_is_discarded() {
 }
 
 #[tokio::test]
-async fn nothing_is_sent_that_does_not_fit() {
+async fn archive_larger_than_free_space_is_not_transferred() {
     let scene = Scene::new();
     let failure = scene.start().await.fetch(scene.digest, Some(1 << 60)).await.unwrap_err();
     assert_eq!((failure.code, scene.offsets(), scene.files()), (Code::NoSpace, vec![], 0));
 }
 
 #[tokio::test]
-async fn an_old_owner_sends_the_whole_archive() {
+async fn legacy_owner_sends_the_whole_archive() {
     let scene = Scene::new();
     scene.owner.is_old.store(true, Ordering::Relaxed);
     fs::write(scene.partial(), &scene.owner.bytes[..600]).unwrap();
@@ -157,14 +164,16 @@ async fn an_old_owner_sends_the_whole_archive() {
 }
 
 #[tokio::test]
-async fn damage_is_repaired_under_a_running_task_and_a_deleted_cache_comes_back() {
+async fn corrupt_archive_is_repaired_in_place_and_deleted_cache_is_recreated() {
     let scene = Scene::new();
-    let (archives, digest) = (scene.start().await, scene.digest);
+    let archives = scene.start().await;
+    let digest = scene.digest;
     archives.fetch(digest, None).await.unwrap();
     archives.set_running([digest].into());
     assert!(archives.check(digest).await);
     let folder = archives.find(digest).unwrap();
-    let (script, working_directory) = (folder.join("run.sh"), fs::File::open(&folder).unwrap());
+    let script = folder.join("run.sh");
+    let working_directory = fs::File::open(&folder).unwrap();
     fs::set_permissions(&script, fs::Permissions::from_mode(0o755)).unwrap();
     fs::write(&script, "").unwrap();
     assert!(!archives.check(digest).await && archives.held().borrow().is_empty());
@@ -178,9 +187,10 @@ async fn damage_is_repaired_under_a_running_task_and_a_deleted_cache_comes_back(
 }
 
 #[tokio::test]
-async fn a_failing_disk_is_not_reported_as_a_damaged_archive() {
+async fn disk_error_is_not_reported_as_corruption() {
     let scene = Scene::new();
-    let (archives, cache) = (scene.start().await, scene.dir.path().join("cache"));
+    let archives = scene.start().await;
+    let cache = scene.dir.path().join("cache");
     fs::remove_dir(&cache).and_then(|()| fs::write(&cache, "")).unwrap();
     assert_eq!(archives.fetch(scene.digest, None).await.unwrap_err().code, Code::Internal);
 }

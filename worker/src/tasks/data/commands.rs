@@ -1,4 +1,4 @@
-//! `data list`, `data remove` and `data restore` on this worker. Repeating one changes nothing more.
+//! The worker's side of `data list`, `data remove` and `data restore`. All three are idempotent.
 
 use super::entry::{Entry, Record};
 use super::{DataStore, now_ms};
@@ -10,17 +10,17 @@ use std::io;
 use std::sync::Arc;
 
 impl Supervisor {
-    /// Carries out an operator's request.
+    /// Executes an operator's data request, and returns the copies that it listed, deleted or restored.
     ///
     /// # Errors
-    /// [`Code::Conflict`] if the data is in use or the filter is ambiguous; [`Code::Internal`] if the disk fails.
+    /// [`Code::Conflict`] if the data is in use or the filter is ambiguous; [`Code::Internal`] on an I/O error.
     pub(crate) async fn data(&self, request: DataRequest) -> Result<Vec<DataCopy>, Failure> {
-        // The janitor may not have heard of the last `app remove` yet.
+        // Apply pending removals first, because the janitor may not have fetched the latest `app remove` yet.
         let given = if let DataRequest::Apply(removal) = &request { Some(vec![removal.clone()]) } else { None };
         let is_required = given.is_some();
         match janitor::apply_removals(&self.context, &self.sender, given).await {
             Err(error) if is_required => return Err(failed(error)),
-            Err(error) => tracing::warn!(%error, "the data of a removed app cannot be set aside"),
+            Err(error) => tracing::warn!(%error, "cannot set aside the data of a removed app"),
             Ok(()) => {}
         }
         let context = Arc::clone(&self.context);
@@ -48,16 +48,18 @@ impl DataStore {
             found.retain(|entry| filter.copy.is_none() || entry.copy() == filter.copy);
             if found.iter().any(|entry| self.is_used(entry)) { Err(in_use(filter)) } else { Ok(found) }
         };
-        // Measuring may take long, and tasks cannot start while the lock is held.
+        // Measure before locking: it can be slow, and tasks cannot start while the lock is held.
         let copies: io::Result<_> = selected()?.iter().map(|entry| self.describe(entry)).collect();
-        let (copies, _lock) = (copies.map_err(failed)?, self.lock());
+        let copies = copies.map_err(failed)?;
+        let _lock = self.lock();
         selected()?.iter().try_for_each(|entry| self.delete(entry)).map_err(failed)?;
         Ok(copies)
     }
 
     pub(super) fn restore(&self, filter: &DataFilter, revision: u64) -> Result<Vec<DataCopy>, Failure> {
         let lock = self.lock();
-        let (aside, current): (Vec<_>, Vec<_>) = self.find(filter)?.into_iter().partition(|each| each.copy().is_some());
+        let (aside, current): (Vec<_>, Vec<_>) =
+            self.find(filter)?.into_iter().partition(|entry| entry.copy().is_some());
         let has = |entry: &Entry, test: fn(Record) -> bool| entry.record().is_ok_and(test);
         let repeated = current.iter().find(|entry| filter.copy.is_none() && has(entry, |record| record.restored));
         let wanted = aside.iter().filter(|entry| match filter.copy {
@@ -74,6 +76,7 @@ impl DataStore {
         Ok(vec![self.describe(&restored).map_err(failed)?])
     }
 
+    /// Sets the current directories aside, and moves `copy` back to its task's directory.
     fn swap(&self, copy: &Entry, current: &[Entry], revision: u64) -> io::Result<Entry> {
         current.iter().try_for_each(|entry| self.set_aside(entry, None))?;
         let record = copy.record()?;
@@ -86,22 +89,26 @@ impl DataStore {
         Ok(to)
     }
 
-    /// All copies of the filter's instance.
+    /// Returns all copies of the filter's instance. Fails if they belong to more than one app.
     fn find(&self, filter: &DataFilter) -> Result<Vec<Entry>, Failure> {
         let mut found = self.scan(None).map_err(failed)?;
         found.retain(|entry| !entry.is_forward() && shown_instance(entry) == filter.instance);
         found.retain(|entry| filter.app.as_ref().is_none_or(|app| *app == entry.app));
         let apps = Vec::from_iter(found.iter().map(|entry| entry.app.as_str()).collect::<BTreeSet<_>>());
         if apps.len() > 1 {
-            let why =
-                format!("several apps have data of '{}' ({}); choose one with --app", filter.instance, apps.join(", "));
+            let why = format!(
+                "several apps have data for '{}' ({}); choose one with --app",
+                filter.instance,
+                apps.join(", ")
+            );
             return Err(Failure::new(Code::Conflict, why));
         }
         Ok(found)
     }
 
     fn describe(&self, entry: &Entry) -> io::Result<DataCopy> {
-        let (in_use, record) = (self.is_used(entry), entry.record()?);
+        let in_use = self.is_used(entry);
+        let record = entry.record()?;
         Ok(DataCopy {
             app: entry.app.clone(),
             instance: shown_instance(entry),
@@ -129,5 +136,5 @@ fn in_use(filter: &DataFilter) -> Failure {
 }
 
 fn failed(error: io::Error) -> Failure {
-    Failure::unknown(Code::Internal, format!("the worker's data directories: {error}"))
+    Failure::unknown(Code::Internal, format!("cannot access the worker's data directories: {error}"))
 }

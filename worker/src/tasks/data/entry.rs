@@ -1,7 +1,7 @@
-//! One data directory on disk, `HOLDER/data/APP`, with its record `HOLDER/data-APP.json`.
+//! One data directory on disk, `PARENT/data/APP`, and its metadata record, `PARENT/data-APP.json`.
 //!
-//! The holder is a task's directory or one in `aside/`; both are named `INSTANCE-NUMBER`. What cannot be read is an error, never
-//! "no data". All functions block.
+//! The parent is a task's directory or a directory in `aside/`; both are named `INSTANCE-NUMBER`. A read error is
+//! always returned, and never treated as "no data". All functions block.
 
 use crate::data_folder::{make_passable, replace};
 use crate::reserve;
@@ -13,23 +13,24 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// What is stored beside a data directory. Release 0.1.0 neither writes nor reads it.
+/// The metadata stored next to a data directory. Release 0.1.0 neither writes nor reads it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Record {
     pub(super) policy: DataPolicy,
-    /// The revision of its last use. Only later removals of its app apply to it.
+    /// The revision at which the data was last used. Only later removals of the app apply to it.
     pub(super) revision: u64,
-    /// The revision of the removal that has set it aside. Without one it never expires.
+    /// The revision of the app removal that set the data aside. Without one, the copy never expires.
     pub(super) removal: Option<u64>,
-    /// The number in its task's name when it was set aside. It is restored to the same path.
+    /// The short id in the task's name when the data was set aside. A restore returns the data to the same path.
     pub(super) short_id: u64,
-    /// An operator has restored it, and no task has used it since.
+    /// Whether an operator has restored the data and no task has used it since.
     pub(super) restored: bool,
-    /// Its last use before it was moved, in Unix milliseconds.
+    /// When the data was last used before it was moved, in Unix milliseconds.
     pub(super) used_ms: Option<u64>,
 }
 
+/// The location of one data directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Entry {
     pub(super) holder: PathBuf,
@@ -37,7 +38,7 @@ pub(super) struct Entry {
 }
 
 impl Entry {
-    /// All in one holder, links included.
+    /// Lists the data directories in one parent directory, including symlinks.
     pub(super) fn all_in(holder: &Path) -> io::Result<Vec<Self>> {
         let entry = |path: PathBuf| Self { holder: holder.to_owned(), app: name(&path).to_owned() };
         Ok(children(&holder.join("data"))?.into_iter().map(entry).collect())
@@ -51,21 +52,23 @@ impl Entry {
         instance_of(name(&self.holder))
     }
 
-    /// Its id, if it is set aside.
+    /// Returns the id of the copy if the directory is set aside.
     pub(super) fn copy(&self) -> Option<u64> {
-        self.number().filter(|_| self.holder.parent().is_some_and(|parent| parent.ends_with("aside")))
+        let is_aside = self.holder.parent().is_some_and(|dir| dir.ends_with("aside"));
+        if is_aside { self.number() } else { None }
     }
 
+    /// Returns the number at the end of the parent's name: a short id, or the id of a copy.
     pub(super) fn number(&self) -> Option<u64> {
         name(&self.holder).rsplit_once('-')?.1.parse().ok()
     }
 
-    /// Whether it only points to where the data was moved. An operator's link to another disk counts as data.
+    /// Whether this is only a symlink to where the data was moved. An operator's symlink to another disk counts as data.
     pub(super) fn is_forward(&self) -> bool {
         self.path().read_link().is_ok_and(|target| target.starts_with("../..") && target.iter().count() == 5)
     }
 
-    /// Makes its path lead to `to`: apps store absolute paths in their data.
+    /// Makes this path a symlink to the data's new location, because apps store absolute paths in their data.
     pub(super) fn forward(&self, to: &Self) -> io::Result<()> {
         let target = Path::new("../..").join(name(&to.holder)).join("data").join(&to.app);
         if self.path().read_link().is_ok_and(|present| present == target) {
@@ -75,7 +78,7 @@ impl Entry {
         std::os::unix::fs::symlink(target, self.path())
     }
 
-    /// Removes it if it is a forward.
+    /// Removes the path if it is a redirect.
     pub(super) fn unlink(&self) -> io::Result<()> {
         if self.is_forward() { fs::remove_file(self.path()) } else { Ok(()) }
     }
@@ -84,7 +87,7 @@ impl Entry {
         !self.path().is_symlink() && fs::read_dir(self.path()).is_ok_and(|mut entries| entries.next().is_none())
     }
 
-    /// Whether it may be deleted without a command.
+    /// Whether the directory may be deleted without an operator's command.
     pub(super) fn is_disposable(&self) -> io::Result<bool> {
         if self.is_forward() {
             return Ok(!self.path().try_exists()?);
@@ -93,11 +96,11 @@ impl Entry {
     }
 
     pub(super) fn record(&self) -> io::Result<Record> {
-        // No removal applies to data whose record is damaged.
+        // The maximum revision exempts data with a corrupt record from all removals.
         let damaged = Record { revision: u64::MAX, ..Record::default() };
         let stored = read(&self.record_path())?.map(|bytes| serde_json::from_slice(&bytes).unwrap_or(damaged));
         let mut record = stored.unwrap_or_default();
-        // Release 0.1.0 may have used the directory since. The plan of the last run tells.
+        // Release 0.1.0 may have used the directory since. The plan of the last run has that revision.
         if let Some(revision) = read(&self.holder.join("run.json"))?.and_then(|plan| self.revision_in(&plan))
             && revision > record.revision
         {
@@ -106,11 +109,12 @@ impl Entry {
         Ok(record)
     }
 
-    /// Whether nothing tells under which revision it was last used.
+    /// Whether the revision of the last use is unknown.
     pub(super) fn is_undated(&self) -> io::Result<bool> {
         Ok(!self.record_path().try_exists()? && self.record()?.revision == 0)
     }
 
+    /// Whether this is the directory that the app's request handlers share.
     pub(super) fn is_for_requests(&self) -> bool {
         self.instance().is_empty()
     }
@@ -118,19 +122,23 @@ impl Entry {
     fn revision_in(&self, plan: &[u8]) -> Option<u64> {
         let plan: crate::tasks::guard::Plan = serde_json::from_slice(plan).ok()?;
         let variable = |wanted: &str| plan.launch.env.iter().find(|(name, _)| name == wanted)?.1.to_str();
-        variable("LONGSHORE_APP").filter(|app| *app == self.app)?;
+        if variable("LONGSHORE_APP")? != self.app {
+            return None;
+        }
         variable("LONGSHORE_LEASE")?.parse().ok()
     }
 
     pub(super) fn write(&self, record: Record) -> io::Result<()> {
-        let (path, content) = (self.record_path(), serde_json::to_vec(&record)?);
+        let path = self.record_path();
+        let content = serde_json::to_vec(&record)?;
         if read(&path)?.is_some_and(|present| present.trim_ascii_end() == content) {
             return touch(&path);
         }
         replace(&path, &content)
     }
 
-    /// Unix milliseconds. A guard writes its file when the run ends, and each request touches the record.
+    /// Returns the time of the last use in Unix milliseconds. A guard writes its status file when a run exits, and each
+    /// request touches the record.
     pub(super) fn last_used(&self) -> u64 {
         let modified = |path: &PathBuf| path.symlink_metadata().ok()?.modified().ok()?.duration_since(UNIX_EPOCH).ok();
         let used = [self.record_path(), self.holder.join("guard.json")].iter().filter_map(modified).max();
@@ -138,22 +146,21 @@ impl Entry {
         self.record().ok().and_then(|record| record.used_ms).or_else(newest).unwrap_or(0)
     }
 
-    /// Renames the directory. Its record is written first, so a crash leaves both together in one of the two places.
+    /// Moves the directory. The new record is written first, so after a crash the data has a record at either path.
     pub(super) fn move_to(&self, to: &Self, record: Record) -> io::Result<()> {
         let parent = to.holder.join("data");
         make_passable(&to.holder)?;
         make_passable(&parent)?;
         to.unlink()?;
         to.write(Record { used_ms: Some(self.last_used()), ..record })?;
-        reserve::with_room(&parent, || fs::rename(self.path(), to.path())).map_err(|error| {
-            io::Error::new(error.kind(), format!("{} cannot be moved: {error}", self.path().display()))
-        })?;
+        reserve::with_room(&parent, || fs::rename(self.path(), to.path()))
+            .map_err(|error| io::Error::new(error.kind(), format!("cannot move {}: {error}", self.path().display())))?;
         parent.ancestors().take(3).try_for_each(|folder| File::open(folder)?.sync_all())?;
         self.remove_record();
         Ok(())
     }
 
-    /// After the directory has gone. A record without a directory does no harm.
+    /// Removes the record after the directory is gone. Errors are ignored, because a leftover record is harmless.
     pub(super) fn remove_record(&self) {
         let _ = reserve::remove(&self.record_path());
         if self.copy().is_some() {
@@ -166,7 +173,7 @@ impl Entry {
     }
 }
 
-/// The instance in the name of a task or a holder; empty for requests.
+/// Returns the instance part of a task name or parent directory name. It is empty for the `requests` directory.
 pub(super) fn instance_of(holder: &str) -> &str {
     holder.rsplit_once('-').map_or("", |(instance, _)| instance)
 }
@@ -175,7 +182,7 @@ pub(super) fn name(path: &Path) -> &str {
     path.file_name().and_then(|name| name.to_str()).unwrap_or_default()
 }
 
-/// What a directory holds; nothing if there is no such directory.
+/// Lists a directory. Returns an empty list if it does not exist.
 pub(super) fn children(folder: &Path) -> io::Result<Vec<PathBuf>> {
     match fs::read_dir(folder) {
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Ok(Vec::new()),

@@ -1,4 +1,4 @@
-//! The life of data directories, without processes.
+//! Tests of the data directory lifecycle, without task processes.
 
 use super::*;
 use crate::testing;
@@ -10,15 +10,15 @@ use std::os::unix::fs::MetadataExt as _;
 
 fn store() -> (tempfile::TempDir, DataStore) {
     let dir = tempfile::tempdir().unwrap();
-    let folder = DataFolder::open(dir.path()).unwrap();
-    (dir, DataStore::new(folder.clone(), Users::open(folder).unwrap()))
+    let data_dir = DataFolder::open(dir.path()).unwrap();
+    (dir, DataStore::new(data_dir.clone(), Users::open(data_dir).unwrap()))
 }
 
 fn spec(task: &str, revision: u64, app_removed: u64) -> TaskSpec {
     TaskSpec { revision, data: DataSpec { app_removed, ..DataSpec::default() }, ..testing::spec(task, &[]) }
 }
 
-/// Appends to the task's file, and returns all of it.
+/// Appends to a file in the task's data directory, and returns the file's new content.
 fn append(store: &DataStore, spec: &TaskSpec, text: &str) -> String {
     store.prepare(&spec.into()).unwrap();
     let path = store.folder.task_data(&spec.task, &spec.app).join("file");
@@ -27,10 +27,10 @@ fn append(store: &DataStore, spec: &TaskSpec, text: &str) -> String {
     content
 }
 
-/// The files of all copies; those that are set aside in brackets.
+/// Returns the file content of each copy, in parentheses if the copy is set aside.
 fn contents(store: &DataStore) -> Vec<String> {
     let copies = store.list().unwrap().into_iter();
-    let texts = copies.map(|each| (each.copy, fs::read_to_string(each.path + "/file").unwrap_or_default()));
+    let texts = copies.map(|data| (data.copy, fs::read_to_string(data.path + "/file").unwrap_or_default()));
     texts.map(|(copy, text)| if copy.is_some() { format!("({text})") } else { text }).collect()
 }
 
@@ -59,7 +59,7 @@ fn data_follows_its_instance_and_old_paths_stay_valid() {
 }
 
 #[test]
-fn folders_of_earlier_releases_are_adopted_and_none_is_lost() {
+fn directories_of_earlier_releases_are_adopted_without_loss() {
     let (dir, store) = store();
     for (path, text) in [("db-1/data/app", "a"), ("db-2/data/app", "b"), ("web-1/data/unknown.app", "c")] {
         let path = dir.path().join("tasks").join(path);
@@ -69,12 +69,12 @@ fn folders_of_earlier_releases_are_adopted_and_none_is_lost() {
     assert_eq!(append(&store, &spec("db-1", 1, 0), ""), "a");
     assert_eq!(append(&store, &spec("web-5", 1, 0), ""), "c");
     assert_eq!(contents(&store), ["(b)", "a", "c"]);
-    let owner = |path: &str| dir.path().join(path).metadata().unwrap().uid();
-    assert_eq!(owner("tasks/web-5/data/app/file"), owner("tasks/web-5/data/app"));
+    let uid = |path: &str| dir.path().join(path).metadata().unwrap().uid();
+    assert_eq!(uid("tasks/web-5/data/app/file"), uid("tasks/web-5/data/app"));
 }
 
 #[test]
-fn timers_delete_only_logs_scratch_and_empty_folders() {
+fn garbage_collection_deletes_only_logs_scratch_and_empty_directories() {
     let (dir, store) = store();
     for (task, policy) in [("a-1", DataPolicy::Keep), ("b-1", DataPolicy::Pinned), ("c-1", DataPolicy::Scratch)] {
         append(&store, &TaskSpec { data: DataSpec { policy, app_removed: 0 }, ..spec(task, 1, 0) }, task);
@@ -91,10 +91,10 @@ fn timers_delete_only_logs_scratch_and_empty_folders() {
 }
 
 #[test]
-fn a_removal_applies_only_to_the_data_from_before_it() {
+fn removal_applies_only_to_older_data() {
     let (_dir, store) = store();
     append(&store, &spec("db-1", 5, 0), "a");
-    assert_eq!(append(&store, &spec("db-1", 12, 10), "b"), "b", "the worker had not heard of the removal");
+    assert_eq!(append(&store, &spec("db-1", 12, 10), "b"), "b", "the worker has not received the removal yet");
     apply(&store, 10, SetAside);
     assert_eq!(contents(&store), ["(a)", "b"]);
     apply(&store, 20, SetAside);
@@ -106,7 +106,7 @@ fn a_removal_applies_only_to_the_data_from_before_it() {
 }
 
 #[test]
-fn an_old_purge_spares_what_an_earlier_release_may_have_written_since() {
+fn old_purge_skips_data_that_an_earlier_release_may_have_written() {
     for (has_record, expected) in [(false, &["live"][..]), (true, &["(live)", ""])] {
         let (dir, store) = store();
         append(&store, &spec("requests", 0, 0), "live");
@@ -124,7 +124,7 @@ fn an_old_purge_spares_what_an_earlier_release_may_have_written_since() {
 }
 
 #[test]
-fn kept_data_looks_recent_to_an_earlier_release() {
+fn refresh_updates_mtime_but_not_last_use() {
     let (dir, store) = store();
     for (task, aged) in [("db-1", "tasks/db-1"), ("requests", "tasks/requests/data/app")] {
         append(&store, &spec(task, 1, 0), "x");
@@ -138,7 +138,7 @@ fn kept_data_looks_recent_to_an_earlier_release() {
 }
 
 #[test]
-fn a_cluster_restored_to_before_a_removal_gets_the_data_back() {
+fn data_is_reused_after_cluster_restore_to_before_its_removal() {
     let (_dir, store) = store();
     append(&store, &spec("db-1", 5, 0), "a");
     apply(&store, 10, SetAside);
@@ -146,7 +146,7 @@ fn a_cluster_restored_to_before_a_removal_gets_the_data_back() {
 }
 
 #[test]
-fn restore_keeps_what_it_replaces_and_can_be_repeated() {
+fn restore_sets_current_data_aside_and_is_idempotent() {
     for removed in [0, 10] {
         let (_dir, store) = store();
         append(&store, &spec("db-1", 5, 0), "old");

@@ -6,16 +6,16 @@ use bollard::query_parameters::{DownloadFromContainerOptions, UploadToContainerO
 use futures_util::StreamExt as _;
 use std::io::Read as _;
 
-/// Bytes of such a file that are worth reading.
+/// The maximum size of `/etc/passwd` or `/etc/group` that is read from an image.
 const MAX_FILE: usize = 1 << 20;
 
-/// Leaves out a file that the image does not have: its programs do not expect to find users.
+/// Appends the account to both files. Skips a file that the image lacks, since its programs then expect no users.
 pub(super) async fn add(docker: &Docker, container: &str, account: &Account) {
     for (name, line) in account.lines() {
         let text = download(docker, container, name).await;
         if let Some(archive) = text.and_then(|text| pack(name, &with_line(text, &line))) {
             let options = UploadToContainerOptions { path: "/etc".to_owned(), ..Default::default() };
-            // Most programs run without a name.
+            // Errors are ignored, because most programs work without a user name.
             let _ = docker.upload_to_container(container, Some(options), bollard::body_full(archive.into())).await;
         }
     }
@@ -23,18 +23,24 @@ pub(super) async fn add(docker: &Docker, container: &str, account: &Account) {
 
 async fn download(docker: &Docker, container: &str, name: &str) -> Option<Vec<u8>> {
     let options = DownloadFromContainerOptions { path: format!("/etc/{name}") };
-    let (mut pieces, mut archive) = (docker.download_from_container(container, Some(options)).boxed(), Vec::new());
-    while let Some(piece) = pieces.next().await {
-        archive.extend(piece.ok().filter(|_| archive.len() < MAX_FILE)?);
+    let mut chunks = docker.download_from_container(container, Some(options)).boxed();
+    let mut archive = Vec::new();
+    while let Some(chunk) = chunks.next().await {
+        if archive.len() >= MAX_FILE {
+            return None;
+        }
+        archive.extend(chunk.ok()?);
     }
-    let (mut archive, mut text) = (tar::Archive::new(archive.as_slice()), Vec::new());
+    let mut archive = tar::Archive::new(archive.as_slice());
+    let mut text = Vec::new();
     let mut file = archive.entries().ok()?.next()?.ok().filter(|entry| entry.header().entry_type().is_file())?;
     file.read_to_end(&mut text).ok()?;
     Some(text)
 }
 
 fn pack(name: &str, text: &[u8]) -> Option<Vec<u8>> {
-    let (mut archive, mut header) = (tar::Builder::new(Vec::new()), tar::Header::new_ustar());
+    let mut archive = tar::Builder::new(Vec::new());
+    let mut header = tar::Header::new_ustar();
     header.set_mode(0o644);
     header.set_uid(0);
     header.set_gid(0);

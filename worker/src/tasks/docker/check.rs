@@ -1,4 +1,4 @@
-//! The command of a health check, inside a running container.
+//! Runs the command of a health check inside a running container.
 
 use super::explain;
 use crate::tasks::guard::Launch;
@@ -13,11 +13,11 @@ use std::io;
 use std::time::Duration;
 use ulid::Ulid;
 
-/// The engine records the exit code shortly after the output has ended.
+/// How often to poll for the exit code, which the engine records shortly after the output closes.
 const LOOK: Duration = Duration::from_millis(10);
 
 impl super::Container {
-    /// Returns the exit code, or `None` once `give_up` resolves. The command has the container's user and environment.
+    /// Runs the command with the container's user and environment. Returns its exit code, or `None` if it is cancelled.
     pub(in crate::tasks) async fn check(
         &self,
         launch: &Launch,
@@ -25,8 +25,8 @@ impl super::Container {
         give_up: impl Future,
     ) -> io::Result<Option<i32>> {
         let docker = self.engine.client().map_err(io::Error::other)?;
-        let (program, mark) =
-            (launch.program.display().to_string(), format!("LONGSHORE_CHECK_ID={}", Ulid::generate()));
+        let program = launch.program.display().to_string();
+        let mark = format!("LONGSHORE_CHECK_ID={}", Ulid::generate());
         let options = CreateExecOptions {
             working_dir: program.starts_with("./").then(|| super::container::APP.to_owned()),
             cmd: Some([program].into_iter().chain(launch.args.iter().cloned()).collect()),
@@ -39,7 +39,7 @@ impl super::Container {
             code = exec(&docker, &self.name, options, tail) => code.map(Some),
             _ = give_up => Ok(None),
         };
-        // The engine cannot kill an exec. Its first process leads a group.
+        // The engine cannot kill an exec, so kill it directly. Its first process is a process group leader.
         for pid in marked(&mark) {
             signal_group(pid, Signal::KILL);
             signal_one(pid, Signal::KILL);
@@ -62,10 +62,12 @@ async fn exec(docker: &Docker, name: &str, options: CreateExecOptions<String>, t
         }
     }
     loop {
-        let found = docker.inspect_exec(&id).await?;
-        match found.exit_code.filter(|_| found.running != Some(true)) {
-            Some(code) => return Ok(u8::try_from(code).unwrap_or(u8::MAX).into()),
-            None => tokio::time::sleep(LOOK).await,
+        let exec = docker.inspect_exec(&id).await?;
+        if exec.running != Some(true)
+            && let Some(code) = exec.exit_code
+        {
+            return Ok(u8::try_from(code).unwrap_or(u8::MAX).into());
         }
+        tokio::time::sleep(LOOK).await;
     }
 }

@@ -1,4 +1,4 @@
-//! One container: what it is made of, and the launcher's work while it runs.
+//! A task's container: its configuration, and how the launcher starts and supervises it.
 
 use super::{Engine, Login, WORKER_LABEL, account, block_on, explain, image, short_hash};
 use crate::tasks::account::Account;
@@ -21,28 +21,28 @@ use std::io::{self, Write as _};
 use std::path::Path;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Where a container finds the unpacked archive, its rendered files, its data, and its socket.
+/// Mount points in the container for the unpacked archive, the rendered files, the data and the app socket.
 pub(super) const APP: &str = "/longshore/app";
 const CONFIG: &str = "/longshore/config";
 const DATA: &str = "/longshore/data";
 const SOCKETS: &str = "/longshore/socket";
-/// The kernel shares out processor time in periods of so many microseconds.
+/// The CFS period to which the CPU quota applies, in microseconds.
 const CPU_PERIOD: i64 = 100_000;
 
 type Output = BoxStream<'static, Result<LogOutput, Error>>;
 
-/// A task's directories inside its container.
+/// Returns a task's directories as seen from inside its container.
 pub(in crate::tasks) fn dirs() -> Dirs {
     Dirs { app: APP.into(), config: CONFIG.into(), data: DATA.into() }
 }
 
-/// The part of a plan that is for the engine.
+/// The Docker-specific part of a run's plan.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(in crate::tasks) struct Container {
     pub(super) engine: Engine,
     pub(super) name: String,
     image: String,
-    /// In place of the image's own command; may be empty.
+    /// Overrides the image's entrypoint, unless it is empty.
     entry: Vec<String>,
     user: Identity,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -51,12 +51,13 @@ pub(in crate::tasks) struct Container {
 }
 
 impl Container {
-    /// Moves the user and the limits of a plan into a container. `program` is this program's file.
-    pub(in crate::tasks) fn plan(engine: &Engine, program: &Path, spec: &TaskSpec, plan: &mut Plan) {
+    /// Turns a plan into one for a container, which takes over the plan's user and limits. `binary` is the path of the
+    /// Longshore binary, which the cleaner runs to remove the container.
+    pub(in crate::tasks) fn add_to_plan(engine: &Engine, binary: &Path, spec: &TaskSpec, plan: &mut Plan) {
         let name = format!("longshore-{}", plan.id);
         let own = Identity { uid: geteuid().as_raw(), gid: getegid().as_raw(), groups: Vec::new() };
         plan.pause = Pause::Signals;
-        plan.cleanup = vec![program.into(), REMOVE_CONTAINER.into(), (&engine.socket).into(), (&name).into()];
+        plan.cleanup = vec![binary.into(), REMOVE_CONTAINER.into(), (&engine.socket).into(), (&name).into()];
         plan.container = Some(Self {
             engine: engine.clone(),
             name,
@@ -68,7 +69,8 @@ impl Container {
         });
     }
 
-    /// Runs it to its end, and returns its exit code, or an end that needs more words. Blocks.
+    /// Runs the container until it exits. Returns the exit code, or an error if the code alone does not describe the
+    /// outcome. Blocks.
     pub(in crate::tasks) fn run(&self, plan: &Plan, started: impl FnOnce()) -> Result<i32, End> {
         let not_started = |why| End::NotStarted { why, permanent: false };
         let running = async {
@@ -77,7 +79,7 @@ impl Container {
             let no_image = |error| not_started(format!("cannot get the image '{}': {}", self.image, explain(error)));
             let image =
                 image::provide(&docker, &plan.launch.folder, &self.image, login.as_ref()).await.map_err(no_image)?;
-            let refused = |error| not_started(format!("the container cannot be started: {}", explain(error)));
+            let refused = |error| not_started(format!("cannot start the container: {}", explain(error)));
             let output = self.start(&docker, self.config(image, plan)).await.map_err(refused)?;
             let lost = |error| End::Ran { code: None, cause: None, how: format!("killed: {}", explain(error)) };
             let code = self.follow(&docker, output, plan.stop_signal, started).await.map_err(lost)?;
@@ -89,20 +91,20 @@ impl Container {
     async fn start(&self, docker: &Docker, config: ContainerCreateBody) -> Result<Output, Error> {
         let options = CreateContainerOptions { name: Some(self.name.clone()), ..Default::default() };
         for warning in docker.create_container(Some(options), config).await?.warnings {
-            // For example, that this machine cannot limit memory.
+            // For example, a warning that this machine cannot limit memory.
             writeln!(io::stderr(), "docker: {warning}")?;
         }
         if let Some(account) = &self.account {
             account::add(docker, &self.name, account).await;
         }
-        // Before the start, so that no output is lost.
+        // Attach before starting, so that no output is lost.
         let options = AttachContainerOptions { stream: true, stdout: true, stderr: true, ..Default::default() };
         let attached = docker.attach_container(&self.name, Some(options)).await?;
         docker.start_container(&self.name, None).await?;
         Ok(attached.output)
     }
 
-    /// Passes on output and signals until the container has ended.
+    /// Forwards output and signals until the container exits. Returns its exit code.
     async fn follow(
         &self,
         docker: &Docker,
@@ -110,11 +112,12 @@ impl Container {
         stop_signal: StopSignal,
         started: impl FnOnce(),
     ) -> Result<i32, Error> {
-        let (mut pause, mut resume) = (signal(SignalKind::user_defined1())?, signal(SignalKind::user_defined2())?);
+        let mut pause = signal(SignalKind::user_defined1())?;
+        let mut resume = signal(SignalKind::user_defined2())?;
         let mut stop = signal(SignalKind::terminate())?;
         started();
         loop {
-            // The engine refuses these orders when the container has just ended, or is in that state already.
+            // Errors are ignored: the engine rejects these requests if the container has exited or is in that state.
             tokio::select! {
                 biased;
                 _ = pause.recv() => drop(docker.pause_container(&self.name).await),
@@ -139,6 +142,7 @@ impl Container {
         Ok(u8::try_from(code).unwrap_or(u8::MAX).into())
     }
 
+    /// Returns the exit code, or an out-of-memory outcome if the container was OOM-killed.
     async fn check_memory(&self, docker: &Docker, code: i32) -> Result<i32, End> {
         let state = docker.inspect_container(&self.name, None).await.ok().and_then(|found| found.state);
         if code == 0 || state.is_none_or(|state| state.oom_killed != Some(true)) {
@@ -147,7 +151,7 @@ impl Container {
         let limit = self.limits.memory.map(|bytes| format!("its limit is {} MiB", bytes.div_ceil(1 << 20)));
         let how = format!(
             "out of memory ({}); ended with code {code}",
-            limit.as_deref().unwrap_or("the machine has none left")
+            limit.as_deref().unwrap_or("the machine's memory is exhausted")
         );
         Err(End::Ran { code: Some(code), cause: None, how })
     }
@@ -158,7 +162,7 @@ impl Container {
             "LONGSHORE_CONFIG" => Some(format!("{name}={CONFIG}")),
             "HOME" | "LONGSHORE_DATA" => Some(format!("{name}={DATA}")),
             "LONGSHORE_SOCKET" => Some(format!("{name}={SOCKETS}/{}", Path::new(value).file_name()?.display())),
-            // The image has its own programs and languages.
+            // The image has its own executables and locales.
             "PATH" | "LANG" | "LC_ALL" | "LC_CTYPE" => None,
             _ => Some(format!("{name}={}", value.display())),
         });
@@ -180,7 +184,7 @@ impl Container {
 
     fn host_config(&self, launch: &Launch) -> HostConfig {
         let path = |variable| launch.env.iter().find(|(name, _)| name == variable).map(|(_, value)| Path::new(value));
-        // The socket's directory, since a worker that starts again makes a new socket.
+        // Mount the socket's directory, because a restarted worker creates a new socket.
         let sockets = path("LONGSHORE_SOCKET").and_then(Path::parent);
         let mounts = [(Some(launch.folder.as_path()), APP), (path("LONGSHORE_DATA"), DATA), (sockets, SOCKETS)];
         let config = path("LONGSHORE_CONFIG").map(|config| (Some(config), CONFIG));
@@ -200,11 +204,11 @@ impl Container {
             network_mode: Some("host".to_owned()),
             group_add: Some(self.user.groups.iter().map(ToString::to_string).collect()),
             cap_drop: Some(vec!["ALL".to_owned()]),
-            // An image may hold setuid programs.
+            // An image may contain setuid executables.
             security_opt: Some(vec!["no-new-privileges".to_owned()]),
-            // As process 1 the app would ignore SIGTERM. The cleaner finds the engine's own process 1 by its environment.
+            // As PID 1 the app would ignore SIGTERM. The cleaner finds the engine's init process by its environment.
             init: Some(true),
-            // The guard keeps the output.
+            // The guard stores the output.
             log_config: Some(HostConfigLogConfig { typ: Some("none".to_owned()), config: None }),
             pids_limit: Some(signed(MAX_PROCESSES)),
             memory: memory.map(signed),

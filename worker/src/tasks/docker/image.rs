@@ -1,4 +1,4 @@
-//! Gets a flow's image into the engine: from a registry, or from a file of the archive.
+//! Provides a flow's image to the engine, by pulling it from a registry or loading it from a file in the archive.
 
 use super::{Login, is_missing, short_hash};
 use bollard::Docker;
@@ -13,18 +13,18 @@ use std::time::Duration;
 use tokio::net::unix::pipe::Receiver;
 use tokio_util::io::ReaderStream;
 
-/// Images out of archives are `longshore.invalid/WORKER:ARCHIVE-FILE`. No registry can have this name (RFC 2606).
+/// Images loaded from archives are named `longshore.invalid/WORKER:ARCHIVE-FILE`. No registry can have this host name
+/// (RFC 2606).
 const OWN: &str = "longshore.invalid/";
-/// The file of a saved image that lists its layers and its names.
+/// The file in a saved image that lists its layers and tags.
 const MANIFEST: &str = "manifest.json";
-/// Most bytes of it.
 const MAX_MANIFEST: u64 = 1024 * 1024;
-/// Other files from which an engine would take names.
+/// Other files in a saved image from which an engine would read tags.
 const NAME_FILES: [&str; 3] = ["repositories", "index.json", "oci-layout"];
-/// Time to load the largest archive on a slow disk.
+/// Long enough to load the largest archive on a slow disk.
 const LOAD: Duration = Duration::from_secs(1800);
 
-/// Makes sure that the engine has the image. Returns its name there.
+/// Pulls or loads the image unless the engine already has it. Returns the image's name in the engine.
 pub(super) async fn provide(
     docker: &Docker,
     archive: &Path,
@@ -39,16 +39,16 @@ pub(super) async fn provide(
 }
 
 async fn pull(docker: &Docker, name: &str, login: Option<&Login>) -> Result<String, Error> {
-    // The name becomes a part of a URL.
+    // The name becomes part of a URL.
     if !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-/:@".contains(&byte)) {
-        return Err(refused("this is not the name of an image"));
+        return Err(refused("invalid image name"));
     }
     // Without a tag the engine would pull all tags.
     let has_tag = name.rsplit('/').next().is_some_and(|last| last.contains(':'));
     let name = if has_tag { name.to_owned() } else { format!("{name}:latest") };
     match docker.inspect_image(&name).await.map(|image| image.repo_tags.unwrap_or_default()) {
         Ok(tags) if !tags.is_empty() && tags.iter().all(|tag| tag.starts_with(OWN)) => {
-            Err(refused("it belongs to another archive"))
+            Err(refused("the image belongs to another archive"))
         }
         Err(error) if is_missing(&error) => {
             let options = CreateImageOptions { from_image: Some(name.clone()), ..Default::default() };
@@ -63,12 +63,15 @@ async fn pull(docker: &Docker, name: &str, login: Option<&Login>) -> Result<Stri
 }
 
 async fn load(docker: &Docker, archive: &Path, file: &str) -> Result<String, Error> {
-    let (archives, digest) = (archive.parent().unwrap_or(archive), archive.file_name().unwrap_or_default());
+    let archives = archive.parent().unwrap_or(archive);
+    let digest = archive.file_name().unwrap_or_default();
     let name = format!("{}{}-{}", prefix(archives), digest.display(), short_hash(file.as_ref()));
     if docker.inspect_image(&name).await.is_ok() {
         return Ok(name);
     }
-    let (saved, (reader, writer), new_name) = (File::open(archive.join(file))?, io::pipe()?, name.clone());
+    let saved = File::open(archive.join(file))?;
+    let (reader, writer) = io::pipe()?;
+    let new_name = name.clone();
     let body =
         bollard::body_try_stream(ReaderStream::with_capacity(Receiver::from_owned_fd(reader.into())?, 64 * 1024));
     let copying = tokio::task::spawn_blocking(move || rename(saved, &new_name, writer));
@@ -82,19 +85,21 @@ async fn load(docker: &Docker, archive: &Path, file: &str) -> Result<String, Err
     }
 }
 
-/// Copies a saved image with `name` as its only name. With its own names it could replace any image of the machine, also one that
-/// runs as root.
+/// Copies a saved image, replacing all its tags with `name`. With its original tags it could overwrite any image on the
+/// machine, including one that runs as root.
 fn rename(saved: impl Read, name: &str, out: impl Write) -> io::Result<()> {
-    let (mut copy, mut images) = (tar::Builder::new(out), Vec::<Value>::new());
+    let mut copy = tar::Builder::new(out);
+    let mut images = Vec::<Value>::new();
     for entry in tar::Archive::new(saved).entries()? {
-        let entry = entry.map_err(|_| io::Error::other("it is not a tar file"))?;
-        let (path, kind) = (entry.path()?.into_owned(), entry.header().entry_type());
+        let entry = entry.map_err(|_| io::Error::other("not a tar file"))?;
+        let path = entry.path()?.into_owned();
+        let kind = entry.header().entry_type();
         let mut header = header(kind, if kind.is_file() { entry.size() } else { 0 });
         match path.file_name().and_then(|name| name.to_str()) {
             Some(MANIFEST) => images = serde_json::from_reader(entry.take(MAX_MANIFEST))?,
             Some(file) if NAME_FILES.contains(&file) => {}
             Some(_) if kind.is_file() => copy.append_data(&mut header, &path, entry)?,
-            // A layer that the image has twice.
+            // A layer that occurs twice in the image is stored as a symlink.
             Some(_) if kind.is_symlink() => {
                 copy.append_link(&mut header, &path, entry.link_name()?.unwrap_or_default())?
             }
@@ -102,7 +107,7 @@ fn rename(saved: impl Read, name: &str, out: impl Write) -> io::Result<()> {
         }
     }
     let [image] = images.as_slice() else {
-        return Err(io::Error::other(format!("it holds {} images, not one", images.len())));
+        return Err(io::Error::other(format!("the file contains {} images, expected one", images.len())));
     };
     let manifest = json!([{"Config": image["Config"], "Layers": image["Layers"], "RepoTags": [name]}]).to_string();
     copy.append_data(&mut header(tar::EntryType::Regular, manifest.len() as u64), MANIFEST, manifest.as_bytes())?;
@@ -117,9 +122,10 @@ fn header(kind: tar::EntryType, size: u64) -> tar::Header {
     header
 }
 
-/// Removes the images that came from archives which are no longer in this directory.
+/// Removes the images that were loaded from archives that are no longer in the cache directory.
 pub(super) async fn remove_unused(docker: &Docker, archives: &Path) -> Result<(), Error> {
-    let (images, prefix) = (docker.list_images(None::<ListImagesOptions>).await?, prefix(archives));
+    let images = docker.list_images(None::<ListImagesOptions>).await?;
+    let prefix = prefix(archives);
     let mut result = Ok(());
     for name in images.iter().flat_map(|image| &image.repo_tags) {
         let digest = name.strip_prefix(&prefix).and_then(|tag| tag.split('-').next());

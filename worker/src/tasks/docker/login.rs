@@ -1,9 +1,9 @@
-//! A login for a registry. The engine gets it with one pull, and sends it only to the registry that the image names.
+//! Registry credentials. The engine receives them for a single pull, and sends them only to the image's registry.
 
 use bollard::Docker;
 use bollard::auth::DockerCredentials;
 
-/// Not `Debug`, since it is a secret.
+/// A registry user name and password. It does not implement `Debug`, so that it cannot be logged.
 #[derive(Clone)]
 pub(in crate::tasks) struct Login {
     user: String,
@@ -11,17 +11,21 @@ pub(in crate::tasks) struct Login {
 }
 
 impl Login {
-    /// It reaches the launcher like a rendered variable, so it is in no plan on disk. The container does not get it.
+    /// The variable that carries the login to the launcher. It is passed like a rendered variable, so it never appears
+    /// in a plan on disk. The container does not receive it.
     pub(in crate::tasks) const VARIABLE: &str = "LONGSHORE_REGISTRY_LOGIN";
 
-    /// Reads `USER:PASSWORD`. The password may have colons and several lines, as a JSON key file does.
+    /// Parses `USER:PASSWORD`. The password may contain colons and newlines, as a JSON key file does.
     pub(in crate::tasks) fn parse(value: &str) -> Option<Self> {
-        let (user, password) =
-            value.split_once(':').filter(|(user, password)| !user.is_empty() && !password.is_empty())?;
+        let (user, password) = value.split_once(':')?;
+        if user.is_empty() || password.is_empty() {
+            return None;
+        }
         Some(Self { user: user.to_owned(), password: password.to_owned() })
     }
 
-    /// The engine expects the login in URL-safe base64, and silently ignores it otherwise. bollard uses the standard alphabet.
+    /// Returns a client that sends the login in URL-safe base64. bollard uses the standard alphabet, and the engine
+    /// silently ignores a login that it cannot decode.
     pub(super) fn adapt(docker: &Docker) -> Docker {
         docker.clone().with_request_modifier(|mut request| {
             if let Some(header) = request.headers_mut().get_mut("x-registry-auth")
