@@ -1,14 +1,14 @@
-//! Limits the connections that are not authenticated yet, and decides which one is next.
+//! Admission control: limits the number of unauthenticated connections and schedules their handshakes.
 //!
 //! ```text
 //! accepted ─▶ waiting ─▶ active (TLS, WebSocket, handshake) ─▶ authenticated, no longer counted
-//!    └─▶ refused, when its address has too many
+//!    └─▶ rejected, if its address has too many connections
 //! ```
 //!
-//! A waiting connection costs a socket and a few hundred bytes, an active one some 10 KB. So many may wait, few are active,
-//! and addresses take turns. An address may have no more connections than there are free places, so a new address always
-//! finds one, however many connections another address opens. (Shared buffers of network switches use the same rule, as
-//! "dynamic threshold".)
+//! A waiting connection costs a socket and a few hundred bytes, and an active one about 10 KB. Many connections may
+//! therefore wait while few are active, and addresses are served round-robin. An address may not have more connections
+//! than there is free capacity, so a new address is always admitted, however many connections another one opens.
+//! (Network switches use the same "dynamic threshold" rule for their shared buffers.)
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::{IpAddr, Ipv6Addr};
@@ -17,28 +17,28 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-/// How many connections may be unauthenticated.
+/// Limits on the number of unauthenticated connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AdmissionLimits {
-    /// In total, waiting ones included. Each costs a file descriptor.
+    /// Maximum total, including waiting connections. Each uses a file descriptor.
     pub pending: usize,
-    /// Active at the same time, in total.
+    /// Maximum number of concurrent handshakes.
     pub active: usize,
-    /// Active at the same time from one address. An IPv6 /64 network counts as one address.
+    /// Maximum number of concurrent handshakes per address. An IPv6 /64 network counts as one address.
     pub active_per_address: usize,
 }
 
 impl Default for AdmissionLimits {
-    /// 16,384 in total, 1,024 active (about 30 MB with TLS), 64 active from one address. At a round trip of 100 ms, 64 let in
-    /// 150 nodes a second from behind one NAT or balancer.
+    /// 1,024 active connections use about 30 MB with TLS. At a round-trip time of 100 ms, 64 per address admit 150
+    /// nodes per second from behind one NAT or load balancer.
     fn default() -> Self {
         Self { pending: 16_384, active: 1024, active_per_address: 64 }
     }
 }
 
-/// Subtracted from the turn of an address that has no active connection. It comes before all others then.
+/// Subtracted from the queue key of an address without active connections, which moves it ahead of all others.
 const FIRST: i64 = i64::MAX / 2;
-/// Shortest time between two log lines about refused connections.
+/// Minimum interval between log lines about rejected connections.
 const LOG_EVERY: Duration = Duration::from_secs(10);
 
 /// Limits the unauthenticated connections of one or more listeners. Clones share the limits.
@@ -54,24 +54,24 @@ struct Shared {
 #[derive(Debug, Default)]
 struct State {
     addresses: HashMap<IpAddr, Address>,
-    /// Addresses with a waiting connection that may become active, each once. The lowest number is next.
+    /// The addresses that have a waiting connection eligible to become active. Each appears once, lowest key first.
     turns: BTreeMap<i64, IpAddr>,
     pending: usize,
     active: usize,
-    /// The last number given to a connection or a turn.
+    /// The last number assigned as a connection id or a queue key.
     last_number: i64,
     refused: u64,
     logged: Option<Instant>,
 }
 
-/// Unauthenticated connections of one address.
+/// The unauthenticated connections of one address.
 #[derive(Debug, Default)]
 struct Address {
     active: usize,
-    /// Those that only wait for a refusal.
+    /// Connections that failed authentication and are waiting for their delayed rejection.
     resting: usize,
     waiting: BTreeMap<i64, oneshot::Sender<()>>,
-    /// Its number in [`State::turns`].
+    /// The key of this address in [`State::turns`], if it is queued.
     queued: Option<i64>,
 }
 
@@ -88,43 +88,42 @@ impl Default for Admission {
 }
 
 impl Admission {
-    /// Sets the limits. Each is at least 1.
+    /// Creates an admission controller. A limit of 0 is raised to 1.
     pub fn new(limits: AdmissionLimits) -> Self {
-        let AdmissionLimits { pending, active, active_per_address } = limits;
         let limits = AdmissionLimits {
-            pending: pending.max(1),
-            active: active.max(1),
-            active_per_address: active_per_address.max(1),
+            pending: limits.pending.max(1),
+            active: limits.active.max(1),
+            active_per_address: limits.active_per_address.max(1),
         };
         Self(Arc::new(Shared { limits, state: Mutex::default() }))
     }
 
-    /// Counts a new connection from this address. `None`: refuse it.
+    /// Registers a new connection from `address`. Returns `None` if the connection must be rejected.
     pub(crate) fn enter(&self, address: IpAddr) -> Option<Ticket> {
         let address = network(address);
         let mut state = self.0.state();
         let free = self.0.limits.pending.saturating_sub(state.pending);
-        let held = state.addresses.get(&address).map_or(0, Address::total);
-        if held >= free {
+        let open = state.addresses.get(&address).map_or(0, Address::total);
+        if open >= free {
             state.note_refusal(address);
             return None;
         }
         state.pending += 1;
         state.last_number += 1;
         let id = state.last_number;
-        let (turn, wait) = oneshot::channel();
-        state.addresses.entry(address).or_default().waiting.insert(id, turn);
+        let (sender, receiver) = oneshot::channel();
+        state.addresses.entry(address).or_default().waiting.insert(id, sender);
         state.queue(address, &self.0.limits);
         state.grant(&self.0.limits);
-        Some(Ticket { shared: Arc::clone(&self.0), address, id, turn: Some(wait), is_resting: false })
+        Some(Ticket { shared: Arc::clone(&self.0), address, id, turn: Some(receiver), is_resting: false })
     }
 
-    /// Whether there are so many that a client must first prove its address.
+    /// Whether so many connections are unauthenticated that a QUIC client must first validate its address.
     pub(crate) fn is_crowded(&self) -> bool {
         self.0.state().pending >= self.0.limits.active.div_ceil(2)
     }
 
-    /// Connections that are counted now, and the active ones among them.
+    /// Returns the number of unauthenticated connections, and how many of them are active.
     #[cfg(test)]
     fn count(&self) -> (usize, usize) {
         let state = self.0.state();
@@ -139,37 +138,37 @@ impl Shared {
 }
 
 impl State {
-    /// Queues the address if one of its waiting connections may become active. An address without an active connection comes
-    /// first, so that it does not wait for one that has hundreds.
+    /// Queues the address if one of its waiting connections may become active. An address without active connections
+    /// goes to the front, so that it does not wait behind an address that has hundreds.
     fn queue(&mut self, address: IpAddr, limits: &AdmissionLimits) {
         let Some(held) = self.addresses.get_mut(&address) else { return };
         if held.queued.is_some() || held.waiting.is_empty() || held.active >= limits.active_per_address {
             return;
         }
         self.last_number += 1;
-        let turn = if held.active == 0 { self.last_number - FIRST } else { self.last_number };
-        held.queued = Some(turn);
-        self.turns.insert(turn, address);
+        let key = if held.active == 0 { self.last_number - FIRST } else { self.last_number };
+        held.queued = Some(key);
+        self.turns.insert(key, address);
     }
 
-    /// Makes waiting connections active while the limits allow it.
+    /// Activates waiting connections until a limit is reached.
     fn grant(&mut self, limits: &AdmissionLimits) {
         while self.active < limits.active
             && let Some((_, address)) = self.turns.pop_first()
         {
             let Some(held) = self.addresses.get_mut(&address) else { continue };
             held.queued = None;
-            // The newest: a client that has just come does not wait behind thousands that say nothing.
-            let Some((_, turn)) = held.waiting.pop_last() else { continue };
+            // Newest first, so that a new client does not wait behind thousands of idle connections.
+            let Some((_, sender)) = held.waiting.pop_last() else { continue };
             held.active += 1;
             self.active += 1;
-            // If its task has just ended, the dropped ticket gives the place back.
-            let _ = turn.send(());
+            // If the connection's task has just exited, dropping its permit frees the capacity again.
+            let _ = sender.send(());
             self.queue(address, limits);
         }
     }
 
-    /// An active connection has nothing more to do but to wait for its refusal.
+    /// Moves a connection from active to parked, where it waits for its delayed rejection.
     fn rest(&mut self, address: IpAddr, limits: &AdmissionLimits) {
         let Some(held) = self.addresses.get_mut(&address) else { return };
         held.active -= 1;
@@ -189,8 +188,8 @@ impl State {
             self.active -= 1;
         }
         if held.waiting.is_empty() {
-            if let Some(turn) = held.queued.take() {
-                self.turns.remove(&turn);
+            if let Some(key) = held.queued.take() {
+                self.turns.remove(&key);
             }
             if held.total() == 0 {
                 self.addresses.remove(&address);
@@ -205,20 +204,21 @@ impl State {
         if self.logged.is_none_or(|logged| logged.elapsed() >= LOG_EVERY) {
             self.logged = Some(Instant::now());
             tracing::warn!(
-                %address, refused = self.refused, unauthenticated = self.pending,
-                "connections refused: too many from this address are not authenticated; \
-                 if it is a balancer or a NAT, raise limits.pending_per_address"
+                %address, rejected = self.refused, unauthenticated = self.pending,
+                "rejecting connections: too many unauthenticated connections from this address; \
+                 if it is a load balancer or a NAT, raise limits.pending_per_address"
             );
         }
     }
 }
 
-/// Counts one connection until it is dropped.
+/// Counts one connection against the limits until the permit is dropped.
 #[derive(Debug)]
 pub(crate) struct Ticket {
     shared: Arc<Shared>,
     address: IpAddr,
     id: i64,
+    /// Fires when the connection becomes active. `None` afterwards.
     turn: Option<oneshot::Receiver<()>>,
     is_resting: bool,
 }
@@ -226,14 +226,14 @@ pub(crate) struct Ticket {
 impl Ticket {
     /// Waits until the connection is active. Cancel safe.
     pub(crate) async fn turn(&mut self) {
-        if let Some(turn) = &mut self.turn {
-            // The sender is never dropped before it has sent.
-            let _ = turn.await;
+        if let Some(receiver) = &mut self.turn {
+            // The sender is never dropped without sending.
+            let _ = receiver.await;
             self.turn = None;
         }
     }
 
-    /// Lets another connection be active: this one only waits for its refusal. It still counts.
+    /// Lets another connection become active while this one waits for its rejection. It still counts as pending.
     pub(crate) fn rest(&mut self) {
         if !self.is_resting {
             self.is_resting = true;
@@ -248,7 +248,7 @@ impl Drop for Ticket {
     }
 }
 
-/// The address that is counted. An IPv6 host can use all addresses of its /64 network.
+/// Returns the address that limits apply to. For IPv6 this is the /64 network, since a host can use all of it.
 pub(crate) fn network(address: IpAddr) -> IpAddr {
     const HOST: u128 = (1 << 64) - 1;
     match address.to_canonical() {

@@ -5,8 +5,8 @@
 //!                          └─HMAC "Server Key"─▶ server key ──────────────────────┴─▶ Verifier
 //! ```
 //!
-//! The client has the secret; the server only has the verifier. The only IO here is reading the secret's file. No type
-//! shows a secret in its `Debug`.
+//! The client has the secret, and the server has only the verifier. The only IO in this module is reading the secret
+//! file. No type prints a secret in its `Debug` output.
 
 mod guesses;
 mod keyring;

@@ -1,16 +1,16 @@
-//! How long to wait before the next attempt.
+//! Exponential backoff for retries.
 //!
-//! Pauses double up to a cap; then the actual pause is drawn evenly from zero to that ("full jitter"), so that a thousand
-//! workers that lost the same node do not come back in step.
+//! The ceiling doubles up to a cap, and the actual delay is drawn uniformly from zero to the ceiling ("full jitter"),
+//! so that a thousand workers that lost the same node do not reconnect in lockstep.
 
 use std::time::Duration;
 
-/// First pause at most.
+/// Default ceiling of the first delay.
 pub const BASE: Duration = Duration::from_millis(200);
-/// Longest pause.
+/// Default cap on the delay.
 pub const CAP: Duration = Duration::from_secs(10);
 
-/// A growing pause.
+/// Exponential backoff with full jitter.
 #[derive(Debug, Clone)]
 pub struct Backoff {
     base: Duration,
@@ -25,21 +25,21 @@ impl Default for Backoff {
 }
 
 impl Backoff {
-    /// Pauses from at most `base`, doubling up to at most `cap`.
+    /// Creates a backoff whose ceiling starts at `base` and doubles up to `cap`.
     pub const fn new(base: Duration, cap: Duration) -> Self {
         Self { base, cap, attempt: 0 }
     }
 
-    /// The pause before the next attempt; each one may be longer than the one before.
-    #[expect(clippy::should_implement_trait, reason = "it never ends, so an iterator's Option would be noise")]
+    /// Returns the delay before the next attempt, and raises the ceiling.
+    #[expect(clippy::should_implement_trait, reason = "the sequence is infinite, so an Option would be noise")]
     pub fn next(&mut self) -> Duration {
         let ceiling = self.ceiling();
         self.attempt = self.attempt.saturating_add(1);
         ceiling.mul_f64(rand::random())
     }
 
-    /// Starts again at the shortest pause. Only for a session that was really established, else a peer that accepts and
-    /// drops at once is hammered.
+    /// Resets the ceiling to the base delay. Call this only after a session was fully established. Otherwise a peer
+    /// that accepts connections and drops them immediately is hammered with retries.
     pub const fn reset(&mut self) {
         self.attempt = 0;
     }
@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn grows_to_the_cap_with_full_jitter_and_starts_again() {
+    fn backoff_grows_to_the_cap_with_full_jitter_and_resets() {
         let mut backoff = Backoff::default();
         let ceilings: Vec<_> = (0..8).map(|_| (backoff.ceiling().as_millis(), backoff.next()).0).collect();
         assert_eq!(ceilings, [200, 400, 800, 1600, 3200, 6400, 10_000, 10_000]);

@@ -1,8 +1,8 @@
-//! Limits what others can make this process keep: connections, bodies, replies, streams that nobody reads.
+//! Limits the memory that peers can make this process hold: connections, bodies, replies and unread streams.
 //!
-//! Everything that is kept for a peer is counted in an [`Account`] of a [`Budget`]. One owner (a token, a task, all callers
-//! without a token) can have half of a budget. When there is no room, the account that has waited longest for its peer is
-//! closed, and its connection with it. When none has waited for long, there is no room now.
+//! All memory held for a peer is charged to an [`Account`] of a [`Budget`]. One consumer (a token, a task, or all
+//! callers without a token) may use at most half of a budget. When the budget is exhausted, the account that has been
+//! idle longest is evicted and its connection is closed. If no account has been idle long enough, the allocation fails.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -10,21 +10,22 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// Up to so many bytes are little: a new connection, for example.
-const SMALL: usize = 64 * 1024;
-/// An account is closed for others only when it has waited for so long: for little, and for more. Until then its peer may send a
-/// request, or go on with a large transfer.
-const PATIENCE: [Duration; 2] = [Duration::from_millis(250), Duration::from_secs(1)];
-/// Shortest time between two log lines about a full budget.
+/// Allocations up to this size, such as a new connection, count as small.
+const SMALL_ALLOCATION_BYTES: usize = 64 * 1024;
+/// How long an account must be idle before a small allocation may evict it. Its peer needs time to send a request.
+const MIN_IDLE_FOR_SMALL_ALLOCATION: Duration = Duration::from_millis(250);
+/// How long an account must be idle before a larger allocation may evict it. Its peer may be in a large transfer.
+const MIN_IDLE_FOR_LARGE_ALLOCATION: Duration = Duration::from_secs(1);
+/// Minimum interval between log lines about an exhausted budget.
 const LOG_EVERY: Duration = Duration::from_secs(10);
 
-/// Bytes that may be kept for others. Clones share them.
+/// A memory limit for data held on behalf of peers. Clones share the limit.
 #[derive(Debug, Clone)]
 pub struct Budget(Arc<Shared>);
 
 #[derive(Debug)]
 struct Shared {
-    /// What it is for, in logs.
+    /// Names the budget in log messages.
     name: &'static str,
     limit: usize,
     state: Mutex<State>,
@@ -42,12 +43,12 @@ struct State {
 struct Entry {
     owner: Arc<str>,
     held: usize,
-    /// Since when it waits for its peer.
+    /// When the account started waiting for its peer. `None` while this process is working on it.
     waits: Option<Instant>,
     closed: CancellationToken,
 }
 
-/// What is kept for one connection. Everything is given back when it is dropped.
+/// The memory charged for one connection. Dropping the account returns it to the budget.
 #[derive(Debug)]
 pub struct Account {
     budget: Budget,
@@ -56,22 +57,22 @@ pub struct Account {
 }
 
 impl Budget {
-    /// So many bytes, for what the name says.
+    /// Creates a budget of `limit` bytes. `name` appears in log messages.
     pub fn new(name: &'static str, limit: usize) -> Self {
         Self(Arc::new(Shared { name, limit, state: Mutex::default() }))
     }
 
-    /// All of it.
+    /// Returns the total size of the budget, in bytes.
     pub fn limit(&self) -> usize {
         self.0.limit
     }
 
-    /// Bytes in use.
+    /// Returns the number of bytes in use.
     pub fn used(&self) -> usize {
         self.state().used
     }
 
-    /// Begins to keep something for an owner. It waits for its peer from now on. `None`: there is no room.
+    /// Opens an account with `bytes` charged to it, initially idle. Returns `None` if the budget is exhausted.
     pub fn open(&self, owner: &str, bytes: usize) -> Option<Account> {
         let mut state = self.state();
         if !state.make_room(owner, bytes, &self.0) {
@@ -79,7 +80,8 @@ impl Budget {
         }
         state.last_id += 1;
         state.used += bytes;
-        let (id, closed) = (state.last_id, CancellationToken::new());
+        let id = state.last_id;
+        let closed = CancellationToken::new();
         let entry = Entry { owner: owner.into(), held: bytes, waits: Some(Instant::now()), closed: closed.clone() };
         state.accounts.insert(id, entry);
         Some(Account { budget: self.clone(), id, closed })
@@ -91,18 +93,19 @@ impl Budget {
 }
 
 impl Account {
-    /// Says how many bytes are kept now. `false`: there is no room for so many, and the account is as before.
+    /// Sets the number of bytes charged to this account. Returns `false`, and leaves the account unchanged, if they do
+    /// not fit or the account was evicted.
     #[must_use]
     pub fn hold(&self, bytes: usize) -> bool {
         let mut state = self.budget.state();
         let Some(entry) = state.accounts.get_mut(&self.id) else { return false };
         let held = entry.held;
         if bytes > held {
-            // The peer has sent something: the account must not be closed for its own sake.
-            let waits = entry.waits.take();
+            // Growth means that the peer is active. Clear the idle time so that the account cannot evict itself.
+            let idle_since = entry.waits.take();
             let owner = Arc::clone(&entry.owner);
             if !state.make_room(&owner, bytes - held, &self.budget.0) {
-                state.entry(self.id, |entry| entry.waits = waits);
+                state.entry(self.id, |entry| entry.waits = idle_since);
                 return false;
             }
         }
@@ -111,7 +114,8 @@ impl Account {
         true
     }
 
-    /// Moves the account to another owner. `false`: that one has too much already, and nothing changes.
+    /// Transfers the account to another consumer. Returns `false`, and changes nothing, if that would exceed the
+    /// consumer's share or the account was evicted.
     pub fn belongs_to(&self, owner: &str) -> bool {
         let mut state = self.budget.state();
         let Some(Entry { held, .. }) = state.accounts.get(&self.id) else { return false };
@@ -123,24 +127,25 @@ impl Account {
         fits
     }
 
-    /// The next step is the peer's. If it was so before, the time goes on.
+    /// Marks the account as waiting for its peer, which makes it eligible for eviction. If it is already idle, the
+    /// idle time keeps running.
     pub fn waits(&self) {
         self.budget.state().entry(self.id, |entry| entry.waits = entry.waits.or_else(|| Some(Instant::now())));
     }
 
-    /// The next step is this process's.
+    /// Exempts the account from idle eviction while this process works on it.
     pub fn works(&self) {
         self.budget.state().entry(self.id, |entry| entry.waits = None);
     }
 
-    /// How long it has waited for its peer.
+    /// Returns how long the account has been waiting for its peer.
     pub fn waited(&self) -> Duration {
         let state = self.budget.state();
-        let waits = state.accounts.get(&self.id).and_then(|entry| entry.waits);
-        waits.map_or(Duration::ZERO, |since| since.elapsed())
+        let idle_since = state.accounts.get(&self.id).and_then(|entry| entry.waits);
+        idle_since.map_or(Duration::ZERO, |since| since.elapsed())
     }
 
-    /// Resolves when others need the room: then drop what is kept, and the account.
+    /// Resolves when the account is evicted. The caller must then free the memory and drop the account.
     pub async fn closed(&self) {
         self.closed.cancelled().await;
     }
@@ -166,16 +171,21 @@ impl State {
         self.accounts.values().filter(|entry| *entry.owner == *owner).map(|entry| entry.held).sum()
     }
 
-    /// Closes accounts until the owner can have `more` bytes. `false`: too few wait.
+    /// Evicts idle accounts until the consumer can allocate `additional` bytes. Returns `false` if too few are idle.
     fn make_room(&mut self, owner: &str, more: usize, budget: &Shared) -> bool {
         let share = budget.limit / 2;
-        // Nobody can have more than a half while less than that is used. So this is all that it costs in good times.
+        // No consumer can exceed its half while less than half is in use, so the common case skips the loop.
         while self.used + more > share {
-            let own = self.held_by(owner) + more > share;
-            if !own && self.used + more <= budget.limit {
+            let exceeds_share = self.held_by(owner) + more > share;
+            if !exceeds_share && self.used + more <= budget.limit {
                 break;
             }
-            let closed = self.close_longest(own.then_some(owner), PATIENCE[usize::from(more > SMALL)]);
+            let min_idle = if more > SMALL_ALLOCATION_BYTES {
+                MIN_IDLE_FOR_LARGE_ALLOCATION
+            } else {
+                MIN_IDLE_FOR_SMALL_ALLOCATION
+            };
+            let closed = self.close_longest(exceeds_share.then_some(owner), min_idle);
             self.log(owner, closed, budget);
             if !closed {
                 return false;
@@ -184,12 +194,16 @@ impl State {
         true
     }
 
-    /// Closes the account that has waited longest, and at least for `patience`.
+    /// Evicts the account that has been idle longest, provided that it has reached the minimum idle time. If a consumer
+    /// is given, only its accounts are considered. Returns whether an account was evicted.
     fn close_longest(&mut self, owner: Option<&str>, patience: Duration) -> bool {
         let candidates = self.accounts.iter().filter(|(_, entry)| owner.is_none_or(|owner| *entry.owner == *owner));
-        let waiting = candidates.filter_map(|(id, entry)| Some((entry.waits?, *id)));
-        let longest = waiting.min().filter(|(since, _)| since.elapsed() >= patience);
-        let Some(entry) = longest.and_then(|(_, id)| self.accounts.remove(&id)) else { return false };
+        let idle_accounts = candidates.filter_map(|(id, entry)| Some((entry.waits?, *id)));
+        let Some((idle_since, id)) = idle_accounts.min() else { return false };
+        if idle_since.elapsed() < patience {
+            return false;
+        }
+        let Some(entry) = self.accounts.remove(&id) else { return false };
         self.used -= entry.held;
         entry.closed.cancel();
         true
@@ -200,9 +214,14 @@ impl State {
             return;
         }
         self.logged = Some(Instant::now());
-        let (name, used, limit) = (budget.name, self.used, budget.limit);
-        let action = if closed { "closing connections that wait" } else { "refusing new ones" };
-        tracing::warn!(owner, used, limit, "{name}: the memory for callers is used up; {action}");
+        let action = if closed { "closing idle connections" } else { "rejecting new connections" };
+        tracing::warn!(
+            owner,
+            used = self.used,
+            limit = budget.limit,
+            "{}: memory budget exhausted; {action}",
+            budget.name
+        );
     }
 }
 
@@ -214,28 +233,28 @@ mod tests {
         account.closed.is_cancelled()
     }
 
-    /// Lets an account have waited for a long time.
+    /// Backdates the account so that it is idle long enough for any eviction.
     fn wait_long(account: &Account) {
-        let long_ago = Instant::now().checked_sub(PATIENCE[1]);
+        let long_ago = Instant::now().checked_sub(MIN_IDLE_FOR_LARGE_ALLOCATION);
         account.budget.state().entry(account.id, |entry| entry.waits = long_ago);
     }
 
     #[test]
-    fn who_waits_longest_makes_room_for_others() {
+    fn the_longest_idle_account_is_evicted() {
         let budget = Budget::new("test", 100);
         let open = |owner: &str| budget.open(owner, 10);
         let mut first: Vec<_> = (0..5).map(|_| open("a").unwrap()).collect();
         first[0].works();
-        assert!(open("a").is_none(), "the others wait for a moment only");
+        assert!(open("a").is_none(), "no account has been idle long enough");
         first[1..].iter().for_each(wait_long);
-        // One owner has its half now, so only its own connections make room for it.
+        // Consumer "a" has reached its half, so only its own accounts are evicted for it.
         let other = open("b").unwrap();
         let sixth = open("a").unwrap();
         let closed: Vec<bool> = first.iter().map(is_closed).collect();
         assert_eq!((closed, is_closed(&other)), (vec![false, true, false, false, false], false));
         assert_eq!(budget.used(), 60);
         first.push(sixth);
-        // When none of them waits, the owner gets no more, and others still do.
+        // If none of its accounts is idle, "a" cannot allocate more, but other consumers can.
         first.iter().for_each(Account::works);
         assert!(open("a").is_none() && open("b").is_some());
         drop((first, other));
@@ -243,34 +262,34 @@ mod tests {
     }
 
     #[test]
-    fn large_transfers_end_only_those_that_make_no_progress() {
+    fn a_large_allocation_evicts_only_stalled_accounts() {
         const MIB: usize = 1024 * 1024;
         let budget = Budget::new("test", 4 * MIB);
         let [one, two, three] = [(); 3].map(|()| budget.open("a", 0).unwrap());
         assert!(one.hold(MIB) && two.hold(MIB));
         one.waits();
         two.waits();
-        assert!(!three.hold(MIB), "both wait for a moment only");
+        assert!(!three.hold(MIB), "neither account has been idle long enough");
         wait_long(&one);
         assert!(three.hold(MIB));
         assert_eq!((is_closed(&one), is_closed(&two), budget.used()), (true, false, 2 * MIB));
-        assert!(!one.hold(1), "it is closed");
+        assert!(!one.hold(1), "the account was evicted");
         assert!(two.hold(0) && three.hold(0));
         assert_eq!(budget.used(), 0);
     }
 
     #[test]
-    fn a_caller_that_shows_who_it_is_leaves_the_others() {
+    fn an_authenticated_caller_is_not_evicted_by_anonymous_ones() {
         let budget = Budget::new("test", 100);
         let known = budget.open("", 30).unwrap();
         assert!(known.belongs_to("a"));
         for _ in 0..20 {
             let stranger = budget.open("", 10).unwrap();
             wait_long(&stranger);
-            // It stays until others need the room.
+            // Leak the account, so that it stays charged until it is evicted.
             std::mem::forget(stranger);
         }
         assert!(!is_closed(&known));
-        assert!(!budget.open("", 21).unwrap().belongs_to("a"), "the owner would have more than half");
+        assert!(!budget.open("", 21).unwrap().belongs_to("a"), "the consumer would exceed its half");
     }
 }

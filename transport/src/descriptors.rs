@@ -1,26 +1,27 @@
-//! Shares out the file descriptors of this process.
+//! Divides the file descriptor limit of this process among its uses.
 //!
 //! ```text
-//! 0                                     limit
-//! ├─ sessions ────────────┬─ API ─┬─ own ┤
+//! 0                                          limit
+//! ├─ sessions ────────────┬─ API ─┬─ reserved ┤
 //! ```
 //!
-//! The own ones are for the log, snapshots, archives, and connections that this node dials. Without them it would end.
+//! The reserved descriptors are for the Raft log, snapshots, archives and outbound connections. The node would exit if
+//! it ran out of them.
 
 use rustix::process::{Resource, getrlimit};
 
-/// The node's own files and connections.
+/// Maximum number of descriptors reserved for the node's own files and connections.
 const OWN: u64 = 512;
-/// Connections to the HTTP API. More would not fit into its memory budget.
+/// Maximum number of connections to the HTTP API. More would not fit into its memory budget.
 const API: u64 = 4096;
 
-/// Connections that the HTTP API may have open.
+/// Returns the number of connections that the HTTP API may have open.
 pub fn for_api() -> usize {
     usize::try_from(getrlimit(Resource::Nofile).current.map_or(API, api)).unwrap_or(usize::MAX)
 }
 
-/// The first descriptor that sessions may not use. The system gives out the lowest free one, so its number shows how many are
-/// in use. `None`: there is no limit.
+/// Returns the lowest descriptor number that sessions may not use, or `None` if there is no limit. The kernel allocates
+/// the lowest free descriptor, so the number of a new one indicates how many are in use.
 pub(crate) fn for_sessions() -> Option<u64> {
     getrlimit(Resource::Nofile).current.map(|limit| limit - api(limit) - own(limit))
 }

@@ -1,4 +1,4 @@
-//! Dials one endpoint: TCP, a proxy, TLS and a WebSocket, each where it is needed; or QUIC.
+//! Dials one endpoint, either over QUIC or over TCP with an optional proxy, TLS and WebSocket.
 //!
 //! ```text
 //! TCP to the endpoint ────────────────────┐
@@ -7,7 +7,7 @@
 //! QUIC to the endpoint ─────────────────────────────────▶ Link
 //! ```
 //!
-//! It resolves no names of nodes, and tries once. One deadline covers all layers.
+//! This module does not resolve node names and does not retry. One timeout covers all layers.
 
 mod error;
 
@@ -25,24 +25,23 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 use tokio::net::{TcpSocket, TcpStream};
 
-/// Time for all layers together.
+/// Default timeout for establishing all layers of a link.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How to dial.
+/// Settings for outbound connections.
 #[derive(Debug, Clone)]
 pub struct DialOptions {
-    /// Time for TCP, the proxy, TLS and the WebSocket together.
+    /// Timeout for TCP, the proxy, TLS and the WebSocket combined.
     pub connect_timeout: Duration,
-    /// How TLS peers are checked.
+    /// How server certificates are verified.
     pub tls: ClientTls,
-    /// The proxy to use.
     pub proxy: Option<Proxy>,
-    /// Source address of TCP connections without a proxy. By default the system chooses.
+    /// Source address of direct TCP connections. If `None`, the operating system chooses it.
     pub source: Option<IpAddr>,
 }
 
 impl DialOptions {
-    /// The default deadline, no proxy, any source address.
+    /// Creates options with the default timeout, no proxy and no fixed source address.
     pub const fn new(tls: ClientTls) -> Self {
         Self { connect_timeout: CONNECT_TIMEOUT, tls, proxy: None, source: None }
     }
@@ -51,19 +50,18 @@ impl DialOptions {
 /// Dials an endpoint.
 ///
 /// # Errors
-/// When TCP, the proxy, TLS or the WebSocket fails, or together they take longer than the options allow.
+/// Fails if TCP, the proxy, TLS or the WebSocket fails, or if the connect timeout expires.
 pub async fn dial(endpoint: &Endpoint, options: &DialOptions) -> Result<Link, DialError> {
     let mut dial = Dial { endpoint, tls: &options.tls, source: options.source, stage: "" };
     match tokio::time::timeout(options.connect_timeout, dial.open(options.proxy.as_ref())).await {
         Ok(result) => result,
         Err(_) => {
-            let (endpoint, stage) = (endpoint.clone(), dial.stage);
-            Err(DialError::Timeout { endpoint, stage, after: options.connect_timeout })
+            Err(DialError::Timeout { endpoint: endpoint.clone(), stage: dial.stage, after: options.connect_timeout })
         }
     }
 }
 
-/// Dials an endpoint and returns the stages, too. If the dial has failed, the last stage is the one that failed.
+/// Dials an endpoint and also returns the stages it went through. On failure, the last stage is the one that failed.
 pub async fn dial_traced(endpoint: &Endpoint, options: &DialOptions) -> (Result<Link, DialError>, Vec<Stage>) {
     trace::record(dial(endpoint, options)).await
 }
@@ -73,21 +71,20 @@ struct Dial<'a> {
     endpoint: &'a Endpoint,
     tls: &'a ClientTls,
     source: Option<IpAddr>,
-    /// What is being done, for the message of a timeout.
+    /// The current stage, which is named in a timeout error.
     stage: &'static str,
 }
 
 impl Dial<'_> {
     async fn open(&mut self, proxy: Option<&Proxy>) -> Result<Link, DialError> {
-        let quic = self.endpoint.transport == Transport::Quic;
+        let is_quic = self.endpoint.transport == Transport::Quic;
         match proxy.filter(|proxy| proxy.serves(self.endpoint)) {
-            Some(proxy) if quic => {
-                let (endpoint, proxy) = (self.endpoint.clone(), proxy.to_string());
-                Err(DialError::NoUdpProxy { endpoint, proxy })
+            Some(proxy) if is_quic => {
+                Err(DialError::NoUdpProxy { endpoint: self.endpoint.clone(), proxy: proxy.to_string() })
             }
             Some(proxy) => self.through(proxy).await,
             None if self.endpoint.is_unresolved() => Err(DialError::NoAddress { endpoint: self.endpoint.clone() }),
-            None if quic => self.quic().await,
+            None if is_quic => self.quic().await,
             None => {
                 let address = self.endpoint.address;
                 self.enter("TCP");
@@ -126,9 +123,10 @@ impl Dial<'_> {
     /// Connects through a proxy. The link's remote address is that of the proxy.
     async fn through(&mut self, proxy: &Proxy) -> Result<Link, DialError> {
         let endpoint = self.endpoint;
-        let failed = |source| {
-            let (endpoint, proxy) = (endpoint.clone(), proxy.to_string());
-            DialError::Proxy { endpoint, proxy, source: Box::new(source) }
+        let failed = |source| DialError::Proxy {
+            endpoint: endpoint.clone(),
+            proxy: proxy.to_string(),
+            source: Box::new(source),
         };
         self.enter("TCP to the proxy");
         let (tcp, remote) = reach(proxy).await.map_err(failed)?;
@@ -145,7 +143,7 @@ impl Dial<'_> {
         self.upgrade(way, remote).await
     }
 
-    /// Adds TLS and a WebSocket to a stream that ends at the endpoint.
+    /// Layers TLS and a WebSocket, as the transport requires, on a stream that is connected to the endpoint.
     async fn upgrade<S: Io>(&mut self, stream: S, remote: SocketAddr) -> Result<Link, DialError> {
         let endpoint = self.endpoint;
         let carrier = Carrier::from(endpoint.transport);
@@ -154,19 +152,16 @@ impl Dial<'_> {
             return self.websocket(stream, info).await;
         }
         self.enter("TLS");
-        let secured = self
-            .connector()
-            .map_err(|source| self.unset(source))?
-            .connect(stream)
-            .await
-            .map_err(|source| DialError::Tls { endpoint: endpoint.clone(), source })?;
+        let connector = self.connector().map_err(|source| self.unset(source))?;
+        let secured =
+            connector.connect(stream).await.map_err(|source| DialError::Tls { endpoint: endpoint.clone(), source })?;
         trace::detail(|| tls::describe(secured.stream.get_ref().1, self.tls.verify(endpoint)));
         info.exporter = Some(secured.exporter);
         info.certified = secured.certified;
         self.websocket(secured.stream, info).await
     }
 
-    /// Adds a WebSocket, if the endpoint has one.
+    /// Opens a WebSocket on the stream if the endpoint's transport uses one.
     async fn websocket<S: Io>(&mut self, stream: S, info: LinkInfo) -> Result<Link, DialError> {
         if !self.endpoint.transport.is_websocket() {
             return Ok(Link::new(stream, info));
@@ -194,7 +189,7 @@ async fn connect(address: SocketAddr, source: Option<IpAddr>) -> std::io::Result
     Ok(tcp)
 }
 
-/// Connects to the first of the proxy's addresses that answers.
+/// Tries the proxy's addresses in order and returns the first connection that succeeds.
 async fn reach(proxy: &Proxy) -> Result<(TcpStream, SocketAddr), ProxyError> {
     let mut failure = ProxyError::NoAddress;
     for address in proxy.addresses().await? {

@@ -1,23 +1,23 @@
-//! Notices when files were changed or replaced, so that they can be read again without a restart.
+//! Detects modified or replaced files, so that they can be reloaded without a restart.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 use std::time::SystemTime;
 
-/// Whether to read files again.
+/// When to reload files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reload {
-    /// If one of them has changed since the last time.
+    /// Only if a file has changed since the last check.
     IfChanged,
-    /// In any case.
+    /// Even if no file has changed.
     Always,
 }
 
-/// Time of the last change, length and inode. `None`: there is no such file.
+/// A file's modification time, length and inode, or `None` if the file does not exist.
 type Stamp = Option<(SystemTime, u64, u64)>;
 
-/// Some files, and how they looked the last time.
+/// Detects changes to a set of files by comparing their metadata with that of the last check.
 #[derive(Debug)]
 pub(crate) struct Files {
     paths: Vec<PathBuf>,
@@ -25,14 +25,14 @@ pub(crate) struct Files {
 }
 
 impl Files {
-    /// Remembers how the files look now. Call it before reading them, so that no change is missed.
+    /// Records the current metadata of the files. Call this before reading them, so that no change is missed.
     pub(crate) fn new(paths: impl IntoIterator<Item = PathBuf>) -> Self {
         let paths: Vec<_> = paths.into_iter().collect();
         let seen = Mutex::new(stamps(&paths));
         Self { paths, seen }
     }
 
-    /// Whether to read them again now. Each change counts once, even if the new content turns out to be unusable.
+    /// Whether the files should be reloaded now. Each change is reported once, even if the reload then fails.
     pub(crate) fn due(&self, reload: Reload) -> bool {
         let now = stamps(&self.paths);
         let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);

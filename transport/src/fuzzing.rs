@@ -1,4 +1,4 @@
-//! Opens WebSockets and proxy connections over any stream. Only compiled for the fuzz targets.
+//! Opens WebSockets and proxy tunnels over an arbitrary stream. Compiled only for the fuzz targets.
 
 use crate::link::{Carrier, Io, Link, LinkInfo};
 use crate::proxy::Proxy;
@@ -12,7 +12,7 @@ fn link(io: impl Io) -> Link {
 /// Accepts a WebSocket at `path`.
 ///
 /// # Errors
-/// When it cannot be opened.
+/// Fails if the WebSocket handshake fails.
 pub async fn accept_websocket(path: &str, io: impl Io) -> Result<Link, String> {
     ws::accept(path, io).await.map(link).map_err(|error| error.to_string())
 }
@@ -20,15 +20,15 @@ pub async fn accept_websocket(path: &str, io: impl Io) -> Result<Link, String> {
 /// Opens a WebSocket to `endpoint`.
 ///
 /// # Errors
-/// When it cannot be opened.
+/// Fails if the WebSocket handshake fails.
 pub async fn open_websocket(endpoint: &Endpoint, io: impl Io) -> Result<Link, String> {
     ws::connect(endpoint, io).await.map(link).map_err(|error| error.to_string())
 }
 
-/// Asks a proxy for a connection to `endpoint`.
+/// Requests a tunnel to `endpoint` from a proxy.
 ///
 /// # Errors
-/// When the proxy refuses, or does not answer correctly.
+/// Fails if the proxy rejects the request or sends an invalid response.
 pub async fn ask_proxy(proxy: &Proxy, endpoint: &Endpoint, io: impl Io) -> Result<Link, String> {
     proxy.open(endpoint, io).await.map(link).map_err(|error| error.to_string())
 }

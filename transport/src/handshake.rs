@@ -1,23 +1,23 @@
-//! Authenticates both ends of a link with four messages.
+//! Mutual authentication of a link in four messages.
 //!
-//! The client has a secret: a worker, a user's client, or a control node that connects to another one. The server is always a
-//! control node and only has the secret's verifier. Usually the client has dialled. When a control node dials a worker, the
-//! worker still is the client.
+//! The client is the side that has a secret: a worker, a user's client, or a control node that connects to another one.
+//! The server is always a control node and has only the secret's verifier. The client is usually the side that dialed,
+//! but a worker is the client even when a control node dials it.
 //!
 //! | attack | stopped by |
 //! |---|---|
-//! | sending recorded messages again | both proofs cover a new nonce of each side |
-//! | sending a proof back to its maker | the client and the server sign different labels |
-//! | changing a field on the way | both proofs cover the bytes of the first two messages |
-//! | a man in the middle of TLS | both proofs cover the TLS exporter of this connection |
+//! | replaying recorded messages | both proofs cover a fresh nonce from each side |
+//! | reflecting a proof to its sender | the client and the server sign different labels |
+//! | modifying a field in transit | both proofs cover the bytes of the first two messages |
+//! | a TLS man in the middle | both proofs cover the TLS exporter of this connection |
 //! | a worker's secret used by a control node | the credential's role, checked after the proof |
-//! | guessing secrets | wrong proofs are answered late, a few at a time per credential and address, in tunnels too |
-//! | keeping a worker that listens busy | keys for servers that have dialled it get a tenth of a core |
-//! | holding connections open | a deadline for the whole, short messages, few places for one address |
-//! | bytes hidden after a message | a message must fill its length |
+//! | guessing secrets | rejections are delayed, and limited per credential and address, also in tunnels |
+//! | exhausting a listening worker's CPU | key derivation for inbound servers uses at most a tenth of a CPU |
+//! | holding connections open | a timeout for the whole handshake, short messages, a per-address connection limit |
+//! | bytes hidden after a message | a message must fill its declared length |
 //!
-//! A client without a secret can learn which credentials exist (their names are not secret), and with the cluster's name also
-//! the server's node id and release, and whether it belongs to a cluster.
+//! A client without a secret can learn which credentials exist (their names are not secret). If it knows the cluster
+//! name, it can also learn the server's node id and release, and whether the server belongs to a cluster.
 
 mod client;
 mod error;
@@ -36,39 +36,45 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
-/// Time for the whole handshake, on either side. A client that has dialled does not count its own key derivation.
+/// Timeout for the whole handshake, on either side. A client that dialed excludes its own key derivation from it.
 const DEADLINE: Duration = Duration::from_secs(5);
-/// A peer's text is cut after this many characters before it is shown.
+/// Text from a peer is truncated to this many characters before it is displayed or logged.
 const MAX_SHOWN: usize = 300;
 
-/// What this node says about itself.
+/// The identity that this node presents in a handshake.
 #[derive(Debug, Clone)]
 pub struct Identity {
-    /// Its node id.
     pub node: NodeId,
-    /// Its role. A process with two roles has two identities.
+    /// A process that runs both roles has one identity for each.
     pub role: Role,
-    /// Name of its cluster.
+    /// The name of the node's cluster.
     pub cluster: String,
-    /// Id of its cluster, once known. From then on peers with another id are refused. Clones share it. The handshake never sets
-    /// it: the id that the peer has sent is in [`Peer::cluster_id`].
+    /// The cluster id, once known. From then on, peers with a different id are rejected. Clones share the cell. The
+    /// handshake never sets it, and returns the id that the peer sent in [`Peer::cluster_id`].
     pub cluster_id: Arc<OnceLock<ClusterId>>,
-    /// What a control node without a cluster's id says of itself. Clones share it.
+    /// The membership that a control node reports until it knows its cluster id. Clones share it.
     membership: Arc<Mutex<Membership>>,
-    /// Release of its program, for people.
+    /// The release version of this binary. Informational only.
     pub release: String,
-    /// The ticket for the secret that it is about to prove (workers).
+    /// For workers, the ticket that belongs to the secret used in the handshake.
     pub ticket: Option<Vec<u8>>,
 }
 
 impl Identity {
-    /// An identity that does not know its cluster's id yet.
+    /// Creates an identity whose cluster id is not known yet.
     pub fn new(node: NodeId, role: Role, cluster: impl Into<String>, release: impl Into<String>) -> Self {
-        let (cluster_id, membership) = (Arc::default(), Arc::default());
-        Self { node, role, cluster: cluster.into(), cluster_id, membership, release: release.into(), ticket: None }
+        Self {
+            node,
+            role,
+            cluster: cluster.into(),
+            cluster_id: Arc::default(),
+            membership: Arc::default(),
+            release: release.into(),
+            ticket: None,
+        }
     }
 
-    /// Whether this control node belongs to a cluster.
+    /// Returns whether this control node belongs to a cluster.
     pub fn membership(&self) -> Membership {
         match self.cluster_id.get() {
             Some(_) => Membership::Member,
@@ -76,12 +82,12 @@ impl Identity {
         }
     }
 
-    /// Changes what this control node says until it knows its cluster's id.
+    /// Sets the membership that this control node reports until it knows its cluster id.
     pub fn set_membership(&self, membership: Membership) {
         *self.membership.lock().unwrap_or_else(PoisonError::into_inner) = membership;
     }
 
-    /// Whether both cluster ids are known, and differ.
+    /// Whether both cluster ids are known and differ.
     fn is_other_cluster(&self, theirs: Option<ClusterId>) -> bool {
         matches!((self.cluster_id.get(), theirs), (Some(ours), Some(theirs)) if *ours != theirs)
     }
@@ -90,40 +96,36 @@ impl Identity {
 /// The authenticated peer.
 #[derive(Debug, Clone)]
 pub struct Peer {
-    /// Its node id.
     pub node: NodeId,
-    /// Its role.
     pub role: Role,
-    /// The credential that was used.
+    /// The name of the credential that the client authenticated with.
     pub credential: String,
-    /// Number of the secret that was used. The client does not learn it and has 0 here.
+    /// The sequence number of the secret that the client used. Always 0 on the client, which does not learn it.
     pub secret: u32,
-    /// The key that only the two sides know.
+    /// The session key, known only to the two sides.
     pub key: SessionKey,
-    /// Id of its cluster, once it knows it.
+    /// The peer's cluster id, if the peer knows it.
     pub cluster_id: Option<ClusterId>,
-    /// Release of its program, for people.
+    /// The release version of the peer's binary. Informational only.
     pub release: String,
-    /// What carries the connection.
     pub carrier: Carrier,
-    /// Address at the other end of the link.
+    /// The remote address of the link, if it has a socket.
     pub remote: Option<SocketAddr>,
 }
 
-/// A link whose both ends are authenticated.
+/// A link on which both ends have authenticated.
 #[derive(Debug)]
 pub struct AuthenticatedLink {
-    /// The link. The next byte is the session's first.
+    /// The link, positioned at the first byte of the session.
     pub link: Link,
-    /// Who is at the other end.
     pub peer: Peer,
-    /// Whether this end was the client of the handshake.
+    /// Whether this end was the client in the handshake.
     pub client: bool,
 }
 
 impl AuthenticatedLink {
-    /// A link whose ends have proven themselves in another way: the client with the token of an HTTP request, the control node by
-    /// the address that the client was given.
+    /// Wraps an upgraded HTTP connection without a handshake. The client was authenticated by the token of its HTTP
+    /// request, and the control node by the address that the client was configured with.
     pub fn over_http(io: impl Io, peer: NodeId, role: Role) -> Self {
         let link = Link::tunnel(io);
         let peer = Peer {
@@ -131,7 +133,7 @@ impl AuthenticatedLink {
             role,
             credential: String::new(),
             secret: 0,
-            // The two sides share none, so nothing can be sealed for the other one.
+            // There is no shared key. With a random one, nothing can be sealed for the peer.
             key: SessionKey::new(rand::random()),
             cluster_id: None,
             release: String::new(),
@@ -142,12 +144,12 @@ impl AuthenticatedLink {
     }
 }
 
-/// The TLS exporter that the proofs cover, if the client has asked for it.
+/// Returns the TLS exporter that the proofs cover, if the client requested channel binding.
 fn exporter(hello: &Hello, info: &LinkInfo) -> Option<[u8; 32]> {
-    info.exporter.filter(|_| hello.binding == Binding::TlsExporter)
+    if hello.binding == Binding::TlsExporter { info.exporter } else { None }
 }
 
-/// A peer's text, safe for a terminal and a log line.
+/// Makes text from a peer safe for a terminal or log line: removes control characters and truncates it.
 fn shown(text: &str) -> String {
     text.chars().filter(|letter| !letter.is_control()).take(MAX_SHOWN).collect()
 }
@@ -157,7 +159,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn control_characters_of_a_peer_are_not_shown() {
+    fn peer_text_is_stripped_of_control_characters_and_truncated() {
         assert_eq!(shown("a\x1b[2Jb\nc"), "a[2Jbc");
         assert_eq!(shown(&"x".repeat(5000)).len(), MAX_SHOWN);
     }

@@ -1,4 +1,4 @@
-//! Connects nodes: dials or listens, authenticates both ends, and multiplexes.
+//! The transport layer: dials and accepts connections, authenticates both ends, and multiplexes sessions over them.
 //!
 //! ```text
 //! race ─▶ dial ──┐                       ┌─ client_handshake ─┐
@@ -6,16 +6,16 @@
 //! listen ────────┘                       └─ server_handshake ─┘
 //! ```
 //!
-//! | rooms | what they do |
+//! | module | purpose |
 //! |---|---|
-//! | `session` | requests, notices and streams over one link |
-//! | `handshake`, `auth` | the messages that authenticate both ends; the secrets and proofs in them |
-//! | `race`, `dial`, `listen` | make links: to the first of several endpoints that answers, to one endpoint, from clients |
+//! | `session` | multiplexes requests, notifications and streams over one link |
+//! | `handshake`, `auth` | the mutual authentication protocol; secrets and proofs |
+//! | `race`, `dial`, `listen` | create links: to the fastest of several endpoints, to one endpoint, from clients |
 //! | `quic`, `ws`, `proxy`, `tls`, `tcp` | the layers of a link |
-//! | `admission` | limits the connections that are not authenticated |
-//! | `budget`, `descriptors`, `log_limit` | limit the bytes, open files and log lines that others can cause |
+//! | `admission` | limits unauthenticated connections |
+//! | `budget`, `descriptors`, `log_limit` | limit the memory, file descriptors and log lines that peers can consume |
 //!
-//! It resolves no names but a proxy's, does not decide what an authenticated peer may do, and never logs a secret.
+//! This crate resolves no host names except a proxy's, does not authorize requests, and never logs a secret.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod admission;

@@ -1,17 +1,17 @@
-//! A byte stream to a peer over any carrier. Who the peer is, the handshake finds out.
+//! A byte stream to a peer over any carrier. The peer is not authenticated until the handshake completes.
 
 use crate::admission::Ticket;
 use std::fmt;
 use std::net::SocketAddr;
 use tokio::io::{AsyncRead, AsyncWrite};
 
-/// An ordered, reliable byte stream in both directions. After `poll_shutdown` do not expect new bytes: on some carriers (a
-/// WebSocket) the peer cannot send any more either.
+/// An ordered, reliable, bidirectional byte stream. Do not rely on half-close: on some carriers (WebSocket), the peer
+/// cannot send after `poll_shutdown` either.
 pub trait Io: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Io for T {}
 
-/// What carries the bytes of a link.
+/// The underlying transport of a link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Carrier {
     /// Plain TCP.
@@ -24,14 +24,14 @@ pub enum Carrier {
     Wss,
     /// QUIC over UDP.
     Quic,
-    /// Two ends in one process.
+    /// An in-process pipe.
     Memory,
     /// A stream of another session.
     Tunnel,
 }
 
 impl Carrier {
-    /// The carrier's name in logs and listings.
+    /// Returns the name used in logs and listings.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Tcp => "tcp",
@@ -63,16 +63,15 @@ impl From<longshore_wire::Transport> for Carrier {
     }
 }
 
-/// What is known of a link before the handshake.
+/// The properties of a link that are known before the handshake.
 #[derive(Clone)]
 pub struct LinkInfo {
-    /// What carries it.
     pub carrier: Carrier,
-    /// The address at the other end, which may be that of a proxy or a load balancer. `None` without a socket.
+    /// The remote address, which may be that of a proxy or load balancer. `None` if the link has no socket.
     pub remote: Option<SocketAddr>,
-    /// The TLS exporter (RFC 9266), where the carrier has TLS. A man in the middle cannot make it equal at both ends.
+    /// The TLS exporter (RFC 9266), if the carrier uses TLS. A man in the middle cannot make it equal at both ends.
     pub exporter: Option<[u8; 32]>,
-    /// Whether a CA or a pin has confirmed the TLS peer. Never at the accepting end.
+    /// Whether the peer's certificate was verified against a CA or a pin. Always `false` on the accepting side.
     pub certified: bool,
 }
 
@@ -81,31 +80,29 @@ impl fmt::Debug for LinkInfo {
         f.debug_struct("LinkInfo")
             .field("carrier", &self.carrier)
             .field("remote", &self.remote)
-            .field("bound", &self.exporter.is_some())
-            .field("certified", &self.certified)
+            .field("has_exporter", &self.exporter.is_some())
+            .field("cert_verified", &self.certified)
             .finish()
     }
 }
 
 /// A byte stream to a peer.
 pub struct Link {
-    /// The stream.
     pub io: Box<dyn Io>,
-    /// What is known of it.
     pub info: LinkInfo,
-    /// The place among a listener's unauthenticated connections. Given back when the peer is authenticated.
+    /// The admission permit of an inbound link. Released once the peer is authenticated.
     pub(crate) admission: Option<Ticket>,
-    /// Called when the session starts: then QUIC lets the peer send more.
+    /// Called when the session starts. QUIC uses it to enlarge the receive window.
     pub(crate) on_session: Option<Box<dyn FnOnce() + Send>>,
 }
 
 impl Link {
-    /// A link over any stream.
     pub fn new(io: impl Io, info: LinkInfo) -> Self {
         Self { io: Box::new(io), info, admission: None, on_session: None }
     }
 
-    /// A link inside a stream of another session. It needs a handshake of its own: the outer session may lead to another peer.
+    /// Creates a link over a stream of another session. The link needs its own handshake, because the outer session
+    /// may have a different peer.
     pub fn tunnel(io: impl Io) -> Self {
         Self::new(io, LinkInfo { carrier: Carrier::Tunnel, remote: None, exporter: None, certified: false })
     }

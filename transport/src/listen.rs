@@ -1,11 +1,11 @@
-//! Accepts connections on one address, and makes links of them.
+//! Accepts connections on one address and upgrades them to links.
 //!
 //! ```text
-//! Listener::accept ─▶ Pending ─ waits for its turn ─▶ TLS? ─▶ WebSocket? ─▶ Link
+//! Listener::accept ─▶ PendingConnection ─ waits for admission ─▶ TLS? ─▶ WebSocket? ─▶ Link
 //! ```
 //!
-//! [`Listener::accept`] never waits for a client. The rest happens in [`Pending::upgrade`], which callers run as a task for
-//! each connection. [`Admission`] decides how many there may be.
+//! [`Listener::accept`] never waits for data from a client. That happens in [`Pending::upgrade`], which callers run in
+//! one task per connection. [`Admission`] limits the number of these connections.
 
 mod refusal;
 
@@ -26,110 +26,67 @@ use tokio::io::Interest;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::time::{Instant, timeout_at};
 
-/// Time from the accept until TLS and the WebSocket are open, including the wait for a turn.
+/// Timeout from accepting a connection until TLS and the WebSocket are established, including the wait for admission.
 const UPGRADE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Pause after the system could not accept a connection: time to free file descriptors or memory.
+/// Delay after a failed accept, which gives the process time to free file descriptors or memory.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-/// Connections that the system completes before they are accepted; `net.core.somaxconn` may allow fewer. When it is full,
-/// clients wait for TCP's slow retries, and a whole fleet may connect at once.
+/// Length of the kernel's accept queue, capped by `net.core.somaxconn`. It is large because a whole fleet may connect
+/// at once, and clients fall back to TCP's slow retransmissions when the queue is full.
 const BACKLOG: u32 = 4096;
 
-/// Where and how to listen.
+/// Settings of a listener.
 #[derive(Debug, Clone)]
 pub struct ListenOptions {
-    /// What clients speak.
     pub transport: Transport,
-    /// The address. With port 0 the system chooses a port.
+    /// The address to bind. With port 0, the operating system chooses a port.
     pub bind: SocketAddr,
-    /// Path of the WebSocket.
+    /// The URL path at which WebSockets are accepted.
     pub path: String,
-    /// Certificate and key. Needed for TLS, WSS and QUIC.
+    /// The certificate and key. Required for TLS, WSS and QUIC.
     pub tls: Option<ServerTls>,
-    /// Limits the connections that are not authenticated. Listeners with clones of it share the limits.
+    /// Limits unauthenticated connections. Listeners that use clones of it share the limits.
     pub admission: Admission,
 }
 
-/// Why a listener cannot start.
+/// An error from starting a listener.
 #[derive(Debug, thiserror::Error)]
 pub enum ListenError {
-    /// The address cannot be used.
     #[error("cannot listen on {bind}: {source}")]
-    Bind {
-        /// The address.
-        bind: SocketAddr,
-        /// Why.
-        source: io::Error,
-    },
-    /// TLS needs a certificate.
-    #[error("cannot listen on {bind} with {transport}: there is no certificate")]
-    NoTls {
-        /// The address.
-        bind: SocketAddr,
-        /// The transport.
-        transport: Transport,
-    },
+    Bind { bind: SocketAddr, source: io::Error },
+    #[error("cannot listen on {bind} with {transport}: no certificate is configured")]
+    NoTls { bind: SocketAddr, transport: Transport },
 }
 
-/// Why a connection did not become a link.
+/// An error from upgrading an accepted connection to a link.
 #[derive(Debug, thiserror::Error)]
 pub enum UpgradeError {
-    /// The client was too slow.
     #[error("{remote} did not complete {stage} within {after:?}")]
     Timeout {
-        /// The client.
         remote: SocketAddr,
-        /// What it did not complete.
+        /// The stage that was in progress.
         stage: &'static str,
-        /// The deadline.
         after: Duration,
     },
-    /// Too many connections from the same address were before it.
-    #[error("{remote} waited {after:?} for its turn: too many connections from its address are not authenticated")]
-    Busy {
-        /// The client.
-        remote: SocketAddr,
-        /// How long it waited.
-        after: Duration,
-    },
-    /// The client has closed the connection.
-    #[error("{remote} closed the connection before its turn")]
-    Gone {
-        /// The client.
-        remote: SocketAddr,
-    },
-    /// TLS failed.
-    #[error("TLS with {remote} failed: {source}")]
-    Tls {
-        /// The client.
-        remote: SocketAddr,
-        /// Why.
-        source: io::Error,
-    },
-    /// QUIC failed.
-    #[error("QUIC with {remote} failed: {source}")]
-    Quic {
-        /// The client.
-        remote: SocketAddr,
-        /// Why.
-        source: io::Error,
-    },
-    /// The WebSocket was not opened.
-    #[error("the WebSocket with {remote} failed: {message}")]
-    WebSocket {
-        /// The client.
-        remote: SocketAddr,
-        /// Why.
-        message: String,
-    },
+    /// The connection was not admitted in time, because too many others from its address were ahead of it.
+    #[error("{remote} was not admitted within {after:?}: too many unauthenticated connections from its address")]
+    Busy { remote: SocketAddr, after: Duration },
+    #[error("{remote} closed the connection while waiting for admission")]
+    Gone { remote: SocketAddr },
+    #[error("TLS handshake with {remote} failed: {source}")]
+    Tls { remote: SocketAddr, source: io::Error },
+    #[error("QUIC handshake with {remote} failed: {source}")]
+    Quic { remote: SocketAddr, source: io::Error },
+    #[error("WebSocket handshake with {remote} failed: {message}")]
+    WebSocket { remote: SocketAddr, message: String },
 }
 
-/// A listening address.
+/// A TCP or QUIC listener with admission control.
 #[derive(Debug)]
 pub struct Listener {
     socket: Socket,
     local: SocketAddr,
     admission: Admission,
-    /// The first file descriptor that connections may not use.
+    /// The lowest file descriptor number that connections may not use.
     max_descriptor: Option<u64>,
     upgrade: Arc<Upgrade>,
 }
@@ -140,7 +97,7 @@ enum Socket {
     Quic(quic::Server),
 }
 
-/// A connection as the socket returns it.
+/// An accepted connection before any handshake.
 #[derive(Debug)]
 enum Accepted {
     Tcp(TcpStream),
@@ -148,7 +105,7 @@ enum Accepted {
 }
 
 impl Socket {
-    /// The next connection. While many connections are not authenticated, QUIC clients must first prove their address.
+    /// Accepts the next connection. Under load, QUIC clients must first validate their address.
     async fn accept(&self, admission: &Admission) -> io::Result<(Accepted, SocketAddr)> {
         match self {
             Self::Tcp(tcp) => tcp.accept().await.map(|(tcp, remote)| (Accepted::Tcp(tcp), remote)),
@@ -162,7 +119,7 @@ impl Socket {
 }
 
 impl Accepted {
-    /// Whether the client has closed the connection, as far as TCP knows.
+    /// Whether the client has closed the connection. Only detected for TCP.
     fn is_closed(&self) -> bool {
         match self {
             Self::Tcp(tcp) => {
@@ -173,7 +130,7 @@ impl Accepted {
         }
     }
 
-    /// Its file descriptor. QUIC connections have none of their own.
+    /// Returns the file descriptor number. QUIC connections share the listener's socket and have none.
     fn descriptor(&self) -> Option<u64> {
         match self {
             Self::Tcp(tcp) => Some(u64::try_from(tcp.as_raw_fd()).unwrap_or(u64::MAX)),
@@ -182,12 +139,12 @@ impl Accepted {
     }
 }
 
-/// What every connection of a listener goes through.
+/// Establishes the layers (TLS, WebSocket or QUIC) that a listener's connections use.
 #[derive(Debug)]
 struct Upgrade {
     carrier: Carrier,
     tls: Option<ServerTls>,
-    /// Path of the WebSocket, if there is one.
+    /// The URL path of the WebSocket, or `None` if the transport uses no WebSocket.
     path: Option<String>,
     timeout: Duration,
 }
@@ -196,7 +153,7 @@ impl Listener {
     /// Starts listening.
     ///
     /// # Errors
-    /// When the address cannot be used, or a certificate is missing.
+    /// Fails if the address cannot be bound, or if the transport needs a certificate and none is configured.
     pub async fn bind(options: ListenOptions) -> Result<Self, ListenError> {
         let ListenOptions { transport, bind, path, tls, admission } = options;
         if transport.is_encrypted() && tls.is_none() {
@@ -217,22 +174,22 @@ impl Listener {
         };
         let upgrade = Upgrade {
             carrier: Carrier::from(transport),
-            tls: tls.filter(|_| transport.is_encrypted()),
+            tls: if transport.is_encrypted() { tls } else { None },
             path: transport.is_websocket().then_some(path),
             timeout: UPGRADE_TIMEOUT,
         };
         Ok(Self { socket, local, admission, max_descriptor: descriptors::for_sessions(), upgrade: Arc::new(upgrade) })
     }
 
-    /// The address, with the port that the system has chosen.
+    /// Returns the bound address, including a port chosen by the operating system.
     pub const fn local_addr(&self) -> SocketAddr {
         self.local
     }
 
-    /// The next connection. Connections over the limits are refused here and not returned. Cancel safe.
+    /// Accepts the next connection. Connections over the limits are rejected here and not returned. Cancel safe.
     ///
     /// # Errors
-    /// When the listening socket itself is broken.
+    /// Fails only if the listening socket itself is unusable.
     pub async fn accept(&self) -> io::Result<Pending> {
         loop {
             match self.socket.accept(&self.admission).await {
@@ -243,7 +200,7 @@ impl Listener {
                 }
                 Err(error) if is_fatal(&error) => return Err(error),
                 Err(error) => {
-                    tracing::warn!(local = %self.local, %error, "a connection could not be accepted");
+                    tracing::warn!(local = %self.local, %error, "failed to accept a connection");
                     tokio::time::sleep(ACCEPT_PAUSE).await;
                 }
             }
@@ -251,7 +208,10 @@ impl Listener {
     }
 
     fn admit(&self, accepted: Accepted, remote: SocketAddr) -> Option<Pending> {
-        if accepted.descriptor().zip(self.max_descriptor).is_some_and(|(number, max)| number >= max) {
+        if let Some(descriptor) = accepted.descriptor()
+            && let Some(max_descriptor) = self.max_descriptor
+            && descriptor >= max_descriptor
+        {
             tracing::warn!(%remote, "connection closed: too few file descriptors are left; raise the limit of this process (ulimit -n, LimitNOFILE)");
             return None;
         }
@@ -263,7 +223,7 @@ impl Listener {
     }
 }
 
-/// Like tokio's own, with a longer backlog.
+/// Like [`TcpListener::bind`], but with a longer backlog.
 fn listen(bind: SocketAddr) -> io::Result<TcpListener> {
     let socket = if bind.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
     socket.set_reuseaddr(true)?;
@@ -271,7 +231,8 @@ fn listen(bind: SocketAddr) -> io::Result<TcpListener> {
     socket.listen(BACKLOG)
 }
 
-/// Whether accepting again is pointless. Other errors concern one connection, or pass: EMFILE, ENFILE, ENOMEM (accept(2)).
+/// Whether an accept error is permanent. Other errors affect only one connection or are transient, such as EMFILE,
+/// ENFILE and ENOMEM (see accept(2)).
 fn is_fatal(error: &io::Error) -> bool {
     const EBADF: i32 = 9;
     const ENOTSOCK: i32 = 88;
@@ -279,7 +240,7 @@ fn is_fatal(error: &io::Error) -> bool {
         || matches!(error.raw_os_error(), Some(EBADF | ENOTSOCK))
 }
 
-/// An accepted connection that is not a link yet.
+/// An accepted connection that has not been upgraded to a link yet.
 #[derive(Debug)]
 pub struct Pending {
     /// The client's address.
@@ -291,27 +252,29 @@ pub struct Pending {
 }
 
 impl Pending {
-    /// Waits for its turn, then opens TLS and the WebSocket if the listener has them. Takes at most 5 s from the accept on.
+    /// Waits for admission, then establishes TLS and the WebSocket if the listener uses them. Completes within 5 s of
+    /// the accept.
     ///
     /// # Errors
-    /// When the client fails, is too slow, has gone, or too many connections from its address are before it.
+    /// Fails if a handshake fails or times out, the client disconnects, or the connection is not admitted in time.
     pub async fn upgrade(mut self) -> Result<Link, UpgradeError> {
-        let (remote, after) = (self.remote, self.upgrade.timeout);
-        // A later turn would leave too little time, so the client is better told to come back.
-        let patience = after * 4 / 5;
+        let remote = self.remote;
+        let timeout = self.upgrade.timeout;
+        // Later admission would leave too little time for the handshakes, so ask the client to retry instead.
+        let patience = timeout * 4 / 5;
         if timeout_at(self.since + patience, self.ticket.turn()).await.is_err() {
             self.upgrade.refuse(self.accepted);
             return Err(UpgradeError::Busy { remote, after: patience });
         }
-        // After a long wait many clients have given up. Work for them would delay those that have not.
+        // After a long wait, many clients have disconnected. Handshakes for them would delay the remaining ones.
         if self.accepted.is_closed() {
             return Err(UpgradeError::Gone { remote });
         }
         let Self { accepted, ticket, upgrade, since, .. } = self;
         let mut stage = "TLS";
-        // Boxed, so that a waiting connection takes little memory.
-        let opened = timeout_at(since + after, Box::pin(upgrade.open(accepted, remote, &mut stage))).await;
-        let mut link = opened.map_err(|_| UpgradeError::Timeout { remote, stage, after })??;
+        // Boxed to keep the future of a waiting connection small.
+        let opened = timeout_at(since + timeout, Box::pin(upgrade.open(accepted, remote, &mut stage))).await;
+        let mut link = opened.map_err(|_| UpgradeError::Timeout { remote, stage, after: timeout })??;
         link.admission = Some(ticket);
         Ok(link)
     }
@@ -331,24 +294,25 @@ impl Upgrade {
                 return arriving.open(stage).await.map_err(|source| UpgradeError::Quic { remote, source });
             }
         };
-        // If this fails, so does the first read.
+        // An error here also makes the first read fail, so it can be ignored.
         let _ = crate::tcp::set_options(&tcp);
         let mut info = LinkInfo { carrier: self.carrier, remote: Some(remote), exporter: None, certified: false };
         let opened = match &self.tls {
             None => self.open_websocket(tcp, info, stage).await,
             Some(tls) => {
-                let secured = tls.accept(tcp).await.map_err(|source| UpgradeError::Tls { remote, source })?;
-                info.exporter = Some(secured.1);
-                self.open_websocket(secured.0, info, stage).await
+                let (stream, exporter) =
+                    tls.accept(tcp).await.map_err(|source| UpgradeError::Tls { remote, source })?;
+                info.exporter = Some(exporter);
+                self.open_websocket(stream, info, stage).await
             }
         };
         opened.map_err(|message| UpgradeError::WebSocket { remote, message })
     }
 
-    /// Opens the WebSocket if the listener has one.
+    /// Accepts a WebSocket on the stream if the listener uses one.
     async fn open_websocket(&self, stream: impl Io, info: LinkInfo, stage: &mut &'static str) -> Result<Link, String> {
         let Some(path) = &self.path else { return Ok(Link::new(stream, info)) };
-        *stage = "the WebSocket's opening";
+        *stage = "the WebSocket handshake";
         let opened = ws::accept(path, stream).await;
         opened.map(|stream| Link::new(stream, info)).map_err(|error| error.to_string())
     }

@@ -1,8 +1,8 @@
-//! The proxy through which a node dials: HTTP CONNECT, or SOCKS 5.
+//! Outbound connections through an HTTP CONNECT or SOCKS 5 proxy.
 //!
-//! Asks the proxy for a connection to an endpoint over a stream that is open already, and reads nothing from the stream that
-//! belongs to the peer. A proxy's answers are bounded; the dial's deadline bounds the time. The password is sent to the proxy
-//! and nowhere else: not into logs, not into errors, not into `Debug`.
+//! This module requests a tunnel to an endpoint over an open stream, and never consumes bytes that belong to the peer.
+//! The size of the proxy's response is limited here, and its duration by the dial timeout. The password is sent only to
+//! the proxy and never appears in logs, errors or `Debug` output.
 
 mod error;
 mod http;
@@ -20,16 +20,16 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use tokio_rustls::client::TlsStream;
 
-/// A proxy and when to use it. Clones are cheap; `Debug` and `Display` hide the password.
+/// A proxy and the rules for when to use it. Cheap to clone. `Debug` and `Display` omit the password.
 #[derive(Clone)]
 pub struct Proxy(Arc<Inner>);
 
 struct Inner {
     scheme: Scheme,
-    /// Without brackets.
+    /// The host name or IP address. An IPv6 address has no brackets.
     host: String,
     port: u16,
-    /// Holds user and password.
+    /// The parsed proxy URL, including the username and password.
     to: Intercept,
     rules: Matcher,
 }
@@ -38,17 +38,18 @@ struct Inner {
 enum Scheme {
     /// HTTP CONNECT (RFC 9110 §9.3.6). The proxy resolves names.
     Http,
-    /// The same over TLS to the proxy.
+    /// HTTP CONNECT over a TLS connection to the proxy.
     Https,
-    /// SOCKS version 5 (RFC 1928). Names are resolved here.
+    /// SOCKS version 5 (RFC 1928). This node resolves names.
     Socks5,
-    /// The same; the proxy resolves names.
+    /// SOCKS version 5. The proxy resolves names.
     Socks5h,
 }
 
 impl Proxy {
-    /// The proxy at `url` (`http://user:password@host:port`; also `https`, `socks5` and `socks5h`), for all endpoints but those
-    /// in `no_proxy`, a list as in the environment variable `NO_PROXY`. `None` if `url` is not the URL of such a proxy.
+    /// Parses a proxy URL of the form `http://user:password@host:port`, where the scheme may also be `https`, `socks5`
+    /// or `socks5h`. `no_proxy` lists exceptions in the format of the `NO_PROXY` environment variable. Returns `None`
+    /// if `url` is not such a URL.
     pub fn new(url: &str, no_proxy: &str) -> Option<Self> {
         let to = Matcher::builder().all(url).build().intercept(&Uri::from_static("https://any.example"))?;
         let (scheme, default_port) = match to.uri().scheme_str()? {
@@ -64,17 +65,18 @@ impl Proxy {
         Some(Self(Arc::new(Inner { scheme, host, port, to, rules })))
     }
 
-    /// Whether this endpoint is reached through the proxy. Rules about addresses count for the address of a name, too.
+    /// Whether connections to `endpoint` use the proxy. `no_proxy` is matched against both the host name and its
+    /// resolved address.
     pub fn serves(&self, endpoint: &Endpoint) -> bool {
-        let name = Authority(endpoint.host.trim_end_matches('.'), endpoint.address.port()).to_string();
-        let address = (!endpoint.is_unresolved()).then(|| endpoint.address.to_string());
-        [Some(name), address].into_iter().flatten().all(|place| {
-            let uri = format!("https://{place}").parse::<Uri>();
+        let is_proxied = |authority: String| {
+            let uri = format!("https://{authority}").parse::<Uri>();
             uri.is_ok_and(|uri| self.0.rules.intercept(&uri).is_some())
-        })
+        };
+        let name = Authority(endpoint.host.trim_end_matches('.'), endpoint.address.port());
+        is_proxied(name.to_string()) && (endpoint.is_unresolved() || is_proxied(endpoint.address.to_string()))
     }
 
-    /// Whether the proxy can resolve names that cannot be resolved here.
+    /// Whether the proxy resolves host names, which makes names usable that do not resolve locally.
     pub fn resolves(&self) -> bool {
         self.0.scheme != Scheme::Socks5
     }
@@ -83,19 +85,20 @@ impl Proxy {
         self.0.scheme == Scheme::Https
     }
 
-    /// Where the proxy is. The system's resolver is asked, as by every other program of this machine.
+    /// Resolves the proxy's host name with the system resolver, like any other program on this machine.
     pub(crate) async fn addresses(&self) -> Result<Vec<SocketAddr>, ProxyError> {
         let found = tokio::net::lookup_host((self.0.host.as_str(), self.0.port)).await;
         found.map(Iterator::collect).map_err(ProxyError::Name)
     }
 
-    /// TLS with the proxy itself, verified by `tls.ca_file`, or by the system's store without it.
+    /// Opens TLS to the proxy itself. The certificate is verified against `tls.ca_file` if that is set, and otherwise
+    /// against the system trust store.
     pub(crate) async fn secure<S: Io>(&self, tls: &ClientTls, stream: S) -> Result<TlsStream<S>, ProxyError> {
         let connector = tls.proxy_connector(&self.0.host).map_err(ProxyError::TlsSettings)?;
         Ok(connector.connect(stream).await.map_err(ProxyError::Tls)?.stream)
     }
 
-    /// Asks for a connection to `endpoint`; the stream then ends there.
+    /// Requests a tunnel to `endpoint`. On success, the returned stream is connected to the endpoint.
     pub(crate) async fn open<S: Io>(&self, endpoint: &Endpoint, mut stream: S) -> Result<S, ProxyError> {
         if endpoint.is_unresolved() && !self.resolves() {
             return Err(ProxyError::Unresolved(endpoint.host.clone()));
@@ -122,15 +125,15 @@ impl fmt::Debug for Proxy {
     }
 }
 
-/// What the proxy is asked for.
+/// The destination requested from the proxy.
 enum Target {
     Name(String, u16),
     Address(SocketAddr),
 }
 
 impl Target {
-    /// A proxy that resolves names gets the name: its rules are about names, and its network may have other addresses for
-    /// them.
+    /// Prefers the host name if the proxy resolves names: the proxy's access rules refer to names, and a name may
+    /// resolve differently in its network.
     fn new(endpoint: &Endpoint, proxy_resolves: bool) -> Self {
         let host = endpoint.host.strip_suffix('.').unwrap_or(&endpoint.host);
         match host.parse::<IpAddr>() {
@@ -149,7 +152,7 @@ impl fmt::Display for Target {
     }
 }
 
-/// `host:port`, IPv6 in brackets.
+/// Formats as `host:port`, with an IPv6 address in brackets.
 struct Authority<'a>(&'a str, u16);
 
 impl fmt::Display for Authority<'_> {

@@ -1,8 +1,8 @@
-//! QUIC (RFC 9000) over UDP as one more carrier.
+//! The QUIC carrier (RFC 9000).
 //!
-//! The dialler opens one bidirectional stream and writes [`FIRST_BYTE`]; after it run the bytes that TCP would carry. The
-//! dialler may change its address meanwhile ([`roam`]). All quinn types of the workspace stay here. Nothing is sent before TLS is
-//! done (no 0-RTT), and an unauthenticated peer gets one stream and a small window.
+//! The dialer opens one bidirectional stream and writes [`FIRST_BYTE`], followed by the same bytes that TCP would
+//! carry. The dialer's address may change during the connection (see [`roam`]). No quinn type is used outside this
+//! module. 0-RTT is disabled, and an unauthenticated peer is limited to one stream and a small receive window.
 
 mod accept;
 mod dial;
@@ -19,22 +19,22 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The protocol that both sides must name in the TLS handshake.
+/// The ALPN protocol id that both sides must use in the TLS handshake.
 const ALPN: &[u8] = b"longshore";
-/// First byte of the stream: makes it known to the acceptor.
+/// The first byte of the stream. A QUIC peer learns of a new stream only when data is sent on it.
 const FIRST_BYTE: u8 = 1;
-/// Bytes that a peer may send before they are read, once the session has started: enough for a fast path around the earth.
+/// Receive window in bytes once the session has started. Large enough for a fast intercontinental path.
 const WINDOW: u32 = 16 * 1024 * 1024;
-/// The same before that.
+/// Receive window in bytes before the session has started.
 const FIRST_WINDOW: u32 = 256 * 1024;
-/// Bytes that may be sent and not acknowledged. Requests wait for these bytes, so there are no more than most paths need.
+/// Maximum unacknowledged bytes. Requests queue behind them, so the window is no larger than most paths need.
 const SEND_WINDOW: u64 = 512 * 1024;
-/// Silence after which the connection is dropped. Sessions notice far earlier; this ends what no session watches.
+/// Sessions detect a dead peer much sooner. This timeout cleans up connections that have no session.
 const IDLE: Duration = Duration::from_secs(120);
-/// Before anything is known of the path; the RFC's 333 ms would make a lost first packet cost a second.
+/// RTT estimate before the first sample. With the RFC's 333 ms, losing the first packet would cost a second.
 const INITIAL_RTT: Duration = Duration::from_millis(150);
 
-/// How both sides use QUIC. `streams` is the number of streams that the peer may open.
+/// Returns the transport parameters for either side, given the number of streams that the peer may open.
 fn transport(streams: u32) -> Arc<TransportConfig> {
     let mut config = TransportConfig::default();
     config
@@ -49,22 +49,22 @@ fn transport(streams: u32) -> Arc<TransportConfig> {
     Arc::new(config)
 }
 
-/// A link over the only stream of a connection. Once the session has started, the peer may send more.
+/// Wraps the connection's only stream in a link that enlarges the receive window when the session starts.
 fn link(connection: Connection, io: QuicIo, info: LinkInfo) -> Link {
     let widen = move || connection.set_receive_window(VarInt::from_u32(WINDOW));
     Link { on_session: Some(Box::new(widen)), ..Link::new(io, info) }
 }
 
-/// RFC 9266 `tls-exporter`, as over TCP.
+/// Returns the `tls-exporter` channel binding (RFC 9266), as for TLS over TCP.
 fn exporter(connection: &Connection) -> io::Result<[u8; 32]> {
     let mut key = [0; 32];
     connection
         .export_keying_material(&mut key, b"EXPORTER-Channel-Binding", b"")
-        .map_err(|_| io::Error::other("no TLS exporter"))?;
+        .map_err(|_| io::Error::other("cannot export TLS keying material"))?;
     Ok(key)
 }
 
-/// What a user of a byte stream expects to see.
+/// Maps a QUIC connection error to the IO error that a TCP stream would return.
 fn into_io(error: ConnectionError) -> io::Error {
     let kind = match error {
         ConnectionError::TimedOut => io::ErrorKind::TimedOut,

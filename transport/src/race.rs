@@ -1,8 +1,9 @@
-//! Dials several endpoints (Happy Eyeballs, RFC 8305): in order, each 250 ms after the one before, or at once when that has
-//! failed. The first link wins and cancels the others. So a dead endpoint costs 250 ms instead of its whole deadline.
+//! Dials several endpoints with staggered starts (Happy Eyeballs, RFC 8305). Each attempt starts 250 ms after the
+//! previous one, or as soon as an attempt fails. The first link wins and cancels the other attempts, so a dead endpoint
+//! costs 250 ms instead of a full timeout.
 //!
-//! The race ends before the handshake. A caller whose handshake fails asks again, and the race goes on with the rest, the
-//! cancelled endpoints included.
+//! The race does not include the handshake. If that fails, the caller calls [`Race::next`] again, and the race resumes
+//! with the remaining endpoints, including the cancelled ones.
 
 use crate::dial::{DialError, DialOptions, dial};
 use crate::link::Link;
@@ -12,25 +13,22 @@ use std::time::Duration;
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::Instant;
 
-/// Pause before the next endpoint is dialled as well (RFC 8305 §5, Connection Attempt Delay).
+/// Delay before the next endpoint is dialed in parallel (RFC 8305 §5).
 const NEXT_AFTER: Duration = Duration::from_millis(250);
 
-/// The result of dialling one endpoint.
+/// The result of dialing one endpoint.
 #[derive(Debug)]
 pub struct Dialled {
-    /// The endpoint.
     pub endpoint: Endpoint,
-    /// The link, or why there is none.
     pub result: Result<Link, DialError>,
-    /// How long it took.
     pub took: Duration,
 }
 
-/// Endpoints that are being dialled. Dropped, it cancels all dials.
+/// A set of concurrent, staggered dials. Dropping it cancels all of them.
 #[derive(Debug)]
 pub struct Race {
     options: DialOptions,
-    /// Endpoints that are not being dialled, each with its place in the order.
+    /// Endpoints that are not being dialed yet, each with its index in the order of preference.
     waiting: VecDeque<(usize, Endpoint)>,
     running: Vec<(usize, Endpoint)>,
     dials: JoinSet<(usize, Dialled)>,
@@ -38,7 +36,7 @@ pub struct Race {
 }
 
 impl Race {
-    /// Dials these endpoints, the preferred one first.
+    /// Creates a race among `endpoints`, which are in order of preference.
     pub fn new(endpoints: impl IntoIterator<Item = Endpoint>, options: &DialOptions) -> Self {
         Self {
             options: options.clone(),
@@ -49,8 +47,8 @@ impl Race {
         }
     }
 
-    /// Waits for the next result. A link cancels all other dials. The next call goes on with every endpoint that has no result
-    /// yet; `None` when there is none left.
+    /// Waits for the next dial to finish. A success cancels all other dials, and the next call resumes with every
+    /// endpoint that has no result yet. Returns `None` when all endpoints have a result.
     pub async fn next(&mut self) -> Option<Dialled> {
         loop {
             if self.dials.is_empty() || Instant::now() >= self.next_at {
@@ -59,15 +57,17 @@ impl Race {
             if self.dials.is_empty() {
                 return None;
             }
-            let ended = if self.waiting.is_empty() {
+            let joined = if self.waiting.is_empty() {
                 self.dials.join_next().await
             } else {
                 match tokio::time::timeout_at(self.next_at, self.dials.join_next()).await {
-                    Ok(ended) => ended,
+                    Ok(joined) => joined,
                     Err(_) => continue,
                 }
             };
-            if let Some(dialled) = ended.and_then(|ended| self.ended(ended)) {
+            if let Some(joined) = joined
+                && let Some(dialled) = self.ended(joined)
+            {
                 return Some(dialled);
             }
         }
@@ -85,19 +85,19 @@ impl Race {
         });
     }
 
-    fn ended(&mut self, ended: Result<(usize, Dialled), JoinError>) -> Option<Dialled> {
-        // A dial that panics loses its endpoint.
-        let (place, dialled) = ended.ok()?;
+    fn ended(&mut self, joined: Result<(usize, Dialled), JoinError>) -> Option<Dialled> {
+        // A dial that panicked yields no result.
+        let (place, dialled) = joined.ok()?;
         self.running.retain(|(running, _)| *running != place);
         match dialled.result {
             Ok(_) => self.cancel_others(),
-            // No need to wait any longer for a dead endpoint.
+            // Start the next attempt immediately instead of waiting out the delay.
             Err(_) => self.next_at = Instant::now(),
         }
         Some(dialled)
     }
 
-    /// Cancels all other dials. Their endpoints wait in order, in case the winner's handshake fails.
+    /// Cancels all other dials and requeues their endpoints in order, in case the winner's handshake fails.
     fn cancel_others(&mut self) {
         self.dials = JoinSet::new();
         self.running.sort_by_key(|(place, _)| *place);

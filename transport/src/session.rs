@@ -1,25 +1,27 @@
-//! Requests, notices and byte streams over one authenticated connection.
+//! Multiplexes requests, notifications and byte streams over one authenticated connection.
 //!
 //! ```text
-//!  request  forward  reply ──┐                       ┌─▶ Service::request   on the reader's task
+//!  request  forward  reply ──┐                       ┌─▶ SessionHandler, on the reader's task
 //!                            ▼                       ├─▶ callback of a call
 //!          ┌─ State: one lock ────────────┐          ├─▶ Stream: read
 //!          │ control bytes │ data frames  │─▶ writer ═ link ═ reader
-//!          │ calls │ served │ streams     │        ▲        ▲
-//!          └──────────────────▲───────────┘        └ keeper ┘  pings, deadlines; starts and ends both
-//!  Stream: write ─────────────┘ waits for credit, then for its turn
+//!          │ calls │ requests │ streams   │        ▲        ▲
+//!          └──────────────────▲───────────┘        └ driver ┘  pings, deadlines; starts and stops both
+//!  Stream: write ─────────────┘ waits for credit, then for queue capacity
 //! ```
 //!
-//! The lock is held to copy bytes and to move table entries: never across `.await`, IO, a callback, or another session's
-//! lock. Every queue has a limit in bytes: no peer can make a session panic, hang, or hold more memory than that.
+//! The lock is held only to copy bytes and update tables, never across `.await`, IO, a callback or another session's
+//! lock. Every queue has a limit in bytes, so no peer can make a session panic, hang or use more memory than this:
 //!
-//! | what waits | limit |
+//! | queue | limit |
 //! |---|---|
-//! | requests, replies and other short frames to be sent | callers wait above 1 MiB; `busy` above 32 MiB; the session ends above 36 MiB. Long replies wait for short messages |
-//! | stream data to be sent | 256 KiB, then writers wait for their turn |
-//! | stream data not yet read | a window of 1 MiB a stream; it grows to 16 MiB, by 64 MiB in all streams together |
-//! | requests of the peer in work | 1,024, with 64 MiB of bodies |
-//! | all of it, in all sessions with the same options | [`SessionOptions::memory`] |
+//! | outgoing control frames | callers wait above 1 MiB; `busy` above 32 MiB; the session closes above 36 MiB |
+//! | outgoing stream data | 256 KiB, then writers wait in FIFO order |
+//! | unread stream data | a window of 1 MiB per stream, which grows up to 16 MiB, by at most 64 MiB per session |
+//! | inbound requests in progress | 1,024, with 64 MiB of bodies |
+//! | all of the above, across sessions that share their options | [`SessionOptions::memory`] |
+//!
+//! Control frames are all frames except stream data, including requests and replies. Short ones overtake large replies.
 
 mod call;
 mod ending;
@@ -54,21 +56,21 @@ use std::sync::atomic::Ordering::{AcqRel, Relaxed};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Limits and clocks of a session.
+/// Limits and timeouts of a session.
 #[derive(Debug, Clone)]
 pub struct SessionOptions {
-    /// Time between two pings; both sides send them. See also [`Session::expect_heartbeats`].
+    /// Interval between pings, which both sides send. See also [`Session::expect_heartbeats`].
     pub ping_every: Duration,
-    /// The session ends when nothing has arrived, or nothing that waits could be written, for this long.
+    /// The session closes if nothing is received for this long, or if queued data cannot be written for this long.
     pub lost_after: Duration,
-    /// Requests of the peer that may be in work at once; more are refused as `busy`.
+    /// Maximum number of inbound requests in progress. Further ones are rejected as `busy`.
     pub max_requests: usize,
-    /// Streams that each side may have open at once; more are refused as `busy`.
+    /// Maximum number of open streams per side. Further ones are rejected as `busy`.
     pub max_streams: usize,
     /// Counts the bytes of all sessions that are started with clones of these options.
     pub traffic: Arc<Traffic>,
-    /// What may be kept for the peers of all these sessions together. When it is full, a peer that has much already is told
-    /// `busy`.
+    /// The memory budget shared by all these sessions. When it is exhausted, a peer that already uses a lot of it gets
+    /// `busy` errors.
     pub memory: Budget,
 }
 
@@ -85,42 +87,43 @@ impl Default for SessionOptions {
     }
 }
 
-/// Answers the peer of a session.
+/// Handles the requests, notifications and streams that the peer of a session sends.
 ///
-/// The methods are called on the reader's task, in the order in which the messages arrived. They must not block: while one
-/// works, nothing else of the session is read. One that needs an order across waits keeps a bounded channel of its own. A
-/// panic ends the session. The service is dropped when its session has ended; so it must not hold the session.
+/// The methods are called on the reader's task, in the order of arrival. They must not block, because the session reads
+/// nothing while one runs. A handler that must preserve order across asynchronous work needs its own bounded channel. A
+/// panic closes the session. The handler is dropped only when its session has closed, so it must not hold a handle to
+/// that session.
 pub trait Service: Send + Sync + 'static {
-    /// The peer asks. Reply at once, forward the request, or spawn its work.
+    /// Handles a request. The handler must reply immediately, forward the request, or spawn a task for it.
     fn request(&self, _session: &Session, request: Request) {
         let failure = unsupported(&request.head());
         request.reply(Err(failure));
     }
 
-    /// A message without reply.
+    /// Handles a notification, which has no reply.
     fn notify(&self, session: &Session, head: Head<'_>, _body: Bytes) {
-        tracing::debug!(peer = %session.peer().node, class = head.class, "an unknown notice was ignored");
+        tracing::debug!(peer = %session.peer().node, class = head.class, "ignoring an unknown notification");
     }
 
-    /// The peer has opened a stream. Reset it to decline.
+    /// Handles a stream that the peer opened. To reject the stream, reset it.
     fn open(&self, _session: &Session, head: Head<'_>, _body: Bytes, stream: Stream) {
         stream.reset(unsupported(&head));
     }
 }
 
-/// Refuses every request and stream, as unknown.
+/// A handler that rejects every request and stream as unsupported.
 #[derive(Debug)]
 pub struct RefuseAll;
 
 impl Service for RefuseAll {}
 
 fn unsupported(head: &Head<'_>) -> Failure {
-    let message = format!("this node does not know '{}'; it may run another release", head.class);
+    let message = format!("this node does not support '{}'; it may be running a different release", head.class);
     Failure::new(Code::Unsupported, message)
 }
 
-/// A handle of one authenticated connection. Cheap to clone. The session ends when its last handle is dropped; requests
-/// and streams that are still held do not keep it.
+/// A handle to one authenticated connection. Cheap to clone. The session closes when its last handle is dropped, even
+/// if requests or streams are still held.
 pub struct Session(Arc<Shared>);
 
 impl Clone for Session {
@@ -138,10 +141,10 @@ impl Drop for Session {
 }
 
 impl Session {
-    /// Starts the conversation over a proven link. `service` answers the peer.
+    /// Starts a session on an authenticated link. `handler` receives the peer's messages.
     ///
     /// # Panics
-    /// Outside of a tokio runtime.
+    /// Panics if called outside a Tokio runtime.
     pub fn start(proven: AuthenticatedLink, options: SessionOptions, service: Arc<dyn Service>) -> Self {
         let AuthenticatedLink { link, peer, client } = proven;
         if let Some(started) = link.on_session {
@@ -158,16 +161,15 @@ impl Session {
         Self(Arc::clone(shared))
     }
 
-    /// Who is at the other end.
     pub fn peer(&self) -> &Peer {
         &self.0.peer
     }
 
-    /// Asks the peer and waits for its answer. Dropping the future cancels the request.
+    /// Sends a request and waits for the reply. Dropping the future cancels the request.
     ///
     /// # Errors
-    /// The peer's own failure; `timeout`, `too_large`, `unavailable` when the session has ended. The outcome is `not_done`
-    /// only when the request certainly never left, or the peer says so.
+    /// Returns the peer's failure, `timeout`, `too_large`, or `unavailable` if the session has closed. The outcome is
+    /// `not_done` only if the request was certainly never sent, or the peer reports that outcome.
     pub async fn request(
         &self,
         head: impl Into<Head<'_>>,
@@ -177,82 +179,84 @@ impl Session {
         self.0.request(head.into(), body.into(), timeout).await
     }
 
-    /// Sends a message without reply; returns when it is queued.
+    /// Sends a notification. Returns as soon as it is queued.
     ///
     /// # Errors
-    /// `unavailable` when the session has ended, `too_large`.
+    /// Returns `too_large`, or `unavailable` if the session has closed.
     pub async fn notify(&self, head: impl Into<Head<'_>>, body: impl Into<Bytes>) -> Result<(), Failure> {
         self.0.notify(head.into(), body.into()).await
     }
 
-    /// Opens a stream. A peer that declines resets it.
+    /// Opens a stream. If the peer rejects the stream, it resets it.
     ///
     /// # Errors
-    /// `unavailable` when the session has ended, `busy` when too many streams are open, `too_large`.
+    /// Returns `too_large`, `busy` if too many streams are open, or `unavailable` if the session has closed.
     pub async fn open(&self, head: impl Into<Head<'_>>, body: impl Into<Bytes>) -> Result<Stream, Failure> {
         self.0.open(head.into(), body.into()).await
     }
 
-    /// Sends the messages that wait, for 2 s at most, says goodbye, and ends. Unfinished streams are cut off. Takes a
-    /// [`Failure`], or an [`Ending`] that tells the dialler when to come back or where to go instead.
+    /// Closes the session gracefully: flushes queued messages for up to 2 s and sends a goodbye. Unfinished streams are
+    /// aborted. Accepts a [`Failure`], or a [`Ending`] that tells the dialer when or where to reconnect.
     pub fn close(&self, ending: impl Into<Ending>) {
         self.0.end(ending.into(), Farewell::Say);
     }
 
-    /// Cuts the connection at once.
+    /// Closes the connection immediately, without a goodbye.
     pub fn abort(&self) {
         let reason = Failure::new(Code::Unavailable, "the session was aborted on this side");
         self.0.end(reason.into(), Farewell::Cut);
     }
 
-    /// Resolves when the session has ended and its link is closed.
+    /// Resolves when the session has closed and its link is released.
     pub async fn closed(&self) -> Ending {
         self.0.closed().await
     }
 
-    /// How the session has ended or is about to end; `None` while it lives.
+    /// Returns why the session is closing or closed, or `None` while it is open.
     pub fn ending(&self) -> Option<Ending> {
         self.0.with(|state| state.ending.clone())
     }
 
-    /// Whether the session has ended or is about to end: nothing more can be sent.
+    /// Whether the session is closing or closed. If so, nothing more can be sent.
     pub fn is_closed(&self) -> bool {
         self.0.with(|state| state.ending.is_some())
     }
 
-    /// From now on a request and its reply cross this session at this interval, so pings only fill silence. A faster heartbeat
-    /// than the usual one shortens the time until the session is lost, and a slower one lengthens it.
+    /// Declares that a heartbeat request and its reply cross this session at the given interval, so that pings are
+    /// needed only when it is otherwise idle. The liveness timeout scales with the interval.
     pub fn expect_heartbeats(&self, every: Duration) {
         self.0.with(|state| {
             state.heartbeat = Some(keep_alive::allowed(every));
-            // The silence so far was measured against another limit.
+            // Restart the idle timers, because the time so far was measured against a different timeout.
             state.last_received = Instant::now();
-            state.last_sent = state.last_sent.map(|_| state.last_received);
+            if state.last_sent.is_some() {
+                state.last_sent = Some(state.last_received);
+            }
         });
         self.0.keep.notify_one();
     }
 
-    /// When anything last arrived from the peer.
+    /// Returns when data was last received from the peer.
     pub fn last_heard(&self) -> Instant {
         self.0.with(|state| state.last_received)
     }
 
-    /// Smoothed round-trip time of the pings; `None` before the first answer.
+    /// Returns the smoothed round-trip time of pings, or `None` before the first pong.
     pub fn rtt(&self) -> Option<Duration> {
         self.0.with(|state| state.rtt)
     }
 
-    /// Requests of this side, forwarded ones included, that wait for the peer's answer.
+    /// Returns the number of outbound requests, including forwarded ones, that are waiting for a reply.
     pub fn calls(&self) -> usize {
         self.0.with(|state| state.calls.len())
     }
 
-    /// Requests of the peer that wait for an answer of this side.
+    /// Returns the number of inbound requests that have not been replied to yet.
     pub fn served(&self) -> usize {
         self.0.with(|state| state.served.len())
     }
 
-    /// Open streams of both sides.
+    /// Returns the number of open streams, whichever side opened them.
     pub fn streams(&self) -> usize {
         self.0.with(|state| state.streams.len())
     }

@@ -1,22 +1,22 @@
-//! Options of TCP sockets: small frames leave at once, and the kernel holds few bytes that are not sent.
+//! TCP socket options for low latency: small frames are sent immediately, and the kernel buffers little unsent data.
 
 use socket2::SockRef;
 use std::io;
 use tokio::net::TcpStream;
 
-/// Bytes that the kernel holds and has not sent. More would delay requests, which overtake bulk only in the session. 64 KiB are
-/// 5 ms at 100 Mbit/s. Bytes that were sent and not acknowledged do not count, so long paths are as fast as before.
+/// Maximum unsent bytes in the kernel. More would delay requests, which can overtake bulk data only in the session's
+/// own queues. 64 KiB take 5 ms at 100 Mbit/s. Unacknowledged bytes do not count, so high-latency paths are not slowed.
 pub(crate) const UNSENT: u32 = 64 * 1024;
 
-/// Turns off Nagle's delay (RFC 896), and limits the bytes that wait unsent in the kernel to 64 KiB (`TCP_NOTSENT_LOWAT`).
+/// Disables Nagle's algorithm (RFC 896) and limits unsent data in the kernel to 64 KiB (`TCP_NOTSENT_LOWAT`).
 ///
 /// # Errors
-/// When the system refuses the first. The second is missing on some systems, and the socket works without it.
+/// Fails if `TCP_NODELAY` cannot be set. `TCP_NOTSENT_LOWAT` is optional, because some systems lack it.
 pub fn set_options(tcp: &TcpStream) -> io::Result<()> {
-    // Small frames must not wait for the acknowledgement of the ones before.
+    // Small frames must not wait for earlier ones to be acknowledged.
     tcp.set_nodelay(true)?;
     if let Err(error) = SockRef::from(tcp).set_tcp_notsent_lowat(UNSENT) {
-        tracing::debug!(%error, "TCP_NOTSENT_LOWAT cannot be set; requests may wait behind bulk in the kernel");
+        tracing::debug!(%error, "cannot set TCP_NOTSENT_LOWAT; requests may wait behind bulk data in the kernel");
     }
     Ok(())
 }
@@ -27,7 +27,7 @@ mod tests {
     use tokio::net::TcpListener;
 
     #[tokio::test]
-    async fn the_options_are_set() {
+    async fn nodelay_and_the_unsent_limit_are_set() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let tcp = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         set_options(&tcp).unwrap();

@@ -1,7 +1,7 @@
-//! TLS 1.2 and 1.3 with rustls and ring, and how certificates are verified.
+//! TLS 1.2 and 1.3 with rustls and ring, including certificate verification.
 //!
-//! No other crate of the workspace uses rustls. Every peer must prove that it has the key of its certificate, even where any
-//! certificate is accepted.
+//! No other crate in the workspace uses rustls. Every server must prove that it has the private key of its certificate,
+//! even in the mode that accepts any certificate.
 
 mod client;
 mod describe;
@@ -24,34 +24,26 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock};
 use x509_parser::time::ASN1Time;
 
-/// Why TLS cannot be configured.
+/// An error from loading or applying TLS settings.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
-    /// A PEM file is unusable.
+    /// A certificate, key or password file cannot be read, written or parsed.
     #[error("cannot use {path}: {message}")]
-    File {
-        /// The file.
-        path: PathBuf,
-        /// Why.
-        message: String,
-    },
-    /// `verify = "ca"` without a CA.
+    File { path: PathBuf, message: String },
     #[error("tls_verify=ca needs tls.ca_file")]
     NoCaFile,
-    /// `verify = "pin"` without a certificate.
     #[error("tls_verify=pin needs tls.pin_file")]
     NoPinFile,
     /// The system's trust store is empty or unreadable.
     #[error("tls_verify=system: the system's trust store cannot be used: {0}")]
     System(String),
-    /// A certificate cannot contain the host.
-    #[error("'{0}' is neither a DNS name nor an IP address, so TLS cannot be opened to it")]
+    /// The host is not a valid TLS server name.
+    #[error("'{0}' is neither a DNS name nor an IP address, so it cannot be used as a TLS server name")]
     Name(String),
-    /// rustls rejects the settings.
-    #[error("the TLS settings do not work: {0}")]
+    /// rustls rejected the settings.
+    #[error("invalid TLS settings: {0}")]
     Settings(#[from] rustls::Error),
-    /// No certificate could be made.
-    #[error("cannot make a certificate for this node: {0}")]
+    #[error("cannot generate a certificate for this node: {0}")]
     Generate(#[from] rcgen::Error),
 }
 
@@ -61,32 +53,32 @@ impl TlsError {
     }
 }
 
-/// The cryptography. Named explicitly, because another library may change the default of the process.
+/// Returns the crypto provider. It is passed explicitly because another library may change the process default.
 fn provider() -> Arc<CryptoProvider> {
     static PROVIDER: LazyLock<Arc<CryptoProvider>> =
         LazyLock::new(|| Arc::new(rustls::crypto::ring::default_provider()));
     Arc::clone(&PROVIDER)
 }
 
-/// All certificates of a PEM file; at least one.
+/// Reads all certificates from a PEM file. Fails if there are none.
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let pem = longshore_input::read_pem(path).map_err(|error| TlsError::file(path, error))?;
     let read: Result<_, _> = CertificateDer::pem_slice_iter(&pem).collect();
     let found: Vec<_> = read.map_err(|error| TlsError::file(path, error))?;
-    if found.is_empty() { Err(TlsError::file(path, "it holds no PEM certificate")) } else { Ok(found) }
+    if found.is_empty() { Err(TlsError::file(path, "the file contains no PEM certificate")) } else { Ok(found) }
 }
 
-/// When a certificate expires. `None` when it cannot be read.
+/// Returns the expiry time of a DER certificate, or `None` if it cannot be parsed.
 fn not_after(certificate: &[u8]) -> Option<ASN1Time> {
     let (_, certificate) = x509_parser::parse_x509_certificate(certificate).ok()?;
     Some(certificate.validity().not_after)
 }
 
-/// The `tls-exporter` of RFC 9266: 32 bytes that only the two ends of this connection know.
+/// Returns the `tls-exporter` channel binding (RFC 9266): 32 bytes known only to the two ends of this connection.
 fn exporter<Data>(connection: &ConnectionCommon<Data>) -> std::io::Result<[u8; 32]> {
     connection
         .export_keying_material([0; 32], b"EXPORTER-Channel-Binding", Some(b""))
-        .map_err(|error| std::io::Error::other(format!("no TLS exporter: {error}")))
+        .map_err(|error| std::io::Error::other(format!("cannot export TLS keying material: {error}")))
 }
 
 #[cfg(test)]
@@ -94,10 +86,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pem_files_with_byte_order_marks_and_blanks_are_read_whole() {
+    fn pem_files_with_byte_order_marks_and_whitespace_are_parsed() {
         let dir = tempfile::tempdir().unwrap();
         ServerTls::self_signed(&["c1".to_owned()], Some(dir.path())).unwrap();
-        let (cert, key) = (dir.path().join("tls.crt"), dir.path().join("tls.key"));
+        let cert = dir.path().join("tls.crt");
+        let key = dir.path().join("tls.key");
         let clean = certificates(&cert).unwrap().remove(0);
         let saved = |path| format!("\u{feff}{}", std::fs::read_to_string(path).unwrap().replace('\n', " \t\r\n  "));
         std::fs::write(&cert, saved(&cert).repeat(2)).unwrap();

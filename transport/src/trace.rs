@@ -1,6 +1,6 @@
 //! Records the stages of a dial (TCP, TLS, WebSocket), for `longshore doctor`.
 //!
-//! Dials report their stages here. Without a recorder, as in a running node, nothing is kept.
+//! Every dial reports its stages here. Outside [`record`], as in a running node, the reports are discarded.
 
 use std::cell::RefCell;
 use std::time::{Duration, Instant};
@@ -8,22 +8,21 @@ use std::time::{Duration, Instant};
 /// One stage of a dial.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Stage {
-    /// What was done, for example `TLS`.
+    /// The name of the stage, for example `TLS`.
     pub name: &'static str,
-    /// How long it took.
     pub took: Duration,
-    /// What the other side has shown, if anything.
+    /// Details about the peer, such as its certificate. May be empty.
     pub detail: String,
 }
 
-/// Stages, each with the time at which it began.
+/// The stages recorded so far, each with its start time.
 type Noted = Vec<(Instant, Stage)>;
 
 tokio::task_local! {
     static NOTED: RefCell<Noted>;
 }
 
-/// Returns what `dial` returns, and its stages. If it has failed, the last stage is the one that failed.
+/// Runs `dial` and returns its result with the recorded stages. On failure, the last stage is the one that failed.
 pub(crate) async fn record<T>(dial: impl Future<Output = T>) -> (T, Vec<Stage>) {
     let traced = async {
         let result = dial.await;
@@ -38,15 +37,15 @@ pub(crate) async fn record<T>(dial: impl Future<Output = T>) -> (T, Vec<Stage>) 
     (result, noted.into_iter().map(|(_, stage)| stage).collect())
 }
 
-/// A stage begins, and the one before is over.
+/// Starts a stage, which ends the previous one.
 pub(crate) fn begin(name: &'static str) {
-    // Outside of `record` there is no such local.
+    // The task-local is unset outside `record`.
     let _ = NOTED.try_with(|noted| {
         noted.borrow_mut().push((Instant::now(), Stage { name, took: Duration::ZERO, detail: String::new() }));
     });
 }
 
-/// Adds what the other side has shown in the present stage.
+/// Sets the details of the current stage. `text` is called only while recording.
 pub(crate) fn detail(text: impl FnOnce() -> String) {
     let _ = NOTED.try_with(|noted| {
         if let Some((_, stage)) = noted.borrow_mut().last_mut() {

@@ -1,8 +1,8 @@
-//! A WebSocket (RFC 6455) of binary messages as a byte stream.
+//! Adapts a WebSocket (RFC 6455) with binary messages to a byte stream.
 //!
-//! The borders of messages mean nothing. Written bytes are sent with a flush, or when a message is full. Pings are answered, and a
-//! close frame ends the stream. At most one message is held in each direction. A WebSocket has no half-close: after a shutdown,
-//! the peer's bytes can be read until its close frame.
+//! Message boundaries carry no meaning. Written bytes are sent on flush or when a message is full. Pings are answered,
+//! and a close frame is EOF. At most one message is buffered in each direction. WebSocket has no half-close: after a
+//! shutdown, the peer's bytes can be read only until its close frame arrives.
 
 mod opening;
 
@@ -20,16 +20,16 @@ use tokio_tungstenite::tungstenite::Error;
 use tokio_tungstenite::tungstenite::error::ProtocolError;
 use tokio_tungstenite::tungstenite::protocol::{Message, WebSocketConfig};
 
-/// Largest message that is sent: a full data frame of a session with the small frames before it.
+/// Maximum size of an outgoing message. It fits a full data frame of a session and the control frames before it.
 const MAX_SENT: usize = 128 * 1024;
-/// Largest message that is accepted. Proxies may join messages, but an unauthenticated peer must not fill our memory.
+/// Maximum size of an incoming message. Proxies may merge messages, but an unauthenticated peer must not use up memory.
 const MAX_TAKEN: usize = 256 * 1024;
-/// Writes of this size and more are bulk.
+/// Writes of at least this size are treated as part of a bulk transfer.
 const BULK: usize = 16 * 1024;
-/// Size of the library's read buffer, which it keeps for each idle socket. A larger one makes bulk no faster.
+/// Size of tungstenite's read buffer, which every idle socket holds. A larger one does not speed up bulk transfers.
 const READ_SIZE: usize = 8 * 1024;
 
-/// Settings of the library. Its own write buffer is off, since [`WsIo`] has one.
+/// Returns the tungstenite settings. Its write buffer is disabled because [`WsIo`] has its own.
 fn config() -> WebSocketConfig {
     WebSocketConfig::default()
         .read_buffer_size(READ_SIZE)
@@ -39,29 +39,26 @@ fn config() -> WebSocketConfig {
         .max_frame_size(Some(MAX_TAKEN))
 }
 
-/// The byte stream over a WebSocket.
+/// A byte stream over a WebSocket.
 pub(crate) struct WsIo<S> {
     socket: WebSocketStream<S>,
-    /// What has arrived and is not read yet.
+    /// The unread part of the last message received.
     incoming: Bytes,
-    /// An error that followed the bytes of the last read.
+    /// An error that occurred after the last read had already returned data. The next read reports it.
     failed: Option<io::Error>,
-    /// What was written and not sent yet.
+    /// Bytes that were written and have not been sent yet.
     outgoing: BytesMut,
-    /// The peer's close frame has arrived.
     ended: bool,
-    /// Our close frame is sent.
     closed: bool,
 }
 
 impl<S: Io> WsIo<S> {
     fn new(socket: WebSocketStream<S>) -> Self {
-        let (incoming, outgoing) = (Bytes::new(), BytesMut::new());
-        Self { socket, incoming, failed: None, outgoing, ended: false, closed: false }
+        Self { socket, incoming: Bytes::new(), failed: None, outgoing: BytesMut::new(), ended: false, closed: false }
     }
 
-    /// Waits for the next bytes; `false` at the end of the stream. Only the reading side of the socket is polled here, so
-    /// that a writer in another task keeps its own waker.
+    /// Waits for the next non-empty message, and returns `false` at EOF. Polls only the read side of the socket, so
+    /// that it does not replace the waker of a writer in another task.
     fn poll_message(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<bool>> {
         while !self.ended {
             match ready!(Pin::new(&mut self.socket).poll_next(cx)) {
@@ -70,15 +67,15 @@ impl<S: Io> WsIo<S> {
                     self.incoming = bytes;
                     return Poll::Ready(Ok(true));
                 }
-                // The library answers pings by itself with the next poll.
+                // tungstenite replies to pings automatically on the next poll.
                 Some(Ok(Message::Ping(_) | Message::Pong(_) | Message::Frame(_))) => {}
                 Some(Ok(Message::Text(_))) => {
-                    let why = "a WebSocket text message; only binary ones are spoken here";
+                    let why = "received a WebSocket text message; only binary messages are supported";
                     return Poll::Ready(Err(io::Error::new(io::ErrorKind::InvalidData, why)));
                 }
                 Some(Ok(Message::Close(_))) => {
                     self.ended = true;
-                    // One more poll sends the answer. Whether it arrives changes nothing: the peer is leaving.
+                    // One more poll sends the close reply. Its result is irrelevant, because the peer is disconnecting.
                     let _ = Pin::new(&mut self.socket).poll_next(cx);
                 }
                 Some(Err(error)) => return Poll::Ready(Err(into_io(error))),
@@ -88,8 +85,8 @@ impl<S: Io> WsIo<S> {
         Poll::Ready(Ok(false))
     }
 
-    /// Makes room for what is written next. Bulk gets a whole message's, which the next message takes over; with the first
-    /// small one it is given back, so that an idle connection holds none.
+    /// Reserves buffer space for a write of `length` bytes. A bulk write reserves a whole message, which later messages
+    /// reuse. The first small write releases that allocation, so that an idle connection does not hold it.
     fn make_room(&mut self, length: usize) {
         if length >= BULK {
             self.outgoing.reserve(MAX_SENT - self.outgoing.len());
@@ -98,7 +95,7 @@ impl<S: Io> WsIo<S> {
         }
     }
 
-    /// Makes a message of what was written. Waits until the one before has left.
+    /// Sends the buffered bytes as one message, after waiting for the previous message to be written.
     fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.outgoing.is_empty() {
             return Poll::Ready(Ok(()));
@@ -110,7 +107,7 @@ impl<S: Io> WsIo<S> {
 }
 
 impl<S: Io> AsyncRead for WsIo<S> {
-    /// Returns the bytes of all messages that have arrived, so that the reader can answer several requests with one message.
+    /// Reads from all messages that have arrived, so that the replies to several requests can share one message.
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         if let Some(error) = self.failed.take() {
             return Poll::Ready(Err(error));
@@ -146,7 +143,7 @@ impl<S: Io> AsyncWrite for WsIo<S> {
         true
     }
 
-    /// Gathers all pieces that fit.
+    /// Buffers as many bytes as fit in the current message.
     fn poll_write_vectored(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -186,7 +183,8 @@ impl<S: Io> AsyncWrite for WsIo<S> {
     }
 }
 
-/// Polls with a waker only if it must wait: the library wakes the last writer for each message that arrives, too.
+/// Registers the real waker only if the poll is pending, because tungstenite also wakes the last writer for every
+/// incoming message.
 fn poll_quietly<T>(cx: &mut Context<'_>, mut poll: impl FnMut(&mut Context<'_>) -> Poll<T>) -> Poll<T> {
     match poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Pending => poll(cx),
@@ -194,7 +192,7 @@ fn poll_quietly<T>(cx: &mut Context<'_>, mut poll: impl FnMut(&mut Context<'_>) 
     }
 }
 
-/// What a user of a byte stream expects to see.
+/// Maps a WebSocket error to the IO error that a TCP stream would return.
 fn into_io(error: Error) -> io::Error {
     match error {
         Error::Io(error) => error,

@@ -1,10 +1,11 @@
-//! Slows down the guessing of secrets.
+//! Throttles brute-force attacks on secrets.
 //!
-//! A wrong proof is answered late. Only a few answers may wait per credential and address, and until one is out, no other proof from
-//! there is checked. So an address can test about five secrets a second, over any number of connections, in tunnels too.
+//! The rejection of a wrong proof is delayed. Only a few rejections may be pending per credential and address, and at
+//! that limit no further proof from there is checked. An address can therefore test about five secrets per second,
+//! however many connections or tunnels it uses.
 //!
-//! Nobody can lock out the owner of a credential this way: other addresses are counted apart, and so is every node that the
-//! cluster knows.
+//! An attacker cannot use this to lock out the legitimate holder of a credential: each address is counted separately,
+//! and so is each node that is registered in the cluster.
 
 use crate::admission::network;
 use longshore_wire::NodeId;
@@ -13,22 +14,22 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// Answers that may wait, for all nodes that the cluster does not know.
+/// Maximum pending rejections per credential and address, shared by all unregistered node ids.
 const MAX_WAITING: usize = 16;
-/// The same for a node that it knows.
+/// Maximum pending rejections per credential and address for one registered node.
 const MAX_WAITING_OF_NODE: usize = 1;
-/// Pauses before the answer, by the number of answers that wait already. After the longest the client still gets it before its own
-/// deadline of 5 s.
+/// Delay before a rejection, indexed by the number of rejections already pending. The longest delay is shorter than
+/// the client's handshake timeout of 5 s.
 const PAUSES: [Duration; 4] =
     [Duration::from_millis(500), Duration::from_secs(1), Duration::from_secs(2), Duration::from_secs(3)];
 
-/// Who may be guessing.
+/// Identifies a source of proofs that is throttled separately.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct Guesser {
     credential: String,
-    /// `None` without a socket.
+    /// `None` if the link has no socket.
     address: Option<IpAddr>,
-    /// Only for a node that the cluster knows: everybody can invent a node id.
+    /// Set only for a registered node, because anyone can make up a node id.
     node: Option<NodeId>,
 }
 
@@ -38,12 +39,13 @@ impl Guesser {
     }
 }
 
-/// Counts the wrong proofs that wait for their answer. One for all connections of a node; clones share it.
+/// Counts wrong proofs whose rejection is pending. All connections of a node share one throttle through clones.
 #[derive(Debug, Clone, Default)]
 pub struct Guesses(Arc<Mutex<HashMap<Guesser, usize>>>);
 
 impl Guesses {
-    /// A place for one proof, which is kept until a wrong one is answered. `None`: it must not be checked now.
+    /// Acquires a permit to check one proof. If the proof is wrong, the caller holds the permit until it sends the
+    /// rejection. Returns `None` if the proof must not be checked now.
     pub(crate) fn enter(&self, guesser: Guesser) -> Option<Guess> {
         let most = if guesser.node.is_some() { MAX_WAITING_OF_NODE } else { MAX_WAITING };
         let mut waiting = self.waiting();
@@ -60,12 +62,12 @@ impl Guesses {
     }
 }
 
-/// One proof, until it is dropped.
+/// Permission to check one proof. Dropping it releases the permit.
 #[derive(Debug)]
 pub(crate) struct Guess {
     guesses: Guesses,
     guesser: Guesser,
-    /// How long the answer to a wrong proof waits.
+    /// How long to delay the rejection if the proof is wrong.
     pub(crate) pause: Duration,
 }
 
@@ -84,16 +86,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn guesses_are_limited_by_credential_and_address() {
+    fn proofs_are_throttled_per_credential_and_address() {
         let guesses = Guesses::default();
         let address = |last: u8| Some(IpAddr::from([10, 0, 0, last]));
-        let from = |credential: &str, last, node| guesses.enter(Guesser::new(credential, address(last), node));
-        let held: Vec<_> = (0..100).filter_map(|_| from("worker", 1, None)).collect();
+        let acquire = |credential: &str, last, node| guesses.enter(Guesser::new(credential, address(last), node));
+        let held: Vec<_> = (0..100).filter_map(|_| acquire("worker", 1, None)).collect();
         assert_eq!(held.len(), MAX_WAITING);
         assert_eq!((held[0].pause, held[9].pause), (PAUSES[0], PAUSES[3]));
         let known = Some(NodeId::from_u128(7));
         for (credential, last, node) in [("control", 1, None), ("worker", 2, None), ("worker", 1, known)] {
-            let owner = from(credential, last, node).expect("it is counted apart");
+            let owner = acquire(credential, last, node).expect("each key is throttled separately");
             assert_eq!(owner.pause, PAUSES[0]);
         }
         drop(held);

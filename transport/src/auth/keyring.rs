@@ -1,6 +1,6 @@
-//! A client's secret, and the keys derived from it.
+//! A client's secret and a cache of the keys derived from it.
 //!
-//! A secret that came from a file is read again when the file has changed, so that a rotation needs no restart.
+//! A secret that was loaded from a file is reloaded when the file changes, so rotation needs no restart.
 
 use super::scram::Keys;
 use super::secret::Secret;
@@ -14,10 +14,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
-/// Derived keys that are kept. All servers of a cluster use the same salt and rounds, but a control node that is still joining
-/// has a salt of its own.
+/// Maximum number of cached key derivations. All servers of a cluster use the same salt and iteration count, but a
+/// control node that is still joining has its own salt.
 const MAX_DERIVED: usize = 8;
-/// After a derivation for a server that may be anybody, the next one waits this many times as long as it took.
+/// After a derivation for an unauthenticated inbound server, the next one is delayed by this multiple of its duration.
 const REST: u32 = 9;
 
 /// A credential's name and secret. Clones share both.
@@ -27,32 +27,33 @@ pub struct Keyring(Arc<Shared>);
 struct Shared {
     credential: String,
     secret: RwLock<Secret>,
-    /// Counts the changes of the secret.
+    /// Incremented whenever the secret changes.
     changes: watch::Sender<u64>,
-    /// The keys that were derived last, newest first.
+    /// The most recently derived keys, newest first.
     derived: Mutex<VecDeque<Arc<Derived>>>,
-    /// The keys for the last server that has dialled this node. A slow CPU has them only after that server has given up.
+    /// The keys for the last server that dialed this node. A slow CPU finishes the derivation only after that server
+    /// has timed out, so the keys are retained for its next attempt.
     unproven: Mutex<Option<Arc<Derived>>>,
     dialled: Lane,
     accepted: Lane,
 }
 
-/// One derivation at a time, and the next not before this moment.
+/// Serializes key derivations. The guarded value is the earliest time at which the next one may start.
 type Lane = Arc<tokio::sync::Mutex<Instant>>;
 
-/// Who asks for a derivation with its salt.
+/// Which side opened the connection to the server that supplied the salt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Server {
-    /// A server that this node has dialled.
+    /// This node dialed the server.
     Dialled,
-    /// One that has dialled this node, and may be anybody. It gets a tenth of a core, delays no other derivation, and its keys
-    /// displace others only once it has proven itself.
+    /// The server dialed this node and is not authenticated yet. Such derivations use at most a tenth of a CPU, do not
+    /// delay outbound ones, and evict cached keys only after the server has authenticated.
     Accepted,
 }
 
-/// Keys, and what they were derived from.
+/// Derived keys and the parameters of their derivation.
 pub(crate) struct Derived {
-    /// How often the secret had changed.
+    /// The generation of the secret that was used.
     changes: u64,
     salt: Vec<u8>,
     iterations: u32,
@@ -60,7 +61,6 @@ pub(crate) struct Derived {
 }
 
 impl Keyring {
-    /// The keyring of one credential.
     pub fn new(secret: Secret, credential: String) -> Self {
         Self(Arc::new(Shared {
             credential,
@@ -73,51 +73,54 @@ impl Keyring {
         }))
     }
 
-    /// Name of the credential.
+    /// Returns the name of the credential.
     pub fn credential(&self) -> &str {
         &self.0.credential
     }
 
-    /// Identifies the present secret in local files. It is quick to compute, so it must not be sent for a secret that can be guessed.
+    /// Returns a hash that identifies the current secret in local files. The hash is cheap to compute, so it must not
+    /// be sent to a peer if the secret is guessable.
     pub fn fingerprint(&self) -> Digest {
         let hash = Sha256::new_with_prefix(b"longshore fingerprint\0").chain_update(&self.0.credential);
         Digest(hash.chain_update([0]).chain_update(self.0.secret().as_bytes()).finalize().into())
     }
 
-    /// Reads the secret's file again if it has changed. If the new content is unusable, that is logged and the secret stays.
+    /// Reloads the secret file if it has changed. If the new content is invalid, logs that and keeps the old secret.
     pub async fn refresh(&self) {
         if self.0.secret().file.is_some() {
             let shared = Arc::clone(&self.0);
-            // It fails only when the runtime shuts down.
+            // Joining fails only when the runtime is shutting down.
             let _ = tokio::task::spawn_blocking(move || shared.refresh()).await;
         }
     }
 
-    /// Counts the changes of the secret.
+    /// Subscribes to a counter that is incremented whenever the secret changes.
     pub fn changed(&self) -> watch::Receiver<u64> {
         self.0.changes.subscribe()
     }
 
-    /// Whether the verifier was made from the present secret. May derive keys.
+    /// Whether `verifier` was created from the current secret. May run a key derivation.
     pub async fn fits(&self, verifier: &Verifier) -> bool {
         let derived = self.derive(&verifier.salt, verifier.iterations, Server::Dialled).await;
         derived.is_some_and(|derived| *derived.keys.stored == *verifier.stored_key)
     }
 
-    /// The keys for this salt and this number of rounds, derived on a blocking thread unless they are known. If the caller
-    /// stops waiting, they are still derived, and kept: so a slow machine succeeds at its next attempt. `None`
-    /// when the runtime shuts down.
+    /// Returns the keys for this salt and iteration count, deriving them on a blocking thread unless they are cached.
+    /// A derivation that has started completes and is cached even if the future is dropped, so a slow machine succeeds
+    /// on its next attempt. Returns `None` if the runtime is shutting down.
     pub(crate) async fn derive(&self, salt: &[u8], iterations: u32, server: Server) -> Option<Arc<Derived>> {
         if let Some(known) = self.0.find(salt, iterations) {
             return Some(known);
         }
-        let lane = if server == Server::Dialled { &self.0.dialled } else { &self.0.accepted };
-        let mut free_at = Arc::clone(lane).lock_owned().await;
+        let lock = if server == Server::Dialled { &self.0.dialled } else { &self.0.accepted };
+        let mut free_at = Arc::clone(lock).lock_owned().await;
         sleep_until(*free_at).await;
         if let Some(known) = self.0.find(salt, iterations) {
             return Some(known);
         }
-        let (shared, salt, changes) = (Arc::clone(&self.0), salt.to_vec(), *self.0.changes.borrow());
+        let shared = Arc::clone(&self.0);
+        let salt = salt.to_vec();
+        let changes = *self.0.changes.borrow();
         let deriving = tokio::task::spawn_blocking(move || {
             let begun = Instant::now();
             let keys = Keys::derive(shared.secret().as_bytes(), &salt, iterations);
@@ -134,7 +137,7 @@ impl Keyring {
         deriving.await.ok()
     }
 
-    /// Keeps the keys for a server that has proven itself.
+    /// Caches the keys for a server that has authenticated.
     pub(crate) fn keep(&self, derived: &Arc<Derived>) {
         self.0.keep(derived);
     }
@@ -150,17 +153,18 @@ impl Shared {
     }
 
     fn find(&self, salt: &[u8], iterations: u32) -> Option<Arc<Derived>> {
-        let wanted = (*self.changes.borrow(), iterations);
-        let fits = |known: &&Arc<Derived>| (known.changes, known.iterations) == wanted && known.salt == salt;
+        let changes = *self.changes.borrow();
+        let is_match =
+            |known: &&Arc<Derived>| known.changes == changes && known.iterations == iterations && known.salt == salt;
         let unproven = self.unproven.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        self.kept().iter().chain(&unproven).find(fits).cloned()
+        self.kept().iter().chain(&unproven).find(is_match).cloned()
     }
 
     fn keep(&self, derived: &Arc<Derived>) {
-        let mut kept = self.kept();
-        if !kept.iter().any(|known| Arc::ptr_eq(known, derived)) {
-            kept.truncate(MAX_DERIVED - 1);
-            kept.push_front(Arc::clone(derived));
+        let mut cache = self.kept();
+        if !cache.iter().any(|known| Arc::ptr_eq(known, derived)) {
+            cache.truncate(MAX_DERIVED - 1);
+            cache.push_front(Arc::clone(derived));
         }
     }
 
@@ -170,7 +174,10 @@ impl Shared {
 
     fn refresh(&self) {
         let old = self.secret();
-        let Some(file) = old.file.as_ref().filter(|file| file.seen.due(Reload::IfChanged)) else { return };
+        let Some(file) = &old.file else { return };
+        if !file.seen.due(Reload::IfChanged) {
+            return;
+        }
         match Secret::from_file(&file.path) {
             Ok(new) => {
                 let changed = new.text() != old.text();
@@ -199,7 +206,7 @@ mod tests {
     use std::time::Duration;
 
     #[tokio::test]
-    async fn keys_are_derived_once_even_if_the_caller_stops_waiting() {
+    async fn keys_are_derived_once_even_if_the_caller_cancels() {
         let keyring = Keyring::new(Secret::generate(), "worker".to_owned());
         let salt = [7; 16];
         let derive = || keyring.derive(&salt, 50_000, Server::Dialled);
@@ -209,25 +216,25 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn strangers_cannot_keep_a_core_busy() {
+    async fn inbound_key_derivations_are_rate_limited() {
         const ITERATIONS: u32 = 200_000;
         let keyring = Keyring::new(Secret::generate(), "worker".to_owned());
         let derive = |salt: &'static [u8], server| keyring.derive(salt, ITERATIONS, server);
-        let known = derive(b"stranger 1", Server::Accepted).await.unwrap();
-        assert!(keyring.0.kept().is_empty(), "its keys would push out those of honest servers");
-        assert!(keyring.0.find(b"stranger 1", ITERATIONS).is_some(), "a slow CPU needs them for the next attempt");
+        let known = derive(b"inbound 1", Server::Accepted).await.unwrap();
+        assert!(keyring.0.kept().is_empty(), "unauthenticated keys must not evict cached ones");
+        assert!(keyring.0.find(b"inbound 1", ITERATIONS).is_some(), "a slow CPU needs the keys for the next attempt");
         tokio::select! {
             biased;
-            _ = derive(b"stranger 2", Server::Accepted) => panic!("the next stranger must wait"),
-            _ = derive(b"honest", Server::Dialled) => (),
+            _ = derive(b"inbound 2", Server::Accepted) => panic!("the next inbound derivation must be delayed"),
+            _ = derive(b"outbound", Server::Dialled) => (),
         }
         keyring.keep(&known);
-        let again = derive(b"stranger 1", Server::Accepted).await.unwrap();
-        assert!(Arc::ptr_eq(&known, &again), "after its proof its keys are known");
+        let again = derive(b"inbound 1", Server::Accepted).await.unwrap();
+        assert!(Arc::ptr_eq(&known, &again), "the keys are cached after authentication");
     }
 
     #[tokio::test]
-    async fn a_changed_secret_file_is_read_again() {
+    async fn a_changed_secret_file_is_reloaded() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("worker.secret");
         let replace = |text: &str| {
@@ -244,7 +251,7 @@ mod tests {
         keyring.refresh().await;
         std::fs::remove_file(&path).unwrap();
         keyring.refresh().await;
-        assert!(Arc::ptr_eq(&first, &derive().await.unwrap()), "an unusable file replaces nothing");
+        assert!(Arc::ptr_eq(&first, &derive().await.unwrap()), "an invalid file keeps the old secret");
         assert!(!changed.has_changed().unwrap());
         replace("the second secret of all");
         keyring.refresh().await;

@@ -1,4 +1,4 @@
-//! The arithmetic of SCRAM-SHA-256 (RFC 5802 §3, RFC 7677). The proofs cover a transcript of our own.
+//! The cryptography of SCRAM-SHA-256 (RFC 5802 §3, RFC 7677). The proofs cover Longshore's own handshake transcript.
 
 use super::session_key::SessionKey;
 use hmac::{Hmac, KeyInit as _, Mac as _};
@@ -10,7 +10,7 @@ use zeroize::Zeroizing;
 
 /// Length of every key and proof, in bytes.
 const KEY: usize = 32;
-/// Begins every transcript. A proof is therefore worthless in any other protocol.
+/// Prefix of every transcript, which prevents reuse of a proof in another protocol.
 const PROTOCOL: &[u8] = b"longshore-v1";
 
 fn hmac(key: &[u8], data: &[u8]) -> [u8; KEY] {
@@ -20,11 +20,13 @@ fn hmac(key: &[u8], data: &[u8]) -> [u8; KEY] {
 
 fn xor(a: &[u8; KEY], b: &[u8; KEY]) -> Zeroizing<[u8; KEY]> {
     let mut bytes = Zeroizing::new(*a);
-    bytes.iter_mut().zip(b).for_each(|(byte, other)| *byte ^= other);
+    for (byte, other) in bytes.iter_mut().zip(b) {
+        *byte ^= other;
+    }
     bytes
 }
 
-/// The keys that follow from a secret, a salt and a number of rounds.
+/// The SCRAM keys derived from a secret, a salt and an iteration count.
 pub(crate) struct Keys {
     client: Zeroizing<[u8; KEY]>,
     pub(super) stored: Zeroizing<[u8; KEY]>,
@@ -32,50 +34,51 @@ pub(crate) struct Keys {
 }
 
 impl Keys {
-    /// Derives the keys. Blocks for as long as the rounds take: 600,000 take 0.1 to 0.6 s on a server.
+    /// Derives the keys with PBKDF2. Blocks: 600,000 iterations take 0.1 to 0.6 s on a server.
     pub(super) fn derive(secret: &[u8], salt: &[u8], iterations: u32) -> Self {
         let mut salted = Zeroizing::new([0; KEY]);
-        let rounds = Params::new(iterations).expect("callers allow no fewer than MIN_ITERATIONS rounds");
-        // This function is compiled inside the `pbkdf2` crate, which debug builds optimize. The generic ones are not.
+        let rounds = Params::new(iterations).expect("callers enforce MIN_ITERATIONS");
+        // This function is compiled in the `pbkdf2` crate, which is optimized in debug builds too. The generic variants
+        // would be compiled here, unoptimized.
         pbkdf2_hmac_with_params(secret, salt, Algorithm::Pbkdf2Sha256, rounds, salted.as_mut_slice());
         let client = Zeroizing::new(hmac(&*salted, b"Client Key"));
         let stored = Zeroizing::new(Sha256::digest(client.as_slice()).into());
         Self { stored, client, server: Zeroizing::new(hmac(&*salted, b"Server Key")) }
     }
 
-    /// Proves that the client has the secret.
+    /// Computes the proof that the client has the secret.
     pub(crate) fn client_proof(&self, transcript: &Transcript<'_>) -> [u8; KEY] {
         *xor(&self.client, &hmac(&*self.stored, &transcript.signed(Label::Client)))
     }
 
-    /// Whether this proof was made with the verifier of the secret.
+    /// Whether `proof` was computed from this secret's verifier.
     pub(crate) fn check_server(&self, transcript: &Transcript<'_>, proof: &[u8; KEY]) -> bool {
         hmac(&*self.server, &transcript.signed(Label::Server)).ct_eq(proof).into()
     }
 
-    /// The key of the session that follows.
+    /// Derives the key of the session that follows the handshake.
     pub(crate) fn session_key(&self, transcript: &Transcript<'_>) -> SessionKey {
         session_key(&*self.server, transcript)
     }
 }
 
-/// Whether this proof was made with the secret of the verifier.
+/// Whether `proof` was computed from the secret that `verifier` belongs to.
 pub(crate) fn check_client(verifier: &Verifier, transcript: &Transcript<'_>, proof: &[u8; KEY]) -> bool {
     let client = xor(proof, &hmac(&verifier.stored_key, &transcript.signed(Label::Client)));
     Sha256::digest(client.as_slice()).as_slice().ct_eq(&verifier.stored_key).into()
 }
 
-/// Proves that the server has the verifier.
+/// Computes the proof that the server has the verifier.
 pub(crate) fn server_proof(verifier: &Verifier, transcript: &Transcript<'_>) -> [u8; KEY] {
     hmac(&verifier.server_key, &transcript.signed(Label::Server))
 }
 
-/// The key of the session that follows. Both sides know the server key and the transcript, and never send the first.
+/// Derives the session key. Both sides know the server key and the transcript, and the server key is never sent.
 pub(crate) fn session_key(server_key: &[u8], transcript: &Transcript<'_>) -> SessionKey {
     SessionKey::new(hmac(server_key, &transcript.signed(Label::SessionKey)))
 }
 
-/// What is made of the transcript. Each has its own label, so a proof that is sent back to its maker is wrong.
+/// The purpose for which the transcript is signed. Distinct labels prevent a proof from being reflected to its sender.
 #[derive(Clone, Copy)]
 enum Label {
     Client,
@@ -83,19 +86,19 @@ enum Label {
     SessionKey,
 }
 
-/// What both sides must have seen alike.
+/// The handshake data that both sides must agree on.
 #[derive(Clone, Copy)]
 pub(crate) struct Transcript<'a> {
-    /// The body of the hello, as it was sent.
+    /// The body of the hello, exactly as sent.
     pub(crate) hello: &'a [u8],
-    /// The body of the challenge, as it was sent.
+    /// The body of the challenge, exactly as sent.
     pub(crate) challenge: &'a [u8],
-    /// The TLS exporter of this connection, where the proofs are bound to it.
+    /// The TLS exporter of this connection, if the proofs are bound to it.
     pub(crate) exporter: Option<[u8; 32]>,
 }
 
 impl Transcript<'_> {
-    /// The bytes that are signed. Each part follows its length, so two different transcripts never give the same bytes.
+    /// Returns the bytes to sign. Each part is length-prefixed, so different transcripts never encode identically.
     fn signed(&self, label: Label) -> Vec<u8> {
         let label: &[u8] = match label {
             Label::Client => b"client proof",

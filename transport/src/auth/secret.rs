@@ -1,4 +1,4 @@
-//! The secret of a credential: text that is wiped from memory when dropped, and never logged.
+//! The secret of a credential: text that is zeroed on drop and never logged.
 
 use crate::files::Files;
 use std::fmt;
@@ -9,36 +9,29 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use zeroize::Zeroizing;
 
-/// Shortest secret, in bytes. Its length protects it from guessing far more than the rounds do.
-const MIN_BYTES: usize = 16;
-/// Longest secret, in bytes. Anything longer is the wrong file.
-const MAX_BYTES: usize = 4096;
-/// Bytes read of a file: room for the longest secret in UTF-16, with whitespace around it.
-const MAX_FILE: usize = 3 * MAX_BYTES;
+/// Minimum length of a secret. Length protects against guessing far more than the iteration count does.
+const MIN_SECRET_BYTES: usize = 16;
+/// Maximum length of a secret. Anything longer means that the wrong file was configured.
+const MAX_SECRET_BYTES: usize = 4096;
+/// Maximum number of bytes read from a secret file: enough for the longest secret in UTF-16, plus whitespace.
+const MAX_FILE: usize = 3 * MAX_SECRET_BYTES;
 
-/// Why a secret cannot be used.
+/// An error from loading or validating a secret.
 #[derive(Debug, thiserror::Error)]
 pub enum SecretError {
-    /// The file cannot be read.
     #[error("cannot read the secret file {path}: {source}")]
-    Read {
-        /// The file.
-        path: PathBuf,
-        /// Why.
-        source: std::io::Error,
-    },
-    /// It is too short or too long.
-    #[error("the secret{} is {length} bytes long; it must be {MIN_BYTES} to {MAX_BYTES}", in_file(.path))]
+    Read { path: PathBuf, source: std::io::Error },
+    /// The secret is too short or too long.
+    #[error("the secret{} is {length} bytes long; it must be {MIN_SECRET_BYTES} to {MAX_SECRET_BYTES} bytes", in_file(.path))]
     Length {
-        /// The file, if it came from one.
+        /// The secret file, if the secret was read from one.
         path: Option<PathBuf>,
-        /// Its length in bytes, without the line end.
+        /// The length in bytes, excluding the line ending.
         length: usize,
     },
-    /// It is not text.
-    #[error("the secret{} is not UTF-8 text; make one with `longshore init`", in_file(.path))]
+    #[error("the secret{} is not UTF-8 text; generate one with `longshore init`", in_file(.path))]
     NotText {
-        /// The file, if it came from one.
+        /// The secret file, if the secret was read from one.
         path: Option<PathBuf>,
     },
 }
@@ -51,46 +44,46 @@ fn in_file(path: &Option<PathBuf>) -> String {
 #[derive(Clone)]
 pub struct Secret {
     text: Zeroizing<String>,
-    /// The file that it was read from.
+    /// The file that the secret was read from, if any.
     pub(super) file: Option<Arc<SecretFile>>,
 }
 
 pub(super) struct SecretFile {
     pub(super) path: PathBuf,
-    /// How it looked before it was read.
+    /// Detects changes made to the file since just before it was read.
     pub(super) seen: Files,
 }
 
 impl Secret {
-    /// Reads a secret from a file. A byte order mark and whitespace around it are ignored.
+    /// Reads a secret from a file, ignoring a byte order mark and surrounding whitespace.
     ///
     /// # Errors
-    /// When the file cannot be read, or does not contain 16 to 4,096 bytes of UTF-8 text.
+    /// Fails if the file cannot be read, or does not contain 16 to 4,096 bytes of UTF-8 text.
     pub fn from_file(path: impl AsRef<Path>) -> Result<Self, SecretError> {
         let path = path.as_ref();
         let seen = Files::new([path.to_owned()]);
         let bytes = read(path).map_err(|source| SecretError::Read { path: path.to_owned(), source })?;
-        let saved = longshore_input::decode(&bytes).map(Zeroizing::new);
-        let text =
-            check(saved.as_ref().map_or(&bytes[..], |saved| longshore_input::trim(saved).as_bytes()), Some(path))?;
+        let decoded = longshore_input::decode(&bytes).map(Zeroizing::new);
+        let content = decoded.as_ref().map_or(&bytes[..], |decoded| longshore_input::trim(decoded).as_bytes());
+        let text = check(content, Some(path))?;
         Ok(Self { text, file: Some(Arc::new(SecretFile { path: path.to_owned(), seen })) })
     }
 
-    /// Takes a secret as it is.
+    /// Creates a secret from `bytes` without trimming them.
     ///
     /// # Errors
-    /// When it is not 16 to 4,096 bytes of UTF-8 text.
+    /// Fails unless `bytes` are 16 to 4,096 bytes of UTF-8 text.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, SecretError> {
         Ok(Self { text: check(bytes, None)?, file: None })
     }
 
-    /// Makes a new secret: 32 random bytes, written as 64 hexadecimal digits.
+    /// Generates a secret of 32 random bytes, encoded as 64 hexadecimal digits.
     pub fn generate() -> Self {
         let digits = |number: u128| Zeroizing::new(format!("{number:032x}"));
         Self { text: Zeroizing::new([digits(rand::random()).as_str(), &digits(rand::random())].concat()), file: None }
     }
 
-    /// The secret itself, to write it into a file. Never log it or pass it as an argument.
+    /// Returns the plaintext, for writing to a file. Never log it or pass it as a command-line argument.
     pub fn text(&self) -> &str {
         &self.text
     }
@@ -102,11 +95,11 @@ impl Secret {
 
 fn read(path: &Path) -> std::io::Result<Zeroizing<Vec<u8>>> {
     let file = File::open(path)?;
-    // A warning, not an error: container platforms often mount secrets that every user in the container can read.
+    // Only a warning, because container platforms often mount secrets readable by every user in the container.
     if file.metadata()?.permissions().mode() & 0o077 != 0 {
         tracing::warn!(path = %path.display(), "other users can read the secret file; run `chmod 600` on it");
     }
-    // Never grows: that would leave a copy of the secret in memory.
+    // Preallocated, because a reallocation would leave a copy of the secret in memory.
     let mut bytes = Zeroizing::new(Vec::with_capacity(MAX_FILE + 4));
     file.take(MAX_FILE as u64).read_to_end(&mut bytes)?;
     Ok(bytes)
@@ -114,7 +107,7 @@ fn read(path: &Path) -> std::io::Result<Zeroizing<Vec<u8>>> {
 
 fn check(bytes: &[u8], path: Option<&Path>) -> Result<Zeroizing<String>, SecretError> {
     let path = path.map(Path::to_owned);
-    if !(MIN_BYTES..=MAX_BYTES).contains(&bytes.len()) {
+    if !(MIN_SECRET_BYTES..=MAX_SECRET_BYTES).contains(&bytes.len()) {
         return Err(SecretError::Length { path, length: bytes.len() });
     }
     let text = std::str::from_utf8(bytes).map_err(|_| SecretError::NotText { path })?;
@@ -144,17 +137,17 @@ mod tests {
     }
 
     #[test]
-    fn what_editors_add_is_not_part_of_the_secret() {
+    fn byte_order_mark_and_surrounding_whitespace_are_ignored() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        let saved = "\u{feff} a secret with spaces \t\r\n\r\n";
-        for bytes in [saved.as_bytes().to_vec(), saved.encode_utf16().flat_map(u16::to_le_bytes).collect()] {
+        let content = "\u{feff} a secret with spaces \t\r\n\r\n";
+        for bytes in [content.as_bytes().to_vec(), content.encode_utf16().flat_map(u16::to_le_bytes).collect()] {
             std::fs::write(&file, bytes).unwrap();
             assert_eq!(Secret::from_file(&file).unwrap().text(), "a secret with spaces");
         }
     }
 
     #[test]
-    fn an_unusable_secret_is_refused() {
+    fn an_invalid_secret_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("s");
         let refusal = |content: &[u8]| {

@@ -1,4 +1,4 @@
-//! A key that only the two sides of a session know. It hides what nobody may read on the way, also where the link is not encrypted.
+//! A key known only to the two ends of a session. It encrypts sensitive payloads, even on an unencrypted link.
 
 use chacha20poly1305::aead::Aead as _;
 use chacha20poly1305::{ChaCha20Poly1305, Key, KeyInit as _, Nonce};
@@ -8,17 +8,16 @@ use zeroize::Zeroizing;
 /// Length of a nonce, in bytes (RFC 8439).
 const NONCE: usize = 12;
 
-/// The key of one session. Both sides derive it in their handshake.
+/// The symmetric key of one session, which both sides derive during the handshake.
 #[derive(Clone)]
 pub struct SessionKey(Zeroizing<[u8; 32]>);
 
 impl SessionKey {
-    /// Takes a key as it is.
     pub fn new(key: [u8; 32]) -> Self {
         Self(Zeroizing::new(key))
     }
 
-    /// Encrypts a message for the other side: a random nonce, then ChaCha20-Poly1305 (RFC 8439).
+    /// Encrypts a message for the peer with ChaCha20-Poly1305 (RFC 8439). The output starts with the random nonce.
     pub fn seal(&self, plain: &[u8]) -> Vec<u8> {
         let nonce: [u8; NONCE] = rand::random();
         let sealed =
@@ -26,7 +25,7 @@ impl SessionKey {
         [nonce.as_slice(), &sealed].concat()
     }
 
-    /// Decrypts a message of the other side. `None` when it was made with another key, or changed.
+    /// Decrypts a message from the peer. Returns `None` if it was sealed with another key or has been modified.
     pub fn open(&self, sealed: &[u8]) -> Option<Zeroizing<Vec<u8>>> {
         let (nonce, sealed) = sealed.split_first_chunk::<NONCE>()?;
         self.cipher().decrypt(&Nonce::from(*nonce), sealed).ok().map(Zeroizing::new)
@@ -48,11 +47,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_same_key_opens_what_was_sealed() {
+    fn a_sealed_message_opens_only_with_the_same_key() {
         let key = SessionKey::new([1; 32]);
         let sealed = key.seal(b"plain");
         assert_eq!(key.open(&sealed).unwrap().as_slice(), b"plain");
-        assert_ne!(key.seal(b"plain"), sealed, "each message has a nonce of its own");
+        assert_ne!(key.seal(b"plain"), sealed, "each message has a fresh nonce");
         assert!(SessionKey::new([2; 32]).open(&sealed).is_none());
         let mut changed = sealed.clone();
         *changed.last_mut().unwrap() ^= 1;

@@ -1,4 +1,4 @@
-//! Computes the example in docs/protocol.md, and compares it with the text.
+//! Computes the test vectors in docs/protocol.md and checks that the document matches.
 
 use super::scram::{Keys, Transcript, server_proof};
 use super::{Secret, verifier_with};
@@ -7,11 +7,11 @@ use longshore_wire::{ClusterId, NodeId, Role};
 use std::fmt::Write as _;
 
 const DOCUMENT: &str = include_str!("../../../docs/protocol.md");
-/// Hexadecimal digits on a line of the document.
+/// Hexadecimal digits per line in the document.
 const WIDTH: usize = 96;
 const SECRET: &str = "correct horse battery staple";
 
-/// 32 bytes that count up.
+/// Returns 32 consecutive byte values, starting at `first`.
 fn count(first: u8) -> [u8; 32] {
     std::array::from_fn(|index| first + u8::try_from(index).unwrap())
 }
@@ -54,7 +54,8 @@ fn line(out: &mut String, name: &str, bytes: &[u8]) {
         if later.is_empty() {
             return;
         }
-        (rest, front) = (later, " ".to_owned());
+        rest = later;
+        front = " ".to_owned();
     }
 }
 
@@ -63,7 +64,8 @@ fn example() -> String {
     let keys = Keys::derive(SECRET.as_bytes(), &salt, 4096);
     let secret = Secret::from_bytes(SECRET.as_bytes()).unwrap();
     let verifier = verifier_with(&secret, "worker", Role::Worker, salt.clone(), 4096);
-    let (hello, challenge) = (hello(), challenge(&salt));
+    let hello = hello();
+    let challenge = challenge(&salt);
     let mut out = String::new();
     line(&mut out, "salt", &salt);
     line(&mut out, "stored key", &*keys.stored);
@@ -79,10 +81,11 @@ fn example() -> String {
 }
 
 #[test]
-fn the_document_has_the_right_numbers() {
-    let start = DOCUMENT.find("```vectors\n").expect("the block") + "```vectors\n".len();
-    let length = DOCUMENT[start..].find("```").expect("its end");
-    let (written, computed) = (&DOCUMENT[start..start + length], example());
-    assert_eq!(written, computed, "docs/protocol.md should say:\n{computed}");
+fn documented_test_vectors_match_the_implementation() {
+    let start = DOCUMENT.find("```vectors\n").expect("the document has a vectors block") + "```vectors\n".len();
+    let length = DOCUMENT[start..].find("```").expect("the vectors block is closed");
+    let written = &DOCUMENT[start..start + length];
+    let computed = example();
+    assert_eq!(written, computed, "docs/protocol.md should contain:\n{computed}");
     assert!(DOCUMENT.contains(SECRET));
 }

@@ -1,4 +1,4 @@
-//! Verifiers: how they are made, and what a server knows of a credential.
+//! Creation of verifiers, and the server's view of a credential.
 
 use super::guesses::Guesses;
 use super::scram::Keys;
@@ -8,26 +8,24 @@ use longshore_wire::handshake::Hello;
 use longshore_wire::{NodeId, Role};
 use std::net::SocketAddr;
 
-/// What the server knows of a credential.
+/// The server's record of a credential.
 #[derive(Debug, Clone)]
 pub struct KnownCredential {
-    /// Its secrets, at least one, oldest first. All have the same salt and rounds, because the server sends these before the
-    /// client has shown which secret it has. Retired secrets are included, so that a client with one can be told so.
+    /// At least one secret, oldest first. All share one salt and iteration count, because the server sends those before
+    /// it knows which secret the client has. Retired secrets are included so that their rejection can name the cause.
     pub secrets: Vec<KnownSecret>,
-    /// The only node that may use it.
+    /// If set, only this node may use the credential.
     pub node: Option<NodeId>,
-    /// Whether it was revoked.
     pub revoked: bool,
 }
 
-/// What the server knows of one secret of a credential.
+/// The server's record of one secret of a credential.
 #[derive(Debug, Clone)]
 pub struct KnownSecret {
-    /// Its number within the credential.
+    /// The sequence number of the secret within its credential.
     pub number: u32,
-    /// What checks it.
     pub verifier: Verifier,
-    /// Whether a newer secret has replaced it.
+    /// Whether a rotation has replaced this secret.
     pub retired: bool,
 }
 
@@ -37,25 +35,27 @@ impl From<Verifier> for KnownCredential {
     }
 }
 
-/// Where the server looks up credentials. Any `Fn(&str) -> Option<Verifier>` is one.
+/// The credential store that the server authenticates against. Implemented for any `Fn(&str) -> Option<Verifier>`.
 pub trait Verifiers: Send + Sync {
-    /// The credential with this name, if it exists, with the secrets that this node may use.
+    /// Looks up a credential by name. The result contains the secrets that `node` may use.
     fn find(&self, credential: &str, node: NodeId) -> Option<KnownCredential>;
 
-    /// Verifiers with which this client only gets on the waiting list. All have the same salt and rounds.
+    /// Returns the verifiers that only put this client on the waiting list for admission, without granting a session.
+    /// All share one salt and iteration count.
     fn unadmitted(&self, _hello: &Hello) -> Vec<Verifier> {
         Vec::new()
     }
 
-    /// The client has proven one of [`Verifiers::unadmitted`], and is refused.
+    /// Called when a client's proof matches one of [`Verifiers::unadmitted`]. The client is then rejected.
     fn note_waiting(&self, _hello: &Hello, _remote: Option<SocketAddr>) {}
 
-    /// Whether the cluster knows this node: strangers cannot take its places among [`Guesses`].
+    /// Whether the node is registered in the cluster. Such a node has its own quota in the [`Guesses`], which
+    /// clients with other node ids cannot use up.
     fn knows(&self, _node: NodeId) -> bool {
         false
     }
 
-    /// What slows down the guessing of secrets. `None`: nothing does.
+    /// Returns the throttle for wrong proofs, or `None` to disable throttling.
     fn guesses(&self) -> Option<&Guesses> {
         None
     }
@@ -67,13 +67,13 @@ impl<F: Fn(&str) -> Option<Verifier> + Send + Sync> Verifiers for F {
     }
 }
 
-/// Makes the verifier of a secret, with a new salt. Blocks for as long as the rounds take: call it on a blocking thread.
-/// Rounds outside the allowed range are moved to its nearest end.
+/// Creates a verifier for `secret` with a random salt. `iterations` is clamped to the allowed range. This runs PBKDF2,
+/// so call it on a blocking thread.
 pub fn make_verifier(secret: &Secret, credential: &str, role: Role, iterations: u32) -> Verifier {
     verifier_with(secret, credential, role, rand::random::<[u8; 16]>().to_vec(), iterations)
 }
 
-/// As [`make_verifier`], with a given salt: all secrets of a credential have the same one.
+/// Like [`make_verifier`], but with the given salt, because all secrets of a credential share one.
 pub fn verifier_with(secret: &Secret, credential: &str, role: Role, salt: Vec<u8>, iterations: u32) -> Verifier {
     let iterations = iterations.clamp(MIN_ITERATIONS, MAX_ITERATIONS);
     let keys = Keys::derive(secret.as_bytes(), &salt, iterations);

@@ -1,37 +1,27 @@
-//! Why an endpoint was not reached, and what to do.
+//! Dial errors, with advice for the operator.
 
 use crate::proxy::ProxyError;
 use crate::tls::TlsError;
 use longshore_wire::Endpoint;
 use std::time::Duration;
 
-/// Why an endpoint was not reached.
+/// The reason why dialing an endpoint failed.
 #[derive(Debug, thiserror::Error)]
 pub enum DialError {
-    /// TCP failed.
+    /// The TCP or QUIC connection failed.
     #[error("cannot connect to {endpoint}: {source}")]
-    Connect {
-        /// Where.
-        endpoint: Endpoint,
-        /// Why.
-        source: std::io::Error,
-    },
-    /// DNS does not know the name here. A proxy might, but none is configured for this host.
+    Connect { endpoint: Endpoint, source: std::io::Error },
+    /// The host name does not resolve locally, and no proxy that could resolve it is configured for this host.
     #[error(
-        "cannot connect to {endpoint}: DNS has no address for it here, and no proxy is configured for this host; correct DNS, or proxy.url and proxy.no_proxy"
+        "cannot connect to {endpoint}: DNS has no address for the host, and no proxy is configured for it; fix DNS, or proxy.url and proxy.no_proxy"
     )]
-    NoAddress {
-        /// Where.
-        endpoint: Endpoint,
-    },
-    /// The proxy has refused or failed.
+    NoAddress { endpoint: Endpoint },
+    /// The proxy rejected the request or failed.
     #[error("cannot reach {endpoint} through the proxy {proxy}: {source}")]
     Proxy {
-        /// Where.
         endpoint: Endpoint,
-        /// The proxy, without its password.
+        /// The proxy's URL, without its credentials.
         proxy: String,
-        /// Why.
         source: Box<ProxyError>,
     },
     /// QUIC cannot use the configured proxy.
@@ -39,55 +29,31 @@ pub enum DialError {
         "cannot reach {endpoint}: QUIC cannot use the proxy {proxy}; use wss for this cluster, or add the host to proxy.no_proxy"
     )]
     NoUdpProxy {
-        /// Where.
         endpoint: Endpoint,
-        /// The proxy, without its password.
+        /// The proxy's URL, without its credentials.
         proxy: String,
     },
-    /// No answer in time.
-    #[error("{endpoint} did not answer within {after:?} ({stage})")]
+    #[error("{endpoint} did not respond within {after:?} ({stage})")]
     Timeout {
-        /// Where.
         endpoint: Endpoint,
-        /// What was being done.
+        /// The stage that was in progress.
         stage: &'static str,
-        /// The deadline.
+        /// The connect timeout.
         after: Duration,
     },
-    /// TLS failed.
-    #[error("no TLS with {endpoint}: {source}")]
-    Tls {
-        /// Where.
-        endpoint: Endpoint,
-        /// Why.
-        source: std::io::Error,
-    },
-    /// This node's TLS settings are wrong or do not allow it.
-    #[error("no TLS with {endpoint}: {source}")]
-    TlsSettings {
-        /// Where.
-        endpoint: Endpoint,
-        /// What to correct.
-        source: Box<TlsError>,
-    },
-    /// The server answered with HTTP instead of a WebSocket.
+    #[error("TLS handshake with {endpoint} failed: {source}")]
+    Tls { endpoint: Endpoint, source: std::io::Error },
+    /// This node's TLS settings are invalid for the endpoint.
+    #[error("cannot use TLS with {endpoint}: {source}")]
+    TlsSettings { endpoint: Endpoint, source: Box<TlsError> },
+    /// The server responded to the WebSocket upgrade with another HTTP status than 101.
     #[error(
-        "{endpoint} answered with HTTP {status} instead of a WebSocket; check the path, and the proxy or load balancer before it"
+        "{endpoint} responded with HTTP {status} instead of a WebSocket; check the path, and any proxy or load balancer in front of it"
     )]
-    Status {
-        /// Where.
-        endpoint: Endpoint,
-        /// HTTP status.
-        status: u16,
-    },
-    /// The server does not speak WebSocket.
-    #[error("no WebSocket with {endpoint}: {message}")]
-    WebSocket {
-        /// Where.
-        endpoint: Endpoint,
-        /// Why.
-        message: String,
-    },
+    Status { endpoint: Endpoint, status: u16 },
+    /// The WebSocket handshake failed for any other reason.
+    #[error("WebSocket handshake with {endpoint} failed: {message}")]
+    WebSocket { endpoint: Endpoint, message: String },
 }
 
 impl DialError {
@@ -109,19 +75,17 @@ impl DialError {
         source.get_ref()?.downcast_ref()
     }
 
-    /// Why, without the endpoint.
+    /// Returns the cause of the failure without the endpoint.
     pub fn reason(&self) -> String {
         match self {
             Self::Connect { source, .. } | Self::Tls { source, .. } => {
                 let text = source.to_string();
-                // The system's error number adds nothing to its text.
-                text.split_once(" (os error").map_or(text.clone(), |(words, _)| words.to_owned())
+                // Strip the OS error number, which adds nothing to the description.
+                text.split_once(" (os error").map_or(text.clone(), |(description, _)| description.to_owned())
             }
-            Self::NoAddress { .. } => {
-                "DNS has no address for it here, and no proxy is configured for this host".to_owned()
-            }
+            Self::NoAddress { .. } => "DNS has no address for the host, and no proxy is configured for it".to_owned(),
             Self::Proxy { source, .. } => source.to_string(),
-            Self::Timeout { after, .. } => format!("no answer within {after:?}"),
+            Self::Timeout { after, .. } => format!("no response within {after:?}"),
             Self::TlsSettings { source, .. } => source.to_string(),
             Self::Status { status, .. } => format!("HTTP {status} instead of a WebSocket"),
             Self::WebSocket { message, .. } => message.clone(),

@@ -1,4 +1,4 @@
-//! The client's side of the handshake. It proves itself first, then demands the server's proof.
+//! The client side of the handshake. The client sends its proof first, then verifies the server's.
 
 use super::exchange::Exchange;
 use super::{AuthenticatedLink, DEADLINE, HandshakeError, Identity, Peer, exporter, shown};
@@ -12,16 +12,16 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout, timeout_at};
 
-/// Allowed lengths of a salt, in bytes.
+/// Allowed salt lengths, in bytes.
 const SALT: RangeInclusive<usize> = 8..=64;
-/// A key derivation that takes this long may be why the server has closed the connection.
+/// If key derivation takes at least this long, it is the likely reason for a connection that the server closed.
 const SLOW: Duration = Duration::from_secs(1);
 
-/// Authenticates this node to the control node at the other end, and that node to this one. Takes at most 5 s, plus the first key
-/// derivation for a server that this node has dialled.
+/// Runs the client side of the handshake, which authenticates this node and the control node to each other. Takes at
+/// most 5 s, plus the time of the first key derivation if this node dialed.
 ///
 /// # Errors
-/// When the other side refuses, is not a control node of this cluster, or is too slow. The link is closed then.
+/// Fails, and closes the link, if the peer rejects this node, is not a control node of this cluster, or times out.
 pub async fn client_handshake(
     link: Link,
     me: &Identity,
@@ -36,8 +36,9 @@ pub async fn client_handshake(
     let greeting = greeting.await.map_err(|_| exchange.timeout())??;
 
     exchange.waiting_for = "this node's own key derivation";
-    let (Challenge { salt, iterations, .. }, begun) = (&greeting.challenge, Instant::now());
-    // Only links of a listener have an admission. A stranger must not hold one of its places for longer.
+    let Challenge { salt, iterations, .. } = &greeting.challenge;
+    let begun = Instant::now();
+    // Only inbound links have an admission permit. An unauthenticated peer must not hold it beyond the deadline.
     let (derived, took) = if exchange.link.admission.is_some() {
         let deriving = timeout_at(deadline, keyring.derive(salt, *iterations, Server::Accepted));
         (deriving.await.map_err(|_| exchange.timeout())?, Duration::ZERO)
@@ -56,11 +57,11 @@ pub async fn client_handshake(
     }
 }
 
-/// Asks the control node at the other end whether it belongs to a cluster. That takes one round trip and proves nothing: who answers
-/// falsely could as well refuse the connection. Takes at most 5 s.
+/// Queries whether the control node at the other end belongs to a cluster. Takes one round trip and at most 5 s. The
+/// response is not authenticated: an attacker who could forge it could just as well refuse the connection.
 ///
 /// # Errors
-/// As [`client_handshake`].
+/// Fails like [`client_handshake`].
 pub async fn ask_membership(
     link: Link,
     me: &Identity,
@@ -73,7 +74,7 @@ pub async fn ask_membership(
     }
 }
 
-/// The first two messages, and their bytes.
+/// The first two messages of the handshake, with their encoded bodies for the transcript.
 struct Greeting {
     hello: Hello,
     sent: Vec<u8>,
@@ -124,7 +125,8 @@ async fn prove(
 }
 
 fn hello(me: &Identity, credential: &str, info: &LinkInfo) -> Hello {
-    // A verified certificate already excludes a man in the middle. Without the binding, a balancer may end TLS.
+    // A verified certificate already rules out a man in the middle. Omitting the channel binding then allows a load
+    // balancer to terminate TLS.
     let bound = info.exporter.is_some() && !info.certified;
     Hello {
         version: VERSION,
@@ -140,7 +142,7 @@ fn hello(me: &Identity, credential: &str, info: &LinkInfo) -> Hello {
     }
 }
 
-/// Everything that can be refused before the secret is used.
+/// Runs all checks of the challenge that are possible before the secret is used.
 fn check_challenge(me: &Identity, challenge: &Challenge) -> Result<(), HandshakeError> {
     let Challenge { node, cluster, cluster_id, salt, iterations, .. } = challenge;
     if *node == me.node {
@@ -152,9 +154,9 @@ fn check_challenge(me: &Identity, challenge: &Challenge) -> Result<(), Handshake
     if me.is_other_cluster(*cluster_id) {
         return Err(HandshakeError::ClusterId(me.cluster.clone()));
     }
-    // Fewer rounds would make guessing cheap for a false server. More would keep this node busy.
+    // Fewer iterations would let a rogue server brute-force the secret cheaply. More would exhaust this node's CPU.
     if !(MIN_ITERATIONS..=MAX_ITERATIONS).contains(iterations) || !SALT.contains(&salt.len()) {
-        return Err(HandshakeError::Derivation { iterations: *iterations, salt: salt.len() });
+        return Err(HandshakeError::Derivation { iterations: *iterations, salt_len: salt.len() });
     }
     Ok(())
 }

@@ -1,6 +1,6 @@
 //! Sends and receives handshake messages: a 4-byte big-endian length, then the body.
 //!
-//! It reads one message and never a byte after it: what follows the last one belongs to the session.
+//! Reads are unbuffered, because the bytes after the last handshake message belong to the session.
 
 use super::{DEADLINE, HandshakeError, shown};
 use crate::auth::Guess;
@@ -10,11 +10,12 @@ use std::io::{self, ErrorKind};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
+/// A link on which a handshake is in progress.
 pub(super) struct Exchange {
     pub(super) link: Link,
-    /// What this side waits for, for errors.
+    /// The step that this side is waiting for, which is named in errors.
     pub(super) waiting_for: &'static str,
-    /// The client has sent a wrong proof, and must wait for the answer.
+    /// Set if the client sent a wrong proof. The permit is held until the delayed rejection is sent.
     pub(super) wrong_guess: Option<Guess>,
 }
 
@@ -23,13 +24,13 @@ impl Exchange {
         Self { link, waiting_for: "", wrong_guess: None }
     }
 
-    /// The link of an authenticated peer. Gives back its place among the listener's unauthenticated connections.
+    /// Returns the link after successful authentication, and releases its admission permit.
     pub(super) fn finish(mut self) -> Link {
         self.link.admission = None;
         self.link
     }
 
-    /// Sends a message. Returns its body, for the transcript.
+    /// Sends a message and returns its encoded body for the transcript.
     pub(super) async fn send(&mut self, message: &Message) -> Result<Vec<u8>, HandshakeError> {
         let body = longshore_wire::encode(message);
         let length = match u32::try_from(body.len()) {
@@ -46,12 +47,12 @@ impl Exchange {
         }
     }
 
-    /// Receives a message, and its body for the transcript. A refusal is returned as an error.
+    /// Receives a message and returns it with its encoded body for the transcript. A rejection is returned as an error.
     pub(super) async fn receive(&mut self, expected: &'static str) -> Result<(Message, Vec<u8>), HandshakeError> {
         self.waiting_for = expected;
         let mut length = [0; 4];
         self.read(&mut length).await?;
-        // Checked before anything is allocated.
+        // Check the length before allocating.
         let length = u32::from_be_bytes(length) as usize;
         if length > MAX_MESSAGE {
             return Err(HandshakeError::TooLong { length });
@@ -81,19 +82,17 @@ impl Exchange {
         }
     }
 
-    /// The error for a message that is not the expected one.
     pub(super) fn unexpected(&self, message: &Message) -> HandshakeError {
         let got = match message {
             Message::Hello(_) => "a hello",
             Message::Challenge(_) => "a challenge",
             Message::Proof(_) => "the client's proof",
             Message::Welcome(_) => "the server's proof",
-            Message::Reject(_) => "a refusal",
+            Message::Reject(_) => "a rejection",
         };
         HandshakeError::OutOfOrder { expected: self.waiting_for, got }
     }
 
-    /// The error for a handshake that has exceeded its deadline.
     pub(super) fn timeout(&self) -> HandshakeError {
         HandshakeError::Timeout { waiting_for: self.waiting_for, after: DEADLINE }
     }

@@ -1,4 +1,5 @@
-//! The server's side of the handshake: a challenge, the client's proof, and only then the server's own.
+//! The server side of the handshake. The server sends a challenge, verifies the client's proof, and only then sends
+//! its own.
 
 use super::exchange::Exchange;
 use super::{AuthenticatedLink, DEADLINE, HandshakeError, Identity, Peer, exporter, shown};
@@ -12,21 +13,20 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::{sleep, timeout};
 
-/// A client with a revoked credential is asked to stay away for this long, in milliseconds. Only an operator can help it.
+/// Retry delay for a client with a revoked credential. It is long because only an operator can fix the problem.
 const REVOKED_RETRY_MS: u64 = 60_000;
-/// A worker that waits for an admin asks again after this many milliseconds.
+/// Retry delay for a worker that is waiting for an administrator to admit it.
 const WAITING_RETRY_MS: u64 = 3_000;
-/// Time for sending a refusal.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
-/// After a refusal up to this many bytes of the client are read and dropped. Closing with unread bytes could destroy the
-/// refusal before the client has read it.
+/// Maximum number of bytes read and discarded after a rejection. Closing a socket with unread data resets the
+/// connection, which could discard the rejection before the client has read it.
 const MAX_DROPPED: u64 = 64 * 1024;
 
-/// Authenticates the client at the other end, then this control node to it. Takes at most 5 s. A refusal is sent to the client
-/// and logged here.
+/// Runs the server side of the handshake: authenticates the client, then this control node to it. Takes at most 5 s.
+/// A rejection is logged and sent to the client.
 ///
 /// # Errors
-/// When the client is refused, breaks the protocol, or is too slow. The link is closed then.
+/// Fails, and closes the link, if the client is rejected, violates the protocol or times out.
 pub async fn server_handshake(
     link: Link,
     me: &Identity,
@@ -45,7 +45,7 @@ pub async fn server_handshake(
     }
 }
 
-/// Leaves the client's hello in `received`, for the log.
+/// Exchanges the handshake messages. Stores the client's hello in the last argument, so that a failure can be logged.
 async fn authenticate(
     exchange: &mut Exchange,
     me: &Identity,
@@ -57,11 +57,12 @@ async fn authenticate(
     let hello = received.insert(hello);
     check_hello(me, hello, &exchange.link.info)?;
     let known = verifiers.find(&hello.credential, hello.node);
-    let (secrets, unadmitted) = (known.as_ref().map_or(&[][..], |known| &known.secrets), verifiers.unadmitted(hello));
+    let secrets = known.as_ref().map_or(&[][..], |known| &known.secrets);
+    let unadmitted = verifiers.unadmitted(hello);
     let Some(newest) = unadmitted.first().or(secrets.last().map(|secret| &secret.verifier)) else {
         return match me.membership() {
             Membership::Member => refused(RejectCode::Credential, no_credential(&hello.credential)),
-            _ => refused(RejectCode::Busy, "this control node belongs to no cluster yet; try again soon".to_owned()),
+            _ => refused(RejectCode::Busy, "this control node has not joined a cluster yet; try again soon".to_owned()),
         };
     };
 
@@ -79,10 +80,13 @@ async fn authenticate(
 
     let (message, _) = exchange.receive("the client's proof").await?;
     let Message::Proof(Proof { proof }) = message else { return Err(exchange.unexpected(&message)) };
-    let guess = match verifiers.guesses().map(|guesses| guesses.enter(guesser(hello, &exchange.link.info, verifiers))) {
-        Some(None) => return refused(RejectCode::Busy, too_many_guesses(&hello.credential)),
-        guess => guess.flatten(),
-    };
+    let mut guess = None;
+    if let Some(throttle) = verifiers.guesses() {
+        guess = throttle.enter(guesser(hello, &exchange.link.info, verifiers));
+        if guess.is_none() {
+            return refused(RejectCode::Busy, too_many_guesses(&hello.credential));
+        }
+    }
     let exporter = exporter(hello, &exchange.link.info);
     let transcript = Transcript { hello: &hello_body, challenge: &challenge_body, exporter };
     let proven = secrets.iter().find(|secret| check_client(&secret.verifier, &transcript, &proof));
@@ -112,7 +116,7 @@ async fn authenticate(
 }
 
 fn guesser(hello: &Hello, info: &LinkInfo, verifiers: &dyn Verifiers) -> Guesser {
-    let node = Some(hello.node).filter(|node| verifiers.knows(*node));
+    let node = verifiers.knows(hello.node).then_some(hello.node);
     Guesser::new(&hello.credential, info.remote.map(|remote| remote.ip()), node)
 }
 
@@ -120,19 +124,20 @@ fn refused<T>(code: RejectCode, message: String) -> Result<T, HandshakeError> {
     Err(HandshakeError::Refused { code, message })
 }
 
-/// Everything that can be refused before the challenge. A stranger gets these messages: they contain only what he has sent.
+/// Runs all checks that are possible before the challenge. The error messages go to an unauthenticated peer, so they
+/// must not reveal anything about the cluster that the peer did not send itself.
 fn check_hello(me: &Identity, hello: &Hello, info: &LinkInfo) -> Result<(), HandshakeError> {
     let cluster = shown(&hello.cluster);
     if hello.version != VERSION {
         let theirs = hello.version;
         let message = format!(
-            "this release speaks protocol version {VERSION}, not {theirs}; install the same release on both sides"
+            "this release uses protocol version {VERSION}, not {theirs}; install the same release on both sides"
         );
         return refused(RejectCode::Version, message);
     }
     if hello.node == me.node {
         let message = format!(
-            "node id {} is this control node's own: the address leads back to it, or its data directory was copied",
+            "node id {} is this control node's own id: the address points back to this node, or its data directory was copied",
             hello.node
         );
         return refused(RejectCode::SelfDialled, message);
@@ -150,18 +155,19 @@ fn check_hello(me: &Identity, hello: &Hello, info: &LinkInfo) -> Result<(), Hand
         return refused(RejectCode::Cluster, message);
     }
     if hello.binding == Binding::TlsExporter && info.exporter.is_none() {
-        let message = "the proof is bound to TLS, but TLS ends before this control node, perhaps at a balancer; set tls_verify=system, ca or pin on the client";
+        let message = "the proof is bound to TLS, but TLS is terminated before this control node, perhaps by a load balancer; set tls_verify=system, ca or pin on the client";
         return refused(RejectCode::Binding, message.to_owned());
     }
     Ok(())
 }
 
-/// Whether the owner of this secret is allowed in. Only called after a correct proof: a stranger learns none of it.
+/// Checks that the secret may be used by this client. Called only after a valid proof, so that an unauthenticated peer
+/// learns nothing from the errors.
 fn check_credential(hello: &Hello, known: &KnownCredential, secret: &KnownSecret) -> Result<(), HandshakeError> {
     let name = shown(&hello.credential);
     if known.revoked {
         let message = format!(
-            "credential '{name}' was revoked; make another one with `longshore credential create`, and set auth.secret_file and auth.credential"
+            "credential '{name}' was revoked; create a new one with `longshore credential create`, and set auth.secret_file and auth.credential"
         );
         return refused(RejectCode::Revoked, message);
     }
@@ -172,12 +178,12 @@ fn check_credential(hello: &Hello, known: &KnownCredential, secret: &KnownSecret
         return refused(RejectCode::Revoked, message);
     }
     if secret.verifier.role != hello.role {
-        return refused(RejectCode::Role, format!("credential '{name}' is not for the role {}", hello.role));
+        return refused(RejectCode::Role, format!("credential '{name}' is not valid for the role {}", hello.role));
     }
     match known.node {
         Some(owner) if owner != hello.node => {
             let message = format!(
-                "credential '{name}' belongs to node {owner}, not to node {}; make another one for this node",
+                "credential '{name}' belongs to node {owner}, not to node {}; create a separate credential for this node",
                 hello.node
             );
             refused(RejectCode::Role, message)
@@ -193,37 +199,37 @@ fn no_credential(name: &str) -> String {
 fn not_admitted(hello: &Hello) -> String {
     let node = hello.node;
     format!(
-        "this worker was removed, or its secret is newer than a restored snapshot; it waits for `longshore node admit {node}`"
+        "this worker was removed, or its secret is newer than a restored snapshot; run `longshore node admit {node}` to admit it"
     )
 }
 
 fn too_many_guesses(name: &str) -> String {
     let name = shown(name);
-    format!("too many wrong secrets for credential '{name}' came from this address; try again in a few seconds")
+    format!("too many wrong secrets for credential '{name}' from this address; try again in a few seconds")
 }
 
 fn wrong_secret(hello: &Hello) -> String {
     let name = shown(&hello.credential);
     let hint = match hello.binding {
         Binding::None => "",
-        Binding::TlsExporter => ", or something between the nodes decrypts their TLS",
+        Binding::TlsExporter => ", or TLS between the nodes is being intercepted",
     };
     format!("the secret for credential '{name}' is wrong{hint}")
 }
 
-/// Logs why a client was refused.
+/// Logs why a client was rejected. Routine failures are logged at debug level.
 fn log(info: &LinkInfo, hello: Option<&Hello>, error: &HandshakeError) {
-    static LIMIT: LogLimit = LogLimit::new("refused handshakes");
+    static LIMIT: LogLimit = LogLimit::new("rejected handshakes");
     let remote = info.remote.map(tracing::field::display);
     match error {
-        // Health checks of balancers and port scans; and clients that no longer need this connection.
+        // Load balancer health checks, port scans, and clients that no longer need this connection.
         HandshakeError::Closed { .. } => tracing::debug!(remote, "{error}"),
         HandshakeError::Timeout { .. } if hello.is_none() => tracing::debug!(remote, "{error}"),
-        // One line for each wrong proof is enough.
+        // The wrong proofs that caused the throttling have been logged already.
         HandshakeError::Refused { code: RejectCode::Busy, .. } => tracing::debug!(remote, "{error}"),
-        // Logged once, when it is put on the waiting list.
+        // Already logged once, when the worker was added to the waiting list.
         HandshakeError::Refused { code: RejectCode::NotAdmitted, .. } => tracing::debug!(remote, "{error}"),
-        // Discovery also leads a control node to its own address.
+        // Discovery also returns a control node's own address.
         HandshakeError::Refused { code: RejectCode::SelfDialled, .. } => tracing::debug!(remote, "{error}"),
         _ if !LIMIT.allows() => tracing::debug!(remote, "{error}"),
         _ => tracing::warn!(
@@ -233,12 +239,12 @@ fn log(info: &LinkInfo, hello: Option<&Hello>, error: &HandshakeError) {
             role = hello.map(|hello| tracing::field::display(hello.role)),
             credential = hello.map(|hello| shown(&hello.credential)),
             code = error.code().map(tracing::field::debug),
-            "handshake refused: {error}"
+            "handshake rejected: {error}"
         ),
     }
 }
 
-/// Tells the client why it is refused, and closes the link.
+/// Sends the rejection to the client, after a delay if its proof was wrong, and closes the link.
 async fn refuse(mut exchange: Exchange, error: &HandshakeError) {
     let Some(code) = error.code() else { return };
     if let Some(guess) = exchange.wrong_guess.take() {
@@ -260,8 +266,8 @@ async fn refuse(mut exchange: Exchange, error: &HandshakeError) {
             io.shutdown().await?;
             tokio::io::copy(&mut io.take(MAX_DROPPED), &mut tokio::io::sink()).await
         };
-        dropped.await.map_err(|source| HandshakeError::Io { waiting_for: "the end", source })
+        dropped.await.map_err(|source| HandshakeError::Io { waiting_for: "the client to close", source })
     };
-    // The client may be gone already.
+    // The client may have disconnected already.
     let _ = timeout(REFUSAL_TIMEOUT, refusing).await;
 }

@@ -1,4 +1,4 @@
-//! Tells a client that there are too many connections. One attempt, which never waits.
+//! Rejects a connection that exceeds the admission limits. Best effort: one non-blocking write, no retry.
 
 use super::{Accepted, Upgrade};
 use longshore_wire::handshake::{Message, Reject, RejectCode};
@@ -6,9 +6,10 @@ use std::io::{Read as _, Write as _};
 use std::net::Shutdown;
 use tokio::net::TcpStream;
 
-/// When the client should come back, in seconds. By then the present connections are authenticated or closed.
+/// The retry delay sent to the client. By then, the current connections have authenticated or been closed.
 const RETRY_AFTER_S: u64 = 5;
-/// Bytes of the client that are read and dropped. Closing with unread bytes could destroy the refusal.
+/// Maximum number of bytes read and discarded. Closing with unread data resets the connection, which could discard
+/// the rejection.
 const MAX_DROPPED: usize = 4096;
 
 impl Upgrade {
@@ -21,7 +22,7 @@ impl Upgrade {
 
     fn refuse_tcp(&self, tcp: TcpStream) {
         let refusal = match (&self.tls, &self.path) {
-            // A refusal inside TLS would cost a TLS handshake each.
+            // Sending a rejection over TLS would cost a TLS handshake per connection.
             (Some(_), _) => return,
             (None, None) => handshake_refusal(),
             (None, Some(_)) => http_refusal(),
@@ -38,10 +39,10 @@ impl Upgrade {
 fn handshake_refusal() -> Vec<u8> {
     let body = longshore_wire::encode(&Message::Reject(Reject {
         code: RejectCode::Busy,
-        message: "too many connections from your address are not authenticated; try again later".to_owned(),
+        message: "too many unauthenticated connections from your address; try again later".to_owned(),
         retry_after_ms: Some(RETRY_AFTER_S * 1000),
     }));
-    let length = u32::try_from(body.len()).expect("a refusal is short");
+    let length = u32::try_from(body.len()).expect("the length of a rejection fits in a u32");
     [&length.to_be_bytes(), body.as_slice()].concat()
 }
 

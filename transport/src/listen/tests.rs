@@ -1,4 +1,4 @@
-//! Tests of the listener: deadlines, limits and refusals.
+//! Tests of the listener's timeouts, limits and rejections.
 
 use super::*;
 use crate::admission::AdmissionLimits;
@@ -14,14 +14,14 @@ async fn listen(transport: Transport, active: usize) -> Listener {
 }
 
 #[tokio::test]
-async fn a_silent_client_is_closed_at_the_deadline() {
-    for (transport, awaited) in [(Transport::Tls, "TLS"), (Transport::Ws, "the WebSocket's opening")] {
+async fn an_idle_client_is_closed_at_the_timeout() {
+    for (transport, awaited) in [(Transport::Tls, "TLS"), (Transport::Ws, "the WebSocket handshake")] {
         let mut listener = listen(transport, 1).await;
         Arc::get_mut(&mut listener.upgrade).unwrap().timeout = Duration::from_millis(30);
         let mut client = TcpStream::connect(listener.local_addr()).await.unwrap();
         let error = listener.accept().await.unwrap().upgrade().await.unwrap_err();
         assert!(matches!(error, UpgradeError::Timeout { stage, .. } if stage == awaited), "{error}");
-        assert_eq!(client.read(&mut [0; 16]).await.unwrap_or(0), 0, "the client sees the end");
+        assert_eq!(client.read(&mut [0; 16]).await.unwrap_or(0), 0, "the client sees EOF");
     }
 }
 
@@ -41,16 +41,17 @@ async fn unauthenticated_connections_are_limited() {
 }
 
 #[tokio::test]
-async fn a_connection_over_the_limit_is_refused_at_once() {
+async fn a_connection_over_the_limit_is_rejected_immediately() {
     for transport in [Transport::Tcp, Transport::Ws, Transport::Tls] {
         let listener = listen(transport, 1).await;
         let _waiting = [connect(&listener).await, connect(&listener).await];
         let _held = [listener.accept().await.unwrap(), listener.accept().await.unwrap()];
-        let (mut third, honest) = (connect(&listener).await, async { listener.accept().await.unwrap() });
+        let mut third = connect(&listener).await;
+        let accept = async { listener.accept().await.unwrap() };
         let mut answer = Vec::new();
         tokio::select! {
             read = third.read_to_end(&mut answer) => drop(read.unwrap()),
-            _ = honest => panic!("a third connection of one address is taken in"),
+            _ = accept => panic!("a third connection from one address was admitted"),
         }
         match transport {
             Transport::Tcp => {
@@ -62,7 +63,7 @@ async fn a_connection_over_the_limit_is_refused_at_once() {
                 let text = String::from_utf8(answer).unwrap();
                 assert!(text.starts_with("HTTP/1.1 503 ") && text.contains("\r\nRetry-After: "), "{text}");
             }
-            _ => assert!(answer.is_empty(), "a refusal before TLS is open"),
+            _ => assert!(answer.is_empty(), "no rejection is sent before TLS is established"),
         }
     }
 }
@@ -74,7 +75,7 @@ async fn the_last_file_descriptors_are_reserved() {
     let mut client = connect(&listener).await;
     let mut byte = [0; 1];
     tokio::select! {
-        read = client.read(&mut byte) => assert_eq!(read.unwrap_or(0), 0, "closed without a word"),
+        read = client.read(&mut byte) => assert_eq!(read.unwrap_or(0), 0, "the connection is closed without a response"),
         _ = listener.accept() => panic!("a reserved file descriptor was used"),
     }
 }
@@ -99,10 +100,11 @@ async fn a_closed_connection_is_dropped_before_tls() {
 }
 
 #[tokio::test]
-async fn a_connection_whose_turn_comes_too_late_is_refused() {
+async fn a_connection_that_is_not_admitted_in_time_is_rejected() {
     let mut listener = listen(Transport::Tcp, 1).await;
     Arc::get_mut(&mut listener.upgrade).unwrap().timeout = Duration::from_millis(30);
-    let (_one, mut other) = (connect(&listener).await, connect(&listener).await);
+    let _first_client = connect(&listener).await;
+    let mut other = connect(&listener).await;
     let _first = listener.accept().await.unwrap().upgrade().await.unwrap();
     let error = listener.accept().await.unwrap().upgrade().await.unwrap_err();
     assert!(matches!(error, UpgradeError::Busy { .. }), "{error}");

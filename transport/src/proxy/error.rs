@@ -1,88 +1,73 @@
-//! Why a connection through a proxy failed: one sentence for each cause.
+//! Proxy errors, each with a one-sentence message for the operator.
 
 use crate::tls::TlsError;
 use std::io;
 use std::net::SocketAddr;
 
-/// Why a connection through a proxy failed.
+/// The reason why a connection through a proxy failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ProxyError {
-    /// The proxy's own name has no address.
-    #[error("its name cannot be resolved: {0}; check proxy.url (or HTTPS_PROXY)")]
+    #[error("cannot resolve the proxy's host name: {0}; check proxy.url (or HTTPS_PROXY)")]
     Name(io::Error),
-    /// The proxy's name exists, without addresses.
-    #[error("its name has no address; check proxy.url (or HTTPS_PROXY)")]
+    /// The proxy's host name exists but has no address records.
+    #[error("the proxy's host name has no address; check proxy.url (or HTTPS_PROXY)")]
     NoAddress,
-    /// TCP to the proxy.
+    /// The TCP connection to the proxy failed.
     #[error(
-        "it does not answer at {address}: {source}; check proxy.url (or HTTPS_PROXY), and that the proxy is running"
+        "cannot connect to the proxy at {address}: {source}; check proxy.url (or HTTPS_PROXY), and that the proxy is running"
     )]
-    Connect {
-        /// The proxy's address.
-        address: SocketAddr,
-        /// Why.
-        source: io::Error,
-    },
-    /// TLS with the proxy itself.
-    #[error("no TLS with it: {0}")]
+    Connect { address: SocketAddr, source: io::Error },
+    /// The TLS handshake with the proxy itself failed.
+    #[error("TLS handshake with the proxy failed: {0}")]
     Tls(io::Error),
-    /// This node's TLS settings do not allow it.
-    #[error("no TLS with it: {0}")]
+    /// This node's TLS settings are invalid for the proxy.
+    #[error("cannot use TLS with the proxy: {0}")]
     TlsSettings(TlsError),
-    /// The connection to the proxy broke.
-    #[error("it closed the connection before the tunnel was open: {0}")]
+    /// Reading from or writing to the proxy failed.
+    #[error("the proxy closed the connection before the tunnel was open: {0}")]
     Broken(io::Error),
-    /// HTTP 407 or SOCKS without a login.
-    #[error("it wants a user and a password{0}; write them into proxy.url: http://user:password@host:port")]
+    /// The proxy requires authentication, and none is configured. The field is the HTTP status text, or empty.
+    #[error("the proxy requires a username and password{0}; add them to proxy.url: http://user:password@host:port")]
     LoginWanted(&'static str),
-    /// HTTP 407 or SOCKS with a login.
-    #[error("it refuses the user or the password{0}; correct them in proxy.url")]
+    /// The proxy rejected the configured username or password. The field is the HTTP status text, or empty.
+    #[error("the proxy rejected the username or password{0}; correct them in proxy.url")]
     LoginRefused(&'static str),
-    /// HTTP 407, and none of the ways is Basic.
+    /// HTTP 407, and Basic is not among the offered authentication schemes.
     #[error(
-        "it wants authentication by {0} (HTTP 407), but only Basic is supported; allow Basic at the proxy, or use a local proxy that logs in to it"
+        "the proxy requires {0} authentication (HTTP 407), but only Basic is supported; enable Basic on the proxy, or use a local proxy that authenticates to it"
     )]
     Scheme(String),
-    /// HTTP 403 or SOCKS 2.
+    /// HTTP 403, or SOCKS reply 2.
     #[error(
-        "it forbids connections to {target}{code}; allow that host and port at the proxy (many proxies allow only port 443)"
+        "the proxy forbids connections to {target}{code}; allow that host and port at the proxy (many proxies allow only port 443)"
     )]
     Forbidden {
-        /// What was asked for.
         target: String,
-        /// What the proxy answered with.
+        /// The proxy's status code, formatted for the message.
         code: &'static str,
     },
-    /// HTTP 502, 503, 504; SOCKS 1, 3 to 6.
-    #[error("it cannot reach {target} itself ({said}); check that host and port as seen from the proxy")]
-    Unreachable {
-        /// What was asked for.
-        target: String,
-        /// What the proxy answered.
-        said: String,
-    },
+    /// HTTP 500 or 502 to 504, or SOCKS reply 1 or 3 to 6.
+    #[error("the proxy cannot reach {target} ({response}); check that this host and port are reachable from the proxy")]
+    Unreachable { target: String, response: String },
     /// Any other HTTP status.
-    #[error("it answered HTTP {0} to CONNECT; check that proxy.url names a forward proxy")]
+    #[error("the proxy returned HTTP {0} for CONNECT; check that proxy.url points to a forward proxy")]
     Status(u16),
-    /// Not HTTP.
-    #[error("it does not answer as an HTTP proxy; check the scheme and the port in proxy.url")]
+    #[error("the proxy's response is not HTTP; check the scheme and the port in proxy.url")]
     NotHttp,
-    /// The answer's head is too long.
-    #[error("its answer is longer than {0} bytes; check that proxy.url names a forward proxy")]
+    /// The response headers exceed the limit, which is given in bytes.
+    #[error("the proxy's response is longer than {0} bytes; check that proxy.url points to a forward proxy")]
     TooLong(usize),
-    /// Not SOCKS 5.
-    #[error("it does not answer as a SOCKS 5 proxy; check the scheme and the port in proxy.url")]
+    #[error("the proxy's response is not SOCKS 5; check the scheme and the port in proxy.url")]
     NotSocks,
-    /// SOCKS 5 without a common method.
-    #[error("it takes neither anonymous users nor user and password (SOCKS 5 method 255)")]
+    /// The SOCKS proxy supports none of the offered authentication methods.
+    #[error("the proxy accepts neither anonymous nor username/password authentication (SOCKS 5 method 255)")]
     NoMethod,
     /// Any other SOCKS reply.
-    #[error("it answered SOCKS 5 reply {0} to CONNECT; check that it allows CONNECT")]
+    #[error("the proxy returned SOCKS 5 reply {0} for CONNECT; check that it allows CONNECT")]
     Reply(u8),
-    /// A name without an address, and a proxy that does not resolve names.
-    #[error("DNS gives no address for {0} here; write socks5h:// to let the proxy resolve names")]
+    /// The endpoint's name does not resolve locally, and the proxy does not resolve names.
+    #[error("cannot resolve {0} on this machine; use socks5h:// to let the proxy resolve names")]
     Unresolved(String),
-    /// A user or password that the protocol cannot carry.
-    #[error("SOCKS 5 carries users and passwords of 1 to 255 bytes; correct them in proxy.url")]
+    #[error("SOCKS 5 requires a username and password of 1 to 255 bytes; correct them in proxy.url")]
     LoginLength,
 }

@@ -6,11 +6,11 @@ use http::HeaderValue;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use zeroize::Zeroizing;
 
-/// Longest head of an answer; proxies with long policies in their headers stay below.
+/// Maximum size of the response headers. Large enough for proxies that put long policy texts in them.
 const MAX_HEAD: usize = 16 * 1024;
 
-/// Asks for a connection to `target`. Afterwards the next byte of the stream is the peer's. `login` is the value of the header
-/// `Proxy-Authorization`.
+/// Requests a tunnel to `target`. On success, the next byte of the stream comes from the peer. `auth_header` is the
+/// value of the `Proxy-Authorization` header.
 pub(super) async fn connect<S: Io>(
     stream: &mut S,
     target: &Target,
@@ -22,7 +22,7 @@ pub(super) async fn connect<S: Io>(
     let mut budget = MAX_HEAD;
     loop {
         let head = head(stream, &mut budget).await?;
-        // Interim answers (RFC 9110 §15.2) may come before the one that counts.
+        // Interim responses (RFC 9110 §15.2) may precede the final one.
         match status(&head).ok_or(ProxyError::NotHttp)? {
             100..=199 => {}
             200..=299 => return Ok(()),
@@ -44,8 +44,8 @@ fn request(target: &Target, login: Option<&HeaderValue>) -> Zeroizing<String> {
     request
 }
 
-/// Reads up to the empty line and not one byte more: the next ones are the peer's. Byte by byte, because a buffer would have to
-/// be kept for the whole life of the connection.
+/// Reads the response headers through the empty line and no further, because the following bytes are the peer's. Reads
+/// byte by byte, since a buffered reader would have to stay in place for the lifetime of the connection.
 async fn head<S: Io>(stream: &mut S, budget: &mut usize) -> Result<Vec<u8>, ProxyError> {
     let mut head = Vec::with_capacity(256);
     while !head.ends_with(b"\r\n\r\n") && !head.ends_with(b"\n\n") {
@@ -58,17 +58,22 @@ async fn head<S: Io>(stream: &mut S, budget: &mut usize) -> Result<Vec<u8>, Prox
     Ok(head)
 }
 
-/// The status of `HTTP/1.x NNN …`.
+/// Parses the status code from a status line of the form `HTTP/1.x NNN …`.
 fn status(head: &[u8]) -> Option<u16> {
     let line = head.split(|byte| *byte == b'\r' || *byte == b'\n').next()?;
-    let digits = line.get(9..12).filter(|_| line.get(8) == Some(&b' '))?;
-    let fine = digits.iter().all(u8::is_ascii_digit) && line.get(12).is_none_or(|byte| *byte == b' ');
-    fine.then(|| std::str::from_utf8(digits).ok()?.parse().ok()).flatten()
+    if line.get(8) != Some(&b' ') {
+        return None;
+    }
+    let digits = line.get(9..12)?;
+    if !digits.iter().all(u8::is_ascii_digit) || line.get(12).is_some_and(|byte| *byte != b' ') {
+        return None;
+    }
+    std::str::from_utf8(digits).ok()?.parse().ok()
 }
 
 fn refusal(status: u16, head: &[u8], target: &Target, logged_in: bool) -> ProxyError {
     match status {
-        // Meant for origin servers, yet tinyproxy answers so to a wrong password.
+        // 401 is meant for origin servers, but tinyproxy returns it for a wrong password.
         401 if logged_in => ProxyError::LoginRefused(" (HTTP 401)"),
         407 => match foreign_schemes(head) {
             Some(schemes) => ProxyError::Scheme(schemes),
@@ -76,12 +81,12 @@ fn refusal(status: u16, head: &[u8], target: &Target, logged_in: bool) -> ProxyE
             None => ProxyError::LoginWanted(" (HTTP 407)"),
         },
         403 => ProxyError::Forbidden { target: target.to_string(), code: " (HTTP 403)" },
-        500 | 502..=504 => ProxyError::Unreachable { target: target.to_string(), said: format!("HTTP {status}") },
+        500 | 502..=504 => ProxyError::Unreachable { target: target.to_string(), response: format!("HTTP {status}") },
         status => ProxyError::Status(status),
     }
 }
 
-/// The ways of authentication that a 407 names, if Basic is not among them.
+/// Returns the authentication schemes that a 407 response offers, unless it offers none or Basic is among them.
 fn foreign_schemes(head: &[u8]) -> Option<String> {
     const NAME: &str = "proxy-authenticate:";
     let text = String::from_utf8_lossy(head);
@@ -91,6 +96,8 @@ fn foreign_schemes(head: &[u8]) -> Option<String> {
         .filter_map(|line| line[NAME.len()..].split_whitespace().next())
         .filter(|scheme| scheme.len() <= 32 && scheme.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-'))
         .collect();
-    let foreign = !schemes.is_empty() && !schemes.iter().any(|scheme| scheme.eq_ignore_ascii_case("basic"));
-    foreign.then(|| schemes.join(", "))
+    if schemes.is_empty() || schemes.iter().any(|scheme| scheme.eq_ignore_ascii_case("basic")) {
+        return None;
+    }
+    Some(schemes.join(", "))
 }

@@ -1,4 +1,4 @@
-//! SOCKS version 5 (RFC 1928), anonymous or with user and password (RFC 1929).
+//! SOCKS version 5 (RFC 1928), anonymous or with username/password authentication (RFC 1929).
 
 use super::{ProxyError, Target};
 use crate::link::Io;
@@ -10,15 +10,15 @@ const VERSION: u8 = 5;
 const ANONYMOUS: u8 = 0;
 const PASSWORD: u8 = 2;
 const NONE_ACCEPTABLE: u8 = 255;
-/// Version of RFC 1929's own dialogue.
+/// Version of the username/password subnegotiation (RFC 1929).
 const LOGIN_VERSION: u8 = 1;
 const CONNECT: u8 = 1;
 const IPV4: u8 = 1;
 const NAME: u8 = 3;
 const IPV6: u8 = 4;
 
-/// Asks for a connection to `target`, with user and password if the proxy wants them. Afterwards the next byte of the stream is
-/// the peer's.
+/// Requests a tunnel to `target`, authenticating if the proxy requires it. On success, the next byte of the stream
+/// comes from the peer.
 pub(super) async fn connect<S: Io>(
     stream: &mut S,
     target: &Target,
@@ -31,7 +31,7 @@ pub(super) async fn connect<S: Io>(
     match (version, method, login) {
         (VERSION, ANONYMOUS, _) => {}
         (VERSION, PASSWORD, Some(login)) => authenticate(stream, login).await?,
-        // Many proxies refuse every method instead of asking for the one that was not offered.
+        // Many proxies reject all methods instead of selecting one that was not offered.
         (VERSION, NONE_ACCEPTABLE, None) => return Err(ProxyError::LoginWanted("")),
         (VERSION, NONE_ACCEPTABLE, Some(_)) => return Err(ProxyError::NoMethod),
         _ => return Err(ProxyError::NotSocks),
@@ -44,7 +44,7 @@ pub(super) async fn connect<S: Io>(
     if reply != 0 {
         return Err(refusal(reply, target));
     }
-    // Skip the address that the proxy uses on the other side.
+    // Skip the bound address and port in the reply.
     let rest = match kind {
         IPV4 => 4,
         IPV6 => 16,
@@ -56,7 +56,10 @@ pub(super) async fn connect<S: Io>(
 }
 
 async fn authenticate<S: Io>(stream: &mut S, (user, password): (&str, &str)) -> Result<(), ProxyError> {
-    let length = |text: &str| u8::try_from(text.len()).ok().filter(|length| *length > 0).ok_or(ProxyError::LoginLength);
+    let length = |text: &str| match u8::try_from(text.len()) {
+        Ok(length) if length > 0 => Ok(length),
+        _ => Err(ProxyError::LoginLength),
+    };
     let mut message = Zeroizing::new(vec![LOGIN_VERSION, length(user)?]);
     message.extend_from_slice(user.as_bytes());
     message.push(length(password)?);
@@ -94,7 +97,7 @@ fn request(target: &Target) -> Result<Vec<u8>, ProxyError> {
 fn refusal(reply: u8, target: &Target) -> ProxyError {
     let unreachable = |said: &str| ProxyError::Unreachable {
         target: target.to_string(),
-        said: format!("SOCKS reply {reply}: {said}"),
+        response: format!("SOCKS reply {reply}: {said}"),
     };
     match reply {
         1 => unreachable("general failure"),

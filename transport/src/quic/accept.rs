@@ -1,7 +1,7 @@
 //! Accepts QUIC connections on one UDP socket.
 //!
-//! When the listener is nearly full, a client must first return a Retry token (RFC 9000 §8.1.2). So packets with forged source
-//! addresses cost one packet each, and no memory.
+//! Under load, a client must first echo a Retry token (RFC 9000 §8.1.2). A packet with a spoofed source address then
+//! costs one response packet and no memory.
 
 use super::stream::QuicIo;
 use super::{ALPN, FIRST_BYTE, exporter, into_io, link, transport};
@@ -14,20 +14,22 @@ use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
 use tokio::task::JoinSet;
 
-/// Connections that wait to be accepted; further ones are refused.
-const QUEUED: usize = 4096;
-/// Bytes that are kept of each waiting connection, and of all together.
-const QUEUED_BYTES: (u64, u64) = (16 * 1024, 8 * 1024 * 1024);
-/// Streams that a dialler may open.
-const STREAMS: u32 = 1;
+/// Maximum number of connections waiting to be accepted. Further ones are refused.
+const MAX_QUEUED_CONNECTIONS: usize = 4096;
+/// Maximum bytes buffered for one waiting connection.
+const MAX_QUEUED_BYTES_PER_CONNECTION: u64 = 16 * 1024;
+/// Maximum bytes buffered for all waiting connections.
+const MAX_QUEUED_BYTES: u64 = 8 * 1024 * 1024;
+/// Number of streams that a dialer may open.
+const MAX_DIALER_STREAMS: u32 = 1;
 
-/// The listening socket.
+/// A listening QUIC endpoint.
 #[derive(Debug)]
 pub(crate) struct Server {
     endpoint: Endpoint,
 }
 
-/// A connection that is not accepted yet.
+/// An incoming connection whose handshake has not started yet.
 #[derive(Debug)]
 pub(crate) struct Arriving(Incoming);
 
@@ -43,11 +45,11 @@ impl Server {
         self.endpoint.local_addr()
     }
 
-    /// The next connection. While `is_scarce` says so, it needs a Retry token first. Cancel safe.
+    /// Returns the next connection. While `is_under_load` returns `true`, clients need a Retry token. Cancel safe.
     pub(crate) async fn accept(&self, is_scarce: impl Fn() -> bool) -> io::Result<Arriving> {
         loop {
             let Some(incoming) = self.endpoint.accept().await else {
-                return Err(io::Error::new(io::ErrorKind::InvalidInput, "the UDP socket of the listener is gone"));
+                return Err(io::Error::new(io::ErrorKind::InvalidInput, "the listener's UDP socket is closed"));
             };
             if is_scarce() && incoming.may_retry() && !incoming.remote_address_validated() {
                 // Cannot fail after `may_retry`.
@@ -64,12 +66,12 @@ impl Arriving {
         self.0.remote_address()
     }
 
-    /// Refuses the client, with one packet.
+    /// Refuses the connection, which costs one packet.
     pub(crate) fn refuse(self) {
         self.0.refuse();
     }
 
-    /// Finishes the TLS handshake and accepts the dialler's stream. `stage` says how far it came when the caller's deadline ends it.
+    /// Completes the TLS handshake and accepts the dialer's stream. Updates `stage` for the caller's timeout error.
     pub(crate) async fn open(self, stage: &mut &'static str) -> io::Result<Link> {
         let connection = self.0.accept().map_err(into_io)?.await.map_err(into_io)?;
         *stage = "the first stream";
@@ -78,7 +80,7 @@ impl Arriving {
         let mut kind = [0];
         recv.read_exact(&mut kind).await.map_err(io::Error::other)?;
         if kind != [FIRST_BYTE] {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "the stream begins with an unknown byte"));
+            return Err(io::Error::new(io::ErrorKind::InvalidData, "unexpected first byte on the QUIC stream"));
         }
         let remote = Some(connection.remote_address());
         let info = LinkInfo { carrier: Carrier::Quic, remote, exporter: Some(exporter), certified: false };
@@ -89,16 +91,16 @@ impl Arriving {
 fn server_config(tls: &ServerTls) -> io::Result<ServerConfig> {
     let suite = QuicServerConfig::try_from(tls.for_quic(ALPN)).map_err(io::Error::other)?;
     let mut config = ServerConfig::with_crypto(Arc::new(suite));
-    // No client would use them: each dial is a new endpoint.
+    // Send no address validation tokens. No client would use them, because each dial creates a new endpoint.
     let mut tokens = ValidationTokenConfig::default();
     tokens.sent(0);
     config
-        .transport_config(transport(STREAMS))
+        .transport_config(transport(MAX_DIALER_STREAMS))
         .validation_token_config(tokens)
         .migration(true)
-        .max_incoming(QUEUED)
-        .incoming_buffer_size(QUEUED_BYTES.0)
-        .incoming_buffer_size_total(QUEUED_BYTES.1);
+        .max_incoming(MAX_QUEUED_CONNECTIONS)
+        .incoming_buffer_size(MAX_QUEUED_BYTES_PER_CONNECTION)
+        .incoming_buffer_size_total(MAX_QUEUED_BYTES);
     Ok(config)
 }
 
@@ -109,8 +111,9 @@ mod tests {
     use longshore_wire::{Endpoint, Transport};
 
     async fn connect(remote: SocketAddr, protocol: &[u8]) -> Result<quinn::Connection, super::super::QuicError> {
-        let (host, path) = ("localhost".to_owned(), String::new());
-        let endpoint = Endpoint { transport: Transport::Quic, address: remote, host, path, tls_verify: None };
+        let host = "localhost".to_owned();
+        let endpoint =
+            Endpoint { transport: Transport::Quic, address: remote, host, path: String::new(), tls_verify: None };
         let connector = ClientTls::new(ClientTlsOptions::default()).unwrap().connector(&endpoint).unwrap();
         let (config, name, _) = connector.for_quic(protocol);
         super::super::dial::connect(remote, config, &name).await.map(|(_, connection)| connection)
@@ -124,7 +127,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_nearly_full_listener_demands_a_token() {
+    async fn a_listener_under_load_requires_a_retry_token() {
         for is_scarce in [false, true] {
             let (server, address) = server();
             let accept = async {
@@ -138,7 +141,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn another_protocol_is_not_let_in() {
+    async fn a_different_alpn_protocol_is_rejected() {
         let (server, address) = server();
         let open = async { server.accept(|| false).await.unwrap().open(&mut "").await };
         let (dialled, opened) = tokio::join!(connect(address, b"h3"), open);
@@ -146,13 +149,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_dialler_has_one_stream_that_begins_with_a_known_byte() {
+    async fn a_dialer_gets_one_stream_and_must_send_the_preamble() {
         let (server, address) = server();
         let stranger = async {
             let connection = connect(address, ALPN).await.unwrap();
             let (mut send, recv) = connection.open_bi().await.unwrap();
             let second = tokio::time::timeout(std::time::Duration::from_millis(200), connection.open_bi()).await;
-            assert!(second.is_err(), "a second stream is open");
+            assert!(second.is_err(), "a second stream must not open");
             send.write_all(b"?").await.unwrap();
             connection.closed().await;
             drop((send, recv));

@@ -1,4 +1,4 @@
-//! Dials QUIC. Each connection has a UDP socket of its own, so that it can change its address alone.
+//! Dials QUIC connections. Each has its own UDP socket, so that it can migrate to a new address independently.
 
 use super::stream::QuicIo;
 use super::{ALPN, FIRST_BYTE, exporter, into_io, link, roam, transport};
@@ -11,35 +11,35 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use tokio::task::JoinSet;
 
-/// Streams that the acceptor may open.
+/// Number of streams that the accepting side may open.
 const STREAMS: u32 = 0;
 
-/// Why there is no QUIC connection.
+/// The reason why a QUIC dial failed.
 #[derive(Debug)]
 pub(crate) enum QuicError {
-    /// No packet can be sent, or the peer refuses.
+    /// No packet could be sent, or the peer refused the connection.
     Connect(io::Error),
-    /// TLS inside QUIC failed.
+    /// The TLS handshake failed.
     Tls(io::Error),
 }
 
-/// Connects, proves TLS, and opens the stream. The caller sets the deadline.
+/// Connects, completes the TLS handshake and opens the stream. The caller applies the timeout.
 pub(crate) async fn dial(remote: SocketAddr, connector: Connector) -> Result<Link, QuicError> {
     let (config, name, certified) = connector.for_quic(ALPN);
-    // Read before the first packet leaves, so that no change is missed.
+    // Read the source address before sending the first packet, so that no change is missed.
     let source = roam::source(remote);
     let (endpoint, connection) = connect(remote, config, &name).await?;
     let exporter = exporter(&connection).map_err(QuicError::Tls)?;
     let (mut send, recv) = connection.open_bi().await.map_err(connection_error)?;
     send.write_all(&[FIRST_BYTE]).await.map_err(|error| QuicError::Connect(error.into()))?;
-    // Ends with the stream.
+    // The stream owns this task and aborts it when it is released.
     let mut roaming = JoinSet::new();
     roaming.spawn(roam::run(endpoint, remote, source));
     let info = LinkInfo { carrier: Carrier::Quic, remote: Some(remote), exporter: Some(exporter), certified };
     Ok(link(connection, QuicIo::new(send, recv, roaming), info))
 }
 
-/// A connection with its TLS handshake done, and its socket.
+/// Binds a new socket and completes the QUIC handshake over it.
 pub(super) async fn connect(
     remote: SocketAddr,
     tls: Arc<rustls::ClientConfig>,
@@ -60,7 +60,7 @@ fn start_error(error: ConnectError) -> QuicError {
     QuicError::Connect(io::Error::other(error))
 }
 
-/// TLS alerts travel as transport errors of the numbers 0x100 to 0x1ff (RFC 9001 §4.8).
+/// Classifies a connection error. TLS alerts are transport errors with codes 0x100 to 0x1ff (RFC 9001 §4.8).
 fn connection_error(error: ConnectionError) -> QuicError {
     let tls = match &error {
         ConnectionError::TransportError(error) => is_tls(error.code),

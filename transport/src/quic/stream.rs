@@ -1,7 +1,7 @@
-//! One bidirectional QUIC stream as a byte stream.
+//! Adapts one bidirectional QUIC stream to `AsyncRead` and `AsyncWrite`.
 //!
-//! With the last handle of a connection QUIC drops what is under way, where TCP would still deliver it. So a shutdown
-//! waits until the peer has everything, and a dropped stream is kept for a while.
+//! When the last handle of a connection is dropped, QUIC discards data in flight that TCP would still deliver. Shutdown
+//! therefore waits until the peer has acknowledged everything, and a dropped stream lingers for a while.
 
 use super::into_io;
 use quinn::{ReadError, RecvStream, SendStream, StoppedError, VarInt, WriteError};
@@ -18,17 +18,17 @@ use tokio_util::task::TaskTracker;
 
 type Stopped = Pin<Box<dyn Future<Output = Result<Option<VarInt>, StoppedError>> + Send>>;
 
-/// Time in which what a dropped stream has written may still arrive.
+/// How long a dropped stream keeps its connection open to deliver data that was already written.
 const LINGER: Duration = Duration::from_secs(3);
 
-/// The dropped streams that are kept.
+/// Tracks the tasks that keep dropped streams alive.
 static LINGERING: LazyLock<TaskTracker> = LazyLock::new(TaskTracker::new);
 
-/// The stream, and the task that moves its connection along with this machine's address.
+/// A QUIC stream, and the task that migrates its connection when the local address changes.
 pub(super) struct QuicIo {
     send: SendStream,
     recv: RecvStream,
-    /// Set by a shutdown: resolves when the peer has everything.
+    /// Set on shutdown. Resolves when the peer has acknowledged all data.
     stopped: Option<Stopped>,
     roaming: JoinSet<()>,
 }
@@ -50,14 +50,14 @@ impl AsyncWrite for QuicIo {
         Pin::new(&mut self.send).poll_write(cx, buf).map_err(write_error)
     }
 
-    /// Nothing is gathered here: what was written leaves by itself.
+    /// Does nothing, because quinn sends written data without a flush.
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.stopped.is_none() {
-            // Refused only after an earlier end of the stream, which the wait below tells.
+            // Fails only if the stream is already closed, which the wait below reports.
             let _ = self.send.finish();
             let stopped = self.send.stopped();
             self.stopped = Some(Box::pin(stopped));
@@ -77,13 +77,14 @@ impl AsyncWrite for QuicIo {
 
 impl Drop for QuicIo {
     fn drop(&mut self) {
-        // Refused only when the stream has ended already.
+        // Fails only if the stream is already closed.
         let _ = self.send.finish();
-        let (stopped, roaming) = (self.send.stopped(), std::mem::take(&mut self.roaming));
-        // Without a runtime nothing is under way any longer.
+        let stopped = self.send.stopped();
+        let roaming = std::mem::take(&mut self.roaming);
+        // Without a runtime, no data can be delivered anyway.
         if let Ok(runtime) = Handle::try_current() {
             let lingering = async move {
-                // It has arrived, the connection is lost, or the peer takes too long: the stream is gone in any case.
+                // Release the stream whether the data was delivered, the connection was lost or the timeout expired.
                 let _ = tokio::time::timeout(LINGER, stopped).await;
                 drop(roaming);
             };

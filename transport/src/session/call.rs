@@ -1,6 +1,6 @@
-//! Requests and notices of this side.
+//! Outbound requests (calls) and notifications.
 //!
-//! An outcome is never guessed: it is `not_done` only when the request certainly never left, or the peer says so.
+//! A failed call has the outcome `not_done` only if the request was certainly never sent, or the peer reports that.
 
 use super::Head;
 use super::shared::Shared;
@@ -13,16 +13,16 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
-/// Longest timeout of a request: what its frame holds.
+/// Maximum timeout of a request, which is the largest value that fits in its frame.
 const LONGEST: Duration = Duration::from_millis(u32::MAX as u64);
 
-/// Gets the answer of a call.
+/// Receives the result of a call.
 type Done = Box<dyn FnOnce(Result<Bytes, Failure>) + Send>;
 
-/// A request of this side that waits for its answer.
+/// An outbound request that is waiting for its reply.
 pub(super) struct Call {
     pub(super) deadline: Instant,
-    /// The batch of control frames that its frame belongs to.
+    /// The write batch that contains the request's frame. It shows whether the request can have been sent.
     pub(super) batch: u64,
     pub(super) done: Done,
 }
@@ -37,19 +37,18 @@ impl Shared {
     ) -> Result<Bytes, Failure> {
         check_size(&head, &body)?;
         let deadline = Instant::now() + timeout.min(LONGEST);
-        let (sender, answer) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         let done: Done = Box::new(|reply| drop(sender.send(reply)));
-        let calling = self.with_room(body.len(), |state| Ok(self.add_call(state, &head, &body, deadline, done)));
-        let late = |_| Err(self.late(Outcome::NotDone));
-        let mut waiting =
-            Waiting { shared: self, call: Some(timeout_at(deadline, calling).await.unwrap_or_else(late)?) };
-        let answer = answer.await;
-        waiting.call = None;
-        answer.unwrap_or_else(|_| Err(self.with(|state| self.lost(state, Outcome::Unknown))))
+        let enqueue = self.with_room(body.len(), |state| Ok(self.add_call(state, &head, &body, deadline, done)));
+        let call = timeout_at(deadline, enqueue).await.map_err(|_| self.late(Outcome::NotDone))??;
+        let mut guard = Waiting { shared: self, call: Some(call) };
+        let reply = receiver.await;
+        guard.call = None;
+        reply.unwrap_or_else(|_| Err(self.with(|state| self.lost(state, Outcome::Unknown))))
     }
 
-    /// Asks the peer without waiting: `done` is called once, at once or on another task. Returns the id of the call if it was
-    /// queued.
+    /// Sends a request without waiting. The callback is called exactly once, either immediately or from another task.
+    /// Returns the id of the call if it was queued.
     pub(super) fn call(&self, head: Head<'_>, body: &Bytes, timeout: Duration, done: Done) -> Option<u32> {
         if let Err(failure) = check_size(&head, body) {
             done(Err(failure));
@@ -65,17 +64,23 @@ impl Shared {
                 return Err((self.lost(state, Outcome::NotDone), done));
             }
             if state.is_busy() {
-                let message = format!("too much waits to be sent to {self}; try again later");
+                let message = format!("the send queue to {self} is full; try again later");
                 return Err((Failure::new(Code::Busy, message), done));
             }
             Ok(self.add_call(state, &head, body, deadline, done))
         });
-        added.map_err(|(failure, done)| done(Err(failure))).ok()
+        match added {
+            Ok(id) => Some(id),
+            Err((failure, done)) => {
+                done(Err(failure));
+                None
+            }
+        }
     }
 
     fn add_call(&self, state: &mut State, head: &Head<'_>, body: &[u8], deadline: Instant, done: Done) -> u32 {
         let id = state.new_id();
-        // Rounded up: the peer must not give up before the caller does.
+        // Round up, so that the peer does not time out before the caller does.
         let timeout = deadline.saturating_duration_since(Instant::now()).as_nanos().div_ceil(1_000_000);
         let timeout = u32::try_from(timeout).unwrap_or(u32::MAX);
         let batch = state.batch;
@@ -88,7 +93,7 @@ impl Shared {
         id
     }
 
-    /// Forgets a call, and tells the peer to stop.
+    /// Removes a call and asks the peer to cancel it.
     pub(super) fn cancel(&self, call: u32) {
         let cancelled = self.with(|state| {
             let cancelled = state.calls.remove(&call);
@@ -97,15 +102,17 @@ impl Shared {
             }
             cancelled
         });
-        // Outside of the lock: it may hold a request of another session.
+        // Drop the call outside the lock, because its callback may hold a request of another session.
         drop(cancelled);
     }
 
-    /// Ends the calls whose time is over.
+    /// Cancels the calls whose deadline has passed, and fails them with a timeout.
     pub(super) fn end_overdue(&self, now: Instant) {
         let overdue = self.with(|state| {
             let overdue: Vec<(u32, Call)> = state.calls.extract_if(.., |_, call| call.deadline <= now).collect();
-            overdue.iter().for_each(|(id, _)| state.push(Kind::Cancel, *id, &[]));
+            for (id, _) in &overdue {
+                state.push(Kind::Cancel, *id, &[]);
+            }
             overdue
         });
         for (_, call) in overdue {
@@ -114,7 +121,7 @@ impl Shared {
     }
 
     fn late(&self, outcome: Outcome) -> Failure {
-        Failure { code: Code::Timeout, message: format!("no answer from {self} in time"), outcome }
+        Failure { code: Code::Timeout, message: format!("timed out waiting for a reply from {self}"), outcome }
     }
 
     /// See [`Session::notify`](super::Session::notify).
@@ -127,10 +134,10 @@ impl Shared {
         .await
     }
 
-    /// An answer of the peer has come.
+    /// Completes a call with the peer's reply.
     ///
     /// # Errors
-    /// When there never was a call with this id.
+    /// Fails if no call ever had this id.
     pub(super) fn on_reply(&self, id: u32, answer: Result<Bytes, Failure>) -> Result<(), String> {
         let call = self.with(|state| match state.calls.remove(&id) {
             None => state.check_ended(id).map(|()| None),
@@ -157,12 +164,12 @@ impl Drop for Waiting<'_> {
     }
 }
 
-/// Refuses what no frame can hold.
+/// Rejects a message that does not fit in a frame.
 pub(super) fn check_size(head: &Head<'_>, body: &[u8]) -> Result<(), Failure> {
     if head.class.is_empty() || head.class.len() > usize::from(u8::MAX) {
-        return Err(Failure::new(Code::Invalid, "the class of a message has 1 to 255 bytes"));
+        return Err(Failure::new(Code::Invalid, "a message class must be 1 to 255 bytes long"));
     }
-    // 4 bytes for the timeout of a request.
+    // Allow 4 bytes for the timeout of a request.
     let length = 4 + head.length() + body.len();
     if length > MAX_MESSAGE {
         let message = format!("a message of {length} bytes cannot be sent; the limit is {MAX_MESSAGE}");

@@ -1,20 +1,19 @@
-//! How a session ended, and what the dialler should do then.
+//! Why a session closed, and when and where the dialer should reconnect.
 
 use longshore_wire::frame::{Goodbye, Kind};
 use longshore_wire::{ClusterUri, Failure, encode};
 use std::time::Duration;
 
-/// Longest text of a reason in a goodbye or a reset, in bytes: the frame holds 4096.
+/// Maximum length of the message in a goodbye or reset. The whole frame is limited to 4096 bytes.
 const MAX_REASON: usize = 3 * 1024;
 
-/// Why a session has ended, and what the side that ended it wants of the other.
+/// The reason why a session closed, with reconnect instructions from the side that closed it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ending {
-    /// Why.
     pub reason: Failure,
-    /// The dialler should not come back before this time has passed. The number is the peer's: bound it.
+    /// How long the dialer should wait before it reconnects. The value comes from the peer, so callers must cap it.
     pub retry_after: Option<Duration>,
-    /// Where the dialler should go instead, best first; empty for nowhere in particular.
+    /// The addresses that the dialer should try instead, in order of preference. Empty if there is no redirect.
     pub go_to: Vec<ClusterUri>,
 }
 
@@ -32,7 +31,8 @@ impl From<Goodbye> for Ending {
 }
 
 impl Ending {
-    /// The payload of a goodbye after the request with the id `last`, with as many of the addresses as the frame holds.
+    /// Encodes the payload of a goodbye frame: the id of the last request accepted, then the reason and as many
+    /// redirect addresses as fit.
     pub(super) fn goodbye(&self, last: u32) -> Vec<u8> {
         let retry_after_ms = self.retry_after.map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
         let mut goodbye = Goodbye { reason: shortened(&self.reason), retry_after_ms, go_to: self.go_to.clone() };
@@ -46,7 +46,7 @@ impl Ending {
     }
 }
 
-/// A failure whose text fits into every frame.
+/// Returns the failure with its message truncated to fit in any frame.
 pub(super) fn shortened(failure: &Failure) -> Failure {
     let mut message = failure.message.clone();
     message.truncate(message.floor_char_boundary(MAX_REASON));

@@ -1,4 +1,4 @@
-//! When a session pings, and when it is lost. Pure.
+//! Computes a session's ping schedule and liveness timeout. Pure logic without IO.
 
 use super::SessionOptions;
 use longshore_wire::heartbeat::{HEARTBEAT, METERED_HEARTBEAT};
@@ -7,10 +7,10 @@ use std::cmp::Ordering;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Beside heartbeats, one interval in so many has a ping all the same: it measures the round trip.
+/// While heartbeats replace pings, a ping is still sent once in this many intervals to measure the round-trip time.
 const PROBE: u32 = 24;
 
-/// The times of one session.
+/// The keep-alive timing of one session.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct KeepAlive {
     ping_every: Duration,
@@ -18,14 +18,15 @@ pub(super) struct KeepAlive {
     heartbeat: Option<Duration>,
 }
 
-/// The peer names the interval. It must neither make this side spin, nor look alive for long after its end.
+/// Clamps a heartbeat interval that the peer chose. It must not make this side spin, or hide a dead peer for long.
 pub(super) fn allowed(heartbeat: Duration) -> Duration {
     heartbeat.clamp(LeaseLength::MIN.scale(HEARTBEAT), METERED_HEARTBEAT)
 }
 
 impl KeepAlive {
     pub(super) fn new(options: &SessionOptions, heartbeat: Option<Duration>) -> Self {
-        let (SessionOptions { ping_every, lost_after, .. }, every) = (options, heartbeat.unwrap_or(HEARTBEAT));
+        let SessionOptions { ping_every, lost_after, .. } = options;
+        let every = heartbeat.unwrap_or(HEARTBEAT);
         let (ping_every, lost_after) = match every.cmp(&HEARTBEAT) {
             Ordering::Less => (every.min(*ping_every), (every * 3).min(*lost_after)),
             Ordering::Equal => (*ping_every, *lost_after),
@@ -34,11 +35,11 @@ impl KeepAlive {
         Self { ping_every, lost_after, heartbeat }
     }
 
-    /// When the ping after the one at `last` is due. One direction has been silent since `quiet`: a side that only receives must
-    /// speak too, since the peer's ping may wait behind bulk data.
+    /// Returns when the next ping is due. `idle_since` is the last activity in the less recently used direction: a side
+    /// that only receives must also send pings, because the peer's ping may be queued behind bulk data.
     pub(super) fn next_ping(self, last: Instant, quiet: Instant) -> Instant {
         let Some(heartbeat) = self.heartbeat else { return last + self.ping_every };
-        // A heartbeat that is a little late must not cost a ping.
+        // Allow some slack, so that a slightly late heartbeat does not trigger a ping.
         let slack = self.ping_every.min(self.lost_after.saturating_sub(self.ping_every)) / 4;
         (quiet + self.ping_every + slack).min(last + heartbeat * PROBE).max(last + self.ping_every)
     }
@@ -53,14 +54,14 @@ mod tests {
     }
 
     #[test]
-    fn the_time_until_a_loss_follows_the_heartbeat() {
+    fn the_liveness_timeout_scales_with_the_heartbeat_interval() {
         let heartbeats = [None, Some(0), Some(1), Some(4), Some(5), Some(25), Some(u64::MAX)];
         let lost = heartbeats.map(|heartbeat| keep_alive(heartbeat).lost_after.as_millis());
         assert_eq!(lost, [10_000, 2499, 3000, 10_000, 10_000, 60_000, 60_000]);
     }
 
     #[test]
-    fn beside_heartbeats_pings_only_fill_silence() {
+    fn with_heartbeats_pings_are_sent_only_when_idle() {
         let start = Instant::now();
         let due = |heartbeat, quiet_s| {
             (keep_alive(heartbeat).next_ping(start, start + Duration::from_secs(quiet_s)) - start).as_millis()

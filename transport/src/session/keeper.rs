@@ -1,4 +1,4 @@
-//! The keeper: starts the reader and the writer, sends pings, ends what takes too long, and closes the link.
+//! The session driver: spawns the reader and the writer, sends pings, enforces deadlines and closes the link.
 
 use super::keep_alive::KeepAlive;
 use super::shared::{Farewell, Shared, TASKS};
@@ -12,27 +12,27 @@ use std::time::Duration;
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, sleep_until};
 
-/// Time for the last messages and the goodbye to leave, and for the peer to close the link.
+/// Time allowed for flushing the queued messages and the goodbye, and for the peer to close the link.
 const CLOSING: Duration = Duration::from_secs(2);
-/// Time for the reader to find the peer's goodbye when writing has failed already.
+/// Time allowed for the reader to receive the peer's goodbye after a write has failed.
 const LAST_WORDS: Duration = Duration::from_secs(1);
-/// Weight of a new round trip in the average: one in eight, as TCP's (RFC 6298).
+/// A new RTT sample has a weight of 1/8 in the moving average, as in TCP (RFC 6298).
 const SMOOTHING: u32 = 8;
 
-/// How a task of the session ended.
+/// The result of the reader or the writer task.
 pub(super) enum Ended {
-    /// The link has ended, or has failed.
+    /// The link reached EOF or failed.
     Reader(io::Result<()>),
-    /// All is written after the end of the session, or the link has failed.
+    /// The session closed and everything was written, or the link failed.
     Writer(io::Result<()>),
 }
 
-/// Starts the tasks of a session.
+/// Spawns the reader, writer and driver tasks of a session.
 pub(super) fn start(shared: Arc<Shared>, io: Box<dyn Io>, service: Arc<dyn Service>) {
-    let (reading, writing) = tokio::io::split(io);
+    let (read_half, write_half) = tokio::io::split(io);
     let mut tasks = JoinSet::new();
-    tasks.spawn(reader::run(Arc::clone(&shared), reading, service));
-    tasks.spawn(writer::run(Arc::clone(&shared), writing));
+    tasks.spawn(reader::run(Arc::clone(&shared), read_half, service));
+    tasks.spawn(writer::run(Arc::clone(&shared), write_half));
     let now = Instant::now();
     let keeper = Keeper { shared, last_ping: None, cut_at: None, woken: now };
     TASKS.spawn(keeper.run(tasks));
@@ -41,13 +41,13 @@ pub(super) fn start(shared: Arc<Shared>, io: Box<dyn Io>, service: Arc<dyn Servi
 struct Keeper {
     shared: Arc<Shared>,
     last_ping: Option<Instant>,
-    /// When the link is closed, whatever still waits.
+    /// When to close the link even if data is still queued.
     cut_at: Option<Instant>,
-    /// When the keeper last meant to wake up.
+    /// When the driver was last scheduled to wake up. A much later wake-up means that the process was stalled.
     woken: Instant,
 }
 
-/// Also after a panic in a callback: without its keeper a session would never end, and its callers would wait for ever.
+/// Finalizes the session even if a callback panics. Otherwise it would never close and its callers would wait forever.
 impl Drop for Keeper {
     fn drop(&mut self) {
         self.shared.finish();
@@ -63,9 +63,9 @@ impl Keeper {
             }
             tokio::select! {
                 biased;
-                ended = tasks.join_next() => match ended {
+                exit = tasks.join_next() => match exit {
                     None => break,
-                    Some(ended) => self.ended(ended),
+                    Some(exit) => self.ended(exit),
                 },
                 () = self.shared.keep.notified() => {}
                 () = sleep_until(wake) => {}
@@ -74,18 +74,18 @@ impl Keeper {
         tasks.shutdown().await;
     }
 
-    /// A task has ended.
-    fn ended(&mut self, ended: Result<Ended, JoinError>) {
+    /// Handles the exit of the reader or the writer.
+    fn ended(&mut self, exit: Result<Ended, JoinError>) {
         let peer = &self.shared;
-        let reason = match ended {
+        let reason = match exit {
             Ok(Ended::Writer(Ok(()))) => return,
             Ok(Ended::Writer(Err(error))) => {
-                tracing::debug!(%peer, %error, "writing failed");
+                tracing::debug!(%peer, %error, "failed to write to the session's link");
                 return self.cut_within(LAST_WORDS);
             }
-            // On TLS the end of the bytes alone proves nothing, and is an error.
+            // TLS reports EOF without a close_notify as `UnexpectedEof`. The next arm treats that as a plain EOF.
             Ok(Ended::Reader(Err(error))) if error.kind() != io::ErrorKind::UnexpectedEof => {
-                Failure::new(Code::Unavailable, format!("the connection to {peer} broke: {error}"))
+                Failure::new(Code::Unavailable, format!("the connection to {peer} failed: {error}"))
             }
             Ok(Ended::Reader(_)) => {
                 Failure::new(Code::Unavailable, format!("{peer} closed the connection without a goodbye"))
@@ -95,26 +95,29 @@ impl Keeper {
         self.shared.end(reason.into(), Farewell::Cut);
     }
 
-    fn cut_within(&mut self, time: Duration) {
-        let at = Instant::now() + time;
+    fn cut_within(&mut self, delay: Duration) {
+        let at = Instant::now() + delay;
         self.cut_at = Some(self.cut_at.map_or(at, |earlier| earlier.min(at)));
     }
 
-    /// Does all that is due, and says when to look next.
+    /// Handles everything that is due, and returns the time of the next check.
     fn check_deadlines(&mut self) -> Instant {
         let now = Instant::now();
         let keep_alive = KeepAlive::new(&self.shared.options, self.shared.with(|state| state.heartbeat));
         let lost_after = keep_alive.lost_after;
         if now > self.woken + lost_after / 4 {
-            // This process was stopped or starved. What the peer sent meanwhile waits in the socket: read that first.
+            // This process was suspended or starved of CPU. The peer's data may be waiting in the socket, so restart
+            // the timers instead of declaring the peer dead.
             self.shared.with(|state| {
                 state.last_received = now;
-                state.last_sent = state.last_sent.map(|_| now);
+                if state.last_sent.is_some() {
+                    state.last_sent = Some(now);
+                }
             });
         }
-        let (ending, last_received, last_sent, last_taken) =
+        let (is_closing, last_received, last_sent, last_taken) =
             self.shared.with(|state| (state.ending.is_some(), state.last_received, state.last_sent, state.last_taken));
-        if ending && self.cut_at.is_none() {
+        if is_closing && self.cut_at.is_none() {
             self.cut_within(CLOSING);
         }
         let silent = now >= last_received + lost_after;
@@ -123,31 +126,31 @@ impl Keeper {
         if silent || stuck || over {
             let peer = &self.shared;
             let message = if silent {
-                format!("nothing has arrived from {peer} for {lost_after:?}")
+                format!("no data received from {peer} for {lost_after:?}")
             } else if stuck {
                 format!("nothing could be written to {peer} for {lost_after:?}")
             } else {
-                format!("the connection to {peer} broke while writing")
+                format!("the connection to {peer} failed while writing")
             };
             self.shared.end(Failure::new(Code::Unavailable, message).into(), Farewell::Cut);
             return now;
         }
-        let after = |last_ping| keep_alive.next_ping(last_ping, last_received.min(last_taken));
-        if self.last_ping.is_none_or(|last_ping| now >= after(last_ping)) {
+        let next_ping = |last_ping| keep_alive.next_ping(last_ping, last_received.min(last_taken));
+        if self.last_ping.is_none_or(|last_ping| now >= next_ping(last_ping)) {
             self.last_ping = Some(now);
             self.shared.ping(now);
         }
         self.shared.end_overdue(now);
-        let times = [
-            self.last_ping.map(after),
+        let deadlines = [
+            self.last_ping.map(next_ping),
             Some(last_received + lost_after),
             last_sent.map(|at| at + lost_after),
             self.cut_at,
         ];
-        let wake = times.into_iter().flatten().min().unwrap_or(now);
+        let wake = deadlines.into_iter().flatten().min().unwrap_or(now);
         self.woken = self.shared.with(|state| {
-            state.keeper_wakes_at =
-                state.calls.values().map(|call| call.deadline).min().map_or(wake, |first| first.min(wake));
+            let first_call_deadline = state.calls.values().map(|call| call.deadline).min();
+            state.keeper_wakes_at = first_call_deadline.map_or(wake, |deadline| deadline.min(wake));
             state.keeper_wakes_at
         });
         self.woken
@@ -155,7 +158,7 @@ impl Keeper {
 }
 
 impl Shared {
-    /// Sends a ping, which carries its own time.
+    /// Sends a ping whose payload is its send time.
     fn ping(&self, now: Instant) {
         let sent = u64::try_from((now - self.started).as_nanos()).unwrap_or(u64::MAX);
         self.with(|state| {
@@ -164,7 +167,7 @@ impl Shared {
         });
     }
 
-    /// A pong has come. Only the one to the last ping counts.
+    /// Updates the RTT estimate from a pong. Pongs that do not match the latest ping are ignored.
     pub(super) fn on_pong(&self, payload: &[u8], now: Instant) {
         let sent = payload.try_into().map(u64::from_be_bytes).ok();
         self.with(|state| {
@@ -183,17 +186,17 @@ mod tests {
     use tokio::io::{ReadHalf, WriteHalf};
 
     #[test]
-    fn an_idle_session_is_small() {
-        fn reading<F: Future>(_: impl Fn(Arc<Shared>, ReadHalf<Box<dyn Io>>, Arc<dyn Service>) -> F) -> usize {
+    fn an_idle_session_uses_little_memory() {
+        fn reader_size<F: Future>(_: impl Fn(Arc<Shared>, ReadHalf<Box<dyn Io>>, Arc<dyn Service>) -> F) -> usize {
             size_of::<F>()
         }
-        fn writing<F: Future>(_: impl Fn(Arc<Shared>, WriteHalf<Box<dyn Io>>) -> F) -> usize {
+        fn writer_size<F: Future>(_: impl Fn(Arc<Shared>, WriteHalf<Box<dyn Io>>) -> F) -> usize {
             size_of::<F>()
         }
-        fn keeping<F: Future>(_: impl Fn(Keeper, JoinSet<Ended>) -> F) -> usize {
+        fn driver_size<F: Future>(_: impl Fn(Keeper, JoinSet<Ended>) -> F) -> usize {
             size_of::<F>()
         }
-        let sizes = [size_of::<Shared>(), reading(reader::run), writing(writer::run), keeping(Keeper::run)];
-        assert!(sizes.iter().sum::<usize>() <= 1700, "{sizes:?} bytes: shared, reader, writer, keeper");
+        let sizes = [size_of::<Shared>(), reader_size(reader::run), writer_size(writer::run), driver_size(Keeper::run)];
+        assert!(sizes.iter().sum::<usize>() <= 1700, "{sizes:?} bytes: shared, reader, writer, driver");
     }
 }

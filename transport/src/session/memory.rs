@@ -1,26 +1,26 @@
-//! Counts what a session keeps for its peer: bodies of requests in work, what waits to be sent, streams that nobody reads.
+//! Accounts for the memory that a session holds for its peer: request bodies, queued frames and unread stream data.
 //!
-//! All sessions with the same options share a budget. A session with little to keep is not counted: it costs nothing, and goes on
-//! when others have used up the budget.
+//! All sessions with the same options share one budget. A session that holds little memory is not charged, so it has no
+//! accounting overhead and keeps working when other sessions have exhausted the budget.
 
 use super::state::State;
 use crate::budget::{Account, Budget};
 use longshore_wire::NodeId;
 
-/// From this many bytes on a session is counted, in steps of as many.
+/// A session is charged once it holds this many bytes, and the charge is updated in steps of the same size.
 pub(super) const STEP: usize = 64 * 1024;
 
-/// The session's part of the budget.
+/// The session's charge against the shared budget.
 #[derive(Default)]
 pub(super) struct Memory {
     account: Option<Box<Account>>,
     counted: usize,
-    /// What is kept did not fit the last time: the peer may add nothing.
+    /// Whether the last update exceeded the budget. While it is set, the peer may not add more data.
     pub(super) is_full: bool,
 }
 
 impl State {
-    /// Counts what is kept, and `more` bytes that are about to come. `false`: there is no room.
+    /// Charges the budget for the bytes held plus `additional` bytes about to arrive. Returns whether they fit.
     pub(super) fn count(&mut self, budget: &Budget, peer: NodeId, more: usize) -> bool {
         let kept = self.bodies + self.queued() + self.writing + self.unread + more;
         let memory = &mut self.memory;
@@ -35,11 +35,11 @@ impl State {
             Some(account) => account.hold(kept),
             None => {
                 memory.account = budget.open(&peer.to_string(), kept).map(Box::new);
-                memory.account.as_ref().is_some_and(|account| {
-                    // Only a peer that lets this side wait may lose its part, and this one does not.
+                if let Some(account) = &memory.account {
+                    // Only a peer that stalls this side may be evicted, and this one is not stalling.
                     account.works();
-                    true
-                })
+                }
+                memory.account.is_some()
             }
         };
         memory.is_full = !fits;

@@ -1,6 +1,6 @@
-//! The reader: cuts the link's bytes into frames, and hands each to whom it concerns.
+//! The reader task: splits the link's bytes into frames and dispatches them.
 //!
-//! It waits for the link only.
+//! The reader never waits for anything but the link.
 
 use super::keeper::Ended;
 use super::shared::{Farewell, Shared};
@@ -20,22 +20,22 @@ use tokio::io::ReadHalf;
 use tokio::time::Instant;
 use tokio_util::io::poll_read_buf;
 
-/// Bytes of a read while small messages arrive.
+/// Read size while only small messages arrive.
 const SMALL: usize = 16 * 1024;
-/// Bytes of a read while more arrives than that.
+/// Read size under heavier traffic.
 const LARGE: usize = 112 * 1024;
-/// Larger payloads keep their part of the read buffer, smaller ones are copied: a small message must not keep a large
-/// buffer in memory.
+/// Payloads above this size are slices of the read buffer. Smaller ones are copied, so that a small message does not
+/// keep a large buffer alive.
 const SHARE_ABOVE: usize = LARGE / 4;
 
-/// Reads until the link ends.
+/// Reads and dispatches frames until the link reaches EOF or fails.
 pub(super) async fn run(shared: Arc<Shared>, mut io: ReadHalf<Box<dyn Io>>, service: Arc<dyn Service>) -> Ended {
     let mut buffer = BytesMut::new();
     let mut size = SMALL;
     loop {
         let read = match missing(&buffer) {
             0..=LARGE => poll_fn(|cx| poll_fill(&mut io, cx, &mut buffer, size)).await,
-            // Boxed, since an idle session does not need it.
+            // Boxed to keep the future of an idle session small.
             _ => Box::pin(read_large(&shared, &mut io, &mut buffer)).await,
         };
         match read {
@@ -51,7 +51,7 @@ pub(super) async fn run(shared: Arc<Shared>, mut io: ReadHalf<Box<dyn Io>>, serv
     }
 }
 
-/// Reads the rest of a large frame. If there is no room for it, its bytes are dropped, and the peer is told.
+/// Reads the rest of a large frame. If the memory budget is exhausted, discards the frame and reports `busy`.
 async fn read_large(shared: &Shared, io: &mut ReadHalf<Box<dyn Io>>, buffer: &mut BytesMut) -> io::Result<usize> {
     let size = missing(buffer);
     let Some(account) = shared.options.memory.open(&shared.peer.node.to_string(), size) else {
@@ -67,28 +67,31 @@ async fn read_large(shared: &Shared, io: &mut ReadHalf<Box<dyn Io>>, buffer: &mu
     };
     tokio::select! {
         read = reading => read,
-        // It came too slowly, and others need the room.
+        // The frame arrived too slowly, and its account was evicted.
         () = account.closed() => drop_large(shared, io, buffer).await,
     }
 }
 
-/// Drops a large frame, of which a part has arrived, and says so. The session goes on.
+/// Discards a partly received large frame and reports `busy` for it. The session stays open.
 async fn drop_large(shared: &Shared, io: &mut ReadHalf<Box<dyn Io>>, buffer: &mut BytesMut) -> io::Result<usize> {
-    let (header, mut left) = (header(buffer), missing(buffer));
+    let header = header(buffer);
+    let mut remaining = missing(buffer);
     *buffer = BytesMut::new();
-    while left > 0 {
+    while remaining > 0 {
         if fill(shared, io, buffer).await? == 0 {
             return Ok(0);
         }
-        let count = left.min(buffer.len());
+        let count = remaining.min(buffer.len());
         buffer.advance(count);
-        left -= count;
+        remaining -= count;
     }
-    header.map_or(Ok(()), |header| shared.refuse(header)).map_err(io::Error::other)?;
+    if let Some(header) = header {
+        shared.refuse(header).map_err(io::Error::other)?;
+    }
     Ok(LARGE)
 }
 
-/// Reads once in a large frame.
+/// Reads the next part of a large frame and records the activity.
 async fn fill(shared: &Shared, io: &mut ReadHalf<Box<dyn Io>>, buffer: &mut BytesMut) -> io::Result<usize> {
     let count = poll_fn(|cx| poll_fill(io, cx, buffer, LARGE)).await?;
     shared.with(|state| state.last_received = Instant::now());
@@ -96,9 +99,9 @@ async fn fill(shared: &Shared, io: &mut ReadHalf<Box<dyn Io>>, buffer: &mut Byte
 }
 
 impl Shared {
-    /// A message of the peer was dropped, since there was no room for it.
+    /// Fails the request, stream or call whose frame was discarded for lack of memory.
     fn refuse(&self, Header { kind, id, .. }: Header) -> Result<(), String> {
-        let failure = Failure::new(Code::Busy, "too much is in the memory of this node; try again later");
+        let failure = Failure::new(Code::Busy, "this node's memory budget is exhausted; try again later");
         match kind {
             Kind::Request | Kind::Open => self.with(|state| {
                 if state.ending.is_some() {
@@ -115,16 +118,16 @@ impl Shared {
     }
 }
 
-/// Reads once. While nothing arrives, an empty buffer holds no memory.
+/// Reads once into the buffer. Frees the buffer if it is empty and no data is available.
 fn poll_fill(
     io: &mut ReadHalf<Box<dyn Io>>,
     cx: &mut Context<'_>,
     buffer: &mut BytesMut,
     size: usize,
 ) -> Poll<io::Result<usize>> {
-    let missing = missing(buffer);
-    if buffer.capacity() - buffer.len() < missing.max(SMALL) {
-        buffer.reserve(missing.max(size));
+    let needed = missing(buffer);
+    if buffer.capacity() - buffer.len() < needed.max(SMALL) {
+        buffer.reserve(needed.max(size));
     }
     let read = poll_read_buf(Pin::new(io), cx, buffer);
     if read.is_pending() && buffer.is_empty() {
@@ -133,7 +136,7 @@ fn poll_fill(
     Poll::Ready(ready!(read))
 }
 
-/// Bytes that the first frame lacks. Its length has been checked.
+/// Returns the number of bytes needed to complete the first frame. Decoding the header has checked its length.
 fn missing(buffer: &[u8]) -> usize {
     header(buffer).map_or(0, |header| (HEADER + header.length as usize).saturating_sub(buffer.len()))
 }
@@ -142,10 +145,11 @@ fn header(buffer: &[u8]) -> Option<Header> {
     buffer.first_chunk().and_then(|header| Header::decode(*header).ok())
 }
 
-/// Handles all whole frames.
+/// Dispatches all complete frames in the buffer.
 fn take_frames(shared: &Arc<Shared>, buffer: &mut BytesMut, service: &dyn Service) -> Result<(), String> {
     let now = Instant::now();
-    let (mut control, mut bulk) = (0, 0);
+    let mut control = 0;
+    let mut bulk = 0;
     let ended = shared.with(|state| {
         state.last_received = now;
         state.ending.is_some()
@@ -158,11 +162,15 @@ fn take_frames(shared: &Arc<Shared>, buffer: &mut BytesMut, service: &dyn Servic
         }
         buffer.advance(HEADER);
         control += HEADER;
-        *(if header.kind == Kind::Data { &mut bulk } else { &mut control }) += length;
+        if header.kind == Kind::Data {
+            bulk += length;
+        } else {
+            control += length;
+        }
         take_frame(shared, service, now, header, take_payload(buffer, length))?;
     }
     if ended {
-        // Nothing counts any more but the end of the link.
+        // The session is closing, so discard all input until EOF.
         buffer.clear();
     }
     shared.options.traffic.received(control, bulk);
@@ -187,13 +195,15 @@ fn take_frame(
 ) -> Result<(), String> {
     match kind {
         Kind::Request => {
-            let timeout = payload.try_get_u32().map_err(|_| "a request without timeout")?;
+            let timeout = payload.try_get_u32().map_err(|_| "request frame without a timeout")?;
             let head = Head::decode(&payload).map_err(|error| error.to_string())?;
-            let (length, class, worker, request) = (head.length(), head.class.to_owned(), head.worker, head.id);
-            payload.advance(length);
+            let head_length = head.length();
+            let class = head.class.to_owned();
+            let Head { worker, id: request_id, .. } = head;
+            payload.advance(head_length);
             if let Some(answer) = shared.on_request(id, payload.len())? {
                 let deadline = now + Duration::from_millis(timeout.into());
-                let request = Request { class, worker, id: request, body: payload, deadline, answer };
+                let request = Request { class, worker, id: request_id, body: payload, deadline, answer };
                 service.request(&Session::new(shared), request);
             }
         }
@@ -212,7 +222,7 @@ fn take_frame(
         }
         Kind::Data => shared.with(|state| state.on_data(id, payload))?,
         Kind::Credit => {
-            let bytes = payload.try_get_u32().map_err(|_| "credit without a number")?;
+            let bytes = payload.try_get_u32().map_err(|_| "credit frame without a byte count")?;
             shared.with(|state| state.on_credit(id, bytes))?;
         }
         Kind::Finish => shared.with(|state| state.on_finish(id))?,
@@ -223,7 +233,7 @@ fn take_frame(
         Kind::Ping => shared.with(|state| state.push(Kind::Pong, 0, &payload)),
         Kind::Pong => shared.on_pong(&payload, now),
         Kind::Goodbye => {
-            let last = payload.try_get_u32().map_err(|_| "a goodbye without the last request")?;
+            let last = payload.try_get_u32().map_err(|_| "goodbye frame without the last request id")?;
             let goodbye: Goodbye = message(&payload)?;
             shared.end(goodbye.into(), Farewell::Heard(last));
         }

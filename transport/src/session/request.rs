@@ -1,8 +1,8 @@
-//! Requests of the peer: answered here, or forwarded to the peer of another session.
+//! Inbound requests, which are either handled locally or forwarded to the peer of another session.
 //!
 //! ```text
-//! caller ═▶ session A: served ── Forwarded ─▶ session B: calls ═▶ worker
-//!        ◀═ reply ◀───────────── callback ──────────────────── ◀═ reply
+//! caller ═▶ session A: inbound ── Forwarded ─▶ session B: calls ═▶ worker
+//!        ◀═ reply ◀───────────── callback ───────────────────── ◀═ reply
 //! ```
 
 use super::ending::shortened;
@@ -18,30 +18,29 @@ use std::sync::Arc;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
-/// Bytes of bodies for each request that may be in work. Control nodes allow each other more requests than a client has. So a
-/// client whose worker hangs does not use up their limit, and the Raft group goes on.
+/// The body bytes in progress are limited to this many times the request limit. Control nodes allow each other more
+/// requests than a client, so a client whose worker hangs cannot use up their limit and stall the Raft group.
 const AVERAGE_BODY: usize = 64 * 1024;
 
-/// A request of the peer that waits for its answer.
+/// An inbound request that has not been replied to yet.
 pub(super) struct Served {
-    /// Tells it from an earlier one with the same id.
+    /// Distinguishes this request from an earlier one that had the same id.
     number: u64,
-    /// Bytes of its body.
     size: usize,
     work: Work,
-    /// Which step `work` is: a request may be forwarded or spawned several times.
+    /// The number of the attempt that is executing. A request may be forwarded or spawned several times.
     step: u32,
 }
 
-/// Who works on a request, and must be stopped when the peer no longer waits.
+/// What is executing a request, and must be cancelled when the peer stops waiting.
 enum Work {
-    /// The holder of the [`Request`], who is not stopped.
+    /// The handler holds the [`Request`], and cannot be interrupted.
     Holder,
-    /// The same, and the peer no longer waits. The request counts until its holder is done, so that a peer that cancels its
-    /// requests has no more of them in work.
+    /// The peer has cancelled a request that the handler still holds. It counts against the limit until the handler is
+    /// done, so that a peer cannot exceed the limit by cancelling.
     Cancelled,
     Task(AbortHandle),
-    /// The peer of another session, as this call.
+    /// The request was forwarded over this session, with this call id.
     Forwarded(Arc<Shared>, u32),
 }
 
@@ -56,17 +55,17 @@ impl Work {
 }
 
 impl Served {
-    /// The peer no longer waits.
+    /// Cancels the execution, because the peer is no longer waiting.
     pub(super) fn stop(self) {
         self.work.stop();
     }
 }
 
 impl Shared {
-    /// Takes in a request of the peer, or refuses it when there are too many. `None` after the end of the session.
+    /// Registers an inbound request. Returns `None` if it was rejected as `busy` or the session is closing.
     ///
     /// # Errors
-    /// When the peer breaks the rules for ids.
+    /// Fails if the peer used an invalid id.
     pub(super) fn on_request(self: &Arc<Self>, id: u32, size: usize) -> Result<Option<Answer>, String> {
         let limit = self.options.max_requests;
         self.with(|state| {
@@ -75,13 +74,13 @@ impl Shared {
             }
             state.introduce(id)?;
             let full = if state.is_busy() {
-                "too many replies wait to be sent; try again later".to_owned()
+                "too many replies are queued for sending; try again later".to_owned()
             } else if state.served.len() >= limit {
-                format!("{limit} requests are in work; try again later")
+                format!("{limit} requests are already in progress; try again later")
             } else if state.bodies >= limit * AVERAGE_BODY {
-                format!("requests of {} bytes are in work; try again later", state.bodies)
+                format!("requests totalling {} bytes are already in progress; try again later", state.bodies)
             } else if !state.count(&self.options.memory, self.peer.node, size) {
-                "this node keeps too much for its peers; try again later".to_owned()
+                "this node's memory budget for peers is exhausted; try again later".to_owned()
             } else {
                 let number = state.requests;
                 state.requests += 1;
@@ -94,26 +93,28 @@ impl Shared {
         })
     }
 
-    /// The peer no longer waits for the answer to one of its requests.
+    /// Handles the peer's cancellation of one of its requests.
     ///
     /// # Errors
-    /// When there never was a request with this id.
+    /// Fails if no request ever had this id.
     pub(super) fn on_cancel(&self, id: u32) -> Result<(), String> {
         let served = self.with(|state| match state.served.get_mut(&id) {
             None => state.check_ended(id).map(|()| None),
-            Some(Served { work: work @ (Work::Holder | Work::Cancelled), .. }) => {
-                *work = Work::Cancelled;
+            Some(Served { work: execution @ (Work::Holder | Work::Cancelled), .. }) => {
+                *execution = Work::Cancelled;
                 Ok(None)
             }
             Some(_) => Ok(state.take_served(id, None)),
         })?;
-        served.into_iter().for_each(Served::stop);
+        if let Some(served) = served {
+            served.stop();
+        }
         Ok(())
     }
 }
 
 impl State {
-    /// Takes a request of the peer out of the table; with a number, only that very one.
+    /// Removes an inbound request from the table. If a sequence number is given, it must match.
     fn take_served(&mut self, id: u32, number: Option<u64>) -> Option<Served> {
         let found = self.served.get(&id)?;
         if number.is_some_and(|number| number != found.number) {
@@ -124,27 +125,26 @@ impl State {
     }
 }
 
-/// A request of the peer. Dropped without a reply, it is answered as `internal`, outcome unknown.
+/// A request from the peer. Dropping it without a reply sends an `internal` failure with an unknown outcome.
 pub struct Request {
-    /// What kind of request.
+    /// The message class, which identifies the type of the request.
     pub class: String,
-    /// The worker whose apps shall answer; `None` for this node itself.
+    /// The worker whose apps the request is addressed to, or `None` for this node itself.
     pub worker: Option<NodeId>,
-    /// Names the request in all its repeats; zero where its outcome is not asked for later.
+    /// The idempotency id, which is the same in all retries. Zero if the outcome is never looked up later.
     pub id: RequestId,
-    /// What is asked.
     pub body: Bytes,
-    /// Until when the peer waits, on this side's clock.
+    /// When the peer stops waiting, by the local clock.
     pub deadline: Instant,
     pub(super) answer: Answer,
 }
 
-/// The duty to answer once.
+/// Ensures that a request gets exactly one reply.
 pub(super) struct Answer {
     shared: Arc<Shared>,
     id: u32,
     number: u64,
-    /// How often the request was forwarded or spawned.
+    /// How many times the request has been forwarded or spawned.
     step: u32,
     open: bool,
 }
@@ -155,7 +155,7 @@ impl Answer {
         let failed = |code, message: String| Failure { code, message, outcome: Outcome::Done };
         let reply = match reply {
             Ok(body) if body.len() > MAX_MESSAGE => {
-                let message = format!("the reply has {} bytes; the limit is {MAX_MESSAGE}", body.len());
+                let message = format!("the reply is {} bytes long; the limit is {MAX_MESSAGE}", body.len());
                 Err(failed(Code::TooLarge, message))
             }
             other => other,
@@ -167,7 +167,7 @@ impl Answer {
             }
             let reply = match reply {
                 Ok(_) if state.is_busy() => {
-                    Err(failed(Code::Busy, "the reply was dropped: too many wait to be sent".to_owned()))
+                    Err(failed(Code::Busy, "the reply was dropped: too many replies are queued for sending".to_owned()))
                 }
                 other => other,
             };
@@ -177,18 +177,18 @@ impl Answer {
             }
             Some(served)
         });
-        // Outside of the lock: it may be the last that holds another session.
+        // Drop the entry outside the lock, because it may hold the last reference to another session.
         drop(served);
     }
 
-    /// Begins another step of the work. The result takes who works on it.
+    /// Starts the next attempt. The caller then registers what executes it.
     fn next_step(&mut self) -> Step {
         self.step += 1;
         Step { shared: Arc::clone(&self.shared), id: self.id, number: self.number, step: self.step }
     }
 }
 
-/// One forwarding or one task of a request.
+/// One attempt to execute a request, by forwarding it or by spawning a task.
 struct Step {
     shared: Arc<Shared>,
     id: u32,
@@ -197,10 +197,10 @@ struct Step {
 }
 
 impl Step {
-    /// Notes who works on the request now, or stops them if the peer no longer waits. If this step has failed already and the
-    /// next one has begun, the next one stays.
+    /// Records what executes the request, or cancels the execution if the peer is no longer waiting. If this attempt
+    /// has already failed and a later one has been recorded, the later one is kept.
     fn worked_on_by(&self, work: Work) {
-        // What is replaced is dropped outside of the lock.
+        // The replaced value is returned so that it is dropped outside the lock.
         let (unwanted, _replaced) = self.shared.with(|state| {
             let served = state.served.get_mut(&self.id).filter(|served| served.number == self.number);
             match served {
@@ -215,46 +215,51 @@ impl Step {
                 Some(_) => (None, Some(work)),
             }
         });
-        unwanted.into_iter().for_each(Work::stop);
+        if let Some(unwanted) = unwanted {
+            unwanted.stop();
+        }
     }
 }
 
 impl Drop for Answer {
     fn drop(&mut self) {
         if self.open {
-            let message = "the request was dropped without an answer; its outcome is unknown";
+            let message = "the request was dropped without a reply; its outcome is unknown";
             self.give(Err(Failure::unknown(Code::Internal, message)));
         }
     }
 }
 
 impl Request {
-    /// What the request is for.
+    /// Returns the class, worker and id of the request.
     pub fn head(&self) -> Head<'_> {
         Head { class: &self.class, worker: self.worker, id: self.id }
     }
 
-    /// Answers. Nothing happens when the peer no longer waits.
+    /// Sends the reply. Does nothing if the peer is no longer waiting.
     pub fn reply(mut self, reply: Result<Bytes, Failure>) {
         self.answer.give(reply);
     }
 
-    /// Answers with what `work` gives. It runs as a task, which is aborted when the peer no longer waits.
+    /// Spawns `work` as a task and replies with its result. The task is aborted if the peer stops waiting.
     ///
     /// # Panics
-    /// Outside of a tokio runtime.
+    /// Panics if called outside a Tokio runtime.
     pub fn spawn(mut self, work: impl Future<Output = Result<Bytes, Failure>> + Send + 'static) {
         let step = self.answer.next_step();
-        // An async block would hold `work` twice, and a task is copied several times before it runs.
+        // An async block would store `work` twice, and the future is moved several times before it runs.
         let task = TASKS.spawn(work.map(move |reply| self.reply(reply)));
         step.worked_on_by(Work::Task(task.abort_handle()));
     }
 
-    /// Passes the request on to the peer of `to`, with the time that is left, and its reply back. This takes no task and no
-    /// timer. Every failure goes to `on_failure` with the request, be it of the session or of that peer; it must not block.
+    /// Forwards the request over another session with its remaining timeout, and relays the reply. Needs no task or
+    /// timer. On any failure, of that session or its peer, `on_failure` gets the request back. It must not block.
     pub fn forward(mut self, to: &Session, on_failure: impl FnOnce(Self, Failure) + Send + 'static) {
         let step = self.answer.next_step();
-        let (class, worker, id, body) = (self.class.clone(), self.worker, self.id, self.body.clone());
+        let class = self.class.clone();
+        let worker = self.worker;
+        let id = self.id;
+        let body = self.body.clone();
         let left = self.deadline.saturating_duration_since(Instant::now());
         let done = move |reply: Result<Bytes, Failure>| match reply {
             Ok(reply) => self.reply(Ok(reply)),

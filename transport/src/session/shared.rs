@@ -1,9 +1,8 @@
-//! What the tasks and the handles of a session share: the lock around its state, and how the session ends.
+//! The data shared by a session's tasks and handles: the lock around its state, and the close logic.
 
 use super::SessionOptions;
 use super::call::Call;
 use super::ending::Ending;
-use super::request::Served;
 use super::state::{Output, State, is_after};
 use crate::handshake::Peer;
 use longshore_wire::{Code, Failure, Outcome};
@@ -12,36 +11,35 @@ use std::fmt;
 use std::pin::pin;
 use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, LazyLock, Mutex, PoisonError};
-use std::task::Waker;
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
 
-/// Bytes of data frames that may wait. The writers of all streams take turns for this room.
+/// Capacity of the queue of outgoing data frames. The writers of all streams acquire it in FIFO order.
 const DATA_ROOM: usize = 256 * 1024;
 
-/// The tasks of all sessions.
+/// Tracks the tasks of all sessions.
 pub(super) static TASKS: LazyLock<TaskTracker> = LazyLock::new(TaskTracker::new);
 
-/// One session.
+/// The part of a session that its tasks and handles share.
 pub(super) struct Shared {
     pub(super) peer: Peer,
     pub(super) options: SessionOptions,
     pub(super) started: Instant,
-    /// Handles that users hold.
+    /// The number of live [`Session`](super::Session) handles.
     pub(super) handles: AtomicUsize,
-    /// Room in the data queue, in bytes.
+    /// Free capacity of the data queue, one permit per byte.
     pub(super) data_room: Arc<Semaphore>,
-    /// Wakes the writer: there is something to write.
+    /// Wakes the writer when there is output.
     pub(super) write: Notify,
-    /// Wakes the keeper: a deadline is earlier than it knows, or the session ends.
+    /// Wakes the driver when there is an earlier deadline or the session closes.
     pub(super) keep: Notify,
-    /// The control queue has room again, or the session has ended.
+    /// Notified when the control queue has capacity again, or the session closes.
     changed: Notify,
     state: Mutex<State>,
 }
 
-/// The peer, as messages call it.
+/// Describes the peer, for use in messages.
 impl fmt::Display for Shared {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Peer { role, node, carrier, .. } = &self.peer;
@@ -52,14 +50,14 @@ impl fmt::Display for Shared {
     }
 }
 
-/// Whether the peer learns that the session ends.
+/// How a session is closed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Farewell {
-    /// The link stays open until a goodbye is sent.
+    /// Flush the queued messages and send a goodbye before closing the link.
     Say,
-    /// The peer has said goodbye; the last request that it has accepted has this id.
+    /// The peer sent a goodbye, with the id of the last request that it accepted.
     Heard(u32),
-    /// The link is lost or given up.
+    /// The link failed, or is closed immediately.
     Cut,
 }
 
@@ -79,27 +77,29 @@ impl Shared {
         }
     }
 
-    /// Looks at the state or changes it, and wakes whom that concerns once the lock is free.
+    /// Runs `change` with the state locked, then wakes the affected tasks after releasing the lock.
     pub(super) fn with<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         let result = change(&mut state);
         state.count(&self.options.memory, self.peer.node, 0);
-        let write = state.wake_writer();
+        let wake_writer = state.wake_writer();
         let wakers = std::mem::take(&mut state.wakers);
         let unread = state.is_unread();
         drop(state);
-        if write {
+        if wake_writer {
             self.write.notify_one();
         }
-        wakers.into_iter().for_each(Waker::wake);
+        for waker in wakers {
+            waker.wake();
+        }
         if unread {
-            let message = format!("{self} does not read what it is sent");
+            let message = format!("{self} does not read from the connection, and the send queue overflowed");
             self.end(Failure::new(Code::Unavailable, message).into(), Farewell::Cut);
         }
         result
     }
 
-    /// Waits until `find` finds something. It looks again when the control queue has room, and when the session ends.
+    /// Waits until `check` returns a value. It is retried when the control queue has capacity or the session closes.
     async fn wait_for<T>(&self, mut find: impl FnMut(&mut State) -> Option<T>) -> T {
         loop {
             let mut changed = pin!(self.changed.notified());
@@ -111,7 +111,7 @@ impl Shared {
         }
     }
 
-    /// Changes the state as soon as the control queue has room for a message with a body of this length.
+    /// Runs `change` as soon as the control queue has capacity for a message with a body of `length` bytes.
     pub(super) async fn with_room<T>(
         &self,
         length: usize,
@@ -122,13 +122,16 @@ impl Shared {
             if state.ending.is_some() {
                 return Some(Err(self.lost(state, Outcome::NotDone)));
             }
-            let change = change.take_if(|_| state.has_room(length))?;
+            if !state.has_room(length) {
+                return None;
+            }
+            let change = change.take()?;
             Some(change(state))
         };
         self.wait_for(find).await
     }
 
-    /// Takes what the writer shall write next; the control frames go into `control`, which must be empty.
+    /// Takes the next output for the writer. Control frames are moved into `control`, which must be empty.
     pub(super) fn take_output(&self, control: &mut Vec<u8>) -> Output {
         let (output, had_room) = self.with(|state| {
             let had_room = state.has_room(usize::MAX);
@@ -140,14 +143,14 @@ impl Shared {
         output
     }
 
-    /// Ends the session. The first reason counts; a later cut still cuts.
+    /// Closes the session. Only the first reason is recorded, but a later call can still abort a graceful close.
     pub(super) fn end(&self, ending: Ending, farewell: Farewell) {
         let (calls, served) = self.with(|state| {
             let first = state.ending.is_none();
             if first && farewell == Farewell::Say {
                 state.push_goodbye(&ending.goodbye(state.last_seen));
             }
-            // Calls that still wait here have certainly not left, unless what waits is sent.
+            // Calls that are still queued were certainly not sent, unless a graceful close flushes the queue.
             let unsent = if farewell == Farewell::Say { u64::MAX } else { state.batch };
             state.data.clear();
             if farewell != Farewell::Say {
@@ -159,9 +162,9 @@ impl Shared {
             }
             state.ending = Some(ending);
             state.bodies = 0;
-            let lost = self.lost(state, Outcome::Unknown);
+            let failure = self.lost(state, Outcome::Unknown);
             for entry in state.streams.values_mut() {
-                state.wakers.extend(entry.end(&lost));
+                state.wakers.extend(entry.end(&failure));
             }
             let outcome = |id, call: &Call| match farewell {
                 _ if call.batch >= unsent => Outcome::NotDone,
@@ -175,33 +178,35 @@ impl Shared {
         self.data_room.close();
         self.changed.notify_waiters();
         self.keep.notify_one();
-        served.into_values().for_each(Served::stop);
+        for request in served.into_values() {
+            request.stop();
+        }
         for (outcome, call) in calls {
             let failure = self.with(|state| self.lost(state, outcome));
             (call.done)(Err(failure));
         }
     }
 
-    /// The last step: the link is closed, and no task works for the session any longer.
+    /// Marks the session as fully closed. Called once the link is released and all tasks have stopped.
     pub(super) fn finish(&self) {
         let message = format!("the tasks of the session with {self} have stopped");
         self.end(Failure::new(Code::Internal, message).into(), Farewell::Cut);
         self.with(|state| {
             state.is_over = true;
-            tracing::debug!(peer = %self, ending = ?state.ending, "the session has ended");
+            tracing::debug!(peer = %self, ending = ?state.ending, "session closed");
         });
         self.changed.notify_waiters();
     }
 
     /// Resolves after [`finish`](Self::finish).
     pub(super) async fn closed(&self) -> Ending {
-        self.wait_for(|state| state.ending.clone().filter(|_| state.is_over)).await
+        self.wait_for(|state| if state.is_over { state.ending.clone() } else { None }).await
     }
 
-    /// What callers get of a session that has ended.
+    /// Returns the failure that callers get from a closed session.
     pub(super) fn lost(&self, state: &State, outcome: Outcome) -> Failure {
         let reason = state.ending.as_ref().map_or("", |ending| &ending.reason.message);
-        let message = format!("the session with {self} has ended: {reason}");
+        let message = format!("the session with {self} is closed: {reason}");
         Failure { code: Code::Unavailable, message, outcome }
     }
 }

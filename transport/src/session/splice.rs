@@ -1,31 +1,31 @@
-//! Joins a stream with another one or with a connection of this machine.
+//! Copies data between a stream and another stream or a local connection.
 
 use super::{Stream, failure_of};
 use longshore_wire::{Code, Failure};
 use std::io;
 use tokio::io::{AsyncRead, AsyncWrite, copy_bidirectional, copy_bidirectional_with_sizes};
 
-/// Bytes that are copied at a time between a stream and this machine.
+/// Buffer size for copying between a stream and a local connection.
 const CHUNK: usize = 32 * 1024;
 
-/// Copies both ways until both sides have finished or one has failed. The other side then gets the failure.
+/// Copies in both directions until both streams have finished or one fails. A failure resets both streams.
 pub async fn splice(mut one: Stream, mut other: Stream) {
     if let Err(error) = copy_bidirectional(&mut one, &mut other).await {
-        let failure = reason(&error, "the other part of the way broke");
+        let failure = reason(&error, "the relayed stream failed");
         one.reset(failure.clone());
         other.reset(failure);
     }
 }
 
-/// Copies both ways between a stream and something of this machine, until both have finished or one has failed.
+/// Copies in both directions between a stream and a local connection, until both have finished or one fails.
 ///
 /// # Errors
-/// Why it has ended early. The peer knows it, too; `local` is for the caller to close.
+/// Returns the failure, which is also sent to the peer as a reset. The caller must close `local`.
 pub async fn join(mut stream: Stream, local: &mut (impl AsyncRead + AsyncWrite + Unpin)) -> Result<(), Failure> {
     match copy_bidirectional_with_sizes(&mut stream, local, CHUNK, CHUNK).await {
         Ok(_) => Ok(()),
         Err(error) => {
-            let failure = reason(&error, "the connection broke");
+            let failure = reason(&error, "the connection failed");
             stream.reset(failure.clone());
             Err(failure)
         }

@@ -1,4 +1,4 @@
-//! The state of a session: what waits to be sent, what waits for an answer, and the ids.
+//! The mutable state of a session: send queues, requests in flight, streams and id allocation.
 
 use super::call::Call;
 use super::ending::Ending;
@@ -13,91 +13,87 @@ use std::time::Duration;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
-/// Above this many bytes in the control queue, callers with long messages wait if they can; with short ones above twice as many.
+/// Above this control queue size, senders of large messages wait if they can. Short messages wait above twice the size.
 const WAIT_ABOVE: usize = 1024 * 1024;
-/// A message up to this size is short. Raft's heartbeats and their answers are: a control node that hears none takes the leader
-/// for dead.
+/// Messages up to this size have priority. That includes Raft heartbeats and their responses, which must not be delayed
+/// because a follower that misses them assumes that the leader has failed.
 const SHORT: usize = 4 * 1024;
-/// Above this many bytes in the control queue, long replies wait aside.
+/// Above this control queue size, large replies are deferred to a separate queue.
 const ASIDE_ABOVE: usize = 256 * 1024;
-/// Above this many, requests that cannot wait and replies are refused as `busy`.
+/// Above this many queued bytes, replies and requests that cannot wait fail as `busy`.
 const BUSY_ABOVE: usize = 32 * 1024 * 1024;
-/// Above this many the session ends: the peer makes this side answer, and does not read.
+/// Above this many queued bytes, the session is aborted: the peer keeps causing responses without reading them.
 const CUT_ABOVE: usize = 36 * 1024 * 1024;
-/// First size of the control queue: most messages fit, so it seldom grows.
+/// Initial capacity of the control queue, in bytes. Most messages fit, so it rarely has to grow.
 const CONTROL_START: usize = 512;
 
-/// Everything that changes.
+/// The mutable state of a session, guarded by one lock.
 pub(super) struct State {
-    /// Encoded frames of all kinds but stream data: requests and replies, too. They go before all data.
+    /// The control queue: all encoded frames except stream data, including requests and replies. Sent before any data.
     pub(super) control: Vec<u8>,
-    /// Long replies that do not fit into the control queue now. Others may overtake them.
+    /// Large replies that are deferred while the control queue is long. Other messages may overtake them.
     aside: VecDeque<(u32, Bytes)>,
-    /// Bytes of these.
     aside_bytes: usize,
-    /// Bytes that the writer has taken and is writing.
+    /// Bytes that the writer has dequeued and is writing.
     pub(super) writing: usize,
-    /// How often the writer has taken the control queue: tells a call whether its frame has left.
+    /// How many times the writer has taken the control queue. Comparing with it shows whether a call is still queued.
     pub(super) batch: u64,
     pub(super) data: VecDeque<Data>,
-    /// Whether the writer sleeps.
     writer_sleeps: bool,
-    /// Woken when the lock is free again.
+    /// Tasks to wake once the lock is released.
     pub(super) wakers: Vec<Waker>,
-    /// Requests of this side.
+    /// Outbound requests that are waiting for a reply.
     pub(super) calls: BTreeMap<u32, Call>,
-    /// Requests of the peer.
+    /// Requests from the peer that have not been replied to yet.
     pub(super) served: BTreeMap<u32, Served>,
-    /// Bytes of their bodies.
+    /// Total size of the bodies of those requests.
     pub(super) bodies: usize,
-    /// How many requests were taken in so far.
+    /// The number of inbound requests accepted so far.
     pub(super) requests: u64,
     pub(super) streams: BTreeMap<u32, StreamState>,
-    /// Bytes that have arrived in them and are not read yet.
+    /// Bytes received on all streams and not read yet.
     pub(super) unread: usize,
-    /// Bytes by which their receive windows have grown.
+    /// Total growth of all receive windows beyond their initial size, in bytes.
     pub(super) window_growth: u32,
-    /// The last id that this side has given.
+    /// The last request or stream id that this side allocated.
     last_given: u32,
-    /// The last id that the peer has given.
+    /// The last request or stream id that the peer allocated.
     pub(super) last_seen: u32,
-    /// When the keeper looks next.
     pub(super) keeper_wakes_at: Instant,
-    /// When bytes last arrived.
     pub(super) last_received: Instant,
-    /// When bytes last left, while some wait to leave.
+    /// When the writer last made progress. `None` while there is nothing to write.
     pub(super) last_sent: Option<Instant>,
-    /// When the writer last took something to write.
+    /// When the writer last dequeued output.
     pub(super) last_taken: Instant,
-    /// The interval of the heartbeats that cross this session, if any do.
+    /// The interval of the heartbeats on this session, if there are any.
     pub(super) heartbeat: Option<Duration>,
-    /// Time of the ping that is not answered yet, in nanoseconds since the start.
+    /// Send time of the outstanding ping, in nanoseconds since the session started.
     pub(super) ping_sent: Option<u64>,
     pub(super) rtt: Option<Duration>,
     pub(super) ending: Option<Ending>,
     pub(super) memory: Memory,
-    /// Whether the link must be closed at once.
+    /// Whether the link must be closed immediately.
     pub(super) cut: bool,
-    /// Whether the link is closed, and no task works for the session any more.
+    /// Whether the link is released and all tasks of the session have stopped.
     pub(super) is_over: bool,
 }
 
-/// Part of a stream that waits to be sent.
+/// A queued chunk of stream data.
 pub(super) struct Data {
     pub(super) stream: u32,
-    /// `None` for the end of the stream.
+    /// `None` marks the end of the stream.
     pub(super) bytes: Option<Bytes>,
-    /// Its room in the queue, given back when this is dropped.
+    /// The frame's share of the queue capacity, released on drop.
     pub(super) _room: Option<OwnedSemaphorePermit>,
 }
 
-/// What the writer does next.
+/// The writer's next action.
 pub(super) enum Output {
-    /// Control frames were taken, and perhaps data.
+    /// Write the dequeued control frames, followed by this data frame, if any.
     Write(Option<Data>),
-    /// Nothing waits.
+    /// The queues are empty.
     Nothing,
-    /// Nothing will follow.
+    /// The session has closed and the queues are drained.
     End,
 }
 
@@ -119,7 +115,7 @@ impl State {
             streams: BTreeMap::new(),
             unread: 0,
             window_growth: 0,
-            // The first ids are 1 and 2.
+            // The client allocates odd ids from 1, and the server even ids from 2.
             last_given: if client { u32::MAX } else { 0 },
             last_seen: 0,
             keeper_wakes_at: now,
@@ -140,27 +136,29 @@ impl State {
         self.queued() > 0 || !self.data.is_empty() || self.ending.is_some()
     }
 
-    /// Bytes of frames that wait to be sent, stream data apart.
+    /// Returns the size of all queued frames except stream data.
     pub(super) fn queued(&self) -> usize {
         self.control.len() + self.aside_bytes
     }
 
-    /// Whether a message with a body of this length may be queued.
+    /// Whether the control queue can take a message with a body of `length` bytes.
     pub(super) fn has_room(&self, length: usize) -> bool {
-        self.control.len() <= if length > SHORT { WAIT_ABOVE } else { 2 * WAIT_ABOVE }
+        let limit = if length > SHORT { WAIT_ABOVE } else { 2 * WAIT_ABOVE };
+        self.control.len() <= limit
     }
 
-    /// Whether too much waits even for messages that cannot wait.
+    /// Whether the queue is so long that even messages that cannot wait must be rejected.
     pub(super) fn is_busy(&self) -> bool {
-        self.queued() > if self.memory.is_full { STEP } else { BUSY_ABOVE }
+        let limit = if self.memory.is_full { STEP } else { BUSY_ABOVE };
+        self.queued() > limit
     }
 
-    /// Whether so much waits that the peer cannot be reading.
+    /// Whether the queue is so long that the peer has evidently stopped reading.
     pub(super) fn is_unread(&self) -> bool {
         self.queued() > CUT_ABOVE
     }
 
-    /// Whether the writer sleeps though there is something to write. It is awake from now on.
+    /// Unparks the writer if there is output. Returns whether the caller must notify it.
     pub(super) fn wake_writer(&mut self) -> bool {
         let wake = self.writer_sleeps && self.has_output();
         if wake {
@@ -170,16 +168,18 @@ impl State {
         wake
     }
 
-    /// Lets the writer sleep, unless there is something to write. An idle session holds no buffer.
+    /// Parks the writer unless there is output, and returns whether it did. Frees the buffers of an idle session.
     pub(super) fn let_writer_sleep(&mut self) -> bool {
         self.writer_sleeps = !self.has_output();
         if self.writer_sleeps {
-            (self.last_sent, self.control, self.data) = (None, Vec::new(), VecDeque::new());
+            self.last_sent = None;
+            self.control = Vec::new();
+            self.data = VecDeque::new();
         }
         self.writer_sleeps
     }
 
-    /// Takes all control frames into `control`, which must be empty, some long replies, and one data frame.
+    /// Moves all control frames and some deferred replies into `control`, which must be empty. Takes one data frame.
     pub(super) fn take_output(&mut self, control: &mut Vec<u8>) -> Output {
         self.writing = 0;
         if !self.has_output() {
@@ -197,19 +197,19 @@ impl State {
         Output::Write(self.take_data(control))
     }
 
-    /// Moves long replies into `control`, which grows little beyond `limit`.
+    /// Moves deferred replies into `control` until its length exceeds `limit`.
     fn take_aside(&mut self, control: &mut Vec<u8>, limit: usize) {
         while control.len() <= limit
             && let Some((id, body)) = self.aside.pop_front()
         {
             self.aside_bytes -= body.len();
-            let length = u32::try_from(body.len()).expect("the limits of all frames fit into 32 bits");
+            let length = u32::try_from(body.len()).expect("frame size limits fit in a u32");
             control.extend_from_slice(&Header { kind: Kind::Reply, id, length }.encode());
             control.extend_from_slice(&body);
         }
     }
 
-    /// Queues a reply. A long one waits aside while much is queued.
+    /// Queues a reply. A large one is deferred while the control queue is long.
     pub(super) fn push_reply(&mut self, id: u32, body: Bytes) {
         if body.len() <= SHORT || (self.aside.is_empty() && self.control.len() <= ASIDE_ABOVE) {
             self.push(Kind::Reply, id, &body);
@@ -219,7 +219,7 @@ impl State {
         }
     }
 
-    /// Queues the last frame, after all others.
+    /// Queues the goodbye frame after all other messages, including deferred replies.
     pub(super) fn push_goodbye(&mut self, payload: &[u8]) {
         let mut control = std::mem::take(&mut self.control);
         self.take_aside(&mut control, usize::MAX);
@@ -227,17 +227,19 @@ impl State {
         self.push(Kind::Goodbye, 0, payload);
     }
 
-    /// Drops what waits, since the link is lost.
+    /// Discards all queued control frames, because the link is lost.
     pub(super) fn drop_queued(&mut self) {
-        (self.control, self.aside, self.aside_bytes) = (Vec::new(), VecDeque::new(), 0);
+        self.control = Vec::new();
+        self.aside = VecDeque::new();
+        self.aside_bytes = 0;
     }
 
-    /// Queues a frame before all data. After the end of the session nothing is queued.
+    /// Queues a control frame, ahead of all stream data. Does nothing once the session is closing.
     pub(super) fn push(&mut self, kind: Kind, id: u32, payload: &[u8]) {
         self.push_parts(kind, id, payload.len(), |control| control.extend_from_slice(payload));
     }
 
-    /// Queues a message; a request begins with its timeout in milliseconds.
+    /// Queues a message. The payload of a request starts with its timeout in milliseconds.
     pub(super) fn push_message(&mut self, kind: Kind, id: u32, timeout: Option<u32>, head: &Head<'_>, body: &[u8]) {
         let timeout = timeout.map(u32::to_be_bytes);
         let timeout = timeout.as_ref().map_or(&[][..], |bytes| bytes);
@@ -253,16 +255,16 @@ impl State {
             return;
         }
         self.control.reserve(CONTROL_START.max(length));
-        let length = u32::try_from(length).expect("the limits of all frames fit into 32 bits");
+        let length = u32::try_from(length).expect("frame size limits fit in a u32");
         self.control.extend_from_slice(&Header { kind, id, length }.encode());
         write(&mut self.control);
     }
 
-    /// Takes the next data frame; its header follows the control frames.
+    /// Dequeues the next data frame and appends its header to `control`.
     fn take_data(&mut self, control: &mut Vec<u8>) -> Option<Data> {
         let data = self.data.pop_front()?;
         let length = data.bytes.as_ref().map_or(0, Bytes::len);
-        let length = u32::try_from(length).expect("a data frame has at most 64 KiB");
+        let length = u32::try_from(length).expect("a data frame is at most 64 KiB");
         let kind = if data.bytes.is_some() { Kind::Data } else { Kind::Finish };
         control.extend_from_slice(&Header { kind, id: data.stream, length }.encode());
         if kind == Kind::Finish
@@ -273,7 +275,7 @@ impl State {
         Some(data)
     }
 
-    /// An id that no call and no stream of this side has.
+    /// Allocates an id that no call or stream of this side is using.
     pub(super) fn new_id(&mut self) -> u32 {
         loop {
             self.last_given = self.last_given.wrapping_add(2);
@@ -284,38 +286,38 @@ impl State {
         }
     }
 
-    /// Whether `id` is one that the peer gives.
+    /// Whether `id` has the parity of the ids that the peer allocates.
     fn is_of_peer(&self, id: u32) -> bool {
         id % 2 != self.last_given % 2
     }
 
-    /// Notes the id of a new request or stream of the peer.
+    /// Records the id of a new request or stream from the peer.
     ///
     /// # Errors
-    /// When the id does not rise, is still in use, or is not one that the peer gives.
+    /// Fails if the id does not increase, is still in use, or has the wrong parity.
     pub(super) fn introduce(&mut self, id: u32) -> Result<(), String> {
         if id == 0 || !self.is_of_peer(id) {
-            return Err(format!("id {id} is not the peer's to give"));
+            return Err(format!("id {id} is not valid for the peer"));
         }
-        // A peer that leaves out many ids comes round to old ones soon.
+        // A peer that skips many ids soon wraps around to ids that are still in use.
         if !is_after(id, self.last_seen) || self.served.contains_key(&id) || self.streams.contains_key(&id) {
-            return Err(format!("id {id} is used again"));
+            return Err(format!("id {id} was reused"));
         }
         self.last_seen = id;
         Ok(())
     }
 
-    /// Checks a frame for a request or stream that is not in the tables: it may have ended while the frame was under way.
+    /// Validates a frame whose id is in no table. The request or stream may have completed while it was in flight.
     ///
     /// # Errors
-    /// When there never was one with this id.
+    /// Fails if no request or stream ever had this id.
     pub(super) fn check_ended(&self, id: u32) -> Result<(), String> {
         let last = if self.is_of_peer(id) { self.last_seen } else { self.last_given };
         if id == 0 || is_after(id, last) { Err(format!("no request or stream ever had the id {id}")) } else { Ok(()) }
     }
 }
 
-/// Compares ids, which start anew after 2³¹ of them (RFC 1982).
+/// Whether `id` is later than `other` in serial number arithmetic (RFC 1982). Each side wraps around after 2³¹ ids.
 pub(super) fn is_after(id: u32, other: u32) -> bool {
     matches!(id.wrapping_sub(other), 1..=0x7fff_ffff)
 }

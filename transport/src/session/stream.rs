@@ -1,13 +1,13 @@
-//! Byte streams within a session, each with flow control of its own.
+//! Byte streams within a session, each with its own flow control.
 //!
 //! ```text
-//! Stream: write ─ credit, then room ─▶ data queue ─▶ writer ═▶ reader ─▶ incoming ─▶ Stream: read
-//!           ▲                                                                            │
-//!           ╰──────────────────────────────── Credit ════════════════════════════════════╯
+//! Stream: write ─ credit, then permit ─▶ data queue ─▶ writer ═▶ reader ─▶ incoming ─▶ Stream: read
+//!           ▲                                                                              │
+//!           ╰──────────────────────────────── Credit ══════════════════════════════════════╯
 //! ```
 //!
-//! Credit limits what one stream has under way, so that a slow reader holds up no other stream. Room limits what all streams of
-//! the session have in the data queue; they take turns for it.
+//! Credit limits the data that one stream has in flight, so that a slow reader does not block other streams. Permits
+//! limit the data that all streams of a session have in the data queue, and are granted in FIFO order.
 
 use super::Head;
 use super::call::check_size;
@@ -40,10 +40,10 @@ impl Shared {
         .await
     }
 
-    /// Takes in a stream of the peer, or refuses it. `None` after the end of the session.
+    /// Registers a stream that the peer opened. Returns `None` if it was rejected as `busy` or the session is closing.
     ///
     /// # Errors
-    /// When the peer breaks the rules for ids.
+    /// Fails if the peer used an invalid id.
     pub(super) fn on_open(self: &Arc<Self>, id: u32) -> Result<Option<Stream>, String> {
         self.with(|state| {
             if state.ending.is_some() {
@@ -61,49 +61,50 @@ impl Shared {
 
 /// A flow-controlled byte stream within a session.
 ///
-/// `shutdown` says that no more bytes follow. A stream dropped before that is reset, so the peer never takes a part for the
-/// whole. Reading and writing fail after a reset and after the end of the session; [`failure_of`] finds the reason.
+/// `shutdown` signals that no more bytes follow. A stream that is dropped without it is reset, so the peer never
+/// mistakes truncated data for complete data. Reads and writes fail after a reset or once the session has closed, and
+/// [`failure_of`] extracts the reason from the error.
 ///
-/// After a write that was given up, as by a timeout, write again soon or drop the stream: it keeps its turn, and the other streams
-/// of the session wait behind it.
+/// After a cancelled write, for example on a timeout, write again soon or drop the stream. It keeps its position in the
+/// queue for permits, and the session's other streams wait behind it.
 pub struct Stream {
     shared: Arc<Shared>,
     id: u32,
-    /// The rest of a chunk that was read in part.
+    /// The remainder of a partly read chunk.
     rest: Bytes,
     room: PollSemaphore,
-    /// Bytes for which this stream waits in the line for room.
+    /// The number of bytes for which a permit request is pending.
     turn: Option<u32>,
 }
 
 impl Stream {
     fn new(shared: &Arc<Shared>, id: u32) -> Self {
-        let room = PollSemaphore::new(Arc::clone(&shared.data_room));
-        Self { shared: Arc::clone(shared), id, rest: Bytes::new(), room, turn: None }
+        let permits = PollSemaphore::new(Arc::clone(&shared.data_room));
+        Self { shared: Arc::clone(shared), id, rest: Bytes::new(), room: permits, turn: None }
     }
 
-    /// Ends the stream at once in both directions. What is under way is dropped; the peer learns the reason.
+    /// Aborts the stream in both directions and sends the reason to the peer. Data in flight is discarded.
     pub fn reset(self, reason: Failure) {
         self.shared.with(|state| state.drop_stream(self.id, Some(reason)));
     }
 
-    /// The next bytes as they came; `None` at the end. Cancel safe.
+    /// Returns the next chunk as it was received, or `None` at the end of the stream. Cancel safe.
     ///
     /// # Errors
-    /// After a reset or the end of the session.
+    /// Fails after a reset, or once the session has closed.
     pub async fn chunk(&mut self) -> io::Result<Option<Bytes>> {
         poll_fn(|cx| self.poll_chunk(cx)).await
     }
 
-    /// Sends bytes without a copy; returns when they are queued. Not cancel safe: a part may be queued.
+    /// Sends bytes without copying them, and returns when they are queued. Not cancel safe: a prefix may be queued.
     ///
     /// # Errors
-    /// After a shutdown, a reset, or the end of the session.
+    /// Fails after a shutdown or a reset, or once the session has closed.
     pub async fn send(&mut self, mut bytes: Bytes) -> io::Result<()> {
         while !bytes.is_empty() {
-            let (count, room) = poll_fn(|cx| self.poll_turn(cx, bytes.len())).await?;
+            let (count, permit) = poll_fn(|cx| self.poll_turn(cx, bytes.len())).await?;
             let piece = bytes.split_to(count);
-            self.shared.with(|state| state.send(self.id, piece, room))?;
+            self.shared.with(|state| state.send(self.id, piece, permit))?;
         }
         Ok(())
     }
@@ -120,22 +121,22 @@ impl Stream {
         chunk
     }
 
-    /// Waits for credit, then for room in the data queue; gives how many of the `wanted` bytes may be queued.
+    /// Waits for credit, then for a permit for the data queue. Returns how many of `length` bytes may be queued.
     fn poll_turn(&mut self, cx: &mut Context<'_>, wanted: usize) -> Poll<io::Result<(usize, OwnedSemaphorePermit)>> {
         let turn = match self.turn {
             Some(turn) => turn,
             None => {
                 let window = ready!(self.shared.with(|state| state.poll_window(self.id, cx)))?;
-                let wanted = u32::try_from(wanted.min(MAX_DATA)).expect("a data frame has at most 64 KiB");
+                let wanted = u32::try_from(wanted.min(MAX_DATA)).expect("a data frame is at most 64 KiB");
                 *self.turn.insert(wanted.min(window))
             }
         };
-        let Some(room) = ready!(self.room.poll_acquire_many(cx, cost(turn as usize))) else {
+        let Some(permit) = ready!(self.room.poll_acquire_many(cx, cost(turn as usize))) else {
             let ended = self.shared.with(|state| state.stream(self.id).check());
             return Poll::Ready(Err(ended.err().unwrap_or_else(|| io::ErrorKind::ConnectionAborted.into())));
         };
         self.turn = None;
-        Poll::Ready(Ok((wanted.min(turn as usize), room)))
+        Poll::Ready(Ok((wanted.min(turn as usize), permit)))
     }
 }
 
@@ -162,13 +163,13 @@ impl AsyncWrite for Stream {
         if bytes.is_empty() {
             return Poll::Ready(Ok(0));
         }
-        let (count, room) = ready!(self.poll_turn(cx, bytes.len()))?;
+        let (count, permit) = ready!(self.poll_turn(cx, bytes.len()))?;
         let piece = Bytes::copy_from_slice(&bytes[..count]);
-        self.shared.with(|state| state.send(self.id, piece, room))?;
+        self.shared.with(|state| state.send(self.id, piece, permit))?;
         Poll::Ready(Ok(count))
     }
 
-    /// What was written leaves by itself.
+    /// Does nothing, because the writer task sends queued data without a flush.
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
     }
@@ -184,7 +185,7 @@ impl fmt::Debug for Stream {
     }
 }
 
-/// The failure inside an error of a [`Stream`]: the peer's reset, or the end of the session.
+/// Extracts the failure from an IO error of a [`Stream`]: the peer's reset reason, or the session's close reason.
 pub fn failure_of(error: &io::Error) -> Option<&Failure> {
     error.get_ref()?.downcast_ref()
 }

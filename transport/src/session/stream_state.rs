@@ -1,7 +1,7 @@
-//! What a session keeps of each stream: its windows, what has arrived, and how it ends.
+//! Per-stream state: flow control windows, received data and close status.
 //!
-//! A side may send as many bytes as it has credit for: its send window. The reader of the other side gives the credit back as it
-//! reads, half a window at a time, and more when the path is long.
+//! A side may send as many bytes as it has credit for, which is its send window. The receiver returns credit as it
+//! reads, half a window at a time, and grants extra credit on high-latency paths.
 
 use super::ending::shortened;
 use super::state::{Data, State};
@@ -15,38 +15,38 @@ use std::time::Duration;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
-/// Largest window of a stream, in bytes.
+/// Maximum receive window of one stream, in bytes.
 const MAX_WINDOW: u32 = 16 * 1024 * 1024;
-/// Bytes by which the windows of all streams of a session may grow together.
+/// Maximum total growth of all receive windows of a session, in bytes.
 const MAX_GROWTH: u32 = 64 * 1024 * 1024;
-/// Windows do not grow on shorter paths: there the first one is enough.
+/// Windows do not grow at or below this round-trip time, where the initial window is sufficient.
 const FAR: Duration = Duration::from_millis(2);
 
-/// What the tasks of the session know of a stream.
+/// The session's state for one stream.
 pub(super) struct StreamState {
     /// Bytes that may still be sent.
     send_window: u32,
     own_finish: Finish,
     writer: Option<Waker>,
-    /// What has arrived and is not read yet.
+    /// Chunks that were received and have not been read yet.
     incoming: VecDeque<Bytes>,
     /// Bytes that the peer may still send.
     recv_window: u32,
-    /// Bytes that the peer may have under way.
+    /// The current size of the receive window: the most bytes that the peer may have in flight.
     recv_window_max: u32,
-    /// Bytes read since the peer was last granted some.
+    /// Bytes read since credit was last granted to the peer.
     read_since_grant: u32,
     granted_at: Instant,
-    /// The peer sends no more.
+    /// Whether the peer has finished sending.
     peer_finished: bool,
     reader: Option<Waker>,
-    /// Why the stream ended early: `ConnectionReset` by the peer, `ConnectionAborted` with the session.
+    /// Why the stream closed early: `ConnectionReset` if it was reset, `ConnectionAborted` if the session closed.
     end: Option<(io::ErrorKind, Failure)>,
-    /// The [`Stream`](super::Stream) was dropped after its finish. The peer may still finish, but send no more data.
+    /// Whether the [`Stream`](super::Stream) was dropped after shutdown. The peer may still finish, but not send data.
     abandoned: bool,
 }
 
-/// How far the end of the own bytes has come.
+/// The shutdown progress of the sending direction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Finish {
     Open,
@@ -54,7 +54,7 @@ enum Finish {
     Sent,
 }
 
-/// Bytes of the window that a data frame of this length uses up.
+/// Returns the credit that a data frame of `length` bytes consumes.
 pub(super) fn cost(length: usize) -> u32 {
     u32::try_from(length).unwrap_or(u32::MAX).max(MIN_COST)
 }
@@ -77,13 +77,13 @@ impl StreamState {
         }
     }
 
-    /// The session has ended. What has arrived can still be read.
+    /// Fails the stream because the session closed, and returns the tasks to wake. Received data can still be read.
     pub(super) fn end(&mut self, failure: &Failure) -> impl Iterator<Item = Waker> + use<> {
         self.end.get_or_insert_with(|| (io::ErrorKind::ConnectionAborted, failure.clone()));
         self.reader.take().into_iter().chain(self.writer.take())
     }
 
-    /// The writer has taken the end of the own bytes.
+    /// Records that the writer has dequeued the finish frame, and returns the task to wake.
     pub(super) fn finish_sent(&mut self) -> Option<Waker> {
         self.own_finish = Finish::Sent;
         self.writer.take()
@@ -97,12 +97,12 @@ impl StreamState {
     }
 }
 
-/// What the reader does with the frames of streams. All fail when the peer breaks the rules.
+/// Handlers for incoming stream frames. An error means that the peer violated the protocol.
 impl State {
     pub(super) fn on_data(&mut self, id: u32, bytes: Bytes) -> Result<(), String> {
         let Some(stream) = self.streams.get_mut(&id) else { return self.check_ended(id) };
         if stream.peer_finished || bytes.is_empty() {
-            return Err(format!("data after the end of stream {id}, or none"));
+            return Err(format!("empty data frame, or data after the end of stream {id}"));
         }
         let window = stream.recv_window.checked_sub(cost(bytes.len()));
         stream.recv_window = window.ok_or_else(|| format!("more data than stream {id} had credit for"))?;
@@ -111,7 +111,8 @@ impl State {
             let reason = Failure::new(Code::Unavailable, "the stream is no longer read");
             self.push(Kind::Reset, id, &encode(&reason));
         } else if stream.end.is_none() && self.memory.is_full {
-            let reason = Failure::new(Code::Busy, "too much waits here for somebody to read it; try again later");
+            let reason =
+                Failure::new(Code::Busy, "too much unread stream data is buffered on this node; try again later");
             self.push(Kind::Reset, id, &encode(&reason));
             return self.on_reset(id, reason);
         } else if stream.end.is_none() {
@@ -125,7 +126,7 @@ impl State {
     pub(super) fn on_credit(&mut self, id: u32, bytes: u32) -> Result<(), String> {
         let Some(stream) = self.streams.get_mut(&id) else { return self.check_ended(id) };
         let window = stream.send_window.checked_add(bytes);
-        stream.send_window = window.ok_or_else(|| format!("more credit than stream {id} can count"))?;
+        stream.send_window = window.ok_or_else(|| format!("credit overflows the window of stream {id}"))?;
         self.wakers.extend(stream.writer.take());
         Ok(())
     }
@@ -133,9 +134,9 @@ impl State {
     pub(super) fn on_finish(&mut self, id: u32) -> Result<(), String> {
         let Some(stream) = self.streams.get_mut(&id) else { return self.check_ended(id) };
         if stream.peer_finished {
-            return Err(format!("stream {id} ends twice"));
+            return Err(format!("stream {id} was finished twice"));
         }
-        // A reset overtakes the data and the finish before it. Then the data was dropped, and this is not its end.
+        // A reset overtakes earlier data and finish frames. That data was discarded, so this is not a clean EOF.
         if stream.end.is_some() {
             return Ok(());
         }
@@ -160,7 +161,7 @@ impl State {
         Ok(())
     }
 
-    /// Adds a stream, unless its opener has too many.
+    /// Adds a stream, unless the side that opened it has reached the limit.
     pub(super) fn add_stream(&mut self, id: u32, limit: usize) -> Result<(), Failure> {
         if self.streams.keys().filter(|other| **other % 2 == id % 2).count() >= limit {
             return Err(Failure::new(Code::Busy, format!("{limit} streams are open; close some first")));
@@ -177,10 +178,10 @@ impl State {
     }
 }
 
-/// What a [`Stream`](super::Stream) does. Its state lives as long as it does.
+/// The operations behind a [`Stream`](super::Stream) handle. A stream's state exists as long as its handle does.
 impl State {
     pub(super) fn stream(&mut self, id: u32) -> &mut StreamState {
-        self.streams.get_mut(&id).expect("its state is removed only after the stream")
+        self.streams.get_mut(&id).expect("a stream's state outlives its handle")
     }
 
     pub(super) fn poll_read(&mut self, id: u32, cx: &Context<'_>) -> Poll<io::Result<Option<Bytes>>> {
@@ -198,20 +199,22 @@ impl State {
         Poll::Pending
     }
 
-    /// Lets the peer send as many bytes as were read, half a window at a time. The window doubles when half of it was read
-    /// within two round trips: then it is what holds the peer back.
+    /// Returns credit for the bytes that were read, half a window at a time. If half of the window was read within two
+    /// round trips, the window is the bottleneck and is doubled.
     fn grant(&mut self, id: u32, read: u32) {
-        let (rtt, room) = (self.rtt, MAX_GROWTH - self.window_growth);
+        let rtt = self.rtt;
+        let growth_available = MAX_GROWTH - self.window_growth;
         let stream = self.stream(id);
         stream.read_since_grant += read;
         if stream.read_since_grant < stream.recv_window_max / 2 || stream.peer_finished || stream.end.is_some() {
             return;
         }
         let now = Instant::now();
-        let since = now - std::mem::replace(&mut stream.granted_at, now);
-        let grow = rtt.is_some_and(|rtt| rtt > FAR && since < 2 * rtt);
-        let most = if grow { room.min(MAX_WINDOW - stream.recv_window_max) } else { 0 };
-        let growth = stream.recv_window_max.min(most);
+        let elapsed = now - stream.granted_at;
+        stream.granted_at = now;
+        let should_grow = rtt.is_some_and(|rtt| rtt > FAR && elapsed < 2 * rtt);
+        let max_growth = if should_grow { growth_available.min(MAX_WINDOW - stream.recv_window_max) } else { 0 };
+        let growth = stream.recv_window_max.min(max_growth);
         stream.recv_window_max += growth;
         let granted = std::mem::take(&mut stream.read_since_grant) + growth;
         stream.recv_window += granted;
@@ -219,7 +222,7 @@ impl State {
         self.push(Kind::Credit, id, &granted.to_be_bytes());
     }
 
-    /// Bytes that may be sent now; waits until a frame fits.
+    /// Waits until there is credit for at least one frame, and returns the send window.
     pub(super) fn poll_window(&mut self, id: u32, cx: &Context<'_>) -> Poll<io::Result<u32>> {
         let stream = self.stream(id);
         stream.check()?;
@@ -233,15 +236,15 @@ impl State {
         Poll::Pending
     }
 
-    pub(super) fn send(&mut self, id: u32, bytes: Bytes, room: OwnedSemaphorePermit) -> io::Result<()> {
+    pub(super) fn send(&mut self, id: u32, bytes: Bytes, permit: OwnedSemaphorePermit) -> io::Result<()> {
         let stream = self.stream(id);
         stream.check()?;
         stream.send_window -= cost(bytes.len());
-        self.data.push_back(Data { stream: id, bytes: Some(bytes), _room: Some(room) });
+        self.data.push_back(Data { stream: id, bytes: Some(bytes), _room: Some(permit) });
         Ok(())
     }
 
-    /// Queues the end of the own bytes; ready when the writer has taken it.
+    /// Queues the finish frame. Ready once the writer has dequeued it.
     pub(super) fn poll_finish(&mut self, id: u32, cx: &Context<'_>) -> Poll<io::Result<()>> {
         let stream = self.stream(id);
         if stream.own_finish == Finish::Sent {
@@ -256,9 +259,9 @@ impl State {
         Poll::Pending
     }
 
-    /// The user has dropped the stream, or resets it for a reason.
+    /// Releases a stream whose handle was dropped, or resets it if a reason is given.
     pub(super) fn drop_stream(&mut self, id: u32, reason: Option<Failure>) {
-        // A reset is followed by a drop.
+        // The stream is already removed if this is the drop that follows a reset.
         let Some(stream) = self.streams.get_mut(&id) else { return };
         let sent = stream.own_finish != Finish::Open;
         if sent && !stream.peer_finished && stream.end.is_none() && stream.incoming.is_empty() && reason.is_none() {
@@ -268,7 +271,7 @@ impl State {
         let is_over = stream.end.is_some() || (sent && stream.peer_finished);
         self.remove_stream(id);
         if !is_over {
-            let dropped = || Failure::unknown(Code::Unavailable, "the stream was dropped before its end");
+            let dropped = || Failure::unknown(Code::Unavailable, "the stream was dropped before it was finished");
             self.push(Kind::Reset, id, &encode(&shortened(&reason.unwrap_or_else(dropped))));
         }
     }
@@ -279,7 +282,7 @@ mod tests {
     use super::*;
     use longshore_wire::frame::MAX_DATA;
 
-    /// The peer sends all that it may, and all is read, several times. Returns the window at the end.
+    /// Repeatedly lets the peer fill the window and reads all of it. Returns the final window size.
     fn transfer(state: &mut State, id: u32) -> u32 {
         static DATA: [u8; MAX_DATA] = [0; MAX_DATA];
         let cx = Context::from_waker(Waker::noop());
@@ -293,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reset_that_overtakes_the_finish_is_not_a_clean_end() {
+    fn a_reset_that_overtakes_the_finish_is_not_a_clean_eof() {
         let mut state = State::new(Instant::now(), true);
         state.introduce(2).unwrap();
         state.add_stream(2, 100).unwrap();
@@ -305,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn an_open_stream_keeps_its_id_when_the_peers_ids_come_round() {
+    fn the_id_of_an_open_stream_cannot_be_reused_after_wraparound() {
         let mut state = State::new(Instant::now(), true);
         state.introduce(2).unwrap();
         state.add_stream(2, 100).unwrap();
@@ -316,13 +319,13 @@ mod tests {
     }
 
     #[test]
-    fn windows_grow_on_long_paths_only_and_within_limits() {
+    fn windows_grow_only_at_high_rtt_and_within_limits() {
         let mut state = State::new(Instant::now(), true);
         state.last_seen = 1000;
         state.add_stream(2, 100).unwrap();
-        assert_eq!(transfer(&mut state, 2), WINDOW, "nothing is known of the path");
+        assert_eq!(transfer(&mut state, 2), WINDOW, "the RTT is unknown");
         state.rtt = Some(FAR);
-        assert_eq!(transfer(&mut state, 2), WINDOW, "the path is short");
+        assert_eq!(transfer(&mut state, 2), WINDOW, "the RTT is low");
         state.rtt = Some(Duration::from_secs(3600));
         assert_eq!(transfer(&mut state, 2), MAX_WINDOW);
         for id in (4..40).step_by(2) {
@@ -330,7 +333,9 @@ mod tests {
             transfer(&mut state, id);
         }
         assert_eq!(state.window_growth, MAX_GROWTH);
-        (2..40).step_by(2).for_each(|id| state.drop_stream(id, None));
+        for id in (2..40).step_by(2) {
+            state.drop_stream(id, None);
+        }
         assert_eq!(state.window_growth, 0);
     }
 }

@@ -1,15 +1,15 @@
-//! Counts the bytes that go through sessions.
+//! Byte counters for session traffic.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-/// Bytes of frames since the counter was made. All sessions that are started with clones of the same options share it.
+/// Counts the bytes of all frames. Sessions that are started with clones of the same options share the counters.
 #[derive(Debug, Default)]
 pub struct Traffic {
     received: Direction,
     sent: Direction,
 }
 
-/// Bytes of one direction: the data of streams, and everything else with the headers of all frames.
+/// The counters for one direction. `bulk` is stream data, and `control` is everything else, including frame headers.
 #[derive(Debug, Default)]
 struct Direction {
     control: AtomicU64,
@@ -34,7 +34,7 @@ impl Traffic {
         self.sent.add(control, bulk);
     }
 
-    /// All counts: direction (`received` or `sent`), kind (`bulk` of streams or `control`, everything else), bytes.
+    /// Returns each counter as direction (`received` or `sent`), kind (`bulk` or `control`) and bytes.
     pub fn counts(&self) -> [(&'static str, &'static str, u64); 4] {
         let bytes = |counter: &AtomicU64| counter.load(Relaxed);
         [

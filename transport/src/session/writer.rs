@@ -1,6 +1,6 @@
-//! The writer: the only task that writes to the link.
+//! The writer task, which is the only task that writes to the link.
 //!
-//! Each round takes all control frames and one data frame, so a request never waits behind more than 64 KiB of data.
+//! Each round writes all control frames and one data frame, so a request never waits behind more than 64 KiB of data.
 
 use super::keeper::Ended;
 use super::shared::Shared;
@@ -12,7 +12,7 @@ use std::sync::Arc;
 use tokio::io::{AsyncWriteExt, WriteHalf};
 use tokio::time::Instant;
 
-/// Ends when all is written after the end of the session, or with the link's error.
+/// Writes queued frames until the session has closed and the queues are drained, or until the link fails.
 pub(super) async fn run(shared: Arc<Shared>, io: WriteHalf<Box<dyn Io>>) -> Ended {
     Ended::Writer(write_all(&shared, io).await)
 }

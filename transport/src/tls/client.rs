@@ -16,18 +16,18 @@ use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-/// How certificates of servers are verified.
+/// Settings for verifying server certificates.
 #[derive(Debug, Clone, Default)]
 pub struct ClientTlsOptions {
-    /// For endpoints that name no way.
+    /// The verification mode for endpoints that do not specify one.
     pub verify: TlsVerify,
     /// PEM file with the root certificates for `verify = "ca"`.
     pub ca_file: Option<PathBuf>,
-    /// PEM file with the servers' own certificates for `verify = "pin"`. Several are allowed, for a change of certificates.
+    /// PEM file with the pinned server certificates for `verify = "pin"`. It may contain several, to allow rotation.
     pub pin_file: Option<PathBuf>,
 }
 
-/// TLS for outgoing connections. Clones share what [`Self::reload`] reads.
+/// TLS for outgoing connections. Clones share the settings, including changes made by [`Self::reload`].
 #[derive(Clone)]
 pub struct ClientTls(Arc<Shared>);
 
@@ -37,51 +37,51 @@ struct Shared {
     modes: RwLock<Arc<Modes>>,
 }
 
+/// One rustls configuration per verification mode.
 struct Modes {
     binding: Arc<ClientConfig>,
     ca: Option<Arc<ClientConfig>>,
     pin: Option<Arc<ClientConfig>>,
-    /// Read when first needed, because the system has more than a hundred certificates.
+    /// Loaded on first use, because the system trust store has more than a hundred certificates.
     system: OnceLock<Result<Arc<ClientConfig>, String>>,
 }
 
 impl ClientTls {
-    /// Reads the files. Blocks.
+    /// Loads the configured files. Does blocking IO.
     ///
     /// # Errors
-    /// When a file is unusable, or the default way of verification needs one that is not set.
+    /// Fails if a file is invalid, or if the default verification mode needs a file that is not configured.
     pub fn new(options: ClientTlsOptions) -> Result<Self, TlsError> {
         let files = Files::new([&options.ca_file, &options.pin_file].into_iter().flatten().cloned());
         let modes = RwLock::new(Arc::new(Modes::read(&options)?));
         Ok(Self(Arc::new(Shared { options, files, modes })))
     }
 
-    /// Reads the files again, for new connections. Returns whether it has read them. Blocks.
+    /// Reloads the files for new connections, and returns whether it did. Does blocking IO.
     ///
     /// # Errors
-    /// When a file is unusable. The earlier content stays in use.
+    /// Fails if a file is invalid. The previous settings then stay in use.
     pub fn reload(&self, reload: Reload) -> Result<bool, TlsError> {
         if !self.0.files.due(reload) {
             return Ok(false);
         }
-        // This also forgets TLS sessions, so that each server must show its certificate again.
+        // This also clears the TLS session cache, so every server must present its certificate again.
         let fresh = Arc::new(Modes::read(&self.0.options)?);
         *self.0.modes.write().unwrap_or_else(PoisonError::into_inner) = fresh;
         Ok(true)
     }
 
-    /// Opens TLS to a proxy. Our handshake does not authenticate a proxy, so a CA must.
+    /// Returns a connector for a proxy. The Longshore handshake does not authenticate proxies, so a CA has to.
     pub(crate) fn proxy_connector(&self, host: &str) -> Result<Connector, TlsError> {
         let verify = if self.0.options.ca_file.is_some() { TlsVerify::Ca } else { TlsVerify::System };
         self.connector_to(host, verify)
     }
 
-    /// How the certificate of this endpoint is verified.
+    /// Returns the verification mode for `endpoint`.
     pub(crate) fn verify(&self, endpoint: &Endpoint) -> TlsVerify {
         endpoint.tls_verify.unwrap_or(self.0.options.verify)
     }
 
-    /// Opens TLS to this endpoint.
     pub(crate) fn connector(&self, endpoint: &Endpoint) -> Result<Connector, TlsError> {
         self.connector_to(&endpoint.host, self.verify(endpoint))
     }
@@ -128,7 +128,7 @@ impl Modes {
     }
 }
 
-/// The name for SNI and for the certificate. An IP address is verified, but never sent as SNI (RFC 6066 §3).
+/// Returns the name for SNI and certificate verification. An IP address is verified but not sent as SNI (RFC 6066 §3).
 fn server_name(host: &str) -> Result<ServerName<'static>, TlsError> {
     ServerName::try_from(host.to_owned()).map_err(|_| TlsError::Name(host.to_owned()))
 }
@@ -140,7 +140,7 @@ pub(crate) struct Connector {
     check: Check,
 }
 
-/// An open TLS connection.
+/// An established client TLS connection.
 pub(crate) struct Secured<S> {
     pub(crate) stream: TlsStream<S>,
     pub(crate) exporter: [u8; 32],
@@ -148,8 +148,8 @@ pub(crate) struct Secured<S> {
 }
 
 impl Connector {
-    /// The settings for TLS inside QUIC, the server's name, and whether its certificate is verified. Without session tickets:
-    /// nothing is sent before the server has shown its certificate.
+    /// Returns the rustls configuration for QUIC, the server name, and whether the certificate is verified. Resumption
+    /// is disabled, so that nothing is sent before the server has presented its certificate.
     pub(crate) fn for_quic(self, protocol: &[u8]) -> (Arc<ClientConfig>, String, bool) {
         let mut config = ClientConfig::clone(&self.config);
         config.alpn_protocols = vec![protocol.to_vec()];
@@ -171,7 +171,7 @@ fn without_ca(accept: Accept) -> Result<Arc<ClientConfig>, TlsError> {
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(WithoutCa::new(accept, provider())))
         .with_no_client_auth();
-    // In TLS 1.2 the exporter is only unique to the connection with the extended master secret (RFC 9266 §4.2).
+    // In TLS 1.2, the exporter is unique per connection only with the extended master secret (RFC 9266 §4.2).
     config.require_ems = true;
     Ok(Arc::new(config))
 }
@@ -203,7 +203,7 @@ fn with_system() -> Result<Arc<ClientConfig>, String> {
     let (added, _) = roots.add_parsable_certificates(found.certs);
     if added == 0 {
         let errors: Vec<_> = found.errors.iter().map(ToString::to_string).collect();
-        return Err(if errors.is_empty() { "it is empty".to_owned() } else { errors.join("; ") });
+        return Err(if errors.is_empty() { "it contains no certificates".to_owned() } else { errors.join("; ") });
     }
     with_roots(roots).map_err(|error| error.to_string())
 }

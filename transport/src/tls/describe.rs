@@ -1,11 +1,11 @@
-//! Describes an open TLS connection in one line, for `longshore doctor`.
+//! Summarizes a TLS connection in one line, for `longshore doctor`.
 
 use super::not_after;
 use longshore_wire::uri::TlsVerify;
 use rustls::{CommonState, ProtocolVersion};
 use sha2::{Digest as _, Sha256};
 
-/// The protocol, the certificate, and what verified it.
+/// Describes the protocol version, the server's certificate and how it was verified.
 pub(crate) fn describe(connection: &CommonState, verify: TlsVerify) -> String {
     let protocol = match connection.protocol_version() {
         Some(ProtocolVersion::TLSv1_3) => "TLS 1.3",
@@ -16,7 +16,7 @@ pub(crate) fn describe(connection: &CommonState, verify: TlsVerify) -> String {
         TlsVerify::Binding => "not verified: the proof is bound to the connection (tls_verify=binding)",
         TlsVerify::System => "verified with the system's roots (tls_verify=system)",
         TlsVerify::Ca => "verified with tls.ca_file (tls_verify=ca)",
-        TlsVerify::Pin => "the one in tls.pin_file (tls_verify=pin)",
+        TlsVerify::Pin => "matches tls.pin_file (tls_verify=pin)",
     };
     let Some(certificate) = connection.peer_certificates().and_then(<[_]>::first) else { return protocol.to_owned() };
     // Eight bytes of the fingerprint are enough to tell two certificates apart.

@@ -1,4 +1,4 @@
-//! Why TLS failed, and what to do, in one sentence for the operator.
+//! Translates TLS handshake errors into a description and advice for the operator.
 
 use longshore_wire::uri::TlsVerify;
 use rustls::{AlertDescription, CertificateError, Error, InvalidMessage, OtherError, PeerIncompatible};
@@ -6,19 +6,21 @@ use std::borrow::Cow;
 use std::io;
 use std::path::{Path, PathBuf};
 
-const OLD: TlsHandshakeError =
-    TlsHandshakeError::fixed("it speaks only TLS 1.1 or older, which is broken", "let it speak TLS 1.2 or 1.3");
+const OLD: TlsHandshakeError = TlsHandshakeError::fixed(
+    "the peer supports only TLS 1.1 or older, which is insecure",
+    "enable TLS 1.2 or 1.3 on it",
+);
 const NO_EMS: TlsHandshakeError = TlsHandshakeError::fixed(
-    "it speaks TLS 1.2 without the extended master secret (RFC 7627), so that nothing can be bound to the connection",
-    "update what ends TLS there, or let it speak TLS 1.3",
+    "the peer uses TLS 1.2 without the extended master secret (RFC 7627), which channel binding requires",
+    "upgrade the software that terminates TLS there, or enable TLS 1.3 on it",
 );
 
-/// A failed TLS handshake with advice. It is passed on inside an [`io::Error`].
+/// A failed TLS handshake, with advice. Callers receive it inside an [`io::Error`].
 #[derive(Debug, thiserror::Error)]
 #[error("{problem}; {advice}")]
 pub(crate) struct TlsHandshakeError {
     pub(crate) problem: Cow<'static, str>,
-    /// Applies to links between nodes.
+    /// Advice that applies to links between nodes.
     advice: &'static str,
     /// Whether no trusted CA has signed the server's certificate.
     pub(crate) is_unknown_issuer: bool,
@@ -38,22 +40,22 @@ impl TlsHandshakeError {
     }
 }
 
-/// How a server's certificate is verified.
+/// How a server's certificate is verified, as context for error messages.
 pub(super) struct Check {
     pub(super) verify: TlsVerify,
-    /// The name that it must contain.
+    /// The host name that the certificate must match.
     pub(super) host: String,
-    /// The file with the CA or the pins.
+    /// The CA file or pin file, depending on the mode.
     pub(super) file: Option<PathBuf>,
 }
 
 impl Check {
-    /// Whether a correct certificate authenticates the server.
+    /// Whether the certificate itself authenticates the server, rather than channel binding.
     pub(super) fn certifies(&self) -> bool {
         self.verify != TlsVerify::Binding
     }
 
-    /// The sentence for a failed handshake.
+    /// Adds a description and advice to a failed outbound handshake.
     pub(super) fn explain(&self, error: io::Error) -> io::Error {
         explained(error, |cause| match cause {
             Error::InvalidCertificate(why) => Some(self.certificate(why)),
@@ -64,11 +66,11 @@ impl Check {
             ) => Some(OLD),
             Error::PeerIncompatible(PeerIncompatible::ExtendedMasterSecretExtensionRequired) => Some(NO_EMS),
             Error::AlertReceived(AlertDescription::UnrecognisedName) => Some(TlsHandshakeError::new(
-                format!("it knows no name '{}'", self.host),
-                "dial a name that it serves, or add this one to what ends TLS there",
+                format!("the server does not recognize the name '{}'", self.host),
+                "dial a name that it serves, or add this name to the software that terminates TLS there",
             )),
             Error::InvalidMessage(InvalidMessage::InvalidContentType | InvalidMessage::UnknownProtocolVersion) => {
-                Some(TlsHandshakeError::new("it does not answer with TLS", "check the port and the transport"))
+                Some(TlsHandshakeError::new("the server's response is not TLS", "check the port and the transport"))
             }
             _ => None,
         })
@@ -77,47 +79,48 @@ impl Check {
     fn certificate(&self, why: &CertificateError) -> TlsHandshakeError {
         let file = self.file.as_deref().unwrap_or_else(|| Path::new("")).display();
         match why {
-            CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
-                TlsHandshakeError::new("its certificate has expired", "renew it there, or correct this machine's clock")
-            }
+            CertificateError::Expired | CertificateError::ExpiredContext { .. } => TlsHandshakeError::new(
+                "the server's certificate has expired",
+                "renew it, or correct this machine's clock",
+            ),
             CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => TlsHandshakeError::new(
-                "its certificate is not valid yet",
+                "the server's certificate is not valid yet",
                 "correct this machine's clock, or the certificate's dates",
             ),
             CertificateError::NotValidForName => self.other_name("another name"),
             CertificateError::NotValidForNameContext { presented, .. } => self.other_name(&names(presented)),
-            // A CA with the same name and another key leads to a bad signature.
+            // A CA with the same name but a different key causes a bad signature.
             CertificateError::UnknownIssuer | CertificateError::BadSignature if self.verify == TlsVerify::Ca => {
                 TlsHandshakeError::new(
-                    format!("its certificate comes from no CA in tls.ca_file {file}"),
-                    "add the CA that signed it (behind a firewall that opens TLS: the firewall's own CA)",
+                    format!("the server's certificate is not signed by any CA in tls.ca_file {file}"),
+                    "add the CA that signed it (behind a TLS-intercepting firewall, the firewall's own CA)",
                 )
                 .unknown_issuer()
             }
             CertificateError::UnknownIssuer | CertificateError::BadSignature => TlsHandshakeError::new(
-                "its certificate comes from no CA in the system's trust store",
+                "the server's certificate is not signed by any CA in the system's trust store",
                 "install the CA there, or set tls.ca_file and tls.verify = \"ca\"",
             )
             .unknown_issuer(),
             CertificateError::ApplicationVerificationFailure => TlsHandshakeError::new(
-                format!("its certificate is none of those in tls.pin_file {file}"),
-                "if it was renewed, add the new one to the file; if not, there is a man in the middle",
+                format!("the server's certificate does not match any in tls.pin_file {file}"),
+                "if it was renewed, add the new one to the file; otherwise this is a man-in-the-middle attack",
             ),
             CertificateError::Other(other) if is_ca_used_as_end_entity(other) => TlsHandshakeError::new(
-                "its certificate is a CA certificate",
-                "make one with basicConstraints CA:FALSE, or use tls.verify = \"pin\" or \"binding\"",
+                "the server's certificate is a CA certificate",
+                "issue one with basicConstraints CA:FALSE, or use tls.verify = \"pin\" or \"binding\"",
             ),
             other => TlsHandshakeError::new(
-                format!("its certificate cannot be accepted ({other})"),
-                "make a new one, or use tls.verify = \"pin\" or \"binding\"",
+                format!("the server's certificate is invalid ({other})"),
+                "issue a new one, or use tls.verify = \"pin\" or \"binding\"",
             ),
         }
     }
 
     fn other_name(&self, named: &str) -> TlsHandshakeError {
         TlsHandshakeError::new(
-            format!("its certificate is for {named}, not for '{}'", self.host),
-            "dial a name that it holds, or make one for this name",
+            format!("the server's certificate is for {named}, not for '{}'", self.host),
+            "dial a name that it contains, or issue a certificate for this name",
         )
     }
 }
@@ -127,7 +130,7 @@ fn is_ca_used_as_end_entity(error: &OtherError) -> bool {
     format!("{error:?}").contains("CaUsedAsEndEntity")
 }
 
-/// The first names of a certificate. Those of large providers have hundreds.
+/// Formats the first few names of a certificate. Certificates of large providers have hundreds.
 fn names(presented: &[String]) -> String {
     const SHOWN: usize = 5;
     let mut shown: Vec<_> = presented.iter().take(SHOWN).map(|name| bare(name)).collect();
@@ -137,13 +140,13 @@ fn names(presented: &[String]) -> String {
     if shown.is_empty() { "no name at all".to_owned() } else { shown.join(", ") }
 }
 
-/// The name inside `DnsName("a.example")`, which is how rustls writes it.
+/// Extracts the name from rustls's notation `DnsName("a.example")`.
 fn bare(name: &str) -> &str {
     let inside = name.split_once('(').and_then(|(_, rest)| rest.strip_suffix(')')).unwrap_or(name);
     inside.trim_matches('"')
 }
 
-/// The sentence for a failed TLS handshake of a client.
+/// Adds a description and advice to a failed inbound handshake.
 pub(super) fn accepting(error: io::Error) -> io::Error {
     explained(error, |cause| match cause {
         Error::PeerIncompatible(
@@ -159,9 +162,12 @@ pub(super) fn accepting(error: io::Error) -> io::Error {
             | AlertDescription::BadCertificate
             | AlertDescription::CertificateUnknown
             | AlertDescription::CertificateExpired),
-        ) => Some(TlsHandshakeError::new(format!("it does not accept this node's certificate ({alert:?})"), "give it the CA or the certificate (its tls.ca_file or tls.pin_file), or renew the certificate here")),
+        ) => Some(TlsHandshakeError::new(
+            format!("the client rejected this node's certificate ({alert:?})"),
+            "add the CA or the certificate to the client's tls.ca_file or tls.pin_file, or renew the certificate",
+        )),
         Error::InvalidMessage(InvalidMessage::InvalidContentType | InvalidMessage::UnknownProtocolVersion) => {
-            Some(TlsHandshakeError::new("it does not speak TLS", "check its transport"))
+            Some(TlsHandshakeError::new("the client did not start a TLS handshake", "check its transport"))
         }
         _ => None,
     })
@@ -171,8 +177,8 @@ pub(super) fn accepting(error: io::Error) -> io::Error {
 fn explained(error: io::Error, classify: impl FnOnce(&Error) -> Option<TlsHandshakeError>) -> io::Error {
     if error.kind() == io::ErrorKind::UnexpectedEof {
         let source = TlsHandshakeError::new(
-            "it closed the connection in the middle of the TLS handshake",
-            "a firewall may object, or no TLS is spoken at that port",
+            "the peer closed the connection during the TLS handshake",
+            "a firewall may be blocking it, or the port does not serve TLS",
         );
         return io::Error::new(io::ErrorKind::UnexpectedEof, source);
     }

@@ -22,11 +22,11 @@ pub(super) fn read(path: &Path, password_file: Option<&Path>) -> Result<PrivateK
         }
         (Err(error), None) => return Err(TlsError::file(path, error)),
     };
-    // This parser accepts neither blank lines nor other sections.
+    // This parser accepts neither blank lines nor other PEM sections, so rebuild a clean document.
     let document = Document::from_pem(&[BEGIN, &lines.join("\n"), END].join("\n")).map(|(_, document)| document).ok();
     let encrypted = document.as_ref().and_then(|der| EncryptedPrivateKeyInfoRef::try_from(der.as_bytes()).ok());
     let encrypted = encrypted.filter(|key| key.encryption_algorithm.pbes2().is_some()).ok_or_else(|| {
-        TlsError::file(path, format!("the key is damaged, or its encryption is not supported; {CONVERT}"))
+        TlsError::file(path, format!("the key is corrupt, or its encryption is not supported; {CONVERT}"))
     })?;
     let file = password_file.ok_or_else(|| TlsError::file(path, "the key is encrypted; set tls.key_password_file"))?;
     let bytes = Zeroizing::new(std::fs::read(file).map_err(|error| TlsError::file(file, error))?);
@@ -36,7 +36,8 @@ pub(super) fn read(path: &Path, password_file: Option<&Path>) -> Result<PrivateK
     Ok(PrivatePkcs8KeyDer::from(key.ok_or_else(wrong)?.as_bytes().to_vec()).into())
 }
 
-/// The first line as OpenSSL's `file:` reads it, and then without what an editor or a paste may have added.
+/// Returns the passwords to try: the first line exactly as OpenSSL's `file:` reads it, then variants without the byte
+/// order mark and whitespace that an editor may have added.
 fn passwords<'a>(bytes: &'a [u8], decoded: &'a str) -> Vec<&'a [u8]> {
     let exact = bytes.split(|byte| *byte == b'\n').next().unwrap_or_default();
     let first_line = |text: &'a str| text.lines().next().unwrap_or_default().as_bytes();

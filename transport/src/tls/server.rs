@@ -1,4 +1,4 @@
-//! TLS for incoming connections, and the certificate that a node makes for itself.
+//! TLS for incoming connections, including a node's self-signed certificate.
 
 use super::{TlsError, certificates, explain, exporter, key, not_after, provider};
 use crate::files::{Files, Reload};
@@ -15,9 +15,9 @@ use std::sync::{Arc, PoisonError, RwLock};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
-/// File name of a node's own certificate. Peers can pin it.
+/// File name of a node's self-signed certificate, which peers can pin.
 const CERTIFICATE: &str = "tls.crt";
-/// File name of its key.
+/// File name of the certificate's private key.
 const KEY: &str = "tls.key";
 
 /// TLS for incoming connections. Clones share the certificate, which [`Self::reload`] replaces.
@@ -28,7 +28,7 @@ pub struct ServerTls {
     source: Option<Arc<Source>>,
 }
 
-/// The files of the certificate.
+/// The files from which the certificate and key are loaded.
 struct Source {
     cert: PathBuf,
     key: PathBuf,
@@ -44,7 +44,7 @@ impl Source {
     }
 }
 
-/// The certificate for new connections.
+/// Provides the current certificate to new connections.
 #[derive(Debug)]
 struct Current(RwLock<Arc<CertifiedKey>>);
 
@@ -65,18 +65,18 @@ impl ResolvesServerCert for Current {
 }
 
 impl ServerTls {
-    /// Uses a certificate chain (the node's own certificate first) and its key, both PEM. Blocks.
+    /// Loads a PEM certificate chain (leaf first) and its PEM key. Does blocking IO.
     ///
     /// # Errors
-    /// When a file is unusable, or the key does not belong to the certificate.
+    /// Fails if a file is invalid, or if the key does not match the certificate.
     pub fn from_files(cert: impl AsRef<Path>, key: impl AsRef<Path>) -> Result<Self, TlsError> {
         Self::with_password(cert.as_ref(), key.as_ref(), None)
     }
 
-    /// Like [`Self::from_files`], with a file that holds the password in case the key is encrypted.
+    /// Like [`Self::from_files`], with an optional password file for an encrypted key.
     ///
     /// # Errors
-    /// Also when that password is missing or wrong.
+    /// Also fails if the password is missing or wrong.
     pub fn with_password(cert: &Path, key: &Path, password_file: Option<&Path>) -> Result<Self, TlsError> {
         let files = Files::new([cert, key].into_iter().chain(password_file).map(Path::to_owned));
         let source = Source { cert: cert.into(), key: key.into(), password: password_file.map(Into::into), files };
@@ -84,20 +84,23 @@ impl ServerTls {
         Ok(Self { source: Some(Arc::new(source)), ..Self::new(certificate)? })
     }
 
-    /// Makes a certificate for these names, and keeps it in `dir` as `tls.crt` and `tls.key` (readable by the owner only), so
-    /// that peers can pin it. Uses the files if they exist. The certificate never expires: it is the handshake that authenticates
-    /// the node. Blocks.
+    /// Generates a self-signed certificate for `names`. If `dir` is given, stores it there as `tls.crt` and `tls.key`
+    /// (mode 0600) so that peers can pin it, and reuses these files if they exist. The certificate never expires,
+    /// because the Longshore handshake authenticates the node. Does blocking IO.
     ///
     /// # Errors
-    /// When a certificate cannot contain a name, or the files cannot be read or written.
+    /// Fails if a name is not valid in a certificate, or if the files cannot be read or written.
     pub fn self_signed(names: &[String], dir: Option<&Path>) -> Result<Self, TlsError> {
         let kept = dir.map(|dir| (dir.join(CERTIFICATE), dir.join(KEY)));
-        if let Some((cert, key)) = kept.as_ref().filter(|(cert, key)| cert.exists() && key.exists()) {
+        if let Some((cert, key)) = &kept
+            && cert.exists()
+            && key.exists()
+        {
             return Self::from_files(cert, key);
         }
         let made = rcgen::generate_simple_self_signed(names)?;
         if let Some((cert, key)) = &kept {
-            // The key first, so that there is never a certificate without a key.
+            // Write the key first, so that a crash never leaves a certificate without its key.
             write(key, made.signing_key.serialize_pem().as_bytes(), 0o600)?;
             write(cert, made.cert.pem().as_bytes(), 0o644)?;
             return Self::from_files(cert, key);
@@ -113,46 +116,50 @@ impl ServerTls {
             .with_safe_default_protocol_versions()?
             .with_no_client_auth()
             .with_cert_resolver(resolver);
-        // In TLS 1.2 the exporter is only unique to the connection with the extended master secret (RFC 9266 §4.2).
+        // In TLS 1.2, the exporter is unique per connection only with the extended master secret (RFC 9266 §4.2).
         config.require_ems = true;
-        // Session tickets save the signatures when a whole fleet connects again. They contain all that is needed, so nothing is
-        // kept for each worker. The exporter is new in each connection all the same. The keys of the tickets stay in memory:
-        // from a disk they could be stolen to decrypt recorded TLS 1.2 connections.
+        // Session tickets avoid the cost of signatures when a whole fleet reconnects. They are stateless, so nothing is
+        // stored per worker, and each connection still gets a fresh exporter. The ticket keys stay in memory, because
+        // keys stolen from a disk could decrypt recorded TLS 1.2 connections.
         config.ticketer = Ticketer::new()?;
         config.send_tls13_tickets = 1;
         Ok(Self { config: Arc::new(config), current, source: None })
     }
 
-    /// Reads the files again, for new connections. Returns whether it has read them. Blocks.
+    /// Reloads the files for new connections, and returns whether it did. Does blocking IO.
     ///
     /// # Errors
-    /// When a file is unusable, or the key does not belong to the certificate. The earlier certificate stays in use.
+    /// Fails if a file is invalid or the key does not match the certificate. The previous one then stays in use.
     pub fn reload(&self, reload: Reload) -> Result<bool, TlsError> {
-        let Some(source) = self.source.as_ref().filter(|source| source.files.due(reload)) else { return Ok(false) };
+        let Some(source) = &self.source else { return Ok(false) };
+        if !source.files.due(reload) {
+            return Ok(false);
+        }
         self.current.set(source.read()?);
         Ok(true)
     }
 
-    /// When the certificate expires, in seconds since the Unix epoch. `None` when it cannot be read.
+    /// Returns the certificate's expiry in seconds since the Unix epoch, or `None` if it cannot be parsed.
     pub fn not_after(&self) -> Option<i64> {
         not_after(self.current.get().cert.first()?).map(|end| end.timestamp())
     }
 
-    /// Whether the certificate is a CA's (`CA:TRUE`), which rustls does not accept from a server.
+    /// Whether the certificate is a CA certificate (`CA:TRUE`), which rustls does not accept from a server.
     pub fn is_ca(&self) -> bool {
         let current = self.current.get();
-        current.cert.first().is_some_and(|der| x509_parser::parse_x509_certificate(der).is_ok_and(|(_, it)| it.is_ca()))
+        let Some(der) = current.cert.first() else { return false };
+        x509_parser::parse_x509_certificate(der).is_ok_and(|(_, certificate)| certificate.is_ca())
     }
 
-    /// Opens TLS on a connection that is not for a session, such as HTTP.
+    /// Accepts TLS on a connection that does not carry a session, such as one to the HTTP API.
     ///
     /// # Errors
-    /// When the TLS handshake fails.
+    /// Fails if the TLS handshake fails.
     pub async fn open<S: Io>(&self, stream: S) -> std::io::Result<Box<dyn Io>> {
         Ok(Box::new(self.accept(stream).await?.0))
     }
 
-    /// The settings for TLS inside QUIC.
+    /// Returns the rustls configuration for QUIC.
     pub(crate) fn for_quic(&self, protocol: &[u8]) -> Arc<ServerConfig> {
         let mut config = ServerConfig::clone(&self.config);
         config.alpn_protocols = vec![protocol.to_vec()];
@@ -160,7 +167,7 @@ impl ServerTls {
         Arc::new(config)
     }
 
-    /// Opens TLS. Returns the stream and its exporter.
+    /// Runs the server side of the TLS handshake. Returns the stream and its exporter.
     pub(crate) async fn accept<S: Io>(&self, stream: S) -> std::io::Result<(TlsStream<S>, [u8; 32])> {
         let stream = TlsAcceptor::from(Arc::clone(&self.config)).accept(stream).await.map_err(explain::accepting)?;
         let exporter = exporter(stream.get_ref().1)?;
@@ -174,12 +181,12 @@ impl fmt::Debug for ServerTls {
     }
 }
 
-/// Writes a file completely or not at all.
+/// Writes a file atomically, with the given permissions.
 fn write(path: &Path, content: &[u8], mode: u32) -> Result<(), TlsError> {
     use std::os::unix::fs::OpenOptionsExt as _;
     let beside = path.with_extension("tmp");
     let written = || -> std::io::Result<()> {
-        // The mode only applies to a new file, and a crash may have left an old one.
+        // The mode applies only to a new file, so remove one that a crash may have left behind.
         match std::fs::remove_file(&beside) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error),
             _ => {}
@@ -197,7 +204,7 @@ mod tests {
     use std::os::unix::fs::PermissionsExt as _;
 
     #[test]
-    fn an_own_certificate_is_kept() {
+    fn a_self_signed_certificate_is_stored_and_reused() {
         let dir = tempfile::tempdir().unwrap();
         let names = ["control-1".to_owned(), "127.0.0.1".to_owned()];
         ServerTls::self_signed(&names, Some(dir.path())).unwrap();
@@ -211,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn unusable_files_are_named() {
+    fn the_error_names_the_invalid_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("empty.pem");
         std::fs::write(&path, "").unwrap();

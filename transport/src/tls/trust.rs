@@ -1,6 +1,6 @@
-//! Verifies certificates that no CA has signed.
+//! Certificate verification without a CA: pinning, or accepting any certificate.
 //!
-//! The server must still prove with a signature that it has the key of its certificate.
+//! The server must still prove with a signature that it has the certificate's private key.
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
@@ -8,16 +8,16 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{CertificateError, DigitallySignedStruct, Error, SignatureScheme};
 use std::sync::Arc;
 
-/// Which certificates are accepted. Their names and dates are ignored.
+/// Which certificates are accepted. Their names and validity periods are ignored.
 #[derive(Debug)]
 pub(super) enum Accept {
-    /// All: our own handshake authenticates the server, with a proof that is bound to the connection.
+    /// Any certificate. The Longshore handshake authenticates the server with a proof bound to the TLS connection.
     Any,
-    /// Exactly these.
+    /// Only these exact certificates.
     Only(Vec<CertificateDer<'static>>),
 }
 
-/// A verifier without a CA.
+/// Verifies a server certificate against a [`Accept`] instead of a CA.
 #[derive(Debug)]
 pub(super) struct WithoutCa {
     accept: Accept,

@@ -1,4 +1,4 @@
-//! How a WebSocket is opened, both sides.
+//! The WebSocket opening handshake, for the client and the server.
 
 use super::{WsIo, config};
 use crate::link::Io;
@@ -7,13 +7,13 @@ use tokio_tungstenite::tungstenite::Error;
 use tokio_tungstenite::tungstenite::handshake::server::{Callback, ErrorResponse, Request, Response};
 use tokio_tungstenite::tungstenite::http::{HeaderValue, StatusCode, header};
 
-/// Why no WebSocket was opened.
+/// The reason why a WebSocket handshake failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum WsError {
-    /// An HTTP answer that opens none.
-    #[error("answered with HTTP {0}")]
+    /// The HTTP response had another status than 101.
+    #[error("responded with HTTP {0}")]
     Status(u16),
-    /// Not even that.
+    /// Any other failure, such as a message that is not HTTP.
     #[error("{0}")]
     Other(String),
 }
@@ -27,15 +27,15 @@ impl From<Error> for WsError {
     }
 }
 
-/// Opens a WebSocket to an endpoint over a stream that is already there.
+/// Runs the client handshake for `endpoint` over an established stream.
 pub(crate) async fn connect<S: Io>(endpoint: &Endpoint, stream: S) -> Result<WsIo<S>, WsError> {
     let uri = format!("{}://{}{}", endpoint.transport, host_header(endpoint), endpoint.path);
     let (socket, _) = tokio_tungstenite::client_async_with_config(uri, stream, Some(config())).await?;
     Ok(WsIo::new(socket))
 }
 
-/// Host and port as RFC 6455 §4.1 wants them in the `Host` header: the port only where the scheme has another one. Balancers
-/// compare the text.
+/// Formats the `Host` header as RFC 6455 §4.1 requires, with the port only if it is not the scheme's default. Load
+/// balancers compare the exact text.
 fn host_header(endpoint: &Endpoint) -> String {
     let host = endpoint.host.strip_suffix('.').unwrap_or(&endpoint.host);
     let host = if host.contains(':') { format!("[{host}]") } else { host.to_owned() };
@@ -45,7 +45,7 @@ fn host_header(endpoint: &Endpoint) -> String {
     }
 }
 
-/// Takes a WebSocket at `path`; any other path gets a 404.
+/// Accepts a WebSocket at `path`. Any other path gets a 404.
 pub(crate) async fn accept<S: Io>(path: &str, stream: S) -> Result<WsIo<S>, WsError> {
     let at = AtPath { path: path.to_owned() };
     let socket = tokio_tungstenite::accept_hdr_async_with_config(stream, at, Some(config())).await?;
@@ -62,7 +62,7 @@ impl Callback for AtPath {
     }
 }
 
-/// A dialler's path may carry a query for a balancer before us; it never counts here.
+/// Strips the query, which a configured path may contain for a load balancer and which the listener ignores.
 fn without_query(path: &str) -> &str {
     path.split_once('?').map_or(path, |(path, _)| path)
 }
@@ -82,10 +82,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_host_header_names_a_port_only_where_it_is_not_the_schemes() {
+    fn the_host_header_omits_the_default_port() {
         let header = |transport: Transport, host: &str, port: u16| {
-            let (host, path) = (host.to_owned(), "/".to_owned());
-            host_header(&Endpoint { transport, address: ([10, 0, 0, 1], port).into(), host, path, tls_verify: None })
+            let address = ([10, 0, 0, 1], port).into();
+            host_header(&Endpoint { transport, address, host: host.to_owned(), path: "/".to_owned(), tls_verify: None })
         };
         assert_eq!(header(Transport::Wss, "a.example.", 443), "a.example");
         assert_eq!(header(Transport::Ws, "a.example", 80), "a.example");

@@ -1,4 +1,4 @@
-//! Attacks of a peer without the secret that speaks the protocol itself.
+//! Attacks on the handshake by a peer that implements the protocol but does not have the secret.
 
 use crate::harness::{Cluster, identity, pair};
 use crate::middle::{Recorded, recorded};
@@ -7,9 +7,9 @@ use longshore_wire::handshake::{Binding, Challenge, Hello, Membership, Message, 
 use longshore_wire::{ClusterId, NodeId, Role};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-on_every_carrier!(no_secret_crosses_the_line);
+on_every_carrier!(no_secret_is_sent_over_the_link);
 
-/// A message as it is sent, with its length.
+/// Encodes a message with its length prefix.
 pub(crate) fn framed(message: &Message) -> Vec<u8> {
     let body = longshore_wire::encode(message);
     [&u32::try_from(body.len()).unwrap().to_be_bytes(), body.as_slice()].concat()
@@ -29,11 +29,11 @@ pub(crate) async fn receive(link: &mut Link) -> Message {
 pub(crate) async fn receive_hello(link: &mut Link) -> Hello {
     match receive(link).await {
         Message::Hello(hello) => hello,
-        other => panic!("{other:?} before the hello"),
+        other => panic!("expected a hello, got {other:?}"),
     }
 }
 
-/// The challenge of an honest server.
+/// Returns the challenge that a legitimate server of `cluster` would send.
 pub(crate) fn honest(cluster: &Cluster) -> Challenge {
     let verifier = &cluster.verifiers[0];
     Challenge {
@@ -48,7 +48,7 @@ pub(crate) fn honest(cluster: &Cluster) -> Challenge {
     }
 }
 
-async fn no_secret_crosses_the_line(carrier: Carrier) {
+async fn no_secret_is_sent_over_the_link(carrier: Carrier) {
     let cluster = Cluster::new();
     let (a, b) = pair(carrier).await;
     let (a, record) = recorded(a);
@@ -61,7 +61,7 @@ async fn no_secret_crosses_the_line(carrier: Carrier) {
     let verifier = &cluster.verifiers[0];
     assert!(!holds(cluster.worker.text().as_bytes()));
     assert!(!holds(&verifier.stored_key) && !holds(&verifier.server_key));
-    assert!(holds(&verifier.salt), "the search itself works");
+    assert!(holds(&verifier.salt), "the search finds bytes that were sent");
 }
 
 #[tokio::test]
@@ -98,7 +98,7 @@ async fn a_recorded_server_cannot_be_replayed() {
     assert!(matches!(error, HandshakeError::ServerProof(_)), "{error}");
 }
 
-/// The error of a worker whose server sends a changed challenge.
+/// Returns a worker's error for a modified challenge, and asserts that the worker sent no proof.
 async fn answered(change: impl FnOnce(&Hello, &mut Challenge)) -> HandshakeError {
     let cluster = Cluster::new();
     let (link, mut thief) = memory_pair();
@@ -111,13 +111,13 @@ async fn answered(change: impl FnOnce(&Hello, &mut Challenge)) -> HandshakeError
         send(&mut thief, &Message::Challenge(challenge)).await;
         let mut rest = Vec::new();
         thief.io.read_to_end(&mut rest).await.unwrap();
-        assert!(rest.is_empty(), "the worker has sent a proof");
+        assert!(rest.is_empty(), "the worker must not send a proof");
     });
     result.unwrap_err()
 }
 
 #[tokio::test]
-async fn a_dangerous_challenge_gets_no_proof() {
+async fn an_invalid_challenge_gets_no_proof() {
     let error = answered(|hello, challenge| challenge.node = hello.node).await;
     assert!(matches!(error, HandshakeError::OwnNode(_)), "{error}");
     for iterations in [0, 1, 4095, 5_000_001, u32::MAX] {
@@ -125,16 +125,16 @@ async fn a_dangerous_challenge_gets_no_proof() {
         assert!(matches!(error, HandshakeError::Derivation { .. }), "{iterations}: {error}");
     }
     let error = answered(|_, challenge| challenge.salt.clear()).await;
-    assert!(matches!(error, HandshakeError::Derivation { salt: 0, .. }), "{error}");
+    assert!(matches!(error, HandshakeError::Derivation { salt_len: 0, .. }), "{error}");
     let error = answered(|_, challenge| challenge.cluster = "other".to_owned()).await;
     assert!(matches!(error, HandshakeError::Cluster { .. }), "{error}");
     let error = answered(|_, challenge| challenge.cluster_id = Some(ClusterId::from_u128(2))).await;
     assert!(matches!(error, HandshakeError::ClusterId(_)), "{error}");
 }
 
-/// A false server sends everything back that it can: the client's nonce, and the client's proof.
+/// A rogue server reflects the client's nonce and the client's proof.
 #[tokio::test]
-async fn a_server_without_the_verifier_is_refused() {
+async fn a_server_without_the_verifier_is_rejected() {
     let cluster = Cluster::new();
     for reflect in [true, false] {
         let (link, mut thief) = memory_pair();
@@ -151,11 +151,12 @@ async fn a_server_without_the_verifier_is_refused() {
     }
 }
 
-/// A false client connects to two servers, and sends the challenge and the proof of one to the other.
+/// A rogue client opens two connections and feeds the nonce from one server's challenge to the other.
 #[tokio::test]
 async fn a_server_signs_nothing_for_a_client_without_the_secret() {
     let cluster = Cluster::new();
-    let ((mut thief, one), (mut also_thief, other)) = (memory_pair(), memory_pair());
+    let (mut thief, one) = memory_pair();
+    let (mut also_thief, other) = memory_pair();
     let theft = async move {
         send(&mut thief, &Message::Hello(hello())).await;
         let Message::Challenge(challenge) = receive(&mut thief).await else { panic!("no challenge") };
@@ -186,7 +187,7 @@ pub(crate) fn hello() -> Hello {
 }
 
 #[tokio::test]
-async fn a_bad_hello_gets_no_challenge() {
+async fn an_invalid_hello_gets_no_challenge() {
     for (hello, expected) in [
         (Hello { version: VERSION + 1, ..hello() }, RejectCode::Version),
         (Hello { version: 0, ..hello() }, RejectCode::Version),
@@ -202,10 +203,10 @@ async fn a_bad_hello_gets_no_challenge() {
     }
 }
 
-/// The message with one byte less in this field.
+/// Encodes the message with one byte removed from the given byte-string field.
 fn shortened(message: &Message, field: &[u8]) -> Vec<u8> {
     let mut body = longshore_wire::encode(message);
-    // MessagePack: the field's name, the type of a byte string, its length.
+    // In MessagePack, the field name is followed by the `bin 8` marker and the length.
     let name = [field, &[0xc4]].concat();
     let length = body.windows(name.len()).position(|at| at == name).unwrap() + name.len();
     body[length] -= 1;
@@ -214,8 +215,9 @@ fn shortened(message: &Message, field: &[u8]) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn a_short_nonce_or_proof_is_refused() {
-    let (hello, proof) = (Message::Hello(hello()), Message::Proof(Proof { proof: [0; 32] }));
+async fn a_short_nonce_or_proof_is_rejected() {
+    let hello = Message::Hello(hello());
+    let proof = Message::Proof(Proof { proof: [0; 32] });
     for bytes in [shortened(&hello, b"nonce"), [framed(&hello), shortened(&proof, b"proof")].concat()] {
         let cluster = Cluster::new();
         let (mut thief, link) = memory_pair();

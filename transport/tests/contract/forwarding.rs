@@ -1,4 +1,4 @@
-//! Requests that a node in the middle forwards, over every carrier.
+//! Request forwarding through a relay node, over every carrier.
 
 use crate::inbox::{Inbox, PATIENCE, cancelled, ends, session, start};
 use longshore_transport::{Carrier, Head, RefuseAll, Request, Service, Session};
@@ -10,19 +10,19 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 on_every_carrier!(
-    replies_and_failures_come_back_as_they_are,
-    the_deadline_is_kept,
+    replies_and_failures_are_relayed_unchanged,
+    the_deadline_is_propagated,
     an_overdue_request_is_not_forwarded,
-    a_cancel_reaches_the_worker,
-    a_lost_caller_cancels_at_the_worker,
-    a_lost_worker_leaves_the_outcome_unknown,
-    a_request_after_the_end_is_not_done,
-    a_failed_request_can_be_tried_again,
+    a_cancellation_reaches_the_worker,
+    losing_the_caller_cancels_the_request_on_the_worker,
+    losing_the_worker_makes_the_outcome_unknown,
+    a_request_forwarded_to_a_closed_session_is_not_done,
+    a_failed_request_can_be_retried,
 );
 
 const HEAD: Head<'_> = Head { class: "echo", worker: Some(NodeId::from_u128(3)), id: RequestId::from_u128(7) };
 
-/// What the node in the middle does with a request that it cannot forward, by its class.
+/// Handles a request that the relay could not forward. The request's class selects the behaviour.
 fn on_failure(request: Request, failure: Failure) {
     match request.class.as_str() {
         "retried" => request.spawn(async move { Ok(format!("{:?}", failure.outcome).into()) }),
@@ -43,26 +43,26 @@ impl Service for Forwarder {
     }
 }
 
-/// A caller, a node in the middle, and a worker.
+/// A caller that is connected to a worker through a relay node.
 struct Line {
     caller: Session,
-    /// The middle's end towards the caller.
+    /// The relay's session with the caller.
     near: Session,
-    /// The middle's end towards the worker.
+    /// The relay's session with the worker.
     far: Session,
     worker: Session,
     inbox: Inbox,
 }
 
-async fn line(carrier: Carrier) -> Line {
+async fn start_relay(carrier: Carrier) -> Line {
     let (far, worker, inbox) = session(carrier).await;
     let (dialled, accepted) = ends(carrier).await;
     let near = start(accepted, Arc::new(Forwarder(far.clone())));
     Line { caller: start(dialled, Arc::new(RefuseAll)), near, far, worker, inbox }
 }
 
-async fn replies_and_failures_come_back_as_they_are(carrier: Carrier) {
-    let mut line = line(carrier).await;
+async fn replies_and_failures_are_relayed_unchanged(carrier: Carrier) {
+    let mut line = start_relay(carrier).await;
     let mut calls = JoinSet::new();
     for number in 0..200_u32 {
         let caller = line.caller.clone();
@@ -85,8 +85,8 @@ async fn replies_and_failures_come_back_as_they_are(carrier: Carrier) {
     assert_eq!((line.far.calls(), line.near.served()), (0, 0));
 }
 
-async fn the_deadline_is_kept(carrier: Carrier) {
-    let mut line = line(carrier).await;
+async fn the_deadline_is_propagated(carrier: Carrier) {
+    let mut line = start_relay(carrier).await;
     let given = Duration::from_millis(1500);
     let begun = Instant::now();
     let call = async {
@@ -102,25 +102,25 @@ async fn the_deadline_is_kept(carrier: Carrier) {
 }
 
 async fn an_overdue_request_is_not_forwarded(carrier: Carrier) {
-    let mut line = line(carrier).await;
+    let mut line = start_relay(carrier).await;
     let late = line.caller.request("overdue", "", PATIENCE).await.unwrap_err();
     assert_eq!((late.code, late.outcome), (Code::Timeout, Outcome::NotDone), "{late}");
     let reply = async { line.inbox.request().await.reply(Ok("in time".into())) };
     assert_eq!(tokio::join!(line.caller.request(HEAD, "", PATIENCE), reply).0.unwrap(), "in time");
 }
 
-async fn a_cancel_reaches_the_worker(carrier: Carrier) {
-    let mut line = line(carrier).await;
+async fn a_cancellation_reaches_the_worker(carrier: Carrier) {
+    let mut line = start_relay(carrier).await;
     let request = tokio::select! {
-        _ = line.caller.request(HEAD, "", PATIENCE) => panic!("there is no answer yet"),
+        _ = line.caller.request(HEAD, "", PATIENCE) => panic!("the request completed without a reply"),
         request = line.inbox.request() => request,
     };
     cancelled(request).await;
     assert_eq!((line.far.calls(), line.near.served(), line.worker.served()), (0, 0, 0));
 }
 
-async fn a_lost_caller_cancels_at_the_worker(carrier: Carrier) {
-    let mut line = line(carrier).await;
+async fn losing_the_caller_cancels_the_request_on_the_worker(carrier: Carrier) {
+    let mut line = start_relay(carrier).await;
     let cut = async {
         let request = line.inbox.request().await;
         line.near.abort();
@@ -130,8 +130,8 @@ async fn a_lost_caller_cancels_at_the_worker(carrier: Carrier) {
     assert_eq!(called.unwrap_err().outcome, Outcome::Unknown);
 }
 
-async fn a_lost_worker_leaves_the_outcome_unknown(carrier: Carrier) {
-    let mut line = line(carrier).await;
+async fn losing_the_worker_makes_the_outcome_unknown(carrier: Carrier) {
+    let mut line = start_relay(carrier).await;
     let cut = async {
         let _request = line.inbox.request().await;
         line.worker.abort();
@@ -143,21 +143,21 @@ async fn a_lost_worker_leaves_the_outcome_unknown(carrier: Carrier) {
     assert!(!line.caller.is_closed());
 }
 
-async fn a_request_after_the_end_is_not_done(carrier: Carrier) {
-    let line = line(carrier).await;
-    line.far.close(Failure::new(Code::NotOwner, "it moved away"));
+async fn a_request_forwarded_to_a_closed_session_is_not_done(carrier: Carrier) {
+    let line = start_relay(carrier).await;
+    line.far.close(Failure::new(Code::NotOwner, "the worker has moved"));
     let failure = line.caller.request(HEAD, "", PATIENCE).await.unwrap_err();
     assert_eq!((failure.code, failure.outcome), (Code::Unavailable, Outcome::NotDone), "{failure}");
-    assert!(failure.message.contains("it moved away"), "{failure}");
+    assert!(failure.message.contains("the worker has moved"), "{failure}");
 }
 
-async fn a_failed_request_can_be_tried_again(carrier: Carrier) {
-    let mut line = line(carrier).await;
+async fn a_failed_request_can_be_retried(carrier: Carrier) {
+    let mut line = start_relay(carrier).await;
     let refuse = async { line.inbox.request().await.reply(Err(Failure::new(Code::NotOwner, "not here"))) };
     assert_eq!(tokio::join!(line.caller.request("retried", "", PATIENCE), refuse).0.unwrap(), "NotDone");
     line.worker.abort();
     line.far.closed().await;
-    // The second try ends with the caller's deadline.
+    // The second attempt is cancelled at the caller's deadline.
     let waiting = line.caller.request("waits", "", Duration::from_millis(300)).await;
     assert_eq!(waiting.unwrap_err().code, Code::Timeout);
     while line.near.served() > 0 {

@@ -1,4 +1,4 @@
-//! Who is let in, and what both sides report when a client is refused.
+//! Which clients are authenticated, and what both sides report when a client is rejected.
 
 use crate::attacks::{receive_hello, send};
 use crate::harness::{Client, Cluster, identity, pair};
@@ -14,9 +14,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-on_every_carrier!(both_sides_are_authenticated, a_wrong_secret_is_refused);
+on_every_carrier!(both_sides_are_authenticated, a_wrong_secret_is_rejected);
 
-/// Usually the client has dialled. A control node may also dial a worker, which then still is the client.
+/// The client usually dials, but a worker is also the client when a control node dials it.
 async fn both_sides_are_authenticated(carrier: Carrier) {
     for client_dials in [true, false] {
         let cluster = Cluster::new();
@@ -38,7 +38,7 @@ async fn both_sides_are_authenticated(carrier: Carrier) {
     }
 }
 
-async fn a_wrong_secret_is_refused(carrier: Carrier) {
+async fn a_wrong_secret_is_rejected(carrier: Carrier) {
     let cluster = Cluster::new();
     let client = Client { keyring: keyring(&Secret::generate(), "worker"), ..cluster.client() };
     let message = refused(&cluster, client, carrier, RejectCode::Credential).await;
@@ -49,10 +49,11 @@ fn keyring(secret: &Secret, credential: &str) -> Keyring {
     Keyring::new(secret.clone(), credential.to_owned())
 }
 
-/// Meets, expects this code on both sides, and returns the one sentence that both were given.
+/// Runs a handshake, asserts that both sides report the expected code and the same message, and returns the message.
 async fn refused(cluster: &Cluster, client: Client, carrier: Carrier, expected: RejectCode) -> String {
     let (dialled, accepted) = cluster.meet(&client, pair(carrier).await).await;
-    let (theirs, ours) = (dialled.unwrap_err(), accepted.unwrap_err());
+    let theirs = dialled.unwrap_err();
+    let ours = accepted.unwrap_err();
     match (theirs, ours) {
         (HandshakeError::Rejected { code, message, .. }, HandshakeError::Refused { code: same, message: told }) => {
             assert_eq!((code, same), (expected, expected), "{message}");
@@ -64,32 +65,34 @@ async fn refused(cluster: &Cluster, client: Client, carrier: Carrier, expected: 
 }
 
 #[tokio::test]
-async fn an_unknown_credential_is_refused_by_name() {
+async fn the_rejection_of_an_unknown_credential_names_it() {
     let cluster = Cluster::new();
     let client = || Client { keyring: keyring(&cluster.worker, "ghost"), ..cluster.client() };
     let message = refused(&cluster, client(), Carrier::Memory, RejectCode::Credential).await;
     assert!(message.contains("there is no credential 'ghost'"), "{message}");
-    // A control node that has not joined yet knows no credentials, and must not send anybody to check theirs.
-    let (me, client, (near, far)) = (identity(1, Role::Control), client(), memory_pair());
+    // A control node that has not joined yet knows no credentials, and must not claim that the client's is wrong.
+    let me = identity(1, Role::Control);
+    let client = client();
+    let (near, far) = memory_pair();
     me.set_membership(Membership::Empty);
-    let (refused, _) = tokio::join!(client.connect(near), cluster.serve_as(far, &me));
-    assert_eq!(refused.unwrap_err().code(), Some(RejectCode::Busy));
+    let (result, _) = tokio::join!(client.connect(near), cluster.serve_as(far, &me));
+    assert_eq!(result.unwrap_err().code(), Some(RejectCode::Busy));
 }
 
 #[tokio::test]
-async fn a_workers_secret_is_refused_for_a_control_node() {
+async fn a_workers_secret_is_rejected_for_a_control_node() {
     let cluster = Cluster::new();
     let claims = || identity(3, Role::Control);
     let client = Client { me: claims(), ..cluster.client() };
     let message = refused(&cluster, client, Carrier::Memory, RejectCode::Role).await;
-    assert!(message.contains("credential 'worker' is not for the role control"), "{message}");
+    assert!(message.contains("credential 'worker' is not valid for the role control"), "{message}");
 
-    // Nor under the control nodes' credential: there the secret is simply wrong.
+    // Under the control nodes' credential, the worker's secret is simply a wrong secret.
     let client = Client { me: claims(), keyring: keyring(&cluster.worker, "control") };
     refused(&cluster, client, Carrier::Memory, RejectCode::Credential).await;
 }
 
-/// What the control side knows of one credential.
+/// A credential store with a single credential.
 struct Knows(KnownCredential);
 
 impl Verifiers for Knows {
@@ -98,7 +101,7 @@ impl Verifiers for Knows {
     }
 }
 
-/// A credential with two secrets of one salt.
+/// Returns a credential that is being rotated: it has two secrets with the same salt.
 fn rotating() -> (Knows, [Secret; 2]) {
     let secrets = [Secret::generate(), Secret::generate()];
     let first = make_verifier(&secrets[0], "worker", Role::Worker, 4096);
@@ -107,14 +110,15 @@ fn rotating() -> (Knows, [Secret; 2]) {
     (Knows(KnownCredential { secrets: vec![known(7, first), known(8, second)], node: None, revoked: false }), secrets)
 }
 
-/// Returns the number of the secret that was used, or the code and message that both sides have.
+/// Runs a handshake. Returns the number of the secret that was used, or the rejection that both sides report.
 async fn meet(knows: &dyn Verifiers, secret: &Secret) -> Result<u32, (RejectCode, String)> {
     let client = Client { me: identity(2, Role::Worker), keyring: keyring(secret, "worker") };
-    let (me, (near, far)) = (identity(1, Role::Control), memory_pair());
+    let me = identity(1, Role::Control);
+    let (near, far) = memory_pair();
     let (dialled, accepted) = tokio::join!(client.connect(near), server_handshake(far, &me, knows));
     match (dialled, accepted) {
         (Ok(dialled), Ok(accepted)) => {
-            assert_eq!(dialled.peer.secret, 0, "the dialler does not learn the number");
+            assert_eq!(dialled.peer.secret, 0, "the client does not learn the secret's number");
             Ok(accepted.peer.secret)
         }
         (Err(HandshakeError::Rejected { code, message, .. }), Err(HandshakeError::Refused { message: told, .. })) => {
@@ -125,7 +129,7 @@ async fn meet(knows: &dyn Verifiers, secret: &Secret) -> Result<u32, (RejectCode
     }
 }
 
-/// Knows a verifier only from a ticket, and counts who waits.
+/// A store that knows a verifier only from a ticket, as after a restore, and counts additions to the waiting list.
 struct Restored(Verifier, AtomicUsize);
 
 impl Verifiers for Restored {
@@ -143,7 +147,7 @@ impl Verifiers for Restored {
 }
 
 #[tokio::test]
-async fn a_ticket_gives_no_session_and_is_worthless_without_its_secret() {
+async fn a_ticket_grants_no_session_and_requires_its_secret() {
     let secret = Secret::generate();
     let restored = Restored(make_verifier(&secret, "worker", Role::Worker, 4096), AtomicUsize::new(0));
     assert_eq!(meet(&restored, &Secret::generate()).await.unwrap_err().0, RejectCode::Credential);
@@ -151,9 +155,9 @@ async fn a_ticket_gives_no_session_and_is_worthless_without_its_secret() {
     assert_eq!(restored.1.into_inner(), 1);
 }
 
-/// The only blocking thread is busy until the server has given up.
+/// The only blocking thread is occupied until the server has timed out.
 #[test]
-fn after_a_slow_key_derivation_the_next_attempt_needs_none() {
+fn a_retry_after_a_slow_key_derivation_uses_the_cached_keys() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().max_blocking_threads(1).build().unwrap();
     let occupy = || {
         let (busy, released) = std::sync::mpsc::sync_channel::<()>(1);
@@ -162,7 +166,9 @@ fn after_a_slow_key_derivation_the_next_attempt_needs_none() {
     };
     runtime.block_on(async {
         let cluster = Cluster::new();
-        let (client, busy, (near, far)) = (cluster.client(), occupy(), memory_pair());
+        let client = cluster.client();
+        let busy = occupy();
+        let (near, far) = memory_pair();
         let serving = async { drop((cluster.serve(far).await, busy)) };
         let (first, ()) = tokio::join!(client.connect(near), serving);
         assert!(matches!(first, Err(HandshakeError::SlowDerivation(_))), "{first:?}");
@@ -182,7 +188,7 @@ async fn both_secrets_are_valid_during_a_rotation() {
 }
 
 #[tokio::test]
-async fn only_the_owner_of_a_revoked_secret_learns_that_it_is_revoked() {
+async fn only_the_holder_of_a_revoked_secret_learns_that_it_is_revoked() {
     let (mut knows, [first, second]) = rotating();
     knows.0.revoked = true;
     for secret in [first, second] {
@@ -195,7 +201,7 @@ async fn only_the_owner_of_a_revoked_secret_learns_that_it_is_revoked() {
 }
 
 #[tokio::test]
-async fn a_nodes_credential_is_refused_for_another_node() {
+async fn a_nodes_credential_is_rejected_for_another_node() {
     let (mut knows, [first, _]) = rotating();
     knows.0.node = Some(NodeId::from_u128(2));
     assert_eq!(meet(&knows, &first).await, Ok(7));
@@ -205,7 +211,7 @@ async fn a_nodes_credential_is_refused_for_another_node() {
     assert_eq!(code, RejectCode::Role);
     assert!(message.contains(&holder.to_string()) && message.contains("worker"), "{message}");
     let (code, _) = meet(&knows, &Secret::generate()).await.unwrap_err();
-    assert_eq!(code, RejectCode::Credential, "a client without the secret learns the owner");
+    assert_eq!(code, RejectCode::Credential, "a client without the secret must not learn the bound node");
 }
 
 #[tokio::test]
@@ -224,16 +230,19 @@ async fn a_client_without_the_secret_does_not_learn_the_role() {
 }
 
 #[tokio::test]
-async fn another_cluster_is_refused() {
+async fn a_client_of_another_cluster_is_rejected() {
     let cluster = Cluster::new();
     let mut client = cluster.client();
     client.me.cluster = "staging".to_owned();
     let message = refused(&cluster, client, Carrier::Memory, RejectCode::Cluster).await;
-    assert!(message.contains("staging") && !message.contains("prod"), "the refusal names our cluster: {message}");
+    assert!(
+        message.contains("staging") && !message.contains("prod"),
+        "the rejection must not reveal the server's cluster name: {message}"
+    );
 }
 
 #[tokio::test]
-async fn another_cluster_of_the_same_name_is_refused() {
+async fn a_client_with_another_cluster_id_is_rejected() {
     let cluster = Cluster::new();
     let control = identity(1, Role::Control);
     control.cluster_id.set(ClusterId::from_u128(1)).unwrap();
@@ -243,7 +252,7 @@ async fn another_cluster_of_the_same_name_is_refused() {
         tokio::join!(client.connect(a), cluster.serve_as(b, &control))
     };
     let (first, _) = meet().await;
-    assert_eq!(first.unwrap().peer.cluster_id, Some(ClusterId::from_u128(1)), "a newcomer learns the id");
+    assert_eq!(first.unwrap().peer.cluster_id, Some(ClusterId::from_u128(1)), "a new node learns the cluster id");
     client.me.cluster_id.set(ClusterId::from_u128(2)).unwrap();
     let (dialled, accepted) = meet().await;
     assert_eq!(dialled.unwrap_err().code(), Some(RejectCode::Cluster));
@@ -280,7 +289,7 @@ async fn a_closed_connection_is_reported() {
     assert!(matches!(error, HandshakeError::Closed { waiting_for: "the hello" }), "{error}");
 }
 
-/// A control side that slows down guessing, as real nodes do.
+/// A credential store that throttles wrong proofs, as real nodes do.
 struct Guarded(Knows, Guesses);
 
 impl Verifiers for Guarded {
@@ -294,27 +303,28 @@ impl Verifiers for Guarded {
 }
 
 #[tokio::test]
-async fn wrong_proofs_are_answered_late_and_right_ones_at_once() {
+async fn only_the_response_to_a_wrong_proof_is_delayed() {
     let (knows, [secret, _]) = rotating();
-    let (guarded, wrong) = (Guarded(knows, Guesses::default()), Secret::generate());
+    let guarded = Guarded(knows, Guesses::default());
+    let wrong = Secret::generate();
     let start = Instant::now();
     let owner = async { (meet(&guarded, &secret).await, start.elapsed()) };
     let (one, other, (owner, took)) = tokio::join!(meet(&guarded, &wrong), meet(&guarded, &wrong), owner);
     assert!(one.is_err() && other.is_err());
-    assert!(start.elapsed() >= Duration::from_secs(1), "the second answer waits for 1 s: {:?}", start.elapsed());
+    assert!(start.elapsed() >= Duration::from_secs(1), "the second rejection is delayed by 1 s: {:?}", start.elapsed());
     assert_eq!(owner, Ok(7));
-    assert!(took < start.elapsed(), "the owner waits for nobody: {took:?}");
+    assert!(took < start.elapsed(), "a correct proof is not delayed: {took:?}");
 }
 
 #[tokio::test]
-async fn a_refusal_says_when_to_try_again() {
+async fn a_rejection_carries_the_retry_delay() {
     let (link, mut busy) = memory_pair();
     let cluster = Cluster::new();
     let client = cluster.client();
     let (dialled, ()) = tokio::join!(client.connect(link), async {
         receive_hello(&mut busy).await;
-        let (code, message) = (RejectCode::Busy, String::new());
-        send(&mut busy, &Message::Reject(Reject { code, message, retry_after_ms: Some(1500) })).await;
+        let reject = Reject { code: RejectCode::Busy, message: String::new(), retry_after_ms: Some(1500) };
+        send(&mut busy, &Message::Reject(reject)).await;
     });
     assert_eq!(dialled.unwrap_err().retry_after(), Some(Duration::from_millis(1500)));
 }

@@ -1,4 +1,4 @@
-//! Shared by the tests: pairs of links, and the identities and secrets of a small cluster.
+//! Shared test fixtures: connected links, and the identities and secrets of a small cluster.
 
 use longshore_transport::{
     Admission, AuthenticatedLink, Carrier, ClientTls, ClientTlsOptions, DialOptions, HandshakeError, Identity, Keyring,
@@ -12,9 +12,9 @@ use std::future::Future;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-/// A test that hangs has failed.
-pub(crate) async fn soon<T>(test: impl Future<Output = T>) -> T {
-    tokio::time::timeout(Duration::from_secs(60), test).await.expect("the test ends in time")
+/// Runs a future, and panics if it hangs.
+pub(crate) async fn with_timeout<T>(test: impl Future<Output = T>) -> T {
+    tokio::time::timeout(Duration::from_secs(60), test).await.expect("the test timed out after 60 s")
 }
 
 pub(crate) fn client_tls() -> ClientTls {
@@ -26,8 +26,7 @@ pub(crate) fn server_tls() -> ServerTls {
 }
 
 pub(crate) fn endpoint(transport: Transport, address: SocketAddr) -> Endpoint {
-    let (host, path) = ("localhost".to_owned(), DEFAULT_WS_PATH.to_owned());
-    Endpoint { transport, address, host, path, tls_verify: None }
+    Endpoint { transport, address, host: "localhost".to_owned(), path: DEFAULT_WS_PATH.to_owned(), tls_verify: None }
 }
 
 pub(crate) async fn listen_with(transport: Transport, tls: ServerTls) -> Listener {
@@ -51,7 +50,7 @@ pub(crate) fn transport_of(carrier: Carrier) -> Option<Transport> {
     Transport::ALL.into_iter().find(|transport| Carrier::from(*transport) == carrier)
 }
 
-/// The dialler's and the acceptor's end of one link.
+/// Returns the dialing end and the accepting end of a new link.
 pub(crate) async fn pair(carrier: Carrier) -> (Link, Link) {
     let Some(transport) = transport_of(carrier) else { return memory_pair() };
     let listener = listen(transport).await;
@@ -61,7 +60,7 @@ pub(crate) async fn pair(carrier: Carrier) -> (Link, Link) {
     (dialled.unwrap(), accepted)
 }
 
-/// The secrets of a cluster `prod`, and what its control nodes know of them.
+/// The secrets and verifiers of a test cluster named `prod`.
 pub(crate) struct Cluster {
     pub(crate) worker: Secret,
     pub(crate) control: Secret,
@@ -70,7 +69,8 @@ pub(crate) struct Cluster {
 
 impl Cluster {
     pub(crate) fn new() -> Self {
-        let (worker, control) = (Secret::generate(), Secret::generate());
+        let worker = Secret::generate();
+        let control = Secret::generate();
         let verifiers = vec![
             make_verifier(&worker, "worker", Role::Worker, 4096),
             make_verifier(&control, "control", Role::Control, 4096),
@@ -78,12 +78,12 @@ impl Cluster {
         Self { worker, control, verifiers }
     }
 
-    /// A worker of this cluster.
+    /// Returns a client that authenticates as a worker of this cluster.
     pub(crate) fn client(&self) -> Client {
         Client { me: identity(2, Role::Worker), keyring: Keyring::new(self.worker.clone(), "worker".to_owned()) }
     }
 
-    /// The handshake of a control node of this cluster.
+    /// Runs the server handshake as a control node of this cluster.
     pub(crate) async fn serve(&self, link: Link) -> Outcome {
         self.serve_as(link, &identity(1, Role::Control)).await
     }
@@ -93,7 +93,7 @@ impl Cluster {
         server_handshake(link, me, &find).await
     }
 
-    /// Runs both sides. Returns the client's result and the server's.
+    /// Runs both sides of the handshake. Returns the client's result and the server's.
     pub(crate) async fn meet(&self, client: &Client, links: (Link, Link)) -> (Outcome, Outcome) {
         tokio::join!(client.connect(links.0), self.serve(links.1))
     }
@@ -101,7 +101,7 @@ impl Cluster {
 
 pub(crate) type Outcome = Result<AuthenticatedLink, HandshakeError>;
 
-/// A client of the handshake.
+/// The client side of a handshake.
 pub(crate) struct Client {
     pub(crate) me: Identity,
     pub(crate) keyring: Keyring,

@@ -1,6 +1,6 @@
-//! Peers that break the rules, die, or send noise: raw bytes at the other end of a session.
+//! Sessions with a peer that violates the protocol, stalls or sends garbage. The tests write raw frames.
 
-use crate::harness::soon;
+use crate::harness::with_timeout;
 use crate::inbox::{Arrival, Inbox, PATIENCE, proven};
 use longshore_transport::{Budget, Head, Io, RefuseAll, Request, Service, Session, SessionOptions, memory_pair};
 use longshore_wire::frame::{Goodbye, HEADER, Header, Kind, MAX_DATA, WINDOW};
@@ -12,7 +12,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-/// The other end of a session that has dialled: ids of its own are even.
+/// The raw server end of a link whose client end runs a session. The ids that it allocates must be even.
 struct Raw(Box<dyn Io>);
 
 fn raw_with(options: SessionOptions, service: Arc<dyn Service>) -> (Raw, Session) {
@@ -52,17 +52,17 @@ fn request(id: u32) -> Vec<u8> {
 
 impl Raw {
     async fn send(&mut self, bytes: &[u8]) {
-        soon(self.0.write_all(bytes)).await.unwrap();
+        with_timeout(self.0.write_all(bytes)).await.unwrap();
     }
 
-    /// The next frame but pings, which are answered.
+    /// Returns the next frame other than a ping. Pings are answered.
     async fn next(&mut self) -> (Kind, u32, Vec<u8>) {
         loop {
             let mut header = [0; HEADER];
-            soon(self.0.read_exact(&mut header)).await.unwrap();
+            with_timeout(self.0.read_exact(&mut header)).await.unwrap();
             let header = Header::decode(header).unwrap();
             let mut payload = vec![0; header.length as usize];
-            soon(self.0.read_exact(&mut payload)).await.unwrap();
+            with_timeout(self.0.read_exact(&mut payload)).await.unwrap();
             match header.kind {
                 Kind::Ping => self.send(&frame(Kind::Pong, 0, &payload)).await,
                 kind => return (kind, header.id, payload),
@@ -87,31 +87,31 @@ impl Raw {
 }
 
 #[tokio::test]
-async fn a_violation_ends_the_session_with_a_reason_on_both_sides() {
+async fn a_protocol_violation_closes_the_session_with_a_reason_on_both_sides() {
     let overrun = [open(2), frame(Kind::Data, 2, &[0; MAX_DATA]).repeat(WINDOW as usize / MAX_DATA + 1)].concat();
     let tiny = [open(2), frame(Kind::Data, 2, &[0]).repeat(WINDOW as usize / 256 + 1)].concat();
     let cases: Vec<(&str, Vec<u8>)> = vec![
         ("unknown kind 99", vec![99, 0, 0, 0, 0, 0, 0, 0, 0]),
         ("the limit is 65536", vec![Kind::Data as u8, 0, 0, 0, 2, 0, 2, 0, 0]),
         ("the limit is 2097152", vec![Kind::Request as u8, 0, 0, 0, 2, 0xff, 0xff, 0xff, 0xff]),
-        ("id 2 is used again", [request(2), request(2)].concat()),
-        ("id 2 is used again", [request(4), request(2)].concat()),
-        ("id 2 is used again", [open(2), request(2)].concat()),
-        ("id 3 is not the peer's", request(3)),
-        ("id 0 is not the peer's", open(0)),
+        ("id 2 was reused", [request(2), request(2)].concat()),
+        ("id 2 was reused", [request(4), request(2)].concat()),
+        ("id 2 was reused", [open(2), request(2)].concat()),
+        ("id 3 is not valid for the peer", request(3)),
+        ("id 0 is not valid for the peer", open(0)),
         ("ever had the id 4", [request(2), frame(Kind::Data, 4, &[1])].concat()),
         ("ever had the id 7", frame(Kind::Reply, 7, &[1])),
         ("ever had the id 0", frame(Kind::Cancel, 0, &[])),
         ("more data than stream 2 had credit for", overrun),
         ("more data than stream 2 had credit for", tiny),
-        ("more credit than", [open(2), frame(Kind::Credit, 2, &[0xff; 4]).repeat(2)].concat()),
-        ("credit without a number", [open(2), frame(Kind::Credit, 2, &[1])].concat()),
-        ("ends twice", [open(2), frame(Kind::Finish, 2, &[]).repeat(2)].concat()),
+        ("credit overflows", [open(2), frame(Kind::Credit, 2, &[0xff; 4]).repeat(2)].concat()),
+        ("credit frame without a byte count", [open(2), frame(Kind::Credit, 2, &[1])].concat()),
+        ("finished twice", [open(2), frame(Kind::Finish, 2, &[]).repeat(2)].concat()),
         ("after the end of stream 2", [open(2), frame(Kind::Finish, 2, &[]), frame(Kind::Data, 2, &[1])].concat()),
         ("not a valid Failure", [open(2), frame(Kind::Reset, 2, &[0xc1])].concat()),
         ("not a valid Goodbye", frame(Kind::Goodbye, 0, &[0; 4])),
         ("without the last request", frame(Kind::Goodbye, 0, &[])),
-        ("without timeout", frame(Kind::Request, 2, &[0; 3])),
+        ("without a timeout", frame(Kind::Request, 2, &[0; 3])),
         ("incomplete head", frame(Kind::Request, 2, &[0; 30])),
         ("incomplete head", frame(Kind::Notify, 0, &[0; 30])),
     ];
@@ -121,13 +121,13 @@ async fn a_violation_ends_the_session_with_a_reason_on_both_sides() {
         let (_, told) = raw.goodbye().await;
         drop(raw);
         assert!(told.message.contains("protocol violation by control") && told.message.contains(what), "{told}");
-        assert_eq!(soon(session.closed()).await.reason, told);
+        assert_eq!(with_timeout(session.closed()).await.reason, told);
         drop(inbox);
     }
 }
 
 #[tokio::test]
-async fn frames_for_what_has_just_ended_are_no_violation() {
+async fn late_frames_for_a_closed_stream_are_not_a_violation() {
     let (mut raw, session, mut inbox) = raw();
     let stream = session.open("any", "").await.unwrap();
     assert_eq!(raw.next().await, (Kind::Open, 1, head()));
@@ -143,13 +143,14 @@ async fn frames_for_what_has_just_ended_are_no_violation() {
 }
 
 #[tokio::test]
-async fn a_silent_peer_and_a_stuck_link_end_the_session() {
-    let (ping_every, lost_after) = (Duration::from_millis(20), Duration::from_millis(200));
+async fn a_silent_peer_or_a_stalled_link_closes_the_session() {
+    let ping_every = Duration::from_millis(20);
+    let lost_after = Duration::from_millis(200);
     let options = || SessionOptions { ping_every, lost_after, ..SessionOptions::default() };
     let (_silent, session) = raw_with(options(), Arc::new(RefuseAll));
-    assert!(soon(session.closed()).await.reason.message.contains("nothing has arrived"));
+    assert!(with_timeout(session.closed()).await.reason.message.contains("no data received"));
 
-    // It talks, but reads nothing.
+    // This peer sends frames but never reads.
     let (Raw(io), session) = raw_with(options(), Arc::new(RefuseAll));
     let (_unread, mut talking) = tokio::io::split(io);
     let mut tasks = JoinSet::new();
@@ -159,13 +160,13 @@ async fn a_silent_peer_and_a_stuck_link_end_the_session() {
         }
     });
     session.notify("any", vec![0; 500_000]).await.unwrap();
-    assert!(soon(session.closed()).await.reason.message.contains("nothing could be written"));
+    assert!(with_timeout(session.closed()).await.reason.message.contains("nothing could be written"));
 }
 
 #[tokio::test]
-async fn a_request_that_never_left_is_not_done() {
+async fn a_request_that_was_never_sent_is_not_done() {
     let (_raw, session, _inbox) = raw();
-    // The writer takes it, and the link does not.
+    // The writer dequeues this notification and then blocks on the full link.
     session.notify("any", vec![0; 500_000]).await.unwrap();
     tokio::task::yield_now().await;
     let mut calls = JoinSet::new();
@@ -177,9 +178,13 @@ async fn a_request_that_never_left_is_not_done() {
         tokio::task::yield_now().await;
     }
     let late = session.request("any", vec![0; 5000], Duration::from_millis(20)).await.unwrap_err();
-    assert_eq!((late.code, late.outcome), (Code::Timeout, Outcome::NotDone), "it waited for room");
+    assert_eq!(
+        (late.code, late.outcome),
+        (Code::Timeout, Outcome::NotDone),
+        "the request timed out waiting for queue capacity"
+    );
     session.abort();
-    for failure in soon(calls.join_all()).await {
+    for failure in with_timeout(calls.join_all()).await {
         assert_eq!((failure.code, failure.outcome), (Code::Unavailable, Outcome::NotDone), "{failure}");
     }
 }
@@ -196,7 +201,7 @@ async fn a_request_after_the_last_one_accepted_is_not_done() {
         assert_eq!(raw.next().await.1, id);
     }
     raw.send(&Raw::goodbye_after(3)).await;
-    let mut outcomes = soon(calls.join_all()).await;
+    let mut outcomes = with_timeout(calls.join_all()).await;
     outcomes.sort_by_key(|outcome| *outcome == Outcome::NotDone);
     assert_eq!(outcomes, [Outcome::Unknown, Outcome::Unknown, Outcome::NotDone]);
 }
@@ -211,7 +216,7 @@ async fn the_goodbye_names_the_last_request_accepted() {
 }
 
 #[tokio::test]
-async fn a_cancelled_request_counts_until_its_holder_is_done() {
+async fn a_cancelled_request_counts_until_the_handler_drops_it() {
     let (mut inbox, service) = Inbox::new();
     let (mut raw, _session) = raw_with(SessionOptions { max_requests: 1, ..SessionOptions::default() }, service);
     raw.send(&[request(2), frame(Kind::Cancel, 2, &[]), request(4)].concat()).await;
@@ -243,8 +248,8 @@ async fn requests_for_a_peer_that_does_not_read_are_busy() {
 }
 
 #[tokio::test]
-async fn large_requests_are_busy_when_the_memory_for_peers_is_full() {
-    /// Answers small requests, and works on large ones for ever.
+async fn large_requests_are_busy_when_the_memory_budget_is_exhausted() {
+    /// Replies to small requests, and holds large ones forever.
     #[derive(Default)]
     struct Slow(Mutex<Vec<Request>>);
     impl Service for Slow {
@@ -255,7 +260,7 @@ async fn large_requests_are_busy_when_the_memory_for_peers_is_full() {
             }
         }
     }
-    // One peer can have half of it.
+    // One peer may use half of the budget.
     let memory = Budget::new("test", 4_000_000);
     let (mut raw, session) = raw_with(SessionOptions { memory, ..SessionOptions::default() }, Arc::<Slow>::default());
     let body = vec![0; 1_500_000];
@@ -269,7 +274,7 @@ async fn large_requests_are_busy_when_the_memory_for_peers_is_full() {
 }
 
 #[tokio::test]
-async fn a_large_request_that_stops_on_its_way_makes_room_for_others() {
+async fn a_stalled_large_request_is_evicted_from_the_budget() {
     let memory = Budget::new("test", 4_000_000);
     let options = SessionOptions { memory: memory.clone(), ..SessionOptions::default() };
     let (mut raw, _session) = raw_with(options, Arc::new(RefuseAll));
@@ -281,20 +286,20 @@ async fn a_large_request_that_stops_on_its_way_makes_room_for_others() {
     }
     let _first = memory.open("a", 2_000_000).unwrap();
     let mut second = memory.open("b", 1_500_000);
-    assert!(second.is_none(), "the request has waited for a moment only");
+    assert!(second.is_none(), "the request has not been idle long enough");
     while second.is_none() {
-        soon(tokio::time::sleep(Duration::from_millis(20))).await;
+        with_timeout(tokio::time::sleep(Duration::from_millis(20))).await;
         second = memory.open("b", 1_500_000);
     }
     raw.send(rest).await;
     let (kind, id, payload) = raw.next().await;
     assert_eq!((kind, id, decode::<Failure>(&payload).unwrap().code), (Kind::Failed, 2, Code::Busy));
     raw.send(&request(4)).await;
-    assert_eq!(raw.next().await.1, 4, "the session goes on");
+    assert_eq!(raw.next().await.1, 4, "the session stays open");
 }
 
 #[tokio::test]
-async fn a_peer_that_asks_and_never_reads_is_cut_off() {
+async fn a_peer_that_sends_requests_and_never_reads_is_disconnected() {
     struct Large;
     impl Service for Large {
         fn request(&self, _: &Session, request: Request) {
@@ -310,13 +315,13 @@ async fn a_peer_that_asks_and_never_reads_is_cut_off() {
             }
         }
     };
-    soon(flooding).await;
-    // On a busy machine the session may end for its silence before so much waits.
-    let reason = soon(session.closed()).await.reason.message;
+    with_timeout(flooding).await;
+    // On a busy machine, the write timeout may close the session before the queue overflows.
+    let reason = with_timeout(session.closed()).await.reason.message;
     assert!(reason.contains("does not read") || reason.contains("nothing could be written"), "{reason}");
 }
 
-/// Bytes that look like a conversation, more or less.
+/// Generates a mix of valid frames, invalid frames and random bytes.
 fn noise() -> impl Strategy<Value = Vec<u8>> {
     let header = (0_u8..16, 0_u32..12, 0_usize..40).prop_map(|(kind, id, length)| {
         let mut bytes = vec![kind];
@@ -339,7 +344,7 @@ fn noise() -> impl Strategy<Value = Vec<u8>> {
     prop::collection::vec(piece, 0..30).prop_map(|pieces| pieces.concat())
 }
 
-/// Takes all that arrives, and does something with it.
+/// Handles everything that arrives: replies to requests, and writes to and reads from streams.
 async fn consume(mut inbox: Inbox) {
     let mut streams = JoinSet::new();
     while let Some(arrival) = inbox.next().await {
@@ -359,24 +364,26 @@ async fn consume(mut inbox: Inbox) {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
     #[test]
-    fn noise_neither_panics_nor_hangs(bytes in noise()) {
+    fn random_input_causes_no_panic_or_hang(bytes in noise()) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
             let (Raw(io), session, inbox) = raw();
             let (mut unread, mut noise) = tokio::io::split(io);
             let mut tasks = JoinSet::new();
             tasks.spawn(consume(inbox));
-            tasks.spawn(async move { while unread.read_buf(&mut Vec::with_capacity(4096)).await.is_ok_and(|n| n > 0) {} });
+            tasks.spawn(async move {
+                while unread.read_buf(&mut Vec::with_capacity(4096)).await.is_ok_and(|n| n > 0) {}
+            });
             let calling = session.clone();
             tasks.spawn(async move { drop(calling.request("any", "", PATIENCE).await) });
             let opened = session.open("any", "").await.unwrap();
-            // The session may end in the middle.
-            let _ = timeout(PATIENCE, noise.write_all(&bytes)).await.expect("the session reads on");
+            // The session may close before all bytes are written.
+            let _ = timeout(PATIENCE, noise.write_all(&bytes)).await.expect("the session keeps reading");
             noise.shutdown().await.unwrap();
-            let reason = soon(session.closed()).await.reason;
+            let reason = with_timeout(session.closed()).await.reason;
             prop_assert_ne!(reason.code, Code::Internal, "{}", reason);
             drop((opened, session));
-            while let Some(ended) = soon(tasks.join_next()).await {
+            while let Some(ended) = with_timeout(tasks.join_next()).await {
                 prop_assert!(ended.is_ok());
             }
             Ok(())
@@ -385,7 +392,7 @@ proptest! {
 }
 
 #[tokio::test]
-async fn an_answer_after_its_deadline_is_no_violation() {
+async fn a_reply_after_the_deadline_is_not_a_violation() {
     let (mut raw, session, _inbox) = raw();
     let late = session.request("any", "", Duration::from_millis(50)).await.unwrap_err();
     assert_eq!((late.code, late.outcome), (Code::Timeout, Outcome::Unknown));
@@ -399,9 +406,9 @@ async fn an_answer_after_its_deadline_is_no_violation() {
     assert_eq!(tokio::join!(session.request("any", "", PATIENCE), answer).0.unwrap(), "in time");
 }
 
-/// Raft's heartbeats and their answers share a session with the requests to workers.
+/// Raft heartbeats and their responses share a session with requests to workers, and must not be delayed by them.
 #[tokio::test]
-async fn short_messages_overtake_long_replies() {
+async fn short_messages_overtake_large_replies() {
     const LONG: u32 = 100;
     let (mut raw, session, mut inbox) = raw();
     for number in 1..=LONG {
@@ -426,5 +433,5 @@ async fn short_messages_overtake_long_replies() {
     };
     let (answer, overtaken) = tokio::join!(session.request("any", "", PATIENCE), reading);
     answer.unwrap();
-    assert!(overtaken.iter().all(|long| *long < 10), "so many long replies came first: {overtaken:?}");
+    assert!(overtaken.iter().all(|long| *long < 10), "too many large replies came first: {overtaken:?}");
 }

@@ -1,4 +1,4 @@
-//! Sessions for the tests, and a service that queues what arrives.
+//! Session fixtures, and a handler that queues incoming messages for the test to inspect.
 
 use crate::harness::{Cluster, pair};
 use bytes::Bytes;
@@ -13,10 +13,10 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 
-/// Longer than any request of a test takes.
+/// A request timeout that is longer than any request in these tests takes.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
 
-/// What a peer has sent.
+/// A message or stream received from the peer.
 #[derive(Debug)]
 pub(crate) enum Arrival {
     Request(Request),
@@ -24,7 +24,7 @@ pub(crate) enum Arrival {
     Stream(String, Stream),
 }
 
-/// Queues arrivals.
+/// Sends everything that it receives to an [`Inbox`].
 struct Queue(mpsc::Sender<Arrival>);
 
 impl Service for Queue {
@@ -41,17 +41,17 @@ impl Service for Queue {
     }
 }
 
-/// What arrives on one session.
+/// The incoming messages of one session.
 pub(crate) struct Inbox(mpsc::Receiver<Arrival>);
 
 impl Inbox {
-    /// An inbox, and the service that fills it.
+    /// Creates an inbox and the handler that fills it.
     pub(crate) fn new() -> (Self, Arc<dyn Service>) {
         let (sender, receiver) = mpsc::channel(4096);
         (Self(receiver), Arc::new(Queue(sender)))
     }
 
-    /// The next arrival; `None` when the session is over.
+    /// Returns the next message, or `None` once the session has closed.
     pub(crate) async fn next(&mut self) -> Option<Arrival> {
         self.0.recv().await
     }
@@ -59,19 +59,19 @@ impl Inbox {
     pub(crate) async fn request(&mut self) -> Request {
         match self.next().await {
             Some(Arrival::Request(request)) => request,
-            other => panic!("{other:?} instead of a request"),
+            other => panic!("expected a request, got {other:?}"),
         }
     }
 
     pub(crate) async fn stream(&mut self) -> Stream {
         match self.next().await {
             Some(Arrival::Stream(_, stream)) => stream,
-            other => panic!("{other:?} instead of a stream"),
+            other => panic!("expected a stream, got {other:?}"),
         }
     }
 }
 
-/// Answers each request with its own body, and sends back the bytes of each stream.
+/// Echoes the body of each request and the bytes of each stream.
 #[derive(Default)]
 pub(crate) struct Echo(std::sync::Mutex<JoinSet<()>>);
 
@@ -84,7 +84,7 @@ impl Service for Echo {
     fn open(&self, _: &Session, _: Head<'_>, _: Bytes, stream: Stream) {
         self.0.lock().unwrap().spawn(async move {
             let (mut reader, mut writer) = tokio::io::split(stream);
-            // The other side may reset its stream.
+            // The peer may reset the stream, so errors are ignored.
             if tokio::io::copy(&mut reader, &mut writer).await.is_ok() {
                 let _ = tokio::io::AsyncWriteExt::shutdown(&mut writer).await;
             }
@@ -92,7 +92,7 @@ impl Service for Echo {
     }
 }
 
-/// Resolves when the peer no longer waits for the request.
+/// Resolves when the peer cancels the request or the session closes.
 pub(crate) async fn cancelled(request: Request) {
     let (running, stopped) = oneshot::channel::<()>();
     request.spawn(async move {
@@ -102,31 +102,31 @@ pub(crate) async fn cancelled(request: Request) {
     assert!(stopped.await.is_err());
 }
 
-/// The dialler's and the acceptor's end of a session over this carrier, both proven.
+/// Returns the dialing end and the accepting end of an authenticated link over `carrier`.
 pub(crate) async fn ends(carrier: Carrier) -> (AuthenticatedLink, AuthenticatedLink) {
     let cluster = Cluster::new();
     let (dialled, accepted) = cluster.meet(&cluster.client(), pair(carrier).await).await;
     (dialled.unwrap(), accepted.unwrap())
 }
 
-pub(crate) fn start(proven: AuthenticatedLink, service: Arc<dyn Service>) -> Session {
-    Session::start(proven, SessionOptions::default(), service)
+pub(crate) fn start(link: AuthenticatedLink, service: Arc<dyn Service>) -> Session {
+    Session::start(link, SessionOptions::default(), service)
 }
 
-/// A worker that answers nothing, its control node, and what arrives there.
+/// Returns the session of a worker that rejects all requests, its control node's session, and that node's inbox.
 pub(crate) async fn session(carrier: Carrier) -> (Session, Session, Inbox) {
     let (dialled, accepted) = ends(carrier).await;
     let (inbox, service) = Inbox::new();
     (start(dialled, Arc::new(RefuseAll)), start(accepted, service), inbox)
 }
 
-/// A worker and a control node that answers with what it gets.
+/// Returns the sessions of a worker and of a control node that echoes.
 pub(crate) async fn echo(carrier: Carrier) -> (Session, Session) {
     let (dialled, accepted) = ends(carrier).await;
     (start(dialled, Arc::new(RefuseAll)), start(accepted, Arc::new(Echo::default())))
 }
 
-/// One end of a link as if its peer had proven itself.
+/// Marks one end of a link as authenticated without running a handshake.
 pub(crate) fn proven(link: Link, client: bool) -> AuthenticatedLink {
     let (node, role) = if client { (2, Role::Control) } else { (1, Role::Worker) };
     let peer = Peer {
@@ -143,7 +143,7 @@ pub(crate) fn proven(link: Link, client: bool) -> AuthenticatedLink {
     AuthenticatedLink { link, peer, client }
 }
 
-/// Both ends of a session in memory, without a handshake.
+/// Returns both ends of an in-memory session, without a handshake.
 pub(crate) fn in_memory(options: &SessionOptions, service: Arc<dyn Service>) -> (Session, Session) {
     let (a, b) = memory_pair();
     let here = Session::start(proven(a, true), options.clone(), Arc::new(RefuseAll));

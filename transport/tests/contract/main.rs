@@ -1,4 +1,4 @@
-//! What this crate promises: the same tests over every carrier, and attacks.
+//! Contract tests for the transport: behaviour that every carrier must have, and resistance to attacks.
 #![allow(clippy::unwrap_used)]
 
 /// Runs each test over every carrier.
@@ -16,7 +16,7 @@ macro_rules! on_every_carrier {
             $(
                 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
                 async fn $test() {
-                    crate::harness::soon(super::$test(longshore_transport::Carrier::$carrier)).await;
+                    crate::harness::with_timeout(super::$test(longshore_transport::Carrier::$carrier)).await;
                 }
             )+
         }

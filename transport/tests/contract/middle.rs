@@ -1,4 +1,4 @@
-//! A man in the middle: he records, changes messages, or ends TLS with his own certificate.
+//! A man in the middle that records traffic, modifies messages, or terminates TLS with its own certificate.
 
 use crate::attacks::{receive, send};
 use crate::harness::{Cluster, Outcome, client_tls, endpoint, listen, server_tls};
@@ -14,14 +14,14 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// What crossed one end of a link.
+/// The bytes that passed through one end of a link.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Recorded {
     pub(crate) written: Vec<u8>,
     pub(crate) read: Vec<u8>,
 }
 
-/// The link, with a record of all that crosses this end of it.
+/// Wraps a link so that all bytes read and written at this end are recorded.
 pub(crate) fn recorded(link: Link) -> (Link, Arc<Mutex<Recorded>>) {
     let record = Arc::<Mutex<Recorded>>::default();
     let info = link.info.clone();
@@ -60,10 +60,10 @@ impl AsyncWrite for Recorder {
     }
 }
 
-/// What the man in the middle changes.
+/// A modification that the man in the middle applies to handshake messages.
 type Change = fn(&mut Message);
 
-/// A worker connects over `outer` to the man in the middle, who connects over `inner` to the control node.
+/// A worker connects over `outer` to the man in the middle, which connects over `inner` to the control node.
 struct Line {
     outer: Transport,
     inner: Transport,
@@ -77,7 +77,7 @@ impl Line {
         Self { outer, inner, middle: server_tls(), client: client_tls(), change: |_| {} }
     }
 
-    /// A worker with the correct secret connects. Returns the results of both sides.
+    /// Connects a worker that has the correct secret. Returns the results of both sides.
     async fn meet(self) -> (Outcome, Outcome) {
         let cluster = Cluster::new();
         let real = listen(self.inner).await;
@@ -86,7 +86,8 @@ impl Line {
         let tls = Some(self.middle);
         let options = ListenOptions { transport: self.outer, bind, path, tls, admission: Admission::default() };
         let fake = Listener::bind(options).await.unwrap();
-        let (to_fake, to_real) = (endpoint(self.outer, fake.local_addr()), endpoint(self.inner, real.local_addr()));
+        let to_fake = endpoint(self.outer, fake.local_addr());
+        let to_real = endpoint(self.inner, real.local_addr());
 
         let mut middle = tokio::task::JoinSet::new();
         middle.spawn(async move {
@@ -97,16 +98,15 @@ impl Line {
             let _ = tokio::io::copy_bidirectional(&mut victim.io, &mut onward.io).await;
         });
         let options = DialOptions::new(self.client);
-        let outcome =
-            tokio::join!(async { cluster.client().connect(dial(&to_fake, &options).await.unwrap()).await }, async {
-                cluster.serve(real.accept().await.unwrap().upgrade().await.unwrap()).await
-            },);
+        let client = async { cluster.client().connect(dial(&to_fake, &options).await.unwrap()).await };
+        let server = async { cluster.serve(real.accept().await.unwrap().upgrade().await.unwrap()).await };
+        let outcome = tokio::join!(client, server);
         middle.shutdown().await;
         outcome
     }
 }
 
-/// Passes one message on.
+/// Relays one message, after applying `change` to it.
 async fn pass(from: &mut Link, to: &mut Link, change: Change) {
     let mut message = receive(from).await;
     change(&mut message);
@@ -117,14 +117,15 @@ async fn pass(from: &mut Link, to: &mut Link, change: Change) {
 async fn a_tls_man_in_the_middle_is_detected() {
     for transport in [Transport::Tls, Transport::Wss] {
         let (dialled, accepted) = Line::new(transport, transport).meet().await;
-        let (theirs, ours) = (dialled.unwrap_err(), accepted.unwrap_err());
+        let theirs = dialled.unwrap_err();
+        let ours = accepted.unwrap_err();
         assert_eq!((theirs.code(), ours.code()), (Some(RejectCode::Credential), Some(RejectCode::Credential)));
-        assert!(theirs.to_string().contains("decrypts their TLS"), "{theirs}");
+        assert!(theirs.to_string().contains("is being intercepted"), "{theirs}");
     }
 }
 
 #[tokio::test]
-async fn the_tls_binding_cannot_be_removed_on_the_way() {
+async fn the_tls_binding_cannot_be_stripped_in_transit() {
     let mut line = Line::new(Transport::Tls, Transport::Tls);
     line.change = |message| {
         if let Message::Hello(hello) = message {
@@ -136,7 +137,7 @@ async fn the_tls_binding_cannot_be_removed_on_the_way() {
     assert_eq!(accepted.unwrap_err().code(), Some(RejectCode::Credential));
 }
 
-/// Asserts that both sides refuse, whichever field is changed.
+/// Asserts that each modification makes the handshake fail on both sides.
 async fn all_refused(changes: &[(&str, Change)]) {
     for (field, change) in changes {
         let (dialled, accepted) = Line { change: *change, ..Line::new(Transport::Tcp, Transport::Tcp) }.meet().await;
@@ -185,7 +186,7 @@ async fn attack_05_no_field_of_the_challenge_can_be_changed() {
 }
 
 #[tokio::test]
-async fn a_balancer_that_ends_tls_is_named() {
+async fn tls_termination_by_a_load_balancer_is_reported() {
     let (dialled, accepted) = Line::new(Transport::Wss, Transport::Ws).meet().await;
     let theirs = dialled.unwrap_err();
     assert_eq!((theirs.code(), accepted.unwrap_err().code()), (Some(RejectCode::Binding), Some(RejectCode::Binding)));
@@ -193,7 +194,7 @@ async fn a_balancer_that_ends_tls_is_named() {
 }
 
 #[tokio::test]
-async fn a_balancer_with_a_trusted_certificate_may_end_tls() {
+async fn a_load_balancer_with_a_trusted_certificate_may_terminate_tls() {
     for (outer, inner) in [(Transport::Wss, Transport::Ws), (Transport::Tls, Transport::Tls)] {
         let dir = tempfile::tempdir().unwrap();
         let middle = ServerTls::self_signed(&["localhost".to_owned()], Some(dir.path())).unwrap();

@@ -1,7 +1,7 @@
-//! Through proxies: every transport gets through, a name may be left to the proxy, every refusal has its sentence, and
-//! the password goes to the proxy alone.
+//! Dialing through proxies: every transport works, the proxy may resolve names, every rejection has a specific error
+//! message, and only the proxy receives the password.
 
-use crate::harness::{accept, client_tls, endpoint, listen, listen_with, soon};
+use crate::harness::{accept, client_tls, endpoint, listen, listen_with, with_timeout};
 use crate::trust::{Ca, with_ca};
 use longshore_transport::{Carrier, DialError, DialOptions, Proxy, dial};
 use longshore_wire::uri::TlsVerify;
@@ -14,25 +14,25 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
 const PASSWORD: &str = "s3cr:et";
-/// User and password in a proxy's URL.
+/// The userinfo part of a proxy URL.
 const LOGIN: &str = "me:s3cr%3Aet@";
 const TRANSPORTS: [Transport; 4] = [Transport::Tcp, Transport::Tls, Transport::Ws, Transport::Wss];
 
-/// A proxy that takes one connection, notes what it is asked, and answers as it is told.
+/// A proxy that accepts one connection, records what it receives, and sends scripted responses.
 struct Fake {
     address: SocketAddr,
     asked: Arc<Mutex<Vec<u8>>>,
     _serving: JoinSet<()>,
 }
 
-/// What the fake does once it has been asked.
+/// What the fake proxy does after it has read the request.
 #[derive(Clone)]
 enum Then {
-    /// Answers with this, then passes bytes on to the address.
+    /// Sends the response, then relays bytes to and from the address.
     Pass(Vec<u8>, SocketAddr),
-    /// Answers with this and waits for the end.
+    /// Sends the response and waits for EOF.
     Say(Vec<u8>),
-    /// Answers with this again and again, for ever.
+    /// Sends the response in an endless loop.
     Babble(Vec<u8>),
 }
 
@@ -46,7 +46,7 @@ async fn run(
         note(&mut tcp, asked, length).await?;
         tcp.write_all(&answer).await.ok()?;
     }
-    // An HTTP request ends with an empty line; a SOCKS request is short and comes whole.
+    // One read suffices, because both HTTP and SOCKS requests are short and are written at once.
     let mut request = [0; 2048];
     let got = tcp.read(&mut request).await.ok()?;
     asked.lock().unwrap().extend_from_slice(&request[..got]);
@@ -75,10 +75,12 @@ async fn note(tcp: &mut (impl AsyncRead + Unpin), asked: &Mutex<Vec<u8>>, length
 }
 
 impl Fake {
-    /// `rounds`: for each, so many bytes are read, and this is answered; then the request is read.
+    /// Starts the proxy. For each of `rounds`, it reads that many bytes and sends that response. Then it reads the
+    /// connect request.
     async fn start(rounds: Vec<(usize, Vec<u8>)>, then: Then) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (address, asked) = (listener.local_addr().unwrap(), Arc::<Mutex<Vec<u8>>>::default());
+        let address = listener.local_addr().unwrap();
+        let asked = Arc::<Mutex<Vec<u8>>>::default();
         let mut serving = JoinSet::new();
         let notes = Arc::clone(&asked);
         serving.spawn(async move {
@@ -102,7 +104,7 @@ impl Fake {
     }
 }
 
-/// An endpoint whose name only a proxy knows.
+/// Returns an endpoint whose name only a proxy can resolve.
 fn nameless(transport: Transport, port: u16) -> Endpoint {
     Endpoint { host: "inside.example".to_owned(), ..endpoint(transport, ([0, 0, 0, 0], port).into()) }
 }
@@ -110,13 +112,13 @@ fn nameless(transport: Transport, port: u16) -> Endpoint {
 const ESTABLISHED: &[u8] = b"HTTP/1.1 100 Continue\r\n\r\nHTTP/1.0 200 Connection established\r\nVia: x\r\n\r\n";
 const SOCKS_DONE: &[u8] = &[5, 0, 0, 3, 4, b'b', b'a', b'c', b'k', 1, 2];
 
-/// The SOCKS rounds before the request, with and without a login.
+/// Returns the SOCKS exchanges that precede the connect request, with or without authentication.
 fn socks_rounds(login: bool) -> Vec<(usize, Vec<u8>)> {
     if login { vec![(4, vec![5, 2]), (2 + 2 + 1 + PASSWORD.len(), vec![1, 0])] } else { vec![(3, vec![5, 0])] }
 }
 
 #[tokio::test]
-async fn every_transport_goes_through_every_kind() {
+async fn every_transport_works_through_every_proxy_type() {
     for transport in TRANSPORTS {
         for kind in ["http", "socks5", "socks5h"] {
             let real = listen(transport).await;
@@ -128,19 +130,19 @@ async fn every_transport_goes_through_every_kind() {
             let options = fake.options(kind, LOGIN);
             let target = endpoint(transport, real.local_addr());
             let (mut link, mut far) =
-                soon(async { tokio::join!(dial(&target, &options), accept(&real)) }).await.into_ok();
+                with_timeout(async { tokio::join!(dial(&target, &options), accept(&real)) }).await.into_ok();
             assert_eq!(link.info.carrier, Carrier::from(transport));
             assert_eq!(link.info.remote, Some(fake.address), "the remote address is the proxy's");
             far.io.write_all(b"hello").await.unwrap();
             far.io.flush().await.unwrap();
             let mut heard = [0; 5];
-            soon(link.io.read_exact(&mut heard)).await.unwrap();
+            with_timeout(link.io.read_exact(&mut heard)).await.unwrap();
             assert_eq!(&heard, b"hello");
         }
     }
 }
 
-/// A dial that must succeed, beside what accepted it.
+/// Unwraps the result of a dial that was joined with its accept.
 trait IntoOk<T, U> {
     fn into_ok(self) -> (T, U);
 }
@@ -152,52 +154,54 @@ impl<T, U> IntoOk<T, U> for (Result<T, DialError>, U) {
 }
 
 #[tokio::test]
-async fn a_name_is_handed_over_and_an_address_where_the_proxy_shall_not_resolve() {
+async fn the_proxy_gets_the_host_name_only_if_it_resolves_names() {
     let real = listen(Transport::Tcp).await;
     let pass = |answer: &[u8]| Then::Pass(answer.to_vec(), real.local_addr());
 
     let fake = Fake::start(Vec::new(), pass(ESTABLISHED)).await;
     let options = fake.options("http", LOGIN);
-    soon(dial(&nameless(Transport::Tcp, 443), &options)).await.unwrap();
+    with_timeout(dial(&nameless(Transport::Tcp, 443), &options)).await.unwrap();
     let asked = String::from_utf8(fake.asked()).unwrap();
     assert!(asked.starts_with("CONNECT inside.example:443 HTTP/1.1\r\nHost: inside.example:443\r\n"), "{asked}");
     assert!(asked.contains("\r\nProxy-Authorization: Basic bWU6czNjcjpldA==\r\n"), "{asked}");
     assert!(!format!("{options:?}").contains("s3cr"), "{options:?}");
 
-    // What the peer says may come glued to the proxy's answer.
+    // The peer's first bytes may arrive in the same segment as the proxy's response.
     let fake = Fake::start(Vec::new(), Then::Say([ESTABLISHED, b"hello"].concat())).await;
     let options = fake.options("http", "");
-    let mut link = soon(dial(&nameless(Transport::Tcp, 443), &options)).await.unwrap();
+    let mut link = with_timeout(dial(&nameless(Transport::Tcp, 443), &options)).await.unwrap();
     let mut heard = [0; 5];
-    soon(link.io.read_exact(&mut heard)).await.unwrap();
+    with_timeout(link.io.read_exact(&mut heard)).await.unwrap();
     assert_eq!(&heard, b"hello");
 
     let fake = Fake::start(socks_rounds(false), pass(SOCKS_DONE)).await;
-    soon(dial(&nameless(Transport::Tcp, 443), &fake.options("socks5h", ""))).await.unwrap();
+    with_timeout(dial(&nameless(Transport::Tcp, 443), &fake.options("socks5h", ""))).await.unwrap();
     assert_eq!(fake.asked(), b"\x05\x01\x00\x05\x01\x00\x03\x0einside.example\x01\xbb");
 
     let fake = Fake::start(socks_rounds(true), pass(SOCKS_DONE)).await;
     let v6 =
         Endpoint { host: "inside.example".to_owned(), ..endpoint(Transport::Tcp, "[fd00::1]:443".parse().unwrap()) };
-    soon(dial(&v6, &fake.options("socks5", LOGIN))).await.unwrap();
+    with_timeout(dial(&v6, &fake.options("socks5", LOGIN))).await.unwrap();
     let asked = fake.asked();
     assert!(asked.starts_with(b"\x05\x02\x00\x02\x01\x02me\x07s3cr:et\x05\x01\x00\x04\xfd\x00"), "{asked:?}");
 
     let fake = Fake::start(Vec::new(), pass(ESTABLISHED)).await;
     let v6 = endpoint(Transport::Tcp, "[fd00::1]:443".parse().unwrap());
     let v6 = Endpoint { host: "fd00::1".to_owned(), ..v6 };
-    soon(dial(&v6, &fake.options("http", ""))).await.unwrap();
+    with_timeout(dial(&v6, &fake.options("http", ""))).await.unwrap();
     assert!(fake.asked().starts_with(b"CONNECT [fd00::1]:443 HTTP/1.1\r\n"));
 }
 
 #[tokio::test]
-async fn tls_with_the_proxy_itself_keeps_the_login_from_listeners() {
+async fn an_https_proxy_gets_the_credentials_only_after_verification() {
     let ca = Ca::new();
     for (roots, through) in [(with_ca(&ca.file("ca.pem")), true), (with_ca(&Ca::new().file("ca.pem")), false)] {
         let real = listen(Transport::Wss).await;
         let outer = listen_with(Transport::Tls, ca.server()).await;
         let asked = Arc::<Mutex<Vec<u8>>>::default();
-        let (notes, address, to) = (Arc::clone(&asked), outer.local_addr(), real.local_addr());
+        let notes = Arc::clone(&asked);
+        let address = outer.local_addr();
+        let to = real.local_addr();
         let mut serving = JoinSet::new();
         serving.spawn(async move {
             let link = outer.accept().await.unwrap().upgrade().await.ok()?;
@@ -205,28 +209,30 @@ async fn tls_with_the_proxy_itself_keeps_the_login_from_listeners() {
         });
         let proxy = Proxy::new(&format!("https://{LOGIN}localhost:{}", address.port()), "");
         let options = DialOptions { proxy, ..DialOptions::new(roots) };
-        // What vouches for the endpoint behind is its own affair.
+        // The endpoint behind the proxy has its own verification mode.
         let target = Endpoint { tls_verify: Some(TlsVerify::Binding), ..nameless(Transport::Wss, 443) };
         if through {
-            let (link, _far) = soon(async { tokio::join!(dial(&target, &options), accept(&real)) }).await.into_ok();
+            let (link, _far) =
+                with_timeout(async { tokio::join!(dial(&target, &options), accept(&real)) }).await.into_ok();
             assert!(link.info.exporter.is_some() && !link.info.certified);
             assert!(asked.lock().unwrap().starts_with(b"CONNECT inside.example:443 HTTP/1.1\r\n"));
         } else {
-            let text = soon(dial(&target, &options)).await.unwrap_err().to_string();
-            assert!(text.contains("no TLS with it") && text.contains("no CA in tls.ca_file"), "{text}");
-            assert!(asked.lock().unwrap().is_empty(), "nothing is said to a proxy that does not prove itself");
+            let text = with_timeout(dial(&target, &options)).await.unwrap_err().to_string();
+            assert!(text.contains("TLS handshake with the proxy failed"), "{text}");
+            assert!(text.contains("not signed by any CA in tls.ca_file"), "{text}");
+            assert!(asked.lock().unwrap().is_empty(), "nothing is sent to an unverified proxy");
         }
     }
 }
 
 #[tokio::test]
-async fn exceptions_are_dialled_directly() {
+async fn no_proxy_hosts_are_dialed_directly() {
     let real = listen(Transport::Tcp).await;
     // Nothing listens at the proxy's address.
     let proxy = Proxy::new("http://127.0.0.1:1", ".example.com, localhost");
     let options = DialOptions { proxy, ..DialOptions::new(client_tls()) };
     let target = endpoint(Transport::Tcp, real.local_addr());
-    let (link, _far) = soon(async { tokio::join!(dial(&target, &options), accept(&real)) }).await.into_ok();
+    let (link, _far) = with_timeout(async { tokio::join!(dial(&target, &options), accept(&real)) }).await.into_ok();
     assert_eq!(link.info.remote, Some(real.local_addr()));
     let other = Endpoint { host: "other.example".to_owned(), ..target };
     let error = dial(&other, &options).await.unwrap_err().to_string();
@@ -236,36 +242,36 @@ async fn exceptions_are_dialled_directly() {
     assert!(error.contains("tcp://localhost:443") && error.contains("no_proxy"), "{error}");
 }
 
-/// Dials through a proxy that answers so, and gives the sentence.
+/// Dials through the fake proxy and returns the error message, which must name the endpoint and omit the password.
 async fn said(fake: Fake, scheme: &str, login: &str) -> String {
     let options = fake.options(scheme, login);
-    let error = soon(dial(&nameless(Transport::Wss, 8143), &options)).await.unwrap_err();
+    let error = with_timeout(dial(&nameless(Transport::Wss, 8143), &options)).await.unwrap_err();
     let text = error.to_string();
     for shown in [text.clone(), format!("{error:?}")] {
         assert!(!shown.contains("s3cr") && !shown.contains("bWU6"), "the password is in {shown}");
     }
-    assert!(text.contains("wss://inside.example:8143/longshore"), "where: {text}");
+    assert!(text.contains("wss://inside.example:8143/longshore"), "the endpoint is missing from: {text}");
     text
 }
 
 #[tokio::test]
-async fn every_http_refusal_has_its_sentence() {
+async fn every_http_proxy_error_has_a_specific_message() {
     let negotiate = "HTTP/1.1 407 No\r\nProxy-Authenticate: Negotiate\r\nproxy-authenticate: NTLM\r\n\r\n";
     let basic = "HTTP/1.1 407 No\r\nProxy-Authenticate: Basic realm=\"x\"\r\n\r\n";
     let cases: [(&str, &str, &[&str]); 13] = [
-        (basic, "", &["wants a user and a password (HTTP 407)", "proxy.url"]),
-        (basic, LOGIN, &["refuses the user or the password (HTTP 407)"]),
-        ("HTTP/1.0 401 Unauthorized\r\n\r\n", LOGIN, &["refuses the user or the password (HTTP 401)"]),
+        (basic, "", &["requires a username and password (HTTP 407)", "proxy.url"]),
+        (basic, LOGIN, &["rejected the username or password (HTTP 407)"]),
+        ("HTTP/1.0 401 Unauthorized\r\n\r\n", LOGIN, &["rejected the username or password (HTTP 401)"]),
         (negotiate, LOGIN, &["Negotiate, NTLM", "only Basic"]),
         ("HTTP/1.1 403 Forbidden\r\n\r\n", "", &["forbids connections to inside.example:8143", "HTTP 403", "443"]),
-        ("HTTP/1.1 502 Bad Gateway\r\n\r\n", "", &["cannot reach inside.example:8143 itself (HTTP 502)"]),
-        ("HTTP/1.1 503 x\r\n\r\n", "", &["cannot reach inside.example:8143 itself (HTTP 503)"]),
-        ("HTTP/1.1 405 x\r\n\r\n", "", &["HTTP 405 to CONNECT", "forward proxy"]),
-        ("SSH-2.0-OpenSSH\r\n", "", &["does not answer as an HTTP proxy", "scheme"]),
-        ("HTTP/1.1 2000\r\n\r\n", "", &["does not answer as an HTTP proxy"]),
-        ("HTTP/1.1 20\r\n\r\n", "", &["does not answer as an HTTP proxy"]),
-        ("HTTP/1.1\n\n", "", &["does not answer as an HTTP proxy"]),
-        ("\x05\x00", "", &["does not answer as an HTTP proxy"]),
+        ("HTTP/1.1 502 Bad Gateway\r\n\r\n", "", &["cannot reach inside.example:8143 (HTTP 502)"]),
+        ("HTTP/1.1 503 x\r\n\r\n", "", &["cannot reach inside.example:8143 (HTTP 503)"]),
+        ("HTTP/1.1 405 x\r\n\r\n", "", &["HTTP 405 for CONNECT", "forward proxy"]),
+        ("SSH-2.0-OpenSSH\r\n", "", &["response is not HTTP", "scheme"]),
+        ("HTTP/1.1 2000\r\n\r\n", "", &["response is not HTTP"]),
+        ("HTTP/1.1 20\r\n\r\n", "", &["response is not HTTP"]),
+        ("HTTP/1.1\n\n", "", &["response is not HTTP"]),
+        ("\x05\x00", "", &["response is not HTTP"]),
     ];
     for (answer, login, parts) in cases {
         let text = said(Fake::http(answer).await, "http", login).await;
@@ -274,19 +280,19 @@ async fn every_http_refusal_has_its_sentence() {
 }
 
 #[tokio::test]
-async fn every_socks_refusal_has_its_sentence() {
+async fn every_socks_proxy_error_has_a_specific_message() {
     let reply = |code: u8| Then::Say(vec![5, code, 0, 1, 0, 0, 0, 0, 0, 0]);
     let first = |answer: &[u8]| vec![(3, answer.to_vec())];
     type Script = Vec<(usize, Vec<u8>)>;
     let cases: [(Script, Then, &str, &str); 8] = [
-        (first(&[5, 255]), reply(0), "", "wants a user and a password"),
-        (vec![(4, vec![5, 255])], reply(0), LOGIN, "takes neither"),
-        (vec![(4, vec![5, 2]), (12, vec![1, 1])], reply(0), LOGIN, "refuses the user or the password"),
+        (first(&[5, 255]), reply(0), "", "requires a username and password"),
+        (vec![(4, vec![5, 255])], reply(0), LOGIN, "accepts neither"),
+        (vec![(4, vec![5, 2]), (12, vec![1, 1])], reply(0), LOGIN, "rejected the username or password"),
         (first(&[5, 0]), reply(2), "", "forbids connections to inside.example:8143"),
-        (first(&[5, 0]), reply(5), "", "cannot reach inside.example:8143 itself (SOCKS reply 5: connection refused)"),
+        (first(&[5, 0]), reply(5), "", "cannot reach inside.example:8143 (SOCKS reply 5: connection refused)"),
         (first(&[5, 0]), reply(7), "", "SOCKS 5 reply 7"),
-        (first(b"HT"), reply(0), "", "does not answer as a SOCKS 5 proxy"),
-        (first(&[4, 0]), reply(0), "", "does not answer as a SOCKS 5 proxy"),
+        (first(b"HT"), reply(0), "", "response is not SOCKS 5"),
+        (first(&[4, 0]), reply(0), "", "response is not SOCKS 5"),
     ];
     for (rounds, then, login, part) in cases {
         let text = said(Fake::start(rounds, then).await, "socks5h", login).await;
@@ -298,12 +304,12 @@ async fn every_socks_refusal_has_its_sentence() {
 }
 
 #[tokio::test]
-async fn an_answer_is_bounded_in_size_and_time() {
+async fn a_proxy_response_is_bounded_in_size_and_time() {
     let fake = Fake::start(Vec::new(), Then::Babble(b"HTTP/1.1 200 OK\r\nX: y\r\n".to_vec())).await;
     let text = said(fake, "http", "").await;
     assert!(text.contains("longer than 16384 bytes"), "{text}");
 
-    // Interim answers count against the same bound.
+    // Interim responses count against the same limit.
     let fake = Fake::start(Vec::new(), Then::Babble(b"HTTP/1.1 100 Continue\r\n\r\n".to_vec())).await;
     let text = said(fake, "http", "").await;
     assert!(text.contains("longer than 16384 bytes"), "{text}");
@@ -312,15 +318,15 @@ async fn an_answer_is_bounded_in_size_and_time() {
         let fake = Fake::start(Vec::new(), Then::Say(Vec::new())).await;
         let options = DialOptions { connect_timeout: Duration::from_millis(50), ..fake.options(kind, "") };
         let target = Endpoint { tls_verify: None, ..nameless(Transport::Wss, 443) };
-        let error = soon(dial(&target, &options)).await.unwrap_err();
+        let error = with_timeout(dial(&target, &options)).await.unwrap_err();
         let timeout = matches!(&error, DialError::Timeout { stage, .. } if stage.contains("proxy"));
-        // Without a trust store on this machine there is no TLS with a proxy, and no wait either.
+        // On a machine without a trust store, TLS to the proxy fails before it can time out.
         assert!(timeout || kind == "https" && error.to_string().contains("trust store"), "{error}");
     }
 }
 
 #[test]
-fn no_proxy_covers_names_below_and_addresses_behind() {
+fn no_proxy_matches_subdomains_and_resolved_addresses() {
     let proxy = Proxy::new("http://proxy.test", ".example.com, 10.0.0.0/8, fd00::/8").unwrap();
     for (host, address, direct) in [
         ("node.example.com", "192.0.2.1:1", true),

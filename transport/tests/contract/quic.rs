@@ -1,4 +1,4 @@
-//! What only QUIC does.
+//! Behaviour that is specific to QUIC.
 
 use crate::harness::{accept, client_tls, endpoint, listen, server_tls};
 use longshore_transport::{Admission, AdmissionLimits, DialError, DialOptions, ListenOptions, Listener, Proxy, dial};
@@ -8,11 +8,11 @@ use std::net::UdpSocket;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-/// Deadline of what must fail.
+/// Connect timeout for dials that are expected to fail.
 const SOON: Duration = Duration::from_millis(300);
 
 #[tokio::test]
-async fn no_answer_is_a_timeout_that_names_udp() {
+async fn the_timeout_error_mentions_udp() {
     let silent = UdpSocket::bind("127.0.0.1:0").unwrap();
     let endpoint = endpoint(Transport::Quic, silent.local_addr().unwrap());
     let options = DialOptions { connect_timeout: SOON, ..DialOptions::new(client_tls()) };
@@ -33,16 +33,16 @@ async fn certificates_are_checked_as_over_tcp() {
 }
 
 #[tokio::test]
-async fn a_proxy_is_refused_with_advice() {
+async fn quic_through_a_proxy_fails_with_advice() {
     let proxy = Proxy::new("http://proxy.test", "");
     let options = DialOptions { proxy, ..DialOptions::new(client_tls()) };
     let error = dial(&endpoint(Transport::Quic, "127.0.0.1:9".parse().unwrap()), &options).await.unwrap_err();
     assert!(matches!(error, DialError::NoUdpProxy { .. }) && error.to_string().contains("wss"), "{error}");
 }
 
-/// One address may hold as many of the eight places as are free: four.
+/// An address may have only as many connections as there is free capacity, which is four out of eight.
 #[tokio::test]
-async fn connections_over_the_limit_are_refused_at_once() {
+async fn connections_over_the_limit_are_refused_immediately() {
     let limits = AdmissionLimits { pending: 8, active: 8, active_per_address: 8 };
     let options = ListenOptions {
         transport: Transport::Quic,
@@ -61,7 +61,7 @@ async fn connections_over_the_limit_are_refused_at_once() {
     }
     let refused = tokio::select! {
         dialled = dial(&endpoint, &options) => dialled.unwrap_err(),
-        _ = listener.accept() => panic!("a fifth connection of one address is taken in"),
+        _ = listener.accept() => panic!("a fifth connection from one address was admitted"),
     };
     assert!(matches!(refused, DialError::Connect { .. }) && refused.to_string().contains("refused"), "{refused}");
     held.pop();

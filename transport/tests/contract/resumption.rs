@@ -1,7 +1,7 @@
-//! TLS sessions are resumed, which saves the signatures when a fleet connects again. The exporter still differs in each
-//! connection.
+//! TLS session resumption, which avoids the cost of signatures when a fleet reconnects. Each connection must still have
+//! its own exporter.
 
-use crate::harness::{client_tls, endpoint, listen, soon};
+use crate::harness::{client_tls, endpoint, listen, with_timeout};
 use longshore_transport::{DialOptions, Link, dial};
 use longshore_wire::Transport;
 use rustls::pki_types::{PrivatePkcs8KeyDer, ServerName};
@@ -21,10 +21,10 @@ fn exporter<D>(connection: &rustls::ConnectionCommon<D>) -> [u8; 32] {
     connection.export_keying_material([0; 32], b"EXPORTER-Channel-Binding", Some(b"")).unwrap()
 }
 
-/// Reads the one byte that brings the server's tickets with it.
+/// Reads one byte, which also makes the client process the server's session tickets.
 async fn read_ticket(link: &mut Link) {
     let mut byte = [0];
-    soon(link.io.read_exact(&mut byte)).await.unwrap();
+    with_timeout(link.io.read_exact(&mut byte)).await.unwrap();
 }
 
 #[tokio::test]
@@ -44,7 +44,7 @@ async fn a_client_resumes_tls_with_a_new_exporter() {
         let options = DialOptions::new(client_tls());
         let mut seen = Vec::new();
         for kind in [HandshakeKind::Full, HandshakeKind::Resumed] {
-            let (dialled, stream) = soon(async {
+            let (dialled, stream) = with_timeout(async {
                 tokio::join!(dial(&target, &options), async {
                     let (tcp, _) = listener.accept().await.unwrap();
                     let mut stream = acceptor.accept(tcp).await.unwrap();
@@ -58,7 +58,7 @@ async fn a_client_resumes_tls_with_a_new_exporter() {
             read_ticket(&mut link).await;
             let connection = stream.get_ref().1;
             assert_eq!(connection.handshake_kind(), Some(kind), "{version:?}");
-            assert_eq!(link.info.exporter, Some(exporter(connection)), "both ends have the same");
+            assert_eq!(link.info.exporter, Some(exporter(connection)), "both ends have the same exporter");
             seen.push(link.info.exporter);
         }
         assert_ne!(seen[0], seen[1], "{version:?}: a resumed connection has its own exporter");
@@ -78,7 +78,7 @@ async fn a_listener_resumes_tls_with_a_new_exporter() {
         let connector = TlsConnector::from(Arc::new(config));
         let mut seen = Vec::new();
         for kind in [HandshakeKind::Full, HandshakeKind::Resumed] {
-            let (mut stream, link) = soon(async {
+            let (mut stream, link) = with_timeout(async {
                 tokio::join!(
                     async {
                         let tcp = TcpStream::connect(listener.local_addr()).await.unwrap();
@@ -93,7 +93,7 @@ async fn a_listener_resumes_tls_with_a_new_exporter() {
                 )
             })
             .await;
-            soon(stream.read_exact(&mut [0])).await.unwrap();
+            with_timeout(stream.read_exact(&mut [0])).await.unwrap();
             let connection = stream.get_ref().1;
             assert_eq!(connection.handshake_kind(), Some(kind), "{version:?}");
             assert_eq!(link.info.exporter, Some(exporter(connection)));

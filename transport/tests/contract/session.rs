@@ -1,6 +1,6 @@
-//! Requests, notices and the end of a session, over every carrier.
+//! Requests, notifications and session shutdown, over every carrier.
 
-use crate::harness::soon;
+use crate::harness::with_timeout;
 use crate::inbox::{Arrival, Echo, Inbox, PATIENCE, cancelled, echo, ends, in_memory, proven, session, start};
 use longshore_transport::{
     Carrier, Ending, Head, Link, RefuseAll, Request, Service, Session, SessionOptions, memory_pair,
@@ -13,13 +13,13 @@ use tokio::time::{Instant, timeout};
 
 on_every_carrier!(
     each_request_gets_its_reply,
-    a_large_request_and_its_reply_arrive_whole,
-    the_head_and_the_deadline_arrive,
-    failures_arrive_as_they_were_sent,
+    a_large_request_and_its_reply_arrive_intact,
+    the_head_and_the_deadline_reach_the_peer,
+    failures_reach_the_caller_unchanged,
     a_dropped_call_is_cancelled_at_the_peer,
-    messages_leave_before_the_goodbye,
-    a_redirect_reaches_the_dialler,
-    a_cut_leaves_the_outcome_unknown,
+    queued_messages_are_sent_before_the_goodbye,
+    a_redirect_reaches_the_dialer,
+    an_abort_makes_the_outcome_unknown,
     a_session_runs_inside_a_stream,
 );
 
@@ -42,7 +42,7 @@ async fn each_request_gets_its_reply(carrier: Carrier) {
     assert_eq!(control.peer().carrier, carrier);
 }
 
-async fn a_large_request_and_its_reply_arrive_whole(carrier: Carrier) {
+async fn a_large_request_and_its_reply_arrive_intact(carrier: Carrier) {
     let (worker, _control) = echo(carrier).await;
     let body: Vec<u8> = (0..1_500_000_u32).map(|at| (at.wrapping_mul(0x9e37_79b1) >> 24) as u8).collect();
     assert!(worker.request("echo", body.clone(), PATIENCE).await.unwrap() == body);
@@ -51,7 +51,7 @@ async fn a_large_request_and_its_reply_arrive_whole(carrier: Carrier) {
     assert!(worker.request("echo", "still there", PATIENCE).await.is_ok());
 }
 
-async fn the_head_and_the_deadline_arrive(carrier: Carrier) {
+async fn the_head_and_the_deadline_reach_the_peer(carrier: Carrier) {
     let (worker, _control, mut inbox) = session(carrier).await;
     let head = Head { class: "echo", worker: Some(NodeId::from(9)), id: RequestId::from_u128(7) };
     for given in [Duration::from_millis(200), Duration::from_millis(1600)] {
@@ -71,7 +71,7 @@ async fn the_head_and_the_deadline_arrive(carrier: Carrier) {
     }
 }
 
-async fn failures_arrive_as_they_were_sent(carrier: Carrier) {
+async fn failures_reach_the_caller_unchanged(carrier: Carrier) {
     let (worker, _control, mut inbox) = session(carrier).await;
     let refusal = Failure { code: Code::Conflict, message: "no".to_owned(), outcome: Outcome::Done };
     let ask = worker.request("any", "", PATIENCE);
@@ -90,14 +90,14 @@ async fn failures_arrive_as_they_were_sent(carrier: Carrier) {
 async fn a_dropped_call_is_cancelled_at_the_peer(carrier: Carrier) {
     let (worker, control, mut inbox) = session(carrier).await;
     let request = tokio::select! {
-        _ = worker.request("any", "", PATIENCE) => panic!("there is no answer yet"),
+        _ = worker.request("any", "", PATIENCE) => panic!("the request completed without a reply"),
         request = inbox.request() => request,
     };
     cancelled(request).await;
     assert_eq!((worker.calls(), control.served()), (0, 0));
 }
 
-async fn messages_leave_before_the_goodbye(carrier: Carrier) {
+async fn queued_messages_are_sent_before_the_goodbye(carrier: Carrier) {
     let (dialled, accepted) = ends(carrier).await;
     let (mut at_worker, service) = Inbox::new();
     let worker = start(dialled, service);
@@ -121,14 +121,14 @@ async fn messages_leave_before_the_goodbye(carrier: Carrier) {
             matches!(arrival, Some(Arrival::Notice(class, body)) if class == "count" && body == vec![number; 10_000])
         );
     }
-    assert!(at_worker.next().await.is_none(), "the service is dropped");
+    assert!(at_worker.next().await.is_none(), "the handler is dropped");
     assert_eq!(worker.closed().await.reason.message, "this node is leaving");
 }
 
-async fn a_redirect_reaches_the_dialler(carrier: Carrier) {
+async fn a_redirect_reaches_the_dialer(carrier: Carrier) {
     let (worker, control, _inbox) = session(carrier).await;
     let ending = Ending {
-        reason: Failure::new(Code::NotOwner, "another node drives you"),
+        reason: Failure::new(Code::NotOwner, "another node owns this worker"),
         retry_after: Some(Duration::from_millis(1500)),
         go_to: vec!["longshore://a.example:8137;transport=tls".parse().unwrap()],
     };
@@ -137,10 +137,10 @@ async fn a_redirect_reaches_the_dialler(carrier: Carrier) {
     assert_eq!((worker.closed().await, control.closed().await), (ending.clone(), ending));
     let late = worker.request("late", "", PATIENCE).await.unwrap_err();
     assert_eq!(late.outcome, Outcome::NotDone);
-    assert!(late.message.contains("another node drives you"), "{late}");
+    assert!(late.message.contains("another node owns this worker"), "{late}");
 }
 
-async fn a_cut_leaves_the_outcome_unknown(carrier: Carrier) {
+async fn an_abort_makes_the_outcome_unknown(carrier: Carrier) {
     let (worker, control, mut inbox) = session(carrier).await;
     let cut = async {
         let request = inbox.request().await;
@@ -148,7 +148,7 @@ async fn a_cut_leaves_the_outcome_unknown(carrier: Carrier) {
         cancelled(request).await;
     };
     let (asked, ()) = tokio::join!(worker.request("any", "", PATIENCE), cut);
-    assert_eq!(asked.unwrap_err().outcome, Outcome::Unknown, "it has arrived, and may have been carried out");
+    assert_eq!(asked.unwrap_err().outcome, Outcome::Unknown, "the request arrived and may have been executed");
     worker.closed().await;
     assert!(worker.is_closed() && inbox.next().await.is_none());
 }
@@ -168,41 +168,42 @@ async fn a_session_runs_inside_a_stream(carrier: Carrier) {
 }
 
 #[tokio::test]
-async fn the_session_ends_with_its_last_handle() {
+async fn dropping_the_last_handle_closes_the_session() {
     let (here, there) = in_memory(&SessionOptions::default(), Arc::new(Echo::default()));
     let second = here.clone();
     drop(here);
-    assert!(soon(second.request("echo", "", PATIENCE)).await.is_ok());
+    assert!(with_timeout(second.request("echo", "", PATIENCE)).await.is_ok());
     drop(second);
-    assert_eq!(soon(there.closed()).await.reason.message, "the session is no longer used");
+    assert_eq!(with_timeout(there.closed()).await.reason.message, "the session is no longer used");
 }
 
 #[tokio::test]
-async fn a_peer_that_vanishes_is_noticed() {
+async fn a_disconnect_without_a_goodbye_is_detected() {
     let (a, b) = memory_pair();
     let session = start(proven(a, true), Arc::new(RefuseAll));
     drop(b);
-    let ending = soon(session.closed()).await;
+    let ending = with_timeout(session.closed()).await;
     assert!(ending.reason.message.contains("without a goodbye"), "{ending:?}");
 }
 
 #[tokio::test]
-async fn a_service_that_panics_ends_its_session() {
+async fn a_panic_in_the_handler_closes_the_session() {
     struct Panics;
     impl Service for Panics {
         fn request(&self, _: &Session, _: Request) {
-            panic!("a fault of the service");
+            panic!("simulated handler panic");
         }
     }
     let (here, there) = in_memory(&SessionOptions::default(), Arc::new(Panics));
-    let lost = soon(here.request("any", "", PATIENCE)).await.unwrap_err();
+    let lost = with_timeout(here.request("any", "", PATIENCE)).await.unwrap_err();
     assert_eq!(lost.outcome, Outcome::Unknown);
-    assert_eq!(soon(there.closed()).await.reason.code, Code::Internal);
+    assert_eq!(with_timeout(there.closed()).await.reason.code, Code::Internal);
 }
 
 #[tokio::test]
-async fn requests_over_the_limit_are_busy_and_the_session_goes_on() {
-    let (ping_every, lost_after) = (Duration::from_millis(20), Duration::from_millis(400));
+async fn requests_over_the_limit_are_busy_and_the_session_stays_open() {
+    let ping_every = Duration::from_millis(20);
+    let lost_after = Duration::from_millis(400);
     let options = SessionOptions { ping_every, lost_after, max_requests: 2, ..SessionOptions::default() };
     let (mut inbox, service) = Inbox::new();
     let (here, there) = in_memory(&options, service);
@@ -211,23 +212,24 @@ async fn requests_over_the_limit_are_busy_and_the_session_goes_on() {
         let here = here.clone();
         hanging.spawn(async move { here.request("any", "", PATIENCE).await });
     }
-    let failure = soon(hanging.join_next()).await.unwrap().unwrap().unwrap_err();
+    let failure = with_timeout(hanging.join_next()).await.unwrap().unwrap().unwrap_err();
     assert_eq!((failure.code, failure.outcome), (Code::Busy, Outcome::NotDone));
-    // Nobody answers, for longer than a session may be silent.
+    // No request gets a reply for longer than the liveness timeout, but pings keep the session open.
     assert!(timeout(2 * lost_after, here.closed()).await.is_err());
     assert!(here.rtt().is_some() && there.served() == 2);
     inbox.request().await.reply(Ok("answered".into()));
-    assert_eq!(soon(hanging.join_next()).await.unwrap().unwrap().unwrap(), "answered");
+    assert_eq!(with_timeout(hanging.join_next()).await.unwrap().unwrap().unwrap(), "answered");
 }
 
 #[tokio::test]
-async fn a_process_that_was_stopped_keeps_its_session() {
-    let (ping_every, lost_after) = (Duration::from_millis(100), Duration::from_millis(500));
+async fn a_suspended_process_keeps_its_session() {
+    let ping_every = Duration::from_millis(100);
+    let lost_after = Duration::from_millis(500);
     let options = SessionOptions { ping_every, lost_after, ..SessionOptions::default() };
     let (here, _there) = in_memory(&options, Arc::new(Echo::default()));
-    assert!(soon(here.request("echo", "before", PATIENCE)).await.is_ok());
-    // This thread is all that runs: neither end is looked after.
+    assert!(with_timeout(here.request("echo", "before", PATIENCE)).await.is_ok());
+    // Block the runtime's only thread, which suspends both ends.
     std::thread::sleep(3 * lost_after);
     assert!(timeout(lost_after / 2, here.closed()).await.is_err(), "{:?}", here.ending());
-    assert!(soon(here.request("echo", "after", PATIENCE)).await.is_ok());
+    assert!(with_timeout(here.request("echo", "after", PATIENCE)).await.is_ok());
 }

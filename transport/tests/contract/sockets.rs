@@ -1,4 +1,4 @@
-//! The options of both ends' sockets, as the system shows them.
+//! Checks the socket options at both ends of a link, as the kernel reports them.
 
 use crate::harness::{accept, client_tls, endpoint, listen};
 use longshore_transport::{DialOptions, dial};
@@ -8,10 +8,10 @@ use socket2::Socket;
 use std::collections::HashMap;
 use std::net::SocketAddr;
 
-/// Bytes that may wait unsent in the kernel, in front of control frames.
+/// The expected limit on unsent bytes in the kernel, which control frames have to wait behind.
 const UNSENT: u32 = 64 * 1024;
 
-/// This process's sockets whose local or remote end has that address, by both ends.
+/// Returns this process's sockets that have `address` at either end, keyed by local and remote address.
 fn sockets_at(address: SocketAddr) -> HashMap<(SocketAddr, SocketAddr), Socket> {
     let own = pidfd_open(getpid(), PidfdFlags::empty()).unwrap();
     let numbers = std::fs::read_dir("/proc/self/fd").unwrap().flatten();
@@ -26,7 +26,7 @@ fn sockets_at(address: SocketAddr) -> HashMap<(SocketAddr, SocketAddr), Socket> 
 }
 
 #[tokio::test]
-async fn both_ends_hold_few_unsent_bytes() {
+async fn both_ends_set_nodelay_and_the_unsent_limit() {
     for transport in [Transport::Tcp, Transport::Tls, Transport::Ws, Transport::Wss] {
         let listener = listen(transport).await;
         let endpoint = endpoint(transport, listener.local_addr());

@@ -1,4 +1,4 @@
-//! The order, the length and the deadline of handshake messages.
+//! The order, length and timeout of handshake messages.
 
 use crate::attacks::{framed, hello, honest, receive, receive_hello};
 use crate::harness::{Cluster, pair};
@@ -11,22 +11,22 @@ use tokio::io::AsyncWriteExt as _;
 on_every_carrier!(
     a_client_cannot_skip_a_message,
     a_server_cannot_skip_a_message,
-    bytes_after_a_message_are_refused,
-    a_long_message_is_refused,
+    bytes_after_a_message_are_rejected,
+    an_oversized_message_is_rejected,
 );
 
-/// Any bytes as one message.
+/// Frames arbitrary bytes as one handshake message.
 fn framed_bytes(body: &[u8]) -> Vec<u8> {
     [&u32::try_from(body.len()).unwrap().to_be_bytes(), body].concat()
 }
 
 async fn write(link: &mut Link, bytes: &[u8]) {
-    // The other side may have closed already.
+    // The peer may have closed the link already.
     let _ = link.io.write_all(bytes).await;
     let _ = link.io.flush().await;
 }
 
-/// The error of a server whose client sends these bytes.
+/// Returns the server's error for a client that sends `bytes`.
 async fn refusal(carrier: Carrier, bytes: &[u8]) -> HandshakeError {
     let cluster = Cluster::new();
     let (mut stranger, link) = pair(carrier).await;
@@ -36,13 +36,13 @@ async fn refusal(carrier: Carrier, bytes: &[u8]) -> HandshakeError {
             match receive(&mut stranger).await {
                 Message::Challenge(_) => {}
                 Message::Reject(reject) => return reject.code,
-                other => panic!("the server has sent {other:?}"),
+                other => panic!("unexpected message from the server: {other:?}"),
             }
         }
     };
     let (accepted, code) = tokio::join!(cluster.serve(link), talk);
     let error = accepted.unwrap_err();
-    assert_eq!(error.code(), Some(code), "both sides say the same");
+    assert_eq!(error.code(), Some(code), "both sides report the same code");
     error
 }
 
@@ -85,7 +85,7 @@ async fn a_server_cannot_skip_a_message(carrier: Carrier) {
     }
 }
 
-async fn bytes_after_a_message_are_refused(carrier: Carrier) {
+async fn bytes_after_a_message_are_rejected(carrier: Carrier) {
     let hello = longshore_wire::encode(&Message::Hello(hello()));
     let error = refusal(carrier, &framed_bytes(&[&hello[..], b"x"].concat())).await;
     assert!(matches!(error, HandshakeError::Malformed(_)), "{error}");
@@ -93,7 +93,7 @@ async fn bytes_after_a_message_are_refused(carrier: Carrier) {
     assert!(matches!(refusal(carrier, &two).await, HandshakeError::Malformed(_)));
 }
 
-async fn a_long_message_is_refused(carrier: Carrier) {
+async fn an_oversized_message_is_rejected(carrier: Carrier) {
     for length in [4097, u32::MAX] {
         let error = refusal(carrier, &length.to_be_bytes()).await;
         assert!(matches!(error, HandshakeError::TooLong { .. }), "{error}");
@@ -108,9 +108,9 @@ async fn a_long_message_is_refused(carrier: Carrier) {
     assert!(matches!(dialled.unwrap_err(), HandshakeError::TooLong { .. }));
 }
 
-/// The deadline of 5 s is for the whole handshake, not for a read.
+/// The timeout of 5 s applies to the whole handshake, not to each read.
 #[tokio::test]
-async fn a_slow_message_is_refused_at_the_deadline() {
+async fn a_slowly_sent_message_times_out() {
     async fn drip(link: &mut Link, bytes: &[u8]) {
         for byte in bytes {
             write(link, &[*byte]).await;
@@ -119,7 +119,8 @@ async fn a_slow_message_is_refused_at_the_deadline() {
     }
     let start = Instant::now();
     let cluster = Cluster::new();
-    let ((mut slow, link), (other, mut thief)) = (memory_pair(), memory_pair());
+    let (mut slow, link) = memory_pair();
+    let (other, mut thief) = memory_pair();
     let client = cluster.client();
     let said = framed(&Message::Hello(hello()));
     let challenge = framed(&Message::Challenge(honest(&cluster)));
@@ -127,7 +128,7 @@ async fn a_slow_message_is_refused_at_the_deadline() {
         async {
             tokio::select! {
                 accepted = cluster.serve(link) => accepted,
-                () = drip(&mut slow, &said) => panic!("it waited for a slow hello"),
+                () = drip(&mut slow, &said) => panic!("the server waited for a slow hello"),
             }
         },
         async {
@@ -137,7 +138,7 @@ async fn a_slow_message_is_refused_at_the_deadline() {
                 () = async {
                     receive_hello(&mut thief).await;
                     drip(&mut thief, &challenge).await;
-                } => panic!("it waited for a slow challenge"),
+                } => panic!("the client waited for a slow challenge"),
             }
         }
     );

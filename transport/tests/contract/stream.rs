@@ -1,4 +1,4 @@
-//! The byte stream of each carrier.
+//! The byte stream semantics of a link, over every carrier.
 
 use crate::harness::{pair, transport_of};
 use longshore_transport::{Carrier, Io};
@@ -8,35 +8,36 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::task::JoinSet;
 
 on_every_carrier!(
-    bulk_arrives_whole_both_ways,
-    a_flush_sends,
-    a_shutdown_ends_the_stream_after_the_last_byte,
-    a_dropped_end_is_noticed,
-    a_writer_waits_for_its_reader,
-    both_ends_know_the_link,
+    bulk_data_arrives_intact_in_both_directions,
+    a_flush_sends_buffered_data,
+    a_shutdown_causes_eof_after_the_last_byte,
+    a_dropped_peer_is_detected,
+    a_slow_reader_applies_backpressure,
+    both_ends_report_matching_link_info,
 );
 
 const BULK: usize = 8 * 1024 * 1024;
 
-/// Bytes that show a loss, a repeat or a swap of anything but whole megabytes.
+/// Returns a byte pattern that reveals lost, duplicated or reordered data, except in whole megabytes.
 fn pattern(length: usize) -> Vec<u8> {
     (0..length).map(|at| (at.wrapping_mul(0x9e37_79b1) >> 13) as u8).collect()
 }
 
-async fn bulk_arrives_whole_both_ways(carrier: Carrier) {
+async fn bulk_data_arrives_intact_in_both_directions(carrier: Carrier) {
     let (a, b) = pair(carrier).await;
-    let (sent, one, other) = (pattern(BULK), exchange(a.io), exchange(b.io));
-    let (one, other) = tokio::join!(one, other);
+    let sent = pattern(BULK);
+    let (one, other) = tokio::join!(exchange(a.io), exchange(b.io));
     assert!(one == sent && other == sent);
 }
 
-/// Writes the pattern in pieces of odd sizes while another task reads as much: each must keep its own waker.
+/// Writes the pattern in odd-sized chunks while another task reads as many bytes. Each task must keep its own waker.
 async fn exchange(io: Box<dyn Io>) -> Vec<u8> {
     let (mut reader, mut writer) = tokio::io::split(io);
     let mut writing = JoinSet::new();
     writing.spawn(async move {
         let bytes = pattern(BULK);
-        let (mut rest, mut size) = (&bytes[..], 1);
+        let mut rest = &bytes[..];
+        let mut size = 1;
         while !rest.is_empty() {
             let (piece, tail) = rest.split_at(size.min(rest.len()));
             writer.write_all(piece).await.unwrap();
@@ -52,7 +53,7 @@ async fn exchange(io: Box<dyn Io>) -> Vec<u8> {
     got
 }
 
-async fn a_flush_sends(carrier: Carrier) {
+async fn a_flush_sends_buffered_data(carrier: Carrier) {
     let (mut a, mut b) = pair(carrier).await;
     let echo = async {
         let mut byte = [0];
@@ -73,7 +74,7 @@ async fn a_flush_sends(carrier: Carrier) {
     tokio::join!(echo, ask);
 }
 
-async fn a_shutdown_ends_the_stream_after_the_last_byte(carrier: Carrier) {
+async fn a_shutdown_causes_eof_after_the_last_byte(carrier: Carrier) {
     let (mut a, mut b) = pair(carrier).await;
     let last_words = pattern(300_000);
     let speak = async {
@@ -95,7 +96,7 @@ async fn a_shutdown_ends_the_stream_after_the_last_byte(carrier: Carrier) {
     assert!(answer.is_empty());
 }
 
-async fn a_dropped_end_is_noticed(carrier: Carrier) {
+async fn a_dropped_peer_is_detected(carrier: Carrier) {
     let (mut a, b) = pair(carrier).await;
     drop(b);
     let mut rest = Vec::new();
@@ -106,22 +107,22 @@ async fn a_dropped_end_is_noticed(carrier: Carrier) {
     }
 }
 
-async fn a_writer_waits_for_its_reader(carrier: Carrier) {
+async fn a_slow_reader_applies_backpressure(carrier: Carrier) {
     let (mut a, mut b) = pair(carrier).await;
-    // More than the socket buffers of loopback hold together.
+    // More than the loopback socket buffers of both ends can hold.
     let much = vec![7; 24 * 1024 * 1024];
     let mut write = pin!(async {
         a.io.write_all(&much).await.unwrap();
         a.io.flush().await.unwrap();
     });
     let stalled = tokio::time::timeout(Duration::from_millis(700), &mut write).await;
-    assert!(stalled.is_err(), "the carrier took 24 MiB that were not read");
+    assert!(stalled.is_err(), "the carrier accepted 24 MiB that were not read");
     let mut got = vec![0; much.len()];
     tokio::join!(write, async { b.io.read_exact(&mut got).await.unwrap() });
     assert!(got == much);
 }
 
-async fn both_ends_know_the_link(carrier: Carrier) {
+async fn both_ends_report_matching_link_info(carrier: Carrier) {
     let (a, b) = pair(carrier).await;
     assert_eq!((a.info.carrier, b.info.carrier), (carrier, carrier));
     assert_eq!(a.info.exporter, b.info.exporter);

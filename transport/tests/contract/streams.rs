@@ -1,6 +1,6 @@
 //! Byte streams within a session, over every carrier.
 
-use crate::harness::soon;
+use crate::harness::with_timeout;
 use crate::inbox::{Arrival, Inbox, PATIENCE, echo, ends, in_memory, session, start};
 use longshore_transport::{Carrier, RefuseAll, SessionOptions, failure_of};
 use longshore_wire::frame::{HEADER, Header, Kind};
@@ -13,18 +13,18 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 on_every_carrier!(
-    streams_carry_bulk_both_ways,
+    streams_carry_bulk_data_in_both_directions,
     a_reset_carries_its_reason,
-    a_dropped_stream_is_never_taken_for_the_whole,
-    a_finished_stream_arrives_whole,
-    requests_overtake_bulk,
+    dropping_an_unfinished_stream_resets_it,
+    a_finished_stream_arrives_intact,
+    requests_overtake_bulk_data,
 );
 
 fn pattern(length: usize) -> Vec<u8> {
     (0..length).map(|at| (at.wrapping_mul(0x9e37_79b1) >> 13) as u8).collect()
 }
 
-async fn streams_carry_bulk_both_ways(carrier: Carrier) {
+async fn streams_carry_bulk_data_in_both_directions(carrier: Carrier) {
     let (worker, _control) = echo(carrier).await;
     let mut streams = JoinSet::new();
     for _ in 0..4 {
@@ -55,7 +55,7 @@ async fn a_reset_carries_its_reason(carrier: Carrier) {
     assert_eq!(failure_of(&error), Some(&reason));
 }
 
-async fn a_dropped_stream_is_never_taken_for_the_whole(carrier: Carrier) {
+async fn dropping_an_unfinished_stream_resets_it(carrier: Carrier) {
     let (worker, _control, mut inbox) = session(carrier).await;
     let mut stream = worker.open("half", "").await.unwrap();
     stream.write_all(b"half").await.unwrap();
@@ -65,7 +65,7 @@ async fn a_dropped_stream_is_never_taken_for_the_whole(carrier: Carrier) {
     assert_eq!(failure_of(&error).unwrap().outcome, Outcome::Unknown);
 }
 
-async fn a_finished_stream_arrives_whole(carrier: Carrier) {
+async fn a_finished_stream_arrives_intact(carrier: Carrier) {
     let (worker, _control, mut inbox) = session(carrier).await;
     let mut stream = worker.open("whole", "").await.unwrap();
     let sent = pattern(300_000);
@@ -76,7 +76,7 @@ async fn a_finished_stream_arrives_whole(carrier: Carrier) {
     let mut got = Vec::new();
     other.read_to_end(&mut got).await.unwrap();
     assert!(got == sent);
-    // The other direction is no longer read.
+    // The opener has dropped its handle, so writes in the other direction fail.
     let error = loop {
         if let Err(error) = other.write_all(&[0; 1000]).await {
             break error;
@@ -85,11 +85,11 @@ async fn a_finished_stream_arrives_whole(carrier: Carrier) {
     assert_eq!(failure_of(&error).unwrap().message, "the stream is no longer read");
 }
 
-async fn requests_overtake_bulk(carrier: Carrier) {
+async fn requests_overtake_bulk_data(carrier: Carrier) {
     let (dialled, accepted) = ends(carrier).await;
     let worker = start(dialled, Arc::new(RefuseAll));
     let mut io = accepted.link.io;
-    // The other end reads nothing yet: the line fills up, and the rest waits here.
+    // The peer does not read yet, so the link fills up and the remaining data stays in the session's queue.
     let mut held = Vec::new();
     let mut queued = 0;
     for _ in 0..32 {
@@ -112,11 +112,11 @@ async fn requests_overtake_bulk(carrier: Carrier) {
             _ => {}
         }
     }
-    assert!(queued - before > 64 * 1024, "{before} bytes of {queued} were in front");
+    assert!(queued - before > 64 * 1024, "{before} bytes of {queued} were sent before the notification");
 }
 
 #[tokio::test]
-async fn an_unread_stream_does_not_stop_others() {
+async fn an_unread_stream_does_not_block_others() {
     let (mut inbox, service) = Inbox::new();
     let (here, _there) = in_memory(&SessionOptions::default(), service);
     let mut stalled = here.open("stalled", "").await.unwrap();
@@ -126,7 +126,7 @@ async fn an_unread_stream_does_not_stop_others() {
         stalled.write_all(&sent).await.unwrap();
         stalled.shutdown().await.unwrap();
     });
-    assert!(timeout(Duration::from_millis(200), &mut writing).await.is_err(), "the window limits what is under way");
+    assert!(timeout(Duration::from_millis(200), &mut writing).await.is_err(), "the window limits the data in flight");
     let (answer, ()) = tokio::join!(here.request("any", "", PATIENCE), async {
         inbox.request().await.reply(Ok("fast".into()));
     });
@@ -135,25 +135,25 @@ async fn an_unread_stream_does_not_stop_others() {
     other.write_all(b"passes").await.unwrap();
     other.shutdown().await.unwrap();
     let mut got = String::new();
-    soon(inbox.stream().await.read_to_string(&mut got)).await.unwrap();
+    with_timeout(inbox.stream().await.read_to_string(&mut got)).await.unwrap();
     assert_eq!(got, "passes");
     let mut got = Vec::new();
-    soon(async { tokio::join!(writing, unread.read_to_end(&mut got)) }).await.1.unwrap();
+    with_timeout(async { tokio::join!(writing, unread.read_to_end(&mut got)) }).await.1.unwrap();
     assert!(got == sent);
 }
 
 #[tokio::test]
-async fn streams_over_the_limit_are_busy_until_one_is_over() {
+async fn streams_over_the_limit_are_busy_until_one_is_closed() {
     let options = SessionOptions { max_streams: 2, ..SessionOptions::default() };
     let (mut inbox, service) = Inbox::new();
     let (here, _there) = in_memory(&options, service);
     let first = here.open("one", "").await.unwrap();
     let _second = here.open("two", "").await.unwrap();
     assert_eq!(here.open("three", "").await.unwrap_err().code, Code::Busy);
-    drop((first, soon(inbox.stream()).await));
+    drop((first, with_timeout(inbox.stream()).await));
     let _third = here.open("three", "").await.unwrap();
-    assert!(matches!(soon(inbox.next()).await, Some(Arrival::Stream(class, _)) if class == "two"));
-    assert!(matches!(soon(inbox.next()).await, Some(Arrival::Stream(class, _)) if class == "three"));
+    assert!(matches!(with_timeout(inbox.next()).await, Some(Arrival::Stream(class, _)) if class == "two"));
+    assert!(matches!(with_timeout(inbox.next()).await, Some(Arrival::Stream(class, _)) if class == "three"));
 }
 
 #[tokio::test]
@@ -179,6 +179,6 @@ async fn all_bytes_are_counted() {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
-    let control = soon(counted).await;
+    let control = with_timeout(counted).await;
     assert!((100..10_000).contains(&control), "{control} bytes of headers, credit and pings");
 }

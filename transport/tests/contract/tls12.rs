@@ -1,6 +1,6 @@
-//! Server names in TLS, and peers with TLS 1.2 but without the extended master secret.
+//! TLS server name indication, and TLS 1.2 peers without the extended master secret.
 
-use crate::harness::{client_tls, endpoint, listen, soon};
+use crate::harness::{client_tls, endpoint, listen, with_timeout};
 use crate::trust::{Ca, provider, with_ca};
 use longshore_transport::{ClientTls, DialOptions, dial};
 use longshore_wire::Transport;
@@ -13,13 +13,13 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
 
-/// Content types of records.
+/// TLS record content types.
 const ALERT: u8 = 21;
 const HANDSHAKE: u8 = 22;
-/// ECDHE, ECDSA, AES-128-GCM.
+/// TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256.
 const SUITE: [u8; 2] = [0xc0, 0x2b];
 
-/// Records the requested name, and has no certificate.
+/// Records the requested server name, and provides no certificate.
 #[derive(Debug, Default)]
 struct Named(Mutex<Option<String>>);
 
@@ -30,9 +30,10 @@ impl ResolvesServerCert for Named {
     }
 }
 
-/// The name that a client of `host` requests.
+/// Returns the server name that a client sends when it dials `host`.
 async fn named(client: ClientTls, host: &str) -> Option<String> {
-    let (listener, noted) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), Arc::new(Named::default()));
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let noted = Arc::new(Named::default());
     let resolver: Arc<dyn ResolvesServerCert> = Arc::<Named>::clone(&noted);
     let config = ServerConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
@@ -43,8 +44,8 @@ async fn named(client: ClientTls, host: &str) -> Option<String> {
     to.host = host.to_owned();
     let options = DialOptions::new(client);
     let accept = async { TlsAcceptor::from(Arc::new(config)).accept(listener.accept().await.unwrap().0).await };
-    let (dialled, accepted) = soon(async { tokio::join!(dial(&to, &options), accept) }).await;
-    assert!(dialled.is_err() && accepted.is_err(), "nothing is shown");
+    let (dialled, accepted) = with_timeout(async { tokio::join!(dial(&to, &options), accept) }).await;
+    assert!(dialled.is_err() && accepted.is_err(), "the server has no certificate");
     noted.0.lock().unwrap().clone()
 }
 
@@ -52,7 +53,7 @@ async fn named(client: ClientTls, host: &str) -> Option<String> {
 async fn a_client_requests_the_servers_name() {
     for client in [client_tls, || with_ca(&Ca::new().file("ca.pem"))] {
         assert_eq!(named(client(), "edge.example").await.as_deref(), Some("edge.example"));
-        assert_eq!(named(client(), "127.0.0.1").await, None, "an address is no name (RFC 6066)");
+        assert_eq!(named(client(), "127.0.0.1").await, None, "an IP address is not sent as SNI (RFC 6066)");
     }
 }
 
@@ -61,19 +62,19 @@ fn sized(length_bytes: usize, content: &[u8]) -> Vec<u8> {
     [&length[4 - length_bytes..], content].concat()
 }
 
-/// A handshake message in a record.
+/// Wraps a handshake message in a TLS record.
 fn record(kind: u8, body: &[u8]) -> Vec<u8> {
     let message = [&[kind][..], &sized(3, body)].concat();
     [&[HANDSHAKE, 3, 3][..], &sized(2, &message)].concat()
 }
 
-/// A ClientHello or ServerHello of TLS 1.2 without a session. `rest` follows its random numbers.
+/// Builds a TLS 1.2 ClientHello or ServerHello with an empty session id, which is followed by `rest`.
 fn greeting(kind: u8, rest: &[&[u8]]) -> Vec<u8> {
     record(kind, &[&[3, 3][..], &[7; 32], &[0], &rest.concat()].concat())
 }
 
 #[tokio::test]
-async fn a_listener_refuses_tls_1_2_without_extended_master_secret() {
+async fn a_listener_rejects_tls_1_2_without_extended_master_secret() {
     let extension = |kind: u8, content: &[u8]| [&[0, kind][..], &sized(2, content)].concat();
     let groups = extension(10, &sized(2, &[0, 0x17, 0, 0x1d]));
     let signatures = extension(13, &sized(2, &[4, 3, 8, 4]));
@@ -90,13 +91,13 @@ async fn a_listener_refuses_tls_1_2_without_extended_master_secret() {
             tcp.read_u8().await.unwrap()
         };
         let accept = async { listener.accept().await.unwrap().upgrade().await };
-        let (answer, accepted) = soon(async { tokio::join!(old, accept) }).await;
+        let (answer, accepted) = with_timeout(async { tokio::join!(old, accept) }).await;
         assert_eq!(answer, expected);
         assert!(accepted.is_err());
     }
 }
 
-/// What a client sends after the ServerHello of a TLS 1.2 server that then closes.
+/// Returns what a client sends in response to the ServerHello of a TLS 1.2 server that then closes.
 async fn answer(client: ClientTls, extensions: &[u8]) -> Vec<u8> {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address: SocketAddr = listener.local_addr().unwrap();
@@ -113,16 +114,17 @@ async fn answer(client: ClientTls, extensions: &[u8]) -> Vec<u8> {
         tcp.read_to_end(&mut rest).await.unwrap();
         rest
     };
-    let (to, options) = (endpoint(Transport::Tls, address), DialOptions::new(client));
-    let (dialled, rest) = soon(async { tokio::join!(dial(&to, &options), old) }).await;
+    let to = endpoint(Transport::Tls, address);
+    let options = DialOptions::new(client);
+    let (dialled, rest) = with_timeout(async { tokio::join!(dial(&to, &options), old) }).await;
     assert!(dialled.is_err());
     rest
 }
 
 #[tokio::test]
-async fn a_client_refuses_tls_1_2_without_extended_master_secret() {
+async fn a_client_rejects_tls_1_2_without_extended_master_secret() {
     for client in [client_tls, || with_ca(&Ca::new().file("ca.pem"))] {
-        assert_eq!(answer(client(), &[0, 23, 0, 0]).await, [0; 0], "it waits for the certificate");
+        assert_eq!(answer(client(), &[0, 23, 0, 0]).await, [0; 0], "the client waits for the certificate");
         assert_eq!(answer(client(), &[]).await.first(), Some(&ALERT));
     }
 }

@@ -1,4 +1,4 @@
-//! How certificates are verified.
+//! Verification of server certificates.
 
 use crate::harness::{accept, client_tls, endpoint, listen, listen_with};
 use longshore_transport::{ClientTls, ClientTlsOptions, DialError, DialOptions, Link, ServerTls, TlsError, dial};
@@ -14,7 +14,7 @@ use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
 
-/// A CA, and a certificate of it for `localhost`, in files.
+/// A CA and a certificate that it issued for `localhost`, stored in a temporary directory.
 pub(crate) struct Ca {
     dir: TempDir,
 }
@@ -24,7 +24,7 @@ impl Ca {
         Self::with(|_| ())
     }
 
-    /// As [`Self::new`], with a change to the certificate for `localhost`.
+    /// Like [`Self::new`], but applies `change` to the parameters of the `localhost` certificate.
     fn with(change: fn(&mut rcgen::CertificateParams)) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let mut params = rcgen::CertificateParams::new(Vec::new()).unwrap();
@@ -59,7 +59,7 @@ pub(crate) fn with_pin(file: &Path) -> ClientTls {
     ClientTls::new(ClientTlsOptions { verify: TlsVerify::Pin, ca_file: None, pin_file }).unwrap()
 }
 
-/// Dials a server with this certificate, under this name.
+/// Dials a server with the given TLS settings, after applying `change` to the endpoint.
 async fn try_dial(server: ServerTls, client: ClientTls, change: fn(&mut Endpoint)) -> Result<Link, DialError> {
     let listener = listen_with(Transport::Tls, server).await;
     let mut endpoint = endpoint(Transport::Tls, listener.local_addr());
@@ -82,26 +82,27 @@ async fn a_ca_verifies_name_and_certificate() {
 }
 
 #[tokio::test]
-async fn every_refusal_of_a_certificate_says_what_to_do() {
+async fn every_certificate_error_includes_advice() {
     let good = Ca::new();
     let past = Ca::with(|params| params.not_after = rcgen::date_time_ymd(2001, 1, 1));
     let future = Ca::with(|params| params.not_before = rcgen::date_time_ymd(2999, 1, 1));
     let as_is: fn(&mut Endpoint) = |_| ();
     let renamed: fn(&mut Endpoint) = |at| at.host = "other.example".to_owned();
-    let (ca, pin) = (with_ca(&good.file("ca.pem")), with_pin(&Ca::new().file("cert.pem")));
+    let ca = with_ca(&good.file("ca.pem"));
+    let pin = with_pin(&Ca::new().file("cert.pem"));
     type Change = fn(&mut Endpoint);
     let cases: [(&Ca, ClientTls, Change, &[&str]); 5] = [
-        (&past, with_ca(&past.file("ca.pem")), as_is, &["has expired", "renew it there", "clock"]),
+        (&past, with_ca(&past.file("ca.pem")), as_is, &["has expired", "renew it, or", "clock"]),
         (&future, with_ca(&future.file("ca.pem")), as_is, &["not valid yet", "clock"]),
         (&good, ca.clone(), renamed, &["is for localhost, not for 'other.example'", "dial a name"]),
-        (&Ca::new(), ca, as_is, &["no CA in tls.ca_file", "ca.pem", "the firewall's own CA"]),
-        (&good, pin, as_is, &["none of those in tls.pin_file", "cert.pem", "renewed"]),
+        (&Ca::new(), ca, as_is, &["not signed by any CA in tls.ca_file", "ca.pem", "the firewall's own CA"]),
+        (&good, pin, as_is, &["does not match any in tls.pin_file", "cert.pem", "renewed"]),
     ];
     for (server, client, change, parts) in cases {
         let text = try_dial(server.server(), client, change).await.unwrap_err().to_string();
         assert!(parts.iter().all(|part| text.contains(part)), "{parts:?}: {text}");
     }
-    // A pin and the binding do not look at dates and names.
+    // Pinning and channel binding ignore validity periods and names.
     let pinned = try_dial(past.server(), with_pin(&past.file("cert.pem")), renamed).await.unwrap();
     let bound = try_dial(past.server(), client_tls(), renamed).await.unwrap();
     assert!(pinned.info.certified && !bound.info.certified);
@@ -114,19 +115,20 @@ async fn the_systems_roots_do_not_verify_an_unknown_ca() {
 }
 
 #[tokio::test]
-async fn a_pin_is_one_certificate() {
-    let (ca, other) = (Ca::new(), Ca::new());
+async fn a_pin_matches_only_the_exact_certificate() {
+    let ca = Ca::new();
+    let other = Ca::new();
     let change: fn(&mut Endpoint) = |at| at.host = "10.0.0.1".to_owned();
     let link = try_dial(ca.server(), with_pin(&ca.file("cert.pem")), change).await.unwrap();
     assert!(link.info.certified);
     let wrong = try_dial(ca.server(), with_pin(&other.file("cert.pem")), change).await;
     assert!(matches!(wrong, Err(DialError::Tls { .. })), "{wrong:?}");
     let issuer = try_dial(ca.server(), with_pin(&ca.file("ca.pem")), change).await;
-    assert!(matches!(issuer, Err(DialError::Tls { .. })), "a pin is no CA: {issuer:?}");
+    assert!(matches!(issuer, Err(DialError::Tls { .. })), "a pinned certificate is not trusted as a CA: {issuer:?}");
 }
 
 #[tokio::test]
-async fn verification_without_its_file_is_refused() {
+async fn a_verification_mode_without_its_file_is_an_error() {
     let dialled = try_dial(Ca::new().server(), client_tls(), |at| at.tls_verify = Some(TlsVerify::Pin)).await;
     let message = dialled.unwrap_err().to_string();
     assert!(message.contains("tls.pin_file"), "{message}");
@@ -134,7 +136,7 @@ async fn verification_without_its_file_is_refused() {
     assert!(matches!(ClientTls::new(options), Err(TlsError::NoCaFile)));
 }
 
-/// A bare rustls server on one connection; yields what the dialler got.
+/// Dials a plain rustls server. Returns the dial result and the server's exporter.
 async fn dial_bare(config: rustls::ServerConfig) -> (Result<Link, DialError>, Option<[u8; 32]>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let endpoint = endpoint(Transport::Tls, listener.local_addr().unwrap());
@@ -151,7 +153,7 @@ pub(crate) fn provider() -> Arc<rustls::crypto::CryptoProvider> {
 }
 
 #[tokio::test]
-async fn tls_1_2_binds_as_well() {
+async fn the_exporter_matches_in_tls_1_2_and_1_3() {
     let made = rcgen::generate_simple_self_signed(vec!["localhost".to_owned()]).unwrap();
     let key = PrivatePkcs8KeyDer::from(made.signing_key.serialize_der());
     for version in [&rustls::version::TLS12, &rustls::version::TLS13] {
@@ -166,7 +168,7 @@ async fn tls_1_2_binds_as_well() {
     }
 }
 
-/// Uses the certificate of another server with its own key.
+/// Presents another server's certificate, but signs with its own key.
 #[derive(Debug)]
 struct Borrowed(Arc<CertifiedKey>);
 
@@ -177,9 +179,10 @@ impl ResolvesServerCert for Borrowed {
 }
 
 #[tokio::test]
-async fn a_certificate_without_its_key_is_refused_even_where_any_is_accepted() {
+async fn a_certificate_without_its_key_is_rejected_even_in_binding_mode() {
     let make = || rcgen::generate_simple_self_signed(vec!["localhost".to_owned()]).unwrap();
-    let (theirs, own) = (make(), make());
+    let theirs = make();
+    let own = make();
     let key = PrivateKeyDer::from(PrivatePkcs8KeyDer::from(own.signing_key.serialize_der()));
     let signer = provider().key_provider.load_private_key(key).unwrap();
     let shown = CertifiedKey::new(vec![theirs.cert.der().clone()], signer);
@@ -195,7 +198,7 @@ async fn a_certificate_without_its_key_is_refused_even_where_any_is_accepted() {
 }
 
 #[tokio::test]
-async fn plaintext_and_tls_do_not_mix() {
+async fn a_mismatch_between_plaintext_and_tls_fails() {
     let tls = listen(Transport::Tls).await;
     let options = DialOptions::new(client_tls());
     let ws = endpoint(Transport::Ws, tls.local_addr());

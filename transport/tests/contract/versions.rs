@@ -1,6 +1,6 @@
-//! TLS below 1.2 is refused, and SNI is never an IP address.
+//! TLS versions below 1.2 are rejected, and SNI is never an IP address.
 
-use crate::harness::{client_tls, endpoint, listen, soon};
+use crate::harness::{client_tls, endpoint, listen, with_timeout};
 use longshore_transport::{DialError, DialOptions, dial};
 use longshore_wire::{Endpoint, Transport};
 use rustls::server::Acceptor;
@@ -8,7 +8,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::LazyConfigAcceptor;
 
-/// What an old server answers to a hello: a fatal alert `protocol_version`, or a hello of its own in TLS 1.1.
+/// A fatal `protocol_version` alert, which an old server may send instead of a TLS 1.1 ServerHello.
 const ALERT: &[u8] = &[21, 3, 2, 0, 2, 2, 70];
 
 fn old_hello() -> Vec<u8> {
@@ -24,18 +24,18 @@ fn old_hello() -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn a_server_with_old_tls_is_refused() {
+async fn a_server_with_old_tls_is_rejected() {
     for answer in [ALERT.to_vec(), old_hello()] {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let target = endpoint(Transport::Tls, listener.local_addr().unwrap());
         let options = DialOptions::new(client_tls());
-        let (dialled, ()) = soon(async {
+        let (dialled, ()) = with_timeout(async {
             tokio::join!(dial(&target, &options), async {
                 let (mut tcp, _) = listener.accept().await.unwrap();
                 let mut hello = [0; 4096];
                 assert!(tcp.read(&mut hello).await.unwrap() > 0);
                 tcp.write_all(&answer).await.unwrap();
-                // Stays until the dialler has gone.
+                // Keep the connection open until the dialer closes it.
                 let _gone = tcp.read_to_end(&mut Vec::new()).await;
             })
         })
@@ -46,7 +46,7 @@ async fn a_server_with_old_tls_is_refused() {
 }
 
 #[tokio::test]
-async fn a_client_with_old_tls_is_refused() {
+async fn a_client_with_old_tls_is_rejected() {
     let listener = listen(Transport::Tls).await;
     // ClientHello of TLS 1.1 with one cipher suite and no extensions.
     let mut body = vec![3, 2];
@@ -58,20 +58,20 @@ async fn a_client_with_old_tls_is_refused() {
     record.extend(message);
     let mut tcp = TcpStream::connect(listener.local_addr()).await.unwrap();
     tcp.write_all(&record).await.unwrap();
-    let error = soon(async { listener.accept().await.unwrap().upgrade().await }).await.unwrap_err();
+    let error = with_timeout(async { listener.accept().await.unwrap().upgrade().await }).await.unwrap_err();
     let text = error.to_string();
     assert!(text.contains("TLS 1.1 or older"), "{text}");
     let mut answer = Vec::new();
-    let _end = soon(tcp.read_to_end(&mut answer)).await;
-    assert_eq!(answer.first(), Some(&21), "an alert and no hello: {answer:?}");
+    let _end = with_timeout(tcp.read_to_end(&mut answer)).await;
+    assert_eq!(answer.first(), Some(&21), "expected an alert instead of a ServerHello: {answer:?}");
 }
 
-/// The name that a dialler of `host` sends in its hello.
+/// Returns the server name in the ClientHello of a dial to `host`.
 async fn sni(host: &str) -> Option<String> {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let target = Endpoint { host: host.to_owned(), ..endpoint(Transport::Wss, listener.local_addr().unwrap()) };
     let options = DialOptions::new(client_tls());
-    let (dialled, name) = soon(async {
+    let (dialled, name) = with_timeout(async {
         tokio::join!(dial(&target, &options), async {
             let (tcp, _) = listener.accept().await.unwrap();
             let start = LazyConfigAcceptor::new(Acceptor::default(), tcp).await.unwrap();
@@ -79,10 +79,10 @@ async fn sni(host: &str) -> Option<String> {
         })
     })
     .await;
-    let text = dialled.unwrap_err();
+    let error = dialled.unwrap_err();
     assert!(
-        matches!(&text, DialError::Tls { source, .. } if source.to_string().contains("closed the connection")),
-        "{text}"
+        matches!(&error, DialError::Tls { source, .. } if source.to_string().contains("closed the connection")),
+        "{error}"
     );
     name
 }

@@ -1,4 +1,4 @@
-//! Our WebSocket against one of the library.
+//! Interoperability of the WebSocket carrier with a plain tungstenite client.
 
 use crate::harness::{accept, client_tls, endpoint, listen};
 use futures_util::{SinkExt as _, StreamExt as _};
@@ -11,7 +11,7 @@ use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::protocol::frame::Frame;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::{Data, OpCode};
 
-/// A foreign client and our end of its WebSocket.
+/// Returns a plain tungstenite client and the link that accepted its WebSocket.
 async fn foreign_client() -> (WebSocketStream<TcpStream>, Link) {
     let listener = listen(Transport::Ws).await;
     let address = listener.local_addr();
@@ -26,7 +26,7 @@ async fn foreign_client() -> (WebSocketStream<TcpStream>, Link) {
 }
 
 #[tokio::test]
-async fn borders_of_messages_mean_nothing() {
+async fn message_boundaries_are_ignored() {
     let (mut client, mut link) = foreign_client().await;
     for part in [&b"one"[..], b"", b"two"] {
         client.send(Message::Binary(part.to_vec().into())).await.unwrap();
@@ -69,12 +69,12 @@ async fn pings_are_answered_while_reading() {
     let mut byte = [0];
     tokio::select! {
         answer = client.next() => assert_eq!(answer.unwrap().unwrap(), Message::Pong("are you there".into())),
-        read = link.io.read_exact(&mut byte) => panic!("a ping is no data: {read:?}"),
+        read = link.io.read_exact(&mut byte) => panic!("a ping must not be read as data: {read:?}"),
     }
 }
 
 #[tokio::test]
-async fn a_close_frame_is_the_end_and_is_answered() {
+async fn a_close_frame_is_eof_and_is_answered() {
     let (mut client, mut link) = foreign_client().await;
     client.send(Message::Binary("last".into())).await.unwrap();
     client.send(Message::Close(None)).await.unwrap();
@@ -98,7 +98,7 @@ async fn a_lost_connection_is_an_error() {
 }
 
 #[tokio::test]
-async fn text_and_long_messages_are_refused() {
+async fn text_and_oversized_messages_are_rejected() {
     let (mut client, mut link) = foreign_client().await;
     client.send(Message::Text("hello".into())).await.unwrap();
     let error = link.io.read_to_end(&mut Vec::new()).await.unwrap_err();
@@ -128,9 +128,9 @@ async fn another_path_is_not_found() {
     assert!(matches!(upgraded, Err(UpgradeError::WebSocket { .. })), "{upgraded:?}");
 }
 
-/// Balancers choose by it: the name that was dialled, wherever it leads.
+/// Load balancers route by the `Host` header, so it must contain the dialed name and not the resolved address.
 #[tokio::test]
-async fn the_opening_names_the_host_that_was_dialled() {
+async fn the_host_header_contains_the_dialed_name() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let mut endpoint = endpoint(Transport::Ws, listener.local_addr().unwrap());
     endpoint.host = "edge.example.".to_owned();
@@ -143,13 +143,13 @@ async fn the_opening_names_the_host_that_was_dialled() {
         }
         String::from_utf8(head).unwrap()
     });
-    assert!(dialled.is_err(), "no answer was sent");
+    assert!(dialled.is_err(), "the server sent no response");
     let hosts: Vec<&str> = head.lines().filter_map(|line| line.strip_prefix("Host: ")).collect();
     assert_eq!(hosts, [format!("edge.example:{}", endpoint.address.port())], "{head}");
 }
 
 #[tokio::test]
-async fn plain_http_is_refused() {
+async fn plain_http_is_rejected() {
     for request in ["GET /longshore HTTP/1.1\r\nHost: a\r\n\r\n", "\x16\x03\x01\x00\x05hello\r\n\r\n"] {
         let listener = listen(Transport::Ws).await;
         let mut client = TcpStream::connect(listener.local_addr()).await.unwrap();
