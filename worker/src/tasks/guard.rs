@@ -1,12 +1,13 @@
-//! The guard: the parent of one run of a task, in a process of its own (docs/decisions/0013-guards.md).
+//! The guard: a separate process that is the parent of one run of a task (docs/decisions/0013-guards.md).
 //!
 //! ```text
-//! worker ── run.json (Plan), socket (Wish) ──▶ guard ─┬─▶ launcher, becomes the task ── output ─▶ guard ─▶ log/
-//!        ◀─ guard.json, socket (Status) ─────         └─▶ cleaner: kills what is left when the guard is gone
+//! worker ── run.json, desired state (socket) ──▶ guard ─┬─▶ launcher, execs the task ── output ─▶ guard ─▶ log/
+//!        ◀─ guard.json, status (socket) ────────        └─▶ cleaner: kills leftover processes when the guard exits
 //! ```
 //!
-//! This file has what worker and guard say to each other. After an upgrade they are of different releases: add fields with
-//! defaults, and change none. `link` runs in the worker; `process` is the guard itself.
+//! This file defines the files and messages that worker and guard exchange. After an upgrade the two run different
+//! releases, so a new field needs a default, and no serialized name may change. [`link`] is the worker's side, and
+//! [`process`] is the guard itself.
 
 mod cgroup;
 pub(super) mod check;
@@ -41,46 +42,48 @@ use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Command, ExitCode};
 
-/// The hidden subcommands.
+/// The hidden subcommands that [`run_guard`] dispatches.
 const GUARD: &str = "guard";
 const CHECK: &str = "guard-check";
 const EXEC: &str = "guard-exec";
 const LAUNCH: &str = "guard-launch";
 const RENDER: &str = "guard-render";
 pub(super) const REMOVE_CONTAINER: &str = "guard-remove-container";
-/// Files in the task's directory.
+/// The file in the task's directory that holds the [`Plan`] of the latest run.
 const PLAN: &str = "run.json";
+/// The file in the task's directory that holds the [`Status`] of the latest run.
 const STATUS: &str = "guard.json";
-/// The variable that marks all processes of one run with [`Plan::id`].
+/// The environment variable that marks every process of a run with [`Plan::id`].
 pub(super) const MARK: &str = "LONGSHORE_RUN_ID";
 
-/// What a guard runs.
+/// Everything that a guard needs to start and supervise one run.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Plan {
-    /// Names this run among all on the machine.
+    /// Identifies the run uniquely on this machine.
     pub(super) id: String,
-    /// Number of the run in the task's log, from 1.
+    /// The number of the run in the task's log, starting at 1.
     pub(super) run: u32,
-    /// What runs, for the log.
+    /// The app, flow and version, for the first line of the run's log.
     pub(super) title: String,
     pub(super) launch: Launch,
-    /// What the launcher runs in place of a program.
+    /// If set, the launcher runs this container instead of an executable.
     pub(super) container: Option<Container>,
     pub(super) limits: Limits,
-    /// The soft limit of open files from before the worker raised its own.
+    /// The soft limit on open files from before the worker raised its own.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) soft_open_files: Option<u64>,
     pub(super) cgroup: Cgroup,
     pub(super) pause: Pause,
-    /// For a container: the four words of the command that removes it. It may run more than once.
+    /// For a container: the idempotent command that removes it, as binary, subcommand, engine socket and container name.
     pub(super) cleanup: Vec<OsString>,
-    /// Sent in place of SIGTERM. It belongs to the run, so a guard of an earlier release never needs to know it.
+    /// Sent instead of SIGTERM. It is fixed for the run, so a guard of an earlier release never has to understand it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(super) stop_signal: StopSignal,
-    /// The fingerprint of what its templates gave.
+    /// The fingerprint of the rendered templates.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) rendered: Option<Digest>,
-    /// The first wish, so that the lease holds even if the worker never says another word.
+    /// The initial desired state. It lets the guard enforce the lease even if the worker never sends an update.
+    #[serde(rename = "wish")]
     pub(super) wish: Wish,
 }
 
@@ -88,16 +91,17 @@ pub(super) struct Plan {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Pause {
-    /// SIGSTOP and SIGCONT to all its processes.
+    /// Send SIGSTOP and SIGCONT to all processes of the task.
     Stop,
-    /// SIGUSR1 and SIGUSR2 to its program, once that is ready.
+    /// Send SIGUSR1 and SIGUSR2 to the main process, once it is ready.
     Signals,
 }
 
-/// All that the worker wants of a guard. Each wish replaces the one before. Times are those of [`super::clock`].
+/// The complete state that the worker requests of a guard. Each message replaces the previous one. Times are
+/// milliseconds of [`super::clock`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub(super) struct Wish {
-    /// When the worker has asked for the last lease that it got. A guard keeps the latest one that it has heard of.
+    /// When the worker requested the latest lease that it was granted. A guard retains the latest value it has seen.
     pub(super) lease: Option<u64>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub(super) lease_length: LeaseLength,
@@ -109,7 +113,7 @@ pub(super) struct Wish {
 /// A lease that the owner has granted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Lease {
-    /// When the worker has asked for it.
+    /// When the worker sent the request. The lease counts from this time.
     pub(super) asked: u64,
     pub(super) length: LeaseLength,
 }
@@ -120,7 +124,7 @@ impl Lease {
     }
 }
 
-/// When a task gets SIGTERM and SIGKILL.
+/// The boot-clock times, in milliseconds, at which a task gets SIGTERM and SIGKILL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Deadlines {
     pub(super) term: u64,
@@ -128,7 +132,7 @@ pub(super) struct Deadlines {
 }
 
 impl Deadlines {
-    /// The earlier of each.
+    /// Returns the earlier SIGTERM time and the earlier SIGKILL time of the two.
     pub(super) fn or_earlier(self, other: Option<Self>) -> Self {
         other.map_or(self, |other| Self { term: self.term.min(other.term), kill: self.kill.min(other.kill) })
     }
@@ -139,7 +143,7 @@ impl Wish {
         self.lease.map(|asked| Lease { asked, length: self.lease_length })
     }
 
-    /// With this lease, unless its own was asked for later.
+    /// Returns the state with the given lease, unless the current lease was requested later.
     pub(super) fn renewed(self, lease: Option<Lease>) -> Self {
         match lease {
             Some(Lease { asked, length }) if self.lease < Some(asked) => {
@@ -149,23 +153,24 @@ impl Wish {
         }
     }
 
-    /// By the lease and by an order to stop, whichever is earlier: no stop timeout outlasts the lease.
+    /// Returns the earlier of the lease's deadlines and those of a stop command, so no stop timeout outlasts the lease.
     pub(super) fn deadlines(&self) -> Option<Deadlines> {
         self.granted().map(|lease| lease.deadlines().or_earlier(self.stop)).or(self.stop)
     }
 }
 
-/// What a guard knows. It is on disk before the task's program begins, and again after its end.
+/// The guard's status, which it sends to the worker. It is written to disk before the task's process starts, and again
+/// after the process has exited.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 struct Status {
     guard: Process,
     task: Option<Process>,
-    /// The program does not run, so the task must not become ready: it has not started yet, or it has already ended.
+    /// The task's process has not started yet or has already exited, so the task must not become ready.
     is_preparing: bool,
     lease: Option<u64>,
     #[serde(default, skip_serializing_if = "is_default")]
     lease_length: LeaseLength,
-    /// Why the guard ends the task by itself.
+    /// Set if the guard is stopping the task on its own initiative.
     cause: Option<Cause>,
     end: Option<End>,
 }
@@ -176,43 +181,60 @@ impl Status {
     }
 }
 
-/// What a guard says while its run lasts.
+/// The part of a guard's status that the supervisor needs while the run is active.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct News {
     pub(super) is_running: bool,
     pub(super) cause: Option<Cause>,
 }
 
-/// Why a guard ends its task without an order.
+/// Why a guard stops its task without a command from the worker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Cause {
-    /// Its lease has run out.
+    /// The task's lease has expired.
     Lease,
-    /// The guard got SIGTERM, as when the machine shuts down.
+    /// The guard received SIGTERM, for example because the machine is shutting down.
     Shutdown,
 }
 
-/// How a run has ended. None of its processes is left.
+/// The outcome of a run, known once none of its processes is left.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum End {
-    /// The program has not begun. `permanent`: another attempt would fail in the same way.
-    NotStarted { why: String, permanent: bool },
-    /// The program has run. Without its guard the exit code is unknown.
-    Ran { code: Option<i32>, cause: Option<Cause>, how: String },
+    /// The task's process never started.
+    NotStarted {
+        #[serde(rename = "why")]
+        why: String,
+        /// Whether another attempt would fail in the same way.
+        permanent: bool,
+    },
+    /// The task's process ran and has exited.
+    #[serde(rename = "ran")]
+    Ran {
+        /// The exit code, which is unknown if the guard did not survive the process.
+        code: Option<i32>,
+        cause: Option<Cause>,
+        /// Describes the exit for the task's log and status.
+        #[serde(rename = "how")]
+        how: String,
+    },
 }
 
 impl End {
     fn text(&self) -> &str {
-        let (Self::NotStarted { why: text, .. } | Self::Ran { how: text, .. }) = self;
-        text
+        match self {
+            Self::NotStarted { why, .. } => why,
+            Self::Ran { how, .. } => how,
+        }
     }
 }
 
-/// Runs a guard, if the program's arguments ask for one. A program with a worker calls this first, before it has any threads.
+/// Runs a guard or one of its helpers if the arguments name a hidden subcommand, and otherwise returns `None`. A binary
+/// that contains a worker must call this first, before it starts any thread.
 pub fn run_guard(mut arguments: impl Iterator<Item = OsString>) -> Option<ExitCode> {
-    let (part, path) = (arguments.next()?, arguments.next()?);
+    let part = arguments.next()?;
+    let path = arguments.next()?;
     let result = match part.to_str()? {
         GUARD => process::run(path.as_ref()),
         CHECK => check::serve(),
@@ -225,7 +247,7 @@ pub fn run_guard(mut arguments: impl Iterator<Item = OsString>) -> Option<ExitCo
     Some(result.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS))
 }
 
-/// This very program, also when its file was replaced or removed meanwhile.
+/// Builds a command that runs the current binary, even if its file has since been replaced or removed.
 fn own_program(part: &str, folder: &Path) -> Command {
     let mut command = Command::new("/proc/self/exe");
     if cfg!(test) {
@@ -239,8 +261,9 @@ fn read<T: DeserializeOwned>(path: &Path) -> io::Result<T> {
     Ok(serde_json::from_slice(&std::fs::read(path)?)?)
 }
 
-/// Sends a line without waiting: a halted peer must not hold up the sender. The end of a connection is noticed by reading.
+/// Sends a line of JSON without blocking, so that a stopped peer cannot stall the sender. Errors are ignored, because
+/// the reading side detects a closed connection.
 fn send(socket: impl AsFd, message: &impl Serialize) {
-    let line = serde_json::to_string(message).expect("it has only texts and numbers") + "\n";
+    let line = serde_json::to_string(message).expect("guard messages always serialize to JSON") + "\n";
     let _ = rustix::net::send(socket, line.as_bytes(), SendFlags::DONTWAIT | SendFlags::NOSIGNAL);
 }

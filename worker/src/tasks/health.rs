@@ -1,4 +1,4 @@
-//! Checks the health of one run, beside the supervisor's loop. That is woken only when the verdict changes.
+//! Runs the health checks of one run in a background task, which wakes the supervisor only when the verdict changes.
 
 mod probe;
 
@@ -15,38 +15,45 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-/// Time for a run to pass its first check, unless its flow sets `start_timeout`.
+/// How long a run has to pass its first check, unless its flow sets `start_timeout`.
 const START_TIMEOUT: u64 = 60_000;
-/// Longest interval until the first check has passed, so that a long one does not delay readiness.
+/// The maximum interval until the first check has passed, so that a long interval does not delay readiness.
 const START_INTERVAL: u64 = 1000;
-/// Pause before a check that cannot be prepared is tried again.
+/// Delay before another attempt to prepare a check.
 const RETRY: Duration = Duration::from_secs(10);
 
-/// The checks end when this is dropped.
+/// A handle to the health checks of one run. Dropping it stops the checks.
 pub(super) struct Monitor {
     verdicts: watch::Receiver<Option<Verdict>>,
     _checks: JoinSet<()>,
 }
 
 impl Monitor {
-    /// For a run that has just started or resumed, or that a new worker has found.
+    /// Starts checking a run that has just started, resumed or been adopted. Returns `None` if it has no health check.
     pub(super) fn start(run: &Run, context: Arc<Context>) -> Option<Self> {
-        let (spec, has_passed, is_unknown) = (run.spec().clone(), run.has_passed(), run.is_unchecked());
-        let mut tally =
-            Tally { check: spec.settings.health.clone()?, begun: 0, has_passed, is_unknown, failures: 0, missed: 0 };
-        let ((sender, verdicts), mut checks) = (watch::channel(None), JoinSet::new());
+        let spec = run.spec().clone();
+        let mut tally = Tally {
+            check: spec.settings.health.clone()?,
+            begun: 0,
+            has_passed: run.has_passed(),
+            is_unknown: run.is_unchecked(),
+            failures: 0,
+            missed: 0,
+        };
+        let (sender, verdicts) = watch::channel(None);
+        let mut checks = JoinSet::new();
         checks.spawn(async move {
             let tell = |verdict: Verdict| {
                 sender.send_replace(Some(verdict));
                 context.sockets.news().notify_one();
             };
             let mut labels = context.sockets.labels().changes();
-            // Retries while a template fails, as after the removal of a label. The task could not be restarted then anyway.
+            // Retry while a template fails, as after a label is removed. The task could not restart then anyway.
             let probe = loop {
                 match prepare(&tally.check, &spec, &context).await {
                     Ok(probe) => break probe,
                     Err(error) => {
-                        tracing::warn!(task = %spec.task, %error, "a health check cannot be prepared");
+                        tracing::warn!(task = %spec.task, %error, "cannot prepare the health check");
                         tell(tally.unknown(&error));
                     }
                 }
@@ -58,7 +65,7 @@ impl Monitor {
                 let verdict = match probe.run(tally.check.timeout_ms).await {
                     Ok(result) => tally.count(result, boot_ms()),
                     Err(error) => {
-                        tracing::warn!(task = %spec.task, %error, "a health check cannot be made");
+                        tracing::warn!(task = %spec.task, %error, "cannot run the health check");
                         tally.miss(&error)
                     }
                 };
@@ -70,40 +77,43 @@ impl Monitor {
         Some(Self { verdicts, _checks: checks })
     }
 
-    /// The verdict, if there is a new one.
+    /// Returns the latest verdict, unless an earlier call has returned it.
     pub(super) fn take(&mut self) -> Option<Verdict> {
         let verdict = self.verdicts.borrow_and_update();
-        verdict.has_changed().then(|| verdict.clone())?
+        if verdict.has_changed() { verdict.clone() } else { None }
     }
 
-    /// Whether the checks have panicked.
+    /// Whether the background task has panicked.
     pub(super) fn has_ended(&self) -> bool {
         self.verdicts.has_changed().is_err()
     }
 }
 
 async fn prepare(check: &HealthCheck, spec: &TaskSpec, context: &Arc<Context>) -> io::Result<Prepared> {
-    let (check, spec, context) = (check.clone(), spec.clone(), Arc::clone(context));
+    let check = check.clone();
+    let spec = spec.clone();
+    let context = Arc::clone(context);
     blocking(move || Prepared::new(&check, &spec, &context)).await
 }
 
-/// Turns results into verdicts.
+/// Counts the results of individual checks, and derives verdicts from them.
 struct Tally {
     check: HealthCheck,
     begun: u64,
     has_passed: bool,
-    /// No check has passed since one could not run.
+    /// Whether a check could not run, and none has passed since.
     is_unknown: bool,
-    /// In a row.
+    /// The number of consecutive failed checks.
     failures: u32,
-    /// Attempts in a row that the worker could not make.
+    /// The number of consecutive checks that the worker could not run.
     missed: u32,
 }
 
 impl Tally {
     fn pause(&self) -> Duration {
-        let interval = self.check.interval_ms;
-        Duration::from_millis(if self.has_passed { interval } else { interval.min(START_INTERVAL) }.max(1))
+        let configured = self.check.interval_ms;
+        let interval = if self.has_passed { configured } else { configured.min(START_INTERVAL) };
+        Duration::from_millis(interval.max(1))
     }
 
     fn unknown(&mut self, error: &io::Error) -> Verdict {
@@ -111,18 +121,22 @@ impl Tally {
         Verdict::Unknown(error.to_string())
     }
 
-    /// A short lack of descriptors or memory is tolerated like a short failure.
+    /// Records a check that the worker could not run. A brief shortage of descriptors or memory is tolerated as often as
+    /// a failed check is.
     fn miss(&mut self, error: &io::Error) -> Option<Verdict> {
         self.missed = self.missed.saturating_add(1);
-        (self.missed == self.check.failures).then(|| self.unknown(error))
+        if self.missed == self.check.failures { Some(self.unknown(error)) } else { None }
     }
 
+    /// Records the result of a check. Returns a verdict if there is a new one to report.
     fn count(&mut self, result: Result<(), String>, now: u64) -> Option<Verdict> {
         self.missed = 0;
         let Err(why) = result else {
-            let is_news = self.is_unknown || !self.has_passed;
-            (self.failures, self.has_passed, self.is_unknown) = (0, true, false);
-            return is_news.then_some(Verdict::Healthy);
+            let has_changed = self.is_unknown || !self.has_passed;
+            self.failures = 0;
+            self.has_passed = true;
+            self.is_unknown = false;
+            return has_changed.then_some(Verdict::Healthy);
         };
         self.failures = self.failures.saturating_add(1);
         if self.has_passed {
@@ -132,7 +146,7 @@ impl Tally {
         if now.saturating_sub(self.begun) >= allowed {
             return Some(Verdict::Unhealthy(format!("no check passed within {}: {why}", duration(allowed))));
         }
-        // A command may print something new each time, and each new reason is an entry in the cluster's log.
+        // Report with exponential backoff: the output may differ each time, and each new reason is a Raft log entry.
         self.failures.is_power_of_two().then_some(Verdict::Starting(why))
     }
 }
@@ -146,21 +160,22 @@ mod tests {
     use super::*;
     use longshore_wire::health::Probe;
 
-    /// One result a second, `+` or `-`; gives the first letter of each verdict.
+    /// Feeds in one result per second, `+` for a pass and `-` for a failure. Returns one letter per verdict.
     fn verdicts(results: &str) -> String {
         let probe = Probe::Tcp(String::new());
         let check = HealthCheck { probe, interval_ms: 1, timeout_ms: 1, failures: 3, start_timeout_ms: Some(7000) };
         let mut tally = Tally { check, begun: 0, has_passed: false, is_unknown: false, failures: 0, missed: 0 };
-        let judge = |(result, second): (char, u64)| match tally
-            .count(if result == '+' { Ok(()) } else { Err("x".into()) }, second * 1000)
-        {
-            None => '.',
-            Some(Verdict::Starting(_)) => 's',
-            Some(Verdict::Healthy) => 'H',
-            Some(Verdict::Unhealthy(_)) => 'U',
-            Some(Verdict::Unknown(_)) => '?',
+        let record = |(symbol, second): (char, u64)| {
+            let result = if symbol == '+' { Ok(()) } else { Err("x".into()) };
+            match tally.count(result, second * 1000) {
+                None => '.',
+                Some(Verdict::Starting(_)) => 's',
+                Some(Verdict::Healthy) => 'H',
+                Some(Verdict::Unhealthy(_)) => 'U',
+                Some(Verdict::Unknown(_)) => '?',
+            }
         };
-        results.chars().zip(1..).map(judge).collect()
+        results.chars().zip(1..).map(record).collect()
     }
 
     #[test]
@@ -169,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_start_has_its_own_allowance() {
+    fn failures_before_the_first_pass_are_tolerated_until_the_start_timeout() {
         assert_eq!(verdicts("------+"), "ss.s..H");
         assert_eq!(verdicts("-------"), "ss.s..U");
     }

@@ -1,6 +1,7 @@
-//! Removes what no task needs: logs, scratch data and unused archives by age and size. Asks for the removals of apps.
+//! Garbage-collects logs, scratch data and unused archives by age and size, and polls the owner for removed apps.
 //!
-//! It only searches and deletes. The actor takes each thing out of use in between, so that no task starts with half of it.
+//! The janitor only scans and deletes. Between the two steps the actor takes each item out of service, so that no task
+//! starts with partially deleted files.
 
 use super::{Context, Message, blocking, record};
 use crate::data_folder::DataFolder;
@@ -17,26 +18,27 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout};
 
-/// What was not used for this long is removed. Until then an operator can read its log, and a flow that starts again finds its scratch data.
+/// Items unused for this long are removed. Until then an operator can read a stopped task's log, and a restarted flow
+/// finds its scratch data.
 const MAX_AGE: Duration = Duration::from_secs(7 * 24 * 3600);
-/// What was used within this time stays whatever its size, and is not counted.
+/// Items used within this time are always retained, and do not count against the size budget.
 const MIN_AGE: Duration = Duration::from_secs(3600);
-/// Bytes of the older archives.
+/// The size budget for archives that have been unused for longer than [`MIN_AGE`].
 const ARCHIVE_BYTES: u64 = 1 << 30;
-/// How often the owner is asked for removed apps, beside when it takes an archive away.
+/// How often the owner is polled for removed apps. It is also polled when the set of cached archives changes.
 const ASK_EVERY: Duration = Duration::from_secs(40);
-/// The same on a metered line.
+/// The poll interval on a metered link.
 const ASK_METERED: Duration = Duration::from_secs(600);
 /// How often ages and sizes are checked, which reads many directories.
 const MEASURE_EVERY: Duration = Duration::from_secs(600);
-/// A container engine that hangs must not keep files from being removed.
+/// Limits the cleanup of containers and images, so that a hung engine cannot block the removal of files.
 const ENGINE_WAIT: Duration = Duration::from_secs(15);
-/// How long the owner may take to name the removals.
+/// How long to wait for the owner's list of removed apps.
 const OWNER_WAIT: Duration = Duration::from_secs(10);
-/// How often the disk reserve is refilled, beside when tasks come or go.
+/// How often the disk reserve is refilled. It is also refilled when a task is added or removed.
 const REFILL_EVERY: Duration = Duration::from_secs(10);
 
-/// What can go.
+/// The task directories and archives that can be deleted.
 #[derive(Debug, Default)]
 pub(super) struct Garbage {
     pub(super) folders: BTreeSet<PathBuf>,
@@ -45,12 +47,16 @@ pub(super) struct Garbage {
 
 /// Keeps the disk reserve large enough for all tasks.
 pub(super) async fn keep_reserve(context: Arc<Context>) {
-    let (mut in_use, mut has_warned) = (context.data.in_use.subscribe(), false);
+    let mut in_use = context.data.in_use.subscribe();
+    let mut has_warned = false;
     loop {
-        let (root, tasks) = (context.folder.root().to_owned(), in_use.borrow_and_update().len());
+        let root = context.folder.root().to_owned();
+        let tasks = in_use.borrow_and_update().len();
         let filled = blocking(move || reserve::fill(&root, tasks)).await;
-        if let (Err(error), false) = (&filled, has_warned) {
-            tracing::warn!(%error, "the disk reserve cannot be refilled; `longshore data list` shows what apps use");
+        if let Err(error) = &filled
+            && !has_warned
+        {
+            tracing::warn!(%error, "cannot refill the disk reserve; `longshore data list` shows the apps' disk usage");
         }
         has_warned = filled.is_err();
         let _ = timeout(REFILL_EVERY, in_use.changed()).await;
@@ -58,10 +64,11 @@ pub(super) async fn keep_reserve(context: Arc<Context>) {
 }
 
 pub(super) async fn run(context: Arc<Context>, actor: mpsc::Sender<Message>) {
-    let (mut archives, mut next_measure) = (context.archives.held(), Instant::now());
+    let mut archives = context.archives.held();
+    let mut next_measure = Instant::now();
     loop {
         if let Err(error) = sweep(&context, &actor, &mut next_measure).await {
-            tracing::warn!(%error, "files that are no longer needed cannot be removed");
+            tracing::warn!(%error, "cannot remove unused files");
         }
         let _ = timeout(ENGINE_WAIT, context.runtimes.sweep(&context.folder.archives())).await;
         let _ = timeout(if context.metered { ASK_METERED } else { ASK_EVERY }, archives.changed()).await;
@@ -76,11 +83,13 @@ async fn sweep(context: &Arc<Context>, actor: &mpsc::Sender<Message>, next_measu
     let own = Arc::clone(context);
     let garbage = blocking(move || Ok(if measures { measure(&own) } else { Garbage::default() })).await?;
     discard(actor, garbage).await;
-    let (applied, folder) = (apply_removals(context, actor, None).await, context.folder.clone());
+    let applied = apply_removals(context, actor, None).await;
+    let folder = context.folder.clone();
     blocking(move || empty_trash(&folder)).await.and(applied)
 }
 
-/// Applies these removals of apps, or else those that the owner names. The logs of a removed app go at once.
+/// Applies the given app removals, or fetches them from the owner if none are given. The logs of a removed app are
+/// deleted immediately.
 pub(super) async fn apply_removals(
     context: &Arc<Context>,
     actor: &mpsc::Sender<Message>,
@@ -104,12 +113,12 @@ pub(super) async fn apply_removals(
 
 async fn discard(actor: &mpsc::Sender<Message>, garbage: Garbage) {
     let (done, discarded) = oneshot::channel();
-    // Both fail only when the worker stops.
+    // Sending and receiving fail only during shutdown.
     let _ = actor.send(Message::Discard { garbage, done }).await;
     let _ = discarded.await;
 }
 
-/// Blocks.
+/// Deletes everything in the trash directory. Blocks.
 pub(super) fn empty_trash(folder: &DataFolder) -> io::Result<()> {
     static EMPTYING: Mutex<()> = Mutex::new(());
     let _lock = EMPTYING.lock().unwrap_or_else(PoisonError::into_inner);
@@ -120,18 +129,19 @@ fn entries(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path())
 }
 
+/// Finds the stopped tasks' directories and the archives that exceed the age or size limits. Blocks.
 fn measure(context: &Context) -> Garbage {
     if let Err(error) = context.data.refresh() {
-        tracing::warn!(%error, "the times of kept data directories cannot be updated");
+        tracing::warn!(%error, "cannot update the modification times of data directories");
     }
     let age = |path: &Path| path.symlink_metadata().ok()?.modified().ok()?.elapsed().ok();
     let stopped = entries(&context.folder.tasks()).filter(|path| path.is_dir() && !path.join(record::NAME).exists());
-    // The directory's own time says nothing once it was refreshed.
+    // The directory's own mtime is only a fallback, because it is meaningless after the refresh above.
     let idle = |path: &Path| ["stopped.json", "guard.json"].iter().filter_map(|file| age(&path.join(file))).min();
     let folders = stopped.filter_map(|path| Some((idle(&path).or_else(|| age(&path))?, path))).collect();
     let disposable = |path: &PathBuf| context.data.disposable(path).iter().flatten().map(|part| size(part)).sum();
     let archives = context.folder.archives();
-    // Logs and scratch data cannot be fetched again, so they go early only when the disk gets full.
+    // Logs and scratch data cannot be downloaded again, so they are deleted early only when the disk is filling up.
     let free =
         rustix::fs::statvfs(context.folder.root()).map_or(u64::MAX, |disk| disk.f_bavail.saturating_mul(disk.f_frsize));
     Garbage {
@@ -140,17 +150,28 @@ fn measure(context: &Context) -> Garbage {
     }
 }
 
-/// Of things with their ages: those that are too old, and those for which the newer ones leave no room.
-fn excess<T>(mut things: Vec<(Duration, T)>, mut room: u64, size: impl Fn(&T) -> u64) -> Vec<T> {
-    things.sort_by_key(|(age, _)| *age);
-    let mut fits = |thing: &T| room.checked_sub(size(thing)).map(|left| room = left).is_some();
-    things.retain(|(age, thing)| *age > MAX_AGE || (*age > MIN_AGE && !fits(thing)));
-    things.into_iter().map(|(_, thing)| thing).collect()
+/// Selects the items to evict from a list of items with their ages: those that are too old, and those that do not fit
+/// into `budget` after the newer ones.
+fn excess<T>(mut items: Vec<(Duration, T)>, mut budget: u64, size: impl Fn(&T) -> u64) -> Vec<T> {
+    items.sort_by_key(|(age, _)| *age);
+    let mut evicted = Vec::new();
+    for (age, item) in items {
+        if age > MAX_AGE {
+            evicted.push(item);
+        } else if age > MIN_AGE {
+            match budget.checked_sub(size(&item)) {
+                Some(remaining) => budget = remaining,
+                None => evicted.push(item),
+            }
+        }
+    }
+    evicted
 }
 
-/// Bytes on the disk. Follows no link.
+/// Returns the disk usage of a directory tree in bytes, without following symlinks.
 pub(super) fn size(folder: &Path) -> u64 {
-    let (mut bytes, mut paths) = (0, vec![folder.to_owned()]);
+    let mut bytes = 0;
+    let mut paths = vec![folder.to_owned()];
     while let Some(path) = paths.pop() {
         let Ok(found) = path.symlink_metadata() else { continue };
         bytes += found.blocks() * 512;
@@ -166,16 +187,15 @@ fn remove(path: &Path) -> io::Result<()> {
         return fs::remove_file(path);
     }
     if rustix::process::geteuid().is_root() {
-        // Changes no modes on its way, so the app's user cannot lead it out of the directory with a link.
-        // In a process of its own: a very deep tree would use up this one's open files.
+        // `rm` changes no permissions as it descends, so the app cannot use a symlink to redirect it out of the tree.
+        // It is a separate process because a very deep tree would exhaust the worker's file descriptors.
         let output = std::process::Command::new("rm").arg("-rf").arg(path).output()?;
-        return output
-            .status
-            .success()
-            .then_some(())
-            .ok_or_else(|| io::Error::other(String::from_utf8_lossy(&output.stderr)));
+        if !output.status.success() {
+            return Err(io::Error::other(String::from_utf8_lossy(&output.stderr)));
+        }
+        return Ok(());
     }
-    // Plain removal fails in directories that the task has made read-only.
+    // `fs::remove_dir_all` would fail in directories that the task has made read-only.
     longshore_archive::remove(path)
 }
 
@@ -184,9 +204,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn old_things_go_and_the_oldest_when_there_is_no_room() {
-        let things = [(200, 1), (4, 600), (0, 5000), (2, 700), (5, 300)];
-        let things = things.map(|(hours, mib)| (Duration::from_secs(hours * 3600), mib));
-        assert_eq!(excess(things.into(), 1024, |mib| *mib), [600, 1]);
+    fn evicts_expired_items_and_items_over_the_budget() {
+        let items = [(200, 1), (4, 600), (0, 5000), (2, 700), (5, 300)];
+        let items = items.map(|(hours, mib)| (Duration::from_secs(hours * 3600), mib));
+        assert_eq!(excess(items.into(), 1024, |mib| *mib), [600, 1]);
     }
 }

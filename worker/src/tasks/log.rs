@@ -1,7 +1,7 @@
-//! A task's log: lines `TIME RUN STREAM F|P TEXT` in a few files, each named after the position of its first byte.
+//! A task's log: `TIME RUN STREAM F|P TEXT` lines in rotating files, each named after the offset of its first byte.
 //!
-//! One process writes at a time: the guard, or the worker when there is none. Writing never fails: what the disk does not take is
-//! counted, and a later line says so. All functions block.
+//! There is one writer at a time: the guard, or the worker if there is no guard. Writing never returns an error. Lines
+//! that cannot be written are counted, and a later line reports the loss. All functions block.
 
 use crate::data_folder::make_private;
 use std::fs::{self, File, OpenOptions};
@@ -10,13 +10,13 @@ use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-/// Name of the log's directory in the task's.
+/// The name of the log directory inside the task's directory.
 pub(super) const FOLDER: &str = "log";
-/// Most bytes of a file, and the files that are kept: 16 MiB for each task.
+/// The rotation size. With [`MAX_FILES`] files retained, a task's log takes at most 16 MiB.
 const MAX_FILE: u64 = 4 * 1024 * 1024;
 const MAX_FILES: usize = 4;
 
-/// The files of a log with their positions, oldest first.
+/// Lists the files of a log with their start offsets, oldest first.
 pub(super) fn files(folder: &Path) -> Vec<(u64, PathBuf)> {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
     let mut files: Vec<_> =
@@ -31,33 +31,35 @@ pub(super) struct LogWriter {
     run: u32,
     /// The newest file, and its size.
     file: Option<(File, u64)>,
-    /// Lines that could not be written, and why.
+    /// The number of lines that could not be written, and the last error.
     lost: Option<(usize, io::Error)>,
 }
 
 impl LogWriter {
-    /// For the task with this directory.
+    /// Creates a writer for the given run of a task.
     pub(super) fn new(task: &Path, run: u32) -> Self {
         Self { folder: task.join(FOLDER), run, file: None, lost: None }
     }
 
-    /// Writes a sentence about the run.
+    /// Writes a lifecycle event of the run, such as its start or exit.
     pub(super) fn event(&mut self, text: &str) {
         self.write("event", format!("{text}\n").as_bytes());
     }
 
-    /// Writes lines, of which the last one may have no end. Returns their size in the log.
+    /// Writes lines, the last of which may be unterminated. Returns their encoded size in bytes.
     pub(super) fn write(&mut self, stream: &str, text: &[u8]) -> u64 {
         if text.is_empty() {
             return 0;
         }
         let head = format!("{} {}", humantime::format_rfc3339_millis(SystemTime::now()), self.run);
-        let (mut lines, mut count) = (Vec::new(), 0);
+        let mut lines = Vec::new();
+        let mut count = 0;
         if let Some((lost, why)) = self.lost.take() {
-            lines.extend(format!("{head} event F up to {lost} lines of output are lost: {why}\n").bytes());
+            lines.extend(format!("{head} event F up to {lost} lines of output were lost: {why}\n").bytes());
             count = lost;
         }
-        let (full, part) = (format!("{head} {stream} F "), format!("{head} {stream} P "));
+        let full = format!("{head} {stream} F ");
+        let part = format!("{head} {stream} P ");
         for line in text.split_inclusive(|byte| *byte == b'\n') {
             let (head, line) = line.strip_suffix(b"\n").map_or((&part, line), |line| (&full, line));
             lines.extend_from_slice(head.as_bytes());
@@ -80,10 +82,11 @@ impl LogWriter {
         Ok(())
     }
 
-    /// The newest file if it has room for `more` bytes, else a new one.
+    /// Opens the newest file if it has capacity for the additional bytes, and otherwise rotates to a new file.
     fn open(&self, more: u64) -> io::Result<(File, u64)> {
         let open = |path: &Path| OpenOptions::new().read(true).append(true).create(true).mode(0o600).open(path);
-        let (files, mut position) = (files(&self.folder), 0);
+        let files = files(&self.folder);
+        let mut position = 0;
         if let Some((start, path)) = files.last() {
             let file = open(path)?;
             let size = cut_to_whole_lines(&file)?;
@@ -98,9 +101,10 @@ impl LogWriter {
     }
 }
 
-/// Removes half a line that a full disk or a power cut has left. Returns the new size.
+/// Truncates an incomplete last line left by a full disk or a power failure. Returns the new size.
 fn cut_to_whole_lines(file: &File) -> io::Result<u64> {
-    let (mut size, mut block) = (file.metadata()?.len(), [0; 4096]);
+    let mut size = file.metadata()?.len();
+    let mut block = [0; 4096];
     while size > 0 {
         let from = size.saturating_sub(block.len() as u64);
         let count = file.read_at(&mut block, from)?;
@@ -118,9 +122,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_flood_is_bounded_and_positions_have_no_gaps() {
+    fn rotation_bounds_the_size_and_offsets_are_contiguous() {
         let dir = tempfile::tempdir().unwrap();
-        let (mut log, line) = (LogWriter::new(dir.path(), 1), [b'x'; 16_000]);
+        let mut log = LogWriter::new(dir.path(), 1);
+        let line = [b'x'; 16_000];
         let written: u64 = (0..1500).map(|_| log.write("stdout", &line)).sum();
         let files = files(&log.folder);
         assert_eq!(files.len(), MAX_FILES);
@@ -133,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn after_a_full_disk_the_log_has_whole_lines_and_says_what_is_lost() {
+    fn full_disk_leaves_only_complete_lines_and_the_loss_is_reported() {
         let dir = tempfile::tempdir().unwrap();
         LogWriter::new(dir.path(), 1).write("stdout", b"one\n\npart");
         let mut log = LogWriter::new(dir.path(), 2);
@@ -143,7 +148,7 @@ mod tests {
         log.write("stderr", b"c\n");
         let text = fs::read_to_string(&files(&log.folder)[0].1).unwrap();
         let lines: Vec<_> = text.lines().map(|line| line.split_once("Z ").unwrap().1).collect();
-        let lost = "2 event F up to 2 lines of output are lost: No space left on device (os error 28)";
+        let lost = "2 event F up to 2 lines of output were lost: No space left on device (os error 28)";
         assert_eq!(lines, ["1 stdout F one", "1 stdout F ", "1 stdout P part", lost, "2 stderr F c"]);
     }
 }

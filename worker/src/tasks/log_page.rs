@@ -1,4 +1,4 @@
-//! Reads a page of a task's output, while the guard may append to the files and remove the oldest. All functions block.
+//! Reads a page of a task's log while the guard may be appending to it or rotating it. All functions block.
 
 use super::log::files;
 use longshore_wire::log::{LogLine, LogPage, LogRequest, MAX_LOG_PAGE};
@@ -7,19 +7,19 @@ use std::io::{self, BufRead as _, BufReader, ErrorKind, Read as _, Seek as _, Se
 use std::ops::ControlFlow;
 use std::path::Path;
 
-/// One file of the log. It is open, so it can be read after it was removed.
+/// One file of the log and its offset range. The file is held open, so it stays readable if it is rotated away.
 struct Part {
     start: u64,
     end: u64,
     file: File,
 }
 
-/// The page out of the log in this directory; `None` when there is no log.
+/// Reads the requested page from a log directory. Returns `None` if there is no log.
 pub(super) fn read(folder: &Path, request: &LogRequest) -> io::Result<Option<LogPage>> {
     let parts = open(folder)?;
     let (Some(first), Some(last)) = (parts.first(), parts.last()) else { return Ok(None) };
     let from = match (request.from, request.tail) {
-        // A position after the end is one of a log that was removed since.
+        // An offset past the end refers to a log that has since been removed.
         (Some(from), _) if from <= last.end => from,
         (None, Some(lines)) => tail(&parts, request.run, lines)?.unwrap_or(first.start),
         _ => first.start,
@@ -58,22 +58,29 @@ fn open(folder: &Path) -> io::Result<Vec<Part>> {
     Ok(parts)
 }
 
+/// Parses a line. Returns `None` if it is corrupt, or belongs to another run than the requested one.
 fn selected(line: &[u8], run: Option<u32>) -> Option<LogLine<'_>> {
     LogLine::parse(line).filter(|line| run.is_none_or(|run| line.run == run))
 }
 
-/// Where the last lines of the task start; `None` when it has fewer.
+/// Returns the offset at which the last `lines` lines start, or `None` if the log has fewer.
 fn tail(parts: &[Part], run: Option<u32>, lines: u64) -> io::Result<Option<u64>> {
     let mut missing = usize::try_from(lines).unwrap_or(usize::MAX);
     for part in parts.iter().rev() {
-        let (mut starts, mut end, mut is_inside, mut marks) = (Vec::new(), part.start, false, 0_usize);
+        let mut starts = Vec::new();
+        let mut end = part.start;
+        let mut is_continuation = false;
+        let mut consecutive_events = 0_usize;
         part.each_line(part.start, |at, line| {
             end = at + line.len() as u64;
             if let Some(line) = selected(line, run) {
-                // The end of a run and the start of the next do not count; but the marks of runs without output do.
-                marks = if line.is_event() { marks + 1 } else { 0 };
-                starts.extend((!is_inside && !(1..=2).contains(&marks)).then_some(at));
-                is_inside = line.is_partial;
+                // The exit event of one run and the start event of the next do not count as lines. Further events,
+                // which come from runs without output, do.
+                consecutive_events = if line.is_event() { consecutive_events + 1 } else { 0 };
+                if !is_continuation && !(1..=2).contains(&consecutive_events) {
+                    starts.push(at);
+                }
+                is_continuation = line.is_partial;
             }
             ControlFlow::Continue(())
         })?;
@@ -86,11 +93,13 @@ fn tail(parts: &[Part], run: Option<u32>, lines: u64) -> io::Result<Option<u64>>
 }
 
 impl Part {
-    /// Visits the whole lines from a position on. The last one may be unfinished, and is left for a later page.
+    /// Visits each complete line from the given offset. An incomplete last line is left for a later page.
     fn each_line(&self, from: u64, mut visit: impl FnMut(u64, &[u8]) -> ControlFlow<()>) -> io::Result<()> {
-        let (mut reader, mut at, mut line) = (BufReader::new(&self.file), from.max(self.start), Vec::new());
+        let mut reader = BufReader::new(&self.file);
+        let mut at = from.max(self.start);
+        let mut line = Vec::new();
         reader.seek(SeekFrom::Start(at - self.start))?;
-        // Each pass must see the same lines, although the task writes on.
+        // Every pass must see the same lines, even though the task keeps writing.
         let mut reader = reader.take(self.end.saturating_sub(at));
         while reader.read_until(b'\n', &mut line)? > 0 && line.ends_with(b"\n") && visit(at, &line).is_continue() {
             at += line.len() as u64;
@@ -106,9 +115,9 @@ mod tests {
     use longshore_wire::TaskId;
 
     #[test]
-    fn pages_have_each_selected_line_once() {
+    fn paging_returns_each_selected_line_once() {
         let dir = tempfile::tempdir().unwrap();
-        let older = "T 1 stdout F a\ndamaged\nT 1 stdout P b\nT 1 stdout F c\n";
+        let older = "T 1 stdout F a\ncorrupt\nT 1 stdout P b\nT 1 stdout F c\n";
         let newer = "T 1 event F !\nT 2 stderr F d\nT 2 stdout F unfinished";
         for (start, text) in [(100, older), (100 + older.len(), newer)] {
             std::fs::write(dir.path().join(format!("{start:020}")), text).unwrap();
@@ -122,7 +131,8 @@ mod tests {
             (None, Some(2), "d"),
             (Some(1), Some(1), "bc!"),
         ] {
-            let (mut from, mut seen) = (None, Vec::<u8>::new());
+            let mut from = None;
+            let mut seen = Vec::<u8>::new();
             while let Some(page) = read(dir.path(), &request(from, tail, run)).unwrap()
                 && let Some(line) = LogLine::parse(&page.lines)
             {
@@ -136,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn the_tail_is_that_of_the_moment_when_the_log_was_opened() {
+    fn tail_ignores_lines_written_after_the_log_was_opened() {
         let dir = tempfile::tempdir().unwrap();
         let mut log = crate::tasks::log::LogWriter::new(dir.path(), 1);
         log.write("stdout", b"before\n");

@@ -1,8 +1,8 @@
-//! The cgroup of one run: it holds all processes of the task, and limits their memory and processor time together.
+//! The cgroup of one run. It contains all processes of the task, and limits their total memory and CPU time.
 //!
-//! With version 2 it lies in the subtree that systemd delegates to the [`TasksUnit`]; without systemd, below
-//! `/sys/fs/cgroup/longshore`. Below the worker's own cgroup it would keep systemd from starting the worker again: a cgroup whose
-//! children have limits takes no process. Version 1 has no such rule, and a directory for each controller.
+//! With cgroup v2 it is in the subtree that systemd delegates to the [`TasksUnit`], or under `/sys/fs/cgroup/longshore`
+//! without systemd. Under the worker's own cgroup it would prevent systemd from restarting the worker, because a cgroup
+//! whose children have limits cannot contain processes. cgroup v1 has no such rule, and has a directory per controller.
 
 use super::TasksUnit;
 use longshore_wire::task::Limits;
@@ -12,14 +12,16 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
 const ROOT: &str = "/sys/fs/cgroup";
+/// The parent of the tasks' v2 cgroups on a machine without systemd.
 const WITHOUT_SYSTEMD: &str = "/sys/fs/cgroup/longshore";
-/// Processor time is counted in periods of this length, in microseconds: the kernel's default. It takes no quota below 1 ms.
+/// The CFS period to which the CPU quota applies. This is the kernel's default.
 const PERIOD: u64 = 100_000;
+/// The kernel rejects a quota below 1 ms.
 const LEAST_QUOTA: u64 = 1000;
-/// In a list of members, this id stands for the writer.
+/// When written to a cgroup's `tasks` file, this id means the calling thread.
 const THIS_THREAD: u32 = 0;
 
-/// Where the cgroup is, if the guard may make it.
+/// The location of a run's cgroup. The cgroup exists only if the guard has permission to create it.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Cgroup {
@@ -35,7 +37,7 @@ pub(super) struct Enforced {
 }
 
 impl Cgroup {
-    /// For the run with this id. Makes nothing.
+    /// Chooses the location for the run with this id, without creating anything.
     pub(crate) fn choose(id: &str) -> Self {
         if Path::new(ROOT).join("cgroup.controllers").exists() {
             return Self::V2(TasksUnit::get().map_or_else(|| WITHOUT_SYSTEMD.into(), TasksUnit::cgroup).join(id));
@@ -43,14 +45,14 @@ impl Cgroup {
         let own = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
         let [freezer, memory, cpu] = ["freezer", "memory", "cpu"].map(|controller| {
             let top = Path::new(ROOT).join(controller);
-            // A container sees its own cgroup at the top.
+            // Inside a container, the container's own cgroup is the root of the mount.
             let parent = own_path(&own, controller).map(|path| top.join(path)).filter(|parent| parent.exists());
             parent.unwrap_or(top).join(format!("longshore-{id}"))
         });
         Self::V1 { freezer, memory, cpu }
     }
 
-    /// The directories for processes, memory and processor time.
+    /// Returns the directories of the freezer, memory and CPU controllers. With cgroup v2 all three are the same.
     pub(crate) fn folders(&self) -> [&Path; 3] {
         match self {
             Self::V1 { freezer, memory, cpu } => [freezer, memory, cpu],
@@ -58,7 +60,7 @@ impl Cgroup {
         }
     }
 
-    /// Makes it for a process, as far as this user may. That process must then call [`Cgroup::join`].
+    /// Creates the cgroup for a process, as far as permissions allow. That process must then call [`Cgroup::join`].
     pub(super) fn make(&self, pid: u32, limits: &Limits) -> Enforced {
         let quota = limits.cpu.map(|thousandths| (u64::from(thousandths) * PERIOD / 1000).max(LEAST_QUOTA));
         match self {
@@ -80,7 +82,7 @@ impl Cgroup {
                     let _ = fs::create_dir(WITHOUT_SYSTEMD);
                 }
                 for parent in root.into_iter().chain(all.parent()) {
-                    // In a container whose top cgroup has processes, `cpu` alone would make all cgroups below it unusable.
+                    // In a container whose root cgroup has processes, `cpu` alone would make all child cgroups unusable.
                     if set(parent, "cgroup.subtree_control", "+memory") && quota.is_some() {
                         set(parent, "cgroup.subtree_control", "+cpu");
                     }
@@ -97,9 +99,10 @@ impl Cgroup {
         }
     }
 
-    /// Moves the calling process there, which must have one thread. Returns which of the limits that were `made` hold.
+    /// Moves the calling process, which must be single-threaded, into the cgroup. Returns which of the limits that
+    /// [`Cgroup::make`] configured are in effect.
     ///
-    /// With version 1 a thread can move itself at once. Any other move waits for an RCU grace period, 10 ms or more.
+    /// With cgroup v1 a thread can move itself immediately. Any other move waits for an RCU grace period, 10 ms or more.
     pub(super) fn join(&self, made: Enforced) -> Enforced {
         let Self::V1 { freezer, memory, cpu } = self else { return made };
         let join = |folder| move_or_remove(folder, "tasks", THIS_THREAD);
@@ -107,7 +110,7 @@ impl Cgroup {
         Enforced { memory: made.memory && join(memory), cpu: made.cpu && join(cpu) }
     }
 
-    /// Takes a cleaner out of the worker's cgroup where the task has left it too, so that `systemctl kill` does not end it.
+    /// With cgroup v2, moves a cleaner out of the worker's cgroup, as the task was, so that `systemctl kill` spares it.
     pub(super) fn shelter(&self, pid: u32) {
         if let Self::V2(all) = self {
             let cleaners = all.with_file_name("cleaners");
@@ -116,7 +119,7 @@ impl Cgroup {
         }
     }
 
-    /// Whether the kernel has killed one of its processes for lack of memory.
+    /// Whether the kernel's OOM killer has killed a process in the cgroup.
     pub(super) fn was_out_of_memory(&self) -> bool {
         let counters = match self {
             Self::V1 { memory, .. } => memory.join("memory.oom_control"),
@@ -127,7 +130,8 @@ impl Cgroup {
     }
 }
 
-/// An empty cgroup must not stay: the cleaner would take it for proof that no process is left.
+/// Moves a process or thread into a cgroup, and removes the cgroup if that fails. The cleaner would treat an empty
+/// cgroup as proof that no process is left.
 fn move_or_remove(folder: &Path, members: &str, id: u32) -> bool {
     let has_moved = set(folder, members, id);
     if !has_moved {
@@ -136,12 +140,13 @@ fn move_or_remove(folder: &Path, members: &str, id: u32) -> bool {
     has_moved
 }
 
+/// Writes a value to a control file of a cgroup. Returns whether that succeeded.
 fn set(folder: &Path, name: &str, value: impl ToString) -> bool {
     let file = OpenOptions::new().write(true).open(folder.join(name));
     file.and_then(|mut file| file.write_all(value.to_string().as_bytes())).is_ok()
 }
 
-/// A controller's path in `/proc/self/cgroup`, whose lines are like `3:cpu,cpuacct:/a/b`.
+/// Finds a controller's path in the content of `/proc/self/cgroup`, whose lines look like `3:cpu,cpuacct:/a/b`.
 fn own_path<'a>(own: &'a str, controller: &str) -> Option<&'a str> {
     own.lines().find_map(|line| {
         let (controllers, path) = line.split_once(':')?.1.split_once(":/")?;
@@ -152,7 +157,7 @@ fn own_path<'a>(own: &'a str, controller: &str) -> Option<&'a str> {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn the_own_cgroup_is_found_for_each_controller() {
+    fn finds_the_cgroup_path_of_each_controller() {
         let own = "4:cpuset:/x\n3:cpuacct,cpu:/a/b:c\n2:memory:/\n0::/unified\n";
         let found = ["cpu", "memory", "freezer"].map(|controller| super::own_path(own, controller));
         assert_eq!(found, [Some("a/b:c"), Some(""), None]);

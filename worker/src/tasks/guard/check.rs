@@ -1,7 +1,7 @@
-//! The checker: a process that runs one command of a health check, and leaves none of its children behind.
+//! The checker: a process that runs one health check command, and leaves none of the command's children behind.
 //!
-//! Its input is a socket to the worker, which sends the [`Job`] and reads the result. It kills the command at the timeout, and
-//! when that socket closes, so a worker that is killed leaves no check running.
+//! Its stdin is a socket to the worker, which sends the [`Job`] and reads the result. The checker kills the command at
+//! the timeout or when that socket closes, so a killed worker leaves no check running.
 
 use super::{CHECK, Launch, Variables, own_program, send};
 use crate::tasks::docker::Container;
@@ -21,31 +21,33 @@ use tokio::net::unix::pipe;
 use tokio::process::Command;
 use tokio::time::{sleep, timeout};
 
-/// Time for the checker beyond the command's timeout.
+/// How much longer than the command's timeout the worker waits before it kills the checker.
 const OVERDUE: Duration = Duration::from_secs(10);
-/// Bytes of the end of the output that are kept.
+/// How much of the end of the output is retained.
 const TAIL: usize = 1024;
-/// The exit code of a command that cannot be run, as in a shell.
+/// The exit code for a command that cannot be executed, as in a shell.
 pub(in crate::tasks) const NOT_RUN: i32 = 127;
 
+/// A health check command, as the worker sends it to the checker.
 #[derive(Serialize, Deserialize)]
 pub(in crate::tasks) struct Job {
     pub(in crate::tasks) launch: Launch,
-    /// The rendered variables, which a serialized `launch` lacks.
+    /// The rendered variables, which `launch` omits when it is serialized.
     pub(in crate::tasks) variables: BTreeMap<String, String>,
-    /// Where the command runs, if the task is a container.
+    /// The container to run the command in, if the task has one.
     pub(in crate::tasks) container: Option<Container>,
     pub(in crate::tasks) timeout_ms: u64,
 }
 
+/// The result of a health check command.
 #[derive(Serialize, Deserialize)]
 pub(in crate::tasks) struct Ended {
-    /// `None` if it was killed at its timeout.
+    /// The exit code, or `None` if the command was killed at its timeout.
     pub(in crate::tasks) code: Option<i32>,
     pub(in crate::tasks) last_line: String,
 }
 
-/// The end of a command's output.
+/// The last bytes of a command's output.
 #[derive(Default)]
 pub(in crate::tasks) struct Tail(Vec<u8>);
 
@@ -60,15 +62,16 @@ impl Tail {
     }
 }
 
-/// For the worker: runs a job in a new checker.
+/// Runs a job in a new checker process, and waits for the result. The worker calls this.
 pub(in crate::tasks) async fn run(job: &Job) -> io::Result<Ended> {
     let (ours, theirs) = net::UnixStream::pair()?;
     let mut command = Command::from(own_program(CHECK, Path::new("-")));
     let mut checker = command.stdin(OwnedFd::from(theirs)).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
-    // It holds the other end.
+    // Close this process's copy of the checker's end of the socket.
     drop(command);
     ours.set_nonblocking(true)?;
-    let (mut socket, mut line) = (BufReader::new(UnixStream::from_std(ours)?), String::new());
+    let mut socket = BufReader::new(UnixStream::from_std(ours)?);
+    let mut line = String::new();
     let exchange = async {
         socket.write_all((serde_json::to_string(job)? + "\n").as_bytes()).await?;
         socket.read_line(&mut line).await?;
@@ -82,7 +85,7 @@ pub(in crate::tasks) async fn run(job: &Job) -> io::Result<Ended> {
     Ok(Ended { code: None, last_line: String::new() })
 }
 
-/// The checker's own process.
+/// The entry point of the checker process.
 pub(super) fn serve() -> io::Result<()> {
     let result = work().map_err(|error| error.to_string());
     send(io::stdin(), &result);
@@ -90,7 +93,7 @@ pub(super) fn serve() -> io::Result<()> {
 }
 
 fn work() -> io::Result<Ended> {
-    // Away from the worker's terminal, where an app must not type.
+    // Detach from the worker's terminal, so that the app cannot inject input there.
     setsid()?;
     set_child_subreaper(Some(getpid()))?;
     let mut line = String::new();
@@ -104,7 +107,8 @@ fn work() -> io::Result<Ended> {
     let worker = net::UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     worker.set_nonblocking(true)?;
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
-        let (mut worker, mut tail) = (UnixStream::from_std(worker)?, Tail::default());
+        let mut worker = UnixStream::from_std(worker)?;
+        let mut tail = Tail::default();
         let give_up = async { drop(timeout(Duration::from_millis(timeout_ms), worker.read_u8()).await) };
         let code = match &container {
             Some(container) => container.check(&launch, &mut tail, give_up).await?,
@@ -142,7 +146,9 @@ async fn run_process(launch: &Launch, tail: &mut Tail, give_up: impl Future) -> 
         };
         while let Ok(ended) = wait(WaitOptions::NOHANG) {
             if ended.is_none() {
-                descendants(None).into_iter().for_each(|(pid, _)| signal_one(pid, Signal::KILL));
+                for (pid, _) in descendants(None) {
+                    signal_one(pid, Signal::KILL);
+                }
                 sleep(Duration::from_millis(1)).await;
             }
         }

@@ -1,18 +1,18 @@
-//! The cleaner: a shell that waits for the end of its input, kills all that is left of a run, and removes its cgroup.
+//! The cleaner: a shell that waits for EOF on stdin, kills all remaining processes of a run, and removes its cgroup.
 //!
-//! It is not this program and has a process group of its own, so `pkill -9 longshore` leaves it to do its work. Without a cgroup
-//! it finds the processes by their group and by a mark in their environment.
+//! It is not the Longshore binary and has its own process group, so it survives `pkill -9 longshore`. Without a cgroup
+//! it finds the processes by their process group and by the run id in their environment.
 
 use super::{MARK, Plan};
 use std::os::unix::process::CommandExt as _;
 use std::process::{Command, Stdio};
 
-/// The cleaner of a run with this process group. The caller sets its input.
+/// Builds the cleaner command for a run with the given process group. The caller sets its stdin.
 pub(super) fn command(plan: &Plan, group: Option<i32>) -> Command {
     let mut command = Command::new("/bin/sh");
-    // In a variable, so that lists of processes stay readable.
+    // The script is passed in a variable, so that process listings stay readable.
     command.args(["-c", r#"eval "$CLEAN""#, "task-cleaner"]);
-    // Not as arguments, which `pkill -f longshore` would find.
+    // These are variables rather than arguments, which `pkill -f longshore` would match.
     command.env_clear().envs(["PROGRAM", "REMOVE", "ENGINE", "CONTAINER"].into_iter().zip(&plan.cleanup));
     command.envs(crate::tasks::inherited()).env("CLEAN", include_str!("cleaner.sh"));
     command.env("GROUP", group.map(|group| group.to_string()).unwrap_or_default());

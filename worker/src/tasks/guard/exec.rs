@@ -1,12 +1,13 @@
 //! The guard of an `exec` command, and the worker's handle to it (docs/decisions/0019-systemd-and-exec-guards.md).
 //!
 //! ```text
-//! worker ── Call (a line of JSON) ──▶ exec guard ─▶ command
-//!        ◀─ Part (MessagePack) ─────
+//! worker ── request (a line of JSON) ──▶ exec guard ─▶ command
+//!        ◀─ Part (MessagePack) ────────
 //! ```
 //!
-//! The guard owns the command's pipes, timeout and numbered parts, so the worker can restart at any time. Its socket is abstract and
-//! named after the job: nothing touches the disk, which may be full. After an upgrade the two sides are of different releases.
+//! The guard holds the command's pipes, timeout and numbered response parts, so the worker can restart at any time. Its
+//! socket is abstract and named after the job, so nothing touches the disk, which may be full. After an upgrade the two
+//! sides run different releases, so no serialized name may change.
 
 mod group;
 mod output;
@@ -30,66 +31,70 @@ use tokio::net::UnixStream;
 use tokio::process::Command;
 use tokio_util::sync::CancellationToken;
 
-/// Prefix of the variables that carry the command to the guard. As arguments, `pgrep -f` would take the guard for the command.
+/// Prefix of the variables that pass the command line to the guard. If it were passed as arguments, `pgrep -f` would
+/// mistake the guard for the command.
 const WORD: &str = "_W";
-/// The variables with the worker's name, the timeout in milliseconds, and its end by the boot clock.
+/// The variables that hold the worker's name, the timeout and the boot-clock deadline, both in milliseconds.
 const WORKER: &str = "_NODE";
 const TIMEOUT: &str = "_TIMEOUT";
 const DEADLINE: &str = "_DEADLINE";
-/// Connections that wait to be accepted.
 const BACKLOG: i32 = 64;
-/// Pause before reconnecting after a lack of descriptors or memory.
+/// Delay before a connect or accept is retried, for example after running out of descriptors or memory.
 const RETRY: Duration = Duration::from_millis(200);
-/// Bytes of a program's name that an error shows.
+/// The maximum length of an executable's name in an error message.
 const MAX_SHOWN: usize = 512;
 
-/// What to run.
+/// An `exec` command with its environment, input and timeout.
 pub(crate) struct ExecPlan<'a> {
     pub(crate) job: RequestId,
-    /// The worker's name, for errors.
+    /// The worker's name, for error messages.
     pub(crate) worker: &'a str,
-    /// The program and its arguments.
+    /// The executable and its arguments.
     pub(crate) command: &'a [String],
-    /// The whole environment. Names must not start with `_`.
+    /// The complete environment. Names must not start with `_`.
     pub(crate) env: Vec<(String, OsString)>,
     pub(crate) input: Option<File>,
     pub(crate) timeout: Duration,
-    /// How much of the timeout has passed already.
+    /// How much of the timeout has already elapsed.
     pub(crate) elapsed: Duration,
 }
 
-/// The one message of a connection.
+/// A request from the worker to an exec guard. Each connection carries at most one.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum Call {
-    /// The next part, or the last one again.
-    Part { number: u32, most: usize },
-    /// Stop the command, if it still runs, and exit.
+    /// Requests the next part of the response, or the previous part again.
+    Part {
+        number: u32,
+        #[serde(rename = "most")]
+        most: usize,
+    },
+    /// Stops the command if it is still running, and makes the guard exit.
     Stop,
 }
 
-/// Handle to a guard. Dropping it stops the command, unless the worker itself is stopping.
+/// A handle to an exec guard. Dropping it stops the command, unless the worker itself is shutting down.
 pub(crate) struct ExecGuard {
     job: RequestId,
-    /// Idle until the stop. While it is open, the guard knows that a worker will take its output.
+    /// Unused until the stop request. While it is open, the guard knows that a worker will read the output.
     connection: OwnedFd,
     worker_stop: CancellationToken,
 }
 
 impl ExecGuard {
-    /// Starts a guard, which starts the command. After an error the command has certainly not run.
+    /// Starts a guard, which starts the command. An error guarantees that the command has not run.
     pub(crate) fn start(plan: ExecPlan<'_>, worker_stop: CancellationToken) -> Result<Self, Failure> {
-        let (job, worker, command) = (plan.job, plan.worker, plan.command);
+        let ExecPlan { job, worker, command, .. } = plan;
         let connection = spawn(plan).map_err(|error| not_started(command, worker, &error))?;
         Ok(Self { job, connection, worker_stop })
     }
 
-    /// The guard that an earlier worker process started for this job.
+    /// Reconnects to the guard that a previous worker process started for this job, if it still exists.
     pub(crate) fn find(job: RequestId, worker_stop: CancellationToken) -> Option<Self> {
         connect(job).ok().map(|connection| Self { job, connection, worker_stop })
     }
 
-    /// Waits for a part of the answer. Cancel safe.
+    /// Waits for the given part of the response. Cancel safe.
     pub(crate) async fn part(&self, number: u32, most: usize) -> Part {
         loop {
             match self.request(&Call::Part { number, most }).await {
@@ -104,7 +109,8 @@ impl ExecGuard {
     }
 
     async fn request(&self, call: &Call) -> io::Result<Part> {
-        let (mut stream, mut reply) = (UnixStream::from_std(connect(self.job)?.into())?, Vec::new());
+        let mut stream = UnixStream::from_std(connect(self.job)?.into())?;
+        let mut reply = Vec::new();
         send(&stream, call);
         stream.read_to_end(&mut reply).await?;
         decode(&reply).map_err(io::Error::other)
@@ -119,7 +125,8 @@ impl Drop for ExecGuard {
     }
 }
 
-/// The guard gets its listener as descriptor 0, and the command's input as descriptor 2.
+/// Spawns the guard with its listener as descriptor 0 and the command's input as descriptor 2. Returns a connection to
+/// the guard.
 fn spawn(plan: ExecPlan<'_>) -> io::Result<OwnedFd> {
     let listener = socket()?;
     rustix::net::bind(&listener, &address(plan.job)?)?;
@@ -130,7 +137,7 @@ fn spawn(plan: ExecPlan<'_>) -> io::Result<OwnedFd> {
     let mut command = Command::from(own_program(EXEC, Path::new(&plan.job.to_string())));
     command.envs(plan.env).envs(plan.command.iter().enumerate().map(|(at, word)| (format!("{WORD}{at}"), word)));
     command.env(WORKER, plan.worker).env(TIMEOUT, millis(plan.timeout).to_string()).env(DEADLINE, deadline.to_string());
-    // Tokio reaps a child that was dropped.
+    // Tokio reaps a dropped child in the background.
     command.stdin(listener).stdout(Stdio::null()).stderr(input).spawn()?;
     Ok(connection)
 }
@@ -149,7 +156,7 @@ fn connect(job: RequestId) -> io::Result<OwnedFd> {
     if is_same_user(&socket) { Ok(socket) } else { Err(ErrorKind::ConnectionRefused.into()) }
 }
 
-/// Abstract sockets have no permissions, so both sides check their peer.
+/// Whether the peer runs as the same user. Abstract sockets have no permissions, so both sides check this.
 fn is_same_user(socket: impl AsFd) -> bool {
     sockopt::socket_peercred(socket).is_ok_and(|peer| peer.uid == rustix::process::geteuid())
 }
@@ -157,9 +164,9 @@ fn is_same_user(socket: impl AsFd) -> bool {
 fn not_started(command: &[String], worker: &str, error: &io::Error) -> Failure {
     let program = shorten(command.first().cloned().unwrap_or_default(), MAX_SHOWN);
     let (code, why) = match error.kind() {
-        ErrorKind::NotFound => (Code::NotFound, "there is no such program".to_owned()),
-        ErrorKind::ArgumentListTooLong => (Code::TooLarge, "its arguments are too long".to_owned()),
+        ErrorKind::NotFound => (Code::NotFound, "executable not found".to_owned()),
+        ErrorKind::ArgumentListTooLong => (Code::TooLarge, "argument list too long".to_owned()),
         _ => (Code::Invalid, error.to_string()),
     };
-    Failure::new(code, format!("'{program}' cannot be run on worker '{worker}': {why}"))
+    Failure::new(code, format!("cannot run '{program}' on worker '{worker}': {why}"))
 }

@@ -1,7 +1,7 @@
-//! The launcher: a child of the guard that takes the task's cgroup, mounts, limits and user, and then becomes the task's program.
+//! The launcher: a child of the guard that applies the task's cgroup, mounts, limits and user, and then execs the task.
 //!
-//! Its input is a socket to the guard. It waits there until the guard is able to end it, and says there why it has failed.
-//! For a container it stays, and says there too when the container has started.
+//! Its stdin is a socket to the guard. The launcher waits on it until the guard is able to kill the task, and reports
+//! failures through it. For a container the launcher keeps running, and also reports when the container has started.
 
 use super::cgroup::Enforced;
 use super::{End, MARK, PLAN, Plan, read, send};
@@ -23,41 +23,44 @@ use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-/// A program of an app, and how it is started.
+/// An app's executable, and the environment in which it is started.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Launch {
     pub(crate) program: PathBuf,
     pub(crate) args: Vec<String>,
-    /// Its environment, but for `variables`.
+    /// The environment, except for the rendered `variables`.
     pub(crate) env: Vec<(String, OsString)>,
-    /// Its working directory.
+    /// The working directory, which is the unpacked archive.
+    #[serde(rename = "folder")]
     pub(crate) folder: PathBuf,
-    /// None for the worker's own.
+    /// The Unix identity to run as, or `None` for the worker's.
     pub(crate) user: Option<Identity>,
+    #[serde(rename = "passage")]
     pub(crate) passage: Option<Passage>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) account: Option<Account>,
-    /// The program is one of the machine.
+    /// Whether the executable is installed on the machine, rather than part of the archive.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_installed: bool,
     #[serde(skip)]
     pub(crate) variables: Variables,
 }
 
-/// Rendered variables. They may hold secrets, so they are in no file: guard and launcher get them in their environment.
+/// Rendered environment variables. They may contain secrets, so they are never written to a file: the guard and the
+/// launcher receive them in their environment.
 #[derive(Clone, Default)]
 pub(crate) struct Variables(pub(crate) BTreeMap<String, String>);
 
 impl Variables {
-    /// Guard and launcher may be root, so a name such as `LD_PRELOAD` must mean nothing to them.
+    /// The guard and the launcher may run as root, so a name such as `LD_PRELOAD` must have no effect on them.
     const PREFIX: &str = "LONGSHORE_ENV_";
 
-    /// For the environment of a guard or launcher.
+    /// Returns the variables with prefixed names, for the environment of a guard or launcher.
     pub(super) fn wrapped(&self) -> impl Iterator<Item = (String, &String)> {
         self.0.iter().map(|(name, value)| (format!("{}{name}", Self::PREFIX), value))
     }
 
-    /// Those that this process was given.
+    /// Reads the prefixed variables from this process's environment.
     pub(super) fn received() -> Self {
         let unwrap = |(name, value): (OsString, OsString)| {
             Some((name.to_str()?.strip_prefix(Self::PREFIX)?.to_owned(), value.into_string().ok()?))
@@ -73,22 +76,22 @@ impl fmt::Debug for Variables {
 }
 
 impl Launch {
-    /// Gives the calling thread the task's mounts. Processes that it starts inherit them.
+    /// Sets up the task's mounts for the calling thread. Processes that the thread starts inherit them.
     pub(crate) fn mount(&self) -> io::Result<()> {
         if let Some(account) = &self.account {
-            // A worker in a container may not mount. Most programs run without a name.
+            // Errors are ignored: a worker in a container may be unable to mount, and most programs need no user name.
             let _ = account.mount(&self.folder);
         }
         self.passage.as_ref().map_or(Ok(()), Passage::open)
     }
 
-    /// Gives a command the arguments, the directory and the environment.
+    /// Sets the arguments, the working directory and the environment of a command.
     pub(crate) fn prepare(&self, command: &mut Command) {
         command.args(&self.args).current_dir(&self.folder).env_clear().envs(self.env.iter().cloned());
         command.envs(&self.variables.0);
     }
 
-    /// Becomes its user. The calling process must have one thread.
+    /// Switches to the task's user and groups. The calling process must be single-threaded.
     pub(super) fn take_user(&self) -> io::Result<()> {
         let Some(Identity { uid, gid, groups }) = &self.user else { return Ok(()) };
         set_thread_groups(&groups.iter().copied().map(Gid::from_raw).collect::<Vec<_>>())?;
@@ -96,27 +99,28 @@ impl Launch {
         Ok(set_thread_uid(Uid::from_raw(*uid))?)
     }
 
-    /// Why the system has refused the program, for people.
+    /// Formats an exec error for users, with a hint at its likely cause.
     pub(crate) fn explain(&self, error: &io::Error) -> String {
         let why = match error.kind() {
             ErrorKind::NotFound if self.is_installed => "; install it on this machine",
             ErrorKind::PermissionDenied if self.is_installed => "; it must be executable for all users",
             ErrorKind::NotFound => {
-                "; its interpreter (the `#!` line) or loader is not on this machine, or the file has Windows line ends"
+                "; its interpreter (the `#!` line) or loader is not on this machine, or the file has Windows line endings"
             }
             ErrorKind::PermissionDenied if self.user.is_some() => {
-                "; its interpreter (the `#!` line) is not for all users"
+                "; its interpreter (the `#!` line) is not executable by all users"
             }
             _ => "",
         };
         let program = self.program.strip_prefix(&self.folder).unwrap_or(&self.program);
-        format!("'{}' cannot be run: {error}{why}", program.display())
+        format!("cannot run '{}': {error}{why}", program.display())
     }
 }
 
-/// Returns only when the program cannot be started, or a container's end needs more words than its exit code.
+/// The entry point of the launcher process. Returns only if the task cannot be started, or if a container's exit code
+/// alone does not describe its outcome.
 pub(super) fn run(folder: &Path) -> io::Result<()> {
-    // This copy is closed when the program begins, which tells the guard.
+    // This descriptor is close-on-exec, so the guard sees EOF when the exec succeeds.
     let guard = io::stdin().as_fd().try_clone_to_owned()?;
     let Err(end) = become_task(folder);
     send(guard, &end);
@@ -135,11 +139,12 @@ fn become_task(folder: &Path) -> Result<Infallible, End> {
         std::process::exit(container.run(&plan, || send(io::stdin(), &"started"))?);
     }
     let error = command.exec();
-    // An archive never changes, but a program can be installed later.
+    // An archive never changes, but a missing executable of the machine can be installed later.
     let permanent = matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied | ErrorKind::InvalidInput);
     Err(End::NotStarted { why: plan.launch.explain(&error), permanent: permanent && !plan.launch.is_installed })
 }
 
+/// Waits for the guard's go-ahead, and then applies the cgroup, mounts, resource limits and user to this process.
 fn confine(Plan { launch, limits, cgroup, soft_open_files, .. }: &Plan) -> io::Result<()> {
     let mut line = String::new();
     io::stdin().read_line(&mut line)?;
@@ -150,22 +155,24 @@ fn confine(Plan { launch, limits, cgroup, soft_open_files, .. }: &Plan) -> io::R
     }
     launch.mount()?;
     if soft_open_files.is_some() {
-        // Fails only if the hard limit was lowered below it since.
+        // This fails only if the hard limit has since been lowered below that value.
         let _ = setrlimit(Resource::Nofile, Rlimit { current: *soft_open_files, ..getrlimit(Resource::Nofile) });
     }
     limit(Resource::Nofile, limits.open_files)?;
-    // Not the address space: Go and Java reserve far more of it than they use.
-    limit(Resource::Data, limits.memory.filter(|_| !enforced.memory))?;
+    if !enforced.memory {
+        // RLIMIT_AS would not work: Go and Java reserve far more address space than they use.
+        limit(Resource::Data, limits.memory)?;
+    }
     launch.take_user()?;
-    // After the change of the user, which would undo it.
+    // This must come after the user switch, which clears the setting.
     set_parent_process_death_signal(Some(Signal::KILL))?;
     match getppid() {
         Some(parent) if parent.as_raw_pid() == guard => Ok(()),
-        _ => Err(io::Error::other("its guard has ended")),
+        _ => Err(io::Error::other("the task's guard has exited")),
     }
 }
 
-/// Sets a limit; where this process may not raise it so far, the highest one that it may have.
+/// Sets a soft and hard resource limit. If this process may not raise it that far, uses the current hard limit.
 fn limit(resource: Resource, most: Option<u64>) -> io::Result<()> {
     let Some(most) = most else { return Ok(()) };
     let set = |most| setrlimit(resource, Rlimit { current: Some(most), maximum: Some(most) });

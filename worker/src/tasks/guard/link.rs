@@ -1,7 +1,7 @@
-//! The worker's side of a guard: starts it, tells it each wish, and finds out how the run has ended.
+//! The worker's side of a guard: starts it, sends it the desired state, and determines the outcome of the run.
 //!
-//! The worker makes the guard's socket and hands it over. So there is a guard exactly while the socket takes connections, at
-//! whatever moment a worker was killed. A guard of an earlier worker is followed like a new one.
+//! The worker creates the guard's socket and passes it on. A guard therefore exists exactly while the socket accepts
+//! connections, no matter when a worker was killed. A guard of a previous worker process is handled like a new one.
 
 use super::{End, GUARD, News, PLAN, Plan, STATUS, Status, TasksUnit, Wish, cleaner, own_program, read, send};
 use crate::data_folder::replace;
@@ -20,14 +20,15 @@ use tokio::process::{Child, Command};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-/// A guard that is still there so long after it had to kill its task is halted or stuck, and is killed. In milliseconds.
+/// A guard that is still alive this long after its SIGKILL deadline is stopped or stuck, and the worker kills it.
 const OVERDUE: u64 = 3000;
-/// A guard that has not answered a new connection within this time is halted. Less for a running task with a short lease.
+/// A guard that sends no status on a new connection within this time is considered stopped. The timeout is scaled down
+/// for an adopted task with a short lease.
 const GREETING: Duration = Duration::from_secs(8);
-/// Pause before what has failed is tried again.
+/// Delay before a failed connect or kill is retried.
 const RETRY: Duration = Duration::from_millis(200);
 
-/// Where a task's guard is found.
+/// The paths through which the worker reaches a task's guard.
 #[derive(Debug, Clone)]
 pub(crate) struct GuardLink {
     /// The task's directory.
@@ -36,7 +37,7 @@ pub(crate) struct GuardLink {
 }
 
 impl GuardLink {
-    /// Removes what the last guard has said. Returns the number of the next run. Blocks.
+    /// Removes the previous guard's status file, and returns the number of the next run. Blocks.
     pub(crate) fn prepare(&self) -> io::Result<u32> {
         match crate::reserve::remove(&self.folder.join(STATUS)) {
             Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
@@ -44,12 +45,12 @@ impl GuardLink {
         }
     }
 
-    /// What the last guard was told to run. Blocks.
+    /// Reads the plan of the latest run. Blocks.
     pub(in crate::tasks) fn plan(&self) -> Option<Plan> {
         read(&self.folder.join(PLAN)).ok()
     }
 
-    /// Starts a guard. Blocks.
+    /// Writes the plan and spawns a guard for it. Blocks.
     pub(in crate::tasks) fn start(&self, plan: &Plan) -> io::Result<Child> {
         if let Some(unit) = TasksUnit::get() {
             unit.ensure_running();
@@ -61,12 +62,13 @@ impl GuardLink {
         command.envs(crate::tasks::inherited()).stdin(listener).stdout(Stdio::null()).stderr(Stdio::null()).spawn()
     }
 
-    /// Whether there may be a guard.
+    /// Whether a guard may be running. An inconclusive connection error counts as yes.
     pub(crate) async fn exists(&self) -> bool {
         !UnixStream::connect(&self.socket).await.is_err_and(|error| is_absent(&error))
     }
 
-    /// Resolves when no process of the run is left. `told` is called whenever the guard reports.
+    /// Supervises the guard until no process of the run is left, and returns the outcome. Calls the callback for each
+    /// status that the guard sends.
     pub(in crate::tasks) async fn follow(
         self,
         child: Option<Child>,
@@ -79,8 +81,10 @@ impl GuardLink {
         while heard.as_ref().is_none_or(|status| status.end.is_none()) {
             match UnixStream::connect(&self.socket).await {
                 Ok(stream) if timeout(greeting, stream.readable()).await.is_err() => {
-                    tracing::warn!(folder = %self.folder.display(), "a guard does not answer; killing it and its task");
-                    read::<Status>(&self.folder.join(STATUS)).iter().for_each(|status| status.guard.kill());
+                    tracing::warn!(dir = %self.folder.display(), "guard is not responding; killing it and its task");
+                    if let Ok(status) = read::<Status>(&self.folder.join(STATUS)) {
+                        status.guard.kill();
+                    }
                 }
                 Ok(stream) => talk(stream, &mut wishes, &mut heard, &told).await,
                 Err(error) if is_absent(&error) => break,
@@ -90,7 +94,7 @@ impl GuardLink {
         let mut end = None;
         if let Some(status) = heard {
             if status.end.is_none() {
-                // Its socket may have been removed.
+                // The guard may still be alive if only its socket was removed.
                 status.guard.kill();
             }
             status.guard.ended(child).await;
@@ -101,7 +105,7 @@ impl GuardLink {
             if let Some(end) = end {
                 let link = self.clone();
                 if let Err(error) = blocking(move || link.forget_fingerprint()).await {
-                    tracing::warn!(folder = %self.folder.display(), %error, "cannot remove the fingerprint of a run");
+                    tracing::warn!(dir = %self.folder.display(), %error, "cannot remove the fingerprint of a run");
                 }
                 return end;
             }
@@ -109,32 +113,39 @@ impl GuardLink {
             match blocking(move || link.recover()).await {
                 Ok(found) => end = Some(found),
                 Err(error) => {
-                    tracing::warn!(folder = %self.folder.display(), %error, "cannot clean up after a task; trying again");
+                    tracing::warn!(dir = %self.folder.display(), %error, "cannot clean up after a task; retrying");
                     sleep(RETRY * 10).await;
                 }
             }
         }
     }
 
-    /// A guess at a secret could be tested against it, so it does not outlive the run. Blocks.
+    /// Removes the fingerprint from the plan on disk after the run, since it could be used to test guesses of a secret.
+    /// Blocks.
     fn forget_fingerprint(&self) -> io::Result<()> {
         let Some(plan) = self.plan().filter(|plan| plan.rendered.is_some()) else { return Ok(()) };
         replace(&self.folder.join(PLAN), &serde_json::to_vec(&Plan { rendered: None, ..plan })?)
     }
 
-    /// How a run has ended whose guard is gone. If that was killed, its cleaner may have been too: so this cleans again. Blocks.
+    /// Determines the outcome of a run whose guard is gone. If the guard was killed, its cleaner may have been killed too,
+    /// so this runs the cleaner again. Blocks.
     fn recover(&self) -> io::Result<End> {
         let status = match read::<Status>(&self.folder.join(STATUS)) {
             Ok(Status { end: Some(end), .. }) => return Ok(end),
             Err(error) if error.kind() == ErrorKind::NotFound => {
-                return Ok(End::NotStarted { why: "its guard has ended before the start".into(), permanent: false });
+                return Ok(End::NotStarted {
+                    why: "the guard exited before starting the task".into(),
+                    permanent: false,
+                });
             }
             status => status.ok(),
         };
-        status.iter().for_each(|status| status.guard.kill());
-        let how = "ended because its guard was killed or the machine has restarted".to_owned();
+        if let Some(status) = &status {
+            status.guard.kill();
+        }
+        let how = "terminated because its guard was killed or the machine rebooted".to_owned();
         if let Ok(plan) = read::<Plan>(&self.folder.join(PLAN)) {
-            // The number of a process that has ended may be another program's by now.
+            // If the task's process has exited, its pid may have been reused.
             let group = status.and_then(|status| status.task).filter(Process::is_alive).map(|task| task.pid());
             if !cleaner::command(&plan, group).stdin(Stdio::null()).status()?.success() {
                 return Err(io::Error::other("the cleaner was killed"));
@@ -149,13 +160,14 @@ fn is_absent(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::NotFound | ErrorKind::ConnectionRefused)
 }
 
-/// When the worker ends the task in place of its guard. Under a lease, at most half way from SIGKILL to the start elsewhere.
+/// Returns when the worker kills the task itself because the guard has failed to. With a lease, that is at most halfway
+/// between the SIGKILL deadline and the earliest start on another worker.
 fn overdue_at(wish: Wish) -> Option<u64> {
     let by_lease = wish.granted().map(|lease| lease.asked + lease.length.kill_ms().midpoint(lease.length.wait_ms()));
     wish.deadlines().map(|deadlines| deadlines.kill + OVERDUE).into_iter().chain(by_lease).min()
 }
 
-/// Until the connection ends.
+/// Sends desired states and receives statuses until the connection closes. Kills the guard if it misses a deadline.
 async fn talk(
     mut stream: UnixStream,
     wishes: &mut watch::Receiver<Wish>,
@@ -181,7 +193,7 @@ async fn talk(
             Ok(()) = wishes.changed() => send(writer.as_ref(), &*wishes.borrow_and_update()),
             () = sleep(Duration::from_millis(left.unwrap_or(0)).max(RETRY)), if left.is_some() => {
                 if let Some(guard) = heard.as_ref().map(|status| &status.guard).filter(|guard| guard.is_alive()) {
-                    tracing::warn!(pid = guard.pid(), "a guard has not ended its task in time; killing both");
+                    tracing::warn!(pid = guard.pid(), "guard did not stop its task in time; killing both");
                     guard.kill();
                 }
             }

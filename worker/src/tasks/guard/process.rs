@@ -1,6 +1,6 @@
-//! The guard's own process: starts the task, keeps its deadlines, and leaves none of its processes behind.
+//! The guard process: starts the task, enforces its deadlines, and leaves none of its processes behind.
 //!
-//! While the task runs, this thread waits neither for the disk nor for the worker.
+//! While the task runs, the main thread never blocks on the disk or on the worker.
 
 use super::cgroup::Enforced;
 use super::{Cause, Deadlines, End, LAUNCH, PLAN, Pause, Plan, STATUS, Status, Variables, Wish};
@@ -27,20 +27,22 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinSet;
 use tokio::time::{interval, sleep, timeout};
 
-/// How often the guard looks whether all processes have ended.
+/// How often the guard checks whether all processes have exited during cleanup.
 const LOOK: Duration = Duration::from_millis(10);
-/// How often it looks whether the task has run out of memory.
+/// How often the guard checks the cgroup for OOM kills.
 const CHECK_MEMORY: Duration = Duration::from_secs(1);
-/// Time for the last output. It ends at once, unless the task has handed its pipe to another program.
+/// How long to wait for the remaining output. The pipes close immediately, unless the task has passed one to an
+/// unrelated process.
 const LAST_OUTPUT: Duration = Duration::from_secs(2);
-/// How often a pause looks for processes that were started meanwhile.
+/// How many times a pause repeats SIGSTOP to catch processes that were forked in the meantime.
 const PAUSE_ROUNDS: usize = 10;
 
-/// Guards the run that is planned in a task's directory. Its standard input is the socket at which it listens for the worker.
+/// The entry point of the guard process, for the plan in a task's directory. Its stdin is the socket on which it
+/// listens for the worker.
 pub(super) fn run(folder: &Path) -> io::Result<()> {
-    // Away from the worker's terminal: its Ctrl-C is not for tasks, and an app must not type there.
+    // Detach from the worker's terminal: Ctrl-C there must not reach tasks, and an app must not inject input there.
     setsid()?;
-    // Processes of the task that lose their parent become children of the guard.
+    // Orphaned processes of the task are reparented to the guard.
     set_child_subreaper(Some(getpid()))?;
     rustix::thread::set_name(c"longshore-guard")?;
     let plan: Plan = read(&folder.join(PLAN))?;
@@ -76,7 +78,7 @@ struct Guard<'a> {
     cleaner: Option<Child>,
     enforced: Enforced,
     paused: bool,
-    /// SIGTERM, which stands for the stop signal, or SIGKILL.
+    /// The last signal sent to stop the task: SIGTERM, which stands for the configured stop signal, or SIGKILL.
     sent: Option<Signal>,
 }
 
@@ -84,9 +86,9 @@ impl Guard<'_> {
     async fn run(mut self) -> io::Result<()> {
         let end = match self.start() {
             Ok((task, launcher)) => {
-                // After an error the guard ends, and the cleaner takes the task with it.
+                // On an error the guard exits, and the cleaner then kills the task.
                 let code = self.watch(task, &launcher).await?;
-                // Cleaning up may take longer than the task needs to count as ready.
+                // Cleanup may outlast the task's readiness delay, and the task must not be reported as ready.
                 self.status.is_preparing = true;
                 self.tell();
                 signal_group(task, Signal::KILL);
@@ -96,23 +98,23 @@ impl Guard<'_> {
                     said => said.unwrap_or_else(|| self.describe(code)),
                 }
             }
-            Err(error) => End::NotStarted { why: format!("it cannot be started: {error}"), permanent: false },
+            Err(error) => End::NotStarted { why: format!("cannot start the task: {error}"), permanent: false },
         };
         self.clean().await;
         let _ = timeout(LAST_OUTPUT, async { while self.outputs.join_next().await.is_some() {} }).await;
         self.event(end.text());
         self.status.end = Some(end);
         self.tell();
-        // A full disk has no room for a second file.
+        // A full disk has no space for a temporary file, so fall back to overwriting in place.
         self.save().or_else(|_| std::fs::write(self.folder.join(STATUS), serde_json::to_vec(&self.status)?))
     }
 
-    /// Returns the task's process id, and the socket on which the launcher says why it has failed.
+    /// Spawns the launcher and the cleaner. Returns the task's pid, and the socket on which the launcher reports errors.
     fn start(&mut self) -> io::Result<(i32, net::UnixStream)> {
         self.event(&format!("started: {}", self.plan.title));
         let (launcher, input) = net::UnixStream::pair()?;
         if self.stop_signal() != Signal::TERM {
-            // The task would inherit an ignored signal, as under `nohup`, but not a handled one.
+            // Install a handler: the task would inherit an ignored signal, as under `nohup`, but not a handled one.
             drop(signal(SignalKind::from_raw(self.stop_signal().as_raw()))?);
         }
         let mut command = own_program(LAUNCH, self.folder);
@@ -123,21 +125,22 @@ impl Guard<'_> {
         self.start_cleaner(task)?;
         self.enforced = self.plan.cgroup.make(pid, &self.plan.limits);
         if self.plan.limits.cpu.is_some() && !self.enforced.cpu {
-            self.event("limits.cpu has no effect here: the worker may not make a cgroup for it");
+            self.event("limits.cpu has no effect here: the worker is not permitted to create a cgroup");
         }
         self.status.task = Some(Process::find(task)?);
         self.save()?;
         if self.lease_is_over(boot_ms()) {
-            return Err(io::Error::other("its lease has run out"));
+            return Err(io::Error::other("its lease has expired"));
         }
         send(&launcher, &(getpid().as_raw_pid(), self.enforced));
         Ok((task, launcher))
     }
 
+    /// Creates a pipe whose content is copied to the log as the given stream.
     fn output(&mut self, stream: &'static str) -> io::Result<PipeWriter> {
         let (reader, writer) = io::pipe()?;
         if let Some(user) = &self.plan.launch.user {
-            // So that the app can open `/dev/stderr`.
+            // The app must own the pipe to be able to open `/dev/stderr`.
             std::os::unix::fs::fchown(&writer, Some(user.uid), Some(user.gid))?;
         }
         let log = Arc::clone(&self.log);
@@ -152,15 +155,19 @@ impl Guard<'_> {
         Ok(())
     }
 
-    /// Until the task's program has ended. Returns its exit code.
+    /// Supervises the task until its main process has exited, and returns the exit code.
     async fn watch(&mut self, task: i32, launcher: &net::UnixStream) -> io::Result<i32> {
         let listener = net::UnixListener::from(io::stdin().as_fd().try_clone_to_owned()?);
         listener.set_nonblocking(true)?;
-        let (listener, timer) = (UnixListener::from_std(listener)?, Timer::new()?);
+        let listener = UnixListener::from_std(listener)?;
+        let timer = Timer::new()?;
         launcher.set_nonblocking(true)?;
         let launcher = UnixStream::from_std(launcher.try_clone()?)?;
-        let (mut children, mut shutdown) = (signal(SignalKind::child())?, signal(SignalKind::terminate())?);
-        let (mut code, mut memory, mut is_launching) = (None, interval(CHECK_MEMORY), true);
+        let mut children = signal(SignalKind::child())?;
+        let mut shutdown = signal(SignalKind::terminate())?;
+        let mut code = None;
+        let mut memory = interval(CHECK_MEMORY);
+        let mut is_launching = true;
         loop {
             while let Some((pid, status)) = wait(WaitOptions::NOHANG)? {
                 if pid.as_raw_pid() == task {
@@ -169,14 +176,17 @@ impl Guard<'_> {
                     self.start_cleaner(task)?;
                 }
             }
-            // A shell ends at once on SIGTERM. The program that it has started still gets its time.
-            let others_end = || self.sent == Some(Signal::TERM) && !descendants(self.cleaner_pid()).is_empty();
-            if let Some(code) = code.filter(|_| !others_end()) {
-                return Ok(code);
+            if let Some(code) = code {
+                // A shell exits immediately on SIGTERM, but its children still get the full grace period.
+                let has_stopping_children =
+                    self.sent == Some(Signal::TERM) && !descendants(self.cleaner_pid()).is_empty();
+                if !has_stopping_children {
+                    return Ok(code);
+                }
             }
             let next = self.act(task);
             tokio::select! {
-                // When the machine shuts down, the task gets SIGTERM too. Its exit code 0 must not count as complete work.
+                // At system shutdown the task gets SIGTERM too, and its exit code 0 must not count as completion.
                 biased;
                 _ = shutdown.recv() => {
                     let term = boot_ms();
@@ -186,12 +196,13 @@ impl Guard<'_> {
                 }
                 result = timer.until(next) => result?,
                 _ = children.recv() => {}
-                // The kernel kills only one process. The rest must not look like a task that works.
+                // The OOM killer kills only one process. Kill the others too, so that the task does not look alive.
                 _ = memory.tick(), if self.enforced.memory => if self.plan.cgroup.was_out_of_memory() {
                     self.signal_all(task, Signal::KILL);
                 },
                 has_started = has_started(&launcher, &self.plan), if is_launching => {
-                    (is_launching, self.status.is_preparing) = (false, !has_started);
+                    is_launching = false;
+                    self.status.is_preparing = !has_started;
                     self.tell();
                 }
                 accepted = listener.accept() => {
@@ -203,11 +214,12 @@ impl Guard<'_> {
         }
     }
 
-    /// A lease that has run out and an order to stop are final.
+    /// Applies a desired state from the worker. An expired lease and a stop command cannot be undone.
     fn take(&mut self, wish: Wish) {
-        let Wish { lease, lease_length, .. } =
-            self.wish.renewed(wish.granted().filter(|_| self.status.cause != Some(Cause::Lease)));
-        (self.status.lease, self.status.lease_length) = (lease, lease_length);
+        let renewal = if self.status.cause == Some(Cause::Lease) { None } else { wish.granted() };
+        let Wish { lease, lease_length, .. } = self.wish.renewed(renewal);
+        self.status.lease = lease;
+        self.status.lease_length = lease_length;
         let stop = wish.stop.map(|stop| stop.or_earlier(self.wish.stop)).or(self.wish.stop);
         self.wish = Wish { lease, lease_length, stop, ..wish };
     }
@@ -216,9 +228,10 @@ impl Guard<'_> {
         self.wish.granted().is_some_and(|lease| lease.deadlines().term <= now)
     }
 
-    /// Sends the signals that are due. Returns when the next one is.
+    /// Sends the signals that are due, and returns the time of the next one.
     fn act(&mut self, task: i32) -> Option<u64> {
-        let (now, deadlines) = (boot_ms(), self.wish.deadlines());
+        let now = boot_ms();
+        let deadlines = self.wish.deadlines();
         if self.status.cause.is_none() && self.lease_is_over(now) {
             self.status.cause = Some(Cause::Lease);
             self.tell();
@@ -230,7 +243,7 @@ impl Guard<'_> {
         let due = if kill <= now { Signal::KILL } else { Signal::TERM };
         if self.sent.replace(due) != Some(due) {
             self.signal_all(task, if due == Signal::TERM { self.stop_signal() } else { due });
-            // A halted process would not see SIGTERM.
+            // A stopped process does not handle SIGTERM until it is resumed.
             self.signal_all(task, Signal::CONT);
         }
         (now < kill).then_some(kill)
@@ -238,7 +251,7 @@ impl Guard<'_> {
 
     fn stop_signal(&self) -> Signal {
         match self.plan.stop_signal {
-            // A container's launcher translates it.
+            // A container's launcher translates SIGTERM into the configured signal.
             _ if self.plan.container.is_some() => Signal::TERM,
             StopSignal::Term => Signal::TERM,
             StopSignal::Int => Signal::INT,
@@ -250,6 +263,7 @@ impl Guard<'_> {
         }
     }
 
+    /// Pauses or resumes the task to match the desired state.
     fn pause(&mut self, task: i32) {
         let runs_container = self.plan.container.is_some() && !self.status.is_preparing;
         let wanted = self.wish.paused && (self.wish.ready || runs_container || self.plan.pause == Pause::Stop);
@@ -272,30 +286,40 @@ impl Guard<'_> {
         }
     }
 
-    /// Signals each process of the task once. Returns those that have left its group.
+    /// Signals each process of the task once. Returns the pids of those that have left its process group.
     fn signal_all(&self, task: i32, signal: Signal) -> BTreeSet<i32> {
         signal_group(task, signal);
-        let all = descendants(self.cleaner_pid()).into_iter();
-        all.filter(|(_, group)| *group != task).map(|(pid, _)| pid).inspect(|pid| signal_one(*pid, signal)).collect()
+        let mut detached = BTreeSet::new();
+        for (pid, group) in descendants(self.cleaner_pid()) {
+            if group != task {
+                signal_one(pid, signal);
+                detached.insert(pid);
+            }
+        }
+        detached
     }
 
     fn cleaner_pid(&self) -> Option<i32> {
         self.cleaner.as_ref().map(|cleaner| cleaner.id().cast_signed())
     }
 
-    /// Lets the cleaner work, and kills processes until the guard has no child left.
+    /// Triggers the cleaner by closing its stdin, and kills processes until the guard has no children left.
     async fn clean(&mut self) {
         let cleaner = self.cleaner_pid();
         self.cleaner = None;
         while let Ok(ended) = wait(WaitOptions::NOHANG) {
             if ended.is_none() {
-                descendants(cleaner).into_iter().for_each(|(pid, _)| signal_one(pid, Signal::KILL));
+                for (pid, _) in descendants(cleaner) {
+                    signal_one(pid, Signal::KILL);
+                }
                 sleep(LOOK).await;
             }
         }
     }
 
+    /// Builds the outcome of a run whose main process has exited with `code`.
     fn describe(&self, code: i32) -> End {
+        // The dashboard matches the text "ended with code".
         let ended = match code {
             129..=192 => format!("ended by signal {} (code {code})", code - 128),
             _ => format!("ended with code {code}"),
@@ -311,11 +335,11 @@ impl Guard<'_> {
             _ if self.sent == Some(Signal::KILL) => format!("killed because it did not stop in time; {ended}"),
             _ if self.sent.is_some() => format!("stopped; {ended}"),
             (_, limit) if self.plan.cgroup.was_out_of_memory() => {
-                format!("out of memory ({}); {ended}", limit.as_deref().unwrap_or("the machine has none left"))
+                format!("out of memory ({}); {ended}", limit.as_deref().unwrap_or("the machine's memory is exhausted"))
             }
-            // Without a cgroup the program is only refused more memory, and ends in its own way.
+            // Without a cgroup, allocations simply fail, and the process exits in its own way.
             (_, Some(limit)) if code != 0 && !has_cgroup => {
-                format!("{ended}, perhaps out of memory ({limit})")
+                format!("{ended}, possibly out of memory ({limit})")
             }
             _ => ended,
         };
@@ -337,8 +361,8 @@ impl Guard<'_> {
     }
 }
 
-/// Waits for the launcher: `exec` closes its socket, and a container's start is a JSON string. Anything else is a failure, which
-/// stays in the socket to be read at the end.
+/// Waits for the launcher's result. A successful `exec` closes the socket, and a started container is reported as a
+/// JSON string. Anything else is an error, which is left in the socket and read when the run has exited.
 async fn has_started(launcher: &UnixStream, plan: &Plan) -> bool {
     let mut first = [0];
     let peek = || Ok(rustix::net::recv(launcher, &mut first, rustix::net::RecvFlags::PEEK)?.0);
@@ -349,7 +373,7 @@ async fn has_started(launcher: &UnixStream, plan: &Plan) -> bool {
     }
 }
 
-/// Never resolves while no worker is connected.
+/// Reads the next desired state from the worker. Never resolves while no worker is connected.
 async fn next_wish(worker: &mut Option<Lines<BufReader<UnixStream>>>) -> Wish {
     if let Some(lines) = worker
         && let Ok(Some(line)) = lines.next_line().await

@@ -1,6 +1,6 @@
 //! Renders templates in a child process, so that no template can hang or crash the worker.
 //!
-//! The child's standard input is a socket, which carries the job and then the result. Both may hold secrets.
+//! The child's stdin is a socket, which carries the job and then the result. Both may contain secrets.
 
 use super::{RENDER, own_program};
 use longshore_archive::template::{Inputs, Rendered, TemplateError, Templates};
@@ -16,14 +16,15 @@ use std::path::PathBuf;
 use std::process::Stdio;
 use std::time::Duration;
 
-/// Seconds of CPU time: more than a slow machine needs to use up the templates' fuel.
+/// The child's CPU time limit. It is more than a slow machine needs to exhaust the template engine's fuel.
 const CPU: u64 = 2;
-/// Bytes: the engine's stack, what its fuel pays for, and the program itself.
+/// The child's memory limit. It covers the engine's stack, the allocations that its fuel allows, and the binary itself.
 const MEMORY: u64 = 512 << 20;
-/// For a child that gets no CPU or waits for the disk. The supervisor waits meanwhile, so it is well within a lease.
+/// The wall-clock limit, for a child that gets no CPU or waits for the disk. The supervisor is blocked in the meantime,
+/// so this is well below the length of a lease.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The templates of a task whose archive is in `dir`.
+/// A request to render the templates of a task whose archive is unpacked in `dir`.
 #[derive(Serialize, Deserialize)]
 pub(in crate::tasks) struct RenderJob {
     pub(in crate::tasks) dir: PathBuf,
@@ -32,17 +33,17 @@ pub(in crate::tasks) struct RenderJob {
 }
 
 impl RenderJob {
-    /// The result, or why there is none. Blocks.
+    /// Renders the templates in a child process. An error is a message for the user. Blocks.
     pub(in crate::tasks) fn run(&self) -> Result<Rendered, String> {
         if self.templates().is_empty() {
             return Ok(Rendered::default());
         }
         let answer = self.ask_child().map_err(|error| match error.kind() {
-            io::ErrorKind::WouldBlock => format!("its templates were not rendered within {} s", TIMEOUT.as_secs()),
-            _ => format!("its templates cannot be rendered: {error}"),
+            io::ErrorKind::WouldBlock => format!("rendering the templates timed out after {} s", TIMEOUT.as_secs()),
+            _ => format!("cannot render the templates: {error}"),
         })?;
         let result: Result<Rendered, TemplateError> = serde_json::from_slice(&answer)
-            .map_err(|_| format!("its templates need more than {CPU} s of CPU time, or too much memory"))?;
+            .map_err(|_| format!("the templates need more than {CPU} s of CPU time, or too much memory"))?;
         result.map_err(|error| error.to_string())
     }
 
@@ -50,7 +51,8 @@ impl RenderJob {
         let (mut socket, input) = UnixStream::pair()?;
         socket.set_read_timeout(Some(TIMEOUT))?;
         socket.set_write_timeout(Some(TIMEOUT))?;
-        let (job, mut answer) = (serde_json::to_vec(self)?, Vec::new());
+        let job = serde_json::to_vec(self)?;
+        let mut answer = Vec::new();
         let mut child = own_program(RENDER, &self.dir)
             .stdin(OwnedFd::from(input))
             .stdout(Stdio::null())
@@ -65,18 +67,18 @@ impl RenderJob {
 
     fn templates(&self) -> Templates<'_> {
         let TaskSpec { flow, runtime, settings: TaskSettings { entry, env, files, health, .. }, .. } = &self.spec;
-        let program = entry.first().filter(|_| runtime == "exec").map(String::as_str);
+        let program = if runtime == "exec" { entry.first().map(String::as_str) } else { None };
         let probe = health.as_ref().map(|health| &health.probe);
         Templates { dir: &self.dir, flow, program, probe, env, files }
     }
 }
 
-/// The child.
+/// The entry point of the child process.
 pub(super) fn serve() -> io::Result<()> {
-    // A core dump would hold the secrets.
+    // A core dump would contain the secrets.
     set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
     for (resource, most) in [(Resource::Cpu, CPU), (Resource::Data, MEMORY)] {
-        // Fails only where the limit is lower already.
+        // This fails only if the limit is already lower.
         let _ = setrlimit(resource, Rlimit { current: Some(most), maximum: Some(most) });
     }
     let mut socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
@@ -96,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn work_that_costs_no_fuel_is_ended_too() {
+    fn expensive_template_that_uses_no_fuel_is_killed() {
         assert_eq!(render("{{ 1 + 1 }}".to_owned()).as_deref(), Ok("2"));
         let doubled = "{% set a = [a, a] %}{% set b = [b, b] %}".repeat(60);
         let error = render(format!("{{% set a = [1] %}}{{% set b = [1] %}}{doubled}{{{{ a == b }}}}")).unwrap_err();

@@ -1,7 +1,7 @@
 //! The transient systemd unit of a worker's tasks (docs/decisions/0019-systemd-and-exec-guards.md).
 //!
-//! It provides a delegated cgroup that outlives the worker, and stops the guards at shutdown while network and mounts are still
-//! there. The worker creates it itself, since `node upgrade` replaces the binary but no unit file.
+//! The unit provides a delegated cgroup that outlives the worker, and stops the guards at shutdown while the network
+//! and mounts are still available. The worker creates it, because `node upgrade` replaces the binary but no unit file.
 
 use std::fs;
 use std::io;
@@ -10,49 +10,50 @@ use std::process::Command;
 use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Time for the unit to start. Tasks wait for it, and exclusive ones must not miss their lease.
+/// How long the unit may take to start. Tasks wait for it, and exclusive tasks must not miss their lease.
 const START: Duration = Duration::from_secs(15);
-/// How often that is checked.
+/// How often to check whether the unit has started.
 const POLL: Duration = Duration::from_millis(50);
-/// After a failure, tasks start without waiting for the unit for this long.
+/// After the unit has failed to start, tasks start without it for this long.
 const RETRY: Duration = Duration::from_secs(60);
 const PROPERTIES: [&str; 9] = [
     "Description=Longshore tasks",
     "Delegate=cpu memory",
     "KillMode=mixed",
     "TasksMax=infinity",
-    // The death of the main process would take all tasks with it.
+    // If the main process were OOM-killed, systemd would kill all tasks.
     "OOMScoreAdjust=-1000",
-    // So would `systemctl isolate`, and tools that restart services after a library update.
+    // `systemctl isolate` would kill them too, as would tools that restart services after a library update.
     "IgnoreOnIsolate=yes",
     "RefuseManualStop=yes",
-    // Units stop in the reverse order.
+    // Units stop in reverse order, so these are still up while the tasks stop.
     "After=network.target network-online.target remote-fs.target docker.service",
     "Slice=system.slice",
 ];
 
-/// A process has one cgroup, so all its workers share the unit.
+/// A process has only one cgroup, so all workers in the process share the unit.
 static UNIT: OnceLock<Option<TasksUnit>> = OnceLock::new();
 
 /// The unit that holds the cgroups of this worker's tasks.
 pub(crate) struct TasksUnit {
     name: String,
-    /// The system service that runs the worker. In a login session there is none, and systemd stops the guards with the session.
+    /// The system service that runs the worker. A worker in a login session has none, and systemd then stops the guards
+    /// with the session.
     service: Option<Service>,
     data_dir: PathBuf,
-    /// When the last attempt to start it failed. Locked during an attempt.
+    /// When the last attempt to start the unit failed. The lock is held during an attempt.
     failed: Mutex<Option<Instant>>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
 struct Service {
-    /// Without `.service`.
+    /// The unit name without the `.service` suffix.
     name: String,
     cgroup: String,
 }
 
 impl TasksUnit {
-    /// Starts the unit in the background if the worker is root under systemd. Guards that run already need it too.
+    /// Starts the unit in the background if the worker runs as root under systemd. Adopted guards need the unit too.
     pub(crate) fn init(data_dir: &Path) {
         if let Some(unit) = UNIT.get_or_init(|| Self::detect(data_dir)) {
             tokio::task::spawn_blocking(|| unit.ensure_running());
@@ -64,7 +65,7 @@ impl TasksUnit {
     }
 
     fn detect(data_dir: &Path) -> Option<Self> {
-        // The test of sd_booted(3).
+        // This is the same test as in sd_booted(3).
         if !Path::new("/run/systemd/system").is_dir() || !rustix::process::geteuid().is_root() {
             return None;
         }
@@ -74,7 +75,7 @@ impl TasksUnit {
         Some(Self { name, service, data_dir: data_dir.to_owned(), failed: Mutex::default() })
     }
 
-    /// The delegated cgroup. With cgroup v1 it is in systemd's own hierarchy.
+    /// Returns the path of the delegated cgroup. With cgroup v1 it is in systemd's own hierarchy.
     pub(super) fn cgroup(&self) -> PathBuf {
         let unified = Path::new("/sys/fs/cgroup/cgroup.controllers").exists();
         Path::new(if unified { "/sys/fs/cgroup" } else { "/sys/fs/cgroup/systemd" })
@@ -82,7 +83,7 @@ impl TasksUnit {
             .join(&self.name)
     }
 
-    /// Starts the unit unless it runs. Blocks.
+    /// Starts the unit unless it is running or has failed to start recently. Blocks.
     pub(super) fn ensure_running(&self) {
         let mut failed = self.failed.lock().unwrap_or_else(PoisonError::into_inner);
         if self.is_running() || failed.is_some_and(|at| at.elapsed() < RETRY) {
@@ -104,16 +105,16 @@ impl TasksUnit {
         command.args(["systemd-run", "--quiet", "--collect", "--no-block", "--unit", &self.name]);
         command.args(PROPERTIES.map(|property| format!("--property={property}")));
         if let Some(Service { name, cgroup }) = &self.service {
-            // The worker must be gone before its tasks are stopped, or it would restart them.
+            // The worker must stop before its tasks do, or it would restart them.
             command.arg(format!("--property=Before={name}.service")).arg(format!("--setenv=WORKER_CGROUP={cgroup}"));
             command.arg(format!("--property=RequiresMountsFor=\"{}\"", self.data_dir.display()));
         }
         command.arg(format!("--setenv=MAIN_CGROUP={}", self.cgroup().join("main").display()));
-        // In a variable, so that systemd expands nothing in it and `pkill -f longshore` does not match it.
+        // The script is passed in a variable, so that systemd does not expand it and `pkill -f longshore` misses it.
         command.arg(concat!("--setenv=SCRIPT=", include_str!("systemd.sh")));
         let start = Instant::now();
         let output = command.args(["/bin/sh", "-c", r#"eval "$SCRIPT""#, "task-unit"]).output()?;
-        // Also after an error: an earlier worker may have queued the unit.
+        // Wait even if systemd-run failed, because a previous worker process may have queued the unit already.
         while !self.is_running() {
             if start.elapsed() > START {
                 let stderr = String::from_utf8_lossy(&output.stderr);
@@ -126,12 +127,15 @@ impl TasksUnit {
 }
 
 impl Service {
-    /// From the text of `/proc/self/cgroup`.
+    /// Finds the service in the content of `/proc/self/cgroup`. Returns `None` for a user's session or service.
     fn parse(cgroups: &str) -> Option<Self> {
         let path = |marker| cgroups.lines().find_map(|line| Some(line.split_once(marker)?.1));
         let cgroup = path(":name=systemd:").or_else(|| path("0::"))?;
         let name = cgroup.rsplit('/').next()?.strip_suffix(".service")?;
-        (!cgroup.starts_with("/user.slice/")).then(|| Self { name: name.to_owned(), cgroup: cgroup.to_owned() })
+        if cgroup.starts_with("/user.slice/") {
+            return None;
+        }
+        Some(Self { name: name.to_owned(), cgroup: cgroup.to_owned() })
     }
 }
 

@@ -1,4 +1,4 @@
-//! One attempt of a health check.
+//! Executes a single HTTP, TCP or command probe of a health check.
 
 use super::duration;
 use crate::tasks::Context;
@@ -19,10 +19,11 @@ use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-/// The inner error is the task's. The outer one is the worker's own, and says nothing about the task.
+/// The inner error means that the task failed the check. The outer error is the worker's, and says nothing about the
+/// task's health.
 type Attempt<T = ()> = io::Result<Result<T, String>>;
 
-/// A check with its templates rendered.
+/// A probe whose templates have been rendered.
 pub(super) enum Prepared {
     Http(String),
     Tcp(String),
@@ -30,9 +31,9 @@ pub(super) enum Prepared {
 }
 
 impl Prepared {
-    /// Blocks.
+    /// Renders the probe's templates. Blocks.
     pub(super) fn new(check: &HealthCheck, spec: &TaskSpec, context: &Context) -> io::Result<Self> {
-        // Only what the check needs, so that a lost label or secret of another template does not end the checks.
+        // Render only what the check needs, so that another template's missing label or secret cannot stop the checks.
         let mut needed = spec.clone();
         needed.settings.entry.clear();
         needed.settings.files.clear();
@@ -51,7 +52,7 @@ impl Prepared {
             Probe::Command(words) => {
                 let (launch, container) = check_plan(spec, context, words.iter().map(fill).collect())?;
                 let job = Box::new(Job { launch, variables: env, container, timeout_ms: check.timeout_ms });
-                // Its output goes into reports and events, and may hold a secret.
+                // The output appears in reports and events, so it is omitted if it could contain a secret.
                 let may_quote = spec.secrets.is_empty();
                 Self::Command { name: words.first().map(fill).unwrap_or_default(), job, may_quote }
             }
@@ -79,7 +80,7 @@ impl Prepared {
 
 async fn within<T>(timeout_ms: u64, attempt: impl Future<Output = Attempt<T>>) -> Attempt<T> {
     let result = timeout(Duration::from_millis(timeout_ms), attempt).await;
-    result.unwrap_or_else(|_| Ok(Err(format!("no answer within {}", duration(timeout_ms)))))
+    result.unwrap_or_else(|_| Ok(Err(format!("no response within {}", duration(timeout_ms)))))
 }
 
 async fn connect(address: &str) -> Attempt<TcpStream> {
@@ -122,7 +123,7 @@ async fn status(stream: TcpStream, request: Request<String>) -> hyper::Result<u1
     let exchange = async move {
         let response = sender.send_request(request).await?;
         let status = response.status().as_u16();
-        // Many servers log an error if the client leaves before the end of the body.
+        // Read the whole body, because many servers log an error if the client disconnects early.
         let mut body = response.into_body();
         while body.frame().await.transpose()?.is_some() {}
         Ok(status)

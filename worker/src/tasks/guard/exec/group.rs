@@ -1,4 +1,4 @@
-//! Ends the process group of a command.
+//! Terminates the process group of an `exec` command.
 
 use crate::tasks::process::{group_states, signal_group};
 use rustix::process::Signal;
@@ -7,14 +7,14 @@ use tokio::time::{Instant, sleep};
 
 /// Time between SIGTERM and SIGKILL.
 const GRACE: Duration = Duration::from_secs(5);
-/// Time for background processes to call setsid(2) after the command has exited.
+/// How long background processes have to call setsid(2) after the command has exited.
 const DETACH: Duration = Duration::from_millis(500);
-/// The same while one of them waits for a CPU or the disk, as on an overloaded machine.
+/// The detach timeout while a process of the group is waiting for a CPU or the disk, as on an overloaded machine.
 const DETACH_BUSY: Duration = Duration::from_secs(5);
-/// How often the group is checked. Its id cannot be reused while it has a member.
+/// How often the group is polled. Its id cannot be reused while it has a member.
 const POLL: Duration = Duration::from_millis(25);
 
-/// Waits for processes that are about to leave the group. `setsid X` exits before its child has done so.
+/// Waits for processes that are about to leave the group. `setsid X` exits before its child has left.
 pub(super) async fn let_detach(group: i32) {
     let start = Instant::now();
     loop {
@@ -27,10 +27,10 @@ pub(super) async fn let_detach(group: i32) {
     }
 }
 
-/// Sends SIGTERM, and SIGKILL to what is left after the grace period.
+/// Sends SIGTERM to the group, and SIGKILL to any process that remains after the grace period.
 pub(super) async fn stop(group: i32) {
     signal_group(group, Signal::TERM);
-    // A stopped process would not see SIGTERM.
+    // A stopped process does not handle SIGTERM until it is resumed.
     signal_group(group, Signal::CONT);
     let start = Instant::now();
     while !group_states(group).is_empty() && start.elapsed() < GRACE {

@@ -1,37 +1,38 @@
-//! A command's output, from its pipes to numbered parts.
+//! Buffers a command's output, and splits it into numbered response parts.
 //!
-//! A slow caller slows the command down. A worker that is down does not: the command may be the one that starts it again.
+//! A slow caller applies backpressure to the command. A worker that is down does not, because the command may be the
+//! one that restarts the worker.
 
 use longshore_wire::ask::{ExecOutput, MIN_PART, Part};
 use longshore_wire::{Failure, encode};
 use std::collections::VecDeque;
 
-/// Most bytes of output in a piece. With their envelope they fit into the smallest part.
+/// The maximum output in one chunk. An encoded chunk always fits into the smallest part.
 const MAX_PIECE: usize = MIN_PART - 64;
-/// Bytes that are buffered before the command has to wait.
+/// How much is buffered while a worker is connected, before the command has to wait.
 const ATTACHED: usize = 64 * 1024;
-/// Bytes that are buffered while no worker is connected. The rest is dropped and counted.
+/// How much is buffered while no worker is connected. Further output is dropped and counted.
 const DETACHED: usize = 4 * 1024 * 1024;
 
-/// One of the command's two outputs.
+/// One of the command's two output streams.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Stream {
     Stdout,
     Stderr,
 }
 
-/// What the caller has not taken yet.
+/// The output that the caller has not read yet.
 #[derive(Debug, Default)]
 pub(super) struct Buffer {
-    /// Open connections of the worker.
+    /// The number of open connections from the worker.
     pub(super) connections: usize,
-    /// The unfinished line of each stream.
+    /// The incomplete last line of each stream.
     partial: [Vec<u8>; 2],
     pieces: VecDeque<Vec<u8>>,
     bytes: usize,
     dropped: usize,
     end: Option<Result<(), Failure>>,
-    /// The last part, kept in case its reply was lost.
+    /// The last part and its number, cached in case the reply was lost.
     last: Option<(u32, Part)>,
 }
 
@@ -41,12 +42,12 @@ impl Buffer {
         self.bytes < ATTACHED || self.connections == 0 || self.end.is_some()
     }
 
-    /// Whether it is pointless to wait for more before a part is sent.
+    /// Whether a part should be sent now, because waiting would add no more output to it.
     pub(super) const fn is_full_or_finished(&self) -> bool {
         self.bytes >= ATTACHED || self.end.is_some()
     }
 
-    /// Adds output. Ignored after [`Self::finish`].
+    /// Appends output. Does nothing after [`Self::finish`].
     pub(super) fn write(&mut self, stream: Stream, bytes: &[u8]) {
         if self.end.is_some() {
             return;
@@ -62,7 +63,7 @@ impl Buffer {
         }
     }
 
-    /// Ends the answer with an exit code or a failure. The first call counts.
+    /// Completes the response with an exit code or a failure. Only the first call has an effect.
     pub(super) fn finish(&mut self, result: Result<i32, Failure>) {
         if self.end.is_none() {
             self.flush();
@@ -71,12 +72,12 @@ impl Buffer {
         }
     }
 
-    /// Whether [`Self::part`] has something to say.
+    /// Whether [`Self::part`] can respond to a request for this part without waiting for more output.
     pub(super) fn has_part(&self, number: u32) -> bool {
         number != self.next_number() || !self.pieces.is_empty() || self.end.is_some()
     }
 
-    /// The next part, or the last one again.
+    /// Returns the next part, or the previous part again if `number` repeats.
     pub(super) fn part(&mut self, number: u32, most: usize) -> Part {
         match &self.last {
             Some((last, part)) if *last == number => return part.clone(),
@@ -132,7 +133,7 @@ impl Buffer {
     }
 }
 
-/// Length of the next piece: whole lines, or the whole characters of a line that is longer than a piece.
+/// Returns the length of the next chunk: all complete lines, or the complete UTF-8 characters of an overlong line.
 fn next_piece(bytes: &[u8]) -> usize {
     let bytes = &bytes[..bytes.len().min(MAX_PIECE)];
     match bytes.iter().rposition(|byte| *byte == b'\n') {
@@ -151,8 +152,9 @@ mod tests {
     use longshore_wire::{Code, decode_all};
 
     #[test]
-    fn a_part_can_be_repeated_and_a_failure_follows_all_output() {
-        let (mut buffer, late) = (Buffer::default(), Failure::unknown(Code::Timeout, "late"));
+    fn parts_can_be_repeated_and_a_failure_comes_after_all_output() {
+        let mut buffer = Buffer::default();
+        let late = Failure::unknown(Code::Timeout, "late");
         buffer.write(Stream::Stdout, b"Continue? ");
         assert!(!buffer.has_part(0));
         buffer.finish(Err(late.clone()));
@@ -163,9 +165,11 @@ mod tests {
     }
 
     #[test]
-    fn without_a_worker_the_command_never_waits_and_dropped_bytes_are_counted() {
+    fn disconnected_buffer_never_blocks_and_counts_dropped_bytes() {
         let mut buffer = Buffer::default();
-        (0..1000).for_each(|_| buffer.write(Stream::Stdout, &[b'x'; 5000]));
+        for _ in 0..1000 {
+            buffer.write(Stream::Stdout, &[b'x'; 5000]);
+        }
         assert!(buffer.has_room() && buffer.bytes < DETACHED + 3 * MIN_PART);
         buffer.connections = 1;
         assert!(!buffer.has_room());

@@ -1,4 +1,4 @@
-//! The exec guard's own process: runs the command, enforces its timeout, and serves its output to whichever worker connects.
+//! The exec guard process: runs the command, enforces its timeout, and serves its output to any worker that connects.
 
 use super::output::{Buffer, Stream};
 use super::{Call, DEADLINE, RETRY, TIMEOUT, WORD, WORKER, group, is_same_user, not_started};
@@ -23,34 +23,31 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-/// Bytes that are read at a time.
 const CHUNK: usize = 16 * 1024;
-/// Output within this time goes into one part: most commands write little and exit at once.
+/// Output within this window is batched into one part, because most commands write little and exit immediately.
 const GATHER: Duration = Duration::from_millis(5);
-/// Time for the output of a SIGTERM handler, or of a process that has left the group.
+/// How long to wait for the output of a SIGTERM handler, or of a process that has left the group.
 const LAST_OUTPUT: Duration = Duration::from_millis(500);
-/// How long a result waits for the next worker. Control nodes give up sooner.
+/// How long a result is retained for the next worker process. Control nodes time out sooner.
 const LINGER: Duration = Duration::from_secs(90);
 
-/// Guards the command that the environment describes.
+/// The entry point of the exec guard process. The command is passed in environment variables.
 pub(in crate::tasks::guard) fn run() -> io::Result<()> {
     rustix::process::setsid()?;
     rustix::thread::set_name(c"longshore-exec")?;
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
         let listener = UnixListener::from_std(io::stdin().as_fd().try_clone_to_owned()?.into())?;
-        // Handled from here on, so that `pkill longshore` does not leave the command without a timeout.
+        // Handle SIGTERM from here on, so that `pkill longshore` does not leave the command without a timeout.
         let mut terminate = signal(SignalKind::terminate())?;
         let guard = Guard::default();
         let lifetime = async {
             guard.supervise().await;
-            let _ = guard
-                .stop
-                .run_until_cancelled(async {
-                    guard.until(|buffer| buffer.connections == 0).await;
-                    let _ = timeout(LINGER, terminate.recv()).await;
-                    guard.until(|buffer| buffer.connections == 0).await;
-                })
-                .await;
+            let linger = async {
+                guard.until(|buffer| buffer.connections == 0).await;
+                let _ = timeout(LINGER, terminate.recv()).await;
+                guard.until(|buffer| buffer.connections == 0).await;
+            };
+            let _ = guard.stop.run_until_cancelled(linger).await;
         };
         tokio::select! {
             biased;
@@ -64,13 +61,13 @@ pub(in crate::tasks::guard) fn run() -> io::Result<()> {
 #[derive(Clone, Default)]
 struct Guard {
     buffer: watch::Sender<Buffer>,
-    /// The caller has gone, or has the result.
+    /// Cancelled when the caller has disconnected or has received the result.
     stop: CancellationToken,
 }
 
 impl Guard {
     async fn until(&self, condition: impl FnMut(&Buffer) -> bool) {
-        // Cannot fail: `self` holds the sender.
+        // This cannot fail, because `self` holds the sender.
         let _ = self.buffer.subscribe().wait_for(condition).await;
     }
 
@@ -78,9 +75,9 @@ impl Guard {
         self.buffer.send_modify(|buffer| buffer.finish(result));
     }
 
-    /// Runs the command until nothing of its process group is left.
+    /// Runs the command until no process of its group is left.
     async fn supervise(&self) {
-        let words = words();
+        let words = argv_from_env();
         let (child, timer, [stdout, stderr]) = match start(&words) {
             Ok(started) => started,
             Err(error) => return self.finish(Err(not_started(&words, &env::var(WORKER).unwrap_or_default(), &error))),
@@ -97,7 +94,7 @@ impl Guard {
     }
 
     async fn wait(&self, mut child: Child, timer: &Timer) -> Result<i32, Failure> {
-        let group = child.id().expect("it was not waited for yet").cast_signed();
+        let group = child.id().expect("the child has not been reaped yet").cast_signed();
         let result = tokio::select! {
             biased;
             status = child.wait() => {
@@ -108,13 +105,13 @@ impl Guard {
             () = self.stop.cancelled() => Err(Failure::unknown(Code::Unavailable, "the command was stopped")),
             _ = timer.until(number(DEADLINE)) => {
                 let seconds = Duration::from_millis(number(TIMEOUT).unwrap_or_default()).as_secs_f32();
-                Err(Failure::unknown(Code::Timeout, format!("it had not ended after {seconds} s and was stopped")))
+                Err(Failure::unknown(Code::Timeout, format!("timed out after {seconds} s and was stopped")))
             }
         };
         let mut stopping = pin!(group::stop(group));
         if timeout(LAST_OUTPUT, &mut stopping).await.is_err() {
             if result.is_err() {
-                // The caller's deadline does not cover the grace period.
+                // Respond now, because the caller's deadline does not include the grace period.
                 self.finish(result.clone());
             }
             stopping.await;
@@ -122,7 +119,7 @@ impl Guard {
         result
     }
 
-    /// Copies one output until it is closed, or only detached processes still hold it.
+    /// Copies one output stream into the buffer until it is closed, or only detached processes still hold it open.
     async fn copy(&self, mut pipe: pipe::Receiver, stream: Stream, ended: &CancellationToken) {
         let write = |bytes: &[u8]| self.buffer.send_modify(|buffer| buffer.write(stream, bytes));
         let mut chunk = vec![0; CHUNK];
@@ -136,17 +133,17 @@ impl Guard {
             () = copying => return,
             () = async { ended.cancelled().await; sleep(LAST_OUTPUT).await } => {}
         }
-        // With a slow caller, the command's last output is still in the pipe.
+        // If the caller is slow, the command's last output is still in the pipe.
         let mut rest = vec![0; rustix::io::ioctl_fionread(&pipe).map_or(0, |bytes| bytes as usize)];
         let count = rustix::io::read(&pipe, &mut rest[..]).unwrap_or_default();
         rest[..count].chunks(CHUNK).for_each(write);
-        // Without a reader, a detached process would die of SIGPIPE at its next write.
+        // Without a reader, a detached process would be killed by SIGPIPE at its next write.
         if let Ok(pipe) = pipe.into_blocking_fd() {
             let _ = Command::new("cat").stdin(pipe).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
         }
     }
 
-    /// Never returns.
+    /// Accepts and serves connections from the worker. Never returns.
     async fn listen(&self, listener: UnixListener) {
         let mut connections = JoinSet::new();
         loop {
@@ -163,7 +160,8 @@ impl Guard {
     }
 
     async fn serve(self, stream: UnixStream) -> io::Result<()> {
-        let (mut stream, mut line) = (BufReader::new(stream), String::new());
+        let mut stream = BufReader::new(stream);
+        let mut line = String::new();
         stream.read_line(&mut line).await?;
         match serde_json::from_str(&line)? {
             Call::Stop => self.stop.cancel(),
@@ -184,19 +182,21 @@ impl Guard {
     }
 }
 
-/// Spawns last, so that an error means that the command has not run.
+/// Starts the command. Spawning is the last fallible step, so an error means that the command has not run.
 fn start(words: &[String]) -> io::Result<(Child, Timer, [pipe::Receiver; 2])> {
     let (program, arguments) = words.split_first().ok_or(io::ErrorKind::InvalidInput)?;
-    let (timer, stdout, stderr) = (Timer::new()?, pipe::pipe()?, pipe::pipe()?);
+    let timer = Timer::new()?;
+    let (stdout_writer, stdout) = pipe::pipe()?;
+    let (stderr_writer, stderr) = pipe::pipe()?;
     let mut command = Command::new(program);
     command.args(arguments).process_group(0).env_clear();
     command.envs(env::vars_os().filter(|(name, _)| !name.as_encoded_bytes().starts_with(b"_")));
     command.stdin(io::stderr().as_fd().try_clone_to_owned()?);
-    command.stdout(stdout.0.into_blocking_fd()?).stderr(stderr.0.into_blocking_fd()?);
-    Ok((command.spawn()?, timer, [stdout.1, stderr.1]))
+    command.stdout(stdout_writer.into_blocking_fd()?).stderr(stderr_writer.into_blocking_fd()?);
+    Ok((command.spawn()?, timer, [stdout, stderr]))
 }
 
-fn words() -> Vec<String> {
+fn argv_from_env() -> Vec<String> {
     let numbered = env::vars_os()
         .filter_map(|(name, word)| Some((name.to_str()?.strip_prefix(WORD)?.parse().ok()?, word.into_string().ok()?)));
     numbered.collect::<BTreeMap<usize, String>>().into_values().collect()
