@@ -95,8 +95,8 @@ impl Blobs {
     /// then is the file renamed to its digest.
     ///
     /// # Errors
-    /// [`Code::TooLarge`], [`Code::Corrupt`] or [`Code::Invalid`] for a bad archive, [`Code::NoSpace`] if the disk is too
-    /// full, and [`Code::Internal`] for a disk error.
+    /// [`Code::TooLarge`], [`Code::Corrupt`] or [`Code::Invalid`] for a bad archive, [`Code::NoSpace`] if the disk is
+    /// too full, and [`Code::Internal`] for a disk error.
     pub(crate) async fn store(
         &self,
         reader: impl AsyncRead + Unpin,

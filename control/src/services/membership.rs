@@ -53,7 +53,8 @@ impl MembershipFeed {
         })
     }
 
-    /// Returns the next page of a task's stream. The worker stores the position, so the stream survives a change of owner.
+    /// Returns the next page of a task's stream. The worker stores the position, so the stream survives a change of
+    /// owner.
     pub(crate) async fn page(mut self, request: MembersRequest) -> Result<MembersPage, Failure> {
         let after = request.after.as_deref();
         let resume_id = if request.start { None } else { after };

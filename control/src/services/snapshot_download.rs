@@ -24,8 +24,8 @@ static PLACES: Semaphore = Semaphore::const_new(MAX_DOWNLOADS);
 /// continues to serve requests meanwhile.
 ///
 /// # Errors
-/// [`Code::Busy`] if there are too many downloads, [`Code::NoQuorum`] without a quorum. An error in the stream means that
-/// the snapshot is incomplete.
+/// [`Code::Busy`] if there are too many downloads, [`Code::NoQuorum`] without a quorum. An error in the stream means
+/// that the snapshot is incomplete.
 pub(crate) async fn download(group: &Group) -> Result<ReceiverStream<io::Result<Bytes>>, Failure> {
     let place = PLACES.try_acquire().map_err(|_| {
         Failure::new(

@@ -40,7 +40,8 @@ impl<'a> TaskCaller<'a> {
         self.state.check_topic_access(self.task, topic)
     }
 
-    /// Authorizes the topics of both branches. An offset commit without a consumer group defaults to the task's instance.
+    /// Authorizes the topics of both branches. An offset commit without a consumer group defaults to the task's
+    /// instance.
     pub(super) fn authorize_txn(&self, txn: &mut Txn) -> Result<(), Failure> {
         for op in txn.then.iter_mut().chain(&mut txn.otherwise) {
             if let TxnOp::Commit(commit) = op

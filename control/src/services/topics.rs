@@ -117,8 +117,8 @@ impl Topics {
         Ok(page)
     }
 
-    /// Reads one page. Only the first page of a stream needs a read index, unless this node is behind the node that served
-    /// the previous page.
+    /// Reads one page. Only the first page of a stream needs a read index, unless this node is behind the node that
+    /// served the previous page.
     async fn page(&self, read: &Read) -> Result<Page, Failure> {
         if read.id.is_none() || (read.consistency == Consistency::Linearizable && !read.wait && read.until.is_none()) {
             return self.state(read.consistency).await?.topics().read(read);
@@ -130,7 +130,8 @@ impl Topics {
         }
     }
 
-    /// Waits until the topic has changed since `last_page`. Holds no state meanwhile, because that would pin trimmed records.
+    /// Waits until the topic has changed since `last_page`. Holds no state meanwhile, because that would pin trimmed
+    /// records.
     async fn changed(&self, topic: &str, seen: &Page) -> Arc<State> {
         let mut advanced = self.group.advanced();
         loop {

@@ -35,8 +35,8 @@ pub(crate) struct Acceptor {
     pub(crate) session: SessionOptions,
     /// Throttles wrong secrets across all connections, including tunnels and dialed workers.
     pub(crate) guesses: Guesses,
-    /// The verifier of this node's own secret. A node that is still joining has no replicated credentials, but the other control
-    /// nodes must be able to connect to it.
+    /// The verifier of this node's own secret. A node that is still joining has no replicated credentials, but the
+    /// other control nodes must be able to connect to it.
     pub(crate) own_verifier: Option<Arc<Verifier>>,
 }
 

@@ -1,4 +1,5 @@
-//! Looks up, checks and binds credentials for handshakes and sessions. The credentials are part of the replicated state.
+//! Looks up, checks and binds credentials for handshakes and sessions. The credentials are part of the replicated
+//! state.
 
 mod ending;
 mod usage;
@@ -49,8 +50,9 @@ pub(super) fn unseal(peer: &Peer, sealed: &[u8]) -> Result<Verifier, Failure> {
     decode(&bytes).map_err(|error| Failure::new(Code::Unsupported, error.to_string()))
 }
 
-/// Returns the reason to close a session whose secret is no longer valid. Returns `None` if it is valid, and also if the
-/// state does not contain the credential: this node was then still joining, and checked the peer against its own secret.
+/// Returns the reason to close a session whose secret is no longer valid. Returns `None` if it is valid, and also if
+/// the state does not contain the credential: this node was then still joining, and checked the peer against its own
+/// secret.
 pub(super) fn why_invalid(state: &State, peer: &Peer) -> Option<Failure> {
     let credential = state.credential(&peer.credential)?;
     if credential.accepts(peer.secret) {

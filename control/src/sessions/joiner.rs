@@ -29,7 +29,8 @@ impl Service for JoinerService {
     }
 }
 
-/// Proposes the join; apply checks whether the token still allows it. Returns the new secret's ticket, which may be empty.
+/// Proposes the join; apply checks whether the token still allows it. Returns the new secret's ticket, which may be
+/// empty.
 async fn join(group: &Group, peer: &Peer, body: &[u8]) -> Result<Bytes, Failure> {
     let unreadable = |error: longshore_wire::DecodeError| Failure::new(Code::Unsupported, error.to_string());
     let JoinWorker { name, verifier } = decode(body).map_err(unreadable)?;

@@ -296,8 +296,8 @@ impl WorkerSession {
             self.ticket.update(&self.shared.attaching.group, &session).await;
         }
         let is_attached = {
-            // Hold the lock until the proxy has the session, because the worker may report as soon as it has the reply. Send
-            // the reply first, because the worker rejects commands from an owner that it does not know yet.
+            // Hold the lock until the proxy has the session, because the worker may report as soon as it has the reply.
+            // Send the reply first, because the worker rejects commands from an owner that it does not know yet.
             let mut connection = self.connection();
             request.reply(answer.map(|answer| encode(&answer).into()));
             if !is_accepted {
@@ -336,7 +336,8 @@ impl WorkerSession {
         }
     }
 
-    /// Renews the worker's ticket and secret when needed, and closes the session if it stays unused. Returns once it is closed.
+    /// Renews the worker's ticket and secret when needed, and closes the session if it stays unused. Returns once it is
+    /// closed.
     async fn watch(self: Arc<Self>, session: Session) {
         let mut used_at = Instant::now();
         let mut had_streams = false;
@@ -347,8 +348,8 @@ impl WorkerSession {
             }
             Box::pin(self.ticket.update(&self.shared.attaching.group, &session)).await;
             if let Some(body) = self.new_secret().map(|new_secret| encode(&new_secret)) {
-                // Boxed, because this is rarely reached, and would otherwise enlarge the future of every session. It fails
-                // only if the session is closed.
+                // Boxed, because this is rarely reached, and would otherwise enlarge the future of every session. It
+                // fails only if the session is closed.
                 let _ = Box::pin(session.notify(class::NEW_SECRET, body)).await;
             }
             let patience = match (&*self.connection(), self.has_asked.load(Ordering::Relaxed)) {
@@ -366,7 +367,8 @@ impl WorkerSession {
         }
     }
 
-    /// Returns the parameters for a new secret, if the worker's credential is being rotated and it still uses the older one.
+    /// Returns the parameters for a new secret, if the worker's credential is being rotated and it still uses the older
+    /// one.
     fn new_secret(&self) -> Option<NewSecret> {
         if !self.connection().as_ref().is_some_and(|connection| connection.uses(self.number)) {
             return None;
@@ -378,7 +380,8 @@ impl WorkerSession {
         (newest.number != self.worker.secret).then_some(NewSecret { secret: newest.number, salt, iterations })
     }
 
-    /// Whether the session is attached or has streams. Streams (tunnels, files and forwarded ports) outlive a change of owner.
+    /// Whether the session is attached or has streams. Streams (tunnels, files and forwarded ports) outlive a change of
+    /// owner.
     fn is_used(&self, session: &Session) -> bool {
         let is_attached = self.connection().as_ref().is_some_and(|connection| connection.uses(self.number));
         is_attached || session.streams() > 0

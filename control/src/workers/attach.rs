@@ -14,8 +14,8 @@ use longshore_wire::{Code, Epoch, Failure, NodeId, Role};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long a reply is held while the owner may be about to change. After a control node has failed, its workers are then
-/// accepted as soon as they have a new owner, instead of at their next attempt.
+/// How long a reply is held while the owner may be about to change. After a control node has failed, its workers are
+/// then accepted as soon as they have a new owner, instead of at their next attempt.
 const HOLD: Duration = Duration::from_secs(3);
 /// How long a reply is held while the owner is disconnected. Its slots move after 2 s, or later if an election competes
 /// for CPU with thousands of handshakes. An earlier reply would make each of these workers connect once more.

@@ -1,5 +1,5 @@
-//! Hands this node's workers over to other control nodes before it stops. Each worker establishes its new session before
-//! the old one is closed.
+//! Hands this node's workers over to other control nodes before it stops. Each worker establishes its new session
+//! before the old one is closed.
 //!
 //! ```text
 //! this node announces its stop ─▶ the leader removes it from the ring  ─▶ proxies notify their workers

@@ -7,8 +7,8 @@
 //! ```
 //!
 //! A request is a handler's name and opaque bytes, which only `audit` interprets. The caller's reads provide
-//! backpressure: each worker holds its next part until it is polled, so a slow caller costs one part per worker. Dropping
-//! the response stream cancels the jobs on the workers.
+//! backpressure: each worker holds its next part until it is polled, so a slow caller costs one part per worker.
+//! Dropping the response stream cancels the jobs on the workers.
 
 mod audit;
 mod conversation;
@@ -26,8 +26,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
 
-/// The memory budget of all fan-outs on this node. One caller can use half of it. It also limits the requests in flight to
-/// about 12,000: a session between control nodes allows 16,384, and other work needs some of them.
+/// The memory budget of all fan-outs on this node. One caller can use half of it. It also limits the requests in flight
+/// to about 12,000: a session between control nodes allows 16,384, and other work needs some of them.
 const MEMORY: usize = 48 * 1024 * 1024;
 /// The memory limit of one fan-out. It allows 4,000 concurrent workers if the request body is small.
 const SHARE: usize = 16 * 1024 * 1024;
@@ -127,8 +127,8 @@ impl FanOut {
         }))
     }
 
-    /// Reserves memory and writes the audit record. Returns a poller for each worker, how many of them may run concurrently,
-    /// and the recorder of their outcomes.
+    /// Reserves memory and writes the audit record. Returns a poller for each worker, how many of them may run
+    /// concurrently, and the recorder of their outcomes.
     fn start(
         &self,
         question: Question,

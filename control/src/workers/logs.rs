@@ -4,8 +4,8 @@
 //! each step: read the state ─▶ request pages from workers ─▶ yield the lines that no later page can precede
 //! ```
 //!
-//! The logs stay on the workers. A reader holds a position and about one page per worker, so it resumes exactly where it
-//! was when a worker reconnects. The state does not retain finished tasks, so every worker is queried at least once.
+//! The logs stay on the workers. A reader holds a position and about one page per worker, so it resumes exactly where
+//! it was when a worker reconnects. The state does not retain finished tasks, so every worker is queried at least once.
 
 mod source;
 
@@ -182,8 +182,8 @@ impl LogReader {
     /// Returns the next items, which may be none, or `None` at the end of the output.
     ///
     /// # Errors
-    /// [`Code::Busy`] if the lines exceed this caller's memory budget, [`Code::Forbidden`] if a worker no longer matches the
-    /// token's selector.
+    /// [`Code::Busy`] if the lines exceed this caller's memory budget, [`Code::Forbidden`] if a worker no longer
+    /// matches the token's selector.
     pub(crate) async fn step(&mut self) -> Result<Option<Vec<LogItem>>, Failure> {
         if !self.sources.values().any(Source::is_behind) {
             if !self.is_following {

@@ -7,8 +7,8 @@
 //!                                                         └──── Raft commands ─▶ Raft group
 //! ```
 //!
-//! This module owns the table of connections. A proxy holds nothing that cannot be rebuilt from the state and the worker's
-//! next report. Requests to a worker take its session from the table and bypass the actor.
+//! This module owns the table of connections. A proxy holds nothing that cannot be rebuilt from the state and the
+//! worker's next report. Requests to a worker take its session from the table and bypass the actor.
 //!
 //! **Invariant:** only a proxy reports a worker as not connected, and only with the epoch in which this node owns it.
 
@@ -43,8 +43,8 @@ use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Duration;
 use tokio::sync::Semaphore;
 
-/// The limit of concurrent archive transfers, across all proxies. It is high because a transfer over a slow link holds its
-/// permit for hours.
+/// The limit of concurrent archive transfers, across all proxies. It is high because a transfer over a slow link holds
+/// its permit for hours.
 const MAX_TRANSFERS: usize = 512;
 
 type Connections = HashMap<NodeId, Arc<WorkerConnection>>;
@@ -152,7 +152,8 @@ impl Proxies {
         Some(connection)
     }
 
-    /// Ensures that every worker of this node has a proxy, and wakes the proxies of the `changed` workers, or all proxies.
+    /// Ensures that every worker of this node has a proxy, and wakes the proxies of the `changed` workers, or all
+    /// proxies.
     pub(crate) fn refresh(&self, changed: Option<&BTreeSet<NodeId>>) {
         let state = self.shared.group.state();
         let workers: Vec<NodeId> = match changed {
@@ -204,7 +205,8 @@ impl Proxies {
         true
     }
 
-    /// Notifies a worker that this node is cut off, with the addresses of other control nodes; or that it has recovered.
+    /// Notifies a worker that this node is cut off, with the addresses of other control nodes; or that it has
+    /// recovered.
     async fn notify_cut_off(&self, worker: NodeId, session: &Session, is_cut_off: bool) -> Result<(), Failure> {
         let addresses = if is_cut_off {
             redirect::directions(&self.shared.group.state(), self.shared.me, worker)

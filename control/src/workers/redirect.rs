@@ -48,8 +48,8 @@ fn is_mine(state: &State, me: NodeId, peer: &Peer) -> bool {
     state.owner_of(peer.node).is_none_or(|(owner, _)| owner == me)
 }
 
-/// Returns the addresses to try: first those of the peer's owner, then those of the other live control nodes, in an order
-/// that differs between peers.
+/// Returns the addresses to try: first those of the peer's owner, then those of the other live control nodes, in an
+/// order that differs between peers.
 pub(super) fn directions(state: &State, me: NodeId, from: NodeId) -> Vec<ClusterUri> {
     let owner = state.owner_of(from).map(|(owner, _)| owner);
     let mut others: Vec<_> = state.controls().filter(|node| node.id != me && node.alive).collect();

@@ -6,8 +6,8 @@
 //!                                            └─▶ certainly not executed: wait for the worker, and send it again
 //! ```
 //!
-//! A request that may have been executed is not sent again: the caller gets the outcome *unknown*. `fanout` then queries
-//! the worker for the job.
+//! A request that may have been executed is not sent again: the caller gets the outcome *unknown*. `fanout` then
+//! queries the worker for the job.
 
 use super::route::{Hop, LOOK_AGAIN, Route, WorkerRouter};
 use bytes::Bytes;
@@ -73,8 +73,8 @@ impl WorkerRequests {
     /// Sends a request to a worker. If the worker is expected to reconnect, waits for it within the deadline.
     ///
     /// # Errors
-    /// [`Code::NotFound`] for an unknown worker, [`Code::NotConnected`] if it has no session, [`Code::Timeout`], or the worker's
-    /// own failure.
+    /// [`Code::NotFound`] for an unknown worker, [`Code::NotConnected`] if it has no session, [`Code::Timeout`], or the
+    /// worker's own failure.
     pub(crate) async fn send(&self, request: &WorkerRequest) -> Result<Bytes, Failure> {
         self.retry(request, None).await
     }
@@ -138,8 +138,8 @@ fn may_repeat(class: &str) -> bool {
     [class::MORE, class::STOP, class::LOGS].contains(&class)
 }
 
-/// Whether a request must wait until the session has capacity for it. Large requests between control nodes do, so that they
-/// cannot delay the Raft messages that share the session.
+/// Whether a request must wait until the session has capacity for it. Large requests between control nodes do, so that
+/// they cannot delay the Raft messages that share the session.
 fn must_wait(request: &Request, session: &Session) -> bool {
     session.peer().role == Role::Control && request.body.len() > SHORT
 }

@@ -1,7 +1,7 @@
 //! Finds the route to a worker: its session with this node, or the session with the control node that owns it.
 //!
-//! A request crosses at most one other control node. It waits for a worker whose owner has just changed or whose session
-//! has just closed, but not for one that has been disconnected for longer.
+//! A request crosses at most one other control node. It waits for a worker whose owner has just changed or whose
+//! session has just closed, but not for one that has been disconnected for longer.
 
 use super::Proxies;
 use super::ownership::{self, Owner};
@@ -22,8 +22,8 @@ pub(super) const LOOK_AGAIN: Duration = Duration::from_millis(25);
 /// How long a new stream waits for a worker that is expected to reconnect.
 const OPEN: Duration = Duration::from_secs(5);
 
-/// Whether a request may be forwarded to another control node. One that came from a control node may not, which prevents
-/// loops.
+/// Whether a request may be forwarded to another control node. One that came from a control node may not, which
+/// prevents loops.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Hop {
     /// The request may be forwarded to the worker's owner.

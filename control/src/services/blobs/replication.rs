@@ -67,8 +67,8 @@ impl Replication {
         Ok(())
     }
 
-    /// Resets the archive's age on all holders. No app references it yet, so they would otherwise remove it while a slow
-    /// node is still receiving its copy.
+    /// Resets the archive's age on all holders. No app references it yet, so they would otherwise remove it while a
+    /// slow node is still receiving its copy.
     async fn keep(&self, digest: Digest, holders: &[NodeId]) -> Result<(), Failure> {
         for peer in holders.iter().filter(|holder| **holder != self.me) {
             let mut stream = self.peers.open(*peer, class::BLOB_KEEP, encode(&digest)).await?;

@@ -36,7 +36,8 @@ pub(super) struct Compressed {
 }
 
 impl Compressed {
-    /// Compresses a file. Returns `None` if it is not an ELF binary, is too large, or the disk has no space for the result.
+    /// Compresses a file. Returns `None` if it is not an ELF binary, is too large, or the disk has no space for the
+    /// result.
     pub(super) async fn of(path: &Path, disk: &DiskSpace, places: &Semaphore) -> io::Result<Option<Self>> {
         let source = path.to_owned();
         let disk = disk.clone();
@@ -54,7 +55,8 @@ impl Compressed {
         Ok(Some(Self { file, ratio: length as f64 / size as f64 }))
     }
 
-    /// Returns the path and options for sending the compressed file. `rate` refers to uncompressed bytes, and is scaled.
+    /// Returns the path and options for sending the compressed file. `rate` refers to uncompressed bytes, and is
+    /// scaled.
     pub(super) fn whole(&self, rate: Option<u64>) -> (&Path, Part) {
         let rate = rate.map(|rate| (rate as f64 * self.ratio) as u64);
         (self.file.path(), Part { rate, ..Part::default() })

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// How long to wait for old sessions to close. A worker that has switched to a new secret keeps its old session open for
-/// 2 s, to finish the requests in flight.
+/// How long to wait for old sessions to close. A worker that has switched to a new secret keeps its old session open
+/// for 2 s, to finish the requests in flight.
 const LAST_SESSIONS: Duration = Duration::from_secs(4);
 const POLL: Duration = Duration::from_millis(200);
 
@@ -32,11 +32,12 @@ pub(crate) enum StillUsed {
 }
 
 impl CredentialUsage {
-    /// Starts a rotation by adding a second secret to a credential, and returns the secret's number. Connected workers then
-    /// generate their own secrets under that number.
+    /// Starts a rotation by adding a second secret to a credential, and returns the secret's number. Connected workers
+    /// then generate their own secrets under that number.
     ///
     /// # Errors
-    /// [`Code::Conflict`] if the previous rotation is not finished. The message lists the nodes that use the older secret.
+    /// [`Code::Conflict`] if the previous rotation is not finished. The message lists the nodes that use the older
+    /// secret.
     pub(crate) async fn rotate(&self, verifier: Verifier) -> Result<Option<u32>, Failure> {
         let state = self.newest_state().await?;
         let name = verifier.credential.clone();
@@ -61,8 +62,8 @@ impl CredentialUsage {
     /// Retires the older of a credential's two secrets.
     ///
     /// # Errors
-    /// [`Code::Conflict`] if there is only one secret, if nodes use it and the policy is [`StillUsed::Keep`], or if retiring
-    /// it would break quorum.
+    /// [`Code::Conflict`] if there is only one secret, if nodes use it and the policy is [`StillUsed::Keep`], or if
+    /// retiring it would break quorum.
     pub(crate) async fn finish_rotation(&self, name: &str, used: StillUsed) -> Result<EndedSecret, Failure> {
         let state = self.newest_state().await?;
         let credential = find_credential(&state, name)?;

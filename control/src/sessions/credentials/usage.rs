@@ -76,8 +76,8 @@ impl CredentialUsage {
         report
     }
 
-    /// Checks that a majority of the voters could still connect to each other without the secrets for which `is_retired`
-    /// returns true. Losing quorum could not be undone.
+    /// Checks that a majority of the voters could still connect to each other without the secrets for which
+    /// `is_retired` returns true. Losing quorum could not be undone.
     ///
     /// # Errors
     /// [`Code::Conflict`], listing the voters that still need the secret.
@@ -137,13 +137,14 @@ impl UsageReport {
         self.of(credential, secret).map_or(0, |known| known.sessions)
     }
 
-    /// When a secret was last used, in Unix milliseconds. `None` if it has not been used since the control nodes started.
+    /// When a secret was last used, in Unix milliseconds. `None` if it has not been used since the control nodes
+    /// started.
     pub(crate) fn last_used(&self, credential: &str, secret: u32) -> Option<u64> {
         self.of(credential, secret).map(|known| known.last_used_ms)
     }
 
-    /// The nodes that use a secret: those with sessions, control nodes that dial with it, and disconnected workers that last
-    /// authenticated with it.
+    /// The nodes that use a secret: those with sessions, control nodes that dial with it, and disconnected workers that
+    /// last authenticated with it.
     pub(crate) fn nodes(&self, credential: &str, secret: u32) -> Vec<NodeId> {
         let mut nodes = self.of(credential, secret).map(|known| known.nodes.clone()).unwrap_or_default();
         // A worker that has switched to a newer secret briefly keeps its old session open.

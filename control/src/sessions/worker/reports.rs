@@ -82,8 +82,8 @@ impl WorkerSession {
         if told == Some(next.short_id) { Vec::new() } else { next.addresses.to_vec() }
     }
 
-    /// Grants leases to a worker of a release without heartbeats. Such a worker assumes the default lease length, so tasks
-    /// with any other length get no lease.
+    /// Grants leases to a worker of a release without heartbeats. Such a worker assumes the default lease length, so
+    /// tasks with any other length get no lease.
     async fn lease(self: Arc<Self>) -> Result<Bytes, Failure> {
         let attaching = &self.shared.attaching;
         let granted = attaching.proxies.lease(&*self.used()?, self.number).await?.into_iter();

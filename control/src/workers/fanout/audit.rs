@@ -27,8 +27,8 @@ pub(super) struct Outcomes {
     not_done: BTreeMap<NodeId, Outcome>,
 }
 
-/// Records a request, and returns the recorder for its outcomes. Requests to apps are frequent, so their outcomes are not
-/// recorded.
+/// Records a request, and returns the recorder for its outcomes. Requests to apps are frequent, so their outcomes are
+/// not recorded.
 pub(super) fn begin(group: &Group, question: &Question) -> Option<Outcomes> {
     mark_audited();
     let Question { workers, service, body, caller, .. } = question;

@@ -1,7 +1,7 @@
 //! Starts a job on one worker, and polls its response part by part.
 //!
-//! If the worker moves to another control node, the same part is requested again through that node. The request itself is
-//! sent a second time only if the worker confirms that the first one never arrived.
+//! If the worker moves to another control node, the same part is requested again through that node. The request itself
+//! is sent a second time only if the worker confirms that the first one never arrived.
 
 use super::{Answer, Event, MAX_WHOLE};
 use crate::lifecycle::Lifecycle;
@@ -65,7 +65,8 @@ impl Conversation {
         })
     }
 
-    /// Collects the complete response. A multi-part response needs one of `permits`, which limits how many are in memory.
+    /// Collects the complete response. A multi-part response needs one of `permits`, which limits how many are in
+    /// memory.
     pub(super) async fn whole(mut self, long: Arc<Semaphore>) -> (NodeId, Result<Bytes, Failure>) {
         let mut buffer = BytesMut::new();
         let mut permit = None;
@@ -119,7 +120,8 @@ impl Conversation {
         })
     }
 
-    /// The size limit of a received part: the part size plus the size of the request, which some handlers echo in one piece.
+    /// The size limit of a received part: the part size plus the size of the request, which some handlers echo in one
+    /// piece.
     fn room(&self) -> usize {
         usize::try_from(self.asking.part).unwrap_or(usize::MAX).saturating_add(self.asking.body.len())
     }

@@ -15,8 +15,8 @@ const RETRY: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Progress {
-    /// The worker may have more lines, up to the end position that the first page reported. Fixing that position ensures
-    /// that reading finishes even if the task writes faster than the caller reads.
+    /// The worker may have more lines, up to the end position that the first page reported. Fixing that position
+    /// ensures that reading finishes even if the task writes faster than the caller reads.
     Behind(Option<u64>),
     AtEnd,
     /// A request to the worker failed at this time.

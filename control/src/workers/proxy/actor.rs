@@ -7,8 +7,8 @@
 //!                               └─yes─▶ propose status changes to the cluster, send commands to the worker
 //! ```
 //!
-//! Each proposal and each command runs as a background job, so the actor's loop never waits for one. If a job fails, the
-//! next reconciliation finds the same difference and retries it.
+//! Each proposal and each command runs as a background job, so the actor's loop never waits for one. If a job fails,
+//! the next reconciliation finds the same difference and retries it.
 
 use super::connection::{View, WorkerConnection};
 use super::reconcile::{self, Step, StepKey, Wish};
@@ -150,8 +150,8 @@ impl Actor {
         Some(wake_times.fold(now + EVERY, Instant::min))
     }
 
-    /// Notifies the worker when this node is cut off, and when it recovers. Only one notification is in flight at a time, so
-    /// they cannot be reordered.
+    /// Notifies the worker when this node is cut off, and when it recovers. Only one notification is in flight at a
+    /// time, so they cannot be reordered.
     fn tell_cut_off(&mut self, view: &View, is_cut_off: bool) {
         let Some(attached) = &view.attached else { return };
         if self.knows_cut_off == is_cut_off {
@@ -207,8 +207,8 @@ impl Actor {
         }
     }
 
-    /// Proposes the worker's connection status if it differs from the state. If a missing session is still within its grace
-    /// period, returns when that period ends.
+    /// Proposes the worker's connection status if it differs from the state. If a missing session is still within its
+    /// grace period, returns when that period ends.
     fn report_status(&mut self, state: &State, view: &View, epoch: Epoch) -> Option<Instant> {
         let record = state.node(self.worker())?;
         let grace_ends = report::grace_ends(view, self.shared().attach_grace, state.shortest_lease(record.id));
@@ -244,8 +244,8 @@ impl Actor {
         }
     }
 
-    /// Whether a start command for the task is in flight, or was acknowledged too recently to appear in a report. If so, a
-    /// report without the task does not prove that it has ended.
+    /// Whether a start command for the task is in flight, or was acknowledged too recently to appear in a report. If
+    /// so, a report without the task does not prove that it has ended.
     fn may_start(&self, task: &TaskId) -> bool {
         let now = Instant::now();
         let starts = |job: &Job| matches!(job, Job::Step(StepKey::Start(started, _)) if started == task);
@@ -264,7 +264,8 @@ impl Actor {
         let referenced: HashSet<Digest> = state.blobs().into_keys().collect();
         let repairs = if attached.level >= DURABLE_WORKERS { reconcile::repairs(&wish, report) } else { Vec::new() };
         for step in reconcile::steps(&wish, report, &referenced).into_iter().chain(repairs) {
-            // The worker would ignore features above its level, so skip the step. An older version of the task keeps running.
+            // The worker would ignore features above its level, so skip the step. An older version of the task keeps
+            // running.
             if step.archive().is_some_and(|digest| state.archive_level(digest) > attached.level) {
                 continue;
             }
@@ -294,7 +295,8 @@ impl Actor {
         self.attempts.get(&Job::Step(step))
     }
 
-    /// Proposes the reason why a task cannot be delivered to the worker. A single failure is normal, and is not reported.
+    /// Proposes the reason why a task cannot be delivered to the worker. A single failure is normal, and is not
+    /// reported.
     fn report_problem(&mut self, state: &State, wish: &Wish) {
         let persistent_error = |step| {
             let attempt = self.attempt(step)?;
@@ -379,8 +381,8 @@ impl Actor {
         }
     }
 
-    /// Notifies the worker of its new owner, and leaves the session open for the worker to close. Closes the session if the
-    /// worker was removed.
+    /// Notifies the worker of its new owner, and leaves the session open for the worker to close. Closes the session if
+    /// the worker was removed.
     async fn leave(self) {
         let Some(session) = self.connection.release() else { return };
         if self.shared().group.state().node(self.worker()).is_none() {

@@ -45,8 +45,8 @@ impl Proxies {
         self.send_archive(digest, Part::default(), stream).await;
     }
 
-    /// Makes the worker download an archive. Also succeeds while the download is still in progress: the proxy repeats the
-    /// command for as long as the archive is needed.
+    /// Makes the worker download an archive. Also succeeds while the download is still in progress: the proxy repeats
+    /// the command for as long as the archive is needed.
     pub(super) async fn deliver(&self, worker: &WorkerConnection, digest: Digest, epoch: Epoch) -> Result<(), Failure> {
         let (path, size) = self.local_archive(digest).await?;
         let attached =
@@ -66,7 +66,8 @@ impl Proxies {
         Ok(())
     }
 
-    /// Invalidates the local copy if the worker found it corrupt, and maps a 0.1.0 worker's full disk to a costly failure.
+    /// Invalidates the local copy if the worker found it corrupt, and maps a 0.1.0 worker's full disk to a costly
+    /// failure.
     fn classify(&self, digest: Digest, failure: Failure) -> Failure {
         if failure.code == Code::Corrupt {
             self.shared.blobs.distrust(digest);
@@ -74,7 +75,8 @@ impl Proxies {
         if legacy::is_disk_full(&failure) { Failure { code: Code::TooLarge, ..failure } } else { failure }
     }
 
-    /// Returns the path and size of this node's verified copy. Waits briefly if it must be fetched from another control node.
+    /// Returns the path and size of this node's verified copy. Waits briefly if it must be fetched from another control
+    /// node.
     async fn local_archive(&self, digest: Digest) -> Result<(PathBuf, u64), Failure> {
         let ProxyOptions { blobs, replication, group, .. } = &*self.shared;
         let mut arrivals = blobs.arrivals();

@@ -1,8 +1,9 @@
 //! Detects clones: two processes with the same node id, for example after a data directory was copied.
 //!
 //! The worker's owner sees both processes. The connected one stays if it responds to a probe. The other one is told to
-//! retry later, and the alarm stays raised until it has not retried for a while. A restarted worker is not a clone, because
-//! its old session is closed or does not respond. There is no way to know which of the two processes is the original.
+//! retry later, and the alarm stays raised until it has not retried for a while. A restarted worker is not a clone,
+//! because its old session is closed or does not respond. There is no way to know which of the two processes is the
+//! original.
 
 use super::Proxies;
 use super::connection::Attached;

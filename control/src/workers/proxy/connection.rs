@@ -249,8 +249,8 @@ impl WorkerConnection {
         self.wake_proxy();
     }
 
-    /// Closes the session, so that the worker attaches again after `delay`. This is needed after its proxy has panicked,
-    /// because it is unknown what the proxy left undone.
+    /// Closes the session, so that the worker attaches again after `delay`. This is needed after its proxy has
+    /// panicked, because it is unknown what the proxy left undone.
     pub(crate) fn restart(&self, pause: Duration) {
         let session = {
             let mut state = self.state();

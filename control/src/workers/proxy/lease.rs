@@ -6,8 +6,8 @@ use longshore_wire::{Code, Failure};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// A lease request may overtake the report of a new task, or the commit that reopens a reconnected worker. It is held for
-/// up to this long to wait for them.
+/// A lease request may overtake the report of a new task, or the commit that reopens a reconnected worker. It is held
+/// for up to this long to wait for them.
 const HOLD: Duration = Duration::from_secs(1);
 const CHECK: Duration = Duration::from_millis(50);
 
@@ -21,7 +21,8 @@ impl Proxies {
         let worker = connection.worker();
         // Holding the request also delays the renewal of the other leases, so the timeout scales with the shortest one.
         let deadline = Instant::now() + group.state().shortest_lease(worker).scale(HOLD);
-        // This read starts after the request has arrived, so any closing that it misses was committed after the worker sent it.
+        // This read starts after the request has arrived, so any closing that it misses was committed after the worker
+        // sent it.
         group.read_index().await?;
         loop {
             let report = match connection.view().report {

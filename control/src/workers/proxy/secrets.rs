@@ -11,7 +11,8 @@ use longshore_wire::{Code, Failure, encode};
 pub(super) struct Delivery {
     /// For [`OwnerOrder::secrets`](longshore_wire::worker::OwnerOrder::secrets).
     pub(super) sealed: Vec<u8>,
-    /// The name of a secret whose key is missing. The command is sent anyway, because the worker may have a cached copy.
+    /// The name of a secret whose key is missing. The command is sent anyway, because the worker may have a cached
+    /// copy.
     unreadable: Option<String>,
 }
 
