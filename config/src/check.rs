@@ -1,14 +1,14 @@
-//! The merged configuration as a whole: defaults that depend on other keys, keys that must be there, values that must fit.
+//! Completes and validates the merged configuration: derived defaults, required keys and constraints between values.
 
 use crate::{Config, ConfigError, Listen};
 use longshore_wire::Role;
 use longshore_wire::uri::TlsVerify;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-/// More voters only make each write wait for more disks; etcd and Consul advise the same bound.
+/// Additional voters only make each write wait for more disks. etcd and Consul recommend a similar limit.
 const MAX_VOTERS: u32 = 9;
 
-/// Fills in and checks the configuration of the main file `path`.
+/// Fills in derived defaults and validates the configuration. `path` is the main configuration file.
 pub(crate) fn check(path: &Path, config: &mut Config) -> Result<(), ConfigError> {
     let check = Check { path };
     check.required(config)?;
@@ -18,7 +18,7 @@ pub(crate) fn check(path: &Path, config: &mut Config) -> Result<(), ConfigError>
     check.fits(config)
 }
 
-/// Fills in the defaults that depend on other keys, and makes relative paths relative to the file's directory.
+/// Fills in the defaults that depend on other keys, and resolves relative paths against `dir`.
 fn fill(config: &mut Config, folder: &Path) {
     let Config { node, auth, api, tls, snapshots, listen, .. } = config;
     let control = node.roles.contains(&Role::Control);
@@ -36,7 +36,9 @@ fn fill(config: &mut Config, folder: &Path) {
     if listen.is_empty() && control {
         listen.push(Listen::standard());
     }
-    listen.iter_mut().for_each(|one| one.fill_advertise(&node.name));
+    for listener in listen.iter_mut() {
+        listener.fill_advertise(&node.name);
+    }
     let required = [&mut node.data_dir, &mut api.socket, &mut auth.secret_file];
     let optional = [
         &mut auth.worker_secret_file,
@@ -48,11 +50,10 @@ fn fill(config: &mut Config, folder: &Path) {
         &mut tls.pin_file,
         &mut snapshots.folder,
     ];
-    // An absolute path stays as it is.
-    required
-        .into_iter()
-        .chain(optional.into_iter().flatten())
-        .for_each(|path: &mut PathBuf| *path = folder.join(&*path));
+    // `join` leaves an absolute path unchanged.
+    for path in required.into_iter().chain(optional.into_iter().flatten()) {
+        *path = folder.join(&*path);
+    }
 }
 
 struct Check<'a> {
@@ -60,17 +61,17 @@ struct Check<'a> {
 }
 
 impl Check<'_> {
-    fn missing(&self, key: &'static str, why: &'static str, example: &'static str) -> ConfigError {
-        ConfigError::Missing { path: self.path.to_owned(), key, why, example }
+    fn missing(&self, key: &'static str, reason: &'static str, example: &'static str) -> ConfigError {
+        ConfigError::Missing { path: self.path.to_owned(), key, reason, example }
     }
 
     fn conflict(&self, key: &'static str, message: impl Into<String>) -> ConfigError {
         ConfigError::Conflict { path: self.path.to_owned(), key, message: message.into() }
     }
 
-    /// The first of `rules` whose condition holds is the error.
+    /// Fails with the first rule that is violated. A rule is a key, whether it is violated, and a message.
     fn conflicts<const N: usize>(&self, rules: [(&'static str, bool, &str); N]) -> Result<(), ConfigError> {
-        match rules.into_iter().find(|(_, wrong, _)| *wrong) {
+        match rules.into_iter().find(|(_, violated, _)| *violated) {
             Some((key, _, message)) => Err(self.conflict(key, message)),
             None => Ok(()),
         }
@@ -82,36 +83,36 @@ impl Check<'_> {
             (
                 "node.roles",
                 node.roles.is_empty(),
-                "it says what this node does",
+                "a node needs at least one role",
                 "[node]\nroles = [\"worker\"]    # or [\"control\"], or both",
             ),
             (
                 "cluster.name",
                 cluster.name.is_empty(),
-                "nodes of different clusters refuse each other",
+                "nodes only connect to nodes with the same cluster name",
                 "[cluster]\nname = \"prod\"",
             ),
             (
                 "cluster.discovery",
                 cluster.discovery.is_empty() && config.listen.is_empty() && !config.has_role(Role::Control),
-                "a worker must know where control nodes are, or have a [[listen]] where they can dial it",
+                "a worker needs the addresses of control nodes, or a [[listen]] address that they can dial",
                 "[cluster]\ndiscovery = [\"longshore://cluster.example.com\"]",
             ),
             (
                 "auth.secret_file",
                 auth.secret_file.as_os_str().is_empty(),
-                "without a secret no node is accepted",
-                "[auth]\nsecret_file = \"/etc/longshore/worker.secret\"    # `longshore init` makes one",
+                "a node needs a secret to authenticate",
+                "[auth]\nsecret_file = \"/etc/longshore/worker.secret\"    # `longshore init` creates one",
             ),
             (
                 "auth.worker_secret_file",
                 node.roles.len() > 1 && auth.worker_secret_file.is_none(),
-                "a node with both roles has a secret for each",
+                "a node with both roles needs a secret for each",
                 "[auth]\nworker_secret_file = \"/etc/longshore/worker.secret\"",
             ),
         ];
         match rules.into_iter().find(|(_, missing, ..)| *missing) {
-            Some((key, _, why, example)) => Err(self.missing(key, why, example)),
+            Some((key, _, reason, example)) => Err(self.missing(key, reason, example)),
             None => Ok(()),
         }
     }
@@ -127,8 +128,8 @@ impl Check<'_> {
         let fine = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
         for (key, name) in names.into_iter().chain(runtimes) {
             if !(1..=64).contains(&name.len()) || !name.bytes().all(fine) || name.starts_with('-') {
-                let why = format!("'{name}' must be 1 to 64 letters, digits, - _ or ., and not begin with -");
-                return Err(self.conflict(key, why));
+                let message = format!("'{name}' must be 1 to 64 letters, digits, - _ or ., and must not start with -");
+                return Err(self.conflict(key, message));
             }
         }
         Ok(())
@@ -138,22 +139,30 @@ impl Check<'_> {
         let tls = &config.tls;
         match (&tls.cert_file, &tls.key_file) {
             (Some(_), None) => {
-                return Err(self.missing("tls.key_file", "cert_file has a key", "key_file = \"tls.key\""));
+                return Err(self.missing("tls.key_file", "cert_file requires a private key", "key_file = \"tls.key\""));
             }
             (None, None) if tls.key_password_file.is_some() => {
-                return Err(self.missing("tls.key_file", "key_password_file decrypts a key", "key_file = \"tls.key\""));
+                return Err(self.missing(
+                    "tls.key_file",
+                    "key_password_file requires a key to decrypt",
+                    "key_file = \"tls.key\"",
+                ));
             }
             (None, Some(_)) => {
-                return Err(self.missing("tls.cert_file", "key_file has a certificate", "cert_file = \"tls.crt\""));
+                return Err(self.missing(
+                    "tls.cert_file",
+                    "key_file requires a certificate",
+                    "cert_file = \"tls.crt\"",
+                ));
             }
             _ => {}
         }
         match tls.verify {
             TlsVerify::Ca if tls.ca_file.is_none() => {
-                Err(self.missing("tls.ca_file", "verify = \"ca\" needs the roots", "ca_file = \"ca.pem\""))
+                Err(self.missing("tls.ca_file", "verify = \"ca\" requires CA certificates", "ca_file = \"ca.pem\""))
             }
             TlsVerify::Pin if tls.pin_file.is_none() => {
-                Err(self.missing("tls.pin_file", "verify = \"pin\" needs a certificate", "pin_file = \"peer.pem\""))
+                Err(self.missing("tls.pin_file", "verify = \"pin\" requires a certificate", "pin_file = \"peer.pem\""))
             }
             _ => Ok(()),
         }
@@ -161,24 +170,31 @@ impl Check<'_> {
 
     fn fits(&self, config: &Config) -> Result<(), ConfigError> {
         let Config { node, control, limits, snapshots, timers, listen, .. } = config;
-        let same = |(number, one): (usize, &Listen)| listen.iter().take(number).any(|other| other.bind == one.bind);
-        let voters = format!("must be odd and at most {MAX_VOTERS}; an even number survives no more failures");
+        let is_duplicate = |(index, listener): (usize, &Listen)| {
+            listen.iter().take(index).any(|earlier| earlier.bind == listener.bind)
+        };
+        let voters_message =
+            format!("must be odd and at most {MAX_VOTERS}; an even number of voters adds no fault tolerance");
         if let Some(folder) = config.worker.files.iter().find(|folder| !folder.is_absolute()) {
-            let message = format!("'{}' must begin with /, for example \"/srv/data\"", folder.display());
+            let message = format!("'{}' must be an absolute path, for example \"/srv/data\"", folder.display());
             return Err(self.conflict("worker.files", message));
         }
         self.conflicts([
             (
                 "node.roles",
                 node.roles.iter().any(|role| ![Role::Control, Role::Worker].contains(role)),
-                "a node is control, worker or both: roles = [\"worker\"]",
+                "must be control, worker or both, for example roles = [\"worker\"]",
             ),
-            ("listen.uri", listen.iter().enumerate().any(same), "two listeners have the same address"),
-            ("control.voters", control.voters % 2 == 0 || control.voters > MAX_VOTERS, &voters),
-            ("limits.pending", limits.pending == 0, "must be more than 0"),
-            ("limits.pending_per_address", limits.pending_per_address == 0, "must be more than 0"),
-            ("limits.sessions", limits.sessions == 0, "must be more than 0"),
-            ("snapshots.keep", snapshots.keep == 0, "must be more than 0; to save none, leave out snapshots.folder"),
+            ("listen.uri", listen.iter().enumerate().any(is_duplicate), "two listeners have the same address"),
+            ("control.voters", control.voters % 2 == 0 || control.voters > MAX_VOTERS, &voters_message),
+            ("limits.pending", limits.pending == 0, "must be greater than 0"),
+            ("limits.pending_per_address", limits.pending_per_address == 0, "must be greater than 0"),
+            ("limits.sessions", limits.sessions == 0, "must be greater than 0"),
+            (
+                "snapshots.keep",
+                snapshots.keep == 0,
+                "must be greater than 0; to disable scheduled snapshots, omit snapshots.folder",
+            ),
             (
                 "timers.ping_every",
                 timers.ping_every >= timers.session_lost_after,

@@ -1,6 +1,7 @@
-//! The keys, their types and their defaults. A file is read into the same types that `config show` prints.
+//! The configuration keys, their types and their defaults. Files are parsed into the same types that `config show`
+//! prints.
 //!
-//! A default that depends on other keys is empty here; `check` fills it in.
+//! A default that depends on other keys is empty here, and is filled in by the `check` module.
 
 use crate::values::{duration, list, name_servers, ports};
 use crate::{Listen, Proxy};
@@ -15,31 +16,18 @@ use std::time::Duration;
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Config {
-    /// `[node]`
     pub node: Node,
-    /// `[cluster]`
     pub cluster: Cluster,
-    /// `[auth]`
     pub auth: Auth,
-    /// `[tls]`
     pub tls: Tls,
-    /// `[proxy]`
     pub proxy: Proxy,
-    /// `[api]`
     pub api: Api,
-    /// `[dns]`
     pub dns: Dns,
-    /// `[control]`
     pub control: Control,
-    /// `[worker]`
     pub worker: Worker,
-    /// `[limits]`
     pub limits: Limits,
-    /// `[snapshots]`
     pub snapshots: Snapshots,
-    /// `[timers]`
     pub timers: Timers,
-    /// `[[listen]]`
     #[serde(deserialize_with = "list")]
     pub listen: Vec<Listen>,
 }
@@ -50,28 +38,28 @@ impl Config {
         self.node.roles.contains(&role)
     }
 
-    /// All effective values as TOML, secrets redacted.
+    /// Renders all effective values as TOML, with secrets redacted.
     pub fn show(&self) -> String {
-        toml::to_string(self).expect("every value is of a kind that TOML has")
+        toml::to_string(self).expect("the configuration is representable in TOML")
     }
 }
 
-/// Who this node is.
+/// `[node]`: the node's identity and roles.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Node {
-    /// For people; default: the host name.
+    /// A human-readable name. Defaults to the host name.
     pub name: String,
     /// Control, worker or both; never empty.
     #[serde(deserialize_with = "list")]
     pub roles: Vec<Role>,
-    /// Directory of everything that this node keeps.
+    /// The directory in which the node stores all its data.
     pub data_dir: PathBuf,
-    /// What selectors choose by.
+    /// The labels that selectors match against.
     pub labels: Labels,
-    /// Whether the cluster forgets this worker some time after it was lost.
+    /// Whether the cluster removes this worker once it has been lost for `timers.ephemeral_grace`.
     pub ephemeral: bool,
-    /// Whether `longshore node upgrade` may replace its program.
+    /// Whether `longshore node upgrade` may replace the node's binary.
     pub upgrade: bool,
 }
 
@@ -89,30 +77,30 @@ impl Default for Node {
     }
 }
 
-/// Which cluster it belongs to.
+/// `[cluster]`: the cluster that the node belongs to.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Cluster {
-    /// Compared in every handshake.
+    /// The cluster name. Both sides of every handshake must have the same one.
     pub name: String,
-    /// Where to look for control nodes. Never empty on a worker that does not listen.
+    /// The URIs at which to find control nodes. Never empty on a worker without a listener.
     #[serde(deserialize_with = "list")]
     pub discovery: Vec<ClusterUri>,
 }
 
-/// How it proves itself. Only paths: the secrets stay in their files.
+/// `[auth]`: the node's credentials. It holds only paths; the secrets stay in their files.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Auth {
-    /// The secret of the node's role; of the control role if it has both.
+    /// The file with the secret for the node's role, or for the control role if the node has both.
     pub secret_file: PathBuf,
-    /// Name of the credential that `secret_file` belongs to; default: the role's name.
+    /// The name of the credential that `secret_file` belongs to. Defaults to the name of the role.
     pub credential: String,
-    /// The worker's secret on a node with both roles, because a credential is for one role.
+    /// The file with the worker's secret on a node with both roles, since a credential is valid for only one role.
     pub worker_secret_file: Option<PathBuf>,
-    /// Name of the worker role's credential.
+    /// The name of the worker role's credential.
     pub worker_credential: String,
-    /// JSON list of verifiers that `--bootstrap` puts into the new cluster.
+    /// A JSON list of the verifiers that `--bootstrap` adds to the new cluster.
     pub verifiers_file: Option<PathBuf>,
 }
 
@@ -123,36 +111,36 @@ impl Auth {
     }
 }
 
-/// Certificates.
+/// `[tls]`: certificates and peer verification.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Tls {
-    /// Certificate chain (PEM) of this node's listeners; without it the node makes its own.
+    /// The certificate chain (PEM) for this node's listeners. If unset, the node generates a self-signed certificate.
     pub cert_file: Option<PathBuf>,
-    /// Its key (PEM).
+    /// The private key (PEM) for `cert_file`.
     pub key_file: Option<PathBuf>,
-    /// A file whose first line is the password, if that key is encrypted.
+    /// A file whose first line is the password for an encrypted `key_file`.
     pub key_password_file: Option<PathBuf>,
-    /// Roots (PEM) for `verify = "ca"`.
+    /// The CA certificates (PEM) for `verify = "ca"`.
     pub ca_file: Option<PathBuf>,
     /// The accepted certificates (PEM) for `verify = "pin"`.
     pub pin_file: Option<PathBuf>,
-    /// How a dialled peer is verified, unless its URI says otherwise.
+    /// How to verify a dialed peer, unless its URI overrides this.
     pub verify: TlsVerify,
 }
 
-/// The HTTP API of a control node.
+/// `[api]`: the HTTP API of a control node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Api {
-    /// Addresses whose callers need a token; empty for the Unix socket only.
+    /// The TCP addresses to listen on. Their clients need a token. If empty, only the Unix socket is served.
     #[serde(deserialize_with = "list")]
     pub listen: Vec<SocketAddr>,
-    /// The Unix socket of the local command line; default: `api.sock` in the data directory.
+    /// The Unix socket for the local CLI. Defaults to `api.sock` in the data directory.
     pub socket: PathBuf,
-    /// Whether the addresses speak HTTPS, with the listeners' certificate.
+    /// Whether the TCP addresses use HTTPS, with the certificate from `[tls]`.
     pub tls: ApiTls,
-    /// Accepted and ignored: TCP always needs a token.
+    /// Ignored, and accepted only for compatibility. TCP clients always need a token.
     pub loopback: Option<String>,
 }
 
@@ -163,7 +151,7 @@ impl Default for Api {
     }
 }
 
-/// Whether the API speaks HTTPS.
+/// Whether the API uses HTTPS.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ApiTls {
@@ -174,14 +162,14 @@ pub enum ApiTls {
     On,
 }
 
-/// How names are resolved.
+/// `[dns]`: name resolution.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Dns {
-    /// DNS servers; empty for those of the system.
+    /// The DNS servers to query. If empty, the system's servers are used.
     #[serde(deserialize_with = "name_servers")]
     pub nameservers: Vec<SocketAddr>,
-    /// For one question.
+    /// The timeout for one DNS query.
     #[serde(with = "duration")]
     pub timeout: Duration,
 }
@@ -192,15 +180,16 @@ impl Default for Dns {
     }
 }
 
-/// The control role.
+/// `[control]`: settings of the control role.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Control {
-    /// How many control nodes vote in a new cluster; odd.
+    /// The number of voters in a new cluster. Must be odd.
     pub voters: u32,
-    /// What a signal to stop means for the node's membership.
+    /// Whether the node leaves the cluster when it receives a stop signal.
     pub on_stop: Parting,
-    /// The highest feature level that this node says it knows. For a program that is on trial, and for tests, which need an old node.
+    /// Caps the feature level that this node advertises. Used for a binary on trial, and by tests that need an old
+    /// node.
     pub feature_level: Option<u32>,
 }
 
@@ -210,30 +199,30 @@ impl Default for Control {
     }
 }
 
-/// What a signal to stop means for a control node's membership.
+/// What a control node does with its membership when it receives a stop signal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Parting {
-    /// It stays a member and comes back as the same node.
+    /// The node stays a member and returns with the same id.
     #[default]
     Stay,
-    /// It leaves the cluster.
+    /// The node leaves the cluster.
     Leave,
 }
 
-/// The worker role.
+/// `[worker]`: settings of the worker role.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Worker {
-    /// The runtimes that it offers, as far as the machine has them.
+    /// The runtimes to offer, provided that they are available on the machine.
     #[serde(deserialize_with = "list")]
     pub runtimes: Vec<String>,
-    /// The users of this machine that a flow may ask for with `user`.
+    /// The local accounts that a flow may run as with `user`.
     #[serde(deserialize_with = "list")]
     pub users: Vec<String>,
     /// What happens to tasks when the worker's process stops.
     pub on_stop: OnStop,
-    /// The programs that `longshore exec` may run here; `any` for all.
+    /// The commands that `longshore exec` may run on this worker, or `any` to allow all.
     #[serde(deserialize_with = "list")]
     pub exec: Vec<String>,
     /// The TCP ports of this machine to which `longshore forward` may connect.
@@ -242,20 +231,19 @@ pub struct Worker {
     /// The directories in which `longshore file` may read and write.
     #[serde(deserialize_with = "list")]
     pub files: Vec<PathBuf>,
-    /// Most bytes a second for each download of an archive, a file or a binary.
+    /// The rate limit in bytes per second for each download of an archive, a file or a binary.
     #[serde(deserialize_with = "crate::values::rate")]
     pub download_rate: Option<u64>,
-    /// The line is metered: an idle worker speaks less often, and its loss is noticed later.
+    /// Whether the link is metered. If so, an idle worker sends less traffic, and its loss is detected later.
     pub metered: bool,
 }
 
 impl Default for Worker {
     fn default() -> Self {
-        let (runtimes, on_stop) = (["exec", "troy", "docker"].map(str::to_owned).into(), OnStop::default());
         Self {
-            runtimes,
+            runtimes: ["exec", "troy", "docker"].map(str::to_owned).into(),
             users: Vec::new(),
-            on_stop,
+            on_stop: OnStop::default(),
             exec: Vec::new(),
             forward: Vec::new(),
             files: Vec::new(),
@@ -269,23 +257,23 @@ impl Default for Worker {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum OnStop {
-    /// They run on, and the next process finds them again.
+    /// Tasks keep running, and the next worker process reattaches to them.
     #[default]
     Keep,
-    /// They are stopped.
+    /// Tasks are stopped.
     Stop,
 }
 
-/// Snapshots that a control node saves on a schedule.
+/// `[snapshots]`: snapshots that a control node saves on a schedule.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Snapshots {
-    /// Where to save them; without it none are saved.
+    /// The directory to save them in. If unset, no snapshots are saved.
     pub folder: Option<PathBuf>,
-    /// Time between two.
+    /// The interval between snapshots.
     #[serde(with = "duration")]
     pub every: Duration,
-    /// How many are kept.
+    /// How many snapshots to retain.
     pub keep: u32,
 }
 
@@ -295,17 +283,17 @@ impl Default for Snapshots {
     }
 }
 
-/// Limits of what others can use on a control node.
+/// `[limits]`: resource limits of a control node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Limits {
-    /// Connections that have not proven themselves yet, in all.
+    /// The maximum number of unauthenticated connections.
     pub pending: u32,
-    /// Such connections from one address (IPv6: from one /64) that are handled at once.
+    /// The maximum number of unauthenticated connections from one address (IPv6: one /64) that are handled at once.
     pub pending_per_address: u32,
-    /// Sessions of workers and clients.
+    /// The maximum number of worker and client sessions.
     pub sessions: u32,
-    /// With fewer MiB free in the data directory, a control node takes no writes and does not lead.
+    /// Below this many MiB of free space in the data directory, a control node rejects writes and does not lead.
     pub disk_low_mib: u32,
 }
 
@@ -315,44 +303,44 @@ impl Default for Limits {
     }
 }
 
-/// Times for a LAN; some should be longer in a WAN.
+/// `[timers]`: intervals and timeouts. The defaults suit a LAN; some should be longer in a WAN.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Timers {
-    /// Between two pings of a session.
+    /// The interval between pings on a session.
     #[serde(with = "duration")]
     pub ping_every: Duration,
-    /// A session is lost after this time without a byte.
+    /// A session is considered lost after receiving nothing for this long.
     #[serde(with = "duration")]
     pub session_lost_after: Duration,
-    /// For one dial.
+    /// The timeout for one connection attempt.
     #[serde(with = "duration")]
     pub connect_timeout: Duration,
-    /// Pause before the first new attempt to connect.
+    /// The initial reconnect backoff.
     #[serde(with = "duration")]
     pub reconnect_min: Duration,
-    /// Longest pause between attempts.
+    /// The maximum reconnect backoff.
     #[serde(with = "duration")]
     pub reconnect_max: Duration,
-    /// Between two heartbeats of the leader.
+    /// The interval between the Raft leader's heartbeats.
     #[serde(with = "duration")]
     pub heartbeat: Duration,
-    /// Shortest wait of a follower before it stands for election.
+    /// The minimum election timeout.
     #[serde(with = "duration")]
     pub election_min: Duration,
-    /// Longest such wait; also, how long the leader may be silent.
+    /// The maximum election timeout, which is also how long the leader may stay silent.
     #[serde(with = "duration")]
     pub election_max: Duration,
-    /// A voter is replaced when it was away for this time.
+    /// A voter is replaced after being unreachable for this long.
     #[serde(with = "duration")]
     pub voter_grace: Duration,
-    /// An ephemeral worker is forgotten when it was lost for this time.
+    /// An ephemeral worker is removed after being lost for this long.
     #[serde(with = "duration")]
     pub ephemeral_grace: Duration,
-    /// A new program must be connected within this time, or the old one returns.
+    /// A new binary must connect within this time, or the upgrade is rolled back.
     #[serde(with = "duration")]
     pub upgrade_grace: Duration,
-    /// Accepted and ignored: `session_lost_after` alone ends a silent session.
+    /// Ignored, and accepted only for compatibility. Only `session_lost_after` closes a silent session.
     pub ping_deadline: Option<String>,
 }
 

@@ -1,12 +1,12 @@
-//! The configuration of a node: defaults, then the TOML file, then `conf.d/*.toml` beside it, then `LONGSHORE_…`
-//! environment variables; validated as a whole.
+//! The configuration of a node. It is merged from the defaults, the TOML file, `conf.d/*.toml` next to that file and
+//! `LONGSHORE_…` environment variables, in that order, and then validated as a whole.
 //!
-//! A later source replaces single keys of an earlier one; a list is replaced whole. `node.name` is `LONGSHORE_NODE__NAME` in
-//! the environment, with two underscores between section and key; lists have commas there. Durations have units (`"250ms"`,
-//! `"1m 30s"`). Relative paths are relative to the main file's directory.
+//! A later source overrides individual keys, and replaces a list entirely. In the environment, `node.name` is
+//! `LONGSHORE_NODE__NAME`, with two underscores between section and key, and lists are comma-separated. Durations have
+//! units (`"250ms"`, `"1m 30s"`). Relative paths are resolved against the main file's directory.
 //!
-//! Owns the keys and their valid values. Knows no component: `src/` turns the values into each component's options. Never
-//! reads a secret, only its path, and never prints the password in a proxy's URL.
+//! This crate defines the keys and their valid values. It depends on no component: `src/` converts the values into each
+//! component's options. It handles only the paths of secrets, and never prints the password in a proxy URL.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod check;

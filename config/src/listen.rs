@@ -1,5 +1,5 @@
-//! `[[listen]]`: where a node accepts connections, and which address others dial. A worker has none, unless its control
-//! nodes dial it.
+//! `[[listen]]`: the address on which a node accepts connections, and the address that it advertises. A worker needs a
+//! listener only if control nodes dial it.
 
 use longshore_wire::uri::DEFAULT_WS_PATH;
 use longshore_wire::{ClusterUri, Transport};
@@ -8,38 +8,37 @@ use std::net::SocketAddr;
 
 /// One listener.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "Entry", into = "Entry")]
+#[serde(try_from = "RawListen", into = "RawListen")]
 pub struct Listen {
-    /// How peers connect.
     pub transport: Transport,
-    /// The local address.
+    /// The local address to bind.
     pub bind: SocketAddr,
-    /// Path of the WebSocket.
+    /// The URL path for WebSocket transports.
     pub path: String,
-    /// What other nodes dial. Default: the bound address, or the node's name if that is a wildcard; `None` if the node's
-    /// name is not a valid DNS name.
+    /// The address that other nodes dial. Defaults to the bind address, or to the node's name for a wildcard address.
+    /// `None` if that name is not a valid DNS name.
     pub advertise: Option<ClusterUri>,
 }
 
-/// As written in the file.
+/// A listener as it is written in the configuration file.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Entry {
+struct RawListen {
     uri: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     advertise: Option<String>,
 }
 
-impl TryFrom<Entry> for Listen {
+impl TryFrom<RawListen> for Listen {
     type Error = String;
 
-    fn try_from(entry: Entry) -> Result<Self, String> {
+    fn try_from(entry: RawListen) -> Result<Self, String> {
         let uri: ClusterUri = entry.uri.parse().map_err(|error| format!("listen.uri: {error}"))?;
         let ip = uri.ip().ok_or_else(|| {
             format!("listen.uri: '{}' is not an IP address; write 0.0.0.0, [::] or an address of this machine, and a name only in advertise", uri.host)
         })?;
         if uri.tls_verify.is_some() {
-            return Err("listen.uri: tls_verify is for URIs that are dialled, not for a listener".to_owned());
+            return Err("listen.uri: tls_verify applies only to URIs that are dialed, not to a listener".to_owned());
         }
         let transport = uri.transport.unwrap_or(Transport::Tls);
         let mut listen = Self {
@@ -48,12 +47,14 @@ impl TryFrom<Entry> for Listen {
             path: uri.path.unwrap_or_else(|| DEFAULT_WS_PATH.to_owned()),
             advertise: None,
         };
-        listen.advertise = entry.advertise.map(|text| listen.reading(&text)).transpose()?;
+        if let Some(text) = entry.advertise {
+            listen.advertise = Some(listen.reading(&text)?);
+        }
         Ok(listen)
     }
 }
 
-impl From<Listen> for Entry {
+impl From<Listen> for RawListen {
     fn from(listen: Listen) -> Self {
         let uri = listen.uri(listen.bind.ip().to_string(), listen.bind.port());
         Self { uri: uri.to_string(), advertise: listen.advertise.map(|uri| uri.to_string()) }
@@ -61,28 +62,31 @@ impl From<Listen> for Entry {
 }
 
 impl Listen {
-    /// The listener of a control node that names none.
+    /// The listener of a control node that has none configured.
     pub(crate) fn standard() -> Self {
         let transport = Transport::Tls;
         let bind = SocketAddr::from(([0, 0, 0, 0], transport.default_port()));
         Self { transport, bind, path: DEFAULT_WS_PATH.to_owned(), advertise: None }
     }
 
-    /// Fills in the advertised address when the file has none.
+    /// Fills in the advertised address if none is configured.
     pub(crate) fn fill_advertise(&mut self, node_name: &str) {
         if self.advertise.is_none() {
             let host = if self.bind.ip().is_unspecified() { node_name.to_owned() } else { self.bind.ip().to_string() };
-            // Parsed from text, because a node's name need not be a valid DNS name.
+            // Go through the parser, because a node's name is not necessarily a valid DNS name.
             self.advertise = self.uri(host, self.bind.port()).to_string().parse().ok();
         }
     }
 
-    /// Reads `host`, `host:port` or a whole URI; what it leaves open is as the listener has it.
+    /// Parses `host`, `host:port` or a full URI. Omitted parts default to those of the listener.
     fn reading(&self, text: &str) -> Result<ClusterUri, String> {
         let whole = if text.contains("://") { text.to_owned() } else { format!("longshore://{text}") };
         let uri: ClusterUri = whole.parse().map_err(|error| format!("listen.advertise: {error}"))?;
         if uri.ip().is_some_and(|ip| ip.is_unspecified()) {
-            return Err(format!("listen.advertise: no node can dial {}; write the address that others see", uri.host));
+            return Err(format!(
+                "listen.advertise: no node can dial {}; specify an address that other nodes can reach",
+                uri.host
+            ));
         }
         let defaults = self.uri(String::new(), self.bind.port());
         Ok(ClusterUri {
@@ -94,7 +98,8 @@ impl Listen {
     }
 
     fn uri(&self, host: String, port: u16) -> ClusterUri {
-        let path = (self.transport.is_websocket() && self.path != DEFAULT_WS_PATH).then(|| self.path.clone());
+        let has_custom_path = self.transport.is_websocket() && self.path != DEFAULT_WS_PATH;
+        let path = has_custom_path.then(|| self.path.clone());
         ClusterUri { host, port: Some(port), transport: Some(self.transport), path, tls_verify: None }
     }
 }

@@ -10,23 +10,25 @@ use std::collections::{BTreeMap, HashMap};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Directories in `conf.d` for keys that older releases would refuse. A release that adds keys adds its own here.
+/// Subdirectories of `conf.d` for keys that older releases would reject. A release that adds keys adds its directory
+/// here.
 const RELEASE_DIRS: [&str; 2] = ["0.2", "0.3"];
 
-/// Loads the configuration: the file at `path`, then `conf.d/*.toml` beside it in the order of their names, then
-/// `conf.d/MAJOR.MINOR/*.toml` of this and earlier releases, then the
-/// `LONGSHORE_…` variables of `environment`. A worker also takes `HTTPS_PROXY` and `NO_PROXY` from there.
+/// Loads the configuration from these sources, in order: the file at `path`, `conf.d/*.toml` next to it sorted by name,
+/// `conf.d/MAJOR.MINOR/*.toml` for this and earlier releases, and the `LONGSHORE_…` variables in `environment`. A
+/// worker also reads `HTTPS_PROXY` and `NO_PROXY` from `environment`.
 ///
 /// # Errors
-/// The first thing that is wrong, with its place.
+/// The first error found, with its location.
 pub fn load(path: &Path, environment: impl Iterator<Item = (String, String)>) -> Result<Config, ConfigError> {
     merge(path, read_files(path)?, environment)
 }
 
-/// Like [`load`], but skips unknown keys with a warning: after a failed upgrade the files may be meant for the newer binary.
+/// Like [`load`], but skips unknown keys with a warning: after a failed upgrade the files may be meant for the newer
+/// binary.
 ///
 /// # Errors
-/// The first other thing that is wrong.
+/// The first error other than an unknown key.
 pub fn load_known(path: &Path, environment: impl Iterator<Item = (String, String)>) -> Result<Config, ConfigError> {
     let mut files = read_files(path)?;
     for (file, text) in &mut files {
@@ -34,14 +36,15 @@ pub fn load_known(path: &Path, environment: impl Iterator<Item = (String, String
             && unknown::is_unknown_key(&error)
             && let Some(rest) = error.span().and_then(|span| unknown::remove_key(text, span.start))
         {
-            tracing::warn!(file = %file.display(), error = error.message(), "a configuration key is ignored");
+            tracing::warn!(file = %file.display(), error = error.message(), "ignoring an unknown configuration key");
             *text = rest;
         }
     }
     merge(path, files, environment)
 }
 
-/// `node.data_dir` alone. The installed binary needs it to find an upgraded one, and must not validate that one's keys.
+/// Reads only `node.data_dir`. The installed binary needs it to find an upgraded binary, and must not reject keys that
+/// only the upgraded one knows.
 pub fn data_dir(path: &Path, mut environment: impl Iterator<Item = (String, String)>) -> Option<PathBuf> {
     let mut dir = Config::default().node.data_dir;
     for (_, text) in read_files(path).ok()? {
@@ -50,11 +53,13 @@ pub fn data_dir(path: &Path, mut environment: impl Iterator<Item = (String, Stri
             dir = value.as_str()?.into();
         }
     }
-    let variable = environment.find(|(name, _)| name == "LONGSHORE_NODE__DATA_DIR");
-    Some(path.parent()?.join(variable.map_or(dir, |(_, value)| value.into())))
+    if let Some((_, value)) = environment.find(|(name, _)| name == "LONGSHORE_NODE__DATA_DIR") {
+        dir = value.into();
+    }
+    Some(path.parent()?.join(dir))
 }
 
-/// All files with their text, in the order in which they apply.
+/// Reads all configuration files, in the order in which they apply.
 fn read_files(path: &Path) -> Result<Vec<(PathBuf, String)>, ConfigError> {
     let conf_d = path.with_file_name("conf.d");
     let mut files = [vec![path.to_owned()], drop_ins(&conf_d)?].concat();
@@ -75,7 +80,7 @@ fn merge(
 ) -> Result<Config, ConfigError> {
     let mut layers = Layers::builder();
     for (file, text) in files {
-        // Errors have a line only when a file is read by itself.
+        // Parse each file separately first, because only then do errors have a line number.
         toml::from_str::<Config>(&text).map_err(|error| wrong(&file, &text, &error))?;
         layers = layers.add_source(File::from_str(&text, FileFormat::Toml));
     }
@@ -83,7 +88,7 @@ fn merge(
     for (key, value) in overrides(&environment) {
         layers = layers.set_override(key, value.as_str()).map_err(ConfigError::Environment)?;
     }
-    // The files are valid, so what is wrong now comes from the environment.
+    // The files are valid, so any error from here on comes from the environment.
     let merged = layers.build().and_then(Layers::try_deserialize);
     let mut config: Config = merged.map_err(ConfigError::Environment)?;
     config.node.roles.sort();
@@ -95,7 +100,7 @@ fn merge(
     Ok(config)
 }
 
-/// The files of `conf.d`, sorted; none if there is no such directory.
+/// Lists the TOML files in a drop-in directory, sorted. A missing directory counts as empty.
 fn drop_ins(folder: &Path) -> Result<Vec<PathBuf>, ConfigError> {
     let unreadable = |source| ConfigError::Read { path: folder.to_owned(), source };
     if !folder.is_dir() {
@@ -113,28 +118,34 @@ fn drop_ins(folder: &Path) -> Result<Vec<PathBuf>, ConfigError> {
     Ok(found)
 }
 
-/// Only the message and the line: the library's own text repeats the line, which may hold a password.
+/// Uses only the message and the line number, because the parser's full text quotes the line, which may hold a
+/// password.
 fn wrong(path: &Path, text: &str, error: &toml::de::Error) -> ConfigError {
     let before = text.get(..error.span().map_or(0, |span| span.start)).unwrap_or_default();
     let message = error.message().trim().replace('\n', ", ");
     ConfigError::File { path: path.to_owned(), line: 1 + before.matches('\n').count(), message }
 }
 
-/// The variable of each key: `LONGSHORE_NODE__NAME` for `node.name`.
+/// Maps each environment variable to its key, such as `LONGSHORE_NODE__NAME` to `node.name`.
 fn variables() -> BTreeMap<String, String> {
-    let defaults = serde_json::to_value(Config::default()).expect("every value is of a kind that JSON has");
+    let defaults = serde_json::to_value(Config::default()).expect("the configuration is representable in JSON");
     let mut variables = BTreeMap::new();
-    for (section, keys) in defaults.as_object().into_iter().flatten() {
-        let listen = || ["uri", "advertise"].map(str::to_owned).to_vec();
-        for key in keys.as_object().map_or_else(listen, |keys| keys.keys().cloned().collect()) {
+    for (section, value) in defaults.as_object().into_iter().flatten() {
+        let keys: Vec<&str> = match value.as_object() {
+            Some(table) => table.keys().map(String::as_str).collect(),
+            // `listen` is a list, and is empty by default.
+            None => vec!["uri", "advertise"],
+        };
+        for key in keys {
             variables.insert(format!("LONGSHORE_{section}__{key}").to_ascii_uppercase(), format!("{section}.{key}"));
         }
     }
     variables
 }
 
-/// The keys that are set by variables. A variable for an unknown key is only a warning: others may have made it.
-/// Kubernetes makes some for each Service, such as `LONGSHORE_PORT`; those have no `__`.
+/// Returns the keys that environment variables set. An unknown variable causes at most a warning, because other
+/// software may have set it. For example, Kubernetes sets `LONGSHORE_PORT` and others, without `__`, for a Service of
+/// that name.
 fn overrides(environment: &HashMap<String, String>) -> Vec<(String, &String)> {
     let known = variables();
     let mut found = Vec::new();
@@ -150,19 +161,22 @@ fn overrides(environment: &HashMap<String, String>) -> Vec<(String, &String)> {
     found
 }
 
-/// Takes what the file does not say from `HTTPS_PROXY` and `NO_PROXY`, as curl does: lower case first, empty means unset.
+/// Fills unset proxy keys from `HTTPS_PROXY` and `NO_PROXY`. As in curl, lower case wins and empty means unset.
 fn take_proxy(environment: &HashMap<String, String>, config: &mut Config) -> Result<(), ConfigError> {
     let get = |name: &str| {
         let values = [name.to_ascii_lowercase(), name.to_owned()].map(|name| environment.get(&name));
         values.into_iter().flatten().map(|value| value.trim()).find(|value| !value.is_empty())
     };
-    if let Some(url) = get("HTTPS_PROXY").filter(|_| config.proxy.url.is_none()) {
-        let whole = if url.contains("://") { url.to_owned() } else { format!("http://{url}") };
-        config.proxy.url = Some(whole.parse().map_err(ConfigError::ProxyVariable)?);
+    if config.proxy.url.is_none()
+        && let Some(url) = get("HTTPS_PROXY")
+    {
+        let full_url = if url.contains("://") { url.to_owned() } else { format!("http://{url}") };
+        config.proxy.url = Some(full_url.parse().map_err(ConfigError::ProxyVariable)?);
     }
-    if config.proxy.no_proxy.is_empty() {
-        config.proxy.no_proxy =
-            get("NO_PROXY").into_iter().flat_map(|list| list.split(',')).map(str::to_owned).collect();
+    if config.proxy.no_proxy.is_empty()
+        && let Some(list) = get("NO_PROXY")
+    {
+        config.proxy.no_proxy = list.split(',').map(str::to_owned).collect();
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! `[proxy]`: what a node dials through. The one place where the configuration may hold a secret.
+//! The outbound proxy settings. This is the only place where the configuration may contain a secret.
 
 use crate::values::list;
 use http::Uri;
@@ -6,13 +6,13 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 use std::fmt;
 use std::str::FromStr;
 
-/// `[proxy]`
+/// `[proxy]`: the HTTP or SOCKS proxy through which a node dials.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Proxy {
-    /// The proxy; none: everything is dialled directly.
+    /// The proxy URL. If unset, all connections are direct.
     pub url: Option<ProxyUrl>,
-    /// What is dialled directly all the same, as in the variable `NO_PROXY`.
+    /// The destinations that bypass the proxy, in the syntax of `NO_PROXY`.
     #[serde(deserialize_with = "list")]
     pub no_proxy: Vec<String>,
 }
@@ -22,7 +22,7 @@ pub struct Proxy {
 pub struct ProxyUrl(Uri);
 
 impl ProxyUrl {
-    /// The whole URL, password included.
+    /// The full URL, including the password.
     pub fn with_password(&self) -> String {
         self.0.to_string()
     }
@@ -31,7 +31,7 @@ impl ProxyUrl {
 impl FromStr for ProxyUrl {
     type Err = &'static str;
 
-    /// The error never repeats the text, because that may hold the password.
+    /// The error never quotes the input, which may contain the password.
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         const SHAPE: &str =
             "write a proxy as http://user:password@host:port; other schemes are https, socks5 and socks5h";

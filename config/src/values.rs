@@ -1,4 +1,4 @@
-//! How values are written: durations with units, lists that may be one text with commas.
+//! Deserializers for configuration values: durations with units, comma-separated lists, ports and rates.
 
 use serde::Deserialize as _;
 use serde::de::value::{MapAccessDeserializer, SeqAccessDeserializer, StrDeserializer};
@@ -7,7 +7,7 @@ use std::fmt;
 use std::marker::PhantomData;
 use std::net::{IpAddr, SocketAddr};
 
-/// Durations with units.
+/// Serializes and deserializes durations with units.
 pub(crate) mod duration {
     use super::{Deserializer, Error, Visitor, fmt};
     use serde::Serializer;
@@ -32,19 +32,20 @@ pub(crate) mod duration {
 
         fn visit_str<E: Error>(self, text: &str) -> Result<Duration, E> {
             let wrong = |_| E::custom(format!("'{text}' is not a duration with its unit, such as \"5s\" or \"250ms\""));
-            // Not the stricter parser of typed durations: a stored configuration must stay valid. It only explains a refusal.
+            // Existing configurations must stay valid, so the stricter `longshore_input` parser is used only to
+            // explain a rejection.
             let duration = humantime::parse_duration(text).map_err(wrong)?;
-            // A longer one is a mistake in every key that there is.
+            // No key has a use for a duration above 24 hours.
             if duration.is_zero() || duration > Duration::from_secs(24 * 3600) {
-                longshore_input::duration(text).map_err(|why| E::custom(format!("'{text}': {why}")))?;
-                return Err(E::custom(format!("'{text}' is not more than 0 and at most 24h")));
+                longshore_input::duration(text).map_err(|reason| E::custom(format!("'{text}': {reason}")))?;
+                return Err(E::custom(format!("'{text}' must be greater than 0 and at most 24h")));
             }
             Ok(duration)
         }
     }
 }
 
-/// A list; or a text with commas between the items, as in an environment variable; or a single table.
+/// Deserializes a list from an array, a comma-separated string (as in an environment variable) or a single table.
 pub(crate) fn list<'de, T: DeserializeOwned, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<T>, D::Error> {
     deserializer.deserialize_any(ListVisitor(PhantomData))
 }
@@ -72,7 +73,7 @@ impl<'de, T: DeserializeOwned> Visitor<'de> for ListVisitor<T> {
     }
 }
 
-/// DNS servers: `address:port`, or an address alone for port 53.
+/// Deserializes DNS servers, each `address:port` or just an address for port 53.
 pub(crate) fn name_servers<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<SocketAddr>, D::Error> {
     let server = |text: String| {
         let address = text.parse().or_else(|_| text.parse::<IpAddr>().map(|ip| SocketAddr::new(ip, 53)));
@@ -81,7 +82,7 @@ pub(crate) fn name_servers<'de, D: Deserializer<'de>>(deserializer: D) -> Result
     list::<String, D>(deserializer)?.into_iter().map(server).collect()
 }
 
-/// TCP ports: numbers, or texts in an environment variable.
+/// Deserializes TCP ports from numbers, or from strings as in an environment variable.
 pub(crate) fn ports<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<u16>, D::Error> {
     #[derive(serde::Deserialize)]
     #[serde(untagged)]
@@ -89,18 +90,20 @@ pub(crate) fn ports<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<u1
         Number(i64),
         Text(String),
     }
-    let port = |port: Port| {
+    let parse_port = |port: Port| {
         let text = match port {
             Port::Number(number) => number.to_string(),
             Port::Text(text) => text,
         };
-        let port = text.parse::<u16>().ok().filter(|port| *port > 0);
-        port.ok_or_else(|| D::Error::custom(format!("'{text}' is not a port such as 22")))
+        match text.parse::<u16>() {
+            Ok(port) if port > 0 => Ok(port),
+            _ => Err(D::Error::custom(format!("'{text}' is not a port such as 22"))),
+        }
     };
-    list::<Port, D>(deserializer)?.into_iter().map(port).collect()
+    list::<Port, D>(deserializer)?.into_iter().map(parse_port).collect()
 }
 
-/// Bytes a second: a size with its unit, or a number.
+/// Deserializes a rate in bytes per second, from a number or a size with a unit.
 pub(crate) fn rate<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u64>, D::Error> {
     #[derive(serde::Deserialize)]
     #[serde(untagged, expecting = "expected a size such as \"512KiB\"")]
@@ -110,8 +113,10 @@ pub(crate) fn rate<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<
     }
     let bytes = match Rate::deserialize(deserializer)? {
         Rate::Number(bytes) => bytes,
-        Rate::Text(text) => longshore_input::size(&text).map_err(|why| D::Error::custom(format!("'{text}': {why}")))?,
+        Rate::Text(text) => {
+            longshore_input::size(&text).map_err(|reason| D::Error::custom(format!("'{text}': {reason}")))?
+        }
     };
-    // A lower one is a forgotten unit, and would keep the worker from ever being upgraded.
-    if bytes < 1000 { Err(D::Error::custom("it must be at least \"1kB\"")) } else { Ok(Some(bytes)) }
+    // A lower rate probably lacks its unit, and would prevent the worker from ever being upgraded.
+    if bytes < 1000 { Err(D::Error::custom("the rate must be at least \"1kB\"")) } else { Ok(Some(bytes)) }
 }

@@ -1,4 +1,4 @@
-//! Files and environment as an operator writes them.
+//! Tests of loading the configuration from files and environment variables.
 #![allow(clippy::unwrap_used)]
 
 use longshore_config::{Config, ConfigError, OnStop, Parting, load};
@@ -33,7 +33,7 @@ name = "prod"
 secret_file = "/etc/longshore/control.secret"
 "#;
 
-/// A directory with the file `node.toml`.
+/// Creates a directory whose `node.toml` has this content.
 fn folder(text: &str) -> TempDir {
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("node.toml"), text).unwrap();
@@ -49,7 +49,7 @@ fn loaded(text: &str) -> Result<Config, ConfigError> {
     load_in(folder(text).path(), &[])
 }
 
-/// What is said, without the directory's random name.
+/// Returns the error message for this configuration, without the path of the temporary directory.
 fn complaint(text: &str) -> String {
     let dir = folder(text);
     let error = load_in(dir.path(), &[]).unwrap_err().to_string();
@@ -57,7 +57,7 @@ fn complaint(text: &str) -> String {
 }
 
 #[test]
-fn defaults_and_values() {
+fn explicit_values_and_defaults_are_loaded() {
     let dir = folder(WORKER);
     let config = load_in(dir.path(), &[("PATH", "/bin"), ("LONGSHORE_LOG", "debug")]).unwrap();
     assert_eq!(config.node.name, "edge-7");
@@ -74,7 +74,7 @@ fn defaults_and_values() {
 }
 
 #[test]
-fn listeners() {
+fn listeners_default_their_port_transport_and_advertised_address() {
     let config = loaded(&format!(
         "{CONTROL}{}",
         r#"
@@ -94,7 +94,7 @@ advertise = "longshore://lb.example.com:443;transport=wss"
     let shown: Vec<_> = config
         .listen
         .iter()
-        .map(|one| format!("{} {} {}", one.transport, one.bind, one.advertise.as_ref().unwrap()))
+        .map(|listener| format!("{} {} {}", listener.transport, listener.bind, listener.advertise.as_ref().unwrap()))
         .collect();
     assert_eq!(
         shown,
@@ -112,7 +112,7 @@ advertise = "longshore://lb.example.com:443;transport=wss"
 }
 
 #[test]
-fn unknown_keys_are_refused_with_file_and_line() {
+fn unknown_keys_are_rejected_with_file_and_line() {
     for (text, expected) in [
         ("[node]\nnmae = \"a\"\n", "node.toml:2: unknown field `nmae`, expected one of `name`, `roles`"),
         ("\n[clutser]\nname = \"a\"\n", "node.toml:2: unknown field `clutser`, expected one of `node`, `cluster`"),
@@ -128,13 +128,13 @@ fn unknown_keys_are_refused_with_file_and_line() {
 }
 
 #[test]
-fn wrong_values_have_a_place() {
+fn invalid_values_are_rejected_with_file_and_line() {
     for (text, expected) in [
         (
             "[timers]\nping_every = 5\n",
             "node.toml:2: invalid type: integer `5`, expected a duration with its unit, such as \"5s\"",
         ),
-        ("[timers]\nheartbeat = \"0s\"\n", "node.toml:2: '0s' is not more than 0 and at most 24h"),
+        ("[timers]\nheartbeat = \"0s\"\n", "node.toml:2: '0s' must be greater than 0 and at most 24h"),
         ("[timers]\n\nheartbeat = \"soon\"\n", "node.toml:3: 'soon' is not a duration"),
         (
             "[cluster]\ndiscovery = [\n\"http://x\"]\n",
@@ -172,8 +172,8 @@ fn missing_keys_come_with_an_example() {
     ] {
         let name = key.rsplit('.').next().unwrap();
         match loaded(text).unwrap_err() {
-            ConfigError::Missing { key: found, example, .. } => {
-                assert!(found == key && example.contains(name), "{found}")
+            ConfigError::Missing { key: missing, example, .. } => {
+                assert!(missing == key && example.contains(name), "{missing}")
             }
             other => panic!("{key}: {other}"),
         }
@@ -181,7 +181,7 @@ fn missing_keys_come_with_an_example() {
 }
 
 #[test]
-fn what_does_not_fit_together() {
+fn conflicting_and_invalid_values_name_their_key() {
     for (more, expected) in [
         ("[control]\nvoters = 4\n", "control.voters"),
         ("[timers]\nheartbeat = \"1s\"\n", "timers.heartbeat"),
@@ -212,13 +212,17 @@ fn later_sources_replace_single_keys() {
     fs::write(drop_ins.join(".10-a.toml.swp"), "not read").unwrap();
     let config = load_in(dir.path(), &[]).unwrap();
     let secs = Duration::from_secs;
-    assert_eq!(config.timers.ping_every, secs(3), "files in the order of their names");
-    assert_eq!((config.timers.connect_timeout, config.timers.voter_grace), (secs(2), secs(3)), "other keys stay");
-    assert_eq!(config.cluster.discovery.len(), 1, "lists are replaced whole");
+    assert_eq!(config.timers.ping_every, secs(3), "files apply in name order");
+    assert_eq!(
+        (config.timers.connect_timeout, config.timers.voter_grace),
+        (secs(2), secs(3)),
+        "other keys are preserved"
+    );
+    assert_eq!(config.cluster.discovery.len(), 1, "lists are replaced entirely");
     assert_eq!(config.cluster.name, "prod");
 
     let config = load_in(dir.path(), &[("LONGSHORE_TIMERS__PING_EVERY", "4s")]).unwrap();
-    assert_eq!(config.timers.ping_every, secs(4), "the environment comes last");
+    assert_eq!(config.timers.ping_every, secs(4), "the environment overrides the files");
 
     fs::write(drop_ins.join("30-c.toml"), "\n[node]\nnaem = \"x\"\n").unwrap();
     let error = load_in(dir.path(), &[]).unwrap_err().to_string();
@@ -226,7 +230,7 @@ fn later_sources_replace_single_keys() {
 }
 
 #[test]
-fn variables_set_keys() {
+fn environment_variables_set_keys() {
     let dir = folder("");
     let config = load_in(
         dir.path(),
@@ -262,7 +266,7 @@ fn variables_set_keys() {
     }
 }
 
-/// Kubernetes makes such variables for each Service.
+/// Kubernetes sets such variables for each Service.
 #[test]
 fn a_variable_that_sets_no_key_is_ignored() {
     let others = [
@@ -304,7 +308,7 @@ fn a_worker_takes_its_proxy_from_the_environment() {
     let found = proxy(WORKER, &variables);
     assert_eq!((found.url.unwrap().to_string().as_str(), found.no_proxy.len()), ("http://lower:2", 2));
     assert!(proxy(WORKER, &[("HTTPS_PROXY", " ")]).url.is_none(), "empty is unset");
-    assert!(proxy(CONTROL, &variables).url.is_none(), "control nodes do not follow it");
+    assert!(proxy(CONTROL, &variables).url.is_none(), "control nodes ignore the proxy variables");
     let named = format!("{WORKER}[proxy]\nurl = \"socks5h://own\"\nno_proxy = [\"10.0.0.0/8\"]\n");
     let found = proxy(&named, &variables);
     assert_eq!(
@@ -314,7 +318,7 @@ fn a_worker_takes_its_proxy_from_the_environment() {
 }
 
 #[test]
-fn what_is_shown_can_be_loaded() {
+fn rendered_config_round_trips() {
     let more = "[[listen]]\nuri = \"longshore://0.0.0.0:443;transport=wss;path=/x\"\n[timers]\nheartbeat = \"90ms\"\n";
     let proxy = "[proxy]\nurl = \"https://proxy\"\nno_proxy = [\"a\", \"10.0.0.0/8\"]\n";
     for text in [WORKER.to_owned(), format!("{CONTROL}{more}"), format!("{WORKER}{proxy}")] {
@@ -325,13 +329,13 @@ fn what_is_shown_can_be_loaded() {
 }
 
 #[test]
-fn unreadable_file() {
+fn missing_file_is_a_read_error() {
     let dir = tempfile::tempdir().unwrap();
     assert!(matches!(load_in(dir.path(), &[]), Err(ConfigError::Read { .. })));
 }
 
 #[test]
-fn keys_of_a_later_release_do_not_strand_this_one() {
+fn keys_of_a_later_release_do_not_prevent_fallback() {
     let later = "new_key = 1\n[[listen]]\nuri = 'longshore://127.0.0.1:1'\nnew_key = 2\n[new_section]\na = 3\n";
     let dir = folder(&format!("{CONTROL}{later}"));
     let path = dir.path().join("node.toml");

@@ -1,4 +1,4 @@
-//! Removes a key that this release does not know from the text of a file.
+//! Removes keys that this release does not know from a configuration file's text.
 
 use toml::de::{DeTable, DeValue, Deserializer};
 
@@ -7,18 +7,23 @@ pub(super) fn is_unknown_key(error: &toml::de::Error) -> bool {
     error.message().starts_with("unknown field")
 }
 
-/// The document without the key whose name starts at byte `at`; `None` if there is no such key.
+/// Returns the document without the key whose name starts at byte `offset`, or `None` if there is no such key.
 pub(super) fn remove_key(text: &str, at: usize) -> Option<String> {
     let mut document = DeTable::parse(text).ok()?;
-    remove(document.get_mut(), at).then_some(())?;
+    if !remove(document.get_mut(), at) {
+        return None;
+    }
     let rest: toml::Table = serde::Deserialize::deserialize(Deserializer::from(document)).ok()?;
     Some(rest.to_string())
 }
 
 fn remove(table: &mut DeTable<'_>, at: usize) -> bool {
-    let key = table.keys().find(|key| key.span().start == at).cloned();
-    key.and_then(|key| table.remove(&key)).is_some()
-        || table.iter_mut().any(|(_, value)| remove_below(value.get_mut(), at))
+    if let Some(key) = table.keys().find(|key| key.span().start == at).cloned()
+        && table.remove(&key).is_some()
+    {
+        return true;
+    }
+    table.iter_mut().any(|(_, value)| remove_below(value.get_mut(), at))
 }
 
 fn remove_below(value: &mut DeValue<'_>, at: usize) -> bool {
@@ -34,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unknown_key_is_told_from_other_errors() {
+    fn unknown_key_is_distinguished_from_other_errors() {
         let check = |text| is_unknown_key(&toml::from_str::<crate::Config>(text).err().unwrap());
         assert!(check("[node]\nno_such_key = 1"));
         assert!(!check("[node]\ndata_dir = 1"));
