@@ -1,4 +1,4 @@
-//! Asks a program what it is, before anything is stopped for it.
+//! Runs a received binary to query its version, before the node stops for an upgrade.
 
 use serde::Deserialize;
 use std::io;
@@ -9,51 +9,51 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::process::Command;
 use tokio::time::{sleep, timeout};
 
-/// Time to answer.
+/// How long the binary may take to print its version.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// Most bytes that are read of an answer.
+/// The limit for each of stdout and stderr.
 const MAX_ANSWER: u64 = 4096;
-/// A process that is being started at the same moment holds a copy of the file that was just written. It is gone soon.
+/// Delay before retrying after `ETXTBSY`. A concurrently forked child briefly inherits the descriptor through which the
+/// binary was written.
 const BUSY: Duration = Duration::from_millis(20);
-/// How often that is tried again.
 const ATTEMPTS: u32 = 100;
 
-/// What a program says of itself: `longshore version -o json`.
+/// The output of `longshore version -o json`.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct About {
-    /// Its release.
     pub release: String,
-    /// The highest feature level that it knows.
+    /// The highest feature level that the binary supports.
     pub feature_level: u32,
 }
 
-/// Runs the program once.
+/// Runs the binary and parses its version.
 ///
 /// # Errors
-/// Why it is not Longshore for this machine.
+/// The reason why the file is not a Longshore binary that runs on this machine.
 pub(crate) async fn inspect(program: &Path) -> Result<About, String> {
-    let asked = timeout(PATIENCE, ask(program, &["version", "-o", "json"])).await;
-    let (status, out, err) = match asked {
-        Ok(Ok(answer)) => answer,
-        Ok(Err(error)) => return Err(format!("it cannot be started ({error}){}", explain(&error))),
-        Err(_) => return Err(format!("`longshore version` has not ended within {} s", PATIENCE.as_secs())),
+    let result = timeout(PATIENCE, ask(program, &["version", "-o", "json"])).await;
+    let (status, stdout, stderr) = match result {
+        Ok(Ok(output)) => output,
+        Ok(Err(error)) => return Err(format!("failed to execute it ({error}){}", explain(&error))),
+        Err(_) => return Err(format!("`longshore version` did not exit within {} s", PATIENCE.as_secs())),
     };
-    match serde_json::from_slice(&out) {
-        Ok(about) if status.success() => Ok(about),
+    match serde_json::from_slice(&stdout) {
+        Ok(version) if status.success() => Ok(version),
         _ => {
-            let said = String::from_utf8_lossy(if err.is_empty() { &out } else { &err }).trim().to_owned();
-            Err(format!("`longshore version` has ended with {status}: {said}"))
+            let output = String::from_utf8_lossy(if stderr.is_empty() { &stdout } else { &stderr });
+            Err(format!("`longshore version` did not print a valid version ({status}): {}", output.trim()))
         }
     }
 }
 
-/// Its release, if the program is the Troy runtime and runs here.
+/// Returns the release if the binary is the Troy runtime and runs on this machine.
 pub(crate) async fn troy_release(program: &Path) -> Option<String> {
-    let (status, out, _) = timeout(PATIENCE, ask(program, &["--version"])).await.ok()?.ok()?;
-    let (name, release) = str::from_utf8(&out).ok()?.trim().split_once(' ')?;
-    (status.success() && name == crate::troy::BINARY).then(|| release.to_owned())
+    let (status, stdout, _) = timeout(PATIENCE, ask(program, &["--version"])).await.ok()?.ok()?;
+    let (name, release) = str::from_utf8(&stdout).ok()?.trim().split_once(' ')?;
+    if status.success() && name == crate::troy::BINARY { Some(release.to_owned()) } else { None }
 }
 
+/// Runs the binary and returns its exit status, stdout and stderr.
 async fn ask(program: &Path, args: &[&str]) -> io::Result<(ExitStatus, Vec<u8>, Vec<u8>)> {
     let mut command = Command::new(program);
     command.args(args).kill_on_drop(true);
@@ -63,18 +63,18 @@ async fn ask(program: &Path, args: &[&str]) -> io::Result<(ExitStatus, Vec<u8>, 
         attempts += 1;
         match command.spawn() {
             Err(error) if error.kind() == io::ErrorKind::ExecutableFileBusy && attempts < ATTEMPTS => sleep(BUSY).await,
-            started => break started?,
+            result => break result?,
         }
     };
-    let (out, err) = tokio::join!(read(child.stdout.take()), read(child.stderr.take()));
-    Ok((child.wait().await?, out, err))
+    let (stdout, stderr) = tokio::join!(read(child.stdout.take()), read(child.stderr.take()));
+    Ok((child.wait().await?, stdout, stderr))
 }
 
-/// The first bytes. Then the pipe is closed, which ends a program that goes on writing.
+/// Reads up to [`MAX_ANSWER`] bytes and closes the pipe, which terminates a process that keeps writing.
 async fn read(pipe: Option<impl AsyncRead + Unpin>) -> Vec<u8> {
     let mut bytes = Vec::new();
     if let Some(pipe) = pipe {
-        // What was read until an error counts.
+        // After a read error, the bytes read so far are still useful.
         let _ = pipe.take(MAX_ANSWER).read_to_end(&mut bytes).await;
     }
     bytes
@@ -82,8 +82,8 @@ async fn read(pipe: Option<impl AsyncRead + Unpin>) -> Vec<u8> {
 
 fn explain(error: &io::Error) -> &'static str {
     match error.kind() {
-        io::ErrorKind::PermissionDenied => "; the disk of node.data_dir may not hold programs (mount option noexec)",
-        io::ErrorKind::NotFound => "; the C library that it was built for is not on this machine",
+        io::ErrorKind::PermissionDenied => "; node.data_dir may be on a file system that is mounted noexec",
+        io::ErrorKind::NotFound => "; the C library that it was built for is missing on this machine",
         _ => "",
     }
 }

@@ -1,17 +1,18 @@
-//! The programs in a node's data directory. A new one is received and looked at here; `src/run` tries it and starts it.
+//! The upgraded binaries in a node's data directory. This crate receives and verifies a new binary; `src/run` runs the
+//! trial and switches to it.
 //!
 //! ```text
-//! DATA/program/arriving-ID      a new program that arrives
-//! DATA/program/new-SHA256       it would run on this machine
-//! DATA/program/KEY/longshore    it has proven itself, and runs in place of the installed program, which KEY stands for
-//! DATA/program/upgrade.json     the last upgrade, and what became of it
+//! DATA/program/arriving-ID      a binary that is being received
+//! DATA/program/new-SHA256       a verified binary that awaits its trial
+//! DATA/program/KEY/longshore    a binary that passed its trial, and replaces the installed binary identified by KEY
+//! DATA/program/upgrade.json     the state of the last upgrade
 //! ```
 //!
-//! The installed program is never touched: it may belong to a package, lie on a read-only disk, or run other nodes of the machine.
-//! It hands over to the one in the data directory when it starts. When another program is installed later, KEY no longer fits, and
-//! that one runs.
+//! The installed binary is never modified: it may belong to a package, be on a read-only disk, or run other nodes on
+//! the machine. At startup it executes the binary in the data directory. If another binary is installed later, KEY no
+//! longer matches, and the installed one runs.
 //!
-//! Every file gets its name when it is complete and on the disk. So after a power cut at any moment there is a program that starts.
+//! Each file gets its final name only once it is complete and synced, so a working binary survives any power failure.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod inspect;

@@ -1,4 +1,4 @@
-//! Which program a node runs: the installed one, or one that an upgrade has brought.
+//! Stores upgraded binaries, and decides whether a node runs one of them or the installed binary.
 
 use longshore_util::atomic_file::{self, DEFAULT_MODE};
 use longshore_wire::Digest;
@@ -9,23 +9,23 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
-/// What `ps` shows of a program that an upgrade has brought.
+/// The file name of an upgraded binary, which is also the name that `ps` shows.
 const PROGRAM: &str = "longshore";
-/// The last upgrade.
+/// File that holds the state of the last upgrade.
 const LAST: &str = "upgrade.json";
 
-/// Has a byte for each start of the upgraded program since it last ran steadily or stopped cleanly.
+/// File with one byte for each start of the upgraded binary since it last ran stably or shut down cleanly.
 const STARTS: &str = "starts";
-/// After so many the installed program gets a turn.
+/// After this many starts that end in a crash, the installed binary runs instead.
 const MAX_STARTS: u64 = 5;
 
-/// The programs in a data directory.
+/// The upgraded binaries in a node's data directory.
 #[derive(Debug, Clone)]
 pub struct Programs {
     folder: PathBuf,
 }
 
-/// The last upgrade. Programs of other releases read it, too: a new field must be optional.
+/// The state of the last upgrade. Other releases also read this record, so any new field must be optional.
 #[derive(Debug, Serialize, Deserialize)]
 struct Last {
     sha256: Digest,
@@ -33,9 +33,10 @@ struct Last {
 }
 
 impl Programs {
-    /// Those of the node with this data directory. Nothing is created before the first upgrade.
+    /// Opens the store in this data directory. No files are created until the first upgrade.
     pub fn new(data_dir: &Path) -> Self {
-        // The kernel names programs without symbolic links.
+        // Paths are compared with that of the running executable, which the kernel reports with symbolic links
+        // resolved.
         let data_dir = data_dir.canonicalize().unwrap_or_else(|_| data_dir.to_owned());
         Self { folder: data_dir.join("program") }
     }
@@ -44,13 +45,13 @@ impl Programs {
         self.folder.parent().unwrap_or(&self.folder)
     }
 
-    /// Tidies up after an upgrade in whose middle everything has stopped. Must not be called while a new program is tried.
+    /// Resolves an interrupted upgrade and removes its leftover files. Must not be called during a trial.
     pub fn settle(&self) {
         if let Some(Last { sha256, state: UpgradeState::Trying(release) }) = self.last() {
             let state = if self.new_program(sha256).exists() {
-                UpgradeState::Returned("the node was stopped before the new program had proven itself".to_owned())
+                UpgradeState::Returned("the node was stopped before the new binary had passed its trial".to_owned())
             } else {
-                // Only the last word was missing.
+                // The binary was already accepted; only the record was not updated.
                 UpgradeState::Running(release)
             };
             self.note_or_warn(sha256, state);
@@ -60,28 +61,29 @@ impl Programs {
         }
     }
 
-    /// The program that runs in place of the installed one. If another one was installed since the upgrade, there is none.
+    /// Returns the upgraded binary that replaces `installed`. If another binary was installed since the upgrade,
+    /// removes the upgraded one and returns `None`.
     pub fn newer(&self, installed: &Path) -> Option<PathBuf> {
         let key = self.key(installed).ok()?;
         let (fits, others): (Vec<PathBuf>, Vec<PathBuf>) =
             self.entries().filter(|path| path.is_dir()).partition(|path| path.ends_with(&key));
         for path in others {
-            tracing::info!("another program was installed since the last upgrade; it runs from now on");
+            tracing::info!("another binary was installed since the last upgrade; discarding the upgraded binary");
             remove(&path, fs::remove_dir_all(&path));
             remove(&path, fs::remove_file(self.folder.join(LAST)));
         }
         fits.first().map(|folder| folder.join(PROGRAM)).filter(|program| program.exists())
     }
 
-    /// Counts a start of the upgraded program. Returns false when the installed one shall run this time, because the upgraded one
-    /// keeps crashing.
+    /// Records a start of the upgraded binary. Returns false if that binary keeps crashing, in which case the
+    /// installed one must run this time.
     pub fn may_start_newer(&self) -> bool {
         let count = || -> io::Result<u64> {
             let mut file = File::options().create(true).append(true).open(self.folder.join(STARTS))?;
             file.write_all(b".")?;
             Ok(file.metadata()?.len())
         };
-        // A full disk is not the fault of the program.
+        // An I/O error, such as a full disk, does not count against the binary.
         if count().unwrap_or(0) <= MAX_STARTS {
             return true;
         }
@@ -93,7 +95,6 @@ impl Programs {
         false
     }
 
-    /// Counts the starts from zero again.
     pub fn forget_starts(&self) {
         let path = self.folder.join(STARTS);
         remove(&path, fs::remove_file(&path));
@@ -104,12 +105,12 @@ impl Programs {
         self.last().is_some_and(|last| matches!(last.state, UpgradeState::Returned(_)))
     }
 
-    /// Whether an upgrade has brought this binary.
+    /// Whether `binary` is in this store, as opposed to being an installed binary.
     pub fn contains(&self, binary: &Path) -> bool {
         binary.starts_with(&self.folder)
     }
 
-    /// The new program that is tried now.
+    /// The binary that is currently on trial, if any.
     pub fn tried(&self) -> Option<PathBuf> {
         match self.last()? {
             Last { sha256, state: UpgradeState::Trying(_) } => {
@@ -119,13 +120,13 @@ impl Programs {
         }
     }
 
-    /// The new program has proven itself: from now on it runs in place of `present`. Returns where it is.
+    /// Accepts the binary on trial as the replacement for `current`, and returns its new path.
     ///
     /// # Errors
-    /// When the disk fails. Then `present` stays.
+    /// If there is no trial, or on an I/O error. `current` then stays in use.
     pub fn accept(&self, present: &Path) -> io::Result<PathBuf> {
         let Some(Last { sha256, state: UpgradeState::Trying(release) }) = self.last() else {
-            return Err(io::Error::other("no new program is being tried"));
+            return Err(io::Error::other("no binary is on trial"));
         };
         let folder = self.folder.join(self.key(present)?);
         make_folder(&folder)?;
@@ -136,7 +137,7 @@ impl Programs {
         Ok(program)
     }
 
-    /// The new program has failed.
+    /// Records that the binary on trial has failed, and removes it.
     pub fn refuse(&self, why: String) {
         let Some(Last { sha256, .. }) = self.last() else { return };
         self.note_or_warn(sha256, UpgradeState::Returned(why));
@@ -144,29 +145,31 @@ impl Programs {
         remove(&program, fs::remove_file(&program));
     }
 
-    /// How far the upgrade to this program is, if it was the last one.
+    /// The state of the upgrade to this binary, if it is the most recent upgrade.
     pub(crate) fn state(&self, sha256: Digest) -> Option<UpgradeState> {
         let last = self.last().filter(|last| last.sha256 == sha256)?;
-        let is_here = !matches!(last.state, UpgradeState::Ready(_)) || self.new_program(sha256).exists();
-        is_here.then_some(last.state)
+        if matches!(last.state, UpgradeState::Ready(_)) && !self.new_program(sha256).exists() {
+            return None;
+        }
+        Some(last.state)
     }
 
     pub(crate) fn is_trying(&self) -> bool {
         self.last().is_some_and(|last| matches!(last.state, UpgradeState::Trying(_)))
     }
 
-    /// Where a program is that would run, but does not yet.
+    /// The path of a verified binary that has not passed its trial yet.
     pub(crate) fn new_program(&self, sha256: Digest) -> PathBuf {
         self.folder.join(format!("new-{sha256}"))
     }
 
-    /// Makes the directory.
+    /// Creates the store's directory and returns its path.
     pub(crate) fn create(&self) -> io::Result<&Path> {
         make_folder(&self.folder)?;
         Ok(&self.folder)
     }
 
-    /// Writes down how far an upgrade is.
+    /// Persists the state of an upgrade.
     pub(crate) fn note(&self, sha256: Digest, state: UpgradeState) -> io::Result<()> {
         let text = serde_json::to_vec(&Last { sha256, state })?;
         atomic_file::replace(&self.folder.join(LAST), &self.folder.join("upgrade.new"), DEFAULT_MODE, &text)
@@ -174,8 +177,8 @@ impl Programs {
 
     fn note_or_warn(&self, sha256: Digest, state: UpgradeState) {
         if let Err(error) = self.note(sha256, state) {
-            let folder = self.folder.display();
-            tracing::warn!(%folder, %error, "the result of the upgrade cannot be written down");
+            let dir = self.folder.display();
+            tracing::warn!(%dir, %error, "failed to save the result of the upgrade");
         }
     }
 
@@ -187,15 +190,14 @@ impl Programs {
         fs::read_dir(&self.folder).into_iter().flatten().flatten().map(|entry| entry.path())
     }
 
-    /// Stands for the installed program: its length and its time, which change when another one is installed.
+    /// Identifies the installed binary by its size and modification time, which change when another one is installed.
     fn key(&self, present: &Path) -> io::Result<String> {
-        let own = present.strip_prefix(&self.folder).ok().and_then(Path::parent);
-        if let Some(key) = own {
-            // It runs in place of the installed one already.
+        if let Some(key) = present.strip_prefix(&self.folder).ok().and_then(Path::parent) {
+            // The current binary is itself an upgraded one, so its directory is already named after the key.
             return Ok(key.to_string_lossy().into_owned());
         }
-        let about = fs::metadata(present)?;
-        Ok(format!("{}-{}", about.len(), about.mtime()))
+        let metadata = fs::metadata(present)?;
+        Ok(format!("{}-{}", metadata.len(), metadata.mtime()))
     }
 }
 
@@ -207,7 +209,7 @@ fn remove(path: &Path, removed: io::Result<()>) {
     if let Err(error) = removed
         && error.kind() != io::ErrorKind::NotFound
     {
-        tracing::warn!(path = %path.display(), %error, "an old program cannot be removed");
+        tracing::warn!(path = %path.display(), %error, "failed to remove an obsolete upgrade file");
     }
 }
 
@@ -217,10 +219,11 @@ mod tests {
 
     const NEW: Digest = Digest([7; 32]);
 
-    /// A data directory with a program that is being tried, and an installed program.
+    /// Creates an installed binary, and a data directory with a binary on trial.
     fn trying() -> (tempfile::TempDir, Programs, PathBuf) {
         let dir = tempfile::tempdir().unwrap();
-        let (programs, installed) = (Programs::new(dir.path()), dir.path().join("installed"));
+        let programs = Programs::new(dir.path());
+        let installed = dir.path().join("installed");
         fs::write(&installed, "old").unwrap();
         programs.create().unwrap();
         fs::write(programs.new_program(NEW), "new").unwrap();
@@ -229,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn an_accepted_program_runs_until_another_one_is_installed() {
+    fn accepted_binary_runs_until_another_is_installed() {
         let (_dir, programs, installed) = trying();
         assert_eq!(programs.newer(&installed), None);
         let newer = programs.accept(&installed).unwrap();
@@ -237,7 +240,7 @@ mod tests {
         programs.settle();
         assert_eq!(programs.state(NEW), Some(UpgradeState::Running("2".into())));
 
-        // The next upgrade replaces the program of the first one.
+        // A second upgrade replaces the binary of the first.
         let next = Digest([8; 32]);
         fs::write(programs.new_program(next), "newest").unwrap();
         programs.note(next, UpgradeState::Trying("3".into())).unwrap();
@@ -250,14 +253,14 @@ mod tests {
     }
 
     #[test]
-    fn a_power_cut_during_the_trial_brings_the_old_program_back() {
+    fn power_failure_during_the_trial_rolls_back() {
         let (_dir, programs, installed) = trying();
         programs.settle();
         assert!(matches!(programs.state(NEW), Some(UpgradeState::Returned(why)) if why.contains("was stopped")));
         assert_eq!((programs.newer(&installed), programs.tried()), (None, None));
         assert!(!programs.new_program(NEW).exists());
 
-        // After the rename it counts.
+        // Once the binary has been renamed, the upgrade stands even if the record was not updated.
         let (_dir, programs, installed) = trying();
         let newer = programs.accept(&installed).unwrap();
         programs.note(NEW, UpgradeState::Trying("2".into())).unwrap();

@@ -1,11 +1,11 @@
-//! The Troy runtime, `longshore-flow`: the installed one, or one that an upgrade has brought.
+//! Selects the Troy runtime, `longshore-flow`: either the installed binary or an upgraded one.
 //!
 //! ```text
-//! DATA/troy/SHA256/longshore-flow   it runs on this machine; `release` is beside it
-//! DATA/troy/active.json             which one new tasks use, and in place of which installed one
+//! DATA/troy/SHA256/longshore-flow   a verified runtime, with its version in the file `release` next to it
+//! DATA/troy/active.json             the runtime that new tasks use, and the installed runtime that it replaces
 //! ```
 //!
-//! Not in `program/`: apps cannot enter that, and 0.1.0 deletes what it does not know there.
+//! These files are not in `program/`, because apps cannot access that directory and 0.1.0 deletes unknown files there.
 
 use longshore_util::atomic_file::{self, DEFAULT_MODE};
 use longshore_wire::Digest;
@@ -20,16 +20,17 @@ pub(crate) const BINARY: &str = "longshore-flow";
 const ACTIVE: &str = "active.json";
 const RELEASE: &str = "release";
 
+/// The upgraded Troy runtimes in a node's data directory.
 #[derive(Debug)]
 pub(crate) struct Troy {
     directory: PathBuf,
 }
 
-/// Other releases read it too: a new field must be optional.
+/// The content of `active.json`. Other releases also read it, so any new field must be optional.
 #[derive(Serialize, Deserialize)]
 struct Active {
     sha256: Digest,
-    /// The length and time of the installed runtime, which change when another one is installed.
+    /// The size and modification time of the installed runtime, which change when another one is installed.
     replaces: Option<(u64, i64)>,
 }
 
@@ -39,22 +40,27 @@ impl Troy {
     }
 
     pub(crate) fn upgraded(&self) -> Option<PathBuf> {
-        Some(self.version(self.active()?).join(BINARY)).filter(|binary| binary.exists())
+        let binary = self.version(self.active()?).join(BINARY);
+        binary.exists().then_some(binary)
     }
 
     pub(crate) fn state(&self, sha256: Digest) -> Option<UpgradeState> {
-        let version = Some(self.version(sha256)).filter(|version| version.join(BINARY).exists())?;
+        let version = self.version(sha256);
+        if !version.join(BINARY).exists() {
+            return None;
+        }
         let release = format!("{} of {BINARY} in new tasks", fs::read_to_string(version.join(RELEASE)).ok()?);
         Some(if self.active() == Some(sha256) { UpgradeState::Running(release) } else { UpgradeState::Ready(release) })
     }
 
-    /// Moves a synced binary in, and removes all others but the active one.
+    /// Moves a synced binary into the store, and removes all other versions except the active one.
     pub(crate) fn keep(&self, binary: &Path, sha256: Digest, release: &str) -> io::Result<()> {
-        let (version, active) = (self.version(sha256), self.active().map(|active| self.version(active)));
+        let version = self.version(sha256);
+        let active_dir = self.active().map(|digest| self.version(digest));
         fs::create_dir_all(&version)?;
         for path in fs::read_dir(&self.directory)?.flatten().map(|entry| entry.path()) {
-            if path.is_dir() && path != version && Some(&path) != active.as_ref() {
-                // The next upgrade tries again.
+            if path.is_dir() && path != version && Some(&path) != active_dir.as_ref() {
+                // If this fails, the next upgrade retries.
                 let _ = fs::remove_dir_all(path);
             }
         }
@@ -63,6 +69,7 @@ impl Troy {
         }
         atomic_file::write(&version.join(RELEASE), DEFAULT_MODE, release.as_bytes())?;
         fs::rename(binary, version.join(BINARY))?;
+        // Sync the binary and each directory up to the data directory.
         version.join(BINARY).ancestors().take(4).try_for_each(atomic_file::sync)
     }
 
@@ -72,9 +79,11 @@ impl Troy {
         atomic_file::replace(&self.directory.join(ACTIVE), &temp_path, DEFAULT_MODE, &json)
     }
 
+    /// The digest of the active runtime. `None` if another runtime has been installed since it was activated.
     fn active(&self) -> Option<Digest> {
-        let active: Active = serde_json::from_slice(&fs::read(self.directory.join(ACTIVE)).ok()?).ok()?;
-        installed_stamp().is_none_or(|stamp| active.replaces == Some(stamp)).then_some(active.sha256)
+        let record: Active = serde_json::from_slice(&fs::read(self.directory.join(ACTIVE)).ok()?).ok()?;
+        let is_current = installed_stamp().is_none_or(|stamp| record.replaces == Some(stamp));
+        is_current.then_some(record.sha256)
     }
 
     fn version(&self, sha256: Digest) -> PathBuf {
@@ -82,17 +91,17 @@ impl Troy {
     }
 }
 
-/// The runtime beside this binary, or on the `PATH`.
+/// Finds the installed runtime, next to the current executable or on the `PATH`.
 pub(crate) fn installed() -> Option<PathBuf> {
-    let beside = env::current_exe().ok().map(|own| own.with_file_name(BINARY));
-    let path = env::var_os("PATH").unwrap_or_default();
-    let mut places = beside.into_iter().chain(env::split_paths(&path).map(|directory| directory.join(BINARY)));
-    places
-        .find(|file| file.metadata().is_ok_and(|file| file.is_file() && file.mode() & 0o111 != 0))?
-        .canonicalize()
-        .ok()
+    let sibling = env::current_exe().ok().map(|exe| exe.with_file_name(BINARY));
+    let search_path = env::var_os("PATH").unwrap_or_default();
+    let mut candidates = sibling.into_iter().chain(env::split_paths(&search_path).map(|dir| dir.join(BINARY)));
+    let is_executable =
+        |path: &PathBuf| path.metadata().is_ok_and(|metadata| metadata.is_file() && metadata.mode() & 0o111 != 0);
+    candidates.find(is_executable)?.canonicalize().ok()
 }
 
 fn installed_stamp() -> Option<(u64, i64)> {
-    installed()?.metadata().ok().map(|file| (file.len(), file.mtime()))
+    let metadata = installed()?.metadata().ok()?;
+    Some((metadata.len(), metadata.mtime()))
 }

@@ -1,4 +1,4 @@
-//! Takes new programs while the node runs, and says when the node shall go on with one.
+//! Receives new binaries while the node runs, and signals when the node must restart with one.
 
 use crate::inspect::{About, inspect, troy_release};
 use crate::programs::Programs;
@@ -16,7 +16,7 @@ use tokio::fs::File;
 use tokio::sync::Notify;
 use ulid::Ulid;
 
-/// What the services of a node need for an upgrade. Cheap to clone; both roles of a node share it.
+/// The handle through which request handlers upgrade the node. Cheap to clone, and shared by both roles of a node.
 #[derive(Debug, Clone)]
 pub struct Upgrades(Result<Arc<Inner>, &'static str>);
 
@@ -27,36 +27,36 @@ struct Inner {
     wanted: Notify,
 }
 
-/// Whether a program must still be sent.
+/// Whether a binary still has to be transferred to this node.
 #[derive(Debug)]
 pub enum Delivery {
-    /// It is here.
+    /// The node already has the binary.
     Here(UpgradeState),
-    /// Its bytes go into this file. Then [`Upgrades::keep`] follows.
+    /// The caller must write the binary to this file, and then call [`Upgrades::keep`].
     Missing(Arriving),
 }
 
-/// A program that arrives. Removed when dropped, unless it was kept.
+/// A binary that is being received. The file is removed on drop, unless it has been staged.
 #[derive(Debug)]
 pub struct Arriving {
     sha256: Digest,
     path: PathBuf,
-    /// Empty at first.
+    /// The file to write the binary to. It is initially empty.
     pub file: File,
 }
 
 impl Upgrades {
-    /// For a node that can be upgraded.
+    /// Creates the handle for a node that allows remote upgrades.
     pub fn new(programs: Programs) -> Self {
         Self(Ok(Arc::new(Inner { troy: Troy::new(programs.data_dir()), programs, wanted: Notify::new() })))
     }
 
-    /// For one that cannot; `why` completes "this node cannot be upgraded from afar: …".
-    pub const fn refused(why: &'static str) -> Self {
-        Self(Err(why))
+    /// Creates a handle that rejects every upgrade. `reason` completes "the node cannot be upgraded remotely: …".
+    pub const fn refused(reason: &'static str) -> Self {
+        Self(Err(reason))
     }
 
-    /// Resolves when the node shall stop, and go on with the new program.
+    /// Resolves when the node must stop and restart with the new binary.
     pub async fn wanted(&self) {
         match &self.0 {
             Ok(inner) => inner.wanted.notified().await,
@@ -64,20 +64,23 @@ impl Upgrades {
         }
     }
 
-    /// The `longshore-flow` for a task that starts now.
+    /// The path of the `longshore-flow` binary that new tasks use.
     pub fn troy_runtime(&self) -> Option<PathBuf> {
-        self.inner().ok().and_then(|inner| inner.troy.upgraded()).or_else(troy::installed)
+        let upgraded = self.inner().ok().and_then(|inner| inner.troy.upgraded());
+        upgraded.or_else(troy::installed)
     }
 
     fn inner(&self) -> Result<&Inner, Failure> {
-        let refused = |why: &&str| Failure::new(Code::Forbidden, format!("it cannot be upgraded from afar: {why}"));
-        self.0.as_deref().map_err(refused)
+        self.0
+            .as_deref()
+            .map_err(|reason| Failure::new(Code::Forbidden, format!("the node cannot be upgraded remotely: {reason}")))
     }
 
-    /// Makes room for a program of `size` bytes, unless it is here already.
+    /// Prepares to receive a binary of `size` bytes, unless the node already has it.
     ///
     /// # Errors
-    /// [`Code::Forbidden`], [`Code::Busy`] while another program is tried, [`Code::NoSpace`], or what the disk says.
+    /// [`Code::Forbidden`] if upgrades are disabled, [`Code::Busy`] while another binary is on trial,
+    /// [`Code::NoSpace`], or an I/O failure.
     pub async fn expect(&self, sha256: Digest, size: u64) -> Result<Delivery, Failure> {
         let Inner { programs, troy, .. } = self.inner()?;
         match troy.state(sha256).or_else(|| programs.state(sha256)) {
@@ -85,14 +88,15 @@ impl Upgrades {
             Some(state) => return Ok(Delivery::Here(state)),
         }
         if programs.is_trying() {
-            return Err(Failure::new(Code::Busy, "another new program is being tried; try again later"));
+            return Err(Failure::new(Code::Busy, "another upgrade is in progress; try again later"));
         }
         let folder = programs.create().map_err(|error| failed(&error))?;
         let disk = statvfs(folder).map_err(|error| failed(&error.into()))?;
         let free = disk.f_bavail.saturating_mul(disk.f_frsize);
         if free < size {
-            let (free, size) = (free >> 20, size.div_ceil(1 << 20));
-            let message = format!("{} has {free} MiB free, and the program has {size} MiB", folder.display());
+            let free_mib = free >> 20;
+            let size_mib = size.div_ceil(1 << 20);
+            let message = format!("{} has {free_mib} MiB free, but the binary needs {size_mib} MiB", folder.display());
             return Err(Failure::new(Code::NoSpace, message));
         }
         let path = folder.join(format!("arriving-{}", Ulid::generate()));
@@ -100,11 +104,11 @@ impl Upgrades {
         Ok(Delivery::Missing(Arriving { sha256, path, file }))
     }
 
-    /// Looks whether the program would run here, and keeps it. Its bytes must have been checked. `check` may have something
-    /// against its release.
+    /// Verifies that the binary runs on this machine, and stages it. The caller must already have verified its digest.
+    /// `check` can reject the binary based on its version.
     ///
     /// # Errors
-    /// [`Code::Unsupported`] when it would not run, or what `check` or the disk says.
+    /// [`Code::Unsupported`] if the binary does not run here, the error of `check`, or an I/O failure.
     pub async fn keep(
         &self,
         mut arriving: Arriving,
@@ -121,39 +125,40 @@ impl Upgrades {
         }
         let about = about.map_err(|cause| legacy::wrong_binary(std::env::consts::ARCH, cause))?;
         check(&about)?;
-        let (sha256, state) = (arriving.sha256, UpgradeState::Ready(about.release));
-        let kept = fs::rename(&arriving.path, programs.new_program(sha256));
-        kept.and_then(|()| programs.note(sha256, state.clone())).map_err(|error| failed(&error))?;
+        let sha256 = arriving.sha256;
+        let state = UpgradeState::Ready(about.release);
+        fs::rename(&arriving.path, programs.new_program(sha256)).map_err(|error| failed(&error))?;
+        programs.note(sha256, state.clone()).map_err(|error| failed(&error))?;
         Ok(state)
     }
 
-    /// Has the node go on with this program, if it does not yet. Says how far that is.
+    /// Starts the upgrade to this binary, unless it has already started, and returns its state.
     ///
     /// # Errors
-    /// [`Code::NotFound`] when the program is not here.
+    /// [`Code::NotFound`] if the node does not have the binary.
     pub fn start(&self, sha256: Digest) -> Result<UpgradeState, Failure> {
         let Inner { programs, troy, wanted } = self.inner()?;
         if let Some(UpgradeState::Ready(release)) = troy.state(sha256) {
             troy.activate(sha256).map_err(|error| failed(&error))?;
-            tracing::info!(release, "the Troy runtime is replaced");
+            tracing::info!(release, "switched to the new Troy runtime");
             return Ok(UpgradeState::Running(release));
         }
         match troy.state(sha256).or_else(|| programs.state(sha256)) {
             Some(UpgradeState::Ready(release)) => {
-                tracing::info!(release, "the node stops for a moment, and goes on with a new program");
+                tracing::info!(release, "restarting with the new binary");
                 let state = UpgradeState::Trying(release);
                 programs.note(sha256, state.clone()).map_err(|error| failed(&error))?;
                 wanted.notify_one();
                 Ok(state)
             }
             Some(state) => Ok(state),
-            None => Err(Failure::new(Code::NotFound, "the new program is not here; send it again")),
+            None => Err(Failure::new(Code::NotFound, "the new binary was not found on the node; send it again")),
         }
     }
 }
 
 impl Arriving {
-    /// Makes the file a program that is safe on the disk. Nobody may have it open when it is started.
+    /// Makes the file executable, syncs it and closes it. A file cannot be executed while it is open for writing.
     async fn close(&mut self) -> io::Result<()> {
         self.file.set_permissions(fs::Permissions::from_mode(0o700)).await?;
         self.file.sync_all().await?;
@@ -164,13 +169,13 @@ impl Arriving {
 
 impl Drop for Arriving {
     fn drop(&mut self) {
-        // There is none after it was kept. Else the next start removes it, too.
+        // The file no longer exists if it was staged. If the removal fails, the next start cleans it up.
         let _ = fs::remove_file(&self.path);
     }
 }
 
 fn failed(error: &io::Error) -> Failure {
-    Failure::new(Code::Internal, format!("the new program cannot be written into node.data_dir: {error}"))
+    Failure::new(Code::Internal, format!("failed to write the new binary to node.data_dir: {error}"))
 }
 
 #[cfg(test)]
@@ -191,10 +196,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_a_longshore_is_kept_and_started() {
+    async fn only_a_valid_longshore_binary_is_staged_and_started() {
         let dir = tempfile::tempdir().unwrap();
         let upgrades = Upgrades::new(Programs::new(dir.path()));
-        let (good, wrong) = (Digest([1; 32]), Digest([2; 32]));
+        let good = Digest([1; 32]);
+        let wrong = Digest([2; 32]);
         for program in ["#!/bin/sh\necho 'no cluster' >&2; exit 3\n", "#!/bin/sh\nyes\n", "\u{7f}ELF", "#!/no/such\n"] {
             let failure = send(&upgrades, wrong, program).await.unwrap_err();
             assert_eq!(failure.code, Code::Unsupported, "{failure}");
@@ -204,7 +210,7 @@ mod tests {
         let program = "#!/bin/sh\necho '{\"release\":\"9\",\"protocol\":1,\"feature_level\":2}'\n";
         let ready = UpgradeState::Ready("9".into());
         assert_eq!(send(&upgrades, good, program).await, Ok(ready.clone()));
-        assert_eq!(send(&upgrades, good, "it is here already").await, Ok(ready));
+        assert_eq!(send(&upgrades, good, "ignored because the binary is already staged").await, Ok(ready));
         assert!(timeout(Duration::from_millis(10), upgrades.wanted()).await.is_err());
         for _ in 0..2 {
             assert_eq!(upgrades.start(good), Ok(UpgradeState::Trying("9".into())));
