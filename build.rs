@@ -1,22 +1,25 @@
-//! Names the build: `LONGSHORE_BUILD` if it is set, otherwise the git commit.
+//! Sets the build id: `LONGSHORE_BUILD` if it is set, otherwise the git commit.
 
 use std::path::Path;
 use std::process::Command;
 
-/// A node's release, which includes the build, is limited to 64 bytes.
+/// A node's release string, which includes the build id, is limited to 64 bytes.
 const MAX_BUILD: usize = 40;
 
 fn main() {
     println!("cargo::rerun-if-env-changed=LONGSHORE_BUILD");
-    let named = std::env::var("LONGSHORE_BUILD").ok().filter(|build| !build.is_empty());
-    let build = named.or_else(commit).unwrap_or_else(|| "unknown".to_owned());
-    let is_plain = build.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-".contains(&byte));
-    assert!(is_plain && build.len() <= MAX_BUILD, "LONGSHORE_BUILD takes up to {MAX_BUILD} letters, digits, . and -");
+    let from_env = std::env::var("LONGSHORE_BUILD").ok().filter(|build| !build.is_empty());
+    let build = from_env.or_else(git_commit).unwrap_or_else(|| "unknown".to_owned());
+    let has_valid_chars = build.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-".contains(&byte));
+    assert!(
+        has_valid_chars && build.len() <= MAX_BUILD,
+        "LONGSHORE_BUILD must be at most {MAX_BUILD} characters: letters, digits, . and -"
+    );
     println!("cargo::rustc-env=LONGSHORE_BUILD={build}");
 }
 
-fn commit() -> Option<String> {
-    // The reflog grows with every commit and checkout. A missing file would rebuild the crate every time.
+fn git_commit() -> Option<String> {
+    // The reflog changes with every commit and checkout. Watching a missing file would rebuild the crate every time.
     let reflog = git(&["rev-parse", "--git-path", "logs/HEAD"])?;
     if Path::new(&reflog).exists() {
         println!("cargo::rerun-if-changed={reflog}");
@@ -25,7 +28,10 @@ fn commit() -> Option<String> {
 }
 
 fn git(args: &[&str]) -> Option<String> {
-    // Never the repository of a directory in which the sources were merely unpacked.
+    // Pin the git directory, so that sources unpacked inside another repository do not get that repository's commit.
     let output = Command::new("git").arg("--git-dir=.git").args(args).output().ok()?;
-    output.status.success().then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
+    if !output.status.success() {
+        return None;
+    }
+    Some(String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }

@@ -1,3 +1,3 @@
-//! Cargo ignores the build dependencies of a crate without this file.
+//! An empty build script. Without one, Cargo ignores the crate's build dependencies.
 
 fn main() {}

@@ -1,2 +1,4 @@
-//! No code. Cargo compiles a dependency, and all crates above it, once for each set of features. With the features in this
-//! crate's `Cargo.toml`, `cargo run` uses the same sets as `cargo test --workspace`. `tests/house` names those that differ.
+//! Unifies dependency features across the workspace; contains no code.
+//!
+//! Cargo compiles a dependency, and every crate that depends on it, once per feature set. The features in this crate's
+//! `Cargo.toml` make `cargo run` use the same sets as `cargo test --workspace`. `tests/house` reports any difference.

@@ -1,14 +1,14 @@
-//! The value of `--arg NAME=VALUE`: text or JSON, but never another value than was typed.
+//! Parses the value of `--arg NAME=VALUE` as text or JSON, without ever altering what the user typed.
 
 use serde_json::Value;
 
-/// Reads an argument whose default is `default`, or `null` if it has none.
+/// Parses an argument value. `default` is the argument's default value, or `null` if it has none.
 ///
-/// A JSON string (`"5"`) is always its content, and what is not JSON is always text. Other JSON is text if the default is text.
-/// Without a default, so is a number that would be written back differently (`4.20`, `7731e25`).
+/// A JSON string (`"5"`) always yields its content, and invalid JSON is always text. Other JSON is text if the default
+/// is text. Without a default, a number that does not round-trip (`4.20`, `7731e25`) is also text.
 ///
 /// # Errors
-/// When JSON is expected and an integer in it would be rounded.
+/// If the value is parsed as JSON and contains an integer that would be rounded.
 pub fn argument(text: &str, default: &Value) -> Result<Value, String> {
     match (serde_json::from_str(text), default) {
         (Ok(quoted @ Value::String(_)), _) => Ok(quoted),
@@ -18,10 +18,10 @@ pub fn argument(text: &str, default: &Value) -> Result<Value, String> {
     }
 }
 
-/// Checks that every integer in a valid JSON document fits in 64 bits. Longer ones are parsed as floats.
+/// Checks that every integer in a valid JSON document fits in 64 bits. Larger ones would be parsed as floats.
 ///
 /// # Errors
-/// Names the first that does not.
+/// A message that names the first integer that is too large.
 pub fn check_integers(json: &str) -> Result<(), String> {
     let unescaped = json.replace(r"\\", "").replace(r#"\""#, "");
     let outside_strings = unescaped.split('"').step_by(2);
@@ -67,7 +67,7 @@ mod tests {
     fn integers_are_never_rounded() {
         assert_eq!(argument("4.20", &json!(1)), Ok(json!(4.2)));
         for text in [LONG.to_owned(), format!("[1, -{LONG}]"), format!(r#"{{"a\\": {LONG}}}"#)] {
-            assert!(argument(&text, &json!(1)).is_err_and(|why| why.contains(LONG)), "{text}");
+            assert!(argument(&text, &json!(1)).is_err_and(|error| error.contains(LONG)), "{text}");
         }
         let quoted = json!([format!("\",{LONG},"), i64::MIN]);
         assert_eq!(argument(&quoted.to_string(), &json!([])), Ok(quoted));

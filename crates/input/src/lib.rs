@@ -1,6 +1,7 @@
-//! Parses what users type and save, so that a spelling means the same in every flag, file and route.
+//! Parses user input, so that the same spelling has the same meaning in every flag, file and route.
 //!
-//! Ambiguous input is refused with its cause. Never used for stored formats, whose meaning must not change.
+//! Ambiguous input is rejected with an explanation. Never use this crate for stored formats, whose meaning must not
+//! change.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod argument;

@@ -1,9 +1,10 @@
-//! Text files as editors and shells save them. Errors never quote the content, which may be a secret.
+//! Reads text files in the encodings that editors and shells produce. Errors never quote the content, which may be
+//! secret.
 
 use std::path::Path;
 use std::{fs, io};
 
-/// The bytes after a UTF-8 byte order mark, if there is one.
+/// Strips a leading UTF-8 byte order mark, if there is one.
 pub fn without_bom(bytes: &[u8]) -> &[u8] {
     bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(bytes)
 }
@@ -13,7 +14,7 @@ pub fn trim(text: &str) -> &str {
     text.trim_matches(|character: char| character.is_whitespace() || matches!(character, '\u{feff}' | '\u{200b}'))
 }
 
-/// Decodes UTF-8, or UTF-16 with a byte order mark, which `>` writes in Windows PowerShell. Drops the mark.
+/// Decodes UTF-8, or UTF-16 with a byte order mark as written by `>` in Windows PowerShell. Strips the mark.
 ///
 /// # Errors
 /// [`io::ErrorKind::InvalidData`] for any other encoding.
@@ -34,16 +35,16 @@ pub fn decode(bytes: &[u8]) -> io::Result<String> {
 /// Reads a file and [decodes](decode) it.
 ///
 /// # Errors
-/// When it cannot be read or decoded.
+/// If the file cannot be read or decoded.
 pub fn read_text(path: impl AsRef<Path>) -> io::Result<String> {
     decode(&fs::read(path)?)
 }
 
-/// Reads a PEM file and trims each line. A PEM parser silently skips a section that follows a byte order mark or an indent,
-/// and a concatenated chain can have a mark before each certificate.
+/// Reads a PEM file and trims each line. PEM parsers silently skip a section that is indented or follows a byte order
+/// mark, and a concatenated chain can have a mark before each certificate.
 ///
 /// # Errors
-/// When it cannot be read.
+/// If the file cannot be read.
 pub fn read_pem(path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
     let bytes = fs::read(path)?;
     // Comments between the sections may have any encoding.
@@ -52,11 +53,11 @@ pub fn read_pem(path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
 }
 
 fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> io::Result<String> {
-    let (pairs, []) = bytes.as_chunks() else { return Err(invalid("its UTF-16 is truncated")) };
-    // Never reallocates: that would leave a copy of a secret in memory.
+    let (pairs, []) = bytes.as_chunks() else { return Err(invalid("truncated UTF-16")) };
+    // Reserve the worst-case size, because a reallocation would leave a copy of a secret in memory.
     let mut text = String::with_capacity(pairs.len() * 3);
     for character in char::decode_utf16(pairs.iter().copied().map(unit)) {
-        text.push(character.map_err(|_| invalid("its UTF-16 is invalid"))?);
+        text.push(character.map_err(|_| invalid("invalid UTF-16"))?);
     }
     Ok(text)
 }
@@ -70,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn marked_encodings_give_the_same_text() {
+    fn encodings_with_a_bom_decode_to_the_same_text() {
         let marked = "\u{feff}Köln 🚢\r\n";
         let utf16 = |bytes: fn(u16) -> [u8; 2]| marked.encode_utf16().flat_map(bytes).collect::<Vec<u8>>();
         for bytes in [marked.as_bytes().to_vec(), utf16(u16::to_le_bytes), utf16(u16::to_be_bytes)] {
@@ -79,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn other_encodings_are_refused_with_the_line() {
+    fn other_encodings_are_rejected_with_the_line_number() {
         assert_eq!(decode(b"a\nK\xf6ln").unwrap_err().to_string(), "line 2 is not UTF-8; save the file as UTF-8");
         assert!(decode(b"\xff\xfea").is_err() && decode(b"\xff\xfe\x00\xd8").is_err());
     }

@@ -1,12 +1,13 @@
-//! Sizes and durations. Both need a unit.
+//! Parses sizes and durations. Both require a unit.
 
 use bytesize::ByteSize;
 use std::time::Duration;
 
-/// A positive number of bytes: `256MiB`, `1.5 GB`, `512k`, `2Gi`. Units with `i` are powers of 1,024, others of 1,000.
+/// Parses a positive size in bytes: `256MiB`, `1.5 GB`, `512k`, `2Gi`. Units with an `i` are powers of 1,024, and the
+/// others are powers of 1,000.
 ///
 /// # Errors
-/// What to write instead.
+/// A message that tells the user what to write instead.
 pub fn size(text: &str) -> Result<u64, String> {
     let text = text.trim();
     let unit = text.trim_start_matches(|character: char| !character.is_alphabetic());
@@ -16,16 +17,16 @@ pub fn size(text: &str) -> Result<u64, String> {
     match text.parse() {
         // The library saturates on overflow.
         Ok(ByteSize(u64::MAX)) => Err("the size is too large".to_owned()),
-        Ok(ByteSize(0)) => Err("it must be more than 0".to_owned()),
+        Ok(ByteSize(0)) => Err("the size must be greater than 0".to_owned()),
         Ok(ByteSize(bytes)) if !unit.is_empty() => Ok(bytes),
         _ => Err("write a number with its unit, for example 256MiB or 1.5GB".to_owned()),
     }
 }
 
-/// A duration: `500ms`, `1m 30s`, `7days`.
+/// Parses a duration: `500ms`, `1m 30s`, `7days`.
 ///
 /// # Errors
-/// What to write instead.
+/// A message that tells the user what to write instead.
 pub fn duration(text: &str) -> Result<Duration, String> {
     if text.split(|character: char| !character.is_alphabetic()).any(|unit| unit == "M") {
         return Err("the unit `M` is ambiguous; write `m` for minutes, or `months`".to_owned());
@@ -39,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_take_the_usual_spellings() {
+    fn sizes_accept_common_spellings() {
         for text in ["512MiB", "512 MiB", "512mib", "512Mi", " 0.5GiB\r", "524288KiB", "536870912B"] {
             assert_eq!(size(text), Ok(512 << 20), "{text}");
         }
@@ -49,19 +50,19 @@ mod tests {
     }
 
     #[test]
-    fn unclear_sizes_are_refused_with_the_cause() {
+    fn ambiguous_sizes_are_rejected_with_the_cause() {
         for text in ["", "256", "1.5", "MiB", "-1MiB", "1,5GB", "1,000MB", "1 500MB", "1GB 500MB"] {
-            assert!(size(text).is_err_and(|why| why.contains("with its unit")), "{text}");
+            assert!(size(text).is_err_and(|error| error.contains("with its unit")), "{text}");
         }
         for (text, cause) in [("10Mb", "bits"), ("10Mbit", "bits"), ("0B", "than 0"), ("99999999999GiB", "large")] {
-            assert!(size(text).is_err_and(|why| why.contains(cause)), "{text}");
+            assert!(size(text).is_err_and(|error| error.contains(cause)), "{text}");
         }
     }
 
     #[test]
-    fn a_capital_m_is_neither_minutes_nor_months() {
+    fn capital_m_is_rejected_as_ambiguous() {
         for text in ["20M", "20 M", "1h30M", "1M 5s"] {
-            assert!(duration(text).is_err_and(|why| why.contains("ambiguous")), "{text}");
+            assert!(duration(text).is_err_and(|error| error.contains("ambiguous")), "{text}");
         }
         assert_eq!(duration("20m"), Ok(Duration::from_secs(1200)));
         assert_eq!(duration("1month"), Ok(Duration::from_secs(2_630_016)));
