@@ -13,7 +13,8 @@ use std::path::{Path, PathBuf};
 use tempfile::TempDir;
 use tokio::sync::oneshot;
 
-/// The magic number and format version at the start of a segment. Old (2) and current (1) segments have the same frames.
+/// The magic number and format version at the start of a segment. Old (2) and current (1) segments have the same
+/// frames.
 const OLD_SEGMENT: &[u8] = b"lshr-log\x02\0\0\0";
 const NEW_SEGMENT: &[u8] = b"lshr-log\x01\0\0\0";
 /// The size of a segment header, without its checksum.

@@ -40,7 +40,8 @@ pub(crate) struct Replay {
 
 const DONE: io::Result<Outcome> = Ok(Ok(Reply::Done));
 
-/// Rejects a command. The message is never displayed, but its length affects eviction in [`Dedup`], so do not reword it.
+/// Rejects a command. The message is never displayed, but its length affects eviction in [`Dedup`], so do not reword
+/// it.
 fn refuse(message: impl Into<String>) -> io::Result<Outcome> {
     Ok(Err(Failure::new(Code::Conflict, message)))
 }

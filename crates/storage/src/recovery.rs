@@ -1,8 +1,8 @@
 //! Recovery from a lost quorum: a stopped node becomes the only member of a new group.
 //!
-//! All entries in the node's log are applied, committed or not. Every acknowledged write that this node stored therefore
-//! survives, while writes that existed only on the lost nodes do not. Corrupt data is an error and is never skipped. The
-//! data directory's lock ensures that the node is not running.
+//! All entries in the node's log are applied, committed or not. Every acknowledged write that this node stored
+//! therefore survives, while writes that existed only on the lost nodes do not. Corrupt data is an error and is never
+//! skipped. The data directory's lock ensures that the node is not running.
 
 use crate::data_folder::{DataFolder, FolderError};
 use crate::entry::{Entry, Payload};
@@ -192,7 +192,8 @@ mod tests {
         Command::Kv(KvRequest::put("x", value))
     }
 
-    /// A follower that missed the response to a write resends it, so the log holds it both before and after the snapshot.
+    /// A follower that missed the response to a write resends it, so the log holds it both before and after the
+    /// snapshot.
     #[tokio::test]
     async fn a_write_that_is_repeated_after_the_snapshot_is_applied_once() {
         let folder = tempfile::tempdir().unwrap();

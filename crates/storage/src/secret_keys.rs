@@ -19,7 +19,8 @@ const PREFIX: &str = "lsk_";
 pub struct SecretKey(pub [u8; 32]);
 
 impl SecretKey {
-    /// Identifies the key in the replicated state. The id is a hash, so a corrupt key is never mistaken for the right one.
+    /// Identifies the key in the replicated state. The id is a hash, so a corrupt key is never mistaken for the right
+    /// one.
     pub fn id(&self) -> u64 {
         let hash = Sha256::new_with_prefix("longshore secret key\n").chain_update(self.0).finalize();
         hash.iter().take(8).fold(0, |id, byte| (id << 8) | u64::from(*byte))

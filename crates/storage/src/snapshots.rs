@@ -166,8 +166,8 @@ impl Snapshots {
         self.damaged.load(Ordering::Relaxed)
     }
 
-    /// Verifies a snapshot that a receiver reported as corrupt. If the local file is corrupt too, renames it and returns
-    /// true. Blocks, so do not call it on an async runtime thread.
+    /// Verifies a snapshot that a receiver reported as corrupt. If the local file is corrupt too, renames it and
+    /// returns true. Blocks, so do not call it on an async runtime thread.
     pub fn examine(&self, file: &SnapshotFile) -> bool {
         let Err(error) = file.load() else { return false };
         let new_path = file.path.with_extension(DAMAGED);

@@ -33,8 +33,8 @@ fn stat(pid: i32) -> Option<(i32, u64)> {
     Some((fields.get(2)?.parse().ok()?, fields.get(19)?.parse().ok()?))
 }
 
-/// Stops the recorded process groups, and every process whose `LONGSHORE_DATA` points into one of `tasks`. The latter is
-/// needed because the worker may have died before recording a pid, and because a daemon leaves its group.
+/// Stops the recorded process groups, and every process whose `LONGSHORE_DATA` points into one of `tasks`. The latter
+/// is needed because the worker may have died before recording a pid, and because a daemon leaves its group.
 pub(super) fn stop(recorded: Vec<Process>, tasks: &[PathBuf]) -> io::Result<()> {
     let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id")?;
     let is_alive = |old: &&Process| old.boot == boot.trim() && stat(old.pid) == Some((old.pid, old.start));

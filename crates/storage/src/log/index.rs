@@ -56,7 +56,8 @@ impl Index {
         }
     }
 
-    /// Evicts the oldest entries while the cache exceeds [`TAIL_BYTES`]. Only entries below `first_unsynced` are evicted.
+    /// Evicts the oldest entries while the cache exceeds [`TAIL_BYTES`]. Only entries below `first_unsynced` are
+    /// evicted.
     pub(super) fn shrink(&mut self, first_unsynced: u64) {
         while self.tail_bytes > TAIL_BYTES
             && let Some(oldest) = self.tail.first_entry()

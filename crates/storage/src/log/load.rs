@@ -206,8 +206,8 @@ impl Loader {
         }
     }
 
-    /// Rewrites and syncs the last frame. After a kill or a failed sync it may exist only in the page cache, and writing
-    /// it again makes the kernel flush it.
+    /// Rewrites and syncs the last frame. After a kill or a failed sync it may exist only in the page cache, and
+    /// writing it again makes the kernel flush it.
     fn settle(&self, used: &[Arc<Segment>]) -> Result<(), LogError> {
         let Some(place) = self.last else { return Ok(()) };
         let Some(segment) = used.iter().find(|segment| segment.number == place.segment) else { return Ok(()) };

@@ -1,7 +1,7 @@
 //! A partially received snapshot. There is at most one, retained until it is installed or another transfer starts.
 //!
-//! The file name identifies the snapshot, so a transfer can resume after a restart. A partial file must never be treated
-//! as a snapshot: once complete, it is read and verified before it is installed.
+//! The file name identifies the snapshot, so a transfer can resume after a restart. A partial file must never be
+//! treated as a snapshot: once complete, it is read and verified before it is installed.
 
 use super::{Meta, SnapshotFile, SnapshotFileError};
 use crate::entry::Position;
