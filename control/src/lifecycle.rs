@@ -87,7 +87,8 @@ impl Lifecycle {
         });
     }
 
-    /// Spawns a finite task, such as one connection. It is dropped on shutdown, and a panic in it does not stop the node.
+    /// Spawns a finite task, such as one connection. It is dropped on shutdown, and a panic in it does not stop the
+    /// node.
     pub(crate) fn spawn_work(&self, future: impl Future<Output = ()> + Send + 'static) {
         self.tracker.spawn(self.stop.clone().run_until_cancelled_owned(Box::pin(future)));
     }

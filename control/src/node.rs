@@ -93,8 +93,8 @@ pub struct ControlNode {
 }
 
 impl ControlNode {
-    /// Starts a node: locks its data directory, loads the stored state, and bootstraps a cluster or joins an existing one.
-    /// Returns when all components are running. There may be no leader yet.
+    /// Starts a node: locks its data directory, loads the stored state, and bootstraps a cluster or joins an existing
+    /// one. Returns when all components are running. There may be no leader yet.
     ///
     /// # Errors
     /// See [`StartError`]. Nothing is left running after an error.
@@ -205,8 +205,8 @@ impl ControlNode {
         self.lifecycle.stopped().await
     }
 
-    /// Leaves the cluster permanently, which frees this node's short id and its vote. Takes up to about 30 seconds. Call
-    /// [`ControlNode::stop`] afterwards. A later start with the same data directory joins the cluster again.
+    /// Leaves the cluster permanently, which frees this node's short id and its vote. Takes up to about 30 seconds.
+    /// Call [`ControlNode::stop`] afterwards. A later start with the same data directory joins the cluster again.
     ///
     /// # Errors
     /// Fails if the cluster needs this node or cannot remove it now.

@@ -133,7 +133,8 @@ fn members(api: &Context, state: &State, status: &GroupStatus, health: &BTreeMap
         build: node.build().map(str::to_owned),
         feature_level: Some(node.level),
         answers: Some(node.id == api.me || health.contains_key(&node.id)),
-        // For a member that did not respond, fall back to the replication lag that this node tracks if it is the leader.
+        // For a member that did not respond, fall back to the replication lag that this node tracks if it is the
+        // leader.
         lag: lag(&node.id).or(status.lag.get(&node.id).copied().flatten()),
         health: health.get(&node.id).map(member_health),
     });

@@ -189,7 +189,8 @@ impl Attempt {
         }
     }
 
-    /// Retries a proposal until its result is certain or [`PERSIST`] has elapsed. Returns whether the command succeeded.
+    /// Retries a proposal until its result is certain or [`PERSIST`] has elapsed. Returns whether the command
+    /// succeeded.
     async fn persist(&self, id: WriteId, command: Command) -> bool {
         let deadline = Instant::now() + PERSIST;
         while let Err(failure) = self.context.group.propose_as(Some(id), command.clone()).await {

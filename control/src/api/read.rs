@@ -20,7 +20,8 @@ impl Context {
         Ok(self.group.state())
     }
 
-    /// Returns the latest state if a quorum is reachable. Otherwise returns the local state, after a short wait at most.
+    /// Returns the latest state if a quorum is reachable. Otherwise returns the local state, after a short wait at
+    /// most.
     pub(super) async fn read_newest(&self) -> Arc<State> {
         if self.group.is_fresh() {
             let _ = timeout(NEWEST, self.group.read_index()).await;

@@ -172,7 +172,8 @@ impl ServiceCall<'_> {
             size: Some(chosen.size),
             runtime: chosen.manifest.runtime.clone(),
             name: name.to_owned(),
-            // An empty entry means that the app declares no command for this request. A running task may still handle it.
+            // An empty entry means that the app declares no command for this request. A running task may still handle
+            // it.
             entry: known.map(|known| known.entry.clone()).unwrap_or_default(),
             declared: known.is_some(),
             app_removed: state.last_removal(app),

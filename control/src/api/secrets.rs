@@ -61,8 +61,8 @@ async fn remove(api: Api, Input { path, query, .. }: Input<2, SecretScope>) -> R
     Ok(SecretRemoved { app: secret.app, name: secret.name, selector, removed: true })
 }
 
-/// Downloads the secret keys. This is a GET so that the response is never stored for replay. Creates the key if there is
-/// none, so that it can be backed up before the first secret is stored.
+/// Downloads the secret keys. This is a GET so that the response is never stored for replay. Creates the key if there
+/// is none, so that it can be backed up before the first secret is stored.
 async fn save_key(api: Api, input: Input<0>) -> Result<Reply<Raw>, Problem> {
     let keys = &api.secret_keys;
     if api.read_newest().await.secrets().key().is_none() {

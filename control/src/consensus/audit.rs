@@ -91,7 +91,8 @@ impl Group {
         }
     }
 
-    /// Queues the audit record for an upgrade step. The CLI polls by repeating the start step, which is recorded only once.
+    /// Queues the audit record for an upgrade step. The CLI polls by repeating the start step, which is recorded only
+    /// once.
     pub(crate) fn record_upgrade(&self, caller: &str, step: UpgradeStep, mut nodes: Vec<NodeId>) {
         let state = self.state();
         let mut started = self.audit().started.lock().unwrap_or_else(PoisonError::into_inner);

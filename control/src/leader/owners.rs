@@ -75,7 +75,8 @@ struct Signs {
     presence: Presence,
     /// Whether the node has announced that it is shutting down.
     is_leaving: bool,
-    /// The start time of the latest read that the node has applied, but no earlier than the start of this leader's tenure.
+    /// The start time of the latest read that the node has applied, but no earlier than the start of this leader's
+    /// tenure.
     last_read: Instant,
 }
 

@@ -115,7 +115,8 @@ impl Sender {
         filling.await.unwrap_or_else(|_| Batch::new(self.webhook.delivery.cursor, self.max_bytes))
     }
 
-    /// Retries until the receiver accepts the batch. Returns early if the batch must be collected again in smaller parts.
+    /// Retries until the receiver accepts the batch. Returns early if the batch must be collected again in smaller
+    /// parts.
     async fn deliver(&mut self, batch: &Batch) {
         let message = batch.message(self.group.state().cluster().map_or("", |cluster| &cluster.name), &self.webhook);
         let mut backoff = POLL;
@@ -158,7 +159,8 @@ impl Sender {
         self.commit().await;
     }
 
-    /// Commits the delivery state if it has changed. A failure does not stop deliveries; the next call commits it instead.
+    /// Commits the delivery state if it has changed. A failure does not stop deliveries; the next call commits it
+    /// instead.
     async fn commit(&self) {
         let Webhook { name, id, delivery, .. } = &self.webhook;
         if self.group.state().webhooks().find(name).is_ok_and(|stored| stored.delivery != *delivery) {

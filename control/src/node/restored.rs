@@ -34,8 +34,8 @@ impl Restored {
         Self { folder: folder.path().to_owned(), node: folder.node(), credential, secret }
     }
 
-    /// Commits this node's secret, retrying until that succeeds or is rejected permanently. Does nothing unless this node's
-    /// data directory was restored from a snapshot.
+    /// Commits this node's secret, retrying until that succeeds or is rejected permanently. Does nothing unless this
+    /// node's data directory was restored from a snapshot.
     pub(super) async fn accept_secret(self, group: Group) {
         if !longshore_storage::is_restored(&self.folder, self.node) {
             return;
@@ -99,7 +99,8 @@ impl Restored {
             return Ok(Vec::new());
         }
         let mut commands = Vec::new();
-        // A later rotation can only have started after the one in the snapshot finished, so the oldest secret is obsolete.
+        // A later rotation can only have started after the one in the snapshot finished, so the oldest secret is
+        // obsolete.
         if known.valid().count() >= MAX_VALID
             && let Some(oldest) = known.valid().next()
         {

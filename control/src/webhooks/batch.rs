@@ -54,8 +54,8 @@ impl Batch {
         Self { cursor, events: Vec::new(), gap: None, room: max_bytes }
     }
 
-    /// Adds events from `history`, the stored events after the cursor, until the batch is full. `last_id` is the id of the
-    /// newest event that was ever issued.
+    /// Adds events from `history`, the stored events after the cursor, until the batch is full. `last_id` is the id of
+    /// the newest event that was ever issued.
     pub(crate) fn fill(&mut self, kinds: &[String], history: impl Iterator<Item = Event>, last: u64) {
         for event in history {
             if self.is_full() {

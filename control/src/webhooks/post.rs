@@ -65,7 +65,8 @@ async fn unseal(keys: &SecretKeys, target: &StoredTarget) -> Result<WebhookTarge
         StoredTarget::Sealed(sealed) => sealed,
     };
     keys.fetch_missing().await;
-    let missing = "the webhook's secret key is missing; run `longshore secret key load FILE`, or remove the webhook and add it again";
+    let missing = "the webhook's secret key is missing; run `longshore secret key load FILE`, or \
+                   remove the webhook and add it again";
     keys.unseal(sealed).and_then(|plain| decode(&plain).ok()).ok_or(missing)
 }
 

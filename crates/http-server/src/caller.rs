@@ -49,8 +49,8 @@ struct Inner {
 }
 
 impl Caller {
-    /// Opens an account for a new connection. Returns `None` if the budget is exhausted. `name` is set if the socket itself
-    /// authenticates its clients.
+    /// Opens an account for a new connection. Returns `None` if the budget is exhausted. `name` is set if the socket
+    /// itself authenticates its clients.
     pub(crate) fn begin(budget: &Budget, cost: usize, name: Option<&str>) -> Option<Self> {
         let account = budget.open(name.unwrap_or_default(), cost)?;
         // Start as active: a busy process may be slow to read data that has already arrived, which is not the client's
@@ -72,7 +72,8 @@ impl Caller {
         }
     }
 
-    /// Sets the memory charged for the current request. Up to [`PIECE`] bytes are covered by the connection's base cost.
+    /// Sets the memory charged for the current request. Up to [`PIECE`] bytes are covered by the connection's base
+    /// cost.
     ///
     /// # Errors
     /// [`Code::Busy`] if the budget is exhausted.
@@ -86,7 +87,8 @@ impl Caller {
         Err(Failure::new(Code::Busy, message))
     }
 
-    /// Exempts the connection from the idle timeout after a protocol upgrade. The new protocol detects dead peers itself.
+    /// Exempts the connection from the idle timeout after a protocol upgrade. The new protocol detects dead peers
+    /// itself.
     pub(crate) fn leave_http(&self) {
         self.0.account.works();
     }

@@ -70,7 +70,8 @@ impl Follower {
         Self { media_type: SSE, ..Self::raw(stop) }.keep_alive(": keep-alive\n\n")
     }
 
-    /// Streams JSON lines. On an error or `stop`, the body is aborted so that the client cannot mistake it for complete.
+    /// Streams JSON lines. On an error or `stop`, the body is aborted so that the client cannot mistake it for
+    /// complete.
     pub fn lines(stop: &CancellationToken) -> Self {
         Self { media_type: "application/x-ndjson", ..Self::raw(stop) }
     }
@@ -91,7 +92,8 @@ impl Follower {
         Self { first: chunk.into(), ..self }
     }
 
-    /// Sets the text to send after each [`KEEP_ALIVE`] of silence. For JSON lines use a space, which every parser skips.
+    /// Sets the text to send after each [`KEEP_ALIVE`] of silence. For JSON lines use a space, which every parser
+    /// skips.
     pub fn keep_alive(self, filler: &'static str) -> Self {
         Self { keep_alive: filler, ..self }
     }
@@ -120,8 +122,8 @@ impl Follower {
         self.respond(chunks.map(Ok))
     }
 
-    /// Sends the current value as an event without an id, and again after each change. A slow reader skips to the latest
-    /// value.
+    /// Sends the current value as an event without an id, and again after each change. A slow reader skips to the
+    /// latest value.
     pub fn latest<T, D>(self, name: &'static str, mut value: watch::Receiver<T>, describe: fn(&T) -> D) -> Response
     where
         T: Send + Sync + 'static,

@@ -23,7 +23,7 @@ pub(super) fn details(app: &App) -> Option<api::AppDetails> {
         version,
         sha256: digest.to_string(),
         size,
-        flows: manifest.flows.iter().map(|(name, each)| (name.clone(), flow(each.clone()))).collect(),
+        flows: manifest.flows.iter().map(|(name, definition)| (name.clone(), flow(definition.clone()))).collect(),
         runtime: manifest.runtime.clone(),
         requests: manifest.requests.clone().into_iter().map(request).collect(),
         files: manifest.files.iter().cloned().map(file).collect(),
@@ -116,7 +116,7 @@ fn health_check(
     let (http, tcp, command) = match probe {
         Probe::Http(url) => (Some(url), None, None),
         Probe::Tcp(address) => (None, Some(address), None),
-        Probe::Command(words) => (None, None, Some(words)),
+        Probe::Command(argv) => (None, None, Some(argv)),
     };
     api::HealthCheck { http, tcp, command, interval_ms, timeout_ms, failures, start_timeout_ms }
 }

@@ -14,10 +14,12 @@ macro_rules! embed {
 
 const INDEX: &str = include_str!("../../../ui/index.html");
 const FILES: &[(&str, &str)] = embed! {
-    "actions.js" "api.js" "app.js" "format.js" "html.js" "icon.svg" "live.js" "parts.js" "route.js" "selector.js" "states.js" "style.css"
+    "actions.js" "api.js" "app.js" "format.js" "html.js" "icon.svg" "live.js" "parts.js" "route.js" "selector.js"
+    "states.js" "style.css"
     "vendor/hooks.mjs" "vendor/htm.mjs" "vendor/preact.mjs" "vendor/LICENSE-htm" "vendor/LICENSE-preact"
-    "views/control.js" "views/events.js" "views/exec.js" "views/instance.js" "views/instances.js" "views/keys.js" "views/logs.js"
-    "views/node.js" "views/nodes.js" "views/overview.js" "views/problems.js" "views/tasks.js" "views/topics.js"
+    "views/control.js" "views/events.js" "views/exec.js" "views/instance.js" "views/instances.js" "views/keys.js"
+    "views/logs.js" "views/node.js" "views/nodes.js" "views/overview.js" "views/problems.js" "views/tasks.js"
+    "views/topics.js"
 };
 
 pub(in crate::api) fn router() -> Router {
@@ -45,7 +47,8 @@ fn policy() -> String {
     let hash = BASE64_STANDARD.encode(Sha256::digest(import_map.expect("the page has an import map").0));
     format!(
         "default-src 'none'; script-src 'self' 'sha256-{hash}'; style-src 'self'; img-src 'self'; connect-src 'self'; \
-         base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'"
+         base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; \
+         trusted-types 'none'"
     )
 }
 

@@ -89,8 +89,8 @@ impl Recording {
         Self { body: None, ..self }
     }
 
-    /// Whether the request had no effect and no final result: the cluster was unavailable, or the request was malformed,
-    /// for example an interrupted upload.
+    /// Whether the request had no effect and no final result: the cluster was unavailable, or the request was
+    /// malformed, for example an interrupted upload.
     fn may_be_retried(&self) -> bool {
         let problem = || serde_json::from_slice::<longshore_api::Problem>(self.body.as_ref()?).ok();
         matches!(self.status, 400 | 422 | 500..)

@@ -49,7 +49,11 @@ pub(super) async fn exec(api: Api, input: Input<0, (), Exec>) -> Streamed<ExecLi
         }
         (Some(_), Some(_)) => return Err(Problem::invalid("send either stdin_base64 or stdin_file, not both")),
     };
-    tracing::info!(target: "longshore::audit", who = caller, command = command_line, to, workers = targets.len(), "audit: exec");
+    tracing::info!(
+        target: "longshore::audit",
+        who = caller, command = command_line, to, workers = targets.len(),
+        "audit: exec"
+    );
     let answers = api.fan_out.ask(Question {
         workers: targets.iter().map(|(id, _)| *id).collect(),
         service: if input.is_some() { service::EXEC_WITH_INPUT } else { service::EXEC },

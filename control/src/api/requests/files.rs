@@ -63,7 +63,11 @@ pub(super) async fn send(api: Api, input: Input<0, (), SendFile>) -> Streamed<Fi
     if content.is_some() {
         let file = shorten(request.name.clone(), MAX_SHOWN);
         let path = shorten(request.to.clone(), MAX_SHOWN);
-        tracing::info!(target: "longshore::audit", who = caller, file, path, to = target_list, workers = targets.len(), "audit: file send");
+        tracing::info!(
+            target: "longshore::audit",
+            who = caller, file, path, to = target_list, workers = targets.len(),
+            "audit: file send"
+        );
     }
     let content = content.map(|content| FileContent { holder: api.me, ..content });
     let SendFile { to: path, name, size, mode, keep_mode, owner, .. } = request;

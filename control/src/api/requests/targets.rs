@@ -32,8 +32,8 @@ pub(super) struct Targets<'a> {
 }
 
 impl Targets<'_> {
-    /// Resolves the targets to a non-empty list of distinct workers with their display names. A name that several workers
-    /// share is followed by the short id.
+    /// Resolves the targets to a non-empty list of distinct workers with their display names. A name that several
+    /// workers share is followed by the short id.
     pub(super) fn find(self, state: &State) -> Result<Vec<(NodeId, String)>, Problem> {
         let found: Vec<&Node> = match (self.selector, self.nodes.as_slice(), self.task) {
             (Some(selector), [], _) => {

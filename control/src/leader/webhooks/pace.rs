@@ -60,8 +60,8 @@ impl Pace {
 mod tests {
     use super::*;
 
-    /// Simulates one hour, and returns the seconds at which messages are sent. `event` gives the subject of the event at
-    /// each second, if there is one.
+    /// Simulates one hour, and returns the seconds at which messages are sent. `event` gives the subject of the event
+    /// at each second, if there is one.
     fn simulate(event: impl Fn(u64) -> Option<u64>) -> Vec<u64> {
         let start = Instant::now();
         let mut pace = Pace::default();

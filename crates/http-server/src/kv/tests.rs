@@ -50,7 +50,8 @@ impl Server {
         Self { store, _serving: serving, dir }
     }
 
-    /// Sends one request, to which the store will return `reply`. Returns the response head in lower case, and the body.
+    /// Sends one request, to which the store will return `reply`. Returns the response head in lower case, and the
+    /// body.
     async fn ask(&self, reply: Result<KvReply, Failure>, line: &str, headers: &str, body: &[u8]) -> (String, String) {
         *self.store.replies.lock().unwrap() = vec![reply];
         let mut stream = UnixStream::connect(self.dir.path().join("socket")).await.unwrap();

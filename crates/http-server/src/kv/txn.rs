@@ -1,7 +1,8 @@
 //! `POST /v1/kv/txn`: parses a transaction from JSON and executes it.
 //!
 //! ```text
-//! {"if":   [{"key": "a", "revision": 7}, {"key": "b", "absent": true}, {"key": "c", "exists": true}, {"key": "d", "value": "x"}],
+//! {"if":   [{"key": "a", "revision": 7}, {"key": "b", "absent": true},
+//!           {"key": "c", "exists": true}, {"key": "d", "value": "x"}],
 //!  "then": [{"put": "a", "value": "y", "lease": 12}, {"delete": "d"}, {"get": "c"}],
 //!  "else": [{"get": "a"}]}
 //! ```

@@ -21,8 +21,8 @@ pub fn parse_keep(text: &str) -> Result<Keep, Problem> {
     keep.ok_or_else(|| Problem::invalid(format!("keep: '{text:.80}' is not {choices}")))
 }
 
-/// Formats a retention so that [`parse_keep`] parses it back exactly. Returns `auto` for the built-in event topic, which
-/// trims itself.
+/// Formats a retention so that [`parse_keep`] parses it back exactly. Returns `auto` for the built-in event topic,
+/// which trims itself.
 pub fn format_keep(topic: &str, keep: Keep) -> String {
     const DAY_MS: u64 = 24 * 3600 * 1000;
     const UNITS: [(&str, u64); 6] =
