@@ -1,10 +1,10 @@
-//! What happens to one task: orders, events and the time in; what its guard shall do and what is reported out. Pure: no clock, no
-//! process, no file.
+//! The state machine of one task. Its inputs are commands, events and the time. Its outputs are the guard's desired
+//! state and the task's status. It is pure: it reads no clock, and touches no process or file.
 //!
 //! ```text
-//!  waits (pause, lease) ──begin──▶ run: starting ─▶ ready ─▶ finishes its requests ─▶ SIGTERM
-//!     ▲                                         │ ended
-//!     └── restart, new revision, new partitions ┴─▶ complete | failed | stopped | forgotten
+//!  waiting (paused, no lease) ──▶ run: starting ─▶ ready ─▶ draining requests ─▶ SIGTERM
+//!     ▲                                         │ exit
+//!     └── restart, new revision, new partitions ┴─▶ complete | failed | stopped | removed
 //! ```
 //!
 //! Times are milliseconds of [`super::clock`].
@@ -25,72 +25,73 @@ use longshore_wire::health::HealthStatus;
 use longshore_wire::lease::LeaseLength;
 use longshore_wire::task::{RestartPolicy, TaskSpec, TaskState, TaskStatus};
 pub(super) use losses::Losses;
-use run::Reason;
+use run::StopReason;
 pub(super) use run::{Activity, LONGEST_GRACE, Run, stop_timeout};
 use std::collections::BTreeSet;
 pub(super) use stored::StoredTask;
 
-/// Pause before the first restart; doubles with each further failure.
+/// The delay before the first restart. It doubles with each consecutive failure.
 const FIRST_PAUSE: u64 = 1000;
-/// Longest pause before a restart.
+/// The upper bound of the restart delay.
 const LONGEST_PAUSE: u64 = 60_000;
-/// After a run of this length the next pause is the first one again.
+/// A run that lasts at least this long resets the restart backoff.
 const STEADY: u64 = 60_000;
 
-/// What the supervisor has to do now.
+/// An action that the supervisor must take now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Action {
     /// Call [`Machine::begin`], and start a guard.
     Start,
-    /// Remove the task. Its log and its data directory stay for a while.
+    /// Remove the task. Its log and data directory remain until the janitor or an operator deletes them.
     Forget,
 }
 
-/// One task.
+/// The state of one task on this worker, across its runs and revisions.
 #[derive(Debug, Clone)]
 pub(super) struct Machine {
-    /// The last one that was ordered. A run that is being replaced has an older one.
+    /// The specification of the latest start command. A run that is being replaced has an older one.
     spec: TaskSpec,
-    /// It was ordered to stop.
+    /// Whether the owner has sent a stop command.
     leaves: bool,
     run: Option<Run>,
     history: History,
-    /// Set once it has had a schedule.
+    /// The schedule state, set once the task has had a schedule.
     calendar: Option<Calendar>,
-    /// The state that was last reported, and since when, in Unix milliseconds.
+    /// The last reported state, and when the task entered it, in Unix milliseconds.
     since: Option<(TaskState, u64)>,
-    /// The last lease for this revision. A worker that starts again must ask again.
+    /// The latest lease for this revision. It is not stored, so a restarted worker must request a new one.
     lease: Option<Lease>,
-    /// For an orphan: the revision whose order takes its process over.
+    /// For an orphan: the revision whose start command may adopt the running process.
     adoptable: Option<u64>,
 }
 
-/// What has happened under one revision.
+/// The accumulated results of the runs of one revision.
 #[derive(Debug, Clone, Default)]
 struct History {
-    /// It does not start again.
+    /// The final state. Once it is set, the task does not start again.
     result: Option<TaskState>,
-    /// Once it is complete: the update that gave it its newest partition. The work of later ones is not done.
+    /// For a complete task: the update that assigned its newest partition. The work of later updates was not done.
     last_update: Option<u64>,
     restarts: u32,
     /// Whether the next start counts as a restart.
     is_restart: bool,
-    /// Failures in a row; they make the pauses longer.
+    /// The number of consecutive failures, which determines the backoff.
     failures: u32,
     exit_code: Option<i32>,
     message: Option<String>,
     health: HealthStatus,
-    /// Of the runs that have ended.
+    /// The total event losses of the finished runs.
     losses: Losses,
-    /// The pause before the next start, and its end.
+    /// The current restart delay.
     pause: u64,
+    /// When the restart delay expires.
     next_start: u64,
-    /// It cannot start until the owner sends it again. See [`Machine::keep_for_resend`].
+    /// Whether the task cannot start until the owner resends it. See [`Machine::keep_for_resend`].
     awaits_resend: bool,
 }
 
 impl Machine {
-    /// A task that starts as soon as it may.
+    /// Creates a task that starts as soon as it is allowed to.
     pub(super) fn new(spec: TaskSpec) -> Self {
         let calendar = spec.settings.schedule.as_ref().map(|_| Calendar::new(&spec));
         Self {
@@ -105,18 +106,18 @@ impl Machine {
         }
     }
 
-    /// A task whose revision was stopped before.
+    /// Creates a task in the stopped state, for a revision that has already received a stop command.
     pub(super) fn stopped(spec: TaskSpec) -> Self {
-        let message = Some("it was ordered to stop before; `longshore task restart` starts it".to_owned());
+        let message = Some("stopped by an earlier command; start it with `longshore task restart`".to_owned());
         Self { history: History { result: Some(TaskState::Stopped), message, ..History::default() }, ..Self::new(spec) }
     }
 
-    /// What shall run.
+    /// Returns the desired specification.
     pub(super) const fn spec(&self) -> &TaskSpec {
         &self.spec
     }
 
-    /// What shall run, and what does.
+    /// Returns the specification of the current run, if any, and the desired one.
     pub(super) fn specs(&self) -> impl Iterator<Item = &TaskSpec> {
         self.run.iter().map(Run::spec).chain([&self.spec])
     }
@@ -129,7 +130,7 @@ impl Machine {
         self.run.as_mut()
     }
 
-    /// Whether no further run will begin.
+    /// Whether the task will start no further run.
     pub(super) const fn is_over(&self) -> bool {
         self.leaves || self.history.result.is_some()
     }
@@ -138,56 +139,66 @@ impl Machine {
         self.history.result.is_none() && self.specs().any(|spec| spec.exclusive)
     }
 
-    /// The owner orders a start. A higher revision replaces what runs; a repeat or a late order changes nothing.
+    /// Applies a start command. A higher revision replaces the current run. A duplicate or stale command is ignored.
     pub(super) fn order(&mut self, spec: TaskSpec, now: u64) {
         self.adopt(&spec);
         if spec.revision == self.spec.revision && std::mem::take(&mut self.history.awaits_resend) {
             self.history.message = None;
         }
         if spec.revision > self.spec.revision {
-            let (mut calendar, phase) = (self.calendar.take(), self.phase());
+            let mut calendar = self.calendar.take();
+            let phase = self.phase();
             if spec.settings.schedule != self.spec.settings.schedule {
                 calendar.get_or_insert_default().reset(phase);
             }
             let mut run = self.run.take();
-            run.iter_mut().for_each(|run| run.replace(Reason::Revision, now));
+            if let Some(run) = &mut run {
+                run.replace(StopReason::Revision, now);
+            }
             *self = Self { run, calendar, ..Self::new(spec) };
         } else if spec.revision == self.spec.revision && spec.update > self.spec.update {
-            self.run.iter_mut().for_each(|run| run.update(&spec));
+            if let Some(run) = &mut self.run {
+                run.update(&spec);
+            }
             self.spec = spec;
         }
     }
 
-    /// The owner orders the task to end within `grace`.
+    /// Applies a stop command: the task must exit within `grace` milliseconds, and is then removed.
     pub(super) fn stop(&mut self, grace: u64, now: u64) {
         self.leaves = true;
         self.interrupt(grace, now);
     }
 
-    /// The worker stops. The task ends within `grace`, and starts again with the worker.
+    /// Stops the current run within `grace` milliseconds for a worker shutdown. The task restarts with the worker.
     pub(super) fn interrupt(&mut self, grace: u64, now: u64) {
-        self.run.iter_mut().for_each(|run| run.stop(grace, now));
+        if let Some(run) = &mut self.run {
+            run.stop(grace, now);
+        }
     }
 
-    /// The owner has granted a lease for this revision.
+    /// Records a lease that the owner has granted for the given revision.
     pub(super) fn leased(&mut self, revision: u64, lease: Lease) {
         if revision == self.spec.revision {
             self.lease = Some(lease);
         }
-        self.run.iter_mut().for_each(|run| run.leased(revision, lease));
+        if let Some(run) = &mut self.run {
+            run.leased(revision, lease);
+        }
     }
 
-    /// The length of its last lease.
+    /// Returns the length of the task's latest lease.
     pub(super) fn lease_length(&self) -> Option<LeaseLength> {
         self.lease.or_else(|| self.run.as_ref()?.lease).map(|lease| lease.length)
     }
 
-    /// No process begins under a lease that is half over: it would hardly be ready before it must end.
+    /// Whether an exclusive task lacks a lease that is fresh enough to start. If half of the lease has elapsed, the
+    /// process might have to stop as soon as it is ready.
     fn lacks_lease(&self, now: u64) -> bool {
         self.spec.exclusive && self.lease.is_none_or(|Lease { asked, length }| asked + length.term_ms() / 2 <= now)
     }
 
-    /// Time has passed, or something has happened.
+    /// Advances the state machine after an event or a deadline, and returns the action to take, if any.
     pub(super) fn tick(&mut self, activity: Activity, now: u64) -> Option<Action> {
         let is_orphan = self.is_orphan();
         match &mut self.run {
@@ -197,62 +208,76 @@ impl Machine {
             }
             None if self.leaves || is_orphan => Some(Action::Forget),
             None => {
-                let waits = self.spec.paused || self.lacks_lease(now) || now < self.history.next_start;
-                let waits = waits || self.history.awaits_resend || self.awaits_tick() || self.open_claim().is_some();
-                (!waits && !self.is_over()).then_some(Action::Start)
+                let must_wait = self.spec.paused
+                    || self.lacks_lease(now)
+                    || now < self.history.next_start
+                    || self.history.awaits_resend
+                    || self.awaits_tick()
+                    || self.open_claim().is_some();
+                if must_wait || self.is_over() { None } else { Some(Action::Start) }
             }
         }
     }
 
-    /// When [`Machine::tick`], last called at `now`, has something to do without any event.
+    /// Returns when [`Machine::tick`], last called at `now`, must be called again even if no event occurs.
     pub(super) fn deadline(&self, now: u64) -> Option<u64> {
-        let own = match &self.run {
+        let run_deadline = match &self.run {
             Some(run) => run.deadline(),
-            None => Some(self.history.next_start).filter(|start| *start > now),
+            None if self.history.next_start > now => Some(self.history.next_start),
+            None => None,
         };
-        let calendar = self.calendar.as_ref().filter(|_| self.spec.settings.schedule.is_some());
-        own.into_iter().chain(calendar.map(|calendar| calendar.deadline(now))).min()
+        let schedule_deadline = match &self.calendar {
+            Some(calendar) if self.spec.settings.schedule.is_some() => Some(calendar.deadline(now)),
+            _ => None,
+        };
+        run_deadline.into_iter().chain(schedule_deadline).min()
     }
 
-    /// A guard is about to be started.
+    /// Creates the next run. The supervisor calls this just before it starts the guard.
     pub(super) fn begin(&mut self, now: u64) -> &Run {
         let history = &mut self.history;
         history.restarts = history.restarts.saturating_add(std::mem::take(&mut history.is_restart).into());
-        self.calendar.iter_mut().for_each(|calendar| calendar.begin(&self.spec));
-        self.run.insert(Run::new(self.spec.clone(), self.lease.filter(|_| self.spec.exclusive), now))
+        if let Some(calendar) = &mut self.calendar {
+            calendar.begin(&self.spec);
+        }
+        let lease = if self.spec.exclusive { self.lease } else { None };
+        self.run.insert(Run::new(self.spec.clone(), lease, now))
     }
 
-    /// No process of the run is left.
+    /// Records the outcome of the current run once none of its processes is left, and applies the restart policy.
     pub(super) fn ended(&mut self, end: End, now: u64) {
         let Some(run) = self.run.take() else { return };
         if run.spec.settings.schedule.is_some() {
             return self.scheduled_run_ended(&run, end, now);
         }
-        let (history, policy) = (&mut self.history, self.spec.settings.restart);
+        let history = &mut self.history;
+        let policy = self.spec.settings.restart;
         if run.spec().revision != self.spec.revision {
-            // An exit code without a restart tells a rollout that the replacement has cost events.
+            // An exit code without a restart tells the rollout that events were lost during the replacement.
             if let End::Ran { code, .. } = end
                 && run.has_failed_to_drain(code)
             {
-                (history.exit_code, history.losses) = (code, run.losses);
+                history.exit_code = code;
+                history.losses = run.losses;
             }
             return;
         }
         history.losses = history.losses.plus(run.losses);
         let (code, cause, how) = match end {
             End::NotStarted { why, permanent: true } => return history.finish(TaskState::Failed, Some(why)),
-            // Under every restart policy: a task that never ran does not run twice.
+            // Retry under every restart policy: the task never ran, so it cannot run twice.
             End::NotStarted { why, .. } => {
                 history.is_restart = true;
                 return history.retry(&why, now);
             }
             End::Ran { code, cause, how } => (code, cause, how),
         };
-        if matches!(run.reason(), Some(Reason::Partitions | Reason::Labels)) {
+        if matches!(run.reason(), Some(StopReason::Partitions | StopReason::Labels)) {
             history.message = None;
             return;
         }
-        (history.exit_code, history.is_restart) = (code, true);
+        history.exit_code = code;
+        history.is_restart = true;
         if run.age(now) >= STEADY {
             history.failures = 0;
         }
@@ -279,7 +304,7 @@ impl Machine {
         }
     }
 
-    /// Notes the time of a change of state.
+    /// Records the wall-clock time if the task's state has changed.
     pub(super) fn stamp(&mut self, now: u64, unix_ms: u64) {
         let (state, _) = self.state(now);
         if self.since.is_none_or(|(before, _)| before != state) {
@@ -287,13 +312,17 @@ impl Machine {
         }
     }
 
-    /// The report to the owner. It names a new revision only when the old process has ended.
+    /// Builds the status to report to the owner. It names a new revision only after the old process has exited.
     pub(super) fn status(&self, now: u64) -> TaskStatus {
         let (state, message) = self.state(now);
         let spec = self.run.as_ref().map_or(&self.spec, Run::spec);
-        let wanted = self.spec.partitions.keys().filter(|_| !self.leaves);
-        let partitions: BTreeSet<_> =
-            self.run.iter().flat_map(|run| run.held().keys()).chain(wanted).copied().collect();
+        let mut partitions = BTreeSet::<u32>::new();
+        if let Some(run) = &self.run {
+            partitions.extend(run.held().keys());
+        }
+        if !self.leaves {
+            partitions.extend(self.spec.partitions.keys());
+        }
         TaskStatus {
             task: spec.task.clone(),
             revision: if self.history.awaits_resend { 0 } else { spec.revision },
@@ -309,14 +338,22 @@ impl Machine {
         }
     }
 
+    /// Prefixes a status message with warnings about lost events, a failed drain and failing templates.
     fn with_losses(&self, message: Option<String>) -> Option<String> {
         let History { exit_code, restarts, is_restart, losses, .. } = self.history;
-        let inherited = exit_code.filter(|_| restarts == 0 && !is_restart && self.spec.settings.schedule.is_none());
-        let inherited = inherited.map(|code| format!("the process before it did not drain (code {code})"));
         let losses = self.run.as_ref().map_or(losses, |run| losses.plus(run.losses));
-        let render_error = self.run.as_ref().and_then(|run| run.render_error.clone());
-        let parts: Vec<_> = losses.notes().chain(inherited).chain(render_error).chain(message).collect();
-        (!parts.is_empty()).then(|| parts.join("; "))
+        let mut parts: Vec<_> = losses.notes().collect();
+        // Without a restart or a schedule, the exit code is that of the previous revision's process.
+        if let Some(code) = exit_code
+            && restarts == 0
+            && !is_restart
+            && self.spec.settings.schedule.is_none()
+        {
+            parts.push(format!("the previous process did not drain (code {code})"));
+        }
+        parts.extend(self.run.as_ref().and_then(|run| run.render_error.clone()));
+        parts.extend(message);
+        if parts.is_empty() { None } else { Some(parts.join("; ")) }
     }
 
     fn state(&self, now: u64) -> (TaskState, Option<String>) {
@@ -324,21 +361,27 @@ impl Machine {
         match (&self.run, self.history.result) {
             (Some(run), _) => {
                 let (state, why) = run.state();
-                // Control nodes show a running task as healthy. Only the report changes: it still gets requests.
+                // Control nodes show a running task as healthy, so report it as unknown. It still receives requests.
                 if run.is_unchecked() && matches!(state, TaskState::Starting | TaskState::Running) {
                     return (TaskState::Unknown, run.unchecked.clone());
                 }
-                // Until it is ready, the end of its last run says more.
-                let before = message.filter(|_| state == TaskState::Starting && self.history.restarts > 0);
-                (state, before.map(|how| format!("its last run: {how}")).or(why.map(str::to_owned)))
+                // Until a restarted task is ready, the exit of its last run is the more useful message.
+                if state == TaskState::Starting
+                    && self.history.restarts > 0
+                    && let Some(last_exit) = message
+                {
+                    // The dashboard matches the text "its last run: ".
+                    return (state, Some(format!("its last run: {last_exit}")));
+                }
+                (state, why.map(str::to_owned))
             }
             (None, Some(result)) => (result, message),
             (None, None) if self.history.awaits_resend => (TaskState::Pending, message),
             (None, None) if self.spec.paused => (TaskState::Paused, None),
             (None, None) if self.awaits_tick() => (TaskState::Scheduled, None),
             (None, None) if self.lacks_lease(now) => {
-                let before = message.map(|message| message + "; ").unwrap_or_default();
-                (TaskState::Pending, Some(before + "waiting for a lease from the control nodes"))
+                let prefix = message.map(|message| message + "; ").unwrap_or_default();
+                (TaskState::Pending, Some(prefix + "waiting for a lease from the control nodes"))
             }
             (None, None) if now < self.history.next_start => {
                 (TaskState::Pending, message.map(|why| format!("{why}; restarting in {} s", self.history.pause / 1000)))
@@ -350,13 +393,17 @@ impl Machine {
 
 impl History {
     fn finish(&mut self, result: TaskState, message: Option<String>) {
-        (self.result, self.message) = (Some(result), message);
+        self.result = Some(result);
+        self.message = message;
     }
 
+    /// Schedules a restart with exponential backoff.
     fn retry(&mut self, why: &str, now: u64) {
         let pause = FIRST_PAUSE.saturating_mul(2_u64.saturating_pow(self.failures)).min(LONGEST_PAUSE);
         self.failures = self.failures.saturating_add(1);
-        (self.message, self.pause, self.next_start) = (Some(why.to_owned()), pause, now + pause);
+        self.message = Some(why.to_owned());
+        self.pause = pause;
+        self.next_start = now + pause;
     }
 }
 

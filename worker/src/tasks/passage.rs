@@ -1,8 +1,8 @@
-//! A way for an app through directories that only root may enter, such as `/root`: to the data directory, and to the interpreter that
-//! its entry names.
+//! Bind mounts that let an app reach its data directory and its interpreter through directories that only root may
+//! enter, such as `/root`.
 //!
-//! The app gets mounts of its own. There, an empty directory that all may enter covers the closed one, and holds only the way.
-//! Nothing changes for the rest of the machine, and the mounts end with the app's last process.
+//! The app gets its own mount namespace. In it, a traversable tmpfs covers each restricted directory and contains only
+//! the required paths. The rest of the machine is unaffected, and the mounts disappear with the app's last process.
 
 use rustix::fs::Mode;
 use rustix::mount::{MountFlags, MountPropagationFlags, mount, mount_bind_recursive, mount_change};
@@ -16,20 +16,22 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-/// What an app needs below closed directories.
+/// The paths that an app needs under directories that it may not enter.
 #[derive(Debug, Default, PartialEq, Eq, Clone, Serialize, Deserialize)]
 pub(crate) struct Passage {
-    /// The closed directories; of several above each other the uppermost.
+    /// The restricted directories to cover. Of several nested ones, only the outermost is listed.
+    #[serde(rename = "closed")]
     closed: BTreeSet<PathBuf>,
-    /// The directories and files below them that the app needs.
+    /// The directories and files under them to bind-mount.
+    #[serde(rename = "needed")]
     needed: BTreeSet<PathBuf>,
 }
 
 impl Passage {
-    /// For the data directory and a program; `None` where the app can go by itself.
+    /// Determines the mounts needed to reach the data directory and an executable, or `None` if none are needed.
     pub(super) fn find(data: &Path, program: &Path) -> Option<Self> {
         let mut passage = Self::default();
-        let runtime = (!program.starts_with(data)).then(|| program.to_owned());
+        let runtime = if program.starts_with(data) { None } else { Some(program.to_owned()) };
         let installations = installations(program).into_iter().filter(|folder| !folder.starts_with(data));
         for needed in installations.chain(runtime).chain([data.to_owned()]) {
             if let Some(closed) = needed.ancestors().skip(1).filter(|folder| is_closed(folder)).last() {
@@ -37,16 +39,16 @@ impl Passage {
                 passage.needed.insert(needed);
             }
         }
-        (!passage.needed.is_empty()).then_some(passage)
+        if passage.needed.is_empty() { None } else { Some(passage) }
     }
 
-    /// Gives the calling thread mounts of its own, with the passage. Processes that it starts inherit them.
+    /// Moves the calling thread to a new mount namespace with these mounts. Processes that it starts inherit them.
     pub(super) fn open(&self) -> io::Result<()> {
         self.mount().map_err(|error| {
             let closed: Vec<_> = self.closed.iter().map(|folder| folder.display().to_string()).collect();
             io::Error::other(format!(
-                "apps may not enter {}, and the worker cannot lead them through ({error}); run `chmod o+x` on it, or set \
-                 another node.data_dir",
+                "apps may not enter {}, and the worker cannot bind-mount the paths under it ({error}); run `chmod o+x` \
+                 on it, or set another node.data_dir",
                 closed.join(" and ")
             ))
         })
@@ -54,21 +56,21 @@ impl Passage {
 
     fn mount(&self) -> io::Result<()> {
         own_mounts()?;
-        // Opened before they are covered.
+        // Open the paths before the tmpfs mounts hide them.
         let needed = self.needed.iter().map(|path| Ok((path, File::open(path)?))).collect::<io::Result<Vec<_>>>()?;
         let mask = umask(Mode::from_raw_mode(0o022));
         for folder in &self.closed {
             let options = c"mode=0711,size=64k";
             mount("longshore", folder.as_path(), "tmpfs", MountFlags::NOSUID | MountFlags::NODEV, options)?;
         }
-        for (path, folder) in needed {
-            if folder.metadata()?.is_dir() {
+        for (path, source) in needed {
+            if source.metadata()?.is_dir() {
                 fs::create_dir_all(path)?;
             } else if !path.exists() {
                 path.parent().map_or(Ok(()), fs::create_dir_all)?;
                 File::create(path)?;
             }
-            mount_bind_recursive(format!("/proc/self/fd/{}", folder.as_raw_fd()), path.as_path())?;
+            mount_bind_recursive(format!("/proc/self/fd/{}", source.as_raw_fd()), path.as_path())?;
         }
         umask(mask);
         Ok(())
@@ -78,19 +80,19 @@ impl Passage {
 /// Moves the calling thread to a new mount namespace.
 #[expect(deprecated, reason = "its replacement is unsafe because of a flag that is not used here")]
 pub(super) fn own_mounts() -> io::Result<()> {
-    // Also gives the thread a mask for new files of its own.
+    // This also gives the thread its own umask.
     rustix::thread::unshare(UnshareFlags::NEWNS)?;
-    // What is mounted on the machine from now on is seen here, but not the other way round.
+    // Later mounts of the host propagate into this namespace, but not the other way round.
     Ok(mount_change("/", MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC)?)
 }
 
-/// Whether users without special rights may not enter a directory.
+/// Whether unprivileged users lack permission to enter a directory.
 fn is_closed(folder: &Path) -> bool {
-    fs::metadata(folder).is_ok_and(|folder| folder.permissions().mode() & 0o001 == 0)
+    fs::metadata(folder).is_ok_and(|metadata| metadata.permissions().mode() & 0o001 == 0)
 }
 
-/// Where a script's interpreter is installed: `/root/python` for `#!/root/python/bin/python3`; and the same for the file to
-/// which a link there leads.
+/// Returns the installation prefix of a script's interpreter, such as `/root/python` for `#!/root/python/bin/python3`.
+/// If the interpreter is a symlink, also returns the prefix of its target.
 fn installations(program: &Path) -> Vec<PathBuf> {
     let named = interpreter(program).filter(|path| path.is_absolute() && path.is_file());
     let real = named.as_ref().and_then(|path| path.canonicalize().ok());
@@ -98,7 +100,8 @@ fn installations(program: &Path) -> Vec<PathBuf> {
     [named, real].into_iter().flatten().filter_map(installation).filter(|folder| is_of_root(folder)).collect()
 }
 
-/// Whether a path leads only through directories of root. An app chooses it, and must not be able to change where it leads.
+/// Whether a path has no symlinks, and root or the worker's user owns all its directories. The app chooses the path,
+/// so it must be unable to change what the path resolves to.
 fn is_of_root(folder: &Path) -> bool {
     let is_own = |path: &Path| {
         path.symlink_metadata().is_ok_and(|found| found.is_dir() && [0, geteuid().as_raw()].contains(&found.uid()))
@@ -106,7 +109,7 @@ fn is_of_root(folder: &Path) -> bool {
     folder.canonicalize().is_ok_and(|real| real == folder) && folder.ancestors().all(is_own)
 }
 
-/// The path after `#!` in a program's first line.
+/// Returns the interpreter path in a script's `#!` line.
 fn interpreter(program: &Path) -> Option<PathBuf> {
     let mut start = [0; 256];
     let count = File::open(program).and_then(|mut file| file.read(&mut start)).ok()?;
@@ -120,10 +123,11 @@ mod tests {
     use std::fs::Permissions;
 
     #[test]
-    fn the_uppermost_closed_folder_is_covered() {
+    fn outermost_restricted_directory_is_covered() {
         let dir = tempfile::tempdir().unwrap();
         let root = dir.path().canonicalize().unwrap();
-        let (data, python) = (root.join("home/a/data"), root.join("home/python"));
+        let data = root.join("home/a/data");
+        let python = root.join("home/python");
         fs::create_dir_all(&data).unwrap();
         fs::create_dir_all(python.join("bin")).unwrap();
         fs::write(python.join("bin/python3"), "").unwrap();
@@ -140,7 +144,7 @@ mod tests {
         let passage = Passage::find(&data, &program).unwrap();
         assert_eq!((passage.closed, passage.needed), ([root.join("home")].into(), [data.clone(), python].into()));
 
-        // The data of another app is no installation, also not through a link.
+        // Another app's data does not count as an interpreter installation, even through a symlink.
         fs::create_dir_all(data.join("other/bin")).unwrap();
         fs::write(data.join("other/bin/x"), "").unwrap();
         std::os::unix::fs::symlink(data.join("other"), root.join("home/link")).unwrap();

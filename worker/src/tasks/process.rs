@@ -1,7 +1,7 @@
 //! Identifies processes by pid, start time and boot id, waits for them and signals them.
 //!
-//! A pid alone may belong to another program by now. With the start time from `/proc/PID/stat` and the kernel's boot id it is
-//! unique, so a worker that was killed finds its tasks again and never signals another program.
+//! A pid alone may have been reused. Together with the start time from `/proc/PID/stat` and the kernel's boot id it is
+//! unique, so a restarted worker finds its tasks again and never signals an unrelated process.
 
 use crate::users::User;
 use rustix::process::{Pid, PidfdFlags, Signal, WaitOptions, kill_process, kill_process_group, pidfd_open, waitpid};
@@ -15,38 +15,38 @@ use std::time::{Duration, Instant};
 use tokio::io::{Interest, unix::AsyncFd};
 use tokio::process::Child;
 
-/// How often a process is checked where the kernel has no pidfd (before Linux 5.3).
+/// How often a process is polled if the kernel has no pidfd support (before Linux 5.3).
 const POLL: Duration = Duration::from_millis(250);
-/// Time for the process that kills all of a user.
+/// The timeout for the helper process that kills all processes of a user.
 const KILLING: Duration = Duration::from_secs(2);
 
-/// One process, the leader of its own group.
+/// The identity of a process that leads its own process group. It is safe against pid reuse.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Process {
     pid: i32,
-    /// Clock ticks after the boot.
+    /// The start time in clock ticks since boot.
     start: u64,
-    /// The kernel's id of that boot.
+    /// The kernel's boot id.
     boot: String,
 }
 
 impl Process {
-    /// The process that has this pid now. Zombies count as ended.
+    /// Identifies the process that currently has this pid. A zombie counts as not found.
     pub(crate) fn find(pid: i32) -> io::Result<Self> {
         let start = running_since(&stat(pid)?).ok_or(io::ErrorKind::NotFound)?;
         let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id")?.trim().to_owned();
         Ok(Self { pid, start, boot })
     }
 
-    /// A child that nobody has waited for.
+    /// Identifies a child that has not been reaped yet.
     pub(crate) fn of(child: &Child) -> Self {
         let pid = child.id().and_then(|pid| i32::try_from(pid).ok());
-        let pid = pid.expect("a child that was not waited for has a pid");
-        // The program may have ended already.
+        let pid = pid.expect("an unreaped child has a pid");
+        // The child may have exited already.
         Self::find(pid).unwrap_or_else(|_| Self::vanished(pid))
     }
 
-    /// A process that ended before it was identified.
+    /// Returns a placeholder for a process that exited before it could be identified.
     const fn vanished(pid: i32) -> Self {
         Self { pid, start: 0, boot: String::new() }
     }
@@ -55,8 +55,8 @@ impl Process {
         self.pid
     }
 
-    /// Whether it still runs. When this worker has no file descriptor or memory left to check, the answer is yes: a wrong no
-    /// would end a running task.
+    /// Whether the process is still running. Returns true if the worker lacks the descriptors or memory to check,
+    /// because a false negative would terminate a running task.
     pub(crate) fn is_alive(&self) -> bool {
         use rustix::io::Errno;
         match Self::find(self.pid) {
@@ -66,22 +66,22 @@ impl Process {
         }
     }
 
-    /// Sends SIGKILL to its group.
+    /// Sends SIGKILL to the process group if the process is still running.
     pub(crate) fn kill(&self) {
         if self.is_alive() {
             self.kill_group();
         }
     }
 
-    /// Sends SIGKILL to its group, also when it has ended itself. Only for a child whose exit code was not read yet.
+    /// Sends SIGKILL to the process group even if the leader has exited. This is safe only for an unreaped child.
     pub(crate) fn kill_group(&self) {
         signal_group(self.pid, Signal::KILL);
     }
 
-    /// Resolves when it has ended. Returns the exit code if it was a child of this worker. Then kills the rest of its group.
+    /// Waits for the process to exit, and kills the rest of its group. Returns the exit code if it was our child.
     ///
-    /// A child is still a zombie then, so its pid cannot have been reused. One of another process is reaped by init; for
-    /// another group to get its number, the whole pid range would have to be used within microseconds.
+    /// A child is still a zombie at that point, so its pid cannot have been reused. Any other process is reaped by init,
+    /// and its group id could be reused only if the whole pid range wrapped around within microseconds.
     pub(crate) async fn ended(self, child: Option<Child>) -> Option<i32> {
         self.gone().await;
         signal_group(self.pid, Signal::KILL);
@@ -89,25 +89,22 @@ impl Process {
         match child.wait().await {
             Ok(status) => Some(exit_code(status)),
             Err(error) => {
-                tracing::error!(pid = self.pid, %error, "the exit code of a task cannot be read");
+                tracing::error!(pid = self.pid, %error, "cannot read the exit code of a process");
                 None
             }
         }
     }
 
-    /// The exit code, if it was a child of an earlier program of this worker: an upgrade keeps the process id, and so the children.
+    /// Reaps the process if the worker spawned it before an upgrade: exec preserves the pid, and so the children.
     fn reap(&self) -> Option<i32> {
         let (_, status) = waitpid(Some(Pid::from_raw(self.pid)?), WaitOptions::NOHANG).ok()??;
         Some(exit_code(ExitStatus::from_raw(status.as_raw())))
     }
 
-    #[expect(
-        deprecated,
-        reason = "its replacement is unsafe; an owned descriptor that is handed over keeps the promise asked for"
-    )]
+    #[expect(deprecated, reason = "the replacement is unsafe, and an `OwnedFd` already meets its safety contract")]
     async fn gone(&self) {
         let pidfd = Pid::from_raw(self.pid).and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
-        // Checked after the pidfd is open, so that the pidfd belongs to this process.
+        // Check after opening the pidfd, which proves that the pidfd refers to this process.
         if !self.is_alive() {
             return;
         }
@@ -127,8 +124,10 @@ impl Process {
 }
 
 pub(super) fn signal_one(pid: i32, signal: Signal) {
-    // It may have ended.
-    let _ = Pid::from_raw(pid).map(|pid| kill_process(pid, signal));
+    if let Some(pid) = Pid::from_raw(pid) {
+        // The process may have exited already.
+        let _ = kill_process(pid, signal);
+    }
 }
 
 pub(super) fn signal_group(pid: i32, signal: Signal) {
@@ -136,23 +135,23 @@ pub(super) fn signal_group(pid: i32, signal: Signal) {
     match kill_process_group(pid, signal) {
         Ok(()) | Err(rustix::io::Errno::SRCH) => {}
         Err(error) => {
-            tracing::warn!(%error, ?signal, group = pid.as_raw_nonzero(), "a task's group cannot be signalled")
+            tracing::warn!(%error, ?signal, group = pid.as_raw_nonzero(), "cannot signal the process group")
         }
     }
 }
 
-/// 0 to 255, or 128 + the signal's number, as shells do.
+/// Returns the exit code, or 128 plus the signal number if the process was killed, as shells do.
 pub(super) fn exit_code(status: ExitStatus) -> i32 {
     status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or(0))
 }
 
 fn stat(pid: i32) -> io::Result<String> {
-    // The program's name in it is cut after 15 bytes, perhaps in the middle of a letter.
+    // The kernel truncates the command name to 15 bytes, possibly in the middle of a UTF-8 character.
     fs::read(format!("/proc/{pid}/stat")).map(|stat| String::from_utf8_lossy(&stat).into_owned())
 }
 
-/// Field 22 of `/proc/PID/stat` (proc_pid_stat(5)), unless the process is a zombie or dead. The name in field 2 may hold
-/// anything, also `)`, so fields are counted from the last one.
+/// Parses the start time, field 22 of `/proc/PID/stat` (proc_pid_stat(5)). Returns `None` for a zombie or dead process.
+/// The name in field 2 may contain `)`, so fields are counted from the last `)`.
 fn running_since(stat: &str) -> Option<u64> {
     let mut fields = stat.rsplit_once(')')?.1.split_ascii_whitespace();
     match fields.next()? {
@@ -161,7 +160,7 @@ fn running_since(stat: &str) -> Option<u64> {
     }
 }
 
-/// All processes below this one, with their groups; but not `except` and those below it.
+/// Returns the pid and process group of each descendant of this process, excluding `except` and its descendants.
 pub(super) fn descendants(except: Option<i32>) -> Vec<(i32, i32)> {
     let mut children: BTreeMap<i32, Vec<(i32, i32)>> = BTreeMap::new();
     for pid in pids().filter(|pid| Some(*pid) != except) {
@@ -169,7 +168,8 @@ pub(super) fn descendants(except: Option<i32>) -> Vec<(i32, i32)> {
             children.entry(parent).or_default().push((pid, group));
         }
     }
-    let (mut found, mut parents) = (Vec::new(), vec![std::process::id().cast_signed()]);
+    let mut found = Vec::new();
+    let mut parents = vec![std::process::id().cast_signed()];
     while let Some(parent) = parents.pop() {
         let below = children.remove(&parent).unwrap_or_default();
         parents.extend(below.iter().map(|(pid, _)| pid));
@@ -178,13 +178,13 @@ pub(super) fn descendants(except: Option<i32>) -> Vec<(i32, i32)> {
     found
 }
 
-/// The processes with this `NAME=VALUE` in their environment.
+/// Returns the pids of the processes whose environment contains the given `NAME=VALUE`.
 pub(super) fn marked(variable: &str) -> Vec<i32> {
-    let has_it = |environment: Vec<u8>| environment.split(|byte| *byte == 0).any(|each| each == variable.as_bytes());
-    pids().filter(|pid| fs::read(format!("/proc/{pid}/environ")).is_ok_and(has_it)).collect()
+    let has_variable = |environ: Vec<u8>| environ.split(|byte| *byte == 0).any(|entry| entry == variable.as_bytes());
+    pids().filter(|pid| fs::read(format!("/proc/{pid}/environ")).is_ok_and(has_variable)).collect()
 }
 
-/// The state letter of each living process in a group (field 3 of `/proc/PID/stat`).
+/// Returns the state letter (field 3 of `/proc/PID/stat`) of each live process in a group.
 pub(super) fn group_states(group: i32) -> String {
     if Pid::from_raw(group).is_none_or(|group| rustix::process::test_kill_process_group(group).is_err()) {
         return String::new();
@@ -194,17 +194,20 @@ pub(super) fn group_states(group: i32) -> String {
     states.filter(|state| !matches!(state, 'Z' | 'X' | 'x')).collect()
 }
 
-/// Kills all processes of an app's user. Blocks.
+/// Kills all processes of an app's Unix user. Blocks.
 pub(super) fn kill_all_of(User(id): User) -> io::Result<()> {
-    // They may be as many as the user can have. Then there would be no place for the one that kills.
-    pids().filter(|pid| user_of(*pid) == Some(id)).for_each(|pid| signal_one(pid, Signal::KILL));
-    // The system kills all processes of the calling user in one step, so none escapes by starting others meanwhile.
+    // Kill the visible processes first: if the user is at its process limit, the helper below could not be spawned.
+    for pid in pids().filter(|pid| user_of(*pid) == Some(id)) {
+        signal_one(pid, Signal::KILL);
+    }
+    // `kill -1` signals all processes of the calling user atomically, so none can escape by forking.
     let mut killer = Command::new("/bin/sh");
     killer.args(["-c", "kill -9 -1"]).uid(id).gid(id).env_clear().current_dir("/");
     killer.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-    let (mut killer, begun) = (killer.spawn()?, Instant::now());
+    let mut killer = killer.spawn()?;
+    let begun = Instant::now();
     while killer.try_wait()?.is_none() {
-        // The app can halt a process of its own user.
+        // The app can send SIGSTOP to the helper, which runs as the same user.
         if begun.elapsed() > KILLING {
             killer.kill()?;
         }
@@ -213,20 +216,20 @@ pub(super) fn kill_all_of(User(id): User) -> io::Result<()> {
     Ok(())
 }
 
-/// All processes of this machine or container.
+/// Lists the pids of all processes on this machine or in this container.
 fn pids() -> impl Iterator<Item = i32> {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
 }
 
-/// The real user of a process. The owner of `/proc/PID` is root if the process has hidden its memory.
+/// Returns the real uid of a process. The file owner of `/proc/PID` would be root for a non-dumpable process.
 fn user_of(pid: i32) -> Option<u32> {
     let status = fs::read(format!("/proc/{pid}/status")).ok()?;
     let status = String::from_utf8_lossy(&status);
     status.lines().find_map(|line| line.strip_prefix("Uid:")?.split_ascii_whitespace().next()?.parse().ok())
 }
 
-/// Fields 4 and 5 of `/proc/PID/stat`.
+/// Returns the parent pid and the process group id, fields 4 and 5 of `/proc/PID/stat`.
 fn parent_and_group(pid: i32) -> Option<(i32, i32)> {
     let stat = stat(pid).ok()?;
     let mut fields = stat.rsplit_once(')')?.1.split_ascii_whitespace().skip(1).map(|field| field.parse().ok());
@@ -240,7 +243,7 @@ mod tests {
     use std::sync::mpsc;
 
     #[test]
-    fn the_start_time_is_read_after_any_program_name() {
+    fn start_time_is_parsed_after_any_command_name() {
         let line = "12 (a) Z) b) S 1 12 12 0 -1 4194560 1 0 0 0 0 0 0 0 20 0 1 0 98765 1 2 3";
         assert_eq!(running_since(line), Some(98765));
         assert_eq!(running_since(&line.replace(") S 1", ") Z 1")), None);
@@ -248,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn a_process_is_found_whose_name_is_cut_in_the_middle_of_a_letter() {
+    fn finds_a_process_whose_name_is_truncated_mid_character() {
         let dir = tempfile::tempdir().unwrap();
         let program = dir.path().join("ääääääääää");
         std::os::unix::fs::symlink("/bin/sleep", &program).unwrap();
@@ -260,12 +263,12 @@ mod tests {
     }
 
     #[test]
-    fn no_process_of_an_app_escapes_by_starting_others() {
+    fn no_process_of_an_app_escapes_the_kill_by_forking() {
         if !longshore_testkit::has_root() {
             return;
         }
         let user = User(2_100_000_007);
-        // Each process of this chain starts the next one, and ends. All of them hold the pipe.
+        // Each process in this chain starts the next one and exits. All of them hold the pipe open.
         let next = r#"/bin/sh -c "$NEXT" &"#;
         let mut first = Command::new("/bin/sh");
         first.args(["-c", next]).env("NEXT", next).uid(user.0).gid(user.0).current_dir("/").stdout(Stdio::piped());
@@ -279,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn another_start_time_is_another_process() {
+    fn different_start_time_or_boot_id_means_a_different_process() {
         let me = Process::find(std::process::id().try_into().unwrap()).unwrap();
         assert!(me.is_alive());
         assert!(!Process { start: me.start + 1, ..me.clone() }.is_alive());

@@ -1,6 +1,7 @@
-//! A task's templates on this worker: their inputs, and the directory of the rendered files.
+//! Collects the inputs of a task's templates on this worker, and maintains the directory of rendered files.
 //!
-//! Results may hold secrets. They go to the task's environment and to that directory, and nowhere else. All functions block.
+//! Rendered values may contain secrets, so they go only to the task's environment and to that directory. All functions
+//! block.
 
 use super::guard::RenderJob;
 use super::spawn::SpawnError;
@@ -20,12 +21,12 @@ use std::os::unix::fs::{
 };
 use std::path::{Path, PathBuf};
 
-/// The rendered files, in the task's directory.
+/// The name of the directory of rendered files inside the task's directory.
 pub(super) const FOLDER: &str = "config";
-/// Only the owner reads a file: libpq and ssh refuse one that a group can read.
+/// Only the file owner may read a rendered file, because libpq and ssh reject group-readable files.
 const FILE_MODE: u32 = 0o400;
 
-/// Renders a task's variables, files and program with the worker's present labels and these values of secrets.
+/// Renders a task's variables, files and executable name with the worker's current labels and the given secrets.
 pub(super) fn render(
     spec: &TaskSpec,
     context: &Context,
@@ -52,23 +53,29 @@ pub(super) fn render(
     RenderJob { dir, spec: spec.clone(), inputs }.run().map_err(SpawnError::Template)
 }
 
-/// Tells results apart without keeping them; `None` for a task without templates.
+/// Hashes the rendered values, so that they can be compared without being stored. Returns `None` for a task without
+/// templates.
 pub(super) fn fingerprint(rendered: &Rendered) -> Option<Digest> {
-    (*rendered != Rendered::default()).then(|| Digest(Sha256::digest(longshore_wire::encode(rendered)).into()))
+    if *rendered == Rendered::default() {
+        return None;
+    }
+    Some(Digest(Sha256::digest(longshore_wire::encode(rendered)).into()))
 }
 
 pub(super) fn folder(spec: &TaskSpec, context: &Context) -> PathBuf {
     context.folder.task(&spec.task).join(FOLDER)
 }
 
-/// Who gets the files, where apps have users of their own. The directories stay the worker's, so an app cannot redirect a write.
+/// The Unix owner of the rendered files, if apps run as separate users. The directories remain owned by the worker, so
+/// an app cannot redirect a write.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Reader {
     pub(super) uid: u32,
     pub(super) group: User,
 }
 
-/// Makes `folder` hold exactly these files. Writes nothing if it does already, so that a task restarts on a full disk.
+/// Makes the directory contain exactly these files. If it already does, nothing is written, so that a task can restart
+/// on a full disk.
 pub(super) fn write(folder: &Path, files: &BTreeMap<String, String>, reader: Option<Reader>) -> io::Result<()> {
     let is_current = |(name, content): (&String, &String)| holds(&folder.join(name), content, reader);
     if !files.is_empty() && count_files(folder) == files.len() && files.iter().all(is_current) {
@@ -102,7 +109,7 @@ fn make_folder(path: &Path, reader: Option<Reader>) -> io::Result<()> {
 }
 
 fn write_file(path: &Path, content: &str, reader: Option<Reader>) -> io::Result<()> {
-    // An attempt on a full disk may have left it.
+    // A failed attempt on a full disk may have left the file behind.
     let _ = fs::remove_file(path);
     let mut file = OpenOptions::new().write(true).create_new(true).mode(FILE_MODE).open(path)?;
     file.write_all(content.as_bytes())?;

@@ -1,6 +1,7 @@
-//! Starts the programs of apps that answer one request each.
+//! Starts an app's request handlers: processes that each respond to one request.
 //!
-//! They run as the app's user and find the same as its tasks, but no socket. All requests of an app share a data directory.
+//! They run as the app's Unix user with the same base environment as its tasks, but have no app socket. All requests of
+//! an app share one data directory.
 
 use super::spawn::spawn_request;
 use super::workload::Workload;
@@ -14,10 +15,12 @@ use std::time::SystemTime;
 use tokio::process::Child;
 use tokio::sync::mpsc;
 
-/// The directory of all requests beside those of the tasks. Every task has a number at the end of its name.
+/// The directory for request handlers, next to the task directories. It cannot collide with a task name, which always
+/// ends in a number.
 pub(super) const FOLDER: &str = "requests";
 
-/// Keeps what the app's user runs, until this is dropped. Then the supervisor ends what is left.
+/// Marks a request handler as running, which protects the processes of the app's user. When it is dropped, the
+/// supervisor kills any leftover processes.
 pub(crate) struct Running {
     app: String,
     answering: Option<Answering>,
@@ -27,31 +30,32 @@ pub(crate) struct Running {
 impl Drop for Running {
     fn drop(&mut self) {
         self.answering = None;
-        // When the queue is full, a later request or task has the same done.
+        // If the mailbox is full, a later request or task exit triggers the same cleanup.
         let _ = self.sender.try_send(Message::Tidy { app: std::mem::take(&mut self.app) });
     }
 }
 
 impl Supervisor {
-    /// Starts the program that answers a request. Its archive must be here.
+    /// Starts the handler process for a request. The app's archive must already be cached.
     ///
     /// # Errors
-    /// Why it cannot be started.
+    /// Fails if the app name is invalid, or the data directory or the process cannot be created.
     pub(crate) async fn start_answer(&self, request: &AppRequest) -> Result<(Child, Running), Failure> {
         check_name("app", &request.app).map_err(|why| Failure::new(Code::Invalid, why))?;
         let workload = Workload::from(request);
         let name = request.name.clone();
         let entry = request.entry.clone();
-        let (context, sender) = (self.context.clone(), self.sender.clone());
+        let context = self.context.clone();
+        let sender = self.sender.clone();
         let starting = tokio::task::spawn_blocking(move || {
             let answering = Some(context.users.begin_answer(&workload.app));
             let running = Running { app: workload.app.clone(), answering, sender };
             let made = context.data.prepare(&workload).and_then(|user| {
-                // Release 0.1.0 deletes it by this time.
+                // Release 0.1.0 deletes the directory based on its modification time.
                 File::open(context.folder.task_data(&workload.task, &workload.app))?.set_modified(SystemTime::now())?;
                 Ok(user)
             });
-            let user = made.map_err(|error| failed(&format!("its data directory cannot be made: {error}")))?;
+            let user = made.map_err(|error| failed(&format!("cannot create its data directory: {error}")))?;
             let child =
                 spawn_request(&workload, &name, &entry, &context, user).map_err(|error| failed(&error.to_string()))?;
             Ok((child, running))
@@ -61,5 +65,5 @@ impl Supervisor {
 }
 
 fn failed(why: &str) -> Failure {
-    Failure::new(Code::Internal, format!("the program of this request cannot be started: {why}"))
+    Failure::new(Code::Internal, format!("cannot start the request handler: {why}"))
 }

@@ -1,4 +1,4 @@
-//! The table from a runtime's name to its program. A runtime may appear at any time: Docker often starts after the worker.
+//! The registry of runtimes by name. A runtime may become available at any time: Docker often starts after the worker.
 
 use super::docker::{Container, Engine};
 use super::guard::{Pause, Plan};
@@ -12,20 +12,21 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-/// How often missing runtimes are looked for.
+/// How often to check whether a missing runtime has become available.
 const SEARCH: Duration = Duration::from_secs(3);
-/// For this long after its start, the worker offers the runtimes of its own tasks even if they are missing. Otherwise each
-/// reboot would move those tasks away from their data.
+/// For this long after it starts, the worker offers the runtimes of its existing tasks even if they are missing.
+/// Otherwise each reboot would move those tasks away from their data.
 const GRACE: Duration = Duration::from_secs(120);
 
-/// How tasks are run.
+/// A runtime that is available on this machine.
 #[derive(Debug, Clone)]
 enum Runtime {
-    /// A program of the archive.
+    /// Runs an executable directly.
     Exec,
-    /// `longshore-flow` runs the archive's Troy. It is looked up for each task, since an upgrade can replace it.
+    /// Runs the archive's Troy code with `longshore-flow`, whose path is resolved for each task because an upgrade can
+    /// replace it.
     Troy,
-    /// This engine runs a container. The path is this program's, for the cleaner.
+    /// Runs a container in this engine. The path is that of the Longshore binary, which the cleaner needs.
     Docker(Engine, PathBuf),
 }
 
@@ -33,14 +34,14 @@ enum Runtime {
 #[derive(Debug, Clone)]
 pub(crate) struct Runtimes {
     allowed: Arc<[(String, OnceLock<Runtime>)]>,
-    /// This binary's path at the start: once the file is replaced, the kernel calls it deleted.
+    /// This binary's path, read at startup because the kernel marks it as deleted once the file is replaced.
     binary: Option<PathBuf>,
     upgrades: Upgrades,
     offered: watch::Sender<Vec<String>>,
 }
 
 impl Runtimes {
-    /// Those of the allowed ones that this machine has.
+    /// Detects which of the allowed runtimes this machine has.
     pub(crate) fn find(allowed: &[String], upgrades: Upgrades) -> Self {
         for name in allowed.iter().filter(|name| !["exec", "troy", "docker"].contains(&name.as_str())) {
             tracing::warn!(name, "worker.runtimes names a runtime that does not exist");
@@ -57,12 +58,12 @@ impl Runtimes {
         self.offered.borrow().clone()
     }
 
-    /// Follows [`Runtimes::names`].
+    /// Subscribes to changes of [`Runtimes::names`].
     pub(crate) fn offered(&self) -> watch::Receiver<Vec<String>> {
         self.offered.subscribe()
     }
 
-    /// Offers the runtimes `in_use` at once. The future keeps looking for missing ones.
+    /// Offers the runtimes in `in_use` immediately, and returns a future that keeps checking for missing runtimes.
     pub(super) fn keep_searching(self, mut in_use: BTreeSet<String>) -> impl Future<Output = ()> {
         self.offer(&in_use);
         let start = Instant::now();
@@ -73,7 +74,7 @@ impl Runtimes {
                 let _ = tokio::task::spawn_blocking(move || runtimes.search()).await;
                 in_use.retain(|_| start.elapsed() < GRACE);
                 if self.offer(&in_use) {
-                    tracing::info!(runtimes = self.names().join(","), "the runtimes of this worker have changed");
+                    tracing::info!(runtimes = self.names().join(","), "available runtimes changed");
                 }
             }
         }
@@ -93,14 +94,14 @@ impl Runtimes {
         }
     }
 
-    /// Returns whether the offer has changed.
+    /// Publishes the detected runtimes plus those in `expected`. Returns whether the list has changed.
     fn offer(&self, expected: &BTreeSet<String>) -> bool {
         let offered = self.allowed.iter().filter(|(name, slot)| slot.get().is_some() || expected.contains(name));
         let names = offered.map(|(name, _)| name.clone()).collect();
         self.offered.send_if_modified(|known| std::mem::replace(known, names) != *known)
     }
 
-    /// Puts the program of a task's runtime into its plan.
+    /// Adds the runtime-specific settings, such as the executable or container, to a task's plan.
     pub(super) fn adapt(&self, spec: &TaskSpec, plan: &mut Plan) -> Result<(), SpawnError> {
         match self.get(&spec.runtime)? {
             Runtime::Exec => use_entry(&mut plan.launch, &spec.settings.entry)?,
@@ -108,29 +109,30 @@ impl Runtimes {
             Runtime::Troy => {
                 let program =
                     self.upgrades.troy_runtime().ok_or_else(|| SpawnError::RuntimeMissing(spec.runtime.clone()))?;
-                (plan.launch.program, plan.launch.args) = (program, vec!["task".to_owned()]);
+                plan.launch.program = program;
+                plan.launch.args = vec!["task".to_owned()];
                 plan.pause = Pause::Signals;
             }
         }
         Ok(())
     }
 
-    /// Removes what runtimes keep outside of the data directory and no longer need.
+    /// Removes unused resources that runtimes store outside the data directory: containers and images.
     pub(super) async fn sweep(&self, archives: &Path) {
         if let Ok(Runtime::Docker(engine, _)) = self.get("docker")
             && let Err(error) = engine.sweep(archives).await
         {
-            tracing::warn!(%error, "unused containers and images cannot be removed");
+            tracing::warn!(%error, "cannot remove unused containers and images");
         }
     }
 
-    /// Fails unless programs of archives may run here.
+    /// Fails unless the `exec` runtime is allowed on this worker.
     pub(super) fn check_exec(&self) -> Result<(), SpawnError> {
         self.get("exec").map(drop)
     }
 
     fn get(&self, name: &str) -> Result<&Runtime, SpawnError> {
-        let found = self.allowed.iter().find_map(|(known, runtime)| (known == name).then_some(runtime));
+        let found = self.allowed.iter().find(|(allowed, _)| allowed == name).map(|(_, slot)| slot);
         let slot = found.ok_or_else(|| SpawnError::Runtime(name.to_owned(), self.names().join(", ")))?;
         slot.get().ok_or_else(|| SpawnError::RuntimeMissing(name.to_owned()))
     }

@@ -1,7 +1,7 @@
-//! The worker's copy of a task's secrets, so that the task can start while the line is down.
+//! The worker's copy of a task's secrets, which lets the task start while the worker is disconnected.
 //!
-//! One file in the task's directory, which only the worker's user can read. It holds the versions that the task runs or shall run with,
-//! and no others. All functions block.
+//! The copy is one file in the task's directory, readable only by the worker's user. It contains only the versions that
+//! the current or the next run uses. All functions block.
 
 use crate::data_folder::{make_private, replace};
 use longshore_wire::secret::SecretValue;
@@ -12,18 +12,18 @@ use std::{fs, io};
 
 const FILE: &str = "secrets.json";
 
-/// Names and versions.
+/// A set of secrets, each identified by its name and version.
 pub(super) type Versions = BTreeSet<(String, u64)>;
 
-/// The versions that these specifications name.
+/// Returns the secret versions that these specifications refer to.
 pub(super) fn versions<'a>(specs: impl IntoIterator<Item = &'a TaskSpec>) -> Versions {
     specs.into_iter().flat_map(|spec| spec.secrets.clone()).collect()
 }
 
-/// The values for a specification, by name.
+/// Reads the values of a specification's secrets, by name.
 ///
 /// # Errors
-/// [`io::ErrorKind::NotFound`] when one is not here.
+/// [`io::ErrorKind::NotFound`] if a secret is missing from the file.
 pub(super) fn values(folder: &Path, spec: &TaskSpec) -> io::Result<BTreeMap<String, String>> {
     let stored = if spec.secrets.is_empty() { Vec::new() } else { read(folder)? };
     let find = |(name, version): (&String, &u64)| {
@@ -33,10 +33,10 @@ pub(super) fn values(folder: &Path, spec: &TaskSpec) -> io::Result<BTreeMap<Stri
     spec.secrets.iter().map(find).collect()
 }
 
-/// Completes the copy for the `ordered` versions, and keeps those that are `in_use`.
+/// Stores the requested versions, and retains those that are `in_use`. All other versions are dropped.
 ///
 /// # Errors
-/// [`io::ErrorKind::NotFound`] when one is neither new nor here. Then nothing is written.
+/// [`io::ErrorKind::NotFound`] if a requested version is neither in `new` nor stored. Nothing is written in that case.
 pub(super) fn add(folder: &Path, new: Vec<SecretValue>, ordered: &Versions, in_use: &Versions) -> io::Result<()> {
     let before = read(folder)?;
     let mut all: BTreeMap<_, _> = before.iter().cloned().chain(new).map(|each| (key(&each), each)).collect();
@@ -47,13 +47,13 @@ pub(super) fn add(folder: &Path, new: Vec<SecretValue>, ordered: &Versions, in_u
     write(folder, &before, &Vec::from_iter(all.into_values()))
 }
 
-/// Drops all but these versions.
+/// Removes all versions except the given ones.
 pub(super) fn retain(folder: &Path, needed: &Versions) -> io::Result<()> {
     let before = read(folder)?;
     write(folder, &before, &Vec::from_iter(before.iter().filter(|each| needed.contains(&key(each))).cloned()))
 }
 
-/// Removes the copy, and all that was rendered from it. The task has no process.
+/// Removes the secrets file and the files rendered from it. The task must not be running.
 pub(super) fn forget(folder: &Path) -> io::Result<()> {
     if folder.join(FILE).exists() {
         super::render::remove(&folder.join(super::render::FOLDER))?;
@@ -64,7 +64,7 @@ pub(super) fn forget(folder: &Path) -> io::Result<()> {
 fn write(folder: &Path, before: &[SecretValue], values: &[SecretValue]) -> io::Result<()> {
     let path = folder.join(FILE);
     if values.is_empty() {
-        // The second one is left by a write that was interrupted.
+        // An interrupted write may have left the `.new` file behind.
         return [&path, &path.with_extension("new")].into_iter().try_for_each(|path| {
             match crate::reserve::remove(path) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -87,7 +87,7 @@ fn missing(name: &str) -> io::Error {
     io::Error::new(io::ErrorKind::NotFound, format!("the secret '{name}' is not on this worker"))
 }
 
-/// A damaged file counts as empty: the owner sends the values again, and the parser's error might quote one.
+/// Reads the file. A corrupt file counts as empty: the owner resends the values, and a parse error might quote one.
 fn read(folder: &Path) -> io::Result<Vec<SecretValue>> {
     match fs::read(folder.join(FILE)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
@@ -106,7 +106,7 @@ mod tests {
         let value = |version| SecretValue { name: "db".into(), version, value: format!("value-{version}") };
         let needed = |versions: &[u64]| versions.iter().map(|version| ("db".to_owned(), *version)).collect();
         let file = dir.path().join(FILE);
-        fs::write(&file, "damaged").unwrap();
+        fs::write(&file, "corrupt").unwrap();
         add(dir.path(), vec![value(1), value(9)], &needed(&[1]), &needed(&[])).unwrap();
         let lacking = add(dir.path(), Vec::new(), &needed(&[2]), &needed(&[1]));
         assert_eq!(lacking.unwrap_err().kind(), io::ErrorKind::NotFound);

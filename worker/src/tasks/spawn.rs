@@ -1,7 +1,7 @@
-//! From a specification to a program that can be started: paths, user, environment.
+//! Turns a task's specification into a process that can be started: its paths, Unix user and environment.
 //!
-//! The program inherits only where to find programs and how to write dates and text. Tokens and passwords in the worker's own
-//! environment are not for tasks.
+//! The process inherits only `PATH`, the locale and the time zone. Tokens and passwords in the worker's environment
+//! must not reach tasks.
 
 use super::account::Account;
 use super::docker::{Container, Login};
@@ -26,12 +26,12 @@ use tokio::process::{Child, Command};
 use tokio::runtime::Handle;
 use ulid::Ulid;
 
-/// What a task inherits of the worker's environment.
+/// The variables that a task inherits from the worker's environment.
 const INHERITED: [&str; 5] = ["PATH", "LANG", "LC_ALL", "LC_CTYPE", "TZ"];
-/// Where programs are found when the worker itself has no `PATH`.
+/// The `PATH` for tasks if the worker itself has none.
 const DEFAULT_PATH: &str = "/usr/local/bin:/usr/bin:/bin";
 
-/// Why there is no process.
+/// Why a task or request handler cannot be started.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum SpawnError {
     #[error("this worker has no runtime '{0}'; it offers {1}")]
@@ -40,47 +40,51 @@ pub(super) enum SpawnError {
     RuntimeMissing(String),
     #[error("'{0}' is built for another CPU or system: {1}; this worker is Linux on {arch}", arch = std::env::consts::ARCH)]
     Foreign(String, &'static str),
-    #[error("the flow's entry '{0}' is not a file of the archive")]
+    #[error("the flow's entry '{0}' is not a file in the archive")]
     Entry(String),
-    #[error("this worker runs no tasks as user '{0}'; it must be root, and have that user in worker.users")]
+    #[error("cannot run tasks as user '{0}'; the worker must run as root and list that user in worker.users")]
     User(String),
     #[error("archive {0} is not on this worker")]
     Archive(Digest),
-    #[error("it cannot be started: {0}")]
+    #[error("cannot start the process: {0}")]
     Io(#[from] io::Error),
     #[error("{0}")]
     Program(String),
-    #[error("its registry login is not of the form USER:PASSWORD; correct it with `longshore secret put {0}`")]
+    #[error("the registry login is not of the form USER:PASSWORD; correct it with `longshore secret put {0}`")]
     Login(String),
     #[error("{0}")]
     Template(String),
 }
 
 impl SpawnError {
-    /// Whether another attempt would fail the same way. An archive never changes.
+    /// Whether another attempt would fail in the same way. Errors in the archive are permanent, since it never changes.
     pub(super) const fn is_permanent(&self) -> bool {
         matches!(self, Self::Runtime(..) | Self::Foreign(..) | Self::Entry(_) | Self::User(_))
     }
 }
 
-/// A task's templates with the present inputs. Blocks.
+/// Renders a task's templates with the current labels and the stored secrets. Blocks.
 pub(super) fn rendered(spec: &TaskSpec, context: &Context) -> Result<Rendered, SpawnError> {
     render::render(spec, context, secrets::values(&context.folder.task(&spec.task), spec)?)
 }
 
-/// The user, directory and whole environment of a task, without a program. [`Launch::prepare`] gives them to a command. Blocks.
+/// Builds a task's user, working directory and complete environment, but leaves the executable unset.
+/// [`Launch::prepare`] applies the result to a command. Blocks.
 pub(super) fn task_launch(spec: &TaskSpec, context: &Context, rendered: &Rendered) -> Result<Launch, SpawnError> {
     let user = context.users.find(&spec.app)?;
     let mut launch = launch(&Workload::from(spec), context, user)?;
     if let Some(name) = &spec.settings.user {
-        let app =
-            user.filter(|_| context.allowed_users.contains(name)).ok_or_else(|| SpawnError::User(name.clone()))?;
-        (launch.user, launch.account) = (Some(Identity::named(name, app)?), None);
+        let app_user = match user {
+            Some(app_user) if context.allowed_users.contains(name) => app_user,
+            _ => return Err(SpawnError::User(name.clone())),
+        };
+        launch.user = Some(Identity::named(name, app_user)?);
+        launch.account = None;
     }
     let partitions: Vec<_> = spec.partitions.keys().map(ToString::to_string).collect();
     let ours: [(&str, OsString); 8] = [
         ("SOCKET", context.sockets.folder().path_of(&spec.task).into()),
-        ("ARGS", serde_json::to_string(&spec.args).expect("arguments came as JSON").into()),
+        ("ARGS", serde_json::to_string(&spec.args).expect("the arguments were parsed from JSON").into()),
         ("FLOW", (&spec.flow).into()),
         ("INSTANCE", (&spec.instance).into()),
         ("TASK", spec.task.as_str().into()),
@@ -96,7 +100,7 @@ pub(super) fn task_launch(spec: &TaskSpec, context: &Context, rendered: &Rendere
     Ok(launch)
 }
 
-/// What the guard of a task's next run does. Writes the task's rendered files. Blocks.
+/// Builds the plan for the guard of a task's next run, and writes the task's rendered files. Blocks.
 pub(super) fn plan(spec: &TaskSpec, context: &Context, run: u32, wish: Wish) -> Result<Plan, SpawnError> {
     let rendered = rendered(spec, context)?;
     let launch = task_launch(spec, context, &rendered)?;
@@ -120,9 +124,15 @@ pub(super) fn plan(spec: &TaskSpec, context: &Context, run: u32, wish: Wish) -> 
         wish,
     };
     let mut spec = spec.clone();
-    spec.settings.entry.iter_mut().zip(rendered.program).for_each(|(template, program)| *template = program);
+    if let Some(template) = spec.settings.entry.first_mut()
+        && let Some(program) = rendered.program
+    {
+        *template = program;
+    }
     context.runtimes.adapt(&spec, &mut plan)?;
-    if let Some(name) = spec.settings.registry_login.as_ref().filter(|_| plan.container.is_some()) {
+    if let Some(name) = &spec.settings.registry_login
+        && plan.container.is_some()
+    {
         let value = secrets::values(&context.folder.task(&spec.task), &spec)?.remove(name).unwrap_or_default();
         Login::parse(&value).ok_or_else(|| SpawnError::Login(format!("{}/{name}", spec.app)))?;
         plan.launch.variables.0.insert(Login::VARIABLE.to_owned(), value);
@@ -131,22 +141,26 @@ pub(super) fn plan(spec: &TaskSpec, context: &Context, run: u32, wish: Wish) -> 
     Ok(plan)
 }
 
-/// How the command of a health check runs: like the task's current run, whose plan is on disk. Blocks.
+/// Builds the launch settings of a health check command. They are those of the task's current run, whose plan is read
+/// from disk. Blocks.
 pub(super) fn check_plan(
     spec: &TaskSpec,
     context: &Context,
     mut words: Vec<String>,
 ) -> io::Result<(Launch, Option<Container>)> {
-    let plan = context.guard(&spec.task).plan().ok_or_else(|| io::Error::other("the plan of its run is unreadable"))?;
-    let (mut launch, program) = (plan.launch, words.drain(..words.len().min(1)).collect::<String>());
-    let of_archive = inside(&launch.folder, &program).filter(|path| plan.container.is_none() && path.is_file());
-    launch.is_installed = of_archive.is_none();
-    (launch.program, launch.args) = (of_archive.unwrap_or_else(|| program.into()), words);
+    let plan =
+        context.guard(&spec.task).plan().ok_or_else(|| io::Error::other("cannot read the plan of the current run"))?;
+    let mut launch = plan.launch;
+    let program = if words.is_empty() { String::new() } else { words.remove(0) };
+    let archive_path = inside(&launch.folder, &program).filter(|path| plan.container.is_none() && path.is_file());
+    launch.is_installed = archive_path.is_none();
+    launch.program = archive_path.unwrap_or_else(|| program.into());
+    launch.args = words;
     launch.passage = passage(&launch, context);
     Ok((launch, plan.container))
 }
 
-/// Makes a process that answers one request: the body is its input, the answer its output.
+/// Spawns the handler process for one request. It reads the request body from stdin, and writes the response to stdout.
 pub(super) fn spawn_request(
     workload: &Workload,
     request_name: &str,
@@ -160,27 +174,29 @@ pub(super) fn spawn_request(
     let mut command = Command::new(&launch.program);
     command.process_group(0);
     if let Some(User(id)) = user {
-        // An app that shares the terminal in which root has started the worker could type commands there.
+        // If root started the worker in a terminal, an app that shared the terminal could inject commands there.
         if File::open("/dev/tty").is_ok() {
-            // It makes the group itself.
+            // `setsid` creates the process group itself.
             command = Command::new("setsid");
             command.arg(&launch.program);
         }
-        // This also takes the worker's other groups away.
+        // This also drops the worker's supplementary groups.
         command.uid(id).gid(id);
     }
     launch.prepare(command.as_std_mut());
     command.env("LONGSHORE_REQUEST", request_name);
-    // The caller may go before it has begun.
+    // Kill on drop, because the caller may be cancelled before it receives the child.
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
     launch.passage = passage(&launch, context);
     start(&mut command, &launch)?.map_err(|error| SpawnError::Program(launch.explain(&error)))
 }
 
-/// All but the program and its arguments.
+/// Builds the launch settings that tasks and request handlers share: everything but the executable and its arguments.
 fn launch(workload: &Workload, context: &Context, user: Option<User>) -> Result<Launch, SpawnError> {
     let folder = context.archives.find(workload.digest).ok_or(SpawnError::Archive(workload.digest))?;
-    user.map_or(Ok(()), |user| open_archive(&folder, user))?;
+    if let Some(user) = user {
+        open_archive(&folder, user)?;
+    }
     let env = environment(workload, context, user);
     let account = user.map(|User(id)| Account {
         app: workload.app.clone(),
@@ -190,13 +206,14 @@ fn launch(workload: &Workload, context: &Context, user: Option<User>) -> Result<
     Ok(Launch { env, folder, user: user.map(Identity::of), account, ..Launch::default() })
 }
 
-/// Sets a program of the archive or an installed one, with its arguments.
+/// Sets the executable and its arguments from a flow's `entry`, which names a file in the archive or an installed
+/// command.
 pub(super) fn use_entry(launch: &mut Launch, entry: &[String]) -> Result<(), SpawnError> {
     let name = entry.first().map_or("", String::as_str);
     launch.args = entry.iter().skip(1).cloned().collect();
     launch.is_installed = is_installed(name);
     if launch.is_installed {
-        // The app has chosen this path, so only its own user may open it.
+        // The app chose this path, so the worker must not open it: only the app's own user may.
         launch.program = name.into();
         return Ok(());
     }
@@ -209,31 +226,31 @@ pub(super) fn use_entry(launch: &mut Launch, entry: &[String]) -> Result<(), Spa
 }
 
 fn passage(launch: &Launch, context: &Context) -> Option<Passage> {
-    // An installed program in a closed directory stays out of reach.
+    // An installed executable in a restricted directory gets no bind mount, and stays inaccessible.
     let program = if launch.is_installed { &launch.folder } else { &launch.program };
-    launch.user.as_ref().and_then(|_| Passage::find(context.folder.root(), program))
+    if launch.user.is_some() { Passage::find(context.folder.root(), program) } else { None }
 }
 
-/// Lets one app read its archive, and no other one.
+/// Makes an archive readable for one app's group, and for no other app.
 fn open_archive(archive: &Path, user: User) -> io::Result<()> {
     lchown(archive, None, Some(user.0))?;
     fs::set_permissions(archive, Permissions::from_mode(0o550))
 }
 
-/// Starts the program, with the mounts that it needs.
+/// Spawns a command with the mounts that it needs. The outer error is from mounting, and the inner one from the exec.
 fn start(command: &mut Command, launch: &Launch) -> Result<io::Result<Child>, SpawnError> {
     let runtime = Handle::current();
     let with_passage = || {
         let _runtime = runtime.enter();
         launch.mount().map(|()| command.spawn())
     };
-    // A thread of its own, since the mounts stay with the thread that makes them.
+    // Use a dedicated thread, because a mount namespace stays with the thread that creates it.
     let started = thread::scope(|scope| scope.spawn(with_passage).join());
-    let started = started.unwrap_or_else(|_| Err(io::Error::other("the thread that starts the program has panicked")));
+    let started = started.unwrap_or_else(|_| Err(io::Error::other("the thread that spawns the process panicked")));
     started.map_err(|error| SpawnError::Program(error.to_string()))
 }
 
-/// The path of a file in the archive; `None` when it would be outside.
+/// Resolves a relative path within the archive. Returns `None` if the path would escape it, or is the archive itself.
 fn inside(archive: &Path, entry: &str) -> Option<PathBuf> {
     let mut path = archive.to_owned();
     for part in Path::new(entry).components() {
@@ -246,7 +263,7 @@ fn inside(archive: &Path, entry: &str) -> Option<PathBuf> {
     (path != archive).then_some(path)
 }
 
-/// What every program gets of the worker's environment, with a `PATH` in any case.
+/// Returns the variables that child processes inherit from the worker. They always include `PATH`.
 pub(crate) fn inherited() -> Vec<(String, OsString)> {
     let mut variables = vec![("PATH".to_owned(), DEFAULT_PATH.into())];
     variables
@@ -254,17 +271,15 @@ pub(crate) fn inherited() -> Vec<(String, OsString)> {
     variables
 }
 
-/// What all programs of apps get.
+/// Returns the environment that tasks and request handlers share.
 fn environment(workload: &Workload, context: &Context, user: Option<User>) -> Vec<(String, OsString)> {
     let data = context.folder.task_data(&workload.task, &workload.app);
     let mut variables = inherited();
     variables.push(("HOME".to_owned(), data.clone().into()));
     if user.is_some() {
-        // Programs look here for a name before they ask /etc/passwd.
-        variables.extend(
-            ["USER", "LOGNAME"]
-                .map(|name| (name.to_owned(), OsString::from(workload.user.as_ref().unwrap_or(&workload.app)))),
-        );
+        // Programs check these variables for the user name before they consult /etc/passwd.
+        let user_name = workload.user.as_ref().unwrap_or(&workload.app);
+        variables.extend(["USER", "LOGNAME"].map(|name| (name.to_owned(), OsString::from(user_name))));
     }
     let short_id = context.fence.known().short_id;
     let ours: [(&str, OsString); 5] = [

@@ -1,4 +1,4 @@
-//! The supervisor with real processes.
+//! Tests of the supervisor with real processes.
 
 mod guards;
 
@@ -13,7 +13,7 @@ use std::fs;
 use std::path::Path;
 use std::time::Instant;
 
-/// A supervisor that can be dropped as if its process had been killed.
+/// A supervisor with one test app. It can be stopped abruptly, as if the worker had been killed.
 struct Rig {
     supervisor: Supervisor,
     spec: TaskSpec,
@@ -29,7 +29,7 @@ impl Rig {
         Self { supervisor, spec, background, folder }
     }
 
-    /// Ends the supervisor without a word to its tasks.
+    /// Stops the supervisor without notifying its tasks.
     async fn crash(self) {
         self.background.stop.cancel();
         self.background.tracker.close();
@@ -46,12 +46,12 @@ impl Rig {
         all.split_inclusive('\n').filter_map(|line| line.splitn(5, ' ').nth(4)).collect()
     }
 
-    async fn order(&self, order: Order) -> Result<(), Failure> {
-        self.supervisor.order(Epoch(1), order, Vec::new()).await
+    async fn submit(&self, command: Order) -> Result<(), Failure> {
+        self.supervisor.order(Epoch(1), command, Vec::new()).await
     }
 
     async fn run(&self, spec: &TaskSpec) -> Result<(), Failure> {
-        self.order(Order::Start(Box::new(spec.clone()))).await
+        self.submit(Order::Start(Box::new(spec.clone()))).await
     }
 
     async fn reaches(&self, state: TaskState) -> TaskStatus {
@@ -67,12 +67,12 @@ impl Rig {
     }
 
     async fn end(&self) {
-        self.order(Order::Stop { task: self.spec.task.clone(), grace_ms: None }).await.unwrap();
-        eventually("the task is forgotten", || self.status().is_none().then_some(())).await;
+        self.submit(Order::Stop { task: self.spec.task.clone(), grace_ms: None }).await.unwrap();
+        eventually("the task is removed", || self.status().is_none().then_some(())).await;
     }
 }
 
-/// The pid that a task printed after `name=`.
+/// Parses the pid that a task printed as `NAME=PID`.
 fn pid(output: &str, name: &str) -> i32 {
     let line = output.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('='));
     line.unwrap_or_else(|| panic!("no {name} in {output:?}")).parse().unwrap()
@@ -83,11 +83,11 @@ fn is_running(pid: i32) -> bool {
 }
 
 async fn gone(pids: &[i32]) {
-    eventually("the end of the processes", || (!pids.iter().copied().any(is_running)).then_some(())).await;
+    eventually("the processes have exited", || (!pids.iter().copied().any(is_running)).then_some(())).await;
 }
 
 #[tokio::test]
-async fn a_task_gets_its_environment_and_ends() {
+async fn task_gets_its_environment_and_completes() {
     let dir = tempfile::tempdir().unwrap();
     let script = r#"echo "in $(pwd)"; echo "$LONGSHORE_TASK $LONGSHORE_NODE $LONGSHORE_ARGS $HOME $1" >&2
         touch "$LONGSHORE_DATA/mine"; [ -S "$LONGSHORE_SOCKET" ] && echo socket; [ -z "$CARGO_MANIFEST_DIR" ] && echo clean"#;
@@ -109,7 +109,7 @@ async fn a_task_gets_its_environment_and_ends() {
 }
 
 #[tokio::test]
-async fn a_failure_is_started_again_and_a_repeated_order_changes_nothing() {
+async fn failed_task_is_restarted_and_start_commands_are_idempotent() {
     let dir = tempfile::tempdir().unwrap();
     let script = r#"n=$(cat "$LONGSHORE_DATA/n" 2>/dev/null || echo 0); echo $((n + 1)) >"$LONGSHORE_DATA/n"
         echo "run $n"; [ "$n" = 0 ] && kill -9 $$; sleep 100"#;
@@ -125,7 +125,7 @@ async fn a_failure_is_started_again_and_a_repeated_order_changes_nothing() {
 }
 
 #[tokio::test]
-async fn a_stop_ends_the_whole_process_group() {
+async fn stop_terminates_the_whole_process_group() {
     let dir = tempfile::tempdir().unwrap();
     let rig = Rig::start(dir.path(), "sleep 100 & echo child=$!; echo me=$$; wait").await;
     rig.run(&rig.spec).await.unwrap();
@@ -152,7 +152,7 @@ async fn a_task_that_ignores_sigterm_is_killed() {
 }
 
 #[tokio::test]
-async fn a_killed_worker_finds_its_task_again() {
+async fn restarted_worker_adopts_its_running_task() {
     let dir = tempfile::tempdir().unwrap();
     let script = "echo me=$$; trap 'exit 3' USR1; while :; do sleep 0.05; done";
     let rig = Rig::start(dir.path(), script).await;
@@ -167,13 +167,13 @@ async fn a_killed_worker_finds_its_task_again() {
     assert_eq!(rig.status().unwrap().state, TaskState::Running);
     rig.run(&rig.spec).await.unwrap();
     assert!(is_running(me));
-    assert_eq!(rig.output().matches("me=").count(), 1, "it was started twice");
+    assert_eq!(rig.output().matches("me=").count(), 1, "the task was started twice");
     rig.end().await;
     assert!(!is_running(me));
 }
 
 #[tokio::test]
-async fn exit_code_and_output_are_kept_while_the_worker_is_away() {
+async fn exit_code_and_output_are_retained_while_the_worker_is_down() {
     let dir = tempfile::tempdir().unwrap();
     let script = "trap 'printf bye; exit 3' USR1; echo guard=$PPID; echo me=$$; sleep 100 & wait";
     let rig = Rig::start(dir.path(), script).await;
@@ -189,7 +189,7 @@ async fn exit_code_and_output_are_kept_while_the_worker_is_away() {
 }
 
 #[tokio::test]
-async fn a_task_with_a_damaged_file_runs_on_and_a_stopped_revision_never_starts_again() {
+async fn task_with_a_corrupt_file_keeps_running_and_a_stopped_revision_never_restarts() {
     let dir = tempfile::tempdir().unwrap();
     let script = "echo me=$$; exec sleep 100";
     let rig = Rig::start(dir.path(), script).await;
@@ -201,7 +201,7 @@ async fn a_task_with_a_damaged_file_runs_on_and_a_stopped_revision_never_starts_
     fs::write(&record, "{").unwrap();
 
     let rig = Rig::start(dir.path(), script).await;
-    assert_eq!(rig.status().unwrap().revision, 0, "the owner must not take it for ended");
+    assert_eq!(rig.status().unwrap().revision, 0, "the owner must not conclude that the task has exited");
     rig.run(&rig.spec).await.unwrap();
     assert_eq!(rig.reaches(TaskState::Running).await.revision, rig.spec.revision);
     assert!(is_running(me) && record.exists());
@@ -214,7 +214,7 @@ async fn a_task_with_a_damaged_file_runs_on_and_a_stopped_revision_never_starts_
 }
 
 #[tokio::test]
-async fn old_scratch_folders_of_stopped_tasks_are_removed() {
+async fn old_scratch_directories_of_stopped_tasks_are_removed() {
     let dir = tempfile::tempdir().unwrap();
     let [old, new] = ["tasks/old-1", "tasks/new-1"].map(|name| dir.path().join(name));
     fs::create_dir_all(&new).unwrap();
@@ -230,7 +230,7 @@ async fn old_scratch_folders_of_stopped_tasks_are_removed() {
 }
 
 #[tokio::test]
-async fn an_order_that_cannot_be_carried_out_is_refused() {
+async fn invalid_start_command_is_rejected_or_fails_the_task() {
     let dir = tempfile::tempdir().unwrap();
     let rig = Rig::start(dir.path(), "true").await;
     let refused = async |spec: TaskSpec| rig.run(&spec).await.unwrap_err().code;
@@ -252,15 +252,15 @@ async fn an_order_that_cannot_be_carried_out_is_refused() {
 }
 
 #[tokio::test]
-async fn an_archive_in_use_is_kept() {
+async fn archive_in_use_is_not_dropped() {
     let dir = tempfile::tempdir().unwrap();
     let rig = Rig::start(dir.path(), "sleep 100").await;
     let spec = &rig.spec;
     rig.run(spec).await.unwrap();
     let archive = rig.folder.archives().join(spec.digest.to_string());
-    rig.order(Order::DropArchives { digests: vec![spec.digest] }).await.unwrap();
+    rig.submit(Order::DropArchives { digests: vec![spec.digest] }).await.unwrap();
     assert!(archive.exists());
     rig.end().await;
-    rig.order(Order::DropArchives { digests: vec![spec.digest] }).await.unwrap();
+    rig.submit(Order::DropArchives { digests: vec![spec.digest] }).await.unwrap();
     assert!(!archive.exists());
 }

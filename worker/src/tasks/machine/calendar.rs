@@ -1,29 +1,31 @@
-//! When a scheduled task runs, and what came of it. Pure; docs/schedules.md has the rules.
+//! Decides when a scheduled task runs, and records the results. It is pure; docs/schedules.md has the rules.
 //!
 //! ```text
-//! waits ── tick or request ──▶ due ── claimed, if it is leased ──▶ runs ── result ──▶ waits
+//! idle ── tick or manual request ──▶ due ── claimed, if exclusive ──▶ running ── result ──▶ idle
 //! ```
 //!
-//! Times are Unix milliseconds unless they are called `now`.
+//! Times are Unix milliseconds, except for `now`, which is a boot-clock time.
 
 use longshore_archive::Timetable;
 use longshore_wire::schedule::{KEPT_RUNS, RunResult, ScheduleStatus, TickClaim};
 use longshore_wire::task::TaskSpec;
 use serde::{Deserialize, Serialize};
 
-/// A clock that goes back further than this was wrong, and the schedule follows it. Vixie cron has the same limit.
+/// A larger backward jump of the clock counts as a correction, and the schedule follows the new time. Vixie cron uses
+/// the same limit.
 const CORRECTION: u64 = 3 * 3600 * 1000;
-/// Longest time between two looks at the wall clock, which can be set at any moment.
+/// The maximum interval between two readings of the wall clock, which can be set at any time.
 const LOOK: u64 = 10_000;
 
-/// Stored in `task.json`: no name may change. It outlasts the task's revisions.
+/// The schedule state of a task, which persists across its revisions. It is stored in `task.json`, so no serialized
+/// name may change.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct Calendar {
-    /// Ticks up to this time are dealt with. `None` until the clock is first read.
+    /// Ticks up to this time have been handled. It is `None` until the clock is first read.
     cursor: Option<u64>,
-    /// The run that waits or is in progress.
+    /// The run that is waiting to start or is in progress.
     due: Option<Due>,
-    /// The last request of an operator whose run has ended.
+    /// The id of the latest manual run request whose run has finished.
     run_request: u64,
     runs: u64,
     failures: u64,
@@ -38,42 +40,48 @@ pub(super) struct Calendar {
     time: u64,
 }
 
+/// A run that has become due, from its tick until its result is recorded.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 struct Due {
-    /// `None` for an operator's request.
+    /// The tick that triggered the run, or `None` for a manual request.
     tick: Option<u64>,
     run_request: u64,
-    /// Set until the cluster has granted the tick.
+    /// Set until the cluster has granted the claim for the tick.
     claim_token: Option<u64>,
     started: u64,
+    /// The number of ticks that were skipped while the run was in progress.
     skipped: u32,
 }
 
-/// What the task does when the clock is read.
+/// Whether the task is running at the time that the clock is read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Phase {
     Idle,
     Running,
-    /// It has a run of which the guard has said nothing yet. That may have ended long ago, while the worker was down.
+    /// The task has a run whose guard has not reported yet. That run may have exited while the worker was down.
     Unconfirmed,
 }
 
 impl Calendar {
-    /// For a task that is new on this worker. A leased one tries the last tick, which may have passed while it moved.
+    /// Creates the state for a task that is new on this worker. An exclusive task tries to claim the latest tick, which
+    /// may have passed while the task was moving.
     pub(super) fn new(spec: &TaskSpec) -> Self {
         Self { cursor: spec.exclusive.then_some(0), ..Self::default() }
     }
 
-    /// The schedule has changed. Only its future ticks count.
+    /// Resets the state after the schedule has changed, so that only future ticks count.
     pub(super) fn reset(&mut self, phase: Phase) {
-        (self.cursor, self.table) = (None, None);
-        self.due.take_if(|_| phase == Phase::Idle);
+        self.cursor = None;
+        self.table = None;
+        if phase == Phase::Idle {
+            self.due = None;
+        }
     }
 
-    /// Takes a reading of the wall clock.
+    /// Advances to the given wall-clock time, and marks a run as due if a tick has passed or an operator requested one.
     ///
     /// # Errors
-    /// When this worker cannot parse the schedule.
+    /// Fails if this worker cannot parse the schedule.
     pub(super) fn advance(&mut self, spec: &TaskSpec, phase: Phase, time: u64) -> Result<(), String> {
         self.time = time;
         let Some(schedule) = &spec.settings.schedule else { return Ok(()) };
@@ -86,19 +94,28 @@ impl Calendar {
             self.next = table.after(cursor);
             self.due.take_if(|due| phase == Phase::Idle && due.tick.is_some_and(|tick| tick > time + CORRECTION));
         }
-        if let Some(next) = self.next.filter(|next| *next <= time && phase != Phase::Unconfirmed) {
+        if let Some(next) = self.next
+            && next <= time
+            && phase != Phase::Unconfirmed
+        {
             let tick = table.latest(time).map_or(next, |latest| latest.max(next));
-            (self.cursor, self.next) = (Some(tick), table.after(time));
-            if phase == Phase::Running {
-                self.due.iter_mut().for_each(|due| due.skipped = due.skipped.saturating_add(1));
+            self.cursor = Some(tick);
+            self.next = table.after(time);
             // A machine that boots in 1970 passes its last tick again when its clock is set.
-            } else if self.results.iter().all(|result| result.tick_ms != Some(tick)) {
+            let has_run = self.results.iter().any(|result| result.tick_ms == Some(tick));
+            if phase == Phase::Running {
+                if let Some(due) = &mut self.due {
+                    due.skipped = due.skipped.saturating_add(1);
+                }
+            } else if !has_run {
                 self.due =
                     Some(Due { tick: Some(tick), claim_token: spec.exclusive.then_some(time), ..Due::default() });
             }
         }
         if phase == Phase::Idle {
-            self.due.take_if(|_| spec.paused);
+            if spec.paused {
+                self.due = None;
+            }
             if spec.run_request > self.run_request {
                 self.due.get_or_insert_default();
             }
@@ -110,28 +127,31 @@ impl Calendar {
         self.due.is_some()
     }
 
-    /// The claim that the due run waits for.
+    /// Returns the claim that must be granted before the due run starts, if any.
     pub(super) fn claim(&self, spec: &TaskSpec) -> Option<TickClaim> {
         let Due { tick, claim_token, .. } = self.due?;
         Some(TickClaim { task: spec.task.clone(), revision: spec.revision, tick_ms: tick?, token: claim_token? })
     }
 
     pub(super) fn granted(&mut self) {
-        self.due.iter_mut().for_each(|due| due.claim_token = None);
+        if let Some(due) = &mut self.due {
+            due.claim_token = None;
+        }
     }
 
     pub(super) const fn refused(&mut self) {
         self.due = None;
     }
 
-    /// The due run begins. It also serves the operator's requests up to now.
+    /// Marks the due run as started. It also satisfies all manual requests made so far.
     pub(super) fn begin(&mut self, spec: &TaskSpec) {
         if let Some(due) = &mut self.due {
-            (due.started, due.run_request) = (self.time, spec.run_request);
+            due.started = self.time;
+            due.run_request = spec.run_request;
         }
     }
 
-    /// Completes the result of the due run, and keeps it.
+    /// Fills in the schedule fields of the due run's result, and adds it to the history.
     pub(super) fn record(&mut self, result: RunResult) {
         let Some(due) = self.due.take() else { return };
         let requested = due.run_request > self.run_request;
@@ -148,15 +168,19 @@ impl Calendar {
         self.results.drain(..self.results.len().saturating_sub(KEPT_RUNS));
     }
 
-    /// When the clock must be read again, if it was last read at `now`.
+    /// Returns when the wall clock must be read again, given that it was last read at `now`.
     pub(super) fn deadline(&self, now: u64) -> u64 {
-        now + self.next.filter(|next| *next > self.time).map_or(LOOK, |next| LOOK.min(next - self.time))
+        match self.next {
+            Some(next) if next > self.time => now + LOOK.min(next - self.time),
+            _ => now + LOOK,
+        }
     }
 
-    /// The next tick is left out while it does not count, so that skipped ticks change no report.
+    /// Builds the schedule status. It omits the next tick while the task is due, running or paused, so that skipped ticks
+    /// do not change the report.
     pub(super) fn status(&self, spec: &TaskSpec) -> ScheduleStatus {
         ScheduleStatus {
-            next_ms: self.next.filter(|_| self.due.is_none() && !spec.paused),
+            next_ms: if self.due.is_none() && !spec.paused { self.next } else { None },
             runs: self.runs,
             failures: self.failures,
             results: self.results.clone(),

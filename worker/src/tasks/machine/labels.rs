@@ -1,21 +1,21 @@
-//! What a change of the worker's labels means for a task with templates.
+//! How a task with templates reacts to a change of the worker's labels.
 
-use super::{Machine, Reason};
+use super::{Machine, StopReason};
 use longshore_wire::task::RestartPolicy;
 
 impl Machine {
-    /// Its templates give another result now. Work that must not run twice finishes with the old one.
+    /// Restarts the run because its templates now render differently. A run that must not execute twice, because it is
+    /// scheduled or never restarts, finishes with the old values.
     pub(in crate::tasks) fn outdate(&mut self, now: u64) {
-        if let Some(run) = self
-            .run
-            .as_mut()
-            .filter(|run| run.spec.settings.restart != RestartPolicy::Never && run.spec.settings.schedule.is_none())
+        if let Some(run) = &mut self.run
+            && run.spec.settings.restart != RestartPolicy::Never
+            && run.spec.settings.schedule.is_none()
         {
-            run.replace(Reason::Labels, now);
+            run.replace(StopReason::Labels, now);
         }
     }
 
-    /// What has kept it from starting may be mended.
+    /// Cancels the restart delay, because the new labels may have fixed what prevented the start.
     pub(in crate::tasks) const fn retry_now(&mut self) {
         self.history.next_start = 0;
     }

@@ -1,14 +1,14 @@
-//! Events that a task has lost, and what its exit code says about them.
+//! Counts the events that a task has lost, and interprets the exit codes that signal such losses.
 
 use super::Run;
 use serde::{Deserialize, Serialize};
 
-/// The runtime whose exit codes are known here.
+/// The only runtime whose exit codes have a defined meaning.
 pub(super) const TROY: &str = "troy";
-/// A flow in Troy has ended in order, but dropped events before. A restart would not bring them back.
+/// The exit code of a Troy flow that finished normally but dropped events earlier. A restart would not recover them.
 const FINISHED_WITH_LOSS: i32 = 3;
 
-/// As the task has reported them. They are stored in `task.json`.
+/// The numbers of dropped and invalid events that a task has reported. They are stored in `task.json`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Losses {
     pub(crate) dropped: u64,
@@ -23,7 +23,7 @@ impl Losses {
         }
     }
 
-    /// Parts of the task's message.
+    /// Describes each non-zero count, for the task's status message.
     pub(super) fn notes(self) -> impl Iterator<Item = String> {
         let counts = [(self.dropped, "dropped"), (self.invalid, "invalid")].into_iter().filter(|(count, _)| *count > 0);
         counts.map(|(count, what)| format!("{count} event{} {what}", if count == 1 { "" } else { "s" }))
@@ -31,12 +31,12 @@ impl Losses {
 }
 
 impl Run {
-    /// Whether the program has come to its end, with or without losses.
+    /// Whether the exit code means that the process finished its work, with or without losses.
     pub(super) fn has_finished(&self, code: Option<i32>) -> bool {
         code == Some(0) || (self.spec.runtime == TROY && code == Some(FINISHED_WITH_LOSS))
     }
 
-    /// For a run that was stopped: whether it has ended with events under way.
+    /// Whether a run that was stopped exited with events still in flight.
     pub(super) fn has_failed_to_drain(&self, code: Option<i32>) -> bool {
         self.spec.runtime == TROY && self.ready && !self.has_finished(code)
     }

@@ -1,7 +1,7 @@
 //! A running task whose `task.json` is unreadable.
 //!
-//! It keeps running under a placeholder specification with revision 0. The owner sees that it has not ended, and either stops
-//! it or sends the real specification, which takes the process over.
+//! The task keeps running under a placeholder specification with revision 0. The owner sees that it is still running,
+//! and either stops it or resends the real specification, which adopts the process.
 
 use super::{Machine, Run};
 use crate::tasks::guard::Plan;
@@ -10,7 +10,8 @@ use longshore_wire::task::{Ready, RestartPolicy, TaskSpec};
 use longshore_wire::{Digest, TaskId};
 
 impl Machine {
-    /// The task that a guard runs. Without a readable plan its process is replaced at the owner's next order.
+    /// Reconstructs a task from its guard's plan. Without a readable plan, the process is replaced at the owner's next
+    /// start command.
     pub(in crate::tasks) fn orphan(task: &TaskId, plan: Option<&Plan>, now: u64) -> Self {
         let variable = |name: &str| {
             let (_, value) = plan?.launch.env.iter().rfind(|(key, _)| key.strip_prefix("LONGSHORE_") == Some(name))?;
@@ -26,22 +27,23 @@ impl Machine {
             ..TaskSpec::empty(task.clone(), digest.unwrap_or(Digest([0; 32])))
         };
         let run = Run { ready: true, ..Run::new(spec.clone(), None, now) };
-        // Which partitions the process holds by now was only in the lost file.
-        let adoptable = text("LEASE").parse().ok().filter(|_| text("PARTITIONS").is_empty());
+        // Only the lost file recorded which partitions the process holds, so a partitioned task cannot be adopted.
+        let adoptable = if text("PARTITIONS").is_empty() { text("LEASE").parse().ok() } else { None };
         Self { run: Some(run), adoptable, ..Self::new(spec) }
     }
 
-    /// Whether it has only a placeholder, which must be neither stored nor started.
+    /// Whether the task has only a placeholder specification, which must be neither stored nor started.
     pub(in crate::tasks) const fn is_orphan(&self) -> bool {
         self.spec.revision == 0
     }
 
-    /// Gives an orphan's process its specification back, if this is the one that it was started with.
+    /// Restores an orphan's specification, if `spec` is the revision that its process was started with.
     pub(super) fn adopt(&mut self, spec: &TaskSpec) {
         if self.adoptable.take() == Some(spec.revision)
             && let Some(run) = &mut self.run
         {
-            (run.spec, self.spec) = (spec.clone(), spec.clone());
+            run.spec = spec.clone();
+            self.spec = spec.clone();
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What is different for a task with a schedule: it starts only when a run is due, and is not restarted.
+//! State transitions specific to scheduled tasks, which start only when a run is due and are not restarted.
 
 use super::calendar::Phase;
 use super::{Machine, Run};
@@ -7,7 +7,7 @@ use longshore_wire::schedule::{RunResult, TickClaim};
 use longshore_wire::task::TaskState;
 use longshore_wire::{Code, Failure};
 
-/// A run that cannot be started is retried this often, about a minute in all: after a boot, Docker may not be up yet.
+/// How many times a failed start is retried, which takes about a minute. After a boot, Docker may not be up yet.
 const START_RETRIES: u32 = 6;
 
 impl Machine {
@@ -19,17 +19,18 @@ impl Machine {
         }
     }
 
-    /// Takes a reading of the wall clock, before [`Machine::tick`].
+    /// Advances the schedule to the given wall-clock time. Call this before [`Machine::tick`].
     pub(in crate::tasks) fn read_clock(&mut self, unix_ms: u64) {
-        let (phase, is_over) = (self.phase(), self.is_over());
-        if let Some(calendar) = self.calendar.as_mut().filter(|_| !is_over)
+        let phase = self.phase();
+        if !self.is_over()
+            && let Some(calendar) = &mut self.calendar
             && let Err(why) = calendar.advance(&self.spec, phase, unix_ms)
         {
             self.history.finish(TaskState::Failed, Some(why));
         }
     }
 
-    /// Whether it has a schedule, and no run is due.
+    /// Whether the task has a schedule, and no run is due.
     pub(super) fn awaits_tick(&self) -> bool {
         self.spec.settings.schedule.is_some() && self.calendar.as_ref().is_some_and(|calendar| !calendar.is_due())
     }
@@ -38,34 +39,35 @@ impl Machine {
         self.calendar.as_ref()?.claim(&self.spec)
     }
 
-    /// The claim to send now. Only a task that could start sends one, since a granted tick is lost if the task moves.
+    /// Returns the claim to send now. Only a task that is able to start sends one, because a granted tick is lost if
+    /// the task moves.
     pub(in crate::tasks) fn claim(&self, now: u64) -> Option<TickClaim> {
         let could_start = self.run.is_none() && !self.is_over() && !self.history.awaits_resend;
-        self.open_claim().filter(|_| could_start && !self.lacks_lease(now))
+        if could_start && !self.lacks_lease(now) { self.open_claim() } else { None }
     }
 
-    /// A file that it needs is damaged. With a schedule it keeps its due run and its results, and reports revision 0, so the
-    /// owner sends it again. Returns false without one.
+    /// Handles a corrupt archive or secrets file. A scheduled task retains its due run and its results, and reports
+    /// revision 0 so that the owner resends it. Returns false for any other task, which the caller must remove.
     pub(in crate::tasks) fn keep_for_resend(&mut self, what: &str) -> bool {
         if self.spec.settings.schedule.is_some() {
             self.history.awaits_resend = true;
-            self.history.message = Some(format!("{what} is damaged on its worker; its run waits for a new copy"));
+            self.history.message = Some(format!("the task's {what} is corrupt on the worker; waiting for a new copy"));
         }
         self.history.awaits_resend
     }
 
-    /// The cluster has answered the open claim, or could not be asked.
+    /// Applies the cluster's response to the pending claim, or the error of sending it.
     pub(in crate::tasks) fn claim_answered(&mut self, answer: Result<(), Failure>) {
         let Some(calendar) = &mut self.calendar else { return };
         self.history.message = None;
         match answer {
             Ok(()) => calendar.granted(),
             Err(failure) if failure.code == Code::Conflict => calendar.refused(),
-            Err(failure) => self.history.message = Some(format!("its run cannot be claimed: {}", failure.message)),
+            Err(failure) => self.history.message = Some(format!("cannot claim the scheduled run: {}", failure.message)),
         }
     }
 
-    /// A run under a schedule has ended.
+    /// Records the result of a scheduled run, or retries it if it failed to start.
     pub(super) fn scheduled_run_ended(&mut self, run: &Run, end: End, now: u64) {
         let (exit_code, failure) = match end {
             End::NotStarted { why, permanent: false } if self.history.failures < START_RETRIES => {
@@ -73,18 +75,32 @@ impl Machine {
             }
             End::NotStarted { why, .. } => (None, Some(why)),
             End::Ran { code, cause, how } => {
-                let interrupted = (cause.is_some() || run.reason().is_some()).then(|| format!("interrupted: {how}"));
-                let lost = run.losses.notes().next().filter(|_| run.losses.dropped > 0);
-                (code, run.failure.clone().or(interrupted).or((code != Some(0)).then_some(how)).or(lost))
+                let failure = if run.failure.is_some() {
+                    run.failure.clone()
+                } else if cause.is_some() || run.reason().is_some() {
+                    Some(format!("interrupted: {how}"))
+                } else if code != Some(0) {
+                    Some(how)
+                } else if run.losses.dropped > 0 {
+                    run.losses.notes().next()
+                } else {
+                    None
+                };
+                (code, failure)
             }
         };
-        // Without an exit code a reboot may lie between, which resets the clock.
+        // Without an exit code the machine may have rebooted during the run, which resets the boot clock.
         let duration_ms = if exit_code.is_some() { run.age(now) } else { 0 };
-        let (revision, failure) = (run.spec.revision, failure.map(Into::into));
+        let revision = run.spec.revision;
+        let failure = failure.map(Into::into);
         let result = RunResult { revision, duration_ms, exit_code, failure, ..RunResult::default() };
-        self.calendar.iter_mut().for_each(|calendar| calendar.record(result.clone()));
+        if let Some(calendar) = &mut self.calendar {
+            calendar.record(result);
+        }
         if revision == self.spec.revision {
-            (self.history.exit_code, self.history.failures, self.history.message) = (exit_code, 0, None);
+            self.history.exit_code = exit_code;
+            self.history.failures = 0;
+            self.history.message = None;
         }
     }
 }

@@ -1,8 +1,8 @@
-//! The content of `task.json`. The previous release reads it after a failed upgrade, so no name here may change, and a new field
-//! needs a default.
+//! The content of `task.json`. The previous release reads it after a failed upgrade, so no serialized name may change,
+//! and a new field needs a default. The fields are documented on [`Machine`], [`History`] and [`Run`].
 
 use super::calendar::Calendar;
-use super::run::{Ending, Reason};
+use super::run::{Ending, StopReason};
 use super::{History, Losses, Machine, Run};
 use crate::tasks::guard::{Cause, Deadlines};
 use longshore_wire::data::is_default;
@@ -11,10 +11,12 @@ use longshore_wire::task::{TaskSpec, TaskState};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// A task without its lease and its backoff: a restarted worker asks again, and retries at once.
+/// The stored form of a task. It omits the lease and the backoff: a restarted worker requests a new lease, and retries
+/// immediately.
 #[derive(Serialize, Deserialize)]
 pub(in crate::tasks) struct StoredTask {
     spec: TaskSpec,
+    #[serde(rename = "leaves")]
     leaves: bool,
     run: Option<StoredRun>,
     history: StoredHistory,
@@ -41,6 +43,7 @@ struct StoredHistory {
 #[derive(Serialize, Deserialize)]
 struct StoredRun {
     spec: TaskSpec,
+    #[serde(rename = "begun")]
     begun: u64,
     started: Option<u64>,
     ready: bool,
@@ -50,7 +53,9 @@ struct StoredRun {
     failure: Option<String>,
     held: BTreeMap<u32, u64>,
     changing: BTreeMap<u32, u64>,
+    #[serde(rename = "has_followed")]
     has_followed: bool,
+    #[serde(rename = "ending")]
     ending: Option<StoredEnding>,
     cause: Option<Cause>,
     #[serde(default, skip_serializing_if = "is_default")]
@@ -60,13 +65,13 @@ struct StoredRun {
 #[derive(Serialize, Deserialize)]
 struct StoredEnding {
     #[serde(with = "StoredReason")]
-    reason: Reason,
+    reason: StopReason,
     deadlines: Deadlines,
     grace: u64,
 }
 
 #[derive(Serialize, Deserialize)]
-#[serde(remote = "Reason", rename_all = "snake_case")]
+#[serde(remote = "StopReason", rename_all = "snake_case")]
 enum StoredReason {
     Stop,
     Revision,

@@ -1,4 +1,4 @@
-//! The decisions about one task, without processes.
+//! Tests of the task state machine, without processes.
 
 mod schedules;
 
@@ -35,15 +35,16 @@ fn stop_of(machine: &Machine) -> Option<(u64, u64)> {
     machine.run().unwrap().wish().stop.map(|Deadlines { term, kill }| (term, kill))
 }
 
-/// As a worker that starts again finds it.
+/// Round-trips a task through its stored form, as a worker restart does.
 fn reread(machine: &Machine) -> Machine {
     let stored = serde_json::to_vec(&StoredTask::from(machine.clone())).unwrap();
     serde_json::from_slice::<StoredTask>(&stored).unwrap().into()
 }
 
 #[test]
-fn pauses_double_up_to_a_minute_and_a_long_run_resets_them() {
-    let (mut machine, mut now) = (started(spec()), 0);
+fn restart_backoff_doubles_up_to_a_minute_and_resets_after_a_long_run() {
+    let mut machine = started(spec());
+    let mut now = 0;
     for seconds in [1, 2, 4, 8, 16, 32, 60, 60] {
         machine.ended(exit(1), now);
         now += seconds * 1000;
@@ -56,7 +57,7 @@ fn pauses_double_up_to_a_minute_and_a_long_run_resets_them() {
 }
 
 #[test]
-fn the_restart_policy_decides_what_follows_an_end() {
+fn restart_policy_determines_the_state_after_a_run() {
     use TaskState::{Complete, Failed, Pending, Stopped};
     let by_guard = |cause| End::Ran { code: Some(0), cause: Some(cause), how: String::new() };
     let not_started = |permanent| End::NotStarted { why: String::new(), permanent };
@@ -84,7 +85,7 @@ fn the_restart_policy_decides_what_follows_an_end() {
 }
 
 #[test]
-fn a_task_runs_only_when_it_is_ready_and_does_not_start_while_paused() {
+fn task_is_running_only_once_ready_and_does_not_start_while_paused() {
     for (ready, later) in [(Ready::After(500), TaskState::Running), (Ready::Socket, TaskState::Starting)] {
         let mut machine = Machine::new(TaskSpec { paused: true, ..spec() });
         assert_eq!((tick(&mut machine, 0), machine.status(0).state), (None, TaskState::Paused));
@@ -105,13 +106,13 @@ fn lease(asked: u64, millis: u64) -> Lease {
 }
 
 #[test]
-fn a_short_lease_sets_the_deadlines_whatever_the_stop_timeout() {
+fn short_lease_overrides_a_longer_stop_timeout() {
     let mut machine = Machine::new(TaskSpec {
         exclusive: true,
         ..with_settings(&spec(), |settings| settings.stop_timeout_ms = Some(600_000))
     });
     machine.leased(1, lease(0, 6000));
-    assert_eq!(tick(&mut machine, 3000), None, "half of it is over");
+    assert_eq!(tick(&mut machine, 3000), None, "half of the lease has elapsed");
     machine.leased(1, lease(4000, 6000));
     start(&mut machine, 4000);
     machine.stop(600_000, 4000);
@@ -126,19 +127,19 @@ fn an_exclusive_task_starts_only_under_a_fresh_lease_for_its_revision() {
     assert_eq!(tick(&mut machine, 0), None);
     machine.leased(1, lease(0, 30_000));
     assert_eq!(tick(&mut reread(&machine), 0), None);
-    assert_eq!(tick(&mut machine, 15_000), None, "the answer was read late");
+    assert_eq!(tick(&mut machine, 15_000), None, "the grant was processed too late");
     machine.leased(1, lease(20_000, 30_000));
     start(&mut machine, 21_000);
     assert_eq!(machine.run().unwrap().wish().lease, Some(20_000));
     machine.run_mut().unwrap().heard(Some(Cause::Lease), 50_000);
     machine.leased(1, lease(51_000, 30_000));
-    assert_eq!(machine.run().unwrap().wish().lease, Some(20_000), "a lease that has run out is not renewed");
+    assert_eq!(machine.run().unwrap().wish().lease, Some(20_000), "an expired lease must not be renewed");
     machine.ended(End::Ran { code: Some(0), cause: Some(Cause::Lease), how: String::new() }, 52_000);
     start(&mut machine, 52_000);
 }
 
 #[test]
-fn a_higher_revision_is_reported_only_after_the_old_process_has_answered_and_ended() {
+fn higher_revision_is_reported_only_after_the_old_process_has_drained_and_exited() {
     let mut machine = started(spec());
     machine.order(spec(), 1);
     assert_eq!(stop_of(&machine), None);
@@ -168,7 +169,7 @@ fn after_a_stop_only_a_higher_revision_starts() {
 }
 
 #[test]
-fn a_partition_is_reported_until_the_task_has_let_go_or_ended() {
+fn partition_is_reported_until_the_task_releases_it_or_exits() {
     let changed = |follows| {
         let mut machine = started(TaskSpec { partitions: [(0, 1), (1, 1)].into(), ..spec() });
         machine.order(TaskSpec { partitions: [(1, 1), (2, 7)].into(), update: 7, ..spec() }, 5000);
@@ -194,7 +195,7 @@ fn a_partition_is_reported_until_the_task_has_let_go_or_ended() {
 }
 
 #[test]
-fn a_partition_that_the_process_has_not_heard_of_is_not_complete() {
+fn partition_that_the_process_never_received_is_not_complete() {
     let first = TaskSpec {
         update: 5,
         partitions: [(0, 5)].into(),
@@ -221,7 +222,7 @@ fn a_replaced_task_gets_its_stop_timeout() {
 }
 
 #[test]
-fn a_task_that_has_dropped_events_in_an_earlier_run_does_not_complete() {
+fn task_that_dropped_events_in_an_earlier_run_does_not_complete() {
     let mut machine = started(with_settings(&spec(), |settings| settings.restart = RestartPolicy::OnFailure));
     machine.run_mut().unwrap().losses = Losses { dropped: 2, invalid: 1 };
     machine = reread(&machine);

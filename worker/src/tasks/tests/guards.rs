@@ -1,18 +1,18 @@
-//! What a guard does by itself, and what happens when it is killed.
+//! Tests of what a guard enforces without a worker, and of cleanup after a guard is killed.
 
 use super::*;
 use longshore_wire::lease::LeaseLength;
 use longshore_wire::worker::LEASE_TERM_MS;
 
-/// Ignores SIGTERM, and has a child in its group and one in a session of its own.
-const FAMILY: &str = "trap '' TERM; sleep 100 & echo child=$!; setsid sh -c 'echo away=$$; exec sleep 100' &
+/// A script that ignores SIGTERM, and starts one child in its process group and one in a new session.
+const FAMILY: &str = "trap '' TERM; sleep 100 & echo child=$!; setsid sh -c 'echo detached=$$; exec sleep 100' &
     echo guard=$PPID; echo me=$$; wait";
 
-/// The guard, and the processes of its task.
+/// Waits for [`FAMILY`] to start, and returns the pids of the guard and of the task's processes.
 async fn family(rig: &Rig) -> (i32, [i32; 3]) {
-    rig.says("away=").await;
+    rig.says("detached=").await;
     let output = rig.says("me=").await;
-    (pid(&output, "guard"), ["me", "child", "away"].map(|name| pid(&output, name)))
+    (pid(&output, "guard"), ["me", "child", "detached"].map(|name| pid(&output, name)))
 }
 
 fn stat(pid: i32) -> String {
@@ -26,7 +26,7 @@ fn cleaner_of(guard: i32) -> Option<i32> {
 }
 
 #[tokio::test]
-async fn a_killed_guard_takes_all_processes_with_it_while_there_is_no_worker() {
+async fn killing_a_guard_kills_all_task_processes_without_a_worker() {
     let dir = tempfile::tempdir().unwrap();
     let rig = Rig::start(dir.path(), FAMILY).await;
     rig.run(&rig.spec).await.unwrap();
@@ -59,7 +59,7 @@ async fn the_next_worker_cleans_up_when_guard_and_cleaner_were_killed_together()
 }
 
 #[tokio::test]
-async fn a_pause_halts_all_processes_and_a_halted_guard_does_not_prevent_a_stop() {
+async fn pause_suspends_all_processes_and_a_suspended_guard_does_not_prevent_a_stop() {
     let dir = tempfile::tempdir().unwrap();
     let rig = Rig::start(dir.path(), FAMILY).await;
     rig.run(&rig.spec).await.unwrap();
@@ -74,7 +74,7 @@ async fn a_pause_halts_all_processes_and_a_halted_guard_does_not_prevent_a_stop(
 }
 
 #[tokio::test]
-async fn a_paused_task_ends_with_its_lease_while_there_is_no_worker() {
+async fn paused_task_is_stopped_at_lease_expiry_without_a_worker() {
     let dir = tempfile::tempdir().unwrap();
     let script = "trap 'exit 0' TERM; echo guard=$PPID; sleep 100 & wait";
     let rig = Rig::start(dir.path(), script).await;
@@ -95,7 +95,7 @@ async fn a_paused_task_ends_with_its_lease_while_there_is_no_worker() {
 }
 
 #[tokio::test]
-async fn limits_hold_and_out_of_memory_is_said() {
+async fn limits_are_enforced_and_out_of_memory_is_reported() {
     let dir = tempfile::tempdir().unwrap();
     let rig =
         Rig::start(dir.path(), "echo files=$(ulimit -n); exec dd if=/dev/zero of=/dev/null bs=200M count=1").await;
@@ -122,7 +122,7 @@ async fn a_task_and_its_children_are_in_each_cgroup_of_its_run() {
         serde_json::from_slice(&fs::read(rig.folder.task(&rig.spec.task).join("run.json")).unwrap()).unwrap();
     for folder in plan.cgroup.folders() {
         if rustix::fs::access(folder.parent().unwrap(), rustix::fs::Access::WRITE_OK).is_err() {
-            longshore_testkit::skip("the right to make cgroups");
+            longshore_testkit::skip("permission to create cgroups");
             break;
         }
         let members = fs::read_to_string(folder.join("cgroup.procs")).unwrap();
@@ -134,12 +134,12 @@ async fn a_task_and_its_children_are_in_each_cgroup_of_its_run() {
 }
 
 #[tokio::test]
-async fn a_task_says_that_it_is_ready_and_lets_go_of_a_partition() {
+async fn task_reports_readiness_and_releases_a_partition() {
     let dir = tempfile::tempdir().unwrap();
-    let script = r#"ask() { curl -sN --unix-socket "$LONGSHORE_SOCKET" -X "$1" "http://app/v1/$2" -H "$3" -w "$2 %{http_code}\n"; }
-        echo "has $LONGSHORE_PARTITIONS under $LONGSHORE_LEASE"; ask DELETE partitions/0; ask PUT kv/k 'X-Longshore-Partition: 9'
-        ask GET partitions | while read -r line; do
-            echo "$line"; ask POST ready; case $line in *'[5]}') ask DELETE partitions/5; esac
+    let script = r#"api() { curl -sN --unix-socket "$LONGSHORE_SOCKET" -X "$1" "http://app/v1/$2" -H "$3" -w "$2 %{http_code}\n"; }
+        echo "has $LONGSHORE_PARTITIONS under $LONGSHORE_LEASE"; api DELETE partitions/0; api PUT kv/k 'X-Longshore-Partition: 9'
+        api GET partitions | while read -r line; do
+            echo "$line"; api POST ready; case $line in *'[5]}') api DELETE partitions/5; esac
         done"#;
     let rig = Rig::start(dir.path(), script).await;
     let spec = TaskSpec {
@@ -158,7 +158,7 @@ async fn a_task_says_that_it_is_ready_and_lets_go_of_a_partition() {
 }
 
 #[tokio::test]
-async fn the_child_of_a_shell_gets_its_time_to_end() {
+async fn child_of_a_shell_gets_the_full_grace_period() {
     let dir = tempfile::tempdir().unwrap();
     let script = r#"sh -c 'trap "sleep 0.5; echo saved; exit" TERM; echo works; while sleep 0.1; do :; done'; exit"#;
     let rig = Rig::start(dir.path(), script).await;

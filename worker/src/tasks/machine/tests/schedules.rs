@@ -1,4 +1,4 @@
-//! Schedules under a wall clock that the test sets.
+//! Tests of scheduled tasks with a simulated wall clock.
 
 use super::*;
 use longshore_wire::schedule::Schedule;
@@ -7,7 +7,7 @@ use longshore_wire::{Code, Failure};
 const MINUTE: u64 = 60_000;
 const HOUR: u64 = 60 * MINUTE;
 const DAY: u64 = 24 * HOUR;
-/// A midnight in UTC.
+/// The start of each test: a midnight in UTC.
 const START: u64 = 20_000 * DAY;
 
 fn with_cron(cron: &str) -> TaskSpec {
@@ -22,7 +22,7 @@ fn waiting(spec: TaskSpec) -> Machine {
     machine
 }
 
-/// Whether a run is made, if the worker looks at this time.
+/// Advances the wall clock to `time`, completes a run if one starts, and returns whether one did.
 fn runs_at(machine: &mut Machine, time: u64) -> bool {
     machine.read_clock(time);
     let starts = tick(machine, 0) == Some(Action::Start);
@@ -34,7 +34,7 @@ fn runs_at(machine: &mut Machine, time: u64) -> bool {
 }
 
 #[test]
-fn missed_ticks_make_one_run() {
+fn missed_ticks_are_coalesced_into_one_run() {
     let machine = waiting(with_cron("0 3 * * *"));
     let status = machine.status(0);
     assert_eq!((status.state, status.schedule.unwrap().next_ms), (TaskState::Scheduled, Some(START + 3 * HOUR)));
@@ -51,12 +51,12 @@ fn a_clock_that_goes_back_repeats_no_tick() {
     let mut machine = waiting(with_cron("0 * * * *"));
     let looks = [5 * HOUR, 3 * HOUR, 4 * HOUR, 5 * HOUR, 6 * HOUR];
     assert_eq!(looks.map(|time| runs_at(&mut machine, START + time)), [true, false, false, false, true]);
-    // A boot without a hardware clock.
+    // Simulate a boot without a hardware clock.
     assert_eq!([MINUTE, START + 6 * HOUR + MINUTE].map(|time| runs_at(&mut machine, time)), [false, false]);
 }
 
 #[test]
-fn the_schedule_follows_a_clock_that_was_far_ahead() {
+fn schedule_follows_a_large_backward_clock_correction() {
     let mut machine = waiting(with_cron("0 * * * *"));
     let looks = [900 * DAY, 2 * MINUTE, HOUR];
     assert_eq!(looks.map(|time| runs_at(&mut machine, START + time)), [true, false, true]);
@@ -80,7 +80,7 @@ fn ticks_during_a_run_or_a_pause_are_skipped() {
 }
 
 #[test]
-fn a_run_that_a_reboot_ends_has_failed_and_hides_no_later_tick() {
+fn run_interrupted_by_a_reboot_fails_and_later_ticks_still_run() {
     let mut machine = waiting(with_cron("0 * * * *"));
     machine.read_clock(START + HOUR);
     start(&mut machine, 0);
@@ -106,7 +106,7 @@ fn an_upgrade_starts_no_run_and_keeps_the_results() {
 }
 
 #[test]
-fn a_request_during_a_run_waits_for_its_end_and_is_served_once() {
+fn manual_request_during_a_run_waits_for_its_exit_and_runs_once() {
     let mut machine = waiting(with_cron("0 * * * *"));
     machine.read_clock(START + HOUR);
     start(&mut machine, 0);
@@ -118,15 +118,15 @@ fn a_request_during_a_run_waits_for_its_end_and_is_served_once() {
 }
 
 #[test]
-fn a_leased_task_runs_only_the_ticks_that_it_is_granted() {
+fn exclusive_task_runs_only_granted_ticks() {
     let mut machine = waiting(TaskSpec { exclusive: true, ..with_cron("0 * * * *") });
-    assert_eq!(machine.claim(0), None, "it has no lease");
+    assert_eq!(machine.claim(0), None, "the task has no lease");
     machine.leased(spec().revision, super::lease(0, 30_000));
     assert_eq!(machine.claim(0).unwrap().tick_ms, START, "this tick may have passed during a move");
     machine.claim_answered(Err(Failure::new(Code::Conflict, "taken")));
     assert_eq!(machine.status(0).state, TaskState::Scheduled);
     assert!(!runs_at(&mut machine, START + HOUR));
-    machine.claim_answered(Err(Failure::new(Code::NoQuorum, "no answer")));
+    machine.claim_answered(Err(Failure::new(Code::NoQuorum, "no response")));
     assert!(!runs_at(&mut machine, START + HOUR + 1));
     assert_eq!(reread(&machine).open_claim(), machine.claim(0));
     machine.claim_answered(Ok(()));
@@ -150,5 +150,5 @@ fn a_run_fails_at_its_timeout_or_when_it_cannot_start() {
     }
     let results = machine.status(0).schedule.unwrap().results;
     let failures: Vec<_> = results.into_iter().map(|result| result.failure.unwrap().to_string()).collect();
-    assert_eq!(failures, ["it did not end within 1m", "no engine"]);
+    assert_eq!(failures, ["timed out after 1m", "no engine"]);
 }
