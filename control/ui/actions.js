@@ -1,72 +1,75 @@
-// Buttons that change something. They appear only if the session's scope allows it, and ask first.
+// Buttons that change the cluster. They appear only if the session's scope allows the action, and need confirmation.
 
 import { useLayoutEffect, useRef, useState } from "preact/hooks";
-import { asApiError, may } from "./api.js";
-import { sentence } from "./format.js";
+import { asApiError, hasScope } from "./api.js";
+import { toSentence } from "./format.js";
 import { html } from "./html.js";
 import { refresh, useEvent } from "./live.js";
-import { prose, submitted } from "./parts.js";
+import { renderMessage, submitHandler } from "./parts.js";
 
 /** @import { Content } from "./html.js" */
 /**
- * @typedef {object} Question
- * @property {string} label The verb on the buttons.
- * @property {string} [confirm] Another verb for the button that confirms.
+ * @typedef {object} Confirmation
+ * @property {string} label The text of the action button, and by default of the confirm button.
+ * @property {string} [confirm] A different text for the confirm button.
  * @property {string} title
- * @property {Content} children The consequences, and any fields.
- * @property {(fields: Record<string, string>) => Promise<string>} run Returns what to tell the operator.
- * @property {boolean} [harmful]
+ * @property {Content} children A description of the consequences, and any form fields.
+ * @property {(fields: Record<string, string>) => Promise<string>} run Performs the action, and returns the message to show.
+ * @property {boolean} [destructive]
  */
 
-/** @param {Question} question It stays as it was asked, while the data behind it changes. */
-export const ask = (question) => dispatchEvent(new CustomEvent("ask", { detail: question }));
+/**
+ * Opens the confirmation dialog. Its content stays fixed, even if the underlying data changes while it is open.
+ * @param {Confirmation} confirmation
+ */
+export const requestConfirmation = (confirmation) => dispatchEvent(new CustomEvent("confirmaction", { detail: confirmation }));
 
-/** @param {Question & {scope?: "operate" | "admin"}} props */
-export const Action = ({ scope = "operate", ...question }) =>
-  may(scope) && html`<button type="button" class="action" onClick=${() => ask(question)}>${question.label}</button>`;
+/** @param {Confirmation & {scope?: "operate" | "admin"}} props */
+export const Action = ({ scope = "operate", ...confirmation }) =>
+  hasScope(scope) && html`<button type="button" class="action" onClick=${() => requestConfirmation(confirmation)}>${confirmation.label}</button>`;
 
-/** @param {unknown} thrown */
-export function failure(thrown) {
-  const { message, outcome } = asApiError(thrown);
-  const verdict = { not_done: "Not done.", done: "Done, with a problem." }[outcome];
-  return `${verdict ?? "The outcome is unknown; check before you retry."} ${sentence(message)}`;
+/** @param {unknown} caught */
+export function describeFailure(caught) {
+  const { message, outcome } = asApiError(caught);
+  const prefix = { not_done: "Not done.", done: "Done, but with an error." }[outcome];
+  return `${prefix ?? "The outcome is unknown; check before you retry."} ${toSentence(message)}`;
 }
 
-/** The open question, and the result of the last one. */
-export function Questions() {
-  const [question, setQuestion] = useState(/** @type {Question | null} */ (null));
+/** Renders the open confirmation dialog, and a toast with the result of the last action. */
+export function ConfirmationHost() {
+  const [confirmation, setConfirmation] = useState(/** @type {Confirmation | null} */ (null));
   const [result, setResult] = useState("");
   const timer = useRef(0);
-  useEvent("ask", (event) => setQuestion(/** @type {CustomEvent} */ (event).detail));
-  const tell = (/** @type {string} */ text) => {
+  useEvent("confirmaction", (event) => setConfirmation(/** @type {CustomEvent} */ (event).detail));
+  const showResult = (/** @type {string} */ text) => {
     setResult(text);
     clearTimeout(timer.current);
-    // Time to read it.
+    // A longer message stays visible for longer.
     timer.current = setTimeout(() => setResult(""), 4000 + text.length * 60);
   };
   return html`
-    ${question && html`<${Dialog} question=${question} tell=${tell} onClose=${() => setQuestion(null)} />`}
-    <div class="toast" role="status">${result && prose(result)}</div>`;
+    ${confirmation && html`<${Dialog} confirmation=${confirmation} onResult=${showResult} onClose=${() => setConfirmation(null)} />`}
+    <div class="toast" role="status">${result && renderMessage(result)}</div>`;
 }
 
-/** @param {{question: Question, tell: (text: string) => void, onClose: () => void}} props */
-function Dialog({ question, tell, onClose }) {
+/** @param {{confirmation: Confirmation, onResult: (text: string) => void, onClose: () => void}} props */
+function Dialog({ confirmation, onResult, onClose }) {
   const dialog = useRef(/** @type {HTMLDialogElement | null} */ (null));
   const [{ busy, error }, setProgress] = useState({ busy: false, error: "" });
   useLayoutEffect(() => dialog.current?.showModal(), []);
-  const run = submitted(async (fields) => {
+  const handleSubmit = submitHandler(async (fields) => {
     setProgress({ busy: true, error: "" });
     try {
-      tell(await question.run(fields));
+      onResult(await confirmation.run(fields));
       dialog.current?.close();
-    } catch (thrown) {
-      setProgress({ busy: false, error: failure(thrown) });
-      if (!dialog.current?.open) tell(failure(thrown));
+    } catch (caught) {
+      setProgress({ busy: false, error: describeFailure(caught) });
+      if (!dialog.current?.open) onResult(describeFailure(caught));
     }
     refresh();
   });
-  const closed = () => {
-    // After a click in the dialog, Chromium gives a field its focus back but not its caret, and ignores typing.
+  const handleClose = () => {
+    // After a click in the dialog, Chromium restores a field's focus but not its caret, and ignores typing.
     const field = document.activeElement;
     if (field instanceof HTMLInputElement) {
       field.blur();
@@ -75,14 +78,14 @@ function Dialog({ question, tell, onClose }) {
     onClose();
   };
   return html`
-    <dialog ref=${dialog} aria-labelledby="question" onClose=${closed}>
-      <form onSubmit=${run}>
-        <h2 id="question">${question.title}</h2>
-        ${question.children}
-        ${error && html`<p class="error" role="alert">${prose(error)}</p>`}
+    <dialog ref=${dialog} aria-labelledby="dialog-title" onClose=${handleClose}>
+      <form onSubmit=${handleSubmit}>
+        <h2 id="dialog-title">${confirmation.title}</h2>
+        ${confirmation.children}
+        ${error && html`<p class="error" role="alert">${renderMessage(error)}</p>`}
         <div class="tools">
-          <button type="button" autofocus=${question.harmful} disabled=${busy} onClick=${() => dialog.current?.close()}>Cancel</button>
-          <button class=${question.harmful ? "harmful" : "primary"} disabled=${busy}>${question.confirm ?? question.label}</button>
+          <button type="button" autofocus=${confirmation.destructive} disabled=${busy} onClick=${() => dialog.current?.close()}>Cancel</button>
+          <button class=${confirmation.destructive ? "destructive" : "primary"} disabled=${busy}>${confirmation.confirm ?? confirmation.label}</button>
         </div>
       </form>
     </dialog>`;

@@ -1,13 +1,13 @@
-// The frame: signing in, navigation, and the state of the contact with the cluster.
+// The application shell: sign-in, navigation, and the status of the connection to the cluster.
 
 import { render } from "preact";
 import { useEffect, useState } from "preact/hooks";
-import { Questions } from "./actions.js";
-import { STORED, asApiError, get, isLimited, probeQuorum, session, signIn, signOut } from "./api.js";
-import { dateTime, sentence } from "./format.js";
+import { ConfirmationHost } from "./actions.js";
+import { SESSION_STORAGE_KEY, asApiError, currentSession, get, isSiteLimited, probeQuorum, signIn, signOut } from "./api.js";
+import { formatDateTime, toSentence } from "./format.js";
 import { html } from "./html.js";
 import { useEvent, useLive } from "./live.js";
-import { Heading, Note, prose } from "./parts.js";
+import { Heading, Note, renderMessage } from "./parts.js";
 import { currentRoute, link } from "./route.js";
 import { State } from "./states.js";
 import { Control } from "./views/control.js";
@@ -19,7 +19,7 @@ import { NodeView } from "./views/node.js";
 import { Nodes } from "./views/nodes.js";
 import { Overview } from "./views/overview.js";
 import { Tasks } from "./views/tasks.js";
-import { Topics, TopicView } from "./views/topics.js";
+import { TopicView, Topics } from "./views/topics.js";
 
 /** @import { ClusterStatus, Session } from "api" */
 /** @import { Live } from "./live.js" */
@@ -29,7 +29,7 @@ import { Topics, TopicView } from "./views/topics.js";
 /** @typedef {(props: ViewProps) => import("./html.js").Content} View */
 
 /** @type {{path: string, title: string, list: View, item?: View, byNode?: boolean}[]} */
-// Those that are about nodes share the selector, and serve limited sessions.
+// The sections with `byNode` share the node selector, and are available to site-limited sessions.
 const SECTIONS = [
   { path: "", title: "Overview", list: Overview, byNode: true },
   { path: "nodes", title: "Nodes", list: Nodes, item: NodeView, byNode: true },
@@ -40,30 +40,30 @@ const SECTIONS = [
   { path: "keys", title: "Keys", list: Keys },
   { path: "control", title: "Control", list: Control },
 ];
-const THEME = "longshore.theme";
-/** Beside the product's name it says nothing. */
-const DEFAULT_CLUSTER = "longshore";
+const THEME_STORAGE_KEY = "longshore.theme";
+/** The default cluster name is hidden, because it would only repeat the product name next to it. */
+const DEFAULT_CLUSTER_NAME = "longshore";
 
-/** @param {Session} who */
-const rights = ({ scope }) => (scope === "read" ? "read-only" : scope);
+/** @param {Session} session */
+const scopeLabel = ({ scope }) => (scope === "read" ? "read-only" : scope);
 
 /** @returns {Promise<Contact>} */
-async function loadContact() {
-  if (isLimited()) return { quorum: await probeQuorum() };
+async function loadConnectionStatus() {
+  if (isSiteLimited()) return { quorum: await probeQuorum() };
   const cluster = await get("cluster");
   return { quorum: cluster.quorum, cluster };
 }
 
-/** @param {{who: Session, replaced?: boolean}} props */
-function Shell({ who, replaced }) {
+/** @param {{session: Session, replaced?: boolean}} props */
+function Shell({ session, replaced }) {
   const route = currentRoute();
-  const contact = useLive(loadContact, []);
+  const contact = useLive(loadConnectionStatus, []);
   const section = SECTIONS.find(({ path }) => path === route.section);
-  const view = who.where && section && !section.byNode ? OutOfReach : ((route.name ? section?.item : section?.list) ?? NotFound);
+  const view = session.where && section && !section.byNode ? NotAvailable : ((route.name ? section?.item : section?.list) ?? NotFound);
   const name = contact.data?.cluster?.cluster;
-  const lost = contact.error;
+  const connectionError = contact.error;
   const noQuorum = contact.data && !contact.data.quorum;
-  const [tone, status] = lost ? ["bad", "No contact"] : noQuorum ? ["bad", "No quorum"]
+  const [tone, status] = connectionError ? ["bad", "No contact"] : noQuorum ? ["bad", "No quorum"]
     : contact.data && !contact.stale ? ["ok", "Live"] : ["idle", "Connecting"];
   const main = () => document.querySelector("main");
   useEffect(() => {
@@ -73,36 +73,36 @@ function Shell({ who, replaced }) {
   return html`
     <header class="top">
       <button class="skip" onClick=${() => main()?.focus()}>Skip to content</button>
-      <a class="brand" href="#/"><img src="icon.svg" alt="" />Longshore <span>${who.where ?? (name !== DEFAULT_CLUSTER && name)}</span></a>
+      <a class="brand" href="#/"><img src="icon.svg" alt="" />Longshore <span>${session.where ?? (name !== DEFAULT_CLUSTER_NAME && name)}</span></a>
       <nav aria-label="Views">
-        ${SECTIONS.filter(({ byNode }) => byNode || !who.where).map(({ path, title, byNode }) => html`
+        ${SECTIONS.filter(({ byNode }) => byNode || !session.where).map(({ path, title, byNode }) => html`
           <a href=${link(path, "", { where: byNode ? route.query.where : "" })} aria-current=${path === route.section ? "page" : null}>${title}</a>`)}
       </nav>
       <div class="session">
         <span id="contact"><${State} tone=${tone}>${status}<//></span>
-        <span id="who" title="Signed in until ${dateTime(who.expires)}">${who.who} · ${rights(who)}</span>
+        <span id="who" title="Signed in until ${formatDateTime(session.expires)}">${session.who} · ${scopeLabel(session)}</span>
         <button class="quiet theme" aria-label="Switch between light and dark" title="Light or dark" onClick=${switchTheme} />
         <button class="quiet" onClick=${() => signOut()}>Sign out</button>
       </div>
     </header>
-    <main tabindex="-1" class=${lost || noQuorum ? "stale" : ""}>
+    <main tabindex="-1" class=${connectionError || noQuorum ? "stale" : ""}>
       <div role="alert">
         ${replaced && html`
-          <p class="banner warn"><strong>This tab is now signed in as ${who.who} (${rights(who)}).</strong>
+          <p class="banner warn"><strong>This tab is now signed in as ${session.who} (${scopeLabel(session)}).</strong>
             ${" "}A link was opened in another tab, and all tabs share one session. Use a private window for a second one.</p>`}
-        ${lost ? html`
+        ${connectionError ? html`
           <p class="banner"><strong>No contact with this control node.</strong>
-            ${contact.at ? ` What you see is from ${dateTime(contact.at)}.` : ""} The page keeps trying; other control nodes may still answer.</p>`
+            ${contact.updatedAt ? ` What you see is from ${formatDateTime(contact.updatedAt)}.` : ""} The page keeps trying; other control nodes may still respond.</p>`
         : noQuorum && html`
           <p class="banner"><strong>The cluster has no quorum.</strong> What you see may be outdated, and changes fail until a majority of the control nodes is back.</p>`}
       </div>
       <${view} key=${link(route.section, route.name)} ...${route} contact=${contact} />
-      <${Questions} />
+      <${ConfirmationHost} />
     </main>`;
 }
 
-const OutOfReach = () => html`
-  <${Heading} title="Not available" /><${Note}>This view is about the whole cluster, and this session is limited to some nodes.<//>`;
+const NotAvailable = () => html`
+  <${Heading} title="Not available" /><${Note}>This view covers the whole cluster, but this session is limited to some nodes.<//>`;
 
 const NotFound = () => html`<${Heading} title="Not found" /><${Note}>There is no view at this address.<//>`;
 
@@ -111,43 +111,46 @@ const SignedOut = ({ reason }) => html`
   <main class="signed-out">
     <img src="icon.svg" alt="" />
     <${Heading} title="Sign in" />
-    ${reason && html`<p class="error" role="alert">${prose(sentence(reason))}</p>`}
+    ${reason && html`<p class="error" role="alert">${renderMessage(toSentence(reason))}</p>`}
     <p>Run this in a terminal, and open the link that it prints.</p>
     <pre>longshore dashboard</pre>
   </main>`;
 
 function switchTheme() {
-  const isDark = (localStorage.getItem(THEME) ?? (matchMedia("(prefers-color-scheme: dark)").matches && "dark")) === "dark";
-  localStorage.setItem(THEME, isDark ? "light" : "dark");
+  const isDark = (localStorage.getItem(THEME_STORAGE_KEY) ?? (matchMedia("(prefers-color-scheme: dark)").matches && "dark")) === "dark";
+  localStorage.setItem(THEME_STORAGE_KEY, isDark ? "light" : "dark");
   applyTheme();
 }
 
 function applyTheme() {
-  document.documentElement.style.colorScheme = localStorage.getItem(THEME) ?? "";
+  document.documentElement.style.colorScheme = localStorage.getItem(THEME_STORAGE_KEY) ?? "";
 }
 
-/** Exchanges a link's code, and takes it out of the address and the history. Returns why that failed. */
-async function redeem() {
+/**
+ * Exchanges a sign-in link's code for a session, and removes it from the URL and the history. Returns an error message,
+ * or "".
+ */
+async function redeemSignInCode() {
   const code = /^#code=(.*)/.exec(location.hash)?.[1];
   if (code === undefined) return "";
   history.replaceState(null, "", "#/");
   return signIn(code).then(() => "", (error) => asApiError(error).message);
 }
 
-/** @param {{refusal: string}} props */
-function App({ refusal }) {
-  const [{ reason, replaced }, update] = useState(/** @type {{reason: string, replaced?: boolean}} */ ({ reason: refusal }));
-  useEvent("hashchange", async () => update({ reason: await redeem() }));
+/** @param {{signInError: string}} props */
+function App({ signInError }) {
+  const [{ reason, replaced }, setSignInState] = useState(/** @type {{reason: string, replaced?: boolean}} */ ({ reason: signInError }));
+  useEvent("hashchange", async () => setSignInState({ reason: await redeemSignInCode() }));
   useEvent("storage", (event) => {
     const { key, oldValue } = /** @type {StorageEvent} */ (event);
-    if (key !== THEME) update({ reason: "", replaced: key === STORED && oldValue !== null });
+    if (key !== THEME_STORAGE_KEY) setSignInState({ reason: "", replaced: key === SESSION_STORAGE_KEY && oldValue !== null });
   });
-  useEvent("signedout", (event) => update({ reason: /** @type {CustomEvent} */ (event).detail }));
-  const who = session();
-  if (!who) return html`<${SignedOut} reason=${reason} />`;
+  useEvent("signedout", (event) => setSignInState({ reason: /** @type {CustomEvent} */ (event).detail }));
+  const session = currentSession();
+  if (!session) return html`<${SignedOut} reason=${reason} />`;
   return html`
-    <${Shell} key=${who.token} who=${who} replaced=${replaced} />
-    ${reason && html`<div class="toast" role="status">${sentence(reason)} You are still signed in from before.</div>`}`;
+    <${Shell} key=${session.token} session=${session} replaced=${replaced} />
+    ${reason && html`<div class="toast" role="status">${toSentence(reason)} Your previous session is still active.</div>`}`;
 }
 
 addEventListener("keydown", (event) => {
@@ -157,4 +160,4 @@ addEventListener("keydown", (event) => {
   search.focus();
 });
 applyTheme();
-render(html`<${App} refusal=${await redeem()} />`, document.body);
+render(html`<${App} signInError=${await redeemSignInCode()} />`, document.body);

@@ -1,4 +1,4 @@
-// Templates. Values become text nodes or attributes, never markup.
+// The template tag for all components. Interpolated values become text nodes or attributes, never markup.
 
 import htm from "htm";
 import { h } from "preact";

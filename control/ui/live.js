@@ -1,4 +1,4 @@
-// Keeps data fresh by polling, and knows when it is not.
+// Hooks that poll for data, and track when it becomes stale.
 
 import { useEffect, useState } from "preact/hooks";
 import { asApiError } from "./api.js";
@@ -6,16 +6,18 @@ import { asApiError } from "./api.js";
 /** @import { ApiError } from "./api.js" */
 /**
  * @template T
- * @typedef {{data?: T, error?: ApiError, at?: number, stale?: boolean}} Live
+ * @typedef {{data?: T, error?: ApiError, updatedAt?: number, stale?: boolean}} Live
  */
 
-const INTERVAL = 2000;
-/** Data is stale when its refresh is this late, whatever the reason: a slow line, a hidden tab, a laptop's sleep. */
-const GRACE = 3000;
-/** A query takes at most about a quarter of the time, so a slow one is repeated less often. */
-const BACKOFF = 3;
+const POLL_INTERVAL_MS = 2000;
+/** Data becomes stale when its refresh is this late, for any reason: a slow link, a hidden tab, a suspended laptop. */
+const STALE_GRACE_MS = 3000;
+/**
+ * The delay after a query is this multiple of its duration, so that polling takes at most about a quarter of the time.
+ */
+const BACKOFF_FACTOR = 3;
 
-/** Makes all views reload now. */
+/** Makes all views reload their data immediately. */
 export const refresh = () => dispatchEvent(new Event("refresh"));
 
 /**
@@ -29,7 +31,7 @@ export function useEvent(type, listener) {
   }, []);
 }
 
-/** A hidden tab sends no requests. */
+/** Returns whether the tab is visible. A hidden tab sends no requests. */
 export function useVisible() {
   const [visible, setVisible] = useState(!document.hidden);
   useEvent("visibilitychange", () => setVisible(!document.hidden));
@@ -39,40 +41,43 @@ export function useVisible() {
 /**
  * @template T
  * @param {() => Promise<T>} load
- * @param {unknown[]} inputs What `load` depends on. When they change, the old data is dropped.
+ * @param {unknown[]} inputs The values that `load` depends on. When they change, the old data is dropped.
  * @returns {Live<T>}
  */
-export function useLive(load, inputs, interval = INTERVAL) {
+export function useLive(load, inputs, interval = POLL_INTERVAL_MS) {
   const key = JSON.stringify(inputs);
-  const [live, setLive] = useState(/** @type {Live<T> & {key?: string, until?: number}} */ ({}));
-  const [round, setRound] = useState(0);
+  const [live, setLive] = useState(/** @type {Live<T> & {key?: string, freshUntil?: number}} */ ({}));
+  const [refreshCount, setRefreshCount] = useState(0);
   const visible = useVisible();
-  useEvent("refresh", () => setRound((round) => round + 1));
+  useEvent("refresh", () => setRefreshCount((refreshCount) => refreshCount + 1));
   useEffect(() => {
     if (!visible) return;
-    let [ended, next, late] = [false, 0, 0];
+    let cancelled = false;
+    let pollTimer = 0;
+    let staleTimer = 0;
     const poll = async () => {
-      const start = Date.now();
+      const startedAt = Date.now();
       const result = await load().then((data) => ({ data }), asApiError);
-      if (ended) return;
-      const [at, pause] = [Date.now(), Math.max(interval, Math.min((Date.now() - start) * BACKOFF, 10000))];
-      clearTimeout(late);
+      if (cancelled) return;
+      const updatedAt = Date.now();
+      const delay = Math.max(interval, Math.min((updatedAt - startedAt) * BACKOFF_FACTOR, 10000));
+      clearTimeout(staleTimer);
       if ("data" in result) {
-        setLive({ key, data: result.data, at, until: at + pause + GRACE });
-        late = setTimeout(() => setLive((old) => ({ ...old, stale: true })), pause + GRACE);
+        setLive({ key, data: result.data, updatedAt, freshUntil: updatedAt + delay + STALE_GRACE_MS });
+        staleTimer = setTimeout(() => setLive((previous) => ({ ...previous, stale: true })), delay + STALE_GRACE_MS);
       } else {
-        // What was last seen is still of use in an outage, but not after a refusal.
+        // The last data is still useful during an outage, but not after the server has rejected the request.
         const isOutage = result.status === 0 || result.status >= 500;
-        setLive((old) => ({ ...(isOutage && old.key === key && old), key, error: result, stale: true }));
+        setLive((previous) => ({ ...(isOutage && previous.key === key && previous), key, error: result, stale: true }));
       }
-      next = setTimeout(poll, "data" in result ? pause : INTERVAL);
+      pollTimer = setTimeout(poll, "data" in result ? delay : POLL_INTERVAL_MS);
     };
     poll();
     return () => {
-      ended = true;
-      clearTimeout(next);
-      clearTimeout(late);
+      cancelled = true;
+      clearTimeout(pollTimer);
+      clearTimeout(staleTimer);
     };
-  }, [key, visible, round]);
-  return live.key === key ? { ...live, stale: live.stale || Date.now() > (live.until ?? 0) } : {};
+  }, [key, visible, refreshCount]);
+  return live.key === key ? { ...live, stale: live.stale || Date.now() > (live.freshUntil ?? 0) } : {};
 }

@@ -1,25 +1,25 @@
-// What all views are built from: headings, panels, tables.
+// The components that all views share: headings, panels, tables and form controls.
 
 import { useEffect } from "preact/hooks";
-import { ago, dateTime, mended, sentence } from "./format.js";
+import { formatAgo, formatDateTime, tidyLegacyText, toSentence } from "./format.js";
 import { html } from "./html.js";
 import { currentRoute, withQuery } from "./route.js";
 
 /** @import { Content } from "./html.js" */
 /** @import { Live } from "./live.js" */
 
-/** Rows of a list. */
-export const PAGE = 50;
+/** The number of rows on one page of a list. */
+export const PAGE_SIZE = 50;
 
-/** @param {{title: string, parent?: [string, string], beside?: Content, children?: Content}} props */
-export function Heading({ title, parent, beside, children }) {
+/** @param {{title: string, parent?: [string, string], badge?: Content, children?: Content}} props */
+export function Heading({ title, parent, badge, children }) {
   useEffect(() => void (document.title = `${title} · Longshore`), [title]);
   return html`
     <div class="heading">
       <div class="title">
         ${parent && html`<a class="parent" href=${parent[1]}>${parent[0]}</a>`}
         <h1>${title}</h1>
-        ${beside}
+        ${badge}
       </div>
       <div class="tools">${children}</div>
     </div>`;
@@ -32,31 +32,31 @@ export const Panel = ({ title, id, tools, children }) => html`
     ${children}
   </section>`;
 
-/** @param {string} text A message of the cluster. What it has in backticks is shown as code. */
-export const prose = (text) => mended(text).split(/`([^`]+)`/).map((part, index) => (index % 2 ? html`<code>${part}</code>` : part));
+/** @param {string} text A message from the cluster. Text in backticks is rendered as code. */
+export const renderMessage = (text) => tidyLegacyText(text).split(/`([^`]+)`/).map((part, index) => (index % 2 ? html`<code>${part}</code>` : part));
 
 /** @param {{children?: Content}} props */
 export const Note = ({ children }) => html`<p class="note">${children}</p>`;
 
 /**
- * Shows live data, or why there is none. Stale data loses its colours.
+ * Renders live data, or a loading or error message. Stale data is greyed out.
  * @template T
  * @param {Live<T>} live
- * @param {(data: T) => Content} show
+ * @param {(data: T) => Content} render
  */
-export function loaded({ data, error, stale, at }, show) {
+export function renderLive({ data, error, stale, updatedAt }, render) {
   if (data === undefined) {
-    return error ? html`<p class="note error">${prose(sentence(error.message))}</p>` : html`<p class="note loading">Loading…</p>`;
+    return error ? html`<p class="note error">${renderMessage(toSentence(error.message))}</p>` : html`<p class="note loading">Loading…</p>`;
   }
   return html`
     <div class=${stale ? "live stale" : "live"}>
-      ${error && at && html`<p class="note outdated">Last updated ${ago(at)}: ${prose(error.message)}.</p>`}
-      ${show(data)}
+      ${error && updatedAt && html`<p class="note outdated">Last updated ${formatAgo(updatedAt)}: ${renderMessage(error.message)}.</p>`}
+      ${render(data)}
     </div>`;
 }
 
 /**
- * A column: its name, its cell, and classes. Narrow screens leave out those with the class `wide`.
+ * A table column: its header, its cell renderer, and CSS classes. Narrow screens hide columns with the class `wide`.
  * @template T
  * @typedef {[string, (row: T) => Content, string?]} Column
  */
@@ -65,11 +65,11 @@ export function loaded({ data, error, stale, at }, show) {
  * @template T
  * @param {T[]} rows
  * @param {{key: (row: T) => unknown, empty: Content}} options
- * @param {(Column<T> | false)[]} wanted
+ * @param {(Column<T> | false)[]} candidates
  */
-export function table(rows, { key, empty }, wanted) {
+export function table(rows, { key, empty }, candidates) {
   if (!rows.length) return html`<${Note}>${empty}<//>`;
-  const columns = wanted.filter((column) => column !== false);
+  const columns = candidates.filter((column) => column !== false);
   return html`
     <table>
       <thead><tr>${columns.map(([name, , style]) => html`<th scope="col" class=${style}>${name}</th>`)}</tr></thead>
@@ -82,31 +82,31 @@ export function table(rows, { key, empty }, wanted) {
 
 /** @param {{next?: string | number | null, names?: [string, string]}} props */
 export function Pager({ next, names = ["First page", "Next page"] }) {
-  const isLater = Boolean(currentRoute().query.after);
-  if (!next && !isLater) return null;
+  const isLaterPage = Boolean(currentRoute().query.after);
+  if (!next && !isLaterPage) return null;
   return html`
     <div class="pager">
-      ${isLater && html`<a class="button" href=${withQuery({})}>${names[0]}</a>`}
+      ${isLaterPage && html`<a class="button" href=${withQuery({})}>${names[0]}</a>`}
       ${next && html`<a class="button" href=${withQuery({ after: next })}>${names[1]}</a>`}
     </div>`;
 }
 
-/** @param {[string, Content][]} pairs Those without a value are left out. */
-export const facts = (pairs) => html`
+/** @param {[string, Content][]} pairs Pairs without a value are omitted. */
+export const definitionList = (pairs) => html`
   <dl>${pairs.filter(([, value]) => value || value === 0).map(([name, value]) => html`<dt>${name}</dt><dd>${value}</dd>`)}</dl>`;
 
 /** @param {number | string | null | undefined} time */
-export const when = (time) => (time ? html`<span class="when" title=${dateTime(time)}>${ago(time)}</span>` : null);
+export const relativeTime = (time) => (time ? html`<span class="when" title=${formatDateTime(time)}>${formatAgo(time)}</span>` : null);
 
-/** @param {string | null | undefined} text A second line in a cell. */
-export const detail = (text) => text && html`<div class="detail">${prose(text)}</div>`;
+/** @param {string | null | undefined} text Secondary text, shown below a cell's main content. */
+export const detail = (text) => text && html`<div class="detail">${renderMessage(text)}</div>`;
 
-/** @param {string} labels As the API lists them. */
+/** @param {string} labels A comma-separated list, as the API returns it. */
 export const chips = (labels) =>
   labels && html`<span class="chips">${labels.split(", ").map((label) => html`<code>${label}</code>`)}</span>`;
 
 /** @param {{label: string, value: string, options: [string, string][], onChange: (value: string) => void}} props */
-export const Choice = ({ label, value, options, onChange }) => html`
+export const Select = ({ label, value, options, onChange }) => html`
   <label class="choice">
     <span>${label}</span>
     <select value=${value} onChange=${(/** @type {{currentTarget: HTMLSelectElement}} */ event) => onChange(event.currentTarget.value)}>
@@ -115,10 +115,10 @@ export const Choice = ({ label, value, options, onChange }) => html`
   </label>`;
 
 /**
- * A submit handler that gets the form's fields by name.
+ * Creates a submit handler that passes the form's fields to `handle`, by name.
  * @param {(fields: Record<string, string>) => void} handle
  */
-export const submitted = (handle) => (/** @type {SubmitEvent & {currentTarget: HTMLFormElement}} */ event) => {
+export const submitHandler = (handle) => (/** @type {SubmitEvent & {currentTarget: HTMLFormElement}} */ event) => {
   event.preventDefault();
   handle(Object.fromEntries([...new FormData(event.currentTarget)].map(([name, value]) => [name, String(value)])));
 };

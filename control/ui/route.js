@@ -1,4 +1,4 @@
-// Addresses of views: `#/SECTION/NAME?QUERY`. All that selects what a view shows is in its address.
+// Hash routing: `#/SECTION/NAME?QUERY`. Everything that determines a view's content is in its URL.
 
 import { queryString } from "./api.js";
 
@@ -8,7 +8,7 @@ import { queryString } from "./api.js";
 /** @returns {Route} */
 export function currentRoute() {
   const [, section = "", name = "", query = ""] = /^#\/([^/?]*)\/?([^?]*)\??(.*)$/.exec(location.hash) ?? [];
-  // Unlike decodeURIComponent, this accepts a broken escape.
+  // Unlike decodeURIComponent, this does not throw on a malformed escape.
   const decoded = new URLSearchParams(`name=${name.replaceAll("+", "%2B").replaceAll("&", "%26")}`).get("name") ?? "";
   return { section, name: decoded, query: Object.fromEntries(new URLSearchParams(query)) };
 }
@@ -22,7 +22,7 @@ export const link = (section, name = "", query = {}) =>
   `#/${section}${name && `/${encodeURIComponent(name)}`}${queryString(query)}`;
 
 /**
- * The current view with other parameters, on its first page.
+ * Returns the URL of the current view's first page, with changed query parameters.
  * @param {Query} changes
  */
 export function withQuery(changes) {

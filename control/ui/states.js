@@ -1,13 +1,13 @@
-// How states look. A state is always also named, and has a shape, so colour is never the only sign.
+// Renders states. Each state also has a name and a shape, so colour is never the only indicator.
 
-import { number, words } from "./format.js";
+import { formatNumber, humanize } from "./format.js";
 import { html } from "./html.js";
 
 /** @import { Content } from "./html.js" */
 /** @typedef {"ok" | "busy" | "idle" | "warn" | "bad"} Tone */
 /** @typedef {Record<string, number>} Counts */
 
-/** @type {Record<Tone, string[]>} In the order in which bars show them. */
+/** @type {Record<Tone, string[]>} In the order in which they appear in bars. */
 const TONES = {
   ok: ["ready", "running", "complete", "scheduled", "connected"],
   busy: ["connecting", "fetching", "starting", "stopping"],
@@ -16,41 +16,41 @@ const TONES = {
   bad: ["not_connected", "lost", "failed"],
 };
 
-/** @param {string} state One of a later release is not known to be good. */
+/** @param {string} state An unrecognized state, from a newer release, gets a warning tone. */
 export const toneOf = (state) =>
   /** @type {Tone} */ (Object.entries(TONES).find(([, states]) => states.includes(state))?.[0] ?? "warn");
 
-/** @param {string | null | undefined} state A node's. */
+/** @param {string | null | undefined} state A node's state. */
 export const isOffline = (state) => state === "not_connected" || state === "launching";
 
 /** @param {Counts} counts */
-export const total = (counts) => Object.values(counts).reduce((sum, each) => sum + each, 0);
+export const total = (counts) => Object.values(counts).reduce((sum, count) => sum + count, 0);
 
 /** @param {Counts} counts */
-export const trouble = (counts) =>
-  Object.entries(counts).reduce((sum, [state, each]) => sum + (["warn", "bad"].includes(toneOf(state)) ? each : 0), 0);
+export const problemCount = (counts) =>
+  Object.entries(counts).reduce((sum, [state, count]) => sum + (["warn", "bad"].includes(toneOf(state)) ? count : 0), 0);
 
 /** @param {Counts} counts */
-function ordered(counts) {
+function sortedByTone(counts) {
   const rank = (/** @type {string} */ state) => Object.keys(TONES).indexOf(toneOf(state));
-  return Object.entries(counts).filter(([, each]) => each > 0).sort(([a], [b]) => rank(a) - rank(b));
+  return Object.entries(counts).filter(([, count]) => count > 0).sort(([a], [b]) => rank(a) - rank(b));
 }
 
 /** @param {{state: string, tone?: Tone, children?: Content}} props */
 export const State = ({ state, tone = toneOf(state), children }) =>
-  html`<span class="state ${tone}">${children ?? words(state)}</span>`;
+  html`<span class="state ${tone}">${children ?? humanize(state)}</span>`;
 
 /** @param {{counts: Counts}} props */
 export const Bar = ({ counts }) => html`
   <div class="bar" aria-hidden="true">
-    ${ordered(counts).map(([state, each]) => html`<span class=${toneOf(state)} style=${{ flexGrow: each }} />`)}
+    ${sortedByTone(counts).map(([state, count]) => html`<span class=${toneOf(state)} style=${{ flexGrow: count }} />`)}
   </div>`;
 
 /** @param {{counts: Counts, href?: (state: string) => string}} props */
 export const Legend = ({ counts, href }) => html`
   <div class="legend">
-    ${ordered(counts).map(([state, each]) => {
-      const text = `${number(each)} ${words(state)}`;
+    ${sortedByTone(counts).map(([state, count]) => {
+      const text = `${formatNumber(count)} ${humanize(state)}`;
       return html`<${State} state=${state}>${href ? html`<a href=${href(state)}>${text}</a>` : text}<//>`;
     })}
   </div>`;

@@ -1,85 +1,85 @@
-// Keys: browsing by prefix, and changing one.
+// The views of the key-value store: browsing by prefix, and editing one key.
 
 import { Action } from "../actions.js";
-import { ApiError, get, may, write } from "../api.js";
-import { number, size } from "../format.js";
+import { ApiError, get, hasScope, write } from "../api.js";
+import { formatNumber, formatSize } from "../format.js";
 import { html } from "../html.js";
 import { useLive } from "../live.js";
-import { Heading, Note, PAGE, Pager, Panel, facts, loaded, submitted, table } from "../parts.js";
+import { Heading, Note, PAGE_SIZE, Pager, Panel, definitionList, renderLive, submitHandler, table } from "../parts.js";
 import { link, setQuery } from "../route.js";
 import { SearchBox } from "../selector.js";
 
 /** @import { Compare, Entry, KeyList, TxnOp } from "api" */
 /** @import { Live } from "../live.js" */
 
-const PREVIEW = 120;
-/** A page includes the values, which can be large. */
-const INTERVAL = 5000;
+const MAX_PREVIEW_CHARS = 120;
+/** Longer than the default, because a page includes the values, which can be large. */
+const POLL_INTERVAL_MS = 5000;
 
 /**
- * Writes only if the key is as the operator saw it.
+ * Runs the operation only if the key is unchanged since the operator loaded it.
  * @param {Compare} condition
  * @param {TxnOp} operation
  */
-async function change(condition, operation) {
+async function writeIfUnchanged(condition, operation) {
   const { succeeded } = await write("POST", "kv/txn", { if: [condition], then: [operation] });
-  if (!succeeded) throw new ApiError(condition.absent ? "this key exists" : "the key has changed meanwhile", 409, "not_done");
+  if (!succeeded) throw new ApiError(condition.absent ? "this key already exists" : "the key has changed since it was loaded", 409, "not_done");
   return `${operation.delete ? "Deleted" : "Saved"} ${condition.key}.`;
 }
 
 /** @param {import("../app.js").ViewProps} props */
 export function Keys({ query: { key, prefix = "", after } }) {
-  return key ? html`<${Key} key=${key} name=${key} />` : html`<${List} prefix=${prefix} after=${after} />`;
+  return key ? html`<${KeyView} key=${key} name=${key} />` : html`<${KeyListView} prefix=${prefix} after=${after} />`;
 }
 
 /** @param {{prefix: string, after?: string}} props */
-function List({ prefix, after }) {
+function KeyListView({ prefix, after }) {
   /** @type {Live<KeyList>} */
-  const live = useLive(() => get("kv", { prefix, after, limit: PAGE }), [prefix, after], INTERVAL);
-  const create = (/** @type {Record<string, string>} */ { key, value }) => change({ key, absent: true }, { put: key, value });
+  const live = useLive(() => get("kv", { prefix, after, limit: PAGE_SIZE }), [prefix, after], POLL_INTERVAL_MS);
+  const create = (/** @type {Record<string, string>} */ { key, value }) => writeIfUnchanged({ key, absent: true }, { put: key, value });
   const preview = (/** @type {Entry} */ { value, encoding }) => encoding === "base64" ? html`<span class="muted">binary</span>`
-    : html`<code class="value">${value.length > PREVIEW ? `${value.slice(0, PREVIEW)}…` : value}</code>`;
+    : html`<code class="value">${value.length > MAX_PREVIEW_CHARS ? `${value.slice(0, MAX_PREVIEW_CHARS)}…` : value}</code>`;
   return html`
     <${Heading} title="Keys">
-      <${SearchBox} name="prefix" label="Prefix" placeholder="Filter by prefix: apps/" value=${prefix} onSubmit=${submitted(setQuery)} />
+      <${SearchBox} name="prefix" label="Prefix" placeholder="Filter by prefix: apps/" value=${prefix} onSubmit=${submitHandler(setQuery)} />
       <${Action} label="Add key" confirm="Save" title="Add a key" run=${create}>
         <label>Key <input name="key" class="code" required defaultValue=${prefix} /></label>
         <label>Value <textarea name="value" rows="6" /></label>
       <//>
     <//>
     <${Panel} title=${prefix ? `Starting with ${prefix}` : "All keys"} id="keys">
-      ${loaded(live, ({ entries, more }) => html`
+      ${renderLive(live, ({ entries, more }) => html`
         ${table(entries, { key: (entry) => entry.key, empty: "No keys." }, [
           ["Key", ({ key }) => html`<a href=${link("keys", "", { key })}>${key}</a>`],
           ["Value", preview],
-          ["Revision", (entry) => number(entry.revision), "number wide"],
+          ["Revision", (entry) => formatNumber(entry.revision), "number wide"],
         ])}
         <${Pager} next=${more ? entries.at(-1)?.key : null} />`)}
     <//>`;
 }
 
 /** @param {{name: string}} props */
-function Key({ name }) {
-  // As a prefix, because a browser would resolve `..` in a path.
+function KeyView({ name }) {
+  // Query by prefix, because a browser would normalize a key such as `..` in a URL path.
   /** @type {Live<KeyList>} */
-  const live = useLive(() => get("kv", { prefix: name, limit: 1 }), [name], INTERVAL);
+  const live = useLive(() => get("kv", { prefix: name, limit: 1 }), [name], POLL_INTERVAL_MS);
   const entry = live.data?.entries.find(({ key }) => key === name);
   return html`
     <${Heading} title=${name} parent=${["Keys", link("keys")]}>${entry && html`<${Actions} ...${{ entry }} />`}<//>
-    ${loaded(live, () => !entry ? html`<${Note}>There is no such key.<//>` : html`
+    ${renderLive(live, () => !entry ? html`<${Note}>There is no such key.<//>` : html`
       <div class="columns">
         <div>
           <${Panel} title=${entry.encoding === "base64" ? "Value, in base64" : "Value"} id="value">
-            <pre class="whole">${entry.value}</pre>
-            ${may("operate") && obstacle(entry) && html`<${Note}>It cannot be edited here, because ${obstacle(entry)}. Use <code>longshore kv put</code>.<//>`}
+            <pre class="full-value">${entry.value}</pre>
+            ${hasScope("operate") && uneditableReason(entry) && html`<${Note}>It cannot be edited here, because ${uneditableReason(entry)}. Use <code>longshore kv put</code>.<//>`}
           <//>
         </div>
         <div>
           <${Panel} title="Details">
-            ${facts([
-              ["Size", size(entry.encoding === "base64" ? atob(entry.value).length : new Blob([entry.value]).size)],
-              ["Revision", number(entry.revision)],
-              ["Created in revision", number(entry.created_revision)],
+            ${definitionList([
+              ["Size", formatSize(entry.encoding === "base64" ? atob(entry.value).length : new Blob([entry.value]).size)],
+              ["Revision", formatNumber(entry.revision)],
+              ["Created in revision", formatNumber(entry.created_revision)],
               ["Lease", entry.lease],
             ])}
           <//>
@@ -87,25 +87,28 @@ function Key({ name }) {
       </div>`)}`;
 }
 
-/** @param {Entry} entry Returns why a text field would damage its value. */
-const obstacle = ({ value, encoding }) =>
+/**
+ * Returns why editing in a text field would corrupt the value, or false if it is safe.
+ * @param {Entry} entry
+ */
+const uneditableReason = ({ value, encoding }) =>
   encoding !== "utf8" ? "it is binary" : value.includes("\r") && "a browser would change its line endings (CR)";
 
 /** @param {{entry: Entry}} props */
 function Actions({ entry }) {
   const { key, value, revision, lease } = entry;
-  const save = (/** @type {Record<string, string>} */ { value }) => change({ key, revision }, { put: key, value, lease });
+  const save = (/** @type {Record<string, string>} */ { value }) => writeIfUnchanged({ key, revision }, { put: key, value, lease });
   const remove = async () => {
-    const done = await change({ key, revision }, { delete: key });
+    const message = await writeIfUnchanged({ key, revision }, { delete: key });
     location.replace(link("keys"));
-    return done;
+    return message;
   };
   return html`
-    ${!obstacle(entry) && html`
+    ${!uneditableReason(entry) && html`
       <${Action} label="Edit" confirm="Save" title="Edit ${key}" run=${save}>
         <label>Value <textarea name="value" rows="10" defaultValue=${value} /></label>
       <//>`}
-    <${Action} label="Delete" harmful title="Delete ${key}?" run=${remove}>
+    <${Action} label="Delete" destructive title="Delete ${key}?" run=${remove}>
       <p>This cannot be undone.</p>
     <//>`;
 }

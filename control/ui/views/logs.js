@@ -2,27 +2,27 @@
 
 import { useEffect, useLayoutEffect, useRef, useState } from "preact/hooks";
 import { asApiError, stream } from "../api.js";
-import { clock, dateTime, plain, sentence, size } from "../format.js";
+import { formatDateTime, formatSize, formatTime, stripAnsi, toSentence } from "../format.js";
 import { html } from "../html.js";
 import { useVisible } from "../live.js";
-import { Note, Panel, prose } from "../parts.js";
+import { Note, Panel, renderMessage } from "../parts.js";
 import { State } from "../states.js";
 
 /** @import { LogEntry } from "api" */
 /** @typedef {LogEntry & {number: number}} Line */
 
-const TAIL = 200;
-const KEPT_LINES = 1000;
-const KEPT_CHARACTERS = 4000;
-const RETRY = 3000;
-/** Between two batches, so that a noisy task cannot freeze the page. */
-const PAUSE = 100;
+const TAIL_LINES = 200;
+const MAX_LINES = 1000;
+const MAX_LINE_CHARS = 4000;
+const RETRY_DELAY_MS = 3000;
+/** The delay between two batches, so that a noisy task cannot freeze the page. */
+const BATCH_DELAY_MS = 100;
 
 /** @param {number} ms */
 const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 
 /**
- * Scrolls with new text, unless the reader has scrolled up.
+ * A scrollable box that follows new text, unless the user has scrolled up.
  * @param {{label: string, children?: import("../html.js").Content}} props
  */
 export function Output({ label, children }) {
@@ -40,26 +40,29 @@ export function Output({ label, children }) {
 /** @param {string} task */
 function useLog(task) {
   const [log, setLog] = useState({ lines: /** @type {Line[]} */ ([]), status: "connecting", error: "" });
-  // A browser has only six connections to a server, for all its tabs.
+  // Stream only while the tab is visible: a browser allows only six connections to a server, across all tabs.
   const visible = useVisible();
   useEffect(() => {
     if (!visible) return;
     const abort = new AbortController();
     const follow = async () => {
-      let [lines, number, status] = [/** @type {Line[]} */ ([]), 0, "following"];
-      for await (const batch of stream(`tasks/${encodeURIComponent(task)}/logs?format=json&follow=forever&tail=${TAIL}`, abort)) {
+      /** @type {Line[]} */
+      let lines = [];
+      let number = 0;
+      let status = "following";
+      for await (const batch of stream(`tasks/${encodeURIComponent(task)}/logs?format=json&follow=forever&tail=${TAIL_LINES}`, abort)) {
         const notice = batch.findLast((entry) => ["unreachable", "reachable"].includes(entry.notice))?.notice;
         if (notice) status = notice === "reachable" ? "following" : "worker unreachable";
-        lines = [...lines, ...batch.map((entry) => ({ ...entry, number: number++ }))].slice(-KEPT_LINES);
+        lines = [...lines, ...batch.map((entry) => ({ ...entry, number: number++ }))].slice(-MAX_LINES);
         setLog({ lines, status, error: "" });
-        await sleep(PAUSE);
+        await sleep(BATCH_DELAY_MS);
       }
     };
     (async () => {
       while (!abort.signal.aborted) {
         const error = await follow().then(() => "", (error) => asApiError(error).message);
         if (!abort.signal.aborted) setLog((log) => ({ ...log, status: "reconnecting", error }));
-        await sleep(RETRY);
+        await sleep(RETRY_DELAY_MS);
       }
     })();
     return () => abort.abort();
@@ -69,10 +72,10 @@ function useLog(task) {
 
 /** @param {Line} line */
 function text({ notice, detail, bytes, text }) {
-  if (notice === "missed") return `${size(bytes ?? 0)} of output were rotated away`;
+  if (notice === "missed") return `${formatSize(bytes ?? 0)} of output were lost to log rotation`;
   if (notice) return `the worker is ${notice}${detail ? `: ${detail}` : ""}`;
-  const whole = plain(text ?? "");
-  return whole.length > KEPT_CHARACTERS ? `${whole.slice(0, KEPT_CHARACTERS)}…` : whole;
+  const stripped = stripAnsi(text ?? "");
+  return stripped.length > MAX_LINE_CHARS ? `${stripped.slice(0, MAX_LINE_CHARS)}…` : stripped;
 }
 
 /** @param {{task: string, title: string}} props */
@@ -81,12 +84,12 @@ export function Logs({ task, title }) {
   const tone = status === "following" ? "busy" : "warn";
   return html`
     <${Panel} title="Logs of ${title}" id="logs" tools=${html`<${State} tone=${tone}>${status}<//>`}>
-      ${error && html`<p class="note error">${prose(sentence(error))}</p>`}
+      ${error && html`<p class="note error">${renderMessage(toSentence(error))}</p>`}
       ${!lines.length ? !error && html`<${Note}>No output yet.<//>` : html`
-        <${Output} label="Output of the task">
+        <${Output} label="Task output">
           ${lines.map((line) => html`
             <div key=${line.number} class="line ${line.notice ? "event" : line.stream}">
-              <time title=${line.time && dateTime(line.time)}>${line.time && clock(line.time)}</time><span>${text(line)}</span>
+              <time title=${line.time && formatDateTime(line.time)}>${line.time && formatTime(line.time)}</time><span>${text(line)}</span>
             </div>`)}
         <//>`}
     <//>`;

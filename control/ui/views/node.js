@@ -1,22 +1,22 @@
-// One node: its machine, tasks, logs and data, and what can be done with it.
+// The view of one node: its machine, tasks, logs, data and actions.
 
 import { Action } from "../actions.js";
-import { ApiError, get, getLines, getPage, isLimited, may, write } from "../api.js";
-import { count, size } from "../format.js";
+import { ApiError, get, getLines, getPage, hasScope, isSiteLimited, write } from "../api.js";
+import { formatCount, formatSize } from "../format.js";
 import { html } from "../html.js";
 import { useLive } from "../live.js";
-import { Heading, Note, Panel, chips, detail, facts, loaded, prose, table, when } from "../parts.js";
+import { Heading, Note, Panel, chips, definitionList, detail, relativeTime, renderLive, renderMessage, table } from "../parts.js";
 import { link } from "../route.js";
 import { Meter, State, isOffline } from "../states.js";
 import { RecentEvents } from "./events.js";
 import { Exec } from "./exec.js";
-import { loadMeter, nodeRemark } from "./nodes.js";
+import { loadMeter, nodeNote } from "./nodes.js";
 import { TasksAndLogs } from "./tasks.js";
 
 /** @import { DataFolder, DataLine, Node } from "api" */
 
-/** The worker walks its folders to measure them. */
-const DATA_INTERVAL = 10000;
+/** Longer than the default, because the worker walks its data directories to measure their size. */
+const DATA_POLL_INTERVAL_MS = 10000;
 
 /**
  * @param {string} name
@@ -24,7 +24,7 @@ const DATA_INTERVAL = 10000;
  */
 async function loadNode(name) {
   const node = await get(`nodes/${encodeURIComponent(name)}`);
-  // Only the list reports the machine.
+  // Only the list route includes the machine summary.
   return (await getPage("nodes", { where: `id=${node.id}`, machines: true })).items[0] ?? node;
 }
 
@@ -35,14 +35,14 @@ export function NodeView({ name, query }) {
   const isWorker = node?.roles.includes("worker");
   const state = node && html`<span id="state" class=${live.stale ? "stale" : ""}><${State} state=${node.state} />${node.state === "stopped" && " (drained)"}</span>`;
   return html`
-    <${Heading} title=${node?.name ?? name} parent=${["Nodes", link("nodes")]} beside=${state}>
+    <${Heading} title=${node?.name ?? name} parent=${["Nodes", link("nodes")]} badge=${state}>
       ${node && isWorker && html`<${Actions} node=${node} />`}
     <//>
-    ${loaded(live, (node) => html`
-      ${node.stranded?.map(({ instance, reason }) => html`<p class="banner warn">${instance} lacks a worker without this one: ${prose(reason)}</p>`)}
+    ${renderLive(live, (node) => html`
+      ${node.stranded?.map(({ instance, reason }) => html`<p class="banner warn">${instance} lacks a worker without this one: ${renderMessage(reason)}</p>`)}
       ${node.machine && html`
         <div class="totals">
-          <section class="panel total"><h2>Load on ${count(node.machine.cpus, "CPU")}</h2>${loadMeter(node)}</section>
+          <section class="panel total"><h2>Load on ${formatCount(node.machine.cpus, "CPU")}</h2>${loadMeter(node)}</section>
           <section class="panel total"><h2>Memory used</h2><${Meter} used=${node.machine.memory_used} /></section>
           <section class="panel total"><h2>Disk used</h2><${Meter} used=${node.machine.disk_used} /></section>
         </div>`}
@@ -50,26 +50,26 @@ export function NodeView({ name, query }) {
         <div>
           ${isWorker && html`
             <${TasksAndLogs} node=${node.id} query=${query} />
-            ${may("admin") && html`<${Exec} node=${node} />`}`}
+            ${hasScope("admin") && html`<${Exec} node=${node} />`}`}
           ${!isWorker && html`<${Panel} title="Details">${details(node)}<//>`}
         </div>
         <div>
-          ${isWorker && html`<${Panel} title="Details">${details(node)}<//><${Data} node=${node} />`}
+          ${isWorker && html`<${Panel} title="Details">${details(node)}<//><${DataDirs} node=${node} />`}
           <${RecentEvents} where="id=${node.id}" />
         </div>
       </div>`)}`;
 }
 
 /** @param {Node} node */
-const details = (node) => facts([
-  ["Note", nodeRemark(node)],
-  ["State since", when(node.since)],
+const details = (node) => definitionList([
+  ["Note", nodeNote(node)],
+  ["State since", relativeTime(node.since)],
   ["Labels", chips(node.labels)],
   ["Role", node.roles.join(", ")],
   ["Other role", node.other_role && html`<a href=${link("nodes", node.other_role.id)}>${node.other_role.role}</a>`],
   ["System", node.machine?.system],
   ["Address", node.address && `${node.address}${node.transport ? ` (${node.transport})` : ""}`],
-  ["Owner", isLimited() ? node.owner_name : node.owner && html`<a href=${link("nodes", node.owner)}>${node.owner_name ?? node.owner}</a>`],
+  ["Owner", isSiteLimited() ? node.owner_name : node.owner && html`<a href=${link("nodes", node.owner)}>${node.owner_name ?? node.owner}</a>`],
   ["Round trip", typeof node.rtt_ms === "number" && `${node.rtt_ms.toFixed(1)} ms`],
   ["Runtimes", node.runtimes.join(", ")],
   ["Version", `${node.version}${node.build ? ` (${node.build})` : ""}`],
@@ -77,26 +77,26 @@ const details = (node) => facts([
 ]);
 
 /** @param {{node: Node}} props */
-function Actions({ node: { id, name, wanted, tasks, state: now } }) {
-  const waits = isOffline(now) ? `${name} is offline: the drain waits until it is back.` : "";
+function Actions({ node: { id, name, wanted, tasks, state: currentState } }) {
+  const offlineWarning = isOffline(currentState) ? `${name} is offline: the drain takes effect when it reconnects.` : "";
   /** @type {(state: string, done: string) => (fields: Record<string, string>) => Promise<string>} */
-  const set = (state, done) => async ({ seconds }) => {
+  const setState = (state, message) => async ({ seconds }) => {
     await write("PATCH", `nodes/${id}`, { state, deadline_ms: seconds ? Number(seconds) * 1000 : undefined });
-    return done;
+    return message;
   };
   return html`
     ${wanted !== "ready" && html`
-      <${Action} label="Make ready" title="Make ${name} ready?" run=${set("ready", `${name} may take tasks again.`)}>
-        <p>It takes tasks again.</p>
+      <${Action} label="Make ready" title="Make ${name} ready?" run=${setState("ready", `${name} accepts tasks again.`)}>
+        <p>The worker will accept tasks again.</p>
       <//>`}
     ${wanted === "ready" && html`
-      <${Action} label="Standby" title="Put ${name} on standby?" run=${set("standby", `${name} gets no new tasks.`)}>
+      <${Action} label="Standby" title="Put ${name} on standby?" run=${setState("standby", `${name} gets no new tasks.`)}>
         <p>Its tasks keep running, and it gets no new ones.</p>
       <//>`}
     ${wanted !== "drained" && html`
-      <${Action} label="Drain" harmful title="Drain ${name}?" run=${set("drained", `Requested the drain of ${name}. ${waits}`)}>
-        <p>This stops ${count(tasks, "task")}. Those that can run elsewhere move to other workers.</p>
-        ${waits && html`<p class="error">${waits}</p>`}
+      <${Action} label="Drain" destructive title="Drain ${name}?" run=${setState("drained", `Requested the drain of ${name}. ${offlineWarning}`)}>
+        <p>This stops ${formatCount(tasks, "task")}. Those that can run elsewhere move to other workers.</p>
+        ${offlineWarning && html`<p class="error">${offlineWarning}</p>`}
         <label>Seconds until SIGKILL <input name="seconds" type="number" min="1" max="86400" placeholder="default" /></label>
       <//>`}`;
 }
@@ -108,22 +108,22 @@ function Actions({ node: { id, name, wanted, tasks, state: now } }) {
 async function loadData(id) {
   /** @type {DataLine[]} */
   const [line] = await getLines("data", { where: `id=${id}`, timeout: "5s", consistency: null });
-  if (!line?.data) throw new ApiError(line?.error?.detail ?? "the worker does not answer", 503);
+  if (!line?.data) throw new ApiError(line?.error?.detail ?? "the worker does not respond", 503);
   return line.data;
 }
 
 /** @param {{node: Node}} props */
-function Data({ node }) {
-  const isAway = isOffline(node.state);
-  const live = useLive(async () => (isAway ? [] : loadData(node.id)), [node.id, node.state, node.tasks], DATA_INTERVAL);
+function DataDirs({ node }) {
+  const isDisconnected = isOffline(node.state);
+  const live = useLive(async () => (isDisconnected ? [] : loadData(node.id)), [node.id, node.state, node.tasks], DATA_POLL_INTERVAL_MS);
   return html`
     <${Panel} title="Data" id="data">
-      ${isAway ? html`<${Note}>Unknown while the worker is not connected.<//>` : loaded(live, (folders) =>
-        table(folders, { key: (folder) => folder.path, empty: "No app has data here." }, [
-          ["Instance", (folder) => html`<span title=${folder.path}>${folder.instance}</span>${detail(folder.copy ? "set aside" : "")}`],
-          ["Policy", (folder) => folder.policy],
-          ["Size", (folder) => size(folder.size), "number"],
-          ["Last used", (folder) => (folder.in_use ? "in use" : when(folder.last_used))],
+      ${isDisconnected ? html`<${Note}>Unknown while the worker is not connected.<//>` : renderLive(live, (dirs) =>
+        table(dirs, { key: (dir) => dir.path, empty: "No app has data here." }, [
+          ["Instance", (dir) => html`<span title=${dir.path}>${dir.instance}</span>${detail(dir.copy ? "set aside" : "")}`],
+          ["Policy", (dir) => dir.policy],
+          ["Size", (dir) => formatSize(dir.size), "number"],
+          ["Last used", (dir) => (dir.in_use ? "in use" : relativeTime(dir.last_used))],
         ]))}
     <//>`;
 }

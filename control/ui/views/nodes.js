@@ -1,26 +1,29 @@
 // The list of nodes.
 
 import { get, getPage } from "../api.js";
-import { count, words } from "../format.js";
+import { formatCount, humanize } from "../format.js";
 import { html } from "../html.js";
 import { useLive } from "../live.js";
-import { Heading, PAGE, Pager, Panel, chips, detail, loaded, table, when } from "../parts.js";
+import { Heading, PAGE_SIZE, Pager, Panel, chips, detail, relativeTime, renderLive, table } from "../parts.js";
 import { link } from "../route.js";
 import { SelectorBox } from "../selector.js";
 import { Legend, Meter, State } from "../states.js";
 
 /** @import { Node, Summary } from "api" */
 
-/** @param {Node} node What its state alone does not say. */
-export function nodeRemark({ state, wanted, reason, clone }) {
-  const isReached = !wanted || wanted === state || (wanted === "drained" && state === "stopped");
-  const remarks = [
+/**
+ * Describes what a node's state alone does not show.
+ * @param {Node} node
+ */
+export function nodeNote({ state, wanted, reason, clone }) {
+  const isInDesiredState = !wanted || wanted === state || (wanted === "drained" && state === "stopped");
+  const notes = [
     clone && "a second process uses this node id",
     reason,
-    !isReached && wanted !== "ready" && `${wanted === "drained" ? "drain" : words(wanted)} requested`,
+    !isInDesiredState && wanted !== "ready" && `${wanted === "drained" ? "drain" : humanize(wanted)} requested`,
     state === "stopped" && "drained",
   ];
-  return remarks.filter(Boolean).join("; ");
+  return notes.filter(Boolean).join("; ");
 }
 
 /** @param {Node} node */
@@ -31,28 +34,28 @@ export const loadMeter = ({ machine }) =>
 export function Nodes({ query: { where, after } }) {
   /** @type {import("../live.js").Live<[import("../api.js").Page<Node>, Summary]>} */
   const live = useLive(
-    () => Promise.all([getPage("nodes", { where, after, limit: PAGE, machines: true }), get("summary/nodes", { where })]),
+    () => Promise.all([getPage("nodes", { where, after, limit: PAGE_SIZE, machines: true }), get("summary/nodes", { where })]),
     [where, after],
   );
   const summary = live.data?.[1];
   const legend = summary && html`<div class=${live.stale ? "stale" : ""}><${Legend} counts=${summary.counts} /></div>`;
   return html`
     <${Heading} title="Nodes"><${SelectorBox} /><//>
-    <${Panel} title=${summary ? count(summary.total, "node") : "Nodes"} tools=${legend}>
-      ${loaded(live, ([{ items, next }]) => html`
+    <${Panel} title=${summary ? formatCount(summary.total, "node") : "Nodes"} tools=${legend}>
+      ${renderLive(live, ([{ items, next }]) => html`
         ${table(items, { key: (node) => node.id, empty: "No node matches." }, [
           ["Name", (node) => html`
             <a href=${link("nodes", node.id)}>${node.name}</a>
             ${node.same_name.length > 0 && html` <span class="muted">#${node.short_id}</span>`}
             ${node.roles.includes("control") && html` <span class="tag">control</span>`}`],
-          ["State", (node) => html`<${State} state=${node.state} />${detail(nodeRemark(node))}`],
+          ["State", (node) => html`<${State} state=${node.state} />${detail(nodeNote(node))}`],
           ["Labels", (node) => chips(node.labels), "wide"],
           ["Tasks", (node) => node.roles.includes("worker") && node.tasks, "number"],
           ["Load", loadMeter, "wide"],
           ["Memory", (node) => html`<${Meter} used=${node.machine?.memory_used} />`, "wide"],
           ["Disk", (node) => html`<${Meter} used=${node.machine?.disk_used} />`, "wide"],
           ["Version", (node) => node.version, "wide"],
-          ["Since", (node) => when(node.since), "wide"],
+          ["Since", (node) => relativeTime(node.since), "wide"],
         ])}
         <${Pager} next=${next} />`)}
     <//>`;

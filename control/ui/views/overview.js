@@ -1,13 +1,13 @@
-// The first screen: what is wrong now. The server does all the counting, so its cost in bytes does not grow with the fleet.
+// The overview of current problems. The server does all the counting, so the responses do not grow with the fleet.
 
-import { get, getPage, isLimited } from "../api.js";
-import { count, number } from "../format.js";
+import { get, getPage, isSiteLimited } from "../api.js";
+import { formatCount, formatNumber } from "../format.js";
 import { html } from "../html.js";
 import { useLive } from "../live.js";
-import { Choice, Heading, Note, Panel, loaded } from "../parts.js";
+import { Heading, Note, Panel, Select, renderLive } from "../parts.js";
 import { link, setQuery } from "../route.js";
 import { SelectorBox, allOf, hasLabel } from "../selector.js";
-import { Bar, Legend, total, trouble } from "../states.js";
+import { Bar, Legend, problemCount, total } from "../states.js";
 import { memberState } from "./control.js";
 import { RecentEvents } from "./events.js";
 import { instanceTable } from "./instances.js";
@@ -20,37 +20,37 @@ import { Problems } from "./problems.js";
 /**
  * @typedef {object} Fleet
  * @property {Summary} workers
- * @property {Page<Node>} away
- * @property {Summary} tasks By instance, with states.
- * @property {Summary} unhealthy Tasks, by instance.
- * @property {Task[]} stuck A few tasks that do not run, for their reasons.
+ * @property {Page<Node>} offline The first few disconnected workers.
+ * @property {Summary} tasks Grouped by instance, with states.
+ * @property {Summary} unhealthy Unhealthy tasks, grouped by instance.
+ * @property {Task[]} stuck A sample of failed and pending tasks, whose reasons serve as examples.
  * @property {Page<Instance>} instances
  * @property {Admission[]} admissions
  */
 
-const GROUPS = 48;
-const NAMED_WORKERS = 5;
-const EXAMPLES = 20;
-const CHECKED_INSTANCES = 100;
-const LISTED_INSTANCES = 8;
-/** Labels to group by unless the operator picks one, best first. Without them the most common label is used. */
-const USUAL = ["site", "dc", "datacenter", "region", "zone", "location"];
+const MAX_GROUPS = 48;
+const MAX_LISTED_WORKERS = 5;
+const MAX_SAMPLE_TASKS = 20;
+const MAX_CHECKED_INSTANCES = 100;
+const MAX_LISTED_INSTANCES = 8;
+/** The default labels to group by, in order of preference. If none exists, the most common label is used. */
+const DEFAULT_GROUP_LABELS = ["site", "dc", "datacenter", "region", "zone", "location"];
 
 /**
  * @param {string} [where]
  * @returns {Promise<Fleet>}
  */
 async function loadFleet(where) {
-  const [workers, away, tasks, unhealthy, stuck, instances, admissions] = await Promise.all([
+  const [workers, offline, tasks, unhealthy, stuck, instances, admissions] = await Promise.all([
     get("summary/nodes", { where: allOf(where, "role=worker") }),
-    getPage("nodes", { where: allOf(where, "role=worker && state=not_connected"), limit: NAMED_WORKERS }),
+    getPage("nodes", { where: allOf(where, "role=worker && state=not_connected"), limit: MAX_LISTED_WORKERS }),
     get("summary/tasks", { where, by: "instance", states: true }),
     get("summary/tasks", { where, by: "instance", unhealthy: true }),
-    get("tasks", { where, state: "failed,pending", limit: EXAMPLES }),
-    getPage("instances", { brief: true, limit: CHECKED_INSTANCES }),
-    isLimited() ? [] : get("admissions"),
+    get("tasks", { where, state: "failed,pending", limit: MAX_SAMPLE_TASKS }),
+    getPage("instances", { brief: true, limit: MAX_CHECKED_INSTANCES }),
+    isSiteLimited() ? [] : get("admissions"),
   ]);
-  return { workers, away, tasks, unhealthy, stuck, instances, admissions };
+  return { workers, offline, tasks, unhealthy, stuck, instances, admissions };
 }
 
 /** @param {import("../app.js").ViewProps} props */
@@ -58,20 +58,20 @@ export function Overview({ query: { where, by }, contact }) {
   const fleet = useLive(() => loadFleet(where), [where]);
   return html`
     <${Heading} title="Overview"><${SelectorBox} /><//>
-    ${loaded(fleet, (data) => html`<${Totals} fleet=${data} cluster=${contact.data?.cluster} where=${where} />`)}
+    ${renderLive(fleet, (data) => html`<${Totals} fleet=${data} cluster=${contact.data?.cluster} where=${where} />`)}
     <div class="columns">
       <div>
         <${Panel} title="Needs attention" id="problems">
-          ${loaded(fleet, (data) => html`<${Problems} fleet=${data} contact=${contact} stale=${fleet.stale} where=${where} />`)}
+          ${renderLive(fleet, (data) => html`<${Problems} fleet=${data} contact=${contact} stale=${fleet.stale} where=${where} />`)}
         <//>
         <${Groups} where=${where} by=${by} />
       </div>
       <div>
         <${Panel} title="Instances" tools=${html`<a href=${link("instances", "", { where })}>All instances</a>`}>
-          ${loaded(fleet, ({ instances, tasks }) => {
-            const bad = (/** @type {Instance} */ each) => trouble(tasks.states?.[each.instance] ?? {}) + each.pending;
-            const listed = instances.items.filter((each) => each.wanted !== "stopped").sort((a, b) => bad(b) - bad(a));
-            return instanceTable(listed.slice(0, LISTED_INSTANCES), tasks, { where, brief: true });
+          ${renderLive(fleet, ({ instances, tasks }) => {
+            const problems = (/** @type {Instance} */ item) => problemCount(tasks.states?.[item.instance] ?? {}) + item.pending;
+            const listed = instances.items.filter((item) => item.wanted !== "stopped").sort((a, b) => problems(b) - problems(a));
+            return instanceTable(listed.slice(0, MAX_LISTED_INSTANCES), tasks, { where, brief: true });
           })}
         <//>
         <${RecentEvents} where=${where} />
@@ -80,75 +80,75 @@ export function Overview({ query: { where, by }, contact }) {
 }
 
 /** @param {Counts[]} all */
-function sum(all) {
+function mergeCounts(all) {
   /** @type {Counts} */
   const sums = {};
-  for (const [state, each] of all.flatMap(Object.entries)) sums[state] = (sums[state] ?? 0) + each;
+  for (const [state, count] of all.flatMap(Object.entries)) sums[state] = (sums[state] ?? 0) + count;
   return sums;
 }
 
-/** @param {Counts} counts A task that waits for its schedule, or has done its work, is not meant to run now. */
-const expected = (counts) => total(counts) - (counts.scheduled ?? 0) - (counts.complete ?? 0);
+/** @param {Counts} counts Scheduled and completed tasks are not expected to be running. */
+const expectedTotal = (counts) => total(counts) - (counts.scheduled ?? 0) - (counts.complete ?? 0);
 
 /** @param {{fleet: Fleet, cluster?: ClusterStatus, where?: string}} props */
 function Totals({ fleet, cluster, where }) {
   /** @type {(title: string, counts: Counts, good: string, href: (state: string) => string) => unknown} */
-  const card = (title, counts, good, href) => html`
+  const card = (title, counts, healthyState, href) => html`
     <section class="panel total">
       <h2>${title}</h2>
-      <p class="figure"><strong>${number(counts[good] ?? 0)}</strong> of ${number(expected(counts))} ${good}</p>
+      <p class="figure"><strong>${formatNumber(counts[healthyState] ?? 0)}</strong> of ${formatNumber(expectedTotal(counts))} ${healthyState}</p>
       <${Bar} counts=${counts} /><${Legend} counts=${counts} href=${href} />
     </section>`;
-  const controls = cluster && sum(cluster.members.map((member) => ({ [memberState(member, cluster.quorum)]: 1 })));
+  const controls = cluster && mergeCounts(cluster.members.map((member) => ({ [memberState(member, cluster.quorum)]: 1 })));
   return html`
     <div class="totals">
       ${card("Workers", fleet.workers.counts, "ready", (state) =>
         link("nodes", "", { where: allOf(where, "role=worker", state === "unknown" ? "" : `state=${state}`) }))}
-      ${card("Tasks", sum(Object.values(fleet.tasks.states ?? {})), "running", (state) => link("tasks", "", { where, state }))}
+      ${card("Tasks", mergeCounts(Object.values(fleet.tasks.states ?? {})), "running", (state) => link("tasks", "", { where, state }))}
       ${controls && card("Control nodes", controls, "connected", () => link("control"))}
     </div>`;
 }
 
 /**
  * @param {string} [where]
- * @param {string} [wanted]
+ * @param {string} [selectedLabel]
  * @returns {Promise<{labels: string[], by?: string, groups?: Summary}>}
  */
-async function loadGroups(where, wanted) {
+async function loadGroups(where, selectedLabel) {
   const workers = allOf(where, "role=worker");
   /** @type {Summary} */
   const { counts } = await get("summary/nodes", { where: workers, by: "labels", limit: 30 });
   const labels = Object.keys(counts).sort((a, b) => counts[b] - counts[a]);
-  const by = wanted ?? USUAL.find((name) => labels.includes(name)) ?? labels.at(0);
-  const groups = await get("summary/nodes", { where: workers, by: by ? `label:${by}` : "version", states: true, limit: GROUPS });
+  const by = selectedLabel ?? DEFAULT_GROUP_LABELS.find((name) => labels.includes(name)) ?? labels.at(0);
+  const groups = await get("summary/nodes", { where: workers, by: by ? `label:${by}` : "version", states: true, limit: MAX_GROUPS });
   return { labels, by, groups };
 }
 
 /** @param {{where?: string, by?: string}} props */
-function Groups({ where, by: wanted }) {
-  const live = useLive(() => loadGroups(where, wanted), [where, wanted]);
-  const { labels = [], by = wanted } = live.data ?? {};
+function Groups({ where, by: selectedLabel }) {
+  const live = useLive(() => loadGroups(where, selectedLabel), [where, selectedLabel]);
+  const { labels = [], by = selectedLabel } = live.data ?? {};
   const options = by && [...new Set([by, ...labels])].sort().map((name) => [name, name]);
-  const choice = options && html`<${Choice} label="Group by" value=${by} options=${options} onChange=${(/** @type {string} */ by) => setQuery({ by })} />`;
+  const labelSelect = options && html`<${Select} label="Group by" value=${by} options=${options} onChange=${(/** @type {string} */ by) => setQuery({ by })} />`;
   const tile = (/** @type {[string, Counts]} */ [value, counts]) => html`
     <li key=${value}>
-      <a class=${trouble(counts) ? "tile troubled" : "tile"} href=${link("nodes", "", { where: allOf(where, by ? hasLabel(by, value) : `version=${value}`) })}>
+      <a class=${problemCount(counts) ? "tile has-problems" : "tile"} href=${link("nodes", "", { where: allOf(where, by ? hasLabel(by, value) : `version=${value}`) })}>
         <strong>${!by ? `Version ${value}` : value === "true" ? by : value || `no ${by}`}</strong>
         <${Bar} counts=${counts} /><${Legend} counts=${counts} />
       </a>
     </li>`;
   return html`
-    <${Panel} title="Fleet" id="fleet" tools=${choice}>
-      ${loaded(live, ({ groups }) => {
+    <${Panel} title="Fleet" id="fleet" tools=${labelSelect}>
+      ${renderLive(live, ({ groups }) => {
         const sorted = Object.entries(groups?.states ?? {}).sort(
-          ([a, first], [b, second]) => trouble(second) - trouble(first) || a.localeCompare(b, "en", { numeric: true }));
+          ([a, first], [b, second]) => problemCount(second) - problemCount(first) || a.localeCompare(b, "en", { numeric: true }));
         if (!sorted.length) {
           return where ? html`<${Note}>No worker matches.<//>`
             : html`<${Note}>No workers yet. To add one: <code>longshore token create NAME --scope join</code><//>`;
         }
         return html`
           <ul class="tiles">${sorted.map(tile)}</ul>
-          ${groups?.omitted && html`<${Note}>And ${count(groups.omitted, "more group")}, none with more workers offline. Filter to see them.<//>`}
+          ${groups?.omitted && html`<${Note}>And ${formatCount(groups.omitted, "more group")}, none with more workers offline. Filter to see them.<//>`}
           ${!by && html`<${Note}>Label workers to group them: <code>longshore node label NODE site=berlin</code><//>`}`;
       })}
     <//>`;

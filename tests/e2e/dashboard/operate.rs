@@ -79,7 +79,10 @@ fn the_page_operates_the_cluster_and_shows_failures_live() {
     page.go("#/nodes/worker-2");
     for (button, action) in [("Restart", "restart"), ("Drain", "drain")] {
         page.click("main button", button);
-        page.wait_texts("dialog .error", &[&format!("worker-2 is offline: the {action} waits until it is back.")]);
+        page.wait_texts(
+            "dialog .error",
+            &[&format!("worker-2 is offline: the {action} takes effect when it reconnects.")],
+        );
         page.click("dialog[open] button", "Cancel");
         page.wait_texts("dialog", &[]);
     }

@@ -66,9 +66,9 @@ fn markup_is_escaped_and_the_page_reflects_the_tokens_scope() {
     page.wait_texts("#topics .state", &["1 behind"]);
     page.go("#/events?after=abc");
     page.wait_texts("#events .error code", &["after"]);
-    let mended = "return import('./format.js').then(({mended}) =>
-        ['a ended: ended with code 7', 'b: its last run: ended with code 7'].map(mended))";
-    assert_eq!(page.run(mended), json!(["a ended with code 7", "b: its last run ended with code 7"]));
+    let tidy_script = "return import('./format.js').then(({tidyLegacyText}) =>
+        ['a ended: ended with code 7', 'b: its last run: ended with code 7'].map(tidyLegacyText))";
+    assert_eq!(page.run(tidy_script), json!(["a ended with code 7", "b: its last run ended with code 7"]));
     page.go("#/?by=note");
     page.click("#fleet .tile strong", MARKUP);
     page.wait_texts("td a", &["worker-1"]);
@@ -104,7 +104,7 @@ fn edit_a_key<'a>(browser: &'a Browser, cluster: &Cluster) -> Page<'a> {
     page.click(".heading button", "Edit");
     cluster.cli(0).text(&["kv", "put", "plain", "newer"]);
     page.click("dialog[open] button", "Save");
-    page.wait_texts("dialog .error, #value pre", &["newer", "Not done. The key has changed meanwhile."]);
+    page.wait_texts("dialog .error, #value pre", &["newer", "Not done. The key has changed since it was loaded."]);
     page.click("dialog[open] button", "Cancel");
     page.click(".heading button", "Edit");
     page.type_into("dialog textarea", "\u{e010} still");
