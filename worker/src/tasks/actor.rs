@@ -31,7 +31,8 @@ pub(super) struct Actor {
     runs: Runs,
     pub(super) statuses: watch::Sender<Vec<TaskStatus>>,
     pub(super) exclusive: watch::Sender<LeaseNeeds>,
-    /// Set once the worker is shutting down, which prevents new starts. The senders are dropped when no task is running.
+    /// Set once the worker is shutting down, which prevents new starts. The senders are dropped when no task is
+    /// running.
     stopping: Option<Vec<oneshot::Sender<()>>>,
 }
 
@@ -191,7 +192,7 @@ impl Actor {
         match order {
             Order::Start(spec) => return self.order_start(*spec, epoch, secrets).await,
             Order::Stop { task, grace_ms } => self.order_stop(&task, grace_ms, epoch).await,
-            Order::SetState { wanted } => self.context.status.obey(wanted),
+            Order::SetState { wanted: desired } => self.context.status.obey(desired),
             Order::DropArchives { digests } => {
                 let failed = |error| Failure::unknown(Code::Internal, format!("cannot remove an archive: {error}"));
                 self.drop_archives(digests).await.map_err(failed)?;

@@ -75,7 +75,7 @@ impl Archives {
     /// Returns the directory of a cached archive, and refreshes its last-use time.
     pub(crate) fn find(&self, digest: Digest) -> Option<PathBuf> {
         self.notes().used.insert(digest, Instant::now());
-        self.held.borrow().contains(&digest).then(|| self.path(digest))
+        if self.held.borrow().contains(&digest) { Some(self.path(digest)) } else { None }
     }
 
     /// Whether an archive is cached and intact. This may read the whole archive.
@@ -144,8 +144,8 @@ impl Archives {
         true
     }
 
-    /// Periodically detects deleted archives while their tasks are still running, because the link to the cluster may be
-    /// down at a task's next start.
+    /// Periodically detects deleted archives while their tasks are still running, because the link to the cluster may
+    /// be down at a task's next start.
     async fn sweep(self: Arc<Self>) {
         loop {
             tokio::time::sleep(SWEEP).await;

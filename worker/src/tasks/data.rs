@@ -101,7 +101,8 @@ impl DataStore {
                 Some(_) => {}
                 None if entry.app != own.app => fallbacks.push(entry),
                 None if record.revision >= app_removed || entry.is_undated()? => current.push(entry),
-                // Release 0.1.0 may have used the directory since without recording it, so this removal must not delete it.
+                // Release 0.1.0 may have used it since without updating the record, so this removal must not delete
+                // the directory.
                 None if entry.is_for_requests() => {
                     entry.write(Record { revision: app_removed, ..record })?;
                     self.set_aside(&entry, None)?;

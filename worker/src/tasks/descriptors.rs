@@ -34,7 +34,8 @@ pub(super) fn provide(tasks: usize) -> io::Result<()> {
     let most = limit.saturating_sub(RESERVED.min(limit / 2) + descriptors_for_api() as u64) / PER_TASK;
     if tasks > most {
         return Err(io::Error::other(format!(
-            "the worker's limit of {limit} open files allows {most} tasks; raise it (LimitNOFILE= in the systemd unit, or ulimit -Hn)"
+            "the worker's limit of {limit} open files allows {most} tasks; raise it (LimitNOFILE= in the systemd \
+             unit, or ulimit -Hn)"
         )));
     }
     Ok(())

@@ -74,7 +74,8 @@ pub(super) struct Plan {
     pub(super) soft_open_files: Option<u64>,
     pub(super) cgroup: Cgroup,
     pub(super) pause: Pause,
-    /// For a container: the idempotent command that removes it, as binary, subcommand, engine socket and container name.
+    /// For a container: the idempotent command that removes it, as binary, subcommand, engine socket and container
+    /// name.
     pub(super) cleanup: Vec<OsString>,
     /// Sent instead of SIGTERM. It is fixed for the run, so a guard of an earlier release never has to understand it.
     #[serde(default, skip_serializing_if = "is_default")]

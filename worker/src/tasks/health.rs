@@ -121,8 +121,8 @@ impl Tally {
         Verdict::Unknown(error.to_string())
     }
 
-    /// Records a check that the worker could not run. A brief shortage of descriptors or memory is tolerated as often as
-    /// a failed check is.
+    /// Records a check that the worker could not run. A brief shortage of descriptors or memory is tolerated as often
+    /// as a failed check is.
     fn miss(&mut self, error: &io::Error) -> Option<Verdict> {
         self.missed = self.missed.saturating_add(1);
         if self.missed == self.check.failures { Some(self.unknown(error)) } else { None }

@@ -29,7 +29,7 @@ const ARCHIVE_BYTES: u64 = 1 << 30;
 const ASK_EVERY: Duration = Duration::from_secs(40);
 /// The poll interval on a metered link.
 const ASK_METERED: Duration = Duration::from_secs(600);
-/// How often ages and sizes are checked, which reads many directories.
+/// How often ages and sizes are checked. The check is expensive, because it reads many directories.
 const MEASURE_EVERY: Duration = Duration::from_secs(600);
 /// Limits the cleanup of containers and images, so that a hung engine cannot block the removal of files.
 const ENGINE_WAIT: Duration = Duration::from_secs(15);
@@ -45,7 +45,7 @@ pub(super) struct Garbage {
     pub(super) archives: Vec<Digest>,
 }
 
-/// Keeps the disk reserve large enough for all tasks.
+/// Periodically refills the disk reserve, so that it stays large enough for all tasks.
 pub(super) async fn keep_reserve(context: Arc<Context>) {
     let mut in_use = context.data.in_use.subscribe();
     let mut has_warned = false;

@@ -94,10 +94,15 @@ fn is_closed(folder: &Path) -> bool {
 /// Returns the installation prefix of a script's interpreter, such as `/root/python` for `#!/root/python/bin/python3`.
 /// If the interpreter is a symlink, also returns the prefix of its target.
 fn installations(program: &Path) -> Vec<PathBuf> {
-    let named = interpreter(program).filter(|path| path.is_absolute() && path.is_file());
-    let real = named.as_ref().and_then(|path| path.canonicalize().ok());
+    let interpreter_path = interpreter(program).filter(|path| path.is_absolute() && path.is_file());
+    let real = interpreter_path.as_ref().and_then(|path| path.canonicalize().ok());
     let installation = |path: PathBuf| Some(path.parent().filter(|bin| bin.ends_with("bin"))?.parent()?.to_owned());
-    [named, real].into_iter().flatten().filter_map(installation).filter(|folder| is_of_root(folder)).collect()
+    [interpreter_path, real]
+        .into_iter()
+        .flatten()
+        .filter_map(installation)
+        .filter(|folder| is_of_root(folder))
+        .collect()
 }
 
 /// Whether a path has no symlinks, and root or the worker's user owns all its directories. The app chooses the path,

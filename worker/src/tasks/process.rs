@@ -80,8 +80,8 @@ impl Process {
 
     /// Waits for the process to exit, and kills the rest of its group. Returns the exit code if it was our child.
     ///
-    /// A child is still a zombie at that point, so its pid cannot have been reused. Any other process is reaped by init,
-    /// and its group id could be reused only if the whole pid range wrapped around within microseconds.
+    /// A child is still a zombie at that point, so its pid cannot have been reused. Any other process is reaped by
+    /// init, and its group id could be reused only if the whole pid range wrapped around within microseconds.
     pub(crate) async fn ended(self, child: Option<Child>) -> Option<i32> {
         self.gone().await;
         signal_group(self.pid, Signal::KILL);

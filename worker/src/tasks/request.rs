@@ -47,7 +47,7 @@ impl Supervisor {
         let entry = request.entry.clone();
         let context = self.context.clone();
         let sender = self.sender.clone();
-        let starting = tokio::task::spawn_blocking(move || {
+        let start = tokio::task::spawn_blocking(move || {
             let answering = Some(context.users.begin_answer(&workload.app));
             let running = Running { app: workload.app.clone(), answering, sender };
             let made = context.data.prepare(&workload).and_then(|user| {
@@ -60,7 +60,7 @@ impl Supervisor {
                 spawn_request(&workload, &name, &entry, &context, user).map_err(|error| failed(&error.to_string()))?;
             Ok((child, running))
         });
-        starting.await.map_err(|error| failed(&error.to_string()))?
+        start.await.map_err(|error| failed(&error.to_string()))?
     }
 }
 

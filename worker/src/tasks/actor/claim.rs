@@ -45,6 +45,6 @@ impl Claiming {
     /// Returns the latest response, unless an earlier call has returned it.
     pub(super) fn take(&mut self) -> Option<Result<(), Failure>> {
         let response = self.answers.borrow_and_update();
-        response.has_changed().then(|| response.clone())
+        if response.has_changed() { Some(response.clone()) } else { None }
     }
 }

@@ -93,8 +93,8 @@ impl Task {
         }
     }
 
-    /// Renders the templates again after a label change, and restarts the run if the result differs. If rendering fails,
-    /// the run continues and the task's status reports the error.
+    /// Renders the templates again after a label change, and restarts the run if the result differs. If rendering
+    /// fails, the run continues and the task's status reports the error.
     pub(super) async fn follow_labels(&mut self) {
         let spec = self.machine.spec();
         if spec.paused || self.machine.is_orphan() || !self.labels.has_changed().unwrap_or(false) {

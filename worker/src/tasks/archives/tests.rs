@@ -129,7 +129,7 @@ async fn concurrent_fetches_share_one_resumed_transfer_after_restart() {
         archives.receive(digest, size, &scene.owner.bytes[..]).await
     };
     tokio::select! {
-        result = archives.receive(digest, size, stream) => panic!("the transfer finished before the last byte: {result:?}"),
+        result = archives.receive(digest, size, stream) => panic!("finished before the last byte: {result:?}"),
         result = second => assert_eq!(result.unwrap_err().code, Code::Busy),
     }
     let archives = scene.start().await;

@@ -63,7 +63,8 @@ impl Entry {
         name(&self.holder).rsplit_once('-')?.1.parse().ok()
     }
 
-    /// Whether this is only a symlink to where the data was moved. An operator's symlink to another disk counts as data.
+    /// Whether this is only a symlink to where the data was moved. An operator's symlink to another disk counts as
+    /// data.
     pub(super) fn is_forward(&self) -> bool {
         self.path().read_link().is_ok_and(|target| target.starts_with("../..") && target.iter().count() == 5)
     }

@@ -130,10 +130,10 @@ fn refresh_updates_mtime_but_not_last_use() {
         append(&store, &spec(task, 1, 0), "x");
         let folder = fs::File::open(dir.path().join(aged)).unwrap();
         folder.set_modified(UNIX_EPOCH).unwrap();
-        let listed = store.list().unwrap();
+        let listing = store.list().unwrap();
         store.refresh().unwrap();
         assert!(folder.metadata().unwrap().mtime() > 0);
-        assert_eq!(store.list().unwrap(), listed);
+        assert_eq!(store.list().unwrap(), listing);
     }
 }
 

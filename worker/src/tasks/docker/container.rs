@@ -73,7 +73,7 @@ impl Container {
     /// outcome. Blocks.
     pub(in crate::tasks) fn run(&self, plan: &Plan, started: impl FnOnce()) -> Result<i32, End> {
         let not_started = |why| End::NotStarted { why, permanent: false };
-        let running = async {
+        let run_to_exit = async {
             let docker = self.engine.client().map_err(|error| not_started(explain(error)))?;
             let login = plan.launch.variables.0.get(Login::VARIABLE).and_then(|value| Login::parse(value));
             let no_image = |error| not_started(format!("cannot get the image '{}': {}", self.image, explain(error)));
@@ -85,7 +85,7 @@ impl Container {
             let code = self.follow(&docker, output, plan.stop_signal, started).await.map_err(lost)?;
             self.check_memory(&docker, code).await
         };
-        block_on(running).map_err(|error| not_started(error.to_string()))?
+        block_on(run_to_exit).map_err(|error| not_started(error.to_string()))?
     }
 
     async fn start(&self, docker: &Docker, config: ContainerCreateBody) -> Result<Output, Error> {
@@ -195,7 +195,7 @@ impl Container {
             read_only: Some(target != DATA),
             ..Default::default()
         });
-        let signed = |number: u64| i64::try_from(number).unwrap_or(i64::MAX);
+        let to_i64 = |number: u64| i64::try_from(number).unwrap_or(i64::MAX);
         let files =
             |most| vec![ResourcesUlimits { name: Some("nofile".to_owned()), soft: Some(most), hard: Some(most) }];
         let Limits { memory, cpu, open_files } = self.limits;
@@ -210,12 +210,12 @@ impl Container {
             init: Some(true),
             // The guard stores the output.
             log_config: Some(HostConfigLogConfig { typ: Some("none".to_owned()), config: None }),
-            pids_limit: Some(signed(MAX_PROCESSES)),
-            memory: memory.map(signed),
-            memory_swap: memory.map(signed),
+            pids_limit: Some(to_i64(MAX_PROCESSES)),
+            memory: memory.map(to_i64),
+            memory_swap: memory.map(to_i64),
             cpu_period: cpu.map(|_| CPU_PERIOD),
             cpu_quota: cpu.map(|thousandths| i64::from(thousandths) * CPU_PERIOD / 1000),
-            ulimits: open_files.map(signed).map(files),
+            ulimits: open_files.map(to_i64).map(files),
             ..Default::default()
         }
     }

@@ -74,10 +74,10 @@ async fn load(docker: &Docker, archive: &Path, file: &str) -> Result<String, Err
     let new_name = name.clone();
     let body =
         bollard::body_try_stream(ReaderStream::with_capacity(Receiver::from_owned_fd(reader.into())?, 64 * 1024));
-    let copying = tokio::task::spawn_blocking(move || rename(saved, &new_name, writer));
+    let retag_task = tokio::task::spawn_blocking(move || rename(saved, &new_name, writer));
     let docker = docker.clone().with_timeout(LOAD);
     let loaded = docker.import_image(ImportImageOptions::default(), body, None).try_for_each(async |_| Ok(())).await;
-    match copying.await.map_err(io::Error::other)? {
+    match retag_task.await.map_err(io::Error::other)? {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
             Err(refused(&format!("{error}; write the file with `docker save`, and do not compress it")))
         }

@@ -82,7 +82,8 @@ impl Cgroup {
                     let _ = fs::create_dir(WITHOUT_SYSTEMD);
                 }
                 for parent in root.into_iter().chain(all.parent()) {
-                    // In a container whose root cgroup has processes, `cpu` alone would make all child cgroups unusable.
+                    // In a container whose root cgroup has processes, `cpu` alone would make all child cgroups
+                    // unusable.
                     if set(parent, "cgroup.subtree_control", "+memory") && quota.is_some() {
                         set(parent, "cgroup.subtree_control", "+cpu");
                     }
@@ -102,7 +103,8 @@ impl Cgroup {
     /// Moves the calling process, which must be single-threaded, into the cgroup. Returns which of the limits that
     /// [`Cgroup::make`] configured are in effect.
     ///
-    /// With cgroup v1 a thread can move itself immediately. Any other move waits for an RCU grace period, 10 ms or more.
+    /// With cgroup v1 a thread can move itself immediately. Any other move waits for an RCU grace period, 10 ms or
+    /// more.
     pub(super) fn join(&self, made: Enforced) -> Enforced {
         let Self::V1 { freezer, memory, cpu } = self else { return made };
         let join = |folder| move_or_remove(folder, "tasks", THIS_THREAD);

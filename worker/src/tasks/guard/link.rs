@@ -127,8 +127,8 @@ impl GuardLink {
         replace(&self.folder.join(PLAN), &serde_json::to_vec(&Plan { rendered: None, ..plan })?)
     }
 
-    /// Determines the outcome of a run whose guard is gone. If the guard was killed, its cleaner may have been killed too,
-    /// so this runs the cleaner again. Blocks.
+    /// Determines the outcome of a run whose guard is gone. If the guard was killed, its cleaner may have been killed
+    /// too, so this runs the cleaner again. Blocks.
     fn recover(&self) -> io::Result<End> {
         let status = match read::<Status>(&self.folder.join(STATUS)) {
             Ok(Status { end: Some(end), .. }) => return Ok(end),
@@ -180,7 +180,7 @@ async fn talk(
     loop {
         let wish = *wishes.borrow();
         let overdue = heard.as_ref().and_then(|status| overdue_at(wish.renewed(status.granted())));
-        let left = overdue.map(|at| at.saturating_sub(boot_ms()));
+        let left = overdue.map(|deadline| deadline.saturating_sub(boot_ms()));
         tokio::select! {
             biased;
             line = lines.next_line() => {

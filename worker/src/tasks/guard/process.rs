@@ -109,7 +109,8 @@ impl Guard<'_> {
         self.save().or_else(|_| std::fs::write(self.folder.join(STATUS), serde_json::to_vec(&self.status)?))
     }
 
-    /// Spawns the launcher and the cleaner. Returns the task's pid, and the socket on which the launcher reports errors.
+    /// Spawns the launcher and the cleaner. Returns the task's pid, and the socket on which the launcher reports
+    /// errors.
     fn start(&mut self) -> io::Result<(i32, net::UnixStream)> {
         self.event(&format!("started: {}", self.plan.title));
         let (launcher, input) = net::UnixStream::pair()?;

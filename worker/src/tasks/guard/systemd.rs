@@ -86,7 +86,7 @@ impl TasksUnit {
     /// Starts the unit unless it is running or has failed to start recently. Blocks.
     pub(super) fn ensure_running(&self) {
         let mut failed = self.failed.lock().unwrap_or_else(PoisonError::into_inner);
-        if self.is_running() || failed.is_some_and(|at| at.elapsed() < RETRY) {
+        if self.is_running() || failed.is_some_and(|failed_at| failed_at.elapsed() < RETRY) {
             return;
         }
         if let Err(error) = self.start() {

@@ -176,8 +176,8 @@ impl Calendar {
         }
     }
 
-    /// Builds the schedule status. It omits the next tick while the task is due, running or paused, so that skipped ticks
-    /// do not change the report.
+    /// Builds the schedule status. It omits the next tick while the task is due, running or paused, so that skipped
+    /// ticks do not change the report.
     pub(super) fn status(&self, spec: &TaskSpec) -> ScheduleStatus {
         ScheduleStatus {
             next_ms: if self.due.is_none() && !spec.paused { self.next } else { None },

@@ -208,7 +208,7 @@ impl Run {
     }
 
     pub(super) fn tick(&mut self, activity: Activity, now: u64) {
-        self.ready |= activity.ready || self.ready_at().is_some_and(|at| at <= now);
+        self.ready |= activity.ready || self.ready_at().is_some_and(|deadline| deadline <= now);
         self.has_followed |= activity.follows;
         self.held.retain(|number, _| !activity.released.contains(number));
         if activity.follows && self.ending.is_none() {
@@ -218,7 +218,7 @@ impl Run {
         let wanted = &self.spec.partitions;
         let differing = held.keys().chain(wanted.keys()).filter(|number| held.get(number) != wanted.get(number));
         self.changing = differing.map(|number| (*number, *self.changing.get(number).unwrap_or(&now))).collect();
-        if self.restart_at().is_some_and(|at| at <= now) {
+        if self.restart_at().is_some_and(|deadline| deadline <= now) {
             self.replace(StopReason::Partitions, now);
         }
         if let Some(deadline) = self.timeout_at()

@@ -83,13 +83,16 @@ impl Guard {
             Err(error) => return self.finish(Err(not_started(&words, &env::var(WORKER).unwrap_or_default(), &error))),
         };
         let ended = CancellationToken::new();
-        let waiting = async {
+        let wait_for_exit = async {
             let result = self.wait(child, &timer).await;
             ended.cancel();
             result
         };
-        let (result, (), ()) =
-            tokio::join!(waiting, self.copy(stdout, Stream::Stdout, &ended), self.copy(stderr, Stream::Stderr, &ended));
+        let (result, (), ()) = tokio::join!(
+            wait_for_exit,
+            self.copy(stdout, Stream::Stdout, &ended),
+            self.copy(stderr, Stream::Stderr, &ended)
+        );
         self.finish(result);
     }
 
@@ -123,14 +126,14 @@ impl Guard {
     async fn copy(&self, mut pipe: pipe::Receiver, stream: Stream, ended: &CancellationToken) {
         let write = |bytes: &[u8]| self.buffer.send_modify(|buffer| buffer.write(stream, bytes));
         let mut chunk = vec![0; CHUNK];
-        let copying = async {
+        let copy_all = async {
             while let Ok(count @ 1..) = pipe.read(&mut chunk).await {
                 write(&chunk[..count]);
                 self.until(Buffer::has_room).await;
             }
         };
         tokio::select! {
-            () = copying => return,
+            () = copy_all => return,
             () = async { ended.cancelled().await; sleep(LAST_OUTPUT).await } => {}
         }
         // If the caller is slow, the command's last output is still in the pipe.
