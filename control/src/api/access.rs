@@ -258,7 +258,7 @@ fn check_token(token: &Token, required: Scope, rule: Rule) -> Result<Site, Failu
         return Err(Failure::new(Code::Unauthenticated, format!("the token '{name}' has expired; {TOKEN_ADVICE}")));
     }
     if *scope < required {
-        let why = format!("the token '{name}' has the scope {scope}; this request needs {required}; {TOKEN_ADVICE}");
+        let why = format!("the token '{name}' has the scope {scope}; this needs {required}; {TOKEN_ADVICE}");
         return Err(Failure::new(Code::Forbidden, why));
     }
     let site = Site::of(token);
