@@ -1,4 +1,4 @@
-//! Who may connect: credentials, tokens and admissions.
+//! Authentication state: credentials, tokens and worker admissions.
 
 pub(crate) mod admission;
 pub(crate) mod credentials;
@@ -15,7 +15,7 @@ use std::fmt;
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
-/// Credentials, tokens and admissions, on top of [`Nodes`].
+/// The state layer that adds credentials, tokens and admissions to [`Nodes`].
 #[derive(Clone, Default)]
 pub struct Auth {
     pub(crate) below: Nodes,
@@ -46,17 +46,17 @@ impl fmt::Debug for Auth {
 }
 
 impl Auth {
-    /// A credential, revoked ones included.
+    /// Looks up a credential by name. Includes revoked credentials.
     pub fn credential(&self, name: &str) -> Option<&Credential> {
         self.credentials.get(name).map(Arc::as_ref)
     }
 
-    /// All credentials, by name, revoked ones included.
+    /// Iterates over all credentials in name order, including revoked ones.
     pub fn credentials(&self) -> impl Iterator<Item = &Credential> {
         self.credentials.values().map(Arc::as_ref)
     }
 
-    /// Whether the credentials cannot differ from those of `other`, an earlier or later clone. Compares pointers.
+    /// Whether the credentials are certainly unchanged from `other`, an earlier or later clone. Only compares pointers.
     pub fn same_credentials(&self, other: &Self) -> bool {
         self.credentials.ptr_eq(&other.credentials)
     }

@@ -1,7 +1,7 @@
-//! What can be asked of the state machine, and what it answers.
+//! The Raft commands of the state machine.
 //!
-//! These types are stored in the Raft log and travel between control nodes: add fields with a serde default, add
-//! variants, never change or reuse one.
+//! These types are stored in the Raft log and sent between control nodes. Add variants, or fields with a serde default,
+//! but never change or reuse one.
 
 mod level;
 
@@ -28,364 +28,301 @@ use longshore_wire::worker::Fence;
 use longshore_wire::{ClusterId, Digest, Epoch, Labels, NodeId, Note, RequestId, TaskId};
 use serde::{Deserialize, Serialize};
 
-/// One command on its way into the log.
+/// A command submitted to the Raft log, with the fields needed to deduplicate it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Proposal {
-    /// Names the request. Every repeat carries the same id and gets the first outcome.
+    /// Identifies the request. Retries carry the same id and get the first outcome.
     pub request_id: RequestId,
-    /// A log index that was committed before the request was sent for the first time. Every repeat carries the same one.
+    /// A log index that was committed before the first attempt. Retries carry the same value.
     pub since: u64,
-    /// Unix milliseconds by the proposer's clock. Shown to people. It decides only whether a join token or an unused version has expired.
+    /// The proposer's clock in Unix milliseconds. Used for timestamps and for expiry, such as that of join tokens and
+    /// unused versions. The safety of leases never depends on it.
     pub now_ms: u64,
-    /// What to do.
     pub command: Command,
 }
 
-/// What can be done to the state.
+/// A change to the replicated state.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Command {
-    /// Founds the cluster. Always the first command; a repeat with the same id is no error.
+    /// Bootstraps the cluster. Always the first command; idempotent for the same id.
     InitCluster {
-        /// The cluster's id.
         cluster_id: ClusterId,
-        /// The cluster's name.
         name: String,
-        /// The first credentials.
+        /// The initial credentials.
         verifiers: Vec<Verifier>,
     },
-    /// A control node is here. Answer: `Reply::Registered`.
+    /// Registers a control node, or updates its record. Returns `Reply::Registered`.
     RegisterControl(ControlNode),
-    /// A worker is here. Answer: `Reply::Registered`.
+    /// Registers a worker, or updates its record. Returns `Reply::Registered`.
     RegisterWorker(WorkerNode),
-    /// The owner of a worker reports its connection. Refused with [`longshore_wire::Code::StaleEpoch`] from another node.
+    /// Records a worker's connection state. Rejected with [`longshore_wire::Code::StaleEpoch`] unless it comes from the
+    /// worker's current owner.
     SetConnected {
-        /// The worker.
         node: NodeId,
-        /// Epoch under which `owner` owns it.
+        /// The epoch under which `owner` manages the worker.
         epoch: Epoch,
-        /// The node that reports.
+        /// The reporting control node.
         owner: NodeId,
-        /// The worker's state.
         state: NodeState,
-        /// Unix milliseconds since when it has this state. For a worker that is away: when it was last heard of.
+        /// When the worker entered this state, in Unix milliseconds. For a disconnected worker, when it was last seen.
         since_ms: u64,
-        /// Transport of its session; empty when it has none.
+        /// The session's transport; empty if there is no session.
         transport: String,
-        /// Its address as the owner sees it.
+        /// The worker's address as the owner sees it.
         remote: Option<String>,
-        /// Another live process that has its node id.
+        /// Another running process that uses the same node id.
         clone: Option<CloneAlarm>,
     },
-    /// Whether a control node is connected to the leader.
-    SetAlive {
-        /// The control node.
-        node: NodeId,
-        /// Whether it is connected.
-        alive: bool,
-    },
-    /// Spreads the ring over these control nodes. Answer: `Reply::Ring`.
+    /// Records whether a control node is connected to the leader.
+    SetAlive { node: NodeId, alive: bool },
+    /// Distributes the ring's slots over these control nodes. Returns `Reply::Ring`.
     SetRing {
-        /// The control nodes; order and repeats do not matter.
+        /// Order and duplicates are ignored.
         owners: Vec<NodeId>,
     },
-    /// How many voters the control group should have.
+    /// Sets the desired number of voters.
     SetVoters {
-        /// An odd number.
+        /// Must be odd.
         wanted: u32,
     },
-    /// Removes a node and its tasks. Its short id stays reserved for a while. Refused while a task there may have a lease.
-    RemoveNode {
-        /// Which.
-        node: NodeId,
-    },
-    /// What workers shall do from now on.
+    /// Removes a node and its tasks. Its short id stays reserved for a while. Rejected while one of its tasks may hold
+    /// a lease.
+    RemoveNode { node: NodeId },
+    /// Sets the desired state of workers: ready, standby or drained.
     SetWanted {
-        /// Which; at most `MAX_NODES` in one command.
+        /// At most `MAX_NODES` per command.
         nodes: Vec<NodeId>,
-        /// What.
         wanted: WantedState,
-        /// How long tasks may take to end on a worker that is drained, in milliseconds; `None` for the usual time.
+        /// How long the tasks of a drained worker may take to stop, in milliseconds; `None` for the default.
         grace_ms: Option<u64>,
     },
-    /// Gives labels to nodes, and takes away such that were given in this way.
+    /// Sets or removes operator-assigned labels on nodes.
     SetLabels {
-        /// Which; at most `MAX_NODES` in one command.
+        /// At most `MAX_NODES` per command.
         nodes: Vec<NodeId>,
-        /// The labels to give.
+        /// The labels to set.
         set: Labels,
-        /// Names of those to take away.
+        /// The names of the labels to remove.
         removed: Vec<String>,
     },
-    /// Removes ephemeral workers that were lost long ago. Those that are back, or may run a task that nobody else may run, stay.
-    ForgetWorkers {
-        /// Which.
-        workers: Vec<NodeId>,
-    },
-    /// How many workers may register with one credential.
+    /// Removes ephemeral workers that have been disconnected for too long. Skips those that have reconnected or may
+    /// still run an exclusive task.
+    ForgetWorkers { workers: Vec<NodeId> },
+    /// Sets how many workers may register with one credential.
     SetWorkerLimit {
         /// `None` for `WORKERS_PER_CREDENTIAL`.
         workers: Option<u32>,
     },
-    /// Raises the feature level. Refused when a control node does not know it.
-    SetLevel {
-        /// The new level.
-        level: u32,
-    },
-    /// Records the highest feature level that a worker knows.
+    /// Raises the feature level. Rejected if any control node does not support the new level.
+    SetLevel { level: u32 },
+    /// Records the highest feature level that a worker supports.
     SetWorkerLevel {
-        /// The worker.
         node: NodeId,
-        /// The process that reported it. Refused once another one has registered.
+        /// The boot id of the reporting process. The command is rejected if another process has registered since.
         boot: RequestId,
-        /// The level.
         level: u32,
     },
     /// Records a worker's `arch` and `os`.
     SetPlatform {
-        /// The worker.
         node: NodeId,
-        /// Both as labels.
+        /// The labels `arch` and `os`.
         platform: Labels,
     },
-    /// A write to the key-value store; reads never enter the log. Answer: `Reply::Kv`.
+    /// Writes to the key-value store; reads never enter the log. Returns `Reply::Kv`.
     Kv(KvRequest),
-    /// A transaction on the key-value store. Answer: `Reply::Txn`.
+    /// Runs a transaction on the key-value store. Returns `Reply::Txn`.
     Txn(Txn),
-    /// Appends records to a topic. Answer: `Reply::Appended`.
+    /// Appends records to a topic. Returns `Reply::Appended`.
     Append(Append),
-    /// Any other change of topics.
+    /// Any topic change other than an append.
     Topic(TopicCommand),
-    /// Claims a request id of the API, or stores its response.
+    /// Claims the request id of an API write, or stores its response.
     Response(ResponseCommand),
-    /// A lease for keys. Answer: `Reply::Lease`.
+    /// Creates a lease to which keys can be attached. Returns `Reply::Lease`.
     GrantLease {
-        /// How long it lives without being kept alive, in milliseconds.
+        /// The time to live without a renewal, in milliseconds.
         ttl_ms: u64,
     },
-    /// Renews a lease. Answer: `Reply::Lease`.
-    KeepLease {
-        /// Which.
-        lease: u64,
-    },
-    /// Ends a lease and deletes its keys. Answer: `Reply::LeaseEnded`.
+    /// Renews a lease. Returns `Reply::Lease`.
+    KeepLease { lease: u64 },
+    /// Revokes a lease and deletes its keys. Returns `Reply::LeaseEnded`.
     RevokeLease {
-        /// Which.
         lease: u64,
-        /// Only if the lease was renewed exactly this often. The leader, which measures the time, may have missed a renewal.
+        /// If set, revokes only if the lease has exactly this many renewals. The leader, which times the lease, may
+        /// have missed one.
         renewals: Option<u64>,
     },
-    /// How many bytes of keys and values the key-value store may hold.
+    /// Sets how many bytes of keys and values the key-value store may hold.
     SetQuota {
         /// `None` for `KV_QUOTA`.
         bytes: Option<u64>,
     },
-    /// How many writes to the key-value store the whole cluster accepts in a second.
+    /// Sets the cluster-wide limit of key-value writes per second.
     SetWriteLimit {
         /// `None` for no limit.
         writes: Option<u32>,
     },
-    /// How many outcomes of requests are remembered at least, so that a repeat gets the first outcome.
+    /// Sets the minimum number of request outcomes that are cached to deduplicate retries.
     SetRemembered {
-        /// `REMEMBERED` in a new cluster.
+        /// A new cluster starts with `REMEMBERED`.
         outcomes: u32,
     },
-    /// An archive has been stored. Answer: `Reply::Installed`.
+    /// Adds an app version whose archive is already stored. Returns `Reply::Installed`.
     InstallApp {
-        /// Its manifest.
         manifest: Manifest,
         /// SHA-256 of the archive.
         digest: Digest,
-        /// Bytes of the archive.
+        /// The archive's size in bytes.
         size: u64,
     },
-    /// Forgets an app with all versions and ended instances.
-    RemoveApp {
-        /// Which.
-        app: String,
-    },
-    /// The same, and workers delete its data at once. Also for an app that was removed before.
-    PurgeApp {
-        /// Which.
-        app: String,
-    },
-    /// An operator has restored or deleted an instance's data on a worker. Deleting releases a pin.
+    /// Removes an app with all its versions and stopped instances.
+    RemoveApp { app: String },
+    /// Like `RemoveApp`, but workers delete the app's data immediately. Also accepts an app that was already removed.
+    PurgeApp { app: String },
+    /// Records that an operator restored or deleted an instance's data on a worker. Deleting the data releases its pin.
     SetDataLocation {
-        /// The instance.
         instance: String,
-        /// Its app.
         app: String,
-        /// The worker.
         node: NodeId,
-        /// Whether the data is there now.
+        /// Whether the worker now has the data.
         present: bool,
     },
-    /// Drops the old versions of this app that nothing needs.
+    /// Removes the old, unused versions of this app.
     DropVersions(String),
-    /// Starts a flow. Answer: `Reply::Started`.
+    /// Starts a flow. Returns `Reply::Started`.
     StartInstance(InstanceSpec),
-    /// Pauses, resumes or stops an instance. A stopped one stays listed until its name is used again.
-    SetInstance {
-        /// Which.
-        instance: String,
-        /// What its tasks shall do.
-        wanted: Wanted,
-    },
-    /// Begins to give an instance another version, in waves.
-    Upgrade {
-        /// Which.
-        instance: String,
-        /// The version.
-        to: Target,
-        /// How.
-        options: UpgradeOptions,
-    },
-    /// Begins to give an instance another specification, in waves.
+    /// Pauses, resumes or stops an instance. A stopped instance stays listed until its name is reused.
+    SetInstance { instance: String, wanted: Wanted },
+    /// Starts a rollout of an instance to another version.
+    Upgrade { instance: String, to: Target, options: UpgradeOptions },
+    /// Starts a rollout of an instance to another specification.
     Update(Box<Update>),
-    /// The leader has judged a wave: the next one begins, or the upgrade ends.
+    /// Records the leader's evaluation of a wave, then starts the next wave or finishes the rollout.
     EndWave(WaveResult),
-    /// Replaces the process of a task, or starts one that has ended.
+    /// Replaces a task's process, or starts a task that has exited.
     RestartTask(TaskId),
-    /// Ends a task until it is restarted.
+    /// Stops a task until it is restarted.
     StopTask(TaskId),
-    /// Asks scheduled tasks for a run now.
+    /// Triggers an immediate run of an instance's scheduled tasks.
     RunNow {
-        /// Their instance.
         instance: String,
-        /// Only the task on this worker.
+        /// If set, runs only the task on this worker.
         node: Option<NodeId>,
     },
-    /// Grants a tick of its schedule to a leased task, unless it is taken.
+    /// Grants a schedule tick to a leased task, unless the tick is already claimed.
     ClaimTick {
-        /// The worker that asks.
+        /// The requesting worker.
         node: NodeId,
-        /// What it asks for.
         claim: longshore_wire::schedule::TickClaim,
     },
-    /// The placer's decision about one instance.
+    /// Applies the placer's decisions for one instance.
     Assign(Assignment),
-    /// These workers get no more leases, if they are still not connected. `SetConnected` opens them again.
+    /// Stops granting leases to those of these workers that are still disconnected. `SetConnected` reverts this.
     CloseWorkers(Vec<NodeId>),
-    /// The leases of these workers have ended: each loses its tasks, if the closing with this revision still stands.
+    /// Frees the leased tasks of workers whose leases have expired. Each worker comes with the revision of its closing,
+    /// and is skipped if that closing is no longer current.
     ReleaseWorkers(Vec<(NodeId, u64)>),
-    /// The short leases of these workers have ended, if the closing with this revision still stands. It goes on for the longer ones.
+    /// Like `ReleaseWorkers`, but only for tasks with short leases. The closing continues for tasks with longer ones.
     ReleaseLeases {
         /// The workers, each with the revision of its closing.
         workers: Vec<(NodeId, u64)>,
-        /// The longest lease that was waited out.
+        /// The longest lease length that has expired.
         up_to: LeaseLength,
     },
-    /// Why the owner of a worker cannot start a task there.
+    /// Records why a worker's owner cannot start a task on it.
     NoteProblem {
-        /// The task.
         task: TaskId,
-        /// Its revision.
+        /// The task revision that failed to start.
         revision: u64,
-        /// What has failed.
         problem: Note,
     },
-    /// A write of an exclusive task. Refused once its assignment has ended.
+    /// A write by an exclusive task. Rejected once the task's assignment is no longer current.
     Fenced {
-        /// The task.
         task: TaskId,
-        /// Under which assignment it writes.
+        /// The assignment under which the task writes.
         fence: Fence,
-        /// The write.
         write: Box<Command>,
     },
-    /// The owner of a worker reports all tasks there. Refused with [`longshore_wire::Code::StaleEpoch`] under another epoch.
+    /// Records the status of all tasks on a worker. Rejected with [`longshore_wire::Code::StaleEpoch`] unless the epoch
+    /// is current.
     ReportTasks {
-        /// The worker.
         node: NodeId,
-        /// Epoch under which the reporting node owns it.
+        /// The epoch under which the reporting owner manages the worker.
         epoch: Epoch,
-        /// All its tasks.
         tasks: Vec<TaskStatus>,
-        /// Tasks that were told to stop and have ended (`State::ended_tasks`), with their revisions. They are named,
-        /// not just missing, because a late report must not end a task that was started since.
+        /// The tasks that had to stop and have exited (`State::ended_tasks`), with their revisions. They are listed
+        /// explicitly, because a delayed report must not remove a task that was started since.
         ended: Vec<(TaskId, u64)>,
     },
-    /// The same as `ReportTasks` with only what differs from the state. Other tasks stay as they are.
+    /// Like `ReportTasks`, but carries only the differences from the state. Tasks that are not listed are unchanged.
     ReportChanges {
-        /// The worker.
         node: NodeId,
-        /// Epoch under which the reporting node owns it.
+        /// The epoch under which the reporting owner manages the worker.
         epoch: Epoch,
-        /// The tasks that have changed.
+        /// The statuses that have changed.
         tasks: Vec<TaskStatus>,
         /// The tasks that the worker no longer has.
         gone: Vec<TaskId>,
-        /// Those of them that were told to stop and have ended, with their revisions.
+        /// The subset of `gone` that had to stop, with their revisions.
         ended: Vec<(TaskId, u64)>,
     },
-    /// Makes a credential. Answer: `Reply::Secret`.
+    /// Creates a credential. Returns `Reply::Secret`.
     CreateCredential {
-        /// What checks its first secret; holds its name and role.
+        /// The verifier of the first secret. It includes the credential's name and role.
         verifier: Verifier,
-        /// The only node that may use it.
+        /// The only node that may use the credential.
         holder: Option<Holder>,
     },
-    /// Lets a second secret of a credential be valid beside the first. Answer: `Reply::Secret`.
+    /// Adds a second valid secret to a credential. Returns `Reply::Secret`.
     AddSecret {
-        /// What checks it; salt and rounds are the credential's.
+        /// Must use the credential's salt and iteration count.
         verifier: Verifier,
     },
-    /// Ends one of two valid secrets.
+    /// Retires one of a credential's two valid secrets.
     RetireSecret {
-        /// The credential.
         credential: String,
-        /// Number of the secret.
+        /// The secret's number within the credential.
         secret: u32,
     },
-    /// Ends a credential for good.
-    RevokeCredential {
-        /// Which.
-        credential: String,
-    },
-    /// The first node that has used a credential becomes its holder. [`longshore_wire::Code::Forbidden`] for any other.
-    BindCredential {
-        /// Which.
-        credential: String,
-        /// Who.
-        node: NodeId,
-    },
-    /// A worker has made a secret for itself, in place of the newest one of its credential.
+    /// Revokes a credential permanently.
+    RevokeCredential { credential: String },
+    /// Binds a credential to the first node that uses it. Any other node gets [`longshore_wire::Code::Forbidden`].
+    BindCredential { credential: String, node: NodeId },
+    /// Stores a secret that a worker generated to replace the newest secret of its credential.
     AddOwnSecret {
-        /// The worker.
         node: NodeId,
-        /// Number of the secret whose place it takes.
+        /// The number of the secret that is replaced.
         secret: u32,
-        /// What checks it; salt and rounds are the credential's.
+        /// Must use the credential's salt and iteration count.
         verifier: Verifier,
     },
-    /// Makes a worker's credential for a machine that has a join token. Answer: `Reply::Secret`.
+    /// Creates a worker credential for a machine that has a join token. Returns `Reply::Secret`.
     Join {
-        /// Name of the token.
+        /// The token's name.
         token: String,
-        /// Name of the machine. The first node that uses the credential becomes its holder.
+        /// The machine's name. The first node that uses the credential becomes its holder.
         name: String,
-        /// What checks the credential's secret; holds its name.
+        /// The verifier of the new credential's secret. It includes the credential's name.
         verifier: Verifier,
     },
     /// Changes which workers may return with a secret that the cluster has lost.
     Admission(AdmissionCommand),
-    /// A caller's command. If it succeeds, the history records it under the caller's name.
+    /// Runs a command on behalf of a caller, and records an audit event if it succeeds.
     By {
-        /// The caller.
+        /// The caller's name, stored in the event's `who` field.
         who: String,
-        /// The command.
         command: Box<Command>,
     },
-    /// Adds something that happened outside the log to the history.
+    /// Records an event that did not result from a Raft command.
     Record {
-        /// Who caused it.
+        /// The name of whoever caused the event.
         who: String,
-        /// When, in Unix milliseconds.
+        /// The event's time in Unix milliseconds.
         time_ms: u64,
-        /// What.
         event: NewEvent,
     },
-    /// The leases from before a restore have expired.
+    /// Records that the leases from before a restore have expired, so that new ones may be granted.
     EndLeaseWait,
     /// Starts the tasks of this instance that no worker has reported since a restore.
     ReleaseInstance(String),
@@ -393,13 +330,10 @@ pub enum Command {
     Secret(SecretCommand),
     /// Changes the webhooks.
     Webhook(WebhookCommand),
-    /// Makes a token. Refused when its name is taken.
+    /// Creates a token. Rejected if the name is in use.
     CreateToken(Token),
-    /// Ends a token at once.
-    RevokeToken {
-        /// Which.
-        name: String,
-    },
+    /// Revokes a token immediately.
+    RevokeToken { name: String },
 }
 
 #[cfg(test)]
@@ -411,7 +345,9 @@ mod tests {
     #[test]
     fn proposals_round_trip_as_messagepack() {
         let on = "3".parse().unwrap();
-        let (instance, app, flow) = ("i".to_owned(), "a".to_owned(), "main".to_owned());
+        let instance = "i".to_owned();
+        let app = "a".to_owned();
+        let flow = "main".to_owned();
         let args = BTreeMap::from([("list".to_owned(), Value::from(vec![1, 2])), ("float".to_owned(), 1.5.into())]);
         let spec = InstanceSpec { instance, app, flow, args, on, selector: "core".into(), ..InstanceSpec::default() };
         let command = Command::StartInstance(spec);

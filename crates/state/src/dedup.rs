@@ -1,16 +1,16 @@
-//! The outcomes of the last requests, so that a write takes effect at most once.
+//! A cache of recent request outcomes, which ensures that a retried write takes effect at most once.
 //!
 //! ```text
-//! forgotten │ group │ group │ … │ newest group        oldest first; a full group is forgotten as a whole
-//!           └ log index of the last outcome in it
+//! evicted │ group │ group │ … │ newest group        oldest first; a full group is evicted as a whole
+//!         └ log index of the newest evicted outcome
 //! ```
 //!
-//! A request names a log index (`since`) that was committed before it was sent for the first time, so its first outcome has
-//! a higher index. While everything after `since` is remembered, a request that is not found here was never carried out. Once
-//! something after `since` is forgotten, nobody can tell, and the request must be refused.
+//! A request carries a log index (`since`) that was committed before its first attempt, so its first outcome has a
+//! higher index. If nothing after `since` has been evicted, a request that is not in the cache was never applied.
+//! Otherwise that is unknown, and the request must be rejected.
 //!
-//! Only `apply` and snapshots read this. Readers get a state without it (`State::without_outcomes`), because the first
-//! change beside a clone copies the newest group.
+//! Only `apply` and snapshots read the cache. Readers get a state without it (`State::without_outcomes`), because the
+//! first write while a clone exists copies the newest group.
 
 use crate::outcome::{Outcome, Reply};
 use longshore_wire::kv::{KvReply, TxnReply};
@@ -20,26 +20,26 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-/// How many outcomes a new cluster remembers: those of the last 5 seconds at the highest rate of writes, in about 12 MiB.
+/// The number of outcomes that a new cluster caches: 5 seconds at the highest write rate, in about 12 MiB.
 pub const REMEMBERED: u32 = 300_000;
-/// Full groups that are remembered. More would be searched longer, fewer would remember more than was asked for.
+/// The number of full groups to retain. More groups slow down lookups, and fewer overshoot the capacity further.
 const GROUPS: u32 = 8;
-/// Most outcomes in a group: it is one record of a snapshot, which may have 64 MiB.
+/// Maximum number of outcomes per group. A group is one snapshot record, which is limited to 64 MiB.
 const MAX_GROUP: u32 = 40_000;
-/// Most bytes of text in a remembered refusal, and of a remembered answer.
+/// Size limit of a cached rejection message or reply.
 const MAX_BYTES: usize = 512;
-/// A reply of topics is cached whole, and counts as one more outcome for each so many bytes.
+/// Replies to topic writes are cached in full, and count as one extra outcome per this many bytes.
 const WEIGHT_BYTES: usize = 128;
 
-/// The outcomes by request id, in groups by age.
+/// Outcomes by request id, grouped by age.
 #[derive(Clone)]
 pub(crate) struct Dedup {
-    /// Outcomes that are remembered at least.
+    /// The minimum number of outcomes to retain.
     bound: u32,
     full: VecDeque<Group>,
     newest: BTreeMap<RequestId, CachedReply>,
     newest_weight: usize,
-    /// Log index of the newest outcome that is forgotten.
+    /// The log index of the newest evicted outcome.
     forgotten: u64,
 }
 
@@ -47,15 +47,15 @@ pub(crate) struct Dedup {
 #[derive(Clone)]
 pub(crate) struct Group {
     outcomes: Arc<[(RequestId, CachedReply)]>,
-    /// Log index of its newest outcome.
+    /// The log index of the group's newest outcome.
     last: u64,
     weight: usize,
 }
 
-/// An outcome. Most are those of plain writes, which need no memory of their own.
+/// A cached outcome. Most are replies to plain writes, which need no heap allocation.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) enum CachedReply {
-    /// Revision of the write, and whether it created the key.
+    /// The write's revision, and whether it created the key.
     #[serde(rename = "w")]
     Written(u64, bool),
     /// Partition, first offset, count and checksum of a small append to one partition.
@@ -91,23 +91,26 @@ impl CachedReply {
             other => Self::Other(Arc::new(other.clone())),
         };
         match (reply, checksum) {
-            (Self::Other(kept), Some(checksum)) if outcome.is_ok() => Self::TopicWrite(kept, checksum),
+            (Self::Other(cached), Some(checksum)) if outcome.is_ok() => Self::TopicWrite(cached, checksum),
             (reply, _) => reply,
         }
     }
 
-    /// The answer to a request with the same id and this checksum.
+    /// Returns the outcome for a request that has the same id as the cached one, and this checksum.
     fn replay(&self, checksum: Option<u32>) -> Outcome {
         let is_retry = match self {
             Self::Appended(.., first) | Self::TopicWrite(_, first) => checksum == Some(*first),
             Self::Other(outcome) if outcome.is_err() => true,
             Self::Written(..) | Self::Other(_) => checksum.is_none(),
         };
-        let reused = "the request id belongs to another request; each write needs an id of its own";
-        if is_retry { self.outcome() } else { Err(Failure::unknown(Code::Conflict, reused)) }
+        if !is_retry {
+            let message = "the request id belongs to another request; each write needs an id of its own";
+            return Err(Failure::unknown(Code::Conflict, message));
+        }
+        self.outcome()
     }
 
-    /// As how many outcomes it counts.
+    /// How many outcomes this entry counts as toward the capacity.
     fn weight(&self) -> usize {
         let (Self::Other(outcome) | Self::TopicWrite(outcome, _)) = self else { return 1 };
         match outcome.as_ref() {
@@ -139,7 +142,7 @@ fn not_cached() -> Failure {
     Failure { code: Code::Forgotten, message: message.to_owned(), outcome: longshore_wire::Outcome::Done }
 }
 
-/// About how many bytes an answer needs in memory.
+/// Estimates the memory that a reply uses, in bytes.
 fn answer_bytes(reply: &Reply) -> usize {
     let Reply::Txn(reply) = reply else { return 0 };
     reply.results.len() * size_of::<KvReply>() + reply.unmet.as_ref().map_or(0, String::len) + read_bytes(reply)
@@ -161,29 +164,28 @@ impl Default for Dedup {
 }
 
 impl Dedup {
-    /// Remembers nothing, and that there may have been outcomes up to this log index.
+    /// Returns an empty cache with the same capacity, which treats all outcomes up to `index` as evicted.
     pub(crate) fn forgotten_up_to(&self, index: u64) -> Self {
         Self { bound: self.bound, forgotten: index, ..Self::default() }
     }
 
-    /// The first outcome of a request, or a conflict if its id was used with another checksum.
+    /// Returns the first outcome of a request, or a conflict if its id was used with a different checksum.
     pub(crate) fn find(&self, request: RequestId, checksum: Option<u32>) -> Option<Outcome> {
-        let in_full = |group: &Group| {
-            let place = group.outcomes.binary_search_by_key(&request, |(id, _)| *id).ok()?;
-            Some(group.outcomes[place].1.replay(checksum))
-        };
-        self.newest
-            .get(&request)
-            .map(|reply| reply.replay(checksum))
-            .or_else(|| self.full.iter().rev().find_map(in_full))
+        if let Some(reply) = self.newest.get(&request) {
+            return Some(reply.replay(checksum));
+        }
+        self.full.iter().rev().find_map(|group| {
+            let position = group.outcomes.binary_search_by_key(&request, |(id, _)| *id).ok()?;
+            Some(group.outcomes[position].1.replay(checksum))
+        })
     }
 
-    /// Whether an outcome from after this log index may be forgotten.
+    /// Whether an outcome from after log index `since` may have been evicted.
     pub(crate) fn has_forgotten_after(&self, since: u64) -> bool {
         since < self.forgotten
     }
 
-    /// Remembers the outcome of a request that was applied at this log index.
+    /// Caches the outcome of a request that was applied at log index `index`.
     pub(crate) fn remember(&mut self, index: u64, request: RequestId, checksum: Option<u32>, outcome: &Outcome) {
         let reply = CachedReply::new(outcome, checksum);
         self.newest_weight += reply.weight();
@@ -195,13 +197,13 @@ impl Dedup {
         }
     }
 
-    /// Sets how many outcomes are remembered at least.
+    /// Sets the minimum number of outcomes to retain.
     pub(crate) fn set_bound(&mut self, bound: u32) {
         self.bound = bound.max(1);
         self.forget();
     }
 
-    /// Forgets the oldest groups, as long as the others hold enough.
+    /// Evicts the oldest groups while the remaining ones still fill the capacity.
     fn forget(&mut self) {
         let mut count: usize = self.full.iter().map(|group| group.weight).sum();
         while let Some(oldest) = self.full.front()
@@ -221,27 +223,30 @@ impl Dedup {
         self.forgotten
     }
 
-    /// The full groups, oldest first: their outcomes and the log index of the last one.
+    /// Iterates over the full groups, oldest first, each with the log index of its newest outcome.
     pub(crate) fn full(&self) -> impl Iterator<Item = (&[(RequestId, CachedReply)], u64)> {
         self.full.iter().map(|group| (&*group.outcomes, group.last))
     }
 
     /// The outcomes of the newest group.
     pub(crate) fn newest(&self) -> Vec<(RequestId, CachedReply)> {
-        self.newest.iter().map(|(request, kept)| (*request, kept.clone())).collect()
+        self.newest.iter().map(|(request, reply)| (*request, reply.clone())).collect()
     }
 
-    /// Begins to restore a snapshot.
+    /// Creates an empty cache from a snapshot's header. [`Dedup::restore_group`] fills it.
     pub(crate) fn restore(bound: u32, forgotten: u64) -> Self {
         Self { bound, forgotten, ..Self::default() }
     }
 
-    /// Restores a full group, or the newest one, which has no `last`.
+    /// Restores a full group, or the newest one, which has no `last_index`.
     pub(crate) fn restore_group(&mut self, outcomes: Vec<(RequestId, CachedReply)>, last: Option<u64>) {
         let weight = outcomes.iter().map(|(_, reply)| reply.weight()).sum();
         match last {
             Some(last) => self.full.push_back(Group { outcomes: outcomes.into(), last, weight }),
-            None => (self.newest, self.newest_weight) = (outcomes.into_iter().collect(), weight),
+            None => {
+                self.newest = outcomes.into_iter().collect();
+                self.newest_weight = weight;
+            }
         }
     }
 }
@@ -259,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_outcomes_are_remembered_and_the_index_of_the_last_forgotten_one_is_known() {
+    fn newest_outcomes_are_retained_and_evicted_index_is_tracked() {
         for bound in [1, 5, 100] {
             let mut dedup = Dedup::default();
             dedup.set_bound(bound);
@@ -275,12 +280,12 @@ mod tests {
     }
 
     #[test]
-    fn an_outcome_stays_small() {
+    fn cached_outcome_size_is_bounded() {
         assert_eq!(size_of::<(RequestId, CachedReply)>(), 32);
         let mut dedup = Dedup::default();
         let long = Failure::new(Code::Conflict, "é".repeat(1000));
         dedup.remember(1, request(1), None, &Err(long));
-        let kept = dedup.find(request(1), None).unwrap().unwrap_err();
-        assert!(kept.code == Code::Conflict && kept.message.len() <= MAX_BYTES, "{kept:?}");
+        let cached = dedup.find(request(1), None).unwrap().unwrap_err();
+        assert!(cached.code == Code::Conflict && cached.message.len() <= MAX_BYTES, "{cached:?}");
     }
 }

@@ -1,17 +1,17 @@
-//! An event before it has an id. Stored in the Raft log.
+//! An event that has not been assigned an id yet. This type is stored in the Raft log.
 
 use longshore_wire::{NodeId, legacy, shorten};
 use serde::{Deserialize, Serialize};
 use std::time::{Duration, UNIX_EPOCH};
 
-/// The `who` of what no caller has asked for.
+/// The `who` of events that no caller triggered.
 pub const CLUSTER: &str = "cluster";
-/// Most bytes of an event's text. The details are complete.
+/// Longer event texts are truncated. The details are always complete.
 const MAX_TEXT: usize = 512;
-/// Names that a text lists before it only counts them.
+/// An event's text lists this many names, and only counts the rest.
 const MAX_LISTED: usize = 5;
 
-/// Each category has a partition with its own size limit, so events evict only their own category.
+/// The category of an event. Each has its own partition and size limit, so events only evict their own category.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Category {
@@ -19,38 +19,38 @@ pub enum Category {
     Audit,
     /// Leaders, feature levels and rollouts.
     Cluster,
-    /// Nodes.
+    /// Changes of node membership and state.
     Nodes,
-    /// Tasks.
+    /// Changes of task state.
     Tasks,
-    /// What tasks send.
+    /// Events that tasks publish.
     Custom,
     /// Operators' writes of keys and records, and their requests to apps.
     Data,
-    /// Counts of those that a busy caller makes.
+    /// Aggregated counts that replace the `Data` events of a busy caller.
     Summary,
 }
 
-/// What happened.
+/// An event to record. Apply adds the id, the time and the `who`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[must_use]
 pub struct NewEvent {
     pub(crate) category: Category,
     pub(crate) kind: String,
     pub(crate) text: String,
-    /// `,"name":JSON` for each further field. As text, so that users' numbers stay exact.
+    /// `,"name":JSON` for each additional field. Stored as text, so that user-supplied numbers keep their precision.
     pub(crate) details: String,
 }
 
 impl NewEvent {
-    /// An event with a sentence for people.
+    /// Creates an event with a human-readable text.
     pub fn new(category: Category, kind: &str, text: String) -> Self {
-        // What a task sends is limited as a whole, and its text is not repeated in the details.
+        // Custom events are size-limited as a whole, and their text is not repeated in the details.
         let text = if category == Category::Custom { text } else { shorten(text, MAX_TEXT) };
         Self { category, kind: kind.to_owned(), text, details: String::new() }
     }
 
-    /// An operator's action.
+    /// Creates an audit event for an operator's action.
     pub fn action(kind: &str, text: String) -> Self {
         Self::new(Category::Audit, kind, text)
     }
@@ -63,29 +63,29 @@ impl NewEvent {
         self
     }
 
-    /// Names the node that it concerns.
+    /// Adds the id and name of the affected node.
     pub fn with_node(self, id: NodeId, name: &str) -> Self {
         self.with("node", id).with("node_name", name)
     }
 
-    /// Names several nodes, in `nodes` and at the end of the text.
+    /// Adds the names of the affected nodes, both as the field `nodes` and at the end of the text.
     pub fn on_nodes(self, names: &[String]) -> Self {
         let suffix = legacy::event_nodes_suffix(&list_names(names));
         Self { text: format!("{}{suffix}", self.text), ..self }.with("nodes", names)
     }
 
-    /// Its kind.
+    /// The event's kind, such as `node.lost`.
     pub fn kind(&self) -> &str {
         &self.kind
     }
 
-    /// Its size in bytes.
+    /// The event's approximate size in memory, in bytes.
     pub const fn size(&self) -> usize {
         size_of::<Self>() + self.kind.len() + self.text.len() + self.details.len()
     }
 }
 
-/// The first few names, and the number of the others.
+/// Formats the first few names, followed by a count of the rest.
 pub fn list_names(names: &[String]) -> String {
     match names.split_at(names.len().min(MAX_LISTED)) {
         (first, []) => first.join(", "),
@@ -93,7 +93,7 @@ pub fn list_names(names: &[String]) -> String {
     }
 }
 
-/// RFC 3339 with milliseconds.
+/// Formats a Unix time as RFC 3339 with milliseconds.
 pub fn format_time(unix_ms: u64) -> String {
     const END_OF_9999: u64 = 253_402_300_799_999;
     humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(unix_ms.min(END_OF_9999))).to_string()

@@ -1,14 +1,14 @@
 //! The event history: JSON records in the built-in topic `events`.
 //!
 //! ```text
-//! actions   what an operator's command did
-//! writes    the same for keys, leases and records, which may come by the thousand
-//! changes   what happened to nodes and rollouts
-//! tasks     what happened to tasks
+//! actions   audit events of operators' commands
+//! writes    audit events of writes to keys, leases and records, which can be very frequent
+//! changes   events of nodes and rollouts
+//! tasks     events of tasks
 //! read      all partitions, merged by id
 //! ```
 //!
-//! Apply writes the records, so their wording and the sizes of the partitions are part of the feature level.
+//! Apply writes these records, so their wording and the partition sizes can only change with a new feature level.
 
 pub(crate) mod actions;
 pub(crate) mod changes;
@@ -35,7 +35,8 @@ impl Topics {
             Category::Summary => (6, 2 * MIB),
         };
         self.create_events(7);
-        let (id, time) = (self.last_event_id() + 1, format_time(time_ms));
+        let id = self.last_event_id() + 1;
+        let time = format_time(time_ms);
         let mut record = json!({"id": id, "time": time, "kind": kind, "who": who, "text": text}).to_string();
         record.insert_str(record.len() - 1, details);
         self.append_event(partition, time_ms, Some(kind), record.as_bytes(), max_bytes);

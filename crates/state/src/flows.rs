@@ -1,4 +1,4 @@
-//! What runs where: apps, instances, tasks, rollouts and the locations of their data.
+//! Apps, instances, tasks, rollouts and data locations.
 
 pub(crate) mod apps;
 pub(crate) mod assign;
@@ -29,7 +29,7 @@ use std::fmt;
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
-/// Apps, instances and tasks, on top of [`Auth`].
+/// The state layer that adds apps, instances and tasks to [`Auth`].
 #[derive(Clone, Default)]
 pub struct Flows {
     pub(crate) below: Auth,
@@ -62,49 +62,47 @@ impl fmt::Debug for Flows {
 }
 
 impl Flows {
-    /// All apps, by name.
+    /// Iterates over all apps in name order.
     pub fn apps(&self) -> impl Iterator<Item = &App> {
         self.apps.values().map(Arc::as_ref)
     }
 
-    /// An app.
     pub fn app(&self, name: &str) -> Option<&App> {
         self.apps.get(name).map(Arc::as_ref)
     }
 
-    /// Every archive that some version of some app needs, with its size in bytes.
+    /// The digest and size in bytes of every archive that an app version refers to.
     pub fn blobs(&self) -> BTreeMap<Digest, u64> {
         self.apps().flat_map(|app| app.versions.values()).map(|version| (version.digest, version.size)).collect()
     }
 
-    /// All instances, by name.
+    /// Iterates over all instances in name order.
     pub fn instances(&self) -> impl Iterator<Item = &Instance> {
         self.instances.values().map(Arc::as_ref)
     }
 
-    /// An instance.
     pub fn instance(&self, name: &str) -> Option<&Instance> {
         self.instances.get(name).map(Arc::as_ref)
     }
 
-    /// All tasks, by instance, including those that must end ([`Task::assigned`] is false).
+    /// Iterates over all tasks in instance order, including those that must stop ([`Task::assigned`] is false).
     pub fn tasks(&self) -> impl Iterator<Item = &Task> {
         self.tasks.values().map(Arc::as_ref)
     }
 
-    /// All tasks of an instance, including those that must end.
+    /// Iterates over the tasks of an instance, including those that must stop.
     pub fn tasks_of_instance(&self, instance: &str) -> impl Iterator<Item = &Task> {
         let instance: Arc<str> = instance.into();
         let first = (Arc::clone(&instance), NodeId::default());
         self.tasks.range(first..).take_while(move |(key, _)| key.0 == instance).map(|(_, task)| task.as_ref())
     }
 
-    /// The tasks that a worker must run. All others there must end.
+    /// Iterates over the tasks that a worker should run. The worker must stop all others.
     pub fn tasks_of(&self, worker: NodeId) -> impl Iterator<Item = &Task> {
         self.tasks_on(worker).filter(|task| task.is_wanted())
     }
 
-    /// All tasks of a worker, including those that must end.
+    /// Iterates over all tasks on a worker, including those that must stop.
     pub fn tasks_on(&self, worker: NodeId) -> impl Iterator<Item = &Task> {
         let first: (NodeId, Arc<str>) = (worker, "".into());
         self.tasks_by_node
@@ -113,7 +111,6 @@ impl Flows {
             .filter_map(|(node, instance)| self.tasks.get(&(Arc::clone(instance), *node)).map(Arc::as_ref))
     }
 
-    /// A task.
     pub fn task(&self, id: &TaskId) -> Option<&Task> {
         let (instance, short_id) = id.as_str().rsplit_once('-')?;
         let node = self.short_ids.get(&ShortId(short_id.parse().ok()?))?;

@@ -1,25 +1,26 @@
-//! The newest items of a stream, for readers that resume: key changes and membership events. It is not part of snapshots.
+//! A bounded buffer of a stream's newest items, from which readers can resume. Used for key changes and membership
+//! events, and not included in snapshots.
 
 use imbl::Vector;
 
-/// Most items. Moving 10,000 workers makes 20,000 membership events at once.
+/// Must absorb bursts: moving 10,000 workers produces 20,000 membership events at once.
 pub(crate) const MAX_ITEMS: usize = 65_536;
-/// Most bytes that they may hold.
+/// Limit on the total size of the items.
 pub(crate) const MAX_BYTES: usize = 16 * 1024 * 1024;
 
-/// What a [`History`] holds.
+/// An item that can be stored in a [`History`].
 pub trait HistoryItem: Clone {
-    /// Rises from item to item.
+    /// Increases from one item to the next.
     type Position: Ord + Copy + std::fmt::Debug;
 
-    /// Its place in the stream.
+    /// The item's position in the stream.
     fn position(&self) -> Self::Position;
 
-    /// The memory that keeping it may cost.
+    /// An upper bound on the memory that retaining the item uses.
     fn bytes(&self) -> usize;
 }
 
-/// Bounded by count and by bytes. A clone is cheap.
+/// The newest items of a stream, bounded by count and by bytes. Cloning is cheap.
 #[derive(Debug, Clone)]
 pub struct History<T: HistoryItem> {
     items: Vector<T>,
@@ -28,12 +29,12 @@ pub struct History<T: HistoryItem> {
 }
 
 impl<T: HistoryItem> History<T> {
-    /// An empty history. Its first item comes after this position.
+    /// Creates an empty history whose first item will come after `start`.
     pub fn new(start: T::Position) -> Self {
         Self { items: Vector::new(), bytes: 0, start }
     }
 
-    /// Adds an item, and drops the oldest ones beyond the limits.
+    /// Appends an item, and evicts the oldest items that exceed the limits.
     pub fn push(&mut self, item: T) {
         self.bytes += item.bytes();
         self.items.push_back(item);
@@ -44,16 +45,20 @@ impl<T: HistoryItem> History<T> {
         }
     }
 
-    /// Every item after this position is kept.
+    /// The position after which all items are retained.
     pub const fn start(&self) -> T::Position {
         self.start
     }
 
-    /// The items after a position, oldest first; `None` if some of them are gone.
+    /// The items after `position`, oldest first; `None` if some of them were evicted.
     pub fn after(&self, position: T::Position) -> Option<impl Iterator<Item = &T>> {
-        (position >= self.start).then(|| {
-            let found = self.items.binary_search_by_key(&position, T::position);
-            self.items.focus().narrow(found.map_or_else(|next| next, |at| at + 1)..).into_iter()
-        })
+        if position < self.start {
+            return None;
+        }
+        let first = match self.items.binary_search_by_key(&position, T::position) {
+            Ok(index) => index + 1,
+            Err(index) => index,
+        };
+        Some(self.items.focus().narrow(first..).into_iter())
     }
 }

@@ -1,14 +1,14 @@
 //! The key-value store: keys with revisions, a history of changes, leases, transactions.
 //!
 //! ```text
-//! record   what one write left of a key
-//! store    the keys in byte order, the quota; every change goes through it
+//! record   the state of a key after one write
+//! store    the keys in byte order, and the quota; every change goes through it
 //! history  the newest changes, for watches; bounded, not in snapshots
-//! lease    leases and the keys that go with them; time is measured outside, by the leader
-//! txn      comparisons, then operations, all or nothing
+//! lease    leases and their attached keys; the leader measures the time
+//! txn      atomic transactions: comparisons, then operations
 //! ```
 //!
-//! This is one copy of the store. Whether it is up to date is decided outside.
+//! This is a single replica of the store. Callers are responsible for checking that it is up to date.
 
 mod history;
 mod lease;

@@ -1,12 +1,15 @@
 //! The replicated state machine: commands, apply, reads, ring, placement, snapshot.
 //!
-//! Every control node applies the same commands in the same order and must come to the same [`State`], so nothing here
-//! does input or output, reads a clock, draws a random number or depends on the order of a hash map. Apply never fails: a
-//! refusal is an outcome like any other. Loops outside of this crate read the new state and act.
+//! Every control node applies the same commands in the same order and must reach the same [`State`]. Nothing here
+//! performs IO, reads a clock, uses randomness or depends on the order of a hash map. Apply never fails: a rejection is
+//! an outcome like any other. Loops outside this crate read the new state and act on it.
 //!
-//! Each room owns its records and rules. `kv` and `topics` stand alone. The others are layers: [`State`] contains [`Flows`], which contains
-//! [`Auth`], which contains [`Nodes`]. Each dereferences to the layer below, so a rule cannot reach a layer above its own, and a
-//! reader finds every method on [`State`].
+//! Text that apply produces is part of the state too. That includes events, and the rejection messages that `dedup`
+//! caches and snapshots store.
+//!
+//! Each module owns its records and rules. `kv` and `topics` are independent. The others are layers: [`State`] contains
+//! [`Flows`], which contains [`Auth`], which contains [`Nodes`]. Each layer dereferences to the one below, so a rule
+//! cannot reach a higher layer, and callers find every method on [`State`].
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

@@ -1,4 +1,5 @@
-//! The whole state, and the one way to change it. Commands are dispatched to the rooms; one that spans rooms calls them in order.
+//! The whole replicated state, and the only way to change it. Each command is dispatched to the module that owns it, or
+//! to several in order.
 
 mod checksum;
 mod compare;
@@ -31,10 +32,10 @@ use std::fmt;
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
-/// Most bytes of keys and values that the outcomes of one log entry hold: they travel in one message.
+/// Limit on the bytes of keys and values in all outcomes of one log entry, which are sent in a single message.
 const ROOM: usize = MAX_TXN_BYTES;
 
-/// Everything that the control nodes agree on. A clone is cheap and does not change any more.
+/// Everything that the control nodes agree on. A clone is cheap, and is unaffected by later changes.
 #[derive(Clone, Default)]
 pub struct State {
     pub(crate) below: Flows,
@@ -46,10 +47,10 @@ pub struct State {
 }
 
 impl State {
-    /// Applies one log entry: its proposals in order, one outcome each.
+    /// Applies the proposals of one log entry in order, and returns one outcome for each.
     ///
-    /// Deterministic and total: the same entries give the same state and outcomes on every node, and what cannot be done
-    /// is refused in the outcome.
+    /// This is deterministic and infallible: the same entries produce the same state and outcomes on every node, and an
+    /// invalid command produces a rejection as its outcome.
     pub fn apply(&mut self, index: u64, proposals: &[Proposal]) -> Vec<Outcome> {
         self.applied = index;
         let mut room = ROOM;
@@ -65,44 +66,43 @@ impl State {
         outcomes
     }
 
-    /// Decides whether a request is carried out. Nobody else does, so all nodes decide alike, and it happens at most once
-    /// through whichever nodes and however often it comes.
+    /// Applies a proposal unless it is a retry. This is the only place that deduplicates, so all nodes decide alike,
+    /// and a request takes effect at most once, however often and through whichever nodes it arrives.
     fn apply_once(&mut self, at: At, proposal: &Proposal) -> Outcome {
         let checksum = checksum::checksum(&proposal.command);
-        if let Some(first) = self.dedup.find(proposal.request_id, checksum) {
-            return first;
+        if let Some(cached) = self.dedup.find(proposal.request_id, checksum) {
+            return cached;
         }
         if self.dedup.has_forgotten_after(proposal.since) {
-            let why = "too many writes came after this request, so it is unknown whether it was carried out; read the key, then send a new request";
+            let why = "too many writes came after this request, so it is unknown whether it was applied; read the key, then send a new request";
             return Err(Failure::unknown(Code::Forgotten, why));
         }
         if proposal.since >= at.index {
             let since = proposal.since;
             let why = format!(
-                "the request names log index {since}, and this cluster has only reached {}; take the index from an answer of this cluster",
+                "the request refers to log index {since}, but this cluster has only reached {}; use an index from one of this cluster's responses",
                 at.index
             );
             return Err(Failure::unknown(Code::Forgotten, why));
         }
         let outcome = self.execute_and_record(at, &proposal.command);
-        // A busy cluster has not decided: the same request may come again.
+        // `Busy` is not a final outcome: the same request may be retried.
         if !matches!(&outcome, Err(failure) if failure.code == Code::Busy) {
             Arc::make_mut(&mut self.dedup).remember(at.index, proposal.request_id, checksum, &outcome);
         }
         outcome
     }
 
-    /// The claim and response of an API write, by the hash of its request id.
+    /// Looks up the claim and response of an API write by the hash of its request id.
     pub fn response(&self, key: &longshore_wire::Digest) -> Option<&StoredResponse> {
         self.responses.get(key)
     }
 
-    /// The webhooks.
     pub const fn webhooks(&self) -> &Webhooks {
         &self.webhooks
     }
 
-    /// The state for readers, as if all outcomes were forgotten.
+    /// A copy of the state for readers, in which all cached outcomes are evicted.
     pub fn without_outcomes(&self) -> Self {
         Self { dedup: Arc::new(self.dedup.forgotten_up_to(self.applied)), ..self.clone() }
     }
@@ -224,7 +224,7 @@ impl DerefMut for State {
 }
 
 impl fmt::Debug for State {
-    /// Counts only: values may be secrets, and there may be very many.
+    /// Prints only counts, because values may be secrets and very numerous.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("State")
             .field("applied", &self.applied)
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn a_repeat_within_one_entry_counts_once() {
+    fn retry_within_one_entry_is_applied_once() {
         let mut state = founded();
         let first = Ok(Reply::Kv(KvReply::Written { revision: 1, created: true }));
         assert_eq!(state.apply(2, &[put(2, "a"), put(2, "a")]), [first.clone(), first]);
@@ -265,61 +265,66 @@ mod tests {
     }
 
     #[test]
-    fn a_clone_stays_as_it_was_and_can_be_shared() {
-        fn shared<T: Send + Sync + 'static>(_: &T) {}
+    fn clone_is_immutable_and_shareable() {
+        fn assert_shareable<T: Send + Sync + 'static>(_: &T) {}
         let mut state = founded();
         let before = state.clone();
-        shared(&before);
+        assert_shareable(&before);
         state.apply(2, &[put(2, "a")]);
         assert!(before.kv_get("a").is_none() && state.kv_get("a").is_some());
         assert!(state.same_but_for_kv(&before));
     }
 
-    fn since(since: u64, proposal: Proposal) -> Proposal {
+    fn with_since(since: u64, proposal: Proposal) -> Proposal {
         Proposal { since, ..proposal }
     }
 
-    fn refused(outcomes: &[Outcome]) -> bool {
+    fn all_rejected_as_unknown(outcomes: &[Outcome]) -> bool {
         let unknown =
             |failure: &Failure| (failure.code, failure.outcome) == (Code::Forgotten, longshore_wire::Outcome::Unknown);
         outcomes.iter().all(|outcome| outcome.as_ref().is_err_and(unknown))
     }
 
     #[test]
-    fn a_request_is_refused_as_unknown_once_its_first_outcome_may_be_forgotten() {
+    fn request_is_rejected_as_unknown_once_its_outcome_may_be_evicted() {
         let mut state = founded();
         state.apply(2, &[Proposal { command: Command::SetRemembered { outcomes: 8 }, ..put(2, "") }]);
-        let old = since(2, put(3, "x"));
+        let old = with_since(2, put(3, "x"));
         assert!(state.apply(3, std::slice::from_ref(&old))[0].is_ok());
         for index in 4..10 {
-            state.apply(index, &[since(index - 1, put(index.into(), "x"))]);
+            state.apply(index, &[with_since(index - 1, put(index.into(), "x"))]);
         }
         let first = Ok(Reply::Kv(KvReply::Written { revision: 1, created: true }));
         assert_eq!(state.apply(10, std::slice::from_ref(&old)), [first]);
         for index in 11..30 {
-            state.apply(index, &[since(index - 1, put(index.into(), "x"))]);
+            state.apply(index, &[with_since(index - 1, put(index.into(), "x"))]);
         }
         let revision = state.kv_revision();
-        assert!(refused(&state.apply(30, &[old, since(2, put(100, "never sent before"))])));
-        assert!(refused(&state.apply(31, &[since(31, put(101, "from a later log")), since(99, put(102, "the same"))])));
+        assert!(all_rejected_as_unknown(&state.apply(30, &[old, with_since(2, put(100, "never sent before"))])));
+        assert!(all_rejected_as_unknown(
+            &state.apply(31, &[with_since(31, put(101, "from a later log")), with_since(99, put(102, "the same"))])
+        ));
         assert_eq!(state.kv_revision(), revision);
-        assert!(state.apply(32, &[since(31, put(103, "new"))])[0].is_ok());
+        assert!(state.apply(32, &[with_since(31, put(103, "new"))])[0].is_ok());
     }
 
     #[test]
-    fn readers_get_a_state_that_has_forgotten_every_outcome() {
+    fn reader_state_has_no_cached_outcomes() {
         let mut state = founded();
-        let request = since(1, put(2, "a"));
+        let request = with_since(1, put(2, "a"));
         let first = state.apply(2, std::slice::from_ref(&request));
         let mut copy = state.without_outcomes();
         assert!(copy.same_but_for_kv(&state));
-        assert!(refused(&copy.apply(3, std::slice::from_ref(&request))), "a saved snapshot may begin a new cluster");
-        assert!(copy.apply(4, &[since(3, put(3, "b"))])[0].is_ok());
-        assert_eq!(state.apply(3, &[request]), first, "the original remembers");
+        assert!(
+            all_rejected_as_unknown(&copy.apply(3, std::slice::from_ref(&request))),
+            "a saved snapshot may be restored as a new cluster"
+        );
+        assert!(copy.apply(4, &[with_since(3, put(3, "b"))])[0].is_ok());
+        assert_eq!(state.apply(3, &[request]), first, "the original state retains the outcome");
     }
 
     #[test]
-    fn large_answers_are_few_in_an_entry_and_not_remembered() {
+    fn large_replies_are_limited_per_entry_and_not_cached() {
         let mut state = founded();
         let value = vec![0; 700 * 1024];
         let command = Command::Kv(KvRequest::put("big", value));
@@ -333,15 +338,16 @@ mod tests {
         };
         let outcomes = state.apply(3, &[read(3), read(4), read(3)]);
         assert!(outcomes[0].is_ok());
-        let (busy, repeat) = (outcomes[1].as_ref().unwrap_err(), outcomes[2].as_ref().unwrap_err());
+        let busy = outcomes[1].as_ref().unwrap_err();
+        let retry = outcomes[2].as_ref().unwrap_err();
         assert_eq!((busy.code, busy.outcome), (Code::Busy, longshore_wire::Outcome::Unknown));
-        assert_eq!((repeat.code, repeat.outcome), (Code::Forgotten, longshore_wire::Outcome::Done));
+        assert_eq!((retry.code, retry.outcome), (Code::Forgotten, longshore_wire::Outcome::Done));
         assert_eq!(state.kv_revision(), 2);
-        assert!(state.apply(4, &[read(4)])[0].is_ok(), "the same request may come again");
+        assert!(state.apply(4, &[read(4)])[0].is_ok(), "a busy request may be retried");
     }
 
     #[test]
-    fn debug_shows_no_values() {
+    fn debug_output_omits_values() {
         let mut state = founded();
         state.apply(2, &[put(2, "secret-key")]);
         assert!(!format!("{state:?}").contains("secret"));

@@ -20,18 +20,20 @@ use longshore_wire::{Epoch, NodeId, ShortId};
 use std::fmt;
 use std::sync::Arc;
 
-/// Nodes, their owners, and the counters that the layers above share.
+/// The lowest state layer: nodes, their owners, and the counters that the higher layers share.
 #[derive(Clone, Default)]
 pub struct Nodes {
     pub(crate) applied: u64,
+    /// The last revision issued by [`Nodes::next_stamp`].
     pub(crate) stamp: u64,
     pub(crate) cluster: Option<Arc<Cluster>>,
     pub(crate) nodes: OrdMap<NodeId, Arc<Node>>,
     pub(crate) short_ids: OrdMap<ShortId, NodeId>,
-    /// The few control nodes among them, which many loops read at every change.
+    /// An index of the few control nodes, which many loops read on every change.
     pub(crate) controls: OrdSet<NodeId>,
-    /// Names may repeat.
+    /// An index by name. Names are not unique.
     pub(crate) names: OrdSet<(String, NodeId)>,
+    /// The short ids of removed nodes, each with the log index until which it is reserved.
     pub(crate) reserved: OrdMap<ShortId, u64>,
     pub(crate) ring: Ring,
 }
@@ -43,59 +45,58 @@ impl fmt::Debug for Nodes {
 }
 
 impl Nodes {
-    /// Index of the last log entry applied; 0 before the first.
+    /// The index of the last applied log entry; 0 before the first.
     pub fn applied(&self) -> u64 {
         self.applied
     }
 
-    /// The cluster; `None` before it is founded.
+    /// The cluster record; `None` before the cluster is bootstrapped.
     pub fn cluster(&self) -> Option<&Cluster> {
         self.cluster.as_deref()
     }
 
-    /// All nodes, by id.
+    /// Iterates over all nodes in id order.
     pub fn nodes(&self) -> impl Iterator<Item = &Node> {
         self.nodes.values().map(Arc::as_ref)
     }
 
-    /// All control nodes, by id.
+    /// Iterates over all control nodes in id order.
     pub fn controls(&self) -> impl Iterator<Item = &Node> {
         self.controls.iter().filter_map(|id| self.node(*id))
     }
 
-    /// All workers, by id.
+    /// Iterates over all workers in id order.
     pub fn workers(&self) -> impl Iterator<Item = &Node> {
         self.nodes().filter(|node| node.is_worker())
     }
 
-    /// A node.
     pub fn node(&self, id: NodeId) -> Option<&Node> {
         self.nodes.get(&id).map(Arc::as_ref)
     }
 
-    /// A node's name for people; its id when the state does not know it.
+    /// A node's display name, or its id if the node is unknown.
     pub fn node_name(&self, id: NodeId) -> String {
         self.node(id).map_or_else(|| id.to_string(), |node| node.name.clone())
     }
 
-    /// The nodes with this very name.
+    /// Iterates over the nodes with exactly this name.
     pub(crate) fn named(&self, name: &str) -> impl Iterator<Item = &Node> {
         let name = name.to_owned();
         let from = self.names.range((name.clone(), NodeId::default())..);
-        from.take_while(move |(known, _)| *known == name).filter_map(move |(_, id)| self.node(*id))
+        from.take_while(move |(other, _)| *other == name).filter_map(move |(_, id)| self.node(*id))
     }
 
-    /// The ring.
     pub fn ring(&self) -> &Ring {
         &self.ring
     }
 
-    /// The control node that owns a worker, and its epoch; `None` without an owner.
+    /// The control node that owns a worker's slot, and its epoch; `None` if the slot has no owner.
     pub fn owner_of(&self, worker: NodeId) -> Option<(NodeId, Epoch)> {
         self.ring.owner(worker.slot())
     }
 
-    /// A number above all handed out before, and at least the log index: one log entry may hold several commands.
+    /// Issues a revision that is higher than all earlier ones, and at least the log index. The index alone is not
+    /// unique, because one log entry may hold several commands.
     pub(crate) fn next_stamp(&mut self, at: At) -> u64 {
         self.stamp = at.index.max(self.stamp + 1);
         self.stamp

@@ -1,92 +1,85 @@
-//! What every rule is given, and what it returns. Replies are stored in snapshots: never change or reuse a variant.
+//! The context and the result of applying a command. Snapshots store replies, so never change or reuse a variant.
 
 use longshore_wire::kv::{KvReply, TxnReply};
 use longshore_wire::topic::OffsetRange;
 use longshore_wire::{Failure, Generation, ShortId};
 use serde::{Deserialize, Serialize};
 
-/// Most bytes of an encoded [`OffsetRange`].
+/// The maximum size of an encoded [`OffsetRange`].
 pub(crate) const RANGE_BYTES: usize = 40;
 
-/// Where and when a command is applied.
+/// The log position and time at which a command is applied.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct At {
-    /// Log index.
+    /// The index of the log entry.
     pub(crate) index: u64,
-    /// The proposer's clock.
+    /// The proposer's clock in Unix milliseconds.
     pub(crate) now_ms: u64,
-    /// Bytes that the outcome may hold.
+    /// How many bytes the reply may hold.
     pub(crate) room: usize,
 }
 
-/// What a command that was carried out answers.
+/// The result of a successful command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Reply {
-    /// Done; there is nothing to add.
+    /// The command has no return value.
     Done,
-    /// To `RegisterControl` and `RegisterWorker`.
-    Registered {
-        /// The node's short id.
-        short_id: ShortId,
-        /// The node's generation.
-        generation: Generation,
-    },
-    /// To `SetRing`.
+    /// The reply to `RegisterControl` and `RegisterWorker`.
+    Registered { short_id: ShortId, generation: Generation },
+    /// The reply to `SetRing`.
     Ring {
-        /// How many slots have another owner now.
+        /// How many slots changed owner.
         moved: u32,
     },
-    /// To `Kv`.
+    /// The reply to `Kv`.
     Kv(KvReply),
-    /// To `Txn`.
+    /// The reply to `Txn`.
     Txn(TxnReply),
-    /// To `Append`.
+    /// The reply to `Append`.
     Appended(Vec<OffsetRange>),
-    /// To `GrantLease` and `KeepLease`.
+    /// The reply to `GrantLease` and `KeepLease`.
     Lease {
-        /// The lease.
         lease: u64,
-        /// How long it lives without being kept alive, in milliseconds.
+        /// The time to live without a renewal, in milliseconds.
         ttl_ms: u64,
     },
-    /// To `RevokeLease`.
+    /// The reply to `RevokeLease`.
     LeaseEnded {
-        /// How many keys went with it.
+        /// How many keys were deleted with the lease.
         keys: u32,
     },
-    /// To `InstallApp`.
+    /// The reply to `InstallApp`.
     Installed {
-        /// The app's name.
         app: String,
-        /// The version that this archive is.
+        /// The version number assigned to the archive.
         version: u32,
     },
-    /// To `StartInstance`.
+    /// The reply to `StartInstance`.
     Started {
         /// The instance's revision.
         revision: u64,
-        /// The app's version that it runs.
+        /// The app version that the instance runs.
         version: u32,
     },
-    /// To `CreateCredential`, `AddSecret` and `Join`.
+    /// The reply to `CreateCredential`, `AddSecret` and `Join`.
     Secret {
-        /// Number of the new secret within its credential.
+        /// The number of the new secret within its credential.
         number: u32,
     },
 }
 
 impl Reply {
-    /// How many offset ranges it holds.
+    /// The number of offset ranges in the reply.
     pub(crate) fn ranges(&self) -> usize {
-        let of = |result: &KvReply| if let KvReply::Appended(ranges) = result { ranges.len() } else { 0 };
+        let count = |result: &KvReply| if let KvReply::Appended(ranges) = result { ranges.len() } else { 0 };
         match self {
             Self::Appended(ranges) => ranges.len(),
-            Self::Txn(reply) => reply.results.iter().map(of).sum(),
+            Self::Txn(reply) => reply.results.iter().map(count).sum(),
             _ => 0,
         }
     }
 }
 
-/// What a proposal led to. A refusal is an outcome, too.
+/// The result of applying a proposal: a reply or a rejection.
 pub type Outcome = Result<Reply, Failure>;

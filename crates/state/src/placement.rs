@@ -1,8 +1,10 @@
-//! The placer: compares what should run where with what is assigned, and says what to commit.
+//! The placer, which compares desired placement with the current assignments and produces the commands to reconcile
+//! them.
 //!
-//! Pure and incremental: it keeps the state of its last plan, and looks only at the workers, tasks and instances that differ.
-//! Its commands are checked again when they are applied, so a plan for an older state does no harm. A worker that is not
-//! connected keeps its tasks until its leases have ended. One that is drained loses them once it has told them so.
+//! It is pure and incremental: it retains the state of its last plan, and examines only the workers, tasks and
+//! instances that have changed. Apply validates its commands again, so a plan for a stale state is harmless. A
+//! disconnected worker retains its tasks until its leases have expired. A drained worker loses them once it has started
+//! to stop them.
 
 mod affinity;
 pub(crate) mod coverage;
@@ -29,46 +31,51 @@ use longshore_wire::{Failure, NodeId, ShortId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// The placer. A new one looks at everything once.
+/// Plans task assignments. The first plan examines the whole state, and later ones only the changes.
 #[derive(Debug, Default)]
 pub struct Placer {
     seen: State,
-    /// Number of tasks of each worker, by short id.
+    /// The number of tasks on each worker, indexed by short id.
     load: Vec<u32>,
     instances: BTreeMap<String, Tracked>,
     now_ms: Option<u64>,
 }
 
-/// What the placer remembers of an instance.
+/// The placer's cached state for one instance.
 #[derive(Debug)]
 struct Tracked {
-    /// `None` while it gets no tasks.
+    /// `None` if the instance gets no tasks, for example because it is stopped.
     needs: Option<Needs>,
-    /// Which workers could get a task of it and have none, by short id.
+    /// Whether each worker is eligible for a task and has none yet, indexed by short id.
     free: Vec<bool>,
-    /// Workers to look at in the next plan.
+    /// The workers to examine in the next plan.
     changed: Vec<NodeId>,
 }
 
-/// What an instance needs of a worker.
+/// The requirements that an instance places on a worker.
 #[derive(Debug)]
 struct Needs {
     selector: Selector,
     runtime: String,
-    /// Under `--on all` a worker below this feature level gets a task that stays pending; otherwise it is passed over.
+    /// The feature level that a worker needs. Under `--on all`, a worker below it gets a task that stays pending.
+    /// Otherwise the worker is skipped.
     level: u32,
-    /// During a rollout: the selectors of the specifications that tasks may still have.
+    /// During a rollout, the selectors of other specifications that tasks may still have, by specification number.
     others: BTreeMap<u32, Selector>,
 }
 
 impl Needs {
     fn of(state: &State, instance: &Instance) -> Option<Self> {
-        let (app, _) = state.flow_of(instance, instance.version).filter(|_| instance.wanted != Wanted::Stopped)?;
+        if instance.wanted == Wanted::Stopped {
+            return None;
+        }
+        let (app, _) = state.flow_of(instance, instance.version)?;
         Some(Self {
             selector: Selector::parse_for_flow(&instance.selector).ok()?,
             runtime: app.manifest.runtime.clone(),
             level: app.manifest.level().max(instance.lease_level(instance.when_lost)),
-            others: (instance.specifications())
+            others: instance
+                .specifications()
                 .filter(|(_, spec)| instance.unfinished().is_some() && spec.selector != instance.selector)
                 .filter_map(|(number, spec)| Some((number, Selector::parse_for_flow(&spec.selector).ok()?)))
                 .collect(),
@@ -79,29 +86,31 @@ impl Needs {
         node.runtimes.contains(&self.runtime) && !node.is_draining() && self.selector.matches(node, node.state)
     }
 
-    /// Whether a task stays until a wave ends it, although its worker does not fit.
+    /// Whether a task stays until a wave removes it, even though its worker does not meet the requirements.
     fn spares(&self, task: &Task, node: &Node) -> bool {
-        !node.is_draining() && self.others.get(&task.spec()).is_some_and(|own| own.matches(node, node.state))
+        !node.is_draining() && self.others.get(&task.spec()).is_some_and(|selector| selector.matches(node, node.state))
     }
 }
 
 impl Placer {
-    /// Sets the Unix milliseconds of the next plans. Without them no plan waits for a worker that has an instance's data.
+    /// Sets the Unix time in milliseconds for later plans. Without it, plans never wait for a worker that has an
+    /// instance's data.
     pub const fn set_time(&mut self, now_ms: u64) {
         self.now_ms = Some(now_ms);
     }
 
-    /// The commands that make the assignments match what is wanted. Those that are not committed come again.
+    /// The commands that reconcile the assignments with the desired state. Uncommitted ones recur in the next plan.
     pub fn plan(&mut self, state: &State) -> Vec<Command> {
         self.note_changes(state);
-        // Counts the tasks of this plan too, so that several instances do not all take the same idle worker.
+        // Also counts the tasks that this plan adds, so that several instances do not all choose the same idle worker.
         let mut load = self.load.clone();
-        let (mut commands, mut close) = (Vec::new(), BTreeSet::new());
+        let mut commands = Vec::new();
+        let mut close = BTreeSet::new();
         for (name, tracked) in &mut self.instances {
             let Some(instance) = state.instance(name) else { continue };
             let moves = tracked.plan(state, instance, &load, self.now_ms, &mut close);
-            for (node, _) in moves.iter().filter(|(_, each)| *each == Move::Add) {
-                count(&mut load, state.node(*node), 1);
+            for (node, _) in moves.iter().filter(|(_, change)| *change == Move::Add) {
+                adjust_load(&mut load, state.node(*node), 1);
             }
             commands.extend(moves.chunks(MAX_NODES).map(|moves| {
                 Command::Assign(Assignment {
@@ -127,8 +136,12 @@ impl Placer {
         }
         for item in seen.tasks.diff(&state.tasks) {
             let (instance, node) = key(&item);
-            count(&mut self.load, seen.node(*node).filter(|_| !matches!(item, DiffItem::Add(..))), -1);
-            count(&mut self.load, state.node(*node).filter(|_| !matches!(item, DiffItem::Remove(..))), 1);
+            if !matches!(item, DiffItem::Add(..)) {
+                adjust_load(&mut self.load, seen.node(*node), -1);
+            }
+            if !matches!(item, DiffItem::Remove(..)) {
+                adjust_load(&mut self.load, state.node(*node), 1);
+            }
             if let Some(tracked) = self.instances.get_mut(&**instance) {
                 tracked.changed.push(*node);
             }
@@ -142,7 +155,8 @@ impl Placer {
         for item in seen.instances.diff(&state.instances) {
             self.instances.remove(key(&item));
             if let Some(instance) = state.instance(key(&item).as_str()) {
-                let (needs, changed) = (Needs::of(state, &instance.placing()), state.nodes.keys().copied().collect());
+                let needs = Needs::of(state, &instance.placing());
+                let changed = state.nodes.keys().copied().collect();
                 self.instances.insert(instance.name.clone(), Tracked { needs, free: Vec::new(), changed });
             }
         }
@@ -150,7 +164,7 @@ impl Placer {
 }
 
 impl Tracked {
-    /// What to change of one instance. Adds the workers whose leases must end to `close`.
+    /// Plans the moves for one instance. Adds the workers whose leases must expire to `to_close`.
     fn plan(
         &mut self,
         state: &State,
@@ -162,9 +176,10 @@ impl Tracked {
         let mut changed = std::mem::take(&mut self.changed);
         changed.sort_unstable();
         changed.dedup();
-        let (name, mut moves) = (Arc::from(instance.name.as_str()), Vec::new());
+        let name = Arc::from(instance.name.as_str());
+        let mut moves = Vec::new();
         let placing = instance.placing();
-        // A rollout that moves tasks adds these in its waves.
+        // While a rollout moves tasks, its waves add them instead.
         let adds_all = instance.on == On::All && instance.moving().is_none();
         for node in changed.iter().filter_map(|node| state.node(*node)) {
             let task = state.tasks.get(&(Arc::clone(&name), node.id));
@@ -185,23 +200,27 @@ impl Tracked {
                 _ => (),
             }
         }
-        // After the other moves, in the next plan: a task that is dropped now must not get partitions.
-        if let Some(needs) =
-            self.needs.as_ref().filter(|_| !changed.is_empty() && moves.is_empty() && instance.adopt_after.is_none())
+        // Exclusive work is placed only in a plan without other moves, so that a task being dropped gets no partitions.
+        if let Some(needs) = &self.needs
+            && !changed.is_empty()
+            && moves.is_empty()
+            && instance.adopt_after.is_none()
         {
-            let (instance, room) = (&*placing, state.wave_room(instance));
-            let (affinity, mut delayed) = (Affinity { state, instance, needs, free: &self.free, now_ms }, Vec::new());
-            let mut idlest = |wanted| {
-                let (mut chosen, later) = affinity.choose(wanted, |count| self.idlest(state, load, count));
-                chosen.truncate(room);
+            let capacity = state.wave_room(instance);
+            let instance = &*placing;
+            let affinity = Affinity { state, instance, needs, free: &self.free, now_ms };
+            let mut delayed = Vec::new();
+            let mut choose_workers = |count| {
+                let (mut chosen, later) = affinity.choose(count, |limit| self.idlest(state, load, limit));
+                chosen.truncate(capacity);
                 delayed = later;
                 chosen
             };
             moves = match instance.on {
                 On::All => Vec::new(),
-                On::Partitions(_) => partitions::plan(state, instance, needs, idlest),
+                On::Partitions(_) => partitions::plan(state, instance, needs, choose_workers),
                 On::One | On::Count(_) => {
-                    idlest(state.free_places(instance)).into_iter().map(|node| (node, Move::Add)).collect()
+                    choose_workers(state.free_places(instance)).into_iter().map(|node| (node, Move::Add)).collect()
                 }
             };
             self.changed.append(&mut delayed);
@@ -210,7 +229,7 @@ impl Tracked {
         moves
     }
 
-    /// The `wanted` free workers with the fewest tasks; among equals those with the smallest short ids.
+    /// Up to `count` free workers with the fewest tasks. Ties go to the smallest short id.
     fn idlest(&self, state: &State, load: &[u32], wanted: usize) -> Vec<NodeId> {
         if wanted == 0 {
             return Vec::new();
@@ -227,21 +246,22 @@ impl Tracked {
     }
 }
 
-/// A worker's place in a table by short id. Short ids are small, since free ones are used again.
+/// A worker's entry in a table indexed by short id. The table grows as needed, and stays small because short ids are
+/// reused.
 fn cell<T: Default + Clone>(table: &mut Vec<T>, id: ShortId) -> &mut T {
     table.resize(table.len().max(id.0 as usize + 1), T::default());
     &mut table[id.0 as usize]
 }
 
-fn count(load: &mut Vec<u32>, node: Option<&Node>, tasks: i32) {
+fn adjust_load(load: &mut Vec<u32>, node: Option<&Node>, delta: i32) {
     if let Some(node) = node {
         let load = cell(load, node.short_id);
-        *load = load.saturating_add_signed(tasks);
+        *load = load.saturating_add_signed(delta);
     }
 }
 
 impl State {
-    /// What the placer compares. Without the keys, whose old values it must not keep in memory.
+    /// A copy with only the parts that the placer compares. It omits the keys, so that old values are not retained.
     fn for_placer(&self) -> Self {
         let mut copy = Self::default();
         copy.nodes.clone_from(&self.nodes);
@@ -251,12 +271,13 @@ impl State {
         copy
     }
 
-    /// A copy of the state in which this flow was started and placed. It is the only instance there.
+    /// A copy of the state in which this flow has been started and placed, and is the only instance.
     ///
     /// # Errors
-    /// What a real start would be refused with.
+    /// The error with which a real start would be rejected.
     pub fn dry_run(&self, spec: &InstanceSpec, now_ms: u64) -> Result<Self, Failure> {
-        let (mut state, at) = (self.clone(), At { index: self.applied + 1, now_ms, room: 0 });
+        let mut state = self.clone();
+        let at = At { index: self.applied + 1, now_ms, room: 0 };
         state.execute(at, &Command::StartInstance(spec.clone()))?;
         state.instances = state.instances.clone().into_iter().filter(|(name, _)| *name == spec.instance).collect();
         for command in Placer::default().plan(&state) {
@@ -265,10 +286,10 @@ impl State {
         Ok(state)
     }
 
-    /// A copy of the state in which this update has begun.
+    /// A copy of the state in which this update has started.
     ///
     /// # Errors
-    /// What the real update would be refused with.
+    /// The error with which the real update would be rejected.
     pub fn dry_update(&self, update: &Update, now_ms: u64) -> Result<Self, Failure> {
         let mut state = self.clone();
         state.update(At { index: self.applied + 1, now_ms, room: 0 }, update)?;
@@ -292,8 +313,10 @@ mod tests {
         state.apps.clone_from(&full().apps);
         for number in 1..=workers {
             let mut node = worker(&format!("w{number}"), "");
-            (node.id, node.short_id) = (NodeId::from_u128(number.into()), ShortId(number));
-            (node.state, node.runtimes) = (NodeState::Ready, ["exec".into()].into());
+            node.id = NodeId::from_u128(number.into());
+            node.short_id = ShortId(number);
+            node.state = NodeState::Ready;
+            node.runtimes = ["exec".into()].into();
             state.insert_node(node);
         }
         for name in ["a", "b"] {
@@ -302,21 +325,21 @@ mod tests {
         state
     }
 
-    fn added(commands: &[Command]) -> Vec<usize> {
-        let added = |command: &Command| match command {
+    fn move_counts(commands: &[Command]) -> Vec<usize> {
+        let move_counts = |command: &Command| match command {
             Command::Assign(assignment) => assignment.moves.len(),
             other => panic!("{other:?}"),
         };
-        commands.iter().map(added).collect()
+        commands.iter().map(move_counts).collect()
     }
 
     #[test]
-    fn large_plans_come_in_pieces() {
-        assert_eq!(added(&plan(&state(2_500, On::All))), [1_000, 1_000, 500, 1_000, 1_000, 500]);
+    fn large_plans_are_split_into_chunks() {
+        assert_eq!(move_counts(&plan(&state(2_500, On::All))), [1_000, 1_000, 500, 1_000, 1_000, 500]);
     }
 
     #[test]
-    fn instances_of_one_plan_go_to_different_workers() {
+    fn instances_in_one_plan_are_placed_on_different_workers() {
         let commands = plan(&state(2, On::One));
         let Some(Command::Assign(Assignment { moves: first, .. })) = commands.first() else { panic!("{commands:?}") };
         let Some(Command::Assign(Assignment { moves: second, .. })) = commands.last() else { panic!("{commands:?}") };

@@ -1,39 +1,38 @@
-//! The proposals of one log entry, as bytes: the format, then a MessagePack array.
+//! The encoding of a log entry's proposals: a format byte, followed by a MessagePack array.
 
 use crate::command::Proposal;
 use crate::machine::State;
 use crate::outcome::Outcome;
 use crate::snapshot::EDITS;
 
-/// First byte of the encoding.
+/// The first byte of a log entry of proposals.
 const FORMAT: u8 = 1;
-/// MessagePack's mark of an array with a 32-bit length.
+/// MessagePack's marker for an array with a 32-bit length.
 const ARRAY32: u8 = 0xdd;
 
-/// A log entry that this program cannot apply: it is older than those that wrote the entry.
+/// A log entry cannot be applied, because a newer binary wrote it.
 #[derive(Debug, thiserror::Error)]
-#[error("log entry {index} cannot be applied: {why}")]
+#[error("log entry {index} cannot be applied: {reason}")]
 pub struct EntryError {
-    /// Its index.
     pub index: u64,
-    /// What is wrong with it, and which release knows it.
-    pub why: String,
+    /// What is wrong with the entry, and which release can read it.
+    pub reason: String,
 }
 
 impl State {
-    /// Applies the proposals of one log entry; `known` is the feature level that this program knows.
+    /// Applies one encoded log entry. `supported_level` is the highest feature level that this binary supports.
     ///
     /// # Errors
-    /// When a newer program wrote the entry. The state must not be used after that.
-    pub fn apply_entry(&mut self, index: u64, bytes: &[u8], known: u32) -> Result<Vec<Outcome>, EntryError> {
+    /// If a newer binary wrote the entry. The state must not be used afterwards.
+    pub fn apply_entry(&mut self, index: u64, bytes: &[u8], supported_level: u32) -> Result<Vec<Outcome>, EntryError> {
         if let [EDITS, body @ ..] = bytes {
-            self.apply_edits(index, body).map_err(|error| EntryError { index, why: error.to_string() })?;
+            self.apply_edits(index, body).map_err(|error| EntryError { index, reason: error.to_string() })?;
             return Ok(Vec::new());
         }
         let proposals = decode_proposals(bytes)
-            .map_err(|why| EntryError { index, why: format!("{why}; {}", self.needed_release()) })?;
+            .map_err(|reason| EntryError { index, reason: format!("{reason}; {}", self.needed_release()) })?;
         let outcomes = self.apply(index, &proposals);
-        self.check_program(known).map_err(|error| EntryError { index, why: error.to_string() })?;
+        self.check_program(supported_level).map_err(|error| EntryError { index, reason: error.to_string() })?;
         Ok(outcomes)
     }
 
@@ -45,24 +44,27 @@ impl State {
     }
 }
 
-/// Packs encoded proposals into one entry. Each part holds one or more encodings, `count` of them and `bytes` bytes in all.
+/// Packs encoded proposals into one log entry. Each part holds one or more proposals; together they hold `count`
+/// proposals in `bytes` bytes.
 pub fn pack_proposals<'a>(count: u32, parts: impl Iterator<Item = &'a [u8]>, bytes: usize) -> Vec<u8> {
     let mut packed = Vec::with_capacity(6 + bytes);
     packed.push(FORMAT);
     packed.push(ARRAY32);
     packed.extend_from_slice(&count.to_be_bytes());
-    parts.for_each(|part| packed.extend_from_slice(part));
+    for part in parts {
+        packed.extend_from_slice(part);
+    }
     packed
 }
 
-/// Reads the proposals of an entry.
+/// Decodes the proposals of a log entry.
 ///
 /// # Errors
-/// What is wrong with the bytes.
+/// A description of why the bytes cannot be decoded.
 pub fn decode_proposals(bytes: &[u8]) -> Result<Vec<Proposal>, String> {
     match bytes {
         [FORMAT, body @ ..] => longshore_wire::decode(body).map_err(|error| error.to_string()),
-        [format, ..] => Err(format!("its format is {format}, this release reads format {FORMAT}")),
+        [format, ..] => Err(format!("it has format {format}, but this release reads format {FORMAT}")),
         [] => Err("it is empty".to_owned()),
     }
 }

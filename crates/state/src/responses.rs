@@ -1,11 +1,11 @@
-//! The first responses to API writes that have a request id, so that any control node can answer a repeat.
+//! Stores the first response to each API write that has a request id, so that any control node can respond to a retry.
 //!
 //! ```text
 //! Claim ──▶ pending ── Finish ──▶ stored ──▶ evicted, oldest first
 //!              └────── Release ──▶ free again
 //! ```
 //!
-//! Responses are opaque here. As in `dedup`, an id is refused if its first claim may have been evicted.
+//! Responses are opaque here. As in `dedup`, an id is rejected if its first claim may have been evicted.
 
 use crate::outcome::{At, Outcome, Reply};
 use imbl::{OrdMap, OrdSet};
@@ -13,17 +13,17 @@ use longshore_wire::{Code, Digest, Failure};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// Most bytes of all entries: about 20,000 typical responses.
+/// Limit on the total size of all entries: about 20,000 typical responses.
 const MAX_BYTES: usize = 16 * 1024 * 1024;
-/// What an entry costs beside its response.
+/// The size that an entry counts as in addition to its response.
 const OVERHEAD: usize = 256;
 
-/// A step of a write with a request id. `key` is a hash of the id.
+/// One step of an API write with a request id. `key` is a hash of the id.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[allow(missing_docs, reason = "the variants describe their fields")]
 pub enum ResponseCommand {
-    /// Takes the sole right to run the request; `Conflict` if it is taken. `since` is a log index from before the first attempt.
+    /// Claims the exclusive right to execute the request, or fails with `Conflict` if it is already claimed. `since` is
+    /// a log index from before the first attempt.
     Claim { key: Digest, since: u64 },
     /// Stores the response.
     Finish {
@@ -31,7 +31,7 @@ pub enum ResponseCommand {
         #[serde(with = "serde_bytes")]
         response: Vec<u8>,
     },
-    /// Gives up a claim whose request certainly had no effect.
+    /// Releases the claim of a request that certainly had no effect.
     Release { key: Digest },
 }
 
@@ -41,7 +41,7 @@ pub struct StoredResponse {
     key: Digest,
     /// The log index of the claim.
     index: u64,
-    /// `None` while the request runs, and for good if its control node crashed meanwhile.
+    /// `None` while the request is in progress, and permanently if its control node crashed during that time.
     #[serde(with = "serde_bytes")]
     pub response: Option<Vec<u8>>,
 }
@@ -52,7 +52,7 @@ impl StoredResponse {
     }
 }
 
-/// A record of a snapshot.
+/// A snapshot record of the stored responses.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum ResponseRecord {
@@ -70,7 +70,7 @@ pub(crate) struct Responses {
 }
 
 impl Responses {
-    /// Knows no request, but that there may have been some up to this log index.
+    /// Creates an empty store that treats all claims up to this log index as evicted.
     pub(crate) fn evicted_up_to(index: u64) -> Self {
         Self { evicted: index, ..Self::default() }
     }
@@ -145,8 +145,9 @@ mod tests {
     }
 
     #[test]
-    fn an_id_is_claimed_once_unless_it_is_released() {
-        let (responses, key) = (&mut Responses::default(), Digest([1; 32]));
+    fn id_is_claimed_once_unless_it_is_released() {
+        let responses = &mut Responses::default();
+        let key = Digest([1; 32]);
         assert_eq!(apply(responses, 2, Claim { key, since: 9 }), Some(Code::Forgotten));
         assert_eq!(apply(responses, 3, Claim { key, since: 1 }), None);
         assert_eq!(apply(responses, 4, Claim { key, since: 1 }), Some(Code::Conflict));
@@ -155,10 +156,12 @@ mod tests {
     }
 
     #[test]
-    fn an_evicted_id_is_refused_also_after_a_snapshot() {
-        let (mut original, copy) = (Responses::default(), &mut Responses::default());
+    fn evicted_id_is_still_rejected_after_snapshot() {
+        let mut original = Responses::default();
+        let copy = &mut Responses::default();
         for number in 1..=5 {
-            let (key, index) = (Digest([number; 32]), u64::from(number));
+            let key = Digest([number; 32]);
+            let index = u64::from(number);
             assert_eq!(apply(&mut original, index, Claim { key, since: index - 1 }), None);
             apply(&mut original, index, Finish { key, response: vec![number; MAX_BYTES / 4] });
         }

@@ -1,7 +1,7 @@
-//! The sealed values of apps' secrets, and the ids of the keys that seal them. Neither a value nor a key ever comes here.
+//! The sealed values of apps' secrets, and the ids of the keys that seal them. The state never holds plaintext or keys.
 //!
-//! A secret has one entry for the whole app and one for each selector, and an entry has versions. A **pin** is a point in that
-//! history: it sees, of each entry, the newest version at or below it.
+//! A secret has one entry for the whole app and one for each selector, and each entry has versions. A **pin** is a
+//! revision in that history: it resolves each entry to its newest version at or below the pin.
 
 use crate::nodes::record::Node;
 use crate::nodes::selector::Selector;
@@ -10,76 +10,71 @@ use longshore_wire::{Code, Failure};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// Most bytes of all versions, which every control node holds in memory.
+/// Limit on the total size of all versions, which every control node holds in memory.
 const QUOTA: usize = 64 << 20;
-/// What a version costs besides its value and selector.
+/// The size that a version counts as in addition to its value and selector.
 const OVERHEAD: usize = 256;
-/// Most selectors of one secret that are not `label=value`: each is evaluated for every task.
+/// Maximum number of a secret's selectors other than `label=value`. Each one is evaluated for every task.
 const MAX_EXPRESSIONS: usize = 256;
 
-/// Bytes that only the holder of a key can read.
+/// An encrypted value.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sealed {
-    /// The key's id.
+    /// The id of the encryption key.
     pub key: u64,
     /// Nonce and ciphertext.
     #[serde(with = "serde_bytes")]
     pub bytes: Vec<u8>,
 }
 
-/// Names one entry of a secret.
+/// Identifies one entry of a secret.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SecretName {
-    /// The app. It need not be deployed.
+    /// The app, which need not be deployed yet.
     pub app: String,
     /// The name that flows declare.
     pub name: String,
-    /// The workers that get this value; empty for the whole app.
+    /// Selects the workers that get this value; empty for the whole app.
     pub selector: String,
 }
 
 /// One version of an entry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SecretVersion {
-    /// The entry.
     pub secret: SecretName,
-    /// The stamp at which it was put; unique in the cluster.
+    /// The revision of the put or removal, which is unique in the cluster.
     pub version: u64,
-    /// When it was put, in Unix milliseconds.
+    /// Creation time in Unix milliseconds.
     pub created_ms: u64,
     /// `None` records a removal.
     pub value: Option<Sealed>,
 }
 
-/// A change of the secrets.
+/// A Raft command that changes the secrets.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum SecretCommand {
-    /// New values are sealed with this key, which a majority holds. Does nothing if another key came first.
+    /// Makes this key, which a majority must hold, the one that seals new values. Has no effect if the current key is
+    /// not `replaces`.
     UseKey {
-        /// Its id.
+        /// The new key's id.
         key: u64,
-        /// The key that was in use, and is lost.
+        /// The current key, which has been lost; `None` if there is none yet.
         replaces: Option<u64>,
     },
-    /// Stores a value and rolls it out. The newest ciphertext again makes no new version.
-    Put {
-        /// Which.
-        secret: SecretName,
-        /// The value.
-        value: Sealed,
-    },
-    /// Removes an entry, and rolls out the values that take its place.
+    /// Stores a value and rolls it out. Putting the newest ciphertext again creates no new version.
+    Put { secret: SecretName, value: Sealed },
+    /// Removes an entry, and rolls out the values that apply instead.
     Remove(SecretName),
 }
 
-/// All secrets.
+/// The secrets of all apps.
 #[derive(Debug, Clone, Default)]
 pub struct Secrets {
-    /// Every key that was ever in use; the last one is now.
+    /// The id of every key that was ever in use, with the current one last.
     pub(crate) keys: Vec<u64>,
     entries: OrdMap<Key, Arc<Entry>>,
-    /// The entries that have more than their newest value.
+    /// The entries that have more than one version.
     with_history: OrdSet<Key>,
     bytes: usize,
 }
@@ -87,7 +82,8 @@ pub struct Secrets {
 /// App, name and scope.
 type Key = (String, String, Scope);
 
-/// Most selectors are `label=value`. Those are found by a worker's labels, so 10,000 sites cost no more than one.
+/// The workers that an entry applies to. Most selectors are `label=value`. Those are looked up by a worker's labels, so
+/// 10,000 sites cost no more than one.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum Scope {
     App,
@@ -113,12 +109,12 @@ impl Secrets {
         &self.keys
     }
 
-    /// The newest version of every entry that is not removed.
+    /// Iterates over the newest version of every entry that is not removed.
     pub fn iter(&self) -> impl Iterator<Item = &SecretVersion> {
         self.entries.values().filter_map(|entry| entry.at(u64::MAX))
     }
 
-    /// The newest version of an entry, unless it is removed. Blanks and quotes in the selector do not matter.
+    /// The newest version of an entry, unless it is removed. Whitespace and quoting in the selector are ignored.
     pub fn newest(&self, secret: &SecretName) -> Option<&SecretVersion> {
         self.entries.get(&self.locate(secret).ok()?.0)?.at(u64::MAX)
     }
@@ -129,8 +125,8 @@ impl Secrets {
         from.take_while(|(key, _)| key.0 == app && key.1 == name).any(|(_, entry)| entry.at(u64::MAX).is_some())
     }
 
-    /// The value for a worker at a pin: the newest one whose selector matches, else that of the whole app. If the pin sees none, the
-    /// first one that was put later, so that a task which waits for it needs no rollout.
+    /// Resolves a secret for a worker at a pin: the newest value whose selector matches, or else the app-wide value. If
+    /// there is none at the pin, returns the first later value, so that a task waiting for it needs no rollout.
     pub(crate) fn resolve(&self, app: &str, name: &str, node: &Node, pin: u64) -> Option<&SecretVersion> {
         let entry = |scope| self.entries.get(&(app.to_owned(), name.to_owned(), scope)).map(Arc::as_ref);
         let labels = &node.set_labels;
@@ -141,10 +137,10 @@ impl Secrets {
         let sites: Vec<&Entry> =
             by_label.chain(by_expression.filter(|entry| node.matches_trusted(&entry.selector))).collect();
         let whole_app = entry(Scope::App);
-        let of_site = sites.iter().filter_map(|entry| entry.at(pin)).max_by_key(|each| each.version);
-        of_site.or_else(|| whole_app?.at(pin)).or_else(|| {
+        let site_value = sites.iter().filter_map(|entry| entry.at(pin)).max_by_key(|candidate| candidate.version);
+        site_value.or_else(|| whole_app?.at(pin)).or_else(|| {
             let later = sites.iter().copied().chain(whole_app).filter_map(|entry| entry.first_after(pin));
-            later.min_by_key(|each| each.version)
+            later.min_by_key(|candidate| candidate.version)
         })
     }
 
@@ -154,7 +150,7 @@ impl Secrets {
         }
     }
 
-    /// Refuses a value for which there is no room.
+    /// Rejects a value that would exceed the quota or the limit on selectors.
     pub(crate) fn check_room(&self, secret: &SecretName, value: &Sealed) -> Result<(), Failure> {
         let (key, _) = self.locate(secret)?;
         let is_new_expression = matches!(key.2, Scope::Expression(_)) && !self.entries.contains_key(&key);
@@ -168,7 +164,7 @@ impl Secrets {
         Err(Failure::new(Code::TooLarge, why))
     }
 
-    /// Adds a version that is newer than all others of its entry.
+    /// Adds a version, which must be newer than all others of its entry.
     pub(crate) fn insert(&mut self, version: SecretVersion) -> Result<(), Failure> {
         let (key, selector) = self.locate(&version.secret)?;
         self.bytes += version.size();
@@ -180,7 +176,7 @@ impl Secrets {
         Ok(())
     }
 
-    /// Drops the old versions that no pin sees. `pins` gives those that refer to an app's secret.
+    /// Removes old versions that no pin resolves to. `pins` returns the pins that refer to an app's secret.
     pub(crate) fn prune(&mut self, mut pins: impl FnMut(&str, &str) -> Vec<u64>) {
         for key in &self.with_history.clone() {
             let (app, name, _) = key;
@@ -189,16 +185,19 @@ impl Secrets {
             let mut needed = Vec::new();
             for pin in pins(app, name) {
                 let has_fallback = whole_app.is_some_and(|entry| entry.at(pin).is_some());
-                let seen = entry.at(pin).or_else(|| entry.first_after(pin).filter(|_| !has_fallback));
-                needed.extend(seen.map(|each| each.version));
+                let mut resolved = entry.at(pin);
+                if resolved.is_none() && !has_fallback {
+                    resolved = entry.first_after(pin);
+                }
+                needed.extend(resolved.map(|secret| secret.version));
             }
-            needed.extend(entry.at(u64::MAX).map(|each| each.version));
+            needed.extend(entry.at(u64::MAX).map(|secret| secret.version));
             let mut kept: Vec<Arc<SecretVersion>> = Vec::new();
-            for each in &entry.versions {
-                // A removal matters only while it hides a value.
-                let hides = each.value.is_none() && kept.last().is_some_and(|last| last.value.is_some());
-                if hides || needed.contains(&each.version) {
-                    kept.push(Arc::clone(each));
+            for secret in &entry.versions {
+                // A removal is needed only while it hides an earlier value.
+                let hides_value = secret.value.is_none() && kept.last().is_some_and(|last| last.value.is_some());
+                if hides_value || needed.contains(&secret.version) {
+                    kept.push(Arc::clone(secret));
                 }
             }
             if kept.len() < entry.versions.len() {
@@ -207,25 +206,27 @@ impl Secrets {
         }
     }
 
-    /// Forgets all versions of an app's secrets.
+    /// Removes all versions of an app's secrets.
     pub(crate) fn purge(&mut self, app: &str) {
         let keys: Vec<Key> = self.entries.keys().filter(|key| key.0 == app).cloned().collect();
-        keys.iter().for_each(|key| self.replace(key, Vec::new()));
+        for key in &keys {
+            self.replace(key, Vec::new());
+        }
     }
 
-    /// Every version, those of one entry oldest first.
+    /// Iterates over all versions of all entries, each entry's oldest first.
     pub fn versions(&self) -> impl Iterator<Item = &SecretVersion> {
         self.entries.values().flat_map(|entry| &entry.versions).map(Arc::as_ref)
     }
 
-    /// Whether nothing can differ from `other`, an earlier or later clone.
+    /// Whether the secrets are certainly unchanged from `other`, an earlier or later clone.
     pub(crate) fn is_same(&self, other: &Self) -> bool {
         self.entries.ptr_eq(&other.entries) && self.keys == other.keys
     }
 
     fn replace(&mut self, key: &Key, versions: Vec<Arc<SecretVersion>>) {
         let Some(old) = self.entries.remove(key) else { return };
-        let size = |versions: &[Arc<SecretVersion>]| versions.iter().map(|each| each.size()).sum::<usize>();
+        let size = |versions: &[Arc<SecretVersion>]| versions.iter().map(|version| version.size()).sum::<usize>();
         self.bytes = self.bytes - size(&old.versions) + size(&versions);
         let entry = Entry { selector: old.selector.clone(), versions };
         if !entry.has_history() {
@@ -252,7 +253,8 @@ impl Secrets {
     }
 
     fn expressions(&self, app: &str, name: &str) -> impl Iterator<Item = (&Key, &Entry)> + use<'_> {
-        let (app, name) = (app.to_owned(), name.to_owned());
+        let app = app.to_owned();
+        let name = name.to_owned();
         let from = self.entries.range((app.clone(), name.clone(), Scope::Expression(String::new()))..);
         from.take_while(move |(key, _)| key.0 == app && key.1 == name).map(|(key, entry)| (key, entry.as_ref()))
     }
@@ -260,12 +262,17 @@ impl Secrets {
 
 impl Entry {
     fn at(&self, pin: u64) -> Option<&SecretVersion> {
-        self.versions.iter().rfind(|each| each.version <= pin).filter(|each| each.value.is_some()).map(Arc::as_ref)
+        self.versions
+            .iter()
+            .rfind(|secret| secret.version <= pin)
+            .filter(|secret| secret.value.is_some())
+            .map(Arc::as_ref)
     }
 
-    /// The first value above a pin, since the last removal: a task that starts after a removal must not get what was removed.
+    /// The first value after both the pin and the last removal. A task that starts after a removal must not get the
+    /// removed value.
     fn first_after(&self, pin: u64) -> Option<&SecretVersion> {
-        let later = self.versions.iter().rev().take_while(|each| each.version > pin && each.value.is_some());
+        let later = self.versions.iter().rev().take_while(|secret| secret.version > pin && secret.value.is_some());
         later.last().map(Arc::as_ref)
     }
 
@@ -281,7 +288,7 @@ impl SecretVersion {
 }
 
 impl std::fmt::Display for SecretName {
-    /// As `secret put` takes it.
+    /// Formats the name as the arguments of `secret put`.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{}/{}", self.app, self.name)?;
         if self.selector.is_empty() { Ok(()) } else { write!(f, " --where '{}'", self.selector.replace('\'', r"'\''")) }

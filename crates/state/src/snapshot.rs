@@ -1,16 +1,16 @@
-//! Snapshots: the whole state as a checked stream.
+//! The snapshot format: the whole state as a stream of checksummed blocks.
 //!
 //! ```text
 //! header   magic (8 bytes), format version (u32)
-//! block 0  the caller's meta
+//! block 0  the caller's metadata
 //! block n  records, each a length (u32) and MessagePack
-//! last     one record: how many records came before it
+//! last     one record that holds the number of records before it
 //!
-//! block    length (u32), CRC-32 over format version, number of the block, length and payload (u32), payload
+//! block    length (u32), CRC-32 over format version, block number, length and payload (u32), payload
 //! ```
 //!
-//! Numbers are big-endian. The same state always gives the same bytes. A reader gives a whole state or an error, never
-//! a part; it never allocates more than it has read, plus one block.
+//! Numbers are big-endian. The same state always produces the same bytes. Reading returns a complete state or an error,
+//! never a partial state, and never allocates more than it has read plus one block.
 
 mod block;
 mod edit;
@@ -26,67 +26,57 @@ use longshore_wire::level::CURRENT;
 use record::Record;
 use std::io::{self, Read, Write};
 
-/// First bytes of every snapshot.
+/// The first bytes of every snapshot.
 pub const MAGIC: [u8; 8] = *b"LSHSNAP\n";
-/// The format. Another one is refused.
+/// The format version. Snapshots with any other version are rejected.
 pub const FORMAT: u32 = 1;
 
-/// Why a stream is no snapshot.
+/// Why a snapshot cannot be read.
 #[derive(Debug, thiserror::Error)]
 pub enum SnapshotError {
-    /// The source fails.
+    /// An IO error.
     #[error("the snapshot cannot be read: {0}")]
     Read(io::Error),
-    /// The stream ends too early.
-    #[error("the snapshot is cut short in block {block}; take another copy")]
-    Truncated {
-        /// Number of the block.
-        block: u64,
-    },
-    /// The first bytes are others.
-    #[error("this is not a Longshore snapshot: its first bytes are wrong")]
+    /// The stream ends before the trailer.
+    #[error("the snapshot is truncated in block {block}; use another copy")]
+    Truncated { block: u64 },
+    /// The stream does not start with [`MAGIC`].
+    #[error("this is not a Longshore snapshot: invalid magic bytes")]
     Magic,
-    /// The format is of another release.
+    /// The format version is not [`FORMAT`].
     #[error(
-        "the snapshot has format {found}, this release reads format {FORMAT}; use the release of longshore that wrote it"
+        "the snapshot has format {found}, but this release reads format {FORMAT}; use the release of longshore that wrote it"
     )]
-    Format {
-        /// What it says.
-        found: u32,
-    },
-    /// A block does not match its checksum, or is too long to be one.
-    #[error("the snapshot is damaged in block {block}; take another copy")]
-    Damaged {
-        /// Number of the block.
-        block: u64,
-    },
-    /// A newer program wrote it.
+    Format { found: u32 },
+    /// A block does not match its checksum, or has an invalid length.
+    #[error("the snapshot is corrupt in block {block}; use another copy")]
+    Damaged { block: u64 },
+    /// The snapshot needs a higher feature level than this binary supports.
     #[error("the snapshot is too new: {0}")]
     TooNew(#[from] TooOld),
-    /// A record is intact but unknown.
+    /// A record is intact, but cannot be decoded.
     #[error(
-        "the snapshot holds a record in block {block} that this release cannot read: {why}; use the release of longshore that wrote it"
+        "the snapshot holds a record in block {block} that this release cannot read: {reason}; use the release of longshore that wrote it"
     )]
     Record {
-        /// Number of the block.
         block: u64,
-        /// What the decoder says.
-        why: String,
+        /// The decoder's error message.
+        reason: String,
     },
-    /// Records are missing or too many.
-    #[error("the snapshot should hold {expected} records and holds {found}; take another copy")]
+    /// The number of records does not match the trailer.
+    #[error("the snapshot has {found} records instead of {expected}; use another copy")]
     Count {
-        /// What the trailer says.
+        /// The count in the trailer.
         expected: u64,
-        /// What was read.
+        /// The number of records that were read.
         found: u64,
     },
 }
 
-/// Writes a snapshot. `meta` is handed back by [`read`]; the state does not look into it.
+/// Writes a snapshot. `meta` is opaque, and is returned by [`read`].
 ///
 /// # Errors
-/// When `out` fails.
+/// If writing to `out` fails.
 pub fn write(state: &State, meta: &[u8], out: &mut impl Write) -> io::Result<()> {
     out.write_all(&MAGIC)?;
     out.write_all(&FORMAT.to_be_bytes())?;
@@ -102,10 +92,10 @@ pub fn write(state: &State, meta: &[u8], out: &mut impl Write) -> io::Result<()>
     blocks.flush_block()
 }
 
-/// Reads a snapshot: the state and the writer's meta. Reads nothing after the snapshot's end.
+/// Reads a snapshot, and returns the state and the writer's `meta`. Reads nothing past the end of the snapshot.
 ///
 /// # Errors
-/// When the stream is not a whole, undamaged snapshot of a known format.
+/// If the stream is not a complete, intact snapshot in a supported format.
 pub fn read(input: &mut impl Read) -> Result<(State, Vec<u8>), SnapshotError> {
     read_header(input)?;
     let mut blocks = BlockReader::new(input);
@@ -126,7 +116,8 @@ pub fn read(input: &mut impl Read) -> Result<(State, Vec<u8>), SnapshotError> {
                 record => record::restore(&mut state, record),
             }
             if found == 0 {
-                // The first record says the feature level. Later ones may be unreadable for an older program.
+                // The first record holds the feature level. Check it now, because an older binary may fail on later
+                // records.
                 state.check_program(CURRENT)?;
             }
             found += 1;
@@ -134,14 +125,16 @@ pub fn read(input: &mut impl Read) -> Result<(State, Vec<u8>), SnapshotError> {
     }
 }
 
-/// Checks the checksums and the record count without understanding the records, so it works at any feature level. Returns the meta.
+/// Verifies the checksums and the record count, and returns the writer's `meta`. It does not decode the records, so it
+/// works at any feature level.
 ///
 /// # Errors
-/// As [`read`].
+/// The same as [`read`].
 pub fn check(input: &mut impl Read) -> Result<Vec<u8>, SnapshotError> {
     read_header(input)?;
     let mut blocks = BlockReader::new(input);
-    let (meta, mut records) = (blocks.next_block()?, 0);
+    let meta = blocks.next_block()?;
+    let mut records = 0;
     loop {
         for bytes in block::records(&blocks.next_block()?) {
             if bytes.map_err(|()| blocks.damaged())? == longshore_wire::encode(&Record::End { records }) {

@@ -4,7 +4,7 @@
 //! stored     topics as snapshot records
 //! read       pages of records, merged across partitions
 //! groups     committed offsets and lag
-//! topic      one topic: picks partitions, applies retention
+//! topic      one topic: chooses partitions, applies retention
 //! partition  chunks by offset, and the gaps that restores have left
 //! chunk      consecutive records in one allocation
 //! ```
@@ -30,92 +30,75 @@ use longshore_wire::{Code, Failure};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// Default size of all topics together: every control node holds them in memory.
+/// The default limit on the total size of all topics. Every control node holds them in memory.
 pub const TOPIC_QUOTA: u64 = 1024 * 1024 * 1024;
-/// Most topics, and most partitions of all of them: empty ones take memory that the quota does not count.
+/// Limits on the number of topics and of all their partitions. Even empty ones use memory that the quota does not
+/// count.
 const MAX_TOPICS: usize = 1024;
 const MAX_TOTAL_PARTITIONS: u32 = 65_536;
 
-/// A change of topics other than an append. Stored in the Raft log.
+/// A Raft command for any topic change other than an append.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum TopicCommand {
-    /// Creates a topic. No error if it exists with the given settings.
+    /// Creates a topic. Succeeds if it already exists with the same settings.
     Create {
-        /// Its name.
         topic: String,
-        /// One by default.
+        /// Defaults to one.
         partitions: Option<u32>,
-        /// Everything by default.
+        /// The retention policy. By default all records are retained.
         keep: Option<Keep>,
     },
     /// Changes a topic's retention.
-    SetKeep {
-        /// Its name.
-        topic: String,
-        /// The new retention.
-        keep: Keep,
-    },
+    SetKeep { topic: String, keep: Keep },
     /// Deletes a topic with its records and groups.
-    Delete {
-        /// Its name.
-        topic: String,
-    },
-    /// Sets a group's offsets.
+    Delete { topic: String },
+    /// Commits a consumer group's offsets.
     Commit(Commit),
-    /// Deletes a group.
-    DeleteGroup {
-        /// The topic.
-        topic: String,
-        /// The group.
-        group: String,
-    },
-    /// Drops the records that are too old by the proposer's clock.
-    Expire {
-        /// The topic.
-        topic: String,
-    },
-    /// Sets the size of all topics together.
+    /// Deletes a consumer group.
+    DeleteGroup { topic: String, group: String },
+    /// Deletes the records that have exceeded the retention age, by the proposer's clock.
+    Expire { topic: String },
+    /// Sets the limit on the total size of all topics.
     SetQuota {
         /// `None` for [`TOPIC_QUOTA`].
         bytes: Option<u64>,
     },
 }
 
-/// All topics. A clone is cheap.
+/// All topics. Cloning is cheap.
 #[derive(Debug, Clone, Default)]
 pub struct Topics {
     by_name: OrdMap<Arc<str>, Arc<Topic>>,
-    /// Size of all topics but [`EVENTS`].
+    /// The total size of all topics except [`EVENTS`].
     bytes: u64,
     quota: Option<u64>,
 }
 
 impl Topics {
-    /// All topics, by name.
+    /// Iterates over all topics in name order.
     pub fn iter(&self) -> impl Iterator<Item = &Topic> {
         self.by_name.values().map(Arc::as_ref)
     }
 
-    /// A topic.
     pub fn get(&self, name: &str) -> Option<&Topic> {
         self.by_name.get(name).map(Arc::as_ref)
     }
 
-    /// A topic that a user has named.
+    /// Looks up a topic by a user-supplied name.
     ///
     /// # Errors
-    /// [`Code::NotFound`], or [`Code::Invalid`] for an impossible name.
+    /// [`Code::NotFound`], or [`Code::Invalid`] if the name is malformed.
     pub fn find(&self, name: &str) -> Result<&Topic, Failure> {
         self.get(name).ok_or_else(|| missing(name))
     }
 
-    /// The size of all topics, and the quota.
+    /// The total size of all topics, and the quota, in bytes.
     pub fn usage(&self) -> (u64, u64) {
         (self.bytes, self.quota.unwrap_or(TOPIC_QUOTA))
     }
 
-    /// `id` must differ from that of every earlier topic.
+    /// Creates a topic. `id` must differ from that of every earlier topic.
     pub(crate) fn create(&mut self, id: u64, name: &str, partitions: u32, keep: Keep) -> Result<(), Failure> {
         check_name(name).map_err(invalid)?;
         check_not_builtin(name)?;
@@ -149,7 +132,7 @@ impl Topics {
     pub(crate) fn set_keep(&mut self, name: &str, keep: Keep) -> Result<(), Failure> {
         check_not_builtin(name)?;
         check_keep(keep)?;
-        self.change(name, |topic| {
+        self.modify(name, |topic| {
             topic.keep = keep;
             topic.trim_to_size();
             topic.trim_consumed(0..topic.partitions());
@@ -177,10 +160,12 @@ impl Topics {
         let topic = self.find(&append.topic)?;
         append.records.iter().filter_map(|record| record.partition).try_for_each(|n| topic.partition(n).map(drop))?;
         let (used, quota) = self.usage();
-        // Retention may free as much as the append takes, so only trying tells.
+        // Retention may free as much as the append adds, so try the append and roll it back if it exceeds the quota.
         let before = (used + added > quota).then(|| self.clone());
-        let ranges = self.change(&append.topic, |topic| topic.append(&append.records, now_ms))?;
-        if let Some(before) = before.filter(|_| self.bytes > quota.max(used)) {
+        let ranges = self.modify(&append.topic, |topic| topic.append(&append.records, now_ms))?;
+        if let Some(before) = before
+            && self.bytes > quota.max(used)
+        {
             *self = before;
             let message = format!(
                 "the topic quota is full: {used} of {quota} bytes are used, and this append to '{}' needs {added}; consume records, lower a retention, or raise it with `longshore topic quota`",
@@ -192,32 +177,36 @@ impl Topics {
     }
 
     pub(crate) fn expire(&mut self, name: &str, now_ms: u64) -> Result<(), Failure> {
-        self.change(name, |topic| topic.expire(now_ms))
+        self.modify(name, |topic| topic.expire(now_ms))
     }
 
-    /// Creates the built-in topic, unless it exists.
+    /// Creates the built-in `events` topic, unless it exists.
     pub fn create_events(&mut self, partitions: u32) {
         if self.get(EVENTS).is_none() {
             self.insert(Topic::new(0, EVENTS, partitions, Keep::All));
         }
     }
 
-    /// Appends to the built-in topic, and trims only that partition to `max_bytes`, so one kind of event cannot evict another.
+    /// Appends to the built-in topic, and trims only that partition to `max_bytes`, so that one category of events
+    /// cannot evict another.
     pub fn append_event(&mut self, partition: u32, now_ms: u64, key: Option<&str>, value: &[u8], max_bytes: u64) {
         let Some(topic) = self.by_name.get_mut(EVENTS).map(Arc::make_mut) else { return };
         let key = key.filter(|key| key.len() <= MAX_KEY).map(str::to_owned);
         topic.append(&[NewRecord { key, value: value.to_vec(), partition: Some(partition) }], now_ms);
-        topic.change(partition, |partition| {
+        topic.modify_partition(partition, |partition| {
             while partition.bytes > max_bytes && partition.records > 1 {
                 partition.pop();
             }
         });
     }
 
-    /// After a restore: every partition continues at `offset` or above, because readers may have seen the offsets in between.
+    /// Advances every partition to at least `offset` after a restore, because readers may have seen the offsets in
+    /// between.
     pub(crate) fn skip_to(&mut self, offset: u64) {
         for mut topic in self.iter().cloned().collect::<Vec<_>>() {
-            (0..topic.partitions()).for_each(|number| topic.change(number, |partition| partition.skip_to(offset)));
+            for number in 0..topic.partitions() {
+                topic.modify_partition(number, |partition| partition.skip_to(offset));
+            }
             if topic.name() == EVENTS {
                 // Event ids count all appended records.
                 topic.appended = offset.max(topic.appended + 1);
@@ -230,8 +219,8 @@ impl Topics {
         self.by_name.insert(Arc::clone(&topic.name), Arc::new(topic));
     }
 
-    /// Changes a topic and keeps the total size right.
-    fn change<T>(&mut self, name: &str, change: impl FnOnce(&mut Topic) -> T) -> Result<T, Failure> {
+    /// Modifies a topic, and updates the total size.
+    fn modify<T>(&mut self, name: &str, change: impl FnOnce(&mut Topic) -> T) -> Result<T, Failure> {
         let topic = Arc::make_mut(self.by_name.get_mut(name).ok_or_else(|| missing(name))?);
         let before = topic.bytes();
         let result = change(topic);
@@ -286,8 +275,11 @@ fn check_not_builtin(name: &str) -> Result<(), Failure> {
 }
 
 fn missing(name: &str) -> Failure {
-    let message = |()| format!("there is no topic '{name}'; create it with `longshore topic create {name}`");
-    check_name(name).map(message).map_or_else(invalid, |message| Failure::new(Code::NotFound, message))
+    if let Err(message) = check_name(name) {
+        return invalid(message);
+    }
+    let message = format!("there is no topic '{name}'; create it with `longshore topic create {name}`");
+    Failure::new(Code::NotFound, message)
 }
 
 fn invalid(message: String) -> Failure {

@@ -1,4 +1,4 @@
-//! Webhooks: where events are posted, and how far each delivery has come. The leader does the posting.
+//! Webhooks: their targets, and the progress of event delivery to each. The leader sends the requests.
 
 use crate::outcome::{At, Outcome, Reply};
 use crate::secrets::Sealed;
@@ -8,23 +8,21 @@ use longshore_wire::{Code, Failure};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// Most webhooks of a cluster. For each, the leader reads every event and may buffer a megabyte.
+/// Kept small because, for each webhook, the leader reads every event and may buffer a megabyte.
 const MAX_WEBHOOKS: usize = 32;
 
-/// A webhook.
+/// A URL to which the leader posts events.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Webhook {
-    /// Its name.
     pub name: String,
-    /// Random. Tells it from an earlier webhook with the same name.
+    /// A random id that distinguishes this webhook from an earlier one with the same name.
     pub id: u64,
-    /// Where messages go.
     pub target: StoredTarget,
-    /// Patterns of event kinds; empty for all.
+    /// The patterns of the event kinds to deliver; empty for all kinds.
     pub kinds: Vec<String>,
-    /// When it was added, in Unix milliseconds. Set by apply.
+    /// Creation time in Unix milliseconds. Set by apply.
     pub created_ms: u64,
-    /// How far it has come. Set by apply.
+    /// The delivery progress. Set by apply.
     pub delivery: Delivery,
 }
 
@@ -32,9 +30,9 @@ pub struct Webhook {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum StoredTarget {
-    /// Added below feature level 6. The leader seals it when the level has risen.
+    /// Added below feature level 6. The leader seals it once the level has risen.
     Plain(WebhookTarget),
-    /// Encoded, and sealed with the key of secrets.
+    /// Encoded, and sealed with the same key as secrets.
     Sealed(Sealed),
 }
 
@@ -47,7 +45,7 @@ pub struct WebhookTarget {
     pub key: [u8; 32],
 }
 
-/// The progress of a webhook. Times are Unix milliseconds.
+/// The delivery progress of a webhook. Times are Unix milliseconds.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Delivery {
     /// Every event up to this id was delivered, filtered out, or reported as missing.
@@ -56,32 +54,30 @@ pub struct Delivery {
     pub delivered_ms: Option<u64>,
     /// When a message last reported a gap.
     pub gap_ms: Option<u64>,
-    /// Since when attempts fail.
+    /// When the current series of failed attempts started.
     pub failing_ms: Option<u64>,
     /// Why the last attempt failed.
     pub error: Option<String>,
 }
 
-/// A change of the webhooks.
+/// A Raft command that changes the webhooks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum WebhookCommand {
-    /// Adds one, which gets the events from now on.
+    /// Adds a webhook, which receives all later events.
     Add(Box<Webhook>),
-    /// Removes one by name.
+    /// Removes a webhook by name.
     Remove(String),
-    /// The leader's report.
+    /// Records the leader's delivery progress.
     Progress {
         /// [`Webhook::id`].
         id: u64,
-        /// The new progress.
         delivery: Delivery,
     },
-    /// Replaces a plain target.
+    /// Replaces a plain target with its sealed form.
     Seal {
         /// [`Webhook::id`].
         id: u64,
-        /// The same target.
         target: Sealed,
     },
 }
@@ -96,17 +92,17 @@ impl WebhookCommand {
     }
 }
 
-/// All webhooks.
+/// All webhooks, keyed by name.
 #[derive(Debug, Clone, Default)]
 pub struct Webhooks(OrdMap<String, Webhook>);
 
 impl Webhooks {
-    /// All of them, by name.
+    /// Iterates over all webhooks in name order.
     pub fn iter(&self) -> impl Iterator<Item = &Webhook> {
         self.0.values()
     }
 
-    /// The one with this name.
+    /// Looks up a webhook by name.
     ///
     /// # Errors
     /// [`Code::NotFound`].
@@ -131,13 +127,16 @@ impl Webhooks {
                 self.0.remove(name);
             }
             WebhookCommand::Seal { id, target } => {
-                let found = self.iter().find(|each| each.id == *id).cloned();
+                let found = self.iter().find(|webhook| webhook.id == *id).cloned();
                 if let Some(webhook) = found {
                     self.insert(Webhook { target: StoredTarget::Sealed(target.clone()), ..webhook });
                 }
             }
             WebhookCommand::Progress { id, delivery } => {
-                let found = self.iter().find(|each| each.id == *id && each.delivery.cursor <= delivery.cursor).cloned();
+                let found = self
+                    .iter()
+                    .find(|webhook| webhook.id == *id && webhook.delivery.cursor <= delivery.cursor)
+                    .cloned();
                 if let Some(webhook) = found {
                     self.insert(Webhook { delivery: delivery.clone(), ..webhook });
                 }
@@ -147,7 +146,7 @@ impl Webhooks {
     }
 
     fn check_new(&self, name: &str) -> Result<(), Failure> {
-        // The name is not quoted: with swapped arguments it is the URL.
+        // The message must not quote the name: if the operator swapped the arguments, it is the confidential URL.
         let rule = "a webhook's name has 1 to 64 characters a-z 0-9 - _ . and starts with a letter or digit";
         check_name("webhook", name).map_err(|_| Failure::new(Code::Invalid, rule))?;
         if self.0.contains_key(name) {
@@ -174,26 +173,27 @@ mod tests {
 
     fn add(name: &str, id: u64) -> WebhookCommand {
         let target = StoredTarget::Plain(WebhookTarget { url: "http://localhost/hidden".to_owned(), key: [7; 32] });
-        let (name, delivery) = (name.to_owned(), Delivery::default());
+        let name = name.to_owned();
+        let delivery = Delivery::default();
         WebhookCommand::Add(Box::new(Webhook { name, id, target, kinds: Vec::new(), created_ms: 0, delivery }))
     }
 
     #[test]
-    fn a_late_report_moves_neither_a_cursor_back_nor_a_successor() {
-        let mut all = Webhooks::default();
+    fn stale_progress_neither_rewinds_cursor_nor_affects_recreated_webhook() {
+        let mut webhooks = Webhooks::default();
         let progress =
             |id, cursor| WebhookCommand::Progress { id, delivery: Delivery { cursor, ..Delivery::default() } };
         let remove = WebhookCommand::Remove("a".to_owned());
         let cursors =
             [add("a", 1), progress(1, 9), progress(1, 7), remove, add("a", 2), progress(1, 20)].map(|command| {
-                all.apply(AT, &command, 5).unwrap();
-                all.find("a").ok().map(|webhook| webhook.delivery.cursor)
+                webhooks.apply(AT, &command, 5).unwrap();
+                webhooks.find("a").ok().map(|webhook| webhook.delivery.cursor)
             });
         assert_eq!(cursors, [Some(5), Some(9), Some(9), None, Some(5), Some(5)]);
     }
 
     #[test]
-    fn a_plain_target_is_stored_as_at_level_5() {
+    fn plain_target_keeps_level_5_encoding() {
         use longshore_wire::{decode, encode};
         let old = WebhookTarget { url: "http://localhost/".to_owned(), key: [200; 32] };
         assert_eq!(encode(&StoredTarget::Plain(old.clone())), encode(&old));
@@ -203,14 +203,14 @@ mod tests {
     }
 
     #[test]
-    fn the_number_of_webhooks_is_limited() {
-        let mut all = Webhooks::default();
-        let added = (0..100).filter(|id| all.apply(AT, &add(&id.to_string(), *id), 0).is_ok());
+    fn number_of_webhooks_is_limited() {
+        let mut webhooks = Webhooks::default();
+        let added = (0..100).filter(|id| webhooks.apply(AT, &add(&id.to_string(), *id), 0).is_ok());
         assert_eq!(added.count(), MAX_WEBHOOKS);
     }
 
     #[test]
-    fn debug_hides_the_url_and_the_key() {
+    fn debug_output_omits_url_and_key() {
         let text = format!("{:?}", add("a", 1));
         assert!(!text.contains("hidden") && !text.contains('7'), "{text}");
     }

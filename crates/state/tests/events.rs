@@ -1,4 +1,4 @@
-//! The event history: what apply records, what it keeps, and that every replica has the same.
+//! Tests of the event history: what apply records, what is retained, and that all replicas agree.
 #![allow(clippy::unwrap_used)]
 
 use longshore_state::{
@@ -27,7 +27,8 @@ fn by(command: Command) -> Command {
 
 fn cluster(level: u32) -> State {
     let mut state = State::default();
-    let (name, release) = ("c".to_owned(), "1".to_owned());
+    let name = "c".to_owned();
+    let release = "1".to_owned();
     apply(&mut state, Command::InitCluster { cluster_id: ClusterId::default(), name: name.clone(), verifiers: vec![] })
         .unwrap();
     let control = ControlNode { node: CONTROL, name, boot: RequestId::default(), addresses: vec![], release, level };
@@ -57,7 +58,7 @@ fn lines(events: impl Iterator<Item = Event>) -> Vec<String> {
 }
 
 #[test]
-fn nothing_is_recorded_below_the_feature_level() {
+fn no_events_are_recorded_below_their_feature_level() {
     let mut state = cluster(TOPICS - 1);
     apply(&mut state, worker(2)).unwrap();
     assert_eq!(state.topics().iter().count(), 0);
@@ -65,7 +66,7 @@ fn nothing_is_recorded_below_the_feature_level() {
 }
 
 #[test]
-fn an_action_is_recorded_once_without_values_and_only_if_it_happened() {
+fn action_is_recorded_once_without_values_and_only_if_it_took_effect() {
     let mut state = cluster(TOPICS);
     for _ in 0..2 {
         apply_as(&mut state, 1000, by(Command::Kv(KvRequest::put("db", "hunter2")))).unwrap();
@@ -81,7 +82,7 @@ fn an_action_is_recorded_once_without_values_and_only_if_it_happened() {
 }
 
 #[test]
-fn floods_of_other_categories_evict_no_action() {
+fn flooding_other_categories_does_not_evict_audit_events() {
     let mut state = cluster(TOPICS);
     apply(&mut state, by(Command::SetVoters { wanted: 5 })).unwrap();
     let flood =
@@ -101,8 +102,9 @@ fn floods_of_other_categories_evict_no_action() {
 }
 
 #[test]
-fn a_replica_that_starts_from_a_snapshot_records_the_same() {
-    let (mut state, mut replica) = (cluster(TOPICS), cluster(TOPICS));
+fn replica_started_from_snapshot_records_identical_events() {
+    let mut state = cluster(TOPICS);
+    let mut replica = cluster(TOPICS);
     let numbers = || (0..500).map(|step| step * 211 % 500 + 2);
     let removals = numbers().map(|number| by(Command::RemoveNode { node: NodeId::from_u128(number) }));
     for (step, command) in numbers().map(worker).chain(removals).enumerate() {
@@ -116,7 +118,7 @@ fn a_replica_that_starts_from_a_snapshot_records_the_same() {
 }
 
 #[test]
-fn a_selector_finds_the_events_of_present_and_removed_nodes() {
+fn selector_matches_events_of_current_and_removed_nodes() {
     let mut state = cluster(TOPICS);
     let nodes = vec![NodeId::from_u128(2), NodeId::from_u128(3)];
     let removal = by(Command::RemoveNode { node: nodes[1] });
@@ -124,18 +126,18 @@ fn a_selector_finds_the_events_of_present_and_removed_nodes() {
     for command in [worker(2), worker(3), labels, removal] {
         apply(&mut state, command).unwrap();
     }
-    let about =
+    let matching =
         |text| lines(state.events_after(0).filter(|event| event.concerns(&Selector::parse(text).unwrap(), &state)));
     let labelled = "ci node.labelled: set labels gpu on w2, w3";
-    assert_eq!(about("site=s2"), ["cluster node.joined: worker w2 joined", labelled]);
+    assert_eq!(matching("site=s2"), ["cluster node.joined: worker w2 joined", labelled]);
     assert_eq!(
-        about("name=w3"),
+        matching("name=w3"),
         ["cluster node.joined: worker w3 joined", labelled, "ci node.removed: removed node w3"]
     );
 }
 
 #[test]
-fn a_restore_keeps_the_history_and_reuses_no_id() {
+fn restore_preserves_history_and_does_not_reuse_ids() {
     let mut state = cluster(TOPICS);
     state.restore(10, Some(CONTROL), CONTROL, 1_900_000_000);
     let mut state = reloaded(&state);
@@ -148,7 +150,7 @@ fn a_restore_keeps_the_history_and_reuses_no_id() {
 }
 
 #[test]
-fn every_kind_is_documented_and_typos_are_refused() {
+fn every_kind_is_documented_and_typos_are_rejected() {
     for kind in EVENT_KINDS.split(' ') {
         assert!(include_str!("../../../docs/events.md").contains(&format!("`{kind}`")), "{kind}");
     }
@@ -158,7 +160,7 @@ fn every_kind_is_documented_and_typos_are_refused() {
 }
 
 #[test]
-fn a_decoded_event_keeps_the_numbers_that_a_task_sent() {
+fn decoded_event_preserves_number_precision() {
     let mut state = cluster(TOPICS);
     let data = serde_json::value::RawValue::from_string("[89014103211118510720123,4.20]".to_owned()).unwrap();
     let event = NewEvent::new(Category::Custom, "custom.shop.sale", String::new()).with("data", &data);

@@ -1,13 +1,13 @@
-//! Properties of the ring under any history of control nodes and workers coming and going.
+//! Properties of the ring under any sequence of control nodes and workers joining and leaving.
 
-#![allow(clippy::unwrap_used, reason = "helpers of tests")]
+#![allow(clippy::unwrap_used, reason = "test helpers")]
 
 use longshore_state::{Command, ControlNode, Outcome, Proposal, Reply, Ring, State, WorkerNode};
 use longshore_wire::{ClusterId, Epoch, NodeId, RequestId, SLOTS, Slot};
 use proptest::prelude::*;
 use std::collections::BTreeMap;
 
-const CONTROLS: u128 = 7;
+const CONTROL_NODE_COUNT: u128 = 7;
 
 fn propose(state: &mut State, command: Command) -> Outcome {
     let index = state.applied() + 1;
@@ -20,7 +20,7 @@ fn control(number: u128) -> NodeId {
     NodeId::from_u128(1_000_000 + number)
 }
 
-/// Ids as ULIDs look: a common front, a different end.
+/// Ids that resemble ULIDs, with a common prefix and different suffixes.
 fn worker_id(number: u128) -> NodeId {
     NodeId::from_u128((0x0192_3c1a << 96) | number)
 }
@@ -29,8 +29,10 @@ fn cluster() -> State {
     let mut state = State::default();
     let init = Command::InitCluster { cluster_id: ClusterId::default(), name: "c".into(), verifiers: vec![] };
     propose(&mut state, init).unwrap();
-    for number in 0..CONTROLS {
-        let (node, name, boot) = (control(number), format!("c{number}"), RequestId::default());
+    for number in 0..CONTROL_NODE_COUNT {
+        let node = control(number);
+        let name = format!("c{number}");
+        let boot = RequestId::default();
         let control = ControlNode { node, name, boot, addresses: vec![], release: String::new(), level: 1 };
         propose(&mut state, Command::RegisterControl(control)).unwrap();
     }
@@ -54,11 +56,11 @@ fn slot_counts(ring: &Ring) -> Vec<u32> {
     ring.owners().iter().map(|owner| u32::try_from(ring.slots_of(*owner).count()).unwrap()).collect()
 }
 
-fn workers(ring: &Ring) -> Vec<u32> {
+fn worker_counts(ring: &Ring) -> Vec<u32> {
     ring.owners().iter().map(|owner| ring.workers_of(*owner)).collect()
 }
 
-fn spread(counts: &[u32]) -> u32 {
+fn imbalance(counts: &[u32]) -> u32 {
     counts.iter().max().unwrap() - counts.iter().min().unwrap()
 }
 
@@ -66,10 +68,12 @@ fn slot_owners(ring: &Ring) -> Vec<Option<(NodeId, Epoch)>> {
     (0..SLOTS).map(|number| ring.owner(Slot(number))).collect()
 }
 
-/// Most registered workers in one slot: what cannot be split.
-fn heaviest(state: &State) -> u32 {
+/// The largest number of workers in one slot, which cannot be split between owners.
+fn max_workers_per_slot(state: &State) -> u32 {
     let mut counts = BTreeMap::<Slot, u32>::new();
-    state.workers().for_each(|worker| *counts.entry(worker.slot()).or_default() += 1);
+    for worker in state.workers() {
+        *counts.entry(worker.slot()).or_default() += 1;
+    }
     counts.values().copied().max().unwrap_or(0)
 }
 
@@ -81,7 +85,7 @@ enum Step {
 }
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
-    let owners = proptest::sample::subsequence((0..CONTROLS).collect::<Vec<_>>(), 1..=7);
+    let owners = proptest::sample::subsequence((0..CONTROL_NODE_COUNT).collect::<Vec<_>>(), 1..=7);
     let step = prop_oneof![
         6 => (0..120_u128).prop_map(Step::Add),
         1 => (0..120_u128).prop_map(Step::Remove),
@@ -90,10 +94,10 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     proptest::collection::vec(step, 1..80)
 }
 
-fn take(state: &mut State, step: &Step) {
+fn apply_step(state: &mut State, step: &Step) {
     match step {
         Step::Add(number) => add_worker(state, *number),
-        // May not be there; that is a refusal, no fault.
+        // The worker may not exist, in which case the rejection is expected.
         Step::Remove(number) => drop(propose(state, Command::RemoveNode { node: worker_id(*number) })),
         Step::Ring(owners) => drop(set_ring(state, owners.clone())),
     }
@@ -102,13 +106,13 @@ fn take(state: &mut State, step: &Step) {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 64, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// Epochs rise exactly where the owner changes, whatever happens; owners are always those wanted.
+    /// An epoch increases exactly when the slot's owner changes, and slots only belong to the ring's current owners.
     #[test]
-    fn epochs_rise_with_each_change_of_owner(steps in steps()) {
+    fn epoch_increases_with_each_owner_change(steps in steps()) {
         let mut state = cluster();
         for step in steps {
             let before = slot_owners(state.ring());
-            take(&mut state, &step);
+            apply_step(&mut state, &step);
             for (old, new) in before.iter().zip(slot_owners(state.ring())) {
                 match (*old, new) {
                     (Some((owner, epoch)), Some(now)) if owner == now.0 => prop_assert_eq!(epoch, now.1),
@@ -119,100 +123,113 @@ proptest! {
             }
             let owners = state.ring().owners();
             prop_assert!(slot_owners(state.ring()).iter().flatten().all(|(owner, _)| owners.contains(owner)));
-            let counted: u32 = workers(state.ring()).iter().sum();
+            let counted: u32 = worker_counts(state.ring()).iter().sum();
             prop_assert!(owners.is_empty() || usize::try_from(counted).unwrap() == state.workers().count());
         }
     }
 
-    /// After a spread, workers differ by one at most where slots can be split so, and slots by one.
+    /// After rebalancing, worker counts differ by at most one, or by the size of the largest slot, and slot counts by
+    /// one.
     #[test]
-    fn a_spread_is_balanced(steps in steps(), owners in 1..=CONTROLS) {
+    fn rebalancing_equalizes_workers_and_slots(steps in steps(), owners in 1..=CONTROL_NODE_COUNT) {
         let mut state = cluster();
-        steps.iter().for_each(|step| take(&mut state, step));
+        for step in &steps {
+            apply_step(&mut state, step);
+        }
         set_ring(&mut state, 0..owners);
-        prop_assert!(spread(&workers(state.ring())) <= heaviest(&state).max(1), "{:?}", workers(state.ring()));
-        prop_assert!(spread(&slot_counts(state.ring())) <= 1, "{:?}", slot_counts(state.ring()));
-        prop_assert_eq!(set_ring(&mut state, 0..owners), 0, "a second time nothing moves");
+        prop_assert!(imbalance(&worker_counts(state.ring())) <= max_workers_per_slot(&state).max(1), "{:?}", worker_counts(state.ring()));
+        prop_assert!(imbalance(&slot_counts(state.ring())) <= 1, "{:?}", slot_counts(state.ring()));
+        prop_assert_eq!(set_ring(&mut state, 0..owners), 0, "rebalancing again must move nothing");
     }
 
-    /// Workers that come to a standing ring go to the owner with the fewest, and the slots stay even.
+    /// Workers that join an existing ring go to the least loaded owner, and slot counts stay even.
     #[test]
-    fn new_workers_keep_the_balance(owners in 1..=CONTROLS, numbers in proptest::collection::btree_set(0..10_000_u128, 1..60)) {
+    fn new_workers_keep_the_balance(owners in 1..=CONTROL_NODE_COUNT, numbers in proptest::collection::btree_set(0..10_000_u128, 1..60)) {
         let mut state = cluster();
         set_ring(&mut state, 0..owners);
         for number in numbers {
             let shared = state.workers().any(|worker| worker.slot() == worker_id(number).slot());
-            let before = spread(&workers(state.ring()));
+            let before = imbalance(&worker_counts(state.ring()));
             add_worker(&mut state, number);
-            let after = spread(&workers(state.ring()));
+            let after = imbalance(&worker_counts(state.ring()));
             let allowed = if shared { before + 1 } else { before.max(1) };
             prop_assert!(after <= allowed, "{after} after {before}");
-            prop_assert!(spread(&slot_counts(state.ring())) <= 1);
+            prop_assert!(imbalance(&slot_counts(state.ring())) <= 1);
         }
     }
 
-    /// A control node that joins takes its share and nothing else moves; one that leaves gives up its own only.
+    /// A joining control node takes its share and nothing else moves. A leaving one gives up only its own slots.
     #[test]
-    fn joining_and_leaving_move_little(owners in 1..CONTROLS, count in 0..80_u128) {
+    fn joining_and_leaving_move_few_slots(owners in 1..CONTROL_NODE_COUNT, count in 0..80_u128) {
         let mut state = cluster();
         set_ring(&mut state, 0..owners);
-        (0..count).for_each(|number| add_worker(&mut state, number));
+        for number in 0..count {
+            add_worker(&mut state, number);
+        }
         set_ring(&mut state, 0..owners);
         let before = slot_owners(state.ring());
         let moved = set_ring(&mut state, 0..=owners);
         let share = u32::from(SLOTS).div_ceil(u32::try_from(owners).unwrap() + 1);
         prop_assert!(moved <= share + 2, "{moved} moved, the share is {share}");
         for (old, new) in before.iter().zip(slot_owners(state.ring())) {
-            prop_assert!(old.unwrap() == new.unwrap() || new.unwrap().0 == control(owners), "moved past the new node");
+            prop_assert!(old.unwrap() == new.unwrap() || new.unwrap().0 == control(owners), "a slot moved between two existing owners");
         }
-        let gone = u32::try_from(state.ring().slots_of(control(0)).count()).unwrap();
+        let orphaned = u32::try_from(state.ring().slots_of(control(0)).count()).unwrap();
         let moved = set_ring(&mut state, 1..=owners);
-        prop_assert!(moved <= gone + 2 * u32::try_from(owners).unwrap(), "{moved} moved, {gone} had to");
+        prop_assert!(moved <= orphaned + 2 * u32::try_from(owners).unwrap(), "{moved} moved, {orphaned} had to move");
     }
 }
 
 #[test]
-fn twelve_workers_come_evenly_to_three_control_nodes() {
+fn twelve_workers_spread_evenly_over_three_control_nodes() {
     let mut state = cluster();
     set_ring(&mut state, 0..3);
-    (0..12).for_each(|number| add_worker(&mut state, number));
-    assert_eq!(workers(state.ring()), [4, 4, 4]);
-    assert_eq!(spread(&slot_counts(state.ring())), 1);
+    for number in 0..12 {
+        add_worker(&mut state, number);
+    }
+    assert_eq!(worker_counts(state.ring()), [4, 4, 4]);
+    assert_eq!(imbalance(&slot_counts(state.ring())), 1);
 }
 
 #[test]
 fn ten_thousand_workers_spread_within_one_percent() {
     let mut state = cluster();
     set_ring(&mut state, 0..3);
-    (0..10_000).for_each(|number| add_worker(&mut state, number));
+    for number in 0..10_000 {
+        add_worker(&mut state, number);
+    }
     set_ring(&mut state, 0..3);
-    assert!(spread(&workers(state.ring())) <= 33, "{:?}", workers(state.ring()));
+    assert!(imbalance(&worker_counts(state.ring())) <= 33, "{:?}", worker_counts(state.ring()));
 }
 
 #[test]
-fn only_those_are_touched_to_whom_something_is_new() {
-    let touched = |new: &State, old: &State| new.touched(old).map(|ids| ids.into_iter().collect::<Vec<_>>());
+fn changed_workers_lists_only_affected_workers() {
+    let changed = |new: &State, old: &State| new.touched(old).map(|ids| ids.into_iter().collect::<Vec<_>>());
     let mut state = cluster();
     set_ring(&mut state, [0]);
-    (0..100).for_each(|number| add_worker(&mut state, number));
+    for number in 0..100 {
+        add_worker(&mut state, number);
+    }
     let before = state.clone();
-    assert_eq!(touched(&state, &before), Some(vec![]));
+    assert_eq!(changed(&state, &before), Some(vec![]));
     add_worker(&mut state, 100);
-    let (node, owner) = (worker_id(7), control(0));
+    let node = worker_id(7);
+    let owner = control(0);
     let (_, epoch) = state.owner_of(node).unwrap();
-    let (ready, transport) = (longshore_wire::task::NodeState::Ready, "tcp".to_owned());
+    let ready = longshore_wire::task::NodeState::Ready;
+    let transport = "tcp".to_owned();
     propose(
         &mut state,
         Command::SetConnected { node, epoch, owner, state: ready, since_ms: 0, transport, remote: None, clone: None },
     )
     .unwrap();
-    assert_eq!(touched(&state, &before), Some(vec![node, worker_id(100)]));
-    assert_eq!(touched(&before, &state), Some(vec![node, worker_id(100)]), "one that is gone is touched too");
+    assert_eq!(changed(&state, &before), Some(vec![node, worker_id(100)]));
+    assert_eq!(changed(&before, &state), Some(vec![node, worker_id(100)]), "a removed worker counts as changed");
 
     let before = state.clone();
     assert!(set_ring(&mut state, [0, 1]) > 0);
     let moved: Vec<NodeId> =
         (0..=100).map(worker_id).filter(|id| state.owner_of(*id) != before.owner_of(*id)).collect();
     assert!(moved.len() > 20 && moved.len() < 80, "{}", moved.len());
-    assert_eq!(touched(&state, &before), Some(moved));
+    assert_eq!(changed(&state, &before), Some(moved));
 }

@@ -1,10 +1,10 @@
-//! Scripted cases: commands and what they must answer, as text in `scripts/*.txt`.
+//! Scripted tests: commands and their expected output, as text in `scripts/*.txt`.
 //!
-//! A case is one or more lines of commands, a line `----`, what they print, and an empty line. After a wanted change,
-//! `LONGSHORE_REWRITE=1 cargo test -p longshore-state --test scripts` writes the present answers into the files; the
-//! difference is for review. `scripts/runner.rs` lists the commands.
+//! A case consists of one or more command lines, a line `----`, the output, and an empty line. After an intended
+//! change, `LONGSHORE_REWRITE=1 cargo test -p longshore-state --test scripts` writes the current output into the files,
+//! and the diff must be reviewed. `scripts/runner.rs` lists the commands.
 
-#![allow(clippy::unwrap_used, reason = "helpers of tests")]
+#![allow(clippy::unwrap_used, reason = "test helpers")]
 
 #[path = "scripts/runner.rs"]
 mod runner;
@@ -12,7 +12,7 @@ mod runner;
 use std::fmt::Write as _;
 use std::path::Path;
 
-/// A script with its answers as they come out now.
+/// Runs a script, and returns its text with the actual output in place of the expected output.
 fn replay(text: &str) -> String {
     let mut runner = runner::Runner::default();
     let mut out = String::new();
@@ -21,8 +21,8 @@ fn replay(text: &str) -> String {
         match line {
             "----" => {
                 lines.by_ref().find(|line| line.is_empty());
-                let answers = runner.take_answers();
-                write!(out, "----\n{answers}\n").unwrap();
+                let output = runner.take_output();
+                write!(out, "----\n{output}\n").unwrap();
             }
             line => {
                 if !line.is_empty() && !line.starts_with('#') {
@@ -32,22 +32,22 @@ fn replay(text: &str) -> String {
             }
         }
     }
-    assert!(runner.take_answers().is_empty(), "the last commands have no ----");
+    assert!(runner.take_output().is_empty(), "the last commands are not followed by ----");
     out.trim_end().to_owned() + "\n"
 }
 
 fn check(name: &str) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scripts").join(name).with_extension("txt");
     let text = std::fs::read_to_string(&path).unwrap();
-    let now = replay(&text);
+    let actual = replay(&text);
     if std::env::var_os("LONGSHORE_REWRITE").is_some() {
-        return std::fs::write(&path, now).unwrap();
+        return std::fs::write(&path, actual).unwrap();
     }
-    for (number, (wanted, got)) in text.lines().zip(now.lines()).enumerate() {
-        assert_eq!(got, wanted, "{name}.txt, line {}", number + 1);
+    for (number, (expected_line, actual_line)) in text.lines().zip(actual.lines()).enumerate() {
+        assert_eq!(actual_line, expected_line, "{name}.txt, line {}", number + 1);
     }
-    assert_eq!(now.lines().count(), text.lines().count(), "{name}.txt has another length");
-    assert_eq!(replay(&text), now, "the same commands must always answer the same");
+    assert_eq!(actual.lines().count(), text.lines().count(), "{name}.txt has a different number of lines");
+    assert_eq!(replay(&text), actual, "the same commands must always produce the same output");
 }
 
 #[test]
@@ -66,8 +66,8 @@ fn secrets() {
 }
 
 #[test]
-fn wishes() {
-    check("wishes");
+fn node_settings() {
+    check("node_settings");
 }
 
 #[test]
@@ -141,13 +141,13 @@ fn updates() {
 }
 
 #[test]
-fn mishaps() {
-    check("mishaps");
+fn rollout_failures() {
+    check("rollout_failures");
 }
 
 #[test]
-fn services() {
-    check("services");
+fn long_running() {
+    check("long_running");
 }
 
 #[test]

@@ -1,12 +1,12 @@
-//! Workers whose secret the cluster once accepted, but has lost by a restore or dropped with their record.
+//! Readmission of workers whose secret the cluster once accepted, but lost in a restore or removed with the node.
 //!
 //! ```text
 //! removed by an operator ─▶ Removed ──┐ proves its secret
-//! unknown, shows a ticket ────────────┴─▶ Waiting ── `node admit` ──▶ Admitted ── registers ──▶ a node
+//! unknown, presents a ticket ─────────┴─▶ Waiting ── `node admit` ──▶ Admitted ── registers ──▶ a node
 //! ephemeral, expired ────────────────────────────────────────────────────▲
 //! ```
 //!
-//! Only `Admitted` lets a worker in. So an entry that is evicted never opens the door.
+//! Only `Admitted` lets a worker authenticate, so evicting an entry never grants access.
 
 #[cfg(test)]
 mod tests;
@@ -22,64 +22,60 @@ use longshore_wire::{Code, Failure, NodeId};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// Most entries: a whole fleet, in about 12 MiB.
+/// Enough for a whole fleet, in about 12 MiB.
 const MAX_ADMISSIONS: usize = 16_384;
 
-/// A worker on its way back into the cluster.
+/// The readmission state of one worker.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Admission {
-    /// The worker.
     pub node: NodeId,
-    /// What the cluster knew of it.
+    /// The worker's identity and secret as the cluster last knew them.
     pub ticket: Ticket,
-    /// How far it has come.
     pub status: AdmissionStatus,
-    /// Since when, in Unix milliseconds.
+    /// When the status was set, in Unix milliseconds.
     pub since_ms: u64,
 }
 
-/// See the diagram of this module.
+/// The stage of a readmission. The module documentation shows the transitions.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum AdmissionStatus {
-    /// An operator removed it, and it has not dialled since.
+    /// An operator removed the worker, and it has not connected since.
     Removed,
-    /// It has proven its secret.
+    /// The worker has proven that it holds the secret, and is waiting for `node admit`.
     Waiting {
-        /// Whether an operator had removed it.
+        /// Whether an operator had removed the worker.
         removed: bool,
-        /// Where it dialled from.
+        /// The remote address of the worker's connection.
         address: Option<String>,
     },
-    /// It may register with this secret.
+    /// The worker may register with this secret.
     Admitted(StoredSecret),
 }
 
-/// A change of the admissions.
+/// A Raft command that changes the admissions or the ticket key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum AdmissionCommand {
-    /// Sets the key of tickets, unless there is one.
+    /// Sets the ticket key, unless one exists.
     CreateKey(TicketKey),
-    /// Replaces the key, which invalidates all tickets.
+    /// Replaces the ticket key, which invalidates all tickets.
     ReplaceKey(TicketKey),
-    /// A worker has proven the secret of this ticket.
+    /// Puts a worker on the waiting list after it has proven that it holds the ticket's secret.
     Wait {
-        /// The worker.
         node: NodeId,
-        /// Its ticket.
         ticket: Box<Ticket>,
-        /// Where it dialled from.
+        /// The remote address of the worker's connection.
         address: Option<String>,
     },
-    /// Lets a worker in.
+    /// Allows a worker to register again.
     Admit(NodeId),
     /// Takes a worker off the waiting list, or withdraws its admission.
     Remove(NodeId),
 }
 
 impl Admission {
-    /// Whether it waits for `node admit`.
+    /// Whether the worker is waiting for `node admit`.
     pub const fn is_waiting(&self) -> bool {
         matches!(self.status, AdmissionStatus::Waiting { .. })
     }
@@ -93,35 +89,36 @@ impl Admission {
 }
 
 impl Auth {
-    /// The entry of a worker.
     pub fn admission(&self, node: NodeId) -> Option<&Admission> {
         self.admissions.get(&node).map(Arc::as_ref)
     }
 
-    /// All entries whose secret has not been revoked or retired since.
+    /// Iterates over the admissions whose secret has not been revoked or retired.
     pub fn admissions(&self) -> impl Iterator<Item = &Admission> {
-        self.admissions.values().map(Arc::as_ref).filter(|each| self.honours(each.node, &each.ticket))
+        self.admissions.values().map(Arc::as_ref).filter(|entry| self.honours(entry.node, &entry.ticket))
     }
 
-    /// Whether a worker is listed as waiting with this ticket, or with a newer one: it tries its older secrets too.
+    /// Whether a worker is on the waiting list with this ticket or a newer one. Workers also try their older secrets.
     pub fn is_waiting(&self, node: NodeId, ticket: &Ticket) -> bool {
-        let listed = self.admission(node).filter(|each| each.is_waiting() && self.honours(node, &each.ticket));
-        listed.is_some_and(|each| each.ticket == *ticket || each.ticket.secret.created_ms > ticket.secret.created_ms)
+        let Some(entry) = self.admission(node) else { return false };
+        entry.is_waiting()
+            && self.honours(node, &entry.ticket)
+            && (entry.ticket == *ticket || entry.ticket.secret.created_ms > ticket.secret.created_ms)
     }
 
-    /// The entry that an operator means by a name or node id.
+    /// Looks up an admission by worker name or node id.
     ///
     /// # Errors
-    /// [`Code::NotFound`] when there is none, [`Code::Conflict`] when there are several.
+    /// [`Code::NotFound`] if nothing matches, [`Code::Conflict`] if several admissions do.
     pub fn find_admission(&self, text: &str) -> Result<&Admission, Failure> {
         let id = text.parse::<NodeId>().ok();
-        let mut found = self.admissions().filter(|each| each.ticket.name == text || Some(each.node) == id);
-        let (code, why) = match (found.next(), found.next()) {
+        let mut found = self.admissions().filter(|entry| entry.ticket.name == text || Some(entry.node) == id);
+        let (code, reason) = match (found.next(), found.next()) {
             (Some(only), None) => return Ok(only),
             (None, _) => (Code::NotFound, format!("no worker '{text}' is waiting")),
-            _ => (Code::Conflict, format!("several waiting workers are called '{text}', so give the id")),
+            _ => (Code::Conflict, format!("several waiting workers are named '{text}', so specify the node id")),
         };
-        Err(Failure::new(code, format!("{why}; see `longshore node waiting`")))
+        Err(Failure::new(code, format!("{reason}; see `longshore node waiting`")))
     }
 
     pub(crate) fn change_admission(&mut self, at: At, command: &AdmissionCommand) -> Outcome {
@@ -142,13 +139,14 @@ impl Auth {
         if self.is_waiting(node, ticket) || self.unadmitted(node, ticket).is_empty() {
             return;
         }
-        let removed = self.admission(node).is_some_and(|each| {
-            matches!(each.status, AdmissionStatus::Removed | AdmissionStatus::Waiting { removed: true, .. })
+        let removed = self.admission(node).is_some_and(|entry| {
+            matches!(entry.status, AdmissionStatus::Removed | AdmissionStatus::Waiting { removed: true, .. })
         });
         if ticket.node.is_none() {
-            // The ticket of `join` names no node id, and must not fill the list under many.
-            let twin = self.admissions.values().find(|each| each.ticket == *ticket).map(|each| each.node);
-            self.admissions.remove(&twin.unwrap_or(node));
+            // A ticket from `join` has no node id. Keep one entry per ticket, so that a client cannot fill the list by
+            // presenting it under many ids.
+            let same_ticket = self.admissions.values().find(|entry| entry.ticket == *ticket).map(|entry| entry.node);
+            self.admissions.remove(&same_ticket.unwrap_or(node));
         }
         self.put_admission(at, node, ticket.clone(), AdmissionStatus::Waiting { removed, address });
     }
@@ -162,12 +160,16 @@ impl Auth {
     }
 
     fn valid_ticket(&self, node: NodeId) -> Result<Ticket, Failure> {
-        let valid = self.admission(node).filter(|each| self.honours(node, &each.ticket));
-        let why = || format!("worker {node} is no longer waiting, or its secret was revoked or retired");
-        valid.map(|each| each.ticket.clone()).ok_or_else(|| Failure::new(Code::NotFound, why()))
+        match self.admission(node) {
+            Some(entry) if self.honours(node, &entry.ticket) => Ok(entry.ticket.clone()),
+            _ => {
+                let message = format!("worker {node} is no longer waiting, or its secret was revoked or retired");
+                Err(Failure::new(Code::NotFound, message))
+            }
+        }
     }
 
-    /// Drops the entry of a worker that has a record, and moves an admitted secret there.
+    /// Removes the admission of a registered worker, and moves the admitted secret, if any, to the worker's record.
     pub(crate) fn finish_admission(&mut self, node: NodeId) {
         let Some(admission) = self.admissions.get(&node).cloned() else { return };
         let Ok(worker) = self.worker_mut(node) else { return };
@@ -178,27 +180,31 @@ impl Auth {
         self.admissions.remove(&node);
     }
 
-    /// Keeps the own secret of a worker whose record is about to be removed. Workers of release 0.1.0 have no ticket to bring it back.
+    /// Saves a worker's own secret as an admission before its record is removed. Workers of release 0.1.0 have no
+    /// ticket from which the secret could be recovered.
     pub(crate) fn keep_own_secret(&mut self, at: At, id: NodeId) {
-        let Some(node) = self.node(id).filter(|_| self.level() >= DURABLE_WORKERS) else { return };
+        if self.level() < DURABLE_WORKERS {
+            return;
+        }
+        let Some(node) = self.node(id) else { return };
         let newest = node.own_secrets.iter().map(|own| own.number).max();
         if let Some(ticket) = newest.and_then(|number| self.ticket(Some(id), &node.credential, number)) {
             self.put_admission(at, id, ticket, AdmissionStatus::Removed);
         }
     }
 
-    /// Nobody has evicted an ephemeral worker that expired, so it returns without `node admit`.
+    /// Admits an expired ephemeral worker in advance. No operator removed it, so it may return without `node admit`.
     pub(crate) fn admit_expired(&mut self, at: At, node: NodeId) {
-        if self.admission(node).is_some_and(|each| each.status == AdmissionStatus::Removed) {
-            // Refused only if its secret has ended.
+        if self.admission(node).is_some_and(|entry| entry.status == AdmissionStatus::Removed) {
+            // Fails only if the worker's secret was revoked or retired.
             let _ = self.admit(at, node);
         }
     }
 
     fn put_admission(&mut self, at: At, node: NodeId, ticket: Ticket, status: AdmissionStatus) {
         if self.admissions.len() >= MAX_ADMISSIONS && !self.admissions.contains_key(&node) {
-            let oldest = self.admissions.values().min_by_key(|each| (each.is_waiting(), each.since_ms));
-            self.admissions.remove(&oldest.map_or(node, |each| each.node));
+            let oldest = self.admissions.values().min_by_key(|entry| (entry.is_waiting(), entry.since_ms));
+            self.admissions.remove(&oldest.map_or(node, |entry| entry.node));
         }
         self.admissions.insert(node, Arc::new(Admission { node, ticket, status, since_ms: at.now_ms }));
     }

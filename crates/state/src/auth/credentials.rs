@@ -1,8 +1,9 @@
 //! Credentials: which secrets are accepted, for which role and node.
 //!
-//! A credential has one valid secret, or two while it is rotated. All its secrets share salt and iterations, because the
-//! acceptor's challenge names one salt before it knows which secret the dialler holds. Only verifiers are stored; a secret
-//! never enters the log. A revoked credential stays listed, so that its holder learns why it is refused.
+//! A credential has one valid secret, or two during a rotation. All its secrets share the salt and iteration count,
+//! because the server must send the salt in its challenge before it knows which secret the client holds. Only verifiers
+//! are stored; secrets never enter the log. Revoked credentials are retained, so that their holders learn why they are
+//! rejected.
 
 use crate::auth::Auth;
 use crate::nodes::record::StoredSecret;
@@ -14,48 +15,47 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// Most credentials of a cluster: one per node of a large one, in a few tens of MiB.
+/// Maximum number of credentials: one per node of a large cluster, in a few tens of MiB.
 pub const MAX_CREDENTIALS: usize = 65_536;
-/// Secrets that may be valid at the same time.
+/// Maximum number of a credential's secrets that are valid at the same time.
 pub const MAX_VALID: usize = 2;
-/// Retired secrets that are kept, so that a node that still has one learns that it is retired.
+/// Retired secrets to retain per credential, so that a node that still uses one learns why it is rejected.
 const MAX_RETIRED: usize = 4;
-/// Longest name of a credential, in bytes.
 const MAX_NAME: usize = 64;
-/// Lengths of a salt, in bytes.
+/// The allowed lengths of a salt.
 const SALTS: std::ops::RangeInclusive<usize> = 8..=64;
-/// Bytes of a key.
+/// The length of a verifier's stored key and server key.
 const KEY: usize = 32;
 
-/// A credential. Its holder proves that it knows one of the secrets.
+/// A named identity. A peer authenticates by proving that it knows one of the valid secrets.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Credential {
-    /// Its name: what a dialler claims. Unique in the cluster.
+    /// The name that a client sends in the handshake. Unique in the cluster.
     pub name: String,
-    /// What its holder may be.
+    /// The role in which the credential may be used.
     pub role: Role,
-    /// The only node that may use it; `None` for all nodes of its role.
+    /// The only node that may use the credential; `None` if any node of its role may.
     pub holder: Option<Holder>,
-    /// Its secrets, oldest first. The ended ones come before the valid ones.
+    /// Retired secrets first, then valid ones, each oldest first.
     pub secrets: Vec<StoredSecret>,
-    /// When it was made, in Unix milliseconds.
+    /// Creation time in Unix milliseconds.
     pub created_ms: u64,
-    /// When it was revoked, in Unix milliseconds.
+    /// Revocation time in Unix milliseconds.
     pub revoked_ms: Option<u64>,
-    /// The labels of its join token, until its holder has registered.
+    /// Labels from the join token. They move to the worker when it registers.
     #[serde(default, skip_serializing_if = "Labels::is_empty")]
     pub labels: Labels,
 }
 
 impl Credential {
-    /// The secrets that are accepted, oldest first.
+    /// Iterates over the secrets that are currently accepted, oldest first.
     pub fn valid(&self) -> impl Iterator<Item = &StoredSecret> {
         let revoked = self.revoked_ms.is_some();
         self.secrets.iter().filter(move |secret| !revoked && secret.retired_ms.is_none())
     }
 
-    /// Whether a session that was authenticated with this secret may go on. 0 = an unknown secret: the dialling side does not
-    /// learn the number.
+    /// Whether a session that authenticated with this secret number may continue. Pass 0 if the number is unknown, as
+    /// it is on the dialing side.
     pub fn accepts(&self, secret: u32) -> bool {
         if secret == 0 { self.revoked_ms.is_none() } else { self.valid().any(|valid| valid.number == secret) }
     }
@@ -73,7 +73,7 @@ impl Credential {
         }
     }
 
-    /// A credential of a new cluster.
+    /// Creates a shared credential whose first secret is `verifier`.
     pub(crate) fn of_verifier(verifier: &Verifier, founded_ms: u64) -> Self {
         Self::new(At { index: 0, now_ms: founded_ms, room: 0 }, verifier, None)
     }
@@ -89,30 +89,37 @@ impl Credential {
     }
 }
 
-/// The credentials of a founding command.
+/// Builds the credentials with which a cluster is bootstrapped.
 pub(crate) fn founding(verifiers: &[Verifier], founded_ms: u64) -> OrdMap<String, Arc<Credential>> {
-    let credential = |each: &Verifier| Arc::new(Credential::of_verifier(each, founded_ms));
-    verifiers.iter().map(|each| (each.credential.clone(), credential(each))).collect()
+    let credential = |verifier: &Verifier| Arc::new(Credential::of_verifier(verifier, founded_ms));
+    verifiers.iter().map(|verifier| (verifier.credential.clone(), credential(verifier))).collect()
 }
 
 impl Auth {
-    /// Control nodes that must not be talked to, with what to tell them.
+    /// The control nodes whose connections must be rejected, each with the message to send.
     pub fn banned(&self) -> BTreeMap<NodeId, &'static str> {
-        const REVOKED: &str = "this control node's own credential was revoked; create another one with `longshore credential create control --node`";
-        const REPLACED: &str = "this control node's data is from before the cluster was recovered; stop it, empty its data directory and start it again";
-        let own = |each: &Credential| match each.holder {
-            Some(Holder::Node(node)) if each.role == Role::Control => Some((node, each.revoked_ms.is_some())),
-            _ => None,
-        };
-        let (revoked, valid): (Vec<_>, Vec<_>) = self.credentials().filter_map(own).partition(|(_, revoked)| *revoked);
-        let kept: BTreeSet<NodeId> = valid.into_iter().map(|(node, _)| node).collect();
-        let revoked = revoked.into_iter().filter(|(node, _)| !kept.contains(node)).map(|(node, _)| (node, REVOKED));
-        let replaced = self.cluster().into_iter().flat_map(|cluster| &cluster.replaced);
-        revoked.chain(replaced.map(|node| (*node, REPLACED))).collect()
+        const REVOKED_MESSAGE: &str = "this control node's own credential was revoked; create another one with `longshore credential create control --node`";
+        const REPLACED_MESSAGE: &str = "this control node's data is from before the cluster was recovered; stop it, empty its data directory and start it again";
+        let mut with_revoked = BTreeSet::new();
+        let mut with_valid = BTreeSet::new();
+        for credential in self.credentials().filter(|credential| credential.role == Role::Control) {
+            let Some(Holder::Node(node)) = credential.holder else { continue };
+            if credential.revoked_ms.is_some() {
+                with_revoked.insert(node);
+            } else {
+                with_valid.insert(node);
+            }
+        }
+        let mut banned: BTreeMap<_, _> =
+            with_revoked.difference(&with_valid).map(|node| (*node, REVOKED_MESSAGE)).collect();
+        if let Some(cluster) = self.cluster() {
+            banned.extend(cluster.replaced.iter().map(|node| (*node, REPLACED_MESSAGE)));
+        }
+        banned
     }
 
-    /// Makes a credential. It may have the name of a revoked one. Then its secrets are numbered on from there, so that no session
-    /// of the old credential is taken for one of the new.
+    /// Creates a credential. If it reuses the name of a revoked one, secret numbers continue from there, so that
+    /// sessions of the old credential are not mistaken for sessions of the new one.
     pub(crate) fn create_credential(&mut self, at: At, verifier: &Verifier, holder: Option<&Holder>) -> Outcome {
         check_verifier(verifier)?;
         if holder.is_some() && verifier.role == Role::Client {
@@ -122,22 +129,22 @@ impl Auth {
             ));
         }
         if let Some(Holder::Node(node)) = holder {
-            let fits = self.node(*node).is_some_and(|node| node.roles.contains(&verifier.role));
-            if !fits {
+            let has_role = self.node(*node).is_some_and(|node| node.roles.contains(&verifier.role));
+            if !has_role {
                 let message = format!("no {} node {node}; see `longshore node list`", verifier.role);
                 return Err(Failure::new(Code::NotFound, message));
             }
         }
         let mut credential = Credential::new(at, verifier, holder.cloned());
         match self.credentials.get(&verifier.credential) {
-            Some(former) if former.revoked_ms.is_none() => {
+            Some(existing) if existing.revoked_ms.is_none() => {
                 let message = format!(
                     "there is a credential '{0}' already; choose another name, or give it a new secret with `longshore credential rotate {0}`",
-                    former.name
+                    existing.name
                 );
                 return Err(Failure::new(Code::Conflict, message));
             }
-            Some(former) => credential.secrets[0].number = former.next_number(),
+            Some(existing) => credential.secrets[0].number = existing.next_number(),
             None if self.credentials.len() >= MAX_CREDENTIALS => {
                 let message = format!("there are {MAX_CREDENTIALS} credentials already; use one for several nodes");
                 return Err(Failure::new(Code::TooLarge, message));
@@ -149,14 +156,15 @@ impl Auth {
         Ok(reply)
     }
 
-    /// Lets a second secret be valid beside the present one.
+    /// Starts a rotation by adding a second valid secret.
     pub(crate) fn add_secret(&mut self, at: At, verifier: &Verifier) -> Outcome {
         check_verifier(verifier)?;
         let credential = self.live_credential(&verifier.credential)?;
-        let (name, valid) = (&credential.name, credential.valid().count());
-        if valid >= MAX_VALID {
+        let name = &credential.name;
+        let valid_count = credential.valid().count();
+        if valid_count >= MAX_VALID {
             let message = format!(
-                "credential '{name}' has {valid} valid secrets; end the older one first with `longshore credential rotate {name} --finish`"
+                "credential '{name}' has {valid_count} valid secrets; end the older one first with `longshore credential rotate {name} --finish`"
             );
             return Err(Failure::new(Code::Conflict, message));
         }
@@ -164,14 +172,14 @@ impl Auth {
             let message = format!("credential '{name}' is for the role {}, not {}", credential.role, verifier.role);
             return Err(Failure::new(Code::Invalid, message));
         }
-        let alike = |each: &StoredSecret| {
-            each.verifier.salt == verifier.salt && each.verifier.iterations == verifier.iterations
+        let has_same_parameters = |secret: &StoredSecret| {
+            secret.verifier.salt == verifier.salt && secret.verifier.iterations == verifier.iterations
         };
-        if !credential.valid().all(alike) {
+        if !credential.valid().all(has_same_parameters) {
             let message = format!("the new secret of credential '{name}' must be derived with its salt and rounds");
             return Err(Failure::new(Code::Invalid, message));
         }
-        if credential.secrets.iter().any(|each| each.verifier.stored_key == verifier.stored_key) {
+        if credential.secrets.iter().any(|secret| secret.verifier.stored_key == verifier.stored_key) {
             let message = format!("credential '{name}' has or had this very secret; generate another one");
             return Err(Failure::new(Code::Invalid, message));
         }
@@ -181,17 +189,17 @@ impl Auth {
         Ok(Reply::Secret { number })
     }
 
-    /// Ends one of two valid secrets. A repeat is no error.
+    /// Retires one of two valid secrets. Idempotent.
     pub(crate) fn retire_secret(&mut self, at: At, name: &str, number: u32) -> Outcome {
         let credential = self.live_credential(name)?;
-        let valid = credential.valid().count();
+        let valid_count = credential.valid().count();
         let Some(secret) = credential.secrets.iter_mut().find(|secret| secret.number == number) else {
             return Err(Failure::new(Code::NotFound, format!("credential '{name}' has no secret {number}")));
         };
         if secret.retired_ms.is_some() {
             return Ok(Reply::Done);
         }
-        if valid < MAX_VALID {
+        if valid_count < MAX_VALID {
             let message = format!(
                 "secret {number} is the only one of credential '{name}'; add another first with `longshore credential rotate {name}`"
             );
@@ -203,17 +211,17 @@ impl Auth {
         Ok(Reply::Done)
     }
 
-    /// Ends a credential for good. A repeat is no error.
+    /// Revokes a credential permanently. Idempotent.
     pub(crate) fn revoke_credential(&mut self, at: At, name: &str) -> Outcome {
-        let known = self.known_credential(name)?;
-        if known.revoked_ms.is_some() {
+        let target = self.known_credential(name)?;
+        if target.revoked_ms.is_some() {
             return Ok(Reply::Done);
         }
-        let other = |each: &&Arc<Credential>| {
-            each.role == Role::Control && each.name != name && each.holder.is_none() && each.revoked_ms.is_none()
-        };
-        if known.role == Role::Control && known.holder.is_none() && !self.credentials.values().any(|each| other(&each))
-        {
+        let is_shared_control =
+            |credential: &Credential| credential.role == Role::Control && credential.holder.is_none();
+        let is_alternative =
+            |other: &Credential| is_shared_control(other) && other.name != name && other.revoked_ms.is_none();
+        if is_shared_control(target) && !self.credentials().any(is_alternative) {
             let message = format!(
                 "'{name}' is the last credential that all control nodes may use: without it they could not talk to each other, and nothing could be mended; rotate it instead"
             );
@@ -224,9 +232,10 @@ impl Auth {
         Ok(Reply::Done)
     }
 
-    /// Makes the first new node that uses a credential its holder. A repeat by the same node is no error.
+    /// Binds a credential to the first new node that uses it. Idempotent for that node.
     ///
-    /// A worker that is known already cannot be the one: whoever has joined could else take the place of any worker that is away.
+    /// A registered worker cannot become the holder. Otherwise any machine that has joined could impersonate a
+    /// disconnected worker.
     pub(crate) fn bind_credential(&mut self, name: &str, node: NodeId) -> Outcome {
         let known = self.node(node).filter(|node| node.is_worker()).map(|node| node.name.clone());
         let credential = self.live_credential(name)?;
@@ -251,36 +260,36 @@ impl Auth {
 
     pub(crate) fn known_credential(&self, name: &str) -> Result<&Credential, Failure> {
         self.credential(name).ok_or_else(|| {
-            let shown: String = name.chars().take(MAX_NAME).filter(|letter| !letter.is_control()).collect();
-            Failure::new(Code::NotFound, format!("no credential '{shown}'; see `longshore credential list`"))
+            let display_name: String = name.chars().take(MAX_NAME).filter(|letter| !letter.is_control()).collect();
+            Failure::new(Code::NotFound, format!("no credential '{display_name}'; see `longshore credential list`"))
         })
     }
 
-    /// A credential that is not revoked, to be changed.
+    /// Looks up a credential for modification. Fails if it is revoked.
     fn live_credential(&mut self, name: &str) -> Result<&mut Credential, Failure> {
         if self.known_credential(name)?.revoked_ms.is_some() {
             let message = format!("credential '{name}' is revoked; create a new one");
             return Err(Failure::new(Code::Conflict, message));
         }
-        let credential = self.credentials.get_mut(name).expect("it was just looked up");
+        let credential = self.credentials.get_mut(name).expect("the credential was looked up above");
         Ok(Arc::make_mut(credential))
     }
 }
 
-/// Why a node may not use another node's credential.
+/// The error message for a node that uses a credential bound to another node.
 pub fn not_its_holder(name: &str, holder: NodeId, node: NodeId) -> String {
     format!(
         "credential '{name}' belongs to node {holder}, not to node {node}; give this node a credential of its own (`longshore credential create`)"
     )
 }
 
-/// Whether a text can be the name of a credential, a token, or a node that is still to come.
+/// Whether `text` is a valid name for a credential, a token, or a node that has yet to join.
 pub(crate) fn is_name(text: &str) -> bool {
-    let fine = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
-    (1..=MAX_NAME).contains(&text.len()) && text.bytes().all(fine)
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+    (1..=MAX_NAME).contains(&text.len()) && text.bytes().all(is_allowed)
 }
 
-/// Checks all that a handshake relies on.
+/// Validates the properties of a verifier that the handshake relies on.
 pub(crate) fn check_verifier(verifier: &Verifier) -> Result<(), Failure> {
     let why = if !is_name(&verifier.credential) {
         format!("a credential's name is 1 to {MAX_NAME} of letters, digits, - _ .")
@@ -302,8 +311,8 @@ pub(crate) fn check_verifier(verifier: &Verifier) -> Result<(), Failure> {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Holder {
-    /// A known node.
+    /// A node with a known id.
     Node(NodeId),
-    /// A new node with this name. The first node that uses the credential becomes its holder.
+    /// A node with this name that has not connected yet. The first node that uses the credential becomes its holder.
     Awaited(String),
 }

@@ -1,7 +1,7 @@
-//! Secrets that workers make for themselves while their credential is rotated.
+//! Per-worker secrets, which workers generate during the rotation of their credential.
 //!
-//! Each takes the place of the credential's newest secret, for one worker. So a rotation sends no secret anywhere, and what
-//! leaks from one machine is worthless on another.
+//! Each one replaces the credential's newest secret for a single worker. A rotation therefore never transmits a secret,
+//! and a secret that leaks from one machine cannot be used by another.
 
 use crate::auth::Auth;
 use crate::auth::admission::Admission;
@@ -12,14 +12,14 @@ use longshore_wire::credential::Verifier;
 use longshore_wire::{Code, Failure, NodeId};
 
 impl Auth {
-    /// The secrets that a node has made for itself for this credential, oldest first.
+    /// The secrets that a node has generated for this credential, oldest first.
     pub fn own_secrets(&self, credential: &Credential, node: NodeId) -> Vec<&StoredSecret> {
         let own = self.node(node).map_or(&[][..], |node| &*node.own_secrets);
         let admitted = self.admission(node).and_then(Admission::secret);
         own.iter().chain(admitted).filter(|own| own.verifier.credential == credential.name).collect()
     }
 
-    /// Notes a worker's own secret. A repeat is no error.
+    /// Stores a secret that a worker has generated. Idempotent.
     pub(crate) fn add_own_secret(&mut self, at: At, node: NodeId, number: u32, verifier: &Verifier) -> Outcome {
         check_verifier(verifier)?;
         let name = &verifier.credential;
@@ -29,22 +29,25 @@ impl Auth {
         {
             return Err(Failure::new(Code::Forbidden, not_its_holder(name, *holder, node)));
         }
-        let alike = |known: &Verifier| {
-            (known.role, &known.salt, known.iterations) == (verifier.role, &verifier.salt, verifier.iterations)
+        let has_same_parameters = |other: &Verifier| {
+            (other.role, &other.salt, other.iterations) == (verifier.role, &verifier.salt, verifier.iterations)
         };
-        if !credential.valid().last().is_some_and(|newest| newest.number == number && alike(&newest.verifier)) {
+        if !credential
+            .valid()
+            .last()
+            .is_some_and(|newest| newest.number == number && has_same_parameters(&newest.verifier))
+        {
             let message =
                 format!("secret {number} is not the newest one of credential '{name}', or has another salt or rounds");
             return Err(Failure::new(Code::Conflict, message));
         }
-        let valid: Vec<u32> = credential.valid().map(|secret| secret.number).collect();
+        let valid_numbers: Vec<u32> = credential.valid().map(|secret| secret.number).collect();
         let own = StoredSecret { number, verifier: verifier.clone(), created_ms: at.now_ms, retired_ms: None };
         let worker = self.worker_mut(node)?;
-        let kept = worker
-            .own_secrets
-            .iter()
-            .filter(|kept| kept.verifier.credential == *name && kept.number != number && valid.contains(&kept.number));
-        worker.own_secrets = kept.cloned().chain([own]).collect();
+        let retained = worker.own_secrets.iter().filter(|secret| {
+            secret.verifier.credential == *name && secret.number != number && valid_numbers.contains(&secret.number)
+        });
+        worker.own_secrets = retained.cloned().chain([own]).collect();
         Ok(Reply::Done)
     }
 }

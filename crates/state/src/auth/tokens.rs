@@ -1,5 +1,4 @@
-//! Tokens and what they allow: callers of the API what their scope says, new machines to become workers. Only what checks a token
-//! is stored; a token never enters the log.
+//! API tokens and join tokens. Only digests and verifiers are stored; tokens themselves never enter the log.
 
 use crate::auth::Auth;
 use crate::auth::credentials::{Credential, Holder, is_name};
@@ -12,22 +11,22 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::sync::Arc;
 
-/// Most tokens of a cluster: all of them are compared with what a caller shows.
+/// Maximum number of tokens. Authenticating an API request compares the presented token with all of them.
 pub const MAX_TOKENS: usize = 1_024;
 
-/// What the holder of a token may do. Each scope of the API includes the one before.
+/// The permission level of a token. Each API scope includes the previous one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Scope {
-    /// Make a new machine a worker. Nothing in the API.
+    /// Join a new machine as a worker. Grants no API access.
     Join,
-    /// Read the metrics, and nothing else.
+    /// Read metrics only.
     Metrics,
-    /// Look at everything but secrets of the cluster.
+    /// Read everything except the cluster's secrets.
     Read,
-    /// Change keys, apps, flows; ask workers.
+    /// Modify keys, apps and flows, and send requests to workers.
     Operate,
-    /// All else: nodes, credentials, tokens, the control group, whole snapshots.
+    /// Everything else: nodes, credentials, tokens, the control group and full snapshots.
     Admin,
 }
 
@@ -43,43 +42,42 @@ impl fmt::Display for Scope {
     }
 }
 
-/// A token, as far as the control side knows it.
+/// A token as the control nodes store it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Token {
-    /// Its name: what audit lines say.
+    /// Identifies the caller in audit events.
     pub name: String,
-    /// What its holder may do.
     pub scope: Scope,
-    /// SHA-256 of the token, which has 256 random bits: nothing slower is needed.
+    /// SHA-256 of the token. Tokens have 256 random bits, so a slow hash is unnecessary.
     pub digest: Digest,
-    /// When it was made, in Unix milliseconds.
+    /// Creation time in Unix milliseconds.
     pub created_ms: u64,
-    /// From when on it is refused, in Unix milliseconds, by the clock of the node that is asked; `None` = never.
+    /// Expiry time in Unix milliseconds, by the clock of the node that serves the request; `None` if it never expires.
     pub expires_ms: Option<u64>,
-    /// What a token with the scope `join` has besides; `None` for all others.
+    /// Set only for tokens with the scope `join`.
     #[serde(default)]
     pub join: Option<JoinGrant>,
-    /// Limits it to the nodes that this [trusted selector](Selector::parse_trusted) matches.
+    /// Limits the token to the nodes that this [trusted selector](Selector::parse_trusted) matches.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub selector: Option<String>,
 }
 
-/// What a join token has besides.
+/// The additional fields of a join token.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinGrant {
-    /// What checks it in a handshake.
+    /// Verifies the token in a handshake.
     pub verifier: Verifier,
-    /// How many machines may join with it.
+    /// How many machines may join with the token.
     pub uses: u32,
-    /// How many have.
+    /// How many machines have joined so far.
     pub used: u32,
-    /// The labels that the cluster sets on each of them.
+    /// Labels that the cluster sets on each worker that joins.
     #[serde(default, skip_serializing_if = "Labels::is_empty")]
     pub labels: Labels,
 }
 
 impl Auth {
-    /// All tokens, by name.
+    /// Iterates over all tokens in name order.
     pub fn tokens(&self) -> impl Iterator<Item = &Token> {
         self.tokens.values().map(Arc::as_ref)
     }
@@ -91,7 +89,9 @@ impl Auth {
         if (token.scope == Scope::Join) != token.join.as_ref().is_some_and(|grant| grant.uses > 0) {
             return Err(Failure::new(Code::Invalid, "a join token, and no other one, has a number of uses"));
         }
-        token.join.iter().try_for_each(|grant| check_set_labels(&grant.labels))?;
+        if let Some(grant) = &token.join {
+            check_set_labels(&grant.labels)?;
+        }
         if let Some(selector) = &token.selector {
             Selector::parse_trusted(selector)?;
             if token.scope < Scope::Read {
@@ -122,19 +122,19 @@ impl Auth {
 }
 
 impl Auth {
-    /// A join token.
+    /// Looks up a join token by name.
     pub fn join_token(&self, name: &str) -> Option<&JoinGrant> {
         self.tokens.get(name)?.join.as_ref()
     }
 
-    /// Makes a credential for the holder of a join token. A repeat costs no second use.
+    /// Creates a worker credential for a machine with a join token. A retry does not consume another use.
     pub(crate) fn join(&mut self, at: At, token: &str, name: &str, verifier: &Verifier) -> Outcome {
-        let refused = |why: &str| {
+        let reject = |reason: &str| {
             let advice = "ask for a new one (`longshore token create NAME --scope join`)";
-            Err(Failure::new(Code::Forbidden, format!("the join token '{token}' {why}; {advice}")))
+            Err(Failure::new(Code::Forbidden, format!("the join token '{token}' {reason}; {advice}")))
         };
-        let known = self.tokens.get(token).and_then(|known| Some((known.expires_ms, known.join.as_ref()?)));
-        let Some((expires_ms, grant)) = known else { return refused("was revoked") };
+        let stored = self.tokens.get(token).and_then(|stored| Some((stored.expires_ms, stored.join.as_ref()?)));
+        let Some((expires_ms, grant)) = stored else { return reject("was revoked") };
         if let Some(credential) = self.credential(&verifier.credential) {
             if credential.secrets.iter().any(|secret| secret.verifier == *verifier) {
                 return Ok(Reply::Done);
@@ -143,10 +143,10 @@ impl Auth {
             return Err(Failure::new(Code::Conflict, message));
         }
         if expires_ms.is_some_and(|expires| expires <= at.now_ms) {
-            return refused("has expired");
+            return reject("has expired");
         }
         if grant.used >= grant.uses {
-            return refused("has no uses left");
+            return reject("has no uses left");
         }
         if verifier.role != Role::Worker || !is_name(name) {
             return Err(Failure::new(
@@ -154,20 +154,22 @@ impl Auth {
                 "only a worker joins with a token, and its name has 1 to 64 letters, digits and - _ .",
             ));
         }
-        let made = self.create_credential(at, verifier, Some(&Holder::Awaited(name.to_owned())))?;
+        let reply = self.create_credential(at, verifier, Some(&Holder::Awaited(name.to_owned())))?;
         if let Some(grant) = self.tokens.get_mut(token).and_then(|token| Arc::make_mut(token).join.as_mut()) {
             grant.used += 1;
             if let Some(credential) = self.credentials.get_mut(&verifier.credential) {
                 Arc::make_mut(credential).labels = grant.labels.clone();
             }
         }
-        Ok(made)
+        Ok(reply)
     }
 
-    /// Sets the labels of its join token on a worker that has registered. Only once, so that they never undo a `node label`.
+    /// Moves the join token's labels to a worker that has registered. This happens only once, so that a later
+    /// registration cannot undo a `node label`.
     pub(crate) fn set_join_labels(&mut self, node: NodeId, credential: &str) {
-        let is_due = |known: &Credential| !known.labels.is_empty() && known.holder == Some(Holder::Node(node));
-        if self.credential(credential).is_some_and(is_due)
+        let has_pending_labels =
+            |entry: &Credential| !entry.labels.is_empty() && entry.holder == Some(Holder::Node(node));
+        if self.credential(credential).is_some_and(has_pending_labels)
             && let Some(credential) = self.credentials.get_mut(credential)
             && let Ok(worker) = self.below.worker_mut(node)
         {
@@ -189,12 +191,13 @@ mod tests {
     }
 
     fn token(name: &str) -> Token {
-        let (scope, digest) = (Scope::Operate, Digest([7; 32]));
+        let scope = Scope::Operate;
+        let digest = Digest([7; 32]);
         Token { name: name.to_owned(), scope, digest, created_ms: 0, expires_ms: Some(9), join: None, selector: None }
     }
 
     #[test]
-    fn limited_tokens_need_their_level_and_others_are_stored_as_before() {
+    fn limited_tokens_require_feature_level_and_other_tokens_keep_their_encoding() {
         let site = Token { selector: Some("site=a".to_owned()), ..token("a") };
         for limited in [site.clone(), Token { scope: Scope::Metrics, ..token("m") }] {
             assert_eq!(Command::CreateToken(limited).level(), longshore_wire::level::SITE_TOKENS);
@@ -204,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn tokens_are_made_once_kept_in_snapshots_and_revoked() {
+    fn tokens_are_unique_survive_snapshots_and_can_be_revoked() {
         let mut state = State::default();
         let init = Command::InitCluster { cluster_id: ClusterId::default(), name: "c".into(), verifiers: vec![] };
         apply(&mut state, 1, init).unwrap();
@@ -217,7 +220,7 @@ mod tests {
         assert_eq!(restored.tokens().cloned().collect::<Vec<_>>(), [Token { created_ms: 7, ..token("ci") }]);
         apply(&mut restored, 5, Command::RevokeToken { name: "ci".into() }).unwrap();
         assert_eq!(restored.tokens().count(), 0);
-        let again = apply(&mut restored, 6, Command::RevokeToken { name: "ci".into() });
-        assert_eq!(again.unwrap_err().code, Code::NotFound);
+        let second_revoke = apply(&mut restored, 6, Command::RevokeToken { name: "ci".into() });
+        assert_eq!(second_revoke.unwrap_err().code, Code::NotFound);
     }
 }

@@ -1,4 +1,5 @@
-//! The feature level of each command. There is no `_` arm and no `..`, so a new command or field does not compile until it has one.
+//! The feature level of each command. The match has no `_` arm and no `..`, so a new command or field does not compile
+//! until it is given a level.
 
 use crate::auth::tokens::{Scope, Token};
 use crate::command::Command;
@@ -12,7 +13,7 @@ use longshore_wire::level::{
 };
 
 impl Command {
-    /// The feature level that the command needs.
+    /// The feature level that the cluster needs before this command may enter the log.
     #[allow(clippy::too_many_lines, reason = "one pattern for each command")]
     #[deny(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
     pub fn level(&self) -> u32 {

@@ -1,6 +1,7 @@
-//! The audit record of each command. There is no `_` arm, so a new command does not compile until it has one, or is listed as internal.
+//! The audit event of each command. The match has no `_` arm, so a new command does not compile until it has an event
+//! or is listed as internal.
 //!
-//! A record names objects. It never holds a value, a verifier, an argument's value or a webhook's URL.
+//! An event only names objects. It never contains a value, a verifier, an argument's value or a webhook's URL.
 
 use super::writes::DataWrite;
 use crate::auth::admission::AdmissionCommand;
@@ -16,7 +17,7 @@ use crate::webhooks::WebhookCommand;
 use longshore_wire::task::WantedState;
 use longshore_wire::{NodeId, TaskId};
 
-/// What a command that succeeded has done. `flows` is the state before it.
+/// Builds the audit event of a successful command. `flows` is the state before the command.
 #[allow(clippy::too_many_lines, reason = "one arm for each command")]
 #[deny(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
 pub(crate) fn describe(flows: &Flows, command: &Command, reply: &Reply) -> Option<NewEvent> {
@@ -26,7 +27,7 @@ pub(crate) fn describe(flows: &Flows, command: &Command, reply: &Reply) -> Optio
         NewEvent::action(kind, format!("{verb} node {name}")).with_node(id, &name)
     };
     let instance =
-        |kind, verb, name| on(kind, verb, "instance", name).with("app", flows.instance(name).map(|it| &it.app));
+        |kind, verb, name| on(kind, verb, "instance", name).with("app", flows.instance(name).map(|found| &found.app));
     let task = |kind, verb, id: &TaskId| {
         let task = flows.task(id)?;
         let event = on(kind, verb, "task", id.as_str()).with("instance", &task.instance).with("app", &task.app);
@@ -59,9 +60,14 @@ pub(crate) fn describe(flows: &Flows, command: &Command, reply: &Reply) -> Optio
             NewEvent::action(kind, format!("requested state {wanted}")).on_nodes(&names(nodes))
         }
         Command::SetLabels { nodes, set, removed } => {
-            let set_text = set.items().next().map(|_| format!("set labels {set}"));
-            let removed_text = removed.first().map(|_| format!("removed labels {}", removed.join(", ")));
-            let text = set_text.into_iter().chain(removed_text).collect::<Vec<_>>().join(" and ");
+            let mut parts = Vec::new();
+            if set.items().next().is_some() {
+                parts.push(format!("set labels {set}"));
+            }
+            if !removed.is_empty() {
+                parts.push(format!("removed labels {}", removed.join(", ")));
+            }
+            let text = parts.join(" and ");
             NewEvent::action("node.labelled", text).with("labels", set).with("removed", removed).on_nodes(&names(nodes))
         }
         Command::Admission(AdmissionCommand::Admit(id)) => node("admission.granted", "admitted", *id),
@@ -109,13 +115,18 @@ pub(crate) fn describe(flows: &Flows, command: &Command, reply: &Reply) -> Optio
         Command::AddSecret { verifier } => on("credential.rotated", "added a secret to", "credential", &verifier.credential),
         Command::RetireSecret { credential, .. } => on("credential.retired", "retired a secret of", "credential", credential),
         Command::RevokeCredential { credential } => on("credential.revoked", "revoked", "credential", credential),
-        Command::Secret(SecretCommand::Put { secret: name, .. }) => secret("secret.put", "put", name),
-        Command::Secret(SecretCommand::Remove(name)) => secret("secret.removed", "removed", name),
+        Command::Secret(SecretCommand::Put { secret: name, .. }) => secret_event("secret.put", "put", name),
+        Command::Secret(SecretCommand::Remove(name)) => secret_event("secret.removed", "removed", name),
         Command::Secret(SecretCommand::UseKey { key, replaces }) => {
-            (flows.secrets().key() == *replaces).then(|| on("secret.key_created", "created secret", "key", &format!("{key:016x}")))?
+            if flows.secrets().key() != *replaces {
+                return None;
+            }
+            on("secret.key_created", "created secret", "key", &format!("{key:016x}"))
         }
-Command::Webhook(WebhookCommand::Add(webhook)) => on("webhook.added", "added", "webhook", &webhook.name).with("kinds", &webhook.kinds),
-Command::Webhook(WebhookCommand::Remove(name)) => on("webhook.removed", "removed", "webhook", name),
+        Command::Webhook(WebhookCommand::Add(webhook)) => {
+            on("webhook.added", "added", "webhook", &webhook.name).with("kinds", &webhook.kinds)
+        }
+        Command::Webhook(WebhookCommand::Remove(name)) => on("webhook.removed", "removed", "webhook", name),
         Command::CreateToken(token) => {
             let scope = if token.join.is_some() { "join".to_owned() } else { token.scope.to_string() };
             on("token.created", "created", "token", &token.name).with("scope", scope).with("where", &token.selector)
@@ -136,7 +147,7 @@ Command::Webhook(WebhookCommand::Remove(name)) => on("webhook.removed", "removed
             on("topic.group_deleted", &format!("deleted group {group} of"), "topic", topic).with("group", group)
         }
 
-        // A heartbeat, and the bookkeeping of `data.remove` and `data.restore`.
+        // Not audited: lease renewals, and the bookkeeping for `data.remove` and `data.restore`.
         Command::KeepLease { .. }
         | Command::SetDataLocation { .. }
         // Internal.
@@ -164,7 +175,8 @@ Command::Webhook(WebhookCommand::Remove(name)) => on("webhook.removed", "removed
         | Command::BindCredential { .. }
         | Command::AddOwnSecret { .. }
         | Command::Admission(AdmissionCommand::CreateKey(_) | AdmissionCommand::Wait { .. })
-        | Command::EndLeaseWait | Command::Webhook(WebhookCommand::Progress { .. } | WebhookCommand::Seal { .. })
+        | Command::EndLeaseWait
+        | Command::Webhook(WebhookCommand::Progress { .. } | WebhookCommand::Seal { .. })
         | Command::Topic(TopicCommand::Expire { .. })
         | Command::Response(_)
         | Command::By { .. }
@@ -172,11 +184,12 @@ Command::Webhook(WebhookCommand::Remove(name)) => on("webhook.removed", "removed
     })
 }
 
+/// Builds an event with the text "VERB FIELD NAME", and `name` in the detail `field`.
 fn on(kind: &str, verb: &str, field: &'static str, name: &str) -> NewEvent {
     NewEvent::action(kind, format!("{verb} {field} {name}")).with(field, name)
 }
 
-fn secret(kind: &str, verb: &str, secret: &SecretName) -> NewEvent {
+fn secret_event(kind: &str, verb: &str, secret: &SecretName) -> NewEvent {
     let event = NewEvent::action(kind, format!("{verb} secret {secret}"));
     event.with("app", &secret.app).with("secret", &secret.name).with("where", &secret.selector)
 }

@@ -1,4 +1,5 @@
-//! Events of nodes, tasks and rollouts. They come from comparing two states, so no command can change one of these unnoticed.
+//! Events of nodes, tasks and rollouts. They are derived by comparing two states, so no command can change one of these
+//! without an event.
 
 use super::tasks;
 use crate::event::{Category, NewEvent};
@@ -11,6 +12,7 @@ use imbl::OrdMap;
 use longshore_wire::task::NodeState;
 use std::sync::Arc;
 
+/// Returns the events for all differences between two states.
 pub(crate) fn between(before: &Flows, now: &Flows) -> Vec<NewEvent> {
     let mut events = Vec::new();
     if before.level() != now.level() {
@@ -23,7 +25,7 @@ pub(crate) fn between(before: &Flows, now: &Flows) -> Vec<NewEvent> {
     events
 }
 
-/// The values that differ, before and now.
+/// Iterates over the entries that differ, as pairs of old and new value.
 fn changed<'a, K: Ord + Clone, V: PartialEq>(
     before: &'a OrdMap<K, Arc<V>>,
     now: &'a OrdMap<K, Arc<V>>,
@@ -42,9 +44,12 @@ fn of_node(before: Option<&Node>, now: Option<&Node>) -> Vec<NewEvent> {
     if now.is_none() {
         return vec![event("node.removed", "was removed")];
     }
-    let restarted = (before.generation != node.generation)
-        .then(|| event("node.restarted", "restarted").with("release", &node.release));
-    let (was, is) = (state(before), state(node));
+    let mut events = Vec::new();
+    if before.generation != node.generation {
+        events.push(event("node.restarted", "restarted").with("release", &node.release));
+    }
+    let was = state(before);
+    let is = state(node);
     let change = match (was, is) {
         _ if was == is => None,
         (_, NodeState::NotConnected) => Some(event("node.lost", "is not connected")),
@@ -52,10 +57,11 @@ fn of_node(before: Option<&Node>, now: Option<&Node>) -> Vec<NewEvent> {
         (NodeState::Launching, _) => Some(event("node.connected", "is connected")),
         _ => Some(event("node.state", &format!("is {is}"))),
     };
-    restarted.into_iter().chain(change.map(|event| event.with("state", is).with("before", was))).collect()
+    events.extend(change.map(|event| event.with("state", is).with("before", was)));
+    events
 }
 
-/// As last reported. The state that is shown also changes whenever a worker moves to another owner.
+/// The node's last reported state. The displayed state is unsuitable, since it changes whenever a worker's owner does.
 fn state(node: &Node) -> NodeState {
     match (node.is_worker(), node.alive) {
         (true, _) => node.state,
@@ -66,9 +72,15 @@ fn state(node: &Node) -> NodeState {
 
 fn of_rollout(before: Option<&Instance>, now: Option<&Instance>) -> Vec<NewEvent> {
     let Some((before, Instance { rollout: Some(rollout), .. })) = before.zip(now) else { return Vec::new() };
-    // A failure and its automatic rollback are one step.
-    let undone = rollout.undoes.as_deref().filter(|_| before.spec_revision() != rollout.revision);
-    undone.into_iter().chain([rollout]).flat_map(|rollout| rollout_events(before, rollout)).collect()
+    let mut events = Vec::new();
+    // One command both fails a rollout and starts its automatic rollback.
+    if let Some(failed) = &rollout.undoes
+        && before.spec_revision() != rollout.revision
+    {
+        events.extend(rollout_events(before, failed));
+    }
+    events.extend(rollout_events(before, rollout));
+    events
 }
 
 fn rollout_events(before: &Instance, rollout: &Rollout) -> Vec<NewEvent> {
@@ -80,12 +92,18 @@ fn rollout_events(before: &Instance, rollout: &Rollout) -> Vec<NewEvent> {
     let event = |kind, what: &str| {
         let event = NewEvent::new(Category::Cluster, kind, format!("the rollout of {name} to {target} {what}"));
         let event = event.with("instance", name).with("app", app).with("version", rollout.to);
-        rollout.spec.into_iter().fold(event, |event, spec| event.with("specification", spec))
+        match rollout.spec {
+            Some(spec) => event.with("specification", spec),
+            None => event,
+        }
     };
-    let was = before.rollout.as_ref().filter(|was| was.revision == rollout.revision).map(|was| was.state);
-    let started = was.is_none().then(|| event("rollout.started", "started").with("from", before.version));
+    let old_state = before.rollout.as_ref().filter(|old| old.revision == rollout.revision).map(|old| old.state);
+    let mut events = Vec::new();
+    if old_state.is_none() {
+        events.push(event("rollout.started", "started").with("from", before.version));
+    }
     let ended = match rollout.state {
-        state if was == Some(state) => None,
+        state if old_state == Some(state) => None,
         RolloutState::Running => None,
         RolloutState::Complete => Some(event("rollout.finished", "finished")),
         RolloutState::Failed => {
@@ -93,5 +111,6 @@ fn rollout_events(before: &Instance, rollout: &Rollout) -> Vec<NewEvent> {
             Some(event("rollout.failed", &format!("failed: {reason}")).with("reason", reason))
         }
     };
-    started.into_iter().chain(ended.map(|event| event.with("failures", rollout.failures))).collect()
+    events.extend(ended.map(|event| event.with("failures", rollout.failures)));
+    events
 }

@@ -1,4 +1,4 @@
-//! Reads the history in the order of ids. An event's id is one more than its record's `seq`.
+//! Reads the event history in id order. An event's id is its record's `seq` plus one.
 
 use crate::event::list_names;
 use crate::nodes::Nodes;
@@ -13,7 +13,7 @@ use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 use std::time::UNIX_EPOCH;
 
-/// Every kind but those of tasks' own events, which are `custom.APP.NAME`.
+/// All event kinds, separated by spaces, except the `custom.APP.NAME` kinds that tasks publish.
 pub const EVENT_KINDS: &str = "\
     action.finished admission.granted admission.rekeyed admission.removed api.request app.deployed app.purged app.removed \
     audit.dropped cluster.configured cluster.leave cluster.level cluster.level_held cluster.level_released cluster.restored \
@@ -32,42 +32,42 @@ pub const EVENT_KINDS: &str = "\
 /// A decoded event.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Event {
-    /// Rises by one with each event, and jumps at a restore.
+    /// Increases by one per event, and jumps ahead at a restore.
     pub id: u64,
-    /// When it happened, as in RFC 3339.
+    /// The event's time in RFC 3339 format.
     pub time: String,
-    /// Its kind, such as `node.lost`.
+    /// For example `node.lost`.
     pub kind: String,
-    /// Who caused it.
+    /// The name of whoever caused the event.
     pub who: String,
-    /// A sentence for people.
+    /// A human-readable description.
     pub text: String,
-    /// The fields of its kind.
+    /// The fields specific to the event's kind.
     #[serde(flatten)]
     pub details: Map<String, Value>,
-    /// What a task has sent with its own event. As text, so that its numbers stay exact.
+    /// The payload of a custom event. Raw JSON, so that its numbers keep their precision.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub data: Option<Box<RawValue>>,
 }
 
 impl Event {
-    /// Decodes a record of the history.
+    /// Decodes a record of the `events` topic.
     pub fn decode(record: RecordRef<'_>) -> Option<Self> {
         serde_json::from_slice(record.value).ok()
     }
 
-    /// Its time in Unix milliseconds.
+    /// The event's time in Unix milliseconds.
     pub fn time_ms(&self) -> u64 {
         let since = humantime::parse_rfc3339(&self.time).ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
         since.and_then(|since| since.as_millis().try_into().ok()).unwrap_or_default()
     }
 
-    /// A field that holds text.
+    /// Returns the detail with this name, if it is a string.
     pub fn detail(&self, name: &str) -> Option<&str> {
         self.details.get(name)?.as_str()
     }
 
-    /// Whether it concerns a node that matches the selector today. A removed node has only its id and name.
+    /// Whether the event concerns a node that currently matches the selector. Removed nodes match only by id and name.
     pub fn concerns(&self, selector: &Selector, nodes: &Nodes) -> bool {
         let matches = |node: &Node| selector.matches(node, nodes.node_state(node));
         let matches_removed =
@@ -83,15 +83,16 @@ impl Event {
         })
     }
 
-    /// The event as a site token sees it: only if it names a node that the trusted selector matches today, and without the others.
+    /// Filters the event for a site token. Returns `None` unless it names a node that the trusted selector currently
+    /// matches, and removes the names of all other nodes.
     pub fn of_site(mut self, selector: &Selector, nodes: &Nodes) -> Option<Self> {
         if let Some(id) = self.detail("node") {
             return nodes.node(id.parse().ok()?)?.matches_trusted(selector).then_some(self);
         }
         let mut names = Vec::<String>::deserialize(self.details.get("nodes")?).ok()?;
-        // Any other text, such as the counts of `action.finished`, is about all of them.
+        // A text without this suffix, such as the counts of `action.finished`, covers all the nodes and must be hidden.
         let action = self.text.strip_suffix(&event_nodes_suffix(&list_names(&names)))?;
-        // A worker chooses its name, so it must not gain the events of a namesake.
+        // Workers choose their own names, so a worker must not expose the events of another one with the same name.
         names.retain(|name| {
             let mut workers = nodes.named(name).filter(|node| node.is_worker()).peekable();
             workers.peek().is_some() && workers.all(|node| node.matches_trusted(selector))
@@ -102,28 +103,29 @@ impl Event {
     }
 }
 
-/// Whether a kind is `pattern`, or begins with it and a dot. `node` and `node.*` both match `node.lost`.
+/// Whether `kind` equals `pattern`, or starts with it and a dot. Both `node` and `node.*` match `node.lost`.
 pub fn kind_matches(pattern: &str, kind: &str) -> bool {
     let rest = kind.strip_prefix(pattern.strip_suffix(".*").unwrap_or(pattern));
     pattern == "*" || rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
 }
 
-/// Refuses a pattern that no event can match, since a typo would look like a quiet cluster.
+/// Rejects a pattern that no event kind matches, because a typo would look like a cluster without events.
 ///
 /// # Errors
-/// A message with the kinds that may be meant.
+/// A message that suggests valid kinds.
 pub fn check_kind(pattern: &str) -> Result<(), String> {
     let subject = |kind: &str| kind.split('.').next().unwrap_or_default().to_owned();
     let kinds = EVENT_KINDS.split(' ').chain(["custom"]);
     if subject(pattern) == "custom" || kinds.clone().any(|kind| kind_matches(pattern, kind)) {
         return Ok(());
     }
-    let mut known: Vec<_> = kinds.clone().filter(|kind| subject(kind) == subject(pattern)).map(str::to_owned).collect();
-    if known.is_empty() {
-        known.extend(kinds.map(subject));
-        known.dedup();
+    let mut suggestions: Vec<_> =
+        kinds.clone().filter(|kind| subject(kind) == subject(pattern)).map(str::to_owned).collect();
+    if suggestions.is_empty() {
+        suggestions.extend(kinds.map(subject));
+        suggestions.dedup();
     }
-    Err(format!("there is no event kind '{pattern}'; use one of {}", known.join(", ")))
+    Err(format!("unknown event kind '{pattern}'; use one of {}", suggestions.join(", ")))
 }
 
 impl Topics {
@@ -132,7 +134,7 @@ impl Topics {
         self.get(EVENTS).map_or(0, Topic::appended)
     }
 
-    /// The stored events after an id, with their ids. A record's key is its kind.
+    /// Iterates over the stored events after id `after`, with their ids. A record's key is the event's kind.
     pub fn event_records(&self, after: u64) -> impl Iterator<Item = (u64, RecordRef<'_>)> {
         let mut partitions = Vec::new();
         if let Some(topic) = self.get(EVENTS).filter(|topic| topic.appended() > after) {
@@ -145,9 +147,10 @@ impl Topics {
     }
 }
 
-/// Binary search for the offset from which a partition's records have at least this `seq`. No offset exceeds `appended`.
+/// Binary-searches a partition for the first offset whose record has at least this `seq`. No offset exceeds `appended`.
 fn first_offset(topic: &Topic, partition: u32, seq: u64) -> u64 {
-    let (mut low, mut high) = (0, topic.appended());
+    let mut low = 0;
+    let mut high = topic.appended();
     while low < high {
         let middle = low.midpoint(high);
         match topic.scan(partition, middle).next() {

@@ -1,38 +1,39 @@
-//! Events of a scheduled task. Its reports carry their last results, so runs made offline get their events later.
+//! Events of scheduled tasks. Reports include the latest results, so runs on a disconnected worker are recorded later.
 
 use super::tasks::Transition;
 use longshore_wire::schedule::{RunResult, ScheduleStatus};
 use longshore_wire::task::{TaskState, TaskStatus};
 
-pub(super) fn transitions(was: Option<&TaskStatus>, is: &TaskStatus, now: &ScheduleStatus) -> Vec<Transition> {
-    // A worker that has lost the task's file counts from 0 again.
-    let before = was.and_then(|was| was.schedule.as_ref()).filter(|before| before.runs <= now.runs);
-    let (runs, failures) = before.map_or((0, 0), |before| (before.runs, before.failures));
-    let count = now.runs - runs;
-    let known = &now.results[now.results.len().saturating_sub(usize::try_from(count).unwrap_or(usize::MAX))..];
-    let mut seen = Vec::new();
-    let older = count - known.len() as u64;
-    if older > 0 {
-        let known_failures = known.iter().filter(|result| result.failure.is_some()).count() as u64;
-        let failed = now.failures.saturating_sub(failures).saturating_sub(known_failures);
-        let reason = format!("{older} earlier runs, of which {failed} failed");
-        seen.push(Transition::Ended { reason, exit_code: None, failed: failed > 0 });
+pub(super) fn transitions(old: Option<&TaskStatus>, new: &TaskStatus, schedule: &ScheduleStatus) -> Vec<Transition> {
+    // A worker that has lost the task's file restarts the count at 0.
+    let old_schedule = old.and_then(|old| old.schedule.as_ref()).filter(|old| old.runs <= schedule.runs);
+    let (old_runs, old_failures) = old_schedule.map_or((0, 0), |old| (old.runs, old.failures));
+    let new_runs = schedule.runs - old_runs;
+    let first_new = schedule.results.len().saturating_sub(usize::try_from(new_runs).unwrap_or(usize::MAX));
+    let results = &schedule.results[first_new..];
+    let mut transitions = Vec::new();
+    let without_result = new_runs - results.len() as u64;
+    if without_result > 0 {
+        let listed_failures = results.iter().filter(|result| result.failure.is_some()).count() as u64;
+        let failed = schedule.failures.saturating_sub(old_failures).saturating_sub(listed_failures);
+        let reason = format!("{without_result} earlier runs, of which {failed} failed");
+        transitions.push(Transition::Ended { reason, exit_code: None, failed: failed > 0 });
     }
-    seen.extend(known.iter().cloned().map(Transition::RunEnded));
-    let was_state = was.map_or(TaskState::Pending, |was| was.state);
+    transitions.extend(results.iter().cloned().map(Transition::RunEnded));
+    let old_state = old.map_or(TaskState::Pending, |old| old.state);
     let is_live = |state| matches!(state, TaskState::Starting | TaskState::Running | TaskState::Stopping);
-    match is.state {
-        TaskState::Paused if was_state != TaskState::Paused => seen.push(Transition::Paused),
+    match new.state {
+        TaskState::Paused if old_state != TaskState::Paused => transitions.push(Transition::Paused),
         TaskState::Paused => {}
-        _ if was_state == TaskState::Paused => seen.push(Transition::Resumed),
-        state if is_live(state) && (count > 0 || !is_live(was_state)) => seen.push(Transition::Started),
-        TaskState::Failed if was_state != TaskState::Failed => {
-            let reason = is.message.as_ref().map(ToString::to_string).unwrap_or_default();
-            seen.push(Transition::Ended { reason, exit_code: None, failed: true });
+        _ if old_state == TaskState::Paused => transitions.push(Transition::Resumed),
+        state if is_live(state) && (new_runs > 0 || !is_live(old_state)) => transitions.push(Transition::Started),
+        TaskState::Failed if old_state != TaskState::Failed => {
+            let reason = new.message.as_ref().map(ToString::to_string).unwrap_or_default();
+            transitions.push(Transition::Ended { reason, exit_code: None, failed: true });
         }
         _ => {}
     }
-    seen
+    transitions
 }
 
 pub(super) fn reason(result: &RunResult) -> String {
@@ -45,7 +46,7 @@ mod tests {
     use longshore_wire::schedule::KEPT_RUNS;
     use serde_json::json;
 
-    /// A waiting task whose first three runs have failed.
+    /// The status of a scheduled task after `runs` runs, of which the first three failed.
     fn after(runs: u64) -> TaskStatus {
         let result = |run| RunResult {
             started_ms: run,
@@ -59,10 +60,10 @@ mod tests {
     }
 
     #[test]
-    fn every_run_made_offline_is_counted_once() {
-        let seen = |was: u64, is: u64| transitions(Some(&after(was)), &after(is), &after(is).schedule.unwrap());
-        assert_eq!([seen(4, 4).len(), seen(4, 6).len(), seen(1, 30).len()], [0, 2, 1 + KEPT_RUNS]);
+    fn each_offline_run_is_counted_once() {
+        let between = |old: u64, new: u64| transitions(Some(&after(old)), &after(new), &after(new).schedule.unwrap());
+        assert_eq!([between(4, 4).len(), between(4, 6).len(), between(1, 30).len()], [0, 2, 1 + KEPT_RUNS]);
         let reason = "19 earlier runs, of which 2 failed".to_owned();
-        assert_eq!(seen(1, 30)[0], Transition::Ended { reason, exit_code: None, failed: true });
+        assert_eq!(between(1, 30)[0], Transition::Ended { reason, exit_code: None, failed: true });
     }
 }

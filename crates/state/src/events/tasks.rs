@@ -1,4 +1,5 @@
-//! Events of a task, from two successive reports. A report can skip states, and whole runs while the worker is cut off.
+//! Derives task events from two successive reports. Reports can skip states, and even whole runs while the worker is
+//! disconnected.
 
 use crate::event::{Category, NewEvent};
 use crate::flows::Flows;
@@ -19,11 +20,11 @@ pub(super) enum Transition {
     Healthy,
 }
 
-/// `flows` is the state before the change.
+/// Returns the events for a change of one task. `flows` is the state before the change.
 pub(super) fn events(flows: &Flows, before: Option<&Task>, now: Option<&Task>) -> Vec<NewEvent> {
     let Some(task) = now.or(before) else { return Vec::new() };
     let [was, is] = [before, now].map(|task| task.and_then(|task| task.status.as_ref()));
-    // While its health check cannot run, a task is `unknown`: its process lives, but does not count as ready.
+    // A task is `unknown` while its health check cannot run: its process is running, but does not count as ready.
     let unchecked = was.filter(|was| was.state == TaskState::Unknown && was.health.is_some());
     let unchecked = unchecked.map(|was| TaskStatus { state: Starting, ..was.clone() });
     let transitions = match (unchecked.as_ref().or(was), is) {
@@ -92,7 +93,7 @@ fn with_health(was: Option<&TaskStatus>, is: &TaskStatus) -> Vec<Transition> {
     seen
 }
 
-/// Whether a task is being stopped on purpose, so that its end is no failure.
+/// Whether a task is being stopped deliberately, in which case its exit is not a failure.
 fn is_stopping(status: &TaskStatus) -> bool {
     status.state == Stopping && !is_unhealthy(status)
 }
@@ -109,9 +110,9 @@ fn transitions(was: Option<&TaskStatus>, is: &TaskStatus) -> Vec<Transition> {
     let was = was.filter(|was| was.revision == is.revision);
     let was_stopping = was.is_some_and(is_stopping);
     let is_bad = is.exit_code != Some(0) || is_unhealthy(is) || was.is_some_and(is_unhealthy);
-    // An earlier run has ended between the reports. `exit_code` is that of the last run that ended.
+    // An earlier run exited between the two reports. `exit_code` belongs to the most recent run that exited.
     if is.restarts > was.map_or(0, |was| was.restarts.saturating_add(has_ended(was).into())) {
-        let exit_code = is.exit_code.filter(|_| !has_ended(is));
+        let exit_code = if has_ended(is) { None } else { is.exit_code };
         let failed = !was_stopping && is_bad;
         seen.push(Transition::Ended { reason: exit_reason(exit_code), exit_code, failed });
     }
@@ -141,7 +142,8 @@ const fn is_live(state: TaskState) -> bool {
     matches!(state, Starting | Running | Stopping)
 }
 
-/// `restarts` rises only when the next run begins, so a task that waits for it still counts as the run that ended.
+/// Whether the current run has exited. `restarts` only increases when the next run starts, so this includes a task that
+/// is waiting to be restarted.
 fn has_ended(status: &TaskStatus) -> bool {
     status.state.is_final() || (status.state == Pending && (status.exit_code.is_some() || status.restarts > 0))
 }
@@ -156,13 +158,13 @@ mod tests {
     use longshore_wire::TaskId;
     use longshore_wire::task::TaskState::Complete;
 
-    /// The transitions of successive reports: revision, restarts, state, exit code.
+    /// Formats the transitions between successive reports, each given as revision, restarts, state and exit code.
     fn story(reports: &[(u64, u32, TaskState, Option<i32>)]) -> String {
-        let (mut was, mut words) = (None, Vec::new());
+        let mut was = None;
+        let mut words = Vec::new();
         for &(revision, restarts, state, exit_code) in reports {
-            let (task, partitions) = (TaskId("t-1".into()), vec![]);
             let is = TaskStatus {
-                task,
+                task: TaskId("t-1".into()),
                 revision,
                 update: 0,
                 state,
@@ -172,7 +174,7 @@ mod tests {
                 message: None,
                 health: None,
                 schedule: None,
-                partitions,
+                partitions: vec![],
             };
             words.extend(transitions(was.as_ref(), &is).into_iter().map(|transition| match transition {
                 Transition::Ended { reason, failed, .. } => {
@@ -180,15 +182,16 @@ mod tests {
                 }
                 other => format!("{other:?}"),
             }));
-            assert_eq!(transitions(Some(&is), &is), [], "a repeated report");
+            assert_eq!(transitions(Some(&is), &is), [], "a repeated report must cause no transition");
             was = Some(is);
         }
         words.join(" ")
     }
 
     #[test]
-    fn a_crash_is_recorded_once_whichever_reports_arrive() {
-        let (first, second) = ((1, 0, Running, None), (1, 1, Running, Some(3)));
+    fn crash_is_recorded_once_even_if_reports_are_skipped() {
+        let first = (1, 0, Running, None);
+        let second = (1, 1, Running, Some(3));
         let all = [
             (1, 0, Pending, None),
             (1, 0, Starting, None),
@@ -206,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn jobs_pauses_and_upgrades_are_no_failures() {
+    fn completions_pauses_and_upgrades_are_not_failures() {
         let running = (1, 0, Running, None);
         assert_eq!(story(&[(1, 0, Complete, Some(0))]), "Started Ended(exit code 0)");
         assert_eq!(story(&[running, (1, 0, Paused, None), running]), "Started Ready Paused Resumed");

@@ -1,4 +1,4 @@
-//! Describes writes of keys, leases and records by their objects. It never looks at a value.
+//! Audit events for writes to keys, leases and topics. They name the affected objects, and never include a value.
 
 use crate::command::Command;
 use crate::event::{Category, NewEvent, list_names};
@@ -7,21 +7,21 @@ use crate::topics::TopicCommand;
 use longshore_wire::kv::{KvReply, KvRequest, TxnOp};
 use longshore_wire::level::HOLD_KEY;
 
-/// What a data command writes, without the values.
+/// A summary of a data command: the objects that it writes, without their values.
 #[derive(Debug)]
 pub struct DataWrite {
-    /// The kind of its event.
+    /// The event kind, such as `kv.put`.
     pub kind: &'static str,
-    /// The event's field for the object.
+    /// The name of the event detail that holds the object.
     field: &'static str,
     verb: &'static str,
     objects: Vec<String>,
-    /// The objects of a transaction whose conditions do not hold.
+    /// The objects that a transaction writes if its conditions do not hold.
     otherwise: Vec<String>,
 }
 
 impl DataWrite {
-    /// `None` for any other command.
+    /// Summarizes a command; `None` if it does not write data.
     pub fn of(command: &Command) -> Option<Self> {
         let write =
             |kind, verb, field, object| Self { kind, field, verb, objects: vec![object], otherwise: Vec::new() };
@@ -36,14 +36,14 @@ impl DataWrite {
             }
             Command::Txn(txn) => {
                 let [objects, otherwise] =
-                    [&txn.then, &txn.otherwise].map(|ops| ops.iter().filter_map(operation).collect());
+                    [&txn.then, &txn.otherwise].map(|ops| ops.iter().filter_map(describe_operation).collect());
                 Self { kind: "kv.txn", field: "operations", verb: "ran a transaction:", objects, otherwise }
             }
             _ => return None,
         })
     }
 
-    /// What it has changed, given its reply.
+    /// The objects that the command actually changed, given its reply.
     pub fn changed(self, reply: &Reply) -> Vec<String> {
         match reply {
             Reply::Kv(KvReply::Deleted { existed: false, .. }) => Vec::new(),
@@ -68,7 +68,7 @@ impl DataWrite {
     }
 }
 
-fn operation(operation: &TxnOp) -> Option<String> {
+fn describe_operation(operation: &TxnOp) -> Option<String> {
     match operation {
         TxnOp::Get { .. } => None,
         TxnOp::Put { key, .. } => Some(format!("put {key}")),

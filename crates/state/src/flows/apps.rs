@@ -1,4 +1,4 @@
-//! Apps and their versions. Archives themselves never come here, only their names and manifests.
+//! Apps and their versions. The state stores only digests and manifests, never the archives themselves.
 
 use crate::flows::Flows;
 use crate::flows::record::{App, AppVersion, Wanted};
@@ -11,15 +11,15 @@ use longshore_wire::{Code, Digest, Failure};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// Of the versions of an app that nothing needs, the newest stay for `flow upgrade --to`: so many, with so many bytes in all,
-/// for so long after they were deployed. Each keeps its archive on every control node.
+/// Retention limits for an app's unused versions, the newest of which are retained for `flow upgrade --to`: their
+/// number, total size, and age since deployment. Each one occupies disk space on every control node.
 const SPARE_VERSIONS: usize = 10;
 const SPARE_BYTES: u64 = 1 << 30;
 const SPARE_MS: u64 = 30 * 24 * 3600 * 1000;
-/// So many removed apps are remembered.
+/// Length limit of `Cluster::removed_apps`.
 const REMOVED_APPS: usize = 256;
 
-/// An archive that control nodes hold.
+/// An archive that is stored on the control nodes.
 pub(crate) struct Stored {
     pub(crate) digest: Digest,
     pub(crate) size: u64,
@@ -46,14 +46,15 @@ impl Flows {
     }
 
     pub(crate) fn drop_versions(&mut self, at: At, name: &str) -> Outcome {
-        let old = self.old_versions(self.app(name).ok_or_else(|| app_not_found(name))?, at.now_ms);
+        let prunable = self.old_versions(self.app(name).ok_or_else(|| app_not_found(name))?, at.now_ms);
         if let Some(app) = self.apps.get_mut(name) {
-            Arc::make_mut(app).versions.retain(|version, _| !old.contains(version));
+            Arc::make_mut(app).versions.retain(|version, _| !prunable.contains(version));
         }
         Ok(Reply::Done)
     }
 
-    /// The versions of an app that can be dropped: not the newest, not needed by an instance, a task or a rollback, and not spare.
+    /// The versions of an app that can be removed: all except the newest, those that an instance, task or rollback
+    /// needs, and those within the retention limits.
     pub fn old_versions(&self, app: &App, now_ms: u64) -> Vec<u32> {
         let mut needed = BTreeSet::new();
         for instance in self.instances().filter(|instance| instance.app == app.name) {
@@ -64,27 +65,32 @@ impl Flows {
             }
         }
         let mut bytes = 0_u64;
-        let unneeded = app.versions.values().rev().skip(1).filter(|each| !needed.contains(&each.version));
-        let old = unneeded.enumerate().filter(|(newer, each)| {
-            bytes = bytes.saturating_add(each.size);
-            *newer >= SPARE_VERSIONS || bytes > SPARE_BYTES || now_ms.saturating_sub(each.installed_ms) > SPARE_MS
-        });
-        old.map(|(_, each)| each.version).collect()
+        let mut prunable = Vec::new();
+        let unused = app.versions.values().rev().skip(1).filter(|version| !needed.contains(&version.version));
+        for (newer_count, version) in unused.enumerate() {
+            bytes = bytes.saturating_add(version.size);
+            let age_ms = now_ms.saturating_sub(version.installed_ms);
+            if newer_count >= SPARE_VERSIONS || bytes > SPARE_BYTES || age_ms > SPARE_MS {
+                prunable.push(version.version);
+            }
+        }
+        prunable
     }
 
-    /// The version of an app that answers a request: the highest one of its instances that names the request, or else the newest.
-    /// So a version that was never rolled out, or was rolled back, takes no requests away from a good one.
+    /// The app version that handles a request: the highest version in use by an instance that declares the request, or
+    /// else the newest. A version that was never rolled out, or was rolled back, thus never displaces a working one.
     pub fn answering(&self, app: &str, request: &str) -> Option<&AppVersion> {
         let app = self.app(app)?;
-        let live = self.instances().filter(|each| each.app == app.name && each.wanted != Wanted::Stopped);
+        let live = self.instances().filter(|instance| instance.app == app.name && instance.wanted != Wanted::Stopped);
         let versions = live.filter_map(|instance| app.versions.get(&instance.version));
         versions
-            .filter(|each| each.manifest.requests.contains_key(request))
-            .max_by_key(|each| each.version)
+            .filter(|version| version.manifest.requests.contains_key(request))
+            .max_by_key(|version| version.version)
             .or(app.newest())
     }
 
-    /// Whether an operator has removed this app. One that is only missing may be newer than a restored snapshot.
+    /// Whether an operator removed this app. An app that is merely absent may have been deployed after a restored
+    /// snapshot.
     pub fn was_removed(&self, app: &str) -> bool {
         self.app(app).is_none()
             && self.cluster().is_some_and(|cluster| cluster.removed_apps.iter().any(|name| name == app))
@@ -94,23 +100,28 @@ impl Flows {
         if !self.apps.contains_key(name) {
             return Err(app_not_found(name));
         }
-        let of_app = || self.instances().filter(|instance| instance.app == name);
-        let alive = of_app().filter(|instance| instance.wanted != Wanted::Stopped);
-        let alive: Vec<&str> = alive.map(|instance| instance.name.as_str()).collect();
-        if !alive.is_empty() {
-            let message = format!("the app '{name}' still has instances: {}; stop them first", alive.join(", "));
+        let app_instances = || self.instances().filter(|instance| instance.app == name);
+        let active = app_instances().filter(|instance| instance.wanted != Wanted::Stopped);
+        let active: Vec<&str> = active.map(|instance| instance.name.as_str()).collect();
+        if !active.is_empty() {
+            let message = format!("the app '{name}' still has instances: {}; stop them first", active.join(", "));
             return Err(Failure::new(Code::Conflict, message));
         }
-        // A worker that is away ends unknown tasks when it returns. Only exclusive ones must be remembered until then.
-        let matters = |task: &&Task| task.exclusive || self.node(task.node).is_some_and(|node| !node.is_away());
-        if let Some(task) = of_app().flat_map(|instance| self.tasks_of_instance(&instance.name)).find(matters) {
-            let (id, node) = (&task.id, self.node_name(task.node));
+        // A disconnected worker stops unknown tasks when it reconnects, so only its exclusive tasks block the removal.
+        let blocks_removal = |task: &&Task| task.exclusive || self.node(task.node).is_some_and(|node| !node.is_away());
+        if let Some(task) =
+            app_instances().flat_map(|instance| self.tasks_of_instance(&instance.name)).find(blocks_removal)
+        {
+            let id = &task.id;
+            let node = self.node_name(task.node);
             let message = format!("task {id} on '{node}' has not ended yet; see `longshore task show {id}`");
             return Err(Failure::new(Code::Conflict, message));
         }
-        for instance in of_app().map(|instance| instance.name.clone()).collect::<Vec<_>>() {
+        for instance in app_instances().map(|instance| instance.name.clone()).collect::<Vec<_>>() {
             let nodes: Vec<_> = self.tasks_of_instance(&instance).map(|task| task.node).collect();
-            nodes.into_iter().for_each(|node| self.remove_task(&instance, node));
+            for node in nodes {
+                self.remove_task(&instance, node);
+            }
             self.instances.remove(&instance);
         }
         if let Some(cluster) = self.cluster.as_mut().map(Arc::make_mut) {
@@ -132,7 +143,7 @@ pub(crate) fn app_not_found(name: &str) -> Failure {
     Failure::new(Code::NotFound, format!("no app '{name}'; see `longshore app list`"))
 }
 
-/// What the state relies on; files and hashes were checked with the archive.
+/// Validates the properties of a manifest that the state relies on. Files and hashes were verified with the archive.
 fn check_manifest(manifest: &Manifest) -> Result<(), Failure> {
     let invalid = |message: String| Failure::new(Code::Invalid, message);
     check_name("app", &manifest.name).map_err(invalid)?;
@@ -166,24 +177,25 @@ mod tests {
     use crate::{On, State};
 
     #[test]
-    fn the_oldest_unneeded_versions_go_first() {
+    fn oldest_unused_versions_are_pruned_first() {
         let mut state = State::default();
         let mut needs_first = instance("i", On::All);
-        (needs_first.version, needs_first.previous) = (3, Some(1));
+        needs_first.version = 3;
+        needs_first.previous = Some(1);
         state.instances.insert("i".into(), Arc::new(needs_first));
         for version in 1..=20_u8 {
             let at = At { index: version.into(), now_ms: 0, room: 0 };
             let archive = Stored { digest: Digest([version; 32]), size: 1 };
             state.install_app(at, &manifest(), archive).unwrap();
         }
-        let kept = |state: &State| state.app("greeter").unwrap().versions.keys().copied().collect::<Vec<_>>();
-        assert_eq!(kept(&state), [1, 3].into_iter().chain(10..=20).collect::<Vec<_>>());
+        let versions = |state: &State| state.app("greeter").unwrap().versions.keys().copied().collect::<Vec<_>>();
+        assert_eq!(versions(&state), [1, 3].into_iter().chain(10..=20).collect::<Vec<_>>());
         let at = At { index: 21, now_ms: 0, room: 0 };
         for digest in [21, 22] {
             state.install_app(at, &manifest(), Stored { digest: Digest([digest; 32]), size: SPARE_BYTES }).unwrap();
         }
-        assert_eq!(kept(&state), [1, 3, 21, 22]);
+        assert_eq!(versions(&state), [1, 3, 21, 22]);
         state.drop_versions(At { now_ms: SPARE_MS + 1, ..at }, "greeter").unwrap();
-        assert_eq!(kept(&state), [1, 3, 22]);
+        assert_eq!(versions(&state), [1, 3, 22]);
     }
 }

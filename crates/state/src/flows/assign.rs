@@ -1,4 +1,5 @@
-//! Checks and applies the placer's decisions. A plan may be old or repeated, so the rule "never twice" is kept here.
+//! Validates and applies the placer's decisions. A plan may be stale or repeated, so this module enforces that
+//! exclusive work is never assigned twice.
 
 use crate::flows::Flows;
 use crate::flows::options::On;
@@ -10,30 +11,29 @@ use longshore_wire::{Code, Failure, NodeId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// Changes of one instance's tasks. If one is refused, none is made.
+/// A set of changes to one instance's tasks. If any change is rejected, none is applied.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Assignment {
-    /// The instance.
     pub instance: String,
-    /// The [`Instance::revision`] that was planned for.
+    /// The [`Instance::revision`] that the plan was made for.
     pub revision: u64,
-    /// What changes at which worker.
+    /// The changes, each with its worker.
     pub moves: Vec<(NodeId, Move)>,
 }
 
-/// A change at one worker.
+/// A change to an instance's task on one worker.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Move {
-    /// It gets a task.
+    /// Creates a task.
     Add,
-    /// Its task must end.
+    /// Unassigns the task, which must then stop.
     Drop,
-    /// Its task gets the instance's specification.
+    /// Updates the task to the instance's current specification.
     CatchUp,
-    /// Its task gets these free partitions.
+    /// Assigns these free partitions to the task.
     Give(Vec<u32>),
-    /// Its task must let go of these partitions.
+    /// Revokes these partitions, which the task must then release.
     Take(Vec<u32>),
 }
 
@@ -79,7 +79,7 @@ impl Flows {
         Ok(Reply::Done)
     }
 
-    /// A complete task runs again, with the new partitions only.
+    /// Assigns partitions to a task. A completed task is restarted with only the new partitions.
     fn give(&mut self, task: &mut Task, partitions: &[u32], stamp: u64) {
         if task.is_done() {
             let completed = std::mem::take(&mut task.partitions).into_keys();
@@ -91,21 +91,23 @@ impl Flows {
     }
 
     fn check_moves(&self, instance: &Instance, moves: &[(NodeId, Move)]) -> Result<(), Failure> {
-        let refuse = |why: String| Err(Failure::new(Code::Conflict, format!("{why}; plan again")));
-        let (name, mut places, mut free) = (&instance.name, self.free_places(instance), self.free_partitions(instance));
+        let reject = |reason: String| Err(Failure::new(Code::Conflict, format!("{reason}; plan again")));
+        let name = &instance.name;
+        let mut remaining = self.free_places(instance);
+        let mut free = self.free_partitions(instance);
         for (id, each) in moves {
             let Some(node) = self.node(*id).filter(|node| node.is_worker()) else {
                 return Err(Failure::new(Code::NotFound, format!("no worker {id}; plan again")));
             };
             match each {
                 Move::Add if node.wanted != WantedState::Ready => {
-                    return refuse(format!("worker '{}' shall take no new tasks", node.name));
+                    return reject(format!("worker '{}' shall take no new tasks", node.name));
                 }
-                Move::Add if places == 0 => return refuse(format!("the instance '{name}' has all its tasks")),
-                Move::Add => places -= 1,
+                Move::Add if remaining == 0 => return reject(format!("the instance '{name}' has all its tasks")),
+                Move::Add => remaining -= 1,
                 Move::Give(partitions) => {
                     if let Some(held) = partitions.iter().find(|number| !free.remove(number)) {
-                        return refuse(format!("partition {held} of '{name}' is not free"));
+                        return reject(format!("partition {held} of '{name}' is not free"));
                     }
                 }
                 Move::Drop | Move::CatchUp | Move::Take(_) => (),
@@ -114,19 +116,19 @@ impl Flows {
         Ok(())
     }
 
-    /// How many more tasks an instance may get. An exclusive task that must end counts until it has ended.
+    /// How many more tasks an instance may get. An unassigned exclusive task still counts until it has exited.
     pub(crate) fn free_places(&self, instance: &Instance) -> usize {
         let Some(count) = instance.on.count() else { return usize::MAX };
-        // So does one from before an update made the instance exclusive.
+        // So does a task from before an update made the instance exclusive.
         let is_own = |task: &Task| instance.spec.is_some() && task.revision > instance.revision;
         let counts = |task: &&Task| task.assigned || ((task.exclusive || is_own(task)) && !task.state().is_final());
         count.saturating_sub(instance.completed + self.tasks_of_instance(&instance.name).filter(counts).count())
     }
 
-    /// The partitions that need a task.
+    /// The partitions that are neither held by a task nor completed.
     pub(crate) fn free_partitions(&self, instance: &Instance) -> BTreeSet<u32> {
         let On::Partitions(count) = instance.on else { return BTreeSet::new() };
-        // A stopped instance of this name may have divided the same work in another way.
+        // A task of a stopped instance with the same name may hold the same work under a different partitioning.
         let is_older = |task: &Task| task.exclusive && task.revision < instance.revision && !task.state().is_final();
         if self.tasks_of_instance(&instance.name).any(is_older) {
             return BTreeSet::new();

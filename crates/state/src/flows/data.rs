@@ -1,4 +1,4 @@
-//! What the cluster knows of the data on its workers: where it is (`locations`), and which apps were removed (`removals`).
+//! Tracks app data on workers: where it is stored (`locations`), and which apps were removed (`removals`).
 
 mod locations;
 mod removals;
@@ -24,10 +24,11 @@ impl Flows {
         self.flow_of(instance, instance.version).map(|(_, flow)| flow.data).unwrap_or_default()
     }
 
-    /// Refuses an upgrade that pins or unpins exclusive tasks: whether they need leases was decided at the start.
+    /// Rejects an upgrade that pins or unpins exclusive tasks, because whether they use leases was fixed at the start.
     pub(crate) fn check_policy_change(&self, instance: &Instance, on: On, flow: &Flow) -> Result<(), Failure> {
-        let [before, after] = [self.data_policy(instance), flow.data].map(|policy| policy == DataPolicy::Pinned);
-        if before == after || [instance.on, on] == [On::All; 2] {
+        let was_pinned = self.data_policy(instance) == DataPolicy::Pinned;
+        let is_pinned = flow.data == DataPolicy::Pinned;
+        if was_pinned == is_pinned || (instance.on == On::All && on == On::All) {
             return Ok(());
         }
         let name = &instance.name;
@@ -38,7 +39,7 @@ impl Flows {
     }
 }
 
-/// The `when_lost` of a new instance, as far as the operator or the data policy sets it.
+/// The `when_lost` of a new instance as set by the operator or implied by the data policy; `None` for the default.
 pub(crate) fn when_lost(spec: &InstanceSpec, flow: &Flow) -> Result<Option<WhenLost>, Failure> {
     let option = match (spec.on, spec.when_lost) {
         _ if flow.data != DataPolicy::Pinned => return Ok(spec.when_lost),

@@ -1,12 +1,12 @@
-//! Leases and fences of exclusive tasks.
+//! Leases and fencing of exclusive tasks.
 //!
 //! ```text
-//! open ── not connected ──▶ closing: no new leases ── the leader has waited 50 s ──▶ the tasks are free
+//! open ── not connected ──▶ closing: no new leases ── the leader has waited 50 s ──▶ the tasks are freed
 //!   ▲──────── connected ───────┘
 //! ```
 //!
-//! Every lease was asked for before the closing was committed, so the worker has killed its tasks 40 s after that. Both times
-//! shrink with the length of a task's lease, and each task is freed at its own. docs/decisions/0030 has the proof.
+//! Every lease was requested before the closing was committed, so the worker has killed its tasks at most 40 s later.
+//! Both times shrink with a task's lease length, and each task is freed separately. docs/decisions/0030 has the proof.
 
 use crate::flows::Flows;
 use crate::flows::options::{InstanceSpec, WhenLost};
@@ -22,17 +22,22 @@ use longshore_wire::worker::{Fence, LEASE_WAIT_MS};
 use longshore_wire::{Code, Failure, NodeId, TaskId};
 use std::collections::BTreeSet;
 
-/// Most tasks that an error names.
+/// Maximum number of tasks that an error message lists.
 const MAX_NAMED: usize = 10;
 
 impl Closing {
-    /// When the wait for a lease of this length ends, for people.
+    /// Formats the time at which the wait for a lease of this length is over.
     pub(crate) fn when(self, lease: LeaseLength, now_ms: u64) -> String {
         let until_ms = self.until_ms.saturating_sub(LEASE_WAIT_MS - lease.wait_ms());
-        let time = until_ms.div_ceil(1000);
+        let unix_s = until_ms.div_ceil(1000);
         match until_ms.saturating_sub(now_ms).div_ceil(1000) {
             0 => format!("soon (a new leader waits {} s again)", lease.wait_ms().div_ceil(1000)),
-            left => format!("at {:02}:{:02}:{:02} UTC, in {left} s", time / 3600 % 24, time / 60 % 60, time % 60),
+            remaining_s => format!(
+                "at {:02}:{:02}:{:02} UTC, in {remaining_s} s",
+                unix_s / 3600 % 24,
+                unix_s / 60 % 60,
+                unix_s % 60
+            ),
         }
     }
 }
@@ -47,35 +52,42 @@ pub(crate) fn lease_length(spec: &InstanceSpec, when_lost: WhenLost) -> Result<L
 }
 
 impl Instance {
-    /// The feature level that a worker needs for its leases. An update can take the leases away, and the length stays.
+    /// The feature level that a worker needs for this instance's leases. This depends on `when_lost`, because an update
+    /// can turn leases off without resetting their length.
     pub(crate) fn lease_level(&self, when_lost: WhenLost) -> u32 {
         if when_lost == WhenLost::Replace { self.lease.level() } else { FIRST }
     }
 }
 
 impl Flows {
-    /// The shortest lease of a worker's tasks; the default without any.
+    /// The shortest lease length among a worker's tasks, or the default if none has a lease.
     pub fn shortest_lease(&self, worker: NodeId) -> LeaseLength {
         self.leased_tasks(worker).map(|task| task.lease).min().unwrap_or_default()
     }
 
-    /// The tasks that a worker needs leases for. Also those that are being stopped: a drain may give them minutes to end.
+    /// The tasks for which a worker needs leases. Includes stopping tasks, because a drain may give them minutes to
+    /// exit.
     pub fn leased_tasks(&self, worker: NodeId) -> impl Iterator<Item = &Task> {
         self.tasks_on(worker).filter(|task| task.has_lease() && (task.is_wanted() || task.status.is_some()))
     }
 
-    /// The tasks and revisions that a lease covers now. Only tasks in the worker's last report: so a later report without a task
-    /// proves its end, even if an order to start it is still on its way.
+    /// The task revisions for which a worker is granted leases now. Only tasks in its last report qualify. A later
+    /// report without the task thus proves that it is not running, even if a start command is still in flight.
     pub fn covered(&self, worker: NodeId, reported: &[TaskStatus]) -> Vec<Grant> {
         let is_open = !self.waits_for_old_leases() && self.node(worker).is_some_and(|node| node.closing.is_none());
-        let mut covered = Vec::new();
-        for task in self.leased_tasks(worker).filter(|_| is_open) {
-            let Some(status) = reported.iter().find(|status| status.task == task.id) else { continue };
-            let revisions = BTreeSet::from([task.oldest, status.revision, task.revision]).into_iter();
-            covered
-                .extend(revisions.filter(|each| task.may_run(*each)).map(|each| (task.id.clone(), each, task.lease)));
+        if !is_open {
+            return Vec::new();
         }
-        covered
+        let mut grants = Vec::new();
+        for task in self.leased_tasks(worker) {
+            let Some(status) = reported.iter().find(|status| status.task == task.id) else { continue };
+            for revision in BTreeSet::from([task.oldest, status.revision, task.revision]) {
+                if task.may_run(revision) {
+                    grants.push((task.id.clone(), revision, task.lease));
+                }
+            }
+        }
+        grants
     }
 
     pub(crate) fn close_workers(&mut self, at: At, workers: &[NodeId]) -> Outcome {
@@ -108,23 +120,25 @@ impl Flows {
     }
 
     fn end_leased_tasks(&mut self, worker: NodeId, up_to: LeaseLength) {
-        let ended = self.tasks_on(worker).filter(|task| task.has_lease() && task.lease <= up_to);
-        let ended: Vec<String> = ended.map(|task| task.instance.clone()).collect();
-        ended.iter().for_each(|instance| self.end_task(instance, worker));
+        let expired = self.tasks_on(worker).filter(|task| task.has_lease() && task.lease <= up_to);
+        let instances: Vec<String> = expired.map(|task| task.instance.clone()).collect();
+        for instance in &instances {
+            self.end_task(instance, worker);
+        }
     }
 
-    /// Whether a node can be removed without a task running twice.
+    /// Checks that a node can be removed without the risk of a task running twice.
     ///
     /// # Errors
-    /// [`Code::Conflict`]: which tasks may still run there, and until when.
+    /// [`Code::Conflict`] with the tasks that may still be running there, and when their leases expire.
     pub fn check_no_leases(&self, node: &Node, now_ms: u64) -> Result<(), Failure> {
         let running = || self.tasks_on(node.id).filter(|task| task.leased && !task.state().is_final());
         let Some(longest) = running().map(|task| task.lease).max() else { return Ok(()) };
         let tasks = running().map(|task| task.id.as_str()).take(MAX_NAMED).collect::<Vec<_>>().join(", ");
         let name = &node.name;
         let why = if node.is_away() {
-            let soon = Closing { revision: 0, until_ms: now_ms.saturating_add(LEASE_WAIT_MS) };
-            let when = node.closing.unwrap_or(soon).when(longest, now_ms);
+            let upcoming = Closing { revision: 0, until_ms: now_ms.saturating_add(LEASE_WAIT_MS) };
+            let when = node.closing.unwrap_or(upcoming).when(longest, now_ms);
             format!(
                 "exclusive tasks may still run on '{name}' ({tasks}) until their leases end {when}. Then they move by themselves, and the node can be removed; --force does not shorten this"
             )
@@ -134,16 +148,18 @@ impl Flows {
         Err(Failure::new(Code::Conflict, why))
     }
 
-    /// A task may write until it is known to have ended, and under a partition until it has let go of it.
+    /// Checks that a task may write: until it is known to have exited, and under a partition until it has released it.
     pub(crate) fn check_fence(&self, id: &TaskId, fence: Fence) -> Result<(), Failure> {
-        let refuse = |why: String| Err(Failure::new(Code::Conflict, format!("{why}; nothing was written")));
+        let reject = |reason: String| Err(Failure::new(Code::Conflict, format!("{reason}; nothing was written")));
         let Some(task) = self.task(id).filter(|task| task.may_run(fence.revision)) else {
-            return refuse(format!("the lease {} of task {id} has ended", fence.revision));
+            return reject(format!("the lease {} of task {id} has ended", fence.revision));
         };
-        let Some((number, given)) = fence.partition else { return Ok(()) };
+        let Some((number, fencing_number)) = fence.partition else { return Ok(()) };
         let held = task.partitions.get(&number).or_else(|| task.leaving.get(&number).map(|leaving| &leaving.fence));
-        if held != Some(&given) {
-            return refuse(format!("task {id} does not hold partition {number} with the fencing number {given}"));
+        if held != Some(&fencing_number) {
+            return reject(format!(
+                "task {id} does not hold partition {number} with the fencing number {fencing_number}"
+            ));
         }
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! Instances: start, pause, resume, stop, and what their tasks run.
+//! Starts, pauses, resumes and stops instances, and builds the specifications that workers run.
 
 use crate::flows::Flows;
 use crate::flows::apps::app_not_found;
@@ -17,15 +17,19 @@ use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// So many stopped instances stay, for their logs.
+/// How many stopped instances are retained, so that their logs stay accessible.
 const STOPPED_INSTANCES: usize = 100;
 
 impl Flows {
-    /// The name of a stopped instance is free at once. Its tasks keep their places until they have ended.
+    /// Starts an instance. The name of a stopped instance can be reused immediately, but its remaining tasks count
+    /// toward the new instance until they have exited.
     pub(crate) fn start_instance(&mut self, at: At, spec: &InstanceSpec) -> Outcome {
-        let (name, invalid) = (&spec.instance, |message: String| Failure::new(Code::Invalid, message));
+        let name = &spec.instance;
+        let invalid = |message: String| Failure::new(Code::Invalid, message);
         check_name("instance", name).map_err(invalid)?;
-        spec.owner.iter().try_for_each(|owner| check_name("owner", owner)).map_err(invalid)?;
+        if let Some(manager) = &spec.owner {
+            check_name("owner", manager).map_err(invalid)?;
+        }
         if self.level() < DURABLE_WORKERS {
             Selector::check_original(&spec.selector)?;
         }
@@ -35,7 +39,7 @@ impl Flows {
         let app = spec.version.map_or(app.newest(), |version| app.versions.get(&version));
         let app = app.ok_or_else(|| Failure::new(Code::NotFound, missing()))?;
         let flow = app.manifest.flows.get(&spec.flow).ok_or_else(|| flow_not_found(spec, &app.manifest.flows))?;
-        if self.instance(name).is_some_and(|present| present.wanted != Wanted::Stopped) {
+        if self.instance(name).is_some_and(|existing| existing.wanted != Wanted::Stopped) {
             let why = format!("there is an instance '{name}' already; stop it, or choose another name with `--name`");
             return Err(Failure::new(Code::Conflict, why));
         }
@@ -43,10 +47,11 @@ impl Flows {
         super::topics::check_declared(spec.topic.as_deref(), flow, app.version)?;
         let when_lost = when_lost(spec, flow)?;
         let lease = super::exclusive::lease_length(spec, when_lost)?;
-        let (version, revision) = (app.version, self.next_stamp(at));
-        // A stop has not reached the workers that a restored snapshot does not know.
+        let version = app.version;
+        let revision = self.next_stamp(at);
+        // Adoption carries over, because the stop did not reach workers that a restored snapshot does not know.
         let is_unleased = spec.on != On::All && when_lost == WhenLost::Wait;
-        let adopt_after = self.instance(name).and_then(|stopped| stopped.adopt_after).filter(|_| is_unleased);
+        let adopt_after = if is_unleased { self.instance(name).and_then(|stopped| stopped.adopt_after) } else { None };
         let mut instance = Instance {
             name: name.clone(),
             revision,
@@ -84,10 +89,12 @@ impl Flows {
     }
 
     fn forget_old_instances(&mut self) {
-        let has_ended =
-            |each: &&Instance| each.wanted == Wanted::Stopped && self.tasks_of_instance(&each.name).next().is_none();
-        let ended = self.instances().filter(has_ended).map(|each| (each.revision, each.name.clone()));
-        for (_, name) in ended.collect::<BTreeSet<_>>().into_iter().rev().skip(STOPPED_INSTANCES) {
+        let is_finished = |instance: &&Instance| {
+            instance.wanted == Wanted::Stopped && self.tasks_of_instance(&instance.name).next().is_none()
+        };
+        let finished: BTreeSet<_> =
+            self.instances().filter(is_finished).map(|instance| (instance.revision, instance.name.clone())).collect();
+        for (_, name) in finished.into_iter().rev().skip(STOPPED_INSTANCES) {
             self.instances.remove(&name);
         }
     }
@@ -99,7 +106,9 @@ impl Flows {
         self.live_instance(name)?;
         self.change_instance(name, |instance| {
             instance.wanted = wanted;
-            instance.rollout.take_if(|_| wanted == Wanted::Stopped);
+            if wanted == Wanted::Stopped {
+                instance.rollout = None;
+            }
         });
         let stamp = self.next_stamp(at);
         let nodes: Vec<NodeId> = self.tasks_of_instance(name).map(|task| task.node).collect();
@@ -112,17 +121,17 @@ impl Flows {
         Ok(Reply::Done)
     }
 
-    /// The instance that an operator names.
+    /// Looks up an instance by name.
     ///
     /// # Errors
-    /// [`Code::NotFound`] when there is none.
+    /// [`Code::NotFound`] if it does not exist.
     pub fn find_instance(&self, name: &str) -> Result<&Instance, Failure> {
         let missing =
             || Failure::new(Code::NotFound, format!("there is no instance '{name}'; see `longshore flow list`"));
         self.instance(name).ok_or_else(missing)
     }
 
-    /// The same, unless it is stopped.
+    /// Like [`Self::find_instance`], but fails if the instance is stopped.
     pub(crate) fn live_instance(&self, name: &str) -> Result<&Instance, Failure> {
         let instance = self.find_instance(name)?;
         if instance.wanted == Wanted::Stopped {
@@ -138,21 +147,24 @@ impl Flows {
         }
     }
 
-    /// An instance's flow in one version of its app.
+    /// Looks up an app version and the instance's flow in it.
     pub(crate) fn flow_of(&self, instance: &Instance, version: u32) -> Option<(&AppVersion, &Flow)> {
         let app = self.app(&instance.app)?.versions.get(&version)?;
         Some((app, app.manifest.flows.get(&instance.flow)?))
     }
 
-    /// All arguments of an instance, defaults filled in.
+    /// The arguments of an instance, with defaults filled in.
     pub fn args_of(&self, instance: &Instance) -> BTreeMap<String, Value> {
         let flow = self.flow_of(instance, instance.version);
         flow.map_or_else(|| instance.args.clone(), |(_, flow)| fill_args(&instance.args, flow))
     }
 
-    /// What a worker must know to run a task; `None` when the task must end.
+    /// Builds the specification that a worker needs to run a task; `None` if the task must stop.
     pub fn task_spec(&self, task: &Task) -> Option<TaskSpec> {
-        let instance = self.instance(&task.instance).filter(|_| task.is_wanted())?;
+        if !task.is_wanted() {
+            return None;
+        }
+        let instance = self.instance(&task.instance)?;
         let (app, flow) = self.flow_of(instance, task.version)?;
         Some(TaskSpec {
             task: task.id.clone(),
@@ -176,7 +188,7 @@ impl Flows {
         })
     }
 
-    /// The longest stop timeout that a task of this worker sets, in milliseconds.
+    /// The longest stop timeout among a worker's tasks, in milliseconds.
     pub fn longest_stop_timeout(&self, worker: longshore_wire::NodeId) -> Option<u64> {
         let timeout =
             |task: &Task| self.flow_of(self.instance(&task.instance)?, task.version)?.1.settings.stop_timeout_ms;
@@ -184,7 +196,7 @@ impl Flows {
     }
 }
 
-/// What happens to a lost worker's task, by the operator's choice, the data policy, or the default.
+/// Resolves a new instance's `when_lost` from the operator's choice, the data policy, or the default.
 pub(crate) fn when_lost(spec: &InstanceSpec, flow: &Flow) -> Result<WhenLost, Failure> {
     match (spec.on, super::data::when_lost(spec, flow)?) {
         (On::All, Some(WhenLost::Replace)) => {
@@ -197,30 +209,30 @@ pub(crate) fn when_lost(spec: &InstanceSpec, flow: &Flow) -> Result<WhenLost, Fa
 }
 
 fn flow_not_found(spec: &InstanceSpec, flows: &BTreeMap<String, Flow>) -> Failure {
-    let known: Vec<&str> = flows.keys().map(String::as_str).collect();
-    let message = format!("the app '{}' has no flow '{}'; its flows are {}", spec.app, spec.flow, known.join(", "));
+    let names: Vec<&str> = flows.keys().map(String::as_str).collect();
+    let message = format!("the app '{}' has no flow '{}'; its flows are {}", spec.app, spec.flow, names.join(", "));
     Failure::new(Code::NotFound, message)
 }
 
-/// The arguments that the flow names: as given, or their defaults.
+/// The flow's arguments with their provided values, or else their defaults.
 pub(crate) fn fill_args(given: &BTreeMap<String, Value>, flow: &Flow) -> BTreeMap<String, Value> {
     flow.args.iter().map(|(name, default)| (name.clone(), given.get(name).unwrap_or(default).clone())).collect()
 }
 
-/// The required arguments that are not given.
+/// The names of required arguments that were not provided.
 pub(crate) fn missing_args(given: &BTreeMap<String, Value>, flow: &Flow) -> Vec<String> {
     fill_args(given, flow).into_iter().filter(|(_, value)| value.is_null()).map(|(name, _)| name).collect()
 }
 
-/// All required arguments must be there, and no others than the flow names.
+/// Checks that all required arguments are provided, and that the flow declares all provided ones.
 pub(crate) fn check_args(spec: &InstanceSpec, flow: &Flow) -> Result<(), Failure> {
     let unknown: Vec<&str> =
         spec.args.keys().filter(|name| !flow.args.contains_key(*name)).map(String::as_str).collect();
     if !unknown.is_empty() {
-        let known: Vec<&str> = flow.args.keys().map(String::as_str).collect();
-        let known =
-            if known.is_empty() { "it takes none".to_owned() } else { format!("it takes {}", known.join(", ")) };
-        let message = format!("the flow '{}' has no argument {}; {known}", spec.flow, unknown.join(", "));
+        let declared: Vec<&str> = flow.args.keys().map(String::as_str).collect();
+        let hint =
+            if declared.is_empty() { "it takes none".to_owned() } else { format!("it takes {}", declared.join(", ")) };
+        let message = format!("the flow '{}' has no argument {}; {hint}", spec.flow, unknown.join(", "));
         return Err(Failure::new(Code::Invalid, message));
     }
     let missing = missing_args(&spec.args, flow);

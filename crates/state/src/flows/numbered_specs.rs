@@ -1,7 +1,7 @@
 //! The numbered specifications of an instance: what its tasks run, and where.
 //!
-//! The instance's own fields repeat its current one. Below feature level 6 none is stored, and only the version can change:
-//! then specification N is the instance with version N.
+//! The instance's own fields duplicate its current specification. Below feature level 6, none is stored and only the
+//! version can change: specification N is then implicitly the instance with version N.
 
 use crate::flows::Flows;
 use crate::flows::instances::fill_args;
@@ -16,71 +16,73 @@ use serde_json::Value;
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// So many unused specifications stay, for `flow show`.
+/// How many unused specifications are retained for `flow show`.
 const HISTORY: usize = 5;
 
-/// All that a rollout can change.
+/// The settings of an instance that a rollout can change.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Specification {
     /// The app's version.
     pub version: u32,
-    /// The arguments that were given.
+    /// The explicitly provided arguments, without defaults.
     pub args: BTreeMap<String, Value>,
-    /// On how many workers.
+    /// The number of tasks or partitions.
     pub on: On,
-    /// Which workers, as written.
+    /// The selector of eligible workers, in text form.
     pub selector: String,
     /// What happens to a task whose worker is lost.
     pub when_lost: WhenLost,
-    /// The secrets pin: a task gets the newest value of each secret at or below it. A stamp, since one log entry may hold several puts.
+    /// The secrets pin: tasks get the newest version of each secret at or below this revision. It is not a log index,
+    /// because one log entry may hold several puts.
     pub secrets: u64,
-    /// Later pins of the secrets that a new version has added since: those have no value to keep.
+    /// Later pins for secrets that a new app version has declared since, and that have no earlier value to preserve.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub added_secrets: BTreeMap<String, u64>,
 }
 
 impl Specification {
-    /// The pin of one secret.
+    /// The revision at which this secret is pinned.
     pub(crate) fn pin(&self, secret: &str) -> u64 {
         self.added_secrets.get(secret).copied().unwrap_or(self.secrets)
     }
 
-    /// Whether both put the same kind of task on the same workers.
+    /// Whether both specifications put the same kind of task on the same workers.
     pub(crate) fn places_like(&self, other: &Self) -> bool {
         (self.on, &self.selector, self.when_lost) == (other.on, &other.selector, other.when_lost)
     }
 
-    /// Whether both are equal but for the secrets pins.
+    /// Whether both specifications are equal except for their secrets pins.
     pub(crate) fn is_like(&self, other: &Self) -> bool {
         self.places_like(other) && self.version == other.version && self.args == other.args
     }
 }
 
 impl Task {
-    /// The number of the specification that it shall run.
+    /// The number of the specification that the task should run.
     pub fn spec(&self) -> u32 {
         self.spec.unwrap_or(self.version)
     }
 
-    /// Gives it a specification. Its process stays unless [`Task::replace`] is called too.
+    /// Sets the task's specification. Its process is not restarted unless [`Task::replace`] is also called.
     pub(crate) fn set_spec(&mut self, instance: &Instance, number: u32) {
         let stored = instance.specs.get(&number);
-        (self.spec, self.version) = (stored.map(|_| number), stored.map_or(number, |spec| spec.version));
+        self.spec = stored.map(|_| number);
+        self.version = stored.map_or(number, |spec| spec.version);
     }
 }
 
 impl Instance {
-    /// The number of its current specification, which new tasks get. It changes when a rollout has succeeded.
+    /// The number of the current specification, which new tasks get. It changes when a rollout succeeds.
     pub fn spec(&self) -> u32 {
         self.spec.unwrap_or(self.version)
     }
 
-    /// The number of the one before.
+    /// The number of the previous specification.
     pub fn previous_spec(&self) -> Option<u32> {
         self.previous_spec.or(self.previous)
     }
 
-    /// A specification that the instance, its rollout or one of its tasks names.
+    /// Returns a stored or implied specification. `number` must be one that the instance, its rollout or a task uses.
     pub fn specification(&self, number: u32) -> Cow<'_, Specification> {
         let implied = || Specification {
             version: number,
@@ -99,10 +101,10 @@ impl Instance {
         self.specs.iter().map(|(number, spec)| (*number, spec))
     }
 
-    /// The numbers of the stored specifications, and of the implied ones that the instance names.
+    /// The numbers of all stored specifications, and of the implied ones that the instance refers to.
     pub fn spec_numbers(&self) -> BTreeSet<u32> {
-        let named = [Some(self.spec()), self.previous_spec(), self.unfinished().map(Rollout::spec)];
-        self.specs.keys().copied().chain(named.into_iter().flatten()).collect()
+        let referenced = [Some(self.spec()), self.previous_spec(), self.unfinished().map(Rollout::spec)];
+        self.specs.keys().copied().chain(referenced.into_iter().flatten()).collect()
     }
 
     /// Stores a specification under the next number.
@@ -116,46 +118,54 @@ impl Instance {
     pub(crate) fn set_spec(&mut self, number: u32) {
         let Specification { version, args, on, selector, when_lost, secrets: _, added_secrets: _ } =
             self.specification(number).into_owned();
-        (self.version, self.args, self.on, self.selector, self.when_lost) = (version, args, on, selector, when_lost);
+        self.version = version;
+        self.args = args;
+        self.on = on;
+        self.selector = selector;
+        self.when_lost = when_lost;
         self.spec = self.specs.contains_key(&number).then_some(number);
     }
 }
 
 impl Flows {
-    /// The stored specification of a task that shall run.
+    /// The stored specification of an assigned task.
     pub(super) fn stored_spec(&self, task: &Task) -> Option<&Specification> {
-        let instance = self.instance(&task.instance).filter(|_| task.assigned)?;
+        if !task.assigned {
+            return None;
+        }
+        let instance = self.instance(&task.instance)?;
         instance.specs.get(&task.spec())
     }
 
-    /// Whether a task's process must be replaced to get from its specification to `to`.
+    /// Whether a task must be restarted to move from its specification to `to`.
     pub(crate) fn inputs_differ(&self, instance: &Instance, task: &Task, to: &Specification) -> bool {
         let from = instance.specification(task.spec());
-        // A new value of a secret is no reason to repeat finished work. A task that is withheld from its worker has no process
-        // to replace, and would fail every wave.
+        // A new secret value does not rerun completed work. A task that is withheld from its worker has no process to
+        // restart, and would fail every wave.
         let is_withheld = || task.current().is_none() && self.secret_problem(task).is_some();
         self.work_differs(instance, &from, to)
             || (task.state() != TaskState::Complete && self.secrets_differ(task, &from, to) && !is_withheld())
     }
 
-    /// Whether the version differs, or an argument once the defaults are filled in.
+    /// Whether the specifications differ in version, or in an argument after defaults are filled in.
     pub(crate) fn work_differs(&self, instance: &Instance, from: &Specification, to: &Specification) -> bool {
         let filled = |spec: &Specification| Some(fill_args(&spec.args, self.flow_of(instance, spec.version)?.1));
         from.version != to.version || (from.args != to.args && filled(from) != filled(to))
     }
 
-    /// A copy of an instance in which the implied specifications are stored, if the feature level allows that.
+    /// Returns a copy of the instance with its implied specifications stored, if the feature level allows that.
     pub(crate) fn numbered(&self, instance: &Instance) -> Instance {
         let mut copy = instance.clone();
         if instance.specs.is_empty() && self.level() >= SERVICES {
             let used = self.specs_in_use(instance).into_iter();
             copy.specs = used.map(|number| (number, instance.specification(number).into_owned())).collect();
-            (copy.spec, copy.previous_spec) = (Some(instance.version), instance.previous);
+            copy.spec = Some(instance.version);
+            copy.previous_spec = instance.previous;
         }
         copy
     }
 
-    /// The newest always stays, so no number is used twice.
+    /// Removes unused specifications beyond [`HISTORY`]. The newest is always retained, so numbers are never reused.
     pub(crate) fn drop_old_specs(&self, instance: &mut Instance) {
         let used = self.specs_in_use(instance);
         let unused = instance.specs.keys().rev().filter(|number| !used.contains(number));

@@ -8,37 +8,35 @@ use std::fmt;
 use std::num::NonZeroU32;
 use std::str::FromStr;
 
-/// Most partitions of an instance. One task may hold all, and names them in each report.
+/// Maximum number of partitions per instance. One task may hold all of them, and lists them in every report.
 pub const MAX_PARTITIONS: u32 = 4096;
 
-/// A flow to start.
+/// The parameters with which an instance is started.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct InstanceSpec {
-    /// Name of the instance.
+    /// The instance's name.
     pub instance: String,
-    /// The app.
     pub app: String,
-    /// Its version; `None` for the newest.
+    /// The app version; `None` for the newest.
     pub version: Option<u32>,
-    /// The flow of the app.
     pub flow: String,
     /// Arguments that differ from the flow's defaults.
     pub args: BTreeMap<String, Value>,
-    /// On how many workers.
+    /// The number of tasks or partitions.
     pub on: On,
-    /// Which workers: see `selector`. Empty for all.
+    /// The selector of eligible workers; empty for all workers.
     pub selector: String,
-    /// `None` for `wait` on all workers, else `replace`.
+    /// `None` for the default: `wait` under `--on all`, and `replace` otherwise.
     pub when_lost: Option<WhenLost>,
-    /// The length of its tasks' leases; `None` for the default.
+    /// The length of the tasks' leases; `None` for the default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease: Option<LeaseLength>,
-    /// Whether its tasks wait until it is resumed.
+    /// Whether the instance starts paused.
     pub paused: bool,
     /// The topic whose partitions the workers share. Apply replaces `on` with their number.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub topic: Option<String>,
-    /// The `name` of the file that applies it.
+    /// The `name` of the apply file that manages the instance.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<String>,
 }
@@ -47,7 +45,7 @@ impl InstanceSpec {
     /// Sets `on` and `topic` from the text of a [`PlacementSpec`].
     ///
     /// # Errors
-    /// What the text may be.
+    /// A message that lists the valid forms.
     pub fn with_on(self, text: &str) -> Result<Self, String> {
         match text.parse()? {
             PlacementSpec::TopicPartitions(topic) => Ok(Self { topic: Some(topic), ..self }),
@@ -60,33 +58,33 @@ impl InstanceSpec {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum WhenLost {
-    /// Its lease ends, and then another worker gets it.
+    /// The task's lease expires, and it is then started on another worker.
     Replace,
-    /// It runs on there, and does not move.
+    /// The task keeps running on its worker, and is not moved.
     Wait,
 }
 
-/// On how many workers an instance runs. Text: `all`, `one`, a number, or `partitions:N`.
+/// How many workers an instance runs on. The text form is `all`, `one`, a number, or `partitions:N`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum On {
-    /// Every worker that matches, present or future.
+    /// Every matching worker, including those that join later.
     #[default]
     All,
-    /// Exactly one.
+    /// Exactly one worker.
     One,
     /// This number of workers.
     Count(NonZeroU32),
-    /// The workers that match share this number of partitions.
+    /// The matching workers share this number of partitions.
     Partitions(u32),
 }
 
 impl On {
-    /// As the operator wrote it.
+    /// Formats the value as the operator wrote it, which is `partitions:TOPIC` if there is a topic.
     pub fn describe(self, topic: Option<&str>) -> String {
         topic.map_or_else(|| self.to_string(), |topic| format!("partitions:{topic}"))
     }
 
-    /// The number of tasks, where it is fixed.
+    /// The number of tasks, if it is fixed.
     pub(crate) fn count(self) -> Option<usize> {
         match self {
             Self::All | Self::Partitions(_) => None,
@@ -189,28 +187,27 @@ impl fmt::Display for PlacementSpec {
     }
 }
 
-/// The version that an instance shall get.
+/// The version that an upgrade moves an instance to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Target {
-    /// The app's newest.
+    /// The app's newest version.
     Newest,
-    /// This one.
     Version(u32),
-    /// The one that it had before its last upgrade began.
+    /// A rollback: the version that the instance had before its last upgrade started.
     Back,
 }
 
-/// How an upgrade goes.
+/// The settings of a rollout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UpgradeOptions {
-    /// Tasks in a wave.
+    /// The number of tasks per wave.
     pub batch: Batch,
-    /// It stops when more tasks than this have failed.
+    /// The rollout fails once more tasks than this have failed.
     pub max_failures: usize,
-    /// A task has failed when it is not ready after this many milliseconds, plus the flow's own `ready` time.
+    /// A task fails if it is not ready within this many milliseconds plus the flow's own `ready` time.
     pub deadline_ms: u64,
-    /// Whether a failure begins a rollback.
+    /// Whether a failure starts a rollback automatically.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub auto_rollback: bool,
 }
@@ -221,22 +218,22 @@ impl Default for UpgradeOptions {
     }
 }
 
-/// How many at a time. Text: `10` or `10%`.
+/// The size of a wave. The text form is `10` or `10%`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Batch {
-    /// So many.
+    /// An absolute number.
     Count(usize),
-    /// So many of a hundred.
+    /// A percentage of the total.
     Percent(usize),
 }
 
 impl Batch {
-    /// How many that is of `all`; at least one.
-    pub fn of(self, all: usize) -> usize {
+    /// The wave size for `total` items; at least one.
+    pub fn of(self, total: usize) -> usize {
         match self {
             Self::Count(count) => count.max(1),
-            Self::Percent(part) => all.saturating_mul(part).div_ceil(100).max(1),
+            Self::Percent(percent) => total.saturating_mul(percent).div_ceil(100).max(1),
         }
     }
 }
@@ -245,10 +242,10 @@ impl FromStr for Batch {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        match (text.trim().parse(), text.strip_suffix('%').map(|part| part.trim().parse())) {
+        match (text.trim().parse(), text.strip_suffix('%').map(|percent| percent.trim().parse())) {
             (Ok(count @ 1..), _) => Ok(Self::Count(count)),
-            (_, Some(Ok(part @ 1..=100))) => Ok(Self::Percent(part)),
-            _ => Err(format!("'{text:.80}' is neither a number such as 10 nor a part such as 10%")),
+            (_, Some(Ok(percent @ 1..=100))) => Ok(Self::Percent(percent)),
+            _ => Err(format!("'{text:.80}' is neither a number such as 10 nor a percentage such as 10%")),
         }
     }
 }
@@ -258,12 +255,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn on_is_all_one_a_number_or_partitions() {
+    fn distribution_round_trips_and_rejects_invalid_text() {
         for text in ["all", "one", "12", "partitions:64"] {
             assert_eq!(text.parse::<On>().unwrap().to_string(), text);
         }
-        for wrong in ["", "0", "-1", "some", "vnodes:4", "99999999999", "partitions:0", "partitions:4097"] {
-            assert!(wrong.parse::<On>().is_err(), "{wrong}");
+        for invalid in ["", "0", "-1", "some", "vnodes:4", "99999999999", "partitions:0", "partitions:4097"] {
+            assert!(invalid.parse::<On>().is_err(), "{invalid}");
         }
     }
 

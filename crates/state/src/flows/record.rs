@@ -15,14 +15,12 @@ use std::sync::Arc;
 /// An app with all its versions.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct App {
-    /// Its name.
     pub name: String,
     /// The versions by number. Never empty.
     pub versions: BTreeMap<u32, AppVersion>,
 }
 
 impl App {
-    /// The newest version.
     pub fn newest(&self) -> Option<&AppVersion> {
         self.versions.values().next_back()
     }
@@ -31,35 +29,33 @@ impl App {
 /// One version of an app.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct AppVersion {
-    /// Its number, from 1.
+    /// The version number, starting at 1.
     pub version: u32,
-    /// What the archive says of itself.
     pub manifest: Arc<Manifest>,
     /// SHA-256 of the archive.
     pub digest: Digest,
-    /// Bytes of the archive.
+    /// The archive's size in bytes.
     pub size: u64,
-    /// When it was installed, in Unix milliseconds.
+    /// Deployment time in Unix milliseconds.
     pub installed_ms: u64,
-    /// Set when it has failed in an upgrade or was rolled back.
+    /// Set if an upgrade to this version failed or was rolled back.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warning: Option<VersionWarning>,
 }
 
-/// What an operator wants of an instance.
+/// The desired state of an instance, as set by an operator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Wanted {
-    /// Its tasks run.
     Running,
-    /// Its tasks are held.
+    /// The tasks stay assigned, but do not run.
     Paused,
-    /// It has no tasks.
+    /// All tasks are stopped and removed.
     Stopped,
 }
 
 impl Wanted {
-    /// The name that scripts see.
+    /// The name used in the API and in command output.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Running => "running",
@@ -69,52 +65,49 @@ impl Wanted {
     }
 }
 
-/// A flow started with arguments.
+/// A flow that was started with a set of arguments.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Instance {
-    /// Its name.
     pub name: String,
-    /// Log index at which it was started; another start under the same name gets a higher one.
+    /// The revision at which the instance was started. A later start under the same name gets a higher one.
     pub revision: u64,
-    /// The app.
     pub app: String,
-    /// The app's version, which new tasks get. It changes when an upgrade has succeeded.
+    /// The app version that new tasks get. It changes when an upgrade succeeds.
     pub version: u32,
-    /// The version of the specification before that.
+    /// The app version of the previous specification.
     pub previous: Option<u32>,
-    /// The last rollout.
+    /// The most recent rollout.
     pub rollout: Option<Rollout>,
-    /// The flow.
     pub flow: String,
-    /// The arguments that were given.
+    /// The explicitly provided arguments, without defaults.
     pub args: BTreeMap<String, Value>,
     /// What happens to a task whose worker is lost.
     pub when_lost: WhenLost,
-    /// The length of its tasks' leases, if they have any.
+    /// The length of the tasks' leases, if they use leases.
     #[serde(default, skip_serializing_if = "longshore_wire::data::is_default")]
     pub lease: LeaseLength,
-    /// Tasks that were complete when their workers were removed. They do not run again.
+    /// The number of tasks that had completed when their workers were removed. They are not run again.
     pub completed: usize,
     /// Partitions whose work is complete, and that no task holds any more.
     pub completed_partitions: BTreeSet<u32>,
-    /// On how many workers.
+    /// The number of tasks or partitions.
     pub on: On,
-    /// The topic whose partitions its tasks share.
+    /// The topic whose partitions the tasks share.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub topic: Option<String>,
-    /// Which workers, as written.
+    /// The selector of eligible workers, in text form.
     pub selector: String,
-    /// What the operator wants.
     pub wanted: Wanted,
-    /// When it was started, in Unix milliseconds.
+    /// Start time in Unix milliseconds.
     pub started_ms: u64,
-    /// The newest tick of its schedule that a leased task has claimed.
+    /// The claims of leased tasks on the newest claimed tick of the schedule.
     #[serde(default, skip_serializing_if = "longshore_wire::data::is_default")]
     pub(crate) claims: Claims,
-    /// Set after a restore while its tasks may run on workers that have not reported: the last revision that the snapshot knew.
+    /// The last revision in the restored snapshot. Set after a restore, while the instance's tasks may be running on
+    /// workers that have not reported yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub adopt_after: Option<u64>,
-    /// Its specifications by number; empty until it is started or changed at feature level 6.
+    /// The specifications by number; empty until the instance is started or changed at feature level 6.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) specs: BTreeMap<u32, Specification>,
     /// See [`Instance::spec`].
@@ -123,7 +116,7 @@ pub struct Instance {
     /// See [`Instance::previous_spec`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) previous_spec: Option<u32>,
-    /// The `name` of the file that has applied it.
+    /// The `name` of the apply file that manages the instance.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<String>,
 }

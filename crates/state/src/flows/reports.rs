@@ -1,4 +1,4 @@
-//! What workers report of their tasks.
+//! Applies workers' task reports to the state.
 
 use crate::flows::Flows;
 use crate::flows::options::MAX_PARTITIONS;
@@ -11,21 +11,21 @@ use longshore_wire::worker::Report;
 use longshore_wire::{Epoch, NodeId, Note, TaskId};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Unknown tasks, and unknown archives, that are kept of a report.
+/// How many unknown tasks, and how many unknown archives, are retained from one report.
 const MAX_UNKNOWN: usize = 16;
-/// Longest name of an unknown task that is kept, in bytes: that of an instance, a dash, and a short id.
+/// Length limit for the id of an unknown task: an instance name, a dash and a short id.
 const MAX_TASK_ID: usize = 64 + 1 + 10;
 
-/// What one report changes of one task.
+/// The effect of a report on one task.
 enum Change {
     Status(Option<TaskStatus>),
     Ended,
-    /// The worker has had orders that were lost with a recovery.
+    /// The worker is ahead of the state: it has received commands that were lost in a recovery.
     Ahead,
 }
 
 impl Flows {
-    /// With `gone`, the report has only changes: of a task that is in neither list it says nothing.
+    /// Applies a report. If `gone` is set, the report lists only changes, and tasks in neither list are unchanged.
     pub(crate) fn report_tasks(
         &mut self,
         worker: NodeId,
@@ -50,8 +50,8 @@ impl Flows {
                 Change::Ended => self.end_task(&instance, worker),
                 Change::Ahead => {
                     self.stamp += 1;
-                    let stamp = self.stamp;
-                    self.change_task(&instance, worker, |task| task.start_anew(stamp));
+                    let new_revision = self.stamp;
+                    self.change_task(&instance, worker, |task| task.start_anew(new_revision));
                 }
             }
         }
@@ -65,14 +65,16 @@ impl Flows {
         Ok(Reply::Done)
     }
 
-    /// A worker's report with what matters here, so that a proxy holds no more than the cluster knows of the worker, however much
-    /// it reports. Of tasks and archives that the state does not know, a few stay: the worker is told to end or to drop them, and
-    /// its next report shows the next ones.
+    /// Reduces a report to the parts that the state knows, which bounds a proxy's memory however much the worker
+    /// reports. A few unknown tasks and archives are retained. The owner has the worker stop or delete those, and the
+    /// next report then shows the next few.
     pub fn relevant(&self, worker: NodeId, mut report: Report) -> Report {
         let mut tasks: BTreeSet<&TaskId> = self.tasks_on(worker).map(|task| &task.id).collect();
-        let (mut unknown, mut adopting) = (0, BTreeSet::new());
+        let mut unknown = 0;
+        let mut adopting = BTreeSet::new();
         report.tasks.retain_mut(|status| {
-            let adopter = self.adopting(worker, status).filter(|_| status.task.as_str().len() <= MAX_TASK_ID);
+            let has_valid_id = status.task.as_str().len() <= MAX_TASK_ID;
+            let adopter = if has_valid_id { self.adopting(worker, status) } else { None };
             if tasks.remove(&status.task) || adopter.is_some_and(|instance| adopting.insert(&instance.name)) {
                 status.partitions.retain(|partition| *partition < MAX_PARTITIONS);
                 status.partitions.sort_unstable();
@@ -81,11 +83,13 @@ impl Flows {
                 return true;
             }
             unknown += 1;
-            (status.message, status.partitions) = (None, Vec::new());
-            unknown <= MAX_UNKNOWN && status.task.as_str().len() <= MAX_TASK_ID
+            status.message = None;
+            status.partitions = Vec::new();
+            unknown <= MAX_UNKNOWN && has_valid_id
         });
         if report.archives.len() > MAX_UNKNOWN {
-            let (mut archives, mut unknown) = (self.blobs(), 0);
+            let mut archives = self.blobs();
+            let mut unknown = 0;
             report.archives.retain(|digest| {
                 unknown += usize::from(!archives.contains_key(digest));
                 archives.remove(digest).is_some() || unknown <= MAX_UNKNOWN
@@ -96,7 +100,7 @@ impl Flows {
         report
     }
 
-    /// What a report of all tasks of a worker changes: the statuses that are news, and the tasks whose absence is.
+    /// Compares a full report with the state. Returns the statuses that changed, and the tasks that have disappeared.
     pub(crate) fn news(
         &self,
         worker: NodeId,
@@ -109,16 +113,17 @@ impl Flows {
         (tasks, changed.into_iter().cloned().collect())
     }
 
-    /// The tasks of a worker that must end and are not in its report, with their revisions. The worker's proxy must leave out
-    /// those for which a start is still on its way.
+    /// The tasks on a worker that must stop and are absent from its report, with their revisions. The worker's proxy
+    /// must exclude those for which a start command is still in flight.
     pub fn ended_tasks(&self, worker: NodeId, reported: &[TaskStatus]) -> Vec<(TaskId, u64)> {
         let ended = self.tasks_on(worker).filter(|task| task.must_end());
-        // After a restore it may still run under the name of an earlier short id.
+        // After a restore, the task may still be running under an id with the worker's earlier short id.
         let ended = ended.filter(|task| reported.iter().all(|status| instance_of(&status.task) != task.instance));
         ended.map(|task| (task.id.clone(), task.revision)).collect()
     }
 
-    /// What a report changes. Unknown tasks and those of an older assignment are ignored: the proxy stops or replaces them.
+    /// Computes the changes that a report causes. Unknown tasks and older assignments are ignored, since the proxy
+    /// stops or replaces them.
     fn changes(
         &self,
         worker: NodeId,
@@ -130,7 +135,7 @@ impl Flows {
         let is_ahead = |status: &TaskStatus, task: &Task| {
             (status.revision, status.update) > (task.revision, task.update) && status.revision <= self.stamp
         };
-        // A scheduled task that asks to be sent again still reports its results.
+        // A scheduled task reports revision 0 to request its specification again, but its results still count.
         let counts = |status: &TaskStatus, task: &Task| {
             task.may_run(status.revision) || (status.revision == 0 && status.schedule.is_some())
         };
@@ -138,7 +143,7 @@ impl Flows {
             _ if task.is_done() => None,
             None if gone.is_some_and(|gone| !gone.contains(&task.id)) => None,
             None if task.must_end() => {
-                ended.iter().any(|(id, at)| *id == task.id && *at == task.revision).then_some(Change::Ended)
+                ended.iter().any(|(id, revision)| *id == task.id && *revision == task.revision).then_some(Change::Ended)
             }
             None => task.status.is_some().then_some(Change::Status(None)),
             Some(status) if task.is_wanted() && is_ahead(status, task) => Some(Change::Ahead),
@@ -157,8 +162,9 @@ mod tests {
     use longshore_wire::task::{NodeState, TaskState};
 
     #[test]
-    fn of_a_long_report_only_what_the_state_knows_is_kept() {
-        let (state, worker) = (full(), NodeId::from_u128(2));
+    fn oversized_report_is_trimmed_to_known_tasks_and_archives() {
+        let state = full();
+        let worker = NodeId::from_u128(2);
         let known = state.tasks_on(worker).next().unwrap().id.clone();
         let status = |task: TaskId| TaskStatus {
             task,
@@ -167,22 +173,22 @@ mod tests {
             restarts: 0,
             exit_code: None,
             since_ms: 0,
-            message: Some("why".to_owned().into()),
+            message: Some("reason".to_owned().into()),
             health: None,
             schedule: None,
             update: 0,
             partitions: vec![],
         };
-        let odd = (0..1000).map(|number| TaskId(format!("odd-{number}")));
-        let tasks = [TaskId("x".repeat(1000))].into_iter().chain(odd).chain([known.clone(), known.clone()]);
+        let unknown = (0..1000).map(|number| TaskId(format!("unknown-{number}")));
+        let tasks = [TaskId("x".repeat(1000))].into_iter().chain(unknown).chain([known.clone(), known.clone()]);
         let archives = (0..1000_u16).map(|number| Digest([number.to_be_bytes()[1]; 32])).collect();
         let report = Report { state: NodeState::Ready, tasks: tasks.map(status).collect(), archives };
-        let kept = state.relevant(worker, report);
+        let trimmed = state.relevant(worker, report);
         let with_reason: Vec<&TaskId> =
-            kept.tasks.iter().filter(|status| status.message.is_some()).map(|status| &status.task).collect();
+            trimmed.tasks.iter().filter(|status| status.message.is_some()).map(|status| &status.task).collect();
         assert_eq!(with_reason, [&known]);
-        assert!(kept.tasks.len() <= MAX_UNKNOWN + 1, "{}", kept.tasks.len());
-        assert!(kept.archives.contains(&Digest([7; 32])) && kept.archives.len() <= MAX_UNKNOWN + 1);
-        assert_eq!(state.relevant(worker, kept.clone()), kept);
+        assert!(trimmed.tasks.len() <= MAX_UNKNOWN + 1, "{}", trimmed.tasks.len());
+        assert!(trimmed.archives.contains(&Digest([7; 32])) && trimmed.archives.len() <= MAX_UNKNOWN + 1);
+        assert_eq!(state.relevant(worker, trimmed.clone()), trimmed);
     }
 }

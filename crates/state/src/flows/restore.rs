@@ -1,7 +1,7 @@
-//! What keeps exclusive tasks from running twice after a restore, when the workers are ahead of the state.
+//! Prevents exclusive tasks from running twice after a restore, when the workers are ahead of the state.
 //!
-//! No lease is granted until those of the old control group have expired. Tasks without a lease never expire, so `adoption` waits
-//! for their workers to report them.
+//! No lease is granted until those of the old control group have expired. Tasks without a lease never expire, so
+//! `adoption` waits for their workers to report them.
 
 mod adoption;
 mod lost_history;
@@ -24,15 +24,16 @@ impl Flows {
         self.cluster().is_some_and(|cluster| cluster.lease_wait)
     }
 
-    /// Whether a task may be sent to a worker that reports these tasks. A worker that has got a new short id still runs an exclusive
-    /// task under its old name, and that one must end first.
+    /// Whether a task may be started on a worker that has reported these tasks. A worker with a new short id may still
+    /// be running an exclusive task under its old id, and that task must stop first.
     pub fn may_start(&self, task: &Task, reported: &[TaskStatus]) -> bool {
-        let is_there = || reported.iter().any(|status| status.task == task.id);
-        let has_twin = || reported.iter().any(|status| instance_of(&status.task) == task.instance);
-        !task.unconfirmed && (!task.exclusive || is_there() || !has_twin())
+        let is_reported = || reported.iter().any(|status| status.task == task.id);
+        let has_same_instance = || reported.iter().any(|status| instance_of(&status.task) == task.instance);
+        !task.unconfirmed && (!task.exclusive || is_reported() || !has_same_instance())
     }
 
-    /// Must run before the stamp jumps: revisions above the snapshot's stamp are those of the lost history.
+    /// Blocks exclusive tasks from starting after a restore. Must run before the revision counter jumps, because
+    /// revisions above the snapshot's identify the lost history.
     pub(crate) fn hold_exclusive_tasks(&mut self) {
         if self.level() < DURABLE_WORKERS {
             return;
@@ -42,9 +43,12 @@ impl Flows {
         }
         let live = self.instances().filter(|instance| instance.wanted != Wanted::Stopped);
         let unleased = live.filter(|instance| instance.on != On::All && instance.when_lost == WhenLost::Wait);
-        let (names, stamp): (Vec<String>, _) = (unleased.map(|instance| instance.name.clone()).collect(), self.stamp);
+        let names: Vec<String> = unleased.map(|instance| instance.name.clone()).collect();
+        let snapshot_revision = self.stamp;
         for name in names {
-            self.change_instance(&name, |instance| instance.adopt_after = instance.adopt_after.or(Some(stamp)));
+            self.change_instance(&name, |instance| {
+                instance.adopt_after = instance.adopt_after.or(Some(snapshot_revision))
+            });
             let active = self.tasks_of_instance(&name).filter(|task| task.is_wanted() && !task.is_done());
             for task in active.cloned().collect::<Vec<_>>() {
                 self.insert_task(Task { unconfirmed: true, ..task });
@@ -60,7 +64,7 @@ impl Flows {
         Ok(Reply::Done)
     }
 
-    /// Why a restore keeps this task from running, if it does.
+    /// The reason why a restore is blocking this task, if it is.
     pub(crate) fn restore_reason(&self, task: &Task) -> Option<String> {
         if !task.is_wanted() {
             return None;
@@ -68,10 +72,11 @@ impl Flows {
         if task.unconfirmed {
             return Some(adoption_reason(&task.instance));
         }
+        if !task.has_lease() || !self.waits_for_old_leases() {
+            return None;
+        }
         let seconds = LEASE_WAIT_MS / 1000;
-        (task.has_lease() && self.waits_for_old_leases()).then(|| {
-            format!("no lease is granted in the first {seconds} s after a restore, until the old ones have expired")
-        })
+        Some(format!("no lease is granted in the first {seconds} s after a restore, until the old ones have expired"))
     }
 }
 

@@ -1,8 +1,8 @@
-//! Rollouts: an instance goes from one specification to another in waves. Apply chooses each wave (`waves`); the leader, which
-//! has a clock, judges it (`Deadlines`).
+//! Rollouts move an instance from one specification to another in waves. Apply chooses each wave (`waves`), and the
+//! leader, which has a clock, evaluates it (`Deadlines`).
 //!
-//! The instance keeps its old specification until the last wave is good. So new tasks, and workers that come back, get one that
-//! is known to work.
+//! The instance retains its old specification until the last wave succeeds, so new tasks and reconnecting workers get
+//! one that is known to work.
 
 mod begin;
 mod checks;
@@ -23,58 +23,57 @@ use serde::{Deserialize, Serialize};
 /// An upgrade, an update or a rollback.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rollout {
-    /// When it began; tells it from others.
+    /// The revision at which the rollout started, which identifies it.
     pub revision: u64,
-    /// When the first one began that has not led to a complete version. Tasks with later revisions were touched by one of these.
+    /// The revision of the first rollout in the current series of unfinished ones. Tasks with a later revision were
+    /// restarted by one of these rollouts.
     pub(crate) first: u64,
-    /// Whether it is a rollback. Its repeat must not undo it.
+    /// Whether this is a rollback. Retrying a rollback must not reverse it.
     pub(crate) goes_back: bool,
-    /// Whether the tasks that it replaces kept running, unlike those of a job.
+    /// Whether the tasks being replaced were long-running, unlike those of a job.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) service: bool,
-    /// The version that the tasks get.
+    /// The target app version.
     pub to: u32,
-    /// How.
     pub options: UpgradeOptions,
-    /// How far it is.
     pub state: RolloutState,
-    /// Number of the present wave, from 1.
+    /// The number of the current wave, starting at 1.
     pub wave: u32,
-    /// The revision that the tasks of this wave got.
+    /// The revision assigned to the tasks of the current wave.
     pub(crate) wave_revision: u64,
-    /// Tasks that were good in their waves.
+    /// The number of tasks that succeeded in their waves.
     pub good: usize,
-    /// Tasks that have failed.
+    /// The number of tasks that failed.
     pub failures: usize,
-    /// The last failure.
+    /// A description of the most recent failure.
     pub reason: Option<String>,
     /// See [`Rollout::spec`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) spec: Option<u32>,
-    /// The specification that the tasks of this wave got, if a newer secrets pin has changed the target since.
+    /// The specification of the current wave's tasks, if a newer secrets pin has changed the target since it started.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) wave_spec: Option<u32>,
-    /// Set if it changes where tasks run: how many the instance may have in this wave.
+    /// How many tasks the instance may have during the current wave. Set only if the rollout changes placement.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) limit: Option<usize>,
-    /// Set in an automatic rollback: the rollout that has failed.
+    /// For an automatic rollback, the rollout that failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub undoes: Option<Box<Rollout>>,
 }
 
-/// How far a rollout is.
+/// The progress of a rollout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RolloutState {
-    /// Waves are under way.
+    /// Waves are in progress.
     Running,
-    /// It has stopped, and an operator must decide.
+    /// The rollout has stopped, and needs an operator's decision.
     Failed,
     /// The instance has the new specification.
     Complete,
 }
 
-/// How a wave went.
+/// The leader's evaluation of a wave.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct WaveResult {
     pub(crate) instance: String,
@@ -85,12 +84,12 @@ pub struct WaveResult {
 }
 
 impl Rollout {
-    /// The number of the specification that the tasks get.
+    /// The number of the target specification.
     pub fn spec(&self) -> u32 {
         self.spec.unwrap_or(self.to)
     }
 
-    /// Whether a task counts in the present wave.
+    /// Whether a task belongs to the current wave.
     pub(crate) fn is_in_wave(&self, task: &Task) -> bool {
         task.is_wanted()
             && task.revision >= self.wave_revision
@@ -99,28 +98,28 @@ impl Rollout {
 }
 
 impl Instance {
-    /// Rises with each start and each rollout. An update can name the one that it expects.
+    /// Increases with each start and each rollout. An update can be made conditional on this value.
     pub fn spec_revision(&self) -> u64 {
         self.rollout.as_ref().map_or(self.revision, |rollout| rollout.revision)
     }
 
-    /// The rollout that runs or has failed.
+    /// The current rollout, if it is running or has failed.
     pub(crate) fn unfinished(&self) -> Option<&Rollout> {
         self.rollout.as_ref().filter(|rollout| rollout.state != RolloutState::Complete)
     }
 
-    /// The rollout that runs.
+    /// The current rollout, if it is running.
     pub(crate) fn rolling(&self) -> Option<&Rollout> {
         self.rollout.as_ref().filter(|rollout| rollout.state == RolloutState::Running)
     }
 
-    /// Whether a task must get the instance's specification outside of a wave.
+    /// Whether a task must be updated to the instance's specification outside of a wave.
     pub(crate) fn must_catch_up(&self, task: &Task, node: &Node) -> bool {
         if !task.is_wanted() || task.spec() == self.spec() {
             return false;
         }
         match self.unfinished() {
-            // It went away before it got the specification of its wave, which may be a bad one.
+            // The worker disconnected before it received its wave's specification, which may be faulty.
             _ if node.is_away() => task.current().is_none(),
             _ if self.wanted == Wanted::Paused => false,
             Some(rollout) => {
@@ -134,13 +133,13 @@ impl Instance {
 }
 
 impl Flows {
-    /// Why a running rollout cannot go on now.
+    /// The reason why a running rollout cannot proceed at the moment, if any.
     pub fn upgrade_waits(&self, instance: &Instance, rollout: &Rollout) -> Option<&'static str> {
         let is_untried = rollout.good == 0 && rollout.spec() != instance.spec();
         let mut placed = self.placed(instance).peekable();
         match rollout.state {
             RolloutState::Running if self.placed(instance).any(|(task, _)| self.restore_reason(task).is_some()) => {
-                Some("its tasks wait after a restore")
+                Some("its tasks are waiting after a restore")
             }
             RolloutState::Running if instance.wanted == Wanted::Paused => Some("the instance is paused"),
             RolloutState::Running
@@ -155,7 +154,7 @@ impl Flows {
         }
     }
 
-    /// The tasks that a rollout concerns, with their workers.
+    /// The tasks of an instance that should run, with their workers. Excludes draining workers.
     pub fn placed(&self, instance: &Instance) -> impl Iterator<Item = (&Task, &Node)> {
         let tasks = self.tasks_of_instance(&instance.name).filter(|task| task.is_wanted());
         tasks.filter_map(|task| Some((task, self.node(task.node).filter(|node| !node.is_draining())?)))

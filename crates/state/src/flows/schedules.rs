@@ -1,4 +1,4 @@
-//! Scheduled tasks: runs that an operator asks for, and the claims that keep a tick from running twice when a task moves.
+//! Scheduled tasks: manual runs, and the claims that prevent a tick from running twice when a task moves.
 
 use crate::flows::Flows;
 use crate::flows::options::On;
@@ -10,10 +10,11 @@ use longshore_wire::task::TaskState;
 use longshore_wire::{Code, Failure, NodeId};
 use serde::{Deserialize, Serialize};
 
-/// How far a claimed tick may be ahead of the leader's clock. One from a wrong clock would block all ticks before it.
+/// How far a claimed tick may be ahead of the leader's clock. A claim from a worker with a wrong clock would block all
+/// earlier ticks.
 const MAX_AHEAD_MS: u64 = 60_000;
 
-/// Who runs the newest claimed tick of an instance.
+/// The newest claimed tick of an instance, and the tasks that have claimed it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Claims {
     tick_ms: u64,
@@ -28,18 +29,18 @@ struct Holder {
 }
 
 impl Task {
-    /// Whether its worker has taken its schedule. For a rollout it is then as good as a task that is ready.
+    /// Whether the worker has accepted the task's schedule. Rollouts treat such a task as ready.
     pub fn is_on_schedule(&self) -> bool {
         self.current().is_some_and(|status| status.schedule.is_some())
             && matches!(self.state(), TaskState::Scheduled | TaskState::Starting | TaskState::Running)
     }
 
-    /// What it has done on its worker, also under earlier revisions.
+    /// The run history of a scheduled task on its worker, including runs of earlier revisions.
     pub fn schedule_status(&self) -> Option<&ScheduleStatus> {
         self.status.as_ref()?.schedule.as_ref()
     }
 
-    /// The last run, if it was of the present revision and has failed.
+    /// The most recent run, if it failed and belongs to the current revision.
     pub(crate) fn failed_run(&self) -> Option<&RunResult> {
         let last = self.current()?.schedule.as_ref()?.results.last()?;
         (last.revision == self.revision && last.failure.is_some()).then_some(last)
@@ -52,7 +53,7 @@ impl Flows {
         self.flow_of(self.instance(&task.instance)?, task.version)?.1.settings.schedule.as_ref()
     }
 
-    /// Asks the tasks of an instance, or the one on a worker, for a run outside their schedule.
+    /// Triggers an unscheduled run of all tasks of an instance, or only of the one on `node`.
     pub(crate) fn run_now(&mut self, at: At, name: &str, node: Option<NodeId>) -> Outcome {
         let instance = self.live_instance(name)?;
         let conflict = |why: String| Err(Failure::new(Code::Conflict, format!("the instance '{name}' {why}")));
@@ -62,8 +63,8 @@ impl Flows {
         let mut tasks: Vec<&Task> = self.placed(instance).map(|(task, _)| task).collect();
         tasks.retain(|task| node.is_none_or(|node| task.node == node));
         if tasks.is_empty() {
-            let there = node.map(|node| format!(" on '{}'", self.node_name(node))).unwrap_or_default();
-            return conflict(format!("has no task{there}; see `longshore flow show {name}`"));
+            let location = node.map(|node| format!(" on '{}'", self.node_name(node))).unwrap_or_default();
+            return conflict(format!("has no task{location}; see `longshore flow show {name}`"));
         }
         let nodes: Vec<NodeId> =
             tasks.into_iter().filter(|task| self.schedule_of(task).is_some()).map(|task| task.node).collect();
@@ -72,24 +73,30 @@ impl Flows {
         }
         let stamp = self.next_stamp(at);
         for node in nodes {
-            self.change_task(name, node, |task| (task.run_request, task.update) = (stamp, stamp));
+            self.change_task(name, node, |task| {
+                task.run_request = stamp;
+                task.update = stamp;
+            });
         }
         Ok(Reply::Done)
     }
 
-    /// Grants a tick to as many tasks as the instance has places, and to each partition once. [`Code::Conflict`] is final.
+    /// Grants a tick to at most the instance's task count, and once per partition. [`Code::Conflict`] means that the
+    /// worker must not retry.
     pub(crate) fn claim_tick(&mut self, at: At, node: NodeId, claim: &TickClaim) -> Outcome {
         let TickClaim { task: id, revision, tick_ms, token } = claim;
         let holds = |task: &&Task| task.node == node && task.is_wanted() && task.may_run(*revision);
-        // Not final: the worker may get a new revision of the task, which inherits the tick.
-        let ended = || Failure::new(Code::NotFound, format!("the lease {revision} of task {id} has ended"));
-        let task = self.task(id).filter(holds).ok_or_else(ended)?;
+        // Retryable: the worker may get a new revision of the task, which inherits the tick.
+        let lease_expired = || Failure::new(Code::NotFound, format!("the lease {revision} of task {id} has ended"));
+        let task = self.task(id).filter(holds).ok_or_else(lease_expired)?;
         let instance = self.live_instance(&task.instance)?;
         if *tick_ms > at.now_ms.saturating_add(MAX_AHEAD_MS) {
             return Err(Failure::new(Code::Invalid, "the worker's clock is ahead of the control nodes'"));
         }
         let Claims { tick_ms: newest, mut holders } = instance.claims.clone();
-        holders.retain(|_| newest == *tick_ms);
+        if newest != *tick_ms {
+            holders.clear();
+        }
         if holders.iter().any(|holder| (holder.node, holder.token) == (node, *token)) {
             return Ok(Reply::Done);
         }

@@ -1,4 +1,4 @@
-//! Which secrets a task gets, and what a new value does to the instances that declare it.
+//! Resolves the secrets of each task, and rolls new values out to the instances that declare them.
 
 use crate::auth::credentials::Holder;
 use crate::flows::Flows;
@@ -19,7 +19,7 @@ impl Flows {
         &self.secrets
     }
 
-    /// Why a task cannot be sent to its worker, if one of its secrets is the reason.
+    /// The reason why a task cannot be sent to its worker, if one of its secrets is missing or may not be delivered.
     pub fn secret_problem(&self, task: &Task) -> Option<String> {
         let node = self.node(task.node)?;
         self.resolve_secrets(task).into_iter().find_map(|(name, found)| match found {
@@ -30,10 +30,10 @@ impl Flows {
         })
     }
 
-    /// The stored values that a specification names, if the peer with this credential may have them.
+    /// The stored secret values that a task specification refers to, for delivery to a worker with this credential.
     ///
     /// # Errors
-    /// When it may not, or the task has changed since.
+    /// If the worker may not receive them, or the task has changed since the specification was built.
     pub fn deliverable_secrets(
         &self,
         spec: &TaskSpec,
@@ -52,7 +52,7 @@ impl Flows {
         rolling.map(|instance| instance.name.clone()).collect()
     }
 
-    /// The version of each secret that a task gets. Those that are missing are left out.
+    /// The version of each secret that a task gets. Missing secrets are omitted.
     pub(crate) fn task_secrets(&self, task: &Task) -> BTreeMap<String, u64> {
         self.resolve_secrets(task)
             .into_iter()
@@ -69,7 +69,8 @@ impl Flows {
                     Some(newest) => newest.version,
                     None => {
                         self.secrets.check_room(secret, value)?;
-                        let (version, value) = (self.next_stamp(at), Some(value.clone()));
+                        let version = self.next_stamp(at);
+                        let value = Some(value.clone());
                         self.secrets.insert(SecretVersion {
                             secret: secret.clone(),
                             version,
@@ -86,8 +87,8 @@ impl Flows {
         Ok(Reply::Done)
     }
 
-    /// Restarts the tasks of these workers whose values differ from `before` although no rollout has reached them, as after a change
-    /// of labels.
+    /// Restarts those tasks on `workers` whose secret values have changed since `before` without a rollout, for example
+    /// because of a label change.
     pub(crate) fn refresh_secrets(&mut self, at: At, before: &Self, workers: &[NodeId]) {
         let has_changed = |task: &&Task| {
             let earlier = before.task_at(&task.instance, task.node).filter(|earlier| earlier.revision == task.revision);
@@ -102,11 +103,12 @@ impl Flows {
         }
     }
 
-    /// Drops the old values that no specification refers to any more.
+    /// Removes old secret values that no specification refers to any more.
     pub(crate) fn prune_secrets(&mut self) {
-        let (mut secrets, mut known) = (self.secrets.clone(), BTreeMap::new());
+        let mut secrets = self.secrets.clone();
+        let mut pin_cache = BTreeMap::new();
         secrets.prune(|app, name| {
-            known.entry((app.to_owned(), name.to_owned())).or_insert_with(|| self.pins_of(app, name)).clone()
+            pin_cache.entry((app.to_owned(), name.to_owned())).or_insert_with(|| self.pins_of(app, name)).clone()
         });
         self.secrets = secrets;
     }
@@ -129,7 +131,8 @@ impl Flows {
         });
         for (task, node) in tasks {
             if has_value(self, node) && !has_value(&after, node) {
-                let (id, instance) = (&task.id, &task.instance);
+                let id = &task.id;
+                let instance = &task.instance;
                 let why = format!(
                     "task {id} needs the secret {app}/{name} and has no other value; put one, or run `longshore flow stop {instance}` first"
                 );
@@ -143,7 +146,8 @@ impl Flows {
         Ok(())
     }
 
-    /// A shared credential can claim the id of any node, and with it that node's labels.
+    /// Checks that a site's value only goes to a worker with a bound credential. A peer with a shared credential can
+    /// claim any node id, and with it that node's labels.
     fn check_recipient(&self, stored: &SecretVersion, worker: NodeId, credential: &str) -> Result<(), Failure> {
         let SecretName { app, name, selector } = &stored.secret;
         let holder = self.credential(credential).and_then(|credential| credential.holder.as_ref());
@@ -167,7 +171,7 @@ impl Flows {
         )
     }
 
-    /// Each secret that a task declares, with its value under the task's pin.
+    /// Each secret that a task declares, with its value at the task's pin.
     fn resolve_secrets(&self, task: &Task) -> Vec<(&str, Option<&SecretVersion>)> {
         self.stored_spec(task).map(|spec| self.resolve_at(task, spec)).unwrap_or_default()
     }
@@ -181,15 +185,17 @@ impl Flows {
             .collect()
     }
 
-    /// Whether a task gets other secret values under the pins of `to` than under those of `from`. Its version is the same under both.
+    /// Whether a task gets different secret values at the pins of `to` than at those of `from`. The task's current app
+    /// version is used for both.
     pub(super) fn secrets_differ(&self, task: &Task, from: &Specification, to: &Specification) -> bool {
         let versions = |spec: &Specification| {
-            self.resolve_at(task, spec).into_iter().map(|(_, found)| found.map(|each| each.version))
+            self.resolve_at(task, spec).into_iter().map(|(_, found)| found.map(|secret| secret.version))
         };
         (from.secrets != to.secrets || from.added_secrets != to.added_secrets) && versions(from).ne(versions(to))
     }
 
-    /// Pins, as of now, for the secrets that a version declares and the one that a change builds on does not.
+    /// Pins, at the current revision, the secrets that `version` declares and the instance's base specification does
+    /// not.
     pub(super) fn added_secrets(&self, instance: &Instance, version: u32) -> BTreeMap<String, u64> {
         let base = instance.base().version;
         let declared = self.flow_of(instance, version).into_iter().flat_map(|(_, flow)| flow.secrets.iter());
@@ -209,7 +215,7 @@ impl Flows {
         self.live_instances_of(app).filter(move |instance| self.declares(instance, instance.base().version, name))
     }
 
-    /// The pins that refer to a secret: for tasks, for new tasks, and for a rollback.
+    /// The pins that refer to a secret: those of existing tasks, of new tasks, and of the rollback target.
     fn pins_of(&self, app: &str, name: &str) -> Vec<u64> {
         let mut pins = Vec::new();
         for instance in self.live_instances_of(app) {
@@ -220,10 +226,10 @@ impl Flows {
     }
 
     fn roll_out_secret(&mut self, at: At, secret: &SecretName, version: u64) {
-        let behind =
+        let outdated =
             self.declaring(&secret.app, &secret.name).filter(|instance| instance.base().pin(&secret.name) < version);
-        for name in behind.map(|instance| instance.name.clone()).collect::<Vec<_>>() {
-            // Refused only for a stopped instance.
+        for name in outdated.map(|instance| instance.name.clone()).collect::<Vec<_>>() {
+            // Fails only for a stopped instance.
             let _ = self.roll_secrets(at, &name, UpgradeOptions::default());
         }
     }

@@ -1,6 +1,7 @@
-//! Tasks: their records, and what operators do with a single one.
+//! Task records, and the commands that act on a single task.
 //!
-//! **Invariant:** a record keeps its place and its partitions until the process is known to have ended.
+//! **Invariant:** a task counts toward its instance's task count, and holds its partitions, until its process is known
+//! to have exited.
 
 use crate::flows::Flows;
 use crate::flows::options::{On, WhenLost};
@@ -14,59 +15,56 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// One copy of an instance on one worker. It may outlast the instance, whose name can be used again at once.
+/// One copy of an instance on one worker. A task can outlive its instance, whose name is reusable immediately.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Task {
-    /// Its name.
     pub id: TaskId,
-    /// The instance.
     pub instance: String,
-    /// The app.
     pub app: String,
-    /// The version that it shall run.
+    /// The app version that the task should run.
     pub version: u32,
     /// See [`Task::spec`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) spec: Option<u32>,
-    /// The worker.
     pub node: NodeId,
-    /// Revision of the assignment; rises when the process must be replaced.
+    /// The revision of the assignment. It increases when the process must be replaced.
     pub revision: u64,
-    /// The oldest revision of which a process may still run.
+    /// The oldest revision whose process may still be running.
     pub(crate) oldest: u64,
-    /// Rises when it is paused or resumed, and when its partitions change.
+    /// Increases when the task is paused or resumed, and when its partitions change.
     pub(crate) update: u64,
-    /// When an operator asked for a run outside its schedule; 0 once that has ended.
+    /// The revision at which an operator requested an unscheduled run; 0 once that run has finished.
     #[serde(default, skip_serializing_if = "longshore_wire::data::is_default")]
     pub run_request: u64,
-    /// Whether it belongs on this worker. If not, the record stays until the task has ended.
+    /// Whether the task belongs on this worker. An unassigned task's record remains until its process has exited.
     pub assigned: bool,
-    /// Whether no other worker may do its work.
+    /// Whether the task's work must never run on another worker at the same time.
     pub exclusive: bool,
-    /// Whether it runs only with a lease.
+    /// Whether the task may only run while its worker holds a lease.
     pub leased: bool,
-    /// The length of that lease. It never changes: the leader waits out what was granted under it.
+    /// The lease length. It never changes, because the leader relies on it to wait for granted leases to expire.
     #[serde(default, skip_serializing_if = "longshore_wire::data::is_default")]
     pub lease: LeaseLength,
-    /// Set after a restore until its worker reports it. It is not started, since it may have moved.
+    /// Set after a restore until the worker reports the task. An unconfirmed task is not started, since it may have
+    /// moved.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) unconfirmed: bool,
-    /// Set when an operator has stopped it.
+    /// Set if an operator has stopped the task.
     pub(crate) stop: Option<Stop>,
-    /// Its partitions with their fencing numbers.
+    /// The task's partitions, with their fencing numbers.
     pub partitions: BTreeMap<u32, u64>,
-    /// Partitions that it must let go of.
+    /// Revoked partitions that the task has not released yet.
     pub(crate) leaving: BTreeMap<u32, Leaving>,
-    /// What the worker reported last, perhaps of an older revision.
+    /// The last reported status, which may belong to an older revision.
     pub(crate) status: Option<TaskStatus>,
-    /// Why it has not reached its worker.
+    /// Why the owner could not start the task on its worker.
     pub problem: Option<Note>,
-    /// Set if it was placed away from its instance's newest data.
+    /// Set if the task was placed on a worker that lacks its instance's newest data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub data_note: Option<String>,
 }
 
-/// How far an operator's stop has come.
+/// The progress of an operator's request to stop a task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Stop {
@@ -74,11 +72,11 @@ pub(crate) enum Stop {
     Done,
 }
 
-/// A partition that was taken from a task.
+/// A partition that was revoked from a task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Leaving {
     pub(crate) fence: u64,
-    /// The update that took it away. Only a report of this or a later one shows that the task has let go.
+    /// The update that revoked the partition. Only a report of this or a later update can prove that it was released.
     pub(crate) update: u64,
 }
 
@@ -109,12 +107,12 @@ impl Task {
         }
     }
 
-    /// What the worker reported last of the present revision.
+    /// The last reported status, if it belongs to the current revision.
     pub fn current(&self) -> Option<&TaskStatus> {
         self.status.as_ref().filter(|status| status.revision == self.revision)
     }
 
-    /// Its state; pending until the worker has reported.
+    /// The state of the current revision; `Pending` until the worker has reported it.
     pub fn state(&self) -> TaskState {
         match self.stop {
             Some(Stop::Done) => TaskState::Stopped,
@@ -122,58 +120,63 @@ impl Task {
         }
     }
 
-    /// Whether its worker shall have it.
+    /// Whether the worker should run the task.
     pub(crate) fn is_wanted(&self) -> bool {
         self.assigned && self.stop.is_none()
     }
 
-    /// Whether the cluster waits for its end.
+    /// Whether the cluster is waiting for the task to exit.
     pub(crate) fn must_end(&self) -> bool {
         !self.assigned || self.stop == Some(Stop::Ordered)
     }
 
-    /// Whether it is complete, or stopped by an operator. Then it keeps its place, whatever happens to its worker.
+    /// Whether the task has completed or was stopped by an operator. Such a task is never replaced, whatever happens to
+    /// its worker.
     pub fn is_done(&self) -> bool {
         !self.must_end() && (self.stop.is_some() || self.state() == TaskState::Complete)
     }
 
-    /// Whether its worker gets a lease for it.
+    /// Whether the worker is granted a lease for this task.
     pub(crate) fn has_lease(&self) -> bool {
         self.leased && !self.is_done()
     }
 
-    /// Whether a process of this revision belongs to it.
+    /// Whether a process of this revision may still be running for the task.
     pub(crate) fn may_run(&self, revision: u64) -> bool {
         (self.oldest..=self.revision).contains(&revision) && self.stop != Some(Stop::Done)
     }
 
-    /// The partitions that no other task may get.
+    /// The partitions that no other task may get: the task's own, and revoked ones that it has not released.
     pub(crate) fn held(&self) -> impl Iterator<Item = u32> {
         self.partitions.keys().chain(self.leaving.keys()).copied()
     }
 
-    /// Makes the worker replace the process.
+    /// Moves the task to a new revision, which makes the worker replace its process.
     pub(crate) fn replace(&mut self, revision: u64) {
         if self.stop.take() == Some(Stop::Done) {
             self.oldest = revision;
         }
-        (self.revision, self.problem) = (revision, None);
+        self.revision = revision;
+        self.problem = None;
     }
 
-    /// Replaces the process, and ends the rights of all earlier ones at once.
-    pub(crate) fn start_anew(&mut self, stamp: u64) {
-        self.replace(stamp);
-        (self.oldest, self.update) = (stamp, stamp);
-        self.partitions.values_mut().for_each(|fence| *fence = stamp);
+    /// Restarts the task, and immediately invalidates the leases and fencing numbers of all earlier revisions.
+    pub(crate) fn start_anew(&mut self, revision: u64) {
+        self.replace(revision);
+        self.oldest = revision;
+        self.update = revision;
+        for fence in self.partitions.values_mut() {
+            *fence = revision;
+        }
     }
 
     pub(crate) fn take_status(&mut self, status: Option<TaskStatus>) {
         if let Some(status) = status.as_ref().filter(|status| status.revision == self.revision) {
             self.problem = None;
-            self.leaving.retain(|number, leaving| status.update < leaving.update || status.partitions.contains(number));
+            self.leaving.retain(|number, revoked| status.update < revoked.update || status.partitions.contains(number));
             if status.state == TaskState::Complete {
-                // It has ended before it heard of newer partitions, so their work is still to do.
-                self.partitions.retain(|_, given| *given <= status.update);
+                // The task completed before it received its newer partitions, so their work is still outstanding.
+                self.partitions.retain(|_, fence| *fence <= status.update);
                 self.leaving.clear();
             }
             if status.schedule.as_ref().is_some_and(|schedule| schedule.run_request >= self.run_request) {
@@ -188,10 +191,10 @@ impl Task {
 }
 
 impl Flows {
-    /// The task that an operator names.
+    /// Looks up a task by id.
     ///
     /// # Errors
-    /// [`Code::NotFound`] when there is none.
+    /// [`Code::NotFound`] if it does not exist.
     pub fn find_task(&self, id: &TaskId) -> Result<&Task, Failure> {
         let missing = || Failure::new(Code::NotFound, format!("there is no task '{id}'; see `longshore task list`"));
         self.task(id).ok_or_else(missing)
@@ -204,7 +207,7 @@ impl Flows {
             let why = format!("the task '{id}' must leave its worker; see `longshore flow show {}`", task.instance);
             return Err(Failure::new(Code::Conflict, why));
         }
-        // Rollouts pass over a stopped task.
+        // Rollouts skip stopped tasks, so this one may have an outdated specification.
         if task.stop.is_some() {
             task.set_spec(instance, instance.spec());
         }
@@ -224,19 +227,22 @@ impl Flows {
         Ok(Reply::Done)
     }
 
-    /// No process of the task runs any more, and none will start.
+    /// Records that no process of the task is running or can still start.
     pub(crate) fn end_task(&mut self, instance: &str, node: NodeId) {
         if !self.task_at(instance, node).is_some_and(|task| task.assigned && task.stop.is_some()) {
             return self.remove_task(instance, node);
         }
         self.remember_data(instance, node);
         self.change_task(instance, node, |task| {
-            (task.stop, task.status, task.run_request) = (Some(Stop::Done), None, 0);
-            (task.partitions, task.leaving) = Default::default();
+            task.stop = Some(Stop::Done);
+            task.status = None;
+            task.run_request = 0;
+            task.partitions.clear();
+            task.leaving.clear();
         });
     }
 
-    /// Removes the tasks of a removed worker. Their instances remember what was complete.
+    /// Removes the tasks of a removed worker. Completed work is recorded in their instances.
     pub(crate) fn forget_tasks_on(&mut self, node: NodeId) {
         let tasks: Vec<Task> = self.tasks_on(node).cloned().collect();
         for task in tasks {
@@ -260,7 +266,7 @@ impl Flows {
         }
     }
 
-    /// Enters a task into all indexes.
+    /// Inserts or replaces a task, and updates all indexes.
     pub(crate) fn insert_task(&mut self, task: Task) {
         let instance: Arc<str> = task.instance.as_str().into();
         self.tasks_by_node.insert((task.node, Arc::clone(&instance)));

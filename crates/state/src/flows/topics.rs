@@ -1,4 +1,4 @@
-//! Which topics a task may use, and the rules for instances that share a topic's partitions.
+//! Topic permissions of tasks, and the rules for instances that share a topic's partitions.
 
 use crate::flows::Flows;
 use crate::flows::record::Wanted;
@@ -13,11 +13,13 @@ impl Flows {
     /// # Errors
     /// [`Code::Forbidden`] if it does not.
     pub fn check_topic_access(&self, task: &Task, topic: &str) -> Result<(), Failure> {
-        // A process that is being replaced must be able to finish its work. Its version is not recorded, nor is its flow once
-        // the instance's name has been reused, so any of the app's will do until it has ended.
+        // A process that is being replaced must be able to finish its work. Its version is not recorded, and neither is
+        // its flow once the instance's name has been reused. So until it exits, any of the app's declarations counts.
         let is_replaced = task.oldest < task.revision;
         let instance = self.instance(&task.instance).filter(|instance| instance.revision <= task.oldest);
-        let mut flows = (self.app(&task.app).into_iter())
+        let mut flows = self
+            .app(&task.app)
+            .into_iter()
             .flat_map(|app| app.versions.values())
             .filter(|app| is_replaced || app.version == task.version)
             .flat_map(|app| &app.manifest.flows)
@@ -28,28 +30,30 @@ impl Flows {
         Err(Failure::new(Code::Forbidden, undeclared(topic, task.version)))
     }
 
-    /// Only the holder of a partition commits its offset, whether or not the write names a fencing number.
+    /// Checks that a task only commits offsets of partitions that it holds, even if the write has no fencing number.
     pub(crate) fn check_holder(&self, id: &TaskId, commit: &Commit) -> Result<(), Failure> {
         let topic_of = |task: &Task| self.instance(&task.instance)?.topic.as_ref();
         let Some(task) = self.task(id).filter(|task| topic_of(task) == Some(&commit.topic)) else { return Ok(()) };
         let is_foreign = |number: &u32| !task.partitions.contains_key(number) && !task.leaving.contains_key(number);
-        let Some(number) = commit.offsets.iter().map(|each| each.partition).find(is_foreign) else { return Ok(()) };
+        let Some(number) = commit.offsets.iter().map(|offset| offset.partition).find(is_foreign) else { return Ok(()) };
         let why =
             format!("task {id} does not hold partition {number} of topic '{}'; nothing was written", commit.topic);
         Err(Failure::new(Code::Conflict, why))
     }
 
-    /// A topic that came back with more partitions would have some that no task consumes.
+    /// Rejects deleting a topic that an instance consumes. If it were recreated with more partitions, some of them
+    /// would have no task.
     pub(crate) fn check_no_consumer(&self, topic: &str) -> Result<(), Failure> {
-        let mut live = self.instances().filter(|instance| instance.wanted != Wanted::Stopped);
-        let Some(instance) = live.find(|instance| instance.topic.as_deref() == Some(topic)) else { return Ok(()) };
+        let mut active = self.instances().filter(|instance| instance.wanted != Wanted::Stopped);
+        let Some(instance) = active.find(|instance| instance.topic.as_deref() == Some(topic)) else { return Ok(()) };
         let name = &instance.name;
         let why = format!("the instance '{name}' runs on topic '{topic}'; run `longshore flow stop {name}` first");
         Err(Failure::new(Code::Conflict, why))
     }
 }
 
-/// A flow must declare the topic whose partitions it gets. That also keeps it from workers that do not know topics.
+/// Checks that a flow declares the topic whose partitions it gets. The declaration also keeps the flow off workers that
+/// do not support topics.
 pub(super) fn check_declared(topic: Option<&str>, flow: &Flow, version: u32) -> Result<(), Failure> {
     match topic {
         Some(topic) if !flow.topics.contains(topic) => Err(Failure::new(Code::Invalid, undeclared(topic, version))),

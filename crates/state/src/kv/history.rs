@@ -1,18 +1,19 @@
-//! The newest changes, for watches. Bounded by count and by bytes; shares its records with the store.
+//! The newest key changes, for watches. The history is bounded by count and by bytes, and shares its records with the
+//! store.
 //!
-//! It is not part of snapshots. After a start from a snapshot it is empty, and a watch that needs older changes gets a
-//! [`KvGap`]. Every change has its own revision, one more than the change before.
+//! Snapshots do not include it, so it is empty after a start from a snapshot, and a watch that needs older changes gets
+//! a [`KvGap`]. Each change has its own revision, one higher than the previous change.
 
 use super::record::KvRecord;
 use crate::history::HistoryItem;
 
-/// Bytes that a change costs besides its key and value.
+/// The memory that a change uses in addition to its key and value.
 const OVERHEAD: usize = 64;
 
-/// Some of the requested changes are not kept any more.
+/// Some of the requested changes have been compacted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct KvGap {
-    /// The last revision whose change is not kept.
+    /// The revision of the newest compacted change.
     pub compacted: u64,
 }
 
@@ -23,7 +24,7 @@ impl HistoryItem for KvRecord {
         self.revision()
     }
 
-    /// As if it shared nothing with the store.
+    /// Counts the full record, as if it were not shared with the store.
     fn bytes(&self) -> usize {
         self.weight() + OVERHEAD
     }
@@ -46,10 +47,12 @@ mod tests {
     }
 
     #[test]
-    fn it_is_bounded_by_count_and_says_what_it_forgot() {
+    fn history_is_bounded_by_count_and_reports_compacted_revision() {
         let mut history = History::new(10);
         let last = 10 + MAX_ITEMS as u64 + 3;
-        (11..=last).for_each(|revision| history.push(change(revision, 1)));
+        for revision in 11..=last {
+            history.push(change(revision, 1));
+        }
         assert_eq!(history.start(), 13);
         assert_eq!(revisions(&history, 12), Err(KvGap { compacted: 13 }));
         assert_eq!(revisions(&history, 13).unwrap().len(), MAX_ITEMS);
@@ -59,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_bounded_by_bytes() {
+    fn history_is_bounded_by_bytes() {
         let mut history = History::new(0);
         for revision in 1..=100 {
             history.push(change(revision, 1024 * 1024));

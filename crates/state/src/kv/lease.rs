@@ -1,8 +1,8 @@
-//! Leases: keys that are deleted unless their lease is renewed.
+//! Leases, whose attached keys are deleted unless the lease is renewed.
 //!
-//! There is no clock here. The leader measures the time since the last renewal and proposes to end the lease, together with
-//! the number of renewals that it has seen. If another renewal came in between, the lease stays. A new leader starts to
-//! measure from zero, so a lease never ends early.
+//! This module has no clock. The leader measures the time since the last renewal and proposes to revoke the lease,
+//! passing the renewal count that it has seen. If another renewal was applied in between, the lease survives. A new
+//! leader restarts the timers, so a lease never expires early.
 
 use super::store::Store;
 use crate::outcome::{Outcome, Reply};
@@ -11,23 +11,21 @@ use longshore_wire::{Code, Failure};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// Shortest time to live, in milliseconds.
+/// Minimum time to live of a lease.
 pub const MIN_TTL_MS: u64 = 1_000;
-/// Longest time to live, in milliseconds.
+/// Maximum time to live of a lease.
 pub const MAX_TTL_MS: u64 = 24 * 60 * 60 * 1_000;
-/// Most leases at a time.
 const MAX_LEASES: usize = 65_536;
-/// Most keys of one lease: its end is one step.
+/// Bounds the work of revoking a lease, which deletes all its keys in one command.
 const MAX_KEYS: usize = 10_000;
 
-/// A lease.
+/// A lease to which keys can be attached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lease {
-    /// Its id.
     pub id: u64,
-    /// How long it lives without being kept alive, in milliseconds.
+    /// The time to live without a renewal, in milliseconds.
     pub ttl_ms: u64,
-    /// How often it was renewed.
+    /// How many times the lease has been renewed.
     pub renewals: u64,
 }
 
@@ -45,7 +43,7 @@ impl Leases {
         self.0.insert(lease.id, Held { lease, keys: OrdSet::new() });
     }
 
-    /// Whether a key may go with this lease.
+    /// Checks that `key` can be attached to this lease.
     pub(super) fn check(&self, lease: u64, key: &str) -> Result<(), Failure> {
         let held = self.0.get(&lease).ok_or_else(|| missing(lease))?;
         if held.keys.len() >= MAX_KEYS && !held.keys.contains(key) {
@@ -69,12 +67,12 @@ impl Leases {
 }
 
 impl Store {
-    /// All leases in order, each with the number of its keys.
+    /// Iterates over all leases in id order, each with its number of keys.
     pub(crate) fn leases(&self) -> impl Iterator<Item = (Lease, usize)> {
         self.leases.0.values().map(|held| (held.lease, held.keys.len()))
     }
 
-    /// A lease with its keys.
+    /// Looks up a lease and its keys.
     pub(crate) fn lease(&self, id: u64) -> Option<(Lease, impl Iterator<Item = &str>)> {
         let held = self.leases.0.get(&id)?;
         Some((held.lease, held.keys.iter().map(AsRef::as_ref)))

@@ -1,4 +1,4 @@
-//! The keys in byte order, their revisions, and the quota. Every change of a key goes through here, once.
+//! The keys in byte order, their revisions, and the quota. Every change to a key goes through this module exactly once.
 
 use super::history::KvGap;
 use super::lease::{Lease, Leases};
@@ -12,12 +12,12 @@ use std::cmp::Ordering;
 use std::num::NonZeroU64;
 use std::ops::Bound;
 
-/// Most bytes of keys and values together: the state lives in memory on every control node.
+/// The default limit on the total bytes of keys and values. Every control node holds them in memory.
 pub const KV_QUOTA: u64 = 1024 * 1024 * 1024;
-/// A listing ends with the entry that reaches this size, so that it fits into one message.
+/// A listing stops after the entry that reaches this size, so that it fits into one message.
 const MAX_LIST_BYTES: usize = 512 * 1024;
 
-/// The keys with their values.
+/// The keys with their values, leases and change history.
 #[derive(Clone)]
 pub(crate) struct Store {
     entries: OrdSet<ByKey>,
@@ -30,12 +30,13 @@ pub(crate) struct Store {
 
 impl Default for Store {
     fn default() -> Self {
-        let (history, leases) = (History::new(0), Leases::default());
+        let history = History::new(0);
+        let leases = Leases::default();
         Self { entries: OrdSet::new(), revision: 0, bytes: 0, quota: KV_QUOTA, history, leases }
     }
 }
 
-/// A record that is there, found by its key.
+/// The record of an existing key, ordered and looked up by that key.
 #[derive(Clone)]
 struct ByKey(KvRecord);
 
@@ -66,7 +67,7 @@ impl PartialEq for ByKey {
 impl Eq for ByKey {}
 
 impl Store {
-    /// Carries out a write.
+    /// Applies a put or a delete.
     pub(crate) fn apply(&mut self, request: &KvRequest) -> Result<KvReply, Failure> {
         match request {
             KvRequest::Put { key, value, lease, expect } => {
@@ -99,18 +100,20 @@ impl Store {
             );
             return Err(Failure::new(Code::TooLarge, message));
         }
-        let (created, before) = old.map_or((None, None), |old| (Some(old.created_revision()), old.lease()));
+        let created = old.map(KvRecord::created_revision);
+        let old_lease = old.and_then(KvRecord::lease);
         self.bytes = bytes;
         self.revision += 1;
-        self.hold(key, before, lease);
-        let (revision, lease) = (self.revision, lease.and_then(NonZeroU64::new));
+        self.hold(key, old_lease, lease);
+        let revision = self.revision;
+        let lease = lease.and_then(NonZeroU64::new);
         let record = KvRecord::written(revision, created.unwrap_or(revision), lease, key, value);
         self.history.push(record.clone());
         self.entries.insert(ByKey(record));
         Ok(KvReply::Written { revision, created: created.is_none() })
     }
 
-    /// Lets a key go with another lease.
+    /// Detaches a key from its old lease and attaches it to the new one.
     fn hold(&mut self, key: &str, before: Option<u64>, after: Option<u64>) {
         if before == after {
             return;
@@ -129,7 +132,7 @@ impl Store {
         Ok(KvReply::Deleted { revision: self.revision, existed })
     }
 
-    /// Removes a key; false when it does not exist.
+    /// Removes a key, and returns whether it existed.
     pub(super) fn remove(&mut self, key: &str) -> bool {
         let Some(ByKey(old)) = self.entries.remove(key.as_bytes()) else { return false };
         self.bytes -= old.weight() as u64;
@@ -146,7 +149,7 @@ impl Store {
         }
     }
 
-    /// How many keys there are.
+    /// The number of keys.
     pub(crate) fn len(&self) -> usize {
         self.entries.len()
     }
@@ -159,17 +162,17 @@ impl Store {
         self.entries.get(key.as_bytes()).map(|ByKey(record)| record)
     }
 
-    /// The changes after a revision, as far as they are kept.
+    /// The changes after revision `after`, or a gap if some were compacted.
     pub(crate) fn changes(&self, after: u64) -> Result<impl Iterator<Item = &KvRecord>, KvGap> {
         self.history.after(after).ok_or(KvGap { compacted: self.history.start() })
     }
 
-    /// The last revision whose change is not kept any more.
+    /// The revision of the newest compacted change.
     pub(crate) fn compacted(&self) -> u64 {
         self.history.start()
     }
 
-    /// Bytes of keys and values, and how many may be.
+    /// The total bytes of keys and values, and the quota.
     pub(crate) fn usage(&self) -> (u64, u64) {
         (self.bytes, self.quota)
     }
@@ -203,28 +206,28 @@ impl Store {
         (entries, false)
     }
 
-    /// All entries in order.
+    /// Iterates over all entries in key order.
     pub(crate) fn iter(&self) -> impl Iterator<Item = KvEntry> {
         self.entries.iter().filter_map(|ByKey(record)| record.entry())
     }
 
-    /// Restores an entry of a snapshot.
+    /// Restores an entry from a snapshot.
     pub(crate) fn restore(&mut self, entry: KvEntry) {
         self.bytes += weight(&entry.key, &entry.value);
         self.hold(&entry.key, None, entry.lease);
         let lease = entry.lease.and_then(NonZeroU64::new);
         let KvEntry { key, value, revision, created_revision, .. } = entry;
-        // What is there was created at some time, whatever the file says.
+        // A creation revision of 0 marks a deletion, so raise it even if the snapshot has 0.
         self.entries.insert(ByKey(KvRecord::written(revision, created_revision.max(1), lease, &key, &value)));
     }
 
-    /// Restores the revision of a snapshot; the history begins after it.
+    /// Restores the revision from a snapshot. The history starts after it.
     pub(crate) fn restore_revision(&mut self, revision: u64) {
         self.revision = revision;
         self.history = History::new(revision);
     }
 
-    /// Restores a lease of a snapshot, before its keys.
+    /// Restores a lease from a snapshot. Must be called before its keys are restored.
     pub(crate) fn restore_lease(&mut self, lease: Lease) {
         self.leases.restore(lease);
     }
@@ -238,7 +241,7 @@ pub(super) fn check_key(key: &str) -> Result<(), Failure> {
     match key.len() {
         0 => Err(Failure::new(Code::Invalid, "a key must not be empty")),
         1..=MAX_KEY => Ok(()),
-        long => Err(Failure::new(Code::TooLarge, format!("the key is {long} bytes long; the limit is {MAX_KEY}"))),
+        length => Err(Failure::new(Code::TooLarge, format!("the key is {length} bytes long; the limit is {MAX_KEY}"))),
     }
 }
 
@@ -251,12 +254,12 @@ mod tests {
     }
 
     #[test]
-    fn the_quota_counts_keys_and_values_and_lets_space_be_freed() {
+    fn quota_counts_keys_and_values_and_allows_freeing_space() {
         let mut store = Store { quota: 10, ..Store::default() };
         put(&mut store, "abc", b"1234567").unwrap();
-        let refused = put(&mut store, "b", b"").unwrap_err();
-        assert_eq!(refused.code, Code::TooLarge);
-        assert!(refused.message.contains("11 bytes") && refused.message.contains("quota is 10"), "{refused}");
+        let error = put(&mut store, "b", b"").unwrap_err();
+        assert_eq!(error.code, Code::TooLarge);
+        assert!(error.message.contains("11 bytes") && error.message.contains("quota is 10"), "{error}");
         put(&mut store, "abc", b"123456").unwrap();
         put(&mut store, "b", b"").unwrap();
         store.apply(&KvRequest::delete("abc")).unwrap();
@@ -264,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn an_overfull_store_still_accepts_smaller_values() {
+    fn store_over_quota_still_accepts_smaller_values() {
         let mut store = Store::default();
         put(&mut store, "a", &[0; 100]).unwrap();
         store.quota = 10;
@@ -273,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn limits_of_keys_and_values() {
+    fn key_and_value_sizes_are_limited() {
         let mut store = Store::default();
         assert_eq!(put(&mut store, "", b"").unwrap_err().code, Code::Invalid);
         assert_eq!(put(&mut store, &"k".repeat(MAX_KEY + 1), b"").unwrap_err().code, Code::TooLarge);
@@ -282,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn a_listing_pages_by_count_and_by_bytes() {
+    fn listing_is_paginated_by_count_and_by_bytes() {
         let mut store = Store::default();
         for key in ["a/1", "a/2", "a/3", "b"] {
             put(&mut store, key, &vec![0; MAX_LIST_BYTES / 2]).unwrap();

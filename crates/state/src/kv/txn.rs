@@ -1,6 +1,6 @@
-//! Transactions: comparisons, then one of two branches, all of it or nothing.
+//! Transactions: comparisons that select one of two branches, which is then applied atomically.
 //!
-//! A branch is carried out on a clone, which is cheap. If one of its operations is refused, the clone is dropped.
+//! The branch runs on a clone of the store, which is cheap. If any operation is rejected, the clone is discarded.
 
 use super::store::Store;
 use longshore_wire::kv::{Condition, KvReply, MAX_TXN, MAX_TXN_BYTES, Txn, TxnOp, TxnReply};
@@ -8,8 +8,8 @@ use longshore_wire::topic::MAX_BATCH;
 use longshore_wire::{Code, Failure};
 
 impl Store {
-    /// Carries out a checked transaction. `room`: bytes of keys and values that its answer may hold. `topics` carries out
-    /// the operations that are not on keys.
+    /// Applies a transaction that has passed [`check_txn`]. `reply_budget` is how many bytes of keys and values its
+    /// reply may hold. `topics` applies the operations on topics.
     pub(crate) fn txn(
         &mut self,
         txn: &Txn,
@@ -38,7 +38,7 @@ impl Store {
         Ok(TxnReply { revision: self.revision(), unmet, results })
     }
 
-    /// Why a condition does not hold for a key; `None` when it does.
+    /// Describes why a condition does not hold for a key; `None` if it holds.
     pub(super) fn unmet(&self, key: &str, condition: &Condition) -> Option<String> {
         let found = self.found(key).map(|record| (record.revision(), record.value_bytes()));
         match (condition, found) {
@@ -55,17 +55,17 @@ impl Store {
             }
             (Condition::Value(_), None) => Some(format!("there is no key '{key}'; it must have the expected value")),
             (Condition::Value(wanted), Some((revision, value))) => {
-                let other = || format!("the key '{key}' does not have the expected value (revision {revision})");
-                (wanted != value).then(other)
+                let mismatch = || format!("the key '{key}' does not have the expected value (revision {revision})");
+                (wanted != value).then(mismatch)
             }
         }
     }
 }
 
-/// Refuses a transaction that is over the limits, whatever the store holds.
+/// Checks the limits of a transaction that do not depend on the store's contents.
 ///
 /// # Errors
-/// [`Code::TooLarge`] and [`Code::Invalid`], with what is wrong.
+/// [`Code::TooLarge`] or [`Code::Invalid`], with the limit that was violated.
 pub fn check_txn(txn: &Txn) -> Result<(), Failure> {
     let most = txn.compare.len().max(txn.then.len()).max(txn.otherwise.len());
     if most > MAX_TXN {
@@ -108,8 +108,8 @@ fn check_answer(bytes: usize, room: usize) -> Result<(), Failure> {
         return Err(Failure::new(Code::TooLarge, message));
     }
     if bytes > room {
-        // Not certain: another copy of the same request may still be under way.
-        let message = "other transactions read too much at the same time; send the same request again";
+        // The outcome is unknown, because another copy of the same request may still be in flight.
+        let message = "concurrent transactions are reading too much data; retry the same request";
         return Err(Failure::unknown(Code::Busy, message));
     }
     Ok(())

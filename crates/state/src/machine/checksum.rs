@@ -1,4 +1,5 @@
-//! Tells a retried write to topics from another write that reuses its request id. Snapshots store the result: never change it.
+//! Distinguishes a retried topic write from a different write that reuses its request id. Snapshots store the checksum,
+//! so the algorithm must never change.
 
 use crate::command::Command;
 use crate::topics::TopicCommand;
@@ -6,7 +7,8 @@ use crc32fast::Hasher;
 use longshore_wire::kv::TxnOp;
 use longshore_wire::topic::{Append, Commit};
 
-/// The CRC-32 of a command's appends and commits, if it has any. A retry may have another caller or fence.
+/// The CRC-32 of a command's appends and commits, if it has any. Caller and fence are excluded, since they may differ
+/// in a retry.
 pub(super) fn checksum(command: &Command) -> Option<u32> {
     let mut hasher = None;
     match command {
@@ -35,9 +37,9 @@ fn add_append(hasher: &mut Hasher, append: &Append) {
 fn add_commit(hasher: &mut Hasher, commit: &Commit) {
     add_bytes(hasher, commit.topic.as_bytes());
     add_bytes(hasher, commit.group.as_bytes());
-    for each in &commit.offsets {
-        hasher.update(&each.partition.to_le_bytes());
-        hasher.update(&each.offset.to_le_bytes());
+    for offset in &commit.offsets {
+        hasher.update(&offset.partition.to_le_bytes());
+        hasher.update(&offset.offset.to_le_bytes());
     }
 }
 

@@ -7,15 +7,15 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 impl State {
-    /// Whether only keys and topics can differ from `other`, an earlier or later clone. Compares pointers, so it is cheap
-    /// enough for every change. A change that was undone counts as a difference.
+    /// Whether the state differs from `other`, an earlier or later clone, at most in keys and topics. Only compares
+    /// pointers, so it is cheap enough to call on every change. A change that was reverted counts as a difference.
     pub fn same_but_for_kv(&self, other: &Self) -> bool {
-        let cluster = match (&self.cluster, &other.cluster) {
+        let same_cluster = match (&self.cluster, &other.cluster) {
             (Some(mine), Some(theirs)) => Arc::ptr_eq(mine, theirs),
             (None, None) => true,
             _ => false,
         };
-        cluster
+        same_cluster
             && self.credentials.ptr_eq(&other.credentials)
             && self.tokens.ptr_eq(&other.tokens)
             && self.nodes.ptr_eq(&other.nodes)
@@ -27,8 +27,8 @@ impl State {
             && self.locations.all.ptr_eq(&other.locations.all)
     }
 
-    /// The workers whose record, tasks or owner may differ from `other`, an earlier clone; `None` = perhaps all of them. Shared
-    /// parts are skipped, so the cost depends on the number of differences.
+    /// The workers whose record, tasks or owner may differ from `other`, an earlier clone; `None` if any worker may be
+    /// affected. Shared parts are skipped, so the cost depends on the number of differences.
     pub fn touched(&self, other: &Self) -> Option<BTreeSet<NodeId>> {
         if !self.apps.ptr_eq(&other.apps)
             || !self.instances.ptr_eq(&other.instances)
@@ -36,12 +36,12 @@ impl State {
         {
             return None;
         }
-        let mut touched: BTreeSet<NodeId> = self.nodes.diff(&other.nodes).map(|item| *key(&item)).collect();
-        touched.extend(self.tasks.diff(&other.tasks).map(|item| key(&item).1));
+        let mut changed: BTreeSet<NodeId> = self.nodes.diff(&other.nodes).map(|item| *key(&item)).collect();
+        changed.extend(self.tasks.diff(&other.tasks).map(|item| key(&item).1));
         let moved: BTreeSet<Slot> = self.ring.moved(&other.ring).collect();
         if !moved.is_empty() {
-            touched.extend(self.workers().map(|worker| worker.id).filter(|id| moved.contains(&id.slot())));
+            changed.extend(self.workers().map(|worker| worker.id).filter(|id| moved.contains(&id.slot())));
         }
-        Some(touched)
+        Some(changed)
     }
 }

@@ -1,4 +1,4 @@
-//! Commands that tie instances and tasks to the partitions of a topic.
+//! Commands that span flows and topics: starting a topic consumer, and fenced writes.
 
 use crate::command::Command;
 use crate::flows::options::{InstanceSpec, On};
@@ -14,7 +14,7 @@ impl State {
     pub(super) fn start_flow(&mut self, at: At, spec: &InstanceSpec) -> Outcome {
         let Some(topic) = &spec.topic else { return self.start_instance(at, spec) };
         let on = On::Partitions(self.topics.find(topic)?.partitions());
-        // The group exists from now on, or another group's commit could drop records before a task has read them.
+        // Create the group now. Otherwise another group's commit could delete records before a task has read them.
         let mut topics = self.topics.clone();
         topics.commit(&Commit { topic: topic.clone(), group: spec.instance.clone(), offsets: Vec::new() })?;
         let started = self.start_instance(at, &InstanceSpec { on, ..spec.clone() })?;
@@ -22,7 +22,7 @@ impl State {
         Ok(started)
     }
 
-    /// A write of an exclusive task.
+    /// Applies an exclusive task's write, after checking its fence.
     pub(super) fn fenced(&mut self, at: At, task: &TaskId, fence: Fence, write: &Command) -> Outcome {
         self.check_fence(task, fence)?;
         match write {

@@ -1,4 +1,4 @@
-//! Executes a command and records its events in the same step, so neither exists without the other.
+//! Executes a command and records its events in the same step, so that neither exists without the other.
 
 use super::State;
 use crate::command::Command;
@@ -13,7 +13,7 @@ impl State {
     pub(super) fn execute_and_record(&mut self, at: At, command: &Command) -> Outcome {
         let (who, command) = match command {
             Command::By { who, command } => (Some(who), &**command),
-            // The hot paths change no node, task or rollout.
+            // These frequent commands change no node, task or rollout, so skip comparing the states.
             Command::Kv(_) | Command::Txn(_) | Command::Append(_) | Command::Topic(_) | Command::Fenced { .. } => {
                 return self.execute(at, command);
             }
@@ -31,7 +31,7 @@ impl State {
         if let Command::SetLabels { nodes, .. } = command {
             self.refresh_secrets(at, &before, nodes);
         }
-        // These may take the last task from an old specification.
+        // These commands may remove the last task that uses an old specification.
         let moves_tasks = matches!(command, Command::Assign(_) | Command::RestartTask(_) | Command::RemoveNode { .. });
         if moves_tasks || !self.instances.ptr_eq(&before.instances) || !self.secrets.is_same(&before.secrets) {
             self.prune_secrets();
@@ -40,11 +40,13 @@ impl State {
         if let (Some(who), Ok(reply)) = (who, &outcome)
             && let Some(action) = actions::describe(&before, command, reply)
         {
-            // An operator's removal of a node is one event.
+            // Avoid a duplicate: an operator's removal of a node is both an action and a change of the same kind.
             changes.retain(|change| change.kind != action.kind);
             self.topics.record(who, at.now_ms, &action);
         }
-        changes.iter().for_each(|change| self.topics.record(CLUSTER, at.now_ms, change));
+        for change in &changes {
+            self.topics.record(CLUSTER, at.now_ms, change);
+        }
         outcome
     }
 
@@ -53,7 +55,7 @@ impl State {
         self.topics.last_event_id()
     }
 
-    /// The stored events after an id, oldest first.
+    /// Iterates over the stored events after `id`, oldest first.
     pub fn events_after(&self, id: u64) -> impl Iterator<Item = Event> {
         self.topics.event_records(id).filter_map(|(_, record)| Event::decode(record))
     }

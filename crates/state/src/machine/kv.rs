@@ -7,23 +7,23 @@ use longshore_wire::kv::KvEntry;
 use longshore_wire::{Code, Failure};
 use std::sync::Arc;
 
-/// Smallest quota of the key-value store: room for a key and a value at their limits.
+/// The smallest allowed quota: enough for one key and value of maximum size.
 const MIN_QUOTA: u64 = 2 * 1024 * 1024;
 
 impl State {
-    /// Revision of the last write to the key-value store; 0 before the first.
+    /// The revision of the last write to the key-value store; 0 before the first.
     pub fn kv_revision(&self) -> u64 {
         self.kv.revision()
     }
 
-    /// A key, as this node knows it.
+    /// Reads a key from this replica, which may be stale.
     pub fn kv_get(&self, key: &str) -> Option<KvEntry> {
         self.kv.get(key)
     }
 
-    /// Keys that start with `prefix` and come after `after`, in byte order, and whether more follow.
+    /// Lists the keys that start with `prefix` and sort after `after`, in byte order, and returns whether more follow.
     ///
-    /// At most `limit` entries, [`longshore_wire::kv::MAX_LIST`] in any case, and no more than fit in one message.
+    /// The result is limited by `limit`, by [`longshore_wire::kv::MAX_LIST`], and by the size of one message.
     pub fn kv_list(&self, prefix: &str, after: Option<&str>, limit: u32) -> (Vec<KvEntry>, bool) {
         self.kv.list(prefix, after, limit)
     }
@@ -31,27 +31,27 @@ impl State {
     /// The changes of the key-value store after a revision, oldest first, without gaps.
     ///
     /// # Errors
-    /// When some of them are not kept any more, or are older than the snapshot from which this node started.
+    /// If some of the changes were compacted, or predate the snapshot from which this node started.
     pub fn kv_changes(&self, after: u64) -> Result<impl Iterator<Item = &KvRecord>, KvGap> {
         self.kv.changes(after)
     }
 
-    /// The last revision whose change is not kept any more.
+    /// The revision of the newest compacted change.
     pub fn kv_compacted(&self) -> u64 {
         self.kv.compacted()
     }
 
-    /// Bytes of keys and values in the key-value store, and its quota.
+    /// The total bytes of keys and values in the key-value store, and its quota.
     pub fn kv_usage(&self) -> (u64, u64) {
         self.kv.usage()
     }
 
-    /// All leases, each with the number of its keys.
+    /// Iterates over all leases, each with its number of keys.
     pub fn leases(&self) -> impl Iterator<Item = (Lease, usize)> {
         self.kv.leases()
     }
 
-    /// A lease with its keys.
+    /// Looks up a lease and its keys.
     pub fn lease(&self, id: u64) -> Option<(Lease, impl Iterator<Item = &str>)> {
         self.kv.lease(id)
     }

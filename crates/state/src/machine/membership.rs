@@ -1,4 +1,4 @@
-//! Founding a cluster and removing nodes, which change several rooms.
+//! Commands that span several modules: bootstrapping the cluster and removing nodes.
 
 use crate::auth::credentials::founding;
 use crate::machine::State;
@@ -40,8 +40,8 @@ impl State {
         Ok(Reply::Done)
     }
 
-    /// Whether a node is an ephemeral worker without a session, and none of its tasks may run on unseen while another worker gets
-    /// it: those of instances that run on all workers never move.
+    /// Whether a node may be removed automatically: it is a disconnected ephemeral worker with no pinned data, and no
+    /// exclusive task that could still be running. Tasks of `--on all` never move, so they do not matter.
     pub fn may_forget(&self, node: &Node) -> bool {
         node.ephemeral
             && node.state == NodeState::NotConnected

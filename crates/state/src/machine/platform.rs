@@ -1,4 +1,5 @@
-//! A worker's `arch` and `os`. They have their own command, since the cluster's level may rise after the worker has registered.
+//! A worker's `arch` and `os`. They have their own command, because the cluster may only reach the feature level for
+//! them after the worker has registered.
 
 use crate::command::Command;
 use crate::machine::State;
@@ -7,15 +8,15 @@ use longshore_wire::level::SERVICES;
 use longshore_wire::{Code, Failure, Labels, NodeId};
 use std::sync::Arc;
 
-/// Bytes of both labels.
+/// Size limit of both labels together.
 const MAX_PLATFORM: usize = 64;
 
 impl State {
-    /// The command that records what a worker has reported, if the record differs and the cluster can store it.
+    /// The command that records a worker's reported platform, if the record differs and the cluster can store it.
     pub fn platform_update(&self, node: NodeId, platform: &Labels) -> Option<Command> {
         let record = self.node(node).filter(|record| record.is_worker())?;
-        let is_due = self.level() >= SERVICES && *record.platform != *platform && is_platform(platform);
-        is_due.then(|| Command::SetPlatform { node, platform: platform.clone() })
+        let needs_update = self.level() >= SERVICES && *record.platform != *platform && is_platform(platform);
+        needs_update.then(|| Command::SetPlatform { node, platform: platform.clone() })
     }
 
     pub(super) fn set_platform(&mut self, node: NodeId, platform: &Labels) -> Outcome {
@@ -27,7 +28,8 @@ impl State {
     }
 }
 
-/// An earlier release reports nothing. The machine is the same, so its record stays.
+/// Whether the labels are a valid platform. Older releases report none, which leaves the recorded platform in place,
+/// since the machine is the same.
 fn is_platform(labels: &Labels) -> bool {
     labels.items().eq(["arch", "os"]) && labels.to_string().len() <= MAX_PLATFORM
 }

@@ -1,4 +1,4 @@
-//! The command that brings a worker's report into the log.
+//! Builds the Raft command for a worker's report.
 
 use crate::command::Command;
 use crate::machine::State;
@@ -7,7 +7,7 @@ use longshore_wire::task::TaskStatus;
 use longshore_wire::{Epoch, NodeId, TaskId};
 
 impl State {
-    /// The command that commits a report of all tasks of a worker, unless that would change nothing.
+    /// The command that commits a worker's full report; `None` if it would change nothing.
     pub fn report_command(
         &self,
         node: NodeId,
@@ -15,11 +15,12 @@ impl State {
         reported: &[TaskStatus],
         ended: Vec<(TaskId, u64)>,
     ) -> Option<Command> {
-        let ((tasks, gone), adopts) = (self.news(node, reported, &ended), self.would_adopt(node, reported));
+        let (tasks, gone) = self.news(node, reported, &ended);
+        let adopts = self.would_adopt(node, reported);
         if !adopts && tasks.is_empty() && gone.is_empty() {
             return None;
         }
-        // Adoption after a restore needs the tasks that the state does not know, too.
+        // Adoption after a restore also needs the tasks that the state does not know.
         Some(if adopts || self.level() < HEARTBEATS {
             Command::ReportTasks { node, epoch, tasks: reported.to_vec(), ended }
         } else {

@@ -1,6 +1,6 @@
-//! The same cluster under a new control group, after a restored snapshot or a lost quorum.
+//! Moves the state to a new control group, when a snapshot is restored or a lost quorum is recovered.
 
-use crate::auth::credentials::Holder;
+use crate::auth::credentials::{Credential, Holder};
 use crate::event::{CLUSTER, NewEvent};
 use crate::flows::tasks::Task;
 use crate::machine::State;
@@ -10,27 +10,20 @@ use longshore_wire::level::TOPICS;
 use longshore_wire::{NodeId, Role};
 use std::sync::Arc;
 
-/// How much there is of everything.
+/// The number of objects of each kind in the state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Counts {
-    /// Control nodes.
     pub control_nodes: usize,
-    /// Workers.
     pub workers: usize,
-    /// Credentials, revoked ones too.
+    /// Includes revoked credentials.
     pub credentials: usize,
-    /// Apps.
     pub apps: usize,
-    /// Started flows.
     pub instances: usize,
-    /// Tasks.
     pub tasks: usize,
-    /// Keys.
     pub keys: usize,
 }
 
 impl State {
-    /// How much there is of everything.
     pub fn counts(&self) -> Counts {
         Counts {
             control_nodes: self.controls().count(),
@@ -43,11 +36,13 @@ impl State {
         }
     }
 
-    /// Prepares the state for a new group with one control node, as if by log entry `index`. Cluster id, credentials, workers,
-    /// apps, flows and keys stay, and counters jump ahead. All control nodes are removed; a control credential that only `former` could use
-    /// becomes `founder`'s. Every slot gets its next owner under an epoch above `epoch`: workers obey no lower epoch than the
-    /// highest they have seen, and this state may be older than that. All outcomes are forgotten, because the old group may
-    /// have carried out requests that this state does not know.
+    /// Prepares the state for a new control group with a single node, as if by log entry `index`.
+    ///
+    /// - The cluster id, credentials, workers, apps, flows and keys are preserved, and counters jump ahead.
+    /// - All control nodes are removed. A control credential bound to `old_node` is rebound to `new_node`.
+    /// - Every slot's next owner gets an epoch above `epoch`. Workers reject epochs below the highest that they have
+    ///   seen, and this state may be older than that.
+    /// - All cached outcomes are evicted, because the old group may have applied requests that this state lacks.
     pub fn restore(&mut self, index: u64, former: Option<NodeId>, founder: NodeId, epoch: u64) {
         self.applied = index;
         self.dedup = Arc::new(self.dedup.forgotten_up_to(index));
@@ -69,9 +64,11 @@ impl State {
             self.unregister(index, &node);
         }
         let former = former.map(Holder::Node);
-        let own = |role, holder: &Option<Holder>| role == Role::Control && holder.is_some() && *holder == former;
+        let is_rebound = |credential: &&Credential| {
+            credential.role == Role::Control && credential.holder.is_some() && credential.holder == former
+        };
         let names: Vec<String> =
-            self.credentials().filter(|each| own(each.role, &each.holder)).map(|each| each.name.clone()).collect();
+            self.credentials().filter(is_rebound).map(|credential| credential.name.clone()).collect();
         for name in names {
             if let Some(credential) = self.credentials.get_mut(&name) {
                 Arc::make_mut(credential).holder = Some(Holder::Node(founder));
@@ -80,16 +77,17 @@ impl State {
         self.cancel_deletions();
         self.ring.reset_owners(epoch);
         self.hold_exclusive_tasks();
-        let stamp = self.stamp;
+        let snapshot_revision = self.stamp;
         self.skip_counters(epoch);
-        self.begin_lost_history(stamp);
+        self.begin_lost_history(snapshot_revision);
     }
 
-    /// The old group may have given out higher revisions and fencing numbers than this state knows: but not a million a second.
+    /// Advances all counters past any value that the old group can have issued, assuming fewer than a million revisions
+    /// and fencing numbers per second. `seconds` is the current Unix time.
     fn skip_counters(&mut self, seconds: u64) {
         let least = seconds.saturating_mul(1_000_000).max(self.applied);
         self.stamp = least.max(self.stamp + 1);
-        // The history begins here, so every older watch gets a gap.
+        // The key history restarts here, so every older watch gets a gap.
         self.kv.restore_revision(least.max(self.kv.revision() + 1));
         self.topics.skip_to(least);
         if self.level() >= TOPICS {
@@ -107,14 +105,15 @@ impl State {
         }
     }
 
-    /// Raises the feature level to what a safe restore needs, unless an operator holds it. The restored node is the only member of
-    /// its group, so it would raise the level at its first start anyway.
+    /// Raises the feature level to the minimum for a safe restore, unless an operator is holding it. The restored node
+    /// is its group's only member, so it would raise the level at its first start anyway.
     pub fn raise_level_for_restore(&mut self) {
         if self.level() < DURABLE_WORKERS
             && !self.is_level_held()
             && let Some(cluster) = self.cluster.as_mut().map(Arc::make_mut)
         {
-            (cluster.level, cluster.level_release) = (DURABLE_WORKERS, env!("CARGO_PKG_VERSION").to_owned());
+            cluster.level = DURABLE_WORKERS;
+            cluster.level_release = env!("CARGO_PKG_VERSION").to_owned();
         }
     }
 }
@@ -125,21 +124,25 @@ mod tests {
     use longshore_wire::{NodeId, SLOTS, Slot};
 
     #[test]
-    fn only_the_control_nodes_go() {
+    fn restore_removes_only_control_nodes() {
         let before = full();
         let mut after = before.clone();
-        let (index, founder) = (before.applied() + 1, NodeId::from_u128(99));
-        after.restore(index, None, founder, 1_000_000);
-        let (was, is) = (before.counts(), after.counts());
-        assert!(was.control_nodes > 0 && was.workers > 0 && was.keys > 0, "{was:?}");
-        assert_eq!(is.control_nodes, 0);
-        assert_eq!(crate::Counts { control_nodes: was.control_nodes, ..is }, was);
+        let index = before.applied() + 1;
+        let restoring_node = NodeId::from_u128(99);
+        after.restore(index, None, restoring_node, 1_000_000);
+        let old = before.counts();
+        let new = after.counts();
+        assert!(old.control_nodes > 0 && old.workers > 0 && old.keys > 0, "{old:?}");
+        assert_eq!(new.control_nodes, 0);
+        assert_eq!(crate::Counts { control_nodes: old.control_nodes, ..new }, old);
         assert_eq!((after.applied(), after.kv_revision()), (index, 1_000_000_000_000));
         assert!(after.kv_changes(before.kv_revision()).is_err(), "a watch gets a gap");
         let replaced = before.controls().map(|node| node.id).collect();
         assert_eq!(after.cluster(), Some(&crate::Cluster { replaced, ..before.cluster().unwrap().clone() }));
         assert!((0..SLOTS).all(|number| after.ring().owner(Slot(number)).is_none()));
-        after.ring.set_owners(&[founder]);
-        assert!(after.ring().owner(Slot(0)).is_some_and(|(owner, epoch)| owner == founder && epoch.0 > 1_000_000));
+        after.ring.set_owners(&[restoring_node]);
+        assert!(
+            after.ring().owner(Slot(0)).is_some_and(|(owner, epoch)| owner == restoring_node && epoch.0 > 1_000_000)
+        );
     }
 }

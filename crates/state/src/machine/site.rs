@@ -1,4 +1,4 @@
-//! The state as a site token sees it.
+//! Filters the state for site tokens.
 
 use crate::flows::tasks::Task;
 use crate::machine::State;
@@ -8,21 +8,24 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 impl State {
-    /// A copy for reading in which only these exist: the nodes that the [trusted selector](Selector::parse_trusted) matches, their
-    /// tasks, the instances and apps of those tasks, and apps without flows. So no look-up or error can name anything else.
+    /// A read-only copy that contains only the nodes that the [trusted selector](Selector::parse_trusted) matches,
+    /// their tasks, the instances and apps of those tasks, and apps without flows. No lookup or error can reveal
+    /// anything else.
     ///
-    /// Keys, topics and credentials are not filtered: they belong to no node.
+    /// Keys, topics and credentials are not filtered, because they do not belong to a node.
     #[must_use]
     pub fn of_site(&self, selector: &Selector) -> Self {
         let mut site = self.clone();
         let Nodes { applied, stamp, cluster, ring, .. } = self.below.below.below.clone();
         site.below.below.below = Nodes { applied, stamp, cluster, ring, ..Nodes::default() };
-        (site.instances, site.tasks, site.tasks_by_node) = Default::default();
+        site.instances.clear();
+        site.tasks.clear();
+        site.tasks_by_node.clear();
         let mut apps = BTreeSet::new();
         for node in self.nodes().filter(|node| node.matches_trusted(selector)) {
             site.insert_node(node.clone());
             for task in self.tasks_on(node.id) {
-                // The note names the worker that has the data.
+                // The original note names the worker that has the data, which may be outside the site.
                 let data_note = task.data_note.as_ref().map(|_| "some of its data is on another worker".to_owned());
                 site.insert_task(Task { data_note, ..task.clone() });
                 if let Some(instance) = self.instances.get(&task.instance) {
@@ -31,12 +34,12 @@ impl State {
                 apps.insert(&task.app);
             }
         }
-        // A request runs the app's code on the worker, with access to the app's keys.
-        let only_answers = |name: &str| {
-            self.app(name).is_some_and(|app| app.versions.values().all(|each| each.manifest.flows.is_empty()))
+        // Other apps are hidden, because a request runs the app's code on the worker with access to the app's keys.
+        let has_no_flows = |name: &str| {
+            self.app(name).is_some_and(|app| app.versions.values().all(|version| version.manifest.flows.is_empty()))
         };
-        let kept = self.apps.iter().filter(|(name, _)| apps.contains(name) || only_answers(name));
-        site.apps = kept.map(|(name, app)| (name.clone(), Arc::clone(app))).collect();
+        let visible = self.apps.iter().filter(|(name, _)| apps.contains(name) || has_no_flows(name));
+        site.apps = visible.map(|(name, app)| (name.clone(), Arc::clone(app))).collect();
         site
     }
 }

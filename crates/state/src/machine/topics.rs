@@ -1,4 +1,4 @@
-//! Commands of topics, and transactions, which span keys and topics.
+//! Topic commands, and transactions, which span keys and topics.
 
 use crate::kv::check_txn;
 use crate::machine::{ROOM, State};
@@ -9,7 +9,6 @@ use longshore_wire::topic::Append;
 use longshore_wire::{Code, Failure};
 
 impl State {
-    /// The topics.
     pub const fn topics(&self) -> &Topics {
         &self.topics
     }
@@ -19,7 +18,8 @@ impl State {
         self.topics.append(append, at.now_ms).map(Reply::Appended)
     }
 
-    /// All or nothing: the topics change in a clone, which is dropped if any operation is refused.
+    /// Applies a transaction atomically. Topics are changed in a clone, which is discarded if any operation is
+    /// rejected.
     pub(super) fn txn(&mut self, at: At, txn: &Txn) -> Outcome {
         check_txn(txn)?;
         let room = txn.operations().try_fold(at.room, |room, op| match op {
@@ -27,7 +27,7 @@ impl State {
             _ => Ok(room),
         })?;
         let mut topics = self.topics.clone();
-        // Alone in its entry, a transaction within the limits must never be told to try again.
+        // The first reply in an entry gets the full budget, so that a transaction within the limits can always succeed.
         let room = if at.room == ROOM { ROOM } else { room };
         let reply = self.kv.txn(txn, room, |op| match op {
             TxnOp::Append(append) => topics.append(append, at.now_ms).map(KvReply::Appended),
@@ -38,11 +38,11 @@ impl State {
         Ok(Reply::Txn(reply))
     }
 
-    /// The room that is left for replies after the largest one that this append can have.
+    /// The reply budget that remains after the largest reply that this append can produce.
     fn room_after(&self, room: usize, append: &Append) -> Result<usize, Failure> {
         let partitions = self.topics.get(&append.topic).map_or(0, |topic| topic.partitions() as usize);
-        // Not certain: another copy of the same request may still be under way.
-        let busy = || Failure::unknown(Code::Busy, "too many large replies at once; send the same request again");
+        // The outcome is unknown, because another copy of the same request may still be in flight.
+        let busy = || Failure::unknown(Code::Busy, "too many large replies at once; retry the same request");
         room.checked_sub(append.records.len().min(partitions) * RANGE_BYTES).ok_or_else(busy)
     }
 

@@ -1,47 +1,44 @@
-//! The cluster record. It is stored as one, so it also holds a few fields that the rooms above maintain.
+//! The cluster record. It is stored as a unit, so it also holds a few fields that higher layers maintain.
 
 use longshore_wire::{ClusterId, NodeId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-/// The cluster itself.
+/// The cluster's identity and settings.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cluster {
-    /// Its id.
     pub id: ClusterId,
-    /// Its name.
     pub name: String,
-    /// How many voters it should have.
     pub voters_wanted: u32,
-    /// When it was founded, in Unix milliseconds.
+    /// Bootstrap time in Unix milliseconds.
     pub founded_ms: u64,
     /// How many bytes of keys and values the key-value store may hold; `None` for the default.
     pub kv_quota: Option<u64>,
-    /// How many writes to it the whole cluster accepts in a second; `None` for no limit.
+    /// The cluster-wide limit of key-value writes per second; `None` for no limit.
     pub kv_write_limit: Option<u32>,
     /// How many workers may register with one credential; `None` for the default.
     pub worker_limit: Option<u32>,
-    /// The feature level in force: no command in the log needs a higher one.
+    /// The current feature level. No command in the log needs a higher one.
     pub level: u32,
-    /// A release that knows this level.
+    /// A release that supports this level.
     pub level_release: String,
-    /// The control nodes from before a recovery. Their log could overwrite what was written since.
+    /// The control nodes from before a recovery. They are banned, because their logs could overwrite newer writes.
     pub replaced: BTreeSet<NodeId>,
     /// Set from a restore until the leases of the old control group have expired.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lease_wait: bool,
-    /// Set by a restore.
+    /// Set by a restore, and filled in from workers' reports.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lost_history: Option<LostHistory>,
-    /// The apps that were removed last, the newest first.
+    /// The most recently removed apps, newest first.
     pub removed_apps: Vec<String>,
-    /// The last removals of apps, oldest first, with the fate of their data.
+    /// The most recent app removals, oldest first, with when their data is deleted.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub removals: Vec<AppRemoval>,
 }
 
-/// One `app remove`.
+/// The record of one `app remove`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AppRemoval {
     pub(crate) app: String,
@@ -52,23 +49,23 @@ pub struct AppRemoval {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Deletion {
-    /// At this time, in Unix milliseconds.
+    /// The data is deleted at this Unix time in milliseconds.
     At(u64),
     Purge,
     Cancelled,
 }
 
-/// What workers have reported of the time between a snapshot and its restore.
+/// The runs that workers have reported from the time between a snapshot and its restore.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LostHistory {
     pub(crate) revisions: Range<u64>,
-    /// By instance.
+    /// The newest reported run, by instance name or task id.
     pub(crate) newest: BTreeMap<String, LastRun>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LastRun {
     pub(crate) revision: u64,
-    /// Its worker, kept for the next start of an instance that the snapshot lacks or has stopped.
+    /// The run's worker, if the snapshot lacks the instance or has it stopped. The next start prefers that worker.
     pub(crate) unplaced: Option<NodeId>,
 }

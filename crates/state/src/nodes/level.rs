@@ -8,12 +8,12 @@ use longshore_wire::{Code, Failure, NodeId, RequestId, Role};
 use std::sync::Arc;
 
 impl Node {
-    /// Its release without the build.
+    /// The node's release without the build suffix.
     pub fn version(&self) -> &str {
         self.release.split_once('+').map_or(&self.release, |(version, _)| version)
     }
 
-    /// What its binary was built from; release 0.1.0 does not say.
+    /// The build suffix of the node's release. Release 0.1.0 does not report one.
     pub fn build(&self) -> Option<&str> {
         self.release.split_once('+').map(|(_, build)| build)
     }
@@ -24,46 +24,46 @@ impl Node {
     }
 }
 
-/// The program is older than the state.
+/// The binary is too old for the cluster's feature level.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the cluster uses feature level {level}, and this program knows only level {known}; install release {release} of longshore or a newer one"
+    "the cluster uses feature level {level}, and this program knows only level {supported}; install release {release} of longshore or a newer one"
 )]
 pub struct TooOld {
     /// The cluster's level.
     pub level: u32,
-    /// The level that the program knows.
-    pub known: u32,
-    /// A release that knows the cluster's level.
+    /// The highest level that the binary supports.
+    pub supported: u32,
+    /// A release that supports the cluster's level.
     pub release: String,
 }
 
 impl Nodes {
-    /// The feature level in force.
+    /// The cluster's current feature level.
     pub fn level(&self) -> u32 {
         self.cluster().map_or(FIRST, |cluster| cluster.level)
     }
 
-    /// Whether a program that knows this level can go on with the state.
+    /// Checks that a binary that supports this level can use the state.
     ///
     /// # Errors
-    /// [`TooOld`] when it cannot.
-    pub fn check_program(&self, known: u32) -> Result<(), TooOld> {
+    /// [`TooOld`] if the cluster's level is higher.
+    pub fn check_program(&self, supported: u32) -> Result<(), TooOld> {
         match self.cluster() {
-            Some(cluster) if cluster.level > known => {
-                Err(TooOld { level: cluster.level, known, release: cluster.level_release.clone() })
+            Some(cluster) if cluster.level > supported => {
+                Err(TooOld { level: cluster.level, supported, release: cluster.level_release.clone() })
             }
             _ => Ok(()),
         }
     }
 
-    /// The control nodes that keep the feature level below what others know.
+    /// The control nodes that support a lower level than others, and so prevent the cluster's level from rising.
     pub fn holding_back(&self) -> impl Iterator<Item = &Node> {
         let highest = self.controls().map(|node| node.level).max();
         self.controls().filter(move |node| Some(node.level) < highest)
     }
 
-    /// The level to which the feature level can be raised: all control nodes know it.
+    /// The highest level that all control nodes support, if it is above the current one.
     pub fn next_level(&self) -> Option<u32> {
         self.controls().map(|node| node.level).min().filter(|level| *level > self.level())
     }
@@ -88,7 +88,8 @@ impl Nodes {
         let release = self.controls().next().map(|node| node.release.clone());
         if let (Some(cluster), Some(release)) = (&mut self.cluster, release) {
             let cluster = Arc::make_mut(cluster);
-            (cluster.level, cluster.level_release) = (level, release);
+            cluster.level = level;
+            cluster.level_release = release;
         }
         Ok(Reply::Done)
     }

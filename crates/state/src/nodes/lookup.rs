@@ -1,29 +1,29 @@
-//! Finds the node that an operator names.
+//! Resolves the node names and ids that operators type.
 //!
-//! A machine with both roles has two records, a control node and a worker, which share its name. The name means the worker,
-//! unless the caller needs the control node. An id always means one record.
+//! A machine with both roles has two records with the same name: a control node and a worker. The name resolves to the
+//! worker, unless the caller asks for the control node. An id always identifies one record.
 
 use crate::nodes::Nodes;
 use crate::nodes::record::Node;
 use longshore_wire::{Code, Failure, NodeId, Role, ShortId};
 use std::collections::BTreeSet;
 
-/// How many candidates an ambiguity names.
+/// Maximum number of candidates that the error for an ambiguous name lists.
 const SHOWN_CANDIDATES: usize = 5;
 
 impl Nodes {
-    /// The node that an operator means: its name, its node id, its short id, or a prefix of its node id.
+    /// Looks up a node by name, node id, short id, or node id prefix.
     ///
     /// # Errors
-    /// [`Code::NotFound`] when there is none, [`Code::Conflict`] with the candidates when there are several.
+    /// [`Code::NotFound`] if no node matches, [`Code::Conflict`] with the candidates if several do.
     pub fn find_node(&self, text: &str) -> Result<&Node, Failure> {
         self.find_node_as(text, Role::Worker)
     }
 
-    /// The same, but among nodes with one name it prefers the one with `role`.
+    /// Like [`Self::find_node`], but prefers the node with `role` among nodes with the same name.
     ///
     /// # Errors
-    /// As [`Self::find_node`].
+    /// The same as [`Self::find_node`].
     pub fn find_node_as(&self, text: &str, role: Role) -> Result<&Node, Failure> {
         let found = self.candidates(text);
         let with_role: Vec<&Node> = found.iter().copied().filter(|node| node.roles.contains(&role)).collect();
@@ -34,10 +34,10 @@ impl Nodes {
         }
     }
 
-    /// All records of the machine that an operator means, the control node first.
+    /// Looks up all records of a machine, with the control node first.
     ///
     /// # Errors
-    /// As [`Self::find_node`].
+    /// The same as [`Self::find_node`].
     pub fn find_machine(&self, text: &str) -> Result<Vec<&Node>, Failure> {
         let mut found = self.candidates(text);
         found.sort_by_key(|node| node.is_worker());
@@ -54,21 +54,22 @@ impl Nodes {
         others.next().filter(|other| other.roles.is_disjoint(&node.roles) && others.next().is_none())
     }
 
-    /// A number is never taken for a prefix: `1`, a removed node, must not mean node 12.
+    /// The nodes that `text` may refer to. A number is never treated as an id prefix, so that the short id `1` of a
+    /// removed node does not resolve to another node.
     fn candidates(&self, text: &str) -> Vec<&Node> {
         let id = text.to_ascii_uppercase();
-        let by_id = id.parse::<NodeId>().ok().filter(|known| known.to_string() == id);
-        let short_id = text.parse().ok().map(ShortId).filter(|known| known.to_string() == text);
+        let by_id = id.parse::<NodeId>().ok().filter(|parsed| parsed.to_string() == id);
+        let short_id = text.parse().ok().map(ShortId).filter(|parsed| parsed.to_string() == text);
         let by_short_id = short_id.and_then(|short_id| self.short_ids.get(&short_id).copied());
         let by_name = self.named(text).map(|node| node.id);
         let exact: BTreeSet<NodeId> = by_name.chain(by_id).chain(by_short_id).collect();
         let mut found: Vec<&Node> = exact.into_iter().filter_map(|id| self.node(id)).collect();
         if found.is_empty() {
-            // OpenSSH writes the names of hosts in small letters.
+            // OpenSSH converts host names to lower case.
             found = self.nodes().filter(|node| node.name.eq_ignore_ascii_case(text)).collect();
         }
-        let number = !text.starts_with('0') && text.bytes().all(|byte| byte.is_ascii_digit());
-        if found.is_empty() && !number {
+        let is_number = !text.starts_with('0') && text.bytes().all(|byte| byte.is_ascii_digit());
+        if found.is_empty() && !is_number {
             found = self.nodes().filter(|node| node.id.to_string().starts_with(&id)).collect();
         }
         found
@@ -79,7 +80,7 @@ fn unresolved(text: &str, candidates: &[&Node]) -> Failure {
     if candidates.is_empty() {
         return Failure::new(Code::NotFound, format!("no node '{text}'; see `longshore node list`"));
     }
-    let shown: Vec<String> = candidates
+    let listed: Vec<String> = candidates
         .iter()
         .take(SHOWN_CANDIDATES)
         .map(|node| format!("{} (short id {}, {})", node.name, node.short_id, node.id))
@@ -88,5 +89,5 @@ fn unresolved(text: &str, candidates: &[&Node]) -> Failure {
         0 => String::new(),
         rest => format!(" and {rest} more"),
     };
-    Failure::new(Code::Conflict, format!("'{text}' can mean several nodes: {}{more}", shown.join(", ")))
+    Failure::new(Code::Conflict, format!("'{text}' matches several nodes: {}{more}", listed.join(", ")))
 }

@@ -1,4 +1,4 @@
-//! The record of a node, and what it registers with.
+//! Node records, and the data with which nodes register.
 
 use longshore_wire::credential::Verifier;
 use longshore_wire::peer::Join;
@@ -8,68 +8,68 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// A node: control node, worker, or both in one process. Fields in an `Arc` change only when it registers, and are shared by
-/// the older copies that the history of events keeps.
+/// A control node, a worker, or both in one process. The fields in an `Arc` rarely change, and are shared with the
+/// older copies that the history of membership events retains.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Node {
-    /// Its id.
     pub id: NodeId,
-    /// Its name. Names are for people and may repeat.
+    /// A display name, which need not be unique.
     pub name: String,
-    /// Its short id, unique in the cluster.
+    /// Unique among the cluster's current nodes.
     pub short_id: ShortId,
-    /// Rises with every boot.
+    /// Increases each time the node restarts.
     pub generation: Generation,
-    /// The boot under which it last registered, by role.
+    /// The boot id under which the node last registered, by role.
     pub boots: Arc<BTreeMap<Role, RequestId>>,
-    /// What it is.
     pub roles: Arc<BTreeSet<Role>>,
-    /// What an operator wants it to do (workers).
+    /// The state that an operator has requested (workers).
     pub wanted: WantedState,
-    /// How long its tasks may take to end while it is drained, in milliseconds; `None` for the usual time.
+    /// How long tasks may take to stop while the worker is drained, in milliseconds; `None` for the default.
     pub grace_ms: Option<u64>,
-    /// State as a worker, as last reported; [`NodeState::Launching`] until its owner reports one. `node_state` is what may
-    /// be shown.
+    /// The worker's last reported state; [`NodeState::Launching`] until its owner reports one. For display, use
+    /// `node_state` instead.
     pub state: NodeState,
-    /// Epoch of the owner that reported `state` and `via` (workers). A newer owner has not reported yet.
+    /// The epoch of the owner that reported `state` and `via` (workers). If the slot's epoch is higher, the new owner
+    /// has not reported yet.
     pub reported_epoch: Epoch,
-    /// The labels in its configuration (workers).
+    /// The labels from the node's own configuration (workers).
     pub labels: Arc<Labels>,
-    /// The labels that operators have given it. They win over those in its configuration.
+    /// The labels that operators have set. They override those from the configuration.
     pub set_labels: Arc<Labels>,
-    /// The labels `arch` and `os`, as it has reported them (workers). All other labels win over them.
+    /// The reported labels `arch` and `os` (workers). All other labels override them.
     #[serde(default, skip_serializing_if = "longshore_wire::data::is_default")]
     pub platform: Arc<Labels>,
-    /// Release of its program.
+    /// The release of the node's binary.
     pub release: String,
-    /// The highest feature level that its binary knows; 0 for a worker until it is recorded. See [`Node::known_level`].
+    /// The highest feature level that the binary supports; 0 for a worker until it is recorded. See
+    /// [`Node::known_level`].
     pub level: u32,
-    /// The credential with which it registered (workers).
+    /// The credential with which the node registered (workers).
     pub credential: Arc<str>,
-    /// Number of the secret with which it registered (workers).
+    /// The number of the secret with which the node registered (workers).
     pub secret: u32,
-    /// The secrets that it has made for itself, oldest first (workers).
+    /// The secrets that the node has generated for itself, oldest first (workers).
     pub own_secrets: Arc<[StoredSecret]>,
-    /// Whether it is forgotten some time after it was lost (workers).
+    /// Whether the node is removed automatically some time after it disconnects (workers).
     pub ephemeral: bool,
-    /// Runtimes that it offers (workers).
+    /// The runtimes that the node offers (workers).
     pub runtimes: Arc<[String]>,
-    /// Where it can be dialled.
+    /// The addresses at which the node accepts connections.
     pub addresses: Arc<[ClusterUri]>,
-    /// Its session with its owner (workers).
+    /// The session with the node's owner, if there is one (workers).
     pub via: Option<Via>,
-    /// Another live process that has its node id (workers).
+    /// Another running process that uses the same node id (workers).
     pub clone: Option<CloneAlarm>,
-    /// Set while it gets no leases (workers).
+    /// Set while the node is denied new leases (workers).
     pub closing: Option<Closing>,
-    /// Whether it is connected to the leader (control nodes).
+    /// Whether the node is connected to the leader (control nodes).
     pub alive: bool,
-    /// Unix milliseconds of the last change of `state` or `alive`. For a node that is away: when it was last heard of.
+    /// When `state` or `alive` last changed, in Unix milliseconds. For a disconnected node, when it was last seen.
     pub since_ms: u64,
 }
 
 impl Node {
-    /// A node of which nothing else is known.
+    /// Creates a record with default values for everything but the id and name.
     pub(crate) fn new(id: NodeId, name: String) -> Self {
         Self {
             id,
@@ -101,88 +101,83 @@ impl Node {
         }
     }
 
-    /// Whether it is a control node.
     pub fn is_control(&self) -> bool {
         self.roles.contains(&Role::Control)
     }
 
-    /// Whether it is a worker.
     pub fn is_worker(&self) -> bool {
         self.roles.contains(&Role::Worker)
     }
 
-    /// A label's value, `None` for a flag; `None` without the label. `name` is that of an item, or `item;key`.
+    /// Looks up a label by `item` or `item;key`. Returns `None` if it is absent, and `Some(None)` if it has no value.
     pub fn label(&self, name: &str) -> Option<Option<&str>> {
         self.set_labels.get(name).or_else(|| self.labels.get(name)).or_else(|| self.platform.get(name))
     }
 
-    /// Whether its tasks are being ended: it has told them so.
+    /// Whether the worker is drained and has started to stop its tasks.
     pub fn is_draining(&self) -> bool {
         self.wanted == WantedState::Drained && matches!(self.state, NodeState::Stopping | NodeState::Stopped)
     }
 
-    /// Whether it has no session with its owner (workers).
+    /// Whether the worker has no session with its owner.
     pub fn is_away(&self) -> bool {
         matches!(self.state, NodeState::Launching | NodeState::NotConnected)
     }
 
-    /// Whether it takes new tasks.
+    /// Whether new tasks may be placed on the worker.
     pub(crate) fn takes_tasks(&self) -> bool {
         self.state == NodeState::Ready && self.wanted == WantedState::Ready
     }
 
-    /// The slot of the ring that it hashes to.
+    /// The ring slot that the node's id hashes to.
     pub fn slot(&self) -> Slot {
         self.id.slot()
     }
 
-    /// The boot under which it last registered in `role`.
+    /// The boot id under which the node last registered in `role`.
     pub fn boot(&self, role: Role) -> Option<RequestId> {
         self.boots.get(&role).copied()
     }
 }
 
-/// A worker is not connected, and the leader waits for the end of its leases.
+/// The phase in which a worker is disconnected and the leader is waiting for its leases to expire.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Closing {
-    /// Tells this closing from earlier ones.
+    /// Distinguishes this closing from earlier ones.
     pub revision: u64,
-    /// When the wait ends, in Unix milliseconds. Only for people: each leader measures the time itself.
+    /// When the wait is over, in Unix milliseconds. For display only, since each leader measures the time itself.
     pub until_ms: u64,
 }
 
-/// How a worker is connected.
+/// How a worker is connected to its owner.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Via {
-    /// The session's transport.
     pub transport: String,
     /// The worker's address as its owner sees it.
     pub remote: Option<String>,
 }
 
-/// A second live process with a worker's node id.
+/// A second running process that uses a worker's node id.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CloneAlarm {
-    /// Its boot.
+    /// The other process's boot id.
     pub boot: RequestId,
-    /// Where it comes from, as the owner sees it.
+    /// The other process's address as the owner sees it.
     pub remote: Option<String>,
 }
 
-/// A control node as it registers.
+/// The data with which a control node registers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ControlNode {
-    /// Who.
     pub node: NodeId,
-    /// Its name.
     pub name: String,
-    /// Random per process start: a change raises the generation.
+    /// Random for each process start. A new value increases the node's generation.
     pub boot: RequestId,
-    /// Where others can dial it.
+    /// The addresses at which the node accepts connections.
     pub addresses: Vec<ClusterUri>,
-    /// Release of its program.
+    /// The release of the node's binary.
     pub release: String,
-    /// The highest feature level that its program knows.
+    /// The highest feature level that the binary supports.
     pub level: u32,
 }
 
@@ -193,41 +188,38 @@ impl From<Join> for ControlNode {
     }
 }
 
-/// A worker as it registers.
+/// The data with which a worker registers.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct WorkerNode {
-    /// Who.
     pub node: NodeId,
-    /// Its name.
     pub name: String,
-    /// Random per process start: a change raises the generation.
+    /// Random for each process start. A new value increases the node's generation.
     pub boot: RequestId,
-    /// Its labels.
+    /// The labels from the worker's configuration.
     pub labels: Labels,
-    /// Release of its program.
+    /// The release of the worker's binary.
     pub release: String,
-    /// Runtimes that it offers.
+    /// The runtimes that the worker offers.
     pub runtimes: Vec<String>,
-    /// Where it can be dialled; empty for a worker without listening port.
+    /// The addresses at which the worker accepts connections; empty if it does not listen.
     pub addresses: Vec<ClusterUri>,
-    /// The credential that it has used.
+    /// The credential with which the worker authenticated.
     pub credential: String,
-    /// Number of the secret that it has used.
+    /// The number of the secret with which the worker authenticated.
     #[serde(default)]
     pub secret: u32,
-    /// Whether it is forgotten some time after it was lost.
+    /// Whether the worker is removed automatically some time after it disconnects.
     pub ephemeral: bool,
 }
 
-/// One secret of a credential, as far as the control side knows it.
+/// One secret of a credential, as the control nodes store it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredSecret {
-    /// Its number; never used twice within a credential.
+    /// Never reused within a credential.
     pub number: u32,
-    /// What checks it.
     pub verifier: Verifier,
-    /// When it was added, in Unix milliseconds.
+    /// Creation time in Unix milliseconds.
     pub created_ms: u64,
-    /// When it was retired, in Unix milliseconds.
+    /// Retirement time in Unix milliseconds.
     pub retired_ms: Option<u64>,
 }

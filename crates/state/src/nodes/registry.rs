@@ -1,4 +1,4 @@
-//! The cluster itself and its nodes: founding, registration, short ids, liveness, removal.
+//! Cluster bootstrap, and the registration, short ids, liveness and removal of nodes.
 
 mod limits;
 
@@ -15,14 +15,14 @@ use longshore_wire::task::NodeState;
 use longshore_wire::{ClusterId, Code, Epoch, Failure, Generation, NodeId, RequestId, Role, ShortId};
 use std::sync::Arc;
 
-/// The short id of a removed node stays reserved for this many log indexes, so that a name in somebody's notes
-/// (`greeter-3`, node 3) does not soon mean another machine.
+/// The short id of a removed node stays reserved for this many log entries, so that a name that someone has noted down
+/// (`greeter-3`, node 3) does not immediately refer to another machine.
 pub const SHORT_ID_RESERVED: u64 = 1_000;
-/// Voters of a new cluster.
+/// The desired number of voters in a new cluster.
 const DEFAULT_VOTERS: u32 = 3;
-/// Most voters: each write waits for a majority of them.
+/// Limited because each write waits for a majority of the voters.
 const MAX_VOTERS: u32 = 9;
-/// Longest name of a node or cluster, in bytes.
+/// Length limit of a node or cluster name.
 const MAX_NAME: usize = 128;
 
 impl Nodes {
@@ -32,18 +32,17 @@ impl Nodes {
                 return Ok(Reply::Done);
             }
             let message = format!(
-                "the cluster '{}' ({}) is founded already; a second one needs its own data directories",
+                "the cluster '{}' ({}) is founded already; a second one needs its own data folders",
                 cluster.name, cluster.id
             );
             return Err(Failure::new(Code::Conflict, message));
         }
         check_name("cluster", name)?;
-        let (name, founded_ms) = (name.to_owned(), at.now_ms);
         self.cluster = Some(Arc::new(Cluster {
             id,
-            name,
+            name: name.to_owned(),
             voters_wanted: DEFAULT_VOTERS,
-            founded_ms,
+            founded_ms: at.now_ms,
             kv_quota: None,
             kv_write_limit: None,
             worker_limit: None,
@@ -71,10 +70,10 @@ impl Nodes {
 
     pub(crate) fn register_control(&mut self, at: At, control: &ControlNode) -> Outcome {
         check_control(control)?;
-        let old = |error: TooOld| Failure::new(Code::Unsupported, format!("node '{}': {error}", control.name));
-        self.check_program(control.level).map_err(old)?;
+        let too_old = |error: TooOld| Failure::new(Code::Unsupported, format!("node '{}': {error}", control.name));
+        self.check_program(control.level).map_err(too_old)?;
         let mut node = self.known_or_new(at, control.node);
-        boot(&mut node, Role::Control, control.boot);
+        record_boot(&mut node, Role::Control, control.boot);
         node.name.clone_from(&control.name);
         node.release.clone_from(&control.release);
         node.level = control.level;
@@ -90,7 +89,7 @@ impl Nodes {
         self.check_worker(worker)?;
         let mut node = self.known_or_new(at, worker.node);
         let is_new = !node.is_worker();
-        boot(&mut node, Role::Worker, worker.boot);
+        record_boot(&mut node, Role::Worker, worker.boot);
         node.name.clone_from(&worker.name);
         node.release.clone_from(&worker.release);
         node.labels = Arc::new(worker.labels.clone());
@@ -128,7 +127,9 @@ impl Nodes {
             node.state = state;
             node.since_ms = since_ms;
         }
-        node.closing = node.closing.filter(|_| node.is_away());
+        if !node.is_away() {
+            node.closing = None;
+        }
         node.via = via;
         node.clone = clone;
         Ok(Reply::Done)
@@ -149,8 +150,8 @@ impl Nodes {
     }
 
     pub(crate) fn set_ring(&mut self, owners: &[NodeId]) -> Outcome {
-        let wrong = owners.iter().find(|owner| !self.node(**owner).is_some_and(Node::is_control));
-        if let Some(owner) = wrong {
+        let invalid = owners.iter().find(|owner| !self.node(**owner).is_some_and(Node::is_control));
+        if let Some(owner) = invalid {
             let message = format!("{owner} is no control node, so it cannot own a part of the ring");
             return Err(Failure::new(Code::Invalid, message));
         }
@@ -160,7 +161,7 @@ impl Nodes {
         Ok(Reply::Ring { moved: self.ring.set_owners(owners) })
     }
 
-    /// The first step of a removal, and the last that can fail.
+    /// Removes a node from the ring. This is the first change that a removal makes, and the last one that can fail.
     pub(crate) fn leave_ring(&mut self, node: &Node) -> Result<(), Failure> {
         let owners = self.ring.owners();
         if owners.contains(&node.id) {
@@ -178,7 +179,7 @@ impl Nodes {
         Ok(())
     }
 
-    /// Takes a node out of all indexes, and reserves its short id.
+    /// Removes a node from all indexes, and reserves its short id.
     pub(crate) fn unregister(&mut self, index: u64, node: &Node) {
         self.nodes.remove(&node.id);
         self.names.remove(&(node.name.clone(), node.id));
@@ -187,7 +188,7 @@ impl Nodes {
         self.reserved.insert(node.short_id, index.saturating_add(SHORT_ID_RESERVED));
     }
 
-    /// A worker's record, to be changed.
+    /// Looks up a worker's record for modification.
     pub(crate) fn worker_mut(&mut self, id: NodeId) -> Result<&mut Node, Failure> {
         match self.nodes.get_mut(&id) {
             Some(node) if node.is_worker() => Ok(Arc::make_mut(node)),
@@ -195,6 +196,7 @@ impl Nodes {
         }
     }
 
+    /// A copy of the node's record, or a new record with a free short id.
     fn known_or_new(&mut self, at: At, id: NodeId) -> Node {
         if let Some(node) = self.nodes.get(&id) {
             return node.as_ref().clone();
@@ -208,9 +210,10 @@ impl Nodes {
         reply
     }
 
-    /// Enters a node into all indexes.
+    /// Inserts or replaces a node, and updates all indexes.
     pub(crate) fn insert_node(&mut self, node: Node) {
-        let (id, name) = (node.id, node.name.clone());
+        let id = node.id;
+        let name = node.name.clone();
         self.short_ids.insert(node.short_id, id);
         if node.is_control() {
             self.controls.insert(id);
@@ -221,7 +224,7 @@ impl Nodes {
         self.names.insert((name, id));
     }
 
-    /// The smallest number that is neither in use nor reserved.
+    /// The smallest short id that is neither in use nor reserved.
     fn free_short_id(&mut self, index: u64) -> ShortId {
         if self.reserved.values().any(|until| *until <= index) {
             self.reserved =
@@ -229,7 +232,7 @@ impl Nodes {
         }
         let highest = [self.short_ids.get_max().map(|(id, _)| id.0), self.reserved.get_max().map(|(id, _)| id.0)];
         let highest = highest.into_iter().flatten().max().unwrap_or(0);
-        // Without a gap, as nearly always, there is nothing to search: thousands of workers may register at once.
+        // Usually there is no gap, so skip the search. Thousands of workers may register at once.
         if usize::try_from(highest).ok() == Some(self.short_ids.len() + self.reserved.len()) {
             return ShortId(highest.saturating_add(1));
         }
@@ -238,11 +241,11 @@ impl Nodes {
     }
 }
 
-/// Notes the role and the boot; the generation rises with each new boot, and is at least 1.
-fn boot(node: &mut Node, role: Role, boot: RequestId) {
+/// Records the role and its boot id. The generation starts at 1, and increases with each new boot id.
+fn record_boot(node: &mut Node, role: Role, boot: RequestId) {
     Arc::make_mut(&mut node.roles).insert(role);
-    let former = Arc::make_mut(&mut node.boots).insert(role, boot);
-    if node.generation == Generation(0) || former.is_some_and(|former| former != boot) {
+    let previous = Arc::make_mut(&mut node.boots).insert(role, boot);
+    if node.generation == Generation(0) || previous.is_some_and(|previous| previous != boot) {
         node.generation.0 += 1;
     }
 }
@@ -252,8 +255,8 @@ pub(crate) fn stale(worker: NodeId, epoch: Epoch, current: Option<Epoch>) -> Fai
     Failure::new(Code::StaleEpoch, format!("worker {worker} is not driven under epoch {epoch} by this node: {current}"))
 }
 
-/// Names are typed into shells, and OpenSSH and Ansible run commands in which they stand. So a machine cannot choose one that does
-/// anything there.
+/// Validates a node or cluster name. Names appear in shell commands that operators, OpenSSH and Ansible run, so a
+/// machine must not be able to choose one that a shell would interpret.
 fn check_name(what: &str, name: &str) -> Result<(), Failure> {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
     if (1..=MAX_NAME).contains(&name.len()) && name.bytes().all(is_plain) && !name.starts_with('-') {
@@ -270,7 +273,7 @@ fn check_name(what: &str, name: &str) -> Result<(), Failure> {
 pub(crate) mod tests {
     use super::*;
 
-    /// A worker's record with these labels.
+    /// Builds a worker's record with these labels.
     pub(crate) fn worker(name: &str, labels: &str) -> Node {
         let mut node = Nodes::default().known_or_new(At { index: 1, now_ms: 0, room: 0 }, NodeId::from_u128(1));
         node.name = name.to_owned();

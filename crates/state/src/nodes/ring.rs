@@ -1,8 +1,8 @@
-//! The ring: which control node owns which slot, and under which epoch.
+//! The ring, which assigns each slot to a control node under an epoch.
 //!
-//! Invariants: every slot has an owner as soon as there is a control node; an epoch belongs to one owner only and rises with
-//! every change. Workers are spread evenly first, slots second, since with few workers an even number of slots does not mean
-//! even work. No slot moves without need.
+//! Invariants: every slot has an owner as soon as there is a control node. A slot's epoch belongs to only one owner,
+//! and increases with every change of owner. Workers are balanced first and slots second, because with few workers,
+//! equal slot counts do not mean equal load. No slot moves unnecessarily.
 
 mod balance;
 
@@ -10,21 +10,20 @@ use longshore_wire::{Epoch, NodeId, SLOTS, Slot};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// Slot → owner and epoch.
+/// Maps each slot to its owner and epoch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ring {
     owners: Arc<Vec<NodeId>>,
     slots: Arc<Vec<SlotState>>,
 }
 
-/// One slot.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub(crate) struct SlotState {
-    /// The control node that drives its workers.
+    /// The control node that manages the slot's workers.
     pub(crate) owner: Option<NodeId>,
-    /// Rises with every change of owner.
+    /// Increases with every change of owner.
     pub(crate) epoch: Epoch,
-    /// Registered workers that hash to it. Counted from the nodes, so no part of a snapshot.
+    /// The number of registered workers that hash to the slot. Derived from the nodes, so not stored in snapshots.
     #[serde(skip)]
     pub(crate) workers: u32,
 }
@@ -36,7 +35,7 @@ impl Default for Ring {
 }
 
 impl Ring {
-    /// The control nodes over which the ring is spread, by id.
+    /// The control nodes that share the ring, in id order.
     pub fn owners(&self) -> &[NodeId] {
         &self.owners
     }
@@ -49,17 +48,17 @@ impl Ring {
 
     /// The slots of an owner, with the epochs under which it owns them.
     pub fn slots_of(&self, owner: NodeId) -> impl Iterator<Item = (Slot, Epoch)> {
-        let mine =
+        let owned =
             move |(number, slot): (u16, &SlotState)| (slot.owner == Some(owner)).then_some((Slot(number), slot.epoch));
-        (0..SLOTS).zip(self.slots.iter()).filter_map(mine)
+        (0..SLOTS).zip(self.slots.iter()).filter_map(owned)
     }
 
-    /// How many registered workers an owner drives.
+    /// The number of registered workers that an owner manages.
     pub fn workers_of(&self, owner: NodeId) -> u32 {
         self.slots.iter().filter(|slot| slot.owner == Some(owner)).map(|slot| slot.workers).sum()
     }
 
-    /// The ring as it will be if this owner fails and nothing else changes. The only owner keeps its slots.
+    /// The ring that would result if this owner failed and nothing else changed. A sole owner retains its slots.
     pub fn without(&self, failed: NodeId) -> Self {
         let others: Vec<NodeId> = self.owners.iter().copied().filter(|owner| *owner != failed).collect();
         let mut ring = self.clone();
@@ -67,15 +66,15 @@ impl Ring {
         ring
     }
 
-    /// Whether both share their memory, and so are equal.
+    /// Whether both rings share their allocations, which implies that they are equal.
     pub(crate) fn is_same(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.owners, &other.owners) && Arc::ptr_eq(&self.slots, &other.slots)
     }
 
-    /// The slots whose owner or epoch is another one in `other`.
+    /// The slots whose owner or epoch differs in `other`.
     pub(crate) fn moved<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = Slot> + 'a {
-        let both = if Arc::ptr_eq(&self.slots, &other.slots) { 0 } else { usize::from(SLOTS) };
-        let slots = self.slots.iter().zip(other.slots.iter()).take(both);
+        let compare_count = if Arc::ptr_eq(&self.slots, &other.slots) { 0 } else { usize::from(SLOTS) };
+        let slots = self.slots.iter().zip(other.slots.iter()).take(compare_count);
         let moved = |(mine, theirs): (&SlotState, &SlotState)| (mine.owner, mine.epoch) != (theirs.owner, theirs.epoch);
         (0..SLOTS).zip(slots).filter_map(move |(number, slots)| moved(slots).then_some(Slot(number)))
     }
@@ -84,7 +83,7 @@ impl Ring {
         &self.slots
     }
 
-    /// Spreads the ring over `owners`; says how many slots moved.
+    /// Distributes the slots over `owners`, and returns how many moved.
     pub(crate) fn set_owners(&mut self, owners: &[NodeId]) -> u32 {
         let mut sorted = owners.to_vec();
         sorted.sort_unstable();
@@ -94,7 +93,7 @@ impl Ring {
         self.take_over(&plan)
     }
 
-    /// Counts a new worker, and hands its slot to the owner with the fewest workers if that is fairer.
+    /// Counts a new worker, and moves its slot to the owner with the fewest workers if that improves the balance.
     pub(crate) fn add_worker(&mut self, slot: Slot) {
         let place = usize::from(slot.0);
         let plan = balance::place_worker(&self.slots, &self.owners, place);
@@ -104,35 +103,36 @@ impl Ring {
         self.take_over(&plan);
     }
 
-    /// Uncounts a worker that is removed.
+    /// Stops counting a removed worker.
     pub(crate) fn remove_worker(&mut self, slot: Slot) {
         if let Some(slot) = Arc::make_mut(&mut self.slots).get_mut(usize::from(slot.0)) {
             slot.workers = slot.workers.saturating_sub(1);
         }
     }
 
-    /// Puts back a ring of a snapshot; the workers are counted with [`Ring::count_worker`].
+    /// Rebuilds a ring from a snapshot. The caller must then add the workers with [`Ring::count_worker`].
     pub(crate) fn restore(owners: Vec<NodeId>, mut slots: Vec<SlotState>) -> Self {
         slots.resize_with(usize::from(SLOTS), SlotState::default);
         Self { owners: Arc::new(owners), slots: Arc::new(slots) }
     }
 
-    /// Counts a worker without moving anything.
+    /// Counts a worker without moving any slot.
     pub(crate) fn count_worker(&mut self, slot: Slot) {
         if let Some(slot) = Arc::make_mut(&mut self.slots).get_mut(usize::from(slot.0)) {
             slot.workers += 1;
         }
     }
 
-    /// Takes all slots from their owners. The next owner of each gets an epoch above `least`.
-    pub(crate) fn reset_owners(&mut self, least: u64) {
+    /// Removes the owner of every slot. The next owner of each gets an epoch above `min_epoch`.
+    pub(crate) fn reset_owners(&mut self, min_epoch: u64) {
         self.owners = Arc::default();
         for slot in Arc::make_mut(&mut self.slots) {
             slot.owner = None;
-            slot.epoch.0 = slot.epoch.0.max(least);
+            slot.epoch.0 = slot.epoch.0.max(min_epoch);
         }
     }
 
+    /// Assigns slots to owners, increases the epoch of each slot that moves, and returns how many moved.
     fn take_over(&mut self, moves: &[(usize, NodeId)]) -> u32 {
         if moves.is_empty() {
             return 0;

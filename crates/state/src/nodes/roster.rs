@@ -1,7 +1,7 @@
-//! The nodes and their owners at one moment, and the differences between two moments, for the stream of events.
+//! A point-in-time view of nodes and their owners, and the differences between two views, for the membership stream.
 //!
-//! Changes come from comparing two states, not from commands, so every control node reports the same events. Shared parts are
-//! skipped by comparing pointers, so the cost depends on the number of differences.
+//! Changes are derived by comparing states rather than from commands, so every control node reports the same events.
+//! Shared parts are skipped by comparing pointers, so the cost depends on the number of differences.
 
 use crate::nodes::record::Node;
 use crate::nodes::ring::Ring;
@@ -12,86 +12,77 @@ use longshore_wire::{Epoch, NodeId, Slot};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// Nodes and owners at one moment. A clone is cheap and holds nothing else of the state.
+/// Nodes and owners at one point in time. Cloning is cheap, and retains no other part of the state.
 #[derive(Debug, Clone, Default)]
 pub struct Roster {
     nodes: OrdMap<NodeId, Arc<Node>>,
     ring: Ring,
 }
 
-/// A node at one moment.
+/// A node at one point in time.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeView {
-    /// Its record.
     pub node: Arc<Node>,
-    /// Its state.
+    /// The node's displayed state.
     pub state: NodeState,
-    /// The control node that owns it, and the epoch (workers).
+    /// The node's owner and its epoch (workers).
     pub owner: Option<(NodeId, Epoch)>,
 }
 
 /// Why a node left.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LeaveReason {
-    /// It was removed.
+    /// The node was removed from the cluster.
     Removed,
-    /// Its process was restarted: the same node joins again with a higher generation.
+    /// The node's process restarted. The same node joins again with a higher generation.
     Restarted,
 }
 
-/// A change of one node.
+/// A membership change of one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
-    /// A generation ended; the node as it was last.
+    /// A generation ended. Holds the node's last view.
     Left(NodeView, LeaveReason),
-    /// A new node, or a new generation of one.
+    /// A new node, or a new generation of a node.
     Joined(NodeView),
-    /// Its state changed.
-    State {
-        /// As it is now.
-        now: NodeView,
-        /// As it was.
-        before: NodeState,
-    },
-    /// Its owner or the owner's epoch changed.
-    Owner {
-        /// As it is now.
-        now: NodeView,
-        /// The owner before.
-        before: Option<(NodeId, Epoch)>,
-    },
+    /// The node's state changed.
+    State { now: NodeView, before: NodeState },
+    /// The node's owner or the owner's epoch changed.
+    Owner { now: NodeView, before: Option<(NodeId, Epoch)> },
 }
 
 impl Nodes {
-    /// Nodes and owners as they are now.
+    /// Captures the current nodes and owners.
     pub fn roster(&self) -> Roster {
         Roster { nodes: self.nodes.clone(), ring: self.ring.clone() }
     }
 
-    /// The state to show for a node.
+    /// A node's displayed state.
     pub fn node_state(&self, node: &Node) -> NodeState {
-        let owned = if node.is_worker() { self.owner_of(node.id) } else { None };
-        visible_state(node, owned.map(|(_, epoch)| epoch))
+        let owner = if node.is_worker() { self.owner_of(node.id) } else { None };
+        visible_state(node, owner.map(|(_, epoch)| epoch))
     }
 }
 
 impl Roster {
-    /// A node.
     pub fn node_view(&self, id: NodeId) -> Option<NodeView> {
         let node = self.nodes.get(&id)?;
         let owner = if node.is_worker() { self.ring.owner(id.slot()) } else { None };
         Some(NodeView { node: Arc::clone(node), state: visible_state(node, owner.map(|(_, epoch)| epoch)), owner })
     }
 
-    /// All nodes, by id.
+    /// Iterates over all nodes in id order.
     pub fn node_views(&self) -> impl Iterator<Item = NodeView> {
         self.nodes.keys().filter_map(|id| self.node_view(*id))
     }
 
-    /// The changes since `before`: nodes that left, nodes that joined, states, owners, each by node id. Nodes leave first, so
-    /// that no two nodes have the same short id at a time.
+    /// The changes since `before`, in this order: leaves, joins, state changes, owner changes, each by node id. Leaves
+    /// come first, so that no two nodes ever have the same short id.
     pub fn changes_since(&self, before: &Self) -> Vec<Change> {
-        let (mut left, mut joined, mut states, mut owners) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+        let mut left = Vec::new();
+        let mut joined = Vec::new();
+        let mut states = Vec::new();
+        let mut owners = Vec::new();
         for id in self.touched(before) {
             match (before.node_view(id), self.node_view(id)) {
                 (None, None) => (),
@@ -114,7 +105,7 @@ impl Roster {
         left.into_iter().chain(joined).chain(states).chain(owners).collect()
     }
 
-    /// The nodes that may differ.
+    /// The nodes whose record or owner may differ from `before`.
     fn touched(&self, before: &Self) -> BTreeSet<NodeId> {
         if self.nodes.ptr_eq(&before.nodes) && self.ring.is_same(&before.ring) {
             return BTreeSet::new();
@@ -128,10 +119,10 @@ impl Roster {
     }
 }
 
-/// The state to show for a node whose worker is owned under `epoch`.
+/// The displayed state of a node whose slot has this `epoch`.
 ///
-/// A control node is either connected or not. What an earlier owner reported of a worker is out of date, so the worker is
-/// `connecting` until its present owner has reported.
+/// A control node is either connected or not. An earlier owner's report about a worker is stale, so the worker is
+/// `connecting` until its current owner has reported.
 pub(crate) fn visible_state(node: &Node, epoch: Option<Epoch>) -> NodeState {
     match (node.is_worker(), node.alive) {
         (true, _) if node.via.is_some() && epoch.is_some_and(|epoch| node.reported_epoch != epoch) => {
@@ -149,7 +140,7 @@ mod tests {
     use crate::{Command, ControlNode, Proposal, State, WorkerNode};
     use longshore_wire::{ClusterId, Generation, RequestId};
 
-    /// Applies one command as one entry, and tells what changed.
+    /// Applies one command as one log entry, and returns the resulting changes.
     fn step(state: &mut State, index: u64, command: Command) -> Vec<Change> {
         let before = state.roster();
         let proposal = Proposal { request_id: RequestId::from_u128(u128::from(index)), since: 0, now_ms: 0, command };
@@ -185,31 +176,31 @@ mod tests {
     }
 
     #[test]
-    fn a_generation_joins_once_and_leaves_once() {
+    fn each_generation_joins_once_and_leaves_once() {
         let mut state = founded();
         let joined = step(&mut state, 2, control(1, 10));
         let [Change::Joined(first)] = joined.as_slice() else { panic!("{joined:?}") };
         assert_eq!((first.node.generation, first.state), (Generation(1), NodeState::Ready));
-        assert!(step(&mut state, 3, control(1, 10)).is_empty(), "the same boot is no news");
-        let again = step(&mut state, 4, control(1, 11));
-        let [Change::Left(was, LeaveReason::Restarted), Change::Joined(now)] = again.as_slice() else {
-            panic!("{again:?}")
+        assert!(step(&mut state, 3, control(1, 10)).is_empty(), "the same boot id must cause no change");
+        let restarted = step(&mut state, 4, control(1, 11));
+        let [Change::Left(was, LeaveReason::Restarted), Change::Joined(now)] = restarted.as_slice() else {
+            panic!("{restarted:?}")
         };
         assert_eq!((was.node.generation, now.node.generation), (Generation(1), Generation(2)));
         let down = step(&mut state, 5, Command::SetAlive { node: NodeId::from_u128(1), alive: false });
         let [Change::State { now, before: NodeState::Ready }] = down.as_slice() else { panic!("{down:?}") };
         assert_eq!(now.state, NodeState::NotConnected);
-        let gone = step(&mut state, 6, Command::RemoveNode { node: NodeId::from_u128(1) });
-        assert!(matches!(gone.as_slice(), [Change::Left(_, LeaveReason::Removed)]), "{gone:?}");
+        let removed = step(&mut state, 6, Command::RemoveNode { node: NodeId::from_u128(1) });
+        assert!(matches!(removed.as_slice(), [Change::Left(_, LeaveReason::Removed)]), "{removed:?}");
     }
 
     #[test]
-    fn a_new_owner_is_told_with_its_epoch() {
+    fn owner_change_is_reported_with_new_epoch() {
         let mut state = founded();
         step(&mut state, 2, control(1, 10));
         step(&mut state, 3, control(2, 20));
         step(&mut state, 4, Command::SetRing { owners: vec![NodeId::from_u128(1)] });
-        let [Change::Joined(joined)] = &step(&mut state, 5, worker(7, 70))[..] else { panic!("the worker joins") };
+        let [Change::Joined(joined)] = &step(&mut state, 5, worker(7, 70))[..] else { panic!("expected one join") };
         let (first, epoch) = joined.owner.unwrap();
         assert_eq!(first, NodeId::from_u128(1));
         let moved = step(&mut state, 6, Command::SetRing { owners: vec![NodeId::from_u128(2)] });
@@ -219,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn in_one_entry_a_short_id_is_given_back_before_it_is_given_away() {
+    fn leave_precedes_join_that_reuses_short_id() {
         let mut before = founded();
         step(&mut before, 2, worker(9, 90));
         let mut after = before.clone();

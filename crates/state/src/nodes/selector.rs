@@ -1,25 +1,27 @@
-//! Selectors: expressions that pick nodes by their labels and by what the cluster knows of them.
+//! Selectors: expressions that match nodes by their labels and fields.
 //!
 //! ```text
-//! selector = [ any ]                      an empty selector picks every node
-//! any      = all *( "||" all )            one of them holds
-//! all      = test *( "&&" test )          all of them hold; binds closer than ||
+//! selector = [ any ]                      an empty selector matches every node
+//! any      = all *( "||" all )            logical or
+//! all      = test *( "&&" test )          logical and; binds tighter than ||
 //! test     = "!" test / "(" any ")" / name [ match value / order number ]
 //! match    = "=" / "==" / "!=" / "~" / "!~"
 //! order    = "<" / "<=" / ">" / ">="
-//! name     = word                         a field, else a label; in quotes always a label
+//! name     = word                         a field, otherwise a label; always a label if quoted
 //! value    = word
-//! word     = characters without blanks and ! = ~ < > & | ( ) , ' " / text in quotes
+//! word     = characters except whitespace and ! = ~ < > & | ( ) , ' " / text in quotes
 //! ```
 //!
-//! `gpu` picks nodes with the label `gpu`, whatever its value; `dc=eu` those whose label `dc` has the value `eu`; `dc!=eu` all
-//! others, also those without the label; `name~"edge-*"` compares with a pattern: `*` stands for any text, `?` for one character.
-//! The keys of a label are named as in the configuration: `core;group=group1`.
+//! `gpu` matches nodes that have the label `gpu`, with any value. `dc=eu` matches those whose label `dc` has the value
+//! `eu`, and `dc!=eu` all others, including those without the label. `name~"edge-*"` matches a glob pattern, in which
+//! `*` stands for any text and `?` for one character. A label's keys are written as in the configuration:
+//! `core;group=group1`.
 //!
 //! `ram<16` is unknown for a node whose `ram` is missing or not a number, and so is its negation, as with NULL in SQL.
 //!
-//! **Stored selectors keep their meaning.** The original grammar had only `=`, `!=` and `~`, and took `ram<16` for the name of a
-//! label. So a stored text is read with that grammar if possible, and a comparison is stored as `ram < 16`, which it rejects.
+//! **Stored selectors keep their meaning.** The original grammar had only `=`, `!=` and `~`, and parsed `ram<16` as a
+//! label name. Stored text is therefore parsed with that grammar if possible, and a comparison is stored as `ram < 16`,
+//! which that grammar rejects.
 
 mod number;
 mod parse;
@@ -34,37 +36,37 @@ use parse::Grammar;
 use std::cmp::Ordering;
 use std::fmt;
 
-/// Longest selector, in bytes.
+/// Length limit of a selector's text.
 pub const MAX_SELECTOR: usize = 4096;
 
 /// A parsed selector.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Selector {
     text: Box<str>,
-    /// `None` picks every node.
+    /// `None` matches every node.
     test: Option<Test>,
 }
 
-/// One condition.
+/// A node of a selector's syntax tree.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Test {
     Any(Vec<Test>),
     All(Vec<Test>),
     Not(Box<Test>),
-    /// The label is there.
+    /// The node has this label.
     Has(String),
-    /// A text of the node compared with a value.
+    /// Compares a label or field with a pattern.
     Compare(Subject, Pattern),
 }
 
-/// What is compared.
+/// The left-hand side of a comparison.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Subject {
     Label(String),
     Field(Field),
 }
 
-/// What can be compared besides labels, named as in `longshore node list -o json`.
+/// A node property that selectors can compare, named as in `longshore node list -o json`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Field {
     Name,
@@ -76,12 +78,12 @@ enum Field {
     Version,
 }
 
-/// With what it is compared.
+/// The operator and right-hand side of a comparison.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Pattern {
     Equal(String),
     Like(String),
-    /// The text is a number with one of these orderings to this one.
+    /// Matches a number whose ordering relative to this one is among the listed ones.
     Order(&'static [Ordering], Number),
 }
 
@@ -96,10 +98,10 @@ const FIELDS: [(&str, Field); 7] = [
 ];
 
 impl Selector {
-    /// Reads a selector that a user has typed. It displays as the text to store.
+    /// Parses a selector that a user has typed. Its `Display` form is the text to store.
     ///
     /// # Errors
-    /// [`Code::Invalid`]: the character where it is wrong, what stands there, and what to write.
+    /// [`Code::Invalid`] with the position of the error, the text there, and a hint.
     pub fn parse(text: &str) -> Result<Self, Failure> {
         let test = parse::parse(text, Grammar::Typed)?;
         let text = parse::space_comparisons(text.trim());
@@ -112,7 +114,7 @@ impl Selector {
         Ok(Self { text: text.trim().into(), test })
     }
 
-    /// Checks that a stored selector needs only the original grammar, which every feature level knows.
+    /// Checks that a stored selector uses only the original grammar, which every feature level supports.
     pub(crate) fn check_original(text: &str) -> Result<(), Failure> {
         parse::parse(text, Grammar::Original).map(drop)
     }
@@ -122,10 +124,10 @@ impl Selector {
         Self::check_original(text).is_err() && Self::parse_stored(text).is_ok()
     }
 
-    /// Reads the stored selector of a flow.
+    /// Parses the stored selector of a flow.
     ///
     /// # Errors
-    /// Also when it depends on the nodes' states: these change by themselves, and the tasks would be stopped and moved each time.
+    /// If it is invalid, or depends on node states. Those change on their own, and each change would move the tasks.
     pub fn parse_for_flow(text: &str) -> Result<Self, Failure> {
         let selector = Self::parse_stored(text)?;
         if selector.test.as_ref().is_some_and(Test::depends_on_state) {
@@ -137,16 +139,16 @@ impl Selector {
         Ok(selector)
     }
 
-    /// Whether the selector picks this node, whose state is shown as `state`.
+    /// Whether the selector matches this node, whose displayed state is `state`.
     pub fn matches(&self, node: &Node, state: NodeState) -> bool {
         self.test.as_ref().is_none_or(|test| test.matches(node, state) == Some(true))
     }
 
-    /// What every command says that finds no node to work on.
+    /// The error for a command whose selector matches no node.
     pub fn matches_nothing(&self) -> Failure {
         Failure::new(
             Code::NotFound,
-            format!("no node matches `{self}`; `longshore node list` shows all with their labels"),
+            format!("no node matches `{self}`; `longshore node list` shows all nodes with their labels"),
         )
     }
 }
@@ -158,7 +160,7 @@ impl fmt::Display for Selector {
 }
 
 impl Nodes {
-    /// The nodes that a selector picks, by name.
+    /// The nodes that a selector matches, sorted by name.
     pub fn select(&self, selector: &Selector) -> Vec<&Node> {
         let mut nodes: Vec<&Node> = self.nodes().filter(|node| selector.matches(node, self.node_state(node))).collect();
         nodes.sort_by(|a, b| (&a.name, a.short_id).cmp(&(&b.name, b.short_id)));
@@ -167,13 +169,13 @@ impl Nodes {
 }
 
 impl Test {
-    /// Combines what `leaf` says of the single tests. `None` is unknown.
+    /// Evaluates the expression in three-valued logic, calling `leaf` for each leaf. `None` means unknown.
     fn evaluate(&self, leaf: &impl Fn(&Self) -> Option<bool>) -> Option<bool> {
         match self {
-            Self::Any(tests) | Self::All(tests) => {
+            Self::Any(operands) | Self::All(operands) => {
                 let decisive = matches!(self, Self::Any(_));
                 let mut result = Some(!decisive);
-                for test in tests {
+                for test in operands {
                     match test.evaluate(leaf) {
                         Some(value) if value == decisive => return Some(decisive),
                         Some(_) => (),
@@ -204,7 +206,7 @@ impl Test {
 
     fn depends_on_state(&self) -> bool {
         match self {
-            Self::Any(tests) | Self::All(tests) => tests.iter().any(Self::depends_on_state),
+            Self::Any(operands) | Self::All(operands) => operands.iter().any(Self::depends_on_state),
             Self::Not(test) => test.depends_on_state(),
             Self::Compare(Subject::Field(field), _) => matches!(field, Field::State | Field::Wanted),
             Self::Has(_) | Self::Compare(Subject::Label(_), _) => false,
@@ -238,10 +240,11 @@ impl Pattern {
     }
 }
 
-/// Whether a text is like a pattern with `*` and `?`.
+/// Whether `text` matches a glob pattern with `*` and `?`.
 fn is_like(text: &str, pattern: &str) -> bool {
-    let (mut text, mut pattern) = (text.chars(), pattern.chars());
-    // The text and the pattern after the last `*`. When they do not fit, that `*` takes one character more.
+    let mut text = text.chars();
+    let mut pattern = pattern.chars();
+    // The remaining text and pattern after the last `*`. On a mismatch, that `*` consumes one more character.
     let mut after_star = None;
     loop {
         let before = text.clone();
@@ -252,14 +255,15 @@ fn is_like(text: &str, pattern: &str) -> bool {
                 after_star = Some((text.clone(), pattern.clone()));
             }
             (Some('?'), Some(_)) => (),
-            (Some(wanted), Some(found)) if wanted == found => (),
+            (Some(expected), Some(actual)) if expected == actual => (),
             _ => {
-                let Some((mut rest, then)) = after_star else { return false };
-                if rest.next().is_none() {
+                let Some((mut text_rest, pattern_rest)) = after_star else { return false };
+                if text_rest.next().is_none() {
                     return false;
                 }
-                (text, pattern) = (rest.clone(), then.clone());
-                after_star = Some((rest, then));
+                text = text_rest.clone();
+                pattern = pattern_rest.clone();
+                after_star = Some((text_rest, pattern_rest));
             }
         }
     }
@@ -276,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn a_selector_picks_by_labels_and_fields() {
+    fn selector_matches_labels_and_fields() {
         let labels = "core;group=group1;master, dc=eu-1, gpu, state=odd";
         for yes in [
             "",
@@ -329,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_number_matches_neither_a_comparison_nor_its_negation() {
+    fn missing_number_matches_neither_a_comparison_nor_its_negation() {
         for labels in ["gpu", "gpu, ram", "gpu, ram=8GB"] {
             for no in ["ram<16", "!(ram<16)", "!(ram<16 && gpu)", "!(ram<16 || tape)"] {
                 assert!(!picks(no, labels), "{no} on {labels}");
@@ -351,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn patterns() {
+    fn glob_patterns_match_and_avoid_exponential_backtracking() {
         for (text, pattern) in
             [("", "*"), ("abcabd", "*abd"), ("a*c", "a*c"), ("aXbXc", "a*b*c"), ("ä", "?"), ("ab", "**b")]
         {
@@ -360,11 +364,11 @@ mod tests {
         for (text, pattern) in [("", "?"), ("ab", "a"), ("a", "ab"), ("abc", "*b"), ("abab", "a*bb")] {
             assert!(!is_like(text, pattern), "{text} {pattern}");
         }
-        assert!(!is_like(&"a".repeat(1000), &format!("{}b", "a*".repeat(1000))), "in good time");
+        assert!(!is_like(&"a".repeat(1000), &format!("{}b", "a*".repeat(1000))), "must finish quickly");
     }
 
     #[test]
-    fn the_selector_of_a_flow_does_not_depend_on_states() {
+    fn flow_selector_must_not_depend_on_node_state() {
         assert!(Selector::parse_for_flow("dc=eu && !name=edge-7").is_ok());
         assert!(Selector::parse_for_flow("dc=eu || !(gpu && state=ready)").is_err());
     }

@@ -1,4 +1,4 @@
-//! What operators want of nodes: their state and their labels.
+//! Operator-controlled node settings: desired state and labels.
 
 use crate::nodes::Nodes;
 use crate::nodes::record::Node;
@@ -7,13 +7,13 @@ use longshore_wire::task::WantedState;
 use longshore_wire::{Code, Failure, Labels, NodeId};
 use std::sync::Arc;
 
-/// Most nodes in one command: keeps log entries small, with ten thousand workers too.
+/// Maximum number of nodes in one command. This keeps log entries small even with ten thousand workers.
 pub const MAX_NODES: usize = 1_000;
-/// Longest time for the tasks of a drained worker to end: 30 days.
+/// The longest grace period for the tasks of a drained worker: 30 days.
 const MAX_GRACE_MS: u64 = 30 * 24 * 3600 * 1000;
 
 impl Nodes {
-    /// Nodes that are no workers, or are gone, are passed over.
+    /// Sets the desired state of workers. Ignores removed nodes and nodes that are not workers.
     pub(crate) fn set_wanted(&mut self, nodes: &[NodeId], wanted: WantedState, grace_ms: Option<u64>) -> Outcome {
         if grace_ms.is_some_and(|grace| grace > MAX_GRACE_MS) {
             return Err(Failure::new(Code::Invalid, "tasks may take at most 30 days to end"));
@@ -24,13 +24,14 @@ impl Nodes {
                 && let Some(node) = self.nodes.get_mut(id)
             {
                 let node = Arc::make_mut(node);
-                (node.wanted, node.grace_ms) = (wanted, grace_ms);
+                node.wanted = wanted;
+                node.grace_ms = grace_ms;
             }
         }
         Ok(Reply::Done)
     }
 
-    /// Nodes that are gone are passed over.
+    /// Changes the operator-assigned labels of nodes. Ignores removed nodes.
     pub(crate) fn set_labels(&mut self, nodes: &[NodeId], set: &Labels, removed: &[String]) -> Outcome {
         for (id, labels) in self.relabelled(nodes, set, removed)? {
             if let Some(node) = self.nodes.get_mut(&id) {
@@ -40,10 +41,10 @@ impl Nodes {
         Ok(Reply::Done)
     }
 
-    /// The labels that these nodes would have after a change.
+    /// The operator-assigned labels that these nodes would have after a change.
     ///
     /// # Errors
-    /// When any of them cannot take it: either all nodes get the labels, or none.
+    /// If the change is invalid for any of the nodes. Either all nodes get the labels, or none.
     pub fn relabelled(
         &self,
         nodes: &[NodeId],
@@ -51,8 +52,8 @@ impl Nodes {
         removed: &[String],
     ) -> Result<Vec<(NodeId, Labels)>, Failure> {
         check_set_labels(set)?;
-        let known = nodes.iter().filter_map(|id| self.node(*id));
-        let changed = known.map(|node| {
+        let existing = nodes.iter().filter_map(|id| self.node(*id));
+        let changed = existing.map(|node| {
             let changed = node.set_labels.with(set, removed);
             let too_long = |error| Failure::new(Code::TooLarge, format!("node '{}': {error}", node.name));
             changed.map(|labels| (node.id, labels)).map_err(too_long)
@@ -60,14 +61,14 @@ impl Nodes {
         changed.collect()
     }
 
-    /// Workers on other machines with the name of this node. Names are for people, who cannot tell such workers apart.
+    /// The workers on other machines that have this node's name, and that operators could confuse with it.
     pub fn same_name(&self, node: &Node) -> impl Iterator<Item = &Node> {
-        let own = [Some(node.id), self.other_role(node).map(|other| other.id)];
-        self.named(&node.name).filter(move |other| !own.contains(&Some(other.id)) && other.is_worker())
+        let own_ids = [Some(node.id), self.other_role(node).map(|other| other.id)];
+        self.named(&node.name).filter(move |other| !own_ids.contains(&Some(other.id)) && other.is_worker())
     }
 }
 
-/// Refuses labels that only a node's own configuration may have.
+/// Rejects labels with keys (`item;key`), which only a node's own configuration may set.
 pub(crate) fn check_set_labels(set: &Labels) -> Result<(), Failure> {
     if set.to_string().contains(';') {
         let why = "a label that is set here has a name and perhaps a value, without `;`: rack=7, gpu";

@@ -1,4 +1,5 @@
-//! Where flows do not run: the matching workers that an instance skips, and the instances that a drain leaves short.
+//! Gaps in placement: the matching workers that an instance skips, and the instances that a drain leaves short of
+//! workers.
 
 use crate::flows::options::On;
 use crate::flows::record::{Instance, Wanted};
@@ -11,17 +12,14 @@ use longshore_wire::task::{NodeState, WantedState};
 use serde::Serialize;
 use std::collections::BTreeMap;
 
-/// Why a worker that matches an instance's selector cannot take a task. The first that applies counts.
+/// Why a worker that matches an instance's selector cannot accept a task. The first applicable reason is reported.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum SkipReason {
-    /// It does not offer the app's runtime.
+    /// The worker does not offer the app's runtime.
     NoRuntime,
-    /// An operator has drained it.
     Drained,
-    /// An operator has put it on standby.
     Standby,
-    /// It is offline.
     NotConnected,
 }
 
@@ -30,12 +28,12 @@ pub enum SkipReason {
 pub struct Shortages(Vec<(Selector, String, Stranded)>);
 
 impl Shortages {
-    /// Those that this worker could run.
+    /// The instances that lack workers and that this worker could run.
     pub fn of(&self, worker: &Node) -> Vec<Stranded> {
-        let fitting = self.0.iter().filter(|(selector, runtime, _)| {
+        let matching = self.0.iter().filter(|(selector, runtime, _)| {
             worker.runtimes.contains(runtime) && selector.matches(worker, worker.state)
         });
-        fitting.map(|(.., stranded)| stranded.clone()).collect()
+        matching.map(|(.., stranded)| stranded.clone()).collect()
     }
 }
 
@@ -45,7 +43,7 @@ impl State {
         self.flow_of(instance, instance.version).map(|(app, _)| &app.manifest.runtime)
     }
 
-    /// The workers that match an instance, have no task of it and cannot take one, by name.
+    /// The workers that match an instance, but have no task of it and cannot accept one. Each list is sorted by name.
     pub fn skipped(&self, instance: &Instance) -> BTreeMap<SkipReason, Vec<&Node>> {
         let mut skipped: BTreeMap<_, Vec<&Node>> = BTreeMap::new();
         let Some((selector, runtime)) = self.requirements(instance) else { return skipped };
@@ -63,16 +61,18 @@ impl State {
                 skipped.entry(reason).or_default().push(node);
             }
         }
-        skipped.values_mut().for_each(|nodes| nodes.sort_by_key(|node| &node.name));
+        for nodes in skipped.values_mut() {
+            nodes.sort_by_key(|node| &node.name);
+        }
         skipped
     }
 
-    /// Whether a worker is drained and the end of all its tasks is committed.
+    /// Whether a worker is drained, and the exit of all its tasks is committed.
     pub fn is_drained(&self, worker: &Node) -> bool {
         worker.is_draining() && worker.state == NodeState::Stopped && self.tasks_on(worker.id).all(Task::is_done)
     }
 
-    /// The instances that run nowhere or have work without a worker. Work that is about to be placed does not count.
+    /// The instances that run nowhere, or have work without a worker. Ignores work that is about to be placed.
     pub fn shortages(&self, now_ms: u64) -> Shortages {
         let shortage = |instance| {
             let (selector, runtime) = self.requirements(instance)?;
@@ -99,7 +99,10 @@ impl State {
     }
 
     fn requirements(&self, instance: &Instance) -> Option<(Selector, &String)> {
-        let runtime = self.runtime_of(instance).filter(|_| instance.wanted != Wanted::Stopped)?;
+        if instance.wanted == Wanted::Stopped {
+            return None;
+        }
+        let runtime = self.runtime_of(instance)?;
         Some((Selector::parse_for_flow(&instance.selector).ok()?, runtime))
     }
 }

@@ -1,7 +1,8 @@
-//! Spreads the partitions of an instance evenly, with the fewest moves.
+//! Distributes an instance's partitions evenly, with the fewest moves.
 //!
-//! A move has two steps: the partition is taken from its task, and given to another in a later plan, when it is free. Tasks that
-//! cannot take part (their worker is away or on standby, or they have ended) keep what they have; the others share the rest.
+//! A move has two steps: the partition is revoked from its task, and assigned to another in a later plan, once it is
+//! free. Tasks that cannot take part, because they have exited or their worker is disconnected or on standby, retain
+//! their partitions. The other tasks share the rest.
 
 use super::Needs;
 use crate::flows::assign::Move;
@@ -11,7 +12,7 @@ use crate::machine::State;
 use longshore_wire::NodeId;
 use std::cmp::Reverse;
 
-/// `idlest` names up to so many workers for new tasks.
+/// Plans the partition moves for an instance. `choose_workers` returns up to the given number of workers for new tasks.
 pub(super) fn plan(
     state: &State,
     instance: &Instance,
@@ -21,13 +22,13 @@ pub(super) fn plan(
     let mut free = state.free_partitions(instance).into_iter();
     let willing = || state.placed(instance).filter(|(_, node)| node.takes_tasks());
     let mut active: Vec<&Task> = willing().map(|(task, _)| task).filter(|task| !task.state().is_final()).collect();
-    // Those that have most get the larger shares: then the fewest partitions move.
+    // The tasks with the most partitions get the larger shares, which minimizes moves.
     active.sort_by_key(|task| Reverse(task.partitions.len()));
     let shared = free.len() + active.iter().map(|task| task.held().count()).sum::<usize>();
     let new = idlest(shared.saturating_sub(active.len()));
     let tasks = active.len() + new.len();
     if tasks == 0 {
-        // The work of a lost worker is left, and the other tasks have finished theirs.
+        // A lost worker has left work behind and all other tasks have completed, so restart one of them with that work.
         let complete = willing().find(|(task, node)| free.len() > 0 && task.is_done() && needs.fit(node));
         return Vec::from_iter(complete.map(|(_, node)| (node.id, Move::Give(free.collect()))));
     }
@@ -40,7 +41,7 @@ pub(super) fn plan(
         } else if has < share && free.len() > 0 {
             moves.push((task.node, Move::Give(free.by_ref().take(share - has).collect())));
         } else if has > share && instance.wanted == Wanted::Running {
-            // Not from a paused task, which cannot let go.
+            // Only for a running instance, because a paused task cannot release partitions.
             moves.push((task.node, Move::Take(task.partitions.keys().copied().skip(share).collect())));
         }
     }

@@ -1,4 +1,4 @@
-//! Says why work of an instance has no task.
+//! Explains why some of an instance's work has no task.
 
 use super::Needs;
 use crate::flows::options::On;
@@ -9,7 +9,7 @@ use crate::machine::State;
 use crate::nodes::record::Node;
 use longshore_wire::legacy;
 
-/// Work that waits for a task.
+/// Work that is waiting for a task.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Unplaced {
     /// How many tasks are missing; under `partitions:N`, how many partitions have none.
@@ -48,7 +48,7 @@ impl Unplaced {
 }
 
 impl State {
-    /// What an instance lacks; `None` when all its work is assigned.
+    /// The instance's unplaced work; `None` if all of it is assigned.
     pub fn unplaced(&self, instance: &Instance, now_ms: u64) -> Option<Unplaced> {
         let instance = &*instance.placing();
         let needs = Needs::of(self, instance)?;
@@ -74,9 +74,9 @@ impl State {
         if count == 0 {
             return None;
         }
-        let is_in_the_way = |task: &&Task| {
-            let matters = || task.exclusive || self.node(task.node).is_some_and(Node::takes_tasks);
-            (!task.assigned && matters()) || !task.leaving.is_empty()
+        let is_blocking = |task: &&Task| {
+            let blocks_placement = || task.exclusive || self.node(task.node).is_some_and(Node::takes_tasks);
+            (!task.assigned && blocks_placement()) || !task.leaving.is_empty()
         };
         let is_available = |node| {
             self.node(node)
@@ -85,16 +85,18 @@ impl State {
         if let Some(reason) = self.waits_for_pin(instance, is_available) {
             return Some(Unplaced::new(count, UnplacedCause::PinnedData, reason));
         }
-        let (cause, reason) = match tasks().find(is_in_the_way) {
+        let (cause, reason) = match tasks().find(is_blocking) {
             Some(task) => (UnplacedCause::PreviousTask, self.waits_for(task, now_ms)?),
             None if free().any(|node| needs.level <= node.known_level()) => {
                 (UnplacedCause::Placing, "workers are being chosen".to_owned())
             }
             None => match free().next() {
-                Some(old) => {
-                    let what = if needs.level == instance.lease.level() { "`--lease`" } else { "the app" };
-                    let reason =
-                        format!("{what} needs feature level {}; upgrade this worker: '{}'", needs.level, old.name);
+                Some(outdated) => {
+                    let feature = if needs.level == instance.lease.level() { "`--lease`" } else { "the app" };
+                    let reason = format!(
+                        "{feature} needs feature level {}; upgrade this worker: '{}'",
+                        needs.level, outdated.name
+                    );
                     (UnplacedCause::WorkerTooOld, reason)
                 }
                 None => (UnplacedCause::NoWorker, self.no_worker(&needs, has_task)),
@@ -105,18 +107,18 @@ impl State {
 
     fn waits_for(&self, task: &Task, now_ms: u64) -> Option<String> {
         let node = self.node(task.node)?;
-        let what = if task.assigned { "let go of partitions" } else { "end" };
-        let more = match node.closing {
+        let action = if task.assigned { "let go of partitions" } else { "end" };
+        let detail = match node.closing {
             Some(closing) if task.leased => format!("; its lease ends {}", closing.when(task.lease, now_ms)),
             _ if node.is_away() && !task.leased => {
                 format!("; if that machine is off for good, run `longshore node remove {} --force`", node.name)
             }
             _ => String::new(),
         };
-        Some(format!("task {} on '{}' must {what} first{more}", task.id, node.name))
+        Some(format!("task {} on '{}' must {action} first{detail}", task.id, node.name))
     }
 
-    /// Counts the workers by the first reason that rules them out.
+    /// Explains why no worker is eligible, by counting the workers under the first reason that excludes each.
     fn no_worker(&self, needs: &Needs, has_task: impl Fn(&Node) -> bool) -> String {
         let mut reasons = [
             (0, format!("not matching `{}`", needs.selector)),
@@ -126,14 +128,15 @@ impl State {
             (0, "with a task of this instance already".to_owned()),
         ];
         for node in self.workers() {
-            let (matches, offers) = (needs.selector.matches(node, node.state), node.runtimes.contains(&needs.runtime));
-            let holds = [!matches, !offers, node.is_away(), !node.takes_tasks(), has_task(node)];
-            if let Some(((count, _), _)) = reasons.iter_mut().zip(holds).find(|(_, holds)| *holds) {
+            let matches = needs.selector.matches(node, node.state);
+            let has_runtime = node.runtimes.contains(&needs.runtime);
+            let exclusions = [!matches, !has_runtime, node.is_away(), !node.takes_tasks(), has_task(node)];
+            if let Some(((count, _), _)) = reasons.iter_mut().zip(exclusions).find(|(_, applies)| *applies) {
                 *count += 1;
             }
         }
         let reasons: Vec<String> =
-            reasons.iter().filter(|(count, _)| *count > 0).map(|(count, why)| format!("{count} {why}")).collect();
+            reasons.iter().filter(|(count, _)| *count > 0).map(|(count, reason)| format!("{count} {reason}")).collect();
         if reasons.is_empty() {
             legacy::CLUSTER_HAS_NO_WORKER.to_owned()
         } else {

@@ -1,13 +1,13 @@
-//! Blocks: checked pieces of a snapshot. Knows lengths and checksums, nothing of what they hold.
+//! The checksummed blocks of a snapshot. This module handles lengths and checksums, and treats contents as opaque.
 
 use super::{FORMAT, SnapshotError};
 use std::io::{self, ErrorKind, Read, Write};
 
-/// A block is written once it has this size.
+/// A block is written once it reaches this size.
 const TARGET: usize = 64 * 1024;
-/// Longest block that is believed: above any single record (a value of 1 MiB, a manifest of 10,000 files).
+/// Longer blocks count as corrupt. This exceeds any single record, such as a 1 MiB value or a manifest of 10,000 files.
 const MAX_BLOCK: usize = 64 * 1024 * 1024;
-/// Bytes of a length or a checksum.
+/// The size of a length or checksum field.
 const WORD: usize = 4;
 
 pub(super) struct BlockWriter<'a, W> {
@@ -21,14 +21,14 @@ impl<'a, W: Write> BlockWriter<'a, W> {
         Self { out, number: 0, pending: Vec::with_capacity(TARGET) }
     }
 
-    /// Adds a record to the present block.
+    /// Adds a record to the current block.
     pub(super) fn push(&mut self, record: &[u8]) -> io::Result<()> {
         self.pending.extend_from_slice(&length(record)?.to_be_bytes());
         self.pending.extend_from_slice(record);
         if self.pending.len() >= TARGET { self.flush_block() } else { Ok(()) }
     }
 
-    /// Ends the present block, if anything is in it.
+    /// Writes the current block, unless it is empty.
     pub(super) fn flush_block(&mut self) -> io::Result<()> {
         if self.pending.is_empty() {
             return Ok(());
@@ -40,7 +40,7 @@ impl<'a, W: Write> BlockWriter<'a, W> {
         Ok(())
     }
 
-    /// Writes a block of its own.
+    /// Writes `payload` as a separate block.
     pub(super) fn write_block(&mut self, payload: &[u8]) -> io::Result<()> {
         let length = length(payload)?;
         self.out.write_all(&length.to_be_bytes())?;
@@ -52,7 +52,7 @@ impl<'a, W: Write> BlockWriter<'a, W> {
 
 pub(super) struct BlockReader<'a, R> {
     input: &'a mut R,
-    /// Number of the block that comes next.
+    /// The number of the next block.
     number: u64,
 }
 
@@ -61,7 +61,7 @@ impl<'a, R: Read> BlockReader<'a, R> {
         Self { input, number: 0 }
     }
 
-    /// Reads and checks one block. The buffer grows with what really arrives, whatever the length says.
+    /// Reads and verifies one block. The buffer grows only as data arrives, so a corrupt length cannot exhaust memory.
     pub(super) fn next_block(&mut self) -> Result<Vec<u8>, SnapshotError> {
         let block = self.number;
         let mut head = [[0; WORD]; 2];
@@ -83,18 +83,18 @@ impl<'a, R: Read> BlockReader<'a, R> {
         Ok(payload)
     }
 
-    /// The error for the block just read, when its payload makes no sense.
+    /// The error for a malformed payload in the block that was just read.
     pub(super) fn damaged(&self) -> SnapshotError {
         SnapshotError::Damaged { block: self.number.saturating_sub(1) }
     }
 
-    /// The error for the block just read, when a record in it cannot be decoded.
+    /// The error for an undecodable record in the block that was just read.
     pub(super) fn unknown_record(&self, error: &longshore_wire::DecodeError) -> SnapshotError {
-        SnapshotError::Record { block: self.number.saturating_sub(1), why: error.to_string() }
+        SnapshotError::Record { block: self.number.saturating_sub(1), reason: error.to_string() }
     }
 }
 
-/// The records of a block; an error once lengths and bytes do not fit.
+/// Iterates over the records of a block. Yields an error if a length exceeds the remaining bytes.
 pub(super) fn records(mut payload: &[u8]) -> impl Iterator<Item = Result<&[u8], ()>> {
     std::iter::from_fn(move || {
         if payload.is_empty() {
@@ -103,13 +103,13 @@ pub(super) fn records(mut payload: &[u8]) -> impl Iterator<Item = Result<&[u8], 
         let split = payload.split_first_chunk::<WORD>().and_then(|(length, rest)| {
             rest.split_at_checked(usize::try_from(u32::from_be_bytes(*length)).unwrap_or(usize::MAX))
         });
-        // Stop at the first error: what follows cannot be trusted.
+        // Stop at the first error, because the rest cannot be trusted.
         payload = split.map_or(&[], |(_, rest)| rest);
         Some(split.map(|(record, _)| record).ok_or(()))
     })
 }
 
-/// Fills a buffer or says that the stream ended in this block.
+/// Fills `buffer`, or reports that the stream is truncated in `block`.
 pub(super) fn fill(input: &mut impl Read, buffer: &mut [u8], block: u64) -> Result<(), SnapshotError> {
     input.read_exact(buffer).map_err(|error| match error.kind() {
         ErrorKind::UnexpectedEof => SnapshotError::Truncated { block },
@@ -127,7 +127,7 @@ fn length(bytes: &[u8]) -> io::Result<u32> {
     }
 }
 
-/// The number is part of the sum, so that blocks cannot change places.
+/// The checksum covers the block number, so that reordered blocks are detected.
 fn checksum(number: u64, length: u32, payload: &[u8]) -> u32 {
     let mut sum = crc32fast::Hasher::new();
     sum.update(&FORMAT.to_be_bytes());

@@ -1,7 +1,7 @@
-//! Edits: log entries that name their effects, for history that was decided under other rules.
+//! Edits: log entries that state their effects directly, for history that was decided under older rules.
 //!
-//! Nothing proposes them. A migration writes them into a stopped node's log, so that a node that replays the log and one that
-//! starts from a converted snapshot reach the same state.
+//! Edits are never proposed. A migration writes them into a stopped node's log, so that a node that replays the log and
+//! one that starts from a converted snapshot reach the same state.
 
 use super::record;
 use crate::command::Command;
@@ -12,35 +12,34 @@ use longshore_wire::{DecodeError, NodeId};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// First byte of a log entry of edits.
+/// The first byte of a log entry of edits.
 pub(crate) const EDITS: u8 = 2;
 
-/// One change of the state. Stored in the Raft log.
+/// A direct change to the state. Stored in the Raft log.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Edit {
     /// Runs a command without deduplication.
     Run {
-        /// The proposer's clock.
+        /// The proposer's clock in Unix milliseconds.
         now_ms: u64,
-        /// Bytes that a transaction may read.
+        /// How many bytes a transaction may read.
         room: usize,
-        /// The command.
         command: Box<Command>,
     },
     /// Inserts or replaces an encoded snapshot record.
     Put(#[serde(with = "serde_bytes")] Vec<u8>),
-    /// Sets the last number that was handed out as a revision or lease id.
+    /// Sets the last number that was issued as a revision or lease id.
     Stamp(u64),
     /// Sets the reported status of an instance's task on a worker.
     Status(String, NodeId, Option<TaskStatus>),
-    /// Marks an instance's tasks on these workers as ending.
+    /// Unassigns an instance's tasks on these workers.
     Unassign(String, Vec<NodeId>),
     /// Removes an instance's task on a worker.
     RemoveTask(String, NodeId),
     /// Removes a version of an app.
     RemoveVersion(String, u32),
-    /// Removes an app and its instances, which have no tasks.
+    /// Removes an app and its instances, which must have no tasks.
     RemoveApp(String),
 }
 
@@ -55,19 +54,21 @@ impl State {
     /// Applies one edit of the log entry `index`.
     ///
     /// # Errors
-    /// When it holds a record that cannot be read.
+    /// If the edit holds a record that cannot be decoded.
     pub fn edit(&mut self, index: u64, edit: &Edit) -> Result<Outcome, DecodeError> {
         match edit {
             Edit::Run { now_ms, room, command } => {
                 return Ok(self.execute(At { index, now_ms: *now_ms, room: *room }, command));
             }
             Edit::Put(bytes) => record::restore(self, longshore_wire::decode(bytes)?),
-            Edit::Stamp(stamp) => self.stamp = *stamp,
+            Edit::Stamp(revision) => self.stamp = *revision,
             Edit::Status(instance, node, status) => {
                 self.change_task(instance, *node, |task| task.status.clone_from(status))
             }
             Edit::Unassign(instance, nodes) => {
-                nodes.iter().for_each(|node| self.change_task(instance, *node, |task| task.assigned = false));
+                for node in nodes {
+                    self.change_task(instance, *node, |task| task.assigned = false);
+                }
             }
             Edit::RemoveTask(instance, node) => self.remove_task(instance, *node),
             Edit::RemoveVersion(app, version) => {
@@ -76,21 +77,22 @@ impl State {
                 }
             }
             Edit::RemoveApp(app) => {
-                self.instances = self.instances.clone().into_iter().filter(|(_, each)| each.app != *app).collect();
+                self.instances =
+                    self.instances.clone().into_iter().filter(|(_, instance)| instance.app != *app).collect();
                 self.apps.remove(app);
             }
         }
         Ok(Ok(Reply::Done))
     }
 
-    /// Computes the derived fields. Call it once, after all records of a snapshot were put into an empty state.
+    /// Computes the derived fields. Call this once, after putting all records of a snapshot into an empty state.
     pub fn finish_records(&mut self) {
         record::finish(self);
     }
 
     pub(crate) fn apply_edits(&mut self, index: u64, body: &[u8]) -> Result<(), DecodeError> {
         self.applied = index;
-        // Edits leave no outcomes, so a retry of one of their requests, which has `since` 0, must be refused.
+        // Edits cache no outcomes, so a retry of one of their requests, which has `since` 0, must be rejected.
         self.dedup = Arc::new(self.dedup.forgotten_up_to(1));
         longshore_wire::decode::<Vec<Edit>>(body)?.iter().try_for_each(|edit| self.edit(index, edit).map(drop))
     }

@@ -1,4 +1,4 @@
-//! Records: the state taken apart and put together again. Indexes and sums are not written but worked out anew.
+//! Converts the state to and from snapshot records. Indexes and totals are not stored, but recomputed.
 
 use crate::auth::Auth;
 use crate::auth::admission::{Admission, TicketKey};
@@ -27,7 +27,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
-/// One record of a snapshot. Names of variants and fields are part of the format.
+/// One record of a snapshot. Variant and field names are part of the format.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Record<'a> {
@@ -36,9 +36,9 @@ pub(super) enum Record<'a> {
         stamp: u64,
         kv_revision: u64,
         cluster: Option<Cow<'a, Cluster>>,
-        /// How many outcomes are remembered at least.
+        /// The minimum number of cached outcomes.
         remembered: u32,
-        /// Log index of the newest outcome that is forgotten.
+        /// The log index of the newest evicted outcome.
         forgotten: u64,
     },
     Ring {
@@ -48,7 +48,7 @@ pub(super) enum Record<'a> {
     Credential(Cow<'a, Credential>),
     Token(Cow<'a, Token>),
     Webhook(Cow<'a, Webhook>),
-    /// The id of a key of secrets; the last one is in use.
+    /// The id of a key that seals secrets. The last such record is the current key.
     SecretKey(u64),
     Secret(Cow<'a, SecretVersion>),
     TicketKey(TicketKey),
@@ -58,20 +58,20 @@ pub(super) enum Record<'a> {
         short_id: ShortId,
         until: u64,
     },
-    /// Leases come before the keys that go with them.
+    /// Leases come before the keys that are attached to them.
     Lease(Lease),
     Kv(KvEntry),
     Topics(TopicRecord),
     Responses(ResponseRecord),
-    /// One version of an app. Its manifest names every file, so all versions would not fit into one record.
+    /// One version of an app. A manifest lists every file, so all versions together might not fit into one record.
     AppVersion(Cow<'a, AppVersion>),
     Instance(Cow<'a, Instance>),
     Task(Cow<'a, Task>),
     DataLocation(Cow<'a, Location>),
-    /// A group of remembered outcomes, oldest first.
+    /// A group of cached outcomes. Groups are stored oldest first.
     Outcomes {
         outcomes: Cow<'a, [(RequestId, CachedReply)]>,
-        /// Log index of its newest outcome; `None` for the newest group, which is not full.
+        /// The log index of the group's newest outcome; `None` for the newest group, which is not full.
         last: Option<u64>,
     },
     End {
@@ -80,7 +80,7 @@ pub(super) enum Record<'a> {
 }
 
 impl Record<'_> {
-    /// The feature level from which a snapshot may hold this record.
+    /// The lowest feature level at which a snapshot may hold this record.
     const fn level(&self) -> u32 {
         match self {
             Self::Head { .. }
@@ -104,9 +104,9 @@ impl Record<'_> {
     }
 }
 
-/// Hands every record of a state to `push`, in a fixed order, the trailer excepted.
+/// Passes every record of the state except the trailer to `push`, in a fixed order.
 pub(super) fn each<'a>(state: &'a State, mut push: impl FnMut(Record<'a>) -> io::Result<()>) -> io::Result<()> {
-    // Every field is named, so a new one does not compile until it is written below or listed as derived.
+    // Every field is listed, so that a new one does not compile until it is written below or marked as derived.
     let State { below, kv: _, topics: _, webhooks: _, responses: _, dedup: _ } = state;
     let Flows { below, apps: _, instances: _, tasks: _, locations: _, secrets: _, tasks_by_node: _derived } = below;
     let Auth { below, credentials: _, tokens: _, ticket_key: _, admissions: _ } = below;
@@ -123,7 +123,7 @@ pub(super) fn each<'a>(state: &'a State, mut push: impl FnMut(Record<'a>) -> io:
         names: _,
     } = below;
     let mut push = |record: Record<'a>| {
-        debug_assert!(record.level() <= state.level(), "a record above the cluster's feature level");
+        debug_assert!(record.level() <= state.level(), "the record needs a higher feature level than the cluster has");
         push(record)
     };
     push(Record::Head {
@@ -135,7 +135,7 @@ pub(super) fn each<'a>(state: &'a State, mut push: impl FnMut(Record<'a>) -> io:
         forgotten: state.dedup.forgotten(),
     })?;
     push(Record::Ring { owners: Cow::Borrowed(state.ring.owners()), slots: Cow::Borrowed(state.ring.slots()) })?;
-    let credentials = state.credentials().map(|each| Record::Credential(Cow::Borrowed(each)));
+    let credentials = state.credentials().map(|credential| Record::Credential(Cow::Borrowed(credential)));
     let tokens = state.tokens().map(|token| Record::Token(Cow::Borrowed(token)));
     let nodes = state.nodes().map(|node| Record::Node(Cow::Borrowed(node)));
     let reserved = state.reserved.iter().map(|(id, until)| Record::Reserved { short_id: *id, until: *until });
@@ -154,7 +154,7 @@ pub(super) fn each<'a>(state: &'a State, mut push: impl FnMut(Record<'a>) -> io:
         .chain(state.secrets.keys().iter().copied().map(Record::SecretKey))
         .chain(state.secrets.versions().map(|version| Record::Secret(Cow::Borrowed(version))))
         .chain(state.ticket_key.map(Record::TicketKey))
-        .chain(state.admissions.values().map(|each| Record::Admission(Cow::Borrowed(each))))
+        .chain(state.admissions.values().map(|admission| Record::Admission(Cow::Borrowed(admission))))
         .chain(nodes)
         .chain(reserved)
         .chain(apps)
@@ -168,7 +168,7 @@ pub(super) fn each<'a>(state: &'a State, mut push: impl FnMut(Record<'a>) -> io:
     all.try_for_each(push)
 }
 
-/// Puts one record back.
+/// Applies one record to the state.
 pub(super) fn restore(state: &mut State, record: Record<'_>) {
     match record {
         Record::Head { applied, stamp, kv_revision, cluster, remembered, forgotten } => {
@@ -188,7 +188,7 @@ pub(super) fn restore(state: &mut State, record: Record<'_>) {
         }
         Record::Webhook(webhook) => state.webhooks.insert(webhook.into_owned()),
         Record::SecretKey(id) => state.secrets.keys.push(id),
-        // Its selector was accepted when it was put.
+        // The insert cannot fail, because the selector was validated when the secret was put.
         Record::Secret(version) => drop(state.secrets.insert(version.into_owned())),
         Record::TicketKey(key) => state.ticket_key = Some(key),
         Record::Admission(admission) => {
@@ -219,12 +219,12 @@ pub(super) fn restore(state: &mut State, record: Record<'_>) {
         Record::Outcomes { outcomes, last } => {
             Arc::make_mut(&mut state.dedup).restore_group(outcomes.into_owned(), last);
         }
-        // The trailer carries nothing of the state; the reader has compared its count.
+        // The trailer holds no state, and the reader has already checked its count.
         Record::End { .. } => {}
     }
 }
 
-/// Works out what is not written, once all records are back.
+/// Computes the derived fields, after all records have been restored.
 pub(super) fn finish(state: &mut State) {
     let slots: Vec<_> = state.workers().map(Node::slot).collect();
     for slot in slots {

@@ -1,4 +1,4 @@
-//! Round trips, and every kind of damage.
+//! Snapshot round trips, and the detection of corruption.
 
 use super::*;
 use crate::{Assignment, Command, ControlNode, InstanceSpec, KvGap, Move, On, Proposal, WorkerNode};
@@ -18,24 +18,31 @@ pub(crate) fn manifest() -> Manifest {
     let args = BTreeMap::from([("greeting".to_owned(), "hello".into())]);
     let settings = TaskSettings { entry: vec!["./run".into()], ..TaskSettings::default() };
     let flow = Flow { settings, args, ..Flow::default() };
-    let (sha256, runtime) = (Digest([1; 32]), "exec".into());
-    let flows = BTreeMap::from([("main".into(), flow)]);
-    let requests = BTreeMap::new();
-    Manifest { format: MANIFEST_FORMAT, name: "greeter".into(), sha256, runtime, flows, requests, files: vec![] }
+    Manifest {
+        format: MANIFEST_FORMAT,
+        name: "greeter".into(),
+        sha256: Digest([1; 32]),
+        runtime: "exec".into(),
+        flows: BTreeMap::from([("main".into(), flow)]),
+        requests: BTreeMap::new(),
+        files: vec![],
+    }
 }
 
-/// A running instance of this name, which nobody has started.
+/// Builds the record of a running instance, without starting it in any state.
 pub(crate) fn instance(name: &str, on: On) -> crate::Instance {
     let mut instance = full().instance("greeter").unwrap().clone();
-    (instance.name, instance.on) = (name.to_owned(), on);
+    instance.name = name.to_owned();
+    instance.on = on;
     instance
 }
 
-/// A state with something of everything.
+/// A state with nodes, an app, an instance, tasks and keys.
 pub(crate) fn full() -> State {
     let mut state = State::default();
     let node = |number: u128| NodeId::from_u128(number);
-    let (boot, release) = (RequestId::from_u128(9), "0.1.0".to_owned());
+    let boot = RequestId::from_u128(9);
+    let release = "0.1.0".to_owned();
     propose(
         &mut state,
         Command::InitCluster { cluster_id: ClusterId::from_u128(1), name: "prod".into(), verifiers: vec![] },
@@ -54,25 +61,27 @@ pub(crate) fn full() -> State {
     );
     propose(&mut state, Command::SetRing { owners: vec![node(1)] });
     for number in 2..5 {
-        let (name, labels) = (format!("w{number}"), "core;group=a".parse().unwrap());
-        let runtimes = vec!["exec".into()];
-        let (credential, release) = ("worker".to_owned(), release.clone());
         let worker = WorkerNode {
             node: node(number),
-            name,
+            name: format!("w{number}"),
             boot,
-            labels,
-            release,
-            runtimes,
-            credential,
+            labels: "core;group=a".parse().unwrap(),
+            release: release.clone(),
+            runtimes: vec!["exec".into()],
+            credential: "worker".to_owned(),
             ..WorkerNode::default()
         };
         propose(&mut state, Command::RegisterWorker(worker));
     }
     propose(&mut state, Command::RemoveNode { node: node(4) });
     propose(&mut state, Command::InstallApp { manifest: manifest(), digest: Digest([7; 32]), size: 10 });
-    let (instance, app, flow) = ("greeter".to_owned(), "greeter".to_owned(), "main".to_owned());
-    let spec = InstanceSpec { instance: instance.clone(), app, flow, ..InstanceSpec::default() };
+    let instance = "greeter".to_owned();
+    let spec = InstanceSpec {
+        instance: instance.clone(),
+        app: "greeter".to_owned(),
+        flow: "main".to_owned(),
+        ..InstanceSpec::default()
+    };
     propose(&mut state, Command::StartInstance(spec));
     let revision = state.instance("greeter").unwrap().revision;
     let moves = vec![(node(2), Move::Add), (node(3), Move::Add)];
@@ -91,38 +100,38 @@ fn bytes_of(state: &State) -> Vec<u8> {
 }
 
 #[test]
-fn a_state_round_trips_with_its_indexes() {
+fn state_round_trips_with_its_indexes() {
     let state = full();
     let bytes = bytes_of(&state);
-    assert!(bytes.len() > 3 * 64 * 1024, "several blocks");
+    assert!(bytes.len() > 3 * 64 * 1024, "the snapshot must span several blocks");
     let mut input = bytes.as_slice();
-    let (mut back, meta) = read(&mut input).unwrap();
+    let (mut restored, meta) = read(&mut input).unwrap();
     assert_eq!((meta.as_slice(), input.len()), (b"meta".as_slice(), 0));
-    assert_eq!(bytes_of(&back), bytes, "written again, it is the same");
-    assert_eq!(back.ring(), state.ring());
-    assert_eq!(back.ring().workers_of(NodeId::from_u128(1)), 2);
-    assert_eq!(back.tasks_of(NodeId::from_u128(2)).count(), 1);
-    assert_eq!(back.find_node("2").unwrap().name, "w2");
-    // A repeat of an old request still gets the first outcome, and a new node does not get a reserved short id.
-    let repeat = Proposal {
+    assert_eq!(bytes_of(&restored), bytes, "rewriting must produce the same bytes");
+    assert_eq!(restored.ring(), state.ring());
+    assert_eq!(restored.ring().workers_of(NodeId::from_u128(1)), 2);
+    assert_eq!(restored.tasks_of(NodeId::from_u128(2)).count(), 1);
+    assert_eq!(restored.find_node("2").unwrap().name, "w2");
+    // A retry of an old request still gets its first outcome, and a new node does not get a reserved short id.
+    let retry = Proposal {
         request_id: RequestId::from_u128(1),
         since: 0,
         now_ms: 0,
         command: Command::SetVoters { wanted: 2 },
     };
-    assert_eq!(back.apply(1000, &[repeat]), [Ok(crate::Reply::Done)]);
-    let mut both = [state, back];
+    assert_eq!(restored.apply(1000, &[retry]), [Ok(crate::Reply::Done)]);
+    let mut both = [state, restored];
     for state in &mut both {
         let node = NodeId::from_u128(77);
         state.applied = 1000;
         propose(state, Command::RegisterWorker(WorkerNode { node, name: "w77".into(), ..WorkerNode::default() }));
-        assert_eq!(state.node(node).unwrap().short_id.0, 5, "4 rests");
+        assert_eq!(state.node(node).unwrap().short_id.0, 5, "short id 4 is reserved");
     }
     assert_eq!(bytes_of(&both[0]), bytes_of(&both[1]));
 }
 
 #[test]
-fn leases_quota_and_brake_come_back_and_the_history_begins_anew() {
+fn leases_quota_and_write_limit_are_restored_and_history_restarts() {
     let mut state = full();
     propose(&mut state, Command::GrantLease { ttl_ms: 5_000 });
     let (lease, _) = state.leases().next().unwrap();
@@ -132,48 +141,48 @@ fn leases_quota_and_brake_come_back_and_the_history_begins_anew() {
     propose(&mut state, Command::SetQuota { bytes: Some(3 << 20) });
     propose(&mut state, Command::SetWriteLimit { writes: Some(7) });
     assert_eq!(state.kv_changes(0).unwrap().count(), 201);
-    let (mut back, _) = read(&mut bytes_of(&state).as_slice()).unwrap();
-    assert_eq!(back.leases().collect::<Vec<_>>(), state.leases().collect::<Vec<_>>());
-    assert_eq!((back.kv_usage(), back.cluster().unwrap().kv_write_limit), (state.kv_usage(), Some(7)));
-    assert_eq!(back.kv_changes(200).map(Iterator::count), Err(KvGap { compacted: 201 }));
-    assert_eq!(back.kv_changes(201).map(Iterator::count), Ok(0));
-    propose(&mut back, Command::RevokeLease { lease: lease.id, renewals: Some(1) });
-    assert!(back.kv_get("held").is_none());
-    let gone: Vec<_> =
-        back.kv_changes(201).unwrap().map(|change| (change.revision(), change.value().is_none())).collect();
-    assert_eq!(gone, [(202, true)]);
+    let (mut restored, _) = read(&mut bytes_of(&state).as_slice()).unwrap();
+    assert_eq!(restored.leases().collect::<Vec<_>>(), state.leases().collect::<Vec<_>>());
+    assert_eq!((restored.kv_usage(), restored.cluster().unwrap().kv_write_limit), (state.kv_usage(), Some(7)));
+    assert_eq!(restored.kv_changes(200).map(Iterator::count), Err(KvGap { compacted: 201 }));
+    assert_eq!(restored.kv_changes(201).map(Iterator::count), Ok(0));
+    propose(&mut restored, Command::RevokeLease { lease: lease.id, renewals: Some(1) });
+    assert!(restored.kv_get("held").is_none());
+    let deletions: Vec<_> =
+        restored.kv_changes(201).unwrap().map(|change| (change.revision(), change.value().is_none())).collect();
+    assert_eq!(deletions, [(202, true)]);
 }
 
 #[test]
-fn an_empty_state_round_trips() {
-    let (back, _) = read(&mut bytes_of(&State::default()).as_slice()).unwrap();
-    assert_eq!(back.applied(), 0);
-    assert_eq!(back.owner_of(NodeId::from_u128(1)), None::<(NodeId, Epoch)>);
+fn empty_state_round_trips() {
+    let (restored, _) = read(&mut bytes_of(&State::default()).as_slice()).unwrap();
+    assert_eq!(restored.applied(), 0);
+    assert_eq!(restored.owner_of(NodeId::from_u128(1)), None::<(NodeId, Epoch)>);
 }
 
 #[test]
-fn every_changed_byte_is_noticed() {
+fn changed_byte_is_detected() {
     let bytes = bytes_of(&full());
-    // Every byte of the headers and of both ends, and a stride through the middle.
-    let places = (0..100).chain((100..bytes.len() - 60).step_by(4999)).chain(bytes.len() - 60..bytes.len());
-    for place in places {
-        let mut damaged = bytes.clone();
-        damaged[place] ^= 0x10;
-        assert!(read(&mut damaged.as_slice()).is_err(), "byte {place} of {}", bytes.len());
+    // Test every byte near both ends, and a sample of the middle.
+    let offsets = (0..100).chain((100..bytes.len() - 60).step_by(4999)).chain(bytes.len() - 60..bytes.len());
+    for offset in offsets {
+        let mut corrupt = bytes.clone();
+        corrupt[offset] ^= 0x10;
+        assert!(read(&mut corrupt.as_slice()).is_err(), "byte {offset} of {}", bytes.len());
     }
 }
 
 #[test]
-fn every_cut_is_noticed() {
+fn truncation_is_detected() {
     let bytes = bytes_of(&full());
     for length in (0..50).chain((50..bytes.len()).step_by(4999)).chain([bytes.len() - 1]) {
-        let cut = read(&mut &bytes[..length]);
-        assert!(matches!(cut, Err(SnapshotError::Truncated { .. })), "{length}");
+        let result = read(&mut &bytes[..length]);
+        assert!(matches!(result, Err(SnapshotError::Truncated { .. })), "{length}");
     }
 }
 
 #[test]
-fn a_lost_or_swapped_block_is_noticed() {
+fn missing_or_swapped_block_is_detected() {
     let bytes = bytes_of(&full());
     let mut blocks = Vec::new();
     let mut rest = &bytes[12..];
@@ -184,7 +193,9 @@ fn a_lost_or_swapped_block_is_noticed() {
     }
     let rebuilt = |order: &[usize]| {
         let mut bytes = bytes[..12].to_vec();
-        order.iter().for_each(|number| bytes.extend_from_slice(blocks[*number]));
+        for number in order {
+            bytes.extend_from_slice(blocks[*number]);
+        }
         read(&mut bytes.as_slice())
     };
     let all: Vec<usize> = (0..blocks.len()).collect();
@@ -192,29 +203,30 @@ fn a_lost_or_swapped_block_is_noticed() {
     let mut swapped = all.clone();
     swapped.swap(1, 2);
     assert!(matches!(rebuilt(&swapped), Err(SnapshotError::Damaged { block: 1 })));
-    let mut lost = all.clone();
-    lost.remove(2);
-    assert!(matches!(rebuilt(&lost), Err(SnapshotError::Damaged { block: 2 })));
+    let mut missing = all.clone();
+    missing.remove(2);
+    assert!(matches!(rebuilt(&missing), Err(SnapshotError::Damaged { block: 2 })));
 }
 
 #[test]
-fn other_files_and_formats_are_named() {
+fn wrong_magic_format_or_block_length_is_rejected() {
     assert!(matches!(read(&mut [0; 64].as_slice()), Err(SnapshotError::Magic)));
     let mut other = bytes_of(&State::default());
     other[11] = 2;
-    let refused = read(&mut other.as_slice()).unwrap_err();
-    assert!(matches!(refused, SnapshotError::Format { found: 2 }), "{refused}");
-    assert!(refused.to_string().contains("use the release of longshore that wrote it"), "{refused}");
-    // A length out of this world is refused before anything is allocated.
+    let error = read(&mut other.as_slice()).unwrap_err();
+    assert!(matches!(error, SnapshotError::Format { found: 2 }), "{error}");
+    assert!(error.to_string().contains("use the release of longshore that wrote it"), "{error}");
+    // An oversized length is rejected before anything is allocated.
     let mut long = bytes_of(&State::default());
     long[12..16].copy_from_slice(&u32::MAX.to_be_bytes());
     assert!(matches!(read(&mut long.as_slice()), Err(SnapshotError::Damaged { block: 0 })));
 }
 
 #[test]
-fn a_snapshot_of_a_newer_program_says_which_release_is_needed() {
+fn snapshot_from_newer_binary_reports_required_release() {
     let mut cluster = full().cluster().unwrap().clone();
-    (cluster.level, cluster.level_release) = (CURRENT + 1, "9.9.9".to_owned());
+    cluster.level = CURRENT + 1;
+    cluster.level_release = "9.9.9".to_owned();
     let head = Record::Head {
         applied: 1,
         stamp: 1,
@@ -227,9 +239,9 @@ fn a_snapshot_of_a_newer_program_says_which_release_is_needed() {
     let mut blocks = BlockWriter::new(&mut bytes);
     blocks.write_block(b"meta").unwrap();
     blocks.push(&longshore_wire::encode(&head)).unwrap();
-    blocks.push(&longshore_wire::encode(&"a record that this program does not know")).unwrap();
+    blocks.push(&longshore_wire::encode(&"a record that this binary does not know")).unwrap();
     blocks.flush_block().unwrap();
-    let refused = read(&mut bytes.as_slice()).unwrap_err();
-    assert!(matches!(refused, SnapshotError::TooNew(_)), "{refused}");
-    assert!(refused.to_string().contains("install release 9.9.9 of longshore"), "{refused}");
+    let error = read(&mut bytes.as_slice()).unwrap_err();
+    assert!(matches!(error, SnapshotError::TooNew(_)), "{error}");
+    assert!(error.to_string().contains("install release 9.9.9 of longshore"), "{error}");
 }

@@ -7,24 +7,23 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-/// Bytes of a record besides its key and value.
+/// The size of a record's fixed fields.
 pub(super) const HEADER: usize = 22;
-/// A chunk ends with the record that reaches one of these. A read scans its first chunk from the start.
+/// A chunk ends with the record that reaches either limit. The limits bound the cost of a read, which scans its first
+/// chunk from the start.
 const MAX_BYTES: usize = 32 * 1024;
 const MAX_RECORDS: u32 = 256;
 
 /// A stored record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RecordRef<'a> {
-    /// Its offset in the partition.
+    /// The record's offset in its partition.
     pub offset: u64,
-    /// How many records were appended to the topic before it. Orders records across partitions.
+    /// How many records were appended to the topic before this one. This orders records across partitions.
     pub seq: u64,
-    /// When it was appended, in Unix milliseconds.
+    /// Append time in Unix milliseconds.
     pub time_ms: u64,
-    /// Its key.
     pub key: Option<&'a str>,
-    /// Its payload.
     pub value: &'a [u8],
 }
 
@@ -38,8 +37,8 @@ impl<'a> RecordRef<'a> {
         out.reserve(self.size());
         out.extend_from_slice(&self.seq.to_le_bytes());
         out.extend_from_slice(&self.time_ms.to_le_bytes());
-        out.extend_from_slice(&u16::try_from(key.len()).expect("keys are checked").to_le_bytes());
-        out.extend_from_slice(&u32::try_from(self.value.len()).expect("values are checked").to_le_bytes());
+        out.extend_from_slice(&u16::try_from(key.len()).expect("the key length was validated").to_le_bytes());
+        out.extend_from_slice(&u32::try_from(self.value.len()).expect("the value length was validated").to_le_bytes());
         out.extend_from_slice(key.as_bytes());
         out.extend_from_slice(self.value);
     }
@@ -57,12 +56,12 @@ impl<'a> RecordRef<'a> {
     }
 }
 
-/// Records with consecutive offsets. A clone is cheap.
+/// Records with consecutive offsets. Cloning is cheap.
 #[derive(Clone)]
 pub(super) struct Chunk {
     pub(super) first: u64,
     pub(super) count: u32,
-    /// Its part of `data`.
+    /// The range of `data` that belongs to this chunk.
     span: Range<usize>,
     data: Arc<[u8]>,
 }
@@ -74,11 +73,13 @@ impl Chunk {
         Self { count: chunk.records().map(|_| 1).sum(), ..chunk }
     }
 
-    /// Packs records into chunks. A gap in the offsets begins a new one.
+    /// Packs records into chunks. A gap in the offsets starts a new chunk.
     pub(super) fn pack<'a>(records: impl Iterator<Item = RecordRef<'a>>) -> impl Iterator<Item = Self> {
         let mut records = records.peekable();
         std::iter::from_fn(move || {
-            let (first, mut count, mut data) = (records.peek()?.offset, 0, Vec::new());
+            let first = records.peek()?.offset;
+            let mut count = 0;
+            let mut data = Vec::new();
             while !is_full(count, data.len())
                 && let Some(record) = records.next_if(|record| record.offset == first + u64::from(count))
             {
@@ -89,7 +90,7 @@ impl Chunk {
         })
     }
 
-    /// Joins chunks that follow each other.
+    /// Concatenates consecutive chunks.
     pub(super) fn join(parts: &[Self]) -> Option<Self> {
         let [head, _, ..] = parts else { return parts.first().cloned() };
         let data = parts.iter().map(Self::bytes).collect::<Vec<_>>().concat();
@@ -106,12 +107,13 @@ impl Chunk {
         let data: Arc<[u8]> = chunks.iter().map(Self::bytes).collect::<Vec<_>>().concat().into();
         let mut start = 0;
         for chunk in chunks {
-            (chunk.span, chunk.data) = (start..start + chunk.span.len(), Arc::clone(&data));
+            chunk.span = start..start + chunk.span.len();
+            chunk.data = Arc::clone(&data);
             start = chunk.span.end;
         }
     }
 
-    /// Takes the first records that fit into `bytes`, which may be none.
+    /// Splits off the leading records that fit into `bytes`. The result may be empty.
     pub(super) fn split_front(&mut self, bytes: usize) -> Self {
         let whole = self.clone();
         while self.records().next().is_some_and(|record| self.span.start + record.size() <= whole.span.start + bytes) {
@@ -133,10 +135,12 @@ impl Chunk {
         (self.first..).map_while(move |offset| RecordRef::decode(offset, &mut rest))
     }
 
-    /// Drops the first record without copying the others. Returns its size.
+    /// Removes the first record without copying the others, and returns its size.
     pub(super) fn pop(&mut self) -> u64 {
         let size = self.records().next().map_or(0, |record| record.size());
-        (self.first, self.count, self.span.start) = (self.first + 1, self.count - 1, self.span.start + size);
+        self.first += 1;
+        self.count -= 1;
+        self.span.start += size;
         size as u64
     }
 }

@@ -6,7 +6,7 @@ use longshore_wire::topic::{
 };
 use longshore_wire::{Code, Failure};
 
-/// Most groups of a topic, and most groups times partitions: its description travels in one message.
+/// Per-topic limits on groups, and on groups times partitions. A topic's description must fit into one message.
 const MAX_GROUPS: usize = 1024;
 const MAX_OFFSETS: usize = 65_536;
 
@@ -21,16 +21,16 @@ impl Topics {
             return Err(Failure::new(Code::TooLarge, message));
         }
         offsets.iter().try_for_each(|offset| topic.check_offset(group, offset))?;
-        self.change(name, |topic| {
+        self.modify(name, |topic| {
             let committed = topic.groups.entry(group.as_str().into()).or_default();
-            committed.extend(offsets.iter().map(|each| (each.partition, each.offset)));
-            topic.trim_consumed(offsets.iter().map(|each| each.partition));
+            committed.extend(offsets.iter().map(|entry| (entry.partition, entry.offset)));
+            topic.trim_consumed(offsets.iter().map(|entry| entry.partition));
         })
     }
 
     pub(crate) fn delete_group(&mut self, name: &str, group: &str) -> Result<(), Failure> {
         check_group_name(group).map_err(invalid)?;
-        self.change(name, |topic| {
+        self.modify(name, |topic| {
             let missing = || Failure::new(Code::NotFound, format!("topic '{name}' has no group '{group}'"));
             topic.groups.remove(group).ok_or_else(missing)?;
             topic.trim_consumed(0..topic.partitions());
@@ -40,12 +40,12 @@ impl Topics {
 }
 
 impl Topic {
-    /// The next offset that a group reads in a partition, if it has committed one.
+    /// A group's committed offset in a partition, which is the next one that it reads.
     pub fn committed(&self, group: &str, partition: u32) -> Option<u64> {
         self.groups.get(group)?.get(&partition).copied()
     }
 
-    /// Its offsets, and its groups with their lag.
+    /// Describes the topic's offsets, and its groups with their lag.
     pub fn info(&self) -> TopicInfo {
         let group = |name: &str| {
             let offsets = self.partitions.iter().map(|(number, partition)| {
@@ -62,14 +62,14 @@ impl Topic {
         }
     }
 
-    /// Applies retention until consumed to these partitions.
+    /// If the retention is `consumed`, removes the records in these partitions that every group has consumed.
     pub(super) fn trim_consumed(&mut self, partitions: impl Iterator<Item = u32>) {
         if self.keep != Keep::Consumed {
             return;
         }
         for number in partitions {
             if let Some(offset) = self.groups.values().map(|group| group.get(&number).copied().unwrap_or(0)).min() {
-                self.change(number, |partition| partition.trim(offset));
+                self.modify_partition(number, |partition| partition.trim(offset));
             }
         }
     }
@@ -77,7 +77,8 @@ impl Topic {
     fn check_offset(&self, group: &str, commit: &CommitOffset) -> Result<(), Failure> {
         let partition = self.partition_at(commit.partition, commit.offset)?;
         let Some(expected) = commit.expect else { return Ok(()) };
-        // A consumer may have stepped over a gap. It may never be behind the group, even if those records are gone.
+        // The consumer may be ahead by a gap that it skipped. It may never be behind the group, even if those records
+        // were deleted.
         let actual = self.committed(group, commit.partition).unwrap_or(0);
         if (actual..=partition.end).contains(&expected) && partition.lag(expected) == partition.lag(actual) {
             return Ok(());

@@ -1,27 +1,28 @@
 //! One partition: its chunks by offset, and the gaps that restores have left.
 //!
-//! Readers hold clones of the state, so a chunk cannot grow in place. Each append adds a small chunk to the tail instead, and a
-//! full tail is joined into one chunk. The allocator rounds sizes up by as much as a quarter, so chunks finally move into
-//! blocks of a size that it serves exactly. The copies of a record are the same few, however much is stored.
+//! Readers hold clones of the state, so a chunk cannot grow in place. Instead, each append adds a small chunk to the
+//! tail, and a full tail is joined into one chunk. The allocator rounds sizes up by as much as a quarter, so chunks are
+//! finally moved into blocks of a size that it serves exactly. Each record is copied a fixed number of times, however
+//! much is stored.
 
 use super::chunk::{Chunk, RecordRef, is_full};
 use imbl::OrdMap;
 use longshore_wire::topic::PartitionInfo;
 use std::ops::{Bound, Range};
 
-/// Most chunks in the tail. With more, cloning it costs more; with fewer, each record's share of its chunk does.
+/// A longer tail makes cloning more expensive, and a shorter one increases the chunk overhead per record.
 const MAX_TAIL: usize = 32;
-/// A power of two, less the reference counts.
+/// A power of two, minus the size of an `Arc`'s reference counts.
 const BLOCK_BYTES: usize = 512 * 1024 - 16;
 
 #[derive(Clone, Default)]
 pub(super) struct Partition {
-    /// By the offset after their last record. No chunk is empty.
+    /// Keyed by the offset after each chunk's last record. No chunk is empty.
     sealed: OrdMap<u64, Chunk>,
     tail: Vec<Chunk>,
-    /// Records from this offset on are not in a block yet.
+    /// Records from this offset on have not been moved into a block yet.
     loose_from: u64,
-    /// Their size, unless retention has dropped some.
+    /// The size of those records. It is an overestimate if retention has removed some.
     loose_bytes: u64,
     /// Offsets that restores have skipped, oldest first.
     pub(super) gaps: Vec<Range<u64>>,
@@ -43,7 +44,7 @@ impl Partition {
         PartitionInfo { start: self.start(), end: self.end, records: self.records, bytes: self.bytes }
     }
 
-    /// The records from an offset on.
+    /// Iterates over the records from offset `from` on.
     pub(super) fn scan(&self, from: u64) -> impl Iterator<Item = RecordRef<'_>> {
         let sealed = self.sealed.range((Bound::Excluded(from), Bound::Unbounded)).map(|(_, chunk)| chunk);
         let tail = self.tail.iter().skip_while(move |chunk| chunk.end() <= from);
@@ -74,7 +75,7 @@ impl Partition {
         }
     }
 
-    /// Drops the oldest record.
+    /// Removes the oldest record.
     pub(super) fn pop(&mut self) {
         let key = self.sealed.get_min().map(|(key, _)| *key);
         let Some(chunk) = key.and_then(|key| self.sealed.get_mut(&key)).or(self.tail.first_mut()) else { return };
@@ -87,7 +88,7 @@ impl Partition {
         }
     }
 
-    /// Drops the records below an offset.
+    /// Removes the records below `offset`.
     pub(super) fn trim(&mut self, offset: u64) {
         while let Some((key, chunk)) = self.sealed.get_min().filter(|(key, _)| *key <= offset).cloned() {
             self.records -= u64::from(chunk.count);
@@ -117,14 +118,17 @@ impl Partition {
         while self.loose_bytes > BLOCK_BYTES as u64 && self.fill_block().is_some() {}
     }
 
-    /// Moves the oldest loose records into a block. One that is larger than a block gets its own.
+    /// Moves the oldest unpacked records into a block. A record that is larger than a block gets a block of its own.
     fn fill_block(&mut self) -> Option<()> {
         let mut room = BLOCK_BYTES.max(self.scan(self.loose_from).next()?.size());
-        let (mut block, mut rest) = (Vec::new(), None);
+        let mut block = Vec::new();
+        let mut rest = None;
         for (_, chunk) in self.sealed.range((Bound::Excluded(self.loose_from), Bound::Unbounded)) {
             let Some(left) = room.checked_sub(chunk.bytes().len()) else {
                 let front = rest.insert(chunk.clone()).split_front(room);
-                block.extend(Some(front).filter(|front| front.count > 0));
+                if front.count > 0 {
+                    block.push(front);
+                }
                 break;
             };
             block.push(chunk.clone());

@@ -1,4 +1,4 @@
-//! Pages of records, merged across partitions in the order in which they were appended. Every skipped offset is reported as a gap.
+//! Reads pages of records, merged across partitions in append order. Every skipped offset is reported as a gap.
 
 use super::partition::Partition;
 use super::{Topic, Topics, invalid};
@@ -7,11 +7,11 @@ use longshore_wire::{Code, Failure};
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
-/// A page ends with the record that reaches this size. Each reader holds one, and it must fit into a message.
+/// A page ends with the record that reaches this size. Each reader holds one page, which must fit into a message.
 const PAGE_BYTES: usize = 64 * 1024;
 
 impl Topics {
-    /// One page, as this node knows the topic. Does not wait.
+    /// Reads one page from this replica, without waiting for new records.
     ///
     /// # Errors
     /// [`Code::NotFound`] for an unknown topic, [`Code::Invalid`] for an unknown partition or an offset in the future.
@@ -36,20 +36,27 @@ impl Topic {
         // Keyed by the next record's `seq`. A partition without one comes first, since it may end with a gap.
         let heads = sources.iter_mut().map(|(_, _, records, _)| records.peek().map(|record| record.seq));
         let mut heap: BinaryHeap<_> = heads.zip(0..).map(Reverse).collect();
-        let (mut items, mut left, mut bytes) = (Vec::new(), MAX_BATCH.min(read.limit as usize), 0);
+        let mut items = Vec::new();
+        let mut remaining = MAX_BATCH.min(read.limit as usize);
+        let mut bytes = 0;
         let mut caught_up = true;
         while let Some(Reverse((seq, source))) = heap.pop() {
             let (number, partition, records, offset) = &mut sources[source];
-            let is_wanted = seq.is_some_and(|seq| read.until.is_none_or(|until| seq < until));
-            if is_wanted && (left == 0 || bytes >= PAGE_BYTES) {
+            let is_in_range = seq.is_some_and(|seq| read.until.is_none_or(|until| seq < until));
+            if is_in_range && (remaining == 0 || bytes >= PAGE_BYTES) {
                 caught_up = false;
                 break;
             }
             let resume = records.peek().map_or(partition.end, |record| record.offset);
             items.extend(gaps(*number, partition, **offset, resume).map(Item::Gap));
             **offset = resume;
-            let Some(record) = records.next().filter(|_| is_wanted) else { continue };
-            (**offset, left, bytes) = (record.offset + 1, left - 1, bytes + record.size());
+            let Some(record) = records.next() else { continue };
+            if !is_in_range {
+                continue;
+            }
+            **offset = record.offset + 1;
+            remaining -= 1;
+            bytes += record.size();
             items.push(Item::Record(Record {
                 partition: *number,
                 offset: record.offset,
@@ -63,34 +70,38 @@ impl Topic {
         Ok(Page { id: self.id, appended: self.appended, items, next, caught_up })
     }
 
-    /// The first offset in each partition that is read.
+    /// The starting offset in each partition that is read.
     fn position(&self, read: &Read) -> Result<Vec<(u32, u64)>, Failure> {
-        let each = |offset: &dyn Fn(u32, &Partition) -> u64| -> Result<Vec<_>, Failure> {
-            let all = 0..if read.partitions.is_empty() { self.partitions() } else { 0 };
-            all.chain(read.partitions.iter().copied()).map(|n| Ok((n, offset(n, self.partition(n)?)))).collect()
+        let per_partition = |offset: &dyn Fn(u32, &Partition) -> u64| -> Result<Vec<_>, Failure> {
+            let numbers: Vec<u32> =
+                if read.partitions.is_empty() { (0..self.partitions()).collect() } else { read.partitions.clone() };
+            numbers.into_iter().map(|number| Ok((number, offset(number, self.partition(number)?)))).collect()
         };
         let mut position = match &read.from {
-            Start::Oldest => each(&|_, partition| partition.start())?,
-            Start::End => each(&|_, partition| partition.end)?,
-            Start::Offset(offset) => each(&|_, _| *offset)?,
+            Start::Oldest => per_partition(&|_, partition| partition.start())?,
+            Start::End => per_partition(&|_, partition| partition.end)?,
+            Start::Offset(offset) => per_partition(&|_, _| *offset)?,
             Start::Group(group) => {
                 check_group_name(group).map_err(invalid)?;
-                each(&|number, partition| self.committed(group, number).unwrap_or_else(|| partition.start()))?
+                per_partition(&|number, partition| self.committed(group, number).unwrap_or_else(|| partition.start()))?
             }
             Start::Position(position) => position.clone(),
         };
         position.sort_unstable();
         match position.windows(2).find(|pair| pair[0].0 == pair[1].0) {
-            Some(pair) => Err(invalid(format!("partition {} is named twice", pair[0].0))),
+            Some(pair) => Err(invalid(format!("partition {} is listed twice", pair[0].0))),
             None => Ok(position),
         }
     }
 }
 
-/// Splits offsets without records by their cause.
+/// Splits a range of offsets without records into gaps by cause: a restore, or retention.
 fn gaps(number: u32, partition: &Partition, mut offset: u64, end: u64) -> impl Iterator<Item = Gap> {
     std::iter::from_fn(move || {
-        let from = Some(offset).filter(|from| *from < end)?;
+        if offset >= end {
+            return None;
+        }
+        let from = offset;
         let skipped = partition.gaps.iter().find(|gap| gap.end > from);
         let restored = skipped.is_some_and(|gap| gap.start <= from);
         offset = skipped.map_or(end, |gap| end.min(if restored { gap.end } else { gap.start }));

@@ -1,4 +1,5 @@
-//! Topics as snapshot records. Records are packed anew, so the bytes do not depend on how they are chunked in memory.
+//! Converts topics to and from snapshot records. Records are repacked, so the bytes do not depend on the chunking in
+//! memory.
 
 use super::chunk::Chunk;
 use super::{Topic, Topics};
@@ -6,7 +7,7 @@ use longshore_wire::topic::Keep;
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
 
-/// A part of the topics. Names of variants and fields are part of the format.
+/// A snapshot record of the topics. Variant and field names are part of the format.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum TopicRecord {
@@ -67,8 +68,9 @@ impl Topics {
             TopicRecord::Quota(bytes) => self.quota = Some(bytes),
             TopicRecord::Topic(stored) => self.insert(stored.into()),
             TopicRecord::Records { topic, partition, offset, data } => {
-                // The topic exists: the snapshot's checksums cover the order of its records.
-                let _ = self.change(&topic, |topic| topic.change(partition, |p| p.push(Chunk::new(offset, data))));
+                // The topic exists, because its record comes first and the snapshot's checksums cover the order.
+                let _ = self
+                    .modify(&topic, |topic| topic.modify_partition(partition, |p| p.push(Chunk::new(offset, data))));
             }
         }
     }
@@ -77,13 +79,17 @@ impl Topics {
 impl From<&Topic> for StoredTopic {
     fn from(topic: &Topic) -> Self {
         let Topic { id, keep, appended, round_robin, last_ms, .. } = *topic;
-        let partitions =
-            topic.partitions.values().map(|each| StoredPartition { end: each.end, gaps: each.gaps.clone() });
+        let partitions = topic
+            .partitions
+            .values()
+            .map(|partition| StoredPartition { end: partition.end, gaps: partition.gaps.clone() });
         let groups = topic.groups.iter().map(|(name, offsets)| StoredGroup {
             name: name.to_string(),
             offsets: offsets.iter().map(|(number, offset)| (*number, *offset)).collect(),
         });
-        let (name, partitions, groups) = (topic.name().to_owned(), partitions.collect(), groups.collect());
+        let name = topic.name().to_owned();
+        let partitions = partitions.collect();
+        let groups = groups.collect();
         Self { id, name, keep, appended, round_robin, last_ms, partitions, groups }
     }
 }
@@ -92,9 +98,14 @@ impl From<StoredTopic> for Topic {
     fn from(stored: StoredTopic) -> Self {
         let StoredTopic { id, name, keep, appended, round_robin, last_ms, partitions, groups } = stored;
         let mut topic = Self::new(id, &name, u32::try_from(partitions.len()).unwrap_or(1), keep);
-        (topic.appended, topic.round_robin, topic.last_ms) = (appended, round_robin, last_ms);
+        topic.appended = appended;
+        topic.round_robin = round_robin;
+        topic.last_ms = last_ms;
         for (number, StoredPartition { end, gaps }) in (0..).zip(partitions) {
-            topic.change(number, |partition| (partition.end, partition.gaps) = (end, gaps));
+            topic.modify_partition(number, |partition| {
+                partition.end = end;
+                partition.gaps = gaps;
+            });
         }
         for StoredGroup { name, offsets } in groups {
             topic.groups.insert(name.into(), offsets.into_iter().collect());

@@ -1,4 +1,4 @@
-//! One topic: picks the partition of each record, and applies retention by count, size and age.
+//! One topic: chooses the partition of each record, and applies retention by count, size and age.
 
 use super::chunk::{Chunk, RecordRef};
 use super::partition::Partition;
@@ -8,12 +8,13 @@ use longshore_wire::{Code, Failure};
 use std::fmt;
 use std::sync::Arc;
 
-/// Record times do not go back by less than this: proposers' clocks differ. A larger step corrects a wrong clock.
+/// Record times stay monotonic across backward steps up to this size, because proposers' clocks differ. A larger step
+/// is taken as the correction of a wrong clock.
 const CLOCK_SKEW_MS: u64 = 60_000;
-/// Most records that one command expires, so that apply never stalls. The leader repeats it.
+/// Maximum number of records that one command expires, so that apply never stalls. The leader repeats the command.
 const MAX_EXPIRED: usize = 100_000;
 
-/// A topic. A clone is cheap.
+/// An append-only list of records in partitions. Cloning is cheap.
 #[derive(Clone)]
 pub struct Topic {
     pub(super) id: u64,
@@ -26,19 +27,18 @@ pub struct Topic {
     pub(super) partitions: OrdMap<u32, Arc<Partition>>,
     /// Committed offsets by group and partition.
     pub(super) groups: OrdMap<Arc<str>, OrdMap<u32, u64>>,
-    /// `seq` and partition of each partition's oldest record.
+    /// The `seq` and partition number of each partition's oldest record.
     oldest: OrdSet<(u64, u32)>,
     records: u64,
     bytes: u64,
 }
 
 impl Topic {
-    /// Its name.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// Its retention.
+    /// The retention policy.
     pub const fn keep(&self) -> Keep {
         self.keep
     }
@@ -53,7 +53,7 @@ impl Topic {
         self.records
     }
 
-    /// Their size, as the quota counts it.
+    /// The size of the stored records, as the quota counts it.
     pub const fn bytes(&self) -> u64 {
         self.bytes
     }
@@ -63,17 +63,17 @@ impl Topic {
         self.appended
     }
 
-    /// Changes whenever a reader of the topic with this name may have something new to see.
+    /// Changes whenever records are appended or the topic is recreated, so readers can poll it.
     pub const fn version(&self) -> (u64, u64) {
         (self.id, self.appended)
     }
 
-    /// The stored records of a partition from an offset on. Does not report gaps.
+    /// Iterates over a partition's stored records from offset `from` on. Does not report gaps.
     pub fn scan(&self, partition: u32, from: u64) -> impl Iterator<Item = RecordRef<'_>> {
         self.partitions.get(&partition).into_iter().flat_map(move |partition| partition.scan(from))
     }
 
-    /// Whether retention by age would drop a record at `now_ms`.
+    /// Whether retention by age would remove a record at `now_ms`.
     pub fn has_expired(&self, now_ms: u64) -> bool {
         let Keep::AgeMs(age) = self.keep else { return false };
         let oldest = self.oldest.get_min().and_then(|(_, number)| self.partitions.get(number)?.oldest());
@@ -99,16 +99,18 @@ impl Topic {
 
     pub(super) fn partition(&self, number: u32) -> Result<&Partition, Failure> {
         self.partitions.get(&number).map(Arc::as_ref).ok_or_else(|| {
-            let (name, last) = (&self.name, self.partitions() - 1);
+            let name = &self.name;
+            let last = self.partitions() - 1;
             Failure::new(Code::Invalid, format!("topic '{name}' has no partition {number}; it has 0 to {last}"))
         })
     }
 
-    /// The partition, if this offset is not beyond its end.
+    /// Looks up a partition, and checks that `offset` is not beyond its end.
     pub(super) fn partition_at(&self, number: u32, offset: u64) -> Result<&Partition, Failure> {
         let partition = self.partition(number)?;
         if offset > partition.end {
-            let (name, end) = (&self.name, partition.end);
+            let name = &self.name;
+            let end = partition.end;
             let message = format!("offset {offset} is in the future: partition {number} of '{name}' ends at {end}");
             return Err(Failure::new(Code::Invalid, message));
         }
@@ -120,12 +122,13 @@ impl Topic {
             self.last_ms = now_ms;
         }
         let time_ms = self.last_ms;
-        let mut placed: Vec<_> = records.iter().zip(self.appended..).map(|(r, seq)| (self.place(r), seq, r)).collect();
+        let mut placed: Vec<_> =
+            records.iter().zip(self.appended..).map(|(record, seq)| (self.place(record), seq, record)).collect();
         let first = placed.first().map(|(number, ..)| *number);
         placed.sort_by_key(|(number, ..)| (Some(*number) != first, *number));
         let mut ranges = Vec::with_capacity(1);
         for run in placed.chunk_by(|a, b| a.0 == b.0) {
-            self.change(run[0].0, |partition| {
+            self.modify_partition(run[0].0, |partition| {
                 let count = u32::try_from(run.len()).unwrap_or(u32::MAX);
                 ranges.push(OffsetRange { partition: run[0].0, offset: partition.end, count });
                 let stored = run.iter().zip(partition.end..).map(|((_, seq, record), offset)| RecordRef {
@@ -135,7 +138,9 @@ impl Topic {
                     key: record.key.as_deref(),
                     value: &record.value,
                 });
-                Chunk::pack(stored).for_each(|chunk| partition.push(chunk));
+                for chunk in Chunk::pack(stored) {
+                    partition.push(chunk);
+                }
             });
         }
         self.appended += records.len() as u64;
@@ -143,7 +148,7 @@ impl Topic {
         ranges
     }
 
-    /// Applies retention by count or size. The newest record always stays.
+    /// Applies retention by count or size. The newest record is always retained.
     pub(super) fn trim_to_size(&mut self) {
         while match self.keep {
             Keep::Records(max) => self.records > max,
@@ -163,11 +168,13 @@ impl Topic {
         }
     }
 
-    /// Changes a partition and keeps the sums and the index right.
-    pub(super) fn change(&mut self, number: u32, change: impl FnOnce(&mut Partition)) {
+    /// Modifies a partition, and updates the totals and the index of oldest records.
+    pub(super) fn modify_partition(&mut self, number: u32, change: impl FnOnce(&mut Partition)) {
         let Some(partition) = self.partitions.get_mut(&number).map(Arc::make_mut) else { return };
         let oldest = |partition: &Partition| partition.oldest().map(|record| (record.seq, number));
-        let (before, records, bytes) = (oldest(partition), partition.records, partition.bytes);
+        let before = oldest(partition);
+        let records = partition.records;
+        let bytes = partition.bytes;
         change(partition);
         self.records = self.records - records + partition.records;
         self.bytes = self.bytes - bytes + partition.bytes;
@@ -182,11 +189,11 @@ impl Topic {
 
     fn pop(&mut self) {
         if let Some(&(_, number)) = self.oldest.get_min() {
-            self.change(number, Partition::pop);
+            self.modify_partition(number, Partition::pop);
         }
     }
 
-    /// The hash is documented, and stored records depend on it: it never changes.
+    /// Chooses a record's partition. The hash must never change: it is documented, and stored records depend on it.
     fn place(&mut self, record: &NewRecord) -> u32 {
         let count = self.partitions();
         match (record.partition, &record.key) {
@@ -202,7 +209,7 @@ impl Topic {
 }
 
 impl fmt::Debug for Topic {
-    /// Counts only: records may hold secrets.
+    /// Prints only counts, because records may hold secrets.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Topic").field("name", &self.name).field("records", &self.records).finish_non_exhaustive()
     }

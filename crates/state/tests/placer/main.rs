@@ -1,6 +1,6 @@
-//! The placer together with apply: under random schedules, and in a large cluster.
+//! Tests of the placer together with apply, under random schedules and in a large cluster.
 
-#![allow(clippy::unwrap_used, clippy::print_stdout, reason = "helpers of tests")]
+#![allow(clippy::unwrap_used, clippy::print_stdout, reason = "test helpers")]
 
 mod data;
 mod scale;
@@ -25,9 +25,11 @@ fn commit(state: &mut State, command: Command) -> Outcome {
     state.apply(since + 1, &[proposal]).remove(0)
 }
 
-/// Connected workers in 100 racks, and two versions of the app `app`.
+/// A cluster with connected workers in 100 racks, and two versions of the app `app`.
 fn cluster(workers: usize) -> State {
-    let (mut state, node, name) = (State::default(), NodeId::from_u128(1), "c".to_owned());
+    let mut state = State::default();
+    let node = NodeId::from_u128(1);
+    let name = "c".to_owned();
     let init = Command::InitCluster { cluster_id: ClusterId::default(), name: name.clone(), verifiers: vec![] };
     let control =
         ControlNode { node, name, boot: RequestId::default(), addresses: vec![], release: "1".into(), level: 1 };
@@ -47,29 +49,35 @@ fn cluster(workers: usize) -> State {
 }
 
 fn register(worker: usize) -> Command {
-    let (name, labels) = (format!("w{worker}"), format!("rack={}", worker % 100).parse().unwrap());
     Command::RegisterWorker(WorkerNode {
         node: id(worker),
-        name,
-        labels,
+        name: format!("w{worker}"),
+        labels: format!("rack={}", worker % 100).parse().unwrap(),
         runtimes: vec!["exec".into()],
         ..WorkerNode::default()
     })
 }
 
 fn connected(worker: usize, state: NodeState) -> Command {
-    let (node, owner, transport) = (id(worker), NodeId::from_u128(1), String::new());
-    Command::SetConnected { node, epoch: EPOCH, owner, state, since_ms: 0, transport, remote: None, clone: None }
+    Command::SetConnected {
+        node: id(worker),
+        epoch: EPOCH,
+        owner: NodeId::from_u128(1),
+        state,
+        since_ms: 0,
+        transport: String::new(),
+        remote: None,
+        clone: None,
+    }
 }
 
 fn start(instance: &str, on: &str, selector: &str) -> Command {
-    let (instance, app, flow, selector) = (instance.into(), "app".into(), "main".into(), selector.into());
     Command::StartInstance(InstanceSpec {
-        instance,
-        app,
-        flow,
+        instance: instance.into(),
+        app: "app".into(),
+        flow: "main".into(),
         on: on.parse().unwrap(),
-        selector,
+        selector: selector.into(),
         ..InstanceSpec::default()
     })
 }

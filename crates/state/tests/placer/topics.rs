@@ -1,4 +1,4 @@
-//! Flows that declare topics: feature levels, and permissions during an upgrade.
+//! Tests of flows that declare topics: feature levels, and permissions during an upgrade.
 
 use super::{EPOCH, cluster, commit, id, start};
 use longshore_state::placement::Placer;
@@ -23,9 +23,12 @@ fn run(state: &mut State, command: Command) {
     }
 }
 
-/// Worker 0 knows topics, and worker 1 does not. The newest version declares `a`.
+/// A cluster in which worker 0 supports topics and worker 1 does not. The newest app version declares topic `a`.
 fn mixed_cluster() -> State {
-    let (mut state, node, boot, level) = (cluster(2), NodeId::from_u128(1), RequestId::default(), LEVEL);
+    let mut state = cluster(2);
+    let node = NodeId::from_u128(1);
+    let boot = RequestId::default();
+    let level = LEVEL;
     let control = ControlNode { node, name: "c".into(), boot, addresses: vec![], release: "2".into(), level };
     run(&mut state, Command::RegisterControl(control));
     run(&mut state, Command::SetLevel { level: DURABLE_WORKERS });
@@ -38,7 +41,7 @@ fn mixed_cluster() -> State {
 }
 
 #[test]
-fn an_old_worker_runs_no_flow_with_topics() {
+fn outdated_worker_does_not_run_flow_with_topics() {
     let mut state = mixed_cluster();
     run(&mut state, Command::Topic(TopicCommand::Create { topic: "a".into(), partitions: Some(6), keep: None }));
     let spec = InstanceSpec { instance: "i".into(), app: "app".into(), flow: "main".into(), ..InstanceSpec::default() };
@@ -51,7 +54,7 @@ fn an_old_worker_runs_no_flow_with_topics() {
 }
 
 #[test]
-fn a_replaced_process_keeps_its_topics_until_it_has_ended() {
+fn replaced_process_retains_topic_access_until_it_exits() {
     let allowed = |state: &State| {
         ["a", "b", "side"].map(|topic| state.check_topic_access(state.tasks().next().unwrap(), topic).is_ok())
     };

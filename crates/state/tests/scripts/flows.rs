@@ -1,4 +1,4 @@
-//! Commands about instances and tasks, the placer, and the leader's clock.
+//! Script commands for instances, tasks, the placer and the leader's clock.
 
 use super::{Line, Runner, task_state};
 use longshore_state::{Assignment, Command, Move, Target, Update, UpgradeOptions, Wanted};
@@ -25,21 +25,22 @@ fn update(instance: String, line: &Line, options: UpgradeOptions) -> Command {
     }))
 }
 
-/// The option `cron` of `install`.
+/// Parses the `cron` option of `install`.
 pub(super) fn schedule(line: &Line) -> Option<Schedule> {
     line.options.get("cron").map(|cron| Schedule { cron: cron.clone(), time_zone: "UTC".into(), timeout_ms: None })
 }
 
 impl Runner {
     pub(super) fn flow_command(&mut self, line: &Line) -> Option<Command> {
-        let (instance, task) = (line.word(1).to_owned(), TaskId(line.word(1).to_owned()));
+        let instance = line.word(1).to_owned();
+        let task = TaskId(line.word(1).to_owned());
         let revision = line.number("revision", self.state.task(&task).map_or(0, |task| task.revision));
-        let usual = UpgradeOptions::default();
+        let defaults = UpgradeOptions::default();
         let options = UpgradeOptions {
-            batch: line.option("batch").parse().unwrap_or(usual.batch),
+            batch: line.option("batch").parse().unwrap_or(defaults.batch),
             max_failures: line.option("failures").parse().unwrap_or(0),
             auto_rollback: line.option("auto") == "rollback",
-            ..usual
+            ..defaults
         };
         Some(match line.word(0) {
             "stop" => Command::SetInstance { instance, wanted: Wanted::Stopped },
@@ -66,7 +67,7 @@ impl Runner {
             },
             "restart-task" => Command::RestartTask(task),
             "stop-task" => Command::StopTask(task),
-            "problem" => Command::NoteProblem { task, revision, problem: line.word(2).to_owned().into() },
+            "start-error" => Command::NoteProblem { task, revision, problem: line.word(2).to_owned().into() },
             "assign" => self.assign(instance, line),
             // `write TASK [revision=N] [partition=P fence=N]`
             "write" => {
@@ -80,21 +81,22 @@ impl Runner {
 
     /// `assign INSTANCE add=W,… [revision=N]`
     fn assign(&mut self, instance: String, line: &Line) -> Command {
-        let known = self.state.instance(&instance).map_or(0, |instance| instance.revision);
+        let current_revision = self.state.instance(&instance).map_or(0, |instance| instance.revision);
         let moves = self.nodes(&line.list("add")).into_iter().map(|node| (node, Move::Add)).collect();
-        Command::Assign(Assignment { instance, revision: line.number("revision", known), moves })
+        Command::Assign(Assignment { instance, revision: line.number("revision", current_revision), moves })
     }
 
-    /// `TASK:STATE[@REVISION][:restarted][:old][:PARTITION]`; `old`: it has taken no update; `PARTITION`: it still holds this one
+    /// Parses `TASK:STATE[@REVISION][:restarted][:old][:PARTITION]`. With `old` the task has received no update, and
+    /// with `PARTITION` it still holds that partition.
     pub(super) fn status(&self, word: &str) -> TaskStatus {
         let parts: Vec<&str> = word.split(':').collect();
         let task = TaskId(parts[0].to_owned());
-        let known = self.state.task(&task);
+        let record = self.state.task(&task);
         let (state, revision) = parts[1].split_once('@').unwrap_or((parts[1], ""));
-        let spec = known.and_then(|task| self.state.task_spec(task)).filter(|_| !parts.contains(&"old"));
+        let spec = if parts.contains(&"old") { None } else { record.and_then(|task| self.state.task_spec(task)) };
         TaskStatus {
             task,
-            revision: revision.parse().unwrap_or(known.map_or(0, |task| task.revision)),
+            revision: revision.parse().unwrap_or(record.map_or(0, |task| task.revision)),
             update: spec.map_or(0, |spec| spec.update),
             state: task_state(state),
             restarts: parts.contains(&"restarted").into(),
@@ -107,10 +109,10 @@ impl Runner {
         }
     }
 
-    /// A new control group takes over this state.
+    /// Restores the state into a new control group.
     pub(super) fn recover(&mut self) {
-        let founder = self.id("c2");
-        self.state.restore(self.index, None, founder, 1);
+        let new_node = self.id("c2");
+        self.state.restore(self.index, None, new_node, 1);
     }
 
     pub(super) fn plan(&mut self) {
@@ -118,8 +120,8 @@ impl Runner {
         self.commit_all(commands);
     }
 
-    /// Lets seconds pass on the leader's clock.
-    pub(super) fn pass(&mut self, seconds: u64) {
+    /// Advances the leader's clock, and commits the commands that are due.
+    pub(super) fn advance_clock(&mut self, seconds: u64) {
         self.deadlines.due(&self.state, self.clock_ms);
         self.clock_ms += 1000 * seconds;
         let commands = self.deadlines.due(&self.state, self.clock_ms);
@@ -128,17 +130,19 @@ impl Runner {
 
     fn commit_all(&mut self, commands: Vec<Command>) {
         if commands.is_empty() {
-            self.answer("nothing to do");
+            self.print("nothing to do");
         }
         for command in commands {
-            let show = |(node, each): &(_, Move)| match each {
+            let show = |(node, change): &(_, Move)| match change {
                 Move::Add => format!(" +{}", self.name(*node)),
                 Move::Drop => format!(" -{}", self.name(*node)),
-                other => format!(" {}:{other:?}", self.name(*node)),
+                Move::CatchUp => format!(" {}:catch-up", self.name(*node)),
+                Move::Give(partitions) => format!(" {}:assign{partitions:?}", self.name(*node)),
+                Move::Take(partitions) => format!(" {}:revoke{partitions:?}", self.name(*node)),
             };
             let text = match &command {
-                Command::Assign(each) => {
-                    format!("{}:{}", each.instance, each.moves.iter().map(show).collect::<String>())
+                Command::Assign(assignment) => {
+                    format!("{}:{}", assignment.instance, assignment.moves.iter().map(show).collect::<String>())
                 }
                 Command::CloseWorkers(workers) => format!("close {}", self.name(workers[0])),
                 Command::ReleaseWorkers(workers) => format!("release {}", self.name(workers[0].0)),
@@ -146,36 +150,37 @@ impl Runner {
                     format!("release {} up to {up_to}", self.name(workers[0].0))
                 }
                 Command::EndLeaseWait => "the old leases have expired".to_owned(),
-                Command::EndWave(_) => "the wave ends".to_owned(),
+                Command::EndWave(_) => "end wave".to_owned(),
                 other => panic!("{other:?}"),
             };
-            self.answer(&text);
+            self.print(&text);
             self.commit(command);
         }
     }
 
-    /// `covered WORKER STATUS…`: the lease for a worker that has reported this
-    pub(super) fn show_covered(&mut self, line: &Line) {
+    /// `grants WORKER STATUS…`: prints the lease grants for a worker that has reported these statuses.
+    pub(super) fn show_grants(&mut self, line: &Line) {
         let reported: Vec<TaskStatus> = line.words[2..].iter().map(|word| self.status(word)).collect();
         let worker = self.id(line.word(1));
-        let covered =
+        let grants =
             self.state.covered(worker, &reported).into_iter().map(|(task, revision, _)| format!("{task}@{revision}"));
-        self.answer(&format!("lease [{}]", covered.collect::<Vec<_>>().join(" ")));
+        self.print(&format!("lease [{}]", grants.collect::<Vec<_>>().join(" ")));
     }
 
-    /// `specs INSTANCE`: the rollout, the specifications, and what each task is told
+    /// `specs INSTANCE`: prints the rollout, and each task's specification and arguments.
     pub(super) fn show_specs(&mut self, name: &str) {
         let state = self.state.clone();
         let instance = state.instance(name).unwrap();
         if let Some(rollout) = &instance.rollout {
-            let why = rollout.undoes.as_deref().unwrap_or(rollout).reason.as_deref().unwrap_or("-");
-            let (from, to) = (instance.spec(), rollout.spec());
-            self.answer(&format!("{from} to {to}: {:?} in wave {}: {why}", rollout.state, rollout.wave));
+            let reason = rollout.undoes.as_deref().unwrap_or(rollout).reason.as_deref().unwrap_or("-");
+            let from = instance.spec();
+            let to = rollout.spec();
+            self.print(&format!("{from} to {to}: {:?} in wave {}: {reason}", rollout.state, rollout.wave));
         }
         for task in state.tasks_of_instance(name) {
             let args = state.task_spec(task).map(|spec| serde_json::to_string(&spec.args).unwrap());
-            let (id, revision, spec) = (&task.id, task.revision, task.spec());
-            self.answer(&format!("{id}@{revision} spec {spec} {}", args.as_deref().unwrap_or("must end")));
+            let args = args.as_deref().unwrap_or("must end");
+            self.print(&format!("{}@{} spec {} {args}", task.id, task.revision, task.spec()));
         }
     }
 
@@ -183,18 +188,18 @@ impl Runner {
         let state = self.state.clone();
         let instance = state.instance(name).unwrap();
         if let Some(rollout) = &instance.rollout {
-            let why = state.upgrade_waits(instance, rollout).or(rollout.reason.as_deref()).unwrap_or("-");
-            self.answer(&format!(
-                "version {} to {}: {:?} in wave {}: {why}",
+            let reason = state.upgrade_waits(instance, rollout).or(rollout.reason.as_deref()).unwrap_or("-");
+            self.print(&format!(
+                "version {} to {}: {:?} in wave {}: {reason}",
                 instance.version, rollout.to, rollout.state, rollout.wave
             ));
         }
         if let Some(unplaced) = state.unplaced(instance, 1000 * self.index) {
-            self.answer(&format!("{} pending: {}", unplaced.count, unplaced.reason));
+            self.print(&format!("{} pending: {}", unplaced.count, unplaced.reason));
         }
         for task in state.tasks_of_instance(name) {
             let held: String = task.partitions.iter().map(|(number, fence)| format!(" {number}@{fence}")).collect();
-            self.answer(&format!("{}@{} version {} {}{held}", task.id, task.revision, task.version, task.state()));
+            self.print(&format!("{}@{} version {} {}{held}", task.id, task.revision, task.version, task.state()));
         }
     }
 }

@@ -1,47 +1,48 @@
-//! The key-value store in scripts.
+//! Script commands for the key-value store.
 //!
-//! A transaction is words: `KEY?` must exist, `KEY?absent`, `KEY?REVISION`, `KEY?=VALUE`; then `KEY:=VALUE` writes, with
-//! `@LEASE` after it under a lease, `-KEY` deletes, `KEY` reads; after `else` comes the other branch.
+//! A transaction is a list of words. The comparisons are `KEY?` (exists), `KEY?absent`, `KEY?REVISION` and
+//! `KEY?=VALUE`. The operations are `KEY:=VALUE[@LEASE]` (put), `-KEY` (delete) and `KEY` (get). `else` starts the
+//! other branch.
 
 use super::{Line, Runner, show_entry};
 use longshore_wire::kv::{Compare, Condition, KvReply, Txn, TxnOp, TxnReply};
 
 impl Runner {
-    /// `watch AFTER [prefix=P]`: the changes after a revision
+    /// `watch AFTER [prefix=P]`: prints the changes after a revision.
     pub(super) fn watch(&mut self, line: &Line) {
         let changes = self.state.kv_changes(line.word(1).parse().unwrap());
         let Ok(changes) = changes.map(|changes| changes.cloned().collect::<Vec<_>>()) else {
-            let text = format!("gap: all up to {} is forgotten", self.state.kv_compacted());
-            return self.answer(&text);
+            let text = format!("gap: all up to {} is compacted", self.state.kv_compacted());
+            return self.print(&text);
         };
         for change in changes.iter().filter(|change| change.key().starts_with(line.option("prefix"))) {
             let deleted = || format!("{} deleted, revision {}", change.key(), change.revision());
-            self.answer(&change.entry().as_ref().map_or_else(deleted, show_entry));
+            self.print(&change.entry().as_ref().map_or_else(deleted, show_entry));
         }
-        self.answer("end");
+        self.print("end");
     }
 
-    pub(super) fn leases(&mut self) {
+    pub(super) fn show_leases(&mut self) {
         let ids: Vec<u64> = self.state.leases().map(|(lease, _)| lease.id).collect();
         for id in ids {
             let (lease, keys) = self.state.lease(id).unwrap();
             let keys: Vec<&str> = keys.collect();
             let text = format!("{id}: {} ms, renewed {} times [{}]", lease.ttl_ms, lease.renewals, keys.join(" "));
-            self.answer(&text);
+            self.print(&text);
         }
-        self.answer("end");
+        self.print("end");
     }
 }
 
 pub(super) fn txn(words: &[String]) -> Txn {
     let mut txn = Txn::default();
-    let mut other = false;
+    let mut in_else_branch = false;
     for word in words {
-        if let Some((key, asked)) = word.split_once('?') {
-            txn.compare.push(Compare { key: key.to_owned(), condition: condition(asked) });
+        if let Some((key, text)) = word.split_once('?') {
+            txn.compare.push(Compare { key: key.to_owned(), condition: condition(text) });
         } else if word == "else" {
-            other = true;
-        } else if other {
+            in_else_branch = true;
+        } else if in_else_branch {
             txn.otherwise.push(op(word));
         } else {
             txn.then.push(op(word));
@@ -50,8 +51,8 @@ pub(super) fn txn(words: &[String]) -> Txn {
     txn
 }
 
-fn condition(asked: &str) -> Condition {
-    match asked {
+fn condition(text: &str) -> Condition {
+    match text {
         "" => Condition::Exists,
         "absent" => Condition::Absent,
         value if value.starts_with('=') => Condition::Value(value[1..].into()),
@@ -82,7 +83,7 @@ pub(super) fn show_reply(reply: &KvReply) -> String {
 }
 
 pub(super) fn show_txn(reply: &TxnReply) -> String {
-    let unmet = reply.unmet.as_ref().map(|why| format!(" but {why}")).unwrap_or_default();
+    let unmet = reply.unmet.as_ref().map(|reason| format!(" but {reason}")).unwrap_or_default();
     let results: String = reply.results.iter().map(|result| format!("\n  {}", show_reply(result))).collect();
     format!("done at revision {}{unmet}{results}", reply.revision)
 }

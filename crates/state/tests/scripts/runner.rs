@@ -1,7 +1,8 @@
-//! Runs the commands of scripts. Nodes are called by name; ids, boots and log indexes are given out in order.
+//! Executes script commands. Nodes are referred to by name; ids, boot ids and log indexes are assigned in order.
 //!
-//! Arguments are words; quotes hold blanks together; `key=value` words are options. `repeat` proposes the last command
-//! again under its request id, `reload` goes on with what a snapshot gives back, `skip N` lets the log index grow.
+//! Arguments are separated by spaces unless quoted, and `key=value` words are options. `retry` proposes the last
+//! command again with the same request id, `reload` round-trips the state through a snapshot, and `skip N` advances the
+//! log index.
 
 use longshore_state::{
     CloneAlarm, Command, ControlNode, Deadlines, Holder, InstanceSpec, JoinGrant, Outcome, Proposal, Reply, Scope,
@@ -23,29 +24,29 @@ mod coverage;
 mod flows;
 #[path = "kv.rs"]
 mod kv;
+#[path = "node_settings.rs"]
+mod node_settings;
 #[path = "secrets.rs"]
 mod secrets;
 #[path = "show.rs"]
 mod show;
-#[path = "wishes.rs"]
-mod wishes;
 
 #[derive(Default)]
 pub(crate) struct Runner {
     state: State,
-    /// Added to the log index by `skip`.
+    /// The last log index. `skip` advances it.
     index: u64,
     requests: u128,
     ids: BTreeMap<String, NodeId>,
     last: Option<Proposal>,
-    answers: String,
+    output: String,
     placer: placement::Placer,
     deadlines: Deadlines,
     /// The leader's clock.
     clock_ms: u64,
 }
 
-/// One line: its words without options, and its options.
+/// A parsed command line: its positional words and its options.
 struct Line {
     words: Vec<String>,
     options: BTreeMap<String, String>,
@@ -102,15 +103,15 @@ fn split_words(line: &str) -> Vec<String> {
 }
 
 impl Runner {
-    pub(crate) fn take_answers(&mut self) -> String {
-        std::mem::take(&mut self.answers)
+    pub(crate) fn take_output(&mut self) -> String {
+        std::mem::take(&mut self.output)
     }
 
     pub(crate) fn run(&mut self, text: &str) {
         let line = Line::parse(text);
         match line.word(0) {
             "skip" => self.index += line.word(1).parse::<u64>().unwrap(),
-            "repeat" => self.repeat(),
+            "retry" => self.retry(),
             "recover" => self.recover(),
             "reload" => self.reload(),
             "nodes" => self.show_nodes(),
@@ -122,21 +123,21 @@ impl Runner {
             "levels" => self.show_levels(),
             "find" => self.find(line.word(1)),
             "select" => self.select(line.option("where")),
-            "shown" => self.show_views(line.number("now", 0)),
+            "task-views" => self.show_views(line.number("now", 0)),
             "get" => self.get(line.word(1)),
             "list" => self.list(&line),
             "watch" => self.watch(&line),
-            "leases" => self.leases(),
-            "pass" => self.pass(line.word(1).parse().unwrap()),
+            "leases" => self.show_leases(),
+            "advance" => self.advance_clock(line.word(1).parse().unwrap()),
             "flow" => self.show_flow(line.word(1)),
-            "covered" => self.show_covered(&line),
+            "grants" => self.show_grants(&line),
             "coverage" => self.show_coverage(),
             "plan" => self.plan(),
             "secrets" => self.show_secrets(),
             "credentials" => self.show_credentials(),
             "own-secrets" => self.show_own_secrets(line.word(1), line.word(2)),
             _ => {
-                let command = self.command(&line).unwrap_or_else(|| panic!("what is '{text}'?"));
+                let command = self.command(&line).unwrap_or_else(|| panic!("unknown script command '{text}'"));
                 self.commit(command);
             }
         }
@@ -152,11 +153,11 @@ impl Runner {
         self.index += 1;
         let outcome = self.state.apply(self.index, std::slice::from_ref(&proposal)).remove(0);
         self.last = Some(proposal);
-        self.answer(&show_outcome(&outcome));
+        self.print(&show_outcome(&outcome));
     }
 
-    fn answer(&mut self, text: &str) {
-        writeln!(self.answers, "{text}").unwrap();
+    fn print(&mut self, text: &str) {
+        writeln!(self.output, "{text}").unwrap();
     }
 
     fn id(&mut self, name: &str) -> NodeId {
@@ -169,10 +170,10 @@ impl Runner {
     }
 
     fn name(&self, id: NodeId) -> String {
-        self.ids.iter().find(|(_, known)| **known == id).map_or_else(|| id.to_string(), |(name, _)| name.clone())
+        self.ids.iter().find(|(_, other)| **other == id).map_or_else(|| id.to_string(), |(name, _)| name.clone())
     }
 
-    /// The epoch under which a worker is owned now, unless the line gives one.
+    /// The line's `epoch` option, or else the worker's current epoch.
     fn epoch(&self, line: &Line, worker: NodeId) -> Epoch {
         Epoch(line.number("epoch", self.state.owner_of(worker).map_or(0, |(_, epoch)| epoch.0)))
     }
@@ -192,14 +193,10 @@ impl Runner {
             "ring" => Command::SetRing { owners: self.nodes(&line.words[1..]) },
             "voters" => Command::SetVoters { wanted: first.parse().unwrap() },
             "remove" => Command::RemoveNode { node: self.id(&first) },
-            "want" => self.want(line),
+            "desired-state" => self.set_desired_state(line),
             "label" => self.label(line),
-            "forget" => Command::ForgetWorkers { workers: self.nodes(&line.words[1..]) },
+            "remove-expired" => Command::ForgetWorkers { workers: self.nodes(&line.words[1..]) },
             "worker-limit" => Command::SetWorkerLimit { workers: first.parse().ok() },
-            "worker-level" => {
-                let (node, boot) = (self.id(&first), RequestId::from_u128(1));
-                Command::SetWorkerLevel { node, boot, level: line.word(2).parse().unwrap() }
-            }
             "level" => Command::SetLevel { level: first.parse().unwrap() },
             "put" => Command::Kv(KvRequest::put(first, line.word(2))),
             "delete" => Command::Kv(KvRequest::delete(first)),
@@ -207,11 +204,11 @@ impl Runner {
                 key: first,
                 value: line.word(2).into(),
                 lease: None,
-                expect: Some(expect(line.word(3))),
+                expect: Some(parse_expectation(line.word(3))),
             }),
             "txn" => Command::Txn(kv::txn(&line.words[1..])),
             "grant" => Command::GrantLease { ttl_ms: first.parse().unwrap() },
-            "keep" => Command::KeepLease { lease: first.parse().unwrap() },
+            "renew" => Command::KeepLease { lease: first.parse().unwrap() },
             "end-lease" => {
                 Command::RevokeLease { lease: first.parse().unwrap(), renewals: Some(line.number("renewals", 0)) }
             }
@@ -254,8 +251,8 @@ impl Runner {
         })
     }
 
-    /// `worker NAME [node=NODE] [boot=1] [labels=TEXT] [runtimes=exec,…] [by=CREDENTIAL] [ephemeral=yes] [long=FIELD]`; a `long`
-    /// field is over its limit
+    /// `worker NAME [node=NODE] [boot=1] [labels=TEXT] [runtimes=exec,…] [by=CREDENTIAL] [ephemeral=yes] [long=FIELD]`.
+    /// `long` makes that field exceed its limit.
     fn worker(&mut self, name: &str, line: &Line) -> Command {
         let runtimes = if line.options.contains_key("runtimes") { line.list("runtimes") } else { vec!["exec".into()] };
         let mut worker = WorkerNode {
@@ -300,13 +297,13 @@ impl Runner {
         }
     }
 
-    /// `report WORKER [epoch=N] [ended=none] STATUS…`, all tasks of the worker; `ended=none`: made before
-    /// anything was to end
+    /// `report WORKER [epoch=N] [ended=none] STATUS…`: a full report. `ended=none` simulates a report that was built
+    /// before any task had to stop.
     fn report(&mut self, worker: &str, line: &Line) -> Command {
         let node = self.id(worker);
         let tasks: Vec<TaskStatus> = line.words[2..].iter().map(|word| self.status(word)).collect();
-        let early = line.option("ended") == "none";
-        let ended = if early { Vec::new() } else { self.state.ended_tasks(node, &tasks) };
+        let is_stale = line.option("ended") == "none";
+        let ended = if is_stale { Vec::new() } else { self.state.ended_tasks(node, &tasks) };
         Command::ReportTasks { node, epoch: self.epoch(line, node), tasks, ended }
     }
 
@@ -320,46 +317,50 @@ impl Runner {
         Command::CreateCredential { verifier: verifier(name, line), holder }
     }
 
-    /// Proposes the last proposal again, request id and all.
-    fn repeat(&mut self) {
+    /// Retries the last proposal with the same request id.
+    fn retry(&mut self) {
         let last = self.last.clone().unwrap();
         self.propose(last);
     }
 
-    /// Goes on with what a snapshot gives back, as a new leader.
+    /// Round-trips the state through a snapshot, and resets the placer and the deadlines as a new leader would.
     fn reload(&mut self) {
         let mut bytes = vec![];
         snapshot::write(&self.state, b"", &mut bytes).unwrap();
         self.state = snapshot::read(&mut bytes.as_slice()).unwrap().0;
-        (self.placer, self.deadlines) = Default::default();
+        self.placer = placement::Placer::default();
+        self.deadlines = Deadlines::default();
     }
 
     fn find(&mut self, text: &str) {
         let first = self.state.nodes().next().map(|node| node.id.to_string()).unwrap_or_default();
         let found = self.state.find_node(&text.replace("FIRST", &first));
         let text = found.map_or_else(|failure| format!("{}: {failure}", failure.code), |node| node.name.clone());
-        self.answer(&text);
+        self.print(&text);
     }
 
     fn get(&mut self, key: &str) {
         let text = self.state.kv_get(key).as_ref().map_or_else(|| "absent".to_owned(), show_entry);
-        self.answer(&text);
+        self.print(&text);
     }
 
     /// `list PREFIX [after=KEY] [limit=N]`
     fn list(&mut self, line: &Line) {
         let limit = u32::try_from(line.number("limit", 1000)).unwrap();
         let (entries, more) = self.state.kv_list(line.word(1), line.options.get("after").map(String::as_str), limit);
-        entries.iter().for_each(|entry| self.answer(&show_entry(entry)));
-        self.answer(if more { "more follow" } else { "end" });
+        for entry in &entries {
+            self.print(&show_entry(entry));
+        }
+        self.print(if more { "more follow" } else { "end" });
     }
 }
 
-fn expect(text: &str) -> Condition {
+fn parse_expectation(text: &str) -> Condition {
     if text == "absent" { Condition::Absent } else { Condition::Revision(text.parse().unwrap()) }
 }
 
-/// `install APP [digest=N] [runtime=exec] [args=a,b] [required=c,d] [format=1] [data=keep] [topics=a,b]`: flows `main` (with the arguments) and `side`
+/// `install APP [digest=N] [runtime=exec] [args=a,b] [required=c,d] [format=1] [data=keep] [topics=a,b]`. The app has
+/// the flows `main`, which takes the arguments, and `side`.
 fn install(app: &str, line: &Line) -> Command {
     let flow = |args| Flow {
         settings: TaskSettings {
@@ -389,25 +390,25 @@ fn install(app: &str, line: &Line) -> Command {
 
 /// `start INSTANCE app=A [flow=main] [on=all] [where=SELECTOR] [lost=wait] [lease=MS] [paused=yes] [arg.NAME=VALUE]…`
 fn start(instance: &str, line: &Line) -> InstanceSpec {
-    let or = |key: &str, default: &str| line.options.get(key).map_or(default, String::as_str).to_owned();
+    let option_or = |key: &str, default: &str| line.options.get(key).map_or(default, String::as_str).to_owned();
     let args = line.options.iter().filter_map(|(key, value)| Some((key.strip_prefix("arg.")?, value)));
     InstanceSpec {
         version: line.option("version").parse().ok(),
         instance: instance.to_owned(),
-        app: or("app", ""),
-        flow: or("flow", "main"),
+        app: option_or("app", ""),
+        flow: option_or("flow", "main"),
         args: args.map(|(key, value)| (key.to_owned(), Value::from(value.as_str()))).collect(),
-        selector: or("where", ""),
+        selector: option_or("where", ""),
         when_lost: serde_json::from_value(line.option("lost").into()).ok(),
         lease: line.option("lease").parse::<u64>().ok().map(|millis| millis.try_into().unwrap()),
         paused: line.option("paused") == "yes",
         ..InstanceSpec::default()
     }
-    .with_on(&or("on", "all"))
+    .with_on(&option_or("on", "all"))
     .unwrap()
 }
 
-/// The role is the option's, else the credential's name up to its first `-`.
+/// Builds a verifier. Its role is the `role` option, or else the credential's name up to the first `-`.
 fn verifier(name: &str, line: &Line) -> Verifier {
     let role = line.options.get("role").map_or_else(|| name.split('-').next().unwrap_or(""), String::as_str);
     let size = |key, default| usize::try_from(line.number(key, default)).unwrap();
@@ -421,7 +422,7 @@ fn verifier(name: &str, line: &Line) -> Verifier {
     }
 }
 
-/// `token NAME uses=N expires=MS [labels=…]`: a join token
+/// `token NAME uses=N expires=MS [labels=…]`: creates a join token.
 fn join_token(name: String, line: &Line) -> Token {
     let verifier = Verifier { role: Role::Joiner, ..verifier("worker", line) };
     let labels = line.option("labels").parse().unwrap();

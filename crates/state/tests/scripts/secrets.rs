@@ -1,4 +1,4 @@
-//! Commands about secrets. A value stands for its own ciphertext.
+//! Script commands for secrets. Each plaintext value is used as its own ciphertext.
 
 use super::{Line, Runner};
 use longshore_state::{Command, Sealed, SecretCommand, SecretName, SecretVersion};
@@ -14,21 +14,24 @@ pub(super) fn command(line: &Line) -> Command {
 }
 
 impl Runner {
-    /// The values that are stored, and what each task gets. `*` marks a task that its worker must still start or restart.
+    /// Prints the stored values, and those that each task gets. `*` marks a task that its worker has yet to start or
+    /// restart.
     pub(super) fn show_secrets(&mut self) {
-        let text = |each: &SecretVersion| {
-            each.value.as_ref().map_or("-".to_owned(), |value| String::from_utf8_lossy(&value.bytes).into_owned())
+        let text = |secret: &SecretVersion| {
+            secret.value.as_ref().map_or("-".to_owned(), |value| String::from_utf8_lossy(&value.bytes).into_owned())
         };
         let stored: Vec<String> = self.state.secrets().versions().map(text).collect();
         let mut lines = vec![format!("stored [{}]", stored.join(" "))];
         for (task, spec) in self.state.tasks().filter_map(|task| Some((task, self.state.task_spec(task)?))) {
-            let gets = self.state.secret_problem(task).unwrap_or_else(|| {
+            let delivered = self.state.secret_problem(task).unwrap_or_else(|| {
                 let credential = &self.state.node(task.node).unwrap().credential;
                 let values = self.state.deliverable_secrets(&spec, task.node, credential).unwrap();
                 values.into_iter().map(text).collect::<Vec<_>>().join(" ")
             });
-            lines.push(format!("{}{} {gets}", task.id, if task.current().is_none() { "*" } else { "" }));
+            lines.push(format!("{}{} {delivered}", task.id, if task.current().is_none() { "*" } else { "" }));
         }
-        lines.iter().for_each(|line| self.answer(line));
+        for line in &lines {
+            self.print(line);
+        }
     }
 }

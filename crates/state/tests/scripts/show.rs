@@ -1,7 +1,7 @@
-//! What scripts show of the state.
+//! Script commands that print parts of the state.
 
 use super::Runner;
-use longshore_state::{Command, Holder, Node, StoredSecret, Task};
+use longshore_state::{Command, Holder, Instance, Node, StoredSecret, Task};
 
 impl Runner {
     pub(super) fn show_nodes(&mut self) {
@@ -9,43 +9,49 @@ impl Runner {
         nodes.sort_by_key(|node| node.short_id);
         for node in nodes {
             let roles: Vec<&str> = node.roles.iter().map(|role| role.name()).collect();
-            let (id, name, generation, roles) = (node.short_id, &node.name, node.generation, roles.join("+"));
+            let roles = roles.join("+");
+            let id = node.short_id;
+            let name = &node.name;
+            let generation = node.generation;
             let alive = if node.is_control() && !node.alive { " dead" } else { "" };
             let via = node.via.map(|via| format!(" over {}", via.transport)).unwrap_or_default();
             let clone = node.clone.map(|clone| format!(" clone {}", clone.boot.as_u128())).unwrap_or_default();
-            self.answer(&format!(
+            self.print(&format!(
                 "{id} {name} generation {generation} {roles} {}{alive}{via}{clone} [{}]",
                 node.state, node.labels
             ));
         }
     }
 
-    /// The feature level, the next one, which control nodes hold it back, and whether a command of level 2 may enter the log.
+    /// Prints the feature level, the next level, the control nodes that hold it back, and whether a level 2 command may
+    /// enter the log.
     pub(super) fn show_levels(&mut self) {
-        let (level, next) = (self.state.level(), self.state.next_level());
+        let level = self.state.level();
+        let next = self.state.next_level();
         let behind: Vec<&str> = self.state.holding_back().map(|node| node.name.as_str()).collect();
         let behind = behind.join(" ");
         let newer = self.state.check_command(&Command::SetWorkerLimit { workers: None });
-        self.answer(&format!("level {level}, next {next:?}, held back by [{behind}]"));
-        self.answer(&newer.map_or_else(|failure| format!("{}: {failure}", failure.code), |()| "allowed".to_owned()));
+        self.print(&format!("level {level}, next {next:?}, held back by [{behind}]"));
+        self.print(&newer.map_or_else(|failure| format!("{}: {failure}", failure.code), |()| "allowed".to_owned()));
     }
 
     pub(super) fn show_owners(&mut self) {
         let ring = self.state.ring().clone();
         for owner in ring.owners() {
-            let (name, slots) = (self.name(*owner), ring.slots_of(*owner).count());
-            self.answer(&format!("{name}: {} workers, {slots} slots", ring.workers_of(*owner)));
+            let name = self.name(*owner);
+            let slots = ring.slots_of(*owner).count();
+            self.print(&format!("{name}: {} workers, {slots} slots", ring.workers_of(*owner)));
         }
     }
 
     pub(super) fn show_credentials(&mut self) {
         let banned: Vec<String> = self.state.banned().into_keys().map(|node| self.name(node)).collect();
         if !banned.is_empty() {
-            self.answer(&format!("banned: {}", banned.join(" ")));
+            self.print(&format!("banned: {}", banned.join(" ")));
         }
         let credentials: Vec<_> = self.state.credentials().cloned().collect();
-        for each in credentials {
-            let holder = match &each.holder {
+        for credential in credentials {
+            let holder = match &credential.holder {
                 None => String::new(),
                 Some(Holder::Node(node)) => format!(" of {}", self.name(*node)),
                 Some(Holder::Awaited(name)) => format!(" awaits {name}"),
@@ -54,23 +60,24 @@ impl Runner {
                 let key = secret.verifier.stored_key[0];
                 format!(" {}:key {key}{}", secret.number, if secret.retired_ms.is_some() { " retired" } else { "" })
             };
-            let secrets: String = each.secrets.iter().map(secret).collect();
-            let revoked = if each.revoked_ms.is_some() { " revoked" } else { "" };
+            let secrets: String = credential.secrets.iter().map(secret).collect();
+            let revoked = if credential.revoked_ms.is_some() { " revoked" } else { "" };
             let accepted: Vec<String> =
-                (0..9).filter(|number| each.accepts(*number)).map(|number| number.to_string()).collect();
-            self.answer(&format!(
+                (0..9).filter(|number| credential.accepts(*number)).map(|number| number.to_string()).collect();
+            self.print(&format!(
                 "{} {}{holder}{revoked}{secrets}, accepts [{}]",
-                each.name,
-                each.role.name(),
+                credential.name,
+                credential.role.name(),
                 accepted.join(" ")
             ));
         }
     }
 
     pub(super) fn show_own_secrets(&mut self, credential: &str, worker: &str) {
-        let (node, state) = (self.id(worker), self.state.clone());
+        let node = self.id(worker);
+        let state = self.state.clone();
         for own in state.own_secrets(state.credential(credential).unwrap(), node) {
-            self.answer(&format!("{}:key {}", own.number, own.verifier.stored_key[0]));
+            self.print(&format!("{}:key {}", own.number, own.verifier.stored_key[0]));
         }
     }
 
@@ -82,28 +89,28 @@ impl Runner {
                 .values()
                 .map(|version| format!("{}:{:02x}", version.version, version.digest.0[0]))
                 .collect();
-            self.answer(&format!("{} {}", app.name, versions.join(" ")));
+            self.print(&format!("{} {}", app.name, versions.join(" ")));
         }
         let archives = self.state.blobs().len();
-        self.answer(&format!("{archives} archives"));
+        self.print(&format!("{archives} archives"));
     }
 
     pub(super) fn show_instances(&mut self) {
         let instances: Vec<_> = self.state.instances().cloned().collect();
-        for each in instances {
-            let (name, app, version, flow) = (&each.name, &each.app, each.version, &each.flow);
-            let args = serde_json::to_string(&self.state.args_of(&each)).unwrap();
-            self.answer(&format!("{name} {app}/{flow} version {version} on {} {} {args}", each.on, each.wanted.name()));
+        for instance in instances {
+            let Instance { name, app, version, flow, on, .. } = &instance;
+            let args = serde_json::to_string(&self.state.args_of(&instance)).unwrap();
+            self.print(&format!("{name} {app}/{flow} version {version} on {on} {} {args}", instance.wanted.name()));
         }
     }
 
     pub(super) fn show_tasks(&mut self) {
         let tasks: Vec<Task> = self.state.tasks().cloned().collect();
         for task in tasks {
-            let leaving = if task.assigned { "" } else { ", shall end" };
+            let suffix = if task.assigned { "" } else { ", must stop" };
             let spec = self.state.task_spec(&task).map(|spec| (spec.task, spec.revision));
             assert_eq!(spec, task.assigned.then(|| (task.id.clone(), task.revision)));
-            self.answer(&format!("{} on {}: {}{leaving}", task.id, self.name(task.node), task.state()));
+            self.print(&format!("{} on {}: {}{suffix}", task.id, self.name(task.node), task.state()));
         }
     }
 }

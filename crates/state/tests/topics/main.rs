@@ -1,4 +1,4 @@
-//! Topics in the state machine.
+//! Tests of topics in the state machine.
 #![allow(clippy::unwrap_used)]
 
 mod model;
@@ -9,15 +9,17 @@ use longshore_wire::topic::{Append, Commit, CommitOffset, Item, Keep, NewRecord,
 use longshore_wire::{ClusterId, NodeId, RequestId};
 
 /// A state with the topic `t`.
-struct Rig {
+struct Fixture {
     state: State,
     now_ms: u64,
 }
 
-impl Rig {
+impl Fixture {
     fn new(partitions: u32, keep: Keep) -> Self {
-        let mut rig = Self { state: State::default(), now_ms: 0 };
-        let (node, boot, name) = (NodeId::from_u128(1), RequestId::default(), "c".to_owned());
+        let mut fixture = Self { state: State::default(), now_ms: 0 };
+        let node = NodeId::from_u128(1);
+        let boot = RequestId::default();
+        let name = "c".to_owned();
         for command in [
             Command::InitCluster { cluster_id: ClusterId::default(), name: name.clone(), verifiers: vec![] },
             Command::RegisterControl(ControlNode {
@@ -31,9 +33,9 @@ impl Rig {
             Command::SetLevel { level: LEVEL },
             Command::Topic(TopicCommand::Create { topic: "t".into(), partitions: Some(partitions), keep: Some(keep) }),
         ] {
-            rig.run(command).unwrap();
+            fixture.run(command).unwrap();
         }
-        rig
+        fixture
     }
 
     fn proposal(&self, command: Command) -> Proposal {
@@ -65,9 +67,10 @@ impl Rig {
         self.state.topics().find("t").unwrap().records()
     }
 
-    /// Everything from a position on, in small pages.
+    /// Reads all items from a position on, in small pages.
     fn read(&self, from: Start) -> Vec<Item> {
-        let (mut read, mut items) = (Read { topic: "t".into(), from, limit: 37, ..Read::default() }, Vec::new());
+        let mut read = Read { topic: "t".into(), from, limit: 37, ..Read::default() };
+        let mut items = Vec::new();
         loop {
             let page = self.state.topics().read(&read).unwrap();
             items.extend(page.items);
@@ -89,7 +92,7 @@ impl Rig {
     }
 }
 
-/// Records that count 100 bytes each.
+/// A batch of records that each count as 100 bytes.
 fn batch(count: usize) -> Append {
     Append { topic: "t".into(), records: vec![NewRecord { value: vec![7; 78], ..NewRecord::default() }; count] }
 }

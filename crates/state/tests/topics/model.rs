@@ -1,4 +1,4 @@
-//! Random appends, restarts and restores, compared with a plain list.
+//! Compares a topic with a plain list under random appends, restarts and restores.
 
 use super::*;
 use longshore_wire::topic::Record;
@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 
 #[derive(Debug, Clone)]
 enum Step {
-    /// Commands, records in each, and bytes of a value.
+    /// The number of commands, the records per command, and the bytes per value.
     Append(usize, usize, usize),
     Restart,
     Restore,
@@ -39,9 +39,12 @@ struct Model {
 impl Model {
     fn append(&mut self, size: usize, keep: Keep) -> NewRecord {
         let partition = self.appended % u32::try_from(self.ends.len()).unwrap();
-        let (value, end) = (vec![self.appended.to_le_bytes()[0]; size], &mut self.ends[partition as usize]);
+        let value = vec![self.appended.to_le_bytes()[0]; size];
+        let end = &mut self.ends[partition as usize];
         self.records.push_back(Record { partition, offset: *end, time_ms: 0, key: None, value: value.clone() });
-        (*end, self.appended, self.bytes) = (*end + 1, self.appended + 1, self.bytes + size as u64 + 22);
+        *end += 1;
+        self.appended += 1;
+        self.bytes += size as u64 + 22;
         while matches!(keep, Keep::Records(max) if self.records.len() as u64 > max)
             || matches!(keep, Keep::Bytes(max) if self.bytes > max && self.records.len() > 1)
         {
@@ -50,10 +53,11 @@ impl Model {
         NewRecord { value, ..NewRecord::default() }
     }
 
-    /// Every offset comes once, as a record or in a gap.
-    fn check(&self, rig: &Rig) {
-        let (mut next, mut expected) = (vec![0; self.ends.len()], self.records.iter());
-        for item in rig.read(Start::Offset(0)) {
+    /// Checks that a read yields every offset exactly once, as a record or in a gap.
+    fn check(&self, fixture: &Fixture) {
+        let mut next = vec![0; self.ends.len()];
+        let mut expected = self.records.iter();
+        for item in fixture.read(Start::Offset(0)) {
             let (partition, from, to) = match item {
                 Item::Gap(gap) => (gap.partition, gap.from, gap.to),
                 Item::Record(record) => {
@@ -63,8 +67,8 @@ impl Model {
             };
             assert_eq!(std::mem::replace(&mut next[partition as usize], to), from);
         }
-        assert_eq!((&next, expected.len(), rig.state.topics().usage().0), (&self.ends, 0, self.bytes));
-        assert_eq!(rig.info().groups[0].offsets.iter().map(|(_, lag)| lag).sum::<u64>(), self.records.len() as u64);
+        assert_eq!((&next, expected.len(), fixture.state.topics().usage().0), (&self.ends, 0, self.bytes));
+        assert_eq!(fixture.info().groups[0].offsets.iter().map(|(_, lag)| lag).sum::<u64>(), self.records.len() as u64);
     }
 }
 
@@ -72,28 +76,32 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 24, rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_topic_behaves_like_a_list(partitions in 1..4_u32, keep in keep(), steps in prop::collection::vec(step(), 1..24)) {
+    fn topic_behaves_like_a_list(partitions in 1..4_u32, keep in keep(), steps in prop::collection::vec(step(), 1..24)) {
         let mut model = Model { ends: vec![0; partitions as usize], ..Model::default() };
-        // Only the first one restarts.
-        let mut rigs = [Rig::new(partitions, keep), Rig::new(partitions, keep)];
-        let run = |rigs: &mut [Rig], command: Command| rigs.iter_mut().for_each(|rig| drop(rig.run(command.clone()).unwrap()));
-        run(&mut rigs, Command::Topic(TopicCommand::Commit(commit("g", 0, None))));
+        // Only the first replica restarts.
+        let mut fixtures = [Fixture::new(partitions, keep), Fixture::new(partitions, keep)];
+        let run = |fixtures: &mut [Fixture], command: Command| {
+            for fixture in fixtures {
+                fixture.run(command.clone()).unwrap();
+            }
+        };
+        run(&mut fixtures, Command::Topic(TopicCommand::Commit(commit("g", 0, None))));
         for (second, step) in (1..).zip(steps) {
             match step {
                 Step::Append(commands, count, size) => for _ in 0..commands {
                     let records = (0..count).map(|_| model.append(size, keep)).collect();
-                    run(&mut rigs, Command::Append(Append { topic: "t".into(), records }));
+                    run(&mut fixtures, Command::Append(Append { topic: "t".into(), records }));
                 },
-                Step::Restart => rigs[0].restart(),
+                Step::Restart => fixtures[0].restart(),
                 Step::Restore => {
                     model.ends.fill(second * 1_000_000);
-                    for Rig { state, .. } in &mut rigs {
+                    for Fixture { state, .. } in &mut fixtures {
                         state.restore(state.applied() + 1, None, NodeId::from_u128(9), second);
                     }
                 }
             }
-            model.check(&rigs[0]);
+            model.check(&fixtures[0]);
         }
-        assert!(rigs[0].snapshot() == rigs[1].snapshot(), "a restart has changed the snapshot");
+        assert!(fixtures[0].snapshot() == fixtures[1].snapshot(), "a restart changed the snapshot");
     }
 }

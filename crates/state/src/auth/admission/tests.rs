@@ -1,4 +1,4 @@
-//! Who gets back in, and who does not.
+//! Tests of which workers are readmitted after a restore or removal.
 
 use super::*;
 use crate::{Command, Holder, State, WorkerNode, snapshot};
@@ -6,7 +6,7 @@ use longshore_wire::credential::Verifier;
 use longshore_wire::task::NodeState;
 use longshore_wire::{ClusterId, Role};
 
-/// A state with a clock that survives a restore.
+/// A state machine with a clock that keeps advancing across restores.
 struct Fleet {
     state: State,
     now_ms: u64,
@@ -17,7 +17,9 @@ fn worker() -> NodeId {
 }
 
 fn verifier(credential: &str, salt: u8, key: u8) -> Verifier {
-    let (salt, stored_key, server_key) = (vec![salt; 16], vec![key; 32], vec![key; 32]);
+    let salt = vec![salt; 16];
+    let stored_key = vec![key; 32];
+    let server_key = vec![key; 32];
     Verifier { credential: credential.to_owned(), role: Role::Worker, salt, iterations: 4096, stored_key, server_key }
 }
 
@@ -30,7 +32,7 @@ impl Fleet {
         fleet
     }
 
-    /// Applies a command, and passes the state through a snapshot.
+    /// Applies a command, then round-trips the state through a snapshot.
     fn run(&mut self, command: &Command) {
         self.now_ms += 1;
         self.state.execute(At { index: self.now_ms, now_ms: self.now_ms, room: 0 }, command).unwrap();
@@ -40,12 +42,13 @@ impl Fleet {
     }
 
     fn register(&mut self) {
-        let (name, credential) = ("w".to_owned(), "worker".to_owned());
+        let name = "w".to_owned();
+        let credential = "worker".to_owned();
         let node = WorkerNode { node: worker(), name, credential, ephemeral: true, ..WorkerNode::default() };
         self.run(&Command::RegisterWorker(node));
     }
 
-    /// A whole rotation to `key`. A registered worker makes the secret `key + 100`.
+    /// Runs a complete rotation to the secret `key`. If the worker is registered, it adds its own secret `key + 100`.
     fn rotate(&mut self, key: u8) -> Ticket {
         let secret = self.state.credential("worker").unwrap().next_number();
         self.run(&Command::AddSecret { verifier: verifier("worker", 1, key) });
@@ -56,7 +59,7 @@ impl Fleet {
         self.state.ticket(Some(worker()), "worker", secret).unwrap()
     }
 
-    /// Shows a ticket. Returns whether the worker is listed as waiting.
+    /// Presents a ticket, and returns whether the worker is on the waiting list afterwards.
     fn show(&mut self, ticket: &Ticket) -> bool {
         let ticket = Box::new(ticket.clone());
         self.run(&Command::Admission(AdmissionCommand::Wait { node: worker(), ticket, address: None }));
@@ -75,11 +78,12 @@ impl Fleet {
 }
 
 #[test]
-fn a_lost_rotation_is_repeated_by_the_admission() {
+fn admission_replays_rotation_lost_in_restore() {
     let mut fleet = Fleet::new();
     let saved = fleet.state.clone();
     fleet.register();
-    let (older, newer) = (fleet.rotate(2), fleet.rotate(3));
+    let older = fleet.rotate(2);
+    let newer = fleet.rotate(3);
     fleet.state = saved;
     assert!(fleet.show(&newer) && fleet.show(&older) && !fleet.accepts("worker", 103));
     fleet.admit();
@@ -90,7 +94,7 @@ fn a_lost_rotation_is_repeated_by_the_admission() {
 }
 
 #[test]
-fn a_rotation_between_two_restores_strands_nobody() {
+fn worker_rotated_between_two_restores_can_be_admitted() {
     let mut fleet = Fleet::new();
     fleet.register();
     let older = fleet.state.clone();
@@ -99,13 +103,13 @@ fn a_rotation_between_two_restores_strands_nobody() {
     let newer = std::mem::replace(&mut fleet.state, older);
     let ticket = fleet.rotate(20);
     fleet.state = newer;
-    assert!(fleet.show(&ticket), "its number was used in both histories");
+    assert!(fleet.show(&ticket), "the secret number was used in both histories");
     fleet.admit();
     assert!(fleet.accepts("worker", 120));
 }
 
 #[test]
-fn the_ticket_of_a_join_admits_one_new_node() {
+fn join_ticket_admits_only_one_new_node() {
     let mut fleet = Fleet::new();
     let saved = fleet.state.clone();
     let holder = Some(Holder::Awaited("edge".into()));
@@ -113,7 +117,7 @@ fn the_ticket_of_a_join_admits_one_new_node() {
     let ticket = fleet.state.ticket(None, "edge", 1).unwrap();
     fleet.state = saved.clone();
     fleet.register();
-    assert!(!fleet.show(&ticket), "it must not take the place of a known worker");
+    assert!(!fleet.show(&ticket), "a join ticket must not impersonate a registered worker");
     fleet.state = saved;
     assert!(fleet.show(&ticket));
     fleet.admit();
@@ -121,18 +125,18 @@ fn the_ticket_of_a_join_admits_one_new_node() {
 }
 
 #[test]
-fn a_known_revocation_or_retirement_wins_over_a_ticket() {
+fn ticket_of_revoked_or_retired_secret_is_rejected() {
     let mut fleet = Fleet::new();
     let saved = fleet.state.clone();
     let ticket = fleet.rotate(2);
     for key in 3..10 {
         fleet.rotate(key);
-        assert!(!fleet.show(&ticket), "also when the retired secret is no longer listed");
+        assert!(!fleet.show(&ticket), "the ticket stays invalid after its retired secret is pruned");
     }
     fleet.state = saved.clone();
-    assert!(!fleet.state.honours(NodeId::from_u128(8), &ticket), "it is another node's");
+    assert!(!fleet.state.honours(NodeId::from_u128(8), &ticket), "the ticket belongs to another node");
     fleet.rotate(20);
-    assert!(!fleet.show(&ticket), "a rotation after the restore has reused its number");
+    assert!(!fleet.show(&ticket), "a rotation after the restore reused the secret number");
     fleet.state = saved;
     assert!(fleet.show(&ticket));
     fleet.run(&Command::RevokeCredential { credential: "worker".into() });
@@ -142,7 +146,7 @@ fn a_known_revocation_or_retirement_wins_over_a_ticket() {
 }
 
 #[test]
-fn a_credential_that_was_replaced_after_the_snapshot_is_replaced_again() {
+fn admission_replays_credential_replacement_lost_in_restore() {
     let mut fleet = Fleet::new();
     let saved = fleet.state.clone();
     fleet.run(&Command::RevokeCredential { credential: "worker".into() });
@@ -155,7 +159,7 @@ fn a_credential_that_was_replaced_after_the_snapshot_is_replaced_again() {
 }
 
 #[test]
-fn an_expired_worker_returns_by_itself_and_a_removed_one_waits() {
+fn expired_worker_is_readmitted_automatically_but_removed_worker_waits() {
     let mut fleet = Fleet::new();
     fleet.register();
     let ticket = fleet.rotate(2);

@@ -1,4 +1,4 @@
-//! Tickets: what the cluster knows of a worker's secret, in a form that the worker can bring back. Control nodes seal them.
+//! Tickets: the cluster's record of a worker's secret, which control nodes seal and the worker stores and presents.
 
 use crate::auth::Auth;
 use crate::auth::credentials::{Credential, Holder, MAX_VALID};
@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::sync::Arc;
 
-/// The key that seals tickets. It is in snapshots, so a restored cluster can open later tickets.
+/// The key that seals tickets. Snapshots include it, so a restored cluster can open tickets issued after the snapshot.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TicketKey(pub [u8; 32]);
 
@@ -19,30 +19,30 @@ impl fmt::Debug for TicketKey {
     }
 }
 
-/// The content of a ticket. Workers keep tickets for months: add fields with defaults, and change none.
+/// The contents of a ticket. Workers store tickets for months: only add fields with defaults, and never change one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ticket {
     /// The worker; `None` for a machine that has joined but has not connected yet.
     pub node: Option<NodeId>,
-    /// Its name.
+    /// The worker's name.
     pub name: String,
-    /// The secret of its credential.
+    /// The secret of the worker's credential.
     pub secret: StoredSecret,
-    /// The secret that it has made in place of that one.
+    /// The verifier of the secret that the worker generated to replace `secret`, if any.
     pub own: Option<Verifier>,
-    /// Whether the credential is for this worker only.
+    /// Whether the credential is bound to this worker.
     pub bound: bool,
 }
 
 impl Auth {
-    /// The key of tickets, once a ticket was issued or a snapshot saved.
+    /// The key that seals tickets; `None` until the first ticket is issued or a snapshot is saved.
     pub const fn ticket_key(&self) -> Option<TicketKey> {
         self.ticket_key
     }
 
-    /// The ticket for a worker that uses this secret, if the secret is valid.
+    /// Builds the ticket for a worker that uses secret `number` of `credential`; `None` if that secret is not valid.
     pub fn ticket(&self, node: Option<NodeId>, credential: &str, number: u32) -> Option<Ticket> {
-        let credential = self.credential(credential).filter(|each| each.role == Role::Worker)?;
+        let credential = self.credential(credential).filter(|entry| entry.role == Role::Worker)?;
         let secret = credential.valid().find(|secret| secret.number == number)?.clone();
         let (name, own) = match (node, &credential.holder) {
             (Some(node), _) => (self.node_name(node), self.own_secrets(credential, node)),
@@ -53,7 +53,7 @@ impl Auth {
         Some(Ticket { node, name, secret, own, bound: credential.holder.is_some() })
     }
 
-    /// The verifiers of a ticket that the cluster does not know, but would accept from this node after `node admit`.
+    /// The ticket's verifiers that the cluster does not have, but would accept from this node after `node admit`.
     pub fn unadmitted(&self, node: NodeId, ticket: &Ticket) -> Vec<Verifier> {
         if !self.honours(node, ticket) {
             return Vec::new();
@@ -66,9 +66,13 @@ impl Auth {
         verifiers.filter(|verifier| known.iter().all(|secret| secret.verifier != **verifier)).cloned().collect()
     }
 
-    /// Whether a ticket is this node's, and no revocation or retirement that the cluster knows covers its secret.
+    /// Whether the ticket belongs to this node, and its secret has not been revoked or retired in the known history.
     pub(super) fn honours(&self, node: NodeId, ticket: &Ticket) -> bool {
-        if !ticket.node.map_or_else(|| self.node(node).is_none(), |named| named == node) {
+        let belongs_to_node = match ticket.node {
+            Some(ticket_node) => ticket_node == node,
+            None => self.node(node).is_none(),
+        };
+        if !belongs_to_node {
             return false;
         }
         let secret = &ticket.secret;
@@ -76,53 +80,56 @@ impl Auth {
         if credential.role != Role::Worker || matches!(credential.holder, Some(Holder::Node(other)) if other != node) {
             return false;
         }
-        if let Some(same) = credential.secrets.iter().find(|each| each.verifier == secret.verifier) {
-            return credential.accepts(same.number);
+        if let Some(listed) = credential.secrets.iter().find(|listed| listed.verifier == secret.verifier) {
+            return credential.accepts(listed.number);
         }
         match credential.valid().next() {
-            // Revoked: only a credential that was created under the same name afterwards counts.
+            // The credential is revoked. Only a secret of a later credential with the same name is valid.
             None => !has_salt(credential, secret) && is_newer(secret, credential.next_number(), credential.revoked_ms),
             Some(oldest) => {
-                let none_ended = credential.valid().count() == credential.secrets.len();
-                // A listed number with another verifier comes from a history that a restore has lost, so only its time counts.
+                let none_retired = credential.valid().count() == credential.secrets.len();
+                // If the number is listed with another verifier, the secret comes from a history that was lost in a
+                // restore. In that case only its creation time can be compared.
                 let first_listed = credential.secrets.first().unwrap_or(oldest).number;
-                (none_ended && has_salt(credential, secret)) || is_newer(secret, first_listed, Some(oldest.created_ms))
+                (none_retired && has_salt(credential, secret))
+                    || is_newer(secret, first_listed, Some(oldest.created_ms))
             }
         }
     }
 
-    /// Repeats the lost creation or rotation of the ticket's credential. Returns the secret that the worker may use.
+    /// Replays the lost creation or rotation of the ticket's credential. Returns the secret that the worker may use.
     pub(super) fn redeem(&mut self, node: NodeId, ticket: &Ticket) -> StoredSecret {
-        let (secret, name) = (&ticket.secret, &ticket.secret.verifier.credential);
-        let known = self.credential(name);
-        let next = known.map_or(1, Credential::next_number).max(secret.number);
-        let mut credential = known.filter(|known| has_salt(known, secret)).cloned().unwrap_or_else(|| Credential {
-            secrets: Vec::new(),
-            ..Credential::of_verifier(&secret.verifier, secret.created_ms)
+        let secret = &ticket.secret;
+        let name = &secret.verifier.credential;
+        let existing = self.credential(name);
+        let next = existing.map_or(1, Credential::next_number).max(secret.number);
+        let mut credential = existing.filter(|existing| has_salt(existing, secret)).cloned().unwrap_or_else(|| {
+            Credential { secrets: Vec::new(), ..Credential::of_verifier(&secret.verifier, secret.created_ms) }
         });
-        let is_newest = credential.secrets.iter().all(|each| each.created_ms < secret.created_ms);
+        let is_newest = credential.secrets.iter().all(|listed| listed.created_ms < secret.created_ms);
         if is_newest && credential.valid().count() < MAX_VALID {
             credential.secrets.push(StoredSecret { number: next, ..secret.clone() });
         }
         if ticket.bound {
             credential.holder = Some(Holder::Node(node));
         }
-        // A secret that finds no place of its own ends with the valid one before it.
-        let before = credential.valid().filter(|each| each.created_ms <= secret.created_ms).last();
-        let number = before.or(credential.valid().next()).map_or(next, |each| each.number);
-        if known != Some(&credential) {
+        // A secret that was not added above takes the number of the preceding valid one, and is retired with it.
+        let preceding = credential.valid().filter(|valid| valid.created_ms <= secret.created_ms).last();
+        let number = preceding.or(credential.valid().next()).map_or(next, |valid| valid.number);
+        if existing != Some(&credential) {
             self.credentials.insert(name.clone(), Arc::new(credential));
         }
         StoredSecret { number, verifier: ticket.own.as_ref().unwrap_or(&secret.verifier).clone(), ..secret.clone() }
     }
 }
 
-/// A credential that is revoked and created again has another salt.
+/// Whether the secret uses the credential's salt. A credential that was revoked and recreated has a different salt.
 fn has_salt(credential: &Credential, secret: &StoredSecret) -> bool {
-    credential.secrets.last().is_some_and(|each| each.verifier.salt == secret.verifier.salt)
+    credential.secrets.last().is_some_and(|last| last.verifier.salt == secret.verifier.salt)
 }
 
-/// Numbers are exact within one history, but a restore reuses them. Times survive a restore, but come from several clocks.
-fn is_newer(secret: &StoredSecret, least_number: u32, after_ms: Option<u64>) -> bool {
-    secret.number >= least_number && Some(secret.created_ms) > after_ms
+/// Compares both number and creation time. Numbers are exact within one history, but are reused after a restore.
+/// Times are not reused, but come from different clocks.
+fn is_newer(secret: &StoredSecret, min_number: u32, after_ms: Option<u64>) -> bool {
+    secret.number >= min_number && Some(secret.created_ms) > after_ms
 }

@@ -1,7 +1,7 @@
-//! The workers on which exclusive tasks have left data, and the pins among them.
+//! Records the workers on which exclusive tasks have left data, and which of these locations are pinned.
 //!
-//! A location is recorded when its task's record is removed. It outlives the instance and the worker's registration, since both can
-//! come back.
+//! A location is recorded when its task is removed. It outlives both the instance and the worker's registration,
+//! because either can return.
 
 use crate::flows::Flows;
 use crate::flows::assign::Move;
@@ -17,31 +17,30 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// Unpinned locations that are remembered; beyond that, the older half is forgotten. The data itself stays.
+/// Maximum number of unpinned locations. Above it, the older half is evicted, but the data itself is not deleted.
 const MAX_LOCATIONS: usize = 100_000;
 
-/// A worker has data of an instance.
+/// Records that a worker has data of an instance.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Location {
     pub(crate) instance: String,
     pub(crate) app: String,
     pub(crate) node: NodeId,
-    /// For messages, also after the worker's removal.
+    /// Stored so that messages can name the worker after its removal.
     pub(crate) node_name: String,
-    /// Log index of its last use.
+    /// The log index at which the data was last used.
     index: u64,
-    /// Whether it reserves one of the instance's tasks for this worker.
+    /// Whether one of the instance's tasks is reserved for this worker.
     pub(crate) pinned: bool,
 }
 
 /// Instance, app, worker.
 type Key = (String, String, NodeId);
 
-/// All locations.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Locations {
     pub(crate) all: OrdMap<Key, Arc<Location>>,
-    /// The pinned ones, by worker.
+    /// An index of the pinned locations by worker.
     pins: OrdSet<(NodeId, Key)>,
 }
 
@@ -55,9 +54,12 @@ impl Locations {
         self.all.insert(key, Arc::new(location));
     }
 
-    pub(super) fn remove_where(&mut self, test: impl Fn(&Location) -> bool) {
-        let keys: Vec<Key> = self.all.iter().filter(|(_, each)| test(each)).map(|(key, _)| key.clone()).collect();
-        keys.iter().for_each(|key| self.remove(key));
+    pub(super) fn remove_where(&mut self, predicate: impl Fn(&Location) -> bool) {
+        let matching = self.all.iter().filter(|(_, location)| predicate(location));
+        let keys: Vec<Key> = matching.map(|(key, _)| key.clone()).collect();
+        for key in &keys {
+            self.remove(key);
+        }
     }
 
     fn remove(&mut self, key: &Key) {
@@ -70,23 +72,25 @@ impl Locations {
         self.all.get(&(instance.to_owned(), app.to_owned(), node)).map(Arc::as_ref)
     }
 
-    /// Those of one instance: pins first, then the last used.
+    /// The locations of an instance: pinned ones first, then the most recently used.
     fn of(&self, instance: &Instance) -> Vec<&Location> {
         let key = |node| (instance.name.clone(), instance.app.clone(), NodeId::from_u128(node));
-        let mut found: Vec<&Location> = self.all.range(key(0)..=key(u128::MAX)).map(|(_, each)| &**each).collect();
+        let mut found: Vec<&Location> =
+            self.all.range(key(0)..=key(u128::MAX)).map(|(_, location)| &**location).collect();
         found.sort_by_key(|location| Reverse((location.pinned, location.index)));
         found
     }
 
     fn pins_on(&self, node: NodeId) -> impl Iterator<Item = &Location> {
-        let pins = self.pins.range((node, Key::default())..).take_while(move |(at, _)| *at == node);
+        let pins = self.pins.range((node, Key::default())..).take_while(move |(pinned_node, _)| *pinned_node == node);
         pins.filter_map(|(_, key)| self.all.get(key).map(Arc::as_ref))
     }
 
     fn trim(&mut self) {
         if self.all.len() > MAX_LOCATIONS + self.pins.len() {
-            let mut used: Vec<u64> = self.all.values().filter(|each| !each.pinned).map(|each| each.index).collect();
-            let median = *used.select_nth_unstable(MAX_LOCATIONS / 2).1;
+            let unpinned = self.all.values().filter(|location| !location.pinned);
+            let mut indexes: Vec<u64> = unpinned.map(|location| location.index).collect();
+            let median = *indexes.select_nth_unstable(MAX_LOCATIONS / 2).1;
             self.remove_where(|location| !location.pinned && location.index <= median);
         }
     }
@@ -105,24 +109,25 @@ impl Flows {
         self.apps.keys().map(String::as_str).filter(move |app| self.locations.get(instance, app, node).is_some())
     }
 
-    /// The locations of an instance that have no task, best first.
+    /// The locations of an instance on whose workers it has no task, in order of preference.
     pub(crate) fn vacant_locations(&self, instance: &Instance) -> Vec<&Location> {
         let mut found = self.locations.of(instance);
         found.retain(|location| self.task_at(&instance.name, location.node).is_none());
         found
     }
 
-    /// Records where a task leaves data. Called before its record or its status is removed.
+    /// Records the location of a task's data. Must be called before the task or its status is removed.
     pub(crate) fn remember_data(&mut self, instance: &str, node: NodeId) {
-        let Some(task) = self.task_at(instance, node).filter(|task| task.exclusive && self.tracks_data()) else {
+        if !self.tracks_data() {
             return;
-        };
+        }
+        let Some(task) = self.task_at(instance, node).filter(|task| task.exclusive) else { return };
         let has_run = task.status.as_ref().is_some_and(|status| {
             status.state != TaskState::Pending || status.exit_code.is_some() || task.oldest != task.revision
         });
         let key = (task.instance.clone(), task.app.clone(), node);
         match self.policy_of(task) {
-            // It needs no lease, so it may have run without a report.
+            // A pinned task needs no lease, so it may have run without ever being reported.
             DataPolicy::Pinned => self.record_location(key, true),
             DataPolicy::Keep if has_run => self.record_location(key, false),
             DataPolicy::Keep => {}
@@ -130,7 +135,8 @@ impl Flows {
         }
     }
 
-    /// At an instance's start: pins the last used locations if its flow has become pinned, and unpins all if it no longer is.
+    /// Called when an instance starts. Pins the most recently used locations if its flow has become pinned, and unpins
+    /// all of them if it no longer is.
     pub(crate) fn update_pins(&mut self, name: &str) {
         let Some(instance) = self.instance(name) else { return };
         let pinned = self.data_policy(instance) == DataPolicy::Pinned;
@@ -140,29 +146,35 @@ impl Flows {
         } else if changed.iter().any(|location| location.pinned) {
             return;
         } else {
-            // Tasks that are still ending become pins when they have ended.
+            // The locations of tasks that are still stopping are pinned once those tasks have exited.
             changed = self.vacant_locations(instance);
             changed.truncate(instance.on.count().unwrap_or(0).saturating_sub(self.tasks_of_instance(name).count()));
             changed.retain(|location| self.node(location.node).is_some());
         }
-        let changed: Vec<_> = changed.into_iter().map(|each| Location { pinned, ..each.clone() }).collect();
-        changed.into_iter().for_each(|location| self.locations.insert(location));
+        let changed: Vec<_> = changed.into_iter().map(|location| Location { pinned, ..location.clone() }).collect();
+        for location in changed {
+            self.locations.insert(location);
+        }
     }
 
     pub(crate) fn unpin(&mut self, instance: &str, node: NodeId) {
         let pins: Vec<_> = self.locations.pins_on(node).filter(|pin| pin.instance == instance).cloned().collect();
-        pins.into_iter().for_each(|pin| self.locations.insert(Location { pinned: false, ..pin }));
+        for pin in pins {
+            self.locations.insert(Location { pinned: false, ..pin });
+        }
     }
 
-    /// An operator removes a node, which releases its pins.
+    /// Releases all pins on a node that an operator has removed.
     pub(crate) fn release_pins(&mut self, node: NodeId) {
         let pins: Vec<_> = self.locations.pins_on(node).cloned().collect();
-        pins.into_iter().for_each(|pin| self.locations.insert(Location { pinned: false, ..pin }));
+        for pin in pins {
+            self.locations.insert(Location { pinned: false, ..pin });
+        }
     }
 
     pub(crate) fn set_data_location(&mut self, key: Key, present: bool) -> Outcome {
         if present {
-            let pinned = self.locations.all.get(&key).is_some_and(|known| known.pinned);
+            let pinned = self.locations.all.get(&key).is_some_and(|location| location.pinned);
             self.record_location(key, pinned);
         } else {
             self.locations.remove(&key);
@@ -170,34 +182,35 @@ impl Flows {
         Ok(Reply::Done)
     }
 
-    /// The best location that these moves pass over, if there is one.
+    /// The most preferred data location that these moves leave without a task, if any.
     ///
     /// # Errors
-    /// [`Code::Conflict`] if they give the place of a pin to another worker.
+    /// [`Code::Conflict`] if the moves give a task that is reserved by a pin to another worker.
     pub(crate) fn passed_over(
         &self,
         instance: &Instance,
         moves: &[(NodeId, Move)],
     ) -> Result<Option<Location>, Failure> {
-        let added: BTreeSet<_> = moves.iter().filter(|(_, each)| *each == Move::Add).map(|(node, _)| *node).collect();
+        let added: BTreeSet<_> =
+            moves.iter().filter(|(_, change)| *change == Move::Add).map(|(node, _)| *node).collect();
         if added.is_empty() || instance.on.count().is_none() {
             return Ok(None);
         }
-        let places = self.free_places(instance);
-        let mut left = self.vacant_locations(instance);
-        left.truncate(places);
-        left.retain(|location| !added.contains(&location.node));
-        // The remaining places can still go to the best ones.
-        match left.get(places.saturating_sub(added.len())) {
+        let remaining = self.free_places(instance);
+        let mut unused = self.vacant_locations(instance);
+        unused.truncate(remaining);
+        unused.retain(|location| !added.contains(&location.node));
+        // The tasks that remain to be placed can still go to the most preferred locations.
+        match unused.get(remaining.saturating_sub(added.len())) {
             Some(pin) if pin.pinned => {
-                let why = format!("the instance '{}' is pinned to '{}'; plan again", instance.name, pin.node_name);
-                Err(Failure::new(Code::Conflict, why))
+                let message = format!("the instance '{}' is pinned to '{}'; plan again", instance.name, pin.node_name);
+                Err(Failure::new(Code::Conflict, message))
             }
             location => Ok(location.copied().cloned()),
         }
     }
 
-    /// What to show of a new task on `node` while the data at `missed` stays unused.
+    /// The note to display for a new task on `node` when the data at `skipped` stays unused.
     pub(crate) fn data_note(&self, missed: &Location, node: NodeId) -> Option<String> {
         let name = &missed.node_name;
         match self.locations.get(&missed.instance, &missed.app, node) {
@@ -209,11 +222,12 @@ impl Flows {
         }
     }
 
-    /// Why an instance waits, if a worker that it is pinned to is not `available`.
+    /// The reason why an instance is pending, if it is pinned to a worker that is not `available`.
     pub(crate) fn waits_for_pin(&self, instance: &Instance, available: impl Fn(NodeId) -> bool) -> Option<String> {
         instance.on.count()?;
         let mut expected = self.vacant_locations(instance).into_iter().take(self.free_places(instance));
-        let Location { instance, node, node_name, .. } = expected.find(|each| each.pinned && !available(each.node))?;
+        let Location { instance, node, node_name, .. } =
+            expected.find(|location| location.pinned && !available(location.node))?;
         let until = match self.node(*node) {
             Some(node) if node.wanted != WantedState::Ready => format!("after `longshore node ready {node_name}`"),
             Some(node) if !node.is_away() => "when that worker matches the flow and can run it".to_owned(),

@@ -1,7 +1,7 @@
-//! Removed apps, and when workers may delete their data.
+//! Records app removals, and decides when workers may delete the apps' data.
 //!
-//! A removal has a revision, so it applies to exactly the data from before it: also on a worker that hears of it only after the
-//! app was deployed again.
+//! Each removal has a revision, and applies only to data from before it. This holds even on a worker that learns of the
+//! removal after the app was redeployed.
 
 use crate::flows::Flows;
 use crate::nodes::cluster::{AppRemoval, Deletion};
@@ -9,19 +9,19 @@ use crate::outcome::{At, Outcome, Reply};
 use longshore_wire::data::{RETENTION_DAYS, Removal, RemovalAction};
 use std::sync::Arc;
 
-/// Removals that are remembered. The data of a forgotten one stays on workers that have not deleted it yet.
+/// Maximum number of recorded removals. After one is evicted, workers that have not yet deleted its data retain it.
 const MAX_REMOVALS: usize = 1024;
 const RETENTION_MS: u64 = RETENTION_DAYS * 24 * 3600 * 1000;
 
 impl Flows {
-    /// The removals of an app as workers must treat them at `now_ms`, oldest first.
+    /// The removals of an app, oldest first, each with the action that workers must take at `now_ms`.
     pub fn removals(&self, app: &str, now_ms: u64) -> Vec<Removal> {
         let redeployed = self.app(app).is_some();
         let removal = |revision, action| Removal { app: app.to_owned(), revision, action, redeployed };
-        let recorded = self.removals_of(app).map(|each| match each.deletion {
-            Deletion::Purge => removal(each.revision, RemovalAction::Purge),
-            Deletion::At(time) if time <= now_ms => removal(each.revision, RemovalAction::Expire),
-            Deletion::At(_) | Deletion::Cancelled => removal(each.revision, RemovalAction::SetAside),
+        let recorded = self.removals_of(app).map(|entry| match entry.deletion {
+            Deletion::Purge => removal(entry.revision, RemovalAction::Purge),
+            Deletion::At(time) if time <= now_ms => removal(entry.revision, RemovalAction::Expire),
+            Deletion::At(_) | Deletion::Cancelled => removal(entry.revision, RemovalAction::SetAside),
         });
         let mut removals: Vec<_> = recorded.collect();
         if removals.is_empty() && self.was_removed(app) {
@@ -30,7 +30,7 @@ impl Flows {
         removals
     }
 
-    /// When the data that the removal at `revision` has set aside is due for deletion; `None` if only a command deletes it.
+    /// When the data set aside by the removal at `revision` is due for deletion; `None` if only a command deletes it.
     pub fn data_expiry(&self, app: &str, revision: u64, now_ms: u64) -> Option<u64> {
         let due = self.removals_of(app).filter_map(|removal| match removal.deletion {
             Deletion::At(time) if removal.revision == revision => Some(time),
@@ -40,7 +40,8 @@ impl Flows {
         due.min()
     }
 
-    /// Whether a worker of release 0.1.0 may hear that an app was removed. It then deletes all of the app's data.
+    /// Whether a worker of release 0.1.0 may be notified of the app's removal, upon which it deletes all the app's
+    /// data.
     pub fn may_delete_data(&self, app: &str, now_ms: u64) -> bool {
         let is_due = |last: &Removal| last.action != RemovalAction::SetAside;
         self.app(app).is_none() && self.removals(app, now_ms).last().is_some_and(is_due)
@@ -51,7 +52,7 @@ impl Flows {
         self.removals_of(app).next_back().map_or(0, |removal| removal.revision)
     }
 
-    /// A revision that no removal so far exceeds, and every later one does.
+    /// A revision that is at least that of every past removal, and below that of every future one.
     pub fn newest_revision(&self) -> u64 {
         self.stamp
     }
@@ -64,7 +65,8 @@ impl Flows {
         Ok(Reply::Done)
     }
 
-    /// Also for an app that was removed before.
+    /// Removes an app and its secrets, and marks its data for immediate deletion. Also accepts an app that was already
+    /// removed.
     pub(crate) fn purge_app(&mut self, at: At, app: &str) -> Outcome {
         if self.app(app).is_some() || self.removals(app, at.now_ms).is_empty() {
             self.remove_app(app)?;
@@ -74,11 +76,14 @@ impl Flows {
         Ok(Reply::Done)
     }
 
-    /// A restored cluster is behind its workers: a removed app may have been deployed again, or its data restored.
+    /// Cancels all pending deletions after a restore. The restored state is behind its workers, so a removed app may
+    /// have been redeployed, or its data restored.
     pub(crate) fn cancel_deletions(&mut self) {
         if let Some(cluster) = self.cluster.as_mut().map(Arc::make_mut) {
             cluster.removed_apps.clear();
-            cluster.removals.iter_mut().for_each(|removal| removal.deletion = Deletion::Cancelled);
+            for removal in &mut cluster.removals {
+                removal.deletion = Deletion::Cancelled;
+            }
         }
     }
 

@@ -1,7 +1,7 @@
-//! Adopts exclusive tasks without a lease where workers report them after a restore.
+//! After a restore, adopts exclusive tasks without a lease on the workers that report them.
 //!
-//! The tasks of the snapshot are *unconfirmed*: they keep their records, but are not started and count for nothing. Adoption ends
-//! when confirmed tasks cover all work of the instance, or when an operator releases it.
+//! The snapshot's tasks are *unconfirmed*: their records remain, but they are neither started nor counted. Adoption
+//! finishes when confirmed tasks cover all of the instance's work, or when an operator releases the instance.
 
 use crate::flows::Flows;
 use crate::flows::options::On;
@@ -17,48 +17,52 @@ pub(crate) fn instance_of(task: &TaskId) -> &str {
 }
 
 impl Flows {
-    /// Whether committing this report would adopt a task or locate its data. Until then the worker gets no orders, which would stop that task.
+    /// Whether committing this report would adopt a task or locate its data. Until it is committed, the worker must get
+    /// no commands, because they would stop that task.
     pub fn would_adopt(&self, worker: NodeId, reported: &[TaskStatus]) -> bool {
         reported.iter().any(|status| self.adopting(worker, status).is_some() || self.is_later_run(status))
     }
 
-    /// The instance that would adopt this task.
+    /// The instance that would adopt this reported task, if any.
     pub(crate) fn adopting(&self, worker: NodeId, status: &TaskStatus) -> Option<&Instance> {
-        let instance = self.instance(instance_of(&status.task)).filter(|each| each.wanted != Wanted::Stopped)?;
-        // An older assignment without a record had ended before the snapshot.
+        let instance =
+            self.instance(instance_of(&status.task)).filter(|instance| instance.wanted != Wanted::Stopped)?;
+        // An older assignment that has no record was removed before the snapshot.
         let is_newer = status.revision > instance.adopt_after? && status.revision <= self.stamp;
-        let fits = match self.task_at(&instance.name, worker) {
+        let is_adoptable = match self.task_at(&instance.name, worker) {
             Some(task) => task.unconfirmed && task.is_wanted() && (is_newer || task.may_run(status.revision)),
             None => is_newer && self.node(worker).is_some(),
         };
-        fits.then_some(instance)
+        is_adoptable.then_some(instance)
     }
 
     pub(crate) fn adopt_tasks(&mut self, worker: NodeId, reported: &[TaskStatus]) {
         for status in reported {
             let (Some(instance), Some(node)) = (self.adopting(worker, status), self.node(worker)) else { continue };
-            let (name, stamp) = (instance.name.clone(), self.stamp + 1);
+            let name = instance.name.clone();
+            let new_revision = self.stamp + 1;
             let unclaimed = self.unclaimed_partitions(instance);
             let partitions: BTreeSet<u32> =
                 status.partitions.iter().copied().filter(|number| unclaimed.contains(number)).collect();
-            let known = self.task_at(&name, worker);
-            let is_unchanged = known.is_some_and(|task| {
+            let existing = self.task_at(&name, worker);
+            let is_unchanged = existing.is_some_and(|task| {
                 task.id == status.task
                     && (status.revision, status.update) <= (task.revision, task.update)
                     && (status.state.is_final() || task.held().collect::<BTreeSet<_>>() == partitions)
                     && task.held().all(|number| unclaimed.contains(&number))
             });
-            let mut task = known.cloned().unwrap_or_else(|| Task::new(instance, node, stamp));
+            let mut task = existing.cloned().unwrap_or_else(|| Task::new(instance, node, new_revision));
             if !is_unchanged {
-                take_over(&mut task, status, &partitions, stamp);
+                take_over(&mut task, status, &partitions, new_revision);
             }
-            self.stamp = stamp;
+            self.stamp = new_revision;
             self.insert_task(Task { unconfirmed: false, ..task });
             self.end_adoption_if_complete(&name);
         }
     }
 
-    /// The operator says that the missing tasks run nowhere. They start where the snapshot had them, since their data is there.
+    /// Ends adoption because the operator asserts that the missing tasks are not running anywhere. They start on their
+    /// workers from the snapshot, where their data is.
     pub(crate) fn release_instance(&mut self, at: At, name: &str) -> Outcome {
         if self.live_instance(name)?.adopt_after.is_none() {
             let why = format!("the instance '{name}' is not waiting after a restore; see `longshore flow show {name}`");
@@ -72,7 +76,7 @@ impl Flows {
         Ok(Reply::Done)
     }
 
-    /// Starts an unconfirmed task with new fencing numbers, without the partitions that were adopted elsewhere.
+    /// Starts an unconfirmed task with new fencing numbers, minus the partitions that were adopted elsewhere.
     pub(crate) fn confirm_task(&mut self, name: &str, node: NodeId, stamp: u64) {
         let Some(unclaimed) = self.instance(name).map(|instance| self.unclaimed_partitions(instance)) else { return };
         self.change_task(name, node, |task| {
@@ -88,7 +92,7 @@ impl Flows {
         if self.instance(name).is_some_and(|instance| self.unclaimed(instance) == 0) {
             for node in self.unconfirmed(name) {
                 self.remove_task(name, node);
-                // The task has moved, so an operator had released its pin.
+                // The task was adopted on another worker, so an operator must have released this pin.
                 self.unpin(name, node);
             }
             self.change_instance(name, |instance| instance.adopt_after = None);
@@ -118,13 +122,15 @@ impl Flows {
     }
 }
 
-/// A report names neither version nor arguments, so a task that has changed since the snapshot is restarted in place. Completed
-/// work is not repeated.
+/// Updates a task's record from the reported status. A report includes neither version nor arguments, so a task that
+/// has changed since the snapshot is restarted in place. Completed work is not repeated.
 fn take_over(task: &mut Task, status: &TaskStatus, partitions: &BTreeSet<u32>, stamp: u64) {
     task.partitions = partitions.iter().map(|number| (*number, status.update)).collect();
     task.leaving.clear();
     if status.state == TaskState::Complete {
-        (task.revision, task.oldest, task.update) = (status.revision, status.revision, status.update);
+        task.revision = status.revision;
+        task.oldest = status.revision;
+        task.update = status.update;
         task.status = Some(TaskStatus { task: task.id.clone(), ..status.clone() });
     } else {
         task.start_anew(stamp);

@@ -1,4 +1,5 @@
-//! Finds where an exclusive instance ran last, from the revisions that workers report after a restore. Its newest data is there.
+//! Finds the worker on which an exclusive instance last ran, and which therefore has its newest data, from the
+//! revisions that workers report after a restore.
 
 use super::instance_of;
 use crate::flows::Flows;
@@ -11,11 +12,11 @@ use longshore_wire::task::TaskStatus;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Instances that are tracked. Workers choose the names, so there must be a limit.
+/// Maximum number of tracked instances. The names come from workers, so the map must be bounded.
 const MAX_INSTANCES: usize = 4096;
 
 impl Flows {
-    /// Must run after the stamp has jumped from `snapshot_stamp`.
+    /// Starts tracking the lost history. Must run after the revision counter has jumped from `snapshot_stamp`.
     pub(crate) fn begin_lost_history(&mut self, snapshot_stamp: u64) {
         let revisions = snapshot_stamp + 1..self.stamp;
         if self.tracks_data()
@@ -25,7 +26,7 @@ impl Flows {
         }
     }
 
-    /// Whether this is a later run of the lost history than any reported so far.
+    /// Whether the status belongs to the lost history, and is newer than any run reported so far.
     pub(super) fn is_later_run(&self, status: &TaskStatus) -> bool {
         let Some(lost) = self.cluster().and_then(|cluster| cluster.lost_history.as_ref()) else { return false };
         let name = instance_of(&status.task);
@@ -37,7 +38,8 @@ impl Flows {
                 .map_or(lost.newest.len() < MAX_INSTANCES, |last| last.revision < status.revision)
     }
 
-    /// The tasks of `--on one` succeed each other. Those of other instances run side by side.
+    /// The key under which runs are compared. The tasks of `--on one` replace each other, so they share the instance's
+    /// key. Other tasks run concurrently, and are keyed by task id.
     fn run_key<'a>(&self, status: &'a TaskStatus) -> &'a str {
         let name = instance_of(&status.task);
         if self.instance(name).is_none_or(|instance| instance.on == On::One) { name } else { status.task.as_str() }
@@ -48,44 +50,47 @@ impl Flows {
             if !self.is_later_run(status) {
                 continue;
             }
-            let (name, key) = (instance_of(&status.task), self.run_key(status));
-            let is_live = self.instance(name).is_some_and(|instance| instance.wanted != Wanted::Stopped);
+            let name = instance_of(&status.task);
+            let key = self.run_key(status);
+            let is_active = self.instance(name).is_some_and(|instance| instance.wanted != Wanted::Stopped);
             if let Some(lost) = self.lost_history_mut() {
                 lost.newest.insert(
                     key.to_owned(),
-                    LastRun { revision: status.revision, unplaced: (!is_live).then_some(worker) },
+                    LastRun { revision: status.revision, unplaced: (!is_active).then_some(worker) },
                 );
             }
-            if is_live {
+            if is_active {
                 self.follow_data(name, worker);
             }
         }
     }
 
-    /// At an instance's start: prefers the worker on which it ran in the lost history.
+    /// Called when an instance starts, to prefer the worker on which it ran in the lost history.
     pub(crate) fn recall_lost_run(&mut self, name: &str) {
         if let Some(worker) = self.lost_history_mut().and_then(|lost| lost.newest.get_mut(name)?.unplaced.take()) {
-            // It has run there, so an operator had released any other pin.
-            let others = self.instance(name).filter(|each| each.on == On::One).map(|each| self.vacant_locations(each));
-            for node in others.into_iter().flatten().map(|location| location.node).collect::<Vec<_>>() {
+            // The instance ran on that worker, so an operator must have released any other pin.
+            let mut pinned_nodes = Vec::new();
+            if let Some(instance) = self.instance(name).filter(|instance| instance.on == On::One) {
+                pinned_nodes.extend(self.vacant_locations(instance).iter().map(|location| location.node));
+            }
+            for node in pinned_nodes {
                 self.unpin(name, node);
             }
             self.note_data(name, worker);
         }
     }
 
-    /// Moves the task to `worker` while no lease has been granted. Later it may have written, so the operator must choose.
+    /// Moves the instance's task to `worker` if it has not been granted a lease yet. Otherwise the task may have
+    /// written data of its own, so it only gets a note and the operator must choose.
     fn follow_data(&mut self, name: &str, worker: NodeId) {
-        let (Some(instance), Some(node), None) = (self.instance(name), self.node(worker), self.task_at(name, worker))
-        else {
+        let (Some(instance), Some(node)) = (self.instance(name), self.node(worker)) else { return };
+        if self.task_at(name, worker).is_some() {
             return;
-        };
-        let (moved, note) = (
-            Task::new(instance, node, self.stamp + 1),
-            format!("data from after the restored snapshot is on '{}'", node.name),
-        );
+        }
+        let moved = Task::new(instance, node, self.stamp + 1);
+        let note = format!("data from after the restored snapshot is on '{}'", node.name);
         if instance.on != On::One {
-            // A report does not say which task this one had replaced.
+            // The report does not say which task this one replaced, so all of them get the note.
             for holder in self.tasks_of_instance(name).map(|task| task.node).collect::<Vec<_>>() {
                 self.change_task(name, holder, |task| task.data_note = Some(note.clone()));
             }
@@ -105,7 +110,8 @@ impl Flows {
     }
 
     fn note_data(&mut self, name: &str, worker: NodeId) {
-        if let Some(app) = self.instance(name).filter(|instance| instance.on == On::One).map(|each| each.app.clone()) {
+        if let Some(instance) = self.instance(name).filter(|instance| instance.on == On::One) {
+            let app = instance.app.clone();
             // Recording a location cannot fail.
             let _ = self.set_data_location((name.to_owned(), app, worker), true);
         }

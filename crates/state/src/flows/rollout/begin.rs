@@ -1,7 +1,7 @@
-//! The ways to begin a rollout: upgrade, update, rollback, and a newer secrets pin.
+//! Starts rollouts: for an upgrade, an update, a rollback, or a newer secrets pin.
 //!
-//! A change builds on the target of a running rollout. A failed target is not built on: the change starts from the instance's
-//! current specification.
+//! A change is based on the target of the running rollout, if there is one. After a failed rollout, it is based on the
+//! instance's current specification instead.
 
 use super::{Rollout, RolloutState, WaveResult};
 use crate::flows::Flows;
@@ -14,51 +14,51 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::collections::BTreeMap;
 
-/// A change of an instance. What is unset stays as it is.
+/// A change to an instance's specification. Unset fields are left unchanged.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct Update {
-    /// The instance.
     pub instance: String,
-    /// Refused unless this is its [`Instance::spec_revision`].
+    /// If set, the update is rejected unless this equals [`Instance::spec_revision`].
     pub expected: Option<u64>,
     /// The app's version.
     pub version: Option<u32>,
     /// Arguments to set.
     pub args: BTreeMap<String, Value>,
-    /// Arguments that return to their defaults.
+    /// Arguments to reset to their defaults.
     pub unset_args: Vec<String>,
-    /// On how many workers, as written.
+    /// The value of `--on`, in text form.
     pub on: Option<String>,
-    /// Which workers.
+    /// The selector of eligible workers.
     pub selector: Option<String>,
     /// What happens to a task whose worker is lost.
     pub when_lost: Option<WhenLost>,
     /// See [`Instance::owner`].
     pub owner: Option<String>,
-    /// How to roll it out.
     pub options: UpgradeOptions,
 }
 
 impl Instance {
-    /// The specification that a change builds on.
+    /// The specification on which the next change is based.
     pub(in crate::flows) fn base(&self) -> Specification {
         self.specification(self.rolling().map_or(self.spec(), Rollout::spec)).into_owned()
     }
 
     /// The number of the specification that a rollback returns to.
     fn way_back(&self) -> Option<u32> {
-        let back = |last: &Rollout| if last.goes_back { last.spec() } else { self.spec() };
-        self.unfinished().map(back).or(self.previous_spec())
+        let target = |last: &Rollout| if last.goes_back { last.spec() } else { self.spec() };
+        self.unfinished().map(target).or(self.previous_spec())
     }
 
-    /// The number for what an operator wants. It keeps the secrets pins, so a value that was rolled back does not return.
+    /// Returns the number of the desired specification, storing it if necessary. The secrets pins are preserved, so a
+    /// secret value that was rolled back does not return.
     fn number_for(&mut self, added_secrets: BTreeMap<String, u64>, wanted: Specification) -> u32 {
         if self.specs.is_empty() {
             return wanted.version;
         }
         let is_wanted = |number: &u32| self.specification(*number).is_like(&wanted);
         let mut next = match self.unfinished().filter(|last| is_wanted(&last.spec())) {
-            // Another attempt, also if only the secrets had changed: a return would pass for their success.
+            // Retry the failed target even if only its secrets differ. Returning to the current specification instead
+            // would look as if the new secrets had succeeded.
             Some(last) if last.state == RolloutState::Failed && last.spec() != self.spec() => {
                 self.specification(last.spec()).into_owned()
             }
@@ -72,7 +72,7 @@ impl Instance {
 }
 
 impl Flows {
-    /// The version that an operator means; `None` when there is none to go back to.
+    /// Resolves an upgrade target to an app version; `None` if there is no version to roll back to.
     pub fn version_for(&self, instance: &Instance, target: Target) -> Option<u32> {
         match target {
             Target::Version(version) => Some(version),
@@ -85,7 +85,7 @@ impl Flows {
         let mut instance = self.numbered(self.live_instance(name)?);
         let to = match target {
             Target::Back => instance.way_back(),
-            _ => (self.version_for(&instance, target)).map(|version| {
+            _ => self.version_for(&instance, target).map(|version| {
                 let added = self.added_secrets(&instance, version);
                 instance.number_for(added, Specification { version, ..instance.base() })
             }),
@@ -111,23 +111,24 @@ impl Flows {
         self.roll(at, instance, to, update.options, false)
     }
 
-    /// Rolls out the secrets as they are now. Only tasks whose values differ are restarted.
+    /// Rolls out the current values of an instance's secrets. Only tasks whose values change are restarted.
     ///
-    /// - A running rollout goes on, with the new pin in its target. It begins again if the new value is for a task of its wave,
-    ///   which may be about to fail for the old one.
-    /// - A failed rollout is replaced by one to the current specification with the new pin.
-    /// - If there is neither and no task's values differ, the pin moves without a rollout.
+    /// - A running rollout continues with the new pin in its target. It is restarted if the new value affects a task of
+    ///   the current wave, which may be about to fail because of the old value.
+    /// - A failed rollout is replaced by a rollout to the current specification with the new pin.
+    /// - Otherwise, if no task's values change, the pin advances without a rollout.
     pub(crate) fn roll_secrets(&mut self, at: At, name: &str, options: UpgradeOptions) -> Outcome {
         let mut instance = self.numbered(self.live_instance(name)?);
         let wanted = Specification { secrets: self.stamp, added_secrets: BTreeMap::new(), ..instance.base() };
         let current = instance.spec();
-        let is_affected = (self.tasks_of_instance(name))
+        let is_affected = self
+            .tasks_of_instance(name)
             .any(|task| task.is_wanted() && task.spec() == current && self.inputs_differ(&instance, task, &wanted));
         if instance.unfinished().is_none() && !is_affected {
             instance.specs.insert(current, wanted);
         } else {
             let corrected = instance.rolling().cloned().filter(|rollout| {
-                (self.tasks_of_instance(name))
+                self.tasks_of_instance(name)
                     .any(|task| rollout.is_in_wave(task) && self.inputs_differ(&instance, task, &wanted))
             });
             let to = instance.add_spec(wanted);
@@ -140,17 +141,21 @@ impl Flows {
                 let rollout = self.new_rollout(at, &instance, to, options);
                 return self.begin(at, instance, rollout);
             };
-            (rollout.wave_spec, rollout.spec) = (rollout.wave_spec.or(Some(rollout.spec())), Some(to));
+            rollout.wave_spec = rollout.wave_spec.or(Some(rollout.spec()));
+            rollout.spec = Some(to);
             self.drop_old_specs(&mut instance);
         }
         self.change_instance(name, |stored| *stored = instance);
         Ok(Reply::Done)
     }
 
-    /// Begins a rollout, unless the instance has that specification or is on its way there.
+    /// Starts a rollout, unless the instance already has that specification or is being rolled out to it.
     fn roll(&mut self, at: At, mut instance: Instance, to: u32, options: UpgradeOptions, goes_back: bool) -> Outcome {
-        if instance.rolling().is_some_and(|rollout| rollout.spec() == to) {
-            instance.rollout.iter_mut().for_each(|rollout| rollout.options = options);
+        if let Some(rollout) = &mut instance.rollout
+            && rollout.state == RolloutState::Running
+            && rollout.spec() == to
+        {
+            rollout.options = options;
         } else if instance.unfinished().is_some() || to != instance.spec() {
             self.check_target(&instance, to)?;
             let rollout = Rollout { goes_back, ..self.new_rollout(at, &instance, to, options) };

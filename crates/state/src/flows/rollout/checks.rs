@@ -1,4 +1,4 @@
-//! Refuses a specification that cannot work, before any task is touched.
+//! Rejects a specification that cannot work, before any task is changed.
 
 use super::Update;
 use super::moves::Places;
@@ -13,13 +13,14 @@ use longshore_wire::data::DataPolicy;
 use longshore_wire::{Code, Failure};
 
 impl Flows {
-    /// The specification that an update asks for.
+    /// Validates an update, and returns the specification that results from it.
     pub(super) fn updated(&self, instance: &Instance, update: &Update) -> Result<Specification, Failure> {
-        let (name, base) = (&instance.name, instance.base());
+        let name = &instance.name;
+        let base = instance.base();
         let version = update.version.unwrap_or(base.version);
         let flow = self.find_flow(instance, version)?;
-        if let Some(owner) = &update.owner {
-            check_name("owner", owner).map_err(|why| Failure::new(Code::Invalid, why))?;
+        if let Some(manager) = &update.owner {
+            check_name("owner", manager).map_err(|why| Failure::new(Code::Invalid, why))?;
         }
         let is_known = |arg: &&String| base.args.contains_key(*arg) || flow.args.contains_key(*arg);
         if let Some(arg) = update.unset_args.iter().find(|arg| !is_known(arg)) {
@@ -28,7 +29,7 @@ impl Flows {
         let mut args = base.args.clone();
         args.retain(|arg, _| !update.unset_args.contains(arg));
         args.extend(update.args.clone());
-        // Arguments that only an earlier version took stay, unchecked, for a return to it.
+        // Arguments that only an earlier version declared are retained without validation, in case of a rollback.
         let mut checked = args.clone();
         checked.retain(|arg, _| flow.args.contains_key(arg) || update.args.contains_key(arg));
         let mut start = InstanceSpec { flow: instance.flow.clone(), args: checked, on: base.on, ..Default::default() };
@@ -53,37 +54,43 @@ impl Flows {
 
     pub(super) fn check_target(&self, instance: &Instance, number: u32) -> Result<(), Failure> {
         let target = instance.specification(number);
-        let (version, flow) = (target.version, self.find_flow(instance, target.version)?);
+        let version = target.version;
+        let flow = self.find_flow(instance, version)?;
         self.check_policy_change(instance, target.on, flow)?;
         crate::flows::topics::check_declared(instance.topic.as_deref(), flow, version)?;
         let missing = missing_args(&target.args, flow).join(", ");
         if !missing.is_empty() {
-            let how = match instance.spec {
+            let advice = match instance.spec {
                 Some(_) => format!("run `longshore flow update {} --app-version {version}`", instance.name),
                 None => "stop the instance and start it".to_owned(),
             };
             let why = format!(
-                "version {version} needs the argument {missing}; give it a default in the app, or {how} with --arg"
+                "version {version} needs the argument {missing}; give it a default in the app, or {advice} with --arg"
             );
             return Err(Failure::new(Code::Conflict, why));
         }
         let Some(places) = Places::of(self, instance, number) else { return Ok(()) };
-        let (runtime, moves) = (places.runtime, self.moves_tasks(instance, number));
+        let runtime = places.runtime;
+        let moves = self.moves_tasks(instance, number);
         let mut staying = self.placed(instance).filter(|(_, node)| !moves || places.matches(node));
         if let Some((_, node)) = staying.find(|(_, node)| !node.runtimes.contains(runtime)) {
             let why =
                 format!("version {version} needs the runtime '{runtime}', which worker '{}' does not offer", node.name);
             return Err(Failure::new(Code::Conflict, why));
         }
-        match self.why_not_move(instance, &target, &places).filter(|_| moves && number != instance.spec()) {
-            Some(why) => Err(Failure::new(Code::Conflict, why)),
-            None => Ok(()),
+        if moves
+            && number != instance.spec()
+            && let Some(why) = self.why_not_move(instance, &target, &places)
+        {
+            return Err(Failure::new(Code::Conflict, why));
         }
+        Ok(())
     }
 
-    /// Why tasks would end without successors.
+    /// The reason why moving to the target would stop tasks without replacing them, if it would.
     fn why_not_move(&self, instance: &Instance, target: &Specification, places: &Places) -> Option<String> {
-        let (name, selector) = (&instance.name, &target.selector);
+        let name = &instance.name;
+        let selector = &target.selector;
         if instance.adopt_after.is_some() {
             return Some(format!("the instance '{name}' waits after a restore; see `longshore flow show {name}`"));
         }
@@ -100,7 +107,9 @@ impl Flows {
             let vacant = vacant.filter(|location| location.pinned).filter_map(|location| self.node(location.node));
             let pins = self.placed(instance).map(|(_, node)| node).chain(vacant);
             let (inside, outside): (Vec<_>, Vec<_>) = pins.partition(|node| places.matches(node));
-            if let Some(node) = outside.first().filter(|_| inside.len() < wanted) {
+            if let Some(node) = outside.first()
+                && inside.len() < wanted
+            {
                 return Some(format!(
                     "the data of '{name}' is pinned to '{0}', which `{selector}` does not match; to give up that data, stop the instance and run `longshore data remove {name} {0}`",
                     node.name
@@ -108,8 +117,12 @@ impl Flows {
             }
         }
         let staying = self.placed(instance).filter(|(_, node)| places.matches(node)).count();
-        let (usable, placed) = (staying + places.vacant(self, instance).count(), self.placed(instance).count());
-        (usable < wanted.min(placed)).then(|| match usable {
+        let usable = staying + places.vacant(self, instance).count();
+        let placed = self.placed(instance).count();
+        if usable >= wanted.min(placed) {
+            return None;
+        }
+        Some(match usable {
             0 => format!("no worker that matches `{selector}` can take a task, so '{name}' would run nowhere"),
             _ => format!("'{name}' needs {wanted} workers, but only {usable} that match `{selector}` can take a task"),
         })

@@ -1,7 +1,7 @@
-//! Rollouts that change where tasks run: the count, the selector, or whether tasks are exclusive.
+//! Rollouts that change placement: the task count, the selector, or whether tasks are exclusive.
 //!
-//! A wave ends tasks itself, and under `--on all` it adds them too. Exclusive tasks are added by the placer, up to the wave's
-//! limit, and so pass the same checks as any other: a place is free only when its last task has ended.
+//! A wave unassigns tasks itself, and under `--on all` it also adds them. Exclusive tasks are added by the placer, up
+//! to the wave's limit, so the usual check applies: a task is only replaced once it has exited.
 
 use super::Rollout;
 use crate::flows::Flows;
@@ -16,7 +16,7 @@ use std::borrow::Cow;
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-/// Where a specification wants its tasks.
+/// The placement requirements of a specification.
 pub(super) struct Places<'a> {
     selector: Selector,
     pub(super) runtime: &'a String,
@@ -43,12 +43,13 @@ impl<'a> Places<'a> {
         self.selector.matches(node, node.state)
     }
 
-    /// Whether a task is exclusive and leased as wanted. That is fixed for its life, so otherwise it must end.
+    /// Whether a task is exclusive and leased as the target requires. Both are fixed for a task's lifetime, so an
+    /// incompatible task must be replaced.
     pub(super) fn suits(&self, task: &Task) -> bool {
         (task.exclusive, task.leased) == (self.on != On::All, self.when_lost == WhenLost::Replace)
     }
 
-    /// The workers that could get a task now.
+    /// The eligible workers that have no task of the instance and could accept one now.
     pub(super) fn vacant(&self, flows: &'a Flows, instance: &Instance) -> impl Iterator<Item = &'a Node> {
         flows.workers().filter(|node| {
             node.takes_tasks()
@@ -61,7 +62,8 @@ impl<'a> Places<'a> {
 }
 
 impl Instance {
-    /// The instance as the placer sees it: while a rollout moves tasks, with the target as its specification.
+    /// The instance as the placer sees it. While a rollout moves tasks, it has the rollout's target as its
+    /// specification.
     pub(crate) fn placing(&self) -> Cow<'_, Self> {
         let Some(rollout) = self.moving() else { return Cow::Borrowed(self) };
         let mut target = self.clone();
@@ -76,7 +78,7 @@ impl Instance {
 }
 
 impl Flows {
-    /// Whether a rollout to this specification changes where tasks run.
+    /// Whether a rollout to this specification changes placement.
     pub(super) fn moves_tasks(&self, instance: &Instance, to: u32) -> bool {
         let Some(target) = instance.specs.get(&to) else { return false };
         let mut used: BTreeSet<u32> = self.placed(instance).map(|(task, _)| task.spec()).collect();
@@ -91,18 +93,19 @@ impl Flows {
         limit.map_or(usize::MAX, |limit| limit.saturating_sub(self.assigned(instance).count()))
     }
 
-    /// Whether a rollout has a worker to move to.
+    /// Whether a worker is available to which the rollout can move a task.
     pub(super) fn can_move(&self, instance: &Instance, rollout: &Rollout) -> bool {
         let places = rollout.limit.and_then(|_| Places::of(self, instance, rollout.spec()));
         places.is_some_and(|places| places.vacant(self, instance).next().is_some())
     }
 
-    /// A task whose end the wave waits for. One without a lease on a lost worker may never end.
+    /// A task whose exit the wave is waiting for. Ignores tasks without a lease on disconnected workers, since their
+    /// exit may never be reported.
     pub(crate) fn ending_in_wave(&self, instance: &Instance) -> Option<(&Task, &Node)> {
         instance.moving()?;
-        let ending = self.tasks_of_instance(&instance.name).filter(|task| !task.assigned);
-        let ending = ending.filter_map(|task| Some((task, self.node(task.node)?)));
-        ending.filter(|(task, node)| task.leased || !node.is_away()).min_by_key(|(_, node)| node.is_away())
+        let stopping = self.tasks_of_instance(&instance.name).filter(|task| !task.assigned);
+        let stopping = stopping.filter_map(|task| Some((task, self.node(task.node)?)));
+        stopping.filter(|(task, node)| task.leased || !node.is_away()).min_by_key(|(_, node)| node.is_away())
     }
 
     /// Whether the placer has yet to add a task of this wave.
@@ -113,12 +116,13 @@ impl Flows {
         })
     }
 
-    /// One worker for each task that the target lacks and can get now.
+    /// The workers on which the target's missing tasks can be placed now, one per task.
     pub(super) fn openings(&self, instance: &Instance, places: &Places) -> Vec<NodeId> {
         let tasks = || self.tasks_of_instance(&instance.name);
         let lacking = match places.on {
-            // While exclusive tasks are left, their count still holds.
-            On::All => (tasks().filter(|task| task.exclusive && task.revision > instance.revision))
+            // While exclusive tasks remain, their task count still applies.
+            On::All => tasks()
+                .filter(|task| task.exclusive && task.revision > instance.revision)
                 .map(|task| instance.specification(task.spec()).on.count().unwrap_or(1))
                 .min()
                 .map_or(usize::MAX, |count| count.saturating_sub(tasks().count())),
@@ -131,24 +135,27 @@ impl Flows {
                 (held + self.free_partitions(instance).len()).saturating_sub(count)
             }
         };
-        let mut vacant: Vec<&Node> = places.vacant(self, instance).collect();
-        vacant.sort_by_key(|node| node.short_id);
-        vacant.into_iter().take(lacking).map(|node| node.id).collect()
+        let mut available: Vec<&Node> = places.vacant(self, instance).collect();
+        available.sort_by_key(|node| node.short_id);
+        available.into_iter().take(lacking).map(|node| node.id).collect()
     }
 
-    /// The workers whose tasks have no place in the target. Of too many, those stay that work, and that have been there longest.
+    /// The workers whose tasks must be removed to reach the target. If there are too many tasks, completed ones are
+    /// kept first, then healthy ones, then the oldest.
     pub(super) fn leavers(&self, instance: &Instance, to: u32, places: &Places) -> Vec<NodeId> {
         let target = instance.specification(to);
         let is_finished =
             |task: &Task| task.state() == TaskState::Complete && !self.inputs_differ(instance, task, &target);
-        let (mut leaving, mut staying): (Vec<_>, Vec<_>) = (self.assigned(instance))
+        let (mut leaving, mut staying): (Vec<_>, Vec<_>) = self
+            .assigned(instance)
             .filter_map(|task| Some((task, self.node(task.node).filter(|node| !node.is_draining())?)))
             .partition(|(task, node)| !places.suits(task) || !(places.matches(node) || is_finished(task)));
         let works =
             |task: &Task, node: &Node| (task.state() == TaskState::Running || task.is_on_schedule()) && !node.is_away();
         staying.sort_by_key(|(task, node)| (!is_finished(task), !works(task, node), task.oldest, node.short_id));
         let count = places.on.count().map_or(usize::MAX, |count| count.saturating_sub(instance.completed));
-        // Also finished ones: the next rollout would run them all again, above the count.
+        // Surplus completed tasks are removed too. Otherwise the next rollout would rerun them all, exceeding the
+        // count.
         leaving.extend(staying.into_iter().skip(count));
         leaving.sort_by_key(|(task, node)| (works(task, node), task.spec() == instance.spec(), Reverse(node.short_id)));
         leaving.into_iter().map(|(_, node)| node.id).collect()

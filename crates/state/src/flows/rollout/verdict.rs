@@ -1,4 +1,4 @@
-//! What rollouts learn about a flow and its versions: whether it is a service, and which versions went wrong.
+//! Conclusions that rollouts draw: whether a flow is long-running, and which app versions are faulty.
 
 use super::{Rollout, RolloutState};
 use crate::flows::Flows;
@@ -9,33 +9,35 @@ use longshore_wire::task::{RestartPolicy, TaskState};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// Why a version is suspect. A complete rollout to that version clears it.
+/// Why an app version is suspect. A completed rollout to that version clears the warning.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum VersionWarning {
-    /// A rollout to it has failed.
+    /// A rollout to this version failed.
     UpgradeFailed,
-    /// An instance went from it to an older version.
+    /// An instance was moved from this version to an older one.
     RolledBack,
 }
 
 impl Flows {
-    /// Whether a task of this rollout has failed if it exits at once with code 0. `restart.policy = "never"` declares a job.
+    /// Whether an immediate exit with code 0 counts as a failure in this rollout. `restart.policy = "never"` declares a
+    /// job, for which it does not.
     pub(crate) fn must_keep_running(&self, instance: &Instance, rollout: &Rollout) -> bool {
         let returns = rollout.goes_back || rollout.spec() == instance.spec();
         let is_job =
             self.flow_of(instance, rollout.to).is_some_and(|(_, flow)| flow.settings.restart == RestartPolicy::Never);
-        // Below that level nothing is recorded, so only the tasks that are not upgraded yet can tell.
+        // Below that feature level the rollout does not record this, so it is inferred from the tasks not yet upgraded.
         !returns && !is_job && (rollout.service || (self.level() < DURABLE_WORKERS && self.runs_as_service(instance)))
     }
 
-    /// The value of [`Rollout::service`] for a new rollout. An unfinished one may have replaced all running tasks already.
+    /// The value of [`Rollout::service`] for a new rollout. It is inherited from an unfinished rollout, which may
+    /// already have replaced all running tasks.
     pub(super) fn replaces_service(&self, instance: &Instance) -> bool {
         self.level() >= DURABLE_WORKERS
             && (instance.unfinished().is_some_and(|last| last.service) || self.runs_as_service(instance))
     }
 
-    /// Whether tasks of the instance's specification are running, and none has completed.
+    /// Whether some task with the instance's current specification is running, and none has completed.
     fn runs_as_service(&self, instance: &Instance) -> bool {
         let states = || {
             self.tasks_of_instance(&instance.name)
@@ -48,15 +50,15 @@ impl Flows {
             && states().any(|state| matches!(state, TaskState::Running | TaskState::Paused))
     }
 
-    /// Marks the newer versions that an instance leaves for version `to`.
+    /// Marks the versions above `to` that the instance is leaving as rolled back.
     pub(super) fn note_rollback(&mut self, instance: &Instance, to: u32) {
-        let left = instance.unfinished().map(|last| last.to).into_iter().chain([instance.version]);
-        for version in left.filter(|version| *version > to) {
+        let abandoned = instance.unfinished().map(|last| last.to).into_iter().chain([instance.version]);
+        for version in abandoned.filter(|version| *version > to) {
             self.set_warning(&instance.app, version, Some(VersionWarning::RolledBack));
         }
     }
 
-    /// Marks or clears the version of a rollout that has ended.
+    /// Sets or clears the warning on the target version of a finished rollout.
     pub(super) fn note_result(&mut self, instance: &Instance, rollout: &Rollout) {
         let app = &instance.app;
         match rollout.state {
@@ -76,7 +78,7 @@ impl Flows {
         }
     }
 
-    /// Why an instance's version is suspect.
+    /// The warning on an instance's current version, if any.
     pub fn version_warning(&self, instance: &Instance) -> Option<VersionWarning> {
         self.flow_of(instance, instance.version)?.0.warning
     }

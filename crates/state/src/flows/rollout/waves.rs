@@ -1,4 +1,4 @@
-//! Ends a wave, and chooses and begins the next one.
+//! Finishes a wave, then chooses and starts the next one.
 
 use super::moves::Places;
 use super::{Rollout, RolloutState, WaveResult};
@@ -11,13 +11,13 @@ use longshore_wire::task::TaskState;
 use longshore_wire::{Code, Failure, NodeId};
 use std::collections::BTreeSet;
 
-/// What a wave does, by worker.
+/// The workers that a wave affects.
 #[derive(Debug, Default)]
 struct Wave {
-    /// Their tasks get the target, and keep their processes.
+    /// The tasks on these workers get the target specification without a restart.
     unchanged: Vec<NodeId>,
     replaced: Vec<NodeId>,
-    /// For exclusive tasks only their number counts: the placer chooses.
+    /// For exclusive tasks only the length matters, because the placer chooses the workers.
     added: Vec<NodeId>,
     ended: Vec<NodeId>,
 }
@@ -32,14 +32,16 @@ impl Flows {
     pub(crate) fn end_wave(&mut self, at: At, result: &WaveResult) -> Outcome {
         let name = &result.instance;
         let mut instance = self.find_instance(name)?.clone();
-        let Some(mut rollout) = instance.rolling().filter(|each| each.wave_revision == result.wave_revision).cloned()
+        let Some(mut rollout) =
+            instance.rolling().filter(|running| running.wave_revision == result.wave_revision).cloned()
         else {
             return Err(Failure::new(Code::Conflict, format!("this wave of '{name}' has ended already")));
         };
         rollout.good += result.good;
         rollout.failures += result.failures;
         rollout.reason = result.reason.clone().or(rollout.reason);
-        (rollout.wave_revision, rollout.wave_spec) = (self.next_stamp(at), None);
+        rollout.wave_revision = self.next_stamp(at);
+        rollout.wave_spec = None;
         let wave = self.next_wave(&instance, &rollout);
         let all_failed = wave.len() == 0 && rollout.good == 0 && rollout.failures > 0;
         if rollout.failures > rollout.options.max_failures || all_failed {
@@ -48,12 +50,15 @@ impl Flows {
             self.begin_wave(&instance, &mut rollout, wave);
         }
         self.note_result(&instance, &rollout);
-        let (from, to) = (instance.spec(), rollout.spec());
+        let from = instance.spec();
+        let to = rollout.spec();
         if rollout.state == RolloutState::Complete && to != from {
             if self.work_differs(&instance, &instance.specification(from), &instance.specification(to)) {
-                (instance.completed, instance.completed_partitions) = Default::default();
+                instance.completed = 0;
+                instance.completed_partitions.clear();
             }
-            (instance.previous, instance.previous_spec) = (Some(instance.version), instance.spec);
+            instance.previous = Some(instance.version);
+            instance.previous_spec = instance.spec;
             instance.set_spec(to);
         }
         instance.rollout = Some(rollout.clone());
@@ -64,9 +69,11 @@ impl Flows {
         Ok(Reply::Done)
     }
 
-    /// An empty wave completes the rollout.
+    /// Applies a wave to the tasks. An empty wave completes the rollout.
     fn begin_wave(&mut self, instance: &Instance, rollout: &mut Rollout, wave: Wave) {
-        let (name, to, revision) = (&instance.name, rollout.spec(), rollout.wave_revision);
+        let name = &instance.name;
+        let to = rollout.spec();
+        let revision = rollout.wave_revision;
         match wave.len() {
             0 => rollout.state = RolloutState::Complete,
             _ => rollout.wave += 1,
@@ -77,20 +84,31 @@ impl Flows {
         for node in wave.unchanged.iter().chain(&wave.replaced) {
             self.change_task(name, *node, |task| task.set_spec(instance, to));
         }
-        wave.replaced.into_iter().for_each(|node| self.change_task(name, node, |task| task.replace(revision)));
-        wave.ended.into_iter().for_each(|node| self.change_task(name, node, |task| task.assigned = false));
+        for node in wave.replaced {
+            self.change_task(name, node, |task| task.replace(revision));
+        }
+        for node in wave.ended {
+            self.change_task(name, node, |task| task.assigned = false);
+        }
         let target = instance.placing();
-        let added = wave.added.iter().filter(|_| target.on == On::All).filter_map(|node| self.node(*node));
-        for task in added.map(|node| Task::new(&target, node, revision)).collect::<Vec<_>>() {
-            self.insert_task(task);
+        if target.on == On::All {
+            let added = wave.added.iter().filter_map(|node| self.node(*node));
+            for task in added.map(|node| Task::new(&target, node, revision)).collect::<Vec<_>>() {
+                self.insert_task(task);
+            }
         }
     }
 
-    /// Tasks that do not work anyway come first. Good tasks end last, when the target has been tried wherever it can be.
+    /// Chooses the next wave. Unhealthy tasks are replaced first. Healthy tasks are removed last, after the target has
+    /// been tried wherever possible.
     fn next_wave(&self, instance: &Instance, rollout: &Rollout) -> Wave {
-        let (to, mut wave) = (rollout.spec(), Wave::default());
-        if let Some(places) = rollout.limit.and_then(|_| Places::of(self, instance, to)) {
-            (wave.added, wave.ended) = (self.openings(instance, &places), self.leavers(instance, to, &places));
+        let to = rollout.spec();
+        let mut wave = Wave::default();
+        if rollout.limit.is_some()
+            && let Some(placement) = Places::of(self, instance, to)
+        {
+            wave.added = self.openings(instance, &placement);
+            wave.ended = self.leavers(instance, to, &placement);
         }
         let may_complete = !(rollout.service && self.must_keep_running(instance, rollout));
         let works = |task: &Task| {
@@ -98,26 +116,30 @@ impl Flows {
                 || task.is_on_schedule()
                 || (may_complete && task.state() == TaskState::Complete)
         };
-        // An earlier rollout of the same inputs has failed here: that must not pass for a success now.
+        // If an earlier rollout of the same inputs failed on this task, it must be retried rather than count as a
+        // success.
         let failed_before = |task: &Task| {
-            let is_good = works(task) && task.current().is_some_and(|status| status.restarts == 0);
-            (rollout.first..rollout.revision).contains(&task.revision) && !is_good
+            let has_succeeded = works(task) && task.current().is_some_and(|status| status.restarts == 0);
+            (rollout.first..rollout.revision).contains(&task.revision) && !has_succeeded
         };
-        let (target, leaving) = (instance.specification(to), BTreeSet::from_iter(&wave.ended));
-        let mut due = Vec::new();
+        let target = instance.specification(to);
+        let leaving = BTreeSet::from_iter(&wave.ended);
+        let mut to_replace = Vec::new();
         for (task, node) in self.placed(instance).filter(|(_, node)| !leaving.contains(&node.id)) {
             if failed_before(task) || (task.spec() != to && self.inputs_differ(instance, task, &target)) {
-                due.extend((!node.is_away()).then_some((task, node)));
+                if !node.is_away() {
+                    to_replace.push((task, node));
+                }
             } else if task.spec() != to {
                 wave.unchanged.push(node.id);
             }
         }
-        due.sort_by_key(|(task, node)| (works(task), task.spec() == instance.spec(), node.short_id));
-        wave.replaced = due.into_iter().map(|(_, node)| node.id).collect();
-        let mut left = rollout.options.batch.of(self.placed(instance).count() + wave.added.len());
+        to_replace.sort_by_key(|(task, node)| (works(task), task.spec() == instance.spec(), node.short_id));
+        wave.replaced = to_replace.into_iter().map(|(_, node)| node.id).collect();
+        let mut remaining = rollout.options.batch.of(self.placed(instance).count() + wave.added.len());
         for part in [&mut wave.replaced, &mut wave.added, &mut wave.ended] {
-            part.truncate(left);
-            left -= part.len();
+            part.truncate(remaining);
+            remaining -= part.len();
         }
         wave
     }

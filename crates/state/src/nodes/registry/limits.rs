@@ -1,4 +1,4 @@
-//! How much nodes can make every control node hold by registering: no long fields, and not too many workers.
+//! Limits on registrations, which bound the memory of control nodes: field sizes, and workers per credential.
 
 use super::check_name;
 use crate::nodes::Nodes;
@@ -7,18 +7,17 @@ use crate::outcome::{Outcome, Reply};
 use longshore_wire::{ClusterUri, Code, Failure};
 use std::sync::Arc;
 
-/// Longest release of a node's program, in bytes.
+/// Length limit of a node's release string.
 const MAX_RELEASE: usize = 64;
-/// Most runtimes of a worker.
+/// Maximum number of runtimes per worker.
 const MAX_RUNTIMES: usize = 16;
-/// Most addresses of a worker: while it has no session, its owner asks the DNS for each of them again and again.
+/// Kept small because the owner of a disconnected worker repeatedly resolves each of its addresses.
 const MAX_WORKER_ADDRESSES: usize = 4;
-/// Most addresses of a control node.
 const MAX_CONTROL_ADDRESSES: usize = 16;
-/// Most bytes of all runtimes, and of all addresses, of a node.
+/// Size limit of a node's runtime list, and of its address list.
 const MAX_LIST: usize = 1024;
-/// How many workers may register with one credential, unless `Command::SetWorkerLimit` says something else. With every
-/// field at its limit they take about 120 MiB at a single control node.
+/// The default number of workers that may register with one credential; see `Command::SetWorkerLimit`. With every field
+/// at its limit, they use about 120 MiB on a single control node.
 pub const WORKERS_PER_CREDENTIAL: u32 = 16_384;
 
 impl Nodes {
@@ -37,33 +36,33 @@ impl Nodes {
         self.cluster().and_then(|cluster| cluster.worker_limit).unwrap_or(WORKERS_PER_CREDENTIAL)
     }
 
-    /// Whether a worker can register: it says nothing too long of itself, and there is room for a new one.
+    /// Checks that a worker's fields are within their limits, and that a new worker fits within its credential's limit.
     ///
     /// # Errors
-    /// What is wrong, and what to do.
+    /// The limit that was exceeded, and how to resolve it.
     pub fn check_worker(&self, worker: &WorkerNode) -> Result<(), Failure> {
         check_text(&worker.name, &worker.release)?;
         check_list("runtimes", MAX_RUNTIMES, worker.runtimes.iter().map(String::len))?;
         check_list("addresses", MAX_WORKER_ADDRESSES, worker.addresses.iter().map(size))?;
         let limit = self.worker_limit();
-        let enough = |count: usize| u32::try_from(count).is_ok_and(|count| count < limit);
-        // Nearly always there are so few nodes that nothing has to be counted.
-        if enough(self.nodes.len()) || self.node(worker.node).is_some_and(Node::is_worker) {
+        let is_below_limit = |count: usize| u32::try_from(count).is_ok_and(|count| count < limit);
+        // Usually the total number of nodes is below the limit, so nothing needs to be counted.
+        if is_below_limit(self.nodes.len()) || self.node(worker.node).is_some_and(Node::is_worker) {
             return Ok(());
         }
         let credential = &worker.credential;
-        let count = self.workers().filter(|known| *known.credential == **credential).count();
-        if enough(count) {
+        let count = self.workers().filter(|other| *other.credential == **credential).count();
+        if is_below_limit(count) {
             return Ok(());
         }
         let message = format!(
-            "{count} workers are registered with the credential '{credential}', and the limit is {limit}. Remove old ones with `longshore node remove`, create another credential, or raise the limit with `longshore cluster worker-limit`. Workers that start with an empty data directory each time, as containers do, should set node.ephemeral = true"
+            "{count} workers are registered with the credential '{credential}', and the limit is {limit}. Remove old ones with `longshore node remove`, create another credential, or raise the limit with `longshore cluster worker-limit`. Workers that start with an empty data folder each time, as containers do, should set node.ephemeral = true"
         );
         Err(Failure::new(Code::TooLarge, message))
     }
 }
 
-/// Refuses a control node that says too much of itself.
+/// Checks that a control node's fields are within their limits.
 pub(super) fn check_control(control: &ControlNode) -> Result<(), Failure> {
     check_text(&control.name, &control.release)?;
     check_list("addresses", MAX_CONTROL_ADDRESSES, control.addresses.iter().map(size))
@@ -82,7 +81,7 @@ fn size(address: &ClusterUri) -> usize {
     address.to_string().len()
 }
 
-/// `sizes`: the bytes of each item.
+/// Checks a list's length and total size. `sizes` yields the bytes of each item.
 fn check_list(what: &str, most: usize, sizes: impl ExactSizeIterator<Item = usize>) -> Result<(), Failure> {
     let count = sizes.len();
     if count <= most && sizes.sum::<usize>() <= MAX_LIST {

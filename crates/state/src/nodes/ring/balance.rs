@@ -1,18 +1,18 @@
-//! How slots are spread over owners. Pure: slots and owners in, moves out.
+//! Balances slots over owners. These are pure functions from slots and owners to moves.
 //!
-//! Slots with workers are spread first, so that owners get even numbers of workers; then the empty ones, so that
-//! owners get even numbers of slots. Ties go by the order of owners and slots, never by chance.
+//! Slots with workers are distributed first, to equalize the owners' worker counts. Empty slots follow, to equalize
+//! their slot counts. Ties are broken deterministically, by the order of owners and slots.
 
 use super::SlotState;
 use longshore_wire::NodeId;
 
-/// What one owner has, while a spread is worked out.
+/// One owner's load while a distribution is being computed.
 struct Load {
     owner: NodeId,
     workers: u32,
-    /// Places in the ring of slots with workers.
+    /// The indexes of the owner's slots that have workers.
     busy: Vec<usize>,
-    /// Places in the ring of slots without.
+    /// The indexes of the owner's slots that have none.
     empty: Vec<usize>,
 }
 
@@ -22,14 +22,15 @@ impl Load {
     }
 }
 
-/// Spreads all slots over `owners` (sorted, without repeats). Returns place → owner, also for those that stay.
+/// Distributes all slots over `owners`, which must be sorted and unique. Returns every slot index with its owner,
+/// including slots that do not move.
 pub(super) fn spread(slots: &[SlotState], owners: &[NodeId]) -> Vec<(usize, NodeId)> {
     if owners.is_empty() {
         return Vec::new();
     }
     let (mut loads, orphans) = present_loads(slots, owners);
     let (mut busy, empty): (Vec<usize>, Vec<usize>) = orphans.into_iter().partition(|place| slots[*place].workers > 0);
-    // The heaviest first: what is left over at the end is light and evens out best. The sort is stable.
+    // Assign the heaviest slots first, so that the light ones at the end even out the load. The sort is stable.
     busy.sort_by_key(|place| std::cmp::Reverse(slots[*place].workers));
     for place in busy {
         let to = lightest(&loads);
@@ -47,7 +48,7 @@ pub(super) fn spread(slots: &[SlotState], owners: &[NodeId]) -> Vec<(usize, Node
     loads.iter().flat_map(|load| load.busy.iter().chain(&load.empty).map(|place| (*place, load.owner))).collect()
 }
 
-/// What the owners have now, and the places whose owner is none of them.
+/// The owners' current loads, and the indexes of slots that belong to none of them.
 fn present_loads(slots: &[SlotState], owners: &[NodeId]) -> (Vec<Load>, Vec<usize>) {
     let fresh = |owner: &NodeId| Load { owner: *owner, workers: 0, busy: Vec::new(), empty: Vec::new() };
     let mut loads: Vec<Load> = owners.iter().map(fresh).collect();
@@ -65,15 +66,15 @@ fn present_loads(slots: &[SlotState], owners: &[NodeId]) -> (Vec<Load>, Vec<usiz
     (loads, orphans)
 }
 
-/// The owner with the fewest workers; among equals the one with the fewest slots.
+/// The index of the owner with the fewest workers. Ties go to the one with the fewest slots.
 fn lightest(loads: &[Load]) -> usize {
     (0..loads.len()).min_by_key(|number| (loads[*number].workers, loads[*number].slots())).unwrap_or(0)
 }
 
-/// The next move of a slot with workers that makes the spread fairer: from, position there, to.
+/// The next move of a non-empty slot that improves the balance, as source owner, position in its `busy`, target owner.
 ///
-/// It goes to the owner with the fewest workers: if a move to any owner helps, a move to that one does. Each move makes the
-/// sum of squares smaller, so this ends.
+/// The target is always the least loaded owner: if a move to any owner helps, a move to that one does. Each move
+/// reduces the sum of squared loads, so repeating this terminates.
 fn next_busy_move(slots: &[SlotState], loads: &[Load]) -> Option<(usize, usize, usize)> {
     let to = lightest(loads);
     let mut donors: Vec<usize> = (0..loads.len()).filter(|number| *number != to).collect();
@@ -85,16 +86,16 @@ fn next_busy_move(slots: &[SlotState], loads: &[Load]) -> Option<(usize, usize, 
     })
 }
 
-/// Among slots lighter than the gap, the one whose move leaves the two owners closest to each other.
+/// Among the slots with fewer workers than `gap`, the one whose move leaves the two owners most balanced.
 fn best_to_move(slots: &[SlotState], busy: &[usize], gap: u32) -> Option<usize> {
     if gap < 2 {
         return None;
     }
-    let fitting = (0..busy.len()).filter(|position| slots[busy[*position]].workers < gap);
-    fitting.min_by_key(|position| (gap.abs_diff(2 * slots[busy[*position]].workers), busy[*position]))
+    let candidates = (0..busy.len()).filter(|position| slots[busy[*position]].workers < gap);
+    candidates.min_by_key(|position| (gap.abs_diff(2 * slots[busy[*position]].workers), busy[*position]))
 }
 
-/// Gives the orphans away and evens out the numbers of slots, with empty ones only.
+/// Assigns the ownerless empty slots, and equalizes slot counts by moving only empty slots.
 fn spread_empty(loads: &mut [Load], orphans: Vec<usize>) {
     let fewest = |loads: &[Load]| (0..loads.len()).min_by_key(|number| loads[*number].slots()).unwrap_or(0);
     for place in orphans {
@@ -103,27 +104,27 @@ fn spread_empty(loads: &mut [Load], orphans: Vec<usize>) {
     }
     loop {
         let to = fewest(loads);
-        let enough = loads[to].slots() + 1;
+        let max_slots = loads[to].slots() + 1;
         let donor = (0..loads.len())
-            .filter(|number| loads[*number].slots() > enough && !loads[*number].empty.is_empty())
+            .filter(|number| loads[*number].slots() > max_slots && !loads[*number].empty.is_empty())
             .max_by_key(|number| (loads[*number].slots(), std::cmp::Reverse(*number)));
         let Some(place) = donor.and_then(|from| loads[from].empty.pop()) else { return };
         loads[to].empty.push(place);
     }
 }
 
-/// Moves that make room for a new worker in the slot at `place`, before it is counted.
+/// The moves that keep the ring balanced when a worker joins the slot at `slot_index`. Call before counting the worker.
 ///
-/// Only a slot without workers may move, since the others' workers would have to move with it. The least loaded
-/// owner takes it and gives an empty one back, so that the numbers of slots stay even.
+/// Only an empty slot may move, because existing workers would have to move with it. The least loaded owner takes the
+/// slot and returns an empty one, so that slot counts stay even.
 pub(super) fn place_worker(slots: &[SlotState], owners: &[NodeId], place: usize) -> Vec<(usize, NodeId)> {
-    let Some(SlotState { owner: Some(present), workers: 0, .. }) = slots.get(place) else { return Vec::new() };
+    let Some(SlotState { owner: Some(current), workers: 0, .. }) = slots.get(place) else { return Vec::new() };
     let (loads, _) = present_loads(slots, owners);
-    let Some(from) = loads.iter().find(|load| load.owner == *present) else { return Vec::new() };
+    let Some(from) = loads.iter().find(|load| load.owner == *current) else { return Vec::new() };
     let to = &loads[lightest(&loads)];
     if to.workers >= from.workers {
         return Vec::new();
     }
-    let back = to.empty.last().map(|back| (*back, *present));
-    std::iter::once((place, to.owner)).chain(back).collect()
+    let swap = to.empty.last().map(|empty_slot| (*empty_slot, *current));
+    std::iter::once((place, to.owner)).chain(swap).collect()
 }

@@ -1,27 +1,27 @@
-//! Reads selectors: text into words and signs, these into a [`Test`].
+//! The selector tokenizer and parser.
 
 use super::{FIELDS, Field, MAX_SELECTOR, Number, Pattern, Subject, Test};
 use longshore_wire::task::{NodeState, WantedState};
 use longshore_wire::{Code, Failure, Role};
 use std::cmp::Ordering;
 
-/// Deepest nesting of parentheses and `!`.
+/// Maximum nesting depth of parentheses and `!`.
 const MAX_DEPTH: usize = 32;
-/// How much of a wrong place an error shows, in characters.
+/// How much of the text at an error's position the message quotes.
 const SHOWN: usize = 20;
 
-/// Which texts are valid. Apply uses the first two, so they must never change.
+/// The variants of the selector syntax. Apply parses with all of them, so changing one needs a new feature level.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Grammar {
     /// `<` and `>` are ordinary characters of a word.
     Original,
     /// Adds [`EXTENDED_SIGNS`].
     Extended,
-    /// The same, but refuses likely mistakes.
+    /// Like `Extended`, but rejects likely user errors.
     Typed,
 }
 
-/// A word or a sign.
+/// A word or an operator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Token<'a> {
     Open,
@@ -38,7 +38,7 @@ enum Token<'a> {
     Quoted(&'a str),
 }
 
-/// The signs; longer ones come first.
+/// The operators of the original grammar, longest first.
 const SIGNS: [(&str, Token<'static>); 8] = [
     ("&&", Token::And),
     ("||", Token::Or),
@@ -60,10 +60,10 @@ const EXTENDED_SIGNS: [(&str, Token<'static>); 6] = [
     (">", Token::Order(&[Ordering::Greater])),
 ];
 
-/// What is wrong, and at which byte.
+/// An error holds the byte offset and a message.
 type Located<T> = Result<T, (usize, String)>;
 
-/// `None` for an empty selector.
+/// Parses a selector; `None` if it is empty.
 pub(super) fn parse(text: &str, grammar: Grammar) -> Result<Option<Test>, Failure> {
     let located = |(at, why): (usize, String)| {
         let shown: String = text[at..].chars().take(SHOWN).collect();
@@ -97,7 +97,8 @@ pub(super) fn check_length(text: &str) -> Result<(), Failure> {
 
 /// Puts spaces around the `<`, `<=`, `>` and `>=` of a valid selector, so that the original grammar rejects it.
 pub(super) fn space_comparisons(text: &str) -> String {
-    let (mut spaced, mut copied) = (String::new(), 0);
+    let mut spaced = String::new();
+    let mut copied = 0;
     for pair in tokens(text, Grammar::Extended).unwrap_or_default().windows(2) {
         if let [(sign, Token::Order(_)), (value, _)] = *pair {
             spaced.extend([text[copied..sign].trim_end(), " ", text[sign..value].trim_end(), " "]);
@@ -128,8 +129,8 @@ fn tokens(text: &str, grammar: Grammar) -> Located<Vec<(usize, Token<'_>)>> {
         } else if let '&' | '|' | ',' = next {
             return Err((at, "write && for `and`, || for `or`".to_owned()));
         } else {
-            let ends = |character: char| character.is_whitespace() || delimiters.contains(character);
-            let length = rest.find(ends).unwrap_or(rest.len());
+            let is_delimiter = |character: char| character.is_whitespace() || delimiters.contains(character);
+            let length = rest.find(is_delimiter).unwrap_or(rest.len());
             if grammar == Grammar::Typed && "“”„‘’".contains(next) {
                 return Err((at, format!("{next} is a typographic quote; write \" or '")));
             }
@@ -141,9 +142,9 @@ fn tokens(text: &str, grammar: Grammar) -> Located<Vec<(usize, Token<'_>)>> {
 }
 
 struct Parser<'a> {
-    /// What is left.
+    /// The tokens that have not been consumed yet.
     tokens: &'a [(usize, Token<'a>)],
-    /// Length of the whole text.
+    /// The length of the whole text in bytes.
     end: usize,
     grammar: Grammar,
 }
@@ -167,27 +168,27 @@ impl<'a> Parser<'a> {
         found
     }
 
-    /// The byte of the next token.
+    /// The byte offset of the next token.
     fn at(&self) -> usize {
         self.tokens.first().map_or(self.end, |(at, _)| *at)
     }
 
     fn any(&mut self, depth: usize) -> Located<Test> {
         let first = self.all(depth)?;
-        let mut tests = vec![first];
+        let mut operands = vec![first];
         while self.take(Token::Or) {
-            tests.push(self.all(depth)?);
+            operands.push(self.all(depth)?);
         }
-        Ok(if tests.len() == 1 { tests.remove(0) } else { Test::Any(tests) })
+        Ok(if operands.len() == 1 { operands.remove(0) } else { Test::Any(operands) })
     }
 
     fn all(&mut self, depth: usize) -> Located<Test> {
         let first = self.test(depth)?;
-        let mut tests = vec![first];
+        let mut operands = vec![first];
         while self.take(Token::And) {
-            tests.push(self.test(depth)?);
+            operands.push(self.test(depth)?);
         }
-        Ok(if tests.len() == 1 { tests.remove(0) } else { Test::All(tests) })
+        Ok(if operands.len() == 1 { operands.remove(0) } else { Test::All(operands) })
     }
 
     fn test(&mut self, depth: usize) -> Located<Test> {
@@ -203,7 +204,7 @@ impl<'a> Parser<'a> {
                 if self.take(Token::Close) { Ok(test) } else { Err((end, "a ) is missing".to_owned())) }
             }
             Some(Token::Word(name)) => match FIELDS.iter().find(|(field, _)| *field == name) {
-                Some((_, field)) => self.field(name, *field),
+                Some((_, field)) => self.parse_field(name, *field),
                 None if self.grammar == Grammar::Typed && name.contains(['*', '?']) => {
                     Err((at, "a label's name cannot be a pattern; to match node names, write name~edge-*".to_owned()))
                 }
@@ -225,7 +226,7 @@ impl<'a> Parser<'a> {
         })
     }
 
-    fn field(&mut self, name: &str, field: Field) -> Located<Test> {
+    fn parse_field(&mut self, name: &str, field: Field) -> Located<Test> {
         let after = self.at();
         let Some(comparison) = self.comparison()? else {
             return Err((after, format!("`{name}` needs a value, for example {name}={}", field.example())));
@@ -259,7 +260,7 @@ impl<'a> Parser<'a> {
             let why = "a value has no ; in it; write && between two conditions: core;group=a && core;master";
             return Err((at, why.to_owned()));
         }
-        // Quotes do not excuse `!=`: patterns are often quoted, and the mistake would match every node.
+        // `!=` is rejected even with quotes: patterns are often quoted, and this error would match every node.
         let is_suspect = sign == Token::NotEqual || (sign == Token::Equal && !is_quoted);
         if self.grammar == Grammar::Typed && is_suspect && value.contains(['*', '?']) {
             let why = "= and != do not expand the wildcards * and ?; write ~ or !~ for a pattern (site!~live-*), or = with quotes for the literal text";
@@ -277,7 +278,7 @@ impl<'a> Parser<'a> {
     }
 }
 
-/// What follows a name.
+/// The operator and value that follow a name.
 struct Comparison {
     is_negated: bool,
     pattern: Pattern,
@@ -291,7 +292,7 @@ impl Comparison {
 }
 
 impl Field {
-    /// The values that it can have; none if these are not known.
+    /// The field's possible values; empty if it can have any value.
     fn values(self) -> Vec<String> {
         match self {
             Self::State => NodeState::ALL.iter().map(ToString::to_string).collect(),
@@ -303,7 +304,7 @@ impl Field {
 
     fn check(self, value: &str) -> Result<(), String> {
         let values = self.values();
-        if values.is_empty() || values.iter().any(|known| known == value) {
+        if values.is_empty() || values.iter().any(|allowed| allowed == value) {
             return Ok(());
         }
         Err(format!("`{value}` is none of {}", values.join(", ")))
@@ -330,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn likely_mistakes_are_refused_with_their_cause() {
+    fn likely_user_errors_are_rejected_with_their_cause() {
         for (text, cause) in [
             ("site!=live-*", "wildcards"),
             ("site!='live-?'", "wildcards"),
@@ -348,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_name_the_place_and_what_to_write() {
+    fn errors_include_position() {
         for (text, place) in [
             ("dc=eu,gpu", "character 6 (`,gpu`)"),
             ("ä & b", "character 3 (`& b`)"),

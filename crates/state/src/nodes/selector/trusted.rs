@@ -1,15 +1,15 @@
-//! Selectors that grant something: a site's secret, or a token's reach. They see only the labels that the cluster has set, with
-//! `node label` or a join token, because a worker chooses its own name, id, version and configured labels.
+//! Selectors that grant access: to a site's secret, or for a site token. They see only labels that the cluster has set,
+//! through `node label` or a join token, because a worker chooses its own name, id, version and configured labels.
 
 use super::{Number, Pattern, Selector, Subject, Test};
 use crate::nodes::record::Node;
 use longshore_wire::{Code, Failure, Labels};
 
 impl Selector {
-    /// Reads a selector for [`Node::matches_trusted`], as typed or as stored. It displays as the text to store.
+    /// Parses a typed or stored selector for [`Node::matches_trusted`]. Its `Display` form is the text to store.
     ///
     /// # Errors
-    /// Also when it uses a field such as `name`, or holds for a worker without labels, as `!site` does.
+    /// If it is invalid, uses a field such as `name`, or matches a worker without labels, as `!site` does.
     pub fn parse_trusted(text: &str) -> Result<Self, Failure> {
         let selector = Self::parse(text)?;
         let why = match &selector.test {
@@ -30,15 +30,16 @@ impl Selector {
         }
     }
 
-    /// Whether both differ only in how they are written.
+    /// Whether both selectors parse to the same expression.
     pub(crate) fn is_equivalent(&self, other: &Self) -> bool {
         self.test == other.test
     }
 }
 
 impl Node {
-    /// Whether the labels that the cluster has set on this node match. A comparison with a label that is not set is unknown, so
-    /// neither `site=a` nor `site!=a` holds. What [`Selector::parse_trusted`] refuses matches no node.
+    /// Whether the selector matches the labels that the cluster has set on this node. A comparison with a missing label
+    /// is unknown, so neither `site=a` nor `site!=a` matches. A selector that [`Selector::parse_trusted`] rejects
+    /// matches no node.
     pub fn matches_trusted(&self, selector: &Selector) -> bool {
         let test = selector.test.as_ref();
         test.is_some_and(|test| {
@@ -64,7 +65,7 @@ impl Test {
 
     fn has_field(&self) -> bool {
         match self {
-            Self::Any(tests) | Self::All(tests) => tests.iter().any(Self::has_field),
+            Self::Any(operands) | Self::All(operands) => operands.iter().any(Self::has_field),
             Self::Not(test) => test.has_field(),
             Self::Compare(subject, _) => matches!(subject, Subject::Field(_)),
             Self::Has(_) => false,
@@ -84,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn only_labels_of_the_cluster_count() {
+    fn only_cluster_assigned_labels_match() {
         for selector in ["site=a", "site", "site~*", "site!=b", "ram<16", "site=a && !canary", "site=a || gpu"] {
             let stored = Selector::parse_trusted(selector).unwrap().to_string();
             assert_eq!(Selector::parse_trusted(&stored).unwrap().to_string(), stored);

@@ -1,6 +1,6 @@
-//! Copies of requests reach the log in any order and number, while outcomes are being forgotten: no write happens twice, and
-//! nobody is told that a write did not happen when it did.
-#![allow(clippy::unwrap_used, reason = "helpers of tests")]
+//! Copies of requests reach the log in any order and number while outcomes are being evicted. No write may be applied
+//! twice, and no applied write may be reported as not done.
+#![allow(clippy::unwrap_used, reason = "test helpers")]
 
 use longshore_state::{Command, Proposal, State};
 use longshore_wire::kv::KvRequest;
@@ -8,18 +8,17 @@ use longshore_wire::{ClusterId, Outcome, RequestId};
 use proptest::collection::vec;
 use proptest::prelude::*;
 
-/// Outcomes that the state remembers at least.
-const REMEMBERED: u32 = 8;
+const DEDUP_CAPACITY: u32 = 8;
 
 fn proposal(request: u64, since: u64, command: Command) -> Proposal {
     Proposal { request_id: RequestId::from_u128(request.into()), since, now_ms: 0, command }
 }
 
-fn founded() -> State {
+fn bootstrapped() -> State {
     let mut state = State::default();
     let init = Command::InitCluster { cluster_id: ClusterId::default(), name: "test".to_owned(), verifiers: vec![] };
-    let bound = Command::SetRemembered { outcomes: REMEMBERED };
-    for outcome in state.apply(1, &[proposal(1, 0, init), proposal(2, 0, bound)]) {
+    let set_capacity = Command::SetRemembered { outcomes: DEDUP_CAPACITY };
+    for outcome in state.apply(1, &[proposal(1, 0, init), proposal(2, 0, set_capacity)]) {
         outcome.unwrap();
     }
     state
@@ -28,12 +27,13 @@ fn founded() -> State {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(500))]
 
-    /// Each step sends a new request, or applies a copy of an earlier one; `lag`: how old an index its sender knew.
+    /// Each step sends a new request, or applies a copy of an earlier one. `lag` is how stale the sender's log index
+    /// is.
     #[test]
-    fn a_write_happens_at_most_once_however_often_it_is_repeated(steps in vec((0..3_u8, any::<u16>(), 0..4_u64), 0..200)) {
-        let mut state = founded();
+    fn write_is_applied_at_most_once_despite_retries(steps in vec((0..3_u8, any::<u16>(), 0..4_u64), 0..200)) {
+        let mut state = bootstrapped();
         let mut sent: Vec<Proposal> = Vec::new();
-        let mut told = Vec::new();
+        let mut outcomes = Vec::new();
         for (kind, choice, lag) in steps {
             if kind == 0 || sent.is_empty() {
                 let number = sent.len() as u64 + 3;
@@ -42,9 +42,9 @@ proptest! {
             }
             let copy = &sent[usize::from(choice) % sent.len()];
             let outcome = state.apply(state.applied() + 1, std::slice::from_ref(copy)).remove(0);
-            told.push((copy.request_id.as_u128().to_string(), outcome));
+            outcomes.push((copy.request_id.as_u128().to_string(), outcome));
         }
-        for (key, outcome) in told {
+        for (key, outcome) in outcomes {
             let entry = state.kv_get(&key);
             prop_assert!(entry.as_ref().is_none_or(|entry| entry.revision == entry.created_revision), "{key} was written twice");
             match outcome {

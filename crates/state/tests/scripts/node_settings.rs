@@ -1,12 +1,12 @@
-//! What operators want of nodes, and what is shown of nodes and tasks.
+//! Script commands for operators' node settings, and for the displayed state of nodes and tasks.
 
 use super::{Line, Runner};
 use longshore_state::{Command, Node, Selector};
 use longshore_wire::Labels;
 
 impl Runner {
-    /// `want ready|standby|drained NODE… [grace=MILLIS]`
-    pub(super) fn want(&mut self, line: &Line) -> Command {
+    /// `desired-state ready|standby|drained NODE… [grace=MILLIS]`
+    pub(super) fn set_desired_state(&mut self, line: &Line) -> Command {
         let wanted = serde_json::from_value(line.word(1).into()).unwrap();
         let grace_ms = line.options.contains_key("grace").then(|| line.number("grace", 0));
         Command::SetWanted { nodes: self.nodes(&line.words[2..]), wanted, grace_ms }
@@ -18,26 +18,29 @@ impl Runner {
         Command::SetLabels { nodes: self.nodes(&line.words[1..]), set, removed: line.list("remove") }
     }
 
-    /// The nodes that a selector picks, with their states and labels.
+    /// Prints the nodes that a selector matches, with their states and labels.
     pub(super) fn select(&mut self, selector: &str) {
         let selector = match Selector::parse(selector) {
             Ok(selector) => selector,
-            Err(failure) => return self.answer(&failure.to_string()),
+            Err(failure) => return self.print(&failure.to_string()),
         };
         let describe = |node: &&Node| {
-            let twins: Vec<String> = self.state.same_name(node).map(|twin| twin.short_id.to_string()).collect();
-            let twins = if twins.is_empty() { String::new() } else { format!(", as {}", twins.join(" ")) };
+            let duplicates: Vec<String> = self.state.same_name(node).map(|other| other.short_id.to_string()).collect();
+            let duplicates =
+                if duplicates.is_empty() { String::new() } else { format!(", same name as {}", duplicates.join(" ")) };
             let labels = node.labels.merged(&node.set_labels, &[]);
-            format!("{} {}, wanted {} [{labels}]{twins}", node.name, self.state.node_state(node), node.wanted)
+            format!("{} {}, wanted {} [{labels}]{duplicates}", node.name, self.state.node_state(node), node.wanted)
         };
-        let picked: Vec<String> = self.state.select(&selector).iter().map(describe).collect();
-        if picked.is_empty() {
-            self.answer(&selector.matches_nothing().to_string());
+        let lines: Vec<String> = self.state.select(&selector).iter().map(describe).collect();
+        if lines.is_empty() {
+            self.print(&selector.matches_nothing().to_string());
         }
-        picked.iter().for_each(|line| self.answer(line));
+        for line in &lines {
+            self.print(line);
+        }
     }
 
-    /// The tasks as they are shown at a time.
+    /// Prints the displayed state of all tasks at time `now`.
     pub(super) fn show_views(&mut self, now: u64) {
         let describe = |task: &longshore_state::Task| {
             let worker = self.state.node(task.node).map(|node| self.state.node_state(node));
@@ -47,6 +50,8 @@ impl Runner {
             format!("{} {}{since}{reason}", task.id, view.state)
         };
         let lines: Vec<String> = self.state.tasks().map(describe).collect();
-        lines.iter().for_each(|line| self.answer(line));
+        for line in &lines {
+            self.print(line);
+        }
     }
 }
